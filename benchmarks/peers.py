@@ -37,7 +37,7 @@ from compare.work import MIB
 from p2pkv import __version__
 from p2pkv.etcd_server import EtcdCluster
 
-ALL = ("calls", "sequences", "clients", "spin", "asyncio", "copies", "cluster")
+ALL = ("calls", "sequences", "pieces", "clients", "spin", "asyncio", "copies", "cluster")
 PARTS = (*ALL, "puts")
 """``puts`` is a short extract of ``calls``."""
 IN_A_CROWD = ("p2pkv-auto", "p2pkv-tcp", "mooncake-tcp", "mooncake-shm", "redis",
@@ -62,6 +62,7 @@ def run(options: argparse.Namespace, scale: Scale) -> list[Row]:
         parts: dict[str, Callable[[], list[Row]]] = {
             "calls": lambda: suite.calls(specs, scale, say),
             "sequences": lambda: suite.sequences(specs, scale, say),
+            "pieces": lambda: suite.pieces(specs, scale, say),
             "clients": lambda: suite.crowds(crowd, scale, say),
             "spin": lambda: suite.spinning(specs, scale, say),
             "puts": lambda: suite.calls(specs, scale, say, suite.PUTS),

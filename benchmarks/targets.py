@@ -45,7 +45,7 @@ class Rows:
         return self._alone("p50_us", workload=workload, size_bytes=size, keys=keys, store=store)
 
     def _alone(self, field: str, **where: Any) -> float | None:
-        parts = ("calls", "puts", "asyncio", "copies")
+        parts = ("calls", "puts", "asyncio", "copies", "pieces")
         return next(
             filter(None, (self.find(field, part=p, clients=1, **where) for p in parts)), None
         )
@@ -124,6 +124,19 @@ def same_host() -> Iterable[Target]:
             yield Target(what, "µs", limit, p50(call, size, 1, auto), at_most=True)
             yield Target(what, "× best peer", 1.7, to_peers(call, size, 1, auto))
     yield Target("same host, get of 4 KiB", "µs", 15.0, p50("get", 4 * KIB, 1, auto), at_most=True)
+
+
+def in_pieces() -> Iterable[Target]:
+    def against_flat(call: str, flat: str, store: str, rows: Rows) -> float | None:
+        return ratio(*(rows.p50_us(workload, 256 * KIB, 64, store) for workload in (call, flat)))
+
+    for (where, store), most in zip(OURS.items(), (1.3, 1.25), strict=True):
+        for call, flat in (("get_pieces", "batch_get_into"), ("put_pieces", "batch_put")):
+            what = f"{where}, {call} 64 × 64 × 4 KiB"
+            measured = partial(against_flat, call, flat, store)
+            yield Target(what, "× time of flat values", most, measured, at_most=True)
+            peers = OVER_TCP if where == "TCP" else PEERS
+            yield Target(what, "× best peer", 1.0, to_peers(call, 256 * KIB, 64, store, peers))
 
 
 def over_tcp() -> Iterable[Target]:
@@ -240,7 +253,7 @@ def at_scale() -> Iterable[Target]:
 
 
 GROUPS = (puts, two_copies, awaited, at_scale, four_nodes, gets_as_released, same_host, over_tcp,
-          small_values)  # fmt: skip
+          in_pieces, small_values)  # fmt: skip
 TARGETS = [target for group in GROUPS for target in group()]
 ELSEWHERE = (
     "throughput that grows with the nodes: needs as many pairs of cores",

@@ -11,9 +11,9 @@ from typing import Any, Self, TypeVar, overload
 
 from p2pkv.client import PIN_TTL_S, BaseClient, scan_cursor
 from p2pkv.drivers.async_driver import AsyncDriver
-from p2pkv.drivers.direct import EXISTS, GET, MATCH
+from p2pkv.drivers.direct import EXISTS, GET, MATCH, PUT, PUT_PARTS
 from p2pkv.host.finalizers import watch
-from p2pkv.operations.arguments import get_hints, lookup_hints, pairs_of
+from p2pkv.operations.arguments import get_hints, key_list, listed, lookup_hints, pairs_of
 from p2pkv.operations.batches import matched
 from p2pkv.operations.calls import Key
 from p2pkv.operations.prefixes import Prefix
@@ -82,7 +82,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         )
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
-        done = self._direct.put([key], [value], options, timeout)
+        done = self._direct.put(PUT, [key], [value], options, timeout)
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
         return await self._finish(done, self._ops.put(key, value, options, timeout, done))
@@ -127,7 +127,12 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         options = self._ops.put_options(
             if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
-        return await self._driver.run(self._ops.put_from(key, parts, options, timeout))
+        if self._driver.time_slice_is_over():
+            await self._driver.let_others_run()
+        done = self._direct.put(PUT_PARTS, [key], [parts], options, timeout)
+        if isinstance(done, list):
+            return done[0]  # type: ignore[no-any-return]
+        return await self._finish(done, self._ops.put_from(key, parts, options, timeout, done))
 
     async def get_into(
         self,
@@ -139,20 +144,26 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         timeout: float | None = None,
     ) -> int | None:
         """See ``Client.get_into``."""
-        if offset != 0 or length is not None:
-            return await self._driver.run(self._ops.get_into(key, target, timeout, offset, length))
+        ranges = None if offset == 0 and length is None else [(offset, length)]
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
-        done = self._direct.read(GET, [key], [target], timeout)
+        done = self._direct.read(GET, [key], [target], timeout, None, ranges)
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
-        return await self._finish(done, self._ops.get_into(key, target, timeout, begun=done))
+        return await self._finish(
+            done, self._ops.get_into(key, target, timeout, offset, length, done)
+        )
 
     async def get_range(
         self, key: Key, offset: int, length: int | None = None, *, timeout: float | None = None
     ) -> bytes | None:
         """See ``Client.get_range``."""
-        return await self._driver.run(self._ops.get_range(key, offset, length, timeout))
+        if self._driver.time_slice_is_over():
+            await self._driver.let_others_run()
+        done = self._direct.read(GET, [key], None, timeout, None, [(offset, length)])
+        if isinstance(done, list):
+            return done[0]  # type: ignore[no-any-return]
+        return await self._finish(done, self._ops.get_range(key, offset, length, timeout, done))
 
     async def exists(self, key: Key, *, timeout: float | None = None) -> bool:
         """See ``Client.exists``."""
@@ -192,7 +203,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         keys, values = pairs_of(items)
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
-        done = self._direct.put(keys, values, options, timeout)
+        done = self._direct.put(PUT, keys, values, options, timeout)
         if isinstance(done, list):
             return done
         pairs = zip(keys, values, strict=True)
@@ -217,7 +228,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         within: float | None = None,
     ) -> Sequence[bytes | memoryview | None]:
         """See ``Client.batch_get``."""
-        hints = get_hints(within)
+        keys, hints = key_list(keys), get_hints(within)
         if zero_copy:
             return await self._driver.run(self._ops.batch_get_views(keys, timeout, hints))
         if self._driver.time_slice_is_over():
@@ -246,9 +257,14 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         options = self._ops.put_options(
             if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
+        return await self._put_parts(key_list(keys), listed("values", values), options, timeout)
+
+    async def _put_parts(
+        self, keys: list[Any], values: list[Any], options: wire.PutOptions, timeout: float | None
+    ) -> list[int]:
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
-        done = self._direct.put(keys, values, options, timeout)
+        done = self._direct.put(PUT_PARTS, keys, values, options, timeout)
         if isinstance(done, list):
             return done
         return await self._finish(
@@ -265,24 +281,27 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         timeout: float | None = None,
     ) -> list[int | None]:
         """See ``Client.batch_get_into``."""
-        hints = get_hints(within)
-        if ranges is not None or type(targets) is not list:
-            return await self._driver.run(
-                self._ops.batch_get_into(keys, targets, timeout, ranges, None, hints)
-            )
+        keys, targets, hints = key_list(keys), listed("targets", targets), get_hints(within)
+        if ranges is not None:
+            return await self._read_into(keys, targets, timeout, hints, listed("ranges", ranges))
 
-        return await self._read_into(hints, keys, targets, timeout)
+        return await self._read_into(keys, targets, timeout, hints)
 
     async def _read_into(
-        self, hints: wire.Get | None, keys: Any, targets: Any, timeout: float | None
+        self,
+        keys: list[Any],
+        targets: list[Any],
+        timeout: float | None,
+        hints: wire.Get | None = None,
+        ranges: list[Any] | None = None,
     ) -> list[int | None]:
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
-        done = self._direct.read(GET, keys, targets, timeout, hints)
+        done = self._direct.read(GET, keys, targets, timeout, hints, ranges)
         if isinstance(done, list):
             return done
         return await self._finish(
-            done, self._ops.batch_get_into(keys, targets, timeout, None, done, hints)
+            done, self._ops.batch_get_into(keys, targets, timeout, ranges, done, hints)
         )
 
     async def batch_get_range(
@@ -293,7 +312,13 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         timeout: float | None = None,
     ) -> list[bytes | None]:
         """See ``Client.batch_get_range``."""
-        return await self._driver.run(self._ops.batch_get_range(keys, ranges, timeout))
+        keys, ranges = key_list(keys), listed("ranges", ranges)
+        if self._driver.time_slice_is_over():
+            await self._driver.let_others_run()
+        done = self._direct.read(GET, keys, None, timeout, None, ranges)
+        if isinstance(done, list):
+            return done
+        return await self._finish(done, self._ops.batch_get_range(keys, ranges, timeout, done))
 
     async def batch_exists(
         self,
@@ -304,7 +329,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         timeout: float | None = None,
     ) -> list[bool]:
         """See ``Client.batch_exists``."""
-        hints = lookup_hints(prefetch, within)
+        keys, hints = key_list(keys), lookup_hints(prefetch, within)
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.read(EXISTS, keys, None, timeout, hints)
@@ -327,7 +352,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         timeout: float | None = None,
     ) -> int:
         """See ``Client.match_prefix``."""
-        hints = lookup_hints(prefetch, within)
+        keys, hints = key_list(keys), lookup_hints(prefetch, within)
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.read(MATCH, keys, None, timeout, hints)

@@ -22,11 +22,18 @@ from weakref import finalize
 from p2pkv import clock
 from p2pkv.config import ClientConfig, EtcdConfig, default, load, parse_size
 from p2pkv.drivers.blocking_driver import SocketDriver
-from p2pkv.drivers.direct import EXISTS, GET, MATCH, Direct
+from p2pkv.drivers.direct import EXISTS, GET, MATCH, PUT, PUT_PARTS, Direct
 from p2pkv.drivers.parallel_reads import Lanes
 from p2pkv.errors import ConfigError, Conflict, Miss
 from p2pkv.host.finalizers import aside, watch
-from p2pkv.operations.arguments import get_hints, lookup_hints, pairs_of, whole_number
+from p2pkv.operations.arguments import (
+    get_hints,
+    key_list,
+    listed,
+    lookup_hints,
+    pairs_of,
+    whole_number,
+)
 from p2pkv.operations.batches import matched
 from p2pkv.operations.calls import Key, Operations, ScanCursor, encode_prefix
 from p2pkv.operations.near_cache import NearCache
@@ -270,7 +277,7 @@ class Client(BaseClient, TensorCalls):
         options = self._ops.put_options(
             if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
-        done = self._direct.put([key], [value], options, timeout)
+        done = self._direct.put(PUT, [key], [value], options, timeout)
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
         return self._finish(done, self._ops.put(key, value, options, timeout, done))
@@ -304,7 +311,10 @@ class Client(BaseClient, TensorCalls):
         options = self._ops.put_options(
             if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
-        return self._driver.run(self._ops.put_from(key, parts, options, timeout))
+        done = self._direct.put(PUT_PARTS, [key], [parts], options, timeout)
+        if isinstance(done, list):
+            return done[0]  # type: ignore[no-any-return]
+        return self._finish(done, self._ops.put_from(key, parts, options, timeout, done))
 
     def get_into(self, key: Key, target: Any, *, offset: int = 0, length: int | None = None,
                  timeout: float | None = None) -> int | None:  # fmt: skip
@@ -316,12 +326,11 @@ class Client(BaseClient, TensorCalls):
         Raises TooLarge if the target is too small, and OutOfRange, with the value's size, if the
         range goes beyond the value's end. The target is unchanged in both cases.
         """
-        if offset != 0 or length is not None:
-            return self._driver.run(self._ops.get_into(key, target, timeout, offset, length))
-        done = self._direct.read(GET, [key], [target], timeout)
+        ranges = None if offset == 0 and length is None else [(offset, length)]
+        done = self._direct.read(GET, [key], [target], timeout, None, ranges)
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
-        return self._finish(done, self._ops.get_into(key, target, timeout, begun=done))
+        return self._finish(done, self._ops.get_into(key, target, timeout, offset, length, done))
 
     def get_range(self, key: Key, offset: int, length: int | None = None, *,
                   timeout: float | None = None) -> bytes | None:  # fmt: skip
@@ -330,7 +339,10 @@ class Client(BaseClient, TensorCalls):
         A ``length`` of None means up to the value's end. Raises OutOfRange, with the value's size,
         if the range goes beyond that end.
         """
-        return self._driver.run(self._ops.get_range(key, offset, length, timeout))
+        done = self._direct.read(GET, [key], None, timeout, None, [(offset, length)])
+        if isinstance(done, list):
+            return done[0]  # type: ignore[no-any-return]
+        return self._finish(done, self._ops.get_range(key, offset, length, timeout, done))
 
     def exists(self, key: Key, *, timeout: float | None = None) -> bool:
         """Return whether the key exists. This neither pins the key nor counts as a use of it."""
@@ -380,7 +392,7 @@ class Client(BaseClient, TensorCalls):
             if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
         keys, values = pairs_of(items)
-        done = self._direct.put(keys, values, options, timeout)
+        done = self._direct.put(PUT, keys, values, options, timeout)
         if isinstance(done, list):
             return done
         pairs = zip(keys, values, strict=True)
@@ -416,7 +428,7 @@ class Client(BaseClient, TensorCalls):
         this process instead if their node is on another host, if ``path`` is "tcp" or "zmq", or if
         they are compared with checksums.
         """
-        hints = get_hints(within)
+        keys, hints = key_list(keys), get_hints(within)
         if zero_copy:
             return self._driver.run(self._ops.batch_get_views(keys, timeout, hints))
         done = self._direct.read(GET, keys, None, timeout, hints)
@@ -434,7 +446,12 @@ class Client(BaseClient, TensorCalls):
         options = self._ops.put_options(
             if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
-        done = self._direct.put(keys, values, options, timeout)
+        return self._put_parts(key_list(keys), listed("values", values), options, timeout)
+
+    def _put_parts(
+        self, keys: list[Any], values: list[Any], options: wire.PutOptions, timeout: float | None
+    ) -> list[int]:
+        done = self._direct.put(PUT_PARTS, keys, values, options, timeout)
         if isinstance(done, list):
             return done
         return self._finish(done, self._ops.batch_put_from(keys, values, options, timeout, done))
@@ -449,30 +466,37 @@ class Client(BaseClient, TensorCalls):
         ``(offset, length)`` for each key, and a key may appear several times. ``within`` works as
         in ``batch_get``. The target of a value that was late may hold a part of that value.
         """
-        hints = get_hints(within)
-        if ranges is not None or type(targets) is not list:
-            return self._driver.run(
-                self._ops.batch_get_into(keys, targets, timeout, ranges, None, hints)
-            )
+        keys, targets, hints = key_list(keys), listed("targets", targets), get_hints(within)
+        if ranges is not None:
+            return self._read_into(keys, targets, timeout, hints, listed("ranges", ranges))
         if self._lanes is not None:
-            return self._lanes.read(partial(self._read_into, hints), keys, targets, timeout)
-        return self._read_into(hints, keys, targets, timeout)
+            return self._lanes.read(partial(self._read_into, hints=hints), keys, targets, timeout)
+        return self._read_into(keys, targets, timeout, hints)
 
     def _read_into(
-        self, hints: wire.Get | None, keys: Any, targets: Any, timeout: float | None
+        self,
+        keys: list[Any],
+        targets: list[Any],
+        timeout: float | None,
+        hints: wire.Get | None = None,
+        ranges: list[Any] | None = None,
     ) -> list[int | None]:
-        done = self._direct.read(GET, keys, targets, timeout, hints)
+        done = self._direct.read(GET, keys, targets, timeout, hints, ranges)
         if isinstance(done, list):
             return done
         return self._finish(
-            done, self._ops.batch_get_into(keys, targets, timeout, None, done, hints)
+            done, self._ops.batch_get_into(keys, targets, timeout, ranges, done, hints)
         )
 
     def batch_get_range(self, keys: Iterable[Key], ranges: Iterable[tuple[int, int | None]], *,
                         timeout: float | None = None) -> list[bytes | None]:  # fmt: skip
         """Return a range of each value, as ``get_range`` does. ``ranges`` gives an ``(offset,
         length)`` for each key."""
-        return self._driver.run(self._ops.batch_get_range(keys, ranges, timeout))
+        keys, ranges = key_list(keys), listed("ranges", ranges)
+        done = self._direct.read(GET, keys, None, timeout, None, ranges)
+        if isinstance(done, list):
+            return done
+        return self._finish(done, self._ops.batch_get_range(keys, ranges, timeout, done))
 
     def batch_exists(
         self,
@@ -483,7 +507,7 @@ class Client(BaseClient, TensorCalls):
         timeout: float | None = None,
     ) -> list[bool]:
         """Return whether each key exists. ``match_prefix`` explains ``prefetch`` and ``within``."""
-        hints = lookup_hints(prefetch, within)
+        keys, hints = key_list(keys), lookup_hints(prefetch, within)
         done = self._direct.read(EXISTS, keys, None, timeout, hints)
         if isinstance(done, list):
             return done
@@ -506,7 +530,7 @@ class Client(BaseClient, TensorCalls):
         With ``prefetch``, the keys count as used, and their nodes begin to load them from disk.
         With ``within``, a value that the disk would not deliver in that many seconds is a miss.
         """
-        hints = lookup_hints(prefetch, within)
+        keys, hints = key_list(keys), lookup_hints(prefetch, within)
         done = self._direct.read(MATCH, keys, None, timeout, hints)
         if isinstance(done, list):
             return matched(done)

@@ -10,7 +10,7 @@ import ctypes
 from collections.abc import Sequence
 from typing import Any
 
-from .work import MIB, Store, Work, check
+from .work import MIB, PIECE, Store, Work, check
 
 REMOVED_AT_ONCE = 1000
 
@@ -78,6 +78,24 @@ class Mooncake(Store):
         n = high - low
         got = self.s.batch_get_into(self.keys[low:high], self.targets[:n], self.sizes[:n])
         check(min(got) == self.w.size, "batch_get_into")
+
+    def load_pieces(self) -> None:
+        work = self.w
+        source, self.layers = self.source(work.n * work.size)
+        work.scatter_values(self.layers)
+        target = _address(work.out)
+        self.pieces_from = [[source + at for at in offsets] for offsets in work.by_layer(work.n)]
+        self.pieces_to = [[target + at for at in offsets] for offsets in work.by_layer(work.batch)]
+        self.lengths = [[PIECE] * len(addresses) for addresses in self.pieces_to]
+
+    def put_pieces(self, low: int, high: int) -> None:
+        keys, addresses = self.keys[low:high], self.pieces_from[low:high]
+        codes = self.s.batch_put_from_multi_buffers(keys, addresses, self.lengths)
+        check(not any(codes), "batch_put_from_multi_buffers")
+
+    def get_pieces(self, low: int, high: int) -> None:
+        got = self.s.batch_get_into_multi_buffers(self.keys[low:high], self.pieces_to, self.lengths)
+        check(min(got) == self.w.size, "batch_get_into_multi_buffers")
 
     def views(self, low: int, high: int) -> Sequence[Any]:
         return [memoryview(b) for b in self.s.batch_get_buffer(self.keys[low:high])]

@@ -9,7 +9,7 @@ from typing import Any
 
 from p2pkv import AsyncClient, Client, ClientConfig, EtcdConfig
 
-from .work import Store, Work, check
+from .work import PIECE, Store, Work, check
 
 
 class P2PKV(Store):
@@ -46,6 +46,23 @@ class P2PKV(Store):
     def batch_get_into(self, low: int, high: int) -> None:
         sizes = self.kv.batch_get_into(self.keys[low:high], self.w.buffers[: high - low])
         check(None not in sizes, "batch_get_into")
+
+    def load_pieces(self) -> None:
+        work = self.w
+        pool = bytearray(work.n * work.size)
+        work.scatter_values(pool)
+        self.sources = self._places(pool, work.n)
+        self.targets = self._places(work.out, work.batch)
+
+    def _places(self, pool: Any, count: int) -> list[list[tuple[int, int]]]:
+        address = self.kv.register_buffer(pool)
+        return [[(address + at, PIECE) for at in offsets] for offsets in self.w.by_layer(count)]
+
+    def put_pieces(self, low: int, high: int) -> None:
+        self.kv.batch_put_from(self.keys[low:high], self.sources[low:high])
+
+    def get_pieces(self, low: int, high: int) -> None:
+        check(None not in self.kv.batch_get_into(self.keys[low:high], self.targets), "get_pieces")
 
     def exists(self, keys: list[str]) -> Sequence[bool]:
         return self.kv.batch_exists(keys)

@@ -70,6 +70,8 @@ SEQUENCES = tuple(
     Place(size, keys, ("kv_read", "kv_mixed"))
     for size, keys in ((16 * KIB, 512), (256 * KIB, 128), (1 * MIB, 64), (8 * MIB, 32))
 )
+PIECES = Place(256 * KIB, 64, ("batch_put", "put_pieces", "batch_get_into", "get_pieces"))
+"""Each value is one buffer, or 64 pieces of 4 KiB that are given by their addresses."""
 SPINNING = Place(1 * MIB, 64, ("batch_get", "batch_get_into"))
 CROWD = Place(4 * KIB, 32, ("get", "batch_get", "overwrite"))
 CROWD_SET_BYTES = 32 * MIB
@@ -121,6 +123,8 @@ class Turns:
         worker = self._workers[name]
         size = {"size": place.size, "batch": place.keys, "set_bytes": self._scale.set_bytes}
         self._calls[name] = worker.ask("load", **size)["calls"]
+        if "put_pieces" in place.workloads and "put_pieces" in self._calls[name]:
+            worker.ask("load_pieces")
         if not self._specs[name].limit:
             worker.ask("fill")  # its server's memory is touched once, whatever is measured
 
@@ -224,6 +228,17 @@ def sequences(specs: Sequence[Spec], scale: Scale, say: Say) -> list[Row]:
     places = scaled(SEQUENCES, scale)
     with turns(stores, out_bytes(places), scale, say) as taking:
         return [row for place in places for row in taking.place(place)]
+
+
+def pieces(specs: Sequence[Spec], scale: Scale, say: Say) -> list[Row]:
+    """Measures values in many pieces beside flat ones. The workloads take turns, too."""
+    stores = [s for s in specs if s.name.startswith(("p2pkv", "mooncake"))]
+    (place,) = scaled([PIECES], scale)
+    taken: dict[tuple[str, str], list[Row]] = {}
+    with turns(stores, out_bytes([place]), scale._replace(rounds=1), say) as taking:
+        for row in taking.place(place._replace(workloads=place.workloads * scale.rounds)):
+            taken.setdefault((row["workload"], row["store"]), []).append(row)
+    return [best_of(rows) for rows in taken.values()]
 
 
 def spinning(specs: Sequence[Spec], scale: Scale, say: Say) -> list[Row]:

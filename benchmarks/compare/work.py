@@ -11,6 +11,8 @@ KIB, MIB = 1 << 10, 1 << 20
 KEYS_MAX = 4096
 RUN = 64
 """Consecutive blocks under one tag, as ``p2pkv.adapters.keys`` does it."""
+PIECE = 4 * KIB
+"""The bytes of one layer of a KV block, in the workloads ``put_pieces`` and ``get_pieces``."""
 
 
 class Work:
@@ -35,6 +37,26 @@ class Work:
         """The keys of the ``i``-th batch call."""
         low = i * self.batch % self.n
         return slice(low, low + self.batch)
+
+    def by_layer(self, count: int) -> list[range]:
+        """Returns the offsets of each value's pieces in a pool of ``count`` values.
+
+        The pool is laid out as engines keep KV blocks: it has the first piece of every value, then
+        the second piece of every value, and so on.
+        """
+        return [range(i * PIECE, count * self.size, count * PIECE) for i in range(count)]
+
+    def scatter_values(self, pool: Any) -> None:
+        """Copies all values into a pool that is laid out by layer."""
+        view = memoryview(pool)
+        for value, offsets in zip(self.values, self.by_layer(self.n), strict=True):
+            for layer, at in enumerate(offsets):
+                view[at : at + PIECE] = value[layer * PIECE : (layer + 1) * PIECE]
+
+    def gathered(self) -> list[bytes]:
+        """Returns the values that ``get_pieces`` has left in ``out``."""
+        values = self.by_layer(self.batch)
+        return [b"".join([self.out[at : at + PIECE] for at in offsets]) for offsets in values]
 
     def probes(self, count: int) -> tuple[list[str], list[bool]]:
         """Keys to ask for, every second one absent, and whether each is there."""
@@ -85,6 +107,18 @@ class Store:
         raise NotImplementedError
 
     def batch_get_into(self, low: int, high: int) -> None:
+        raise NotImplementedError
+
+    def load_pieces(self) -> None:
+        """Lays the values out by layer for the next two calls. This is not timed."""
+        raise NotImplementedError
+
+    def put_pieces(self, low: int, high: int) -> None:
+        """Puts values whose pieces are given by their addresses in a registered pool."""
+        raise NotImplementedError
+
+    def get_pieces(self, low: int, high: int) -> None:
+        """Gets values into ``Work.out``, laid out by layer, by the addresses of their pieces."""
         raise NotImplementedError
 
     def views(self, low: int, high: int) -> Sequence[Any]:

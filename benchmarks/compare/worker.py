@@ -24,6 +24,8 @@ from typing import Any
 from .work import Store, Work, check, has
 
 WRITES = ("put", "batch_put")
+IN_PIECES = ("put_pieces", "get_pieces")
+ALL_WRITES = (*WRITES, "put_pieces")
 NEEDS = {"kv_read": "batch_get", "kv_mixed": "batch_get"}
 """Workloads that are no calls of a store, and the call without which they cannot be done."""
 CALLS_MIN = 5
@@ -50,6 +52,10 @@ class Worker:
         calls = [name for name in vars(Store) if not name.startswith("_") and has(self.store, name)]
         return {"calls": calls + [name for name, call in NEEDS.items() if call in calls]}
 
+    def load_pieces(self) -> dict[str, Any]:
+        self.store.load_pieces()
+        return {}
+
     def fill(self) -> dict[str, Any]:
         """Put all keys."""
         for low in range(0, self.w.n, self.w.batch):
@@ -67,7 +73,7 @@ class Worker:
         base, _, count = workload.partition(":")
         call = self._call(base, int(count or 0))
         with spinning() if spin else contextlib.nullcontext():
-            if base in WRITES:
+            if base in ALL_WRITES:
                 times = self._measure_writes(call, seconds, base)
             else:
                 for i in range(WARM_UPS):
@@ -78,7 +84,7 @@ class Worker:
 
     def _measure_writes(self, call: Call, seconds: float, base: str) -> list[int]:
         """Rounds over all keys; they are deleted before each."""
-        calls = self.w.n // (self.w.batch if base == "batch_put" else 1)
+        calls = self.w.n // (1 if base == "put" else self.w.batch)
         times: list[int] = []
         while sum(times) < seconds * 1e9 or len(times) < CALLS_MIN:
             self.store.clear()
@@ -108,6 +114,8 @@ class Worker:
         wanted = w.values[span]
         if base in WRITES:
             store.overwrite(span.start, span.stop)
+        if base in IN_PIECES:
+            return self._verify_pieces(base, span)
         if base in ("batch_get_into", "kv_read", "kv_mixed") and has(store, "batch_get_into"):
             w.out[:] = bytes(len(w.out))
             store.batch_get_into(span.start, span.stop)
@@ -123,6 +131,21 @@ class Worker:
         for value, right in zip(got, wanted, strict=True):
             check(bytes(value) == right, base)
         return {"values": len(wanted)}
+
+    def _verify_pieces(self, base: str, span: slice) -> dict[str, Any]:
+        w, store = self.w, self.store
+        w.out[:] = bytes(len(w.out))
+        if base == "put_pieces":
+            store.clear()
+            for low in range(0, w.n, w.batch):
+                store.put_pieces(low, low + w.batch)
+            store.batch_get_into(span.start, span.stop)
+            got = list(map(bytes, w.buffers))
+        else:
+            store.get_pieces(span.start, span.stop)
+            got = w.gathered()
+        check(got == w.values[span], base)
+        return {"values": len(got)}
 
     def _verify_get_into(self, span: slice) -> dict[str, Any]:
         for i in range(span.start, span.stop):
@@ -142,7 +165,7 @@ class Worker:
         if base in ("put", "get", "get_into"):
             one = getattr(store, base)
             return lambda i: one(i % w.n)
-        if base in ("batch_put", "batch_get", "batch_get_into", "views", "overwrite"):
+        if base in ("batch_put", "batch_get", "batch_get_into", "views", "overwrite", *IN_PIECES):
             many = getattr(store, base)
             spans = [w.at(i) for i in range(w.n // w.batch)]
             return lambda i: many(spans[i % len(spans)].start, spans[i % len(spans)].stop)

@@ -358,11 +358,9 @@ static void all_values(struct copying *copying, const uint64_t *sizes, size_t n,
         sums[i] = one_value(copying, sizes[i]);
 }
 
-uint64_t p2pkv_copy_summed(void *target, struct iovec source, int streaming) {
-    struct iovec into = {target, source.iov_len};
-    const struct p2pkv_pieces from = {1, source.iov_len, NULL, &source};
-    const struct p2pkv_pieces to = {1, source.iov_len, NULL, &into};
-    return one_value(&(struct copying){&from, &to, .take = find_taker(0), streaming}, from.bytes);
+uint64_t p2pkv_copy_summed(const struct p2pkv_pieces *to, const struct p2pkv_pieces *from,
+                           uint64_t size, int streaming) {
+    return one_value(&(struct copying){from, to, .take = find_taker(0), streaming}, size);
 }
 
 int p2pkv_checksums(uintptr_t values, const uint64_t *sizes, size_t n, uint64_t *sums,

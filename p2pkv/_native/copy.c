@@ -44,7 +44,7 @@ static inline void stream_line(char *target, const char *source) {
  * the memory traffic once the target is not in a cache. Memory of several pages is asked for at a
  * time: what the processor fetches ahead by itself ends with the page (a third more between
  * arenas). */
-static void copy_streaming(char *target, const char *source, size_t n) {
+static void copy_streaming(char *target, const char *source, size_t n, const char *next) {
     size_t head = -(uintptr_t)target & (LINE - 1);
     memcpy(target, source, head);
     target += head, source += head, n -= head;
@@ -54,8 +54,11 @@ static void copy_streaming(char *target, const char *source, size_t n) {
                 stream_line(target + page + at, source + page + at);
         target += ABREAST * PAGE, source += ABREAST * PAGE;
     }
-    for (; n >= LINE; n -= LINE, target += LINE, source += LINE)
+    for (size_t at = 0; n >= LINE; n -= LINE, target += LINE, source += LINE, at += LINE) {
+        if (next != NULL) /* The processor cannot guess where the next piece of a gather lies. */
+            __builtin_prefetch((const void *)((uintptr_t)next + at));
         stream_line(target, source);
+    }
     memcpy(target, source, n);
 }
 
@@ -64,7 +67,7 @@ void p2pkv_copy_fence(void) {
     _mm_sfence();
 }
 #else
-static void copy_streaming(char *target, const char *source, size_t n) {
+static void copy_streaming(char *target, const char *source, size_t n, const char *next) {
     memcpy(target, source, n);
 }
 
@@ -80,20 +83,26 @@ void p2pkv_touch(const char *target, size_t n) {
         (void)*(const volatile char *)(target + at);
 }
 
-void p2pkv_copy_run(char *target, const char *source, size_t n, int streaming) {
+/* `next` is the source of the copy that follows, or NULL. */
+static void copy_run(char *target, const char *source, size_t n, int streaming, const char *next) {
     if (streaming && n >= STREAMING_PIECE_MIN)
-        copy_streaming(target, source, n);
+        copy_streaming(target, source, n, next);
     else
         memcpy(target, source, n);
 }
 
-static void copy_share(const struct share *share) {
+void p2pkv_copy_run(char *target, const char *source, size_t n, int streaming) {
+    copy_run(target, source, n, streaming, NULL);
+}
+
+void p2pkv_copy_pieces(const struct p2pkv_pieces *targets, const struct p2pkv_pieces *sources,
+                       uint64_t start, uint64_t bytes, int streaming) {
     struct p2pkv_cursor to = {0, 0}, from = {0, 0};
-    p2pkv_advance(share->targets, &to, share->start);
-    p2pkv_advance(share->sources, &from, share->start);
-    for (uint64_t left = share->bytes; left > 0;) {
-        const struct iovec *target = &share->targets->iov[to.index];
-        const struct iovec *source = &share->sources->iov[from.index];
+    p2pkv_advance(targets, &to, start);
+    p2pkv_advance(sources, &from, start);
+    for (uint64_t left = bytes; left > 0;) {
+        const struct iovec *target = &targets->iov[to.index];
+        const struct iovec *source = &sources->iov[from.index];
         size_t n = target->iov_len - to.offset;
         if (n > source->iov_len - from.offset)
             n = source->iov_len - from.offset;
@@ -101,11 +110,17 @@ static void copy_share(const struct share *share) {
             n = (size_t)left;
         char *into = (char *)target->iov_base + to.offset;
         const char *out_of = (const char *)source->iov_base + from.offset;
-        p2pkv_copy_run(into, out_of, n, share->streaming);
-        p2pkv_advance(share->targets, &to, n);
-        p2pkv_advance(share->sources, &from, n);
+        p2pkv_advance(targets, &to, n);
+        p2pkv_advance(sources, &from, n);
+        const char *next =
+            n < left ? (char *)sources->iov[from.index].iov_base + from.offset : NULL;
+        copy_run(into, out_of, n, streaming, next);
         left -= n;
     }
+}
+
+static void copy_share(const struct share *share) {
+    p2pkv_copy_pieces(share->targets, share->sources, share->start, share->bytes, share->streaming);
     if (share->streaming)
         p2pkv_copy_fence();
 }

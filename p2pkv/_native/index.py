@@ -21,18 +21,7 @@ gains up to a tenth."""
 _MAP, _OPTIONS = Struct("@NNQq"), Struct("@II")
 _object = ctypes.py_object
 _exists = _native.function("p2pkv_py_exists", _object, _object)
-_get_into = _native.function(
-    "p2pkv_py_get_into",
-    _object,
-    _object,
-    _object,
-    ctypes.c_ulonglong,
-    ctypes.c_int,
-    ctypes.c_ulonglong,
-)
-_get = _native.function(
-    "p2pkv_py_get", _object, _object, ctypes.c_ulonglong, ctypes.c_int, ctypes.c_ulonglong
-)
+_get = builtin("p2pkv_py_get")
 _places = _native.function("p2pkv_py_places", _object, _object)
 
 acquire_fence = builtin("p2pkv_py_acquire_fence")
@@ -91,35 +80,26 @@ class Reader:
         result: list[tuple[int, int, int, int] | None] = _places(self._packed, keys)
         return result
 
-    def get_into(
-        self,
-        keys: list[Any],
-        targets: list[Any],
-        bytes_max: int = 1 << 62,
-        threads: int = 1,
-        streaming_min: int = STREAMING_MIN,
-    ) -> tuple[list[int | None], list[int]]:
-        """Copies values into writable buffers: the size of each, None if it is not there; and the
-        numbers of the keys whose owners are to be asked.
-
-        Copies up to ``bytes_max`` bytes together.
-        A target whose owner is to be asked may have been written to.
-        """
-        result: tuple[list[int | None], list[int]] = _get_into(
-            self._packed, keys, targets, bytes_max, threads, streaming_min
-        )
-        return result
-
     def get(
         self,
         keys: list[Any],
-        bytes_max: int,
+        bytes_max: int = 1 << 62,
+        targets: list[Any] | None = None,
+        ranges: list[Any] | None = None,
+        pools: Any = None,
         threads: int = 1,
         streaming_min: int = STREAMING_MIN,
-    ) -> tuple[list[bytes | None], list[int]]:
-        """Values of up to ``bytes_max`` bytes together, None for what is not there; and the
-        numbers of the keys whose owners are to be asked."""
-        result: tuple[list[bytes | None], list[int]] = _get(
-            self._packed, keys, bytes_max, threads, streaming_min
+    ) -> tuple[list[Any], list[int]]:
+        """Returns a result for each key, and the positions of the keys whose owners must be asked.
+
+        A result is the value as bytes or, with ``targets``, the number of bytes that were copied to
+        the key's target. It is None for a miss. At most ``bytes_max`` bytes are copied in all.
+
+        A target is a writable buffer, an (address, length) in ``pools``, or a list or tuple of
+        those. It may have been written to even if the owner must be asked. ``ranges`` has an
+        (offset, length) for each key.
+        """
+        result: tuple[list[Any], list[int]] = _get(
+            self._packed, keys, targets, ranges, pools, bytes_max, threads, streaming_min
         )
         return result

@@ -42,11 +42,41 @@ static inline void p2pkv_advance(const struct p2pkv_pieces *pieces, struct p2pkv
     }
 }
 
+/* Writes the pieces that hold the first `size` bytes of `from` to `to`, which may be `from` itself.
+ * Returns how many pieces that are. `from` must have that many bytes. */
+static inline size_t p2pkv_cut(struct iovec *to, const struct iovec *from, uint64_t size) {
+    size_t n = 0;
+    for (; size > 0; size -= to[n++].iov_len)
+        to[n] = (struct iovec){from[n].iov_base, from[n].iov_len < size ? from[n].iov_len : size};
+    return n;
+}
+
+/* The bytes of a value that a read asks for. */
+struct p2pkv_byte_range {
+    uint64_t start, length;
+};
+#define P2PKV_TO_THE_END UINT64_MAX
+
+/* Returns the bytes that the range has in a value of `size` bytes, or -1 if it is outside. */
+static inline int64_t p2pkv_range_bytes(struct p2pkv_byte_range range, uint64_t size) {
+    if (range.start > size)
+        return -1;
+    if (range.length == P2PKV_TO_THE_END)
+        return (int64_t)(size - range.start);
+    return range.length <= size - range.start ? (int64_t)range.length : -1;
+}
+
 /* Parts of p2pkv_copy. */
 int p2pkv_has_null(const struct p2pkv_pieces *pieces);
 void p2pkv_copy_run(char *target, const char *source, size_t n, int streaming);
-/* As `p2pkv_copy_run`, and returns the checksum. */
-uint64_t p2pkv_copy_summed(void *target, struct iovec source, int streaming);
+/* Returns the checksum of the first `size` bytes of `from`, and copies them to `to` unless that is
+ * NULL. `streaming` is as for `p2pkv_copy_run`. */
+uint64_t p2pkv_copy_summed(const struct p2pkv_pieces *to, const struct p2pkv_pieces *from,
+                           uint64_t size, int streaming);
+/* Copies `bytes` from position `start` of one run to the same position of the other. After a
+ * streaming copy, `p2pkv_copy_fence` has to be called. */
+void p2pkv_copy_pieces(const struct p2pkv_pieces *targets, const struct p2pkv_pieces *sources,
+                       uint64_t start, uint64_t bytes, int streaming);
 void p2pkv_copy_fence(void);
 
 /* To be called before shared memory is written to that may be touched for the first time. */

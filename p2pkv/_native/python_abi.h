@@ -52,12 +52,14 @@ enum { Py_TPFLAGS_BYTES_SUBCLASS = 1 << 27, Py_TPFLAGS_UNICODE_SUBCLASS = 1 << 2
 
 extern PyObject _Py_NoneStruct;
 extern struct _longobject _Py_TrueStruct;
+extern PyTypeObject PyList_Type, PyLong_Type, PyTuple_Type;
 extern PyObject *PyExc_IndexError, *PyExc_OSError, *PyExc_OverflowError;
 extern PyObject *PyExc_TypeError, *PyExc_ValueError;
 
 void _Py_Dealloc(PyObject *);
 void *PyMem_Malloc(size_t);
 void *PyMem_Calloc(size_t, size_t);
+void *PyMem_Realloc(void *, size_t);
 void PyMem_Free(void *);
 
 PyThreadState *PyEval_SaveThread(void);
@@ -78,6 +80,8 @@ int PyObject_GetBuffer(PyObject *, Py_buffer *, int);
 void PyBuffer_Release(Py_buffer *);
 PyObject *PyMemoryView_FromMemory(char *, Py_ssize_t, int);
 
+int PyIndex_Check(PyObject *);
+PyObject *PyNumber_Index(PyObject *);
 PyObject *PyBool_FromLong(long);
 long PyLong_AsLong(PyObject *);
 long long PyLong_AsLongLong(PyObject *);
@@ -97,6 +101,8 @@ PyObject *PyBytes_FromStringAndSize(const char *, Py_ssize_t);
 Py_ssize_t PyBytes_Size(PyObject *);
 const char *PyUnicode_AsUTF8AndSize(PyObject *, Py_ssize_t *);
 
+int PySequence_Check(PyObject *);
+PyObject *PySequence_GetSlice(PyObject *, Py_ssize_t, Py_ssize_t);
 PyObject *PySequence_GetItem(PyObject *, Py_ssize_t);
 Py_ssize_t PySequence_Size(PyObject *);
 int PyList_Append(PyObject *, PyObject *);
@@ -104,6 +110,8 @@ PyObject *PyList_GetItem(PyObject *, Py_ssize_t);
 PyObject *PyList_New(Py_ssize_t);
 int PyList_SetItem(PyObject *, Py_ssize_t, PyObject *);
 Py_ssize_t PyList_Size(PyObject *);
+PyObject *PyTuple_GetItem(PyObject *, Py_ssize_t);
+Py_ssize_t PyTuple_Size(PyObject *);
 
 /* -- what Python.h has as macros */
 

@@ -1,22 +1,23 @@
 /*
- * Reading by the indexes of all nodes of the host: whole batches of keys in one call. As in
- * python_pieces.c these functions want the GIL; large copies are made without it.
+ * Reads whole batches of keys from the indexes of all nodes on this host. These functions are
+ * called with the GIL, and release it for large copies.
  */
 #include "python_abi.h"
 
-#include "buffer.h"
 #include "gil.h"
 #include "index.h"
+#include "python_arguments.h"
 
 enum { CHUNK = 16, OFF_GIL_MIN = 256 << 10 };
 
+/* The index and the arena of one node. */
 struct map {
     struct p2pkv_index *index;
     char *arena;
     uint64_t arena_bytes;
-    int64_t ahead_ns;  /* how far its node's clock is ahead of ours */
-    uint32_t hot;      /* whether its hot copies are read */
-    uint32_t verifies; /* whether values are compared with their checksums */
+    int64_t ahead_ns;  /* The node's clock is this far ahead of ours. */
+    uint32_t hot;      /* The node's hot copies may be read. */
+    uint32_t verifies; /* Values are compared with their checksums. */
 };
 
 struct maps {
@@ -24,11 +25,13 @@ struct maps {
     const struct map *map;
 };
 
+/* The result of looking up one key. */
 struct found {
     struct p2pkv_lookup_result lookup;
-    const struct map *map; /* whose word it is; NULL: the owner is to be asked */
-    bool there;            /* false: the map's node serves the bucket, and has no such key */
+    const struct map *map; /* This map answered. If it is NULL, the owner has to be asked. */
+    bool there;            /* If false, the map's node serves the bucket and has no such key. */
     uint64_t now;
+    uint64_t start, size; /* These bytes of the value are read. */
 };
 
 static int maps_of(PyObject *packed, struct maps *maps) {
@@ -40,7 +43,7 @@ static int maps_of(PyObject *packed, struct maps *maps) {
     return 0;
 }
 
-/* False for what is no key: whoever checks keys says what is wrong with it. */
+/* Returns false if the object is no valid key. Python then says what is wrong with it. */
 static bool key_of(PyObject *object, const struct p2pkv_index *index, struct p2pkv_key *key) {
     char *bytes = NULL;
     Py_ssize_t length = 0;
@@ -64,7 +67,8 @@ static uint64_t by_our_clock(const struct map *map, uint64_t time) {
     return ours;
 }
 
-/* The living node whose gate is open longest: another may have served the bucket before. */
+/* Returns the map of the living node with the latest serving deadline for the bucket. Other nodes
+ * may have served the bucket before. */
 static const struct map *map_for(const struct maps *maps, uint32_t bucket) {
     const struct map *best = maps->map;
     uint64_t longest = 0;
@@ -83,7 +87,7 @@ static const struct p2pkv_chain *chain_of(const struct found *found, const struc
     return p2pkv_chain_of(found->map->index, p2pkv_chain_hash(key));
 }
 
-/* For a key whose bucket no node of this host serves. */
+/* Looks for a hot copy of a key whose bucket no node of this host serves. */
 static void find_hot(const struct maps *maps, struct p2pkv_key key, struct found *found) {
     for (const struct map *map = maps->map; map < maps->map + maps->count; map++) {
         struct p2pkv_lookup_result lookup;
@@ -95,7 +99,7 @@ static void find_hot(const struct maps *maps, struct p2pkv_key key, struct found
     }
 }
 
-/* What stands where, for `n` keys from `first` on. In passes, so that cache misses overlap. */
+/* Looks up `n` keys from `first` on. It works in passes, so that cache misses overlap. */
 static void find_chunk(const struct maps *maps, PyObject *keys, Py_ssize_t first, Py_ssize_t n,
                        struct found *found) {
     struct p2pkv_key chunk[CHUNK];
@@ -116,6 +120,8 @@ static void find_chunk(const struct maps *maps, PyObject *keys, Py_ssize_t first
         if (found[i].map && !found[i].lookup.until)
             find_hot(maps, chunk[i], &found[i]);
         found[i].there = found[i].map && found[i].lookup.entry;
+        found[i].start = 0;
+        found[i].size = found[i].there ? found[i].lookup.size : 0;
     }
 }
 
@@ -123,7 +129,7 @@ static bool is_within(const struct p2pkv_lookup_result *lookup, uint64_t bytes) 
     return lookup->offset >= P2PKV_VALUE_HEADER && lookup->offset + lookup->size <= bytes;
 }
 
-/* Drops what does not count by clocks that are read now. */
+/* Reads the clocks, and drops the results that have expired or lie outside their arena. */
 static void keep_fresh(const struct maps *maps, struct found *found, Py_ssize_t n) {
     for (const struct map *map = maps->map; map < maps->map + maps->count; map++) {
         uint64_t now = 0;
@@ -143,7 +149,8 @@ static void count(_Atomic uint64_t *counted, uint64_t n) {
         atomic_fetch_add_explicit(counted, n, memory_order_relaxed);
 }
 
-/* What was answered, by whose word: values, or whether keys are there. */
+/* Adds the answers to the counters of the nodes that gave them: as gets if `values` is true, and
+ * otherwise as checks for presence. */
 static void count_answers(const struct maps *maps, const struct found *found, Py_ssize_t n,
                           int values) {
     for (size_t m = 0; m < maps->count; m++) {
@@ -151,7 +158,7 @@ static void count_answers(const struct maps *maps, const struct found *found, Py
         uint64_t of[2] = {0, 0}, bytes = 0;
         for (Py_ssize_t i = 0; i < n; i++)
             if (found[i].map == &maps->map[m])
-                of[found[i].there]++, bytes += found[i].lookup.size;
+                of[found[i].there]++, bytes += found[i].size;
         count(&counts->calls, values && of[0] + of[1]);
         count(&counts->bytes, values ? bytes : 0);
         count(values ? &counts->misses : &counts->absent, of[0]);
@@ -159,9 +166,9 @@ static void count_answers(const struct maps *maps, const struct found *found, Py
     }
 }
 
-enum { ABSENT, THERE, ASK }; /* as in routing.py */
+enum { ABSENT, THERE, ASK }; /* These are the numbers of operations/routing.py. */
 
-/* A byte for each key of a list. */
+/* Returns bytes with ABSENT, THERE or ASK for each key of a list. */
 P2PKV_EXPORT PyObject *p2pkv_py_exists(PyObject *packed, PyObject *keys) {
     struct maps maps;
     struct found found[CHUNK];
@@ -183,73 +190,146 @@ P2PKV_EXPORT PyObject *p2pkv_py_exists(PyObject *packed, PyObject *keys) {
     return result;
 }
 
-/* A batch of values on their way from arenas to memory of the caller. */
+/* The positions of the arguments of `p2pkv_py_get`. */
+enum { MAPS, KEYS, TARGETS, RANGES, POOLS, BYTES_MAX, THREADS, STREAMING_MIN, ARGUMENTS };
+
+/* A batch of values on their way from arenas to the caller's memory. */
 struct reading {
     struct maps maps;
     Py_ssize_t n;
     struct found *found;
-    struct iovec *to, *from;
-    uint64_t *sums; /* of what was copied; NULL: nothing is compared */
-    uint64_t bytes;
+    struct p2pkv_memory to; /* Its pieces have exactly the bytes of the values that are copied. */
+    /* The next three arrays have an element for each of the `count` values that are copied. */
+    struct iovec *from;
+    size_t *first_piece; /* These are positions in `to`. One more element marks the end. */
+    uint64_t *sums;      /* This is NULL if no checksums are compared. */
     size_t count;
+    uint64_t bytes, bytes_max, streaming_min;
     int threads;
-    uint64_t streaming_min;
 };
 
-static void reading_free(struct reading *r) {
-    PyMem_Free(r->found);
-    PyMem_Free(r->to);
+/* Narrows each result to its range. The owner is asked for a range that is wrong or too long. */
+static void apply_ranges(struct reading *r, PyObject *ranges) {
+    for (struct found *found = r->found; found < r->found + r->n; found++) {
+        struct p2pkv_byte_range range;
+        if (found->map == NULL || !p2pkv_take_range(ranges, (size_t)(found - r->found), &range)) {
+            found->map = NULL;
+        } else if (found->there) {
+            int64_t size = p2pkv_range_bytes(range, found->size);
+            if (size < 0)
+                found->map = NULL;
+            found->start = range.start, found->size = (uint64_t)size;
+        }
+    }
 }
 
-static int reading_begin(struct reading *r, PyObject *packed, PyObject *keys) {
-    *r = (struct reading){.n = PyList_Size(keys)};
-    if (r->n < 0 || maps_of(packed, &r->maps))
+/* Looks up all keys. Returns -1 with an exception set if that fails. */
+static int reading_begin(struct reading *r, PyObject *const *args) {
+    *r = (struct reading){
+        .n = PyList_Size(args[KEYS]),
+        .to = {.writable = 1, .takes_parts = 1},
+        .bytes_max = PyLong_AsUnsignedLongLong(args[BYTES_MAX]),
+        .streaming_min = PyLong_AsUnsignedLongLong(args[STREAMING_MIN]),
+        .threads = (int)PyLong_AsLong(args[THREADS]),
+    };
+    if (PyErr_Occurred() || maps_of(args[MAPS], &r->maps) ||
+        p2pkv_memory_use_pools(&r->to, args[POOLS]))
         return -1;
-    size_t n = (size_t)r->n;
-    r->found = PyMem_Calloc(n + 1, sizeof(*r->found));
-    r->to = PyMem_Calloc(n + 1, 2 * sizeof(*r->to) + sizeof(*r->sums));
-    if (r->found == NULL || r->to == NULL) {
-        reading_free(r);
+    if (args[TARGETS] != Py_None && PyList_Size(args[TARGETS]) != r->n) {
+        if (!PyErr_Occurred())
+            PyErr_SetString(PyExc_ValueError, "targets: not as many as keys");
+        return -1;
+    }
+    size_t n = (size_t)r->n + 1;
+    r->found = PyMem_Calloc(
+        n, sizeof *r->found + sizeof *r->from + sizeof *r->first_piece + sizeof *r->sums);
+    if (r->found == NULL) {
         PyErr_NoMemory();
         return -1;
     }
-    r->from = r->to + n;
-    r->sums = r->maps.count && r->maps.map->verifies ? (void *)(r->from + n) : NULL;
+    r->from = (void *)(r->found + n);
+    r->first_piece = (void *)(r->from + n);
     for (Py_ssize_t first = 0; first < r->n; first += CHUNK)
-        find_chunk(&r->maps, keys, first, r->n - first < CHUNK ? r->n - first : CHUNK,
+        find_chunk(&r->maps, args[KEYS], first, r->n - first < CHUNK ? r->n - first : CHUNK,
                    r->found + first);
     keep_fresh(&r->maps, r->found, r->n);
+    if (args[RANGES] != Py_None) /* A checksum is that of a whole value, so ranges have none. */
+        apply_ranges(r, args[RANGES]);
+    else if (r->maps.count && r->maps.map->verifies)
+        r->sums = (void *)(r->first_piece + n);
     return 0;
 }
 
-static void reading_add(struct reading *r, const struct found *found, void *target) {
-    size_t size = (size_t)found->lookup.size;
-    r->to[r->count] = (struct iovec){target, size};
-    r->from[r->count] = (struct iovec){found->map->arena + found->lookup.offset, size};
-    r->bytes += size;
-    r->count++;
+/* Notes that the value is to be copied to the pieces that were appended last. */
+static void reading_add(struct reading *r, const struct found *found) {
+    char *value = found->map->arena + found->lookup.offset;
+    r->from[r->count++] = (struct iovec){value + found->start, (size_t)found->size};
+    r->first_piece[r->count] = r->to.count;
+    r->bytes += found->size;
 }
 
-/* How long a MiB took, of the last copy that was large. */
+/* Returns a new reference to the key's result if its value goes to `target`: the size, or None.
+ * A target that is wrong or too small is left to the owner, even if the key is not there. */
+static PyObject *read_into(struct reading *r, struct found *found, PyObject *target) {
+    size_t first = r->to.count;
+    if (p2pkv_memory_take(&r->to, target) < (int64_t)found->size)
+        found->map = NULL;
+    r->to.count = first;
+    if (found->map == NULL || !found->there)
+        Py_RETURN_NONE;
+    if (found->size > 0)
+        r->to.count += p2pkv_cut(r->to.iov + first, r->to.iov + first, found->size);
+    reading_add(r, found);
+    return PyLong_FromUnsignedLongLong(found->size);
+}
+
+/* Returns a new reference to the bytes that the value will be copied to, or to None for a miss. */
+static PyObject *read_as_bytes(struct reading *r, const struct found *found) {
+    if (!found->there)
+        Py_RETURN_NONE;
+    PyObject *value = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)found->size);
+    if (value == NULL)
+        return NULL;
+    if (!p2pkv_memory_append(&r->to, (struct iovec){PyBytes_AsString(value), found->size})) {
+        Py_DECREF(value);
+        return PyErr_NoMemory();
+    }
+    reading_add(r, found);
+    return value;
+}
+
+/* The last large copy took this long for each MiB. */
 static _Atomic int64_t ns_per_mib = 100000;
 
-/* The values from `first` on. */
+/* A run of `count` values of a reading, from the one at `first` on. */
 struct part {
     const struct reading *r;
     size_t first, count;
 };
 
+/* Describes the targets and the sources of a part. Returns its bytes. */
+static uint64_t pieces_of(struct part part, struct p2pkv_pieces *to, struct p2pkv_pieces *from) {
+    const struct reading *r = part.r;
+    const size_t *first_piece = r->first_piece + part.first;
+    uint64_t bytes = 0;
+    for (size_t i = 0; i < part.count; i++)
+        bytes += r->from[part.first + i].iov_len;
+    *from = (struct p2pkv_pieces){part.count, bytes, NULL, r->from + part.first};
+    *to = (struct p2pkv_pieces){first_piece[part.count] - first_piece[0], bytes};
+    to->iov = to->count ? r->to.iov + first_piece[0] : NULL;
+    return bytes;
+}
+
 static void copy_part(void *argument) {
     const struct part *part = argument;
     const struct reading *r = part->r;
-    uint64_t bytes = 0;
-    for (size_t i = 0; i < part->count; i++)
-        bytes += r->to[part->first + i].iov_len;
-    const struct p2pkv_pieces to = {part->count, bytes, NULL, r->to + part->first};
-    const struct p2pkv_pieces from = {part->count, bytes, NULL, r->from + part->first};
+    struct p2pkv_pieces to, from;
     int64_t start = p2pkv_now_ns();
-    for (size_t i = part->first; r->sums && i < part->first + part->count; i++)
-        r->sums[i] = p2pkv_copy_summed(r->to[i].iov_base, r->from[i], 0);
+    for (size_t i = part->first; r->sums && i < part->first + part->count; i++) {
+        uint64_t size = pieces_of((struct part){r, i, 1}, &to, &from);
+        r->sums[i] = p2pkv_copy_summed(&to, &from, size, 0);
+    }
+    uint64_t bytes = pieces_of(*part, &to, &from);
     if (!r->sums)
         p2pkv_copy((uintptr_t)&to, (uintptr_t)&from, r->threads, r->streaming_min);
     atomic_store(&ns_per_mib, p2pkv_ns_per_mib(atomic_load(&ns_per_mib), bytes, start));
@@ -262,7 +342,7 @@ static void reading_copy(struct reading *r) {
         return;
     }
     PyThreadState *state = PyEval_SaveThread();
-    head.count = p2pkv_end_of(r->to, r->count, atomic_load(&ns_per_mib));
+    head.count = p2pkv_end_of(r->from, r->count, atomic_load(&ns_per_mib));
     struct part end = {r, head.count, r->count - head.count};
     copy_part(&head);
     if (end.count > 0)
@@ -277,8 +357,7 @@ static bool is_corrupt(const struct found *found, uint64_t sum) {
     return checksum && checksum != sum;
 }
 
-/* Copies, then leaves to their owners what changed meanwhile or is corrupt. Without the GIL where
- * that pays. */
+/* Copies the values. Those that changed meanwhile or are corrupt are left to their owners. */
 static void reading_run(struct reading *r) {
     reading_copy(r);
     size_t copied = 0;
@@ -297,120 +376,58 @@ static void reading_run(struct reading *r) {
     count_answers(&r->maps, r->found, r->n, 1);
 }
 
-/* (`results`, the numbers of the keys whose owner is to be asked), or NULL. Takes `results`. */
-static PyObject *with_asks(const struct reading *r, PyObject *results) {
-    PyObject *asks = results ? PyList_New(0) : NULL, *both = NULL;
-    int failed = asks == NULL;
-    for (Py_ssize_t i = 0; i < r->n && !failed; i++) {
+/* Returns the list of results, whose values are not copied yet, or NULL with an exception set. */
+static PyObject *plan_results(struct reading *r, PyObject *targets) {
+    PyObject *results = PyList_New(r->n);
+    for (Py_ssize_t i = 0; i < r->n && results != NULL; i++) {
+        struct found *found = &r->found[i];
+        if (found->size > r->bytes_max - r->bytes)
+            found->map = NULL;
+        PyObject *result = found->map == NULL  ? Py_NewRef(Py_None)
+                           : targets == Py_None ? read_as_bytes(r, found)
+                                                : read_into(r, found, PyList_GetItem(targets, i));
+        if (result == NULL || PyList_SetItem(results, i, result))
+            Py_CLEAR(results);
+    }
+    return results;
+}
+
+/* Returns the positions of the keys whose owners have to be asked, and sets their results to None.
+ * Returns NULL with an exception set if that fails. */
+static PyObject *keys_left(const struct reading *r, PyObject *results) {
+    PyObject *left = PyList_New(0);
+    for (Py_ssize_t i = 0; i < r->n && left != NULL; i++) {
         if (r->found[i].map != NULL)
             continue;
-        PyObject *number = PyLong_FromSsize_t(i);
-        failed = number == NULL || PyList_Append(asks, number);
-        Py_XDECREF(number);
+        PyObject *position = PyLong_FromSsize_t(i);
+        if (position == NULL || PyList_Append(left, position) ||
+            PyList_SetItem(results, i, Py_NewRef(Py_None)))
+            Py_CLEAR(left);
+        Py_XDECREF(position);
     }
-    if (!failed)
-        both = Py_BuildValue("OO", results, asks);
-    Py_XDECREF(results);
-    Py_XDECREF(asks);
+    return left;
+}
+
+/* Returns (results, positions of the keys whose owners have to be asked). A result is the value as
+ * bytes or, if there are targets, the number of bytes that were copied. It is None for a miss. */
+P2PKV_EXPORT PyObject *p2pkv_py_get(PyObject *self, PyObject *const *args, Py_ssize_t count) {
+    struct reading r;
+    if (count != ARGUMENTS)
+        return PyErr_Format(PyExc_TypeError, "expected %d arguments, not %zd", ARGUMENTS, count);
+    if (reading_begin(&r, args))
+        return NULL;
+    PyObject *results = plan_results(&r, args[TARGETS]), *both = NULL;
+    if (results != NULL) {
+        reading_run(&r);
+        both = Py_BuildValue("NN", results, keys_left(&r, results));
+    }
+    p2pkv_memory_release(&r.to);
+    PyMem_Free(r.found);
     return both;
 }
 
-/* The size of each value that was copied to its target, None: it is not there; and whose owners are
- * to be asked, also for what is wrong with the target. */
-P2PKV_EXPORT PyObject *p2pkv_py_get_into(PyObject *packed, PyObject *keys, PyObject *targets,
-                                         unsigned long long bytes_max, int threads,
-                                         unsigned long long streaming_min) {
-    struct reading r;
-    if (reading_begin(&r, packed, keys))
-        return NULL;
-    PyObject *result = NULL;
-    Py_buffer *buffers = PyMem_Calloc((size_t)r.n + 1, sizeof(*buffers));
-    if (buffers == NULL || PyList_Size(targets) != r.n) {
-        if (!PyErr_Occurred())
-            PyErr_SetString(PyExc_ValueError, "targets: not as many as keys");
-        goto end;
-    }
-    for (Py_ssize_t i = 0; i < r.n; i++) {
-        struct found *found = &r.found[i];
-        if (found->map == NULL || (found->there && found->lookup.size > bytes_max - r.bytes)) {
-            found->map = NULL;
-            continue;
-        }
-        PyObject *target = PyList_GetItem(targets, i);
-        Py_XINCREF(target); /* its buffer may be made by code that changes the list */
-        if (target == NULL || p2pkv_take_target(target, &buffers[i])) {
-            PyErr_Clear();
-            found->map = NULL;
-        } else if (found->there && (uint64_t)buffers[i].len < found->lookup.size) {
-            found->map = NULL;
-        } else if (found->there) {
-            reading_add(&r, found, buffers[i].buf);
-        }
-        Py_XDECREF(target);
-    }
-    r.threads = threads;
-    r.streaming_min = streaming_min;
-    reading_run(&r);
-    result = PyList_New(r.n);
-    for (Py_ssize_t i = 0; i < r.n && result != NULL; i++) {
-        PyObject *size;
-        if (r.found[i].map != NULL && r.found[i].there) {
-            size = PyLong_FromUnsignedLongLong(r.found[i].lookup.size);
-        } else {
-            Py_INCREF(Py_None);
-            size = Py_None;
-        }
-        if (size == NULL || PyList_SetItem(result, i, size))
-            Py_CLEAR(result);
-    }
-    result = with_asks(&r, result);
-end:
-    for (Py_ssize_t i = 0; buffers != NULL && i < r.n; i++)
-        PyBuffer_Release(&buffers[i]); /* does nothing for one that was not taken */
-    PyMem_Free(buffers);
-    reading_free(&r);
-    return result;
-}
-
-/* The values as bytes, None: it is not there; and whose owners are to be asked. */
-P2PKV_EXPORT PyObject *p2pkv_py_get(PyObject *packed, PyObject *keys, unsigned long long bytes_max,
-                                    int threads, unsigned long long streaming_min) {
-    struct reading r;
-    if (reading_begin(&r, packed, keys))
-        return NULL;
-    PyObject *result = PyList_New(r.n);
-    for (Py_ssize_t i = 0; i < r.n && result != NULL; i++) {
-        struct found *found = &r.found[i];
-        PyObject *value = Py_None;
-        if (found->map != NULL && found->there && found->lookup.size <= bytes_max - r.bytes) {
-            value = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)found->lookup.size);
-            if (value != NULL)
-                reading_add(&r, found, PyBytes_AsString(value));
-        } else {
-            if (found->there)
-                found->map = NULL;
-            Py_INCREF(value);
-        }
-        if (value == NULL || PyList_SetItem(result, i, value))
-            Py_CLEAR(result);
-    }
-    r.threads = threads;
-    r.streaming_min = streaming_min;
-    if (result != NULL)
-        reading_run(&r);
-    for (Py_ssize_t i = 0; i < r.n && result != NULL; i++)
-        if (r.found[i].map == NULL) {
-            Py_INCREF(Py_None);
-            if (PyList_SetItem(result, i, Py_None))
-                Py_CLEAR(result);
-        }
-    result = with_asks(&r, result);
-    reading_free(&r);
-    return result;
-}
-
-/* For each key (number of its map, offset, size, version) of its value, or None: ask the owner.
- * What is copied from there counts if the value's header is of this version still afterwards. */
+/* Returns (number of the map, offset, size, version) for each key's value, or None if its owner has
+ * to be asked. A copy from there is valid if the value's header still has this version after it. */
 P2PKV_EXPORT PyObject *p2pkv_py_places(PyObject *packed, PyObject *keys) {
     struct maps maps;
     struct found found[CHUNK];
@@ -453,7 +470,7 @@ P2PKV_EXPORT PyObject *p2pkv_py_acquire_fence(PyObject *self, PyObject *const *a
     Py_RETURN_NONE;
 }
 
-/* The bucket of each key of a list of bytes. */
+/* Returns the bucket of each key of a list of bytes. */
 P2PKV_EXPORT PyObject *p2pkv_py_buckets(PyObject *keys, unsigned long long count) {
     Py_ssize_t n = PyList_Size(keys);
     PyObject *result = n < 0 ? NULL : PyList_New(n);

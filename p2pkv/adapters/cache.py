@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from operator import index
 from types import TracebackType
 from typing import Any, Self
 
@@ -594,11 +595,22 @@ def size_of(value: Any) -> int:
     if is_place(value):
         return int(value[1])
     if isinstance(value, (list, tuple)):
-        return sum(map(size_of, value))
+        return _size_of_parts(value)
     try:
         return bytes_of(value, "value").nbytes
     except InvalidArgument:
         return 0  # the client's call says what is wrong with it
+
+
+def _size_of_parts(parts: Sequence[Any]) -> int:
+    """Returns the bytes of all parts. The usual kinds of parts cost no Python call each."""
+    kinds = set(map(type, parts))
+    if kinds == {memoryview}:
+        return sum([part.nbytes for part in parts])
+    if kinds == {tuple}:
+        with suppress(TypeError, ValueError):
+            return sum([index(length) for _, length in parts])
+    return sum(map(size_of, parts))
 
 
 def _name(key: Key) -> bytes:

@@ -152,11 +152,17 @@ class AsyncDriver:
         self._time_slice_ends_ns = 0
 
     def _call(
-        self, kind: int, keys: list[Any], buffers: list[Any] | None, options: bytes, wait_ns: int
+        self,
+        kind: int,
+        keys: list[Any],
+        buffers: list[Any] | None,
+        ranges: list[Any] | None,
+        options: bytes,
+        wait_ns: int,
     ) -> Outcome:
         try:
             outcome = self._channel.call_directly(
-                kind, keys, buffers, options, min(wait_ns, TIME_SLICE_NS)
+                kind, keys, buffers, ranges, options, min(wait_ns, TIME_SLICE_NS)
             )
         except BaseException:
             self._renew_channel()

@@ -127,7 +127,13 @@ class SocketDriver:
         self.direct = Direct(config, router, shared.published, shared.abandoned, self._call)
 
     def _call(
-        self, kind: int, keys: list[Any], buffers: list[Any] | None, options: bytes, wait_ns: int
+        self,
+        kind: int,
+        keys: list[Any],
+        buffers: list[Any] | None,
+        ranges: list[Any] | None,
+        options: bytes,
+        wait_ns: int,
     ) -> Outcome:
         channels = self._channels
         if channels.lost:  # with writes, maybe, that have to be cancelled first
@@ -137,7 +143,7 @@ class SocketDriver:
         except IndexError:
             return None
         try:
-            outcome = checkout.thing.call_directly(kind, keys, buffers, options, wait_ns)
+            outcome = checkout.thing.call_directly(kind, keys, buffers, ranges, options, wait_ns)
         except BaseException:
             channels.discard(checkout)
             raise

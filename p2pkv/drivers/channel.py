@@ -121,7 +121,13 @@ class Channel:
     # -- calls
 
     def call_directly(
-        self, kind: int, keys: list[Any], buffers: list[Any] | None, options: bytes, wait_ns: int
+        self,
+        kind: int,
+        keys: list[Any],
+        buffers: list[Any] | None,
+        ranges: list[Any] | None,
+        options: bytes,
+        wait_ns: int,
     ) -> Outcome:
         """Tries a native call (see ``direct``). After an exception the channel must be closed."""
         routes, hot = self._routes, self.router.hot
@@ -137,7 +143,10 @@ class Channel:
             self._follow_overdue()
             routes.compare_notes(self.router)
         number = self.session.used = self.session.used + 1
-        outcome = native_call(routes.address, kind, keys, buffers, options, number, wait_ns)
+        pools = self.router.memory.pools
+        outcome = native_call(
+            routes.address, kind, keys, buffers, ranges, pools, options, number, wait_ns
+        )
         if self._hedges and (type(outcome) is not list or not number % NOTES_EVERY):
             routes.compare_notes(self.router)
         return routes.adopt(number, *outcome) if type(outcome) is tuple else outcome

@@ -1,9 +1,12 @@
-"""The beginning of each put and get, which as a rule is all of it.
+"""Begins each put and get, and usually finishes it too.
 
-Reads look into the indexes of the nodes on this host first. Then one native call routes the keys,
-copies, sends and takes the answers (``_native/client/call.h``): Python would take longer than node
-and kernel together. Whatever needs a decision, and all that is wrong with arguments, is left to the
-call's operation, which goes on from where this has come (``Begun``).
+A read first looks into the indexes of the nodes on this host. Then one native call routes the keys,
+copies, sends and receives (``_native/client/call.h``), because Python would take longer than the
+node and the kernel together. Both take memory in every shape: buffers, registered addresses, and
+sequences of those (``_native/python_arguments.h``).
+
+Anything that needs a decision, and every wrong argument, is left to the call's operation. It
+continues from the point that a ``Begun`` describes.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.drivers.shared_index import ANY_BYTES, Published
 from p2pkv.drivers.transfers import OFF_LOOP_MIN
 from p2pkv.operations.abandoned_writes import Abandoned
-from p2pkv.operations.arguments import nanoseconds
+from p2pkv.operations.arguments import encode_keys, nanoseconds
 from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.routing import Router, RoutingTable, known_flags
 from p2pkv.protocol.checksums import READING
@@ -30,9 +33,11 @@ from p2pkv.protocol.requests import Begun, Peer
 from p2pkv.protocol.wire import Checksums, Exists, Get, Kind, PutOptions
 
 GET, PUT, EXISTS, MATCH = int(Kind.GET), int(Kind.PUT), int(Kind.EXISTS), int(Kind.MATCH)
+PUT_PARTS: Final = PUT | 1 << 8
+"""A put whose values may be sequences of parts. ``client/python_call.c`` knows this bit."""
 
 TIME_PARTS: Final = 4
-"""The native call has one part in so many of a call's time."""
+"""The native call may use the call's timeout divided by this number."""
 BLOCKING: Final = {
     "spin_ns": 100_000,
     "sleep_ns": 50 * MILLISECOND_NS,
@@ -40,19 +45,19 @@ BLOCKING: Final = {
     "sent_max": ANY_BYTES,
 }
 ON_A_LOOP: Final = {"spin_ns": 50_000, "copied_max": OFF_LOOP_MIN - 1, "sent_max": 2 << 20}
-"""It never sleeps there, and polls about as long as the way around the loop would take."""
+"""On an event loop the native call never sleeps. It polls for about one loop iteration."""
 
 Outcome = list[Any] | Begun | None
-"""The result for each key; or how far it has come; or nothing was done."""
-Ask = Callable[[int, list[Any], list[Any] | None, bytes, int], Outcome]
-"""``Channel.call_directly``, on a channel that is free."""
+"""A list has the result of each key, a ``Begun`` is a partial result, and None means not begun."""
+Ask = Callable[[int, list[Any], list[Any] | None, list[Any] | None, bytes, int], Outcome]
+"""Runs ``Channel.call_directly`` on a channel that is free."""
 
 native_call: Final = _native.builtin("p2pkv_client_call")
 _pack: Final = msgspec.msgpack.Encoder().encode
 
 
 class Direct:
-    """Those of one client. Keys and buffers are taken from lists only."""
+    """The direct calls of one client. Keys, buffers and ranges are given as lists."""
 
     def __init__(
         self,
@@ -62,6 +67,7 @@ class Direct:
         abandoned: Abandoned,
         ask: Ask,
     ) -> None:
+        self._limits = config.limits
         self._router = router
         self._published = published
         self._abandoned = abandoned
@@ -70,74 +76,93 @@ class Direct:
         self._reading = READING.get(config.checksums, Checksums.NONE)
         self._get = _pack(Get([], checksums=self._reading)) if self._reading else b""
 
-    def put(self, keys: Any, values: Any, options: PutOptions, timeout: float | None) -> Outcome:
-        """Not while a node has to be told something first, or the ring is in doubt."""
-        if self._abandoned or self._router.silent:
-            return None
-        if type(keys) is not list or type(values) is not list or len(keys) != len(values):
+    def put(
+        self,
+        kind: int,
+        keys: list[Any],
+        values: list[Any],
+        options: PutOptions,
+        timeout: float | None,
+    ) -> Outcome:
+        """Begins a PUT or PUT_PARTS, whose results are the copies of each value.
+
+        It does nothing while abandoned writes have to be cancelled first, or the ring is in doubt.
+        """
+        if self._abandoned or self._router.silent or len(keys) != len(values):
             return None
         if len(keys) > 1 and not options.write_once and not _are_distinct(keys):
             return None
         wait_ns = self._wait_ns if timeout is None else _wait_ns(timeout)
-        return self._ask(PUT, keys, values, _pack(options), wait_ns)
+        return self._ask(kind, keys, values, None, _pack(options), wait_ns)
 
     def read(
         self,
         kind: int,
-        keys: Any,
-        targets: Any,
+        keys: list[Any],
+        targets: list[Any] | None,
         timeout: float | None,
         hints: Get | Exists | None = None,
+        ranges: list[Any] | None = None,
     ) -> Outcome:
-        """Values, or with ``targets`` their sizes; of EXISTS and MATCH whether each is there."""
-        if type(keys) is not list:
-            return None
-        if targets is not None and (type(targets) is not list or len(targets) != len(keys)):
+        """Begins a GET, EXISTS or MATCH.
+
+        The results of a GET are the values or, with ``targets``, the bytes that were copied. Those
+        of EXISTS and MATCH say whether each key exists. A MATCH may leave keys behind a miss open.
+        """
+        if targets is not None and len(targets) != len(keys):
             return None
         wait_ns = self._wait_ns if timeout is None else _wait_ns(timeout)
         published = self._published
         reader, packed = published.reader, self._get if kind == GET else b""
+        if ranges is not None:
+            if len(ranges) != len(keys) or self._router.near is not None:
+                return None
+            packed = b""  # Ranges have no checksums.
         if hints is not None:
             if isinstance(hints, Get):
                 hints = msgspec.structs.replace(hints, checksums=self._reading)
                 wait_ns = min(wait_ns, hints.within_ms * MILLISECOND_NS)
-            elif hints.touch:  # a look into the index marks nothing
+            elif hints.touch:  # A lookup in the index would not count as a use.
                 reader = None
             packed = _pack(hints)
         if reader is None:
-            return self._ask(kind, keys, targets, packed, wait_ns)
+            return self._ask(kind, keys, targets, ranges, packed, wait_ns)
         results: list[Any]
-        if kind != GET:
-            results, left = known_flags(reader.exists(keys))
-        elif targets is None:
-            results, left = reader.get(keys, published.bytes_max)
+        if kind == GET:
+            pools = self._router.memory.pools
+            results, left = reader.get(keys, published.bytes_max, targets, ranges, pools)
         else:
-            results, left = reader.get_into(keys, targets, published.bytes_max)
+            results, left = known_flags(reader.exists(keys))
         if not left:
             return results
         if len(left) == len(keys):
-            return self._ask(kind, keys, targets, packed, wait_ns)
-        if kind == MATCH and False in results[: left[0]]:  # nobody needs to be asked
-            return None
-        some = None if targets is None else [targets[i] for i in left]
-        rest = self._ask(kind, [keys[i] for i in left], some, packed, wait_ns)
+            return self._ask(kind, keys, targets, ranges, packed, wait_ns)
+        if kind == MATCH and False in results[: left[0]]:  # The prefix ends before any open key.
+            encode_keys([keys[i] for i in left], self._limits)  # An open key may be a wrong one.
+            return results
+        targets = targets and [targets[i] for i in left]
+        ranges = ranges and [ranges[i] for i in left]
+        rest = self._ask(kind, [keys[i] for i in left], targets, ranges, packed, wait_ns)
         return _merged(results, left, rest)
 
 
 def _ask_beside(
     near: NearCache, ask: Ask, kind: int, keys: list[Any], buffers: Any, *more: Any
 ) -> Outcome:
-    """Gets that the near cache serves are left to operations, and it hears of puts."""
+    """Leaves the gets that the near cache may serve to operations, and tells it of puts."""
     if kind == GET and (buffers is None or near.bytes):
         return None
     outcome = ask(kind, keys, buffers, *more)
-    if kind == PUT and type(outcome) is list:
+    if kind in (PUT, PUT_PARTS) and type(outcome) is list:
         near.discard([key.encode() if isinstance(key, str) else key for key in keys])
     return outcome
 
 
 def _are_distinct(keys: list[Any]) -> bool:
-    """Else a retry could undo a later value of its key: see ``PutBatch.superseded``."""
+    """Returns whether all keys differ.
+
+    If not, a retry could undo a later value of its key, which ``PutBatch.superseded`` prevents.
+    """
     try:
         return len(set(keys)) == len(keys)
     except TypeError:
@@ -149,7 +174,7 @@ def _wait_ns(timeout: float) -> int:
 
 
 def _merged(results: list[Any], left: list[int], rest: Outcome) -> Outcome:
-    """The outcome of a whole batch, by that of the keys that were ``left``."""
+    """Returns the outcome of a whole batch, given that of the keys that the index ``left``."""
     if rest is None:
         return Begun(results, left)
     for i, result in zip(left, rest if isinstance(rest, list) else rest.results, strict=True):
@@ -162,8 +187,10 @@ def _merged(results: list[Any], left: list[int], rest: Outcome) -> Outcome:
 
 
 class NativeRoutes:
-    """A channel's connections by bucket, for native code. An old ring does no harm: a node that no
-    longer serves a bucket says so."""
+    """A channel's connections by bucket, for native code.
+
+    An old ring does no harm, because a node that no longer serves a bucket says so.
+    """
 
     def __init__(
         self,
@@ -196,7 +223,11 @@ class NativeRoutes:
         self.address = int(ffi.cast("uintptr_t", self._native))
 
     def compare_notes(self, router: Router) -> None:
-        """For hedging: take what direct calls have counted, and tell them who is late, and when."""
+        """Exchanges what hedging needs with native code.
+
+        It collects the counts of the direct calls, and tells them which nodes are slow and how long
+        to wait for an answer.
+        """
         native, hedging = self._native, router.hedging
         hedging.asked(native.gets)
         router.hear(native.revision)
@@ -214,7 +245,7 @@ class NativeRoutes:
         under_way: list[tuple[int, list[int], bytes, bytes]],
         began_ns: int,
     ) -> Begun:
-        """Let the connections go on with what a native call has left on them."""
+        """Hands the requests that a native call left unfinished to their connections."""
         sent = []
         for member, items, unsent, unread in under_way:
             connection = self._connections[member]

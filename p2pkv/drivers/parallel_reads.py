@@ -91,11 +91,11 @@ class Lanes:
                     pass
 
     def _parts(self, keys: Any, targets: Any) -> list[range]:
-        """Nothing for arguments that are no lists, which an operation takes as they come.
+        """Returns the positions of each part's keys, or no parts if a key lacks its target.
 
-        Raises InvalidArgument, as that does, before anything is asked for.
+        Raises InvalidArgument, as an operation does, before anything is asked for.
         """
-        if type(keys) is not list or type(targets) is not list or len(keys) != len(targets):
+        if len(keys) != len(targets):
             return []
         ops = self._ops
         encode_keys(keys, ops.limits)

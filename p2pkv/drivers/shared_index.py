@@ -1,19 +1,19 @@
-"""Reading what nodes on this host publish, without asking them.
+"""The shared indexes of the nodes on this host, which a client reads without asking them.
 
-A node tells a client, with its memory, where its index lies (see ``_native/index.h``). What that
-does not tell, or must not be taken from there at the moment, is left to its owner.
+A node tells a client where its index lies when it shares its memory (see ``_native/index.h``). The
+owner of a key is asked if the index has no answer, or must not be used at the moment.
 """
 
 from __future__ import annotations
 
 import os
 import threading
-from typing import Any, Final
+from typing import Final
 from weakref import WeakSet
 
 from p2pkv._native.index import Reader
 from p2pkv.config import ClientConfig
-from p2pkv.operations.routing import Known, ValuePlace, unknown
+from p2pkv.operations.routing import ValuePlace
 from p2pkv.protocol.checksums import READING
 from p2pkv.protocol.requests import Peer
 from p2pkv.protocol.wire import Checksums
@@ -26,7 +26,7 @@ _all: WeakSet[Published] = WeakSet()
 
 
 def _forget_all() -> None:
-    """In a forked process everything is left to the clients' drivers, which say what is wrong."""
+    """Drops all readers in a forked process, so that the clients' drivers raise ForkedClient."""
     for published in _all:
         published.reader = None
 
@@ -35,30 +35,30 @@ os.register_at_fork(after_in_child=_forget_all)
 
 
 class Published:
-    """The indexes that a client has mapped. For any thread."""
+    """The indexes that a client has mapped. Any thread may use this object."""
 
     __slots__ = ("__weakref__", "_arenas", "_closed", "_lock", "_options", "bytes_max", "reader")
 
     def __init__(self, config: ClientConfig, bytes_max: int = ANY_BYTES) -> None:
-        """``bytes_max``: values of more bytes together are left to their owners."""
+        """One call copies at most ``bytes_max`` bytes, and leaves other values to their owners."""
         self._options = config.read == "any", READING.get(config.checksums) == Checksums.ALL
         self.bytes_max = bytes_max
         self._lock = threading.Lock()
         self._closed = False
         self._arenas: dict[Peer, SharedArena] = {}
         self.reader: Reader | None = None
-        """None: there is nothing to look at."""
+        """This is None while no index is mapped."""
         _all.add(self)
 
     def add(self, peer: Peer, arena: SharedArena) -> None:
-        """From here on the index of this node is looked at; those that have ended no more."""
+        """Starts reading this node's index, and drops those of nodes that have ended."""
         with self._lock:
             if not self._closed:
                 self._arenas[peer] = arena
                 self._look()
 
     def prune(self) -> None:
-        """Those of nodes that have ended are looked at no more."""
+        """Drops the indexes of nodes that have ended."""
         with self._lock:
             if not all(arena.index and arena.index.alive for arena in self._arenas.values()):
                 self._look()
@@ -73,7 +73,7 @@ class Published:
         self.reader = Reader(maps, *self._options) if maps else None
 
     def close(self) -> None:
-        """Everything is left to the driver for good, also if a call is still connecting."""
+        """Drops all indexes for good, even if a call that is still connecting adds one later."""
         with self._lock:
             self._closed = True
             self._arenas = {}
@@ -82,24 +82,8 @@ class Published:
     def __len__(self) -> int:
         return len(self._arenas)
 
-    def exists(self, keys: list[Any]) -> bytes:
-        """For each key, str or bytes, ABSENT, THERE or ASK. Empty: there is no index."""
-        reader = self.reader
-        return reader.exists(keys) if reader else b""
-
-    def get(self, keys: list[Any]) -> Known:
-        """The values, None for one that is not there."""
-        reader = self.reader
-        return reader.get(keys, self.bytes_max) if reader else unknown(len(keys))
-
-    def get_into(self, keys: list[Any], targets: list[Any]) -> Known:
-        """The size of each value that is now in its target, one buffer for each; None for one that
-        is not there."""
-        reader = self.reader
-        return reader.get_into(keys, targets, self.bytes_max) if reader else unknown(len(keys))
-
     def places(self, keys: list[bytes]) -> list[ValuePlace | None]:
-        """Where the values lie; None: ask."""
+        """Returns where each value lies, or None for a key whose owner must be asked."""
         with self._lock:
             reader, arenas = self.reader, list(self._arenas.values())
         if reader is None:
@@ -108,6 +92,6 @@ class Published:
         return [None if at is None else ValuePlace(arenas[at[0]], *at[1:]) for at in found]
 
     def memory_of(self, peer: Peer) -> SharedArena | None:
-        """The memory of this node, if it is looked at."""
+        """Returns the memory of a node whose index is being read, and otherwise None."""
         arena = self._arenas.get(peer)
         return arena if arena is not None and arena.index and arena.index.alive else None

@@ -1,4 +1,4 @@
-"""Checking arguments and turning them into bytes, before anything is sent. Pure."""
+"""Checks arguments and turns them into bytes, before anything is sent. Pure."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ REPLICAS_MAX = 8
 
 
 def encode_key(key: Key, limits: Limits) -> bytes:
-    """The bytes of a key. Raises InvalidArgument, TooLarge."""
+    """Returns the bytes of a key. Raises InvalidArgument or TooLarge."""
     if type(key) is not bytes:
         key = _encoded(key, "key")
     if not 0 < len(key) <= limits.key_bytes_max:
@@ -49,18 +49,26 @@ def encode_key(key: Key, limits: Limits) -> bytes:
     return key
 
 
-def encode_keys(keys: Iterable[Key], limits: Limits) -> list[bytes]:
-    """The bytes of many keys. Raises InvalidArgument, TooLarge."""
+def key_list(keys: Iterable[Key]) -> list[Key]:
+    """Returns any iterable of keys as a list. The keys are not checked. Raises InvalidArgument."""
+    if type(keys) is list:
+        return keys
     if isinstance(keys, (str, bytes, bytearray, memoryview)):
         raise InvalidArgument("keys: must be a sequence of keys, not one key")
     try:
-        given: Any = keys if isinstance(keys, (list, tuple)) else list(keys)
+        return list(keys)
+    except TypeError:
+        raise InvalidArgument(f"keys: must be iterable, not {type(keys).__name__}") from None
+
+
+def encode_keys(keys: Iterable[Key], limits: Limits) -> list[bytes]:
+    """Returns the bytes of each key. Raises InvalidArgument or TooLarge."""
+    given: list[Any] = key_list(keys)
+    try:
         if set(map(type, given)) == _TEXT_ONLY:
             encoded: list[Any] = list(map(str.encode, given))
         else:
             encoded = [key.encode() if key.__class__ is str else key for key in given]
-    except TypeError:
-        raise InvalidArgument(f"keys: must be iterable, not {type(keys).__name__}") from None
     except UnicodeEncodeError as e:
         raise InvalidArgument(f"key: is not valid Unicode: {e}") from None
     if encoded and (
@@ -73,7 +81,7 @@ def encode_keys(keys: Iterable[Key], limits: Limits) -> list[bytes]:
 
 
 def encode_prefix(prefix: Key, limits: Limits) -> bytes:
-    """The bytes of a prefix, which may be empty. Raises InvalidArgument, TooLarge."""
+    """Returns the bytes of a prefix, which may be empty. Raises InvalidArgument or TooLarge."""
     data = _encoded(prefix, "prefix")
     if len(data) > limits.key_bytes_max:
         raise TooLarge(f"prefix: {len(data)} bytes, {_key_limit(limits)}")
@@ -106,7 +114,7 @@ def _key_limit(limits: Limits) -> str:
 
 
 def pairs_of(items: Mapping[Any, Any] | Iterable[tuple[Any, Any]]) -> tuple[list[Any], list[Any]]:
-    """Keys and values of a mapping or of pairs. Raises InvalidArgument."""
+    """Returns the keys and the values of a mapping or of pairs. Raises InvalidArgument."""
     if isinstance(items, Mapping):
         return list(items), list(items.values())
     try:
@@ -118,14 +126,14 @@ def pairs_of(items: Mapping[Any, Any] | Iterable[tuple[Any, Any]]) -> tuple[list
 
 
 def view_of(value: Any, name: str = "value", memory: RegisteredMemory = _NOWHERE) -> memoryview:
-    """The bytes of any contiguous buffer, or at an (address, length). Raises InvalidArgument."""
+    """Returns a view of a contiguous buffer or of an (address, length). Raises InvalidArgument."""
     if value.__class__ is tuple and is_place(value):
         return memory.view(*value)
     return bytes_of(value, name)
 
 
 def encode_value(value: Any, limits: Limits, memory: RegisteredMemory = _NOWHERE) -> memoryview:
-    """The bytes of a value. Raises InvalidArgument, TooLarge."""
+    """Returns a view of a value's bytes. Raises InvalidArgument or TooLarge."""
     if isinstance(value, str):
         raise InvalidArgument("value: must be bytes or a buffer, not str; encode it first")
     view = view_of(value, "value", memory)
@@ -136,8 +144,8 @@ def encode_value(value: Any, limits: Limits, memory: RegisteredMemory = _NOWHERE
 def encode_values(
     values: Sequence[Any], limits: Limits, memory: RegisteredMemory = _NOWHERE
 ) -> list[memoryview]:
-    """The bytes of many values. Raises InvalidArgument, TooLarge."""
-    if set(map(type, values)) == _BYTES_ONLY:  # whose views are what they have to be
+    """Returns a view of each value's bytes. Raises InvalidArgument or TooLarge."""
+    if set(map(type, values)) == _BYTES_ONLY:  # Views of bytes need no other check.
         views = [memoryview(value) for value in values]
         if max(map(len, views)) <= limits.value_bytes_max:
             return views
@@ -145,10 +153,10 @@ def encode_values(
 
 
 def encode_parts(parts: Any, limits: Limits, memory: RegisteredMemory) -> Parts:
-    """The bytes of a value in one part or several. Raises InvalidArgument, TooLarge."""
+    """Returns the views of a value in one part or several. Raises InvalidArgument or TooLarge."""
     if not _is_several(parts):
         return encode_value(parts, limits, memory)
-    views = tuple([view_of(part, "part", memory) for part in parts])
+    views = memory.views(parts, False) or tuple([view_of(part, "part", memory) for part in parts])
     check_value_size(sum(map(len, views)), limits)
     return views
 
@@ -165,7 +173,7 @@ def _is_several(parts: Any) -> bool:
 
 
 def writable(buffer: Any, memory: RegisteredMemory = _NOWHERE) -> memoryview:
-    """The bytes of a buffer that a value can be copied into. Raises InvalidArgument."""
+    """Returns a view of a buffer that a value can be copied into. Raises InvalidArgument."""
     view = view_of(buffer, "buffer", memory)
     if view.readonly:
         raise InvalidArgument("buffer: must be writable")
@@ -173,14 +181,14 @@ def writable(buffer: Any, memory: RegisteredMemory = _NOWHERE) -> memoryview:
 
 
 def encode_target(target: Any, memory: RegisteredMemory) -> Parts:
-    """The bytes of one writable buffer, or of several. Raises InvalidArgument."""
+    """Returns the views of one writable buffer or of several. Raises InvalidArgument."""
     if _is_several(target):
-        return tuple([writable(part, memory) for part in target])
+        return memory.views(target, True) or tuple([writable(part, memory) for part in target])
     return writable(target, memory)
 
 
 def encode_range(offset: Any, length: Any) -> tuple[int, int]:
-    """First byte and number of bytes, -1 for None: up to the end. Raises InvalidArgument."""
+    """Returns the start and the length of a range, with -1 for None. Raises InvalidArgument."""
     start = _bytes("offset", offset)
     return start, -1 if length is None else _bytes("length", length)
 
@@ -192,7 +200,7 @@ def _bytes(name: str, value: Any) -> int:
 
 
 def encode_ranges(ranges: Iterable[Any], count: int) -> tuple[list[int], list[int]]:
-    """Starts and lengths of ``count`` (offset, length) pairs. Raises InvalidArgument."""
+    """Returns the starts and the lengths of ``count`` ranges. Raises InvalidArgument."""
     try:
         encoded = [encode_range(offset, length) for offset, length in ranges]
     except (TypeError, ValueError) as e:
@@ -217,7 +225,7 @@ def whole_number(name: str, value: Any, least: int, most: int, advice: str = "")
 
 def listed(name: str, items: Any) -> list[Any]:
     """Returns the items of any iterable but a text. Raises InvalidArgument."""
-    if isinstance(items, str) or not (isinstance(items, Iterable) or hasattr(items, "__getitem__")):
+    if isinstance(items, str) or not (hasattr(items, "__getitem__") or isinstance(items, Iterable)):
         raise InvalidArgument(f"{name}: must be a sequence, not {type(items).__name__}")
     return list(items)
 
@@ -242,12 +250,12 @@ def checked_usage(usage: Any) -> Usage:
 
 
 def milliseconds(name: str, seconds: float) -> int:
-    """A time to live in whole milliseconds, 1 at least. Raises InvalidArgument."""
+    """Returns a time to live in whole milliseconds, at least 1. Raises InvalidArgument."""
     return max(1, round(_within(name, seconds, TTL_S_MAX) * 1000))
 
 
 def nanoseconds(name: str, seconds: float) -> int:
-    """A timeout in nanoseconds. Raises InvalidArgument."""
+    """Returns a timeout in nanoseconds. Raises InvalidArgument."""
     return round(_within(name, seconds, TIMEOUT_S_MAX) * 1_000_000_000)
 
 
@@ -276,7 +284,7 @@ def put_options(
     batch: bool = False,
     cost: float | None = None,
 ) -> PutOptions:
-    """Checked options of a put. Raises InvalidArgument."""
+    """Returns the checked options of a put. Raises InvalidArgument."""
     if ttl is cost is None and not (if_absent or soft_pin or hard_pin or min_replicas or batch):
         return ONCE if write_once else PLAIN
     ttl_ms = 0 if ttl is None else milliseconds("ttl", ttl)
@@ -289,11 +297,14 @@ def put_options(
 
 
 def get_hints(within: float | None) -> Get | None:
-    """A body that lacks only its keys; None: the plain one. Raises InvalidArgument."""
+    """Returns a get's body without its keys, or None if it has no hints. Raises InvalidArgument."""
     return None if within is None else Get([], within_ms=milliseconds("within", within))
 
 
 def lookup_hints(prefetch: bool, within: float | None) -> Exists | None:
-    """As ``get_hints``."""
+    """Returns a lookup's body without its keys, or None if it has no hints.
+
+    Raises InvalidArgument.
+    """
     within_ms = 0 if within is None else milliseconds("within", within)
     return Exists([], bool(prefetch), bool(prefetch), within_ms) if prefetch or within_ms else None

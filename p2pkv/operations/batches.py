@@ -1,4 +1,4 @@
-"""The kinds of batches over keys: how each is asked, and how its answers are taken in. Pure."""
+"""The kinds of batches over keys. Each builds its requests and reads their answers. Pure."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from p2pkv.types import Member
 T = TypeVar("T")
 
 Make = Callable[[int], memoryview]
-"""Gives writable memory of so many bytes, for one value."""
+"""Returns writable memory of the given size for one value."""
 
 _HIT_OR_MISS = bytes([Status.OK, Status.MISS])
 
 
 def expect(reply: Reply, kind: Kind) -> Any:
-    """The body of an answer of this kind. Raises ProtocolError."""
+    """Returns the body of an answer. Raises ProtocolError if it is of another kind."""
     if reply.kind != kind:
         raise ProtocolError(f"an answer of kind {reply.kind} where {kind.name} was expected")
     return reply.body
@@ -40,11 +40,11 @@ def check_number(name: str, got: int, keys: int) -> None:
 
 
 class GetBatch(Keyed):
-    """Values as bytes, or copied into targets; then the results are sizes.
+    """A get whose results are the values as bytes or, with targets, their sizes.
 
-    ``large`` are the items whose values are larger than a message, ``once`` those that are
-    write-once, where ``tell_once`` asked for it, ``suspects`` those whose value was not what its
-    checksum says, where ``checksums`` asked for them; their results are errors.
+    ``large`` lists the items whose values are larger than a message. ``once`` lists those that are
+    write-once, if ``tell_once`` is set. ``suspects`` lists those whose values differ from the
+    checksums that ``checksums`` asked for, and their results are errors.
     """
 
     kind = Kind.GET
@@ -61,8 +61,8 @@ class GetBatch(Keyed):
         self.copy = copy
         self.checksums = checksums
         self.targets = targets
-        self.rooms: Sequence[int] = () if targets is None else sizes_of(targets)
-        """Bytes of each target."""
+        self.capacities: Sequence[int] = () if targets is None else sizes_of(targets)
+        """The size of each target in bytes."""
         self.tell_once = False
         self.large: list[int] = []
         self.once: list[int] = []
@@ -85,19 +85,19 @@ class GetBatch(Keyed):
         return request
 
     def request_hot(self, to: Member, items: Sequence[int]) -> Request:
-        request = self.request(to, items)  # a backup's own copy has no lease
+        request = self.request(to, items)  # A backup's own copy has no lease.
         request.body = msgspec.structs.replace(request.body, any_copy=False)
         return request
 
     def sink(self, items: Sequence[int], body: wire.Values) -> list[Parts]:
-        """Where the values of an answer go; those that find no room go nowhere."""
+        """Returns where each value of an answer goes. One that does not fit is discarded."""
         check_number("values", len(body.sizes), len(items))
-        targets, rooms = self.targets or (), self.rooms
+        targets, capacities = self.targets or (), self.capacities
         return [
             targets[i]
-            if size == rooms[i]
+            if size == capacities[i]
             else cut(targets[i], 0, size)
-            if size < rooms[i]
+            if size < capacities[i]
             else memoryview(bytearray(size))
             for i, size in zip(items, body.sizes, strict=True)
         ]
@@ -140,7 +140,7 @@ class GetBatch(Keyed):
         body: wire.Values,
         sums: Sequence[int],
     ) -> set[int]:
-        """Those of ``done`` whose value is not what its checksum says."""
+        """Returns the items of ``done`` whose values differ from their checksums."""
         check_number("checksums", len(body.checksums), len(items))
         wanted = dict(zip(items, body.checksums, strict=True))
         found = dict(zip(items, sums, strict=True)) if sums else {}
@@ -153,33 +153,33 @@ class GetBatch(Keyed):
         return {i for i in done if wanted[i] and found.get(i, wanted[i]) != wanted[i]}
 
     def where(self, item: int, size: int) -> Parts | None:
-        """Where a delivered value is; None: nowhere, as there was no room for it."""
-        target, room = (self.targets or ())[item], self.rooms[item]
-        return None if size > room else cut(target, 0, size)
+        """Returns where a delivered value lies, or None if its target was too small."""
+        target, capacity = (self.targets or ())[item], self.capacities[item]
+        return None if size > capacity else cut(target, 0, size)
 
     def check(self, items: Sequence[int], body: wire.Values) -> None:
-        """Raises ProtocolError for an answer to something else than what was asked."""
+        """Raises ProtocolError if the answer does not match the request."""
 
     def take_views(self, items: Sequence[int], views: Sequence[memoryview]) -> None:
-        """The values of ``items``, which are copied from here."""
+        """Copies the values of ``items`` from the views, and sets their results."""
         if self.targets is None:
             self.put_results(items, [bytes(view) for view in views])
             return
-        results, copy, targets, rooms = self.results, self.copy, self.targets, self.rooms
+        results, copy, targets, capacities = self.results, self.copy, self.targets, self.capacities
         for i, view in zip(items, views, strict=True):
-            size, room = len(view), rooms[i]
-            if size > room:
-                results[i] = no_room(self.keys[i], size, room)
+            size, capacity = len(view), capacities[i]
+            if size > capacity:
+                results[i] = no_room(self.keys[i], size, capacity)
             else:
                 target = targets[i]
-                fill(target if size == room else cut(target, 0, size), view, copy)
+                fill(target if size == capacity else cut(target, 0, size), view, copy)
                 results[i] = size
 
     def take_sizes(self, items: Sequence[int], sizes: Sequence[int]) -> None:
-        """The values of ``items`` are where ``sink`` said."""
-        rooms = self.rooms
+        """Sets the results of ``items``, whose values have arrived where ``sink`` said."""
+        capacities = self.capacities
         fits = [
-            size if size <= rooms[i] else no_room(self.keys[i], size, rooms[i])
+            size if size <= capacities[i] else no_room(self.keys[i], size, capacities[i])
             for i, size in zip(items, sizes, strict=True)
         ]
         self.put_results(items, fits)
@@ -194,7 +194,7 @@ class GetBatch(Keyed):
 
 
 class GetRanges(GetBatch):
-    """A range of each value: ``lengths[i]`` bytes from ``starts[i]``; -1: up to its end."""
+    """A get of ``lengths[i]`` bytes from ``starts[i]``. A length of -1 means up to the end."""
 
     def __init__(
         self,
@@ -209,7 +209,7 @@ class GetRanges(GetBatch):
         self.starts = starts
         self.lengths = lengths
         self.totals: dict[int, int] = {}
-        """Sizes of the values that are too small."""
+        """The sizes of the values that are too small for their ranges, by item."""
 
     def span(self, item: int) -> Span:
         return self.starts[item], self.lengths[item]
@@ -243,7 +243,7 @@ class GetRanges(GetBatch):
 
 
 class GetFresh(GetBatch):
-    """Values in memory that ``make`` gives once their size is known: the results."""
+    """A get whose results lie in memory that ``make`` returns once their sizes are known."""
 
     def __init__(
         self,
@@ -285,7 +285,7 @@ class GetFresh(GetBatch):
 
 
 class ViewBatch(GetBatch):
-    """Values to be looked at: where they lie in a node's memory, or else in a copy of our own."""
+    """A get whose results are views, either of a node's memory or of a private copy."""
 
     kind = Kind.OPEN
     _views_held = 0
@@ -334,13 +334,15 @@ def _with_corrupt(items: Sequence[int], statuses: bytes, corrupt: set[int]) -> b
     )
 
 
-def no_room(key: bytes, size: int, room: int) -> TooLarge:
-    """The exception for a buffer that is smaller than the value."""
-    return TooLarge(f"{name_of(key)}: its value of {size} bytes does not fit the buffer of {room}")
+def no_room(key: bytes, size: int, capacity: int) -> TooLarge:
+    """Returns the exception for a buffer that is smaller than the value."""
+    return TooLarge(
+        f"{name_of(key)}: its value of {size} bytes does not fit the buffer of {capacity}"
+    )
 
 
 def out_of_range(key: bytes, start: int, length: int, size: int) -> OutOfRange:
-    """The exception for a range that is not within the value."""
+    """Returns the exception for a range that is not within the value."""
     wanted = "up to the end" if length < 0 else f"{length} bytes"
     return OutOfRange(
         f"{name_of(key)}: {wanted} from byte {start} are not within its value of {size} bytes", size
@@ -348,7 +350,7 @@ def out_of_range(key: bytes, start: int, length: int, size: int) -> OutOfRange:
 
 
 class PutBatch(Keyed):
-    """Results: the copies of each stored key, 0 where ``if_absent`` found one."""
+    """A put whose results are the copies of each key, or 0 if the key kept its old value."""
 
     kind = Kind.PUT
     mutating = True
@@ -371,9 +373,9 @@ class PutBatch(Keyed):
         """Items that did not arrive as they were sent, and were not stored."""
 
     def superseded(self, items: Sequence[int]) -> dict[int, int]:
-        """Items that need not be sent, each with the one of the same key whose value stays.
+        """Maps each item that need not be sent to the item of the same key whose value stays.
 
-        Messages, retries and pieces overtake each other, so only that one may leave.
+        Messages, retries and pieces overtake each other, so only that item may be sent.
         """
         keys, options = self.keys, self.options
         if len(set(keys)) == len(keys):
@@ -383,7 +385,7 @@ class PutBatch(Keyed):
         return {i: stays[keys[i]] for i in items if stays[keys[i]] != i}
 
     def settle_superseded(self, superseded: dict[int, int]) -> None:
-        """As if all had been put in their order."""
+        """Sets the results of superseded items as if all items had been put in order."""
         for item, by in superseded.items():
             result = self.results[by]
             self.results[item] = 0 if self.options.if_absent and isinstance(result, int) else result
@@ -452,13 +454,13 @@ def _payload(values: Sequence[Parts]) -> list[memoryview]:
 
 
 def _look(to: Member, keys: list[bytes]) -> Request:
-    """Whether keys are there, asked as a get of no bytes: backups answer nothing but gets."""
+    """Returns a get of no bytes that tells whether keys exist, since backups only answer gets."""
     nothing = [0] * len(keys)
     return Request(to, Kind.GET, wire.Get(keys, starts=nothing, lengths=nothing, any_copy=True))
 
 
 class FlagBatch(Keyed):
-    """Exists, delete, pin, unpin, expire: True where the key was there."""
+    """An exists, delete, pin, unpin or expire. A result is True if the key existed."""
 
     def __init__(
         self,
@@ -566,7 +568,10 @@ class MatchBatch(Keyed):
         return bytes(body.count) + bytes([body.status]) * (len(items) - body.count)
 
     def count(self) -> int:
-        """How many keys from the start are there. Raises the error of a key before the end."""
+        """Returns how many keys exist before the first miss.
+
+        Raises the error of a key before that miss.
+        """
         for result in self.results[: self.first_miss]:
             if result is not None:
                 raise result
@@ -574,12 +579,12 @@ class MatchBatch(Keyed):
 
 
 def matched(flags: list[Any]) -> int:
-    """How many come before the first key that is not there."""
+    """Returns how many keys come before the first one that does not exist."""
     return flags.index(False) if False in flags else len(flags)
 
 
 def _matched(reply: Reply, keys: int) -> wire.Matched:
-    """What the answer to ``_look`` says of the keys from the start."""
+    """Converts the answer to ``_look`` into the answer that a match would have had."""
     statuses: bytes = expect(reply, Kind.VALUES).statuses or bytes(keys)
     check_number("statuses", len(statuses), keys)
     rest = statuses.lstrip(b"\0")

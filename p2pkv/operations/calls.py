@@ -1,8 +1,8 @@
-"""What a client can do, as generators over the routing core. Pure.
+"""The calls of a client, as generators over the routing core. Pure.
 
-``Operations`` checks arguments against the limits before anything is sent, and builds the
-generator of each call. ``Client`` and ``AsyncClient`` only run them. Puts and gets may have been
-``begun`` by ``drivers.direct``.
+``Operations`` checks arguments against the limits before anything is sent, and builds the generator
+of each call. ``Client`` and ``AsyncClient`` only run these generators. A put or get begins in
+``drivers/direct.py``, which also reads the shared index, and ``begun`` says how far it came there.
 """
 
 from __future__ import annotations
@@ -49,21 +49,18 @@ from p2pkv.operations.batches import (
     PutBatch,
     PutFromSource,
     ViewBatch,
-    matched,
 )
 from p2pkv.operations.corrupt_values import recheck
 from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.obstacles import name_obstacles
 from p2pkv.operations.outcomes import all_of, name_of, only
 from p2pkv.operations.prefixes import Locator, Prefix
-from p2pkv.operations.registered_memory import RegisteredMemory
 from p2pkv.operations.retries import keyed
 from p2pkv.operations.routing import (
     CallContext,
     Location,
     Router,
     ValuePlace,
-    known_flags,
     unknown,
 )
 from p2pkv.operations.scans import ScanCursor
@@ -77,8 +74,10 @@ from p2pkv.types import Member
 
 
 class Operations:
-    """Builds the generator of each call. One per client; has no state but the ring and ``memory``,
-    the pools in which an ``(address, length)`` may stand for a buffer.
+    """Builds the generator of each call for one client.
+
+    Its only state is the ring and ``memory``, which has the pools in which an ``(address, length)``
+    may stand for a buffer.
     """
 
     def __init__(
@@ -97,7 +96,7 @@ class Operations:
         self._reports_failed = 0
         self._locator = Locator()
         self.router = router or Router()
-        self.memory = RegisteredMemory()
+        self.memory = self.router.memory
         self.any_copy = config.read == "any"
         self._reading = READING.get(config.checksums, Checksums.NONE)
         self._writing = config.checksums in WRITING
@@ -113,7 +112,7 @@ class Operations:
         return ctx
 
     def locate(self, keys: Iterable[Key]) -> list[Location | None]:
-        """Where each key lies, as the newest table says that was seen. Asks nobody."""
+        """Returns where each key lies according to the newest table. No node is asked."""
         encoded, table = encode_keys(keys, self.limits), self.router.table
         if table is None:
             return [None] * len(encoded)
@@ -134,9 +133,9 @@ class Operations:
         return value
 
     def places(self, keys: list[bytes]) -> list[ValuePlace | None]:
-        """Where values lie in memory of this host, as far as it can be told without asking.
+        """Returns where each value lies in this host's memory, or None if the index does not say.
 
-        None of them if values are to be compared with their checksums.
+        All results are None if values have to be compared with their checksums.
         """
         published = self.router.published
         if published is None or self._reading == Checksums.ALL:
@@ -144,7 +143,7 @@ class Operations:
         return published.places(keys)
 
     def memories(self, keys: list[bytes]) -> list[Any]:
-        """The memory of each key's owner, where it is on this host; else None."""
+        """Returns the memory of each key's owner, or None for an owner on another host."""
         table, published = self.router.table, self.router.published
         if table is None or published is None or self.router.silent:
             return [None] * len(keys)
@@ -164,7 +163,7 @@ class Operations:
         if offset == 0 and length is None:
             results = yield from self._get(keys, targets, timeout, begun)
         else:
-            results = yield from self._get_ranges(keys, targets, [(offset, length)], timeout)
+            results = yield from self._get_ranges(keys, targets, [(offset, length)], timeout, begun)
         copied: int | None = only(results)
         return copied
 
@@ -193,25 +192,36 @@ class Operations:
             raise InvalidArgument(f"buffers: {len(views)} for {len(encoded)} keys")
         if ranges is None:
             return all_of((yield from self._get(encoded, views, timeout, begun, hints)))
-        return all_of((yield from self._get_ranges(encoded, views, ranges, timeout, hints)))
+        return all_of((yield from self._get_ranges(encoded, views, ranges, timeout, begun, hints)))
 
     def get_range(
-        self, key: Key, offset: int, length: int | None, timeout: float | None = None
+        self,
+        key: Key,
+        offset: int,
+        length: int | None,
+        timeout: float | None = None,
+        begun: Begun | None = None,
     ) -> Operation[bytes | None]:
         keys, ranges = [encode_key(key, self.limits)], [(offset, length)]
-        value: bytes | None = only((yield from self._get_ranges(keys, None, ranges, timeout)))
+        value: bytes | None = only(
+            (yield from self._get_ranges(keys, None, ranges, timeout, begun))
+        )
         return value
 
     def batch_get_range(
-        self, keys: Iterable[Key], ranges: Iterable[Any], timeout: float | None = None
+        self,
+        keys: Iterable[Key],
+        ranges: Iterable[Any],
+        timeout: float | None = None,
+        begun: Begun | None = None,
     ) -> Operation[list[bytes | None]]:
         encoded = encode_keys(keys, self.limits)
-        return all_of((yield from self._get_ranges(encoded, None, ranges, timeout)))
+        return all_of((yield from self._get_ranges(encoded, None, ranges, timeout, begun)))
 
     def batch_get_fresh(
         self, keys: Iterable[Key], make: Make, timeout: float | None = None
     ) -> Operation[list[memoryview | None]]:
-        """Values in the writable memory that ``make(size)`` gives for each."""
+        """Reads each value into the writable memory that ``make(size)`` returns for it."""
         encoded, ctx = encode_keys(keys, self.limits), self.context(timeout)
         buckets = yield from self._buckets(ctx, encoded)
         op = GetFresh(encoded, buckets, self.copy, make, self.limits.value_bytes_max, self._reading)
@@ -220,20 +230,20 @@ class Operations:
     def batch_get_views(
         self, keys: Iterable[Key], timeout: float | None = None, hints: Get | None = None
     ) -> Operation[list[memoryview | None]]:
-        """Read-only views of the values, in the memory of nodes on this host as far as may be."""
+        """Returns read-only views, which point into a local node's memory where possible."""
         if hints is not None:
             raise InvalidArgument("within: does not go with zero_copy; give it to batch_exists")
         return all_of((yield from self._views(encode_keys(keys, self.limits), timeout)))
 
     def get_view(self, key: Key, timeout: float | None = None) -> Operation[memoryview | None]:
-        """As ``batch_get_views``, of one value."""
+        """Returns a view of one value, as ``batch_get_views`` does."""
         results = yield from self._views([encode_key(key, self.limits)], timeout)
         view: memoryview | None = only(results)
         return view
 
     def _views(self, keys: list[bytes], timeout: float | None) -> Operation[list[Any]]:
         if self._reading == Checksums.ALL or (self._reading and not all(self.memories(keys))):
-            values = yield from self._get(keys, None, timeout, None)  # only copies are compared
+            values = yield from self._get(keys, None, timeout, None)  # Only copies are verified.
         else:
             ctx = self.context(timeout)
             buckets = yield from self._buckets(ctx, keys)
@@ -248,12 +258,7 @@ class Operations:
         begun: Begun | None,
         hints: Get | None = None,
     ) -> Operation[list[Any]]:
-        ctx, published = self.context(timeout, begun), self.router.published
-        if begun is None and published:
-            known = published.get(keys) if targets is None else published.get_into(keys, targets)
-            begun = Begun(*known)
-            if not begun.left:
-                return begun.results
+        ctx = self.context(timeout, begun)
         if not keys:
             return []
         buckets = yield from self._buckets(ctx, keys)
@@ -269,15 +274,16 @@ class Operations:
         targets: list[Parts] | None,
         ranges: Iterable[Any],
         timeout: float | None,
+        begun: Begun | None,
         hints: Get | None = None,
     ) -> Operation[list[Any]]:
         starts, lengths = encode_ranges(ranges, len(keys))
-        ctx = self.context(timeout)
+        ctx = self.context(timeout, begun)
         buckets = yield from self._buckets(ctx, keys)
         op = GetRanges(keys, buckets, self.copy, targets, starts, lengths)
         op.within_ms = hints.within_ms if hints else 0
         if self.router.near is None:
-            return (yield from self._run_get(ctx, op))
+            return (yield from self._run_get(ctx, op, begun))
         # Nothing is kept from the caller's memory, where targets may overlap.
         own = GetRanges(keys, buckets, self.copy, None, starts, lengths)
         own.within_ms = op.within_ms
@@ -290,7 +296,7 @@ class Operations:
     def _get_near(
         self, ctx: CallContext, op: GetBatch, near: NearCache, begun: Begun | None = None
     ) -> Operation[list[Any]]:
-        """Asks the near cache first, and feeds it."""
+        """Runs a get through the near cache, and adds the write-once values it fetches."""
         keys, op.tell_once = op.keys, True
         begun, left = begun or Begun(*unknown(len(keys))), []
         op.resume(begun.results)
@@ -346,7 +352,10 @@ class Operations:
         batch: bool,
         cost: float | None,
     ) -> PutOptions:
-        """With what the client says of all its puts. Raises InvalidArgument."""
+        """Returns the options of a put, including the client's ``batch`` setting.
+
+        Raises InvalidArgument.
+        """
         batch = batch or self.config.batch
         return put_options(
             if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
@@ -364,10 +373,15 @@ class Operations:
         return int(only((yield from self._put([data], [view], options, timeout, begun))))
 
     def put_from(
-        self, key: Key, parts: Any, options: PutOptions, timeout: float | None = None
+        self,
+        key: Key,
+        parts: Any,
+        options: PutOptions,
+        timeout: float | None = None,
+        begun: Begun | None = None,
     ) -> Operation[int]:
         data, value = encode_key(key, self.limits), encode_parts(parts, self.limits, self.memory)
-        return int(only((yield from self._put([data], [value], options, timeout, None))))
+        return int(only((yield from self._put([data], [value], options, timeout, begun))))
 
     def batch_put(
         self,
@@ -403,7 +417,7 @@ class Operations:
         options: PutOptions,
         timeout: float | None = None,
     ) -> Operation[list[int]]:
-        """``batch_put`` of values of up to ``message_bytes_max`` that are not in host memory."""
+        """Puts values that are not in host memory. Each may have up to ``message_bytes_max``."""
         ctx = self.context(timeout)
         buckets = yield from self._buckets(ctx, keys)
         op = PutFromSource(keys, buckets, sizes, source, options, self._writing)
@@ -468,16 +482,8 @@ class Operations:
         begun: Begun | None,
         hints: Exists | None = None,
     ) -> Operation[list[Any]]:
-        if begun is None and hints is None and (there := self._there(keys)):
-            begun = Begun(*known_flags(there))
-            if not begun.left:
-                return begun.results
         body = _body(hints)
         return (yield from self._flags(Kind.EXISTS, keys, body, timeout, begun))
-
-    def _there(self, keys: list[bytes]) -> bytes:
-        """For each key ABSENT, THERE, or ASK. Empty: nothing can be told without asking."""
-        return b"" if self.router.published is None else self.router.published.exists(keys)
 
     def batch_delete(
         self, keys: Iterable[Key], timeout: float | None = None
@@ -534,14 +540,8 @@ class Operations:
         begun: Begun | None = None,
         hints: Exists | None = None,
     ) -> Operation[int]:
-        """How many keys from the start are there: one message per owner."""
+        """Returns how many keys exist before the first miss. Each owner gets one message."""
         encoded, ctx = encode_keys(keys, self.limits), self.context(timeout, begun)
-        if begun is None and hints is None and (there := self._there(encoded)):
-            flags, left = known_flags(there)
-            count = matched(flags)
-            begun = Begun(flags, [i for i in left if i < count])
-            if not begun.left:
-                return count
         op = MatchBatch(encoded, (yield from self._buckets(ctx, encoded)), _body(hints))
         op.any_copy = self.any_copy
         yield from keyed(ctx, op, begun=begun)
@@ -556,11 +556,11 @@ class Operations:
     def scan_page(
         self, cursor: ScanCursor, timeout: float | None = None
     ) -> Operation[list[tuple[bytes, int]]]:
-        """The next keys with their sizes; ``cursor.done`` when nothing is left."""
+        """Returns the next keys with their sizes, and sets ``cursor.done`` at the end."""
         return (yield from scans.scan_page(self.context(timeout), cursor))
 
     def delete_range(self, prefix: Key, timeout: float | None = None) -> Operation[int]:
-        """Delete every key with the prefix; how many were there."""
+        """Deletes every key with the prefix, and returns how many there were."""
         cursor = ScanCursor(encode_prefix(prefix, self.limits), self.limits.scan_keys_max)
         delete, near = scans.delete_range(self.context(timeout), cursor), self.router.near
         return (yield from near.after(delete, None) if near else delete)
@@ -568,7 +568,10 @@ class Operations:
     # -- looking at the cluster
 
     def _chosen(self, ctx: CallContext, nodes: Sequence[str]) -> Operation[list[Member]]:
-        """The members of these nodes, all if empty. Raises InvalidArgument if one is not up."""
+        """Returns the members of the named nodes, or of all nodes if ``nodes`` is empty.
+
+        Raises InvalidArgument if a named node is not up.
+        """
         yield from ctx.table()
         yield from ctx.refresh()
         table = yield from ctx.table()
@@ -579,7 +582,7 @@ class Operations:
         return chosen
 
     def drain(self, node: str, draining: bool, timeout: float | None = None) -> Operation[None]:
-        """Let a node give everything away, or take buckets again."""
+        """Makes a node give all its buckets away, or lets it take buckets again."""
         ctx = self.context(timeout)
         (member,) = yield from self._chosen(ctx, node_names("node", [node]))
         answer = yield from ctx.ask(Request(member, Kind.DRAIN, wire.Drain(bool(draining))))
@@ -592,7 +595,11 @@ class Operations:
     def scrub(
         self, nodes: Iterable[str], bytes_per_s: int, timeout: float | None = None
     ) -> Operation[dict[str, wire.Scrubbed]]:
-        """Start a scrub (0 bytes/s: ask) at these nodes, all if empty; by ``node@boot``."""
+        """Starts a scrub on the named nodes, or on all if ``nodes`` is empty.
+
+        Returns the progress of each by ``node@boot``. With 0 bytes a second, it only asks for the
+        progress.
+        """
         body = wire.Scrub(whole_number("bytes_per_s", bytes_per_s, 0, OFFSET_MAX))
         ctx = self.context(timeout)
         chosen = yield from self._chosen(ctx, node_names("nodes", nodes))
@@ -604,12 +611,17 @@ class Operations:
         }
 
     def report_usage(self, usage: wire.Usage, timeout: float | None = None) -> Operation[bool]:
-        """Whether it may have been counted. Any node will do; after a failure it is the next."""
+        """Sends a usage report to one node, and returns whether it may have been counted.
+
+        After a failure, the next report goes to another node.
+        """
         usage, table = checked_usage(usage), self.router.table
         if table is None or not (members := table.reachable()):
             return False
-        turn = ring.bucket_of(usage.fingerprint.encode(), table.bucket_count) + self._reports_failed
-        request = Request(table.endpoints[members[turn % len(members)]][0], Kind.USAGE, usage)
+        choice = (
+            ring.bucket_of(usage.fingerprint.encode(), table.bucket_count) + self._reports_failed
+        )
+        request = Request(table.endpoints[members[choice % len(members)]][0], Kind.USAGE, usage)
         (answer,) = yield Exchange([request], self.context(timeout).deadline)
         if isinstance(answer, Reply) and answer.kind == Kind.PONG:
             return True
@@ -617,7 +629,7 @@ class Operations:
         return isinstance(answer, Lost) and request.sent and not answer.unconnected
 
     def stats(self, timeout: float | None = None) -> Operation[dict[str, wire.NodeStats]]:
-        """What each node says of itself, by ``node@boot``, without those that do not answer."""
+        """Returns the statistics of each node that answers, by ``node@boot``."""
         ctx = self.context(timeout)
         members = yield from self._chosen(ctx, ())
         answers = yield from ctx.exchange([Request(m, Kind.STATS, wire.Empty()) for m in members])
@@ -635,7 +647,7 @@ def _body(hints: Exists | None) -> Callable[[list[bytes]], wire.Body]:
 def _run_put(
     ctx: CallContext, op: PutBatch, items: Sequence[int] | None = None, begun: Begun | None = None
 ) -> Operation[None]:
-    """What did not arrive as it was sent is sent once more."""
+    """Runs a put, and sends each value that arrived corrupt once more."""
     yield from keyed(ctx, op, items, begun)
     if op.corrupt:
         again, op.corrupt = sorted(op.corrupt), []
@@ -643,7 +655,7 @@ def _run_put(
 
 
 def _caught(operation: Operation[Any]) -> Operation[Any]:
-    """One key's outcome in a batch: an exception becomes its result."""
+    """Runs the operation of one key in a batch, and returns its error as its result."""
     try:
         return (yield from operation)
     except P2PKVError as e:

@@ -12,17 +12,23 @@ import threading
 from bisect import bisect_right
 from numbers import Integral
 from pathlib import Path
-from typing import Any, TypeGuard
+from struct import Struct
+from typing import Any, Final, NamedTuple, TypeGuard
 
+from p2pkv._native.library import builtin
 from p2pkv.errors import InvalidArgument
 from p2pkv.protocol.buffers import address_of, bytes_of
 
 ADDRESS_MAX = (1 << 64) - 1
 MAPS = Path("/proc/self/maps")
 
+_POOL: Final = Struct("@NNN")
+"""The layout of ``p2pkv_pool`` in ``_native/python_arguments.h``."""
+_views_at: Final = builtin("p2pkv_py_views_at")
+
 
 def is_place(value: Any) -> TypeGuard[tuple[int, int]]:
-    """Whether it is an ``(address, length)``: a tuple of two whole numbers."""
+    """Returns true for an ``(address, length)``, which is a tuple of two whole numbers."""
     if value.__class__ is not tuple or len(value) != 2:
         return False
     address, length = value
@@ -31,16 +37,33 @@ def is_place(value: Any) -> TypeGuard[tuple[int, int]]:
     return isinstance(address, Integral) and isinstance(length, Integral)
 
 
+class Pools(NamedTuple):
+    """The pools at one moment, sorted by address. Holding this object keeps their buffers alive.
+
+    Native code reads the first two fields by their positions.
+    """
+
+    table: bytes
+    views: tuple[memoryview, ...]
+    starts: tuple[int, ...]
+
+    @classmethod
+    def of(cls, starts: tuple[int, ...], views: tuple[memoryview, ...]) -> Pools:
+        pools = zip(starts, views, strict=True)
+        table = b"".join(_POOL.pack(start, len(view), not view.readonly) for start, view in pools)
+        return cls(table, views, starts)
+
+
 class RegisteredMemory:
-    """Pools by address. Any thread may use it."""
+    """The pools of one client, by address. Any thread may use it."""
 
     def __init__(self) -> None:
-        self._pools: tuple[tuple[int, ...], tuple[memoryview, ...]] = ((), ())
-        """Addresses in order, and the memory there. Replaced whole: readers need no lock."""
+        self.pools = Pools.of((), ())
+        """Each change replaces this object, so readers need no lock."""
         self._lock = threading.Lock()
 
     def register(self, memory: Any, length: int | None = None) -> int:
-        """Take in a buffer, or ``length`` bytes at an address. Returns the address.
+        """Registers a buffer, or ``length`` bytes at an address. Returns the address.
 
         A buffer is kept alive, and cannot be resized, until it is unregistered. Raises
         InvalidArgument for what is empty, no contiguous host memory, or overlaps a pool.
@@ -48,34 +71,42 @@ class RegisteredMemory:
         view = _view_at(memory, length) if isinstance(memory, Integral) else _view(memory, length)
         address = address_of(view)
         with self._lock:
-            starts, views = self._pools
+            _, views, starts = self.pools
             i = bisect_right(starts, address)
             if i and starts[i - 1] + len(views[i - 1]) > address:
                 raise _overlap(address, len(view), starts[i - 1], len(views[i - 1]))
             if i < len(starts) and address + len(view) > starts[i]:
                 raise _overlap(address, len(view), starts[i], len(views[i]))
-            self._pools = (
+            self.pools = Pools.of(
                 (*starts[:i], address, *starts[i:]),
                 (*views[:i], view, *views[i:]),
             )
         return address
 
     def unregister(self, memory: Any) -> None:
-        """Let go of a pool, given as it was registered or by its address.
+        """Releases a pool, which is given as it was registered or by its address.
 
         Raises InvalidArgument if it is not registered.
         """
         address = int(memory) if isinstance(memory, Integral) else address_of(_view(memory, None))
         with self._lock:
-            starts, views = self._pools
+            _, views, starts = self.pools
             if address not in starts:
                 raise InvalidArgument(f"address {address:#x}: no registered buffer begins there")
             i = starts.index(address)
-            self._pools = (starts[:i] + starts[i + 1 :], views[:i] + views[i + 1 :])
+            self.pools = Pools.of(starts[:i] + starts[i + 1 :], views[:i] + views[i + 1 :])
+
+    def views(self, places: Any, writable: bool) -> tuple[memoryview, ...] | None:
+        """Returns the memory at each (address, length) of a list or tuple, in one native call.
+
+        Returns None if any item is something else, lies in no pool, or is not writable as required.
+        """
+        views: list[memoryview] | None = _views_at(self.pools, places, writable)
+        return None if views is None else tuple(views)
 
     def view(self, address: int, length: int) -> memoryview:
-        """The memory there. Raises InvalidArgument unless it lies within one pool."""
-        starts, views = self._pools
+        """Returns the memory at an address. Raises InvalidArgument unless one pool has it all."""
+        _, views, starts = self.pools
         i = bisect_right(starts, address) - 1
         if i >= 0 and length >= 0:
             start, pool = address - starts[i], views[i]
@@ -98,10 +129,10 @@ def _view_at(address: Any, length: int | None) -> memoryview:
 
 
 def check_mapped(address: int, size: int, maps: str | None = None) -> bool:
-    """Whether this process may write to memory there; a stray pointer is an error, not a crash.
+    """Returns whether this process may write to the memory at an address.
 
-    The address space that a GPU's driver reserves for device memory cannot be read. Raises
-    InvalidArgument for what cannot.
+    Raises InvalidArgument if it cannot read all of that memory, so that a stray pointer is an error
+    and no crash. The addresses that a GPU's driver reserves for device memory cannot be read.
     """
     end, at, writable = address + size, address, True
     for line in (MAPS.read_text() if maps is None else maps).splitlines():

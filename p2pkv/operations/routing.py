@@ -28,6 +28,7 @@ from p2pkv.operations.hot_keys import HotKeys
 from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.node_health import Absence, Absences, Usual
 from p2pkv.operations.outcomes import DEADLINE, PASSING_FAULTS, gave_up, out_of_reach, refusal
+from p2pkv.operations.registered_memory import RegisteredMemory
 from p2pkv.protocol import wire
 from p2pkv.protocol.node_limits import Welcomes
 from p2pkv.protocol.requests import (
@@ -228,15 +229,6 @@ def known_flags(there: bytes) -> tuple[list[Any], list[int]]:
 class Reads(Protocol):
     """Reads the keys of nodes on this host from their shared index, without a message."""
 
-    def exists(self, keys: list[Any]) -> bytes:
-        """Returns ABSENT, THERE or ASK for each key, or empty bytes if nothing is known."""
-
-    def get(self, keys: list[bytes]) -> Known:
-        """Returns the values that could be read."""
-
-    def get_into(self, keys: list[Any], targets: list[Any]) -> Known:
-        """Copies values into their targets, and returns the size of each."""
-
     def places(self, keys: list[bytes]) -> list[ValuePlace | None]:
         """Returns where each value lies, or None for a key whose node must be asked."""
 
@@ -249,6 +241,8 @@ class Router:
 
     def __init__(self, near: NearCache | None = None) -> None:
         self.hot = HotKeys()
+        self.memory = RegisteredMemory()
+        """The pools in which the client's calls may name memory by address."""
         self.near = near
         self.hedging = Hedging()
         self.revision_heard = 0

@@ -17,19 +17,19 @@ Piece = memoryview | bytes | bytearray
 
 
 def size_of(parts: Parts) -> int:
-    """Bytes of all parts."""
+    """Returns the bytes of all parts together."""
     return len(parts) if isinstance(parts, memoryview) else sum(map(len, parts))
 
 
 def sizes_of(values: Sequence[Parts]) -> list[int]:
-    """Bytes of each value."""
+    """Returns the size of each value in bytes."""
     if tuple not in set(map(type, values)):
         return list(map(len, values))
     return [size_of(value) for value in values]
 
 
 def flat(values: Sequence[Parts]) -> list[memoryview]:
-    """The parts of all values, one after the other."""
+    """Returns the parts of all values in one list."""
     if tuple not in set(map(type, values)):
         return list(values)  # type: ignore[arg-type]
     pieces: list[memoryview] = []
@@ -42,7 +42,7 @@ def flat(values: Sequence[Parts]) -> list[memoryview]:
 
 
 def cut(parts: Parts, start: int, size: int) -> Parts:
-    """``size`` bytes from ``start`` on, which must be there."""
+    """Returns ``size`` bytes from ``start`` on. The parts must have that many."""
     if isinstance(parts, memoryview):
         return parts[start : start + size]
     pieces: list[memoryview] = []
@@ -59,7 +59,7 @@ def cut(parts: Parts, start: int, size: int) -> Parts:
 
 
 def fill(parts: Parts, source: memoryview, copy: Copy) -> None:
-    """Copy the bytes of ``source`` into parts of the same size."""
+    """Copies the bytes of ``source`` into parts of the same size."""
     if isinstance(parts, memoryview):
         copy(parts, source)
         return
@@ -72,9 +72,10 @@ def fill(parts: Parts, source: memoryview, copy: Copy) -> None:
 
 
 def joined(pieces: Sequence[Piece], join_max: int) -> list[Piece]:
-    """The same bytes in fewer pieces: runs of those up to ``join_max`` bytes are copied into one.
+    """Returns the same bytes in fewer pieces, and without empty ones.
 
-    For transports where a piece costs more than the copy of a small one. Empty ones are left out.
+    Consecutive pieces of up to ``join_max`` bytes are copied into one. This is for transports on
+    which a piece costs more than copying a small one.
     """
     result: list[Piece] = []
     small: list[Piece] = []

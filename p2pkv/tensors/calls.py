@@ -34,10 +34,10 @@ T = TypeVar("T")
 
 
 class WantedTensors:
-    """How tensors are to be had: into ``outs``, or made by a framework on a device.
+    """Describes where a get puts its tensors: into ``outs``, or into new ones on a device.
 
-    Raises InvalidArgument for what does not fit together, ConfigError for a framework that is
-    missing.
+    Raises InvalidArgument for arguments that do not fit together, and ConfigError for a framework
+    that is missing.
     """
 
     def __init__(
@@ -65,55 +65,62 @@ class WantedTensors:
         self.framework, self.device = "numpy", devices.pop() if devices else HOST
 
     def caller(self) -> arrays.Caller:
-        """To be noted before anything is awaited: other tasks enter streams of their own."""
+        """Returns the caller's streams. Call it before awaiting: other tasks enter their own."""
         made_by = map(arrays.framework_of, () if self.outs is None else self.outs)
         return arrays.Caller({self.framework, *made_by}, self.device)
 
 
-def get_on_host(
-    ops: Operations, keys: list[bytes], wanted: WantedTensors, timeout: float | None
-) -> Operation[list[Any]]:
-    """Outcome of each key: the tensor, None, or the exception."""
-    if wanted.outs is None:
-        views = yield from _outcomes(ops.batch_get_fresh(keys, arrays.fresh_bytes, timeout))
-        return [
-            _made(wanted.framework, name_of(key), view)
-            for key, view in zip(keys, views, strict=True)
-        ]
-    begin = ops.clock()
-    results = yield from _scattered(ops, keys, wanted, timeout)
-    again = [i for i, result in enumerate(results) if result is _OTHERWISE]
-    if again:
-        left = _left(ops, begin, timeout)
-        names = [keys[i] for i in again]
-        views = yield from _outcomes(ops.batch_get_fresh(names, arrays.fresh_bytes, left))
-        for i, view in zip(again, views, strict=True):
-            results[i] = _assigned(name_of(keys[i]), view, wanted.memories[i], wanted.outs[i])
-    return results
+class _HostGets:
+    """A get of tensors into host memory.
+
+    Values go straight into those outs whose runs can be filled: the client reads ``keys`` into
+    ``targets``. ``finish`` then fetches each other value whole.
+    """
+
+    def __init__(
+        self, ops: Operations, keys: list[bytes], wanted: WantedTensors, timeout: float | None
+    ) -> None:
+        self._ops, self._all_keys, self._wanted, self._timeout = ops, keys, wanted, timeout
+        self._began = ops.clock()
+        self._items: list[int] = []
+        self._headers: list[bytes] = []
+        self.keys: list[bytes] = []
+        self.targets: list[tuple[Any, ...]] = []
+        for i, memory in enumerate(wanted.memories):
+            if (runs := arrays.host_runs(memory)) is not None:
+                header = memory.header.encode()
+                self._items.append(i)
+                self._headers.append(header)
+                self.keys.append(keys[i])
+                self.targets.append((bytearray(len(header)), *runs))
+
+    def finish(self, sizes: list[Any]) -> Operation[list[Any]]:
+        """Takes the outcomes of reading ``keys``. Returns a tensor, None or an exception for each
+        key of the call."""
+        ops, keys, wanted = self._ops, self._all_keys, self._wanted
+        results: list[Any] = [_FETCH_WHOLE] * len(keys)
+        outs = wanted.outs or ()
+        read = zip(self._items, sizes, self.targets, self._headers, strict=True)
+        for i, size, target, header in read:
+            if size is None or (isinstance(size, P2PKVError) and not isinstance(size, TooLarge)):
+                results[i] = size
+            elif target[0] == header and size == len(header) + wanted.memories[i].layout.nbytes:
+                results[i] = outs[i]
+        rest = [i for i, result in enumerate(results) if result is _FETCH_WHOLE]
+        if not rest:
+            return results
+        left = _left(ops, self._began, self._timeout) if sizes else self._timeout
+        get = ops.batch_get_fresh([keys[i] for i in rest], arrays.fresh_bytes, left)
+        for i, view in zip(rest, (yield from _outcomes(get)), strict=True):
+            if wanted.outs is None:
+                results[i] = _made(wanted.framework, name_of(keys[i]), view)
+            else:
+                results[i] = _assigned(name_of(keys[i]), view, wanted.memories[i], outs[i])
+        return results
 
 
-_OTHERWISE = object()
-"""A value that is to be fetched whole: it is not what ``out`` looks like, or goes there in bits."""
-
-
-def _scattered(
-    ops: Operations, keys: list[bytes], wanted: WantedTensors, timeout: float | None
-) -> Operation[list[Any]]:
-    """Straight into the outs, where they are such that their runs can be filled."""
-    assert wanted.outs is not None
-    results: list[Any] = [_OTHERWISE] * len(keys)
-    targets = [arrays.host_runs(memory) for memory in wanted.memories]
-    direct = [i for i, target in enumerate(targets) if target is not None]
-    expected = [wanted.memories[i].header.encode() for i in direct]
-    headers = [bytearray(len(header)) for header in expected]
-    parts = [(h, *(targets[i] or ())) for h, i in zip(headers, direct, strict=True)]
-    sizes = yield from _outcomes(ops.batch_get_into([keys[i] for i in direct], parts, timeout))
-    for i, size, header, right in zip(direct, sizes, headers, expected, strict=True):
-        if size is None or (isinstance(size, P2PKVError) and not isinstance(size, TooLarge)):
-            results[i] = size
-        elif header == right and size == len(right) + wanted.memories[i].layout.nbytes:
-            results[i] = wanted.outs[i]
-    return results
+_FETCH_WHOLE = object()
+"""Marks a value that has no out, has a scattered one, or is laid out differently from its out."""
 
 
 def _made(framework: str, name: str, view: Any) -> Any:
@@ -157,7 +164,7 @@ def _left(ops: Operations, begin: int, timeout: float | None) -> float:
 
 
 class _Puts:
-    """Tensors that are to be put: which go straight to their owners, and what became of each."""
+    """A put of tensors. It knows which go straight to their owners, and the result of each."""
 
     def __init__(self, ops: Operations, keys: list[bytes], tensors: Sequence[Any]) -> None:
         self._ops = ops
@@ -174,7 +181,7 @@ class _Puts:
     def put_direct(self, options: PutOptions, timeout: float | None) -> Operation[list[Any]]:
         tensors = [self._tensors[i] for i in self.direct]
         sizes, source = [tensor.staged_bytes for tensor in tensors], DeviceValues(tensors)
-        keys = [self._keys[i] for i in self.direct]
+        keys = self.keys_of(self.direct)
         results = yield from _outcomes(
             self._ops.batch_put_source(keys, sizes, source, options, timeout)
         )
@@ -182,11 +189,8 @@ class _Puts:
             raise source.failures[0]
         return results
 
-    def put_staged(
-        self, items: list[int], values: list[Parts], options: PutOptions, timeout: float | None
-    ) -> Operation[list[Any]]:
-        keys = [self._keys[i] for i in items]
-        return _outcomes(self._ops.batch_put_from(keys, values, options, timeout))
+    def keys_of(self, items: list[int]) -> list[bytes]:
+        return [self._keys[i] for i in items]
 
     def take(self, items: list[int], results: list[Any]) -> None:
         for i, result in zip(items, results, strict=True):
@@ -194,7 +198,7 @@ class _Puts:
 
 
 class _Gets:
-    """Tensors that are to go to a GPU: straight from where they lie, as far as may be."""
+    """A get of tensors into a GPU. Values are copied straight from an arena where possible."""
 
     def __init__(self, ops: Operations, keys: list[bytes], wanted: WantedTensors) -> None:
         self._keys = keys
@@ -207,7 +211,7 @@ class _Gets:
             self.direct = DirectGets(keys, places, outs, memories, wanted.framework, wanted.device)
 
     def rest(self) -> tuple[list[int], list[bytes], Downloads]:
-        """What is left to be staged: the numbers, the keys."""
+        """Returns the positions and the keys of the values left to stage, and their downloads."""
         wanted = self._wanted
         left = [i for i, result in enumerate(self.results) if result is STAGED]
         outs = None if wanted.outs is None else [wanted.outs[i] for i in left]
@@ -220,10 +224,22 @@ class _Gets:
 
 
 class TensorCalls:
-    """Tensors, for the blocking client."""
+    """The tensor calls of the blocking client."""
 
     _ops: Operations
     _driver: SocketDriver
+
+    def _put_parts(
+        self, keys: list[Any], values: list[Any], options: PutOptions, timeout: float | None
+    ) -> list[int]:
+        """The client implements this as the body of ``batch_put_from``."""
+        raise NotImplementedError
+
+    def _read_into(
+        self, keys: list[Any], targets: list[Any], timeout: float | None
+    ) -> list[int | None]:
+        """The client implements this as the body of ``batch_get_into``."""
+        raise NotImplementedError
 
     def put_tensor(self, key: Key, tensor: Any, *, if_absent: bool = False,
                    write_once: bool = False, soft_pin: bool = False, hard_pin: bool = False,
@@ -267,8 +283,11 @@ class TensorCalls:
         try:
             while (group := puts.uploads.next()) is not None:
                 items, values = puts.staged[group[0]], group[1]
-                put = puts.put_staged(items, values, options, timeout)
-                puts.take(items, self._driver.run(put))
+                try:
+                    copies = self._put_parts(puts.keys_of(items), values, options, timeout)
+                except BatchError as e:
+                    copies = e.results
+                puts.take(items, copies)
         except BaseException:
             puts.uploads.abandon()
             raise
@@ -310,7 +329,12 @@ class TensorCalls:
         encoded = encode_keys(keys, self._ops.limits)
         wanted = WantedTensors(len(encoded), outs, device, like, framework)
         if wanted.device == HOST:
-            return self._driver.run(get_on_host(self._ops, encoded, wanted, timeout))
+            host = _HostGets(self._ops, encoded, wanted, timeout)
+            try:
+                sizes = self._read_into(host.keys, host.targets, timeout) if host.keys else []
+            except BatchError as e:
+                sizes = e.results
+            return self._driver.run(host.finish(sizes))
         gets = _Gets(self._ops, encoded, wanted)
         if gets.direct is not None:
             gets.results = gets.direct.run()
@@ -330,8 +354,10 @@ class TensorCalls:
 
 
 async def _to_the_end(call: Callable[..., T], *arguments: Any) -> T:
-    """Its result, on a thread. It is waited for also if that is cancelled: it uses memory of the
-    caller's."""
+    """Runs a function on a thread and returns its result.
+
+    It waits for the thread even if it is cancelled, because the function uses the caller's memory.
+    """
     # Not a task, which would be among those of a program that cancels all.
     in_context = partial(copy_context().run, call, *arguments)
     running = asyncio.get_running_loop().run_in_executor(None, in_context)
@@ -349,10 +375,22 @@ async def _next(uploads: Uploads) -> tuple[slice, list[Parts]] | None:
 
 
 class AsyncTensorCalls:
-    """Tensors, for the asyncio client. What waits for a GPU runs on a thread."""
+    """The tensor calls of the asyncio client. Work that waits for a GPU runs on a thread."""
 
     _ops: Operations
     _driver: AsyncDriver
+
+    async def _put_parts(
+        self, keys: list[Any], values: list[Any], options: PutOptions, timeout: float | None
+    ) -> list[int]:
+        """The client implements this as the body of ``batch_put_from``."""
+        raise NotImplementedError
+
+    async def _read_into(
+        self, keys: list[Any], targets: list[Any], timeout: float | None
+    ) -> list[int | None]:
+        """The client implements this as the body of ``batch_get_into``."""
+        raise NotImplementedError
 
     async def put_tensor(self, key: Key, tensor: Any, *, if_absent: bool = False,
                          write_once: bool = False, soft_pin: bool = False, hard_pin: bool = False,
@@ -387,8 +425,11 @@ class AsyncTensorCalls:
         try:
             while (group := await _next(puts.uploads)) is not None:
                 items, values = puts.staged[group[0]], group[1]
-                put = puts.put_staged(items, values, options, timeout)
-                puts.take(items, await self._driver.run(put))
+                try:
+                    copies = await self._put_parts(puts.keys_of(items), values, options, timeout)
+                except BatchError as e:
+                    copies = e.results
+                puts.take(items, copies)
         except BaseException:
             puts.uploads.abandon()
             raise
@@ -419,7 +460,12 @@ class AsyncTensorCalls:
         encoded = encode_keys(keys, self._ops.limits)
         wanted = WantedTensors(len(encoded), outs, device, like, framework)
         if wanted.device == HOST:
-            return await self._driver.run(get_on_host(self._ops, encoded, wanted, timeout))
+            host = _HostGets(self._ops, encoded, wanted, timeout)
+            try:
+                sizes = await self._read_into(host.keys, host.targets, timeout) if host.keys else []
+            except BatchError as e:
+                sizes = e.results
+            return await self._driver.run(host.finish(sizes))
         gets = _Gets(self._ops, encoded, wanted)
         caller = wanted.caller()
         if gets.direct is not None:

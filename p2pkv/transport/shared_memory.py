@@ -26,7 +26,7 @@ import pwd
 import stat
 import weakref
 from collections.abc import Callable, Sequence
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache, partial
 from typing import Any, Protocol
 
 import msgspec
@@ -322,10 +322,9 @@ class SharedPut:
         if body.statuses and len(body.statuses) != len(put.keys):
             raise ProtocolError(f"{len(body.statuses)} statuses for {len(put.keys)} keys")
         self._source = None if request.payload else request.source
-        values = [] if self._source else payloads.gathered(request.payload, put.sizes)
+        self._payload, self._all_sizes = request.payload, put.sizes
         self.made = [i for i, id in enumerate(body.ids) if id]
         self.offsets = [body.offsets[i] for i in self.made]
-        self.values = [values[i] for i in self.made] if values else []
         self.ids = [body.ids[i] for i in self.made]
         self.sizes = [put.sizes[i] for i in self.made]
         self.nbytes = sum(self.sizes)
@@ -338,6 +337,12 @@ class SharedPut:
         if not all(map(arena.holds, self.offsets, self.sizes)):
             raise ProtocolError("an allocation outside of the arena")
 
+    @cached_property
+    def values(self) -> list[Parts]:
+        """The values that have an allocation. Finding them takes a step for each piece."""
+        values = payloads.gathered(self._payload, self._all_sizes)
+        return [values[i] for i in self.made]
+
     def run(self) -> None:
         assert isinstance(self._arena, SharedArena)
         if self._source is not None:
@@ -345,7 +350,8 @@ class SharedPut:
             if self._sum:
                 self._checksums = self._arena.sums(self.offsets, self.sizes)
         else:
-            sums = self._arena.write(self.offsets, self.sizes, flat(self.values), self._sum)
+            pieces = self._payload if len(self.made) == len(self._all_sizes) else flat(self.values)
+            sums = self._arena.write(self.offsets, self.sizes, pieces, self._sum)
             self._checksums = sums or self._checksums
 
     def commit(self) -> wire.Commit:

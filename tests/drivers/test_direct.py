@@ -127,7 +127,11 @@ def all_calls(kv: Any, before: Callable[[], object] = lambda: None, size: int = 
     values = {A[0]: os.urandom(size), B[0]: b"b", A[1]: b"", A[2].decode(): os.urandom(size)}
     keys, found = [*values, A[3], B[0]], [*values.values(), None, b"b"]
     targets = [bytearray(size) for _ in keys]
+    gathered = [[value[:1], b"", value[1:777], value[777:]] for value in values.values()]
+    scattered = [[bytearray(5), bytearray(size - 6), bytearray(1)] for _ in keys]
     for call, arguments, result in (
+        (kv.batch_put_from, [list(values), gathered], [2] * 4),
+        (kv.batch_get_into, [keys, scattered], [size, 1, 0, size, None, 1]),
         (kv.batch_put, [values], [2] * 4),
         (kv.batch_get, [keys], found),
         (kv.batch_get_into, [keys, targets], [size, 1, 0, size, None, 1]),
@@ -140,6 +144,7 @@ def all_calls(kv: Any, before: Callable[[], object] = lambda: None, size: int = 
         before()
         assert call(*arguments) == result
     assert targets == [(value or b"").ljust(size, b"\0") for value in found]
+    assert list(map(b"".join, scattered)) == targets
 
 
 @blocking
@@ -169,12 +174,46 @@ def test_checksums_need_none_either(
     assert get == wire.Get(list(values), checksums=wire.Checksums.SENT)
 
 
+def test_checksums_cover_all_parts_of_a_value(patient: None, a: Owner) -> None:
+    a.table = table_of(a.endpoint)
+    value, target = os.urandom(1000), [bytearray(300), bytearray(1), bytearray(900)]
+    checksum = xxh3_64_intdigest(value)
+
+    def answer_with(sent: bytes) -> None:
+        body = wire.Values(b"", [len(sent)], [], checksums=[checksum])
+        a.trouble.append(
+            lambda peer, _: peer.sock.sendall(
+                message(Kind.VALUES, a.asked[-1].request, 1, body, len(sent)) + sent
+            )
+        )
+
+    with Client(seeds=a.endpoint, checksums="remote") as kv:
+        (member,) = a.table.members
+        wait_until(lambda: not kv.exists("k") and kv._driver.path_to(member) == "tcp", "a path")
+        kv.put_from("k", [value[:7], value[7:]])
+        assert a.asked[-1].body.checksums == [checksum]
+        for sent, requests in ((value, 1), (value[:-1] + bytes([value[-1] ^ 1]), 2)):
+            a.asked.clear()
+            answer_with(sent)
+            assert kv.get_into("k", target) == len(value)
+            assert (b"".join(target)[: len(value)], len(a.asked)) == (value, requests)
+
+
+@blocking
+def test_an_answer_with_another_range_than_was_asked_for_is_refused(
+    patient: None, kv: Any, a: Owner
+) -> None:
+    a.says(Kind.VALUES, wire.Values(b"", [0], [], totals=[10]))
+    with pytest.raises(errors.ProtocolError, match="0 bytes from 2 of 10"):
+        kv.get_range(A[0], 2, 3)
+
+
 @pytest.mark.parametrize("at", [0, 5, 33, 1000, 50_000, -1])
 def test_a_slow_answer_is_taken_up_at_any_byte_and_nothing_is_asked_twice(
     impatient: None, kv: Any, a: Owner, b: Owner, at: int
 ) -> None:
     all_calls(kv, lambda: a.pauses(at))
-    assert (len(a.asked), len(b.asked), a.data.connections) == (8, 6, 1)
+    assert (len(a.asked), len(b.asked), a.data.connections) == (10, 8, 1)
 
 
 def test_a_put_that_does_not_leave_at_once_is_sent_to_its_end(

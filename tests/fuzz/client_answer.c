@@ -7,28 +7,30 @@
 
 enum { KEYS = 4, TARGET = 100 };
 
-/* The first byte says what was asked, and of how many keys. */
+/* The first byte says what was asked, of how many keys, and whether with ranges. */
 int LLVMFuzzerTestOneInput(const uint8_t *bytes, size_t size) {
     if (size < 2)
         return 0;
     p2pkv_client_routes routes = {.message_bytes_max = 1000, .sent_max = 1000};
     struct call call = {.routes = &routes, .kind = CALL_GET + bytes[0] % 4, .request = 1};
-    struct item items[KEYS], *of_share[KEYS];
+    call.has_ranges = call.kind == CALL_GET && bytes[0] >> 7;
+    struct item items[KEYS], *of_subrequest[KEYS];
     struct iovec iov[1 + KEYS];
-    struct subrequest subrequest = {.count = 1 + bytes[0] / 4 % KEYS, .items = of_share, .iov = iov};
+    struct subrequest sub = {.count = 1 + bytes[0] / 4 % KEYS, .items = of_subrequest, .iov = iov};
     for (size_t i = 0; i < KEYS; i++)
-        *(of_share[i] = &items[i]) = (struct item){.value.iov_len = TARGET};
-    subrequest.buffer_bytes = call_buffer_bytes(&call, &subrequest);
-    subrequest.moved = least(size - 1, subrequest.buffer_bytes);
-    subrequest.buffer = memcpy(malloc(subrequest.moved), bytes + 1, subrequest.moved);
-    if (call_read_answer(&call, &subrequest) > 0) {
+        *(of_subrequest[i] = &items[i]) =
+            (struct item){.value.bytes = TARGET, .range = {i, TARGET / 2}};
+    sub.buffer_bytes = call_buffer_bytes(&call, &sub);
+    sub.moved = least(size - 1, sub.buffer_bytes);
+    sub.buffer = memcpy(malloc(sub.moved), bytes + 1, sub.moved);
+    if (call_read_answer(&call, &sub) > 0) {
         uint64_t all = iov[0].iov_len;
-        for (size_t i = 0; i < subrequest.count && call.kind == CALL_GET; i++) {
-            assert(items[i].told <= (items[i].found ? TARGET : 0));
-            all += items[i].told;
+        for (size_t i = 0; i < sub.count && call.kind == CALL_GET; i++) {
+            assert(items[i].reported <= (items[i].found ? TARGET : 0));
+            all += items[i].reported;
         }
-        assert(all == subrequest.message.bytes && iov[0].iov_len <= subrequest.moved && subrequest.moved <= all);
+        assert(all == sub.message.bytes && iov[0].iov_len <= sub.moved && sub.moved <= all);
     }
-    free(subrequest.buffer);
+    free(sub.buffer);
     return 0;
 }

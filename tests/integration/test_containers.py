@@ -31,7 +31,8 @@ from p2pkv.testing.cluster import wait_for
 etcd, cluster, node = sys.argv[1:]
 with p2pkv.Client(etcd_endpoints=etcd, cluster=cluster, timeout=60) as kv:
     def by_index():
-        return kv._ops.router.published.get(["k"]) == ([b"value"], [])
+        reader = kv._ops.router.published.reader
+        return reader and reader.get(["k"]) == ([b"value"], [])
     kv.put("k", b"value", ttl=3600)
     wait_for(lambda: kv.get("k") and by_index(), "a read by the index")
     kv.expire("k", 0.5)

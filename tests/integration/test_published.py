@@ -40,10 +40,16 @@ def kv(cluster: Cluster) -> Iterator[Client]:
         client.delete_range(b"")
 
 
+def in_index(kv: Any, keys: list[bytes]) -> bytes:
+    """Returns ABSENT, THERE or ASK for each key, or nothing if no index is mapped."""
+    reader = kv._ops.router.published.reader
+    return reader.exists(keys) if reader else b""
+
+
 def shown(kv: Client, key: str) -> bool:
     """Whether the key is found without asking; what there was to be set up is."""
     kv.exists(key)
-    return 1 in kv._ops._there([key.encode()])
+    return 1 in in_index(kv, [key.encode()])
 
 
 def publish(kv: Client, values: dict[str, bytes]) -> None:
@@ -164,12 +170,12 @@ class TestOwnership:
             missing = f"{{{key}}}missing".encode()  # of the same bucket
             publish(kv, {key: b"old"})
             publish(late, {key: b"old"})
-            assert late._ops._there([missing]) == bytes([ABSENT])
+            assert in_index(late, [missing]) == bytes([ABSENT])
             three["n1"].pause()
             try:
                 assert late.get(key) == b"old"
                 time.sleep(FAST["fence_after_s"])  # the rule is about this time
-                assert late._ops._there([key.encode(), missing]) == bytes([ASK, ASK])
+                assert in_index(late, [key.encode(), missing]) == bytes([ASK, ASK])
                 deadline = time.monotonic() + 60
                 while not _put(kv, key):
                     assert time.monotonic() < deadline
@@ -364,7 +370,7 @@ class TestViews:
 async def _shared(kv: AsyncClient, key: str) -> None:
     """Until the client has the memory mapped."""
     async with asyncio.timeout(10):
-        while 1 not in kv._ops._there([key.encode()]):
+        while 1 not in in_index(kv, [key.encode()]):
             await kv.exists(key)
             await asyncio.sleep(0.01)
 

@@ -38,6 +38,6 @@ async def test_readers_in_shared_memory_are_use(etcd: EtcdCluster) -> None:
                 published = kv._ops.router.published
                 cluster.wait(lambda: kv.get("k") and published.reader, "the index is mapped")
                 cluster.wait(lambda: node._rhythm.resting, "it rests")
-                cluster.wait(lambda: published.get([b"k"]) and not node._rhythm.idle, "it wakes")
+                cluster.wait(lambda: kv.get("k") and not node._rhythm.idle, "it wakes")
 
         await asyncio.to_thread(read)

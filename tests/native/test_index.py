@@ -45,7 +45,7 @@ class TestReading:
     def test_values_are_copied_and_counted(self, kv):
         reader, target = kv.reader(), bytearray(7)
         assert reader.get([b"a", b"b"], MIB) == ([b"value", None], [])
-        assert reader.get_into([b"a"], [target]) == ([5], [])
+        assert reader.get([b"a"], MIB, [target]) == ([5], [])
         assert target == b"value\0\0"
         reader.exists([b"a", b"b", b"c"])
         assert kv.stats.readers == ReaderCounts(
@@ -56,7 +56,7 @@ class TestReading:
         ("key", "target"), [(b"a", bytearray(4)), (b"a", b"read-only"), (b"a", 1), (b"b", None)]
     )
     def test_what_is_wrong_with_a_target_is_left_to_others(self, kv, key, target):
-        assert kv.reader().get_into([key], [target]) == ([None], [0])
+        assert kv.reader().get([key], MIB, [target]) == ([None], [0])
 
     def test_values_beyond_what_is_wanted_together_are_left(self, kv):
         assert kv.reader().get([b"a", b"a"], 9) == ([b"value", None], [1])

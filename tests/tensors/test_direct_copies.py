@@ -37,7 +37,7 @@ def near(client: Any) -> Any:
     """The client, once it has the node's memory and may read all buckets there."""
     end, ops = time.monotonic() + 10, getattr(client, "_client", client)._ops
     keys = [f"any{i}" for i in range(500)]  # of all 16 buckets
-    while ops.memories([b"any"]) == [None] or ASK in ops.router.published.exists(keys):
+    while ops.memories([b"any"]) == [None] or ASK in ops.router.published.reader.exists(keys):
         assert time.monotonic() < end, "the node's memory is not shared"
         client.get("any")
     return client

@@ -1,25 +1,27 @@
 /*
- * A direct call: a batch is routed, sent to all owners, and answered, in one native call.
+ * A direct call routes a batch, sends it to all owners and takes their answers in one native call.
  *
- * It decides nothing about trouble. Where a node is slow, a connection fails, a signal comes, or an
- * answer is more than a plain result, it stops at whatever byte it is. Python then goes on with the
- * same request on the same connection (drivers/direct.py).
+ * It makes no decision about failures. If a node is slow, a connection fails, a signal arrives, or
+ * an answer is more than a plain result, the call stops at whatever byte it has reached. Python
+ * then continues the same request on the same connection (drivers/direct.py).
  */
 #pragma once
 #include "client_api.h"
 
-/* As in protocol/wire.py and protocol/arena_layout.py. */
+/* These are the numbers of protocol/wire.py and protocol/arena_layout.py. */
 enum { CALL_GET = 10, CALL_PUT = 11, CALL_EXISTS = 12, CALL_MATCH = 13 };
 enum { EXTENT_HEADER = 64 };
 
+/* One key of a call. */
 struct item {
     const char *key;
     size_t key_bytes;
-    struct iovec value; /* to be put; or where it goes, and how much fits there */
-    struct subrequest *subrequest; /* NULL: it is left to Python */
+    struct p2pkv_pieces value;     /* This is what is put, or where a value that is read goes. */
+    struct p2pkv_byte_range range; /* It is used only if the call has ranges. */
+    struct subrequest *subrequest; /* If this is NULL, the key is left to Python. */
     int found;
-    uint64_t told;     /* the size of its value; of a put, its copies */
-    uint64_t checksum; /* of a value that is read; 0: none */
+    uint64_t reported; /* The answer gave this size for a get, or this many copies for a put. */
+    uint64_t checksum; /* The answer gave this checksum for a get. 0 means none. */
 };
 
 enum stage { UNSENT, SENDING, AWAITING, RECEIVING, ANSWERED };
@@ -30,57 +32,63 @@ struct subrequest {
     int32_t member;
     enum stage stage;
     int stopped, way;
-    size_t count, key_bytes;
-    uint64_t bytes, extents;        /* of the values that are put */
-    uint64_t reservation_start, reservation_size; /* what the request, and then the answer, says of the room */
+    size_t count, key_bytes, pieces;
+    uint64_t bytes, extents; /* The values of a put have these bytes, and take these of an arena. */
+    uint64_t reservation_start, reservation_size; /* The request, then the answer, says these. */
     struct item **items;
-    uint8_t *buffer; /* for the head of the request, and then for that of the answer */
+    uint8_t *buffer; /* It holds the head of the request, and later that of the answer. */
     size_t buffer_bytes;
-    struct iovec *iov;           /* the head, then each value */
-    struct p2pkv_pieces message; /* of these: what is being sent, or received */
-    uint64_t moved;              /* bytes of it */
+    struct iovec *iov;           /* The first piece is the head, and the values' pieces follow. */
+    struct p2pkv_pieces message; /* These pieces of `iov` are being sent or received. */
+    uint64_t moved;              /* This many bytes of the message were sent or received. */
 };
 
 struct call {
     p2pkv_client_routes *routes;
     int kind;
-    int meets_late; /* the owner of some key rests */
+    int meets_slow_node; /* The owner of some key is being avoided because it was slow. */
+    int has_ranges;      /* The call is a get that asks for a range of each value. */
     uint64_t request;
-    struct iovec options; /* packed: those of a put; of a read with any, its body without keys */
+    struct iovec options; /* These are a put's packed options, or a read's body without keys. */
     int64_t began, until;
     uint64_t copied, sent;
-    size_t count, subrequests, pieces;
+    size_t count, subrequest_count, pieces;
     struct item *items;
-    struct subrequest *subrequest;
-    struct iovec *iov; /* of all shares; one allocation with their items and buffers */
+    struct subrequest *subrequests;
+    struct iovec *iov; /* One allocation has the pieces, items and buffers of all sub-requests. */
 };
+
+#define FOR_EACH_SUBREQUEST(sub, call)                                                             \
+    for (struct subrequest *sub = (call)->subrequests;                                             \
+         sub < (call)->subrequests + (call)->subrequest_count; sub++)
 
 static inline uint64_t least(uint64_t a, uint64_t b) {
     return a < b ? a : b;
 }
 
-/* -- messages.c: no system calls */
+/* -- messages.c, which makes no system calls */
 
 /* Returns whether a read says more than its keys. */
 int call_has_options(const struct call *call);
-/* Bytes that are enough for the head of its request, and of a plain answer. */
-size_t call_buffer_bytes(const struct call *call, const struct subrequest *subrequest);
-void call_write_request(const struct call *call, struct subrequest *subrequest);
+/* Returns a size that is enough for the head of the request, and for that of a plain answer. */
+size_t call_buffer_bytes(const struct call *call, const struct subrequest *sub);
+void call_write_request(const struct call *call, struct subrequest *sub);
 /* Fills in the checksum of one value of a put. */
-void call_write_checksum(const struct subrequest *subrequest, size_t item, uint64_t checksum);
+void call_write_checksum(const struct subrequest *sub, size_t item, uint64_t checksum);
 
-/* Takes the answer that the `moved` bytes in the buffer begin. 1: the items are told, and the
- * message is the answer; 0: more has to come; -1: it is no plain one. */
-int call_read_answer(const struct call *call, struct subrequest *subrequest);
+/* Parses the answer whose first `moved` bytes are in the buffer. Returns 1 when the items have
+ * their results and `message` has the answer's size, 0 if more bytes are needed, and -1 if it is
+ * not a plain answer. */
+int call_read_answer(const struct call *call, struct subrequest *sub);
 
-/* -- call.c, in this order */
+/* -- call.c, whose functions are called in this order */
 
-/* Finds the owners, and writes their requests. Whether there are any. */
+/* Finds the owners and writes their requests. Returns whether there is any request. */
 int call_route(struct call *call);
-/* Sends them all, and then takes the heads of the answers. */
+/* Sends all requests, and then receives the heads of their answers. */
 void call_ask(struct call *call);
-/* The items say where their values go: what came along with the heads is copied there. Returns how
- * many bytes are still to come. */
+/* Points each answer at its items' memory, and copies there what arrived with its head. Returns
+ * how many bytes are still to come. */
 uint64_t call_place(struct call *call);
-/* Receives the pieces before the one of this number. */
+/* Receives into the pieces of `call->iov` before position `end`. */
 void call_receive(struct call *call, size_t end);

@@ -1,67 +1,73 @@
-/* What a client's Python and its direct calls (call.h) both know of its connections. */
+/* The state of a client's connections that both Python and direct calls (call.h) use. */
 #pragma once
 #include "native.h"
 
 /* Memory of a node that a connection has reserved ahead of its puts. */
 typedef struct {
     uint64_t start, size;
-    uint64_t request; /* not 0: nobody may use it until the answer to this tells where it is */
-    uint64_t last;    /* what the last put took of the arena, of those that a room is for */
-    uint32_t passes;  /* so many puts more do not ask for one */
+    /* If this is not 0, the reservation may not be used until the answer to this request says where
+     * it is. */
+    uint64_t request;
+    uint64_t last;   /* The last put of a size that a reservation serves took this much. */
+    uint32_t passes; /* This many more puts will not ask for a reservation. */
 } p2pkv_client_reservation;
 
 typedef struct {
     int fd;
-    int busy;             /* something is under way on it, or it is closed: no direct call begins */
-    uintptr_t arena;      /* the node's memory; 0: it is not mapped */
-    uint64_t arena_bytes; /* 0: it is not reached by UCX either */
+    int busy;             /* The connection is in use or closed, so no direct call may begin. */
+    uintptr_t arena;      /* The node's memory is mapped here. 0 means that it is not mapped. */
+    uint64_t arena_bytes; /* This is 0 if neither a mapping nor UCX reaches the node's memory. */
     p2pkv_client_reservation room;
-    uint64_t unanswered; /* a direct put that may have left, of which no operation knows yet */
+    uint64_t unanswered; /* This direct put may have been sent, and no operation knows of it yet. */
     int64_t used_ns;
-    uint32_t vain_spins; /* waits since the last one that polling was enough for */
-    uint32_t subrequest;      /* its number in the call under way */
-    int has_disk;        /* then its index tells no miss */
+    uint32_t vain_spins; /* This counts the waits since polling was last enough. */
+    uint32_t subrequest; /* This is the connection's position in the call under way. */
+    int has_disk;        /* If the node has a disk, its index cannot report a miss. */
 } p2pkv_client_connection;
 
 typedef struct {
-    const int32_t *owners;                 /* by bucket, a member; -1: none */
-    p2pkv_client_connection **connections; /* by member; NULL: none */
+    const int32_t *owners;                 /* It has a member for each bucket, or -1. */
+    p2pkv_client_connection **connections; /* It has a connection for each member, or NULL. */
     uint32_t buckets, members;
     uint64_t key_bytes_max, value_bytes_max, keys_max, message_bytes_max;
-    uint64_t copied_max, sent_max; /* bytes of one call: through memory, and through sockets */
-    uint64_t streaming_min;        /* see p2pkv_copy */
-    int64_t spin_ns, sleep_ns;     /* so long a call polls, and then sleeps, while nothing moves */
+    uint64_t copied_max, sent_max; /* One call may copy and send this many bytes. */
+    uint64_t streaming_min;        /* See `p2pkv_copy`. */
+    /* While nothing moves, a call polls and then sleeps this long. */
+    int64_t spin_ns, sleep_ns;
     int process;
-    int sums_puts; /* whether each value is given its checksum */
-    /* For hedging (operations/hedging.py), which is Python's to do. */
-    int64_t overdue_ns;   /* not 0: a get sleeps no longer */
-    int64_t *rests_until; /* by member; until then no get with a key of its begins */
-    uint64_t gets;        /* requests that were sent */
-    uint64_t revision;    /* the highest of the ring that answers carried */
+    int sums_puts; /* Each value that is put is given its checksum. */
+    /* The remaining fields are for hedging, which operations/hedging.py does. */
+    int64_t overdue_ns; /* If this is not 0, a get sleeps no longer than this. */
+    /* For each member, no get with one of its keys begins before this time. */
+    int64_t *rests_until;
+    uint64_t gets;        /* This counts the gets that were sent. */
+    uint64_t revision;    /* This is the highest revision of the ring that an answer carried. */
 } p2pkv_client_routes;
 
-/* How a put leaves. */
+/* The ways in which a put can be sent. */
 enum {
-    P2PKV_WAY_SEND,  /* its bytes follow the message */
-    P2PKV_WAY_FILL,  /* they go into the room */
-    P2PKV_WAY_LEASE, /* the room is to be changed first */
-    P2PKV_WAY_ALLOC  /* they go into extents that are reserved for this put */
+    P2PKV_WAY_SEND,  /* The values follow the message. */
+    P2PKV_WAY_FILL,  /* The values are copied into the reservation. */
+    P2PKV_WAY_LEASE, /* The reservation has to be changed first. */
+    P2PKV_WAY_ALLOC  /* The values are copied into extents that are allocated for this put. */
 };
 
-/* The way of values of `bytes` that take `extents` bytes of the arena. 0: not through the room. */
+/* Returns the way for values of `bytes` that take `extents` bytes of the arena. With 0 for
+ * `extents`, the reservation is not used. */
 P2PKV_EXPORT int p2pkv_client_way(const p2pkv_client_connection *connection, uint64_t bytes,
                                   uint64_t extents);
 
-/* Once for each put that leaves. Returns how much room is wanted from now on. */
+/* Is called once for each put that is sent. Returns the reservation's size that is wanted next. */
 P2PKV_EXPORT uint64_t p2pkv_client_note_put(p2pkv_client_connection *connection, uint64_t bytes,
                                             uint64_t extents);
 
-/* The node has said which room there is from now on. One that is not within the arena is none. */
+/* Notes the reservation that the node has given. One that is not within the arena counts as
+ * none. */
 P2PKV_EXPORT void p2pkv_client_set_reservation(p2pkv_client_connection *connection, uint64_t start,
-                                         uint64_t size);
+                                               uint64_t size);
 
 enum {
-    P2PKV_WAY_FILL_MIN = 2048,    /* fewer bytes travel as fast with their message */
-    P2PKV_WAY_ALLOC_MIN = 131072, /* fewer are not worth a second round trip */
-    P2PKV_WAY_PASSES = 64         /* puts that go without a room after the node gave none */
+    P2PKV_WAY_FILL_MIN = 2048,    /* Fewer bytes travel as fast with their message. */
+    P2PKV_WAY_ALLOC_MIN = 131072, /* Fewer bytes are not worth a second round trip. */
+    P2PKV_WAY_PASSES = 64         /* This many puts go without a reservation after a refusal. */
 };

@@ -19,9 +19,9 @@ static uint64_t number_at(const uint8_t *from, int bytes) {
     return value;
 }
 
-size_t call_buffer_bytes(const struct call *call, const struct subrequest *subrequest) {
-    return BODY_AT + FIELDS_BYTES + call->options.iov_len + subrequest->key_bytes +
-           3 * P2PKV_PACKED_MAX * subrequest->count + (call->kind == CALL_GET ? READ_AHEAD : 0);
+size_t call_buffer_bytes(const struct call *call, const struct subrequest *sub) {
+    return BODY_AT + FIELDS_BYTES + call->options.iov_len + sub->key_bytes +
+           3 * P2PKV_PACKED_MAX * sub->count + (call->kind == CALL_GET ? READ_AHEAD : 0);
 }
 
 /* -- requests */
@@ -30,6 +30,9 @@ enum { NO_KEYS_BYTES = 2, CHECKSUM_BYTES = 9 };
 
 /* `tell_once` is false, `locate` true. An answer that lacks a value's bytes is left to Python. */
 static const uint8_t LOCATE[] = {0xc2, 0xc3};
+/* Both `tell_once` and `locate` are false. */
+static const uint8_t SEND_VALUES[] = {0xc2, 0xc2};
+enum { RANGED_GET_FIELDS = 5, MINUS_ONE = 0xff };
 
 static size_t fields_of_options(const struct call *call) {
     const uint8_t *begin = call->options.iov_base;
@@ -41,152 +44,194 @@ int call_has_options(const struct call *call) {
     return call->options.iov_len > NO_KEYS_BYTES;
 }
 
-static uint8_t *pack_put(uint8_t *at, const struct call *call, const struct subrequest *subrequest) {
-    at = p2pkv_pack_array(at, subrequest->count);
-    for (size_t i = 0; i < subrequest->count; i++)
-        at = p2pkv_pack_uint(at, subrequest->items[i]->value.iov_len);
+static uint8_t *pack_put(uint8_t *at, const struct call *call, const struct subrequest *sub) {
+    at = p2pkv_pack_array(at, sub->count);
+    for (size_t i = 0; i < sub->count; i++)
+        at = p2pkv_pack_uint(at, sub->items[i]->value.bytes);
     at = mempcpy(at, call->options.iov_base, call->options.iov_len);
-    if (subrequest->way == P2PKV_WAY_FILL)
-        at = p2pkv_pack_uint(p2pkv_pack_uint(at, subrequest->reservation_start), subrequest->reservation_size);
-    size_t checksums = call->routes->sums_puts ? subrequest->count : 0;
+    if (sub->way == P2PKV_WAY_FILL)
+        at = p2pkv_pack_uint(p2pkv_pack_uint(at, sub->reservation_start), sub->reservation_size);
+    size_t checksums = call->routes->sums_puts ? sub->count : 0;
     return p2pkv_pack_array(at, checksums) + checksums * CHECKSUM_BYTES;
 }
 
-/* They end the head, each at full width, as they are known only when the value is copied. */
-void call_write_checksum(const struct subrequest *subrequest, size_t item, uint64_t checksum) {
-    uint8_t *end = subrequest->buffer + subrequest->iov[0].iov_len;
-    p2pkv_pack_big(end - (subrequest->count - item) * CHECKSUM_BYTES, 0xcf, checksum, 8);
+/* Packs the fields of a get behind its keys, up to the starts and the lengths of its ranges. */
+static uint8_t *pack_ranges(uint8_t *at, const struct subrequest *sub) {
+    at = mempcpy(at, SEND_VALUES, sizeof SEND_VALUES);
+    at = p2pkv_pack_array(at, sub->count);
+    for (size_t i = 0; i < sub->count; i++)
+        at = p2pkv_pack_uint(at, sub->items[i]->range.start);
+    at = p2pkv_pack_array(at, sub->count);
+    for (size_t i = 0; i < sub->count; i++) {
+        uint64_t length = sub->items[i]->range.length;
+        if (length == P2PKV_TO_THE_END)
+            *at++ = MINUS_ONE;
+        else
+            at = p2pkv_pack_uint(at, length);
+    }
+    return at;
 }
 
-void call_write_request(const struct call *call, struct subrequest *subrequest) {
-    int put = call->kind == CALL_PUT, filled = subrequest->way == P2PKV_WAY_FILL;
-    uint8_t *begin = memset(subrequest->buffer, 0, BODY_AT);
+/* The checksums end the head. Each has full width, as it is known only once its value is copied. */
+void call_write_checksum(const struct subrequest *sub, size_t item, uint64_t checksum) {
+    uint8_t *end = sub->buffer + sub->iov[0].iov_len;
+    p2pkv_pack_big(end - (sub->count - item) * CHECKSUM_BYTES, 0xcf, checksum, 8);
+}
+
+void call_write_request(const struct call *call, struct subrequest *sub) {
+    int put = call->kind == CALL_PUT, filled = sub->way == P2PKV_WAY_FILL;
+    uint8_t *begin = memset(sub->buffer, 0, BODY_AT);
     size_t fields = filled ? 6 : put ? 4 : call_has_options(call) ? fields_of_options(call) : 1;
-    int locates = call->kind == CALL_GET && subrequest->connection->arena_bytes;
+    if (call->has_ranges)
+        fields = RANGED_GET_FIELDS;
+    int locates = call->kind == CALL_GET && sub->connection->arena_bytes;
     uint8_t *at = p2pkv_pack_array(begin + BODY_AT, locates ? 1 + sizeof LOCATE : fields);
-    at = p2pkv_pack_array(at, subrequest->count);
-    for (size_t i = 0; i < subrequest->count; i++)
-        at = p2pkv_pack_bytes(at, subrequest->items[i]->key, subrequest->items[i]->key_bytes);
+    at = p2pkv_pack_array(at, sub->count);
+    for (size_t i = 0; i < sub->count; i++)
+        at = p2pkv_pack_bytes(at, sub->items[i]->key, sub->items[i]->key_bytes);
     if (put)
-        at = pack_put(at, call, subrequest);
+        at = pack_put(at, call, sub);
+    else if (call->has_ranges)
+        at = pack_ranges(at, sub);
     else if (locates)
         at = mempcpy(at, LOCATE, sizeof LOCATE);
     else if (fields > 1)
         at = mempcpy(at, (uint8_t *)call->options.iov_base + NO_KEYS_BYTES,
                      call->options.iov_len - NO_KEYS_BYTES);
-    size_t head = (size_t)(at - begin), following = put && !filled ? subrequest->count : 0;
-    uint64_t payload = following ? subrequest->bytes : 0;
+    size_t head = (size_t)(at - begin), following = put && !filled ? sub->count : 0;
+    uint64_t payload = following ? sub->bytes : 0;
     put_number(begin, head - HEAD_AT, 4);
     put_number(begin + 4, payload, 8);
     begin[HEAD_AT] = VERSION;
     begin[KIND_AT] = (uint8_t)(filled ? FILLED : call->kind);
     put_number(begin + REQUEST_AT, call->request, 8);
-    subrequest->iov[0] = (struct iovec){begin, head};
-    for (size_t i = 0; i < following; i++)
-        subrequest->iov[1 + i] = subrequest->items[i]->value;
-    subrequest->message = (struct p2pkv_pieces){1 + following, head + payload, NULL, subrequest->iov};
+    sub->iov[0] = (struct iovec){begin, head};
+    size_t pieces = 1;
+    for (size_t i = 0; i < following; i++) {
+        const struct p2pkv_pieces *value = &sub->items[i]->value;
+        pieces += p2pkv_cut(sub->iov + pieces, value->iov, value->bytes);
+    }
+    sub->message = (struct p2pkv_pieces){pieces, head + payload, NULL, sub->iov};
 }
 
 /* -- answers. Fields at the end of a body may be left out. */
 
-/* A byte for each key; NULL: they are left out. */
-static const uint8_t *unpack_each(struct p2pkv_unpacker *in, const struct subrequest *subrequest) {
+/* Returns a field with a byte for each key, or NULL if the field is empty. */
+static const uint8_t *unpack_each(struct p2pkv_unpacker *in, const struct subrequest *sub) {
     size_t length;
     const uint8_t *bytes = p2pkv_unpack_bytes(in, &length);
-    in->failed |= length != 0 && length != subrequest->count;
-    return length == subrequest->count ? bytes : NULL;
+    in->failed |= length != 0 && length != sub->count;
+    return length == sub->count ? bytes : NULL;
 }
 
-/* Each is OK, or the `other` one that is a result, too. */
-static void unpack_statuses(struct p2pkv_unpacker *in, struct subrequest *subrequest, uint8_t other) {
-    const uint8_t *statuses = unpack_each(in, subrequest);
-    for (size_t i = 0; i < subrequest->count; i++) {
-        subrequest->items[i]->found = !statuses || statuses[i] == OK;
-        in->failed |= !subrequest->items[i]->found && statuses[i] != other;
+/* Reads the statuses. Each must be OK or `other`, which is a plain result too. */
+static void unpack_statuses(struct p2pkv_unpacker *in, struct subrequest *sub, uint8_t other) {
+    const uint8_t *statuses = unpack_each(in, sub);
+    for (size_t i = 0; i < sub->count; i++) {
+        sub->items[i]->found = !statuses || statuses[i] == OK;
+        in->failed |= !sub->items[i]->found && statuses[i] != other;
     }
 }
 
-static void unpack_stored(struct p2pkv_unpacker *in, struct subrequest *subrequest, size_t fields) {
-    unpack_statuses(in, subrequest, EXISTS);
-    const uint8_t *copies = fields > 1 ? unpack_each(in, subrequest) : NULL;
-    for (size_t i = 0; i < subrequest->count; i++)
-        subrequest->items[i]->told = !subrequest->items[i]->found ? 0 : copies ? copies[i] : 1;
+static void unpack_stored(struct p2pkv_unpacker *in, struct subrequest *sub, size_t fields) {
+    unpack_statuses(in, sub, EXISTS);
+    const uint8_t *copies = fields > 1 ? unpack_each(in, sub) : NULL;
+    for (size_t i = 0; i < sub->count; i++)
+        sub->items[i]->reported = !sub->items[i]->found ? 0 : copies ? copies[i] : 1;
     in->failed |= fields > 2 && p2pkv_unpack_array(in) != 2;
-    subrequest->reservation_start = fields > 2 ? p2pkv_unpack_uint(in) : 0;
-    subrequest->reservation_size = fields > 2 ? p2pkv_unpack_uint(in) : 0;
+    sub->reservation_start = fields > 2 ? p2pkv_unpack_uint(in) : 0;
+    sub->reservation_size = fields > 2 ? p2pkv_unpack_uint(in) : 0;
 }
 
-/* They stand behind offsets, versions and totals, which a plain answer has none of. */
-static void unpack_checksums(struct p2pkv_unpacker *in, struct subrequest *subrequest) {
+/* Reads the checksums. They follow offsets, versions and totals, which a plain answer lacks. */
+static void unpack_checksums(struct p2pkv_unpacker *in, struct subrequest *sub) {
     for (int column = 0; column < 3; column++)
         in->failed |= p2pkv_unpack_array(in) != 0;
     size_t count = p2pkv_unpack_array(in);
-    in->failed |= count != 0 && count != subrequest->count;
+    in->failed |= count != 0 && count != sub->count;
     for (size_t i = 0; i < count && !in->failed; i++)
-        subrequest->items[i]->checksum = p2pkv_unpack_uint(in);
+        sub->items[i]->checksum = p2pkv_unpack_uint(in);
 }
 
-/* Returns the bytes of all. Each has to fit, and to follow the one before without a gap. */
-static uint64_t unpack_values(struct p2pkv_unpacker *in, struct subrequest *subrequest, size_t fields) {
+/* Checks that each size is that of the range which was asked for. The sizes of the whole values
+ * stand behind offsets and versions, which a plain answer has none of. */
+static void unpack_totals(struct p2pkv_unpacker *in, const struct subrequest *sub) {
+    for (int column = 0; column < 2; column++)
+        in->failed |= p2pkv_unpack_array(in) != 0;
+    in->failed |= p2pkv_unpack_array(in) != sub->count;
+    for (size_t i = 0; i < sub->count && !in->failed; i++) {
+        const struct item *item = sub->items[i];
+        int64_t size = p2pkv_range_bytes(item->range, p2pkv_unpack_uint(in));
+        in->failed |= item->found && (size < 0 || (uint64_t)size != item->reported);
+    }
+}
+
+/* Returns the bytes of all values. Each must fit its target, and follow the last without a gap. */
+static uint64_t unpack_values(struct p2pkv_unpacker *in, const struct call *call,
+                              struct subrequest *sub, size_t fields) {
     uint64_t bytes = 0;
-    unpack_statuses(in, subrequest, MISS);
-    in->failed |= p2pkv_unpack_array(in) != subrequest->count;
-    for (size_t i = 0; i < subrequest->count; i++) {
-        struct item *item = subrequest->items[i];
-        item->told = p2pkv_unpack_uint(in);
-        in->failed |= item->told > (item->found ? item->value.iov_len : 0);
-        in->failed |= __builtin_add_overflow(bytes, item->told, &bytes);
+    unpack_statuses(in, sub, MISS);
+    in->failed |= p2pkv_unpack_array(in) != sub->count;
+    for (size_t i = 0; i < sub->count; i++) {
+        struct item *item = sub->items[i];
+        item->reported = p2pkv_unpack_uint(in);
+        in->failed |= item->reported > (item->found ? item->value.bytes : 0);
+        in->failed |= __builtin_add_overflow(bytes, item->reported, &bytes);
     }
     in->failed |= p2pkv_unpack_array(in) != 0;
-    if (fields > 3 && unpack_each(in, subrequest)) /* news of hot copies, which are Python's to use */
+    if (fields > 3 && unpack_each(in, sub)) /* Only Python can use news of hot copies. */
         in->failed = 1;
-    if (fields > 7)
-        unpack_checksums(in, subrequest);
+    if (call->has_ranges)
+        unpack_totals(in, sub);
+    else if (fields > 7)
+        unpack_checksums(in, sub);
     return bytes;
 }
 
-static void unpack_matched(struct p2pkv_unpacker *in, struct subrequest *subrequest) {
+static void unpack_matched(struct p2pkv_unpacker *in, struct subrequest *sub) {
     uint64_t there = p2pkv_unpack_uint(in), status = p2pkv_unpack_uint(in);
-    in->failed |= there > subrequest->count || (there < subrequest->count && status != MISS);
-    for (size_t i = 0; i < subrequest->count; i++)
-        subrequest->items[i]->found = i < there;
+    in->failed |= there > sub->count || (there < sub->count && status != MISS);
+    for (size_t i = 0; i < sub->count; i++)
+        sub->items[i]->found = i < there;
 }
 
-/* Returns the bytes of the payload that it announces. */
-static uint64_t unpack_body(struct p2pkv_unpacker *in, int asked, int kind, struct subrequest *subrequest) {
+/* Reads the body, and returns the size of the payload that it announces. */
+static uint64_t unpack_body(struct p2pkv_unpacker *in, const struct call *call, int kind,
+                            struct subrequest *sub) {
+    int asked = call->kind;
     size_t fields = p2pkv_unpack_array(in);
     if (asked == CALL_GET && kind == VALUES && fields >= 3)
-        return unpack_values(in, subrequest, fields);
+        return unpack_values(in, call, sub, fields);
     if (asked == CALL_PUT && kind == STATUSES && fields >= 1)
-        unpack_stored(in, subrequest, fields);
+        unpack_stored(in, sub, fields);
     else if (asked == CALL_EXISTS && kind == STATUSES && fields >= 1)
-        unpack_statuses(in, subrequest, MISS);
+        unpack_statuses(in, sub, MISS);
     else if (asked == CALL_MATCH && kind == MATCHED && fields == 2)
-        unpack_matched(in, subrequest);
+        unpack_matched(in, sub);
     else
         in->failed = 1;
     return 0;
 }
 
-int call_read_answer(const struct call *call, struct subrequest *subrequest) {
-    const uint8_t *begin = subrequest->buffer;
-    if (subrequest->moved < HEAD_AT)
+int call_read_answer(const struct call *call, struct subrequest *sub) {
+    const uint8_t *begin = sub->buffer;
+    if (sub->moved < HEAD_AT)
         return 0;
     uint64_t head = HEAD_AT + number_at(begin, 4), payload = number_at(begin + 4, 8);
-    if (head < BODY_AT || head > subrequest->buffer_bytes ||
+    if (head < BODY_AT || head > sub->buffer_bytes ||
         payload > least(call->routes->message_bytes_max, call->routes->sent_max - call->sent))
         return -1;
-    if (subrequest->moved < head)
+    if (sub->moved < head)
         return 0;
     struct p2pkv_unpacker in = {begin + BODY_AT, begin + head, 0};
     if (begin[HEAD_AT] != VERSION || number_at(begin + REQUEST_AT, 8) != call->request ||
-        unpack_body(&in, call->kind, begin[KIND_AT], subrequest) != payload || in.failed ||
-        subrequest->moved > head + payload)
+        unpack_body(&in, call, begin[KIND_AT], sub) != payload || in.failed ||
+        sub->moved > head + payload)
         return -1;
     uint64_t revision = number_at(begin + REVISION_AT, 8);
     if (revision > call->routes->revision)
         call->routes->revision = revision;
-    subrequest->iov[0].iov_len = head;
-    subrequest->message = (struct p2pkv_pieces){1 + subrequest->count, head + payload, NULL, subrequest->iov};
+    sub->iov[0].iov_len = head;
+    sub->message = (struct p2pkv_pieces){1, head + payload, NULL, sub->iov};
     return 1;
 }

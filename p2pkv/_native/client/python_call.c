@@ -1,22 +1,25 @@
-/* Direct calls (call.h) for Python: arguments in, results out. */
+/* Binds direct calls (call.h) for Python: it converts their arguments and their results. */
 #include "python_abi.h"
 
 #include <stdatomic.h>
 #include <unistd.h>
 
-#include "buffer.h"
 #include "call.h"
 #include "gil.h"
+#include "python_arguments.h"
 
-enum { ROUTES, KIND, KEYS, BUFFERS, OPTIONS, REQUEST, WAIT_NS, ARGUMENTS };
+enum { ROUTES, KIND, KEYS, BUFFERS, RANGES, POOLS, OPTIONS, REQUEST, WAIT_NS, ARGUMENTS };
 
-/* What Python has of each item. */
-struct held {
-    Py_buffer buffer;
-    PyObject *value; /* the bytes that are made for it */
+/* This bit in the kind of a put allows values in several parts, as in drivers/direct.py. */
+enum { IN_PARTS = 1 << 8 };
+
+/* The bytes object that a get without targets makes for one value, and its memory. */
+struct made {
+    PyObject *value;
+    struct iovec piece;
 };
 
-/* -- arguments. What is wrong with them is not told here. */
+/* -- arguments. These functions return false for a wrong one, and Python says what is wrong. */
 
 static int take_key(PyObject *key, struct item *item, const p2pkv_client_routes *routes) {
     Py_ssize_t length = 0;
@@ -28,31 +31,33 @@ static int take_key(PyObject *key, struct item *item, const p2pkv_client_routes 
     return item->key != NULL && length > 0 && item->key_bytes <= routes->key_bytes_max;
 }
 
-static int take_buffer(PyObject *object, Py_buffer *buffer, const struct call *call) {
-    if (object == NULL)
-        return 0;
-    int put = call->kind == CALL_PUT;
-    Py_INCREF(object); /* its buffer may be made by code that changes the list */
-    int failed =
-        PyObject_GetBuffer(object, buffer, PyBUF_ND | PyBUF_FORMAT | (put ? 0 : PyBUF_WRITABLE));
-    Py_DECREF(object);
-    return !failed && p2pkv_are_numbers(buffer) &&
-           (!put || (uint64_t)buffer->len <= call->routes->value_bytes_max);
+static int take_buffers(struct call *call, struct p2pkv_memory *memory, PyObject *buffers) {
+    for (size_t i = 0; i < call->count; i++) {
+        size_t first = memory->count;
+        int64_t bytes = p2pkv_memory_take(memory, PyList_GetItem(buffers, (Py_ssize_t)i));
+        if (bytes < 0 ||
+            (call->kind == CALL_PUT && (uint64_t)bytes > call->routes->value_bytes_max))
+            return 0;
+        call->items[i].value = (struct p2pkv_pieces){memory->count - first, (uint64_t)bytes};
+    }
+    for (size_t i = 0, first = 0; first < memory->count; first += call->items[i++].value.count)
+        call->items[i].value.iov = memory->iov + first; /* The array moves no more. */
+    return 1;
 }
 
-/* The keys last: no code of Python's runs until they are copied into the requests. */
-static int take_items(struct call *call, struct held *held, PyObject *keys, PyObject *buffers) {
-    for (size_t i = 0; i < call->count; i++) {
-        Py_buffer *buffer = &held[i].buffer;
-        if (buffers == Py_None)
-            call->items[i].value.iov_len = call->routes->message_bytes_max;
-        else if (take_buffer(PyList_GetItem(buffers, (Py_ssize_t)i), buffer, call))
-            call->items[i].value = (struct iovec){buffer->buf, (size_t)buffer->len};
-        else
+/* The keys are taken last, because no Python code may run until they are copied to the requests. */
+static int take_items(struct call *call, struct made *made, struct p2pkv_memory *memory,
+                      PyObject *const *args) {
+    if (args[BUFFERS] != Py_None && !take_buffers(call, memory, args[BUFFERS]))
+        return 0;
+    for (size_t i = 0; args[BUFFERS] == Py_None && i < call->count; i++)
+        call->items[i].value =
+            (struct p2pkv_pieces){1, call->routes->message_bytes_max, NULL, &made[i].piece};
+    for (size_t i = 0; call->has_ranges && i < call->count; i++)
+        if (!p2pkv_take_range(args[RANGES], i, &call->items[i].range))
             return 0;
-    }
     for (size_t i = 0; i < call->count; i++)
-        if (!take_key(PyList_GetItem(keys, (Py_ssize_t)i), &call->items[i], call->routes))
+        if (!take_key(PyList_GetItem(args[KEYS], (Py_ssize_t)i), &call->items[i], call->routes))
             return 0;
     return 1;
 }
@@ -63,20 +68,20 @@ static enum stage stage_of(const struct item *item) {
     return item->subrequest ? item->subrequest->stage : UNSENT;
 }
 
-static int make_values(struct call *call, struct held *held) {
+static int make_values(struct call *call, struct made *made) {
     for (size_t i = 0; i < call->count; i++) {
         struct item *item = &call->items[i];
         if (stage_of(item) != RECEIVING || !item->found)
             continue;
-        held[i].value = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)item->told);
-        if (held[i].value == NULL)
+        made[i].value = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)item->reported);
+        if (made[i].value == NULL)
             return 0;
-        item->value.iov_base = PyBytes_AsString(held[i].value);
+        made[i].piece = (struct iovec){PyBytes_AsString(made[i].value), item->reported};
     }
     return 1;
 }
 
-/* How long a MiB took, of the last answers that were large. */
+/* The last large answers took this long for each MiB. */
 static _Atomic int64_t ns_per_mib = 200000;
 
 static void receive_rest(void *argument) {
@@ -96,8 +101,9 @@ static void receive_and_take_gil(struct call *call, PyThreadState *state) {
     }
 }
 
-/* Gives the GIL away once; twice where long values become objects. False: an exception is set. */
-static int run(struct call *call, struct held *held, int has_buffers) {
+/* Runs the call without the GIL, which it takes in between only to make objects for long values.
+ * Returns false with an exception set if that fails. */
+static int run(struct call *call, struct made *made, int has_buffers) {
     PyThreadState *state = PyEval_SaveThread();
     call_ask(call);
     if (has_buffers && call_place(call)) {
@@ -105,7 +111,7 @@ static int run(struct call *call, struct held *held, int has_buffers) {
         return 1;
     }
     PyEval_RestoreThread(state);
-    if (!make_values(call, held))
+    if (!make_values(call, made))
         return 0;
     if (call_place(call))
         receive_and_take_gil(call, PyEval_SaveThread());
@@ -119,10 +125,11 @@ static PyObject *result_of(const struct call *call, const struct item *item, PyO
         Py_RETURN_NONE;
     if (call->kind == CALL_EXISTS || call->kind == CALL_MATCH)
         return PyBool_FromLong(item->found);
-    return value ? Py_NewRef(value) : PyLong_FromUnsignedLongLong(item->told);
+    return value ? Py_NewRef(value) : PyLong_FromUnsignedLongLong(item->reported);
 }
 
-/* The list with one more; NULL if either is. Takes both. */
+/* Appends to the list and returns it, or NULL if either argument is NULL. Steals both
+ * references. */
 static PyObject *with(PyObject *list, PyObject *more) {
     if (list != NULL && (more == NULL || PyList_Append(list, more)))
         Py_CLEAR(list);
@@ -130,30 +137,30 @@ static PyObject *with(PyObject *list, PyObject *more) {
     return list;
 }
 
-/* A copy of the bytes of its message from `start` to `end`. */
-static PyObject *part_of(const struct subrequest *subrequest, uint64_t start, uint64_t end) {
+/* Returns a copy of the bytes of the sub-request's message from `start` to `end`. */
+static PyObject *part_of(const struct subrequest *sub, uint64_t start, uint64_t end) {
     PyObject *part = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(end - start));
     struct p2pkv_cursor at = {0, 0};
-    p2pkv_advance(&subrequest->message, &at, start);
+    p2pkv_advance(&sub->message, &at, start);
     for (uint64_t done = 0, n; part != NULL && start + done < end; done += n) {
-        struct iovec piece = subrequest->iov[at.index];
+        struct iovec piece = sub->iov[at.index];
         n = least(piece.iov_len - at.offset, end - start - done);
         memcpy(PyBytes_AsString(part) + done, (char *)piece.iov_base + at.offset, n);
-        p2pkv_advance(&subrequest->message, &at, n);
+        p2pkv_advance(&sub->message, &at, n);
     }
     return part;
 }
 
-/* (member, numbers of its keys, what is unsent of the request, what has come of the answer) */
-static PyObject *under_way(const struct call *call, const struct subrequest *subrequest) {
-    int sending = subrequest->stage == SENDING;
+/* Returns (member, positions of its keys, unsent bytes of the request, bytes of the answer). */
+static PyObject *under_way(const struct call *call, const struct subrequest *sub) {
+    int sending = sub->stage == SENDING;
     PyObject *items = PyList_New(0);
-    for (size_t i = 0; i < subrequest->count; i++)
-        items = with(items, PyLong_FromSsize_t(subrequest->items[i] - call->items));
+    for (size_t i = 0; i < sub->count; i++)
+        items = with(items, PyLong_FromSsize_t(sub->items[i] - call->items));
     return Py_BuildValue(
-        "iNNN", subrequest->member, items,
-        part_of(subrequest, subrequest->moved, sending ? subrequest->message.bytes : subrequest->moved),
-        part_of(subrequest, 0, sending ? 0 : subrequest->moved));
+        "iNNN", sub->member, items,
+        part_of(sub, sub->moved, sending ? sub->message.bytes : sub->moved),
+        part_of(sub, 0, sending ? 0 : sub->moved));
 }
 
 static PyObject *unfinished(const struct call *call, PyObject *results) {
@@ -161,17 +168,17 @@ static PyObject *unfinished(const struct call *call, PyObject *results) {
     for (size_t i = 0; i < call->count; i++)
         if (stage_of(&call->items[i]) == UNSENT)
             unsent = with(unsent, PyLong_FromSize_t(i));
-    for (const struct subrequest *subrequest = call->subrequest; subrequest < call->subrequest + call->subrequests; subrequest++)
-        if (subrequest->stage != UNSENT && subrequest->stage != ANSWERED)
-            requests = with(requests, under_way(call, subrequest));
+    FOR_EACH_SUBREQUEST(sub, call)
+        if (sub->stage != UNSENT && sub->stage != ANSWERED)
+            requests = with(requests, under_way(call, sub));
     return Py_BuildValue("NNNL", results, unsent, requests, (long long)call->began);
 }
 
-static PyObject *outcome(const struct call *call, const struct held *held) {
+static PyObject *outcome(const struct call *call, const struct made *made) {
     PyObject *results = PyList_New((Py_ssize_t)call->count);
     int whole = 1;
     for (size_t i = 0; i < call->count && results != NULL; i++) {
-        PyObject *result = result_of(call, &call->items[i], held[i].value);
+        PyObject *result = result_of(call, &call->items[i], made[i].value);
         whole &= stage_of(&call->items[i]) == ANSWERED;
         if (result == NULL || PyList_SetItem(results, (Py_ssize_t)i, result))
             Py_CLEAR(results);
@@ -179,52 +186,59 @@ static PyObject *outcome(const struct call *call, const struct held *held) {
     return whole || results == NULL ? results : unfinished(call, results);
 }
 
-static PyObject *carry_out(struct call *call, PyObject *keys, PyObject *buffers) {
+static PyObject *carry_out(struct call *call, struct p2pkv_memory *memory, PyObject *const *args) {
     size_t subrequests = least(call->count, call->routes->members);
-    struct held *held = PyMem_Calloc(1, call->count * (sizeof *held + sizeof *call->items) +
-                                            subrequests * sizeof *call->subrequest);
-    if (held == NULL)
+    struct made *made = PyMem_Calloc(1, call->count * (sizeof *made + sizeof *call->items) +
+                                            subrequests * sizeof *call->subrequests);
+    if (made == NULL)
         return PyErr_NoMemory();
-    call->items = (void *)(held + call->count);
-    call->subrequest = (void *)(call->items + call->count);
+    call->items = (void *)(made + call->count);
+    call->subrequests = (void *)(call->items + call->count);
     PyObject *result = NULL;
-    if (!take_items(call, held, keys, buffers) || !call_route(call)) {
+    if (!take_items(call, made, memory, args) || !call_route(call)) {
         PyErr_Clear();
         result = Py_NewRef(Py_None);
-    } else if (run(call, held, buffers != Py_None)) {
-        result = outcome(call, held);
+    } else if (run(call, made, args[BUFFERS] != Py_None)) {
+        result = outcome(call, made);
     }
-    for (size_t i = 0; i < call->count; i++) {
-        PyBuffer_Release(&held[i].buffer); /* does nothing for one that was not taken */
-        Py_XDECREF(held[i].value);
-    }
+    for (size_t i = 0; i < call->count; i++)
+        Py_XDECREF(made[i].value);
+    p2pkv_memory_release(memory);
     free(call->iov);
-    PyMem_Free(held);
+    PyMem_Free(made);
     return result;
 }
 
-/* The list of results; or (results, numbers of the keys that nobody was asked for, requests
- * `under_way`, when it began); or None: nothing was done. */
+/* Returns the list of results if the call finished, and None if nothing was done. Otherwise it
+ * returns (results, positions of the keys that nobody was asked for, requests `under_way`, when the
+ * call began). */
 P2PKV_EXPORT PyObject *p2pkv_client_call(PyObject *self, PyObject *const *args, Py_ssize_t count) {
     if (count != ARGUMENTS)
         return PyErr_Format(PyExc_TypeError, "%zd arguments, not %d", count, ARGUMENTS);
+    int kind = (int)PyLong_AsLong(args[KIND]);
     struct call call = {
         .routes = PyLong_AsVoidPtr(args[ROUTES]),
-        .kind = (int)PyLong_AsLong(args[KIND]),
+        .kind = kind & ~IN_PARTS,
+        .has_ranges = args[RANGES] != Py_None,
         .count = (size_t)PyList_Size(args[KEYS]),
         .request = PyLong_AsUnsignedLongLong(args[REQUEST]),
         .options = {PyBytes_AsString(args[OPTIONS]), (size_t)PyBytes_Size(args[OPTIONS])},
         .began = p2pkv_now_ns(),
     };
     call.until = call.began + PyLong_AsLongLong(args[WAIT_NS]);
-    if (PyErr_Occurred())
+    struct p2pkv_memory memory = {.writable = call.kind != CALL_PUT,
+                                  .takes_parts = kind != CALL_PUT};
+    if (PyErr_Occurred() || p2pkv_memory_use_pools(&memory, args[POOLS]))
         return NULL;
+    if (call.has_ranges && (call.kind != CALL_GET || call_has_options(&call)))
+        Py_RETURN_NONE;
     if (getpid() != call.routes->process || (call.kind == CALL_PUT && args[BUFFERS] == Py_None))
         Py_RETURN_NONE;
-    return carry_out(&call, args[KEYS], args[BUFFERS]);
+    return carry_out(&call, &memory, args);
 }
 
-/* (bytes of this size, a view by which they are to be filled). The view does not keep them. */
+/* Returns (new bytes of the given size, a view to fill them by). The view does not keep the bytes
+ * alive. */
 P2PKV_EXPORT PyObject *p2pkv_blank_bytes(PyObject *self, PyObject *const *args, Py_ssize_t count) {
     Py_ssize_t size = count == 1 ? PyLong_AsSsize_t(args[0]) : -1;
     PyObject *blank = PyBytes_FromStringAndSize(NULL, size);

@@ -154,11 +154,14 @@ class Base:
     def _parts(self, parts: Sequence[Any]) -> list[memoryview]:
         """Returns the bytes of a value in several buffers. Raises InvalidArgument."""
         views = [bytes_of(part, "value") for part in parts]
-        size = sum(view.nbytes for view in views)
+        self._check_size(sum(map(len, views)))
+        return views
+
+    def _check_size(self, size: int) -> None:
+        """Raises InvalidArgument unless a value may have this many bytes."""
         if not 0 < size <= self._limits.value_bytes_max:
             limit = self._limits.value_bytes_max
             raise InvalidArgument(f"value: {size} bytes, must be 1 to {limit}")
-        return views
 
     def _options(self, config: ReplicateConfig | None) -> dict[str, Any]:
         """Translates a ReplicateConfig into the options of a put."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Sequence
+from itertools import starmap
 from numbers import Integral
 from typing import Any
 
@@ -171,7 +172,8 @@ class PointerCalls(ValueCalls):
 
     def _source(self, address: Any, size: Any) -> memoryview | list[memoryview]:
         place = self._target(address, size)
-        return self._value(place) if isinstance(place, memoryview) else self._parts(place)
+        self._check_size(len(place) if isinstance(place, memoryview) else sum(map(len, place)))
+        return place
 
     def _target(self, address: Any, size: Any) -> memoryview | list[memoryview]:
         """Returns the registered memory at one address, or at several. Raises InvalidArgument."""
@@ -179,7 +181,8 @@ class PointerCalls(ValueCalls):
             return self._memory.view(int(address), size)
         if len(address) != len(size):
             raise InvalidArgument(f"{len(address)} addresses for {len(size)} sizes")
-        return [self._memory.view(a, s) for a, s in zip(address, size, strict=True)]
+        places = list(zip(address, size, strict=True))
+        return list(self._memory.views(places, False) or starmap(self._memory.view, places))
 
     # -- ranges of values
 

@@ -1,0 +1,263 @@
+/* See python_arguments.h. */
+#include "python_abi.h"
+
+#include "python_arguments.h"
+
+enum { POOLS_TABLE, POOLS_VIEWS }; /* These are the positions of the fields of `Pools`. */
+enum { CAPACITY_MIN = 4, RANGE_BITS = 62 };
+
+/* -- numbers */
+
+/* Returns true for an int and for the integers of numpy, but not for its arrays. */
+static int is_whole_number(PyObject *object) {
+    return Py_TYPE(object) == &PyLong_Type || (PyIndex_Check(object) && !PySequence_Check(object));
+}
+
+/* Returns the value of a whole number, or SIZE_MAX if it is negative or too large. */
+static size_t size_of(PyObject *number) {
+    PyObject *plain = Py_TYPE(number) == &PyLong_Type ? Py_NewRef(number) : PyNumber_Index(number);
+    size_t size = plain ? PyLong_AsSize_t(plain) : SIZE_MAX;
+    Py_XDECREF(plain);
+    if (size == SIZE_MAX)
+        PyErr_Clear();
+    return size;
+}
+
+static int is_sequence(PyObject *object) {
+    return Py_TYPE(object) == &PyList_Type || Py_TYPE(object) == &PyTuple_Type;
+}
+
+/* Returns a new reference to an item of a list or tuple, or NULL behind its end. The reference and
+ * the check are needed because converting one item may run code that changes the list. */
+static PyObject *item_at(PyObject *sequence, size_t i) {
+    int is_list = Py_TYPE(sequence) == &PyList_Type;
+    if ((Py_ssize_t)i >= (is_list ? PyList_Size : PyTuple_Size)(sequence))
+        return NULL;
+    return Py_NewRef((is_list ? PyList_GetItem : PyTuple_GetItem)(sequence, (Py_ssize_t)i));
+}
+
+/* -- registered addresses */
+
+struct place {
+    size_t address, length;
+};
+
+/* Returns true, and fills `place`, if the object is a tuple of two whole numbers. */
+static int as_place(PyObject *object, struct place *place) {
+    if (Py_TYPE(object) != &PyTuple_Type || PyTuple_Size(object) != 2)
+        return 0;
+    PyObject *address = PyTuple_GetItem(object, 0), *length = PyTuple_GetItem(object, 1);
+    if (!is_whole_number(address) || !is_whole_number(length))
+        return 0;
+    *place = (struct place){size_of(address), size_of(length)};
+    return 1;
+}
+
+static int contains(const struct p2pkv_pool *pool, struct place place) {
+    size_t offset = place.address - pool->address;
+    return place.address >= pool->address && offset <= pool->bytes &&
+           place.length <= pool->bytes - offset;
+}
+
+/* Returns the pool that contains all of the place, or NULL if none does or it is read-only but has
+ * to be written to. The pool of the previous place is tried first. */
+static const struct p2pkv_pool *pool_of(struct p2pkv_memory *memory, struct place place) {
+    if (memory->pool_count == 0)
+        return NULL;
+    if (!contains(&memory->pools[memory->last_pool], place)) {
+        size_t low = 0, high = memory->pool_count;
+        while (high - low > 1) {
+            size_t middle = low + (high - low) / 2;
+            if (memory->pools[middle].address <= place.address)
+                low = middle;
+            else
+                high = middle;
+        }
+        memory->last_pool = low;
+    }
+    const struct p2pkv_pool *pool = &memory->pools[memory->last_pool];
+    return contains(pool, place) && (pool->writable || !memory->writable) ? pool : NULL;
+}
+
+int p2pkv_memory_use_pools(struct p2pkv_memory *memory, PyObject *pools) {
+    if (pools == Py_None)
+        return 0;
+    char *bytes;
+    Py_ssize_t length;
+    PyObject *table = PyTuple_GetItem(pools, POOLS_TABLE);
+    if (table == NULL || PyBytes_AsStringAndSize(table, &bytes, &length))
+        return -1;
+    memory->pools = (const void *)bytes;
+    memory->pool_count = (size_t)length / sizeof *memory->pools;
+    return 0;
+}
+
+/* -- buffers */
+
+/* Returns true if the elements are plainly numbers. Others may be references to objects, which
+ * protocol/buffers.py decides. */
+static int has_numbers(const Py_buffer *buffer) {
+    const char *format = buffer->format;
+    if (format == NULL)
+        return 1;
+    if (*format != 0 && strchr("@=<>!", *format))
+        format++;
+    if (format[0] == 'Z' && format[1] != 0) /* The numbers are complex. */
+        format++;
+    if (format[0] == 0 || format[1] != 0)
+        return 0;
+    /* ctypes calls packed structures and unions "B", whatever they hold. */
+    return format[0] == 'B' ? buffer->itemsize == 1
+                            : strchr("?bcehHiIlLqQnNfdg", format[0]) != NULL;
+}
+
+/* Returns the array with space for one more element, or NULL if there is no memory. */
+static void *grown(void *array, size_t count, size_t *capacity, size_t element_bytes) {
+    if (count < *capacity)
+        return array;
+    size_t larger = count ? 4 * count : CAPACITY_MIN;
+    if ((array = PyMem_Realloc(array, larger * element_bytes)) != NULL)
+        *capacity = larger;
+    return array;
+}
+
+/* Holds the object's buffer until the memory is released. Returns NULL if it has none that fits. */
+static const Py_buffer *hold_buffer(struct p2pkv_memory *memory, PyObject *object) {
+    Py_buffer *buffers =
+        grown(memory->buffers, memory->buffer_count, &memory->buffer_capacity, sizeof *buffers);
+    if (buffers == NULL)
+        return NULL;
+    memory->buffers = buffers;
+    Py_buffer *buffer = &buffers[memory->buffer_count];
+    int flags = PyBUF_ND | PyBUF_FORMAT | (memory->writable ? PyBUF_WRITABLE : 0);
+    if (PyObject_GetBuffer(object, buffer, flags)) {
+        PyErr_Clear();
+        return NULL;
+    }
+    memory->buffer_count++;
+    return has_numbers(buffer) ? buffer : NULL;
+}
+
+/* -- values */
+
+int p2pkv_memory_append(struct p2pkv_memory *memory, struct iovec piece) {
+    struct iovec *iov = grown(memory->iov, memory->count, &memory->capacity, sizeof *iov);
+    if (iov == NULL)
+        return 0;
+    memory->iov = iov;
+    iov[memory->count++] = piece;
+    return 1;
+}
+
+/* A value whose pieces are being appended. */
+struct value {
+    size_t first_piece;
+    int64_t bytes;
+};
+
+static int add_piece(struct p2pkv_memory *memory, struct value *value, struct iovec piece) {
+    if (__builtin_add_overflow(value->bytes, piece.iov_len, &value->bytes))
+        return 0;
+    if (piece.iov_len == 0)
+        return 1;
+    struct iovec *last =
+        memory->count > value->first_piece ? memory->iov + memory->count - 1 : NULL;
+    if (last == NULL || (char *)last->iov_base + last->iov_len != piece.iov_base)
+        return p2pkv_memory_append(memory, piece);
+    last->iov_len += piece.iov_len;
+    return 1;
+}
+
+/* Adds a place, a buffer or, if `takes_parts` is true, each of a sequence of those. */
+static int add(struct p2pkv_memory *memory, struct value *value, PyObject *object,
+               int takes_parts) {
+    struct place place;
+    if (as_place(object, &place))
+        return pool_of(memory, place) != NULL &&
+               add_piece(memory, value, (struct iovec){(void *)place.address, place.length});
+    if (!is_sequence(object)) {
+        const Py_buffer *buffer = hold_buffer(memory, object);
+        return buffer && add_piece(memory, value, (struct iovec){buffer->buf, (size_t)buffer->len});
+    }
+    int added = takes_parts;
+    PyObject *part;
+    for (size_t i = 0; added && (part = item_at(object, i)) != NULL; i++) {
+        added = add(memory, value, part, 0);
+        Py_DECREF(part);
+    }
+    return added;
+}
+
+int64_t p2pkv_memory_take(struct p2pkv_memory *memory, PyObject *object) {
+    struct value value = {memory->count, 0};
+    if (object == NULL) { /* The list that it was to be taken from has become shorter. */
+        PyErr_Clear();
+        return -1;
+    }
+    Py_INCREF(object);
+    int added = add(memory, &value, object, memory->takes_parts);
+    Py_DECREF(object);
+    if (!added)
+        memory->count = value.first_piece;
+    return added ? value.bytes : -1;
+}
+
+void p2pkv_memory_release(struct p2pkv_memory *memory) {
+    while (memory->buffer_count > 0)
+        PyBuffer_Release(&memory->buffers[--memory->buffer_count]);
+    PyMem_Free(memory->buffers);
+    PyMem_Free(memory->iov);
+}
+
+/* -- ranges */
+
+static int as_range_bound(PyObject *object, uint64_t *bound) {
+    return object && is_whole_number(object) && (*bound = size_of(object)) >> RANGE_BITS == 0;
+}
+
+int p2pkv_take_range(PyObject *ranges, size_t i, struct p2pkv_byte_range *range) {
+    PyObject *pair = is_sequence(ranges) ? item_at(ranges, i) : NULL;
+    int taken = pair != NULL && is_sequence(pair) && PySequence_Size(pair) == 2;
+    if (taken) {
+        PyObject *start = item_at(pair, 0), *length = item_at(pair, 1);
+        range->length = P2PKV_TO_THE_END;
+        taken = as_range_bound(start, &range->start) &&
+                (length == Py_None || as_range_bound(length, &range->length));
+        Py_XDECREF(start);
+        Py_XDECREF(length);
+    }
+    Py_XDECREF(pair);
+    return taken;
+}
+
+/* -- for operations */
+
+static PyObject *view_at(struct p2pkv_memory *memory, PyObject *views, PyObject *object) {
+    struct place place;
+    const struct p2pkv_pool *pool = as_place(object, &place) ? pool_of(memory, place) : NULL;
+    PyObject *view = pool ? PyTuple_GetItem(views, pool - memory->pools) : NULL;
+    if (view == NULL)
+        return NULL;
+    Py_ssize_t start = (Py_ssize_t)(place.address - pool->address);
+    return PySequence_GetSlice(view, start, start + (Py_ssize_t)place.length);
+}
+
+/* Takes (pools, places, writable). Returns a list with a memoryview of each place, or None unless
+ * all items are places in the pools. */
+P2PKV_EXPORT PyObject *p2pkv_py_views_at(PyObject *self, PyObject *const *args, Py_ssize_t count) {
+    if (count != 3)
+        return PyErr_Format(PyExc_TypeError, "expected 3 arguments, not %zd", count);
+    struct p2pkv_memory memory = {.writable = args[2] == Py_True};
+    PyObject *views = PyTuple_GetItem(args[0], POOLS_VIEWS), *places = args[1], *place;
+    if (views == NULL || p2pkv_memory_use_pools(&memory, args[0]))
+        return NULL;
+    PyObject *result = is_sequence(places) ? PyList_New(0) : NULL;
+    for (size_t i = 0; result != NULL && (place = item_at(places, i)) != NULL; i++) {
+        PyObject *view = view_at(&memory, views, place);
+        if (view == NULL || PyList_Append(result, view))
+            Py_CLEAR(result);
+        Py_XDECREF(view);
+        Py_DECREF(place);
+    }
+    return result || PyErr_Occurred() ? result : Py_NewRef(Py_None);
+}

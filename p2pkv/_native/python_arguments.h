@@ -1,0 +1,44 @@
+/*
+ * The memory and the ranges that a caller names, as the index and the native call take them.
+ *
+ * The memory of a value is a buffer, an (address, length) in a registered pool, or a list or tuple
+ * of those. Here each of these shapes becomes pieces. These functions need the GIL and raise
+ * nothing: they refuse all that is wrong or unusual, and operations/arguments.py then either
+ * accepts it or says what is wrong. This header is to be included after python_abi.h.
+ */
+#pragma once
+#include "native.h"
+
+/* A registered pool, as operations/registered_memory.py packs it. */
+struct p2pkv_pool {
+    size_t address, bytes, writable;
+};
+
+/* The caller's memory that one call uses. It stays in place until `p2pkv_memory_release`: buffers
+ * are held here, and the pools by the `Pools` object among the call's arguments. */
+struct p2pkv_memory {
+    int writable;    /* Values will be written to this memory. */
+    int takes_parts; /* A value may be a list or tuple of parts. */
+    const struct p2pkv_pool *pools; /* They are sorted by address. */
+    size_t pool_count, last_pool;
+    struct iovec *iov; /* These are the pieces of all values. The array moves when it grows. */
+    size_t count, capacity;
+    Py_buffer *buffers;
+    size_t buffer_count, buffer_capacity;
+};
+
+/* Lets addresses lie in `pools`, which is a `Pools` or None. Returns -1 with an exception set for
+ * any other object. */
+int p2pkv_memory_use_pools(struct p2pkv_memory *memory, PyObject *pools);
+
+/* Appends one piece. Returns false if there is no memory for that. */
+int p2pkv_memory_append(struct p2pkv_memory *memory, struct iovec piece);
+
+/* Appends the pieces of one value and returns their bytes. Empty pieces are left out, and adjacent
+ * ones are joined. Returns -1, with nothing appended, if the value is left to Python. */
+int64_t p2pkv_memory_take(struct p2pkv_memory *memory, PyObject *value);
+
+void p2pkv_memory_release(struct p2pkv_memory *memory);
+
+/* Reads the (offset, length) at position `i` of a list. Returns false if it is left to Python. */
+int p2pkv_take_range(PyObject *ranges, size_t i, struct p2pkv_byte_range *range);
