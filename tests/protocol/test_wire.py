@@ -12,6 +12,7 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
+from p2pkv._native.library import ffi, lib
 from p2pkv.errors import ProtocolError
 from p2pkv.membership import fencing, messages
 from p2pkv.operations.arguments import TTL_S_MAX, milliseconds
@@ -87,6 +88,25 @@ def test_a_message_comes_back_as_it_was(kind: Kind, data: st.DataObject) -> None
 
 def test_every_kind_of_message_is_covered() -> None:
     assert set(Kind) - set(BODIES) <= {Kind.HEARTBEAT}  # gossip has a codec of its own
+
+
+def numbers_in_c(enum: str, prefix: str) -> dict[str, int]:
+    named = ffi.typeof(f"enum p2pkv_{enum}").relements
+    return {name.removeprefix(f"P2PKV_{prefix}"): number for name, number in named.items()}
+
+
+def test_c_has_the_same_numbers() -> None:
+    assert numbers_in_c("kind", "KIND_").items() <= Kind.__members__.items()
+    assert numbers_in_c("status", "") == wire.Status.__members__
+    assert numbers_in_c("sums", "SUMS_") == wire.Checksums.__members__
+    assert (lib.P2PKV_WIRE_VERSION, lib.P2PKV_CANCELS_MAX) == (VERSION, wire.CANCELS_MAX)
+
+
+@pytest.mark.parametrize("name", ["PUT", "FILLED", "VALUES", "STATUSES", "MATCHED"])
+def test_c_has_the_same_positions_of_fields(name: str) -> None:
+    fields = [*BODIES[Kind[name]].__struct_fields__, "fields"]
+    positions = {field.upper(): position for position, field in enumerate(fields)}
+    assert numbers_in_c(f"{name.lower()}_field", f"{name}_") == positions
 
 
 @pytest.mark.parametrize("buffer", [bytes, bytearray, memoryview])

@@ -1,5 +1,5 @@
 /* Encodes and parses REPLICATE and REPLICATED, with the fields and limits that replica_messages.py
- * and wire.py define. */
+ * and wire/ define. */
 
 #include "private.h"
 

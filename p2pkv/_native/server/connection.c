@@ -129,7 +129,7 @@ static bool is_new(const Connection *c, const struct p2pkv_session *session) {
 }
 
 struct p2pkv_reservation p2pkv_next_reservation(Connection *c, uint64_t now) {
-    if (c->request.kind != P2PKV_KIND_FILLED && c->request.kind != P2PKV_KIND_LEASE)
+    if (c->request.kind != P2PKV_KIND_FILLED && c->request.kind != P2PKV_KIND_RESERVE)
         return (struct p2pkv_reservation){0};
     p2pkv_renew(c->service->store, &c->reservation, c->request.wants, now);
     return c->reservation;
@@ -224,7 +224,7 @@ static enum p2pkv_step begin_request(Connection *c, uint64_t now) {
     case P2PKV_KIND_PING:
         p2pkv_add_array(&c->body, 0);
         return answer(c, P2PKV_KIND_PONG);
-    case P2PKV_KIND_LEASE:
+    case P2PKV_KIND_RESERVE:
         return asks_for_pages(c, c->request.wants) ? P2PKV_STEP_WAITS : answer_outcome(c, now);
     case P2PKV_KIND_PUT:
         return is_new(c, session) ? begin_put(c, now) : P2PKV_STEP_PASSED;

@@ -17,8 +17,6 @@
 #include "request.h"
 #include "sessions.h"
 
-enum { P2PKV_WIRE_VERSION = 1 };
-
 /* Each message begins with this frame. It is little-endian, like every supported host. */
 struct __attribute__((packed)) p2pkv_frame {
     uint32_t head_bytes; /* This counts the bytes from `version` to the end of the body. */

@@ -123,7 +123,7 @@ static void add_values(struct p2pkv_packer *out, const struct p2pkv_service *ser
             item->status = place(service, get, item);
         located |= item->located;
     }
-    p2pkv_add_array(out, 9);
+    p2pkv_add_array(out, P2PKV_VALUES_FIELDS);
     p2pkv_add_statuses(out, get);
     COLUMN(true, !item->status, item->size);
     p2pkv_add_array(out, 0); /* No starts are needed, since the values lie back to back. */
@@ -143,7 +143,7 @@ static void add_matched(struct p2pkv_packer *out, const struct p2pkv_request *ma
     while (count < match->count && !match->items[count].status)
         count++;
     uint8_t ended_by = count < match->count ? match->items[count].status : P2PKV_MISS;
-    p2pkv_add_uints(out, (uint64_t[]){count, ended_by}, 2);
+    p2pkv_add_uints(out, (uint64_t[]){count, ended_by}, P2PKV_MATCHED_FIELDS);
 }
 
 uint8_t p2pkv_answer_read(const struct p2pkv_service *service, struct p2pkv_request *request,

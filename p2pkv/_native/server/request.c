@@ -114,7 +114,7 @@ static void options(struct parser *p, struct p2pkv_request *request) {
 
 static void put(struct parser *p, struct p2pkv_request *request) {
     bool filled = request->kind == P2PKV_KIND_FILLED;
-    expect(p, p->fields >= (filled ? 5 : 3));
+    expect(p, filled ? p->fields > P2PKV_FILLED_NEXT : p->fields > P2PKV_PUT_OPTIONS);
     keys(p);
     if (!expect(p, column(p) || request->count == 0))
         return;
@@ -160,7 +160,7 @@ bool p2pkv_parse(const struct p2pkv_service *service, uint8_t kind, const uint8_
     case P2PKV_KIND_FILLED:
         put(p, request);
         break;
-    case P2PKV_KIND_LEASE:
+    case P2PKV_KIND_RESERVE:
         expect(p, p->fields == 1);
         request->wants = number(p, POSITION_MAX);
         break;
@@ -200,7 +200,7 @@ void p2pkv_add_statuses(struct p2pkv_packer *out, const struct p2pkv_request *re
 
 void p2pkv_add_outcome(struct p2pkv_packer *out, const struct p2pkv_request *request,
                        struct p2pkv_reservation reservation) {
-    p2pkv_add_array(out, 3);
+    p2pkv_add_array(out, P2PKV_STATUSES_FIELDS);
     p2pkv_add_statuses(out, request);
     p2pkv_add_bytes_length(out, 0);
     p2pkv_add_uints(out, (uint64_t[]){reservation.start, reservation.bytes}, 2);

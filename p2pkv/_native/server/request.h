@@ -6,25 +6,7 @@
 #include "store/store.h"
 
 #include "server/api.h"
-
-enum p2pkv_kind { /* wire.Kind */
-    P2PKV_KIND_PING = 4,
-    P2PKV_KIND_PONG = 5,
-    P2PKV_KIND_GET = 10,
-    P2PKV_KIND_PUT = 11,
-    P2PKV_KIND_EXISTS = 12,
-    P2PKV_KIND_MATCH = 13,
-    P2PKV_KIND_DELETE = 14,
-    P2PKV_KIND_LEASE = 28,
-    P2PKV_KIND_FILLED = 29,
-    P2PKV_KIND_VALUES = 50,
-    P2PKV_KIND_STATUSES = 51,
-    P2PKV_KIND_MATCHED = 52,
-    P2PKV_KIND_REPLICATE = 72,
-    P2PKV_KIND_REPLICATED = 73
-};
-
-enum { P2PKV_SUMS_NONE, P2PKV_SUMS_SENT, P2PKV_SUMS_ALL }; /* wire.Checksums */
+#include "wire_api.h"
 
 /* One key of a request, and what became of it. */
 struct p2pkv_item {

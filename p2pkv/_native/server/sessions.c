@@ -1,10 +1,8 @@
 #include "sessions.h"
+#include "wire_api.h"
 
 #include <stdlib.h>
 #include <string.h>
-
-/* A session remembers this many cancels, as in wire.CANCELS_MAX. They do not count as answers. */
-enum { CANCELS_MAX = 1024 };
 
 /* -- writes */
 
@@ -61,7 +59,8 @@ void p2pkv_remember(struct p2pkv_session *session, uint64_t number,
     *(session->newest ? &session->newest->next : &session->oldest) = write;
     session->newest = write;
     ++*count_of(session, reply_state);
-    while (session->answers > session->answers_max || session->cancelled > CANCELS_MAX)
+    /* Cancelled writes have a limit of their own, so that they take no answer's place. */
+    while (session->answers > session->answers_max || session->cancelled > P2PKV_CANCELS_MAX)
         forget(session, session->oldest->number);
 }
 

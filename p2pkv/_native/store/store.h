@@ -22,6 +22,7 @@
 
 #include "index.h"
 #include "packer.h"
+#include "wire_api.h"
 
 /* MUTANT switches on a deliberate bug for the simulator to find. See testing/sim/mutants.py. */
 #ifdef P2PKV_MUTANTS
@@ -34,27 +35,6 @@ struct p2pkv_store;
 
 /* A ref names an object or a reservation, and names nothing once that is gone. 0 means none. */
 typedef uint64_t p2pkv_ref;
-
-/* These are the numbers of wire.Status. */
-enum p2pkv_status {
-    P2PKV_OK,
-    P2PKV_MISS,
-    P2PKV_NOT_PRIMARY,
-    P2PKV_MOVING,
-    P2PKV_STALLED,
-    P2PKV_EXISTS,
-    P2PKV_OUT_OF_MEMORY,
-    P2PKV_QUOTA,
-    P2PKV_TOO_LARGE,
-    P2PKV_CONFLICT,
-    P2PKV_CORRUPT,
-    P2PKV_INVALID,
-    P2PKV_INDETERMINATE,
-    P2PKV_DEFERRED,
-    P2PKV_LARGE,
-    P2PKV_RANGE,
-    P2PKV_NOT_ENOUGH_REPLICAS
-};
 
 /* These are the flags of objects. */
 enum {

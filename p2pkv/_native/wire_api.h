@@ -1,0 +1,102 @@
+/*
+ * The numbers of the wire protocol that C uses, in the server, the store and the client.
+ *
+ * protocol/wire/ defines the protocol and explains each name. tests/protocol/test_wire.py reads
+ * this file through cffi, and compares every number with Python's.
+ */
+#ifndef P2PKV_WIRE_API_H
+#define P2PKV_WIRE_API_H
+
+enum { P2PKV_WIRE_VERSION = 1, P2PKV_CANCELS_MAX = 1024 };
+
+/* These are the members of wire.Kind that C sends or answers. */
+enum p2pkv_kind {
+    P2PKV_KIND_PING = 4,
+    P2PKV_KIND_PONG = 5,
+    P2PKV_KIND_GET = 10,
+    P2PKV_KIND_PUT = 11,
+    P2PKV_KIND_EXISTS = 12,
+    P2PKV_KIND_MATCH = 13,
+    P2PKV_KIND_DELETE = 14,
+    P2PKV_KIND_RESERVE = 28,
+    P2PKV_KIND_FILLED = 29,
+    P2PKV_KIND_VALUES = 50,
+    P2PKV_KIND_STATUSES = 51,
+    P2PKV_KIND_MATCHED = 52,
+    P2PKV_KIND_REPLICATE = 72,
+    P2PKV_KIND_REPLICATED = 73
+};
+
+/* These are the members of wire.Status. */
+enum p2pkv_status {
+    P2PKV_OK,
+    P2PKV_MISS,
+    P2PKV_NOT_PRIMARY,
+    P2PKV_MOVING,
+    P2PKV_STALLED,
+    P2PKV_EXISTS,
+    P2PKV_OUT_OF_MEMORY,
+    P2PKV_QUOTA,
+    P2PKV_TOO_LARGE,
+    P2PKV_CONFLICT,
+    P2PKV_CORRUPT,
+    P2PKV_INVALID,
+    P2PKV_INDETERMINATE,
+    P2PKV_DEFERRED,
+    P2PKV_LARGE,
+    P2PKV_RANGE,
+    P2PKV_NOT_ENOUGH_REPLICAS
+};
+
+/* These are the members of wire.Checksums. */
+enum p2pkv_sums { P2PKV_SUMS_NONE, P2PKV_SUMS_SENT, P2PKV_SUMS_ALL };
+
+/* Each enum below gives the positions of a body's fields, and ends with their number. A sender may
+ * leave out fields at the end that have defaults. A body of `n` fields therefore has the field at
+ * position `p` if `n > p`. */
+
+enum p2pkv_put_field {
+    P2PKV_PUT_KEYS,
+    P2PKV_PUT_SIZES,
+    P2PKV_PUT_OPTIONS,
+    P2PKV_PUT_CHECKSUMS,
+    P2PKV_PUT_FIELDS
+};
+
+enum p2pkv_filled_field {
+    P2PKV_FILLED_KEYS,
+    P2PKV_FILLED_SIZES,
+    P2PKV_FILLED_OPTIONS,
+    P2PKV_FILLED_START,
+    P2PKV_FILLED_NEXT,
+    P2PKV_FILLED_CHECKSUMS,
+    P2PKV_FILLED_FIELDS
+};
+
+enum p2pkv_values_field {
+    P2PKV_VALUES_STATUSES,
+    P2PKV_VALUES_SIZES,
+    P2PKV_VALUES_STARTS,
+    P2PKV_VALUES_ONCE,
+    P2PKV_VALUES_OFFSETS,
+    P2PKV_VALUES_VERSIONS,
+    P2PKV_VALUES_TOTALS,
+    P2PKV_VALUES_CHECKSUMS,
+    P2PKV_VALUES_TOKEN,
+    P2PKV_VALUES_FIELDS
+};
+
+enum p2pkv_statuses_field {
+    P2PKV_STATUSES_STATUSES,
+    P2PKV_STATUSES_COPIES,
+    P2PKV_STATUSES_ROOM,
+    P2PKV_STATUSES_FIELDS
+};
+
+enum p2pkv_matched_field {
+    P2PKV_MATCHED_COUNT,
+    P2PKV_MATCHED_STATUS,
+    P2PKV_MATCHED_FIELDS
+};
+
+#endif
