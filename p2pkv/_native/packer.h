@@ -58,6 +58,17 @@ static inline void p2pkv_add_nil(struct p2pkv_packer *out) {
     p2pkv_add_packed(out, "\xc0", 1);
 }
 
+/* Begins a map of fewer than 65536 entries. */
+static inline void p2pkv_add_map(struct p2pkv_packer *out, uint16_t entries) {
+    p2pkv_add_packed(out, (uint8_t[]){0xde, (uint8_t)(entries >> 8), (uint8_t)entries}, 3);
+}
+
+/* Adds a string of fewer than 256 bytes, such as the key of a map's entry. */
+static inline void p2pkv_add_name(struct p2pkv_packer *out, const char *name) {
+    p2pkv_add_packed(out, (uint8_t[]){0xd9, (uint8_t)strlen(name)}, 2);
+    p2pkv_add_packed(out, name, strlen(name));
+}
+
 static inline void p2pkv_add_uints(struct p2pkv_packer *out, const uint64_t *values, size_t n) {
     p2pkv_add_array(out, n);
     for (size_t i = 0; i < n; i++)

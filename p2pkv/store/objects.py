@@ -1,7 +1,7 @@
 """Defines the records that the store returns: objects, reservations and metrics. Pure.
 
-Each is a snapshot of one moment. Its fields are in the order that ``_native/store/python.c``
-writes.
+Each is a snapshot of one moment. ``_native/store/python.c`` writes ``StoreStats`` and its parts
+by the names of their fields, and the other records in the order of their fields.
 """
 
 from __future__ import annotations

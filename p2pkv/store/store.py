@@ -28,13 +28,11 @@ from p2pkv.store.miss_ratio_curve import MissRatioCurve
 from p2pkv.store.objects import (
     METADATA_BYTES,
     Carried,
-    Counters,
     KeyAges,
     Loss,
     Object,
     Obstacle,
     Presence,
-    ReaderCounts,
     RemovalReason,
     Reservation,
     StoreStats,
@@ -60,6 +58,7 @@ _RESULTS: Final[dict[str, Any]] = {
     "presence": list[Presence | None],
     "removals": Removed,
     "reserve": Reservation,
+    "stats": StoreStats,
     "summary": Summary | None,
     "take_carried": list[Carried],
     "take_reads": tuple[int, list[Object | None]],
@@ -219,10 +218,8 @@ class Store:
         return int(self._call("tidy", TIDY_STEPS, max(0, now - kept_ns), now))
 
     def stats(self) -> StoreStats:
-        metrics, derived, readers, counts, *lost = self._call("stats")
-        counts += [*lost[:3], lost[3:]]
-        fields: list[Any] = [*metrics, *derived, Counters(*counts), ReaderCounts(*readers)]
-        return StoreStats(*fields)
+        stats: StoreStats = self._call("stats")
+        return stats
 
     def curve(self, now: int) -> MissRatioCurve:
         return MissRatioCurve.of(array("d", self._call("demand", now)))

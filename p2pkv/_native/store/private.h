@@ -93,10 +93,16 @@ struct metrics {
     uint64_t hard_pinned, hard_pinned_bytes, metadata_bytes, timed, batch_bytes;
 };
 
-/* These counters only rise. objects.Counters has them in the same order. */
+/* Lists what the store counts from its start. Each name becomes a field of `struct counters`, and
+ * reaches the field of the same name in objects.Counters. */
+#define STORE_COUNTERS(X)                                                \
+    X(hits) X(misses) X(puts) X(put_bytes) X(aborts) X(moved_bytes)      \
+    X(refused_memory) X(refused_quota) X(refused_size)
+
 struct counters {
-    uint64_t hits, misses, puts, put_bytes, aborts, moved_bytes;
-    uint64_t refused_memory, refused_quota, refused_size;
+#define X(name) uint64_t name;
+    STORE_COUNTERS(X)
+#undef X
 };
 
 enum {

@@ -67,17 +67,69 @@ METHOD(demand) {
     p2pkv_add_bytes(&c->out, &store->curve.demand, sizeof store->curve.demand);
 }
 
-METHOD(stats) {
-    const struct p2pkv_counts *counts = p2pkv_counts(store->index);
-    const uint64_t readers[] = {counts->calls,   counts->bytes,  counts->hits, counts->misses,
-                                counts->present, counts->absent, counts->torn};
-    const uint64_t derived[] = {memory_of(store), store->usable, hard_pin_quota(store),
-                                free_length(store, hole_large(store)), store->numbers.backed};
-    p2pkv_add_array(&c->out, 7 + P2PKV_REASONS);
-    GIVE(store->metrics), GIVE(derived), GIVE(readers), GIVE(store->counters);
-    GIVE(store->lost.objects), GIVE(store->lost.bytes), GIVE(store->lost.seconds);
+struct named {
+    const char *name;
+    uint64_t value;
+};
+
+/* Begins a map with these numbers. The caller adds `more` entries behind them. */
+static void give_named(struct call *c, const struct named *table, size_t count, size_t more) {
+    p2pkv_add_map(&c->out, (uint16_t)(count + more));
+    for (size_t i = 0; i < count; i++) {
+        p2pkv_add_name(&c->out, table[i].name);
+        give(c, table[i].value);
+    }
+}
+
+#define GIVE_NAMED(table, more) give_named(c, table, sizeof table / sizeof *table, more)
+
+/* Gives an objects.Counters. */
+static void give_counters(struct call *c, const Store *store) {
+#define X(name) {#name, store->counters.name},
+    const struct named counters[] = {STORE_COUNTERS(X)};
+#undef X
+    GIVE_NAMED(counters, 4);
+    p2pkv_add_name(&c->out, "lost"), GIVE(store->lost.objects);
+    p2pkv_add_name(&c->out, "lost_bytes"), GIVE(store->lost.bytes);
+    p2pkv_add_name(&c->out, "age_sums"), GIVE(store->lost.seconds);
+    p2pkv_add_name(&c->out, "ages"), p2pkv_add_array(&c->out, P2PKV_REASONS);
     for (int reason = 0; reason < P2PKV_REASONS; reason++)
         GIVE(store->lost.ages[reason]);
+}
+
+/* Gives an objects.StoreStats. Every number travels with the name of its field in Python. */
+METHOD(stats) {
+    const struct named gauges[] = {
+        {"buckets", store->metrics.buckets},
+        {"objects", store->metrics.objects},
+        {"allocated", store->metrics.allocated},
+        {"value_bytes", store->metrics.value_bytes},
+        {"evictable_bytes", store->metrics.evictable_bytes},
+        {"hole_bytes", store->metrics.free_bytes},
+        {"holes", store->metrics.free_extents},
+        {"retiring", store->metrics.retired},
+        {"retiring_bytes", store->metrics.retired_bytes},
+        {"reserved_bytes", store->metrics.reserved_bytes},
+        {"hard_pinned", store->metrics.hard_pinned},
+        {"hard_pinned_bytes", store->metrics.hard_pinned_bytes},
+        {"metadata_bytes", store->metrics.metadata_bytes},
+        {"timed", store->metrics.timed},
+        {"batch_bytes", store->metrics.batch_bytes},
+        {"size_bytes", memory_of(store)},
+        {"backed_bytes", store->usable},
+        {"hard_pin_quota_bytes", hard_pin_quota(store)},
+        {"large_hole_bytes", free_length(store, hole_large(store))},
+        {"index_entries", store->numbers.backed},
+    };
+    const struct p2pkv_counts *counts = p2pkv_counts(store->index);
+    const struct named readers[] = {
+        {"calls", counts->calls},   {"bytes", counts->bytes},     {"hits", counts->hits},
+        {"misses", counts->misses}, {"present", counts->present}, {"absent", counts->absent},
+        {"torn", counts->torn},
+    };
+    GIVE_NAMED(gauges, 2);
+    p2pkv_add_name(&c->out, "counters"), give_counters(c, store);
+    p2pkv_add_name(&c->out, "readers"), GIVE_NAMED(readers, 0);
 }
 
 METHOD(audit) {
