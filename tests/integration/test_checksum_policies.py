@@ -79,24 +79,6 @@ def test_a_byte_flipped_in_the_arena_is_one_keys_error_and_the_value_is_dropped(
         kv.batch_delete(keys)
 
 
-@pytest.mark.parametrize("path", PATHS)
-def test_single_gets_and_gets_into_buffers_raise_it(cluster: Cluster, path: str) -> None:
-    with cluster.client(path=path, checksums="always") as kv:
-        for size in (200, 300 << 10):
-            one, two = data_of(size), data_of(size)
-            kv.put("one", one)
-            kv.put_from("two", [one[:7], two[7:99], two[99:]])
-            kv.put("two", two)
-            hit(cluster, one)
-            with pytest.raises(CorruptValue, match="arena offset"):
-                kv.get("one")
-            hit(cluster, two)
-            targets = [bytearray(100), bytearray(size - 100)]
-            with pytest.raises(CorruptValue, match="arena offset"):
-                kv.get_into("two", targets)
-            assert kv.get_into("two", targets) is None
-
-
 @pytest.mark.parametrize(("path", "policy"), [("auto", "always"), ("tcp", "remote")])
 def test_views_raise_it(cluster: Cluster, path: str, policy: str) -> None:
     value = data_of(100 << 10)

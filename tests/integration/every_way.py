@@ -1,0 +1,110 @@
+"""The list of every way that a get or a put can take, and clients that are made to take them.
+
+``test_guarantees.py`` runs each guarantee over ``WAYS`` and ``SHAPES``. A new way, or a new shape
+of argument, belongs in these lists. Copies straight to a GPU are tested in ``tests/tensors``.
+"""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass, replace
+from typing import Any
+
+KIB, MIB = 1 << 10, 1 << 20
+LIMITS = {"message_bytes_max": MIB}
+SMALL, MEDIUM, LARGE = 200, 160 * KIB, MIB + 4 * KIB
+"""A small value travels inside its message, and a large one does not fit into one message."""
+
+
+@dataclass(frozen=True)
+class Way:
+    name: str
+    size: int
+    path: str
+    """The transport that the driver reports: shm, tcp, zmq or ucx."""
+    put: str = ""
+    """The kinds of message that Python sends on the data connection for a put of a flat buffer."""
+    get: str = ""
+    """The same for a get into a flat buffer."""
+    index: bool = False
+    """Whether the client may read the index that the node publishes."""
+    native: bool = True
+    """Whether the client may use the native call."""
+    reads: str = "auto"
+    """The client's ``ucx_reads``."""
+    client: str = "Client"
+
+    def __str__(self) -> str:
+        return f"{self.client}, {self.name}"
+
+
+# In shared memory, the native call leaves a get that compares checksums to Python.
+_ROUTES = [
+    Way("index", MEDIUM, "shm", index=True),
+    Way("native put, sent on the Unix socket", SMALL, "shm", "", "GET"),
+    Way("native put, filled into a reservation", MEDIUM, "shm", "", "GET"),
+    Way("Python, sent on the Unix socket", SMALL, "shm", "PUT", "GET", native=False),
+    Way("Python, located in shared memory", MEDIUM, "shm", "FILLED", "GET", native=False),
+    Way("put in pieces, Unix socket", LARGE, "shm", "ALLOC WRITE COMMIT", "GET"),
+    Way("native call, TCP", MEDIUM, "tcp"),
+    Way("Python, TCP", MEDIUM, "tcp", "PUT", "GET", native=False),
+    Way("in pieces, TCP", LARGE, "tcp", "ALLOC WRITE COMMIT", "OPEN READ RELEASE"),
+    Way("ZeroMQ", MEDIUM, "zmq"),
+    Way("in pieces, ZeroMQ", LARGE, "zmq"),
+    Way("UCX, the client reads", MEDIUM, "ucx", "ALLOC COMMIT", "GET RELEASE", reads="read"),
+    Way("UCX, the node writes", MEDIUM, "ucx", "ALLOC COMMIT", "GET PUSH RELEASE", reads="write"),
+]
+WAYS = [
+    replace(way, client=client)
+    for client in ("Client", "AsyncClient", "embedded")
+    for way in _ROUTES
+    if client != "embedded" or way.path == "shm"  # An embedded client has no choice of path.
+]
+
+SHAPES = ["flat", "parts", "addresses", "bytes", "view"]
+"""The first three are the caller's memory. With the last two, a get returns the value."""
+
+
+class Caller:
+    """Puts and gets one key on one way. All calls use ``memory``, in the given shape."""
+
+    def __init__(self, way: Way, kv: Any, key: str) -> None:
+        self.way, self.kv, self.key = way, kv, key
+        self.client = client = getattr(kv, "_client", kv)
+        self.memory = bytearray(way.size)
+        self._address = client.register_buffer(self.memory)
+        if not way.index:
+            client._ops.router.published.close()
+        if not way.native:
+            client._direct._ask = lambda *_: None
+
+    def _shaped(self, shape: str) -> Any:
+        view, cut = memoryview(self.memory), self.way.size // 3
+        return {
+            "parts": [view[:cut], view[cut:]],
+            "addresses": [(self._address, cut), (self._address + cut, self.way.size - cut)],
+        }.get(shape, self.memory)
+
+    def put(self, shape: str, timeout: float | None = None) -> bytes:
+        """Puts a new random value, and returns it."""
+        self.memory[:] = value = random.randbytes(self.way.size)
+        put = self.kv.put_from if shape in ("parts", "addresses") else self.kv.put
+        assert put(self.key, self._shaped(shape), timeout=timeout) == 1
+        return value
+
+    def get(self, shape: str, timeout: float | None = None) -> bytes | None:
+        if shape in ("bytes", "view"):
+            value = self.kv.get(self.key, zero_copy=shape == "view", timeout=timeout)
+            return None if value is None else bytes(value)
+        self.memory[:] = bytes(self.way.size)
+        size = self.kv.get_into(self.key, self._shaped(shape), timeout=timeout)
+        return None if size is None else bytes(self.memory[:size])
+
+    @property
+    def has_writes_to_cancel(self) -> bool:
+        return bool(self.client._driver._shared.abandoned)
+
+    @property
+    def path(self) -> str:
+        (location,) = self.client.locate([self.key])
+        return self.client._driver.path_to(location.member)
