@@ -1,4 +1,4 @@
-"""The released import path of ``node_thread``."""
+"""Keeps ``p2pkv.hosted``, the former name of ``node_thread``, importable."""
 
 from p2pkv.node_thread import NodeThread, new_event_loop
 

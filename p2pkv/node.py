@@ -1,8 +1,9 @@
-"""A node: puts the parts together, feeds them with events, and owns every task.
+"""A node: assembles the parts, passes events to them, and owns every task.
 
-Nothing is decided here. How a request comes is in ``frontend``, what it does in ``handlers``, what
-a record means in ``cluster_view``, where buckets belong in ``planner``, who may be trusted to be
-alive in ``fencing``; this module builds them, and carries their words between sockets and etcd.
+This module decides nothing. ``frontend`` receives requests, ``handlers`` carries them out,
+``cluster_view`` interprets etcd's records, ``planner`` places buckets, and ``fencing`` decides who
+may be trusted to be alive. This module builds those parts, and carries their messages between the
+sockets and etcd.
 """
 
 from __future__ import annotations
@@ -94,21 +95,23 @@ C = TypeVar("C", bound=BaseClient)
 
 HOUSEKEEPING_S = 0.1
 FAREWELL_S = 2.0
-"""A node that ends waits so long for each answer of etcd."""
-CHORES_STRETCH, COMPARING_STRETCH = 20, 80
-"""So many times longer these wait on a node that rests."""
+"""A node that is stopping waits this long for each answer from etcd."""
+CHORES_STRETCH = 20
+"""On an idle node, periodic chores wait this many times longer between runs."""
+COMPARING_STRETCH = 80
+"""On an idle node, anti-entropy waits this many times longer between comparisons."""
 CONTACTS_PER_LIMIT = 4
-"""So often a contact with etcd is made within ``peer_contact_s``, for others to know of it."""
+"""A node contacts etcd this many times per ``peer_contact_s``, so that its peers hear of it."""
 CONTACTS_LATE = 1.6
-"""After so many times the pause between two contacts, etcd seems to be away."""
+"""etcd counts as unreachable after this many times the usual pause between two contacts."""
 
 
 class Node:
     """One node of a cluster. ``async with Node(config) as node:`` serves until the block ends.
 
-    It holds ``memory_limit_bytes``, serves its share of the buckets, and offers a client to the
-    program: ``node.client()``. Raises ConfigError, ClusterMismatch, AuthorityUnavailable from
-    ``start``.
+    The node contributes ``memory_limit_bytes`` of memory and serves its share of the buckets.
+    ``node.client()`` gives the program a client of the cluster. ``start`` may raise ConfigError,
+    ClusterMismatch or AuthorityUnavailable.
     """
 
     def __init__(self, config: NodeConfig, authority: Authority | None = None) -> None:
@@ -116,7 +119,7 @@ class Node:
         self.member: Member | None = None
         self.endpoint = ""
         self.http_url = ""
-        """Of its metrics and status page; empty if ``http_address`` is off."""
+        """The URL of the metrics and the status page. It is empty if ``http_address`` is off."""
         self._authority = authority
         self._random = random.Random()
         self._stopping = asyncio.Event()
@@ -127,12 +130,12 @@ class Node:
         self._main: asyncio.Task[None] | None = None
         self._clients: EmbeddedClients | None = None
         self._last_stats: wire.NodeStats | None = None
-        """What ``stats`` tells while there is no store."""
+        """The result of ``stats`` once the store is closed."""
 
-    # -- life
+    # -- starting and stopping
 
     async def start(self) -> None:
-        """Join the cluster; returns when this node answers requests."""
+        """Join the cluster, and return once this node answers requests."""
         self._ready = asyncio.get_running_loop().create_future()
         self._main = asyncio.create_task(self._run(), name=f"p2pkv-node-{self.config.node_id}")
         ready = self._ready
@@ -143,23 +146,24 @@ class Node:
                 await self._main
 
     async def stop(self) -> None:
-        """Leave at once; what is not on disk is lost. See ``drain``."""
+        """Leave the cluster at once. Values that only this node's memory holds are lost, unless
+        ``drain`` has moved them first."""
         self._ended = True
         self._stopping.set()
         if self._main is not None:
             await self._main
 
     async def wait(self) -> None:
-        """Until the node has stopped. Raises what ended it, if it was not ``stop``."""
+        """Wait until the node has stopped. If an error has stopped it, raise that error."""
         if self._main is not None:
             await asyncio.shield(self._main)
 
     async def drain(self, timeout_s: float | None = None) -> bool:
-        """Give all buckets to the others, so that ``stop`` loses nothing.
+        """Hand all buckets to the other nodes, so that ``stop`` loses nothing.
 
-        Returns whether that was reached; False after ``timeout_s`` (default: drain_timeout_s) or
-        when there is nobody to take them. Nodes that are away, and did not leave in order, are
-        waited for. It is False, too, if the others could not take every value.
+        Returns True if that has succeeded. Returns False after ``timeout_s`` (by default
+        ``drain_timeout_s``), if no other node can take the buckets, or if the others could not take
+        every value. The call waits for nodes that are absent without having left in order.
         """
         limit = self.config.drain_timeout_s if timeout_s is None else timeout_s
         return await self._draining.drain(limit)
@@ -186,7 +190,7 @@ class Node:
                 if given is not None or self._ended:
                     raise
                 log.warning("%s", e)
-                self._may_wipe = True  # the blocks are of the cluster that has given way
+                self._may_wipe = True  # The blocks on disk belong to the replaced cluster.
                 self._stopping.clear()
                 self._renewed.clear()
 
@@ -227,7 +231,7 @@ class Node:
 
     async def _run_alone(self, authority: Authority, meta: Meta) -> None:
         config = self.config
-        # On a thread: the session in etcd is to be kept alive meanwhile.
+        # The arena is created on a thread, so that the loop keeps the etcd session alive.
         arena = await asyncio.to_thread(
             Arena.create,
             config.memory_limit_bytes,
@@ -256,10 +260,10 @@ class Node:
 
     async def _open_disk(self, authority: Authority, meta: Meta) -> Disk | None:
         config = self.config
-        told = await authority.disks.testimony(config.node_id) if config.disk_path else None
-        self._disk_is_witnessed = told is not None
+        testimony = await authority.disks.testimony(config.node_id) if config.disk_path else None
+        self._disk_is_witnessed = testimony is not None
         return await asyncio.to_thread(
-            disk_of, config, meta.fingerprint, meta.bucket_count, told, self._may_wipe
+            disk_of, config, meta.fingerprint, meta.bucket_count, testimony, self._may_wipe
         )
 
     def _make_store(self, meta: Meta, arena: Arena, disk: Disk | None) -> Store:
@@ -328,7 +332,7 @@ class Node:
             self._replicas.bequeath(last, clock.monotonic())
 
     async def _last_records(self, authority: Authority) -> News:
-        """Returns the records as this node ends. A bucket may have come to it a moment ago."""
+        """Return etcd's bucket records as the node stops. It may just have been given a bucket."""
         known = self._cluster_view.view
         with suppress(P2PKVError, TimeoutError):
             async with asyncio.timeout(FAREWELL_S):
@@ -337,12 +341,12 @@ class Node:
                 return {b: v for b, v in view.buckets.items() if b < self._store.bucket_count}
         return {}
 
-    # -- the parts. A lambda stands for one that is made later than the part that calls it.
+    # -- the parts. A lambda refers to a part that is created after the part that calls it.
 
     def _compose(
         self, authority: Authority, member: Member, meta: Meta, arena: Arena, view: View
     ) -> None:
-        """Make all parts, each of those that it stands on; then tell them what etcd has."""
+        """Create all parts, each after those that it depends on, and give them etcd's records."""
         self._cluster_view = ClusterView(
             member,
             view,
@@ -368,7 +372,8 @@ class Node:
         self._cluster_view.begin()
 
     def _compose_membership(self, member: Member) -> None:
-        """Who is alive, and whether this node may serve while etcd is silent."""
+        """Create the parts that know which nodes are alive, and whether this one may serve while
+        etcd is silent."""
         config, gossip = self.config, self._listeners.gossip
         endpoint, is_newest = self._listeners.gossip_endpoint, self._cluster_view.is_newest
         self._fencing = Fencing(config, member)
@@ -380,7 +385,7 @@ class Node:
         )
 
     def _compose_writing(self, member: Member, meta: Meta) -> None:
-        """What knows the clients, and decides on writes."""
+        """Create the parts that keep the clients' sessions and decide on writes."""
         config = self.config
         self._sessions = Sessions(
             self._store,
@@ -431,7 +436,7 @@ class Node:
         )
 
     def _compose_server(self, member: Member, meta: Meta, arena: Arena) -> None:
-        """What answers requests, and the driver by which this node asks other nodes."""
+        """Create the parts that answer requests, and the driver by which this node asks others."""
         config, listeners = self.config, self._listeners
         self._handlers = Handlers(
             self._journal,
@@ -467,7 +472,7 @@ class Node:
         self._load = Load(self._store, listeners.data, self._driver)
 
     def _compose_replication(self, authority: Authority, member: Member) -> None:
-        """What makes copies, keeps them in step, and watches the links between them."""
+        """Create the parts that make copies, keep them in sync, and watch their links."""
         config, replicas, driver = self.config, self._replicas, self._driver
         self._learning = Learning(self._store, replicas, check=config.checksums in ARRIVING)
         copied, random = self._journal.copied, self._random
@@ -493,7 +498,7 @@ class Node:
         )
 
     def _compose_placement(self, authority: Authority) -> None:
-        """What says in etcd where buckets belong."""
+        """Create the parts that record in etcd where buckets belong."""
         view = self._cluster_view
         limits = PlannerLimits(
             rebuild_delay_s=self.config.rebuild_delay_s, reset_after_s=self.config.reset_after_s
@@ -524,7 +529,7 @@ class Node:
         )  # fmt: skip
 
     def _route_requests(self) -> None:
-        """Who answers the kinds of request that are not about keys."""
+        """Register the handlers for the kinds of request that are not about keys."""
         for handlers in (
             self._frontend.handlers,
             self._scrub.handlers,
@@ -569,7 +574,7 @@ class Node:
         )
 
     def _welcome(self, member: Member, arena: Arena) -> wire.Welcome:
-        """What clients are told as their sessions begin."""
+        """Return the message that a client receives when its session begins."""
         limits = self.config.limits
         return wire.Welcome(
             member,
@@ -646,7 +651,7 @@ class Node:
         return self._authority
 
     async def _follow(self) -> None:
-        """Take in what changes in etcd."""
+        """Apply the changes that etcd reports."""
         view = self._cluster_view.view
         async with aclosing(self._authority_of().follow(view)) as deltas:  # type: ignore[type-var]
             async for delta in deltas:
@@ -665,9 +670,8 @@ class Node:
         await keying.follow(self._key_file, self._listeners, self._sessions)
 
     async def _keep_house(self) -> None:
-        stretch = min(
-            CHORES_STRETCH, self.config.fence_after_s / 4 / HOUSEKEEPING_S
-        )  # for the gates
+        # Even an idle node must renew its serving deadlines well before they pass.
+        stretch = min(CHORES_STRETCH, self.config.fence_after_s / 4 / HOUSEKEEPING_S)
         while True:
             now = clock.monotonic()
             self._journal.reap(now)
@@ -681,9 +685,10 @@ class Node:
             await self._rhythm.pause(HOUSEKEEPING_S, stretch)
 
     def _publish_serving_deadlines(self) -> None:
-        """Let threads and local readers at what we serve, for as long as we may.
+        """Tell native threads and local readers until when they may serve each bucket.
 
-        Gates are closed where a bucket ceases to be served; this only ever opens them.
+        This only grants time. A deadline is cleared at the place where its bucket stops being
+        served.
         """
         until = self._fencing.serves_until(self._contact_ns())
         self._store.set_serving_deadlines(
@@ -691,7 +696,7 @@ class Node:
         )
 
     def _stop_serving_all(self) -> None:
-        """Threads, and whoever reads on its own, ask Python from here on."""
+        """Stop native threads and local readers from serving. They must ask Python from now on."""
         self._store.withdraw()
         for bucket in self._store.buckets:
             self._store.clear_serving_deadline(bucket)
@@ -699,8 +704,9 @@ class Node:
     # -- events
 
     def _adopt(self, news: News) -> None:
-        """Records of buckets that the cluster does not have were written by hand."""
-        # First, as a smaller in-sync set lets threads answer writes at once.
+        """Apply changed bucket records. A record for a bucket that the cluster does not have was
+        written by hand, and is ignored."""
+        # The revision goes first, because a smaller in-sync set lets threads answer writes at once.
         self._handlers.core.tell_revision(self._cluster_view.revision)
         count = self._cluster_view.bucket_count
         ours = {bucket: record for bucket, record in news.items() if bucket < count}
@@ -734,14 +740,15 @@ class Node:
         )
 
     def _on_member(self, event: Event) -> None:
-        """Somebody is suspected, dead, gone or back: a reason to look, and no more than that."""
+        """React to a member that is suspected, dead, gone or back. Gossip is only a reason to look
+        at the cluster again, and decides nothing."""
         self._rhythm.wake()
         self._planner.wake()
         if isinstance(event, Left):
             self._suspect_gone([event.member])
 
     def _suspect_gone(self, left: Iterable[Member]) -> None:
-        """Who is said to have left, and is not registered any more, need not be waited for."""
+        """Stop waiting for members that gossip reports as gone and etcd no longer lists."""
         for member in left:
             if self._cluster_view.member_of(member.node) != member:
                 self._replicas.suspect(member)
@@ -778,10 +785,11 @@ class Node:
         return Kind.NODE_STATS, self.stats(), ()
 
     def stats(self) -> wire.NodeStats:
-        """Labels and figures of this node; units end the names, counters end in ``_total``."""
+        """Return this node's labels and metrics. A metric's name ends in its unit, and a counter's
+        in ``_total``."""
         if self._last_stats:
             return self._last_stats
-        self._reporter.ratio(clock.monotonic())  # routers want it fresher than scrapes do
+        self._reporter.ratio(clock.monotonic())  # Routers need a fresher load than scrapes do.
         return self._monitor.stats()
 
     def client(self, timeout: float = TIMEOUT_S) -> AsyncClient:
@@ -812,11 +820,11 @@ class Node:
 
 
 class _Refounded(Conflict):
-    """The cluster that this node is in has given way to another one of the same name."""
+    """Another cluster of the same name has replaced the one that this node is in."""
 
 
 async def _quietly(ending: Coroutine[Any, Any, None]) -> bool:
-    """Say good-bye to etcd, if it is there; returns whether it was."""
+    """Make one of a stopping node's last calls to etcd. Returns whether it has succeeded."""
     try:
         async with asyncio.timeout(FAREWELL_S):
             await ending

@@ -1,4 +1,4 @@
-"""Runs operations on an event loop: for the asyncio client, and for nodes among themselves."""
+"""Runs operations on an event loop, for the asyncio client and for requests between nodes."""
 
 from __future__ import annotations
 
@@ -42,14 +42,16 @@ T = TypeVar("T")
 
 COPY_THREADS = 2
 TIME_SLICE_NS = MILLISECOND_NS
-"""Direct calls do not wait on the loop. After so long they let it turn."""
+"""Direct calls never yield to the event loop. After this long, the client lets other tasks run."""
 DRAIN_AFTER = 256
-"""Direct calls need an idle connection, which calls that overlap may never leave. After so many in
-a row that found none, new ones wait for those under way, for TIME_SLICE_NS at most."""
+"""A direct call needs an idle connection, and overlapping calls may never leave one idle. After
+this many calls in a row have found none, new calls wait for those under way, for at most
+TIME_SLICE_NS."""
 
 
 class _Deadlines(dict[Countdown, int]):
-    """Of the exchanges under way. One timer serves all: most end long before theirs."""
+    """The deadlines of the exchanges under way. One timer serves them all, because most exchanges
+    end long before their deadline."""
 
     _due_ns = 0
     _timer: asyncio.TimerHandle | None = None
@@ -95,7 +97,7 @@ class AsyncDriver:
         published = Published(config, OFF_LOOP_MIN)
         self._shared = Shared(config, router, published, context, member, engine)
         self._finding: asyncio.Task[Found] | None = None
-        # Not the loop's own pool: the program may have filled it.
+        # The loop's default executor is avoided, because the program may have filled it.
         self._threads = ThreadPoolExecutor(COPY_THREADS, "p2pkv-copy")
         self._loop: asyncio.AbstractEventLoop | None = None
         self._channel = Channel(self._shared, None, self._threads)
@@ -104,8 +106,11 @@ class AsyncDriver:
         self.direct = Direct(config, router, published, self._shared.abandoned, self._call)
 
     def _be_here(self) -> asyncio.AbstractEventLoop:
-        """The running loop, on which connections are from now on. Those of another one, which has
-        ended, are none any more. Raises RuntimeError while that runs."""
+        """Bind the driver to the running loop, and return that loop.
+
+        Connections that were made on another loop are closed. Raises RuntimeError if that other
+        loop is still running.
+        """
         self._shared.check_process("AsyncClient")
         if self.closed:
             raise ClosedClient(self._why_closed)
@@ -128,12 +133,12 @@ class AsyncDriver:
     # -- direct calls
 
     def time_slice_is_over(self) -> bool:
-        """To be asked before each: whether other tasks are to run first."""
+        """Return whether other tasks must run first. The client asks before each direct call."""
         if self._queued >= DRAIN_AFTER:
             return True
         if self._time_slice_ends_ns and asyncio.get_running_loop() is self._loop:
             return monotonic() > self._time_slice_ends_ns
-        self._be_here().call_soon(self._turned)
+        self._be_here().call_soon(self._reset_time_slice)
         self._time_slice_ends_ns = monotonic() + TIME_SLICE_NS
         return False
 
@@ -148,7 +153,7 @@ class AsyncDriver:
                 self._queued = self._drain_ends_ns = 0
                 self._channel.poll_again()
 
-    def _turned(self) -> None:
+    def _reset_time_slice(self) -> None:
         self._time_slice_ends_ns = 0
 
     def _call(
@@ -169,7 +174,7 @@ class AsyncDriver:
             raise
         if type(outcome) is list:
             self._queued = 0
-        else:  # its task is going to wait, and so lets the loop turn
+        else:  # The call's task is about to wait, which lets other tasks run.
             self._queued += 1
             self._time_slice_ends_ns = self._time_slice_ends_ns and monotonic() + TIME_SLICE_NS
         return outcome
@@ -177,7 +182,7 @@ class AsyncDriver:
     # -- operations
 
     async def run(self, operation: Operation[T]) -> T:
-        """Run an operation to its end. Raises what it raises, ClosedClient, ForkedClient."""
+        """Run an operation to its end. Raises its errors, ClosedClient or ForkedClient."""
         self._be_here()
         operation = in_order(operation, self._channel.session.id, self._shared.abandoned)
         try:
@@ -203,7 +208,7 @@ class AsyncDriver:
 
     async def _search(self, deadline_ns: int) -> Found:
         left = discovery.seconds_until(deadline_ns)
-        if self._finding is None or self._finding.done():  # one search serves all calls
+        if self._finding is None or self._finding.done():  # One search serves all calls.
             self._finding = asyncio.create_task(discovery.find(self._config, deadline_ns))
         finding = self._finding
         done, _ = await asyncio.wait({finding}, timeout=left)
@@ -212,7 +217,7 @@ class AsyncDriver:
         return discovery.too_late(self._config)
 
     async def exchange(self, requests: Sequence[Request], deadline_ns: int) -> list[Answer]:
-        """As ``carry_out``, for small messages, which get a fixed time."""
+        """Send small requests with a fixed deadline, and await the answers. See ``carry_out``."""
         return await self.carry_out(Exchange(requests, deadline_ns))
 
     async def carry_out(self, exchange: Exchange) -> list[Answer]:
@@ -243,12 +248,14 @@ class AsyncDriver:
 
     # -- for nodes
 
-    def post(self, request: Request, told: Callable[[Answer], object]) -> Call:
-        """Send one request to a peer, and call ``told`` once with what came of it, maybe at once.
+    def post(self, request: Request, on_answer: Callable[[Answer], object]) -> Call:
+        """Send one request, and call ``on_answer`` once with its outcome, possibly before
+        returning.
 
-        For many small ones: no task waits. There is no deadline but ``give_up``.
+        This suits many small requests, because no task waits. The request has no deadline, so the
+        caller ends it with ``give_up``.
         """
-        call = Call(request, told)
+        call = Call(request, on_answer)
         if self.closed:
             call.answer(CLOSED)
         elif self._loop or self._be_here():
@@ -256,48 +263,49 @@ class AsyncDriver:
         return call
 
     def give_up(self, posted: Call) -> None:
-        """Wait no longer for the answer: it is told to be lost, if it has not come."""
+        """Stop waiting for a posted request. If it has no answer yet, it is reported as lost."""
         self._channel.give_up((posted,))
 
     @property
     def paths_broken(self) -> int:
-        """Peers to which there is no data connection although one is wanted."""
+        """The number of peers that should have a data connection and have none."""
         return sum(peer.path_broken for peer in self._channel.peers.values())
 
     def path_to(self, to: Peer) -> str:
-        """How values travel to and from a node: shm, ucx, tcp, or zmq."""
+        """Return how values travel to and from a node: shm, ucx, tcp or zmq."""
         peer = self._channel.peers.get(to)
         return peer.path if peer else "zmq"
 
     def shares_memory(self, to: Peer) -> bool:
-        """Whether the peer is known to be on this host, each able to map the other's memory."""
+        """Return whether the peer is known to be on this host, with its memory mapped here."""
         return self.path_to(to) == "shm"
 
     def way_in(self, to: Peer) -> tuple[Welcome, bytes] | None:
-        """Welcome and session for another data connection to a peer, if the first one works."""
+        """Return the welcome and the session id with which to open another data connection to a
+        peer. Returns None unless the first data connection works."""
         peer = self._channel.peers.get(to)
         if peer is None or peer.path == "zmq" or peer.link.welcome is None:
             return None
         return peer.link.welcome, peer.link.session.id
 
     def sent_to(self, to: Peer) -> tuple[int, int]:
-        """Bytes that were queued for a peer on its data connection, and how many have arrived."""
+        """Return the bytes queued on a peer's data connection so far, and how many have arrived."""
         peer = self._channel.peers.get(to)
         if peer is None or peer.connection is None or peer.connection.closed:
             return 0, 0
         return peer.connection.queued_total, peer.connection.arrived_total
 
     def heard_ns(self, to: Peer) -> int:
-        """When something last came from a peer, if only a part of an answer; 0: nothing has."""
+        """Return when any byte last arrived from a peer, or 0 if none has."""
         peer = self._channel.peers.get(to)
         if peer is None:
             return 0
         return max(peer.link.heard_ns, peer.connection.heard_ns if peer.connection else 0)
 
-    # -- ending
+    # -- closing
 
     async def aclose(self) -> None:
-        """As ``close``, but the loop goes on while UCX lets go of its memory."""
+        """Close the driver, and keep the loop running while UCX releases its memory."""
         if self._begin_closing():
             try:
                 if asyncio.get_running_loop() is self._loop:
@@ -306,15 +314,15 @@ class AsyncDriver:
                 self._let_go(wait=True)
 
     def close(self, wait: bool = True) -> None:
-        """``wait``: until the nodes were told."""
+        """Close the driver. With ``wait``, return only when ZeroMQ has closed its sockets."""
         if self._begin_closing():
             self._let_go(wait)
 
     def drop(self) -> None:
-        """As ``close``, from any thread, and without waiting: nobody uses it any more."""
+        """Close the driver from any thread, without waiting."""
         loop = self._loop
         if loop is not None and not loop.is_closed() and self._thread != threading.get_ident():
-            with suppress(RuntimeError):  # closed this moment
+            with suppress(RuntimeError):  # The loop has just been closed.
                 loop.call_soon_threadsafe(self.close, False)
                 return
         self.close(wait=False)
@@ -325,7 +333,7 @@ class AsyncDriver:
         self.drop()
 
     def _begin_closing(self) -> bool:
-        """False: it is closed, or that of another process."""
+        """Mark the driver as closed. Returns False if it already was, or after a fork."""
         if self.closed or os.getpid() != self._shared.pid:
             return False
         self.closed = True
@@ -344,7 +352,7 @@ class AsyncDriver:
 
 
 async def _copies_ended(calls: Sequence[Call]) -> None:
-    """Until no thread uses the caller's memory, however often the caller is cancelled."""
+    """Wait until no thread uses the caller's memory, however often the caller is cancelled."""
     cancelled: asyncio.CancelledError | None = None
     while copies := [call.awaits for call in calls if call.copying and call.awaits]:
         try:

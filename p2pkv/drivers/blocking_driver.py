@@ -1,4 +1,4 @@
-"""Runs operations in the thread that calls, which has a channel of its own meanwhile."""
+"""Runs operations in the calling thread, which has a channel of its own for the duration."""
 
 from __future__ import annotations
 
@@ -42,20 +42,20 @@ T = TypeVar("T")
 LINK_DESCRIPTORS = 4
 """A control link takes this many descriptors. A data connection takes one."""
 NODES_ASSUMED = 16
-"""The descriptors of a channel are reckoned for this many nodes until the ring is known."""
+"""The descriptors of a channel are estimated for this many nodes until the ring is known."""
 UNUSED_S = 30.0
 """A channel is closed once nobody has used it for this long, or up to twice as long."""
 
 
 class BlockingChannel(Channel):
-    """One whose caller waits by itself."""
+    """A channel whose caller polls the sockets itself, in place of an event loop."""
 
     def __init__(self, shared: Shared) -> None:
         self._reactor = Reactor()
         self._connections: WeakSet[DataConnection] = WeakSet()
-        """Also those that are lost, and wait for UCX."""
+        """All data connections, including the lost ones that still wait for UCX."""
         self.maps_memory = False
-        """Whether it has ever had the memory of a node mapped."""
+        """True once the channel has mapped the memory of a node."""
         super().__init__(shared, self._reactor)
 
     def connection_changed(self, to: Peer, connection: DataConnection | None) -> None:
@@ -66,7 +66,7 @@ class BlockingChannel(Channel):
 
     @property
     def descriptors(self) -> int:
-        """How many it has open for members of the ring. Any thread may ask."""
+        """The number of descriptors that are open for members of the ring. Any thread may ask."""
         peers = [peer for to, peer in self.peers.copy().items() if not isinstance(to, str)]
         return sum(LINK_DESCRIPTORS * p.link.connected + (p.connection is not None) for p in peers)
 
@@ -77,7 +77,8 @@ class BlockingChannel(Channel):
         return [each for each in connections if each and each.transfers.address and each.hung_up]
 
     def close(self) -> None:
-        """Its engine is gone then, which no turn of the reactor will tell the connections."""
+        """Close the channel, and release its connections. The UCX engine is gone by then, and the
+        reactor will not run again to tell them so."""
         super().close()
         for connection in self._connections:
             connection.let_go()
@@ -85,27 +86,29 @@ class BlockingChannel(Channel):
     def exchange(self, exchange: Exchange) -> list[Answer]:
         """Send all requests, and wait for the answers."""
         requests, timeouts, looked = exchange.requests, Timeouts(exchange, monotonic()), False
-        turn, countdown = self._reactor.turn, Countdown(len(requests))
+        poll, countdown = self._reactor.turn, Countdown(len(requests))
         calls = [Call(request, countdown.count, timeouts.first_ns) for request in requests]
         if not any(request.begun for request in requests):
-            turn()  # of a write on a connection that ended meanwhile nobody could tell if it ran
+            # Notice closed connections first: a write sent on one would have an unknown outcome.
+            poll()
         self.submit(calls)
         while countdown.left:
             look_ns = self.next_look(timeouts)
-            turn(look_ns)
+            poll(look_ns)
             while countdown.left and monotonic() < look_ns:
-                turn(look_ns)
+                poll(look_ns)
             if countdown.left:
                 looked = True
                 self.look(calls, timeouts)
         while looked and any(call.awaits for call in calls):
-            turn(monotonic() + SECOND_NS)  # until UCX has let go
+            poll(monotonic() + SECOND_NS)  # UCX may still be using the caller's memory.
         self.compare(calls, exchange.hedge)
         return outcomes(calls)
 
 
 class SocketDriver:
-    """For any thread. An interrupt ends its channel: it may come in the middle of anything."""
+    """Runs operations for any thread. An interrupt closes the channel that the thread was using,
+    because it may have come in the middle of any step."""
 
     def __init__(self, config: ClientConfig, router: Router) -> None:
         self._config = config
@@ -136,7 +139,7 @@ class SocketDriver:
         wait_ns: int,
     ) -> Outcome:
         channels = self._channels
-        if channels.lost:  # with writes, maybe, that have to be cancelled first
+        if channels.lost:  # A lost channel may have writes that must be cancelled first.
             return None
         try:
             checkout = channels.idle.pop()
@@ -154,22 +157,25 @@ class SocketDriver:
         return outcome
 
     def run(self, operation: Operation[T]) -> T:
-        """Run an operation to its end. Raises what it raises, ClosedClient, ForkedClient."""
+        """Run an operation to its end. Raises its errors, ClosedClient or ForkedClient."""
         self._shared.check_process("Client")
         if self._aborted or self._channels.closed:
             raise ClosedClient(self._aborted or "the client is closed")
         try:
             first = operation.send(None)
-        except StopIteration as stop:  # nobody had to be asked
+        except StopIteration as stop:  # The operation did not have to ask any node.
             return stop.value  # type: ignore[no-any-return]
         wait_s = self._config.timeout_s
-        if type(first) is Exchange and first.silence_ns:  # then its deadline is that of the call
+        if type(first) is Exchange and first.silence_ns:  # It has the call's deadline.
             wait_s = (first.deadline_ns - monotonic()) / SECOND_NS
         return self._run_on(self._channels.take(wait_s), operation, first)
 
     def _shortage(self, channels: Collection[BlockingChannel]) -> str:
-        """Returns why the process cannot afford one more. Channels connect to each node when they
-        first need it, so what those that there are may yet open counts as taken."""
+        """Return why the process cannot afford another channel, or an empty string if it can.
+
+        A channel connects to each node when it first needs it, so the descriptors that the existing
+        channels may still open count as taken.
+        """
         table = self._shared.router.table
         each = (LINK_DESCRIPTORS + 1) * (len(table.members) if table else NODES_ASSUMED)
         if descriptors.can_spare(each + sum(max(0, each - c.descriptors) for c in channels)):
@@ -228,7 +234,8 @@ class SocketDriver:
             channels.close_unused()
 
     def _tell_idle_channels(self) -> None:
-        """One that nobody takes again would keep its sessions with nodes that have left."""
+        """Make the idle channels end their sessions with nodes that have left the ring. A channel
+        that nobody takes again would otherwise keep them."""
         idle = self._channels.idle
         for _ in range(len(idle)):
             try:
@@ -252,19 +259,20 @@ class SocketDriver:
         return self._search(effect.deadline_ns)
 
     def _search(self, deadline_ns: int) -> Found:
-        """One at a time: each takes a thread, an event loop and connections to etcd."""
+        """Look for the cluster's nodes. Only one search runs at a time, because each takes a
+        thread, an event loop and connections to etcd."""
         try:
             if not self._searching.acquire(timeout=discovery.seconds_until(deadline_ns)):
                 return discovery.too_late(self._config)
             return discovery.find_blocking(self._config, deadline_ns)
-        finally:  # after an interrupt only the lock knows whether it was taken
+        finally:  # After an interrupt, only the lock knows whether it was taken.
             try:  # noqa: SIM105 (``suppress`` could be interrupted)
                 self._searching.release()
             except RuntimeError:
                 pass
 
     def path_to(self, to: Peer) -> str:
-        """How the last operation's values travel to and from a node: shm, ucx, tcp, or zmq."""
+        """Return how values last travelled to and from a node: shm, ucx, tcp or zmq."""
         idle = self._channels.idle
         peer = idle[-1].thing.peers.get(to) if idle else None
         return peer.path if peer else "zmq"
@@ -281,8 +289,11 @@ class SocketDriver:
         aside(self.close)
 
     def _end(self) -> None:
-        """The context waits for all its sockets. One that was being made when an interrupt came
-        belongs to no channel, and lives as long as the exception's traceback does."""
+        """Terminate the ZeroMQ context, which waits until all its sockets are closed.
+
+        After an interrupt this happens on another thread. A socket that was being created at that
+        moment belongs to no channel, and lives as long as the exception's traceback does.
+        """
         context = self._shared.context
         if not self._interrupted:
             if not context.closed:

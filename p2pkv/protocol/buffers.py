@@ -1,5 +1,4 @@
-"""Buffers on their way: their bytes, copies without the GIL where that pays, and views with a last
-user."""
+"""Helpers for buffers: their bytes, their addresses, and large copies without the GIL."""
 
 from __future__ import annotations
 
@@ -12,17 +11,19 @@ from typing import Any, Final
 from p2pkv.errors import InvalidArgument
 
 OFF_GIL_MIN = 256 << 10
-"""From here on a copy takes longer than giving the GIL away and taking it back."""
+"""From this size on, a copy takes longer than releasing the GIL and taking it back."""
 
 
 _NAMES: Final = re.compile(":[^:]*:")
 _REFERENCES: Final = re.compile("[OPz&X]|Z(?![fdg])")
-"""In a buffer's format, without names of fields: references to objects, and pointers."""
+"""Matches object references and pointers in a buffer's format, once field names are removed."""
 
 
 def bytes_of(value: Any, name: str) -> memoryview:
-    """The bytes of a contiguous buffer. Raises InvalidArgument, also for elements that refer to
-    other memory: as bytes they mean nothing elsewhere, and others in their place are no references.
+    """Return the bytes of a contiguous buffer. Raises InvalidArgument for any other value.
+
+    Buffers whose elements refer to other memory are refused, too. Their bytes mean nothing in
+    another process, and bytes that are written over them are not valid references.
     """
     try:
         view = memoryview(value)
@@ -49,7 +50,8 @@ def _flat(view: memoryview) -> memoryview:
 
 
 def _without_format(value: Any, name: str, error: Exception) -> memoryview:
-    """Of numpy's arrays whose elements the buffer protocol has no letter for: times, bfloat16."""
+    """Return a view of a numpy array whose element type the buffer protocol cannot express, such as
+    times and bfloat16."""
     dtype: Any = getattr(value, "dtype", None)
     if getattr(dtype, "hasobject", True) or not hasattr(value, "view"):
         raise InvalidArgument(f"{name}: offers no bytes: {error}") from None
@@ -57,8 +59,8 @@ def _without_format(value: Any, name: str, error: Exception) -> memoryview:
 
 
 def _refers(view: memoryview) -> bool:
-    """Whether elements are references or pointers."""
-    if view.format == "B":  # so ctypes calls packed structures and unions
+    """Return whether the buffer's elements are object references or pointers."""
+    if view.format == "B":  # ctypes gives packed structures and unions this format, too.
         return _has_references(type(view.obj))
     return _names_references(view.format)
 
@@ -69,18 +71,19 @@ def _names_references(format: str) -> bool:
 
 
 def _has_references(kind: Any) -> bool:
-    """Whether a type of ctypes has some. Others that are called "B" are taken for bytes."""
+    """Return whether a ctypes type contains references or pointers. Any other type counts as plain
+    bytes."""
     if issubclass(kind, (ctypes.Structure, ctypes.Union)):
         fields = [field for base in kind.__mro__ for field in base.__dict__.get("_fields_", ())]
         return any(_has_references(field[1]) for field in fields)
     if issubclass(kind, ctypes.Array):
         return _has_references(kind._type_)
-    letter = getattr(kind, "_type_", "")  # a type, for pointers
+    letter = getattr(kind, "_type_", "")  # For a pointer, this is a type instead of a letter.
     return hasattr(kind, "_flags_") or not isinstance(letter, str) or letter in set("OPzZ")
 
 
 def copy(target: memoryview, source: memoryview) -> None:
-    """Copy ``source`` into ``target``; both contiguous bytes of the same length."""
+    """Copy ``source`` into ``target``. Both must be contiguous bytes of the same length."""
     n = len(source)
     if n < OFF_GIL_MIN or source.readonly or target.readonly:
         target[:] = source
@@ -90,7 +93,8 @@ def copy(target: memoryview, source: memoryview) -> None:
 
 
 class ArenaRun:
-    """A piece of the arena. ``done`` gives its objects' tokens back; any thread may call it."""
+    """A view of the arena that is being sent. ``done`` releases the references to its objects, and
+    any thread may call it."""
 
     __slots__ = ("done", "view")
 
@@ -100,7 +104,7 @@ class ArenaRun:
 
 
 class _PyBuffer(ctypes.Structure):
-    """``Py_buffer`` of CPython's stable ABI (PEP 688 gives Python code no address)."""
+    """The ``Py_buffer`` of CPython's stable ABI. PEP 688 gives Python code no buffer's address."""
 
     _fields_ = (
         ("buf", ctypes.c_void_p),
@@ -126,7 +130,8 @@ _release_buffer.restype = None
 
 
 def address_of(view: memoryview) -> int:
-    """Where a contiguous buffer lies, read-only or not; valid as long as ``view`` is held."""
+    """Return the address of a contiguous buffer, even a read-only one. The address is valid for as
+    long as ``view`` is kept."""
     buffer = _PyBuffer()
     _get_buffer(view, ctypes.byref(buffer), 0)
     try:
