@@ -213,7 +213,7 @@ def test_connections_max_bounds_the_sessions_of_a_client(cluster: Cluster) -> No
         wait_for(lambda: sessions(kv) <= AT_REST, "the sessions of other tests have ended")
         with ThreadPoolExecutor(8) as pool:
             assert list(pool.map(lambda i: kv.put(f"k{i}", b""), range(200))) == [1] * 200
-            assert sessions(kv) <= 2 * (2 + 2 + 2)
+            assert sessions(kv) <= 2 * (1 + 2 + 2)
 
 
 def sessions(kv: Any) -> float:

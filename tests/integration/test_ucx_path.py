@@ -568,7 +568,7 @@ def test_many_clients_leave_nothing_behind(etcd: EtcdCluster, kind: str) -> None
                     kv.put("other", b"o" * (256 * KiB))
 
         def settled() -> bool:
-            return figure(watcher, "ucx_clients") == 0 and figure(watcher, "sessions") <= 2
+            return figure(watcher, "ucx_clients") == 0 and figure(watcher, "sessions") <= 1
 
         def counts() -> list[int]:
             cluster.wait(settled, "the node has forgotten all clients")
