@@ -1,9 +1,13 @@
 """Starts many nodes for the price of one import, which is half of the work of a node's start.
 
 The fork server is a fresh process without threads. It imports the node's modules, reads a list of
-``Launch`` from its standard input, and forks one node for each. On its standard output it reports
-each node's process id, and later its exit code. It ends after the last node. The kernel kills it
-when its parent dies, and the nodes when it dies itself.
+``Launch`` from its standard input, and forks the nodes. Each node's process id, and later its exit
+code, is reported on the server's standard output. The server ends after the last node.
+
+The server forks a few session leaders, and these fork the nodes, because Linux shares out the
+processors by session (autogroup in sched(7)). With a session for each of many nodes, etcd would
+get too little time to answer them. With one session for all, a single busy program would take as
+much as all nodes together. The kernel kills each of these processes when its parent dies.
 """
 
 from __future__ import annotations
@@ -30,6 +34,7 @@ from p2pkv.host.orphans import dying_with_parent
 from p2pkv.host.processes import python_command
 
 STDIN, STDOUT, STDERR = range(3)
+SESSIONS_PER_CORE = 3
 
 
 class Launch(NamedTuple):
@@ -41,37 +46,38 @@ class Launch(NamedTuple):
 
 
 class ForkServer:
-    """Starts the fork server and, through it, the nodes. Its own errors go to the first log."""
+    """Starts the fork server, which imports while the caller prepares the launches.
 
-    def __init__(self, launches: Sequence[Launch]) -> None:
+    The server's own errors go to ``log``.
+    """
+
+    def __init__(self, environ: dict[str, str], log: Path) -> None:
+        self.pids: dict[str, int] = {}
+        """The process ids of the nodes that were started, by node id."""
         self._codes: dict[int, int | None] = {}
-        for launch in launches:
-            Path(launch.log).write_bytes(b"")
-        with open(launches[0].log, "ab") as log:
+        with log.open("wb") as errors:
             self.process = subprocess.Popen(
                 python_command(__name__),
                 bufsize=0,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
-                stderr=log,
-                env=launches[0].environ,
+                stderr=errors,
+                env=environ,
                 # An interrupt at the terminal is for the parent, which ends the nodes in order.
                 start_new_session=True,
                 preexec_fn=dying_with_parent(),
             )
+
+    def launch(self, launches: Sequence[Launch]) -> None:
+        """Starts the nodes, and waits for their process ids. May be called once."""
         assert self.process.stdin is not None
         with suppress(BrokenPipeError), self.process.stdin as orders:
             # Unlike JSON, a pickle can hold variables that are not valid UTF-8.
             left = pickle.dumps([tuple(launch) for launch in launches])
             while left:
                 left = left[orders.write(left) :]
-        while len(self._codes) < len(launches) and self._read(None):
+        while len(self.pids) < len(launches) and self._read(None):
             pass
-
-    @property
-    def pids(self) -> list[int]:
-        """The nodes' process ids, in the order of the launches. Fewer if the server has failed."""
-        return list(self._codes)
 
     def exit_code(self, pid: int, timeout_s: float = 0) -> int | None:
         """Returns a node's exit code, or minus the signal that ended it.
@@ -91,7 +97,11 @@ class ForkServer:
 
     def close(self) -> None:
         """Kills the nodes that are left, and waits until they and the server have ended."""
-        for pid in self.pids:
+        assert self.process.stdin is not None
+        if not self.process.stdin.closed:  # It still waits for its launches.
+            self.process.kill()
+            self.process.stdin.close()
+        for pid in self.pids.values():
             self.send_signal(pid, signal.SIGKILL)
         while self._read(None):
             pass
@@ -107,8 +117,8 @@ class ForkServer:
             if not selector.select(timeout_s):
                 return False
         if line := reports.readline():
-            pid, code = json.decode(line)
-            self._codes[pid] = code
+            node_id, pid, code = json.decode(line)
+            self.pids[node_id], self._codes[pid] = pid, code
             return True
         reports.close()
         self.process.wait()
@@ -120,27 +130,55 @@ def main() -> None:
     gc.disable()  # Imports make no garbage. Each node enables the collector again.
     importlib.import_module("p2pkv.commands.serving")
     launches = [Launch(*fields) for fields in pickle.load(sys.stdin.buffer)]
-    die_with_server = dying_with_parent()
+    sessions = min(len(launches), SESSIONS_PER_CORE * len(os.sched_getaffinity(0)))
+    # The nodes begin together, when all have closed this pipe. Otherwise the first ones would share
+    # out the buckets among themselves, only to move most of them again.
+    barrier = os.pipe()
+    for number in range(sessions):
+        if _fork() == 0:
+            _lead_session(launches[number::sessions], barrier)
+            return
+    os.close(barrier[1])
+    for _ in range(sessions):
+        if os.wait()[1]:
+            sys.exit("a session leader has died, and all nodes end with it")
+
+
+def _lead_session(launches: Sequence[Launch], barrier: tuple[int, int]) -> None:
+    """Forks these nodes, and reports on them. Returns in each node, too, when that has ended."""
+    os.setsid()
+    node_ids = {}
     for launch in launches:
-        if (pid := os.fork()) == 0:
-            die_with_server()
+        if (pid := _fork()) == 0:
             _become(launch)
+            os.close(barrier[1])
+            os.read(barrier[0], 1)
+            os.close(barrier[0])
             bare_node.main(as_json=True)
             return
-        _report(pid, None)
+        node_ids[pid] = launch.node_id
+        _report(launch.node_id, pid, None)
+    os.close(barrier[1])
     for _ in launches:
         pid, status = os.wait()
-        _report(pid, os.waitstatus_to_exitcode(status))
+        _report(node_ids[pid], pid, os.waitstatus_to_exitcode(status))
 
 
-def _report(pid: int, exit_code: int | None) -> None:
-    os.write(STDOUT, json.encode((pid, exit_code)) + b"\n")
+def _fork() -> int:
+    """Works like ``os.fork``, and the child dies with its parent."""
+    die_with_parent = dying_with_parent()
+    if (pid := os.fork()) == 0:
+        die_with_parent()
+    return pid
+
+
+def _report(node_id: str, pid: int, exit_code: int | None) -> None:
+    os.write(STDOUT, json.encode((node_id, pid, exit_code)) + b"\n")
 
 
 def _become(launch: Launch) -> None:
-    """Gives a forked process the session, files, environment and title of its node."""
-    os.setsid()
-    with open(os.devnull, "rb") as nothing, open(launch.log, "ab") as log:
+    """Gives a forked process the files, environment and title of its node."""
+    with open(os.devnull, "rb") as nothing, open(launch.log, "wb") as log:
         os.dup2(nothing.fileno(), STDIN)
         os.dup2(log.fileno(), STDOUT)
         os.dup2(log.fileno(), STDERR)

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
 READY_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 10.0
+POLL_S, POLL_PER_NODE_S = 0.2, 0.025
+"""The pause between two reads of all records. It is longer where many nodes need the processors."""
 _LOG_TAIL_BYTES = 2000
 _LOGIN = ("etcd.user", "etcd.password", "etcd.ca_file", "etcd.cert_file", "etcd.key_file")
 
@@ -30,10 +32,10 @@ _LOGIN = ("etcd.user", "etcd.password", "etcd.ca_file", "etcd.cert_file", "etcd.
 class ChildNode:
     """One node that the fork server has started."""
 
-    def __init__(self, server: ForkServer, pid: int, launch: Launch) -> None:
+    def __init__(self, server: ForkServer, launch: Launch) -> None:
         self.node_id = launch.node_id
         self.log = Path(launch.log)
-        self.pid = pid
+        self.pid = server.pids[launch.node_id]
         self.reported = False
         self._server = server
 
@@ -84,6 +86,9 @@ class LocalCluster:
         """Start all processes; does not wait for the nodes. Raises AuthorityUnavailable."""
         from p2pkv.etcd_server import EtcdCluster
 
+        log = local_state.directory(self.cluster) / "fork-server.log"
+        server = ForkServer(config_sources.as_environment(self.config, os.environ), log)
+        self._fork_server = server
         if self.endpoints:
             self._view()
         else:
@@ -93,9 +98,11 @@ class LocalCluster:
             no_login = dict.fromkeys(_LOGIN, "")
             self.config = replace(self.config, **no_login, **{"etcd.endpoints": self.endpoints})
         self._save(False)
-        self._start_nodes()
+        self._start_nodes(server)
+        if len(self.nodes) < self.count:
+            raise Failure(f"the nodes could not be started; the end of {log}:\n{tail(log)}")
 
-    def _start_nodes(self) -> None:
+    def _start_nodes(self, server: ForkServer) -> None:
         directory = local_state.directory(self.cluster)
         launches = [
             Launch(
@@ -105,13 +112,9 @@ class LocalCluster:
             )
             for config in map(self._config_of, range(self.count))
         ]
-        server = self._fork_server = ForkServer(launches)
-        started = zip(server.pids, launches, strict=False)
-        self.nodes = [ChildNode(server, pid, launch) for pid, launch in started]
+        server.launch(launches)
+        self.nodes = [ChildNode(server, each) for each in launches if each.node_id in server.pids]
         self._save(False)
-        if len(self.nodes) < self.count:
-            log = Path(launches[0].log)
-            raise Failure(f"the nodes could not be started; the end of {log}:\n{tail(log)}")
 
     def _config_of(self, index: int) -> NodeConfig:
         """Ports that are fixed are those of the first node; the next node's follow them."""
@@ -178,7 +181,7 @@ class LocalCluster:
                 deadline = time.monotonic() + READY_TIMEOUT_S
             if time.monotonic() > deadline:
                 raise Failure(f"no progress in {READY_TIMEOUT_S:.0f} s: {waiting}", UNREACHABLE)
-            time.sleep(0.2)
+            time.sleep(max(POLL_S, POLL_PER_NODE_S * self.count))
         return False
 
     def _view(self) -> View:
@@ -234,10 +237,10 @@ class LocalCluster:
     def stop(self) -> None:
         """End all processes, nodes first, and forget the state."""
         if server := self._fork_server:
-            for pid in server.pids:
+            for pid in server.pids.values():
                 server.send_signal(pid, signal.SIGINT)
             deadline = time.monotonic() + STOP_TIMEOUT_S
-            for pid in server.pids:
+            for pid in server.pids.values():
                 server.exit_code(pid, max(0.0, deadline - time.monotonic()))
             server.close()
         if self._etcd is not None:

@@ -586,6 +586,17 @@ def test_a_node_that_dies_is_reported_with_its_log() -> None:
     assert gone(pids["n1"])
 
 
+def test_nodes_are_named_for_ps_and_end_with_the_process_that_forked_them() -> None:
+    command = up("--nodes", "2", "--bucket-count", "16")
+    pids = pids_of(command.line())
+    node = psutil.Process(pids["n2"])
+    assert " ".join(node.cmdline()).strip() == "p2pkv node n2"
+    os.kill(node.ppid(), signal.SIGKILL)
+    assert command.end() == 1
+    assert command.said("node n1 has ended (signal SIGKILL)")
+    wait_until(lambda: all(gone(pid) for pid in pids.values()))
+
+
 def test_an_etcd_that_dies_is_reported_and_nodes_go_on() -> None:
     command = up("--nodes", "1")
     ready = command.line()
