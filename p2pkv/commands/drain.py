@@ -103,8 +103,8 @@ def _left_behind(config: ClientConfig, view: View, node: NodeId) -> int | None:
             say(f"{node} cannot be asked: {answer.reason or 'it has started again meanwhile'}")
             return None
         # A node that still owns buckets has not yet heard of the last handover.
-        if not answer.figure("buckets_owned"):
-            return int(answer.figure("drain_values_left_behind"))
+        if not answer.metric("buckets_owned"):
+            return int(answer.metric("drain_values_left_behind"))
         if time.monotonic() > deadline:
             say(f"{node} has not heard from etcd that others have taken its buckets")
             return None

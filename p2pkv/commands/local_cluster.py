@@ -15,7 +15,7 @@ from p2pkv.config import BY_DEFAULT, PORTS, RUNS_HERE, ClientConfig, NodeConfig,
 from p2pkv.host import local_state
 from p2pkv.host.processes import start_time
 from p2pkv.settings import config_sources
-from p2pkv.settings.config_sources import told
+from p2pkv.settings.config_sources import described
 
 if TYPE_CHECKING:
     from p2pkv.etcd_server import EtcdCluster, EtcdServer
@@ -138,9 +138,9 @@ class LocalCluster:
         paths = (path for index in range(self.count) for path in self._config_of(index).disk_path)
         if used := [path for path in paths if has_tier(Path(path).expanduser())]:
             raise Failure(
-                f"{told(self.config, 'disk_path')}: holds the disk tier of an earlier cluster, "
-                "which a cluster in a new etcd cannot use. Name that cluster's etcd with --etcd, "
-                "or give up the blocks with P2PKV_DISK_WIPE=true or "
+                f"{described(self.config, 'disk_path')}: holds the disk tier of an earlier "
+                "cluster, which a cluster in a new etcd cannot use. Name that cluster's etcd "
+                "with --etcd, or give up the blocks with P2PKV_DISK_WIPE=true or "
                 f"`p2pkv disk forget {' '.join(used)}`",
                 USAGE,
             )
@@ -149,17 +149,18 @@ class LocalCluster:
         """A sentence for each thing that is set, and that these nodes do not take."""
         origins = config_sources.origins(self.config)
         if origins.get("node_id"):
-            yield f"{told(self.config, 'node_id')} is not taken: the nodes are n1, n2, ..."
+            yield f"{described(self.config, 'node_id')} is not taken: the nodes are n1, n2, ..."
         # Nodes on trial would become members of whatever cluster of this name is there.
         if not self.endpoints and origins["etcd.endpoints"] not in (BY_DEFAULT, RUNS_HERE):
             yield (
-                f"{told(self.config, 'etcd.endpoints')} is not taken without --etcd; "
+                f"{described(self.config, 'etcd.endpoints')} is not taken without --etcd; "
                 "clients that have this setting will look there, and miss this cluster"
             )
         if not self.endpoints and self.config.disk_path:
             yield "without --etcd, the blocks on disk are lost to this cluster when it stops"
         if clients.seeds and not self.config.control_port:
-            yield f"{told(clients, 'seeds')} leads clients there, and they will miss this cluster"
+            seeds = described(clients, "seeds")
+            yield f"{seeds} leads clients there, and they will miss this cluster"
 
     def wait_ready(self, stopped: Callable[[], bool]) -> bool:
         """Until every bucket is where it belongs. False if ``stopped`` first. Raises Failure."""

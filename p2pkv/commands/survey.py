@@ -16,7 +16,7 @@ from p2pkv.errors import AuthorityUnavailable, ClusterMismatch, ConfigError, Unr
 from p2pkv.host import local_state
 from p2pkv.monitoring.observation import Observation, control_endpoints
 from p2pkv.monitoring.polling import Poller, document
-from p2pkv.monitoring.reports import EngineUsage, KeyTrace, Said
+from p2pkv.monitoring.reports import EngineUsage, KeyTrace, NodeAnswer
 from p2pkv.operations.routing import Router
 from p2pkv.placement import seeds
 from p2pkv.placement.authority import EtcdAuthority, clusters, discover
@@ -127,7 +127,7 @@ class ClusterObserver:
         able = [place for place, reply in answers.items() if reply.report.events]
         view = None
         if able:
-            best = min(able, key=lambda place: answers[place].figure("etcd_contact_age_s"))
+            best = min(able, key=lambda place: answers[place].metric("etcd_contact_age_s"))
             view = (await self._poller.inspect(best, records=True)).report.view
         if view is not None:
             own = [reply.label("endpoint") for reply in answers.values() if reply.stats]
@@ -137,7 +137,7 @@ class ClusterObserver:
     def _engines(self) -> dict[str, list[EngineUsage]]:
         return dict(self._poller.engines)
 
-    async def ask(self, endpoints: Sequence[str]) -> dict[str, Said]:
+    async def ask(self, endpoints: Sequence[str]) -> dict[str, NodeAnswer]:
         return await self._poller.latest(endpoints)
 
     async def trace(self, seen: Observation, key: bytes) -> dict[str, KeyTrace]:
@@ -164,7 +164,7 @@ def observe(config: ClientConfig) -> Observation:
     return asyncio.run(_once(config, ClusterObserver.observe))
 
 
-def ask_nodes(config: ClientConfig, endpoints: Sequence[str]) -> dict[str, Said]:
+def ask_nodes(config: ClientConfig, endpoints: Sequence[str]) -> dict[str, NodeAnswer]:
     return asyncio.run(_once(config, lambda observer: observer.ask(endpoints)))
 
 

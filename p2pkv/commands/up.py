@@ -118,15 +118,15 @@ def up(
 
 def _check_fit(config: NodeConfig, nodes: int) -> None:
     if config.replication_factor > nodes:
-        told = config_sources.told(config, "replication_factor")
+        told = config_sources.described(config, "replication_factor")
         raise Failure(f"{told}: --replicas must be at most --nodes, which is {nodes}", USAGE)
     if not config.weight:
-        told = config_sources.told(config, "weight")
+        told = config_sources.described(config, "weight")
         raise Failure(f"{told}: must be above 0, or none of these nodes takes a bucket", USAGE)
     free = shutil.disk_usage(SHM_DIRECTORY).free
     if config.memory_limit_bytes * nodes > free:
         raise Failure(
-            f"{config_sources.told(config, 'memory_limit_bytes')}: --memory must be at most "
+            f"{config_sources.described(config, 'memory_limit_bytes')}: --memory must be at most "
             f"{size(free // nodes)} for each of {nodes} nodes, since {SHM_DIRECTORY} has "
             f"{size(free)} free (a container gets more by --shm-size)",
             USAGE,

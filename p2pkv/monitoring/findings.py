@@ -15,7 +15,7 @@ import msgspec
 
 from p2pkv.monitoring.formatting import OTHER_KEY, counted, duration, listed, size
 from p2pkv.monitoring.observation import Observation, node_of
-from p2pkv.monitoring.reports import Said
+from p2pkv.monitoring.reports import NodeAnswer
 from p2pkv.placement.links import Links
 from p2pkv.placement.planner import copies
 from p2pkv.placement.provisional import provisional_base
@@ -55,7 +55,7 @@ def findings(seen: Observation) -> list[Finding]:
     return sorted(found, key=lambda finding: LEVELS.index(finding.level))
 
 
-def _each(seen: Observation) -> Iterator[tuple[str, Said]]:
+def _each(seen: Observation) -> Iterator[tuple[str, NodeAnswer]]:
     return ((node_of(who), said) for who, said in seen.answering.items())
 
 
@@ -106,7 +106,7 @@ def _links(seen: Observation) -> Findings:
         remedy = "check their addresses, firewalls and links"
         yield Finding(WARNING, "reach", f"{pairs} do not reach each other", remedy)
     for node, said in _each(seen):
-        if said.figure("hidden_from_clients"):
+        if said.metric("hidden_from_clients"):
             message = f"clients cannot connect to {node}, so it gives its buckets back"
             yield Finding(WARNING, "reach", message, "check its `advertise`, routes and firewalls")
 
@@ -128,12 +128,12 @@ def _slow(seen: Observation) -> Findings:
 
 
 def _load(seen: Observation) -> Findings:
-    loads = {n: min(s.figure("load_ratio"), s.figure("load_mean_ratio")) for n, s in _each(seen)}
+    loads = {n: min(s.metric("load_ratio"), s.metric("load_mean_ratio")) for n, s in _each(seen)}
     if busy := [node for node, load in loads.items() if load >= NEARLY_FULL]:
         message = f"network or threads are saturated on {listed(busy)}"
         remedy = "add nodes or `read_threads`, or correct `network_bytes_per_s`"
         yield Finding(WARNING, "load", message, remedy)
-    if nodes := [node for node, said in _each(seen) if said.figure("load_unreported")]:
+    if nodes := [node for node, said in _each(seen) if said.metric("load_unreported")]:
         message = f"buckets do not follow the load of {listed(nodes)}, as etcd took no report"
         yield Finding(NOTE, "load", message, "the log says why")
 
@@ -175,7 +175,7 @@ def _keys(seen: Observation) -> Findings:
 def _etcd(seen: Observation) -> Findings:
     without = {node: said for node, said in _each(seen) if said.report.without_etcd}
     if without:
-        age = duration(min(said.figure("etcd_contact_age_s") for said in without.values()))
+        age = duration(min(said.metric("etcd_contact_age_s") for said in without.values()))
         if len(without) == len(seen.answering):
             message = f"no node has reached etcd for {age}, so nothing moves or fails over"
         else:
@@ -267,7 +267,7 @@ def _copies(seen: Observation) -> Findings:
 
 def _values(seen: Observation) -> Findings:
     in_use, found, missing, objects = (
-        sum(said.figure(name) for _, said in _each(seen))
+        sum(said.metric(name) for _, said in _each(seen))
         for name in ("copies_in_use_missing", "copies_found_missing", "copies_missing", "objects")
     )
     remedy = "a failover loses them; give all nodes the same `memory_limit_bytes`, or more"
@@ -283,7 +283,7 @@ def _values(seen: Observation) -> Findings:
         else:
             yield Finding(NOTE, "copies", message, "each is sent again when it is read")
     for node, said in _each(seen):
-        if corrupt := said.figure("objects_corrupt_total"):
+        if corrupt := said.metric("objects_corrupt_total"):
             message = f"{node} has dropped {counted(corrupt, 'corrupt value', 'corrupt values')}"
             yield Finding(WARNING, "memory", message, "run `p2pkv scrub`, and test the host's RAM")
 
@@ -293,11 +293,11 @@ def _values(seen: Observation) -> Findings:
 
 def _memory(seen: Observation) -> Findings:
     for node, said in _each(seen):
-        if missing := said.figure("memory_missing_bytes"):
+        if missing := said.metric("memory_missing_bytes"):
             remedy = "enlarge /dev/shm (--shm-size) or its cgroup, or lower `memory_limit_bytes`"
             message = f"{node} gets {size(missing)} less memory than `memory_limit_bytes`"
             yield Finding(WARNING, "memory", message, remedy)
-        used, limit = said.figure("metadata_bytes"), said.figure("metadata_limit_bytes")
+        used, limit = said.metric("metadata_bytes"), said.metric("metadata_limit_bytes")
         if limit and used >= NEARLY_FULL * limit:
             taken = f"{size(used)} of {size(limit)}"
             message = f"{node} evicts because of the number of its keys, which take {taken}"
@@ -312,14 +312,14 @@ def _shared_memory(seen: Observation) -> Findings:
 
     Nodes take their memory only as they fill, so each of them may count on the same free bytes.
     """
-    hosts: dict[tuple[str, int], dict[str, Said]] = defaultdict(dict)
+    hosts: dict[tuple[str, int], dict[str, NodeAnswer]] = defaultdict(dict)
     for node, said in _each(seen):
-        if said.report.shm_free_bytes is not None and not said.figure("memory_missing_bytes"):
+        if said.report.shm_free_bytes is not None and not said.metric("memory_missing_bytes"):
             hosts[said.label("host"), said.report.shm_device][node] = said
     for (host, _), nodes in hosts.items():
         free = max(said.report.shm_free_bytes or 0 for said in nodes.values())
-        limit = sum(said.figure("memory_limit_bytes") for said in nodes.values())
-        taken = sum(said.figure("memory_reserved_bytes") for said in nodes.values())
+        limit = sum(said.metric("memory_limit_bytes") for said in nodes.values())
+        taken = sum(said.metric("memory_reserved_bytes") for said in nodes.values())
         if (short := limit - taken - free) > 0:
             message = f"/dev/shm on {host} is {size(short)} too small for {listed(nodes)}"
             remedy = "enlarge it (--shm-size), or lower `memory_limit_bytes`"
@@ -328,14 +328,14 @@ def _shared_memory(seen: Observation) -> Findings:
 
 def _disk(seen: Observation) -> Findings:
     for node, said in _each(seen):
-        if error := int(said.figure("disk_errno")):
+        if error := int(said.metric("disk_errno")):
             message = f"{node} has turned its disk off ({errorcode.get(error, error)})"
             remedy = "repair or replace the drive, then restart the node"
             yield Finding(WARNING, "disk", message, remedy)
-        elif said.figure("disk_full"):
+        elif said.metric("disk_full"):
             message = f"{node} has a full drive, so its disk holds less than `disk_limit`"
             yield Finding(WARNING, "disk", message, "free the drive, or lower `disk_limit`")
-        elif said.figure("disk_over_budget"):
+        elif said.metric("disk_over_budget"):
             message = f"{node} has used up its budget of writes, so not all values reach its disk"
             remedy = "set `disk_admission` to `second_use`, or raise `disk_writes_per_day`"
             yield Finding(NOTE, "disk", message, remedy)
@@ -343,10 +343,10 @@ def _disk(seen: Observation) -> Findings:
             message = f"{node} evicts values before its disk has taken them"
             remedy = "add drives, raise `disk_write_bytes_per_s`, or set `disk_admission`"
             yield Finding(NOTE, "disk", message, remedy)
-        if said.figure("disk_too_large_total"):
+        if said.metric("disk_too_large_total"):
             remedy = "keep values within 64 MiB, and `disk_limit` at 2GiB or more"
             yield Finding(WARNING, "disk", f"{node} gets values too large for its disk", remedy)
-        if corrupt := said.figure("disk_corrupt_total"):
+        if corrupt := said.metric("disk_corrupt_total"):
             message = f"{node} has found {counted(corrupt, 'bad block', 'bad blocks')} on its disk"
             yield Finding(WARNING, "disk", message, "stop it and run `p2pkv disk check`")
 

@@ -70,7 +70,7 @@ class HttpServer:
         try:
             self._listener = listen(address, port)
         except ConfigError as e:
-            setting = config_sources.told(config, "http_address")
+            setting = config_sources.described(config, "http_address")
             raise ConfigError(f"{e}: correct {setting}", "http_address") from None
         port = self._listener.getsockname()[1]
         shown = config.advertised if ipaddress.ip_address(address).is_unspecified else address

@@ -10,7 +10,7 @@ from functools import cached_property
 import msgspec
 
 from p2pkv.monitoring.engines import merged
-from p2pkv.monitoring.reports import EngineUsage, NodeReport, Said
+from p2pkv.monitoring.reports import EngineUsage, NodeAnswer, NodeReport
 from p2pkv.placement.planner import registered
 from p2pkv.placement.records import BucketRecord, View
 from p2pkv.types import Member
@@ -62,7 +62,7 @@ class Observation:
 
     cluster: str
     view: View | None
-    answers: Mapping[str, Said]
+    answers: Mapping[str, NodeAnswer]
     etcd_error: str = ""
     earlier_engines: Mapping[str, list[EngineUsage]] = field(default_factory=dict)
     """The engine usage that members reported earlier. It is used for those that no longer
@@ -76,11 +76,11 @@ class Observation:
         return {str(names.get(endpoint, endpoint)): endpoint for endpoint in self.answers}
 
     @cached_property
-    def nodes(self) -> dict[str, Said]:
+    def nodes(self) -> dict[str, NodeAnswer]:
         return {who: self.answers[place] for who, place in self.places.items()}
 
     @cached_property
-    def answering(self) -> dict[str, Said]:
+    def answering(self) -> dict[str, NodeAnswer]:
         return {who: said for who, said in self.nodes.items() if said.stats}
 
     @cached_property
@@ -103,11 +103,11 @@ class Observation:
     def witness(self) -> NodeReport:
         """Returns the report of the node that has seen the most of the cluster's past."""
 
-        def rank(said: Said) -> tuple[bool, bool, float]:
+        def rank(said: NodeAnswer) -> tuple[bool, bool, float]:
             report = said.report
-            return not report.without_etcd, bool(report.events), -said.figure("start_time_s")
+            return not report.without_etcd, bool(report.events), -said.metric("start_time_s")
 
-        return max(self.answering.values(), key=rank, default=Said(None)).report
+        return max(self.answering.values(), key=rank, default=NodeAnswer(None)).report
 
     @cached_property
     def opinions(self) -> dict[str, Counter[str]]:

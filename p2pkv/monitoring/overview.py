@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from p2pkv.monitoring.findings import NOTE, findings
 from p2pkv.monitoring.formatting import OTHER_KEY, counted, duration, size
 from p2pkv.monitoring.observation import Observation, node_of, unsettled
-from p2pkv.monitoring.reports import Event, Said
+from p2pkv.monitoring.reports import Event, NodeAnswer
 from p2pkv.monitoring.sizing import sizing
 from p2pkv.types import NodeId
 
@@ -35,7 +35,7 @@ Overview = dict[str, Any]
 def overview(seen: Observation) -> Overview:
     view, found, answers = seen.view, findings(seen), seen.answering.values()
     heard_of = {*seen.opinions, *map(str, seen.witness.dead)}
-    totals = {name: int(sum(said.figure(name) for said in answers)) for name in _SUMMED}
+    totals = {name: int(sum(said.metric(name) for said in answers)) for name in _SUMMED}
     return {
         "cluster": seen.cluster,
         "health": next((f.level for f in found if f.level != NOTE), "ok"),
@@ -75,7 +75,7 @@ def _balance(totals: dict[str, int]) -> str:
     return "; ".join(parts)
 
 
-def _node(seen: Observation, who: str, said: Said) -> dict[str, Any]:
+def _node(seen: Observation, who: str, said: NodeAnswer) -> dict[str, Any]:
     metrics = said.stats.figures if said.stats else {}
     labels = said.stats.labels if said.stats else {}
     record = seen.view.nodes.get(NodeId(node_of(who))) if seen.view else None
@@ -98,7 +98,7 @@ def _node(seen: Observation, who: str, said: Said) -> dict[str, Any]:
     }
 
 
-def _state(said: Said, draining: bool) -> str:
+def _state(said: NodeAnswer, draining: bool) -> str:
     if said.stats is None:
         return "another key" if said.wants_key else "unreachable"
     if said.label("serving") != "true":

@@ -14,7 +14,7 @@ import msgspec
 
 from p2pkv import clock
 from p2pkv.drivers.async_driver import AsyncDriver
-from p2pkv.monitoring.reports import EngineUsage, NodeReport, Said
+from p2pkv.monitoring.reports import EngineUsage, NodeAnswer, NodeReport
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Answer, Lost, Request
 from p2pkv.protocol.wire import Kind
@@ -43,13 +43,15 @@ class Poller:
     def __init__(self, driver: AsyncDriver, timeout_s: float) -> None:
         self._driver = driver
         self._timeout_ns = clock.seconds(timeout_s)
-        self._answers: dict[str, tuple[Said, int]] = {}
+        self._answers: dict[str, tuple[NodeAnswer, int]] = {}
         self._asking: dict[str, asyncio.Task[None]] = {}
         self.engines: dict[str, list[EngineUsage]] = {}
         """The engine usage that each member reported last, oldest first. An entry outlasts its
         member, so that totals do not fall when a node ends."""
 
-    async def latest(self, endpoints: Collection[str], changed_ns: int = 0) -> dict[str, Said]:
+    async def latest(
+        self, endpoints: Collection[str], changed_ns: int = 0
+    ) -> dict[str, NodeAnswer]:
         """Returns a recent answer for each endpoint, and renews those from before ``changed_ns``.
 
         A silent node makes only the first call wait for the timeout.
@@ -85,20 +87,22 @@ class Poller:
         if len(self.engines) > REMEMBERED_MAX:
             del self.engines[next(iter(self.engines))]
 
-    async def inspect(self, endpoint: str, records: bool = False) -> Said:
+    async def inspect(self, endpoint: str, records: bool = False) -> NodeAnswer:
         """Asks one node for its metrics and report. ``records`` adds its copy of etcd's records."""
         answer = await self.ask(endpoint, Kind.STATS, wire.Empty())
         if isinstance(answer, Lost):
             if answer.wrong_key:
-                return Said(None, answer.reason, refuses=True, wants_key=True)
-            return Said(None, answer.reason, unconnected=answer.unconnected)
+                return NodeAnswer(None, answer.reason, refuses=True, wants_key=True)
+            return NodeAnswer(None, answer.reason, unconnected=answer.unconnected)
         if answer.kind != Kind.NODE_STATS:
             reason = getattr(answer.body, "message", "an unexpected answer")
-            return Said(None, reason, refuses=True, wants_key=wire.is_about_key(answer.body))
+            return NodeAnswer(None, reason, refuses=True, wants_key=wire.is_about_key(answer.body))
         began = clock.monotonic()
         second = await self.ask(endpoint, Kind.INSPECT, wire.Inspect(records))
         round_trip_us = (clock.monotonic() - began) / 1e3
-        return Said(answer.body, "", round_trip_us, document(second, NodeReport) or NodeReport())
+        return NodeAnswer(
+            answer.body, "", round_trip_us, document(second, NodeReport) or NodeReport()
+        )
 
     async def ask(self, endpoint: str, kind: Kind, body: wire.Body) -> Answer:
         deadline = clock.monotonic() + self._timeout_ns

@@ -77,7 +77,7 @@ class KeyTrace(msgspec.Struct, kw_only=True):
     """The recent events of the key's bucket."""
 
 
-class Said(msgspec.Struct, frozen=True):
+class NodeAnswer(msgspec.Struct, frozen=True):
     """A node's answer to a poll, or the reason why there is none. Older versions give no report."""
 
     stats: NodeStats | None
@@ -90,7 +90,7 @@ class Said(msgspec.Struct, frozen=True):
     """True if the node is running but refused the request, for the given ``reason``."""
     wants_key: bool = False
 
-    def figure(self, name: str) -> float:
+    def metric(self, name: str) -> float:
         return self.stats.figures.get(name, 0) if self.stats else 0
 
     def label(self, name: str) -> str:

@@ -8,7 +8,7 @@ import msgspec
 
 from p2pkv.monitoring.formatting import listed, size
 from p2pkv.monitoring.observation import Observation
-from p2pkv.monitoring.reports import Said
+from p2pkv.monitoring.reports import NodeAnswer
 from p2pkv.store.miss_ratio_curve import PRESENT, STEPS, MissRatioCurve
 
 SAMPLES_MIN = 1000
@@ -37,17 +37,17 @@ def sizing(seen: Observation) -> Sizing:
     nodes, curve = [seen.nodes[who] for who in curves], MissRatioCurve.together([*curves.values()])
     if reason := _why_no_estimate(nodes, curve):
         return Sizing(reason)
-    memory = sum(n.figure("memory_limit_bytes") - n.figure("memory_missing_bytes") for n in nodes)
+    memory = sum(n.metric("memory_limit_bytes") - n.metric("memory_missing_bytes") for n in nodes)
     points = [
         Point(step / PRESENT, int(memory * step / PRESENT), found / curve.asked)
         for step, found in enumerate(curve.found)
     ]
     unit = "tokens" if any(n.report.engines for n in nodes) else "bytes"
     sentences = list(_verdict(points, unit))
-    if any(node.figure("disk_limit_bytes") for node in nodes):
+    if any(node.metric("disk_limit_bytes") for node in nodes):
         in_all = points[PRESENT].hit_rate + curve.loaded / curve.asked
         sentences.append(f"That counts memory alone; with the disks {in_all:.0%} were found.")
-    if not any(node.figure("objects_evicted_total") for node in nodes):
+    if not any(node.metric("objects_evicted_total") for node in nodes):
         sentences.append("Nothing was evicted yet, so longer traffic may need more.")
     if left_out := seen.nodes.keys() - curves.keys():
         sentences.append(f"This leaves out {listed(left_out)}: no answer, or an older version.")
@@ -55,10 +55,10 @@ def sizing(seen: Observation) -> Sizing:
     return Sizing(" ".join(sentences), shown, _least_like(points, STEPS).memory_bytes)
 
 
-def _why_no_estimate(nodes: Collection[Said], curve: MissRatioCurve) -> str:
+def _why_no_estimate(nodes: Collection[NodeAnswer], curve: MissRatioCurve) -> str:
     if not nodes:
         return "No node reports what it would have found: none answers, or all are too old."
-    if any(n.figure("metadata_bytes") > 0.99 * n.figure("metadata_limit_bytes") for n in nodes):
+    if any(n.metric("metadata_bytes") > 0.99 * n.metric("metadata_limit_bytes") for n in nodes):
         return (
             "The number of keys causes evictions, not memory: raise `metadata_limit_bytes` first."
         )

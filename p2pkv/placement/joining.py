@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 from p2pkv.config import NodeConfig
 from p2pkv.placement.records import View
 from p2pkv.settings import config_sources
-from p2pkv.settings.config_sources import told
+from p2pkv.settings.config_sources import described
 
 
 def warnings(config: NodeConfig, view: View) -> Iterator[str]:
@@ -21,17 +21,17 @@ def warnings(config: NodeConfig, view: View) -> Iterator[str]:
     given = config_sources.origins(config)
     if "replication_factor" in given and config.replication_factor != view.replication_factor:
         yield (
-            f"{told(config, 'replication_factor')} has no effect: in force is "
+            f"{described(config, 'replication_factor')} has no effect: in force is "
             f"{view.replication_factor}; `p2pkv replicas {config.replication_factor}` changes that"
         )
     if view.meta and "min_in_sync" in given and config.min_in_sync != view.meta.min_in_sync:
         yield (
-            f"{told(config, 'min_in_sync')} has no effect: in force is "
+            f"{described(config, 'min_in_sync')} has no effect: in force is "
             f"{view.meta.min_in_sync}, which was fixed when the cluster was created"
         )
     if is_loopback(config.bind) and not is_loopback(config.advertised):
         yield (
-            f"{told(config, 'advertise')}, but this node listens on {config.bind} only: "
+            f"{described(config, 'advertise')}, but this node listens on {config.bind} only: "
             "set bind, too"
         )
     if is_loopback(config.advertised) and (other := _on_another_host(config, view)):

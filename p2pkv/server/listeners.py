@@ -84,7 +84,9 @@ class Listeners:
         try:
             return self._endpoint(bind(self._config.bind, getattr(self._config, field)))
         except ConfigError as e:
-            port, address = (config_sources.told(self._config, name) for name in (field, "bind"))
+            port, address = (
+                config_sources.described(self._config, name) for name in (field, "bind")
+            )
             raise ConfigError(f"{e}: correct {port} or {address}", field) from None
 
     def _endpoint(self, port: int) -> str:

@@ -359,7 +359,7 @@ def origins(config: msgspec.Struct) -> Mapping[str, str]:
     return dict.fromkeys(fields(type(config)), "") if found is None else found
 
 
-def told(config: msgspec.Struct, name: str) -> str:
+def described(config: msgspec.Struct, name: str) -> str:
     """Returns ``name = value (from source)`` for use in a message."""
     value = attrgetter(name)(config)
     return f"{name} = {shown(name, value)}{_from(origins(config).get(name, ''))}"
@@ -409,6 +409,7 @@ __all__ = [
     "as_environment",
     "bytes_in",
     "convert",
+    "described",
     "fields",
     "from_environment",
     "from_file",
@@ -419,7 +420,6 @@ __all__ = [
     "origins",
     "refusal",
     "shown",
-    "told",
     "variable_of",
     "variables",
 ]

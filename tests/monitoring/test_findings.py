@@ -10,14 +10,14 @@ from p2pkv.monitoring.event_log import EventLog
 from p2pkv.monitoring.findings import findings, slow_etcd
 from p2pkv.monitoring.observation import Observation
 from p2pkv.monitoring.overview import disk_in_words, overview
-from p2pkv.monitoring.reports import NodeReport, Said
+from p2pkv.monitoring.reports import NodeAnswer, NodeReport
 from p2pkv.placement.planner import Planner, PlannerLimits, registered
 from p2pkv.placement.records import BucketRecord, EtcdHistory, Meta, NodeRecord, Versioned, View
 from p2pkv.protocol.wire import NodeStats, Usage
 from p2pkv.types import Member
 
 B = Member("b", 1)
-SILENT = Said(None, "refused", unconnected=True)
+SILENT = NodeAnswer(None, "refused", unconnected=True)
 
 
 def record(nodes, assigned="", epoch=1, generation=1):
@@ -38,11 +38,11 @@ def seen(view=None, **nodes):
     """For each node its answer, or the labels, figures and fields of its report that differ."""
 
     def said(node, given):
-        if isinstance(given, Said):
+        if isinstance(given, NodeAnswer):
             return given
         report = NodeReport(**{k: v for k, v in given.items() if k in NodeReport.__struct_fields__})
         labels = {"serving": "true", "version": "1", "host": "h", **given}
-        return Said(NodeStats(Member(node, 1), labels, given), report=report)
+        return NodeAnswer(NodeStats(Member(node, 1), labels, given), report=report)
 
     return Observation("x", view or a_view(), {n: said(n, nodes.get(n, {})) for n in "abc"})
 
@@ -53,7 +53,7 @@ def trips(**to):
 
 LOST = {"without_etcd": True, "etcd_contact_age_s": 7}
 OFFERED = {"rates": {"refused_peers": 1, "wrong_keys": 1}}
-OTHER_KEY = Said(None, "no key in common", refuses=True, wants_key=True)
+OTHER_KEY = NodeAnswer(None, "no key in common", refuses=True, wants_key=True)
 LACKING = {"copies_missing": 5, "copies_found_missing": 2}
 HUNGRY = {"shm_free_bytes": 100, "memory_limit_bytes": 90, "memory_reserved_bytes": 10}
 RESTORED = EtcdHistory(mark="m", base=1000, provisional=True)
@@ -72,7 +72,10 @@ EFFECTS = ["error 1 bucket has no primary", "warning 2 buckets have fewer than 2
             ["note the new key 2 has not reached c"],
         ),
         (seen(b=OTHER_KEY, a={"dead": [B]}), ["error b runs, but has another key", *EFFECTS]),
-        (seen(b=Said(None, "full", refuses=True)), ["error b refuses to answer: full", *EFFECTS]),
+        (
+            seen(b=NodeAnswer(None, "full", refuses=True)),
+            ["error b refuses to answer: full", *EFFECTS],
+        ),
         (seen(b=SILENT, a={"members": "b@1=suspect"}), ["error b does not answer", *EFFECTS]),
         (seen(b=SILENT, a={"dead": [B]}), ["error b died", *EFFECTS]),
         (seen(a={"dead": [B]}), []),
