@@ -14,7 +14,6 @@ from another thread use ``shutdown`` on its socket, not ``close``. Deadlines are
 
 from __future__ import annotations
 
-import ctypes
 import os
 from array import array
 from collections.abc import Callable, Sequence
@@ -23,7 +22,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from p2pkv._native.library import builtin as builtin
 from p2pkv._native.library import ffi as _ffi
-from p2pkv._native.library import function as function
 from p2pkv._native.library import lib as _lib
 from p2pkv.errors import InvalidArgument
 
@@ -42,7 +40,7 @@ are then more than a core's own cache holds, so that memory is what a plain copy
 _of_buffers = builtin("p2pkv_pieces_of_buffers")
 _of_places = builtin("p2pkv_pieces_of_places")
 _free = builtin("p2pkv_pieces_free")
-_buckets = function("p2pkv_py_buckets", ctypes.py_object, ctypes.c_ulonglong)
+_buckets = builtin("p2pkv_py_buckets")
 
 
 def buckets_of(keys: list[bytes], bucket_count: int) -> list[int]:

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import ctypes
 from collections.abc import Sequence
 from struct import Struct
 from typing import TYPE_CHECKING, Any, Final
 
-from p2pkv import _native
 from p2pkv._native.library import builtin, ffi, lib
 
 if TYPE_CHECKING:
@@ -19,10 +17,9 @@ through the caches, which still have their targets from the previous call. From 
 gains up to a tenth."""
 
 _MAP, _OPTIONS = Struct("@NNQq"), Struct("@II")
-_object = ctypes.py_object
-_exists = _native.function("p2pkv_py_exists", _object, _object)
+_exists = builtin("p2pkv_py_exists")
 _get = builtin("p2pkv_py_get")
-_places = _native.function("p2pkv_py_places", _object, _object)
+_places = builtin("p2pkv_py_places")
 
 acquire_fence = builtin("p2pkv_py_acquire_fence")
 """Call this between copying a value and checking its header. It does not release the GIL."""

@@ -1,8 +1,13 @@
 """Loads the native library, and binds its functions by name.
 
-- ``lib.NAME``, by cffi: declared in a ``*api.h``; plain C, called without the GIL.
-- ``function``: keeps the GIL, and takes and returns Python objects.
-- ``builtin``: the same for hot calls, with arguments that the C function converts itself.
+There are three ways to call C:
+
+- Plain C is declared in a ``*api.h`` and called as ``lib.NAME``, through cffi and without the GIL.
+- Calls under the store's lock are built-ins that take and return MessagePack. See
+  ``store/binding.h``.
+- Calls that pass buffers or Python objects are built-ins that convert their arguments by hand.
+
+``builtin`` binds both kinds of built-ins. ctypes only loads the library and makes the built-ins.
 """
 
 from __future__ import annotations
@@ -21,8 +26,11 @@ _IN_CHECKOUT: Final = (_build.HERE / "native.h").exists()
 
 
 def _find() -> str:
-    """After ``pip install .``, Python run in the checkout imports the sources, which have no
-    library beside them. The installed one serves if it was built from these."""
+    """Returns the path of the library.
+
+    After ``pip install .``, a Python that runs in the checkout imports the sources, which have no
+    library beside them. It then uses the installed library, if that was built from these sources.
+    """
     folders = [_build.HERE, *(Path(place, "p2pkv", "_native") for place in sys.path)]
     files = [folder / _build.library_name(FLAVOUR) for folder in folders]
     return str(next(filter(os.path.exists, files), files[0]) if _IN_CHECKOUT else files[0])
@@ -50,7 +58,7 @@ def _string(library: ctypes.PyDLL, name: str) -> str:
 
 
 def _declarations(library: ctypes.PyDLL) -> Any:
-    """They travel inside the library, so that the two cannot disagree."""
+    """Returns cffi's declarations. The library carries them, so the two cannot disagree."""
     module: dict[str, Any] = {}
     exec(_string(library, "p2pkv_declarations"), module)
     return module["ffi"]
@@ -61,13 +69,16 @@ ffi: Final = _declarations(_library)
 lib: Final = ffi.dlopen(PATH)
 
 
-def function(name: str, *argtypes: type) -> Callable[..., Any]:
-    """``P2PKV_EXPORT PyObject *name(...)``, with arguments of these types of ctypes."""
-    return ctypes.PYFUNCTYPE(ctypes.py_object, *argtypes)((name, _library))
+_make_builtin: Final = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_char_p, ctypes.c_void_p)(
+    ("p2pkv_builtin", _library)
+)
 
 
 def builtin(name: str) -> Callable[..., Any]:
-    """``P2PKV_EXPORT PyObject *name(PyObject *self, PyObject *const *args, Py_ssize_t count)``."""
-    make = function("p2pkv_builtin", ctypes.c_char_p, ctypes.c_void_p)
-    made: Callable[..., Any] = make(name.encode(), _library[name])
+    """Returns a C function as a built-in of Python, which is called with the GIL held.
+
+    Its signature is
+    ``P2PKV_EXPORT PyObject *name(PyObject *self, PyObject *const *args, Py_ssize_t count)``.
+    """
+    made: Callable[..., Any] = _make_builtin(name.encode(), _library[name])
     return made

@@ -169,7 +169,8 @@ static void count_answers(const struct maps *maps, const struct found *found, Py
 enum { ABSENT, THERE, ASK }; /* These are the numbers of operations/routing.py. */
 
 /* Returns bytes with ABSENT, THERE or ASK for each key of a list. */
-P2PKV_EXPORT PyObject *p2pkv_py_exists(PyObject *packed, PyObject *keys) {
+P2PKV_EXPORT PyObject *p2pkv_py_exists(PyObject *self, PyObject *const *args, Py_ssize_t count) {
+    PyObject *packed = args[0], *keys = args[1];
     struct maps maps;
     struct found found[CHUNK];
     Py_ssize_t n = PyList_Size(keys);
@@ -428,7 +429,8 @@ P2PKV_EXPORT PyObject *p2pkv_py_get(PyObject *self, PyObject *const *args, Py_ss
 
 /* Returns (number of the map, offset, size, version) for each key's value, or None if its owner has
  * to be asked. A copy from there is valid if the value's header still has this version after it. */
-P2PKV_EXPORT PyObject *p2pkv_py_places(PyObject *packed, PyObject *keys) {
+P2PKV_EXPORT PyObject *p2pkv_py_places(PyObject *self, PyObject *const *args, Py_ssize_t count) {
+    PyObject *packed = args[0], *keys = args[1];
     struct maps maps;
     struct found found[CHUNK];
     Py_ssize_t n = PyList_Size(keys);
@@ -471,16 +473,17 @@ P2PKV_EXPORT PyObject *p2pkv_py_acquire_fence(PyObject *self, PyObject *const *a
 }
 
 /* Returns the bucket of each key of a list of bytes. */
-P2PKV_EXPORT PyObject *p2pkv_py_buckets(PyObject *keys, unsigned long long count) {
-    Py_ssize_t n = PyList_Size(keys);
+P2PKV_EXPORT PyObject *p2pkv_py_buckets(PyObject *self, PyObject *const *args, Py_ssize_t count) {
+    PyObject *keys = args[0];
+    uint32_t buckets = (uint32_t)PyLong_AsUnsignedLongLong(args[1]);
+    Py_ssize_t n = PyErr_Occurred() ? -1 : PyList_Size(keys);
     PyObject *result = n < 0 ? NULL : PyList_New(n);
     for (Py_ssize_t i = 0; i < n && result != NULL; i++) {
         char *bytes;
         Py_ssize_t length;
         PyObject *bucket = NULL;
         if (!PyBytes_AsStringAndSize(PyList_GetItem(keys, i), &bytes, &length))
-            bucket = PyLong_FromUnsignedLong(
-                p2pkv_bucket_of(bytes, (size_t)length, (uint32_t)count));
+            bucket = PyLong_FromUnsignedLong(p2pkv_bucket_of(bytes, (size_t)length, buckets));
         if (bucket == NULL || PyList_SetItem(result, i, bucket))
             Py_CLEAR(result);
     }
