@@ -55,6 +55,19 @@ enum p2pkv_sums { P2PKV_SUMS_NONE, P2PKV_SUMS_SENT, P2PKV_SUMS_ALL };
  * leave out fields at the end that have defaults. A body of `n` fields therefore has the field at
  * position `p` if `n > p`. */
 
+enum p2pkv_get_field {
+    P2PKV_GET_KEYS,
+    P2PKV_GET_TELL_ONCE,
+    P2PKV_GET_LOCATE,
+    P2PKV_GET_STARTS,
+    P2PKV_GET_LENGTHS,
+    P2PKV_GET_ANY_COPY,
+    P2PKV_GET_CHECKSUMS,
+    P2PKV_GET_HOLD,
+    P2PKV_GET_WITHIN_MS,
+    P2PKV_GET_FIELDS
+};
+
 enum p2pkv_put_field {
     P2PKV_PUT_KEYS,
     P2PKV_PUT_SIZES,

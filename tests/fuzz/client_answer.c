@@ -12,8 +12,8 @@ int LLVMFuzzerTestOneInput(const uint8_t *bytes, size_t size) {
     if (size < 2)
         return 0;
     p2pkv_client_routes routes = {.message_bytes_max = 1000, .sent_max = 1000};
-    struct call call = {.routes = &routes, .kind = CALL_GET + bytes[0] % 4, .request = 1};
-    call.has_ranges = call.kind == CALL_GET && bytes[0] >> 7;
+    struct call call = {.routes = &routes, .kind = P2PKV_KIND_GET + bytes[0] % 4, .request = 1};
+    call.has_ranges = call.kind == P2PKV_KIND_GET && bytes[0] >> 7;
     struct item items[KEYS], *of_subrequest[KEYS];
     struct iovec iov[1 + KEYS];
     struct subrequest sub = {.count = 1 + bytes[0] / 4 % KEYS, .items = of_subrequest, .iov = iov};
@@ -25,7 +25,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *bytes, size_t size) {
     sub.buffer = memcpy(malloc(sub.moved), bytes + 1, sub.moved);
     if (call_read_answer(&call, &sub) > 0) {
         uint64_t all = iov[0].iov_len;
-        for (size_t i = 0; i < sub.count && call.kind == CALL_GET; i++) {
+        for (size_t i = 0; i < sub.count && call.kind == P2PKV_KIND_GET; i++) {
             assert(items[i].reported <= (items[i].found ? TARGET : 0));
             all += items[i].reported;
         }

@@ -102,7 +102,7 @@ def test_c_has_the_same_numbers() -> None:
     assert (lib.P2PKV_WIRE_VERSION, lib.P2PKV_CANCELS_MAX) == (VERSION, wire.CANCELS_MAX)
 
 
-@pytest.mark.parametrize("name", ["PUT", "FILLED", "VALUES", "STATUSES", "MATCHED"])
+@pytest.mark.parametrize("name", ["GET", "PUT", "FILLED", "VALUES", "STATUSES", "MATCHED"])
 def test_c_has_the_same_positions_of_fields(name: str) -> None:
     fields = [*BODIES[Kind[name]].__struct_fields__, "fields"]
     positions = {field.upper(): position for position, field in enumerate(fields)}

@@ -37,7 +37,8 @@ static struct subrequest *subrequest_of(struct call *call, const struct item *it
     int32_t member = routes->owners[p2pkv_bucket_of(item->key, item->key_bytes, routes->buckets)];
     p2pkv_client_connection *connection = member < 0 ? NULL : routes->connections[member];
     call->meets_slow_node |= member >= 0 && call->began < routes->rests_until[member];
-    if (!connection || connection->busy || (call->kind == CALL_GET && !takes_get(call, connection)))
+    if (!connection || connection->busy ||
+        (call->kind == P2PKV_KIND_GET && !takes_get(call, connection)))
         return NULL;
     if (connection->subrequest >= call->subrequest_count ||
         call->subrequests[connection->subrequest].connection != connection) {
@@ -115,15 +116,15 @@ static int begin_put(struct call *call, struct subrequest *sub) {
 int call_route(struct call *call) {
     int any = 0;
     divide(call);
-    if (!call->subrequest_count || (call->meets_slow_node && call->kind == CALL_GET) ||
+    if (!call->subrequest_count || (call->meets_slow_node && call->kind == P2PKV_KIND_GET) ||
         !lay_out(call))
         return 0;
     FOR_EACH_SUBREQUEST(sub, call) {
         if (sub->count > call->routes->keys_max ||
-            (call->kind == CALL_PUT && !begin_put(call, sub)))
+            (call->kind == P2PKV_KIND_PUT && !begin_put(call, sub)))
             continue;
         call_write_request(call, sub);
-        call->routes->gets += call->kind == CALL_GET;
+        call->routes->gets += call->kind == P2PKV_KIND_GET;
         sub->stage = SENDING;
         sub->connection->used_ns = call->began;
         sub->connection->busy = any = 1;
@@ -136,7 +137,7 @@ int call_route(struct call *call) {
 /* Returns whether the socket became ready. After one timeout or signal, the call waits no more. */
 static int wait_for(struct call *call, int fd, short events, int64_t spin_ns) {
     int64_t sleep_ns = call->routes->sleep_ns, overdue_ns = call->routes->overdue_ns;
-    if (call->kind == CALL_GET && overdue_ns && overdue_ns < sleep_ns)
+    if (call->kind == P2PKV_KIND_GET && overdue_ns && overdue_ns < sleep_ns)
         sleep_ns = overdue_ns;
     int64_t until = p2pkv_now_ns() + spin_ns + sleep_ns;
     if (p2pkv_wait(fd, events, until < call->until ? until : call->until, spin_ns) == 0)
@@ -202,7 +203,7 @@ static void sum_values(const struct subrequest *sub) {
 static void send_request(struct call *call, struct subrequest *sub) {
     if (sub->way == P2PKV_WAY_FILL)
         fill_reservation(call, sub);
-    else if (call->kind == CALL_PUT && call->routes->sums_puts)
+    else if (call->kind == P2PKV_KIND_PUT && call->routes->sums_puts)
         sum_values(sub);
     if (!move(call, sub, &sub->message))
         return;
@@ -241,7 +242,7 @@ static void receive_head(struct call *call, struct subrequest *sub) {
         sub->moved += (uint64_t)n;
         taken = call_read_answer(call, sub);
     }
-    if (taken > 0 && call->kind != CALL_GET) {
+    if (taken > 0 && call->kind != P2PKV_KIND_GET) {
         finish(sub);
     } else if (taken > 0) {
         sub->stage = RECEIVING;

@@ -7,9 +7,9 @@
  */
 #pragma once
 #include "client_api.h"
+#include "wire_api.h"
 
-/* These are the numbers of protocol/wire.py and protocol/arena_layout.py. */
-enum { CALL_GET = 10, CALL_PUT = 11, CALL_EXISTS = 12, CALL_MATCH = 13 };
+/* This is HEADER_BYTES of protocol/arena_layout.py. */
 enum { EXTENT_HEADER = 64 };
 
 /* One key of a call. */

@@ -1,9 +1,7 @@
-/* The requests of direct calls, and their plain answers. protocol/wire.py defines both. */
+/* The requests of direct calls, and their plain answers. protocol/wire/ defines both. */
 #include "call.h"
 #include "msgpack.h"
 
-enum { VERSION = 1, FILLED = 29, VALUES = 50, STATUSES = 51, MATCHED = 52 };
-enum { OK = 0, MISS = 1, EXISTS = 5 };
 enum { HEAD_AT = 12, KIND_AT = 13, REQUEST_AT = 16, REVISION_AT = 24, BODY_AT = 32 };
 enum { FIELDS_BYTES = 128, READ_AHEAD = 16 << 10 };
 
@@ -21,7 +19,7 @@ static uint64_t number_at(const uint8_t *from, int bytes) {
 
 size_t call_buffer_bytes(const struct call *call, const struct subrequest *sub) {
     return BODY_AT + FIELDS_BYTES + call->options.iov_len + sub->key_bytes +
-           3 * P2PKV_PACKED_MAX * sub->count + (call->kind == CALL_GET ? READ_AHEAD : 0);
+           3 * P2PKV_PACKED_MAX * sub->count + (call->kind == P2PKV_KIND_GET ? READ_AHEAD : 0);
 }
 
 /* -- requests */
@@ -32,7 +30,7 @@ enum { NO_KEYS_BYTES = 2, CHECKSUM_BYTES = 9 };
 static const uint8_t LOCATE[] = {0xc2, 0xc3};
 /* Both `tell_once` and `locate` are false. */
 static const uint8_t SEND_VALUES[] = {0xc2, 0xc2};
-enum { RANGED_GET_FIELDS = 5, MINUS_ONE = 0xff };
+enum { MINUS_ONE = 0xff };
 
 static size_t fields_of_options(const struct call *call) {
     const uint8_t *begin = call->options.iov_base;
@@ -79,12 +77,15 @@ void call_write_checksum(const struct subrequest *sub, size_t item, uint64_t che
 }
 
 void call_write_request(const struct call *call, struct subrequest *sub) {
-    int put = call->kind == CALL_PUT, filled = sub->way == P2PKV_WAY_FILL;
+    int put = call->kind == P2PKV_KIND_PUT, filled = sub->way == P2PKV_WAY_FILL;
     uint8_t *begin = memset(sub->buffer, 0, BODY_AT);
-    size_t fields = filled ? 6 : put ? 4 : call_has_options(call) ? fields_of_options(call) : 1;
+    size_t fields = filled                   ? P2PKV_FILLED_FIELDS
+                    : put                    ? P2PKV_PUT_FIELDS
+                    : call_has_options(call) ? fields_of_options(call)
+                                             : 1;
     if (call->has_ranges)
-        fields = RANGED_GET_FIELDS;
-    int locates = call->kind == CALL_GET && sub->connection->arena_bytes;
+        fields = P2PKV_GET_LENGTHS + 1;
+    int locates = call->kind == P2PKV_KIND_GET && sub->connection->arena_bytes;
     uint8_t *at = p2pkv_pack_array(begin + BODY_AT, locates ? 1 + sizeof LOCATE : fields);
     at = p2pkv_pack_array(at, sub->count);
     for (size_t i = 0; i < sub->count; i++)
@@ -102,8 +103,8 @@ void call_write_request(const struct call *call, struct subrequest *sub) {
     uint64_t payload = following ? sub->bytes : 0;
     put_number(begin, head - HEAD_AT, 4);
     put_number(begin + 4, payload, 8);
-    begin[HEAD_AT] = VERSION;
-    begin[KIND_AT] = (uint8_t)(filled ? FILLED : call->kind);
+    begin[HEAD_AT] = P2PKV_WIRE_VERSION;
+    begin[KIND_AT] = (uint8_t)(filled ? P2PKV_KIND_FILLED : call->kind);
     put_number(begin + REQUEST_AT, call->request, 8);
     sub->iov[0] = (struct iovec){begin, head};
     size_t pieces = 1;
@@ -128,19 +129,20 @@ static const uint8_t *unpack_each(struct p2pkv_unpacker *in, const struct subreq
 static void unpack_statuses(struct p2pkv_unpacker *in, struct subrequest *sub, uint8_t other) {
     const uint8_t *statuses = unpack_each(in, sub);
     for (size_t i = 0; i < sub->count; i++) {
-        sub->items[i]->found = !statuses || statuses[i] == OK;
+        sub->items[i]->found = !statuses || statuses[i] == P2PKV_OK;
         in->failed |= !sub->items[i]->found && statuses[i] != other;
     }
 }
 
 static void unpack_stored(struct p2pkv_unpacker *in, struct subrequest *sub, size_t fields) {
-    unpack_statuses(in, sub, EXISTS);
-    const uint8_t *copies = fields > 1 ? unpack_each(in, sub) : NULL;
+    unpack_statuses(in, sub, P2PKV_EXISTS);
+    const uint8_t *copies = fields > P2PKV_STATUSES_COPIES ? unpack_each(in, sub) : NULL;
     for (size_t i = 0; i < sub->count; i++)
         sub->items[i]->reported = !sub->items[i]->found ? 0 : copies ? copies[i] : 1;
-    in->failed |= fields > 2 && p2pkv_unpack_array(in) != 2;
-    sub->reservation_start = fields > 2 ? p2pkv_unpack_uint(in) : 0;
-    sub->reservation_size = fields > 2 ? p2pkv_unpack_uint(in) : 0;
+    int has_reservation = fields > P2PKV_STATUSES_ROOM;
+    in->failed |= has_reservation && p2pkv_unpack_array(in) != 2;
+    sub->reservation_start = has_reservation ? p2pkv_unpack_uint(in) : 0;
+    sub->reservation_size = has_reservation ? p2pkv_unpack_uint(in) : 0;
 }
 
 /* Reads the checksums. They follow offsets, versions and totals, which a plain answer lacks. */
@@ -170,7 +172,7 @@ static void unpack_totals(struct p2pkv_unpacker *in, const struct subrequest *su
 static uint64_t unpack_values(struct p2pkv_unpacker *in, const struct call *call,
                               struct subrequest *sub, size_t fields) {
     uint64_t bytes = 0;
-    unpack_statuses(in, sub, MISS);
+    unpack_statuses(in, sub, P2PKV_MISS);
     in->failed |= p2pkv_unpack_array(in) != sub->count;
     for (size_t i = 0; i < sub->count; i++) {
         struct item *item = sub->items[i];
@@ -179,18 +181,19 @@ static uint64_t unpack_values(struct p2pkv_unpacker *in, const struct call *call
         in->failed |= __builtin_add_overflow(bytes, item->reported, &bytes);
     }
     in->failed |= p2pkv_unpack_array(in) != 0;
-    if (fields > 3 && unpack_each(in, sub)) /* Only Python can use news of hot copies. */
+    /* Only Python can use news of hot copies. */
+    if (fields > P2PKV_VALUES_ONCE && unpack_each(in, sub))
         in->failed = 1;
     if (call->has_ranges)
         unpack_totals(in, sub);
-    else if (fields > 7)
+    else if (fields > P2PKV_VALUES_CHECKSUMS)
         unpack_checksums(in, sub);
     return bytes;
 }
 
 static void unpack_matched(struct p2pkv_unpacker *in, struct subrequest *sub) {
     uint64_t there = p2pkv_unpack_uint(in), status = p2pkv_unpack_uint(in);
-    in->failed |= there > sub->count || (there < sub->count && status != MISS);
+    in->failed |= there > sub->count || (there < sub->count && status != P2PKV_MISS);
     for (size_t i = 0; i < sub->count; i++)
         sub->items[i]->found = i < there;
 }
@@ -200,13 +203,14 @@ static uint64_t unpack_body(struct p2pkv_unpacker *in, const struct call *call, 
                             struct subrequest *sub) {
     int asked = call->kind;
     size_t fields = p2pkv_unpack_array(in);
-    if (asked == CALL_GET && kind == VALUES && fields >= 3)
+    if (asked == P2PKV_KIND_GET && kind == P2PKV_KIND_VALUES && fields > P2PKV_VALUES_STARTS)
         return unpack_values(in, call, sub, fields);
-    if (asked == CALL_PUT && kind == STATUSES && fields >= 1)
+    if (asked == P2PKV_KIND_PUT && kind == P2PKV_KIND_STATUSES && fields > 0)
         unpack_stored(in, sub, fields);
-    else if (asked == CALL_EXISTS && kind == STATUSES && fields >= 1)
-        unpack_statuses(in, sub, MISS);
-    else if (asked == CALL_MATCH && kind == MATCHED && fields == 2)
+    else if (asked == P2PKV_KIND_EXISTS && kind == P2PKV_KIND_STATUSES && fields > 0)
+        unpack_statuses(in, sub, P2PKV_MISS);
+    else if (asked == P2PKV_KIND_MATCH && kind == P2PKV_KIND_MATCHED &&
+             fields == P2PKV_MATCHED_FIELDS)
         unpack_matched(in, sub);
     else
         in->failed = 1;
@@ -224,7 +228,7 @@ int call_read_answer(const struct call *call, struct subrequest *sub) {
     if (sub->moved < head)
         return 0;
     struct p2pkv_unpacker in = {begin + BODY_AT, begin + head, 0};
-    if (begin[HEAD_AT] != VERSION || number_at(begin + REQUEST_AT, 8) != call->request ||
+    if (begin[HEAD_AT] != P2PKV_WIRE_VERSION || number_at(begin + REQUEST_AT, 8) != call->request ||
         unpack_body(&in, call, begin[KIND_AT], sub) != payload || in.failed ||
         sub->moved > head + payload)
         return -1;

@@ -36,7 +36,7 @@ static int take_buffers(struct call *call, struct p2pkv_memory *memory, PyObject
         size_t first = memory->count;
         int64_t bytes = p2pkv_memory_take(memory, PyList_GetItem(buffers, (Py_ssize_t)i));
         if (bytes < 0 ||
-            (call->kind == CALL_PUT && (uint64_t)bytes > call->routes->value_bytes_max))
+            (call->kind == P2PKV_KIND_PUT && (uint64_t)bytes > call->routes->value_bytes_max))
             return 0;
         call->items[i].value = (struct p2pkv_pieces){memory->count - first, (uint64_t)bytes};
     }
@@ -121,9 +121,9 @@ static int run(struct call *call, struct made *made, int has_buffers) {
 /* -- results */
 
 static PyObject *result_of(const struct call *call, const struct item *item, PyObject *value) {
-    if (stage_of(item) != ANSWERED || (call->kind == CALL_GET && !item->found))
+    if (stage_of(item) != ANSWERED || (call->kind == P2PKV_KIND_GET && !item->found))
         Py_RETURN_NONE;
-    if (call->kind == CALL_EXISTS || call->kind == CALL_MATCH)
+    if (call->kind == P2PKV_KIND_EXISTS || call->kind == P2PKV_KIND_MATCH)
         return PyBool_FromLong(item->found);
     return value ? Py_NewRef(value) : PyLong_FromUnsignedLongLong(item->reported);
 }
@@ -226,13 +226,14 @@ P2PKV_EXPORT PyObject *p2pkv_client_call(PyObject *self, PyObject *const *args, 
         .began = p2pkv_now_ns(),
     };
     call.until = call.began + PyLong_AsLongLong(args[WAIT_NS]);
-    struct p2pkv_memory memory = {.writable = call.kind != CALL_PUT,
-                                  .takes_parts = kind != CALL_PUT};
+    struct p2pkv_memory memory = {.writable = call.kind != P2PKV_KIND_PUT,
+                                  .takes_parts = kind != P2PKV_KIND_PUT};
     if (PyErr_Occurred() || p2pkv_memory_use_pools(&memory, args[POOLS]))
         return NULL;
-    if (call.has_ranges && (call.kind != CALL_GET || call_has_options(&call)))
+    if (call.has_ranges && (call.kind != P2PKV_KIND_GET || call_has_options(&call)))
         Py_RETURN_NONE;
-    if (getpid() != call.routes->process || (call.kind == CALL_PUT && args[BUFFERS] == Py_None))
+    if (getpid() != call.routes->process ||
+        (call.kind == P2PKV_KIND_PUT && args[BUFFERS] == Py_None))
         Py_RETURN_NONE;
     return carry_out(&call, &memory, args);
 }

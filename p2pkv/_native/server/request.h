@@ -1,7 +1,8 @@
 #ifndef P2PKV_SERVER_REQUEST_H
 #define P2PKV_SERVER_REQUEST_H
 
-/* The requests of wire.py that the core knows, and what they do. No clock, socket or thread. */
+/* Parses and carries out the requests of protocol/wire/ that C handles. Nothing here uses a clock,
+ * a socket or a thread. */
 
 #include "store/store.h"
 
