@@ -100,6 +100,8 @@ CHORES_STRETCH = 20
 """On an idle node, periodic chores wait this many times longer between runs."""
 COMPARING_STRETCH = 80
 """On an idle node, anti-entropy waits this many times longer between comparisons."""
+MONITOR_STRETCH = 5
+"""The monitor waits so many times longer on a node where only clients are active."""
 CONTACTS_PER_LIMIT = 4
 """A node contacts etcd this many times per ``peer_contact_s``, so that its peers hear of it."""
 CONTACTS_LATE = 1.6
@@ -356,6 +358,7 @@ class Node:
             proposed=lambda bucket: self._replicas.proposed(bucket),
         )
         self._rhythm = Rhythm(idle_beacon_s(self.config), self._usage)
+        self._published_until = 0
         self._compose_membership(member)
         self._compose_writing(member, meta)
         self._compose_server(member, meta, arena)
@@ -600,7 +603,7 @@ class Node:
         self._listeners.start(self._frontend, self._handlers)
         self._http.start(self._site.respond)
         assert self._ready is not None
-        at_rest = self._rhythm.stretched
+        at_rest = self._rhythm.for_chores
         eager = self.config.compare_every_s < default(NodeConfig, "compare_every_s")
         async with asyncio.TaskGroup() as group:
             jobs = [
@@ -623,7 +626,7 @@ class Node:
                 self._scrub.run(),
                 self.liveness.run(),
                 self._link_prober.run(),
-                self._monitor.run(at_rest(CHORES_STRETCH)),
+                self._monitor.run(self._rhythm.for_events(MONITOR_STRETCH, CHORES_STRETCH)),
             ]
             jobs += [self._handlers.disk.run()] if self._handlers.disk else []
             jobs += [self._disk_witness.run(at_rest(4))] if self._disk_witness else []
@@ -682,7 +685,7 @@ class Node:
             if self._store.tier:
                 self._store.tier.log_recovery(now)
             self._publish_serving_deadlines()
-            await self._rhythm.pause(HOUSEKEEPING_S, stretch)
+            await self._rhythm.pause_chore(HOUSEKEEPING_S, stretch)
 
     def _publish_serving_deadlines(self) -> None:
         """Tell native threads and local readers until when they may serve each bucket.
@@ -691,6 +694,13 @@ class Node:
         served.
         """
         until = self._fencing.serves_until(self._contact_ns())
+        if (
+            until == self._published_until
+            and self._rhythm.undisturbed
+            and not self._replicas.partners
+        ):
+            return  # No lease was renewed and no bucket has changed, so the deadlines are the same.
+        self._published_until = until
         self._store.set_serving_deadlines(
             self._replicas.served_until(until, self._cluster_view.bucket_count)
         )

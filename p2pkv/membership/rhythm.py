@@ -15,6 +15,8 @@ IDLE_BEATS = 8
 """Without clients, until a node is idle."""
 REST_BEATS = 3
 """Without a ``wake``, until an idle node rests."""
+CHORES_GRID_S = 0.1
+"""Pauses of chores end at multiples of this time, so that the node wakes once for all of them."""
 
 Pause = Callable[[float], Awaitable[None]]
 
@@ -43,7 +45,7 @@ class Rhythm:
         self._usage = usage
         self._last_usage: object = None
         self._used = self._woken = 0
-        self._sleepers: dict[Callable[[], None], int] = {}
+        self._sleepers: dict[Callable[[], None], float] = {}
         """With the beat that ends their pause."""
         self._timer: Timer | None = None
         self._beaten_s = math.inf
@@ -53,8 +55,13 @@ class Rhythm:
         return self.beats - self._used >= IDLE_BEATS
 
     @property
+    def undisturbed(self) -> bool:
+        """True if ``wake`` has not been called for a while. Clients may be using the node."""
+        return self.beats - self._woken >= REST_BEATS
+
+    @property
     def resting(self) -> bool:
-        return self.idle and self.beats - self._woken >= REST_BEATS
+        return self.idle and self.undisturbed
 
     async def run(self) -> None:
         """Beat until cancelled."""
@@ -75,11 +82,46 @@ class Rhythm:
         self.doze(seconds * stretch, woken.set)
         await woken.wait()
 
+    async def pause_chore(self, seconds: float, stretch: float = 1) -> None:
+        """Works like ``pause``, but may be off by half of ``CHORES_GRID_S`` to share a wake-up."""
+        await self.pause(seconds if self.resting else self._on_grid(seconds), stretch)
+
+    async def nap(self, seconds: float) -> None:
+        """Sleeps as long as a chore of a node that is in use, or until a ``wake``."""
+        woken = asyncio.Event()
+        self._sleepers[woken.set] = math.inf
+        timer = self.timers.call_later(self._on_grid(seconds), woken.set)
+        try:
+            await woken.wait()
+        finally:
+            timer.cancel()
+            self._sleepers.pop(woken.set, None)
+
+    def _on_grid(self, seconds: float) -> float:
+        if seconds < CHORES_GRID_S:
+            return seconds
+        now = self.timers.time()
+        return round((now + seconds) / CHORES_GRID_S) * CHORES_GRID_S - now
+
     def doze(self, seconds: float, wake: Callable[[], None]) -> None:
         self._sleepers[wake] = self.beats + int(seconds / self.beat_s)
 
     def stretched(self, stretch: float) -> Pause:
         return lambda seconds: self.pause(seconds, stretch)
+
+    def for_chores(self, stretch: float) -> Pause:
+        return lambda seconds: self.pause_chore(seconds, stretch)
+
+    def for_events(self, in_use: float, at_rest: float) -> Pause:
+        """Returns the pause of a chore that has work after a ``wake``, and none after requests.
+
+        On an undisturbed node the pause is stretched ``in_use`` times, and at rest ``at_rest``.
+        """
+        return lambda seconds: (
+            self.nap(seconds * in_use)
+            if self.undisturbed and not self.idle
+            else self.pause_chore(seconds, at_rest)
+        )
 
     def wake(self) -> None:
         """Something has happened: all tasks go back to their own pace."""
@@ -99,8 +141,9 @@ class Rhythm:
         self._beaten_s = self.timers.time()
         self.beats += 1
         if (usage := self._usage()) != self._last_usage:
+            if self.idle:
+                self.wake()
             self._last_usage, self._used = usage, self.beats
-            self.wake()
         self._wake(self.beats)
 
     def _wake(self, beat: float) -> None:

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence, Set
 from random import Random
 from typing import Any, NamedTuple, Protocol
 
@@ -149,17 +149,20 @@ class AntiEntropy:
             if bucket is not None:
                 await self.compare(BucketId(bucket), in_step[bucket])
 
-    def in_step(self) -> dict[int, tuple[Member, ...]]:
+    def in_step(self, among: Set[int] | None = None) -> dict[int, tuple[Member, ...]]:
         """Returns the other in-sync members of each replicated bucket that this node serves.
 
-        Buckets with fewer than ``min_in_sync`` copies are left out.
+        Buckets with fewer than ``min_in_sync`` copies are left out, and so are those that are not
+        in ``among``, if it is given.
         """
         replicas = self._replicas
         found: dict[int, tuple[Member, ...]] = {}
-        for bucket in replicas.shared & replicas.served:
+        for bucket in (
+            replicas.shared if among is None else replicas.shared & among
+        ) & replicas.served:
             replica = replicas.by_bucket[bucket]
             in_sync = replica.record.in_sync if replica.record else ()
-            members = tuple(m for m in in_sync if m in replica.followers)
+            members = tuple(filter(replica.followers.__contains__, in_sync))
             if members and len(members) + 1 >= replica.min_in_sync:
                 found[bucket] = members
         return found

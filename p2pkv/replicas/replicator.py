@@ -43,6 +43,8 @@ from p2pkv.types import Member
 log = logging.getLogger("p2pkv.replicator")
 
 TICKS_PER_BEACON = 5
+NAP_TICKS = 4
+"""While ``Ticker.may_nap`` holds, only one in so many ticks is made."""
 CONTACT_MAX_NS = 2 * clock.SECOND_NS
 """A bucket is not handed over if etcd was last heard from longer ago: it would stay stopped."""
 LATE_BEACONS = 1.5
@@ -112,7 +114,10 @@ class Replicator:
             try:
                 while True:
                     self._tick(clock.monotonic())
-                    await self._rhythm.pause(tick_s, self._ticker.stretch)
+                    if self._ticker.may_nap:
+                        await self._rhythm.nap(NAP_TICKS * tick_s)
+                    else:
+                        await self._rhythm.pause(tick_s, self._ticker.stretch)
             finally:
                 self._group = None  # from here on it takes no tasks
 

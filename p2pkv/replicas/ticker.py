@@ -43,6 +43,15 @@ class Ticker:
         """Of the pause between two ticks, at rest."""
         return 1 if self._replicas.partners else ALONE_STRETCH
 
+    @property
+    def may_nap(self) -> bool:
+        """True if a node that is not idle may tick less often, until the next ``Rhythm.wake``.
+
+        The node then shares no bucket, so it has no lease to renew and no write to send again.
+        A tick that finds anything amiss calls ``wake``, which restores the full pace.
+        """
+        return self._rhythm.undisturbed and not (self._rhythm.idle or self._replicas.partners)
+
     def tick(self, now: int, etcd_answers: bool) -> bool:
         """Whether some partner may be silent."""
         replicas, rhythm = self._replicas, self._rhythm

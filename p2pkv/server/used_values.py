@@ -129,7 +129,7 @@ class UsedValues:
 
         A backup that has not said yet what it can do is only greeted, and an older one is left out.
         """
-        in_step = self._anti_entropy.in_step()
+        in_step = self._anti_entropy.in_step({bucket for bucket, _ in places})
         told: dict[Member, list[Place]] = defaultdict(list)
         for place in places:
             for member in in_step.get(place[0], ()):
