@@ -13,20 +13,20 @@ HEADER_BYTES = GRANULE
 
 PROOF_BYTES = 16
 TAKEN = Struct("<Q")
-"""Behind the arena its file has a random proof, and then how many bytes of it have pages."""
+"""Behind the arena, its file holds a random proof, and then the number of bytes that have pages."""
 
 
 class ObjectState(IntEnum):
-    """The life of an object; it only goes on."""
+    """The stages of an object's life. An object never returns to an earlier stage."""
 
     ALLOCATED = 0
-    """Has its extent; the writer fills it. Not visible."""
+    """The object has its extent, which the writer fills. Readers cannot see it yet."""
     COMMITTED = 1
-    """In the index."""
+    """The object is in the index."""
     RETIRING = 2
-    """Out of the index (or given up), kept for the readers that hold a token."""
+    """The object was removed or aborted, and is kept for the readers that hold a token."""
     GONE = 3
-    """Its extent is free."""
+    """The object's extent is free."""
 
 
 class Header(NamedTuple):
@@ -50,6 +50,6 @@ HEADER = Struct("<QQQQQII16x")
 
 
 def read_header(view: memoryview, offset: int) -> Header | None:
-    """The header of the value at ``offset``, or None if no committed object is there."""
+    """Returns the header of the value at ``offset``, or None if no committed object is there."""
     header = Header(*HEADER.unpack_from(view, offset - HEADER_BYTES))
     return header if header.magic == MAGIC and header.state == ObjectState.COMMITTED else None

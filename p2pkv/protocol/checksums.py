@@ -16,15 +16,15 @@ from p2pkv.protocol.scatter_gather import Parts, flat, sizes_of
 from p2pkv.protocol.wire import Checksums
 
 WRITING = frozenset({"always", "remote"})
-"""Policies of a client that gives a checksum with each value it puts."""
+"""With these policies, a client sends a checksum with each value that it puts."""
 
 READING = {"always": Checksums.ALL, "remote": Checksums.SENT}
-"""Which checksums a client asks for, so as to compare them with what it reads."""
+"""Maps a policy to the checksums that a client asks for, to verify what it reads."""
 
 ARRIVING = {"always": Checksums.ALL, "remote": Checksums.SENT}
-"""Which values a node compares with their checksums before it keeps them."""
+"""Maps a policy to the values that a node verifies before it keeps them."""
 
 
 def checksums_of(values: Sequence[Parts]) -> list[int]:
-    """The checksum of each value."""
+    """Returns the checksum of each value."""
     return _native.checksums(flat(values), sizes_of(values))

@@ -1,4 +1,4 @@
-"""What nodes said of themselves as sessions began, and the limits that follow from it. Pure."""
+"""Keeps each node's WELCOME, and derives the limits that a client must obey. Pure."""
 
 from __future__ import annotations
 
@@ -11,23 +11,24 @@ from p2pkv.protocol.wire import Welcome
 from p2pkv.types import Member
 
 KEPT_TO = ("batch_keys_max", "message_bytes_max")
-"""Limits that a client can keep to by sending less at a time."""
+"""A client can obey these limits by sending less at a time."""
 
 
 class Welcomes:
-    """Those of one client. For any thread: what is here is replaced, never changed."""
+    """Holds the WELCOMEs of one client. Any thread may use it: ``of`` is replaced, never
+    changed."""
 
     def __init__(self) -> None:
         self.of: dict[Member, Welcome] = {}
         self._last: tuple[object, Limits, Limits] | None = None
 
     def add(self, welcome: Welcome, members: Container[Member]) -> None:
-        """Note one, and forget those of nodes that are not among the ``members`` any more."""
+        """Stores a WELCOME, and forgets those of nodes that are no longer among the ``members``."""
         kept = {member: said for member, said in self.of.items() if member in members}
         self.of = kept | {welcome.member: welcome}
 
     def within(self, own: Limits) -> Limits:
-        """A client's limits, lowered to what each node takes."""
+        """Returns the client's limits, lowered to what every node accepts."""
         welcomes, last = self.of, self._last
         if last is None or last[0] is not welcomes or last[1] is not own:
             least = {
@@ -41,12 +42,12 @@ class Welcomes:
 
 
 def limit_of(welcome: Welcome | None, name: str, own: Limits) -> int:
-    """A node's limit; the client's ``own`` where it has not told any."""
+    """Returns a node's limit, or the client's ``own`` if the node has not reported one."""
     told = 0 if welcome is None else welcome.limits.get(name, 0)
     return told if told > 0 else int(getattr(own, name))
 
 
 def for_answers(welcome: Welcome, own: Limits) -> Limits:
-    """The limits of what comes from a node: it fills its answers up to its own."""
+    """Returns the limits for a node's answers, which the node fills up to its own limit."""
     most = max(own.message_bytes_max, limit_of(welcome, "message_bytes_max", own))
     return msgspec.structs.replace(own, message_bytes_max=most)

@@ -13,7 +13,8 @@ from p2pkv.protocol.wire import Buffer
 
 
 def packed(frames: Sequence[Buffer], sizes: Sequence[int]) -> list[memoryview]:
-    """Views of values that lie back to back, none across a frame's end. Raises ProtocolError."""
+    """Returns views of values that lie back to back, each within one frame. Raises
+    ProtocolError."""
     views: list[memoryview] = []
     rest = iter(frames)
     view, at, end = memoryview(b""), 0, 0
@@ -33,7 +34,7 @@ def packed(frames: Sequence[Buffer], sizes: Sequence[int]) -> list[memoryview]:
 
 
 def gathered(frames: Sequence[Buffer], sizes: Sequence[int]) -> list[Parts]:
-    """Values that lie back to back, also across the ends of frames. Raises ProtocolError."""
+    """Returns values that lie back to back, and may span frames. Raises ProtocolError."""
     values: list[Parts] = []
     rest = iter(frames)
     view, at, end = memoryview(b""), 0, 0

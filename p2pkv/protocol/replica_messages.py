@@ -1,4 +1,4 @@
-"""What the replicas of a bucket say to each other, as it goes on the wire. Pure."""
+"""Defines the messages between the replicas of a bucket, as they go on the wire. Pure."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from p2pkv.errors import ProtocolError
 from p2pkv.types import BUCKETS_MAX, KEY_BYTES_MAX, Member
 
 LOG_ENTRIES_MAX = 16384
-"""Operations of one bucket that may be prepared and not committed."""
+"""At most this many operations of one bucket may be prepared and not yet committed."""
 CONTROL_ITEMS_MAX = 2048
-"""Messages about single buckets in one ControlMessage; the rest goes in another."""
+"""A ControlMessage holds at most this many entries of each kind. The rest goes in another."""
 TTL_MS_MAX = 1 << 40
 """Some 34 years, which is more than clients let through (``arguments``). A time in nanoseconds that
 is so far ahead is still a number of 63 bits."""
@@ -23,7 +23,7 @@ _Bucket = Annotated[int, Limit(ge=0, lt=BUCKETS_MAX)]
 _Count = Annotated[int, Limit(ge=0, lt=1 << 62)]
 _Key = Annotated[bytes, Limit(max_length=KEY_BYTES_MAX)]
 Ttl = Annotated[int, Limit(ge=0, le=TTL_MS_MAX)]
-"""Milliseconds."""
+"""Holds a time to live in milliseconds."""
 
 
 class OpKind(IntEnum):
@@ -33,11 +33,12 @@ class OpKind(IntEnum):
     """``key`` has this value now."""
     DELETE = 1
     EVICT = 2
-    """The primary gave ``key`` up for want of room; so do the others."""
+    """The primary evicted ``key`` to free memory, and the other replicas do the same."""
     EXPIRE = 3
-    """``key`` lives ``ttl_ms`` from now; 0: for ever."""
+    """``key`` expires ``ttl_ms`` from now, or never if that is 0."""
     DELETE_RANGE = 4
-    """All keys from ``key`` on that start with it, up to ``extra`` (empty: to the end)."""
+    """Removes the keys that start with ``key``, up to ``extra``, or all of them if that is
+    empty."""
     PIN = 5
     """``extra`` (a client) pins ``key`` for ``ttl_ms``."""
     UNPIN = 6
@@ -53,7 +54,7 @@ class Op(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=Tru
     size: Annotated[int, Limit(ge=0, lt=1 << 62)] = 0
     ttl_ms: Ttl = 0
     flags: Annotated[int, Limit(ge=0, lt=256)] = 0
-    """Those of COPIED, or NO_ROOM. Unknown ones are passed over."""
+    """Holds flags of COPIED, or NO_ROOM. A receiver ignores flags that it does not know."""
     checksum: Annotated[int, Limit(ge=0)] = 0
     extra: Annotated[bytes, Limit(max_length=1024)] = b""
 
@@ -62,7 +63,7 @@ WRITE_ONCE, SOFT_PIN, HARD_PIN, BATCH, COSTLY = 1, 2, 4, 64, 128
 COPIED = WRITE_ONCE | SOFT_PIN | HARD_PIN | BATCH | COSTLY
 """The flags of an object that its copies have too."""
 NO_ROOM = 8
-"""An EVICT that was a PUT, on a node that had no room for the value."""
+"""Marks an EVICT that was a PUT, on a node that had no space for the value."""
 
 
 class SyncSession(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
@@ -77,12 +78,12 @@ class SyncSession(msgspec.Struct, frozen=True, order=True, array_like=True, gc=F
 
     @property
     def revision(self) -> int:
-        """What the primary knew of etcd when the copy began."""
+        """Returns the revision of etcd that the primary knew when the copy began."""
         return self.nonce >> NONCE_BITS
 
 
 NONCE_BITS = 20
-"""Of a copy's own number; the rest of the nonce is a revision."""
+"""This many low bits of a nonce hold the copy's own number. The rest is a revision."""
 
 
 class Prepare(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -92,10 +93,11 @@ class Prepare(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
     epoch: _Count
     commit: _Count
     first: _Count
-    """Sequence number of the first."""
+    """The sequence number of the first operation."""
     ops: Annotated[list[Op], Limit(max_length=LOG_ENTRIES_MAX)]
     origins: Annotated[list[_Count], Limit(max_length=LOG_ENTRIES_MAX)] = []
-    """The epoch in which each was proposed first. Empty: in this one."""
+    """Holds the epoch in which each operation was first proposed. It is empty if that is
+    ``epoch``."""
 
 
 class PrepareAck(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -106,7 +108,7 @@ class PrepareAck(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     last: _Count
     session: SyncSession
     dropped: Annotated[list[_Count], Limit(max_length=LOG_ENTRIES_MAX)] = []
-    """Those among the prepared that have no copy here, because there was no room."""
+    """Lists the prepared operations whose values the sender had no space for."""
 
 
 class NewEpoch(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -146,13 +148,13 @@ class Beacon(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     """The sender claims to be primary of these buckets, and asks for a grant to serve reads."""
 
     sent_ns: _Count
-    """On the sender's clock; names the beacon."""
+    """The time of sending, on the sender's clock. It identifies the beacon."""
     claims: dict[_Bucket, _Count]
-    """Epoch by bucket."""
+    """Maps each claimed bucket to its epoch."""
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The answer: granted but for ``refused``, counted from the beacon's sending."""
+    """Answers a beacon. It grants every claim except the ``refused``, counted from ``sent_ns``."""
 
     sent_ns: _Count
     refused: Annotated[list[_Bucket], Limit(max_length=BUCKETS_MAX)] = []
@@ -162,7 +164,7 @@ _Items = Limit(max_length=CONTROL_ITEMS_MAX)
 
 
 class ControlMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Everything small that one node has to tell another at this moment. May get lost."""
+    """Bundles the small messages that one node has for another at this moment. It may be lost."""
 
     sender: Member
     to: Member
@@ -181,18 +183,18 @@ class LeaseMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     to: Member
     sent_ns: _Count
     echo_ns: _Count
-    """``sent_ns`` of the last word that came from ``to``. 0: none."""
+    """The ``sent_ns`` of the last lease message that came from ``to``, or 0 if none came."""
     round: _Count
     asks: bool
-    """Whether an answer is wanted."""
+    """True if the sender wants an answer."""
     circle: Annotated[int, Limit(ge=0)]
-    """A digest of the sender's witnesses and term. 0: it has etcd, or is fenced."""
+    """A digest of the sender's witnesses and term. It is 0 if the sender has etcd, or is fenced."""
     records: dict[_Bucket, _Count]
-    """The promise: by bucket, the revision of the record."""
+    """The quorum read lease: it maps each bucket to the revision of its record."""
 
 
 CONTROL_MESSAGE, QUORUM_LEASE = b"r", b"w"
-"""Their kinds among the messages of ``transport.datagrams``. Older nodes pass over a Word."""
+"""These bytes name the two messages in ``transport.datagrams``."""
 
 _encoder = msgspec.msgpack.Encoder()
 _control_decoder, _lease_decoder = (

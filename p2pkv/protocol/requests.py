@@ -19,10 +19,10 @@ from p2pkv.protocol.wire import Kind
 from p2pkv.types import Member
 
 Peer = Member | str
-"""Whom to send to: a member of the ring, or an endpoint (before the ring is known)."""
+"""A request goes to a member of the ring, or to an endpoint while the ring is not known."""
 T = TypeVar("T")
 Sink = Callable[[wire.Values], Sequence[Parts]]
-"""Tells where the values of an answer go: for each memory of exactly its size."""
+"""Returns for each value of an answer the memory, of exactly its size, that it goes to."""
 
 TRANSFER_MAX_NS = 120 * SECOND_NS
 """A node waits this long at most for an answer of a peer with which bytes keep moving."""
@@ -32,13 +32,13 @@ class Source(Protocol):
     """The values of a request that are not in host memory."""
 
     def part(self, items: Sequence[int]) -> Source:
-        """Those of these numbers. Raises DeviceError if they could not be read before."""
+        """Returns the values at these indexes. Raises DeviceError if reading them failed before."""
 
     def staged(self) -> Sequence[memoryview]:
-        """They, brought to host memory. Raises DeviceError."""
+        """Copies the values to host memory, and returns them. Raises DeviceError."""
 
     def write(self, memory: Any, made: Sequence[int], offsets: Sequence[int]) -> None:
-        """Copy those of these numbers to where a node on this host made room in its memory.
+        """Copies the values at these indexes to their allocations in a node on this host.
 
         All has arrived when it returns. Raises DeviceError.
         """
@@ -65,18 +65,19 @@ class Request:
         self.id = 0
         self.sent = False
         self.unsure = False
-        """An earlier sending of it got no answer: it may have run. It keeps its ``id`` for ever."""
+        """True if an earlier attempt got no answer, and so may have run. The ``id`` then stays."""
         self.sink: Sink | None = None
         self.seal: Callable[[], None] | None = None
-        """To be called by the driver before the payload is sent: it puts the values' checksums into
-        the body. Not called where the driver finds them while it copies."""
+        """The driver calls this before it sends the payload, to put the values' checksums into the
+        body. A driver that computes them while it copies does not call it."""
         self.begun = False
-        """It is under way already (``Begun``): the driver only waits for its answer."""
+        """True if the request was sent already (see ``Begun``). The driver only awaits its
+        answer."""
         self.source: Source | None = None
-        """Where the payload is to come from, as long as it is not there."""
+        """Supplies the payload, as long as that is not in host memory."""
 
     def prepare(self) -> None:
-        """To be called by the driver before it sends the payload."""
+        """Stages the payload and adds its checksums. The driver calls this before sending."""
         if self.source is not None and not self.payload:
             self.payload = self.source.staged()
         if self.seal is not None:
@@ -95,11 +96,12 @@ class Reply(msgspec.Struct, frozen=True, gc=False):
     frames: Sequence[wire.Buffer]
     revision: int = 0
     values: Sequence[Any] | None = None
-    """The values of the answer, each an object of its own, where the driver made them so."""
+    """Holds the values as separate objects, if the driver has received them that way."""
     delivered: bool = False
-    """The values are where the request's sink wanted them."""
+    """True if the values are in the memory that the request's sink named."""
     sums: Sequence[int] = ()
-    """Checksums of the values, where the driver found them on the way (0: not of this one)."""
+    """Holds the checksums that the driver computed while receiving, with 0 for any that it did
+    not."""
 
 
 class Lost(msgspec.Struct, frozen=True):
@@ -107,23 +109,23 @@ class Lost(msgspec.Struct, frozen=True):
 
     reason: str
     deadline: bool = False
-    """Whether it was the deadline that ended the waiting."""
+    """True if the deadline ended the wait."""
     unconnected: bool = False
-    """Whether no connection came about: it was refused, or the network did not let it through."""
+    """True if no connection was made: the peer refused it, or the network blocked it."""
     stands_still: bool = False
-    """Whether a connection was accepted, and nothing said on it."""
+    """True if the peer accepted a connection and then sent nothing."""
     wrong_key: bool = False
-    """Whether the peer is there and refuses a node's key. A client gets an error instead."""
+    """True if the peer is reachable and refuses a node's key. A client gets an error instead."""
 
 
 Answer = Reply | Lost
 OVERDUE = Lost("no answer in the usual time", deadline=True)
 Hedge = Callable[[Sequence[Request]], bool]
-"""Is told when only overdue requests are left, and says whether they end as OVERDUE."""
+"""Is called when only overdue requests are left. It returns True to end them as OVERDUE."""
 
 
 def note_lost(requests: Sequence[Request], answers: Sequence[Answer]) -> None:
-    """After an exchange: which requests may have run without our knowing."""
+    """Marks the requests of an exchange that were sent and not answered, and so may have run."""
     for request, answer in zip(requests, answers, strict=True):
         if isinstance(answer, Lost) and request.sent:
             request.unsure = True
@@ -133,11 +135,11 @@ class Begun(msgspec.Struct):
     """How far a batch has come before its operation. Keys are named by their positions."""
 
     results: list[Any]
-    """None where there is none yet."""
+    """Holds the result for each key, or None where there is none yet."""
     left: Sequence[int]
-    """Those that nobody was asked for."""
+    """Lists the keys for which no request was sent."""
     sent: Sequence[tuple[Member, list[int]]] = ()
-    """Requests that are under way, all with this ``number``."""
+    """Lists the requests that are under way. They all have this ``number``."""
     number: int = 0
     began_ns: int = 0
     run: Callable[[Any], Any] | None = None
@@ -145,7 +147,8 @@ class Begun(msgspec.Struct):
 
 
 class Exchange(msgspec.Struct, frozen=True):
-    """Send all requests at once; answers in their order. Waits until ``deadline_ns`` at most."""
+    """Sends all requests at once, and gives their answers in order, by ``deadline_ns`` at the
+    latest."""
 
     requests: Sequence[Request]
     deadline_ns: int
@@ -166,23 +169,24 @@ class Exchange(msgspec.Struct, frozen=True):
 
 
 class Pause(msgspec.Struct, frozen=True):
-    """Wait."""
+    """Makes the driver wait for this long."""
 
     duration_ns: int
 
 
 class Rediscover(msgspec.Struct, frozen=True):
-    """Find endpoints of nodes anew (seeds, etcd). Answer: ``Found``."""
+    """Makes the driver look up the nodes' endpoints again, by seeds or etcd. It gives a
+    ``Found``."""
 
     deadline_ns: int
 
 
 class Nowhere(msgspec.Struct, frozen=True):
-    """Why no node was found, or none gave the ring."""
+    """Says why no node was found, or why none gave the ring."""
 
     why: str
     passing: bool = False
-    """Whether it looks like a cluster that is starting, failing over, or slow."""
+    """True if the cluster seems to be starting, failing over, or slow."""
 
 
 Found = list[str] | Nowhere

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 Response = tuple[int, Any, Sequence[Any]]
-"""Kind, body and payload of an answer."""
+"""Holds the kind, body and payload of an answer."""
 
 
 class Deferred:
@@ -26,14 +26,14 @@ class Deferred:
             self._then.append(act)
 
     def complete(self, response: Response) -> None:
-        """This is the answer."""
+        """Sets the answer, and calls everyone who waits for it."""
         self.response = response
         waiting, self._then = self._then, []
         for act in waiting:
             act(response)
 
     def follow(self, answer: Response | Deferred) -> None:
-        """This is the answer, or will have it."""
+        """Completes with this answer, now or as soon as it is there."""
         if isinstance(answer, Deferred):
             answer.then(self.complete)
         else:
@@ -43,7 +43,7 @@ class Deferred:
 def mapped(
     answer: Response | Deferred, change: Callable[[Response], Response | Deferred]
 ) -> Response | Deferred:
-    """What ``change`` makes of an answer, once that is there."""
+    """Returns what ``change`` makes of an answer, deferred if the answer is."""
     if not isinstance(answer, Deferred):
         return change(answer)
     later = Deferred()

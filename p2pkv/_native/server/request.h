@@ -43,50 +43,52 @@ struct p2pkv_request {
     for (struct p2pkv_item *item = (request)->items, *end_ = item + (request)->count; \
          item < end_; item++)
 
-/* False: another kind, malformed, or beyond a limit. Keys point into `body`. */
+/* Returns false if C does not handle this kind, or the body is malformed or beyond a limit. The
+ * keys of the request point into `body`. */
 bool p2pkv_parse(const struct p2pkv_service *service, uint8_t kind, const uint8_t *body,
                  size_t length, struct p2pkv_request *request);
 
-/* A byte for each key, or none if all are OK. */
+/* Adds a status byte for each key, or none if all are OK. */
 void p2pkv_add_statuses(struct p2pkv_packer *out, const struct p2pkv_request *request);
 
-/* A wire.Statuses of what no other node has. */
+/* Adds a wire.Statuses for values that have no copies on other nodes. */
 void p2pkv_add_outcome(struct p2pkv_packer *out, const struct p2pkv_request *request,
                        struct p2pkv_reservation reservation);
 
-/* All that follows wants the store's lock, but `p2pkv_verify_values`. */
+/* All functions below need the store's lock, except for `p2pkv_verify_values`. */
 
 bool p2pkv_may_serve_request(const struct p2pkv_store *store, const struct p2pkv_request *request,
                       uint64_t now);
 
-/* Whether it reads or changes a key that may have hot copies. Such writes are Python's. */
+/* Returns whether the request reads or changes a key that may have hot copies. Python handles such
+ * writes. */
 bool p2pkv_touches_hot_lease(const struct p2pkv_store *store, const struct p2pkv_request *request);
 
 /* -- reads.c */
 
-/* Whether each key's gate is open, or this node's copy will do. */
+/* Returns whether each key is within its serving deadline, or may be read from this node's copy. */
 bool p2pkv_may_read(const struct p2pkv_service *service, const struct p2pkv_request *request,
                     uint64_t now);
 
-/* Finds each key's object. False: Python has to answer, as some are to be loaded from disk, or have
- * expired while it may be prolonging them. */
+/* Finds each key's object. Returns false if Python has to answer, because some values must be
+ * loaded from disk, or have expired while Python may be prolonging them. */
 bool p2pkv_look_up(const struct p2pkv_service *service, struct p2pkv_request *request,
                    uint64_t now);
 
-/* The kind and body that answer a GET, EXISTS or MATCH that was looked up. The items that still
- * have a `ref` are those whose value is sent or located. */
+/* Writes the body that answers a GET, EXISTS or MATCH that was looked up, and returns its kind. The
+ * items that still have a `ref` are those whose value is sent or located. */
 uint8_t p2pkv_answer_read(const struct p2pkv_service *service, struct p2pkv_request *request,
                           struct p2pkv_packer *body, uint64_t now);
 
 /* -- writes.c. A put is: allocate, the bytes come, verify, and then commit, seal or abort. */
 
-/* Gives each value a held extent, or the status why not. `tentative`: if one has no room, nothing
- * is allocated, and this is false. */
+/* Gives each value an extent, with a reference, or else a status. If `tentative` is set and one
+ * value does not fit, it allocates nothing and returns false. */
 bool p2pkv_allocate_values(struct p2pkv_store *store, struct p2pkv_request *put,
                            struct p2pkv_reservation *from, bool tentative, uint64_t now);
 void p2pkv_verify_values(struct p2pkv_service *service, struct p2pkv_request *put);
 
-/* Whether the write may take effect here and now, without a log. */
+/* Returns whether the write may take effect here and now, without a log. */
 bool p2pkv_may_commit(const struct p2pkv_store *store, const struct p2pkv_request *write,
                       uint64_t now);
 void p2pkv_commit_values(struct p2pkv_store *store, struct p2pkv_request *put, uint64_t now);
@@ -101,7 +103,7 @@ void p2pkv_abort_values(struct p2pkv_store *store, struct p2pkv_request *put);
 /* Deletes what was looked up. */
 void p2pkv_delete_values(struct p2pkv_store *store, struct p2pkv_request *request, uint64_t now);
 
-/* Replaces a reservation that has not `wants` bytes left; 0: by none. */
+/* Replaces a reservation that has fewer than `wants` bytes left. A `wants` of 0 gives it up. */
 void p2pkv_renew(struct p2pkv_store *store, struct p2pkv_reservation *reservation, uint64_t wants,
                  uint64_t now);
 
