@@ -116,7 +116,7 @@ class UcxConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
 
 class Busy(Stalled):
-    """As many batches are under way as the configuration allows."""
+    """Is raised when the configured maximum number of batches is already in flight."""
 
 
 class UcxEngine:

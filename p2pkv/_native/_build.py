@@ -44,32 +44,32 @@ NO_COMPILER = (
 
 
 def library_name(flavour: str = "release") -> str:
-    """The name of a flavour's file."""
+    """Returns the file name of a flavour's library."""
     return f"libp2pkv.{flavour}.so"
 
 
 def files(pattern: str) -> list[Path]:
-    """The library's sources whose names match."""
+    """Returns the library's source files whose names match ``pattern``."""
     return sorted(path for path in HERE.rglob(pattern) if not path.name.startswith(("ucx", ".")))
 
 
 def fingerprint() -> str:
-    """Changes with any source. The library carries the one it was built from."""
+    """Returns a digest of all sources. The library embeds the digest it was built from."""
     return _digest(path.read_bytes() for path in files("*.[ch]"))
 
 
 def system_compiler() -> list[str] | None:
-    """The command in ``CC``, else the machine's compiler, if it has one."""
+    """Returns the command in ``CC`` if that is set, else the machine's compiler, else None."""
     if named := os.environ.get("CC"):
         return shlex.split(named)
     return next(([name] for name in ("cc", "gcc", "clang") if shutil.which(name)), None)
 
 
 def compiler() -> list[str]:
-    """The system's compiler, else Zig's from PyPI."""
+    """Returns the system's compiler, or else Zig's from PyPI. Exits if there is neither."""
     command = system_compiler()
     if command is None and importlib.util.find_spec("ziglang"):
-        # Zig would otherwise use every instruction of this processor, and wheels travel.
+        # Zig would otherwise target this processor, but a wheel must run on others too.
         command = [sys.executable, "-m", "ziglang", "cc", "-mcpu=baseline"]
     if not command or not shutil.which(command[0]):
         raise SystemExit(NO_COMPILER)
@@ -77,7 +77,10 @@ def compiler() -> list[str]:
 
 
 class Build:
-    """One flavour, whose objects are kept below ``cache`` by what they were compiled from."""
+    """Builds one flavour.
+
+    Object files are kept below ``cache``, named by a digest of their inputs.
+    """
 
     def __init__(self, flavour: str, cache: Path = CACHE, flags: Sequence[str] = STRICT) -> None:
         self._command = [*compiler(), *FLAGS, *FLAVOURS[flavour], *flags]
@@ -92,7 +95,10 @@ class Build:
         self._make(target, "-shared", "-Wl,-Bsymbolic", *objects)
 
     def program(self, source: Path) -> Path:
-        """Builds a test or a fuzzer, with what it uses of the files that need no Python."""
+        """Builds a test or a fuzzer, and returns its path.
+
+        It is linked with those files of the library that it uses and that need no Python.
+        """
         plain = [path for path in files("*.c") if HERE / "python_abi.h" not in _with_headers(path)]
         main, *objects = self._objects([source.resolve(), *plain])
         target, archive = self._cache / source.stem, self._cache / f"{source.stem}.a"
@@ -114,7 +120,11 @@ class Build:
         return target
 
     def _make(self, target: Path, *arguments: str | Path) -> None:
-        """By renaming, so that nobody finds half a file, and who has the old one keeps it."""
+        """Runs the compiler and renames its output to ``target``.
+
+        Because of the rename, no process sees a partial file, and one that has loaded the old file
+        keeps it.
+        """
         unfinished = target.with_name(f".{os.getpid()}.{target.name}")
         if subprocess.run([*self._command, *arguments, "-o", unfinished]).returncode:
             raise SystemExit(f"the C compiler ({self._command[0]}) could not make {target.name}")
@@ -126,7 +136,7 @@ def _digest(parts: Iterable[bytes]) -> str:
 
 
 def _with_headers(source: Path) -> list[Path]:
-    """A file and all of ours that it includes, however indirectly."""
+    """Returns ``source`` and all headers of p2pkv that it includes, directly or indirectly."""
     found = [source]
     for path in found:
         for name in re.findall(r'#\s*include "(.+?)"', path.read_text(encoding="utf-8")):
@@ -137,7 +147,7 @@ def _with_headers(source: Path) -> list[Path]:
 
 
 def _description() -> str:
-    """C for the two strings by which the library describes itself to who loads it."""
+    """Returns C source that defines the library's fingerprint and its cffi declarations."""
     strings = {"p2pkv_fingerprint": fingerprint(), "p2pkv_declarations": _declarations()}
     return '#include "native.h"\n' + "".join(
         f'P2PKV_EXPORT const char *{name} = "{_escaped(text)}";\n' for name, text in strings.items()
@@ -149,12 +159,13 @@ def _escaped(text: str) -> str:
 
 
 def _declarations() -> str:
-    """All ``*api.h`` as a module of cffi, so that no import has to parse C."""
+    """Returns all ``*api.h`` as the source of a cffi module, so that no import has to parse C."""
     from cffi import FFI
 
     apis = files("*api.h")
     ffi = FFI()
-    for api in sorted(apis, key=lambda api: len(_with_headers(api))):  # the included ones first
+    # A header must be declared before the headers that include it.
+    for api in sorted(apis, key=lambda api: len(_with_headers(api))):
         ffi.cdef(re.sub(r"(?m)^#.*|P2PKV_EXPORT", "", api.read_text(encoding="utf-8")))
     ffi.set_source("declarations", None)
     module = io.StringIO()
@@ -164,7 +175,7 @@ def _declarations() -> str:
 
 
 def main() -> None:
-    """The command line."""
+    """Runs the command line."""
     import argparse
 
     parser = argparse.ArgumentParser(description="Build p2pkv's native library in place.")

@@ -1,69 +1,83 @@
 /*
- * What Python calls. Read by the compiler through native.h and by cffi, which skips
- * preprocessor lines: constants are enums.
+ * Declares the functions that Python calls. The compiler reads this file through native.h. cffi
+ * reads it too and skips preprocessor lines, which is why the constants are enums.
  *
- * Every function runs without the GIL, keeps no state between calls and reports errors as values:
- * an errno, or one of the codes below, which are above every errno. `pieces` is the address of a
- * `struct p2pkv_pieces`; times are nanoseconds, deadlines those of clock.h.
+ * Every function runs without the GIL, keeps no state between calls and reports errors as values.
+ * An error is an errno or one of the codes below, which are greater than every errno. `pieces` is
+ * the address of a `struct p2pkv_pieces`. Times are in nanoseconds, and deadlines refer to the
+ * clock of clock.h.
  */
 
 enum {
-    P2PKV_CLOSED = 4096, /* the peer closed its side in good order before the end */
+    /* The peer closed the connection in an orderly way before the transfer was complete. */
+    P2PKV_CLOSED = 4096,
 };
 
-/* How far a transfer came: `bytes` counts from the start of the pieces; error 0 is the end. */
+/* The progress of a transfer. `bytes` counts from the start of the pieces. `error` is 0 if the
+ * transfer is complete. */
 typedef struct {
     uint64_t bytes;
     int error;
 } p2pkv_transfer;
 
-/* Copies the sources, taken as one run of bytes, over the targets; EINVAL unless the totals agree,
- * EFAULT for a null address. From `streaming_min` bytes on the stores go around the caches. At most
- * `threads` threads, fewer for small totals. Nothing is written when an error is returned. */
+/* Copies the sources, taken as one run of bytes, over the targets. A copy of `streaming_min` bytes
+ * or more uses non-temporal stores, which bypass the caches. It uses at most `threads` threads, and
+ * fewer if it is small. Returns 0, EINVAL if the total sizes differ, or EFAULT if a piece has a
+ * null address. Nothing is written when an error is returned. */
 int p2pkv_copy(uintptr_t targets, uintptr_t sources, int threads, uint64_t streaming_min);
 
-/* A value in the memory of another node, and where it is to be in ours: offsets, behind headers. */
+/* A value to copy from another node's memory. `from` is its offset there, and `to` is its offset in
+ * this node's memory. Both offsets point just past a value header. */
 typedef struct {
     uint64_t from, to, size, version;
 } p2pkv_pulled;
 
-/* Copies `n` values as p2pkv_copy does. Their headers afterwards must say that they are these
- * versions still: else ESTALE. EINVAL, and nothing is copied, if one is not within its memory. */
+/* Copies `n` values as p2pkv_copy does, and then checks their headers in the source. Returns 0 if
+ * all values still have the given versions, and ESTALE otherwise. Returns EINVAL, and copies
+ * nothing, if a value does not lie within the source or the target. */
 int p2pkv_pull(uintptr_t source, uint64_t source_bytes, uintptr_t target, uint64_t target_bytes,
                const p2pkv_pulled *values, size_t n, int threads, uint64_t streaming_min);
 
-/* XXH3 (64 bits) of each of `n` values of these sizes, which the pieces hold one after the other,
- * however they are cut. EINVAL unless the sizes' total is that of the pieces, EFAULT as above.
- * `portable`: without the processor's vector instructions. */
+/* Writes the 64-bit XXH3 of each of `n` values to `sums`. The pieces hold the values one after the
+ * other, and their boundaries need not be those of the values. If `portable` is set, no vector
+ * instructions are used. Returns 0, EINVAL if `sizes` do not add up to the size of the pieces, or
+ * EFAULT if a piece has a null address. */
 int p2pkv_checksums(uintptr_t values, const uint64_t *sizes, size_t n, uint64_t *sums,
                     int portable);
 
-/* Copies and sums in one pass, a piece at a time while it is in the cache; sizes are of the
- * sources' values. By one thread. */
+/* Copies values and computes their checksums in one pass on the calling thread, so that each chunk
+ * is copied while it is still in the cache. `sizes` are the sizes of the values in `sources`.
+ * Returns errors as p2pkv_copy and p2pkv_checksums do. */
 int p2pkv_copy_checksums(uintptr_t targets, uintptr_t sources, const uint64_t *sizes, size_t n,
                          uint64_t *sums, uint64_t streaming_min);
 
-/* The whole of the pieces from byte `start` on, over a socket in either mode. EINTR is returned
- * with what was done, so that the caller can see to its signals and go on from there. */
+/* These two send or receive all of the pieces from byte `start` on. The socket may be blocking or
+ * non-blocking. After a signal they return EINTR with their progress, so that the caller can run
+ * its signal handlers and resume from there. */
 p2pkv_transfer p2pkv_send_all(int fd, uintptr_t pieces, uint64_t start, int64_t deadline_ns,
                               int64_t spin_ns);
 p2pkv_transfer p2pkv_recv_all(int fd, uintptr_t pieces, uint64_t start, int64_t deadline_ns,
                               int64_t spin_ns);
 
-/* Whether something may be received within so long, during which the core is not left. */
+/* Busy-polls the socket for up to `spin_ns`, without sleeping. Returns 0 if nothing arrived in that
+ * time, and 1 if the caller should try to receive. */
 int p2pkv_poll_readable(int fd, int64_t spin_ns);
 
-/* What is there, or the first MiB of it: bytes received, or the negative of an error. */
+/* Receives the bytes that have already arrived, and stops after about 1 MiB. Returns the number of
+ * bytes received, or a negated error code. */
 int64_t p2pkv_recv_some(int fd, uintptr_t pieces, uint64_t start);
 
-/* -- the published index (index.h); `memory` is its address */
+/* -- The published index (index.h). `memory` is its address. */
 
-/* Lets readers trust it while this process lives; what `withdraw` wants, or 0 with errno. */
+/* Marks the index as alive, so that readers trust it until it is withdrawn or this process ends.
+ * Returns the handle for p2pkv_index_withdraw, or 0 with errno set. */
 uintptr_t p2pkv_index_publish(uintptr_t memory);
 void p2pkv_index_withdraw(uintptr_t keeper);
 
-/* For a reader: whether an index of our layout is there. Makes all but its marks read-only. */
+/* Prepares a reader's mapping of the index by making all of it read-only, except the parts in which
+ * readers record their accesses. Returns 1 on success, and 0 if the memory holds no index of this
+ * build's layout or cannot be protected. */
 int p2pkv_index_attach(uintptr_t memory, uint64_t bytes);
 
-/* Whether its node lives and publishes it. */
+/* Returns 1 if the node that owns the index is alive and still publishes it, and 0 otherwise. */
 int p2pkv_index_alive(uintptr_t memory);

@@ -26,7 +26,7 @@ HERE = Path(__file__).parent
 SOURCES = ["ucx.c", "ucx_engine.c", "ucx_library.c", "ucx_memory.c"]
 HEADERS = ["ucx.h", "ucx_api.h", "clock.h"]
 FLAGS = ["-std=c11", "-D_GNU_SOURCE", "-O2", "-fvisibility=hidden", "-pthread"]
-# cffi's own code is generated: what it leaves unused is not ours to mend.
+# Warnings about what is left unused are off, because the code that cffi generates causes them.
 STRICT = [
     *("-g", "-Wall", "-Wextra", "-Werror"),
     *("-Wno-unused-parameter", "-Wno-missing-field-initializers"),
@@ -41,7 +41,10 @@ PROBE = """
 
 
 def include_directory() -> str | None:
-    """Where usable headers are: a directory, "" if the compiler finds them itself, else None."""
+    """Returns the directory that has usable UCX headers.
+
+    Returns "" if the compiler finds them by itself, and None if there are none.
+    """
     prefix = os.environ.get("P2PKV_UCX_PREFIX")
     if prefix:
         directory = str(Path(prefix) / "include")
@@ -84,7 +87,7 @@ def _from_wheels() -> list[str]:
 
 
 def builder(include: str, place: Callable[[Path], str] = os.path.relpath) -> FFI:
-    """The extension, to be compiled with the headers in ``include`` (see include_directory)."""
+    """Returns the extension's builder. ``include`` is a result of ``include_directory``."""
     ffi = FFI()
     ffi.cdef((HERE / "ucx_api.h").read_text(encoding="utf-8"))
     ffi.set_source(
@@ -106,7 +109,7 @@ def builder(include: str, place: Callable[[Path], str] = os.path.relpath) -> FFI
 
 
 def found() -> str:
-    """As include_directory; ends the build where there are none."""
+    """Returns the result of ``include_directory``, or exits if there are no headers."""
     include = include_directory()
     if include is None:
         raise SystemExit(
@@ -117,7 +120,7 @@ def found() -> str:
 
 
 def ffibuilder() -> FFI:
-    """For the package's build, which asks for include_directory first."""
+    """Returns the builder for the package's build, which checks ``include_directory`` first."""
     return builder(found())
 
 
@@ -126,7 +129,7 @@ def main() -> None:
     include = found()
     with tempfile.TemporaryDirectory() as scratch:
         built = Path(builder(include, str).compile(tmpdir=scratch, verbose="-v" in sys.argv))
-        # Under another suffix an older one could come before it.
+        # An older build with another suffix could be imported instead of the new one.
         for old in HERE.glob("_ucx.*.so"):
             old.unlink()
         print(shutil.copy(built, HERE / built.name))

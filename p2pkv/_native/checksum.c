@@ -1,15 +1,16 @@
 /*
- * XXH3 of 64 bits, as specified in the xxHash project's doc/xxhash_spec.md. Values have
- * seed 0; keys any.
+ * Implements the 64-bit XXH3, as specified in the xxHash project's doc/xxhash_spec.md. Values are
+ * hashed with seed 0, and keys with any seed.
  *
  * Values of more than 240 bytes go through eight accumulators, 64 bytes (a stripe) at a time.
  * Sixteen stripes are a block, after which the accumulators are scrambled. The last 64 bytes are a
- * stripe of their own that may overlap the one before, so a stripe is taken only once a byte
+ * stripe of their own that may overlap the one before, so a stripe is consumed only once a byte
  * follows it.
  *
- * XXH3 measured faster than CRC32C by the processor's instruction, and the package xxhash gives the
- * same sums where this is not built. No build dependency on both PyPI and Debian has its source, so
- * this is our own, tested against that package.
+ * XXH3 measured faster than the processor's CRC32C instruction, and the Python package xxhash
+ * computes the same checksums without this code. No build dependency that is available on both PyPI
+ * and Debian ships the source of XXH3, so this is our own implementation, which is tested against
+ * that package.
  */
 #include "native.h"
 
@@ -28,8 +29,8 @@ enum {
     SCRAMBLE_AT = SECRET - STRIPE,
     LAST_AT = SECRET - STRIPE - 7,
     MERGE_AT = 11,
-    AHEAD = 512,     /* bytes before they are needed, memory is asked for them */
-    CHUNK = 8 << 10 /* copied while it is in a core's first cache */
+    AHEAD = 512,     /* Input is prefetched this many bytes before it is needed. */
+    CHUNK = 8 << 10 /* This many bytes are hashed and then copied while they are in the L1 cache. */
 };
 
 static const uint64_t PRIME32_1 = 0x9E3779B1, PRIME32_2 = 0x85EBCA77, PRIME32_3 = 0xC2B2AE3D;
@@ -53,14 +54,16 @@ static const uint8_t secret[SECRET] = {
     0x45, 0xcb, 0x3a, 0x8f, 0x95, 0x16, 0x04, 0x28, 0xaf, 0xd7, 0xfb, 0xca, 0xbb, 0x4b, 0x40, 0x7e,
 };
 
-/* A value on its way through the accumulators. */
+/* The state of an incremental hash of one value. */
 struct state {
     uint64_t lanes[8];
     const uint8_t *secret;
-    size_t stripe;         /* of the block */
-    size_t held;           /* bytes that wait for what follows them: 1 to 64 after the first */
+    size_t stripe;         /* The number of the next stripe within its block. */
+    /* The number of bytes in `wait`, which are consumed only once more input follows. It is between
+     * 1 and 64 after the first input. */
+    size_t held;
     uint8_t wait[STRIPE];
-    uint8_t last[STRIPE]; /* the stripe before */
+    uint8_t last[STRIPE]; /* The stripe that was consumed last. */
 };
 
 static uint32_t load_u32(const uint8_t *p) {
@@ -85,7 +88,7 @@ static uint64_t rotated(uint64_t x, int by) {
     return x << by | x >> (64 - by);
 }
 
-/* Both halves of the product of 128 bits, one over the other. */
+/* Returns the XOR of the two halves of the 128-bit product. */
 static uint64_t folded(uint64_t a, uint64_t b) {
     unsigned __int128 product = (unsigned __int128)a * b;
     return (uint64_t)product ^ (uint64_t)(product >> 64);
@@ -102,7 +105,7 @@ static uint64_t avalanche_xxh64(uint64_t hash) {
     return hash ^ hash >> 32;
 }
 
-/* -- up to 240 bytes */
+/* -- Inputs of up to 240 bytes */
 
 static uint64_t mixed_16(const uint8_t *p, const uint8_t *key, uint64_t seed) {
     return folded(load_u64(p) ^ (load_u64(key) + seed),
@@ -158,7 +161,7 @@ static uint64_t of_short(const void *bytes, size_t n, uint64_t seed) {
                       : of_129_to_240(p, n, seed);
 }
 
-/* -- longer ones: stripes, then the scrambling at the end of a block */
+/* -- Longer inputs, which are consumed in stripes and scrambled at the end of each block */
 
 static void take_portable(uint64_t lanes[8], const uint8_t *p, const uint8_t *key, size_t stripes) {
     for (; stripes > 0; stripes--, p += STRIPE, key += 8)
@@ -297,7 +300,7 @@ uint64_t p2pkv_hash(const uint8_t *bytes, size_t n) {
     return p2pkv_hash_seeded(bytes, n, 0);
 }
 
-/* -- batches */
+/* -- Batches of values */
 
 static int is_total(const uint64_t *sizes, size_t n, uint64_t bytes) {
     for (size_t i = 0; i < n; i++) {
@@ -308,7 +311,8 @@ static int is_total(const uint64_t *sizes, size_t n, uint64_t bytes) {
     return bytes == 0;
 }
 
-/* The bytes that lie together from here on, at most `most`. */
+/* Returns the address at the cursor, and sets `*n` to the number of contiguous bytes there, but to
+ * no more than `most`. */
 static uint8_t *run_at(const struct p2pkv_pieces *pieces, const struct p2pkv_cursor *at,
                        uint64_t most, size_t *n) {
     const struct iovec *piece = &pieces->iov[at->index];
@@ -317,7 +321,8 @@ static uint8_t *run_at(const struct p2pkv_pieces *pieces, const struct p2pkv_cur
     return (uint8_t *)piece->iov_base + at->offset;
 }
 
-/* One value: from `from` on, and to `to` if that is not null. */
+/* The state of a pass that hashes the values in `from`, and copies them to `to` unless that is
+ * NULL. */
 struct copying {
     const struct p2pkv_pieces *from, *to;
     struct p2pkv_cursor at, into;

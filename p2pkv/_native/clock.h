@@ -2,8 +2,9 @@
 #define P2PKV_CLOCK_H
 
 /*
- * The clock of `p2pkv/clock.py`, by which everything goes that is compared with a time from Python
- * or from another process: deadlines, gates, expiry. It goes on while the host is suspended.
+ * Reads the same clock as `p2pkv/clock.py`. Every time that is compared with a time from Python or
+ * from another process uses it: timeouts, serving deadlines and expiry times. The clock keeps
+ * running while the host is suspended.
  */
 
 #include <stdint.h>

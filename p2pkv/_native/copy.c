@@ -1,4 +1,4 @@
-/* Gather and scatter in memory. */
+/* Copies between scattered pieces of memory. */
 #include "native.h"
 
 #include <errno.h>
@@ -19,10 +19,11 @@ enum {
     FAULT_AROUND = 64 << 10
 };
 
-/* Below this share a thread costs more than it copies in the meantime. */
-static const uint64_t SHARE_MIN = 4u << 20;
+/* Each thread gets at least this many bytes. For fewer, starting it costs more than it saves. */
+static const uint64_t SLICE_MIN = 4u << 20;
 
-struct share {
+/* The part of a copy that one thread does. */
+struct slice {
     const struct p2pkv_pieces *targets, *sources;
     uint64_t start, bytes;
     int streaming;
@@ -40,10 +41,10 @@ static inline void stream_line(char *target, const char *source) {
     _mm_stream_si128((__m128i *)(target + 48), d);
 }
 
-/* A plain store reads the line it is about to overwrite; these do not, which is worth up to half of
- * the memory traffic once the target is not in a cache. Memory of several pages is asked for at a
- * time: what the processor fetches ahead by itself ends with the page (a third more between
- * arenas). */
+/* Copies with non-temporal stores. A plain store first reads the cache line that it overwrites.
+ * These stores do not, which saves up to half of the memory traffic if the target is not cached.
+ * The loop reads several pages side by side, because the hardware prefetcher stops at the end of a
+ * page. That makes copies between arenas a third faster. */
 static void copy_streaming(char *target, const char *source, size_t n, const char *next) {
     size_t head = -(uintptr_t)target & (LINE - 1);
     memcpy(target, source, head);
@@ -62,7 +63,8 @@ static void copy_streaming(char *target, const char *source, size_t n, const cha
     memcpy(target, source, n);
 }
 
-/* Streaming stores are not ordered with those that follow: with the one that says "ready". */
+/* Orders earlier non-temporal stores before all later stores. Without this fence, a store that
+ * marks the data as ready could become visible before the data. */
 void p2pkv_copy_fence(void) {
     _mm_sfence();
 }
@@ -74,9 +76,9 @@ static void copy_streaming(char *target, const char *source, size_t n, const cha
 void p2pkv_copy_fence(void) {}
 #endif
 
-/* What a page of a shared file costs when it is touched for the first time is the fault. One for
- * reading maps all pages around it that the file has already, for writing, too; one for writing
- * maps a single page. */
+/* The first access to a page of a shared file costs a page fault. A read fault also maps the
+ * surrounding pages that the file already has, and maps them writable, whereas a write fault maps a
+ * single page. Reading before writing therefore saves most of the faults. */
 void p2pkv_touch(const char *target, size_t n) {
     for (size_t at = 0; at < n;
          at += FAULT_AROUND - ((uintptr_t)(target + at) & (FAULT_AROUND - 1)))
@@ -119,32 +121,34 @@ void p2pkv_copy_pieces(const struct p2pkv_pieces *targets, const struct p2pkv_pi
     }
 }
 
-static void copy_share(const struct share *share) {
-    p2pkv_copy_pieces(share->targets, share->sources, share->start, share->bytes, share->streaming);
-    if (share->streaming)
+static void copy_slice(const struct slice *slice) {
+    p2pkv_copy_pieces(slice->targets, slice->sources, slice->start, slice->bytes, slice->streaming);
+    if (slice->streaming)
         p2pkv_copy_fence();
 }
 
-static void *copy_thread(void *share) {
-    copy_share(share);
+static void *copy_thread(void *slice) {
+    copy_slice(slice);
     return NULL;
 }
 
-/* Shares are cut at whole pages, so that no two threads write to one line of an aligned target. */
-static int divide(struct share *shares, const struct share *whole, int threads) {
+/* Divides a copy among threads, and returns the number of slices. Slices are cut at whole pages, so
+ * that no two threads write to the same cache line of an aligned target. */
+static int divide(struct slice *slices, const struct slice *whole, int threads) {
     uint64_t each = (whole->bytes / (uint64_t)threads + 4095) & ~(uint64_t)4095;
     int n = 0;
     for (uint64_t start = 0; start < whole->bytes; start += each) {
         uint64_t rest = whole->bytes - start;
-        shares[n] = *whole;
-        shares[n].start = start;
-        shares[n].bytes = rest < each ? rest : each;
+        slices[n] = *whole;
+        slices[n].start = start;
+        slices[n].bytes = rest < each ? rest : each;
         n++;
     }
     return n;
 }
 
-/* A thread that takes no signals: those are for the interpreter's own threads. */
+/* Starts a thread that blocks all signals, so that they reach the interpreter's own threads.
+ * Returns the result of pthread_create. */
 int p2pkv_thread(pthread_t *made, const pthread_attr_t *attributes, void *(*run)(void *),
                  void *argument) {
     sigset_t all, before;
@@ -155,20 +159,20 @@ int p2pkv_thread(pthread_t *made, const pthread_attr_t *attributes, void *(*run)
     return error;
 }
 
-/* A share whose thread cannot be made is copied here: slower, but done. */
-static void copy_by_threads(const struct share *whole, int threads) {
-    struct share shares[MAX_THREADS];
+/* If a thread cannot be started, the calling thread copies that slice too. */
+static void copy_by_threads(const struct slice *whole, int threads) {
+    struct slice slices[MAX_THREADS];
     pthread_t made[MAX_THREADS];
     int is_made[MAX_THREADS] = {0};
-    int n = divide(shares, whole, threads);
+    int n = divide(slices, whole, threads);
     for (int i = 1; i < n; i++)
-        is_made[i] = p2pkv_thread(&made[i], NULL, copy_thread, &shares[i]) == 0;
-    copy_share(&shares[0]);
+        is_made[i] = p2pkv_thread(&made[i], NULL, copy_thread, &slices[i]) == 0;
+    copy_slice(&slices[0]);
     for (int i = 1; i < n; i++) {
         if (is_made[i])
             pthread_join(made[i], NULL);
         else
-            copy_share(&shares[i]);
+            copy_slice(&slices[i]);
     }
 }
 
@@ -180,7 +184,7 @@ int p2pkv_has_null(const struct p2pkv_pieces *pieces) {
 }
 
 static int useful_threads(uint64_t bytes, int threads) {
-    uint64_t most = bytes / SHARE_MIN;
+    uint64_t most = bytes / SLICE_MIN;
     if (threads > MAX_THREADS)
         threads = MAX_THREADS;
     return (uint64_t)threads < most ? threads : (int)most;
@@ -192,11 +196,11 @@ int p2pkv_copy(uintptr_t targets, uintptr_t sources, int threads, uint64_t strea
         return EINVAL;
     if (p2pkv_has_null(to) || p2pkv_has_null(from))
         return EFAULT;
-    struct share whole = {to, from, 0, to->bytes, to->bytes >= streaming_min};
+    struct slice whole = {to, from, 0, to->bytes, to->bytes >= streaming_min};
     threads = useful_threads(whole.bytes, threads);
     if (threads > 1)
         copy_by_threads(&whole, threads);
     else
-        copy_share(&whole);
+        copy_slice(&whole);
     return 0;
 }

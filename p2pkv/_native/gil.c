@@ -1,4 +1,4 @@
-/* See gil.h. */
+/* Overlaps the end of long work with the wait for the GIL. gil.h explains why. */
 #include "python_abi.h"
 
 #include "gil.h"
@@ -8,13 +8,18 @@
 #include <time.h>
 
 enum {
+    /* A wait for the GIL that is longer than this shows that another thread is keeping it. */
     BUSY_NS = 1000000,
-    KEPT_NS = 4500000, /* sys.getswitchinterval() is 5 ms, less some time to begin */
+    /* The expected wait for such a thread. It is sys.getswitchinterval(), which is 5 ms, less some
+     * time to start the worker thread. */
+    KEPT_NS = 4500000,
+    /* The caller keeps the GIL for at most this long while it waits for the worker thread. */
     SOON_NS = 2000000,
+    /* Work on fewer bytes than this is neither timed nor split. */
     WORK_MIN = 4 << 20
 };
 
-/* Whether another thread had it, and did not give it away, when it was last wanted back. */
+/* This is set if the latest p2pkv_take_gil had to wait for longer than BUSY_NS. */
 static _Atomic int is_busy;
 
 void p2pkv_take_gil(PyThreadState *state) {
@@ -52,7 +57,8 @@ static void *run(void *argument) {
     return NULL;
 }
 
-/* Whether it ends within a moment: to give the GIL away once more would take longer. */
+/* Waits up to SOON_NS for the work, and returns true if it has finished. Releasing the GIL and
+ * taking it again would take longer than this wait. */
 static int ends_soon(struct work *work) {
     struct timespec until;
     clock_gettime(CLOCK_REALTIME, &until);

@@ -1,4 +1,5 @@
-/* Whether the node behind an index lives, as its readers see it without a system call. */
+/* Lets the readers of an index check, without a system call, that its node is alive. The node holds
+ * a robust mutex in the index, whose lock word the kernel changes when the node dies. */
 
 #include <errno.h>
 #include <limits.h>
@@ -10,10 +11,11 @@
 #include "index.h"
 #include "native.h"
 
-_Static_assert(sizeof(pthread_mutex_t) <= 64, "the header has room for a mutex");
+_Static_assert(sizeof(pthread_mutex_t) <= 64, "a mutex must fit into the header");
 
-/* Holds the mutex until it is told to end. A thread of its own, since a mutex belongs to a thread,
- * and who makes the index need not be the one who ends it. */
+/* A thread that holds the mutex until the index is withdrawn. A dedicated thread is needed because
+ * a mutex belongs to the thread that locked it, and the thread that publishes the index need not be
+ * the one that withdraws it. */
 struct keeper {
     pthread_t thread;
     pthread_mutex_t lock;
@@ -40,7 +42,8 @@ static int hold_mutex(struct p2pkv_index *index) {
         return error;
     memcpy(after, index->mutex, sizeof(after));
     for (uint32_t i = 0; i < 16; i++)
-        if (before[i] == 0 && after[i] != 0) { /* the lock word stands first in every libc */
+        /* In every libc, the lock word is the first word that changes. */
+        if (before[i] == 0 && after[i] != 0) {
             atomic_store(&index->alive_at, (uint32_t)offsetof(struct p2pkv_index, mutex) + 4 * i);
             atomic_store(&index->alive_value, after[i]);
             return 0;

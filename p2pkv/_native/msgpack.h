@@ -2,16 +2,17 @@
 #define P2PKV_MSGPACK_H
 
 /*
- * The little of MessagePack (https://github.com/msgpack/msgpack/blob/master/spec.md) that requests
- * and their answers are made of: arrays, unsigned integers, binary strings. Written as short as can
- * be, as msgspec does.
+ * Implements the subset of MessagePack (https://github.com/msgpack/msgpack/blob/master/spec.md)
+ * that requests and replies consist of: arrays, unsigned integers and binary strings. Like msgspec,
+ * it writes the shortest encoding of each value.
  */
 
 #include <stddef.h>
 #include <stdint.h>
 #include <string.h>
 
-/* Reads on after an error give zeros, so that it is enough to look at `failed` at the end. */
+/* A read that fails returns zero and sets `failed`, which stays set. The caller therefore needs to
+ * check `failed` only once, at the end. */
 struct p2pkv_unpacker {
     const uint8_t *at, *end;
     int failed;
@@ -28,7 +29,8 @@ static inline uint64_t p2pkv_unpack_big(struct p2pkv_unpacker *in, int bytes) {
     return value;
 }
 
-/* A number after one of the marks from `first` on, which stand for 1 << (mark - first) bytes. */
+/* Reads the number that follows the format byte `mark`. The number has 1 << (mark - first) bytes.
+ * The read fails unless `mark` is between `first` and `last`. */
 static inline uint64_t p2pkv_unpack_wide(struct p2pkv_unpacker *in, uint8_t mark, uint8_t first,
                                          uint8_t last) {
     if (mark < first || mark > last) {
@@ -47,11 +49,11 @@ static inline size_t p2pkv_unpack_array(struct p2pkv_unpacker *in) {
     uint8_t mark = (uint8_t)p2pkv_unpack_big(in, 1);
     if (mark >= 0x90 && mark < 0xa0)
         return mark & 0xf;
-    in->failed |= mark == 0xdb; /* a string's */
+    in->failed |= mark == 0xdb; /* 0xdb begins a string, not an array. */
     return (size_t)p2pkv_unpack_wide(in, mark, 0xdb, 0xdd);
 }
 
-/* Where they begin. */
+/* Reads a binary string. Returns the address of its bytes in the input, and sets `*length`. */
 static inline const uint8_t *p2pkv_unpack_bytes(struct p2pkv_unpacker *in, size_t *length) {
     uint8_t mark = (uint8_t)p2pkv_unpack_big(in, 1);
     const uint8_t *bytes;
@@ -65,7 +67,8 @@ static inline const uint8_t *p2pkv_unpack_bytes(struct p2pkv_unpacker *in, size_
     return bytes;
 }
 
-/* Whether exactly these bytes follow, which are skipped then. */
+/* If the input continues with exactly these bytes, skips them and returns 1. Otherwise returns
+ * 0. */
 static inline int p2pkv_unpack_same(struct p2pkv_unpacker *in, const void *bytes, size_t length) {
     if ((size_t)(in->end - in->at) < length || memcmp(in->at, bytes, length) != 0)
         return 0;
@@ -99,7 +102,8 @@ static inline void p2pkv_unpack_skip(struct p2pkv_unpacker *in, uint64_t count) 
     }
 }
 
-enum { P2PKV_PACKED_MAX = 9 }; /* bytes of a number, or before an array's items or a string */
+/* The largest size in bytes of an encoded number, or of the header of an array or a string. */
+enum { P2PKV_PACKED_MAX = 9 };
 
 static inline uint8_t *p2pkv_pack_big(uint8_t *at, uint8_t mark, uint64_t value, int bytes) {
     *at++ = mark;

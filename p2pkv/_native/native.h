@@ -6,28 +6,28 @@
 #include <stdint.h>
 #include <sys/uio.h>
 
-/* Marks what Python binds by name: see library.py. */
+/* Marks a symbol that Python binds by name. See library.py. */
 #define P2PKV_EXPORT __attribute__((visibility("default")))
 
 #pragma GCC visibility push(default)
 #include "api.h"
 #pragma GCC visibility pop
 
-/* Pieces of memory taken as one run of bytes. */
+/* A list of pieces of memory that is treated as one run of bytes. */
 struct p2pkv_pieces {
     size_t count;
     uint64_t bytes;
-    void *owner; /* what keeps the memory in place, for python_pieces.c */
+    void *owner; /* python_pieces.c stores here what keeps the memory in place. */
     const struct iovec *iov;
 };
 
-/* A place in the run: `offset` bytes into piece `index`. */
+/* A position in the run, which is `offset` bytes into piece `index`. */
 struct p2pkv_cursor {
     size_t index;
     size_t offset;
 };
 
-/* Moves on by `n` bytes, past pieces of no length; stops at the end. */
+/* Advances the cursor by `n` bytes and past any empty pieces. It stops at the end of the run. */
 static inline void p2pkv_advance(const struct p2pkv_pieces *pieces, struct p2pkv_cursor *at,
                                  uint64_t n) {
     while (at->index < pieces->count) {
@@ -43,7 +43,7 @@ static inline void p2pkv_advance(const struct p2pkv_pieces *pieces, struct p2pkv
 }
 
 /* Writes the pieces that hold the first `size` bytes of `from` to `to`, which may be `from` itself.
- * Returns how many pieces that are. `from` must have that many bytes. */
+ * Returns the number of pieces written. `from` must have at least `size` bytes. */
 static inline size_t p2pkv_cut(struct iovec *to, const struct iovec *from, uint64_t size) {
     size_t n = 0;
     for (; size > 0; size -= to[n++].iov_len)
@@ -66,8 +66,10 @@ static inline int64_t p2pkv_range_bytes(struct p2pkv_byte_range range, uint64_t 
     return range.length <= size - range.start ? (int64_t)range.length : -1;
 }
 
-/* Parts of p2pkv_copy. */
+/* Returns 1 if a piece that is not empty has a null address, and 0 otherwise. */
 int p2pkv_has_null(const struct p2pkv_pieces *pieces);
+/* Copies `n` contiguous bytes. If `streaming` is set, a large copy uses non-temporal stores, and
+ * the caller has to call `p2pkv_copy_fence` afterwards. */
 void p2pkv_copy_run(char *target, const char *source, size_t n, int streaming);
 /* Returns the checksum of the first `size` bytes of `from`, and copies them to `to` unless that is
  * NULL. `streaming` is as for `p2pkv_copy_run`. */
@@ -79,19 +81,22 @@ void p2pkv_copy_pieces(const struct p2pkv_pieces *targets, const struct p2pkv_pi
                        uint64_t start, uint64_t bytes, int streaming);
 void p2pkv_copy_fence(void);
 
-/* To be called before shared memory is written to that may be touched for the first time. */
+/* Maps the pages of shared memory with few page faults. Call it before writing to memory that this
+ * process may not have accessed yet. */
 void p2pkv_touch(const char *target, size_t n);
 
-/* XXH3 (64 bits) of bytes in one piece. */
+/* Returns the 64-bit XXH3 of `n` contiguous bytes. */
 uint64_t p2pkv_hash(const uint8_t *bytes, size_t n);
 
-/* The same with a seed, for keys. */
+/* Returns the 64-bit XXH3 with a seed, which is used for keys. */
 uint64_t p2pkv_hash_seeded(const uint8_t *bytes, size_t n, uint64_t seed);
 
-/* One system call that does not wait: bytes sent, or the negative of an error. */
+/* Sends the pieces from byte `start` on with one non-blocking system call. Returns the number of
+ * bytes sent, or a negated errno. */
 int64_t p2pkv_send_some(int fd, uintptr_t pieces, uint64_t start);
 
-/* Until the socket is ready: 0, ETIMEDOUT, or the errno of poll. It polls for `spin_ns` first. */
+/* Waits until the socket is ready, and busy-polls for `spin_ns` before it sleeps. Returns 0 if the
+ * socket is ready, ETIMEDOUT at the deadline, or the errno of poll. */
 int p2pkv_wait(int fd, short events, int64_t deadline_ns, int64_t spin_ns);
 
 int p2pkv_thread(pthread_t *made, const pthread_attr_t *attributes, void *(*run)(void *),

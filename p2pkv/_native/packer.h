@@ -1,7 +1,8 @@
 #ifndef P2PKV_PACKER_H
 #define P2PKV_PACKER_H
 
-/* MessagePack into memory that grows. It is enough to look at `failed` at the end. */
+/* Writes MessagePack into a buffer that grows as needed. After a failed allocation, further writes
+ * do nothing, so the caller needs to check `failed` only once, at the end. */
 
 #include <stdbool.h>
 #include <stdlib.h>
@@ -9,17 +10,17 @@
 #include "msgpack.h"
 
 struct p2pkv_packer {
-    uint8_t *bytes; /* to be freed */
-    size_t length, room;
+    uint8_t *bytes; /* The caller frees this buffer. */
+    size_t length, capacity;
     bool failed;
 };
 
 static inline bool p2pkv_packer_grow(struct p2pkv_packer *out, size_t more) {
     size_t needed = out->length + P2PKV_PACKED_MAX + more;
-    if (needed > out->room && !out->failed) {
+    if (needed > out->capacity && !out->failed) {
         uint8_t *grown = realloc(out->bytes, 2 * needed + 256);
         if (grown != NULL)
-            out->bytes = grown, out->room = 2 * needed + 256;
+            out->bytes = grown, out->capacity = 2 * needed + 256;
         out->failed = grown == NULL;
     }
     return !out->failed;
@@ -46,7 +47,7 @@ static inline void p2pkv_add_bytes_length(struct p2pkv_packer *out, size_t n) {
         out->length = (size_t)(p2pkv_pack_bytes_length(out->bytes + out->length, n) - out->bytes);
 }
 
-/* What is MessagePack already. */
+/* Appends bytes as they are. They are already encoded, or are the contents of a string. */
 static inline void p2pkv_add_packed(struct p2pkv_packer *out, const void *bytes, size_t n) {
     if (n && p2pkv_packer_grow(out, n)) {
         memcpy(out->bytes + out->length, bytes, n);
@@ -75,13 +76,14 @@ static inline void p2pkv_add_uints(struct p2pkv_packer *out, const uint64_t *val
         p2pkv_add_uint(out, values[i]);
 }
 
-/* The items of an array whose length is known only at the end. */
+/* Collects the items of an array whose length is known only at the end. */
 struct p2pkv_items {
     struct p2pkv_packer packed;
     size_t count;
 };
 
-/* Adds them as an array, or nil if some are missing, and empties them. */
+/* Adds the items as an array, or adds nil if memory ran out while they were collected. Then frees
+ * and resets `items`. */
 static inline void p2pkv_add_items(struct p2pkv_packer *out, struct p2pkv_items *items) {
     if (items->packed.failed) {
         p2pkv_add_nil(out);

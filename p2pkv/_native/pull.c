@@ -1,17 +1,19 @@
-/* Values of a node on the same host, taken from its memory. */
+/* Copies values directly from the memory of another node on the same host. */
 #include "index.h"
 #include "native.h"
 
 #include <errno.h>
 #include <stdlib.h>
 
-/* Behind a header, which begins where one may. */
+/* Returns true if the value lies within `bytes` of memory and follows a correctly aligned
+ * header. */
 static int is_within(uint64_t offset, uint64_t size, uint64_t bytes) {
     return offset >= P2PKV_VALUE_HEADER && offset % P2PKV_VALUE_HEADER == 0 && size <= bytes &&
            offset <= bytes - size;
 }
 
-/* The header is cleared before the memory is reused, and versions never come back. */
+/* Returns true if the header still describes the wanted value. That proves the copy intact, because
+ * a header is cleared before its memory is reused, and a version is never used twice. */
 static int is_still(const char *value, const p2pkv_pulled *wanted) {
     const volatile struct p2pkv_value_header *header =
         (const volatile void *)(value - P2PKV_VALUE_HEADER);
@@ -19,7 +21,7 @@ static int is_still(const char *value, const p2pkv_pulled *wanted) {
            header->version == wanted->version && header->size == wanted->size;
 }
 
-/* As one run of bytes each, for p2pkv_copy. */
+/* Copies all values with one call of p2pkv_copy, in which each value is one piece. */
 static int copy_all(char *to, const char *from, const p2pkv_pulled *values, size_t n,
                     uint64_t total, int threads, uint64_t streaming_min) {
     struct iovec *iov = malloc((2 * n + 1) * sizeof *iov);

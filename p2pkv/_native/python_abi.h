@@ -1,7 +1,8 @@
 /*
- * What the glue uses of CPython's stable ABI, 3.11 and later, declared here so that the build needs
- * no Python.h. Names and meanings are Python's. Add only what its manual marks "Part of the Stable
- * ABI"; tests/test_native_build.py compares this file with the real headers.
+ * Declares the parts of CPython's stable ABI (3.11 and later) that the bindings use, so that the
+ * build needs no Python.h. The names and their meanings are Python's. Add only what Python's manual
+ * marks "Part of the Stable ABI". tests/test_native_build.py compares this file with the real
+ * headers.
  */
 #ifndef P2PKV_PYTHON_ABI_H
 #define P2PKV_PYTHON_ABI_H
@@ -13,7 +14,7 @@
 #include <string.h>
 #include <sys/types.h>
 
-/* -- layouts and numbers */
+/* -- Struct layouts and constants */
 
 typedef ssize_t Py_ssize_t;
 typedef struct PyTypeObject PyTypeObject;
@@ -48,7 +49,7 @@ enum { PyBUF_WRITE = 0x200 };
 enum { METH_FASTCALL = 0x80 };
 enum { Py_TPFLAGS_BYTES_SUBCLASS = 1 << 27, Py_TPFLAGS_UNICODE_SUBCLASS = 1 << 28 };
 
-/* -- what the interpreter exports */
+/* -- Symbols that the interpreter exports */
 
 extern PyObject _Py_NoneStruct;
 extern struct _longobject _Py_TrueStruct;
@@ -113,11 +114,11 @@ Py_ssize_t PyList_Size(PyObject *);
 PyObject *PyTuple_GetItem(PyObject *, Py_ssize_t);
 Py_ssize_t PyTuple_Size(PyObject *);
 
-/* -- what Python.h has as macros */
+/* -- Equivalents of the macros in Python.h */
 
 #define PY_SSIZE_T_MAX SSIZE_MAX
 
-/* In its format, the length after "#" is a Py_ssize_t. */
+/* With this variant, the length argument for a "#" in the format is a Py_ssize_t. */
 #define Py_BuildValue _Py_BuildValue_SizeT
 
 #define Py_None (&_Py_NoneStruct)
@@ -129,7 +130,8 @@ Py_ssize_t PyTuple_Size(PyObject *);
 #define PyBytes_Check(object) P2PKV_IS(object, Py_TPFLAGS_BYTES_SUBCLASS)
 #define PyUnicode_Check(object) P2PKV_IS(object, Py_TPFLAGS_UNICODE_SUBCLASS)
 
-/* Counted in place, as by any extension built for 3.11: later versions allow for that (PEP 683). */
+/* These functions change the reference count directly, as every extension built for 3.11 does.
+ * Later versions of Python allow for that (PEP 683). */
 static inline void Py_INCREF(void *object) {
     ((PyObject *)object)->ob_refcnt++;
 }

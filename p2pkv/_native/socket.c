@@ -1,4 +1,4 @@
-/* Gather and scatter over a stream socket. */
+/* Sends and receives scattered pieces of memory over a stream socket. */
 #include "native.h"
 
 #include <errno.h>
@@ -9,24 +9,26 @@
 #include "clock.h"
 
 enum {
-    MAX_IOV = 1024, /* the kernel's UIO_MAXIOV */
-    /* What one system call moves at most. Meanwhile what comes from the other side is only put
-     * aside: bytes, until their sender has to stop, or that there is room again. */
+    MAX_IOV = 1024, /* This is the kernel's UIO_MAXIOV. */
+    /* One system call sends at most this many bytes. During a call, the kernel only queues what
+     * comes from the peer, including the acknowledgements that free space in the send buffer. */
     SENT_MAX = 1 << 20,
+    /* One system call receives at most this many bytes. During a call, the kernel only queues the
+     * bytes that arrive, so a long call would make their sender stop. */
     RECEIVED_MAX = 64 << 10,
-    SOME_BYTES = 1 << 20, /* see `p2pkv_recv_some` */
+    SOME_BYTES = 1 << 20, /* `p2pkv_recv_some` returns once it has received this many bytes. */
     SECOND_NS = 1000000000
 };
 
-/* What one system call is to move. */
+/* The pieces that one system call is to send or receive. */
 struct window {
     struct msghdr message;
     uint64_t bytes;
     struct iovec iov[MAX_IOV];
 };
 
-/* The pieces from `at` on, up to so many bytes. A cursor rests on no piece without length, so there
- * is something to receive, and a result of 0 is the end of the stream. */
+/* Fills the window with the pieces from `at` on, up to `bytes_max` bytes. A cursor never points at
+ * an empty piece, so the window is not empty, and receiving 0 bytes means the end of the stream. */
 static void open_window(struct window *window, const struct p2pkv_pieces *pieces,
                         struct p2pkv_cursor at, uint64_t bytes_max) {
     size_t n = 0, skip = at.offset;
@@ -75,8 +77,9 @@ int64_t p2pkv_recv_some(int fd, uintptr_t pieces, uint64_t start) {
     return (int64_t)done;
 }
 
-/* Polls until ready or until the spin is over; as poll(). It leaves the socket's lock alone, which
- * tries to receive would take from the arriving data, and the core to whoever else wants it. */
+/* Busy-polls until the socket is ready or `until_ns` has come, and returns the result of poll().
+ * Repeated attempts to receive would compete with arriving data for the socket's lock, which poll()
+ * does not take. Between polls, the core is yielded to any other thread that can run. */
 static int spin(struct pollfd ready, int64_t until_ns) {
     int n;
     while ((n = poll(&ready, 1, 0)) == 0 && p2pkv_now_ns() < until_ns)

@@ -1,11 +1,11 @@
-/* Links to peers, and batches of one-sided reads and writes over them. */
+/* Manages links to peers, and posts batches of one-sided reads and writes over them. */
 #include "ucx.h"
 
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
-/* -- links */
+/* -- Links */
 
 static void remote_free(const p2pkv_ucx_library *ucx, struct remote *remote) {
     for (size_t i = 0; i < remote->chunks; i++)
@@ -21,7 +21,8 @@ void p2pkv_ucx_link_drop_remotes(p2pkv_ucx_link *link) {
     link->remotes = NULL, link->remote_count = 0;
 }
 
-/* Requests under way refer to the remote keys, so those stay until UCX is done with all. */
+/* Moves the link to `gone` if it is closed and has no batches left. Requests in flight refer to the
+ * remote keys, so the keys are kept until then. */
 static void link_settle(p2pkv_ucx_link *link) {
     if (!link->closed || link->batches != 0)
         return;
@@ -153,7 +154,7 @@ void p2pkv_ucx_link_close(p2pkv_ucx_link *link) {
     ucp_request_param_t param = {
         .op_attr_mask =
             UCP_OP_ATTR_FIELD_FLAGS | UCP_OP_ATTR_FIELD_CALLBACK | UCP_OP_ATTR_FIELD_USER_DATA,
-        .flags = UCP_EP_CLOSE_FLAG_FORCE, /* without it a dead peer is waited for */
+        .flags = UCP_EP_CLOSE_FLAG_FORCE, /* Otherwise UCX would wait for a dead peer. */
         .cb.send = on_link_closed,
         .user_data = link,
     };
@@ -164,7 +165,7 @@ void p2pkv_ucx_link_close(p2pkv_ucx_link *link) {
     link_settle(link);
 }
 
-/* -- batches */
+/* -- Batches */
 
 static void batch_release(struct batch *batch) {
     if (--batch->waiting > 0)
@@ -192,7 +193,8 @@ static void on_request_done(void *request, ucs_status_t status, void *arg) {
     batch_release(batch);
 }
 
-/* What a call that may go on returned: nothing (done), an error, or a request. */
+/* Records the result of a non-blocking UCX call. It is NULL if the operation is complete, an error
+ * status if it failed, or a request if it is still in flight. */
 static void batch_follow(struct batch *batch, ucs_status_ptr_t request) {
     if (UCS_PTR_IS_PTR(request))
         batch->waiting++;
@@ -210,7 +212,8 @@ static int find_remote(const p2pkv_ucx_link *link, const p2pkv_ucx_piece *piece,
                : P2PKV_UCX_NOT_REMOTE;
 }
 
-/* Most batches stay in one region, so the one of the piece before is tried first. */
+/* Finds the local region that holds the piece. Most batches stay in one region, so `last`, the
+ * region of the previous piece, is tried first. */
 static int find_region(const p2pkv_ucx_engine *engine, const p2pkv_ucx_piece *piece,
                        const p2pkv_ucx_region *last, p2pkv_ucx_region **out) {
     if (last != NULL && inside(piece->local, piece->length, last->address, last->length)) {
@@ -263,7 +266,7 @@ static uint64_t smallest(uint64_t a, uint64_t b, uint64_t c) {
     return least < c ? least : c;
 }
 
-/* A piece goes in parts that stay inside one chunk on either side. */
+/* Posts a piece in parts, each of which lies inside one local chunk and one remote chunk. */
 static void post_piece(struct batch *batch, int verb, const p2pkv_ucx_piece *piece,
                        const struct place *place) {
     const p2pkv_ucx_library *ucx = batch->link->engine->ucx;
@@ -296,7 +299,7 @@ static void post_piece(struct batch *batch, int verb, const p2pkv_ucx_piece *pie
     }
 }
 
-/* A write is done at once for the sender; the flush is done when the peer has it. */
+/* A write completes locally before the peer has the bytes. The flush completes once it has them. */
 static void post_flush(struct batch *batch) {
     ucp_request_param_t param = {
         .op_attr_mask = UCP_OP_ATTR_FIELD_CALLBACK | UCP_OP_ATTR_FIELD_USER_DATA,

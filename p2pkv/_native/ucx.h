@@ -9,9 +9,9 @@
 #include "ucx_api.h"
 
 /*
- * libucp is found at run time, so that one build serves any libucp of UCX 1.x: the system's with
- * verbs, or a wheel's without. The layouts come from the headers: UCX lets structures grow at their
- * end only, and a library reads no field whose bit it does not know.
+ * libucp is loaded at run time, so that one build works with any libucp of UCX 1.x, be it the
+ * system's with verbs or a wheel's without. The struct layouts come from the headers. That is safe
+ * because UCX only appends fields, and a library reads no field whose mask bit it does not know.
  */
 #define P2PKV_UCX_FUNCTIONS(F) \
     F(ucp_config_modify)       \
@@ -50,10 +50,11 @@ struct p2pkv_ucx_library {
 #undef F
 };
 
-/* The oldest API that has all that is used here; a library refuses to serve a later one. */
+/* The oldest API version that has everything used here. A library refuses a request for a version
+ * later than its own. */
 enum { P2PKV_UCX_API_MAJOR = 1, P2PKV_UCX_API_MINOR = 12 };
 
-/* -- rings: doubly linked lists whose head is one of them */
+/* -- Rings, which are circular doubly linked lists with a sentinel as their head */
 
 struct ring {
     struct ring *prev, *next;
@@ -89,12 +90,12 @@ static inline void ring_move(struct ring *head, struct ring *entry) {
     at != (head); \
     at = after, after = at->next
 
-/* -- what an engine has */
+/* -- An engine and the objects that it owns */
 
 struct p2pkv_ucx_region {
     p2pkv_ucx_engine *engine;
     uint64_t address, length, chunk;
-    uint64_t pieces; /* under way that use it; atomic */
+    uint64_t pieces; /* The number of pieces in flight that use the region. It is atomic. */
     int memory_type;
     size_t chunks;
     ucp_mem_h memh[];
@@ -102,7 +103,7 @@ struct p2pkv_ucx_region {
 
 struct remote {
     uint64_t address, length, chunk;
-    uint64_t pieces; /* under way that use it */
+    uint64_t pieces; /* The number of pieces in flight that use this remote region. */
     size_t chunks;
     ucp_rkey_h rkey[];
 };
@@ -112,44 +113,50 @@ struct p2pkv_ucx_engine {
     ucp_context_h context;
     ucp_worker_h worker;
     int event_fd;
-    struct ring links, gone;   /* open or closing; freed once they were told of */
-    struct ring active, done;  /* batches */
+    /* `links` holds the links that are open or closing. `gone` holds the closed ones, which are
+     * freed once they have been reported. */
+    struct ring links, gone;
+    struct ring active, done;  /* These hold the batches in flight and the finished ones. */
     uint64_t link_count, active_count, lost_count;
-    pthread_mutex_t lock;      /* of the regions: the rest is one thread's */
-    p2pkv_ucx_region **regions; /* sorted by address; none overlaps another */
+    pthread_mutex_t lock;      /* The lock protects the regions. All else belongs to one thread. */
+    p2pkv_ucx_region **regions; /* The regions are sorted by address and do not overlap. */
     size_t region_count, region_room;
 };
 
 struct p2pkv_ucx_link {
-    struct ring ring; /* links, then gone */
+    struct ring ring; /* The link is in the engine's `links`, and later in its `gone`. */
     p2pkv_ucx_engine *engine;
     uint64_t id;
     ucp_ep_h ep;
     uint64_t batches;
-    int lost, told; /* status of the loss; whether the loop knows */
+    /* `lost` is the status with which the link failed, or 0. `told` is set once that failure has
+     * been reported to the event loop. */
+    int lost, told;
     int closing, closed;
-    struct remote **remotes; /* by key; NULL where none was attached */
+    struct remote **remotes; /* The key is the index. An entry is NULL if none is attached. */
     size_t remote_count;
 };
 
 struct batch {
-    struct ring ring; /* active, then done */
+    struct ring ring; /* The batch is in the engine's `active`, and later in its `done`. */
     p2pkv_ucx_link *link;
     uint64_t id;
-    size_t waiting; /* requests under way, and one while it is being posted */
+    /* The number of requests in flight, plus one while the batch is being posted. */
+    size_t waiting;
     ucs_status_t status;
     size_t count;
     struct place {
         p2pkv_ucx_region *region;
         struct remote *remote;
-    } place[]; /* of each piece */
+    } place[]; /* Each piece has one entry. */
 };
 
 static inline int inside(uint64_t address, uint64_t length, uint64_t base, uint64_t size) {
     return address >= base && address - base <= size && length <= size - (address - base);
 }
 
-/* The place of the first region that ends behind `address`. Under the lock. */
+/* Returns the index of the first region that ends after `address`, or the number of regions if
+ * there is none. The caller holds engine->lock. */
 size_t p2pkv_ucx_region_place(const p2pkv_ucx_engine *engine, uint64_t address);
 
 void p2pkv_ucx_region_free(p2pkv_ucx_region *region);

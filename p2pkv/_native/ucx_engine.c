@@ -1,4 +1,4 @@
-/* An engine: one context and one worker, their progress and their end. */
+/* Opens, polls and closes an engine, which has one UCX context and one worker. */
 #include "ucx.h"
 
 #include <stdio.h>
@@ -40,7 +40,7 @@ static ucs_status_t open_context(p2pkv_ucx_engine *engine, const char *const *op
         .field_mask = UCP_PARAM_FIELD_FEATURES | UCP_PARAM_FIELD_MT_WORKERS_SHARED |
                       UCP_PARAM_FIELD_NAME,
         .features = UCP_FEATURE_RMA | UCP_FEATURE_WAKEUP,
-        .mt_workers_shared = 1, /* regions are mapped on other threads */
+        .mt_workers_shared = 1, /* Regions are mapped on other threads. */
         .name = "p2pkv",
     };
     status = ucx->ucp_init_version(P2PKV_UCX_API_MAJOR, P2PKV_UCX_API_MINOR, &params, config,
@@ -126,9 +126,10 @@ void p2pkv_ucx_engine_counts(p2pkv_ucx_engine *engine, p2pkv_ucx_counts *out) {
     out->batches = engine->active_count;
 }
 
-/* -- progress */
+/* -- Progress */
 
-/* Until nothing is left and the descriptor is armed (0), time is over (1), or an error. */
+/* Polls the worker. Returns 0 when no work is left and the event descriptor is armed, 1 when
+ * `budget_ns` have passed, or a negative status after an error. */
 static int poll_and_arm(p2pkv_ucx_engine *engine, int64_t spin_ns, int64_t budget_ns) {
     const p2pkv_ucx_library *ucx = engine->ucx;
     int64_t start = p2pkv_now_ns();
@@ -188,7 +189,8 @@ static int collect_gone(p2pkv_ucx_engine *engine, p2pkv_ucx_event *events, int s
     return n;
 }
 
-/* The loss of a link comes before the failures of its batches: it has the reason. */
+/* Writes pending events to `events`, and returns their number. The loss of a link is reported
+ * before the failures of its batches, because it carries the reason. */
 static int collect(p2pkv_ucx_engine *engine, p2pkv_ucx_event *events, int size) {
     int n = collect_lost(engine, events, size);
     n += collect_batches(engine, events + n, size - n);
@@ -204,7 +206,7 @@ int p2pkv_ucx_progress(p2pkv_ucx_engine *engine, int64_t spin_ns, int64_t budget
     return n;
 }
 
-/* -- the end */
+/* -- Shutdown */
 
 static void free_events(p2pkv_ucx_engine *engine) {
     p2pkv_ucx_event events[64];
@@ -225,8 +227,9 @@ static void drain(p2pkv_ucx_engine *engine, int64_t deadline_ns) {
     }
 }
 
-/* What UCX would not finish: keys are freed before their worker, batches after it, since it may
- * still call back about them. */
+/* Destroys the worker, frees the links and batches that UCX did not finish, and returns the number
+ * of those batches. Remote keys are freed before the worker. Batches are freed after it, because it
+ * may still run their callbacks. */
 static uint64_t destroy(p2pkv_ucx_engine *engine) {
     uint64_t unfinished = engine->active_count;
     for (EACH(at, after, &engine->links))

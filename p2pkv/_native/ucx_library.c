@@ -1,4 +1,4 @@
-/* Loading libucp and saying which one it is. */
+/* Loads libucp, and reports its version and its file. */
 #include "ucx.h"
 
 #include <dlfcn.h>
@@ -46,7 +46,7 @@ p2pkv_ucx_library *p2pkv_ucx_library_open(const char *path, char *why, size_t wh
     } else if (load_functions(ucx, why, why_size) == 0) {
         return ucx;
     }
-    /* No dlclose: UCX starts threads and hooks when it is loaded. */
+    /* The library is not unloaded, because UCX starts threads and installs hooks when it loads. */
     free(ucx);
     return NULL;
 }

@@ -1,4 +1,4 @@
-/* Regions: local memory that peers may reach, and that batches may use. */
+/* Registers regions, which are local memory that peers may access and that batches may use. */
 #include "ucx.h"
 
 #include <stdlib.h>

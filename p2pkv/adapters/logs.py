@@ -41,7 +41,10 @@ def join_engine() -> None:
 
 
 def _below_engine() -> str:
-    """The name of a logger that the engine prints. Each of them may import those after it."""
+    """Returns the name of a logger whose lines the engine prints, or "" without an engine.
+
+    The order of the checks matters, because each engine may import those checked after it.
+    """
     if "sglang" in sys.modules:
         return "sglang.p2pkv"
     if logging.getLogger("vllm").handlers:

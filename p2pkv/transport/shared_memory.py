@@ -339,7 +339,7 @@ class SharedPut:
 
     @cached_property
     def values(self) -> list[Parts]:
-        """The values that have an allocation. Finding them takes a step for each piece."""
+        """Returns the values that have an allocation. This takes time linear in the pieces."""
         values = payloads.gathered(self._payload, self._all_sizes)
         return [values[i] for i in self.made]
 

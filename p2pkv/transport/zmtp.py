@@ -534,7 +534,7 @@ class ServerSocket:
         return len(self._peers)
 
     def bind(self, address: str, port: int = 0) -> int:
-        """Listen; returns the port. Raises ConfigError."""
+        """Starts listening, and returns the port. Raises ConfigError if it cannot listen."""
         listener = listen(address, port)
         self._acceptor = Acceptor(listener, self._accept)
         self._sweep()
@@ -545,13 +545,14 @@ class ServerSocket:
         return self._on_message is not None
 
     def start(self, on_message: Callable[[bytes, list[wire.Buffer]], object]) -> None:
-        """``on_message(peer's name, frames)`` is called on the event loop."""
+        """Starts delivering messages. The event loop calls ``on_message(peer_name, frames)``."""
         self._on_message = on_message
         for peer in list(self._named.values()):
             peer.go_on()
 
     def _accept(self, sock: socket.socket, last: bool) -> None:
-        keyed = self.guard.keyed  # then strangers have a limit of their own
+        # With keys, unauthenticated connections have a limit of their own.
+        keyed = self.guard.keyed
         if len(self._named if keyed else self._peers) >= self._connections_max:
             sock.close()
             return
@@ -560,7 +561,7 @@ class ServerSocket:
         self._peers.add(kind(sock, self, asyncio.get_running_loop(), last))
 
     def key_of(self, name: bytes) -> Key | None:
-        """What a connected peer has proved."""
+        """Returns the key that a connected peer has authenticated with, or None if it has none."""
         return self._named[name].key
 
     def sends_heartbeats(self, name: bytes) -> bool:
@@ -568,7 +569,7 @@ class ServerSocket:
         return self._named[name].sends_heartbeats
 
     def drop_retired(self) -> None:
-        """Close the connections whose key is no longer accepted."""
+        """Closes the connections whose key is no longer accepted."""
         for peer in list(self._named.values()):
             if peer.key not in self.guard.keys:
                 peer.close()
@@ -583,7 +584,7 @@ class ServerSocket:
         self._sweeping = asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
 
     def know(self, peer: _Peer) -> None:
-        """A peer has finished its handshake."""
+        """Registers a peer that has finished its handshake, and closes an older one of its name."""
         old = self._named.get(peer.name)
         self._named[peer.name] = peer
         if old is not None:
@@ -604,13 +605,16 @@ class ServerSocket:
         assert self._on_message is not None
         try:
             self._on_message(name, frames)
-        except Exception:  # what a message does wrong is no fault of its connection
+        except Exception:  # An error in handling a message is no reason to close its connection.
             log.exception("a message failed")
 
     def send(
         self, name: bytes, head: bytes, payload: Sequence[wire.Buffer | ArenaRun] = ()
     ) -> bool:
-        """Answer. A peer that is gone or does not read loses the message (counted)."""
+        """Sends a reply, and returns True if it was sent or queued.
+
+        If the peer is gone or does not read, the message is dropped and counted in ``dropped``.
+        """
         peer = self._named.get(name)
         if peer is not None and peer.send((head, *payload)):
             return True

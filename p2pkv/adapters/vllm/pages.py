@@ -55,8 +55,11 @@ class TorchStaging:
             rows * row_bytes, dtype=torch.uint8, device="cpu", pin_memory=pinned
         )
         self.on_device = self.tensor.to(device)
-        """The same rows beside the engine's memory; on a CPU, the very same. Taken at the start,
-        since later the engine may have left no room."""
+        """A copy of the rows on the engine's device.
+
+        On a CPU it is ``tensor`` itself. It is allocated at startup, because later the engine may
+        have left no free memory.
+        """
         self.view = memoryview(self.tensor.numpy())
 
 
@@ -213,6 +216,6 @@ def _bytes_of(name: str, cache: Any, blocks: int, page: int) -> Any:
 
 
 def _extent(tensor: Any) -> int:
-    """Bytes from its first element to its last."""
+    """Returns the number of bytes that the tensor spans, from its first element to its last."""
     steps = zip(tensor.shape, tensor.stride(), strict=True)
     return int((1 + sum((n - 1) * step for n, step in steps)) * tensor.element_size())

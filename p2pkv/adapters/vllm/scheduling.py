@@ -48,7 +48,7 @@ class Stored(NamedTuple):
     request: VllmRequest
     start: int
     keys: list[tuple[bytes, ...]]
-    """For each block, the keys of all its shards in the first group of layers."""
+    """Each entry holds the keys of all shards of one block in the first group of layers."""
 
 
 class Handover:
