@@ -1,4 +1,4 @@
-"""What this process did with keys lately, to say why one is not there. Pure."""
+"""Records what this process recently did with keys, to explain why a key is missing. Pure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Counting hits once. Pure.
+"""Counts each block of a request once as a hit or a miss. Pure.
 
 A scheduler asks for the blocks of a waiting request at every step. Only the first answer tells how
 well the cache does: the same blocks, asked for again by the same request, are not counted again.

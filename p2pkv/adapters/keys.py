@@ -1,4 +1,4 @@
-"""Names of KV blocks: who may share them, and which lie together. Pure.
+"""Builds the keys of KV blocks, which decide who shares them and which are stored together. Pure.
 
 An engine names a block by a chained hash of all tokens up to its end, so equal names mean equal
 prefixes. Two things are missing in that name. Blocks of another model, dtype or layout must not be

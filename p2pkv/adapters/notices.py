@@ -1,4 +1,4 @@
-"""Telling the cause behind a code, once."""
+"""Logs the causes behind error codes, without repeating them for every call."""
 
 from __future__ import annotations
 

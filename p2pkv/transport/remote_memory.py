@@ -1,4 +1,4 @@
-"""Values in the memory of a node on another host, on their way through memory of our own.
+"""Moves values to and from the memory of a node on another host, through local staging memory.
 
 Adapters reach only memory that was registered, which is dear; so bytes pass through a *slot* of
 registered memory, and between it and the caller's buffers by one native copy for each round. A slot

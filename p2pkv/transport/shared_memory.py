@@ -1,4 +1,4 @@
-"""The memory of a node on the same host, and what its use makes of requests and answers.
+"""Reads and writes values directly in the shared memory of a node on the same host.
 
 A node on the same host lets its clients map its arena. Then a get is answered by *where* the
 values lie; they are copied from there, and the header before each value, which changes before its

@@ -1,4 +1,4 @@
-"""Values of a node on this host where they lie: read-only views of its memory, without a copy.
+"""Provides read-only views of values in the memory of a node on this host, without a copy.
 
 The node keeps what is viewed until it is told that the last view is gone, or until the kernel says
 that the connection by which it was asked for is: a client that is stopped keeps its views, one that

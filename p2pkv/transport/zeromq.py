@@ -1,4 +1,4 @@
-"""ZeroMQ sockets that connect: frames in and out, nothing of what they mean.
+"""Wraps the ZeroMQ sockets that connect to peers. They carry frames without interpreting them.
 
 ``ZmqLink`` is a client's (or node's) connection to one peer; ``zmtp`` is the side that listens. It
 is non-blocking; whoever owns it waits for readiness. ``Waiter`` adapts ZeroMQ's edge-triggered

@@ -1,4 +1,4 @@
-"""What LMCache's controllers fetch: the results of tasks, announced by a file descriptor."""
+"""Keeps the results of tasks for LMCache's controllers, and signals them on a file descriptor."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What all calls have in common: keys, outcomes of batches, codes."""
+"""Holds what all calls have in common: the handling of keys, batch outcomes and return codes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What ``setup`` is given, both ways, and where the cluster is found."""
+"""Reads the options of ``setup``, as a dictionary or as arguments, and finds the cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where objects are, and what one may ask for in vain."""
+"""Reports where the replicas of objects are, and refuses tasks to copy or move them."""
 
 from __future__ import annotations
 

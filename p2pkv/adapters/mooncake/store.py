@@ -1,4 +1,4 @@
-"""``MooncakeDistributedStore``: its life, and the memory that it gives to the cluster."""
+"""Sets up and closes ``MooncakeDistributedStore``, and the memory that it gives to the cluster."""
 
 from __future__ import annotations
 

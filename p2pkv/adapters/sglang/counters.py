@@ -1,4 +1,4 @@
-"""What SGLang's metrics want to know: pages and rates of each transfer since they were asked."""
+"""Collects the pages and the rate of each transfer until SGLang's metrics fetch them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How much of a prefix can be used when several pools must have it. Pure."""
+"""Computes how much of a prefix can be used when several pools must have it. Pure."""
 
 from __future__ import annotations
 

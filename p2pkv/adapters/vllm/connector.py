@@ -1,4 +1,4 @@
-"""``P2PKVConnector``: the two halves, as vLLM wants them. Needs vLLM.
+"""Defines ``P2PKVConnector``, vLLM's interface to the scheduler and worker halves. Needs vLLM.
 
 vLLM makes one object in the scheduler's process and one in each worker's. Only the workers
 know how the engine's memory looks, and keys depend on it, so the scheduler's half asks them at the

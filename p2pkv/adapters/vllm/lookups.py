@@ -1,4 +1,4 @@
-"""Lookups that never hold the scheduler: they go on beside it, and it asks again."""
+"""Runs lookups in the background, so that they never block the scheduler, which polls for them."""
 
 from __future__ import annotations
 

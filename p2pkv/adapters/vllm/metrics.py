@@ -1,4 +1,4 @@
-"""What p2pkv did, by vLLM's own hooks: a line in its log, and metrics of its /metrics."""
+"""Reports p2pkv's activity through vLLM's own hooks, in its log and at its /metrics."""
 
 from __future__ import annotations
 

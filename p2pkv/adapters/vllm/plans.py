@@ -1,4 +1,4 @@
-"""What the scheduler tells the workers, and what they tell it. Pure, and travels by pickle."""
+"""Defines the messages between the scheduler and the workers, which are sent by pickle. Pure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Counts of what the halves did since they were last asked. Any thread may add."""
+"""Counts what the scheduler and the workers did since the last report. Any thread may add."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the scheduler's half knows of a request, for its loads and its saves. Pure."""
+"""Holds the scheduler's state of a request, which its loads and saves need. Pure."""
 
 from __future__ import annotations
 
