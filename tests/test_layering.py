@@ -77,6 +77,18 @@ def test_no_modules_import_each_other_in_a_circle(graph):
     graphlib.TopologicalSorter(graph).prepare()  # its CycleError names them
 
 
+def test_classes_have_names_that_tell_them_apart(trees):
+    # These are public, or are the same thing in each adapter.
+    shared = {"Kind", "Options", "P2PKVConnector", "Transfer"}
+    names = [
+        node.name
+        for tree in trees.values()
+        for node in tree.body
+        if isinstance(node, ast.ClassDef) and not node.name.startswith("_")
+    ]
+    assert {name for name in names if names.count(name) > 1} - shared == set()
+
+
 def test_imports_are_absolute(trees):
     assert [m for m, tree in trees.items() if any(n[0] == "." for n in imports(tree))] == []
 
