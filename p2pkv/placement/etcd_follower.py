@@ -38,7 +38,7 @@ BOOTS_AT_ONCE = 100
 """The most boots in one transaction, which is below etcd's limit of operations."""
 NEW_NS = 60 * SECOND_NS
 """For this long after its start, a node may be surprised by what others write back."""
-DOUBTS = 3
+CONFIRMATIONS = 3
 """How often etcd is asked before it counts as restored, since a lagging member looks alike."""
 
 OnBoots = Callable[[Mapping[NodeId, BootId | None]], None]
@@ -151,7 +151,7 @@ class EtcdFollower:
 
     async def opened(self) -> None:
         """Checks etcd's data whenever the watch opens. Raises Replaced if they were replaced."""
-        for attempt in range(DOUBTS):
+        for attempt in range(CONFIRMATIONS):
             if attempt:
                 await asyncio.sleep(self._rng.uniform(0.05, 0.15))
             found, index = await self._load()

@@ -36,7 +36,7 @@ from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replicas.snapshots import allocate, entry_of, holding, kept_of
 from p2pkv.replicas.state_machine import Journal, RequestOutcome
 from p2pkv.store.digests import (
-    DOUBTS,
+    SUSPECTS_BETWEEN,
     Difference,
     DigestNote,
     MissingCopies,
@@ -135,7 +135,7 @@ class AntiEntropy:
         ``dawdle`` sleeps between two buckets while nothing is urgent, and may sleep longer than it
         is asked to.
         """
-        every = self._config.compare_every_s / (DOUBTS + 1)
+        every = self._config.compare_every_s / (SUSPECTS_BETWEEN + 1)
         while every:
             urgent = self._missing.total or (
                 self._schedule.in_doubt and self._store.stats().objects
@@ -188,7 +188,7 @@ class AntiEntropy:
             self._note_lacking(bucket)
         for member, answer in copies.answers.items():
             if answer.room:
-                for other in self._missing.buckets(member)[:DOUBTS]:
+                for other in self._missing.buckets(member)[:SUSPECTS_BETWEEN]:
                     self._schedule.doubt(other)
 
     async def _noted(

@@ -18,10 +18,10 @@ from p2pkv.replicas.local_replicas import Objects, Replicas
 from p2pkv.replicas.range_chunks import RangeChunks
 from p2pkv.replicas.staged_values import Oversized
 from p2pkv.store.digests import (
+    ComparisonSchedule,
     DigestNote,
     Notes,
     Slice,
-    Turns,
 )
 from p2pkv.store.objects import Object
 from p2pkv.store.pins import KeyPins
@@ -138,7 +138,7 @@ class Journal:
         self.given_up: OrderedDict[tuple[int, int], int] = OrderedDict()
         """The stamps of the values that this node gave up as a backup, by bucket and key hash."""
         self.notes = Notes()
-        self.schedule = Turns()
+        self.schedule = ComparisonSchedule()
         """Chooses the bucket to compare next, and prefers those whose copies may differ."""
         self.oversized = Oversized(store, self.replicas.get)
 

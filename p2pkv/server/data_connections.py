@@ -38,7 +38,7 @@ from p2pkv.store.replication_log import number_of
 from p2pkv.transport.accepting import Acceptor, listen
 from p2pkv.transport.guard import AccessGuard
 from p2pkv.transport.shared_memory import SharedArena
-from p2pkv.transport.stream import configure, room
+from p2pkv.transport.stream import configure, payload_buffer
 from p2pkv.transport.zeromq import NODE
 from p2pkv.types import Member
 
@@ -310,7 +310,7 @@ class _Peer:
         if member and isinstance(head, wire.Head) and isinstance(head.body, wire.Replicate):
             self._introduce(member, head.body.source)
         if size:
-            self._targets = [room(size)]
+            self._targets = [payload_buffer(size)]
         else:
             self._finish(now)
 

@@ -24,7 +24,7 @@ from p2pkv.host import SHM_DIRECTORY
 from p2pkv.host.processes import start_time
 from p2pkv.protocol.arena_layout import PROOF_BYTES, TAKEN
 from p2pkv.protocol.buffers import address_of
-from p2pkv.store.pages import Reserve, allocate
+from p2pkv.store.pages import PageReserve, allocate
 
 log = logging.getLogger(__name__)
 
@@ -68,7 +68,7 @@ class Arena:
         self.view = memoryview(mapping)
         self.address = address_of(self.view)
         """Byte 0 is mapped at this address in this process. It is invalid after ``close``."""
-        self.reserve = Reserve(fd, self.address, self.size, huge_pages)
+        self.reserve = PageReserve(fd, self.address, self.size, huge_pages)
         """The reserve tracks which part of the memory has pages. Nobody may touch the rest."""
         self.closed = False
 

@@ -189,28 +189,28 @@ class MissingCopies:
         return sum(sum(here.values()) for here in self._found.values())
 
 
-DOUBTS = 3
+SUSPECTS_BETWEEN = 3
 """Up to this many suspect buckets are compared between two routine comparisons."""
 
 
-class Turns:
+class ComparisonSchedule:
     """Chooses the bucket to compare next: suspect ones first, and all others round-robin between
     them."""
 
-    def __init__(self, doubts_between: int = DOUBTS) -> None:
-        self._doubtful: dict[int, None] = {}
+    def __init__(self, suspects_between: int = SUSPECTS_BETWEEN) -> None:
+        self._suspects: dict[int, None] = {}
         self._members: dict[int, object] = {}
-        self._between = doubts_between
+        self._between = suspects_between
         self._since = 0
         self._last = -1
 
     @property
     def in_doubt(self) -> bool:
-        return bool(self._doubtful)
+        return bool(self._suspects)
 
     def doubt(self, bucket: int) -> None:
         """Marks the bucket as suspect, so that it is compared soon."""
-        self._doubtful[bucket] = None
+        self._suspects[bucket] = None
 
     def next(self, buckets: Mapping[int, object]) -> int | None:
         """Returns the bucket to compare next.
@@ -221,7 +221,7 @@ class Turns:
         """
         for bucket, members in buckets.items():
             if self._members.get(bucket) != members:
-                self._doubtful[bucket] = None
+                self._suspects[bucket] = None
         self._members = dict(buckets)
         if self._since < self._between:
             self._since += 1
@@ -233,9 +233,9 @@ class Turns:
         return self._last if buckets else None
 
     def _doubt(self, buckets: Mapping[int, object]) -> int | None:
-        while self._doubtful:
-            bucket = next(iter(self._doubtful))
-            del self._doubtful[bucket]
+        while self._suspects:
+            bucket = next(iter(self._suspects))
+            del self._suspects[bucket]
             if bucket in buckets:
                 return bucket
         return None

@@ -44,7 +44,7 @@ _madvise: Any = ctypes.CDLL(None, use_errno=True).madvise
 _madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
 
 
-class Reserve:
+class PageReserve:
     """Allocates the pages of the first ``size`` bytes of a file that is mapped at ``address``.
 
     ``huge_pages`` says that the mapping asks for huge pages. Close the reserve before the file and

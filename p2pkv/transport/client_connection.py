@@ -15,7 +15,7 @@ from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Reply, Request, Sink
 from p2pkv.protocol.scatter_gather import flat
-from p2pkv.transport.stream import SIZES, advance, inline_sizes, message, room
+from p2pkv.transport.stream import SIZES, advance, inline_sizes, message, payload_buffer
 
 BUFFER_BYTES = 64 << 10
 OWN_OBJECT_MIN = 16 << 10
@@ -152,5 +152,5 @@ def _place(head: wire.Head, size: int, sink: Sink | None) -> tuple[Reply, list[m
             values, views = zip(*map(_blank_bytes, sizes), strict=True)
             frames = [value for value in values if value]
             return Reply(head.kind, body, frames, head.revision, values), list(views)
-    frame = room(size)
+    frame = payload_buffer(size)
     return Reply(head.kind, body, [frame], head.revision), [frame]

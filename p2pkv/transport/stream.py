@@ -206,7 +206,7 @@ def moved_ago_ns(descriptor: int) -> int | None:
     return int(min(sent_ms, received_ms) if unsent_bytes else received_ms) * MILLISECOND_NS
 
 
-def room(size: int) -> memoryview:
+def payload_buffer(size: int) -> memoryview:
     """Returns a buffer for an announced payload. A large one takes pages only as the bytes come."""
     return memoryview(mmap.mmap(-1, size) if size >= LAZY_MIN else bytearray(size))
 

@@ -40,7 +40,7 @@ from p2pkv.transport.accepting import Acceptor, listen
 from p2pkv.transport.cluster_key import Key, KeyFile
 from p2pkv.transport.connection import BUFFER_BYTES, OUTGOING_BYTES_MAX, Connection, OutgoingMessage
 from p2pkv.transport.guard import AccessGuard, Refusal, Refused, Unauthenticated
-from p2pkv.transport.stream import configure, room
+from p2pkv.transport.stream import configure, payload_buffer
 from p2pkv.transport.zeromq import HANDSHAKE_MS, NODE, frame_bytes_max
 
 if TYPE_CHECKING:
@@ -232,7 +232,7 @@ class _Peer(Connection):
         """Returns memory for a frame that was announced."""
         server = self._server
         if size > REUSED_MAX or server.reused_bytes + size > REUSED_TOTAL_MAX:
-            return room(size)
+            return payload_buffer(size)
         self._reused = size
         server.reused_bytes += size
         return memoryview(bytearray(size))

@@ -16,12 +16,12 @@ from p2pkv.store.arena import Arena
 from p2pkv.store.digests import (
     NOTES_MAX,
     SLICE_OBJECTS,
+    ComparisonSchedule,
     Difference,
     DigestNote,
     MissingCopies,
     Notes,
     Slice,
-    Turns,
     difference,
     key_hash,
     mark,
@@ -222,7 +222,7 @@ def test_missing_copies_are_counted_by_bucket_and_member() -> None:
 
 
 def test_all_buckets_have_their_turn_and_those_in_doubt_come_between() -> None:
-    turns, buckets = Turns(doubts_between=1), {3: (A,), 5: (A,), 9: (A,)}
+    turns, buckets = ComparisonSchedule(suspects_between=1), {3: (A,), 5: (A,), 9: (A,)}
     first = [turns.next(buckets) for _ in range(6)]  # a bucket that is new is in doubt
     assert sorted(b for b in first[0::2] if b is not None) == [3, 5, 9]
     assert first[1::2] == [3, 5, 9]
@@ -231,7 +231,7 @@ def test_all_buckets_have_their_turn_and_those_in_doubt_come_between() -> None:
 
 
 def test_a_member_that_came_back_is_a_doubt() -> None:
-    turns = Turns(doubts_between=9)
+    turns = ComparisonSchedule(suspects_between=9)
     while turns.next({1: (B,), 2: (B,)}) is not None:
         pass
     assert turns.next({1: (B,), 2: (C,)}) == 2
@@ -239,6 +239,6 @@ def test_a_member_that_came_back_is_a_doubt() -> None:
 
 
 def test_a_bucket_that_is_no_longer_ours_has_no_turn() -> None:
-    turns = Turns(doubts_between=1)
+    turns = ComparisonSchedule(suspects_between=1)
     turns.doubt(7)
     assert [turns.next({}), turns.next({})] == [None, None]

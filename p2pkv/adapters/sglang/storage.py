@@ -38,7 +38,7 @@ DECLINED = True
 for a saved page to be gone."""
 
 
-class HostPool(NamedTuple):
+class KeyedPool(NamedTuple):
     """A host pool: its pages, and the keys under which they are stored."""
 
     pages: Pages
@@ -52,7 +52,7 @@ class PoolView(NamedTuple):
     """The pools with the keys of one state of the engine. A call keeps to the view that it began
     with, since the scheduler may change the weights at any time."""
 
-    pools: Mapping[str, HostPool]
+    pools: Mapping[str, KeyedPool]
     state: EngineState
 
 
@@ -116,7 +116,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         pages = pages_of(name, pool, self._direct or name != KV, pieces)
         pools, state = self._view
         keys = self._keys(pages, state)
-        self._view = PoolView({**pools, name: HostPool(pages, keys)}, state)
+        self._view = PoolView({**pools, name: KeyedPool(pages, keys)}, state)
         log.info("pool %s: keys begin with %s; %s", name, keys[0].prefix, pages.facts)
         why = never_loaded(self._config, pages.facts)
         if why and not internals.every_rank_saves_drafts(HiCacheStorage):
@@ -138,7 +138,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         pools, before = self._view
         if state.content != before.content:
             pools = {
-                n: HostPool(pages, self._keys(pages, state)) for n, (pages, _) in pools.items()
+                n: KeyedPool(pages, self._keys(pages, state)) for n, (pages, _) in pools.items()
             }
         if state != before:
             self._view = PoolView(pools, state)
@@ -320,7 +320,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         return [not isinstance(outcome, P2PKVError) for outcome in outcomes]
 
     def _by_page(
-        self, pools: Sequence[HostPool | None], jobs: Sequence[Any], values: Sequence[bool]
+        self, pools: Sequence[KeyedPool | None], jobs: Sequence[Any], values: Sequence[bool]
     ) -> list[list[bool]]:
         """Returns, for each page of each job, whether all its values succeeded."""
         results, begin = [], 0
