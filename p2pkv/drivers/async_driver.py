@@ -221,7 +221,10 @@ class AsyncDriver:
         return await self.carry_out(Exchange(requests, deadline_ns))
 
     async def carry_out(self, exchange: Exchange) -> list[Answer]:
-        """Send all requests, credit permitting, and wait for the answers. Raises ClosedClient."""
+        """Sends the exchange's requests, and returns their answers in the same order.
+
+        A request waits while its node has too many under way. Raises ClosedClient.
+        """
         loop = self._be_here()
         channel, deadlines = self._channel, self._deadlines
         countdown, timeouts = Countdown(len(exchange.requests)), Timeouts(exchange, monotonic())

@@ -59,7 +59,7 @@ class Layout(NamedTuple):
 
     @property
     def order(self) -> tuple[int, ...]:
-        """Returns the dimensions as they lie in memory, or an empty tuple for C order."""
+        """Returns the indices of the dimensions, outermost in memory first, or () for C order."""
         if 0 in self.shape:
             return ()
         large = _dimensions(self.shape, self.strides)

@@ -40,7 +40,7 @@ _PREFIX = ("unshare", "--net", "--pid", "--mount-proc", "--kill-child", "sh", "-
 
 @functools.cache
 def why_not() -> str:
-    """Returns why namespaces cannot be made here, or "" if they can."""
+    """Returns why Linux namespaces cannot be made here, or "" if they can."""
     if os.geteuid() != 0:
         return "network namespaces need root"
     for program, package in _PACKAGES.items():

@@ -267,7 +267,7 @@ def figures(sim: GossipSimulation, duration_s: float, slow: int) -> dict[str, An
 
 
 def detection(nodes: int, *, notice: bool, seed: int, config: SwimConfig) -> dict[str, Any]:
-    """Returns how long it takes until all other nodes know of a death."""
+    """Kills a node as ``kill`` does, and returns the seconds until all other nodes know of it."""
     from p2pkv.membership.members import Suspect
 
     sim = GossipSimulation(nodes, config=config, seed=seed)

@@ -12,7 +12,11 @@ EVENT_HASH_BYTES = 8
 
 
 def named_hashes(hashes: Sequence[bytes], fetches: Collection[int]) -> int:
-    """Returns how many of a request's hashes lead up to the last one that a fetch names."""
+    """Returns the length of the request's prefix, in hashes, that a ``kv.fetch`` hint asks for.
+
+    ``fetches`` has the hinted blocks as the short integer hashes of vLLM's KV events. The prefix
+    ends with the last of the request's blocks that is among them, and is empty if none is.
+    """
     for count in range(len(hashes), 0, -1):
         if int.from_bytes(hashes[count - 1][-EVENT_HASH_BYTES:], "big") in fetches:
             return count

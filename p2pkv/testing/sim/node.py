@@ -576,7 +576,7 @@ class Life:
         self.ask_etcd(lambda: self.etcd.restart_lost(change, history), done)
 
     def _watching(self) -> None:
-        """Follows etcd's history in order, but late, and with some states of a record left out."""
+        """Simulates a watch of etcd: in order, but late, and skipping some versions of a key."""
         if self.over:
             return
         if not self.etcd.reached_by(self.node.number) or self.node.paused:
