@@ -393,7 +393,7 @@ async def test_a_frame_for_which_there_is_no_memory_ends_its_connection(
     raw.say(GREETING, INTRODUCTION, message(b"here"))
     await until(lambda: listener.messages, "the peer")
     monkeypatch.setattr(zmtp, "REUSED_MAX", 0)
-    monkeypatch.setattr(zmtp, "room", none_left)
+    monkeypatch.setattr(zmtp, "payload_buffer", none_left)
     raw.say(message(message(b"forged") * 5000))
     await until(lambda: raw.ended, "the end of the connection")
     assert listener.messages == [(b"raw", [b"here"])]
