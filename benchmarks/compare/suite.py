@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Iterator, Sequence
+from copy import copy
 from functools import partial
 from itertools import product
 from typing import Any, NamedTuple
@@ -72,6 +73,8 @@ SEQUENCES = tuple(
 )
 PIECES = Place(256 * KIB, 64, ("batch_put", "put_pieces", "batch_get_into", "get_pieces"))
 """Each value is one buffer, or 64 pieces of 4 KiB that are given by their addresses."""
+MOONCAKE_QUEUE = {"MC_TCP_MAX_QUEUED_TRANSFERS_PER_PEER": "8192"}
+"""Over TCP, Mooncake queues a transfer for each piece. Its default queue refuses 4,096 of them."""
 SPINNING = Place(1 * MIB, 64, ("batch_get", "batch_get_into"))
 CROWD = Place(4 * KIB, 32, ("get", "batch_get", "overwrite"))
 CROWD_SET_BYTES = 32 * MIB
@@ -232,7 +235,9 @@ def sequences(specs: Sequence[Spec], scale: Scale, say: Say) -> list[Row]:
 
 def pieces(specs: Sequence[Spec], scale: Scale, say: Say) -> list[Row]:
     """Measures values in many pieces beside flat ones. The workloads take turns, too."""
-    stores = [s for s in specs if s.name.startswith(("p2pkv", "mooncake"))]
+    stores = [copy(s) for s in specs if s.name.startswith(("p2pkv", "mooncake"))]
+    for spec in stores:
+        spec.environment = spec.environment | MOONCAKE_QUEUE
     (place,) = scaled([PIECES], scale)
     taken: dict[tuple[str, str], list[Row]] = {}
     with turns(stores, out_bytes([place]), scale._replace(rounds=1), say) as taking:
