@@ -1,6 +1,6 @@
 """Values through the memory of a real node, for both clients.
 
-``put_from`` and ranges are operations from the start, so each of their messages can be seen.
+Calls with a ``ForPython`` argument are operations from the start, so their messages can be seen.
 """
 
 from __future__ import annotations
@@ -59,6 +59,10 @@ def kv(request: pytest.FixtureRequest, node: NodeThread, other: Any) -> Iterator
         yield kv
 
 
+class ForPython(list[Any]):
+    """Native code takes only plain lists and tuples, and leaves a subclass to an operation."""
+
+
 class Sent(list[str]):
     def take(self) -> str:
         names, self[:] = " ".join(self), []
@@ -93,7 +97,7 @@ def test_the_way_of_each_put(kv: Any, sent: Sent) -> None:
         (3 * MIB, "RESERVE FILLED"),
     ):
         value = os.urandom(50) * (size // 50) + bytes(size % 50)
-        assert kv.put_from("k", [value[:7], b"", value[7:]]) == 1
+        assert kv.put_from("k", ForPython([value[:7], b"", value[7:]])) == 1
         assert sent.take() == messages, size
         assert kv.get("k") == value
         sent.clear()
@@ -129,7 +133,7 @@ def test_direct_puts_and_operations_of_all_sizes_share_one_room(kv: Any) -> None
         if chance.random() < 0.5:
             kv.batch_put(values)
         else:
-            kv.batch_put_from(values, [[v[:9], v[9:]] for v in values.values()])
+            kv.batch_put_from(values, [ForPython([v[:9], v[9:]]) for v in values.values()])
         stored |= values
         assert kv.batch_get(list(stored)) == list(stored.values())
     assert kv.batch_get_range(stored, [(0, None)] * len(stored)) == list(stored.values())
@@ -169,11 +173,12 @@ def test_a_value_that_leaves_during_the_copy_is_asked_for_again(
     size = 5 * MIB
     other.put("k", b"a" * size)
     monkeypatch.setattr(SharedArena, copy, meddled)
-    target = bytearray(size)
+    target, ranges = bytearray(size), [ForPython([0, size])]
     if copy == "load":
-        assert kv.get_range("k", 0) == (after and after * size)
+        assert kv.batch_get_range(["k"], ranges) == [after and after * size]
     else:
-        assert (kv.get_into("k", target, length=size) and target) == (after and after * size)
+        (copied,) = kv.batch_get_into(["k"], [target], ranges=ranges)
+        assert (copied and target) == (after and after * size)
 
 
 # -- many calls on one connection

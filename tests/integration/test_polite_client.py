@@ -118,10 +118,12 @@ def test_the_exception_of_a_signal_handler_reaches_the_caller_from_any_step(
     cluster: Cluster, path: str, connected: bool
 ) -> None:
     key, value = cluster.key_of("n0"), bytes(200_000)
+    for_python = type("ForPython", (list,), {})  # Native code leaves a subclass to an operation.
     with cluster.client(path=path, timeout=FOREVER_S) as kv:
 
         def calls() -> None:
-            kv.put_from(key, [value, b"end"])
+            kv.put_from(key, for_python([value, b"end"]))
+            assert kv.batch_get_range([key], [for_python([len(value), None])]) == [b"end"]
             assert kv.get_range(key, len(value)) == b"end"
 
         outcomes: list[str] = []

@@ -35,7 +35,8 @@ with Client([endpoint], cluster=cluster, timeout=60.0) as kv:
         return write(arena, offsets, sizes, pieces, summed)
 
     SharedArena.write = in_two_steps
-    kv.put_from("mine", [b"m" * (1 << 20)])  # a direct call would not stop in the middle
+    # A direct call would not stop in the middle. It leaves a subclass of list to an operation.
+    kv.put_from("mine", type("Parts", (list,), {})([b"m" * (1 << 20)]))
     print("whole", flush=True)
 """
 
