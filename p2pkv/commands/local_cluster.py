@@ -54,7 +54,7 @@ class ChildNode:
         return self.exit_code not in (None, 0)
 
     def obituary(self) -> str:
-        """How it ended."""
+        """Returns a sentence on how the node has ended, with the end of its log after a failure."""
         code = self.exit_code
         if not code:
             return f"node {self.node_id} has left, as it was asked to"
@@ -83,7 +83,7 @@ class LocalCluster:
         return self._etcd.members[0] if self._etcd else None
 
     def start(self) -> None:
-        """Start all processes; does not wait for the nodes. Raises AuthorityUnavailable."""
+        """Starts all processes without waiting for the nodes. Raises AuthorityUnavailable."""
         from p2pkv.etcd_server import EtcdCluster
 
         log = local_state.directory(self.cluster) / "fork-server.log"
@@ -146,7 +146,7 @@ class LocalCluster:
             )
 
     def unused_settings(self, clients: ClientConfig) -> Iterator[str]:
-        """A sentence for each thing that is set, and that these nodes do not take."""
+        """Yields a sentence for each setting that is set, and that these nodes do not take."""
         origins = config_sources.origins(self.config)
         if origins.get("node_id"):
             yield f"{described(self.config, 'node_id')} is not taken: the nodes are n1, n2, ..."
@@ -163,7 +163,10 @@ class LocalCluster:
             yield f"{seeds} leads clients there, and they will miss this cluster"
 
     def wait_ready(self, stopped: Callable[[], bool]) -> bool:
-        """Until every bucket is where it belongs. False if ``stopped`` first. Raises Failure."""
+        """Waits until every bucket is placed.
+
+        Returns False if ``stopped`` first. Raises Failure.
+        """
         deadline = time.monotonic() + READY_TIMEOUT_S
         states: set[str] = set()
         while not stopped():
@@ -193,7 +196,7 @@ class LocalCluster:
         return asyncio.run(discover(self.config.etcd, self.cluster))
 
     def missing(self, view: View) -> str:
-        """What still has to happen until the ring is complete; empty if nothing."""
+        """Returns what still has to happen until the ring is complete, or "" if nothing."""
         from p2pkv.placement.planner import registered
 
         absent = [n.node_id for n in self.nodes if n.node_id not in view.nodes]
@@ -216,7 +219,7 @@ class LocalCluster:
         )
 
     def deaths(self) -> Iterator[str]:
-        """A sentence for each process that ended since it was last asked."""
+        """Yields a sentence for each process that has ended since the last call."""
         server = self.own_etcd
         if server is not None and not server.running and not self._etcd_reported:
             self._etcd_reported = True

@@ -52,8 +52,10 @@ On this machine clients, and commands such as `p2pkv status{option}`, need no en
 def up(
     context: typer.Context,
     *,
-    nodes: Annotated[str, typer.Option(metavar="N", help="How many, 1 to 64.")] = "3",
-    memory: Annotated[str, typer.Option(metavar="SIZE", help="Of each node.")] = TRIAL_MEMORY,
+    nodes: Annotated[str, typer.Option(metavar="N", help="The number of nodes, 1 to 64.")] = "3",
+    memory: Annotated[
+        str, typer.Option(metavar="SIZE", help="Memory of each node.")
+    ] = TRIAL_MEMORY,
     bucket_count: Annotated[
         str, typer.Option(metavar="N", help="Buckets of the cluster, a power of two.")
     ] = _BUCKET_COUNT,
@@ -215,7 +217,7 @@ def _announce(local: LocalCluster, as_json: bool) -> None:
 
 
 def _pages(config: NodeConfig, etcd: tuple[str, ...]) -> list[str]:
-    """Only the nodes know which ports they got."""
+    """Returns the addresses of the status pages, for which it asks the nodes."""
     from p2pkv.commands.survey import ask_nodes
 
     seeds = local_state.noted_nodes(config.cluster, etcd)
@@ -227,7 +229,7 @@ def _pages(config: NodeConfig, etcd: tuple[str, ...]) -> list[str]:
 
 
 def _watch(local: LocalCluster, stopped: Callable[[], bool]) -> int:
-    """Report what dies, until told to stop or nothing is left. Returns the exit code."""
+    """Reports processes that die, until stopped or no node is left. Returns the exit code."""
     while not stopped():
         for sentence in local.deaths():
             say(sentence)
@@ -242,7 +244,7 @@ def _watch(local: LocalCluster, stopped: Callable[[], bool]) -> int:
 
 
 def _detach(local: LocalCluster, file: str | None, as_json: bool) -> None:
-    """Run the same command in a session of its own, and wait until it is ready."""
+    """Runs the same command in a session of its own, and waits until it is ready."""
     name = local.cluster
     log = local_state.directory(name) / "up.log"
     config = local.config

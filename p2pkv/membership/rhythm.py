@@ -26,7 +26,7 @@ class Timer(Protocol):
 
 
 class Timers(Protocol):
-    """Of an event loop."""
+    """The part of an event loop that tells the time and schedules callbacks."""
 
     def time(self) -> float: ...
 
@@ -46,7 +46,7 @@ class Rhythm:
         self._last_usage: object = None
         self._used = self._woken = 0
         self._sleepers: dict[Callable[[], None], float] = {}
-        """With the beat that ends their pause."""
+        """The callbacks of the sleeping tasks, each with the beat that ends its pause."""
         self._timer: Timer | None = None
         self._beaten_s = math.inf
 
@@ -74,7 +74,10 @@ class Rhythm:
             self._beaten_s = math.inf
 
     async def pause(self, seconds: float, stretch: float = 1) -> None:
-        """Sleep. At rest about ``stretch`` times as long, until a beat or a ``wake``."""
+        """Sleeps for ``seconds``.
+
+        An idle node sleeps ``stretch`` times as long, unless it is woken.
+        """
         if not self.resting:
             await asyncio.sleep(seconds)
             return
@@ -124,13 +127,13 @@ class Rhythm:
         )
 
     def wake(self) -> None:
-        """Something has happened: all tasks go back to their own pace."""
+        """Returns all tasks to their own pace, because something has happened."""
         self._woken = self.beats
         if self._sleepers:
             self._wake(math.inf)
 
     def join_in(self) -> None:
-        """A peer's beat has woken us. Ours comes now, if it is near, which saves a wake-up."""
+        """Beats now if the next beat is near, since a peer's beat has woken the node anyway."""
         if self.resting and self.timers.time() - self._beaten_s > self.beat_s / 2:
             self.beat()
 

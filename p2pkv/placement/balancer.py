@@ -25,7 +25,7 @@ from p2pkv.placement.records import View
 from p2pkv.types import BUCKETS_MAX, BucketId, NodeId
 
 TRAFFIC, MEMORY = GOALS = 0, 1
-PATIENCE = 5
+ROUNDS_BEFORE_MOVING = 5
 """A node is relieved after it has been overloaded for this many rounds in a row."""
 MOVES_MAX, MOVES_PER_NODE = 256, 16
 TARGETS_TRIED = 4
@@ -104,7 +104,7 @@ class Balancer:
             over, before = rule(nodes, means[goal]), self._over[goal]
             self._over[goal] = Counter({n.name: before[n.name] + 1 for n in over})
             if at_rest:
-                moves.relieve(goal, [n for n in over if before[n.name] + 1 >= PATIENCE])
+                moves.relieve(goal, [n for n in over if before[n.name] + 1 >= ROUNDS_BEFORE_MOVING])
         self._tried |= {n.name for n in nodes if not n.report.speed and not n.moves_left}
         self.factors |= {n.name: n.factor for n in nodes if n.factor[1:] != (1, 1)}
         return moves.count

@@ -25,7 +25,7 @@ SEEN_MIN = 2.5
 """A key with fewer samples than this may have been picked by chance, and is ignored."""
 READS_MIN = 2
 """A key with fewer reads per second gets no copy, since making one costs as much as a read."""
-PATIENCE, COOLING = 3, 30
+HOT_STEPS_MIN, COOLING = 3, 30
 """How many hot steps pass before copies are made, and how many cold ones before they go."""
 COLD = 4
 """Copies go once their reads are this many times fewer than when the last one was made."""
@@ -132,7 +132,7 @@ class HotCopies:
         for key, hot in list(self.keys.items()):
             level, rate = _shift_shares(hot, peers.loads), reads.get(key, 0)
             hot.hot_steps = hot.hot_steps + 1 if level > OVER * peers.fair else 0
-            if hot.hot_steps >= PATIENCE:
+            if hot.hot_steps >= HOT_STEPS_MIN:
                 wanted = min(
                     len(hot.shares) * level / peers.fair, rate * hot.size / speed / SLICE_MIN
                 )
@@ -156,7 +156,7 @@ class HotCopies:
             self._sketch = HeavyHitters()
         self._sketch.add(sample)
         self._hot_steps += 1
-        if self._hot_steps % PATIENCE:
+        if self._hot_steps % HOT_STEPS_MIN:
             return
         rates = {block: part * reads for block, part in self._sketch.parts().items()}
         for block in sorted(rates, key=lambda b: -rates[b] * b.size):

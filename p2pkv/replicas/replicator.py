@@ -53,11 +53,13 @@ TCP_PROBE_TIMEOUT_S = 0.25
 TCP_PROBE_STRETCH_MAX = 8
 """Where many are late, all may be overloaded: each is knocked at more seldom."""
 GATHER_NS, GATHER_MAX_NS = 20 * clock.MILLISECOND_NS, clock.SECOND_NS
-"""For each node of the cluster, and at most."""
+"""Proposals that can wait gather for GATHER_NS for each node, and for GATHER_MAX_NS at most."""
 
 
 def idle_beacon_s(config: NodeConfig) -> float:
-    """Between the beacons of an idle node: its leases last, and it is far from seeming slow."""
+    """Returns the time between an idle node's beacons, within its leases and far below
+    ``slow_s``.
+    """
     return max(config.beacon_s, min(config.lease_s - config.beacon_s, config.slow_s / 5))
 
 
@@ -164,7 +166,7 @@ class Replicator:
             self._copier.start(copies, group)
 
     def take(self, frame: bytes) -> None:
-        """Small messages came from a peer. Raises ProtocolError if it is none."""
+        """Takes a control message from a peer. Raises ProtocolError if the frame is none."""
         control_message = decode(frame)
         if not self._cluster_view.is_newest(control_message.sender):
             return
@@ -173,7 +175,7 @@ class Replicator:
         self.wake()
 
     def take_lease_message(self, frame: bytes) -> None:
-        """The same for a word about promises."""
+        """Takes a message about quorum read leases. Raises ProtocolError if the frame is none."""
         lease_message = decode_lease_message(frame)
         if self._cluster_view.is_newest(lease_message.sender):
             self._say(
@@ -187,7 +189,7 @@ class Replicator:
             self._rhythm.wake()
 
     def broke(self, member: Member) -> None:
-        """The connection to a peer broke: see whether it is gone."""
+        """Probes a peer whose connection has broken, to see whether it is gone."""
         if self._group is not None and member not in self._tcp_probes:
             self._tcp_probes.add(member)
             self._group.create_task(self._tcp_probe_at(member))
@@ -207,7 +209,11 @@ class Replicator:
         return contact is not None and now - contact <= CONTACT_MAX_NS
 
     def _is_time_to_propose(self) -> bool:
-        """Each transaction wakes all nodes. So new copies, for which no client waits, gather."""
+        """Returns True if the queued proposals are to be sent now.
+
+        Each transaction wakes all nodes, so proposals of new copies, for which no client waits,
+        gather first.
+        """
         view = self._cluster_view.view
         gather_ns = min(GATHER_MAX_NS, GATHER_NS * len(view.nodes))
         if not self._proposing and clock.monotonic() - self._decided_ns >= gather_ns:
@@ -220,7 +226,7 @@ class Replicator:
         self._decided_ns = clock.monotonic()
 
     async def _propose(self, changes: list[BucketChange]) -> None:
-        """Change records; go on until each outcome is definite (invariant I12)."""
+        """Changes records in etcd, and repeats until each outcome is definite (invariant I12)."""
         wait = 0.05
         records = self._cluster_view.view.buckets
         while changes:
@@ -246,13 +252,16 @@ class Replicator:
     # -- who is gone
 
     def forget_superseded(self) -> None:
-        """Keep nothing of lives of nodes that a newer one has followed."""
+        """Forgets the members whose nodes have booted again since."""
         boots = self._cluster_view.view.boots
         over = [m for m in self._replicas.remembered if boots.get(m.node, m.boot) > m.boot]
         self._replicas.forget(over)
 
     def _tcp_probe(self, now: int, limit_s: float) -> None:
-        """Look after peers that are silent. A refused connection is a process that is gone."""
+        """Starts a TCP probe of each silent peer.
+
+        A refused connection means that its process is gone.
+        """
         assert self._group is not None
         for member in self._replicas.silent(now, clock.seconds(limit_s)):
             if member not in self._tcp_probes:
@@ -287,7 +296,7 @@ class Replicator:
 
 
 def _can_wait(change: BucketChange, view: View) -> bool:
-    """Whether it only adds a copy, to a bucket that takes writes without it."""
+    """Returns True if the change only adds a copy to a bucket that takes writes without it."""
     found = view.buckets.get(change.bucket)
     if found is None or view.meta is None or found.record.epoch != change.record.epoch:
         return False

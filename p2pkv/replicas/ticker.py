@@ -40,7 +40,7 @@ class Ticker:
 
     @property
     def stretch(self) -> int:
-        """Of the pause between two ticks, at rest."""
+        """Returns the factor by which an idle node stretches the pause between two ticks."""
         return 1 if self._replicas.partners else ALONE_STRETCH
 
     @property
@@ -53,7 +53,7 @@ class Ticker:
         return self._rhythm.undisturbed and not (self._rhythm.idle or self._replicas.partners)
 
     def tick(self, now: int, etcd_answers: bool) -> bool:
-        """Whether some partner may be silent."""
+        """Ticks the link monitor and the replicas. Returns True if some partner may be silent."""
         replicas, rhythm = self._replicas, self._rhythm
         idle = rhythm.idle
         late = replicas.late(now, seconds(rhythm.beat_s + self._leeway_s)) if idle else None
@@ -68,7 +68,10 @@ class Ticker:
         return bool(late) or not idle
 
     def take_control_message(self, control_message: ControlMessage, now: int) -> bool:
-        """Whether the leases of an idle node are all renewed by it."""
+        """Takes a control message.
+
+        Returns True if it has renewed the last lease of an idle node.
+        """
         self._replicas.take_control_message(control_message, now)
         if not self._rhythm.idle:
             return False

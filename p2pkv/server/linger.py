@@ -10,7 +10,7 @@ from collections.abc import Callable
 from p2pkv import _native
 
 SPIN_NS = 500_000
-"""So long the loop looks for what comes next before it sleeps."""
+"""The loop polls for the next request for this long before it sleeps."""
 SPIN_HOPE = 16
 """The most credit that the loop can have for looking. A look that finds something earns one."""
 SPIN_IN_VAIN = 2
@@ -43,7 +43,10 @@ class Linger:
         self._clients_max = max(1, (os.cpu_count() or 1) // 2)
 
     def after(self, connection: int, client: bool) -> None:
-        """A request of this connection was answered; ``client``: not one of another node."""
+        """Notes an answered request, and may start polling.
+
+        ``client`` is False for another node.
+        """
         self._turns += 1
         if client:
             self._clients.append(connection)

@@ -1,4 +1,4 @@
-"""What a node says of its own load, for others to know."""
+"""Measures a node's load, and reports it by gossip and in etcd."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ log = logging.getLogger("p2pkv.node")
 
 IDLE = 0.02
 REFUSED_ROUNDS = 12
-"""So long an etcd that takes no report is left alone."""
+"""After etcd has refused a report, the node sends none for this many rounds."""
 RENEW_NS = SECOND_NS
 """Rates are taken over at least so long."""
 
@@ -46,7 +46,9 @@ class Load:
         self._reads = 0
 
     def digest(self, revision: int, now: int) -> Digest:
-        """The newest; ``revision`` is the node's own word on its set of members."""
+        """Returns the node's current digest for gossip, with the ``revision`` of its set of
+        members.
+        """
         if now - self._last_ns >= RENEW_NS or revision != self._last.revision:
             self._last = self._made(revision, now)
         return self._last
@@ -92,7 +94,7 @@ class LoadReporter:
         self._meter = Meter(self._round_s, config.network_bytes_per_s or link)
         self._report = LoadReport()
         self._refused = False
-        """Whether etcd did not take the last one."""
+        """True if etcd has refused the last report."""
         self._counters, self._busy_s, self._at_ns = (
             store.stats().counters,
             self._busy(),
@@ -103,11 +105,11 @@ class LoadReporter:
 
     @property
     def speed(self) -> int:
-        """As in ``loads``; 0: not known yet."""
+        """Returns the node's speed as ``loads`` defines it, or 0 if that is not known yet."""
         return self._report.speed
 
     def metrics(self) -> dict[str, float]:
-        """As last measured, a round ago at most."""
+        """Returns the metrics of the load, which are at most one round old."""
         return {
             "load_ratio": self._meter.load,
             "load_mean_ratio": min(1.0, self._report.load),
@@ -115,13 +117,13 @@ class LoadReporter:
         }
 
     def ratio(self, now: int) -> float:
-        """The part of its network or threads that the node has used since it was last measured."""
+        """Returns the share of its network or threads that the node has used lately."""
         if now - self._at_ns >= RENEW_NS:
             self._measure(now)
         return self._meter.load
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Measures and reports the load in each round, until cancelled."""
         while True:
             await asyncio.sleep(self._round_s * self._random.uniform(0.8, 1.0))
             if monotonic() - self._at_ns >= min(RENEW_NS, self._round_s * SECOND_NS / 2):
@@ -137,7 +139,7 @@ class LoadReporter:
                 await asyncio.sleep(REFUSED_ROUNDS * self._round_s)
 
     def _measure(self, now: int) -> None:
-        """An idle node does not walk its buckets."""
+        """Measures the load. An idle node does not walk its buckets for that."""
         stats, busy_s, revision = self._store.stats(), self._busy(), self._cluster_view.revision
         seconds, worked_s = (now - self._at_ns) / SECOND_NS, busy_s - self._busy_s
         if (stats.counters, revision) != (
@@ -184,9 +186,9 @@ class LoadReporter:
         )
 
     def _disk_bytes(self) -> dict[int, int]:
-        """By bucket, from its number of blocks."""
+        """Returns each bucket's bytes on disk, estimated from its number of blocks."""
         if not (tier := self._store.tier):
             return {}
-        figures = tier.disk.metrics()
-        each = figures.value_bytes // max(1, figures.blocks)
+        metrics = tier.disk.metrics()
+        each = metrics.value_bytes // max(1, metrics.blocks)
         return {bucket: tier.disk.count(bucket) * each for bucket in self._store.buckets}

@@ -40,9 +40,9 @@ SWEEP_S = 0.25
 SWEEP_KEYS = 2048
 """A sweep takes so many keys that were read, and as many of those that are unconfirmed."""
 UNCONFIRMED_MAX = 8 * SWEEP_KEYS
-"""So many unconfirmed keys are remembered. Any other comes up again with its next read."""
+"""At most this many unconfirmed keys are remembered. Any other comes up with its next read."""
 IN_USE_NS = 60 * clock.SECOND_NS
-"""For so long after its last read a value counts as in use."""
+"""A value counts as in use for this long after its last read."""
 LACKING_ANSWERS = 2
 """A value counts as lacking a copy after so many answers in a row, as the first starts a repair."""
 

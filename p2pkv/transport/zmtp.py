@@ -65,7 +65,7 @@ FRAMES_MAX = 64 << 10
 FRAME_COST = 64
 """Bytes that a frame takes besides its own."""
 ARRIVING_MAX = 256 << 20
-"""Bytes of messages that have not come whole. Beyond them strangers are not listened to."""
+"""Bytes of messages that have not come whole. Beyond them, only known peers are read."""
 REUSED_MAX = 4 << 20
 """Frames up to here arrive in memory that the allocator has used before, which spares a page fault
 for each 4 KiB; larger ones in memory that is only taken as their bytes come."""

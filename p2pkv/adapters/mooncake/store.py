@@ -104,14 +104,14 @@ class MooncakeDistributedStore(ReplicaCalls):
     def _set_up(self, options: opts.Options) -> None:
         """Raises P2PKVError."""
         config = opts.find(options)
-        patience = CacheConfig()
+        cache_config = CacheConfig()
         log.info("setup: %s, tenant %s", described(config), options.tenant)
         self._node = config
         if options.segment_bytes:
             self._add_node(options.segment_bytes)
         self._limits = config.limits
         self._prefix = f"mc/{options.tenant}/".encode()
-        cache = Cache(Client.from_config(config), patience, owned=True)
+        cache = Cache(Client.from_config(config), cache_config, owned=True)
         self._cache = cache
         cache.connect(SETUP_TIMEOUT_S)
         if options.segment_bytes:

@@ -40,7 +40,7 @@ class Records:
         self.histories: dict[tuple[int, int, bytes], list[list[Any]]] = {}
         self.acknowledged = 0
         self.quorum_leased = 0
-        """Reads that only a promise allowed."""
+        """The reads that only a quorum read lease allowed."""
         self.values = itertools.count(1)
 
     def begin(

@@ -343,7 +343,7 @@ def noanswer() -> list[Patch]:
 
 @mutant("the ranks count before all links of a fault are reported")
 def nosettle() -> list[Patch]:
-    return [(node, "PATIENCE", replace(node.PATIENCE, settle_ns=0))]
+    return [(node, "LINK_TIMEOUTS", replace(node.LINK_TIMEOUTS, settle_ns=0))]
 
 
 @mutant("who was outranked goes on as soon as its first links are back")

@@ -56,7 +56,7 @@ WAY_OF = {
     "take_request": REQUESTS, "take_reply": REPLIES,
 }  # fmt: skip
 NUMBERS = {f"n{number}": number for number in range(10)}
-PATIENCE = replace(
+LINK_TIMEOUTS = replace(
     LinkTimeouts.within(measures.SLOW_NS, measures.BEACON_NS), probe_ns=measures.PROBE_EVERY_NS
 )
 
@@ -242,7 +242,7 @@ class Life:
         self.asked_ns = 0
         """When a client last came."""
         self.link_monitor = LinkMonitor(
-            self.replicas, PATIENCE, lambda: self.asked_ns, node.clock()
+            self.replicas, LINK_TIMEOUTS, lambda: self.asked_ns, node.clock()
         )
         self._rhythm = Rhythm(measures.BEAT_NS / 1e9, lambda: self.asked_ns, self)
         self._ticker = Ticker(

@@ -37,7 +37,7 @@ class ScheduleVerdict:
     rests: int
     """Ticks after which a node rested."""
     quorum_leased: int
-    """Reads that only a promise allowed."""
+    """The reads that only a quorum read lease allowed."""
     recovered: int = 0
     """Blocks that counted again on a disk."""
 
