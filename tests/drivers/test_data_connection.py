@@ -752,7 +752,8 @@ def test_a_paused_node_ends_calls_at_their_deadline_and_serves_again_when_it_wak
             assert await kv.put("k", b"new") == 1
             assert await kv.get("k") == b"new"
 
-    with Cluster(1, etcd=etcd, memory_limit_bytes=64 * MIB) as cluster:
+    # With an index to look into, the reads would not need the node.
+    with Cluster(1, etcd=etcd, memory_limit_bytes=64 * MIB, published_index=False) as cluster:
         asyncio.run(main(cluster))
 
 
