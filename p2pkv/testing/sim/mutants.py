@@ -551,7 +551,7 @@ def earlynote() -> list[Patch]:
 
 @mutant("a learner trusts its disk")
 def nodoubt() -> list[Patch]:
-    return [(Disk, "doubt", lambda self, bucket: None)]
+    return [(Disk, "mark_unverified", lambda self, bucket: None)]
 
 
 @mutant("what was not offered to a learner stays on its disk, for the next life to find")
