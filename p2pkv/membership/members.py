@@ -124,12 +124,17 @@ class Roster:
     # -- who is registered
 
     def register(self, addresses: Mapping[Member, str], now: int) -> None:
-        """Takes the other members that have a node record. An unknown one starts as alive."""
+        """Takes the other members that have a node record. An unknown one starts as alive.
+
+        Their addresses are those of the records, which no rumor changes.
+        """
         self._registered = {member.node: member.boot for member in addresses}
         for member, address in addresses.items():
             entry = self.entries.get(member.node)
             if entry is None or entry.member.boot < member.boot:
                 self.hear(Rumor(member, MemberStatus.ALIVE, 0, address), now)
+            elif entry.member == member:
+                entry.address = address
 
     def is_registered(self, member: Member) -> bool:
         return self._registered.get(member.node) == member.boot
@@ -157,7 +162,8 @@ class Roster:
         if not self._is_news(entry, rumor):
             return False
         entry.incarnation = rumor.incarnation
-        entry.address = rumor.address or entry.address
+        if rumor.address and not self.is_registered(entry.member):
+            entry.address = rumor.address
         self._change(entry, rumor.status, rumor.by, now)
         return True
 

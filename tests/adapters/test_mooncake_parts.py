@@ -201,7 +201,7 @@ def test_kinds_of_trouble_are_bounded(caplog: pytest.LogCaptureFixture) -> None:
     notices = Notices(logging.getLogger("notices"))
     for i in range(1000):
         notices.tell("get", f"kind {i}", "text")
-    assert len(notices._told) <= 256
+    assert len(notices._logged) <= 256
 
 
 # -- memory

@@ -42,6 +42,15 @@ def believe(roster: Roster, who: Member, status: MemberStatus, incarnation: int)
     roster.events.clear()
 
 
+def test_only_etcd_says_where_a_registered_member_is(roster: Roster) -> None:
+    """With a wrong address, neither node would ever hear the other refute its death."""
+    stranger = member("e")
+    roster.hear(Rumor(stranger, ALIVE, 0, "tcp://wrong:1"), 0)
+    roster.register({B: "tcp://b:1", stranger: "tcp://e:1"}, 0)
+    assert roster.hear(Rumor(B, ALIVE, 1, "tcp://wrong:1"), 0)
+    assert [roster.entries[m.node].address for m in (B, stranger)] == ["tcp://b:1", "tcp://e:1"]
+
+
 @pytest.mark.parametrize("incarnation", [4, 5, 6])
 @pytest.mark.parametrize("told", MemberStatus)
 @pytest.mark.parametrize("held", MemberStatus)
