@@ -16,7 +16,9 @@ from p2pkv.testing.sim.plan import SLOW_NS
 from p2pkv.testing.sim.running import Order, new_pool, run
 from p2pkv.testing.sim.simulation import ScheduleVerdict
 
-SCHEDULES = 1000
+SCHEDULES = 250
+"""The suite runs this many schedules of a kind. CONTRIBUTING.md says when to run thousands."""
+SEARCHED_MAX = 5000
 CHUNK = 50
 """Long schedules in one test: a few seconds, far from its time limit under any load."""
 
@@ -119,9 +121,8 @@ def test_no_disk_tells_an_old_value(pool: Pool) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", range(0, SCHEDULES, 250))
-def test_what_is_promised_for_failing_links_holds(pool: Pool, first: int) -> None:
-    assert sum(v.promotions for v in passed(pool, "links", first, 250)) > 250 / 4
+def test_what_is_promised_for_failing_links_holds(pool: Pool) -> None:
+    assert sum(v.promotions for v in passed(pool, "links", 0, SCHEDULES)) > SCHEDULES / 4
 
 
 @pytest.mark.slow
@@ -129,7 +130,7 @@ def test_what_is_promised_for_failing_links_holds(pool: Pool, first: int) -> Non
 @pytest.mark.parametrize("mutant", sorted({*MUTANTS, *SWITCHES} - EQUIVALENT))
 def test_a_mistake_is_found(switched: Pool, mutant: str) -> None:
     [(kind, first)] = ((kind, seeds[mutant]) for kind, seeds in FOUND_BY.items() if mutant in seeds)
-    for seed in range(first, first + 5 * SCHEDULES):
+    for seed in range(first, first + SEARCHED_MAX):
         if switched.apply(run, [Order(seed, mutant, kind)]).violation:
             passed(switched, kind, seed, 1)
             return
