@@ -1,0 +1,60 @@
+/*
+ * Declares how this library moves bytes by RDMA. The work is done by the optional extension for
+ * UCX, which puts its function into each route, so this library needs nothing of UCX to be built.
+ * cffi reads this file for both, and skips preprocessor lines.
+ */
+#pragma once
+
+enum { P2PKV_RDMA_WRITE = 0, P2PKV_RDMA_READ = 1 };
+
+/* One contiguous part of a transfer. */
+typedef struct {
+    uint64_t local;  /* The address in this process. */
+    uint64_t remote; /* The offset in the node's arena. */
+    uint64_t length; /* A piece without bytes is skipped. */
+} p2pkv_rdma_piece;
+
+/* The limits of one move. Times are those of clock.h. */
+typedef struct {
+    int64_t deadline_ns;
+    /* A route goes down if none of its transfers has made progress for this long. */
+    int64_t silence_ns;
+    /* Another thread sets this to end the move as its deadline would. */
+    int32_t cancelled;
+    /* If this is set, pieces outside of registered memory are refused instead of being copied
+     * through a slot. The processor cannot copy the memory of a GPU. */
+    int32_t direct_only;
+} p2pkv_rdma_limits;
+
+struct p2pkv_rdma_transfer;
+
+/* A route leads from this process to the arena of one node. Python owns it, and all threads and
+ * clients of the process share it. */
+typedef struct {
+    int32_t up;     /* A probe has succeeded, and nothing has failed since. It is atomic. */
+    int32_t status; /* This says why the route last went down. */
+    uint64_t arena_bytes;
+    /* These count the bytes that went straight to or from their memory, and through a slot. */
+    uint64_t direct_bytes, copied_bytes;
+    /* The extension sets the remaining fields before the route first comes up. */
+    void *mover, *link;
+    void (*move)(struct p2pkv_rdma_transfer *transfers, size_t count, int verb,
+                 const p2pkv_rdma_limits *limits);
+} p2pkv_route;
+
+/* The pieces that travel over one route. */
+typedef struct p2pkv_rdma_transfer {
+    p2pkv_route *route;
+    const p2pkv_rdma_piece *pieces;
+    size_t count;
+    int status; /* This is 0 if all bytes have arrived, else one of the codes below, or of UCX. */
+} p2pkv_rdma_transfer;
+
+enum {
+    P2PKV_RDMA_DOWN = 100,     /* The route was down, and nothing was posted. */
+    P2PKV_RDMA_SILENT,         /* Nothing moved for `silence_ns`. */
+    P2PKV_RDMA_LATE,           /* The deadline passed, or the move was cancelled. */
+    P2PKV_RDMA_NOT_REGISTERED, /* See `direct_only`. Nothing was posted. */
+    P2PKV_RDMA_OUTSIDE,        /* A piece is not within the arena. Nothing was posted. */
+    P2PKV_RDMA_NO_MEMORY
+};
