@@ -275,7 +275,8 @@ TOPICS: dict[str, list[MetricDescription]] = {
         _M("read_requests_total",
            "Gets and lookups that the native threads (`read_threads`) have handled."),
         _M("read_values_total", "Values that the native threads have sent for gets."),
-        _M("read_value_bytes_total", "Value bytes that the native threads have sent."),
+        _M("read_value_bytes_total",
+           "Value bytes that the native threads have sent, or located for a read by UCX."),
         _M("read_flags_total", "Keys that the native threads have found for lookups."),
         _M("read_misses_total", "Keys that the native threads did not find."),
         _M("read_asks_total",
@@ -284,7 +285,7 @@ TOPICS: dict[str, list[MetricDescription]] = {
     "RDMA (UCX)": [
         _M("ucx_clients", "Clients that are connected by UCX."),
         _M("ucx_values_held_total",
-           "Values that the node has kept in place for a client to read by UCX."),
+           "Values whose place the node has told a client, for it to read them by UCX."),
         _M("ucx_values_allocated_total",
            "Values that the node has allocated for a client to write by UCX."),
         _M("ucx_pushes_total", "Transfers by which this node wrote into a client's memory."),

@@ -65,13 +65,24 @@ class ServerCore:
         """The number of put values that arrived with a wrong checksum."""
         return int(self._service.corrupt)
 
+    @property
+    def located_remotely_total(self) -> int:
+        """The number of values that were located for clients on other hosts."""
+        return int(self._service.located_remotely)
+
     def tell_revision(self, revision: int) -> None:
         """Sets the revision of the ring that answers on data connections carry from now on."""
         self._service.revision = revision
 
-    def read(self, kind: Kind, body: wire.Body, refused: bytes, now: int) -> tuple[int, Any, Found]:
-        """Runs a GET, EXISTS or MATCH. Returns the answer's kind and body, and what was found."""
-        answer, answer_kind, found = _READ.decode(self._call(_read, kind, body, refused, now))
+    def read(
+        self, kind: Kind, body: wire.Body, refused: bytes, now: int, attached: bool
+    ) -> tuple[int, Any, Found]:
+        """Runs a GET, EXISTS or MATCH. Returns the answer's kind and body, and what was found.
+
+        ``attached`` is that of the reader's session.
+        """
+        result = self._call(_read, kind, body, refused, now, attached)
+        answer, answer_kind, found = _READ.decode(result)
         return answer_kind, wire.decode_body(answer_kind, answer), found
 
     def stage(

@@ -331,7 +331,8 @@ class _Peer:
         response = self._handlers.respond(self.session, head, frames, now, self._shared)
         self._views = head.kind == wire.Kind.OPEN and head.body.view
         self._answer(head.request, response)
-        self._handlers.traffic.count(head.kind, head.body, self._over, now, response)
+        attached = self._handlers.is_attached(self.session)
+        self._handlers.traffic.count(head.kind, head.body, self._over, now, response, attached)
 
     def _answer(self, request: int, response: Response | Deferred) -> None:
         if isinstance(response, Deferred):

@@ -19,6 +19,8 @@ class Transport(IntEnum):
     LOOPBACK = 1
     """TCP within one host."""
     UNIX = 2
+    UCX = 3
+    """No connection has this. Gets whose values are read by UCX are counted under it."""
 
 
 class Ending(IntEnum):

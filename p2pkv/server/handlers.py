@@ -104,6 +104,11 @@ class Handlers:
         for kind, handler in extra.items():
             self._kinds[kind] = handler
 
+    def is_attached(self, id: bytes) -> bool:
+        """Returns True if the session ``id`` reads located values by UCX."""
+        session = self.sessions.get(id)
+        return session is not None and session.attached
+
     def respond(
         self, id: bytes, head: wire.Head, frames: Frames, now: int, shared: Shared | None = None
     ) -> Response | Deferred:

@@ -210,7 +210,7 @@ class Metrics:
             "ucx_pushes_total": fabric.pushes_total if fabric is not None else 0,
             "ucx_pushed_bytes_total": fabric.pushed_bytes_total if fabric is not None else 0,
             "ucx_push_failures_total": fabric.push_failures_total if fabric is not None else 0,
-            "ucx_values_held_total": self.handlers.reading.held_total,
+            "ucx_values_held_total": self.handlers.core.located_remotely_total,
             "ucx_values_allocated_total": self.handlers.allocating.remote_total,
             "ucx_quarantine_bytes": self.handlers.sharing.quarantine.held_bytes,
             "ucx_quarantine_unproven_bytes": self.handlers.sharing.quarantine.unproven_bytes,

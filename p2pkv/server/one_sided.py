@@ -179,7 +179,9 @@ class OneSided:
             where = "this node has no UCX" if self._fabric is None else "on control connections"
             raise ProtocolError(f"ATTACH: {where}")
         hold_ms = max(1, self._sessions.hold_ns // MILLISECOND_NS)
-        return Kind.ATTACHED, self._fabric.attach(session, body, hold_ms), ()
+        attached = self._fabric.attach(session, body, hold_ms)
+        session.attach()
+        return Kind.ATTACHED, attached, ()
 
     def _on_push(
         self, session: Session, body: wire.Push, frames: Frames, now: int

@@ -28,8 +28,6 @@ class ReadHandlers:
     def __init__(
         self, admission: Admission, sharing: Sharing, core: ServerCore, sessions: Sessions
     ) -> None:
-        self.held_total = 0
-        """The number of values that were located for clients on other hosts."""
         self._admission = admission
         self._limits = admission.limits
         self._sharing = sharing
@@ -57,7 +55,7 @@ class ReadHandlers:
         starts, lengths = len(body.starts), len(body.lengths)
         if starts != lengths or starts not in (0, len(body.keys)):
             raise ProtocolError(f"{starts} starts, {lengths} lengths for {len(body.keys)} keys")
-        kind, values, held = self._ask_core(Kind.GET, body, now)
+        kind, values, held = self._ask_core(session, Kind.GET, body, now)
         if isinstance(held, bytes):
             return kind, values, (held,) if held else ()
         with self._releasing(held):
@@ -66,7 +64,6 @@ class ReadHandlers:
                 located = [item for item, at in zip(held, offsets, strict=True) if item and at]
                 token = self._sessions.hold(session, located, now)
                 values = msgspec.structs.replace(values, token=token)
-                self.held_total += len(located)
             rows = zip(held, body.starts or [0] * len(held), values.sizes, offsets, strict=True)
             sent = [Span(item, start, size) for item, start, size, at in rows if item and not at]
             return kind, values, self._payload(session, sent)
@@ -75,9 +72,11 @@ class ReadHandlers:
         join_max = FRAME_JOIN_MAX if session.shared is None else STREAM_JOIN_MAX
         return payload_of(self._store, spans, join_max)
 
-    def _ask_core(self, kind: Kind, body: Any, now: int) -> tuple[int, Any, Found]:
+    def _ask_core(
+        self, session: Session, kind: Kind, body: Any, now: int
+    ) -> tuple[int, Any, Found]:
         _, refused = self._admission.admit_reads(body.keys, now, of_copies=True)
-        return self._core.read(kind, body, refused, now)
+        return self._core.read(kind, body, refused, now, session.attached)
 
     @contextmanager
     def _releasing(self, held: Sequence[Object | None]) -> Iterator[None]:
@@ -87,10 +86,10 @@ class ReadHandlers:
             self._store.release_batch(filter(None, held))
 
     def _exists(self, session: Session, body: wire.Exists, frames: Frames, now: int) -> Response:
-        return *self._ask_core(Kind.EXISTS, body, now)[:2], ()
+        return *self._ask_core(session, Kind.EXISTS, body, now)[:2], ()
 
     def _match(self, session: Session, body: wire.Exists, frames: Frames, now: int) -> Response:
-        return *self._ask_core(Kind.MATCH, body, now)[:2], ()
+        return *self._ask_core(session, Kind.MATCH, body, now)[:2], ()
 
     def _removals(
         self, session: Session, body: wire.Removals, frames: Frames, now: int

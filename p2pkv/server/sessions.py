@@ -146,6 +146,8 @@ class Session:
         self.proved: Keys = ()
         """The key with which the peer last said HELLO, if it came over the network."""
         self.suspended = False
+        self.attached = False
+        """True if the client has sent ATTACH, so that it reads located values by UCX."""
         self.shared: Shared | None = None
         """The shared objects of the data connection that the present request came by, or None."""
         self.allocations: dict[int, Allocation] = {}
@@ -185,6 +187,10 @@ class Session:
     def suspend(self, suspended: bool = True) -> None:
         self.suspended = suspended
         self._call("suspend", int(suspended))
+
+    def attach(self) -> None:
+        self.attached = True
+        self._call("attach")
 
     @property
     def last_seen(self) -> int:

@@ -20,7 +20,12 @@ from p2pkv.server.events import RequestCounters, Sealed, Transport
 from p2pkv.store.objects import Object, ReaderCounts
 
 DURATIONS = 36
-TRANSPORTS = {Transport.TCP: "tcp", Transport.LOOPBACK: "tcp", Transport.UNIX: "shm"}
+TRANSPORTS = {
+    Transport.TCP: "tcp",
+    Transport.LOOPBACK: "tcp",
+    Transport.UNIX: "shm",
+    Transport.UCX: "ucx",
+}
 """The metric label of each transport. Only clients that map the arena use the Unix socket."""
 _OPERATIONS: dict[int, str] = {
     **dict.fromkeys((Kind.GET, Kind.OPEN), "get"),
@@ -49,16 +54,25 @@ class Traffic:
         self._flows: Flows = defaultdict(lambda: TrafficFlow(durations=[0] * DURATIONS))
 
     def count(
-        self, kind: int, body: Any, over: str, began: int, answer: Response | Deferred
+        self,
+        kind: int,
+        body: Any,
+        over: str,
+        began: int,
+        answer: Response | Deferred,
+        attached: bool = False,
     ) -> None:
-        """Counts one request, once it is answered."""
+        """Counts one request, once it is answered. ``attached`` is that of its session."""
         operation = _OPERATIONS.get(kind)
         if operation is None:
             return
         if isinstance(answer, Deferred):
-            answer.then(lambda late: self.count(kind, body, over, began, late))
+            answer.then(lambda late: self.count(kind, body, over, began, late, attached))
             return
-        flow, took = self._flows[operation, _transport(kind, body, over)], monotonic() - began
+        flow, took = (
+            self._flows[operation, _transport(kind, body, over, attached)],
+            monotonic() - began,
+        )
         flow.requests += 1
         flow.duration_ns += took
         flow.durations[min((took | 1).bit_length(), DURATIONS) - 1] += 1
@@ -104,10 +118,10 @@ def _add(flow: TrafficFlow, counter: RequestCounters) -> None:
     flow.durations = [a + b for a, b in zip_longest(flow.durations, counter.durations, fillvalue=0)]
 
 
-def _transport(kind: int, body: Any, over: str) -> str:
+def _transport(kind: int, body: Any, over: str, attached: bool = False) -> str:
     """Returns the transport of the values, which need not be that of their request."""
     if kind == Kind.ALLOC and body and body.shared:
         return "ucx" if body.remote else "shm"
     if kind == Kind.GET and body and body.locate:
-        return "ucx" if body.hold and over != "shm" else "shm"
+        return "ucx" if attached or (body.hold and over != "shm") else "shm"
     return "shm" if kind == Kind.FILLED or (kind == Kind.OPEN and body and body.view) else over

@@ -786,6 +786,32 @@ async def test_threads_read_and_write_while_the_event_loop_stands_still(arena: A
         assert (gets.requests, gets.keys, gets.misses, gets.value_bytes) == (2, 2, 1, 5)
 
 
+@pytest.mark.parametrize("attached", [False, True])
+@pytest.mark.parametrize("by_python", [False, True])
+async def test_located_values_of_an_attached_session_count_as_crossing_the_network(
+    node: DataNode, attached: bool, by_python: bool
+) -> None:
+    value = bytes(range(256)) * 64
+    put = wire.Put([b"k"], [len(value)], PLAIN, [xxh3_64_intdigest(value)])
+    get = wire.Get([b"k"], locate=True, checksums=Checksums.SENT)
+    if attached:
+        node.session.attach()
+    async with Greeted(node) as raw:
+        await raw.ask(Kind.PUT, 1, put, value)
+        if by_python:
+            found = node.host.handlers.handle(node.session, Kind.GET, 2, get, (), monotonic())[1]
+        else:
+            found = (await raw.ask(Kind.GET, 2, get)).body
+    assert found.offsets[0]
+    assert not found.token
+    assert found.checksums == (put.checksums if attached else [0])
+    assert node.host.handlers.core.located_remotely_total == attached
+    carried = sum(row.read_bytes for row in node.store.take_carried().values())
+    assert carried == attached * len(value)
+    by_ucx = [c for c in node.server.request_counters() if c.transport == Transport.UCX]
+    assert [c.value_bytes for c in by_ucx] == [len(value)] * (attached and not by_python)
+
+
 async def test_the_event_loop_drives_a_connection_for_as_long_as_it_needs_python(
     arena: Arena,
 ) -> None:

@@ -12,6 +12,9 @@ struct p2pkv_service {
     uint64_t revision; /* This is the ring's revision. It changes while threads run. */
     /* This counts values that arrived damaged. It also changes while threads run. */
     uint64_t corrupt;
+    /* This counts values that were located for readers on other hosts. The store's lock covers
+     * its changes. */
+    uint64_t located_remotely;
     struct p2pkv_logs *logs; /* If this is NULL, all writes that need a log go to Python. */
 };
 

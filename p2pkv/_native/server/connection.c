@@ -160,7 +160,8 @@ static bool log_write(Connection *c, struct p2pkv_session *session, uint64_t now
     return logged;
 }
 
-static enum p2pkv_step run_read(Connection *c, uint64_t now) {
+static enum p2pkv_step run_read(Connection *c, const struct p2pkv_session *session, uint64_t now) {
+    c->request.attached = session->attached;
     if (c->request.hold || !p2pkv_may_read(c->service, &c->request, now) ||
         !p2pkv_look_up(c->service, &c->request, now))
         return P2PKV_STEP_PASSED;
@@ -233,7 +234,7 @@ static enum p2pkv_step begin_request(Connection *c, uint64_t now) {
     case P2PKV_KIND_DELETE:
         return is_new(c, session) ? run_delete(c, session, now) : P2PKV_STEP_PASSED;
     default:
-        return run_read(c, now);
+        return run_read(c, session, now);
     }
 }
 

@@ -7,8 +7,15 @@ static void add(_Atomic uint64_t *counter, uint64_t more) {
     atomic_store_explicit(counter, sum, memory_order_relaxed);
 }
 
+/* Returns the counters of an answered request. A GET is answered before the next request is
+ * parsed, so the connection still has it. */
+static struct counter *counter_of(struct poller *by, const struct peer *peer, uint8_t kind) {
+    bool remote = kind == P2PKV_KIND_GET && p2pkv_reads_remotely(&peer->connection.request);
+    return &by->request_counters[kind][remote ? P2PKV_OVER_UCX : peer->transport];
+}
+
 void count_duration(struct poller *by, const struct peer *peer, uint8_t kind, uint64_t ns) {
-    struct counter *counter = &by->request_counters[kind][peer->transport];
+    struct counter *counter = counter_of(by, peer, kind);
     int log = 63 - __builtin_clzll(ns | 1);
     add(&counter->duration_ns, ns);
     add(&counter->durations[log < DURATIONS ? log : DURATIONS - 1], 1);
@@ -17,11 +24,11 @@ void count_duration(struct poller *by, const struct peer *peer, uint8_t kind, ui
 void count_request(struct poller *by, struct peer *peer) {
     const struct p2pkv_request *request = &peer->connection.request;
     uint8_t kind = request->kind;
-    struct counter *counter = &by->request_counters[kind][peer->transport];
+    struct counter *counter = counter_of(by, peer, kind);
     add(&counter->requests, 1);
     add(&counter->keys, request->count);
     P2PKV_EACH(item, request) add(&counter->misses, item->status == P2PKV_MISS);
-    add(&counter->bytes, request->bytes);
+    add(&counter->bytes, request->bytes + request->remote_bytes);
     if (kind == P2PKV_KIND_GET || kind == P2PKV_KIND_EXISTS || kind == P2PKV_KIND_MATCH)
         peer->has_read = true;
 }

@@ -93,13 +93,15 @@ static void add_held(struct p2pkv_packer *out, struct p2pkv_store *store,
 
 enum { COPIED_MAX = 32 << 10 }; /* bytes that are copied sooner than Python deals with objects */
 
-/* (body, kind, the payload or else for each key a held object or None) */
+/* (..., attached): (body, kind, the payload or else for each key a held object or None) */
 BINDING(read) {
     struct p2pkv_service *service = address(args[0]);
     struct p2pkv_request request = {0};
     struct p2pkv_packer out = {0};
     uint64_t now = number(args[4]);
+    bool attached = number(args[5]);
     if (take_request(args, &request)) {
+        request.attached = attached;
         p2pkv_lock(service->store);
         p2pkv_look_up(service, &request, now);
         p2pkv_add_array(&out, 3);

@@ -55,6 +55,10 @@ METHOD(suspend) {
     session->suspended = number(c);
 }
 
+METHOD(attach) {
+    take_session(c)->attached = true;
+}
+
 /* Notes that the session was heard at this time, and returns the latest such time. */
 METHOD(heard) {
     struct p2pkv_session *session = take_session(c);

@@ -86,10 +86,13 @@ static enum p2pkv_status place(const struct p2pkv_service *service, struct p2pkv
     return P2PKV_OK;
 }
 
+/* Returns true if the item's value crosses a connection or the network, as payload or by UCX. */
+static bool travels(const struct p2pkv_request *get, const struct p2pkv_item *item) {
+    return !item->status && (!item->located || p2pkv_reads_remotely(get));
+}
+
 static bool sends_checksum(const struct p2pkv_request *get, const struct p2pkv_item *item) {
-    /* A located value that stays referenced crosses the network by itself, so it needs its
-     * checksum. */
-    return !item->status && (!item->located || get->hold || get->checksums == P2PKV_SUMS_ALL);
+    return travels(get, item) || (!item->status && get->checksums == P2PKV_SUMS_ALL);
 }
 
 static void add_once(struct p2pkv_packer *out, const struct p2pkv_store *store,
@@ -146,7 +149,7 @@ static void add_matched(struct p2pkv_packer *out, const struct p2pkv_request *ma
     p2pkv_add_uints(out, (uint64_t[]){count, ended_by}, P2PKV_MATCHED_FIELDS);
 }
 
-uint8_t p2pkv_answer_read(const struct p2pkv_service *service, struct p2pkv_request *request,
+uint8_t p2pkv_answer_read(struct p2pkv_service *service, struct p2pkv_request *request,
                           struct p2pkv_packer *body, uint64_t now) {
     bool get = request->kind == P2PKV_KIND_GET, match = request->kind == P2PKV_KIND_MATCH;
     if (get)
@@ -162,9 +165,11 @@ uint8_t p2pkv_answer_read(const struct p2pkv_service *service, struct p2pkv_requ
             p2pkv_mark(service->store, item->ref, now);
         else if ((get || request->touch) && counts)
             p2pkv_use(service->store, item->ref, now);
-        bool travels = get && !item->status && (!item->located || request->hold);
+        bool carried = get && travels(request, item);
         if (item->ref)
-            p2pkv_carry(service->store, item->ref, travels ? item->size : 0);
+            p2pkv_carry(service->store, item->ref, carried ? item->size : 0);
+        if (carried && item->located)
+            service->located_remotely++, request->remote_bytes += item->size;
         if (!get || item->status)
             item->ref = 0;
     }

@@ -30,6 +30,8 @@ struct p2pkv_request {
     uint64_t bytes; /* of the values that are put, or sent */
 
     bool tell_once, locate, ranges, any_copy, hold, touch, prefetch; /* of reads */
+    bool attached; /* The caller sets this after parsing, if the reader's session is attached. */
+    uint64_t remote_bytes; /* These bytes were located for a reader on another host. */
     uint8_t checksums;
     uint64_t within_ms;
 
@@ -66,6 +68,11 @@ bool p2pkv_touches_hot_lease(const struct p2pkv_store *store, const struct p2pkv
 
 /* -- reads.c */
 
+/* Returns whether the client reads the located values of this GET over the network. */
+static inline bool p2pkv_reads_remotely(const struct p2pkv_request *get) {
+    return get->locate && (get->attached || get->hold);
+}
+
 /* Returns whether each key is within its serving deadline, or may be read from this node's copy. */
 bool p2pkv_may_read(const struct p2pkv_service *service, const struct p2pkv_request *request,
                     uint64_t now);
@@ -77,7 +84,7 @@ bool p2pkv_look_up(const struct p2pkv_service *service, struct p2pkv_request *re
 
 /* Writes the body that answers a GET, EXISTS or MATCH that was looked up, and returns its kind. The
  * items that still have a `ref` are those whose value is sent or located. */
-uint8_t p2pkv_answer_read(const struct p2pkv_service *service, struct p2pkv_request *request,
+uint8_t p2pkv_answer_read(struct p2pkv_service *service, struct p2pkv_request *request,
                           struct p2pkv_packer *body, uint64_t now);
 
 /* -- writes.c. A put is: allocate, the bytes come, verify, and then commit, seal or abort. */

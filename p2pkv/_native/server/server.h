@@ -28,7 +28,13 @@ bool p2pkv_server_awaits_disk(const struct p2pkv_server *server);
 /* Ends all connections, without events. Nothing uses the service any more when this returns. */
 void p2pkv_server_stop(struct p2pkv_server *server);
 
-enum p2pkv_transport { P2PKV_OVER_TCP, P2PKV_OVER_LOOPBACK, P2PKV_OVER_UNIX, P2PKV_TRANSPORTS };
+enum p2pkv_transport {
+    P2PKV_OVER_TCP,
+    P2PKV_OVER_LOOPBACK,
+    P2PKV_OVER_UNIX,
+    P2PKV_OVER_UCX, /* No socket has this. Gets whose values are read by UCX are counted under it. */
+    P2PKV_TRANSPORTS
+};
 
 /* Serves a socket until the event ENDED. Returns its id, or 0 if there are too many connections.
  * `proven` is its session if the caller has read the preface, and NULL otherwise. */

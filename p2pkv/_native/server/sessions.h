@@ -45,6 +45,7 @@ struct p2pkv_session {
     /* `named` is false if the id has another length, so that no preface can name it. */
     bool open, named;
     bool suspended; /* The session's key was retired, so it is not found by its id. */
+    bool attached;  /* The client has sent ATTACH, so it reads located values by UCX. */
     uint64_t last_seen;
     /* These are the highest numbers of a forgotten write, and of any write. */
     uint64_t forgotten, highest;
