@@ -59,11 +59,15 @@ class Fabric:
             return None
         if wanted == "auto" and not engine.pull_works:
             await engine.close()
+            _without(wanted, "UCX has no RDMA transport here (see `p2pkv doctor`)")
             return None
         place = (arena.address, arena.size, "host")
         try:
+            if engine.pull_works:
+                # Registering would take the missing pages whatever the cgroup allows.
+                await asyncio.to_thread(arena.reserve.take_all)
             return cls(engine, await asyncio.to_thread(engine.register, place))
-        except P2PKVError as e:
+        except (P2PKVError, OSError) as e:
             await engine.close()
             _without(wanted, e)
             return None
@@ -192,7 +196,7 @@ class OneSided:
         return self._fabric.push(session, body, self._sessions, self._store, now)
 
 
-def _without(wanted: str, reason: Exception) -> None:
+def _without(wanted: str, reason: object) -> None:
     if wanted == "on":
         raise ConfigError(f"ucx = 'on': {reason}") from None
     log.warning("no UCX, so other hosts use plain sockets: %s", reason)

@@ -86,9 +86,13 @@ class PageReserve:
     def take_all(self) -> None:
         """Allocates all pages, on several threads because zeroing them is what takes the time.
 
-        Raises OSError if there is not enough memory.
+        Nobody may use the reserve meanwhile. Raises OSError if there is not enough memory; the
+        reserve then goes on in steps, as before.
         """
-        _check_headroom(self.size)
+        with self._changed:
+            self._wanted = 0
+            self._changed.wait_for(lambda: not self._running)
+        _check_headroom(self.size - self.taken)
         starts = range(0, self.size, PREFAULT_PART_BYTES)
         threads = min(PREFAULT_THREADS_MAX, os.cpu_count() or 1)
 

@@ -155,6 +155,20 @@ def test_signals_interrupt_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
         signal.signal(signal.SIGALRM, before)
 
 
+def test_all_pages_are_taken_later_if_the_rest_of_them_fits(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with Arena.create(SIZE, "later") as arena:
+        monkeypatch.setattr(reserve, "headroom", lambda: SIZE // 2)
+        with pytest.raises(OSError, match="cgroup"):
+            arena.reserve.take_all()
+        assert os.fstat(arena.fd).st_blocks * 512 < SIZE // 2
+        assert arena.reserve.reach(AHEAD + STEP_BYTES)
+        monkeypatch.setattr(reserve, "headroom", lambda: SIZE - AHEAD)
+        arena.reserve.take_all()
+        assert arena.reserve.taken == SIZE <= os.fstat(arena.fd).st_blocks * 512
+
+
 def test_a_close_ends_the_taking(host: Host) -> None:
     arena = Arena.create(SIZE, "closed")
     arena.close()
