@@ -16,10 +16,13 @@ from p2pkv.host.finalizers import watch
 from p2pkv.operations.arguments import get_hints, key_list, listed, lookup_hints, pairs_of
 from p2pkv.operations.batches import matched
 from p2pkv.operations.calls import Key
+from p2pkv.operations.outcomes import all_of, only
 from p2pkv.operations.prefixes import Prefix
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Begun, Operation
 from p2pkv.tensors.calls import AsyncTensorCalls
+from p2pkv.tensors.device_buffers import of_parts
+from p2pkv.tensors.device_calls import get_parts, put_parts
 
 T = TypeVar("T")
 
@@ -80,6 +83,9 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         options = self._ops.put_options(
             if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
+        if self._memory.device_pools and (gpu := of_parts([value], self._memory, False, None)):
+            steps = put_parts(self, [key], gpu, options, timeout)
+            return int(only(await self._run_steps(steps)))
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.put(PUT, [key], [value], options, timeout)
@@ -122,11 +128,15 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         batch: bool = False,
         cost: float | None = None,
         timeout: float | None = None,
+        stream: Any = None,
     ) -> int:
         """See ``Client.put_from``."""
         options = self._ops.put_options(
             if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
+        if self._memory.device_pools and (gpu := of_parts([parts], self._memory, False, stream)):
+            steps = put_parts(self, [key], gpu, options, timeout)
+            return int(only(await self._run_steps(steps)))
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.put(PUT_PARTS, [key], [parts], options, timeout)
@@ -142,9 +152,13 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         offset: int = 0,
         length: int | None = None,
         timeout: float | None = None,
+        stream: Any = None,
     ) -> int | None:
         """See ``Client.get_into``."""
         ranges = None if offset == 0 and length is None else [(offset, length)]
+        if self._memory.device_pools and (gpu := of_parts([target], self._memory, True, stream)):
+            steps = get_parts(self, [key], gpu, ranges, None, timeout)
+            return only(await self._run_steps(steps))  # type: ignore[no-any-return]
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.read(GET, [key], [target], timeout, None, ranges)
@@ -201,6 +215,9 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
             if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
         keys, values = pairs_of(items)
+        if self._memory.device_pools and (gpu := of_parts(values, self._memory, False, None)):
+            steps = put_parts(self, keys, gpu, options, timeout)
+            return all_of(await self._run_steps(steps))
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.put(PUT, keys, values, options, timeout)
@@ -252,12 +269,17 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         batch: bool = False,
         cost: float | None = None,
         timeout: float | None = None,
+        stream: Any = None,
     ) -> list[int]:
         """See ``Client.batch_put_from``."""
         options = self._ops.put_options(
             if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
-        return await self._put_parts(key_list(keys), listed("values", values), options, timeout)
+        keys, values = key_list(keys), listed("values", values)
+        if self._memory.device_pools and (gpu := of_parts(values, self._memory, False, stream)):
+            steps = put_parts(self, keys, gpu, options, timeout)
+            return all_of(await self._run_steps(steps))
+        return await self._put_parts(keys, values, options, timeout)
 
     async def _put_parts(
         self, keys: list[Any], values: list[Any], options: wire.PutOptions, timeout: float | None
@@ -279,11 +301,15 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         ranges: Iterable[tuple[int, int | None]] | None = None,
         within: float | None = None,
         timeout: float | None = None,
+        stream: Any = None,
     ) -> list[int | None]:
         """See ``Client.batch_get_into``."""
         keys, targets, hints = key_list(keys), listed("targets", targets), get_hints(within)
+        ranges = None if ranges is None else listed("ranges", ranges)
+        if self._memory.device_pools and (gpu := of_parts(targets, self._memory, True, stream)):
+            return all_of(await self._run_steps(get_parts(self, keys, gpu, ranges, hints, timeout)))
         if ranges is not None:
-            return await self._read_into(keys, targets, timeout, hints, listed("ranges", ranges))
+            return await self._read_into(keys, targets, timeout, hints, ranges)
 
         return await self._read_into(keys, targets, timeout, hints)
 

@@ -27,6 +27,7 @@ from p2pkv.drivers.parallel_reads import Lanes
 from p2pkv.errors import ConfigError, Conflict, Miss
 from p2pkv.host.finalizers import aside, watch
 from p2pkv.operations.arguments import (
+    encode_keys,
     get_hints,
     key_list,
     listed,
@@ -37,6 +38,7 @@ from p2pkv.operations.arguments import (
 from p2pkv.operations.batches import matched
 from p2pkv.operations.calls import Key, Operations, ScanCursor, encode_prefix
 from p2pkv.operations.near_cache import NearCache
+from p2pkv.operations.outcomes import all_of, only
 from p2pkv.operations.prefixes import Prefix
 from p2pkv.operations.removals import RemovalCursor, RemovedKeys, follow
 from p2pkv.operations.routing import Location, Router, RoutingTable
@@ -45,6 +47,8 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import copy
 from p2pkv.protocol.requests import Begun, Operation
 from p2pkv.tensors.calls import TensorCalls
+from p2pkv.tensors.device_buffers import of_parts, pool_of
+from p2pkv.tensors.device_calls import get_parts, put_parts, reaches_directly
 
 log = logging.getLogger("p2pkv.config")
 
@@ -165,6 +169,7 @@ class BaseClient:
     def _setup(self, config: ClientConfig, router: Router) -> None:
         self._config = config
         self._ops = Operations(config, clock.monotonic, Random(), copy, router)
+        self._memory = router.memory
 
     def _connect(self) -> None:
         """Create the driver. It opens its sockets when the first call needs them."""
@@ -178,16 +183,22 @@ class BaseClient:
         """
         return self._ops.locate(keys)
 
-    def register_buffer(self, memory: Any, length: int | None = None) -> int:
+    def register_buffer(self, memory: Any, length: int | None = None, *, device: Any = None) -> int:
         """Register memory, so that all calls accept ``(address, length)`` pairs within it.
 
         ``memory`` is either a contiguous buffer, which the client keeps until it is unregistered,
         or the address of ``length`` bytes, which must stay valid until then. Read-only memory can
         only be the source of a put.
 
+        The memory may be on a GPU: a contiguous tensor of torch or cupy, or an address together
+        with ``device`` ("cuda", "cuda:1" or a number). ``batch_get_into`` explains the order in
+        which such memory is read and written.
+
         Returns the address of the memory. Calls raise InvalidArgument for a pair that lies in no
         registered memory.
         """
+        if pool := pool_of(memory, length, device):
+            return self._ops.memory.register_device(pool)
         return self._ops.memory.register(memory, length)
 
     def unregister_buffer(self, memory: Any) -> None:
@@ -195,7 +206,18 @@ class BaseClient:
 
         No call may be using the memory. Raises InvalidArgument if it is not registered.
         """
-        self._ops.memory.unregister(memory)
+        pool = pool_of(memory, None, None)
+        self._ops.memory.unregister(pool.address if pool else memory)
+
+    def reaches_directly(self, keys: Iterable[Key]) -> list[bool]:
+        """Return for each key whether its value would now go straight between its node's memory and
+        the registered memory of a GPU. No node is asked.
+
+        Other values go through pinned host memory, so a caller that can stage them faster may do
+        that itself. The answer is False until a call has connected to the key's node. It is only
+        advice: a call delivers the same bytes on either way.
+        """
+        return reaches_directly(self._ops, encode_keys(keys, self._ops.limits))
 
     def __reduce__(self) -> Any:
         kind = type(self).__name__
@@ -277,6 +299,9 @@ class Client(BaseClient, TensorCalls):
         options = self._ops.put_options(
             if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
+        if self._memory.device_pools and (gpu := of_parts([value], self._memory, False, None)):
+            steps = put_parts(self, [key], gpu, options, timeout)
+            return int(only(self._run_steps(steps)))
         done = self._direct.put(PUT, [key], [value], options, timeout)
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
@@ -303,30 +328,38 @@ class Client(BaseClient, TensorCalls):
     def put_from(self, key: Key, parts: Any, *, if_absent: bool = False, write_once: bool = False,
                  soft_pin: bool = False, hard_pin: bool = False, ttl: float | None = None,
                  min_replicas: int = 0, batch: bool = False, cost: float | None = None,
-                 timeout: float | None = None) -> int:  # fmt: skip
+                 timeout: float | None = None, stream: Any = None) -> int:  # fmt: skip
         """Store the concatenation of several buffers as one value, with the options of ``put``.
 
         ``parts`` is a contiguous buffer, an ``(address, length)`` pair, or a sequence of those.
+        ``batch_get_into`` explains ``stream``.
         """
         options = self._ops.put_options(
             if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
+        if self._memory.device_pools and (gpu := of_parts([parts], self._memory, False, stream)):
+            steps = put_parts(self, [key], gpu, options, timeout)
+            return int(only(self._run_steps(steps)))
         done = self._direct.put(PUT_PARTS, [key], [parts], options, timeout)
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
         return self._finish(done, self._ops.put_from(key, parts, options, timeout, done))
 
     def get_into(self, key: Key, target: Any, *, offset: int = 0, length: int | None = None,
-                 timeout: float | None = None) -> int | None:  # fmt: skip
+                 timeout: float | None = None, stream: Any = None) -> int | None:  # fmt: skip
         """Copy the value into a writable buffer. Returns the bytes copied, or None for a miss.
 
         ``target`` may be a sequence of buffers, which are filled one after the other. ``offset``
         and ``length`` select a range of the value. A ``length`` of None means up to its end.
+        ``batch_get_into`` explains ``stream``.
 
         Raises TooLarge if the target is too small, and OutOfRange, with the value's size, if the
         range goes beyond the value's end. The target is unchanged in both cases.
         """
         ranges = None if offset == 0 and length is None else [(offset, length)]
+        if self._memory.device_pools and (gpu := of_parts([target], self._memory, True, stream)):
+            steps = get_parts(self, [key], gpu, ranges, None, timeout)
+            return only(self._run_steps(steps))  # type: ignore[no-any-return]
         done = self._direct.read(GET, [key], [target], timeout, None, ranges)
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
@@ -392,6 +425,9 @@ class Client(BaseClient, TensorCalls):
             if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
         keys, values = pairs_of(items)
+        if self._memory.device_pools and (gpu := of_parts(values, self._memory, False, None)):
+            steps = put_parts(self, keys, gpu, options, timeout)
+            return all_of(self._run_steps(steps))
         done = self._direct.put(PUT, keys, values, options, timeout)
         if isinstance(done, list):
             return done
@@ -439,14 +475,18 @@ class Client(BaseClient, TensorCalls):
     def batch_put_from(self, keys: Iterable[Key], values: Iterable[Any], *, if_absent: bool = False,
                        write_once: bool = False, soft_pin: bool = False, hard_pin: bool = False,
                        ttl: float | None = None, min_replicas: int = 0, batch: bool = False,
-                       cost: float | None = None,
-                       timeout: float | None = None) -> list[int]:  # fmt: skip
+                       cost: float | None = None, timeout: float | None = None,
+                       stream: Any = None) -> list[int]:  # fmt: skip
         """Store many values, each given as the parts that ``put_from`` takes. Returns the number of
-        copies of each, in order."""
+        copies of each, in order. ``batch_get_into`` explains ``stream``."""
         options = self._ops.put_options(
             if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
-        return self._put_parts(key_list(keys), listed("values", values), options, timeout)
+        keys, values = key_list(keys), listed("values", values)
+        if self._memory.device_pools and (gpu := of_parts(values, self._memory, False, stream)):
+            steps = put_parts(self, keys, gpu, options, timeout)
+            return all_of(self._run_steps(steps))
+        return self._put_parts(keys, values, options, timeout)
 
     def _put_parts(
         self, keys: list[Any], values: list[Any], options: wire.PutOptions, timeout: float | None
@@ -458,17 +498,25 @@ class Client(BaseClient, TensorCalls):
 
     def batch_get_into(self, keys: Iterable[Key], targets: Iterable[Any], *,
                        ranges: Iterable[tuple[int, int | None]] | None = None,
-                       within: float | None = None,
-                       timeout: float | None = None) -> list[int | None]:  # fmt: skip
+                       within: float | None = None, timeout: float | None = None,
+                       stream: Any = None) -> list[int | None]:  # fmt: skip
         """Copy many values into ``targets``, which has a buffer or a sequence of them for each key.
 
         Returns the number of bytes copied for each key, or None for a miss. ``ranges`` gives an
         ``(offset, length)`` for each key, and a key may appear several times. ``within`` works as
         in ``batch_get``. The target of a value that was late may hold a part of that value.
+
+        Registered memory of a GPU is read or written after the work that is on ``stream``: a stream
+        of torch or cupy, or its number. The default is the current stream of the framework whose
+        tensor was registered. For an address it is torch's if torch uses CUDA, and otherwise the
+        default stream. All bytes have arrived when the call returns. Raises DeviceError.
         """
         keys, targets, hints = key_list(keys), listed("targets", targets), get_hints(within)
+        ranges = None if ranges is None else listed("ranges", ranges)
+        if self._memory.device_pools and (gpu := of_parts(targets, self._memory, True, stream)):
+            return all_of(self._run_steps(get_parts(self, keys, gpu, ranges, hints, timeout)))
         if ranges is not None:
-            return self._read_into(keys, targets, timeout, hints, listed("ranges", ranges))
+            return self._read_into(keys, targets, timeout, hints, ranges)
         if self._lanes is not None:
             return self._lanes.read(partial(self._read_into, hints=hints), keys, targets, timeout)
         return self._read_into(keys, targets, timeout, hints)

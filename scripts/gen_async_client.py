@@ -19,7 +19,7 @@ SOURCE, TARGET = PACKAGE / "client.py", PACKAGE / "async_client.py"
 MARKER = "    # -- scripts/gen_async_client.py writes the rest of this file from client.py.\n"
 BLOCKING_ONLY = {"report_usage", "removals"}
 """AsyncClient lacks these methods, and the special methods such as ``__getitem__``."""
-WAITING = {"self._driver.run", "self._finish"}
+WAITING = {"self._driver.run", "self._finish", "self._run_steps"}
 """These functions block in Client, and are awaited in AsyncClient."""
 TIME_SLICE = ("if self._driver.time_slice_is_over():", "    await self._driver.let_others_run()")
 """A direct call never yields to the event loop, so these lines precede each one."""

@@ -99,6 +99,8 @@ class Operations:
         self.memory = self.router.memory
         self.any_copy = config.read == "any"
         self._reading = READING.get(config.checksums, Checksums.NONE)
+        self.verifies_all = self._reading == Checksums.ALL
+        """True if the processor has to compare each value that is read with its checksum."""
         self._writing = config.checksums in WRITING
         self._timeout_ns = nanoseconds("timeout_s", config.timeout_s)
         self._timeout_chosen = "timeout_s" in config_sources.origins(config)
@@ -138,7 +140,7 @@ class Operations:
         All results are None if values have to be compared with their checksums.
         """
         published = self.router.published
-        if published is None or self._reading == Checksums.ALL:
+        if published is None or self.verifies_all:
             return [None] * len(keys)
         return published.places(keys)
 

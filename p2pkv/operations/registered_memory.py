@@ -3,6 +3,8 @@
 Engines hand out pointers into pools of their own. A pool is registered once; afterwards an
 ``(address, length)`` inside of it stands for a buffer, and one outside of every pool is refused:
 a stray pointer is an error, not a crash.
+
+Pools on GPUs are kept apart from the others, and have no views: the processor cannot touch them.
 """
 
 from __future__ import annotations
@@ -54,12 +56,25 @@ class Pools(NamedTuple):
         return cls(table, views, starts)
 
 
+class DevicePool(NamedTuple):
+    """A pool in the memory of a GPU."""
+
+    address: int
+    size: int
+    device: int
+    writable: bool
+    keep: Any
+    """The tensor that was registered, or None if its address was."""
+
+
 class RegisteredMemory:
     """The pools of one client, by address. Any thread may use it."""
 
     def __init__(self) -> None:
         self.pools = Pools.of((), ())
         """Each change replaces this object, so readers need no lock."""
+        self.device_pools: tuple[DevicePool, ...] = ()
+        """The pools on GPUs, sorted by address. Each change replaces the tuple."""
         self._lock = threading.Lock()
 
     def register(self, memory: Any, length: int | None = None) -> int:
@@ -73,15 +88,28 @@ class RegisteredMemory:
         with self._lock:
             _, views, starts = self.pools
             i = bisect_right(starts, address)
-            if i and starts[i - 1] + len(views[i - 1]) > address:
-                raise _overlap(address, len(view), starts[i - 1], len(views[i - 1]))
-            if i < len(starts) and address + len(view) > starts[i]:
-                raise _overlap(address, len(view), starts[i], len(views[i]))
+            self._check_free(address, len(view))
             self.pools = Pools.of(
                 (*starts[:i], address, *starts[i:]),
                 (*views[:i], view, *views[i:]),
             )
         return address
+
+    def register_device(self, pool: DevicePool) -> int:
+        """Registers memory of a GPU, and returns its address. Raises InvalidArgument."""
+        with self._lock:
+            self._check_free(pool.address, pool.size)
+            self.device_pools = tuple(sorted((*self.device_pools, pool)))
+        return pool.address
+
+    def _check_free(self, address: int, size: int) -> None:
+        """Raises InvalidArgument if the memory overlaps a pool."""
+        _, views, starts = self.pools
+        i = bisect_right(starts, address)
+        near = [(starts[n], len(views[n])) for n in (i - 1, i) if 0 <= n < len(starts)]
+        for other, other_size in (*near, *(pool[:2] for pool in self.device_pools)):
+            if address < other + other_size and other < address + size:
+                raise _overlap(address, size, other, other_size)
 
     def unregister(self, memory: Any) -> None:
         """Releases a pool, which is given as it was registered or by its address.
@@ -91,6 +119,10 @@ class RegisteredMemory:
         address = int(memory) if isinstance(memory, Integral) else address_of(_view(memory, None))
         with self._lock:
             _, views, starts = self.pools
+            others = tuple(pool for pool in self.device_pools if pool.address != address)
+            if len(others) < len(self.device_pools):
+                self.device_pools = others
+                return
             if address not in starts:
                 raise InvalidArgument(f"address {address:#x}: no registered buffer begins there")
             i = starts.index(address)
@@ -147,28 +179,17 @@ def check_mapped(address: int, size: int, maps: str | None = None) -> bool:
             return writable
     raise InvalidArgument(
         f"{size} bytes at {address:#x}: not all of it is memory of this process that can be read "
-        "(memory of a GPU cannot be registered)"
+        "(memory of a GPU cannot be registered as host memory)"
     )
 
 
 def _view(buffer: Any, length: int | None) -> memoryview:
-    try:
-        view = bytes_of(buffer, "buffer")
-    except InvalidArgument:
-        if _on_device(buffer):
-            raise InvalidArgument(
-                "buffer: must be host memory (device memory cannot be registered)"
-            ) from None
-        raise
+    view = bytes_of(buffer, "buffer")
     if not view.nbytes:
         raise InvalidArgument("buffer: is empty")
     if length is not None and length != view.nbytes:
         raise InvalidArgument(f"length = {length}: the buffer has {view.nbytes} bytes")
     return view
-
-
-def _on_device(buffer: Any) -> bool:
-    return hasattr(buffer, "__cuda_array_interface__")
 
 
 def _overlap(address: int, size: int, other: int, other_size: int) -> InvalidArgument:

@@ -97,6 +97,12 @@ def memory_of(tensor: Any, *, writing: bool = False) -> TensorMemory:
     return memory
 
 
+def is_on_gpu(tensor: Any) -> bool:
+    """Returns True for a tensor of torch on a GPU, and for one with a CUDA array interface."""
+    # torch comes first, since its CUDA array interface raises for dtypes that numpy lacks.
+    return getattr(tensor, "is_cuda", False) is True or hasattr(tensor, "__cuda_array_interface__")
+
+
 def _of_torch(tensor: Any, torch: Any, writing: bool) -> TensorMemory:
     if tensor.requires_grad:
         raise InvalidArgument("tensor: requires grad; give tensor.detach()")
@@ -379,7 +385,7 @@ def place_of(device: Any, like: Any, framework: str | None) -> tuple[str, int]:
     if framework not in FRAMEWORKS:
         raise InvalidArgument(f"framework = {framework!r}: must be one of {', '.join(FRAMEWORKS)}")
     if device is not None:
-        number = _device_number(device)
+        number = device_number(device)
     elif like is not None and framework == framework_of(like):
         number = _device_like(like)
     else:
@@ -396,7 +402,7 @@ def _device_like(like: Any) -> int | None:
     number = memory_of(like).device
     if number != HOST or framework_of(like) != "cupy":
         return number
-    return _device_number(like.device) if isinstance(like, imported("cupy").ndarray) else None
+    return device_number(like.device) if isinstance(like, imported("cupy").ndarray) else None
 
 
 def _current_device(framework: str) -> int:
@@ -408,7 +414,7 @@ def _current_device(framework: str) -> int:
         raise DeviceError(f"{framework} has no current GPU: {e}") from e
 
 
-def _device_number(device: Any) -> int | None:
+def device_number(device: Any) -> int | None:
     """Returns the number of a device such as 1 or "cuda:1", HOST for "cpu", and None for "cuda"."""
     if isinstance(device, int) and device >= 0:
         return device

@@ -2,8 +2,8 @@
 
 A tensor is stored as a small header and its elements, packed in the order in which they lie in
 memory (see ``header``, ``layouts``). Host tensors are gathered from where they are and
-scattered to where they shall be; those of GPUs go straight from and to the memory of nodes on this
-host (``direct_copies``), or else through pinned memory (``staging``).
+scattered to where they shall be; those of GPUs take the way of all memory on GPUs
+(``device_calls``).
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
+from operator import call
 from typing import Any, TypeVar
 
 from p2pkv.drivers.async_driver import AsyncDriver
@@ -21,14 +22,14 @@ from p2pkv.errors import BatchError, InvalidArgument, P2PKVError, TooLarge
 from p2pkv.operations.arguments import Key, encode_keys, pairs_of
 from p2pkv.operations.calls import Operations
 from p2pkv.operations.outcomes import all_of, name_of, only
+from p2pkv.operations.routing import ValuePlace
 from p2pkv.protocol.requests import Operation
-from p2pkv.protocol.scatter_gather import Parts
-from p2pkv.protocol.wire import PutOptions
-from p2pkv.tensors import arrays
+from p2pkv.protocol.wire import Get, PutOptions
+from p2pkv.tensors import arrays, device_buffers, device_calls
 from p2pkv.tensors.arrays import HOST, TensorMemory
-from p2pkv.tensors.direct_copies import STAGED, DeviceValues, DirectGets, direct_puts
-from p2pkv.tensors.header import TensorHeader, decode
-from p2pkv.tensors.staging import Downloads, OutgoingTensor, Uploads, check_same
+from p2pkv.tensors.device_calls import STAGED, StepClient, Steps, TimeLeft, outcomes
+from p2pkv.tensors.header import HEADER_BYTES_MAX, TensorHeader, decode
+from p2pkv.tensors.staging import TensorDownloads, check_same, outgoing, scattered
 
 T = TypeVar("T")
 
@@ -80,8 +81,8 @@ class _HostGets:
     def __init__(
         self, ops: Operations, keys: list[bytes], wanted: WantedTensors, timeout: float | None
     ) -> None:
-        self._ops, self._all_keys, self._wanted, self._timeout = ops, keys, wanted, timeout
-        self._began = ops.clock()
+        self._ops, self._all_keys, self._wanted = ops, keys, wanted
+        self.time = TimeLeft(ops, timeout)
         self._items: list[int] = []
         self._headers: list[bytes] = []
         self.keys: list[bytes] = []
@@ -109,8 +110,7 @@ class _HostGets:
         rest = [i for i, result in enumerate(results) if result is _FETCH_WHOLE]
         if not rest:
             return results
-        left = _left(ops, self._began, self._timeout) if sizes else self._timeout
-        get = ops.batch_get_fresh([keys[i] for i in rest], arrays.fresh_bytes, left)
+        get = ops.batch_get_fresh([keys[i] for i in rest], arrays.fresh_bytes, self.time.timeout())
         for i, view in zip(rest, (yield from _outcomes(get)), strict=True):
             if wanted.outs is None:
                 results[i] = _made(wanted.framework, name_of(keys[i]), view)
@@ -158,69 +158,100 @@ def _outcomes(operation: Operation[list[Any]]) -> Operation[list[Any]]:
         return e.results
 
 
-def _left(ops: Operations, begin: int, timeout: float | None) -> float:
-    whole = ops.config.timeout_s if timeout is None else timeout
-    return max(0.001, whole - (ops.clock() - begin) / 1e9)
+def _put_tensors(
+    client: StepClient, keys: list[Any], tensors: list[Any], options: PutOptions,
+    timeout: float | None,
+) -> Steps[list[Any]]:  # fmt: skip
+    limits = client._ops.limits
+    keys, values = encode_keys(keys, limits), [outgoing(tensor, limits) for tensor in tensors]
+    on_host = {i: tuple(value) for i, value in enumerate(values) if isinstance(value, list)}
+    if len(on_host) == len(values):
+        return (yield from outcomes(client._put_parts, keys, values, options, timeout))
+    buffers = device_buffers.of_tensors([None if isinstance(v, list) else v for v in values])
+    buffers.on_host.update(on_host)
+    return (yield from device_calls.put(client, keys, buffers, options, lambda: timeout))
 
 
-class _Puts:
-    """A put of tensors. It knows which go straight to their owners, and the result of each."""
-
-    def __init__(self, ops: Operations, keys: list[bytes], tensors: Sequence[Any]) -> None:
-        self._ops = ops
-        self._keys = keys
-        self._tensors = [OutgoingTensor(tensor, ops.limits) for tensor in tensors]
-        self.direct: list[int] = []
-        if any(tensor.staged_bytes for tensor in self._tensors):
-            bound = ops.limits.message_bytes_max
-            self.direct = direct_puts(self._tensors, keys, ops.memories(keys), bound)
-        self.staged = sorted(set(range(len(keys))).difference(self.direct))
-        self.uploads = Uploads([self._tensors[i] for i in self.staged])
-        self.results: list[Any] = [None] * len(keys)
-
-    def put_direct(self, options: PutOptions, timeout: float | None) -> Operation[list[Any]]:
-        tensors = [self._tensors[i] for i in self.direct]
-        sizes, source = [tensor.staged_bytes for tensor in tensors], DeviceValues(tensors)
-        keys = self.keys_of(self.direct)
-        results = yield from _outcomes(
-            self._ops.batch_put_source(keys, sizes, source, options, timeout)
-        )
-        if source.failures:  # the deadline came before the next attempt, which would have raised it
-            raise source.failures[0]
+def _get_tensors(
+    client: StepClient, keys: list[bytes], wanted: WantedTensors, timeout: float | None,
+    as_caller: Callable[..., Any] = call,
+) -> Steps[list[Any]]:  # fmt: skip
+    """``as_caller`` runs a function under the frameworks' state of the calling thread."""
+    ops = client._ops
+    if wanted.device == HOST:
+        host, sizes = _HostGets(ops, keys, wanted, timeout), []
+        if host.keys:
+            sizes = yield from outcomes(
+                client._read_into, host.keys, host.targets, host.time.timeout()
+            )
+        results: list[Any] = yield client._driver.run(host.finish(sizes))
         return results
+    results = yield from _get_directly(client, keys, wanted, as_caller)
+    left = [i for i, result in enumerate(results) if result is STAGED]
+    outs = None if wanted.outs is None else [wanted.outs[i] for i in left]
+    downloads = as_caller(TensorDownloads, len(left), outs, wanted.framework, wanted.device)
+    try:
+        for part in downloads.groups:
+            names = [keys[i] for i in left[part]]
+            yield client._block(downloads.begin)
+            get = ops.batch_get_fresh(names, downloads.make, timeout)
+            values = yield from outcomes(client._driver.run, get)
+            named = list(map(name_of, names))
+            landed = yield client._block(as_caller, downloads.land, part, named, values)
+            for i, result in zip(left[part], landed, strict=True):
+                results[i] = result
+        yield client._block(downloads.finish)
+    except BaseException:
+        downloads.abandon()
+        raise
+    return results
 
-    def keys_of(self, items: list[int]) -> list[bytes]:
-        return [self._keys[i] for i in items]
 
-    def take(self, items: list[int], results: list[Any]) -> None:
-        for i, result in zip(items, results, strict=True):
-            self.results[i] = result
+def _get_directly(
+    client: StepClient, keys: list[bytes], wanted: WantedTensors, as_caller: Callable[..., Any]
+) -> Steps[list[Any]]:
+    """Returns each tensor that has arrived without staging, None for a miss, or STAGED."""
+    places, outs = client._ops.places(keys), wanted.outs
+    memories: Sequence[TensorMemory | None] = wanted.memories
+    if not any(places):
+        return [STAGED] * len(keys)
+    if outs is None:
+        outs, memories = yield client._block(as_caller, _made_for, keys, places, wanted)
+    targets = [
+        (memoryview(bytearray(len(memory.header.encode()))), memory)
+        if memory and memory.layout.nbytes and not scattered(memory)
+        else None
+        for memory in memories
+    ]
+    buffers = device_buffers.of_tensors(targets)
+    places = [p if p and p.size == n else None for p, n in zip(places, buffers.sizes, strict=True)]
+    results = yield from device_calls.get_directly(client, keys, places, buffers)
+    for i, target in enumerate(targets):
+        if target and isinstance(results[i], int):
+            whole = results[i] == buffers.sizes[i] and target[0] == target[1].header.encode()
+            results[i] = outs[i] if whole else STAGED
+    return results
 
 
-class _Gets:
-    """A get of tensors into a GPU. Values are copied straight from an arena where possible."""
+def _made_for(
+    keys: list[bytes], places: Sequence[ValuePlace | None], wanted: WantedTensors
+) -> tuple[list[Any], list[TensorMemory | None]]:
+    """Makes a tensor for each value on this host, by its header. Returns them and their memory.
 
-    def __init__(self, ops: Operations, keys: list[bytes], wanted: WantedTensors) -> None:
-        self._keys = keys
-        self._wanted = wanted
-        self.results: list[Any] = [STAGED] * len(keys)
-        places = ops.places(keys)
-        outs, memories = wanted.outs, wanted.memories
-        self.direct: DirectGets | None = None
-        if any(places):
-            self.direct = DirectGets(keys, places, outs, memories, wanted.framework, wanted.device)
-
-    def rest(self) -> tuple[list[int], list[bytes], Downloads]:
-        """Returns the positions and the keys of the values left to stage, and their downloads."""
-        wanted = self._wanted
-        left = [i for i, result in enumerate(self.results) if result is STAGED]
-        outs = None if wanted.outs is None else [wanted.outs[i] for i in left]
-        downloads = Downloads(len(left), outs, wanted.framework, wanted.device)
-        return left, [self._keys[i] for i in left], downloads
-
-    def take(self, items: list[int], results: list[Any]) -> None:
-        for i, result in zip(items, results, strict=True):
-            self.results[i] = result
+    It leaves other values, and all errors, to staging.
+    """
+    tensors: list[Any] = [None] * len(keys)
+    for i, place in enumerate(places):
+        if place is None:
+            continue
+        memory, offset, size, _ = place
+        start = bytes(memory.view[offset : offset + min(size, HEADER_BYTES_MAX)])
+        if memory.unchanged(keys[i], *place[1:]):
+            with suppress(P2PKVError):
+                header = decode(start, size, name_of(keys[i]))
+                if header.layout.nbytes:
+                    tensors[i] = arrays.device_array(wanted.framework, header, wanted.device)
+    return tensors, [None if tensor is None else arrays.memory_of(tensor) for tensor in tensors]
 
 
 class TensorCalls:
@@ -236,10 +267,29 @@ class TensorCalls:
         raise NotImplementedError
 
     def _read_into(
-        self, keys: list[Any], targets: list[Any], timeout: float | None
+        self,
+        keys: list[Any],
+        targets: list[Any],
+        timeout: float | None,
+        hints: Get | None = None,
+        ranges: list[Any] | None = None,
     ) -> list[int | None]:
         """The client implements this as the body of ``batch_get_into``."""
         raise NotImplementedError
+
+    def _block(self, call: Callable[..., T], *arguments: Any) -> T:
+        return call(*arguments)
+
+    def _run_steps(self, steps: Steps[T]) -> T:
+        """Runs the steps of a call. Each has done its work by the time that it is yielded."""
+        try:
+            result = next(steps)
+            while True:
+                result = steps.send(result)
+        except StopIteration as stop:
+            return stop.value  # type: ignore[no-any-return]
+        finally:
+            steps.close()
 
     def put_tensor(self, key: Key, tensor: Any, *, if_absent: bool = False,
                    write_once: bool = False, soft_pin: bool = False, hard_pin: bool = False,
@@ -255,7 +305,7 @@ class TensorCalls:
         options = self._ops.put_options(
             if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch, cost
         )
-        return int(only(self._put_tensors([key], [tensor], options, timeout)))
+        return int(only(self._run_steps(_put_tensors(self, [key], [tensor], options, timeout))))
 
     def batch_put_tensor(self, items: Mapping[Any, Any] | Iterable[tuple[Any, Any]], *,
                          if_absent: bool = False, write_once: bool = False, soft_pin: bool = False,
@@ -271,27 +321,7 @@ class TensorCalls:
             if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch, cost
         )
         keys, tensors = pairs_of(items)
-        return all_of(self._put_tensors(keys, tensors, options, timeout))
-
-    def _put_tensors(
-        self, keys: list[Any], tensors: list[Any], options: PutOptions, timeout: float | None
-    ) -> list[Any]:
-        encoded = encode_keys(keys, self._ops.limits)
-        puts = _Puts(self._ops, encoded, tensors)
-        if puts.direct:
-            puts.take(puts.direct, self._driver.run(puts.put_direct(options, timeout)))
-        try:
-            while (group := puts.uploads.next()) is not None:
-                items, values = puts.staged[group[0]], group[1]
-                try:
-                    copies = self._put_parts(puts.keys_of(items), values, options, timeout)
-                except BatchError as e:
-                    copies = e.results
-                puts.take(items, copies)
-        except BaseException:
-            puts.uploads.abandon()
-            raise
-        return puts.results
+        return all_of(self._run_steps(_put_tensors(self, keys, tensors, options, timeout)))
 
     def get_tensor(self, key: Key, *, out: Any = None, device: Any = None, like: Any = None,
                    framework: str | None = None, timeout: float | None = None) -> Any:  # fmt: skip
@@ -328,29 +358,7 @@ class TensorCalls:
     ) -> list[Any]:
         encoded = encode_keys(keys, self._ops.limits)
         wanted = WantedTensors(len(encoded), outs, device, like, framework)
-        if wanted.device == HOST:
-            host = _HostGets(self._ops, encoded, wanted, timeout)
-            try:
-                sizes = self._read_into(host.keys, host.targets, timeout) if host.keys else []
-            except BatchError as e:
-                sizes = e.results
-            return self._driver.run(host.finish(sizes))
-        gets = _Gets(self._ops, encoded, wanted)
-        if gets.direct is not None:
-            gets.results = gets.direct.run()
-        left, names, downloads = gets.rest()
-        try:
-            for part in downloads.groups:
-                downloads.begin()
-                get = self._ops.batch_get_fresh(names[part], downloads.make, timeout)
-                values = self._driver.run(_outcomes(get))
-                landed = downloads.land(part, [name_of(k) for k in names[part]], values)
-                gets.take(left[part], landed)
-            downloads.finish()
-        except BaseException:
-            downloads.abandon()
-            raise
-        return gets.results
+        return self._run_steps(_get_tensors(self, encoded, wanted, timeout))
 
 
 async def _to_the_end(call: Callable[..., T], *arguments: Any) -> T:
@@ -370,10 +378,6 @@ async def _to_the_end(call: Callable[..., T], *arguments: Any) -> T:
         raise
 
 
-async def _next(uploads: Uploads) -> tuple[slice, list[Parts]] | None:
-    return await _to_the_end(uploads.next) if uploads.on_device else uploads.next()
-
-
 class AsyncTensorCalls:
     """The tensor calls of the asyncio client. Work that waits for a GPU runs on a thread."""
 
@@ -387,10 +391,32 @@ class AsyncTensorCalls:
         raise NotImplementedError
 
     async def _read_into(
-        self, keys: list[Any], targets: list[Any], timeout: float | None
+        self,
+        keys: list[Any],
+        targets: list[Any],
+        timeout: float | None,
+        hints: Get | None = None,
+        ranges: list[Any] | None = None,
     ) -> list[int | None]:
         """The client implements this as the body of ``batch_get_into``."""
         raise NotImplementedError
+
+    async def _block(self, call: Callable[..., T], *arguments: Any) -> T:
+        return await _to_the_end(call, *arguments)
+
+    async def _run_steps(self, steps: Steps[T]) -> T:
+        """Runs the steps of a call, and awaits each that is yielded."""
+        try:
+            step = next(steps)
+            while True:
+                try:
+                    result = await step
+                except BaseException as e:
+                    step = steps.throw(e)
+                else:
+                    step = steps.send(result)
+        except StopIteration as stop:
+            return stop.value  # type: ignore[no-any-return]
 
     async def put_tensor(self, key: Key, tensor: Any, *, if_absent: bool = False,
                          write_once: bool = False, soft_pin: bool = False, hard_pin: bool = False,
@@ -400,7 +426,9 @@ class AsyncTensorCalls:
         options = self._ops.put_options(
             if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch, cost
         )
-        return int(only(await self._put_tensors([key], [tensor], options, timeout)))
+        return int(
+            only(await self._run_steps(_put_tensors(self, [key], [tensor], options, timeout)))
+        )
 
     async def batch_put_tensor(self, items: Mapping[Any, Any] | Iterable[tuple[Any, Any]], *,
                                if_absent: bool = False, write_once: bool = False,
@@ -413,27 +441,7 @@ class AsyncTensorCalls:
             if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch, cost
         )
         keys, tensors = pairs_of(items)
-        return all_of(await self._put_tensors(keys, tensors, options, timeout))
-
-    async def _put_tensors(
-        self, keys: list[Any], tensors: list[Any], options: PutOptions, timeout: float | None
-    ) -> list[Any]:
-        encoded = encode_keys(keys, self._ops.limits)
-        puts = _Puts(self._ops, encoded, tensors)
-        if puts.direct:
-            puts.take(puts.direct, await self._driver.run(puts.put_direct(options, timeout)))
-        try:
-            while (group := await _next(puts.uploads)) is not None:
-                items, values = puts.staged[group[0]], group[1]
-                try:
-                    copies = await self._put_parts(puts.keys_of(items), values, options, timeout)
-                except BatchError as e:
-                    copies = e.results
-                puts.take(items, copies)
-        except BaseException:
-            puts.uploads.abandon()
-            raise
-        return puts.results
+        return all_of(await self._run_steps(_put_tensors(self, keys, tensors, options, timeout)))
 
     async def get_tensor(self, key: Key, *, out: Any = None, device: Any = None, like: Any = None,
                          framework: str | None = None,
@@ -459,28 +467,5 @@ class AsyncTensorCalls:
     ) -> list[Any]:
         encoded = encode_keys(keys, self._ops.limits)
         wanted = WantedTensors(len(encoded), outs, device, like, framework)
-        if wanted.device == HOST:
-            host = _HostGets(self._ops, encoded, wanted, timeout)
-            try:
-                sizes = await self._read_into(host.keys, host.targets, timeout) if host.keys else []
-            except BatchError as e:
-                sizes = e.results
-            return await self._driver.run(host.finish(sizes))
-        gets = _Gets(self._ops, encoded, wanted)
-        caller = wanted.caller()
-        if gets.direct is not None:
-            gets.results = await _to_the_end(caller.run, gets.direct.run)
-        left, names, downloads = caller.run(gets.rest)
-        try:
-            for part in downloads.groups:
-                await _to_the_end(downloads.begin)
-                get = self._ops.batch_get_fresh(names[part], downloads.make, timeout)
-                values = await self._driver.run(_outcomes(get))
-                named = [name_of(k) for k in names[part]]
-                landed = await _to_the_end(caller.run, downloads.land, part, named, values)
-                gets.take(left[part], landed)
-            await _to_the_end(downloads.finish)
-        except BaseException:
-            downloads.abandon()
-            raise
-        return gets.results
+        as_caller = call if wanted.device == HOST else wanted.caller().run
+        return await self._run_steps(_get_tensors(self, encoded, wanted, timeout, as_caller))

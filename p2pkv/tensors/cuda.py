@@ -1,4 +1,4 @@
-"""What the tensor calls need of CUDA: copies between host and GPU, in the order of a stream.
+"""What the client needs of CUDA: copies between host and GPU, in the order of a stream.
 
 The driver's own interface (``libcuda``), called by ctypes, so that torch, cupy and others are
 served alike and none of them is needed. Numbers of streams are those that frameworks hand out;
@@ -11,8 +11,10 @@ other GPUs of a host belong to other processes.
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Callable, Iterator, Sequence
+from array import array
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
+from itertools import chain, repeat
 from typing import Any, Protocol
 
 from p2pkv.errors import ConfigError, DeviceError
@@ -26,10 +28,18 @@ _MAPPED = 2
 _BLOCKING_SYNC = 1
 """Without this flag a thread that waits for an event spins on its core."""
 _DISABLE_TIMING = 2
+_IN_STREAM_ORDER = (1, 0, 0, 0, 0, 0)
+"""A ``CUmemcpyAttributes`` by which sources are read in the stream's order, without hints."""
+_NOT_SUPPORTED = 801
+_BATCH_MIN = 4
+"""Fewer copies than these are started one by one."""
 
 
 Run = tuple[int, int, int]
 """One copy: its address in host memory, its address on the GPU, and its bytes."""
+
+Runs = Any
+"""Several copies: a sequence of ``Run``, or a numpy array of int64 with one in each row."""
 
 Stream = tuple[int, int]
 """The number of a GPU, and of a stream on it."""
@@ -53,14 +63,14 @@ class GpuDriver(Protocol):
         """
         ...
 
-    def gather(self, device: int, runs: Sequence[Run], stream: int) -> None:
+    def gather(self, device: int, runs: Runs, stream: int) -> None:
         """Starts copying from a GPU, after all that was put on the stream before.
 
         The host memory must stay until that is done, also when an error is raised.
         """
         ...
 
-    def scatter(self, device: int, runs: Sequence[Run], stream: int) -> None:
+    def scatter(self, device: int, runs: Runs, stream: int) -> None:
         """Starts copying to a GPU, before all that is put on the stream later. See ``gather``."""
         ...
 
@@ -86,6 +96,12 @@ class CudaDriver:
         except OSError as e:
             raise ConfigError(f"a tensor on a GPU needs NVIDIA's driver: {e}") from None
         self._contexts: dict[int, int] = {}
+        self._beside_legacy: dict[int, int] = {}
+        """By GPU, a stream that is ordered with the legacy one."""
+        self.batches = hasattr(self._cuda, "cuMemcpyBatchAsync")
+        """True if the driver starts many copies in one call, as it does since CUDA 12.8."""
+        for name in ("cuMemcpyDtoHAsync_v2", "cuMemcpyHtoDAsync_v2"):
+            getattr(self._cuda, name).argtypes = [ctypes.c_uint64] * 3 + [ctypes.c_void_p]
         self._call("cuInit", ctypes.c_uint(0))
 
     def device_of(self, address: int) -> int:
@@ -107,19 +123,49 @@ class CudaDriver:
         with suppress(DeviceError), self.on(device):  # The driver may be gone at exit.
             self._call("cuMemFreeHost", place)
 
-    def gather(self, device: int, runs: Sequence[Run], stream: int) -> None:
-        on, size, number = ctypes.c_void_p(stream), ctypes.c_size_t, ctypes.c_uint64
-        with self.on(device):
-            for host, address, n in runs:
-                place = ctypes.c_void_p(host)
-                self._call("cuMemcpyDtoHAsync_v2", place, number(address), size(n), on)
+    def gather(self, device: int, runs: Runs, stream: int) -> None:
+        host, gpu, sizes = _columns(runs)
+        self._copy("cuMemcpyDtoHAsync_v2", device, (host, gpu, sizes), stream)
 
-    def scatter(self, device: int, runs: Sequence[Run], stream: int) -> None:
-        on, size, number = ctypes.c_void_p(stream), ctypes.c_size_t, ctypes.c_uint64
+    def scatter(self, device: int, runs: Runs, stream: int) -> None:
+        host, gpu, sizes = _columns(runs)
+        self._copy("cuMemcpyHtoDAsync_v2", device, (gpu, host, sizes), stream)
+
+    def _copy(self, name: str, device: int, columns: tuple[array[int], ...], stream: int) -> None:
+        """Starts copies, given as their targets, sources and sizes, in one batch or by ``name``."""
         with self.on(device):
-            for host, address, n in runs:
-                place = ctypes.c_void_p(host)
-                self._call("cuMemcpyHtoDAsync_v2", number(address), place, size(n), on)
+            if self.batches and len(columns[0]) >= _BATCH_MIN:
+                error = self._start_batch(device, columns, stream)
+                if error != _NOT_SUPPORTED:
+                    self._check("cuMemcpyBatchAsync", error)
+                    return
+                self.batches = False
+            errors = map(getattr(self._cuda, name), *columns, repeat(stream))
+            self._check(name, next(filter(None, errors), 0))
+
+    def _start_batch(self, device: int, columns: tuple[array[int], ...], stream: int) -> int:
+        """Calls the batched copy of CUDA 12.8, which later drivers keep under that name."""
+        if stream <= LEGACY_STREAM:
+            stream = self._stream_beside_legacy(device)
+        size = ctypes.c_size_t
+        error: int = self._cuda.cuMemcpyBatchAsync(
+            *[ctypes.c_void_p(column.buffer_info()[0]) for column in columns],
+            size(len(columns[0])), (ctypes.c_uint * 6)(*_IN_STREAM_ORDER), ctypes.byref(size(0)),
+            size(1), ctypes.byref(size()), ctypes.c_void_p(stream),
+        )  # fmt: skip
+        return error
+
+    def _stream_beside_legacy(self, device: int) -> int:
+        """Returns a stream to use in place of the legacy one, which takes no batches.
+
+        A stream that is made without flags waits for earlier work on the legacy stream, and later
+        work there waits for it.
+        """
+        if device not in self._beside_legacy:
+            stream = ctypes.c_void_p()
+            self._call("cuStreamCreate", ctypes.byref(stream), ctypes.c_uint(0))
+            self._beside_legacy[device] = stream.value or 0
+        return self._beside_legacy[device]
 
     def mark(self, device: int, stream: int) -> Callable[[], None]:
         event = ctypes.c_void_p()
@@ -168,12 +214,21 @@ class CudaDriver:
         return self._contexts[device]
 
     def _call(self, name: str, *arguments: Any) -> None:
-        error = getattr(self._cuda, name)(*arguments)
+        if error := getattr(self._cuda, name)(*arguments):
+            self._check(name, error)
+
+    def _check(self, name: str, error: int) -> None:
         if error:
             text = ctypes.c_char_p()
             self._cuda.cuGetErrorString(error, ctypes.byref(text))
             said = (text.value or b"unknown error").decode()
             raise DeviceError(f"{name}: {said} (CUDA error {error})")
+
+
+def _columns(runs: Runs) -> tuple[array[int], array[int], array[int]]:
+    """Returns the host addresses, the addresses on the GPU and the sizes of the copies."""
+    numbers = array("q", runs.tobytes() if hasattr(runs, "tobytes") else chain.from_iterable(runs))
+    return numbers[0::3], numbers[1::3], numbers[2::3]
 
 
 class _Owned:

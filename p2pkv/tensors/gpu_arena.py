@@ -15,7 +15,7 @@ import os
 import threading
 import weakref
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from tempfile import TemporaryFile
 from typing import Protocol
@@ -23,8 +23,8 @@ from typing import Protocol
 from p2pkv.errors import DeviceError
 from p2pkv.host import SHM_DIRECTORY
 from p2pkv.protocol.buffers import address_of
-from p2pkv.tensors import cuda
-from p2pkv.tensors.cuda import GpuDriver, Run
+from p2pkv.tensors import arrays, cuda
+from p2pkv.tensors.cuda import GpuDriver, Run, Runs
 
 log = logging.getLogger(__name__)
 
@@ -73,7 +73,7 @@ class GpuArena:
         """Registers the (offset, size) places through this GPU. Returns False if CUDA refuses."""
         wanted: dict[int, int] = {}
         for offset, size in places:
-            for chunk in _chunks_of(offset, size):
+            for chunk in range(offset // CHUNK_BYTES, -(-(offset + size) // CHUNK_BYTES)):
                 wanted[chunk] = max(wanted.get(chunk, 0), offset + size)
         with self._lock:
             for chunk, end in sorted(wanted.items()):
@@ -94,7 +94,7 @@ class GpuArena:
         except DeviceError as e:
             self.refused = str(e)
             log.warning(
-                "CUDA does not register the memory of a node on this host (%s): tensors of GPUs "
+                "CUDA does not register the memory of a node on this host (%s): values of GPUs "
                 "are copied through pinned memory instead", e,
             )  # fmt: skip
             return False
@@ -102,9 +102,14 @@ class GpuArena:
         self._starts = sorted(self._parts)
         return True
 
-    def cut(self, runs: Sequence[Run]) -> list[Run]:
+    def cut(self, runs: Runs) -> Runs:
         """Returns the copies, cut so that none crosses the end of a registration."""
-        return [piece for run in runs for piece in self._pieces(*run)]
+        np = arrays.numpy()
+        runs, starts = np.asarray(runs), np.array(self._starts) + self.address
+        begins, ends = runs[:, 0], runs[:, 0] + runs[:, 2]
+        crosses = starts.searchsorted(begins, "right") != starts.searchsorted(ends)
+        pieces = [piece for run in runs[crosses].tolist() for piece in self._pieces(*run)]
+        return np.concatenate((runs[~crosses], pieces)) if pieces else runs
 
     def _pieces(self, host: int, device: int, size: int) -> Iterator[Run]:
         while size:
@@ -126,10 +131,6 @@ class GpuArena:
                 with suppress(DeviceError):  # The driver may be gone at exit.
                     unregister()
         self._view = memoryview(b"")
-
-
-def _chunks_of(offset: int, size: int) -> range:
-    return range(offset // CHUNK_BYTES, -(-(offset + size) // CHUNK_BYTES))
 
 
 _known: weakref.WeakKeyDictionary[Mapped, GpuArena] = weakref.WeakKeyDictionary()

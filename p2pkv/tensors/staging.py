@@ -1,7 +1,7 @@
-"""Moves tensors of GPUs through pinned host memory, in groups whose steps overlap.
+"""Moves values of GPUs through pinned host memory, in groups whose steps overlap.
 
 While one group is being put, the next is being copied from the GPU; while one is being copied to
-the GPU, the next is being fetched. A group is what fits into a stage, or one tensor that is larger.
+the GPU, the next is being fetched. A group is what fits into a stage, or one value that is larger.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Sequence
+from itertools import accumulate
 from typing import Any
 
 from p2pkv.config import Limits
@@ -18,7 +19,7 @@ from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.tensors import arrays, cuda
 from p2pkv.tensors.arrays import HOST, TensorMemory
-from p2pkv.tensors.cuda import Run
+from p2pkv.tensors.device_buffers import DeviceBuffers, start_copies
 from p2pkv.tensors.header import TensorHeader, decode
 
 STAGE_BYTES = 32 << 20
@@ -71,42 +72,19 @@ def groups(sizes: Sequence[int], keys_max: int, bytes_max: int) -> list[slice]:
     return result
 
 
-class OutgoingTensor:
-    """A tensor that is to be put: in host memory already, or with its runs on a GPU.
+def outgoing(tensor: Any, limits: Limits) -> tuple[memoryview, TensorMemory] | list[memoryview]:
+    """Returns the header and the memory of a GPU's tensor, or all parts of a host tensor.
 
     Raises InvalidArgument if it cannot be stored.
     """
-
-    def __init__(self, tensor: Any, limits: Limits) -> None:
-        memory = arrays.memory_of(tensor)
-        # This comes before a scattered tensor is copied together.
-        check_value_size(memory.layout.nbytes, limits)
-        self.device = memory.device
-        self.staged_bytes = 0
-        if memory.device == HOST:
-            header, parts = arrays.host_parts(memory)
-            self.parts: Parts = (memoryview(header.encode()), *parts)
-            return
-        self._memory = _with_few_runs(tensor, memory)
-        self._header = self._memory.header.encode()
-        self.staged_bytes = len(self._header) + self._memory.layout.nbytes
-
-    def begin(self, stage: memoryview) -> None:
-        """Starts copying the tensor into ``stage``, behind the work on the tensor's stream."""
-        runs = self.opened(stage, address_of(stage))
-        cuda.driver().gather(self._memory.device, runs, self._memory.stream)
-
-    def opened(self, value: memoryview, address: int) -> list[Run]:
-        """Writes the header into the value at ``address``, and returns the copies for the
-        elements.
-        """
-        start = len(self._header)
-        value[:start] = self._header
-        return runs_of(self._memory, address + start)
-
-    @property
-    def stream(self) -> cuda.Stream:
-        return self._memory.device, self._memory.stream
+    memory = arrays.memory_of(tensor)
+    # This comes before a scattered tensor is copied together.
+    check_value_size(memory.layout.nbytes, limits)
+    if memory.device == HOST:
+        header, parts = arrays.host_parts(memory)
+        return [memoryview(header.encode()), *parts]
+    memory = _with_few_runs(tensor, memory)
+    return memoryview(memory.header.encode()), memory
 
 
 def _with_few_runs(tensor: Any, memory: TensorMemory) -> TensorMemory:
@@ -121,23 +99,22 @@ def _with_few_runs(tensor: Any, memory: TensorMemory) -> TensorMemory:
 
 
 class Uploads:
-    """Stages the tensors of a put group by group. Call ``next`` until it returns None.
+    """Stages the ``items`` of a put group by group. Call ``next`` until it returns None.
 
     Call ``abandon`` if something goes wrong before.
     """
 
-    def __init__(self, tensors: Sequence[OutgoingTensor]) -> None:
-        self._all = tensors
-        sizes = [one.staged_bytes for one in self._all]
-        self.on_device = any(sizes)
-        self._groups = groups(sizes, len(sizes) or 1, STAGE_BYTES)
+    def __init__(self, buffers: DeviceBuffers, items: list[int]) -> None:
+        self._buffers = buffers
+        sizes = [0 if i in buffers.on_host else buffers.sizes[i] for i in items]
+        self._groups = [items[part] for part in groups(sizes, len(sizes), STAGE_BYTES)]
         self._stages: list[memoryview] = []
         self._at = 0
         self._copies = cuda.DeviceCopies()
         self._values: list[Parts] = []
         """The values of the group that is being copied."""
 
-    def next(self) -> tuple[slice, list[Parts]] | None:
+    def next(self) -> tuple[list[int], list[Parts]] | None:
         """Returns the next group with its values, or None.
 
         The previous group must have been put.
@@ -164,20 +141,20 @@ class Uploads:
         self._stages = []
 
     def _begin(self, group: int) -> None:
-        tensors = self._all[self._groups[group]]
-        size = sum(one.staged_bytes for one in tensors)
-        device = next((one.device for one in tensors if one.staged_bytes), HOST)
-        free = self._stage(group, size, device) if size else memoryview(b"")
-        self._values = []
-        for one in tensors:
-            if not one.staged_bytes:
-                self._values.append(one.parts)
-                continue
-            value, free = free[: one.staged_bytes], free[one.staged_bytes :]
-            self._values.append(value)
-            self._copies.on(one.stream)
-            one.begin(value)
-        self._copies.mark()
+        buffers, items = self._buffers, self._groups[group]
+        values = buffers.on_host
+        if staged := [i for i in items if i not in values]:
+            sizes = [buffers.sizes[i] for i in staged]
+            *starts, size = accumulate(sizes, initial=0)
+            stage = self._stage(group, size, buffers.device)
+            address = address_of(stage)
+            runs = buffers.runs(staged, [address + at for at in starts], sizes)
+            self._copies.kept.append(stage)
+            start_copies(runs, False, self._copies)
+            self._copies.mark()
+            rows = zip(staged, starts, sizes, strict=True)
+            values = {i: stage[at : at + n] for i, at, n in rows}
+        self._values = [values[i] if i in values else buffers.on_host[i] for i in items]
 
     def _stage(self, group: int, size: int, device: int) -> memoryview:
         if size > STAGE_BYTES:
@@ -188,20 +165,15 @@ class Uploads:
 
 
 class Downloads:
-    """Moves the values of a get to tensors on GPUs, group by group.
+    """Lends pinned memory to the groups of a get, and waits for their copies to a GPU.
 
-    For each of ``groups``: ``begin``, fetch its values into what ``make`` gives, ``land`` them.
-    Then ``finish``; or ``abandon`` when something went wrong. Without ``outs`` the tensors are made
-    by ``framework`` on ``device``.
+    For each of ``groups``: ``begin``, fetch its values into what ``make`` gives, and start their
+    copies. Then ``finish``; or ``abandon`` when something went wrong.
     """
 
-    def __init__(self, count: int, outs: Sequence[Any] | None, framework: str, device: int) -> None:
-        self._outs = outs
-        self._targets = None if outs is None else [arrays.memory_of(o, writing=True) for o in outs]
-        self._framework = framework
+    def __init__(self, sizes: Sequence[int], keys_max: int, device: int) -> None:
         self._device = device
-        sizes = [m.layout.nbytes + 64 for m in self._targets] if self._targets else [0] * count
-        self.groups = groups(sizes, count if self._targets else GROUP_KEYS, STAGE_BYTES)
+        self.groups = groups(sizes, keys_max, STAGE_BYTES)
         self._stages: list[memoryview] = []
         self._copies, self._copies_before = cuda.DeviceCopies(), cuda.DeviceCopies()
         """The copies of this group, and those of the one before."""
@@ -238,6 +210,72 @@ class Downloads:
             except DeviceError as e:
                 self._refusal = e
         return arrays.fresh_bytes(size)
+
+    def finish(self) -> None:
+        """Waits until all tensors have arrived."""
+        self._wait()
+        _give_back(self._stages)
+        self._stages = []
+
+    def abandon(self) -> None:
+        """Waits for the copies under way.
+
+        The stages are dropped, since bytes may still be coming.
+        """
+        self._wait()
+        self._stages = []
+
+    def _wait(self) -> None:
+        try:
+            self._copies_before.wait()
+        finally:
+            self._copies.wait()
+
+
+class BufferDownloads(Downloads):
+    """Moves the ``items`` of a get to their buffers. No value has more than ``size_max`` bytes."""
+
+    def __init__(self, buffers: DeviceBuffers, items: list[int], size_max: int) -> None:
+        self._buffers, self._items = buffers, items
+        self._sizes = [
+            0 if i in buffers.on_host else min(buffers.sizes[i], size_max) for i in items
+        ]
+        super().__init__([-(-size // 64) * 64 for size in self._sizes], len(items), buffers.device)
+
+    def targets(self, part: slice) -> list[Parts]:
+        """Begins a group, and returns where its values are to be fetched to. Raises DeviceError."""
+        self.begin()
+        rows, on_host = (
+            zip(self._items[part], self._sizes[part], strict=True),
+            self._buffers.on_host,
+        )
+        targets = [on_host[i] if i in on_host else self.make(size) for i, size in rows]
+        if self._refusal is not None:
+            raise self._refusal
+        return targets
+
+    def land(self, items: Sequence[int], targets: Sequence[Any], sizes: Sequence[Any]) -> None:
+        """Starts copying the values that were fetched, which are those that have a size."""
+        fetched = [
+            (i, address_of(target), size)
+            for i, target, size in zip(items, targets, sizes, strict=True)
+            if isinstance(size, int) and size and i not in self._buffers.on_host
+        ]
+        if fetched:
+            self._copies.kept += targets
+            start_copies(self._buffers.runs(*zip(*fetched, strict=True)), True, self._copies)
+            self._copies.mark()
+
+
+class TensorDownloads(Downloads):
+    """Moves the values of a get to ``outs``, or to tensors that ``framework`` makes on a GPU."""
+
+    def __init__(self, count: int, outs: Sequence[Any] | None, framework: str, device: int) -> None:
+        self._outs = outs
+        self._targets = None if outs is None else [arrays.memory_of(o, writing=True) for o in outs]
+        self._framework = framework
+        sizes = [m.layout.nbytes + 64 for m in self._targets] if self._targets else [0] * count
+        super().__init__(sizes, count if self._targets else GROUP_KEYS, device)
 
     def land(self, part: slice, names: Sequence[str], values: Sequence[Any]) -> list[Any]:
         """Starts copying the group's values to their GPU. Returns each tensor, None or error."""
@@ -287,27 +325,9 @@ class Downloads:
     def _copy(self, memory: TensorMemory, data: memoryview) -> None:
         self._copies.kept.append(data)
         self._copies.on((memory.device, memory.stream))
-        cuda.driver().scatter(memory.device, runs_of(memory, address_of(data)), memory.stream)
-
-    def finish(self) -> None:
-        """Waits until all tensors have arrived."""
-        self._wait()
-        _give_back(self._stages)
-        self._stages = []
-
-    def abandon(self) -> None:
-        """Waits for the copies under way.
-
-        The stages are dropped, since bytes may still be coming.
-        """
-        self._wait()
-        self._stages = []
-
-    def _wait(self) -> None:
-        try:
-            self._copies_before.wait()
-        finally:
-            self._copies.wait()
+        (length, starts), address = memory.layout.runs(), address_of(data)
+        runs = [(address + i * length, memory.address + at, length) for i, at in enumerate(starts)]
+        cuda.driver().scatter(memory.device, runs, memory.stream)
 
 
 def check_same(name: str, header: TensorHeader, memory: TensorMemory) -> None:
@@ -320,10 +340,3 @@ def check_same(name: str, header: TensorHeader, memory: TensorMemory) -> None:
 def scattered(memory: TensorMemory) -> bool:
     """Returns True if the tensor has too many runs of elements to copy them one by one."""
     return memory.layout.reversed or memory.layout.run_count > DEVICE_RUNS_MAX
-
-
-def runs_of(memory: TensorMemory, address: int) -> list[Run]:
-    """Returns the copies between a GPU's tensor and its packed elements at ``address``."""
-    length, starts = memory.layout.runs()
-    begin = memory.address
-    return [(address + i * length, begin + start, length) for i, start in enumerate(starts)]

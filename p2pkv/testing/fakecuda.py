@@ -21,7 +21,7 @@ import numpy as np
 
 from p2pkv.errors import DeviceError
 from p2pkv.protocol.buffers import address_of
-from p2pkv.tensors.cuda import Run
+from p2pkv.tensors.cuda import Runs
 
 
 class _Thread(threading.local):
@@ -41,6 +41,9 @@ class FakeCuda:
         """The GPUs on which a real driver would have made a context."""
         self.thread = _Thread()
         self.pinned_bytes = 0
+        self.launches = 0
+        """The calls that have started copies. Each is one call of a driver that takes batches."""
+        self.copied_bytes = 0
         self.registers = registers
         self.faults: list[str] = []
         """What was done to registered memory that must not be."""
@@ -50,6 +53,7 @@ class FakeCuda:
         """End of each registration, by where it begins."""
         self._pinned: list[tuple[int, int]] = []
         self._kept: list[bytearray] = []
+        self._protected: list[tuple[FakeArray, mmap.mmap]] = []
         self._plain = False
         self._copying: list[tuple[int, int]] = []
         """Begin and end of host memory that copies are under way from or to."""
@@ -63,6 +67,26 @@ class FakeCuda:
         array = FakeArray(self, np.asarray(data), stream)
         self.has(array, device)
         return array
+
+    def protected(self, data: Any, device: int = 0, stream: int | None = None) -> FakeArray:
+        """Works like ``array``, but at an address at which the processor faults, as on a GPU."""
+        array = FakeArray(self, np.asarray(data), stream)
+        reserved = mmap.mmap(-1, array.nbytes, prot=mmap.PROT_READ)
+        address = address_of(memoryview(reserved))
+        size = ctypes.c_size_t(array.nbytes)
+        if ctypes.CDLL(None).mprotect(ctypes.c_void_p(address), size, 0):
+            raise DeviceError("mprotect failed")
+        array.shift, array.address = address - array.address, address
+        self._protected.append((array, reserved))
+        self.has(array, device)
+        return array
+
+    def _backing(self, address: int) -> int:
+        """Returns where the bytes of an address on a GPU really are."""
+        for array, _ in self._protected:
+            if 0 <= address - array.address < array.nbytes:
+                return address - array.shift
+        return address
 
     def has(self, array: FakeArray, device: int = 0) -> None:
         """Declares the memory of an array to be a GPU's."""
@@ -113,17 +137,19 @@ class FakeCuda:
         bisect.insort(self._pinned, (address_of(view), size))
         return view
 
-    def gather(self, device: int, runs: Sequence[Run], stream: int) -> None:
-        for host, address, size in runs:
+    def gather(self, device: int, runs: Runs, stream: int) -> None:
+        self.launches += 1
+        for host, address, size in np.asarray(runs).tolist():
             self._check(device, host, address, size)
             self.log.append(f"to_host {size} on {stream}")
-            self._copy(stream, (host, host + size), host, address)
+            self._copy(stream, (host, host + size), host, self._backing(address))
 
-    def scatter(self, device: int, runs: Sequence[Run], stream: int) -> None:
-        for host, address, size in runs:
+    def scatter(self, device: int, runs: Runs, stream: int) -> None:
+        self.launches += 1
+        for host, address, size in np.asarray(runs).tolist():
             self._check(device, host, address, size)
             self.log.append(f"to_device {size} on {stream}")
-            self._copy(stream, (host, host + size), address, host)
+            self._copy(stream, (host, host + size), self._backing(address), host)
 
     def _copy(self, stream: int, place: tuple[int, int], target: int, source: int) -> None:
         def move() -> None:
@@ -134,6 +160,7 @@ class FakeCuda:
             self._copying.remove(place)
 
         self._copying.append(place)
+        self.copied_bytes += place[1] - place[0]
         self.put_on(stream, move)
 
     def mark(self, device: int, stream: int) -> Callable[[], None]:
@@ -201,12 +228,14 @@ class FakeArray:
             base = base.base
         self.address = int(base.__array_interface__["data"][0])
         self.nbytes = max(1, base.nbytes)
+        self.shift = 0
+        """The distance from the host's array to the address that is shown."""
 
     @property
     def __cuda_array_interface__(self) -> dict[str, Any]:
         shown = dict(self.host.__array_interface__)
         shown |= {"strides": self.host.strides, "version": 3, "stream": self.stream}
-        return shown
+        return shown | {"data": (shown["data"][0] + self.shift, shown["data"][1])}
 
     def write_later(self, data: Any) -> None:
         """Queues a write on the array's stream, as a kernel would."""

@@ -13,7 +13,8 @@ enum {
     INVALID_VALUE = 1,
     INVALID_DEVICE = 101,
     INVALID_CONTEXT = 201,
-    INVALID_HANDLE = 400
+    INVALID_HANDLE = 400,
+    NOT_SUPPORTED = 801
 };
 enum {
     DEVICE_ORDINAL = 9,
@@ -21,6 +22,7 @@ enum {
     MAPPED = 2,
     BLOCKING_SYNC = 1,
     DISABLE_TIMING = 2,
+    IN_STREAM_ORDER = 1,
     DEVICES = 2,
     FIRST_CONTEXT = 0x100
 };
@@ -97,6 +99,42 @@ int cuMemcpyHtoDAsync_v2(uint64_t target, void *source, size_t size, handle stre
     if (stream != STREAM)
         return INVALID_HANDLE;
     memcpy((void *)(uintptr_t)target, source, size);
+    return OK;
+}
+
+int cuStreamCreate(handle *stream, unsigned flags) {
+    IN_CONTEXT;
+    *stream = STREAM;
+    return flags == 0 ? OK : INVALID_VALUE; /* Only then is it ordered with the legacy stream. */
+}
+
+struct location {
+    int type, id;
+};
+
+struct copy_attributes {
+    int source_access_order;
+    struct location source_hint, target_hint;
+    unsigned flags;
+};
+
+int batches, refuses_batches;
+
+int cuMemcpyBatchAsync(uint64_t *targets, uint64_t *sources, size_t *sizes, size_t count,
+                       struct copy_attributes *attributes, size_t *firsts, size_t attribute_count,
+                       size_t *failed, handle stream) {
+    IN_CONTEXT;
+    *failed = SIZE_MAX;
+    if (refuses_batches)
+        return NOT_SUPPORTED;
+    if (stream != STREAM)
+        return INVALID_HANDLE;
+    struct copy_attributes wanted = {.source_access_order = IN_STREAM_ORDER};
+    if (attribute_count != 1 || firsts[0] != 0 || memcmp(attributes, &wanted, sizeof wanted))
+        return INVALID_VALUE;
+    for (size_t i = 0; i < count; i++)
+        memcpy((void *)(uintptr_t)targets[i], (void *)(uintptr_t)sources[i], sizes[i]);
+    batches++;
     return OK;
 }
 

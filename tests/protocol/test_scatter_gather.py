@@ -378,10 +378,6 @@ def test_a_registered_buffer_is_kept_in_place_until_it_is_let_go() -> None:
     buffer.extend(b"more")
 
 
-class OnDevice:
-    __cuda_array_interface__ = {"data": (4096, False)}  # noqa: RUF012
-
-
 @pytest.mark.parametrize(
     ("given", "length", "says"),
     [
@@ -394,7 +390,6 @@ class OnDevice:
         (0, 10, "address = 0x0"),
         (4096, 10, "not all of it is memory of this process"),
         ((1 << 64) - 5, 10, "is no memory"),
-        (OnDevice(), None, "device memory cannot be registered"),
     ],
 )
 def test_what_is_no_memory_is_not_registered(given: Any, length: int | None, says: str) -> None:

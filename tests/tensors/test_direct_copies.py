@@ -72,7 +72,7 @@ def a_gpu(fake: FakeCuda) -> Iterator[FakeCuda]:
 
 
 def numbers(*shape: int) -> Any:
-    return np.frombuffer(os.urandom(int(np.prod(shape))), np.uint8).reshape(shape)
+    return np.frombuffer(bytearray(os.urandom(int(np.prod(shape)))), np.uint8).reshape(shape)
 
 
 def kinds(gpu: FakeCuda) -> list[str]:
@@ -234,7 +234,8 @@ def test_a_put_that_the_driver_refuses_gives_its_room_back(
 
     def refuse(device: int, runs: list[Run], stream: int) -> None:
         calls.append(1)
-        if len(calls) == 2:
+        if len(calls) == 1:
+            gather(device, runs[:1], stream)
             raise DeviceError("cuMemcpyDtoHAsync: an illegal address")
         gather(device, runs, stream)
 
@@ -261,9 +262,8 @@ def test_a_get_that_the_driver_refuses_waits_for_what_was_begun(
     scatter: Callable[..., None] = gpu.scatter
 
     def refuse(device: int, runs: list[Run], stream: int) -> None:
-        if "to_device" in kinds(gpu):
-            raise DeviceError("cuMemcpyHtoDAsync: an illegal address")
-        scatter(device, runs, stream)
+        scatter(device, runs[:1], stream)
+        raise DeviceError("cuMemcpyHtoDAsync: an illegal address")
 
     monkeypatch.setattr(gpu, "scatter", refuse)
     with pytest.raises(DeviceError, match="illegal address"):
@@ -417,9 +417,9 @@ def test_only_pages_that_the_node_has_taken_are_registered(gpu: FakeCuda) -> Non
     assert reached.reach([(15 * KIB, 2 * KIB)], 0)
     assert gpu.log[1:] == [f"register {8 * KIB}"]
     start = reached.address
-    assert reached.cut([(start + 15 * KIB, 7, 2 * KIB)]) == [
-        (start + 15 * KIB, 7, KIB),
-        (start + 16 * KIB, 7 + KIB, KIB),
+    assert reached.cut([(start + 15 * KIB, 7, 2 * KIB)]).tolist() == [
+        [start + 15 * KIB, 7, KIB],
+        [start + 16 * KIB, 7 + KIB, KIB],
     ], "no copy goes beyond the end of a registration"
     assert reached.reach([(25 * KIB, KIB)], 0), "a node that takes its pages in no order"
     assert gpu.registered_bytes == 32 * KIB

@@ -1059,6 +1059,23 @@ def test_the_driver_is_called_with_what_it_expects(library: str) -> None:
     assert ctypes.CDLL(library).left() == 0
 
 
+@pytest.mark.parametrize(("stream", "refuses"), [(7, 0), (0, 0), (cuda.LEGACY_STREAM, 0), (7, 1)])
+def test_many_copies_are_one_call_of_a_driver_that_takes_batches(
+    library: str, stream: int, refuses: int
+) -> None:
+    driver, loaded = cuda.CudaDriver(library), ctypes.CDLL(library)
+    batches, refusing = (ctypes.c_int.in_dll(loaded, n) for n in ("batches", "refuses_batches"))
+    batches.value, refusing.value = 0, refuses
+    source, device, back = numbers((10, 8), "u1"), np.zeros((10, 8), "u1"), np.zeros((10, 8), "u1")
+    rows = np.arange(10) * 8
+    for copy, host, order in ((driver.scatter, source, -1), (driver.gather, back, 1)):
+        columns = host.ctypes.data + rows, device.ctypes.data + rows[::order], np.full(10, 8)
+        copy(0, np.array(columns).T, stream)
+    refusing.value = 0
+    assert same(back, source[::-1])
+    assert (batches.value, loaded.left()) == (0 if refuses else 2, 0)
+
+
 def test_the_driver_takes_a_context_only_on_the_gpu_that_is_named(library: str) -> None:
     driver, take_contexts = cuda.CudaDriver(library), ctypes.CDLL(library).take_contexts
     take_contexts()

@@ -1,0 +1,277 @@
+"""Describes the memory of a batch of values that lie on GPUs, wholly or in part.
+
+A batch may have tens of thousands of pieces, so they are kept in arrays and no Python function is
+called for each. The processor never reads or writes the address of a piece that is on a GPU.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import sys
+from array import array
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from itertools import chain
+from numbers import Integral
+from typing import Any, Final
+
+from p2pkv.errors import DeviceError, InvalidArgument
+from p2pkv.operations import arguments
+from p2pkv.operations.registered_memory import DevicePool, RegisteredMemory, is_place
+from p2pkv.protocol.buffers import address_of
+from p2pkv.protocol.scatter_gather import Parts
+from p2pkv.tensors import arrays, cuda
+from p2pkv.tensors.arrays import HOST, TensorMemory
+from p2pkv.tensors.cuda import Runs, Stream
+
+ON_HOST: Final[Stream] = (HOST, 0)
+"""Stands for the stream of the pieces that are in host memory."""
+
+_NUMBER_MAX: Final = 1 << 62
+"""Addresses and lengths are below this, so that their sums fit the arrays' integers."""
+
+
+class DeviceBuffers:
+    """The pieces of some values, each with the stream in whose order it is read or written.
+
+    ``counts`` has the number of pieces of each value. ``places`` has the address and the length of
+    each piece, and ``owners`` the position of its stream in ``streams``.
+    """
+
+    def __init__(
+        self, counts: Sequence[int], places: Any, owners: Any, streams: Sequence[Stream], keep: Any
+    ) -> None:
+        np = arrays.numpy()
+        self.streams = streams
+        self.device = max(streams)[0]
+        """The GPU whose context pins and registers host memory for these values."""
+        self.on_host: dict[int, Parts] = {}
+        """By item, the memory of each value that has no piece on a GPU."""
+        self._keep = keep
+        self._owners = np.asarray(owners)
+        self._addresses, self._lengths = np.asarray(places, np.int64).reshape(-1, 2).T
+        self._firsts = np.array([0, *counts]).cumsum()
+        self._items = np.arange(len(counts)).repeat(counts)
+        before = np.zeros(len(self._lengths) + 1, np.int64)
+        self._lengths.cumsum(out=before[1:])
+        bounds = before[self._firsts]
+        self._starts = before[:-1] - bounds[self._items]
+        self.sizes: list[int] = (bounds[1:] - bounds[:-1]).tolist()
+
+    def runs(
+        self, items: Sequence[int], bases: Sequence[int], sizes: Sequence[int]
+    ) -> dict[Stream, Runs]:
+        """Returns the copies between the first ``sizes`` bytes of these values, which must ascend,
+        and contiguous memory at ``bases``. Neighbouring copies are merged."""
+        np = arrays.numpy()
+        low, high = items[0], items[-1] + 1
+        some = slice(self._firsts[low], self._firsts[high])
+        wanted = np.zeros((2, high - low), np.int64)
+        wanted[:, np.asarray(items) - low] = bases, sizes
+        base, size = wanted[:, self._items[some] - low]
+        starts, owners = self._starts[some], self._owners[some]
+        lengths = np.minimum(self._lengths[some], size - starts)
+        runs = np.array((base + starts, self._addresses[some], lengths)).T
+        found = {}
+        for owner, stream in enumerate(self.streams):
+            if len(chosen := runs[(owners == owner) & (lengths > 0)]):
+                found[stream] = _merged(chosen, np)
+        return found
+
+    def within(self, pools: Sequence[DevicePool]) -> list[bool]:
+        """Returns for each value whether all its pieces on GPUs lie in these pools."""
+        np = arrays.numpy()
+        outside = _pools_of(self._addresses, self._lengths, pools, np) < 0
+        on_gpu = np.array([stream != ON_HOST for stream in self.streams])[self._owners]
+        inside = np.ones(len(self.sizes), bool)
+        inside[self._items[outside & on_gpu]] = False
+        return list(inside.tolist())
+
+
+def _merged(runs: Any, np: Any) -> Any:
+    here, there, lengths = runs.T
+    begins = np.empty(len(runs), bool)
+    begins[0] = True
+    begins[1:] = (here[:-1] + lengths[:-1] != here[1:]) | (there[:-1] + lengths[:-1] != there[1:])
+    (firsts,) = begins.nonzero()
+    merged = runs[firsts]
+    merged[:, 2] = np.add.reduceat(lengths, firsts)
+    return merged
+
+
+def start_copies(
+    runs: dict[Stream, Runs],
+    to_device: bool,
+    copies: cuda.DeviceCopies,
+    cut: Callable[[Runs], Runs] | None = None,
+) -> None:
+    """Starts the copies of ``DeviceBuffers.runs``, whose bases are addresses in pinned memory.
+
+    ``cut`` divides them where that memory's registrations end. Raises DeviceError.
+    """
+    driver = cuda.driver()
+    for stream, some in runs.items():
+        if stream == ON_HOST:
+            for base, own, length in some.tolist():
+                ctypes.memmove(*((own, base) if to_device else (base, own)), length)
+        else:
+            copies.on(stream)
+            start = driver.scatter if to_device else driver.gather
+            start(stream[0], cut(some) if cut else some, stream[1])
+
+
+# --- tensors
+
+
+def of_tensors(tensors: Iterable[tuple[memoryview, TensorMemory] | None]) -> DeviceBuffers:
+    """Describes values that each are a header in host memory and the elements of a GPU's tensor.
+
+    None stands for a value without pieces.
+    """
+    kept, streams = list(tensors), {ON_HOST: 0}
+    counts: list[int] = []
+    places: list[int] = []
+    owners: list[int] = []
+    for tensor in kept:
+        if tensor is None:
+            counts.append(0)
+            continue
+        header, memory = tensor
+        length, starts = memory.layout.runs()
+        counts.append(1 + len(starts))
+        places += address_of(header), len(header)
+        for start in starts:
+            places += memory.address + start, length
+        owner = streams.setdefault((memory.device, memory.stream), len(streams))
+        owners += [0] + [owner] * len(starts)
+    return DeviceBuffers(counts, places, array("q", owners), list(streams), kept)
+
+
+# --- registered pools
+
+
+def pool_of(memory: Any, length: Any, device: Any) -> DevicePool | None:
+    """Describes what ``register_buffer`` was given, or returns None if that is host memory.
+
+    Raises InvalidArgument, or ConfigError if there is no driver.
+    """
+    wanted = HOST if device is None else arrays.device_number(device)
+    if isinstance(memory, Integral):
+        if wanted == HOST:
+            return None
+        pool = _pool_at(int(memory), length)
+    elif arrays.is_on_gpu(memory):
+        pool = _pool_of_tensor(memory, length)
+    elif wanted == HOST:
+        return None
+    else:
+        raise InvalidArgument(f"device = {device!r}: the buffer is in host memory")
+    if device is not None and wanted not in (None, pool.device):
+        raise InvalidArgument(f"device = {device!r}: the memory is on GPU {pool.device}")
+    arrays.numpy()
+    return pool
+
+
+def _pool_at(address: int, length: Any) -> DevicePool:
+    size = arguments.whole_number("length", length, 1, _NUMBER_MAX)
+    driver = cuda.driver()
+    with suppress(DeviceError):
+        if 0 < address < _NUMBER_MAX - size:
+            device = driver.device_of(address)
+            if driver.device_of(address + size - 1) == device:
+                return DevicePool(address, size, device, True, None)
+    raise InvalidArgument(f"{size} bytes at {address:#x}: not all of it is memory of one GPU")
+
+
+def _pool_of_tensor(tensor: Any, length: Any) -> DevicePool:
+    memory = arrays.memory_of(tensor)
+    size = memory.layout.nbytes
+    if not size:
+        raise InvalidArgument("buffer: is empty")
+    if memory.layout.reversed or memory.layout.run_count > 1:
+        raise InvalidArgument("buffer: must be contiguous, in any order of its dimensions")
+    if length is not None and length != size:
+        raise InvalidArgument(f"length = {length}: the buffer has {size} bytes")
+    return DevicePool(memory.address, size, memory.device, not memory.readonly, tensor)
+
+
+def of_parts(
+    values: Sequence[Any], memory: RegisteredMemory, writing: bool, stream: Any
+) -> DeviceBuffers | None:
+    """Describes values that are given as buffers, ``(address, length)`` pairs or sequences of both.
+
+    Returns None if no part lies in a GPU's pool. Raises InvalidArgument.
+    """
+    lists = [
+        value
+        if value.__class__ is list or (isinstance(value, (list, tuple)) and not is_place(value))
+        else (value,)
+        for value in values
+    ]
+    parts = list(chain.from_iterable(lists))
+    if tuple not in (kinds := set(map(type, parts))):
+        return None
+    np, pools = arrays.numpy(), memory.device_pools
+    places = np.frombuffer(_numbers(parts, kinds), np.int64).reshape(-1, 2)
+    found = _pools_of(places[:, 0], places[:, 1], pools, np)
+    used = sorted(set(found.tolist()) - {-1})
+    if not used:
+        return None
+    streams, owners = {ON_HOST: 0}, np.zeros(len(pools) + 1, np.int64)
+    current: dict[tuple[int, type], Stream] = {}
+    for i in used:
+        pool = pools[i]
+        if writing and not pool.writable:
+            raise InvalidArgument("buffer: must be writable")
+        if (kind := (pool.device, type(pool.keep))) not in current:
+            current[kind] = pool.device, _stream_of(pool, stream)
+        owners[i] = streams.setdefault(current[kind], len(streams))
+    views = {}
+    for i in (found < 0).nonzero()[0].tolist():
+        part = parts[i]
+        view = views[i] = (
+            arguments.writable(part, memory) if writing else arguments.view_of(part, "part", memory)
+        )
+        places[i] = address_of(view) if len(view) else 0, len(view)
+    counts = list(map(len, lists))
+    buffers = DeviceBuffers(counts, places, owners[found], list(streams), (pools, views))
+    first = 0
+    for item, count in enumerate(counts):
+        own = range(first, first := first + count)
+        if all(map(views.__contains__, own)):
+            buffers.on_host[item] = tuple(map(views.__getitem__, own))
+    return buffers
+
+
+def _numbers(parts: list[Any], kinds: set[type]) -> array[int]:
+    """Returns the address and the length of each part, with zeros for a part that is no pair."""
+    if len(kinds) == 1 and set(map(len, parts)) == {2}:
+        with suppress(TypeError, OverflowError):
+            return array("q", list(chain.from_iterable(parts)))
+    pairs = [p if is_place(p) and max(map(abs, p)) < _NUMBER_MAX else (0, 0) for p in parts]
+    return array("q", chain.from_iterable(pairs))
+
+
+def _pools_of(addresses: Any, lengths: Any, pools: Sequence[DevicePool], np: Any) -> Any:
+    """Returns for each place the position of the pool that has all of it, or -1."""
+    starts, sizes = np.array([*[pool[:2] for pool in pools], (_NUMBER_MAX, -1)], np.int64).T
+    found = starts[:-1].searchsorted(addresses, "right") - 1
+    inside = (lengths >= 0) & (lengths <= sizes[found] - (addresses - starts[found]))
+    found[~inside] = -1
+    return found
+
+
+def _stream_of(pool: DevicePool, given: Any) -> int:
+    """Returns the number of the given stream, or of the one that is current for a pool."""
+    if given is not None:
+        number = getattr(given, "cuda_stream", getattr(given, "ptr", given))
+        if not isinstance(number, Integral) or not 0 <= int(number) < _NUMBER_MAX:
+            raise InvalidArgument(f"stream = {given!r}: must be of torch or cupy, or a number")
+        # The per-thread stream differs by thread, but all wait for the legacy one.
+        return cuda.LEGACY_STREAM if number == cuda.PER_THREAD_STREAM else int(number)
+    if pool.keep is not None:
+        return arrays.memory_of(pool.keep).stream
+    torch = sys.modules.get("torch")
+    if torch is not None and torch.cuda.is_initialized():
+        return int(torch.cuda.current_stream(pool.device).cuda_stream)
+    return cuda.LEGACY_STREAM

@@ -1,0 +1,218 @@
+"""The steps of puts and gets whose memory is on GPUs, for both clients.
+
+Values go straight from and to the memory of nodes where they can (``direct_copies``), and otherwise
+through pinned memory (``staging``). The steps are generators that yield what a method of the client
+has returned: the blocking client sends that back as it is, and the asyncio client awaits it first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Sequence
+from typing import Any, Final, Protocol, TypeVar
+
+from msgspec.structs import replace
+
+from p2pkv.clock import MILLISECOND_NS, SECOND_NS
+from p2pkv.errors import BatchError, InvalidArgument
+from p2pkv.operations.arguments import check_value_size, encode_keys, encode_ranges, nanoseconds
+from p2pkv.operations.calls import Operations
+from p2pkv.operations.routing import ValuePlace
+from p2pkv.protocol.wire import Get, PutOptions
+from p2pkv.tensors import gpu_arena
+from p2pkv.tensors.device_buffers import DeviceBuffers
+from p2pkv.tensors.direct_copies import DeviceValues, Wanted, direct_puts, fetch
+from p2pkv.tensors.staging import BufferDownloads, Uploads
+
+T = TypeVar("T")
+Steps = Generator[Any, Any, T]
+
+STAGED: Final = object()
+"""The result of a get that is still to be done by ``staging``."""
+
+TIMEOUT_MIN_S: Final = 0.001
+"""Each step gets at least this much time, so that it can say why there is no answer."""
+
+
+class StepClient(Protocol):
+    """What the steps need of a client. Each method returns its result, or an awaitable of that."""
+
+    _ops: Operations
+    _driver: Any
+
+    def _put_parts(
+        self, keys: list[Any], values: list[Any], options: PutOptions, timeout: float | None
+    ) -> Any: ...
+
+    def _read_into(
+        self,
+        keys: list[Any],
+        targets: list[Any],
+        timeout: float | None,
+        hints: Get | None = None,
+        ranges: list[Any] | None = None,
+    ) -> Any: ...
+
+    def _block(self, call: Callable[..., Any], *arguments: Any) -> Any:
+        """Runs a function that may wait for a GPU to its end, even if the call is cancelled."""
+
+
+class TimeLeft:
+    """Shares the time of one call among its steps. Making it raises InvalidArgument."""
+
+    def __init__(self, ops: Operations, timeout: float | None, hints: Get | None = None) -> None:
+        self._clock, self._timeout, self._hints = ops.clock, timeout, hints
+        self._whole_ns = nanoseconds(
+            "timeout", ops.config.timeout_s if timeout is None else timeout
+        )
+        self._began_ns = ops.clock()
+        self._first = True
+
+    def timeout(self) -> float | None:
+        """Returns the timeout of the next step. The first step gets the caller's own."""
+        first, self._first = self._first, False
+        left_ns = self._began_ns + self._whole_ns - self._clock()
+        return self._timeout if first else max(TIMEOUT_MIN_S, left_ns / SECOND_NS)
+
+    def hints(self) -> Get | None:
+        """Returns the hints of the next step, with what is left of ``within``."""
+        if self._hints is None:
+            return None
+        spent_ms = (self._clock() - self._began_ns) // MILLISECOND_NS
+        return replace(self._hints, within_ms=max(1, self._hints.within_ms - spent_ms))
+
+
+def outcomes(call: Callable[..., Any], *arguments: Any) -> Steps[list[Any]]:
+    """Makes a batch call of the client, and returns the result or the error of each key."""
+    try:
+        results: list[Any] = yield call(*arguments)
+    except BatchError as e:
+        return e.results
+    return results
+
+
+def reaches_directly(ops: Operations, keys: list[bytes]) -> list[bool]:
+    """Returns for each key whether its bytes would go straight to a GPU's registered memory."""
+    if not ops.memory.device_pools or ops.verifies_all:
+        return [False] * len(keys)
+    memories = ops.memories(keys)
+    usable = {memory for memory in set(memories) - {None} if not gpu_arena.of(memory).refused}
+    return [memory in usable for memory in memories]
+
+
+# --- putting
+
+
+def put(
+    client: StepClient,
+    keys: list[bytes],
+    buffers: DeviceBuffers,
+    options: PutOptions,
+    timeout: Callable[[], float | None],
+) -> Steps[list[Any]]:
+    """Puts the values, and returns the copies or the error of each."""
+    ops = client._ops
+    results: dict[int, Any] = {}
+    direct = direct_puts(buffers, keys, ops.memories(keys), ops.limits.message_bytes_max)
+    if direct:
+        source, names = DeviceValues(buffers, direct), [keys[i] for i in direct]
+        operation = ops.batch_put_source(names, source.sizes, source, options, timeout())
+        copies = yield from outcomes(client._driver.run, operation)
+        if source.failures:  # The deadline came before the next attempt, which would have raised.
+            raise source.failures[0]
+        results.update(zip(direct, copies, strict=True))
+    if len(direct) < len(keys):
+        uploads = Uploads(buffers, [i for i in range(len(keys)) if i not in results])
+        try:
+            while (group := (yield client._block(uploads.next))) is not None:
+                items, values = group
+                names = [keys[i] for i in items]
+                copies = yield from outcomes(client._put_parts, names, values, options, timeout())
+                results.update(zip(items, copies, strict=True))
+        except BaseException:
+            uploads.abandon()
+            raise
+    return [results[i] for i in range(len(keys))]
+
+
+def put_parts(
+    client: StepClient,
+    keys: list[Any],
+    buffers: DeviceBuffers,
+    options: PutOptions,
+    timeout: float | None,
+) -> Steps[list[Any]]:
+    """Checks the arguments of ``batch_put_from``, and returns its steps."""
+    ops = client._ops
+    encoded = encode_keys(keys, ops.limits)
+    if len(buffers.sizes) != len(keys):
+        raise InvalidArgument(f"values: {len(buffers.sizes)} for {len(keys)} keys")
+    check_value_size(max(buffers.sizes), ops.limits)
+    return put(client, encoded, buffers, options, TimeLeft(ops, timeout).timeout)
+
+
+# --- getting
+
+Span = tuple[int, int]
+"""The start and the length of the bytes that a get takes of a value. -1 means up to its end."""
+
+
+def get_directly(
+    client: StepClient,
+    keys: list[bytes],
+    places: Sequence[ValuePlace | None],
+    buffers: DeviceBuffers,
+    spans: Sequence[Span] | None = None,
+) -> Steps[list[Any]]:
+    """Copies the values that need no staging. Returns the bytes copied for each key, or STAGED.
+
+    A value that does not fit its target or its span is left to staging, which names the error.
+    """
+    results: list[Any] = [STAGED] * len(keys)
+    wanted: dict[int, Wanted] = {}
+    for i, place in enumerate(places):
+        if place is not None and i not in buffers.on_host:
+            start, size = spans[i] if spans else (0, -1)
+            size = place.size - start if size < 0 else size
+            if 0 < size <= min(buffers.sizes[i], place.size - start):
+                wanted[i] = i, place, start, size
+    if wanted:
+        for i in (yield client._block(fetch, buffers, keys, list(wanted.values()))):
+            results[i] = wanted[i][3]
+    return results
+
+
+def get_parts(
+    client: StepClient,
+    keys: list[Any],
+    buffers: DeviceBuffers,
+    ranges: list[Any] | None,
+    hints: Get | None,
+    timeout: float | None,
+) -> Steps[list[Any]]:
+    """Does ``batch_get_into``, and returns the bytes copied, None or the error for each key."""
+    ops = client._ops
+    keys, time = encode_keys(keys, ops.limits), TimeLeft(ops, timeout, hints)
+    if len(buffers.sizes) != len(keys):
+        raise InvalidArgument(f"buffers: {len(buffers.sizes)} for {len(keys)} keys")
+    spans = None if ranges is None else list(zip(*encode_ranges(ranges, len(keys)), strict=True))
+    results = yield from get_directly(client, keys, ops.places(keys), buffers, spans)
+    if not (left := [i for i, result in enumerate(results) if result is STAGED]):
+        return results
+    downloads = BufferDownloads(buffers, left, ops.limits.value_bytes_max)
+    try:
+        for part in downloads.groups:
+            items = left[part]
+            targets = yield client._block(downloads.targets, part)
+            some = ranges and [ranges[i] for i in items]
+            names = [keys[i] for i in items]
+            sizes = yield from outcomes(
+                client._read_into, names, targets, time.timeout(), time.hints(), some
+            )
+            yield client._block(downloads.land, items, targets, sizes)
+            for i, size in zip(items, sizes, strict=True):
+                results[i] = size
+        yield client._block(downloads.finish)
+    except BaseException:
+        downloads.abandon()
+        raise
+    return results
