@@ -44,6 +44,7 @@ KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
 SIZES = [64 * KIB, MIB, 16 * MIB, 256 * MIB, GIB]
 TIMES = 5
 ROUNDS = 10
+LAYERS, BLOCKS = 80, 100
 WAYS = [("direct", "auto"), ("staged", "tcp")]
 """Straight from and to the node's memory, or by pinned memory and a connection; and their paths."""
 THREADS_PER_GPU = 2
@@ -218,6 +219,7 @@ class FakeGpu(Gpu):
     def __init__(self, fake: FakeCuda) -> None:
         self.name = "none (--fake)"
         self.fake = fake
+        self.side = 7
         self.chance = np.random.default_rng(1)
         self.count = FAKE_GPUS
         self.choose(self.count - 1)
@@ -248,7 +250,7 @@ class FakeGpu(Gpu):
         return bool(np.array_equal(a.host, b.host))
 
     def late_copy(self, target: Any, source: Any) -> Any:
-        seen = self._array(target.host, stream=7)
+        seen = self._array(target.host, stream=self.side)
         seen.write_later(source.host)
         return seen
 
@@ -259,7 +261,7 @@ class FakeGpu(Gpu):
         return self.fake.device_of(tensor.address), tensor.address, 1
 
     def synchronize(self) -> None:
-        for stream in (1, 7):
+        for stream in (1, self.side):
             self.fake.mark(self.fake.thread.device, stream)()
 
     def plain_memory(self) -> AbstractContextManager[None]:
@@ -279,7 +281,7 @@ class Report:
         self.rows.append({"check": check, "bytes": size, **figures})
         if not self._quiet:
             text = "  ".join(f"{name} {_shown(value)}" for name, value in figures.items())
-            print(f"{check:<28}{_size(size):>9}  {text}", flush=True)
+            print(f"{check:<32}{_size(size):>9}  {text}", flush=True)
 
 
 def _size(size: int) -> str:
@@ -310,25 +312,25 @@ def rate(size: int, call: Callable[[], object], synchronize: Callable[[], None])
     return size / fastest / 1e9
 
 
+def copy_rates(gpu: Gpu, tensor: Any, memory: memoryview) -> tuple[float, float]:
+    """Returns the rates of one copy by the driver from a tensor to host memory, and back."""
+    driver, size = cuda.driver(), len(memory)
+    device, address, stream = gpu.place(tensor)
+
+    def copy(start: Callable[..., None]) -> None:
+        start(device, [(address_of(memory), address, size)], stream)
+        driver.mark(device, stream)()
+
+    return (
+        rate(size, lambda: copy(driver.gather), gpu.synchronize),
+        rate(size, lambda: copy(driver.scatter), gpu.synchronize),
+    )
+
+
 def check_copies(gpu: Gpu, size: int, report: Report) -> tuple[float, float]:
     """The limits: copies by the driver between the GPU and pinned, plain and shared memory."""
     driver, tensor = cuda.driver(), gpu.zeros((size,))
-    device, address, stream = gpu.place(tensor)
-
-    def down(memory: memoryview) -> None:
-        driver.gather(device, [(address_of(memory), address, size)], stream)
-        driver.mark(device, stream)()
-
-    def up(memory: memoryview) -> None:
-        driver.scatter(device, [(address_of(memory), address, size)], stream)
-        driver.mark(device, stream)()
-
-    def both(memory: memoryview) -> tuple[float, float]:
-        return (
-            rate(size, lambda: down(memory), gpu.synchronize),
-            rate(size, lambda: up(memory), gpu.synchronize),
-        )
-
+    device, both = gpu.place(tensor)[0], partial(copy_rates, gpu, tensor)
     limits = both(driver.pinned(size, device))
     report.add("copy, pinned memory", size, to_host=limits[0], to_device=limits[1])
     with gpu.plain_memory():
@@ -380,6 +382,49 @@ def check_blocks(kv: Any, gpu: Gpu, block_bytes: int, way: str, report: Report) 
     name = f"KV blocks of {_size(block_bytes)}, {way}"
     report.add(name, size, put=put, get=get, right=gpu.same(pool, other))
     kv.batch_delete(keys)
+
+
+def check_cache(kv: Any, gpu: Any, page_bytes: int, blocks: int, way: str, report: Report) -> None:
+    """Blocks of a registered KV cache, named by address, against one plain DMA of as many bytes."""
+    shape, keys = (LAYERS, blocks, page_bytes), [f"cache{i}" for i in range(blocks)]
+    source, target, size = gpu.random(shape), gpu.zeros(shape), LAYERS * blocks * page_bytes
+    limits = copy_rates(gpu, target, cuda.driver().pinned(size, gpu.count - 1))
+    starts = np.arange(0, size, page_bytes).reshape(LAYERS, blocks).T.tolist()
+    sources, targets = (
+        [[(address + start, page_bytes) for start in block] for block in starts]
+        for address in map(kv.register_buffer, (source, target))
+    )
+    direct = way != "staged" and is_direct(kv, keys)
+    put = rate(size, lambda: kv.batch_put_from(keys, sources), gpu.synchronize)
+    get = rate(size, lambda: kv.batch_get_into(keys, targets), gpu.synchronize)
+    right = gpu.same(source, target)
+    # The put must wait for a slow write of the source, and the get for one of its target.
+    data, stream = gpu.random(shape), gpu.side
+    gpu.late_copy(source, data)
+    kv.batch_put_from(keys, sources, stream=stream)
+    gpu.late_copy(target, other := gpu.random(shape))
+    kv.batch_get_into(keys, targets, stream=stream)
+    gpu.synchronize()
+    ordered = gpu.same(target, data) and not gpu.same(target, other)
+    report.add(
+        f"cache of {_size(page_bytes)} pages, {way}", size, put=put, get=get,
+        put_ratio=put / limits[0], get_ratio=get / limits[1], direct="yes" if direct else "no",
+        right=right and ordered and direct == (way != "staged"),
+    )  # fmt: skip
+    kv.batch_delete(keys)
+    kv.unregister_buffer(source)
+    kv.unregister_buffer(target)
+
+
+def is_direct(kv: Any, keys: list[str]) -> bool:
+    """Waits until no value of these keys would be staged. Returns False if that does not happen."""
+    end = time.monotonic() + BUDGET_S
+    while not all(kv.reaches_directly(keys)):
+        if time.monotonic() > end:
+            return False
+        kv.batch_exists(keys)
+        time.sleep(0.01)
+    return True
 
 
 def check_order(kv: Any, gpu: Any, size: int, way: str, report: Report) -> None:
@@ -551,6 +596,9 @@ def run(gpu: Gpu, largest: int, report: Report) -> None:
             for block_bytes in (4 * KIB, 64 * KIB, 512 * KIB):
                 if 512 * block_bytes <= min(memory // 2, largest * 4):
                     check_blocks(kv, gpu, block_bytes, way, report)
+            for page_bytes in (8 * KIB, 64 * KIB):
+                if blocks := min(BLOCKS, min(memory // 5, largest) // (LAYERS * page_bytes)):
+                    check_cache(kv, gpu, page_bytes, blocks, way, report)
             check_order(kv, gpu, sizes[min(1, len(sizes) - 1)], way, report)
             check_dtypes(kv, gpu, report)
             check_new_thread(kv, gpu, way, report)

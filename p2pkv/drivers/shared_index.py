@@ -88,8 +88,8 @@ class Published:
             reader, arenas = self.reader, list(self._arenas.values())
         if reader is None:
             return [None] * len(keys)
-        found = reader.places(keys)
-        return [None if at is None else ValuePlace(arenas[at[0]], *at[1:]) for at in found]
+        new = tuple.__new__  # The constructor of a named tuple would be a Python call for each key.
+        return [at and new(ValuePlace, (arenas[at[0]], *at[1:])) for at in reader.places(keys)]
 
     def memory_of(self, peer: Peer) -> SharedArena | None:
         """Returns the memory of a node whose index is being read, and otherwise None."""

@@ -149,8 +149,9 @@ class Operations:
         table, published = self.router.table, self.router.published
         if table is None or published is None or self.router.silent:
             return [None] * len(keys)
-        owners = [table.owner(bucket) for bucket in ring.buckets_of(keys, table.bucket_count)]
-        return [None if owner is None else published.memory_of(owner) for owner in owners]
+        owners = [table.owners[bucket] for bucket in ring.buckets_of(keys, table.bucket_count)]
+        memories = {i: published.memory_of(table.members[i]) for i in set(owners) if i >= 0}
+        return list(map(memories.get, owners))
 
     def get_into(
         self,

@@ -12,15 +12,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from itertools import accumulate
-from typing import Any, NamedTuple
+from itertools import accumulate, compress
+from operator import add
+from typing import Any
 
 from p2pkv.errors import DeviceError
 from p2pkv.operations.routing import ValuePlace
 from p2pkv.protocol.buffers import address_of
 from p2pkv.tensors import cuda, gpu_arena
 from p2pkv.tensors.device_buffers import DeviceBuffers, start_copies
-from p2pkv.transport.shared_memory import SHARED_PUT_MIN, SharedArena
+from p2pkv.transport.shared_memory import SHARED_PUT_MIN, SharedArena, are_values
 
 # --- putting
 
@@ -112,13 +113,28 @@ Wanted = tuple[int, ValuePlace, int, int]
 """An item, the place of its value, and the start and the length of the bytes that it takes."""
 
 
-class _Reads(NamedTuple):
-    """The reads from one node, by column."""
+class _Reads:
+    """The reads from one node's memory."""
 
-    items: Sequence[int]
-    places: Sequence[ValuePlace]
-    offsets: Sequence[int]
-    sizes: Sequence[int]
+    def __init__(self, buffers: DeviceBuffers, wanted: Sequence[Wanted]) -> None:
+        self._buffers = buffers
+        self._items, places, starts, self._sizes = zip(*wanted, strict=True)
+        _, self._offsets, self._totals, self._versions = zip(*places, strict=True)
+        self._starts = list(map(add, self._offsets, starts))
+
+    def start_dma(self, memory: SharedArena, copies: cuda.DeviceCopies) -> bool:
+        """Starts the copies from a node on this host. Returns False if CUDA does not reach it."""
+        buffers, reached = self._buffers, gpu_arena.of(memory)
+        if not reached.reach(zip(self._starts, self._sizes, strict=True), buffers.device):
+            return False
+        bases = [reached.address + start for start in self._starts]
+        start_copies(buffers.runs(self._items, bases, self._sizes), True, copies, reached.cut)
+        return True
+
+    def unchanged(self, memory: SharedArena, keys: Sequence[bytes]) -> Iterator[int]:
+        """Returns the items whose values are still in their places."""
+        values = zip(map(keys.__getitem__, self._items), self._totals, self._versions, strict=True)
+        return compress(self._items, are_values(memory.headers(self._offsets), values))
 
 
 def fetch(buffers: DeviceBuffers, keys: Sequence[bytes], wanted: Sequence[Wanted]) -> list[int]:
@@ -126,18 +142,14 @@ def fetch(buffers: DeviceBuffers, keys: Sequence[bytes], wanted: Sequence[Wanted
 
     Nothing is written any more when it returns, or when it raises DeviceError.
     """
-    rows: dict[Any, list[tuple[int, ValuePlace, int, int]]] = {}
-    for item, place, start, size in wanted:
-        rows.setdefault(place.memory, []).append((item, place, place.offset + start, size))
-    copies, begun = cuda.DeviceCopies(), []
+    by_memory: dict[Any, list[Wanted]] = {}
+    for one in wanted:
+        by_memory.setdefault(one[1].memory, []).append(one)
+    copies, begun = cuda.DeviceCopies(), {}
     try:
-        for memory, some in rows.items():
-            reads, reached = _Reads(*zip(*some, strict=True)), gpu_arena.of(memory)
-            if reached.reach(zip(reads.offsets, reads.sizes, strict=True), buffers.device):
-                bases = [reached.address + offset for offset in reads.offsets]
-                runs = buffers.runs(reads.items, bases, reads.sizes)
-                start_copies(runs, True, copies, reached.cut)
-                begun += some
+        for memory, some in by_memory.items():
+            if (reads := _Reads(buffers, some)).start_dma(memory, copies):
+                begun[memory] = reads
     finally:  # The node's memory must stay mapped until the copies have ended.
         copies.wait()
-    return [item for item, place, _, _ in begun if place.memory.unchanged(keys[item], *place[1:])]
+    return [item for memory, reads in begun.items() for item in reads.unchanged(memory, keys)]

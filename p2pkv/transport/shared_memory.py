@@ -25,7 +25,7 @@ import os
 import pwd
 import stat
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property, lru_cache, partial
 from typing import Any, Protocol
 
@@ -40,7 +40,7 @@ from p2pkv.host import BOOT_ID
 from p2pkv.host.forks import leave_memory
 from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.protocol import payloads, wire
-from p2pkv.protocol.arena_layout import HEADER_BYTES, PROOF_BYTES, TAKEN, read_header
+from p2pkv.protocol.arena_layout import HEADER, HEADER_BYTES, MAGIC, PROOF_BYTES, TAKEN, ObjectState
 from p2pkv.protocol.buffers import OFF_GIL_MIN, address_of, copy
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.requests import Reply, Request
@@ -199,6 +199,11 @@ class SharedArena:
         """Returns the checksums of the values at these offsets."""
         return checksums_of([self.view[a : a + n] for a, n in zip(offsets, sizes, strict=True)])
 
+    def headers(self, offsets: Sequence[int]) -> bytes:
+        """Returns the headers of these values, as they are after the copy that was just made."""
+        acquire_fence()
+        return b"".join([self.view[offset - HEADER_BYTES : offset] for offset in offsets])
+
     def unchanged(self, key: bytes, offset: int, size: int, version: int) -> bool:
         """Returns True if the memory held this value throughout the copy that was just made."""
         acquire_fence()
@@ -207,9 +212,16 @@ class SharedArena:
 
 def is_value(view: memoryview, offset: int, key: bytes, size: int, version: int) -> bool:
     """Returns True if the header before ``offset`` is that of this value."""
-    header = read_header(view, offset)
-    wanted = version, size, xxh3_64_intdigest(key)
-    return header is not None and (header.version, header.size, header.key_hash) == wanted
+    return are_values(view[offset - HEADER_BYTES : offset], [(key, size, version)])[0]
+
+
+def are_values(headers: wire.Buffer, values: Iterable[tuple[bytes, int, int]]) -> list[bool]:
+    """Returns for each of consecutive headers whether it is that of a (key, size, version)."""
+    committed = ObjectState.COMMITTED
+    return [
+        found[:4] == (MAGIC, xxh3_64_intdigest(key), size, version) and found[5] == committed
+        for found, (key, size, version) in zip(HEADER.iter_unpack(headers), values, strict=True)
+    ]
 
 
 def _copy(targets: Any, sources: Any, sizes: Sequence[int], summed: bool) -> list[int]:

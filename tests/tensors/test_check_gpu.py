@@ -49,14 +49,16 @@ def test_every_check_is_in_the_report(
     ]  # fmt: skip
     assert checks == [
         "node's memory, registered", *of_a_size, *of_a_size,
-        "KV blocks of 4 KiB, direct", "stream order, direct", "new thread, direct",
-        "KV blocks of 4 KiB, staged", "stream order, staged", "new thread, staged",
+        "KV blocks of 4 KiB, direct", "cache of 8 KiB pages, direct",
+        "stream order, direct", "new thread, direct",
+        "KV blocks of 4 KiB, staged", "cache of 8 KiB pages, staged",
+        "stream order, staged", "new thread, staged",
         "asyncio order, direct", "asyncio order, staged",
         "contexts on other GPUs", "all GPUs at once, direct", "all GPUs at once, staged",
     ]  # fmt: skip
     assert report["rows"][0]["refused"] == "no"
     rates = [row[k] for row in report["rows"] for k in ("put", "get", "to_host") if k in row]
-    assert len(rates) == 18
+    assert len(rates) == 22
     assert min(rates) > 0
 
 
@@ -82,7 +84,13 @@ def test_wrong_bytes_are_found(
     rows: list[dict[str, Any]] = json.loads(capsys.readouterr().out)["rows"]
     assert {row["check"] for row in rows if not row.get("right", True)} >= {
         f"{check}, {way}"
-        for check in ("round trip", "stream order", "asyncio order", "all GPUs at once")
+        for check in (
+            "round trip",
+            "cache of 8 KiB pages",
+            "stream order",
+            "asyncio order",
+            "all GPUs at once",
+        )
         for way in ("direct", "staged")
     }
     staging.forget_stages()

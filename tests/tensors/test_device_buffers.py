@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Iterator
 from types import SimpleNamespace
@@ -171,23 +172,32 @@ def test_a_get_waits_for_its_copies_when_the_driver_fails(
     assert cache.host[0, 0].all()
 
 
-def test_neighbours_are_one_copy_and_no_function_is_called_for_a_piece(
-    one: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    cache, calls = pool(one, gpu, numbers(80, 4, PAGE)), list[int]()
+def test_neighbours_are_one_copy(one: Any, gpu: FakeCuda) -> None:
+    cache = pool(one, gpu, numbers(80, PAGE))
     one.put_from("many", [(cache.address + i * PAGE, PAGE) for i in range(80)])
     assert gpu.log[1:] == [f"to_host {80 * PAGE} on 1", "wait for 1"]
+
+
+def test_a_load_calls_no_python_function_for_a_block_or_a_piece(
+    one: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cache, keys = pool(one, gpu, numbers(80, 100, 64)), [f"counted{i}" for i in range(100)]
+    one.batch_put(dict.fromkeys(keys, bytes(80 * 64)))
     monkeypatch.setattr(gpu, "scatter", lambda *_: None)
-    for step in (PAGE, 64):
-        parts = [(cache.address + 2 * at, step) for at in range(0, 80 * PAGE, step)]
-        events = list[str]()
-        sys.setprofile(lambda _, event, __, note=events.append: note(event))  # type: ignore[misc]
+
+    def calls(blocks: int) -> int:
+        events, targets = list[str](), pages(cache, range(blocks))
+        gc.collect()  # A collection in between would run finalizers.
+        sys.setprofile(lambda _, event, __: events.append(event))
         try:
-            one.get_into("many", parts)
+            assert all(one.reaches_directly(keys[:blocks]))
+            assert all(one.batch_get_into(keys[:blocks], targets))
         finally:
             sys.setprofile(None)
-        calls.append(events.count("call"))
-    assert calls[1] < calls[0] + 80
+        return events.count("call")
+
+    calls(100)  # The first load registers the node's memory.
+    assert calls(100) < calls(2) + 50
 
 
 def test_what_is_not_registered_memory_of_a_gpu_is_refused(one: Any, gpu: FakeCuda) -> None:
