@@ -35,6 +35,7 @@ from p2pkv.types import BATCH_KEYS_MAX, KEY_BYTES_MAX, BucketCount, Copies
 KiB, MiB, GiB = 1 << 10, 1 << 20, 1 << 30
 
 Name = Annotated[str, Limit(pattern=f"^{types.NAME}$")]
+RdmaDevice = Annotated[str, Limit(pattern=r"^[\w.-]{1,64}(:[0-9]{1,3})?\Z")]
 Positive = Annotated[float, Limit(gt=0, lt=1e6)]
 """A time in seconds. It stays under 12 days, so that a deadline always fits into nanoseconds."""
 Duration = Annotated[float, Limit(ge=0, lt=1e6)]
@@ -303,6 +304,10 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     that memory. ``auto`` allows it if the host has an RDMA device that UCX can use, and ``off``
     never does. ``on`` allows any transport of UCX, and the node refuses to start without UCX.
     Without RDMA, use ``on`` only in tests, because a client that dies may crash the node."""
+    rdma_devices: tuple[RdmaDevice, ...] = ()
+    """Names the RDMA adapters to use, such as ``mlx5_0`` or, with a port, ``mlx5_0:1``. Each
+    connection spreads its transfers over up to four of them. By default UCX may use all adapters,
+    and takes the best two for each connection."""
     ucx_quarantine_s: Positive = 30.0
     """How long the node leaves memory unused after a client has abandoned an RDMA write to it,
     because the write may still arrive. Raise it if your network can delay a write for longer."""
@@ -527,9 +532,12 @@ class ClientConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fiel
     that it finds. Without RDMA, use ``ucx`` only in tests, because a node that dies may crash the
     client."""
     ucx_reads: Annotated[str, Limit(pattern=r"^(auto|read|write)\Z")] = "auto"
-    """Chooses who moves the bytes of a get over UCX. With ``read``, the client reads the node's
-    memory. With ``write``, the node writes into the client's memory. ``auto`` means ``read`` if the
-    client's hardware supports one-sided reads."""
+    """Has no effect, and is accepted for older programs. A client always reads the node's memory by
+    itself."""
+    rdma_devices: tuple[RdmaDevice, ...] = ()
+    """Names the RDMA adapters to use, such as ``mlx5_0`` or, with a port, ``mlx5_0:1``. Each
+    connection spreads its transfers over up to four of them. By default UCX may use all adapters,
+    and takes the best two for each connection."""
     read: Annotated[str, Limit(pattern=r"^(any|primary)\Z")] = "any"
     """Chooses who may answer a get when a bucket's primary is slow or silent. With ``any``, a
     backup may answer for ``write_once`` values, whose content cannot differ between copies. With

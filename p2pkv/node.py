@@ -464,13 +464,14 @@ class Node:
             "seeds": [self.endpoint],
             "limits": config.limits,
             "key_file": self._key_file.path,
+            "rdma_devices": config.rdma_devices,
         }
         self._driver = AsyncDriver(
             build(ClientConfig, as_client),
             self._router,
             listeners.context,
             member,
-            self._fabric.engine if self._fabric is not None else None,
+            "off" if self._fabric is None else config.ucx,
         )
         self._load = Load(self._store, listeners.data, self._driver)
 

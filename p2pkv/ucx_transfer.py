@@ -1,8 +1,8 @@
 """Bulk bytes between hosts by UCX: one-sided reads and writes in batches.
 
-An engine is one UCX context and worker on the running event loop. ``register`` makes memory
-reachable, ``address`` and a region's ``handle`` go to the peer over a trusted channel,
-``connect`` and ``attach`` take the peer's, ``write`` and ``read`` move a batch::
+An engine is one UCX worker on the running event loop, usually with a context of its own.
+``register`` makes memory reachable, ``address`` and a region's ``handle`` go to the peer over a
+trusted channel, ``connect`` and ``attach`` take the peer's, ``write`` and ``read`` move a batch::
 
     engine = UcxEngine(UcxConfig())
     region = engine.register(arena)                       # region.handle goes to the peer
@@ -41,7 +41,7 @@ import msgspec
 from msgspec import Meta as Limit
 
 from p2pkv.clock import monotonic
-from p2pkv.config import GiB, Positive, replace
+from p2pkv.config import Positive, replace
 from p2pkv.errors import (
     ClosedClient,
     ConfigError,
@@ -63,16 +63,13 @@ from p2pkv.transport.ucx_library import (
     UcxFacts,
     UcxUnavailable,
     available,
-    described,
     doctor,
     extension,
-    one_sided,
-    open_native,
+    opened,
     say,
     status_text,
-    transports_of,
 )
-from p2pkv.transport.ucx_memory import Regions, UcxRegion
+from p2pkv.transport.ucx_memory import CHUNK_BYTES, UcxContext, UcxRegion
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
@@ -93,7 +90,7 @@ class UcxConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     environment."""
     timeout_s: Positive = 10.0
     """The deadline of a batch that is given no other."""
-    chunk_bytes: Annotated[int, Limit(ge=4096)] = 1 * GiB
+    chunk_bytes: Annotated[int, Limit(ge=4096)] = CHUNK_BYTES
     """Memory is registered in chunks of at most this size: one that cannot be pinned is named, and
     no adapter has to take a whole arena as one region."""
     pieces_max: Annotated[int, Limit(ge=1, le=1 << 20)] = 16384
@@ -123,28 +120,38 @@ class UcxEngine:
     """UCX on the running event loop; see the module. Raises UcxUnavailable, ConfigError."""
 
     def __init__(
-        self, config: UcxConfig | None = None, loop: asyncio.AbstractEventLoop | None = None
+        self,
+        config: UcxConfig | None = None,
+        loop: asyncio.AbstractEventLoop | None = None,
+        context: UcxContext | None = None,
     ) -> None:
         """Opens the engine on ``loop``, or on the running one.
 
         With a ``loop`` of its own, the caller must see to it that one thread at a time uses the
-        engine.
+        engine. With a ``context``, the engine shares that one's options and registered memory, and
+        leaves them as they are when it is closed.
         """
         self.config = replace(config or UcxConfig())
         self._loop = loop or asyncio.get_running_loop()
         self._thread = None if loop else threading.get_ident()
         self._ffi, self._lib = extension()
-        self._native = open_native(self.config.options)
-        self.transports = transports_of(described(self._native))
+        self._owns_context = context is None
+        self._context = context or UcxContext(self.config.options, self.config.chunk_bytes)
+        self._native: Any = None
+        try:
+            self._native = opened(self._lib.p2pkv_ucx_engine_open, self._context.native)
+            self._address = self._worker_address()
+        except BaseException:
+            self._free(self._native)
+            raise
+        self.transports = self._context.transports
         """The ``transport/device`` names of all that UCX may use."""
-        self.pull_works = bool(one_sided(self.transports))
+        self.pull_works = self._context.has_rdma
         """True if hardware performs ``read``. Otherwise let the holder ``write``."""
-        self._address = self._worker_address()
         self._numbers = itertools.count(1)
         self._peers: set[Peer] = set()
         self._links: dict[int, Link] = {}
         self._transfers: dict[int, Transfer] = {}
-        self._regions = Regions(self._native, self.config.chunk_bytes)
         self._closing = False
         self._progress_is_due = False
         self._events = self._ffi.new("p2pkv_ucx_event[]", EVENTS)
@@ -166,7 +173,7 @@ class UcxEngine:
         Conflict (overlap), OutOfMemory (it cannot be pinned).
         """
         self._check_open()
-        return self._regions.register(memory)
+        return self._context.regions.register(memory)
 
     # -- peers
 
@@ -179,7 +186,6 @@ class UcxEngine:
         out, length = self._ffi.new("uint8_t[]", ADDRESS_BYTES_MAX), self._ffi.new("size_t *")
         error = self._lib.p2pkv_ucx_engine_address(self._native, out, ADDRESS_BYTES_MAX, length)
         if error != 0:
-            self._lib.p2pkv_ucx_engine_close(self._native, 0)
             raise UcxUnavailable(f"no worker address: {say(error)}")
         return pack_address(bytes(self._ffi.buffer(out, length[0])))
 
@@ -365,8 +371,8 @@ class UcxEngine:
             await self._drain()
         finally:  # also when this is cancelled
             self._loop.remove_reader(self._fd)
-            self._native = None
-            freed = self._loop.run_in_executor(None, self._regions.close, monotonic())
+            native, self._native = self._native, None
+            freed = self._loop.run_in_executor(None, self._free, native)
             self._forget()
         if unfinished := await asyncio.shield(freed):
             log.error("UCX did not finish %d batches before it was closed", unfinished)
@@ -374,10 +380,17 @@ class UcxEngine:
     def abort(self) -> None:
         """Closes the engine at once. The loop stands still while memory is unpinned."""
         if self._native is not None:
-            self._closing, self._native = True, None
+            self._closing, native, self._native = True, self._native, None
             self._loop.remove_reader(self._fd)
-            self._regions.close(monotonic())
+            self._free(native)
             self._forget()
+
+    def _free(self, native: Any) -> int:
+        """Frees the worker and an own context. Returns the number of unfinished batches."""
+        unfinished: int = self._lib.p2pkv_ucx_engine_close(native, monotonic()) if native else 0
+        if self._owns_context:
+            self._context.close()
+        return unfinished
 
     async def _drain(self) -> None:
         deadline = self._loop.time() + self.config.drain_timeout_s

@@ -161,6 +161,26 @@ def copy_checksums(
     return sums.tolist()
 
 
+def rdma_pieces(local: Pieces, offsets: Sequence[int], sizes: Sequence[int]) -> memoryview:
+    """Returns the ``p2pkv_rdma_piece`` of values that lie in a row in ``local``.
+
+    ``offsets`` are their places in a node's arena. Raises InvalidArgument if the sizes are not all
+    that the pieces hold.
+    """
+    places, lengths = _sizes(offsets), _sizes(sizes)
+    if sum(lengths) != local.nbytes or len(places) != len(lengths):
+        raise _refused("rdma_pieces", 0, lengths, local)
+    out = array("Q", bytes(_ffi.sizeof("p2pkv_rdma_piece") * (len(local) + len(lengths))))
+    count = _lib.p2pkv_rdma_pieces(
+        local._address,
+        _ffi.from_buffer("uint64_t[]", places),
+        _ffi.from_buffer("uint64_t[]", lengths),
+        len(lengths),
+        _ffi.from_buffer("p2pkv_rdma_piece[]", out),
+    )
+    return memoryview(out)[: 3 * count]
+
+
 def _sizes(sizes: Sequence[int]) -> array[int]:
     try:
         return array("Q", sizes)

@@ -23,8 +23,8 @@ from pathlib import Path
 from cffi import FFI
 
 HERE = Path(__file__).parent
-SOURCES = ["ucx.c", "ucx_engine.c", "ucx_library.c", "ucx_memory.c"]
-HEADERS = ["ucx.h", "ucx_api.h", "clock.h"]
+SOURCES = sorted(path.name for path in HERE.glob("ucx*.c"))
+HEADERS = ["ucx.h", "ucx_api.h", "rdma_api.h", "clock.h"]
 FLAGS = ["-std=c11", "-D_GNU_SOURCE", "-O2", "-fvisibility=hidden", "-pthread"]
 # Warnings about what is left unused are off, because the code that cffi generates causes them.
 STRICT = [

@@ -66,6 +66,14 @@ struct p2pkv_value_header {
     uint64_t written_at, reserved;
 };
 
+/* Returns true if the header still describes the wanted value. After a copy, that proves the copy
+ * intact, because a header is cleared before its memory is reused, and no version is used twice. */
+static inline int p2pkv_header_is_of(const volatile struct p2pkv_value_header *header,
+                                     uint64_t version, uint64_t size) {
+    return header->magic == P2PKV_VALUE_MAGIC && header->state == P2PKV_VALUE_COMMITTED &&
+           header->version == version && header->size == size;
+}
+
 /* The layout says how much an index can hold, and where its parts begin. Pages are allocated as the
  * index fills. */
 struct p2pkv_layout {

@@ -1,6 +1,6 @@
-/* Copies values directly from the memory of another node on the same host. */
+/* Copies values directly from the memory of another node, mapped or by RDMA. */
 #include "index.h"
-#include "native.h"
+#include "rdma.h"
 
 #include <errno.h>
 #include <stdlib.h>
@@ -10,15 +10,6 @@
 static int is_within(uint64_t offset, uint64_t size, uint64_t bytes) {
     return offset >= P2PKV_VALUE_HEADER && offset % P2PKV_VALUE_HEADER == 0 && size <= bytes &&
            offset <= bytes - size;
-}
-
-/* Returns true if the header still describes the wanted value. That proves the copy intact, because
- * a header is cleared before its memory is reused, and a version is never used twice. */
-static int is_still(const char *value, const p2pkv_pulled *wanted) {
-    const volatile struct p2pkv_value_header *header =
-        (const volatile void *)(value - P2PKV_VALUE_HEADER);
-    return header->magic == P2PKV_VALUE_MAGIC && header->state == P2PKV_VALUE_COMMITTED &&
-           header->version == wanted->version && header->size == wanted->size;
 }
 
 /* Copies all values with one call of p2pkv_copy, in which each value is one piece. */
@@ -51,7 +42,38 @@ int p2pkv_pull(uintptr_t source, uint64_t source_bytes, uintptr_t target, uint64
     int error = copy_all((void *)target, from, values, n, total, threads, streaming_min);
     atomic_thread_fence(memory_order_acquire);
     for (size_t i = 0; i < n && !error; i++)
-        if (!is_still(from + values[i].from, &values[i]))
+        if (!p2pkv_header_is_of((const volatile void *)(from + values[i].from - P2PKV_VALUE_HEADER),
+                                values[i].version, values[i].size))
             error = ESTALE;
+    return error;
+}
+
+/* Reads the values, and only then their headers, since RDMA keeps no order among reads. */
+static int read_remotely(p2pkv_route *route, uintptr_t target, const p2pkv_pulled *values, size_t n,
+                         const p2pkv_rdma_limits *limits, struct p2pkv_value_header *headers) {
+    p2pkv_rdma_piece *pieces = (void *)(headers + n);
+    p2pkv_rdma_transfer transfer = {route, pieces, n};
+    for (size_t i = 0; i < n; i++)
+        pieces[i] = (p2pkv_rdma_piece){target + values[i].to, values[i].from, values[i].size};
+    p2pkv_rdma_move(&transfer, 1, P2PKV_RDMA_READ, limits);
+    for (size_t i = 0; i < n; i++)
+        pieces[i] = p2pkv_rdma_header(&headers[i], values[i].from);
+    if (transfer.status == 0)
+        p2pkv_rdma_move(&transfer, 1, P2PKV_RDMA_READ_HEADERS, limits);
+    return transfer.status ? EIO : 0;
+}
+
+int p2pkv_rdma_pull(p2pkv_route *route, uintptr_t target, const p2pkv_pulled *values, size_t n,
+                    const p2pkv_rdma_limits *limits) {
+    for (size_t i = 0; i < n; i++)
+        if (!is_within(values[i].from, values[i].size, route->arena_bytes))
+            return EINVAL;
+    struct p2pkv_value_header *headers =
+        malloc((n + 1) * (sizeof *headers + sizeof(p2pkv_rdma_piece)));
+    int error = headers ? read_remotely(route, target, values, n, limits, headers) : ENOMEM;
+    for (size_t i = 0; i < n && !error; i++)
+        if (!p2pkv_header_is_of(&headers[i], values[i].version, values[i].size))
+            error = ESTALE;
+    free(headers);
     return error;
 }

@@ -1,11 +1,16 @@
 /*
  * Declares how this library moves bytes by RDMA. The work is done by the optional extension for
  * UCX, which puts its function into each route, so this library needs nothing of UCX to be built.
- * cffi reads this file for both, and skips preprocessor lines.
+ * cffi reads this file too, and skips preprocessor lines.
  */
 #pragma once
+#include <stddef.h>
+#include <stdint.h>
 
-enum { P2PKV_RDMA_WRITE = 0, P2PKV_RDMA_READ = 1 };
+#define P2PKV_EXPORT __attribute__((visibility("default")))
+
+/* Headers are read like values, but do not count in a route's bytes. */
+enum { P2PKV_RDMA_WRITE = 0, P2PKV_RDMA_READ = 1, P2PKV_RDMA_READ_HEADERS = 2 };
 
 /* One contiguous part of a transfer. */
 typedef struct {
@@ -56,5 +61,21 @@ enum {
     P2PKV_RDMA_LATE,           /* The deadline passed, or the move was cancelled. */
     P2PKV_RDMA_NOT_REGISTERED, /* See `direct_only`. Nothing was posted. */
     P2PKV_RDMA_OUTSIDE,        /* A piece is not within the arena. Nothing was posted. */
-    P2PKV_RDMA_NO_MEMORY
+    P2PKV_RDMA_NO_MEMORY,
+    P2PKV_RDMA_SHARED_FAILURE /* The route went down for another transfer. */
 };
+
+/* A client gives a route up when nothing has moved for this long. */
+enum { P2PKV_RDMA_SILENCE_NS = 1000000000 };
+
+/* Carries out the transfers, all at once, and sets their statuses. When it returns, nothing
+ * accesses their local memory any more. A write that has succeeded is in the node's memory. Their
+ * routes must belong to one context. */
+P2PKV_EXPORT void p2pkv_rdma_move(p2pkv_rdma_transfer *transfers, size_t count, int verb,
+                                  const p2pkv_rdma_limits *limits);
+
+/* Writes the pieces for `n` values to `out`, and returns their number. The values lie one after the
+ * other in `local`, a `struct p2pkv_pieces`, and at `offsets` in the arena. `out` needs a place for
+ * each value and each piece of `local`. */
+P2PKV_EXPORT size_t p2pkv_rdma_pieces(uintptr_t local, const uint64_t *offsets,
+                                      const uint64_t *sizes, size_t n, p2pkv_rdma_piece *out);

@@ -31,6 +31,11 @@ static void link_settle(p2pkv_ucx_link *link) {
     ring_move(&link->engine->gone, &link->ring);
 }
 
+void p2pkv_ucx_link_release(p2pkv_ucx_link *link) {
+    link->batches--;
+    link_settle(link);
+}
+
 /* UCX calls this inside ucp_worker_progress, where an endpoint must not be closed. */
 static void on_link_error(void *arg, ucp_ep_h ep, ucs_status_t status) {
     p2pkv_ucx_link *link = arg;
@@ -150,7 +155,7 @@ void p2pkv_ucx_link_close(p2pkv_ucx_link *link) {
         return;
     if (link->lost != 0 && !link->told)
         link->engine->lost_count--;
-    link->closing = 1;
+    link->closing = link->told = 1;
     ucp_request_param_t param = {
         .op_attr_mask =
             UCP_OP_ATTR_FIELD_FLAGS | UCP_OP_ATTR_FIELD_CALLBACK | UCP_OP_ATTR_FIELD_USER_DATA,
@@ -177,8 +182,7 @@ static void batch_release(struct batch *batch) {
     p2pkv_ucx_link *link = batch->link;
     ring_move(&link->engine->done, &batch->ring);
     link->engine->active_count--;
-    link->batches--;
-    link_settle(link);
+    p2pkv_ucx_link_release(link);
 }
 
 static void batch_note(struct batch *batch, ucs_status_t status) {
@@ -189,6 +193,7 @@ static void batch_note(struct batch *batch, ucs_status_t status) {
 static void on_request_done(void *request, ucs_status_t status, void *arg) {
     struct batch *batch = arg;
     batch_note(batch, status);
+    batch->link->completions += status == UCS_OK;
     batch->link->engine->ucx->ucp_request_free(request);
     batch_release(batch);
 }
@@ -212,23 +217,6 @@ static int find_remote(const p2pkv_ucx_link *link, const p2pkv_ucx_piece *piece,
                : P2PKV_UCX_NOT_REMOTE;
 }
 
-/* Finds the local region that holds the piece. Most batches stay in one region, so `last`, the
- * region of the previous piece, is tried first. */
-static int find_region(const p2pkv_ucx_engine *engine, const p2pkv_ucx_piece *piece,
-                       const p2pkv_ucx_region *last, p2pkv_ucx_region **out) {
-    if (last != NULL && inside(piece->local, piece->length, last->address, last->length)) {
-        *out = (p2pkv_ucx_region *)last;
-        return 0;
-    }
-    size_t at = p2pkv_ucx_region_place(engine, piece->local);
-    if (at == engine->region_count)
-        return P2PKV_UCX_NOT_LOCAL;
-    *out = engine->regions[at];
-    return inside(piece->local, piece->length, (*out)->address, (*out)->length)
-               ? 0
-               : P2PKV_UCX_NOT_LOCAL;
-}
-
 static int find_places(struct batch *batch, const p2pkv_ucx_piece *pieces, size_t count,
                        size_t *piece) {
     struct place *place = batch->place;
@@ -237,11 +225,12 @@ static int find_places(struct batch *batch, const p2pkv_ucx_piece *pieces, size_
         if (pieces[i].length == 0)
             return P2PKV_UCX_EMPTY;
         int error = find_remote(batch->link, &pieces[i], &place[i].remote);
-        if (error == 0)
-            error = find_region(batch->link->engine, &pieces[i],
-                                i > 0 ? place[i - 1].region : NULL, &place[i].region);
         if (error != 0)
             return error;
+        place[i].region = p2pkv_ucx_region_find(batch->link->engine->context, pieces[i].local,
+                                                pieces[i].length, i ? place[i - 1].region : NULL);
+        if (place[i].region == NULL)
+            return P2PKV_UCX_NOT_LOCAL;
     }
     return 0;
 }
@@ -249,21 +238,16 @@ static int find_places(struct batch *batch, const p2pkv_ucx_piece *pieces, size_
 /* Finds the memory of all pieces and keeps it registered until the batch is done. */
 static int batch_hold(struct batch *batch, const p2pkv_ucx_piece *pieces, size_t count,
                       size_t *piece) {
-    p2pkv_ucx_engine *engine = batch->link->engine;
-    pthread_mutex_lock(&engine->lock);
+    p2pkv_ucx_context *context = batch->link->engine->context;
+    pthread_mutex_lock(&context->lock);
     int error = find_places(batch, pieces, count, piece);
     for (size_t i = 0; i < count && error == 0; i++) {
         batch->place[i].remote->pieces++;
         __atomic_fetch_add(&batch->place[i].region->pieces, 1, __ATOMIC_RELAXED);
     }
-    pthread_mutex_unlock(&engine->lock);
+    pthread_mutex_unlock(&context->lock);
     batch->count = error == 0 ? count : 0;
     return error;
-}
-
-static uint64_t smallest(uint64_t a, uint64_t b, uint64_t c) {
-    uint64_t least = a < b ? a : b;
-    return least < c ? least : c;
 }
 
 /* Posts a piece in parts, each of which lies inside one local chunk and one remote chunk. */
@@ -285,8 +269,9 @@ static void post_piece(struct batch *batch, int verb, const p2pkv_ucx_piece *pie
     for (uint64_t done = 0; done < piece->length && batch->status == UCS_OK;) {
         uint64_t from = piece->local - region->address + done;
         uint64_t to = piece->remote - remote->address + done;
-        uint64_t part = smallest(piece->length - done, region->chunk - from % region->chunk,
-                                 remote->chunk - to % remote->chunk);
+        uint64_t part = least(least(piece->length - done, batch->link->engine->request_max),
+                              least(region->chunk - from % region->chunk,
+                                    remote->chunk - to % remote->chunk));
         void *memory = (void *)(uintptr_t)(piece->local + done);
         uint64_t target = piece->remote + done;
         ucp_ep_h ep = batch->link->ep;

@@ -6,6 +6,7 @@
 #include <stdint.h>
 #include <ucp/api/ucp.h>
 
+#include "rdma_api.h"
 #include "ucx_api.h"
 
 /*
@@ -28,6 +29,7 @@
     F(ucp_get_version)         \
     F(ucp_init_version)        \
     F(ucp_mem_map)             \
+    F(ucp_mem_query)           \
     F(ucp_mem_unmap)           \
     F(ucp_put_nbx)             \
     F(ucp_request_free)        \
@@ -90,10 +92,19 @@ static inline void ring_move(struct ring *head, struct ring *entry) {
     at != (head); \
     at = after, after = at->next
 
-/* -- An engine and the objects that it owns */
+/* -- A context, its engines, and the objects that they own */
+
+struct p2pkv_ucx_context {
+    const p2pkv_ucx_library *ucx;
+    ucp_context_h ucp;
+    pthread_mutex_t lock;       /* The lock protects the table of regions. */
+    p2pkv_ucx_region **regions; /* The regions are sorted by address and do not overlap. */
+    size_t region_count, region_room;
+};
 
 struct p2pkv_ucx_region {
-    p2pkv_ucx_engine *engine;
+    p2pkv_ucx_context *context;
+    int withdrawn; /* The region has left the table. */
     uint64_t address, length, chunk;
     uint64_t pieces; /* The number of pieces in flight that use the region. It is atomic. */
     int memory_type;
@@ -110,7 +121,7 @@ struct remote {
 
 struct p2pkv_ucx_engine {
     const p2pkv_ucx_library *ucx;
-    ucp_context_h context;
+    p2pkv_ucx_context *context;
     ucp_worker_h worker;
     int event_fd;
     /* `links` holds the links that are open or closing. `gone` holds the closed ones, which are
@@ -118,9 +129,13 @@ struct p2pkv_ucx_engine {
     struct ring links, gone;
     struct ring active, done;  /* These hold the batches in flight and the finished ones. */
     uint64_t link_count, active_count, lost_count;
-    pthread_mutex_t lock;      /* The lock protects the regions. All else belongs to one thread. */
-    p2pkv_ucx_region **regions; /* The regions are sorted by address and do not overlap. */
-    size_t region_count, region_room;
+    uint64_t request_max; /* A piece is cut into requests of at most this many bytes. */
+};
+
+/* The batches of a mover report to the tally whose address is their id. */
+struct tally {
+    size_t waiting; /* This many batches are in flight. */
+    int status;     /* This is the first failure among them. */
 };
 
 struct p2pkv_ucx_link {
@@ -129,6 +144,8 @@ struct p2pkv_ucx_link {
     uint64_t id;
     ucp_ep_h ep;
     uint64_t batches;
+    uint64_t completions; /* This counts the requests that have succeeded. */
+    struct tally probe;   /* Only a mover uses this. */
     /* `lost` is the status with which the link failed, or 0. `told` is set once that failure has
      * been reported to the event loop. */
     int lost, told;
@@ -151,15 +168,59 @@ struct batch {
     } place[]; /* Each piece has one entry. */
 };
 
+static inline uint64_t least(uint64_t a, uint64_t b) {
+    return a < b ? a : b;
+}
+
 static inline int inside(uint64_t address, uint64_t length, uint64_t base, uint64_t size) {
     return address >= base && address - base <= size && length <= size - (address - base);
 }
 
-/* Returns the index of the first region that ends after `address`, or the number of regions if
- * there is none. The caller holds engine->lock. */
-size_t p2pkv_ucx_region_place(const p2pkv_ucx_engine *engine, uint64_t address);
-
+/* Returns the region that holds all of this memory, or NULL. Most batches stay in one region, so
+ * `likely` is tried first, unless it is NULL. The caller holds context->lock. */
+p2pkv_ucx_region *p2pkv_ucx_region_find(const p2pkv_ucx_context *context, uint64_t address,
+                                        uint64_t length, p2pkv_ucx_region *likely);
+/* Takes the memory away from the adapters at once, whichever batches use it. Those batches must
+ * never be polled again. */
+void p2pkv_ucx_region_revoke(p2pkv_ucx_region *region);
 void p2pkv_ucx_region_free(p2pkv_ucx_region *region);
+
 void p2pkv_ucx_link_drop_remotes(p2pkv_ucx_link *link);
+/* Ends one of the link's `batches`. A closed link is gone after the last. */
+void p2pkv_ucx_link_release(p2pkv_ucx_link *link);
+
+/* -- A mover. Its lock protects its engine, its slots, and the links of its routes. */
+
+enum { SLOTS = 16, SLOT_BYTES = 1 << 20, PROBE_BYTES = 64 << 10 };
+
+struct p2pkv_ucx_mover {
+    pthread_mutex_t lock;
+    pthread_cond_t moved;
+    p2pkv_ucx_engine *engine;
+    int64_t drain_ns;
+    int has_sleeper; /* A thread sleeps on the engine's descriptor. The others wait for `moved`. */
+    int frozen;      /* UCX did not let go of some memory, so the engine is never polled again. */
+    uint64_t probes_ended;
+    /* This memory has the slots, and behind them the target of all probes. */
+    char *memory;
+    p2pkv_ucx_region *region;
+    uint32_t taken_slots; /* It has a bit for each slot. */
+};
+
+/* The caller of these four holds the mover's lock. */
+
+/* Polls the engine, and reports what has ended to tallies and routes. Returns 0 if nothing
+ * happened. */
+int p2pkv_ucx_mover_progress(p2pkv_ucx_mover *mover);
+/* Sleeps without the lock until something may have happened, and for a few milliseconds at most. */
+void p2pkv_ucx_mover_sleep(p2pkv_ucx_mover *mover);
+/* Closes a link, which ends its batches, and takes its route down. */
+void p2pkv_ucx_mover_drop(p2pkv_ucx_link *link, int status);
+/* Ends all access to memory without UCX's help, and the use of the mover with it. */
+void p2pkv_ucx_mover_freeze(p2pkv_ucx_mover *mover);
+
+/* This is `move` of each route. */
+void p2pkv_ucx_move(p2pkv_rdma_transfer *transfers, size_t count, int verb,
+                    const p2pkv_rdma_limits *limits);
 
 #endif

@@ -4,12 +4,12 @@
  *
  * Every function runs without the GIL and reports errors as values. A result is 0, a negative
  * ucs_status_t, or one of the positive codes below. `why` receives a message of at most `why_size`
- * bytes, including the terminating zero. There is no global state. An engine belongs to one thread,
- * except that any thread may map, pack and unmap regions.
+ * bytes, including the terminating zero. There is no global state. An engine belongs to one thread.
+ * Any thread may use a context, its regions, and a mover.
  */
 
 enum {
-    P2PKV_UCX_ABI = 3,        /* Raise this with every change of a declaration in this file. */
+    P2PKV_UCX_ABI = 4,        /* Raise this with every change of a declaration in this file. */
     P2PKV_UCX_NO_MEMORY = 1,  /* An allocation failed. */
     P2PKV_UCX_NOT_LOCAL = 2,  /* A piece's local memory is not inside one registered region. */
     P2PKV_UCX_NOT_REMOTE = 3, /* A piece's remote memory is not inside the region it names. */
@@ -18,14 +18,25 @@ enum {
     P2PKV_UCX_IN_USE = 6,     /* Batches in flight use the region. */
     P2PKV_UCX_SMALL = 7,      /* The caller's buffer is too small. *length is the size needed. */
     P2PKV_UCX_EMPTY = 8,      /* A piece has no bytes. */
+    P2PKV_UCX_NOT_DEVICE = 9, /* UCX takes the memory of a device for the host's. */
 
     P2PKV_UCX_WRITE = 0,
     P2PKV_UCX_READ = 1,
 
-    P2PKV_UCX_ANY_MEMORY = -1, /* UCX detects the type of the memory. */
+    P2PKV_UCX_DEVICE_MEMORY = -2, /* UCX detects the type, which must not be host memory. */
+    P2PKV_UCX_ANY_MEMORY = -1,    /* UCX detects the type of the memory. */
     P2PKV_UCX_HOST = 0,
     P2PKV_UCX_CUDA = 1,
     P2PKV_UCX_ROCM = 3,
+
+    P2PKV_UCX_FOR_PEERS = 0, /* Peers that are given its key may read and write the region. */
+    P2PKV_UCX_FOR_LOCAL = 1, /* Only this process's batches use the region. */
+    P2PKV_UCX_FOR_SOURCE = 2, /* Only this process's writes use the region, and only read it. */
+
+    P2PKV_UCX_ROUTE_CLOSED = 0, /* The route has no link. */
+    P2PKV_UCX_ROUTE_PROBED = 1, /* Its probe is under way. */
+    P2PKV_UCX_ROUTE_PROVEN = 2, /* Its probe has succeeded. */
+    P2PKV_UCX_ROUTE_FROZEN = 3, /* The mover cannot be used any more. */
 
     P2PKV_UCX_BATCH_DONE = 0, /* The batch `id` has ended and no longer accesses its memory. */
     P2PKV_UCX_LINK_LOST = 1,  /* The link `id` has failed, and the caller has to close it. */
@@ -33,7 +44,9 @@ enum {
 };
 
 typedef struct p2pkv_ucx_library p2pkv_ucx_library;
+typedef struct p2pkv_ucx_context p2pkv_ucx_context;
 typedef struct p2pkv_ucx_engine p2pkv_ucx_engine;
+typedef struct p2pkv_ucx_mover p2pkv_ucx_mover;
 typedef struct p2pkv_ucx_region p2pkv_ucx_region;
 typedef struct p2pkv_ucx_link p2pkv_ucx_link;
 
@@ -65,16 +78,23 @@ int p2pkv_ucx_library_file(const p2pkv_ucx_library *ucx, char *path, size_t size
 const char *p2pkv_ucx_status_text(const p2pkv_ucx_library *ucx, int status);
 void p2pkv_ucx_headers_version(unsigned version[2]);
 
-/* -- The engine, which has one UCX context and one worker */
+/* -- The context, which has the devices and the registered memory */
 
-/* Creates an engine, or returns NULL on failure. `options` holds `count` pairs of a name (without
+/* Creates a context, or returns NULL on failure. `options` holds `count` pairs of a name (without
  * the prefix UCX_) and a value. They override the environment. */
-p2pkv_ucx_engine *p2pkv_ucx_engine_open(const p2pkv_ucx_library *ucx, const char *const *options,
-                                        size_t count, char *why, size_t why_size);
+p2pkv_ucx_context *p2pkv_ucx_context_open(const p2pkv_ucx_library *ucx, const char *const *options,
+                                          size_t count, char *why, size_t why_size);
+/* Writes UCX's own description of its devices and transports to `out`. */
+int p2pkv_ucx_context_describe(p2pkv_ucx_context *context, char *out, size_t size);
+/* Frees the context and its regions. Its engines must have been closed. */
+void p2pkv_ucx_context_close(p2pkv_ucx_context *context);
+
+/* -- The engine, which is one UCX worker with its links */
+
+/* Creates an engine, or returns NULL on failure. */
+p2pkv_ucx_engine *p2pkv_ucx_engine_open(p2pkv_ucx_context *context, char *why, size_t why_size);
 int p2pkv_ucx_engine_event_fd(const p2pkv_ucx_engine *engine);
 int p2pkv_ucx_engine_address(p2pkv_ucx_engine *engine, uint8_t *out, size_t size, size_t *length);
-/* Writes UCX's own description of its devices and transports to `out`. */
-int p2pkv_ucx_engine_describe(p2pkv_ucx_engine *engine, char *out, size_t size);
 void p2pkv_ucx_engine_counts(p2pkv_ucx_engine *engine, p2pkv_ucx_counts *out);
 /* Closes the links and waits for the batches in flight until the deadline, which refers to the
  * clock of clock.h. Then frees the engine, whether or not they have finished. Returns the number of
@@ -90,14 +110,16 @@ int p2pkv_ucx_progress(p2pkv_ucx_engine *engine, int64_t spin_ns, int64_t budget
 
 /* -- Regions, which are local memory that is registered in chunks of at most `chunk` bytes */
 
-/* Registers a region. `length` and `chunk` must not be 0. `memory_type` is P2PKV_UCX_ANY_MEMORY,
- * P2PKV_UCX_HOST, P2PKV_UCX_CUDA or P2PKV_UCX_ROCM. */
-int p2pkv_ucx_region_map(p2pkv_ucx_engine *engine, uint64_t address, uint64_t length,
-                         uint64_t chunk, int memory_type, p2pkv_ucx_region **out);
+/* Registers a region. `length` and `chunk` must not be 0. `memory_type` is one of the types above,
+ * and `use` one of P2PKV_UCX_FOR_*. */
+int p2pkv_ucx_region_map(p2pkv_ucx_context *context, uint64_t address, uint64_t length,
+                         uint64_t chunk, int memory_type, int use, p2pkv_ucx_region **out);
 uint64_t p2pkv_ucx_region_chunks(const p2pkv_ucx_region *region);
 /* Writes the packed remote key of one chunk to `out`. */
 int p2pkv_ucx_region_pack(p2pkv_ucx_region *region, uint64_t chunk, uint8_t *out, size_t size,
                           size_t *length);
+/* Keeps new batches from using the region. */
+void p2pkv_ucx_region_withdraw(p2pkv_ucx_region *region);
 int p2pkv_ucx_region_unmap(p2pkv_ucx_region *region);
 
 /* -- Links. A link is an endpoint and the remote keys that were unpacked for it. */
@@ -126,3 +148,26 @@ void p2pkv_ucx_link_close(p2pkv_ucx_link *link);
  * index of the piece at fault. Errors from UCX are reported in the batch's event. */
 int p2pkv_ucx_post(p2pkv_ucx_link *link, int verb, uint64_t id, const p2pkv_ucx_piece *pieces,
                    size_t count, size_t *piece);
+
+/* -- The mover, which serves the routes of rdma_api.h for all threads with one engine. `route` is
+ * the address of a p2pkv_route. */
+
+/* Creates a mover, or returns NULL on failure. A transfer that is given up may keep its memory for
+ * `drain_ns`. */
+p2pkv_ucx_mover *p2pkv_ucx_mover_open(p2pkv_ucx_context *context, int64_t drain_ns, char *why,
+                                      size_t why_size);
+/* Frees a mover whose routes are all closed. */
+void p2pkv_ucx_mover_close(p2pkv_ucx_mover *mover);
+/* Lets UCX work, and returns when a probe has ended, or after `wait_ns`. */
+void p2pkv_ucx_mover_poll(p2pkv_ucx_mover *mover, int64_t wait_ns);
+
+/* Opens a link for a closed route, and posts a read as its probe. The arguments after `worker` are
+ * those of p2pkv_ucx_link_attach, for the node's arena. */
+int p2pkv_ucx_route_probe(p2pkv_ucx_mover *mover, uintptr_t route, const uint8_t *worker,
+                          uint64_t address, uint64_t length, uint64_t chunk, const uint8_t *packed,
+                          const uint64_t *ends, uint64_t chunks);
+/* Returns one of P2PKV_UCX_ROUTE_*. With `raise`, a proven route comes up. */
+int p2pkv_ucx_route_state(p2pkv_ucx_mover *mover, uintptr_t route, int raise);
+/* Closes the route's link. Returns P2PKV_UCX_IN_USE instead while its probe is under way, because
+ * UCX 1.13 aborts the process if an endpoint is closed before it is connected. */
+int p2pkv_ucx_route_close(p2pkv_ucx_mover *mover, uintptr_t route);

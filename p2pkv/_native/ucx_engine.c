@@ -1,4 +1,4 @@
-/* Opens, polls and closes an engine, which has one UCX context and one worker. */
+/* Opens, polls and closes an engine, which is one UCX worker with its links. */
 #include "ucx.h"
 
 #include <stdio.h>
@@ -9,55 +9,13 @@
 
 enum { POLLS_PER_CLOCK = 16 };
 
-static ucs_status_t read_options(const p2pkv_ucx_library *ucx, const char *const *options,
-                                 size_t count, ucp_config_t **config, char *why, size_t why_size) {
-    ucs_status_t status = ucx->ucp_config_read(NULL, NULL, config);
-    if (status != UCS_OK) {
-        snprintf(why, why_size, "reading UCX_* variables: %s", ucx->ucs_status_string(status));
-        return status;
-    }
-    for (size_t i = 0; i < count; i++) {
-        const char *name = options[2 * i], *value = options[2 * i + 1];
-        status = ucx->ucp_config_modify(*config, name, value);
-        if (status != UCS_OK) {
-            snprintf(why, why_size, "option %s=%s: %s", name, value,
-                     ucx->ucs_status_string(status));
-            ucx->ucp_config_release(*config);
-            return status;
-        }
-    }
-    return UCS_OK;
-}
-
-static ucs_status_t open_context(p2pkv_ucx_engine *engine, const char *const *options,
-                                 size_t count, char *why, size_t why_size) {
-    const p2pkv_ucx_library *ucx = engine->ucx;
-    ucp_config_t *config;
-    ucs_status_t status = read_options(ucx, options, count, &config, why, why_size);
-    if (status != UCS_OK)
-        return status;
-    ucp_params_t params = {
-        .field_mask = UCP_PARAM_FIELD_FEATURES | UCP_PARAM_FIELD_MT_WORKERS_SHARED |
-                      UCP_PARAM_FIELD_NAME,
-        .features = UCP_FEATURE_RMA | UCP_FEATURE_WAKEUP,
-        .mt_workers_shared = 1, /* Regions are mapped on other threads. */
-        .name = "p2pkv",
-    };
-    status = ucx->ucp_init_version(P2PKV_UCX_API_MAJOR, P2PKV_UCX_API_MINOR, &params, config,
-                                   &engine->context);
-    ucx->ucp_config_release(config);
-    if (status != UCS_OK)
-        snprintf(why, why_size, "ucp_init: %s", ucx->ucs_status_string(status));
-    return status;
-}
-
 static ucs_status_t open_worker(p2pkv_ucx_engine *engine, char *why, size_t why_size) {
     const p2pkv_ucx_library *ucx = engine->ucx;
     ucp_worker_params_t params = {
         .field_mask = UCP_WORKER_PARAM_FIELD_THREAD_MODE,
         .thread_mode = UCS_THREAD_MODE_SERIALIZED,
     };
-    ucs_status_t status = ucx->ucp_worker_create(engine->context, &params, &engine->worker);
+    ucs_status_t status = ucx->ucp_worker_create(engine->context->ucp, &params, &engine->worker);
     if (status != UCS_OK) {
         snprintf(why, why_size, "ucp_worker_create: %s", ucx->ucs_status_string(status));
         return status;
@@ -70,26 +28,20 @@ static ucs_status_t open_worker(p2pkv_ucx_engine *engine, char *why, size_t why_
     return status;
 }
 
-p2pkv_ucx_engine *p2pkv_ucx_engine_open(const p2pkv_ucx_library *ucx, const char *const *options,
-                                        size_t count, char *why, size_t why_size) {
+p2pkv_ucx_engine *p2pkv_ucx_engine_open(p2pkv_ucx_context *context, char *why, size_t why_size) {
     p2pkv_ucx_engine *engine = calloc(1, sizeof *engine);
     if (engine == NULL) {
         snprintf(why, why_size, "out of memory");
         return NULL;
     }
-    engine->ucx = ucx;
+    engine->ucx = context->ucx, engine->context = context;
+    engine->request_max = UINT64_MAX;
     ring_init(&engine->links), ring_init(&engine->gone);
     ring_init(&engine->active), ring_init(&engine->done);
-    if (open_context(engine, options, count, why, why_size) != UCS_OK) {
-        free(engine);
-        return NULL;
-    }
     if (open_worker(engine, why, why_size) != UCS_OK) {
-        ucx->ucp_cleanup(engine->context);
         free(engine);
         return NULL;
     }
-    pthread_mutex_init(&engine->lock, NULL);
     return engine;
 }
 
@@ -110,18 +62,10 @@ int p2pkv_ucx_engine_address(p2pkv_ucx_engine *engine, uint8_t *out, size_t size
     return fits ? 0 : P2PKV_UCX_SMALL;
 }
 
-int p2pkv_ucx_engine_describe(p2pkv_ucx_engine *engine, char *out, size_t size) {
-    FILE *stream = fmemopen(out, size, "w");
-    if (stream == NULL)
-        return P2PKV_UCX_NO_MEMORY;
-    engine->ucx->ucp_context_print_info(engine->context, stream);
-    return fclose(stream) == 0 ? 0 : P2PKV_UCX_SMALL;
-}
-
 void p2pkv_ucx_engine_counts(p2pkv_ucx_engine *engine, p2pkv_ucx_counts *out) {
-    pthread_mutex_lock(&engine->lock);
-    out->regions = engine->region_count;
-    pthread_mutex_unlock(&engine->lock);
+    pthread_mutex_lock(&engine->context->lock);
+    out->regions = engine->context->region_count;
+    pthread_mutex_unlock(&engine->context->lock);
     out->links = engine->link_count;
     out->batches = engine->active_count;
 }
@@ -235,8 +179,12 @@ static uint64_t destroy(p2pkv_ucx_engine *engine) {
     for (EACH(at, after, &engine->links))
         p2pkv_ucx_link_drop_remotes(ENTRY(at, p2pkv_ucx_link));
     engine->ucx->ucp_worker_destroy(engine->worker);
-    for (EACH(at, after, &engine->active))
-        free(ENTRY(at, struct batch));
+    for (EACH(at, after, &engine->active)) {
+        struct batch *batch = ENTRY(at, struct batch);
+        for (size_t i = 0; i < batch->count; i++)
+            __atomic_fetch_sub(&batch->place[i].region->pieces, 1, __ATOMIC_RELEASE);
+        free(batch);
+    }
     for (EACH(at, after, &engine->links))
         free(ENTRY(at, p2pkv_ucx_link));
     free_events(engine);
@@ -247,11 +195,6 @@ uint64_t p2pkv_ucx_engine_close(p2pkv_ucx_engine *engine, int64_t deadline_ns) {
     drain(engine, deadline_ns);
     free_events(engine);
     uint64_t unfinished = destroy(engine);
-    while (engine->region_count > 0)
-        p2pkv_ucx_region_free(engine->regions[--engine->region_count]);
-    free(engine->regions);
-    engine->ucx->ucp_cleanup(engine->context);
-    pthread_mutex_destroy(&engine->lock);
     free(engine);
     return unfinished;
 }

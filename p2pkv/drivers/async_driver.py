@@ -35,8 +35,8 @@ from p2pkv.protocol.requests import (
     Request,
 )
 from p2pkv.protocol.wire import Welcome
+from p2pkv.transport.rdma import Route
 from p2pkv.types import Member
-from p2pkv.ucx_transfer import UcxEngine
 
 T = TypeVar("T")
 
@@ -79,7 +79,7 @@ class _Deadlines(dict[Countdown, int]):
 class AsyncDriver:
     """Runs operations over one channel, which all calls share.
 
-    A node passes its own ZeroMQ ``context``, its identity as ``member``, and its UCX ``engine``.
+    A node passes its own ZeroMQ ``context``, its identity as ``member``, and its setting ``ucx``.
     """
 
     def __init__(
@@ -88,14 +88,14 @@ class AsyncDriver:
         router: Router,
         context: zmq.Context[Any] | None = None,
         member: Member | None = None,
-        engine: UcxEngine | None = None,
+        ucx: str = "off",
     ) -> None:
         self.closed = False
         self._why_closed = "the client is closed"
         self._config = config
         self._own_context = context is None
         published = Published(config, OFF_LOOP_MIN)
-        self._shared = Shared(config, router, published, context, member, engine)
+        self._shared = Shared(config, router, published, context, member, ucx)
         self._finding: asyncio.Task[Found] | None = None
         # The loop's default executor is avoided, because the program may have filled it.
         self._threads = ThreadPoolExecutor(COPY_THREADS, "p2pkv-copy")
@@ -228,7 +228,8 @@ class AsyncDriver:
         loop = self._be_here()
         channel, deadlines = self._channel, self._deadlines
         countdown, timeouts = Countdown(len(exchange.requests)), Timeouts(exchange, monotonic())
-        calls = [Call(request, countdown.count, timeouts.first_ns) for request in exchange.requests]
+        times = timeouts.first_ns, exchange.deadline_ns
+        calls = [Call(request, countdown.count, *times) for request in exchange.requests]
         channel.submit(calls)
         looked = False
         try:
@@ -283,6 +284,11 @@ class AsyncDriver:
         """Return whether the peer is known to be on this host, with its memory mapped here."""
         return self.path_to(to) == "shm"
 
+    def route_to(self, to: Peer) -> Route | None:
+        """Return the route to a peer's arena, up or not, if its data connection has one."""
+        peer = self._channel.peers.get(to)
+        return peer.connection.transfers.route if peer and peer.connection else None
+
     def way_in(self, to: Peer) -> tuple[Welcome, bytes] | None:
         """Return the welcome and the session id with which to open another data connection to a
         peer. Returns None unless the first data connection works."""
@@ -308,13 +314,8 @@ class AsyncDriver:
     # -- closing
 
     async def aclose(self) -> None:
-        """Close the driver, and keep the loop running while UCX releases its memory."""
-        if self._begin_closing():
-            try:
-                if asyncio.get_running_loop() is self._loop:
-                    await self._channel.drain()
-            finally:
-                self._let_go(wait=True)
+        """Close the driver, and return when ZeroMQ has closed its sockets."""
+        self.close()
 
     def close(self, wait: bool = True) -> None:
         """Close the driver. With ``wait``, return only when ZeroMQ has closed its sockets."""
@@ -341,6 +342,7 @@ class AsyncDriver:
             return False
         self.closed = True
         self._shared.published.close()
+        self._shared.router.memory.unpin()
         if self._finding is not None:
             self._finding.cancel()
         return True

@@ -53,7 +53,7 @@ class BlockingChannel(Channel):
     def __init__(self, shared: Shared) -> None:
         self._reactor = Reactor()
         self._connections: WeakSet[DataConnection] = WeakSet()
-        """All data connections, including the lost ones that still wait for UCX."""
+        """All data connections, including the lost ones whose last steps have not run."""
         self.maps_memory = False
         """True once the channel has mapped the memory of a node."""
         super().__init__(shared, self._reactor)
@@ -77,17 +77,17 @@ class BlockingChannel(Channel):
         return [each for each in connections if each and each.transfers.address and each.hung_up]
 
     def close(self) -> None:
-        """Close the channel, and release its connections. The UCX engine is gone by then, and the
-        reactor will not run again to tell them so."""
+        """Close the channel, and release its connections, since the reactor will not run again."""
         super().close()
         for connection in self._connections:
             connection.let_go()
 
     def exchange(self, exchange: Exchange) -> list[Answer]:
         """Send all requests, and wait for the answers."""
-        requests, timeouts, looked = exchange.requests, Timeouts(exchange, monotonic()), False
+        requests, timeouts = exchange.requests, Timeouts(exchange, monotonic())
         poll, countdown = self._reactor.turn, Countdown(len(requests))
-        calls = [Call(request, countdown.count, timeouts.first_ns) for request in requests]
+        times = timeouts.first_ns, exchange.deadline_ns
+        calls = [Call(request, countdown.count, *times) for request in requests]
         if not any(request.begun for request in requests):
             # Notice closed connections first: a write sent on one would have an unknown outcome.
             poll()
@@ -98,10 +98,8 @@ class BlockingChannel(Channel):
             while countdown.left and monotonic() < look_ns:
                 poll(look_ns)
             if countdown.left:
-                looked = True
+                poll()  # Answers may have come while this thread moved values by RDMA.
                 self.look(calls, timeouts)
-        while looked and any(call.awaits for call in calls):
-            poll(monotonic() + SECOND_NS)  # UCX may still be using the caller's memory.
         self.compare(calls, exchange.hedge)
         return outcomes(calls)
 
@@ -281,6 +279,7 @@ class SocketDriver:
         if os.getpid() == self._shared.pid:
             self._upkeep.stop()
             self._shared.published.close()
+            self._shared.router.memory.unpin()
             self._channels.close()
 
     def abort(self, reason: str) -> None:

@@ -28,16 +28,22 @@ LOOKS_PER_SILENCE = 8
 class Call:
     """A request under way. ``on_answer`` is called once, with its outcome."""
 
-    __slots__ = ("_on_answer", "awaits", "copying", "deadline_ns", "delivered", "ended", "error",
-                 "flow", "message", "moved_ns", "outcome", "queued_until", "request", "start",
-                 "steps")  # fmt: skip
+    __slots__ = ("_on_answer", "awaits", "cancel", "copying", "deadline_ns", "delivered", "ended",
+                 "ends_ns", "error", "flow", "message", "moved_ns", "outcome", "queued_until",
+                 "request", "start", "steps")  # fmt: skip
 
     def __init__(
-        self, request: Request, on_answer: Callable[[Answer], object], deadline_ns: int = 0
+        self,
+        request: Request,
+        on_answer: Callable[[Answer], object],
+        deadline_ns: int = 0,
+        ends_ns: int = 0,
     ) -> None:
         self.request = request
         self.deadline_ns = deadline_ns
         """The deadline, or 0 for a request whose answer nobody awaits."""
+        self.ends_ns = ends_ns
+        """The later deadline that holds while bytes keep moving, or 0 if there is none."""
         self.ended = False
         self.outcome: Answer = LATE
         self.error: P2PKVError | None = None
@@ -55,6 +61,8 @@ class Call:
         self.awaits: Future[Any] | None = None
         self.copying = False
         """True if the future in ``awaits`` uses the caller's memory."""
+        self.cancel: Callable[[], None] | None = None
+        """This asks the future in ``awaits`` to end soon."""
         self.start: tuple[int, int] | None = None
         """For a get over TCP, the bytes that its connection had received at the start, and that
         time.

@@ -22,7 +22,6 @@ from p2pkv.drivers.direct import GET, NativeRoutes, Outcome, native_call
 from p2pkv.drivers.peer import NodePeer
 from p2pkv.drivers.shared_index import Published
 from p2pkv.drivers.transfers import SharedTransfers
-from p2pkv.drivers.ucx_transfers import Slots
 from p2pkv.drivers.upkeep import UPKEEP_S
 from p2pkv.errors import ConfigError, ForkedClient, TooManyOpenFiles, Unreachable
 from p2pkv.operations.abandoned_writes import Abandoned
@@ -31,7 +30,7 @@ from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import WRITING
 from p2pkv.protocol.requests import OVERDUE, Hedge, Lost, Peer
-from p2pkv.transport import ucx_library
+from p2pkv.transport.rdma import RdmaUse
 from p2pkv.transport.zeromq import (
     NODE,
     ClientSession,
@@ -41,9 +40,7 @@ from p2pkv.transport.zeromq import (
     open_key_file,
 )
 from p2pkv.types import Member
-from p2pkv.ucx_transfer import UcxConfig, UcxEngine
 
-SLOTS, BLOCKING_SLOTS = 8, 4
 NOTES_EVERY = 128
 """Hedging is updated after at most this many native calls."""
 
@@ -51,7 +48,7 @@ NOTES_EVERY = 128
 class Shared:
     """The state that all channels of a client share.
 
-    Only a node passes ``member`` and ``engine``.
+    Only a node passes ``member``, and its setting ``ucx``.
     """
 
     def __init__(
@@ -61,7 +58,7 @@ class Shared:
         published: Published,
         context: zmq.Context[Any] | None = None,
         member: Member | None = None,
-        engine: UcxEngine | None = None,
+        ucx: str = "off",
     ) -> None:
         self.config = config
         self.key_file = open_key_file(config.key_file)
@@ -69,7 +66,9 @@ class Shared:
         self.published = router.published = published
         self.context = context or new_context()
         self.member = member
-        self.engine = engine
+        self.rdma = RdmaUse.of(config.path if member is None else ucx, config.rdma_devices)
+        if self.rdma is not None:
+            router.memory.pinner = self.rdma.rdma.pin
         self.abandoned = Abandoned(router)
         self.id = new_client_id(NODE if member else b"c")
         self.pid = os.getpid()
@@ -110,7 +109,7 @@ class Channel:
         self.router = shared.router
         self._table = shared.router.table
         self._routes: NativeRoutes | None = None
-        self._slots: Slots | None = None
+        self.rdma = shared.rdma
         self._hedging = shared.router.hedging
         self._hedges = False
         self._overdue: set[Peer] = set()
@@ -142,12 +141,12 @@ class Channel:
         if self._overdue:
             self._follow_overdue()
             routes.compare_notes(self.router)
-        number = self.session.used = self.session.used + 1
+        number = self.session.used = self.session.used + routes.numbers
         pools = self.router.memory.pools
         outcome = native_call(
             routes.address, kind, keys, buffers, ranges, pools, options, number, wait_ns
         )
-        if self._hedges and (type(outcome) is not list or not number % NOTES_EVERY):
+        if self._hedges and (type(outcome) is not list or number % NOTES_EVERY < routes.numbers):
             routes.compare_notes(self.router)
         return routes.adopt(number, *outcome) if type(outcome) is tuple else outcome
 
@@ -307,52 +306,11 @@ class Channel:
         self._ending.discard(to)
         self._unmap_when_ended(to)
 
-    # -- UCX
-
-    def slots(self) -> Slots:
-        engine = self._shared.engine
-        if self._slots is not None and not self._slots.left:
-            if engine is not None:
-                raise Unreachable("no memory is left for UCX after failures")
-            self._close_ucx()
-        if self._slots is None:
-            if engine is None and self._shared.member is not None:
-                raise ucx_library.UcxUnavailable("this node does without (its configuration: ucx)")
-            options = ucx_library.options_for(self.config.path)
-            engine = engine or UcxEngine(UcxConfig(options=options), self.loop)
-            try:
-                self._slots = Slots(engine, BLOCKING_SLOTS if self.blocking else SLOTS, self.loop)
-            except BaseException:
-                if engine is not self._shared.engine:
-                    engine.abort()
-                raise
-        return self._slots
-
-    def _close_ucx(self) -> None:
-        slots, self._slots = self._slots, None
-        if slots is not None:
-            if slots.engine is not self._shared.engine:
-                slots.engine.abort()
-            slots.close()
-
     # -- ending
 
-    def _leave_peers(self) -> None:
+    def close(self) -> None:
         while self.peers:
             to, peer = self.peers.popitem()
             if peer.connection is not None and (number := peer.connection.native.unanswered):
                 self._shared.abandoned[to, self.session.id, number] = None
             peer.close()
-
-    def close(self) -> None:
-        self._close_ucx()  # UCX must have stopped before the nodes hear of the end.
-        self._leave_peers()
-
-    async def drain(self) -> None:
-        """Waits until UCX has let go of all memory, without blocking the loop.
-
-        Call ``close`` next.
-        """
-        self._leave_peers()
-        if self._slots is not None and self._slots.engine is not self._shared.engine:
-            await self._slots.engine.close()

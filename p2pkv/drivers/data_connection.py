@@ -8,7 +8,6 @@ holds for it is given back.
 from __future__ import annotations
 
 import select
-import socket
 from asyncio import AbstractEventLoop, Future, Handle
 from contextlib import suppress
 from functools import partial
@@ -101,6 +100,9 @@ class DataConnection(Stream):
         self.native = ffi.new(
             "p2pkv_client_connection *", (sock.fileno(), 1, transfers.address, transfers.size)
         )
+        if transfers.route is not None:
+            self.native.route = transfers.route.native
+            self.native.needs_route = transfers.needs_route
         self.native.has_disk = bool(welcome.limits.get(wire.DISK))
         self.ready = self.proven = False
         """``ready``: the node answers and knows the session.
@@ -124,8 +126,8 @@ class DataConnection(Stream):
         self._protocol = ClientConnection(limits)
         self._calls: dict[int, Call] = {}
         self._working = 0
-        """The number of calls that wait for a thread or UCX, which may be using the node's memory.
-        """
+        """The number of calls that wait for a copy or a transfer, which may be using the node's
+        memory."""
         self._flush: Handle | None = None
         super().__init__(sock, loop)
         self._timer = loop.call_later(CONNECT_TIMEOUT_S, self._too_late)
@@ -187,7 +189,7 @@ class DataConnection(Stream):
         return not self.closed and bool(ended.poll(0))
 
     def _start_flow(self, call: Call) -> None:
-        if call.request.kind == Kind.GET and not self.transfers.size:
+        if call.request.kind == Kind.GET and self.transfers.name == "tcp":
             call.start = self._received, monotonic()
 
     def _end_flow(self, call: Call) -> None:
@@ -195,9 +197,6 @@ class DataConnection(Stream):
             call.flow = ResponseProgress(
                 self._received - call.start[0], monotonic() - call.start[1]
             )
-
-    def hold_open(self) -> socket.socket:
-        return self._sock.dup()
 
     # -- calls
 
@@ -222,19 +221,20 @@ class DataConnection(Stream):
 
     def claim(self, call: Call) -> bool:
         """Attaches the call to its request if that is already under way here, and returns True."""
-        id, protocol = call.request.id, self._protocol
+        request, protocol, native = call.request, self._protocol, self.native
+        id = native.allocating if native.allocating == request.id - 1 > 0 else request.id
         if id not in protocol.awaited or (protocol.arriving and protocol.arriving[0] == id):
             return False
-        protocol.awaited[id], self._calls[id] = call.request.sink, call
-        self.native.unanswered, call.queued_until = 0, self.queued_total
+        protocol.awaited[id], self._calls[id] = request.sink, call
+        native.unanswered, call.queued_until = 0, self.queued_total
         # A blocking client's answer may have piled up while it read another.
         if not self._blocking:
             self._start_flow(call)
-        if self.transfers.address and isinstance(call.request.body, wire.Get):
-            # These steps read the values that the answer locates.
-            call.steps = self.transfers.steps(self, call)
-            assert call.steps is not None
-            next(call.steps)
+        call.steps = self.transfers.resumed(self, call)
+        if call.steps is not None:
+            first = next(call.steps)
+            assert isinstance(first, Request)
+            first.id, call.message = id, first
         return True
 
     def _go_on(self, call: Call, reply: Reply | None) -> None:
@@ -382,6 +382,8 @@ class DataConnection(Stream):
         return protocol.next_answer()
 
     def _take(self, id: int, reply: Reply) -> None:
+        if id == self.native.allocating:
+            self.native.allocating = 0
         if id == self.native.room.request:
             reservation = reply.body.room if reply.kind == Kind.STATUSES else (0, 0)
             lib.p2pkv_client_set_reservation(self.native, *reservation)
@@ -403,8 +405,6 @@ class DataConnection(Stream):
             self._timer.cancel()
             self.ready = self.proven = True
             self._owner.connection_ready()
-        elif reply.kind == Kind.VALUES and reply.body.token:
-            self.tell(Kind.RELEASE, wire.Release([reply.body.token]))
         elif reply.kind == Kind.ALLOCATED:
             self.tell(Kind.ABORT, wire.Abort([id for id in reply.body.ids if id]))
         elif reply.kind == Kind.OPENED:
@@ -415,8 +415,9 @@ class DataConnection(Stream):
     def give_up(self, call: Call) -> None:
         """Abandons a call that has ended without its answer. Its memory is its caller's again."""
         message = call.message
-        # The answer to a PUSH tells that a slot is free again, and touches nothing of the caller's.
-        if self._calls.get(message.id) is call and message.kind != Kind.PUSH:
+        if call.cancel is not None:
+            call.cancel()
+        if self._calls.get(message.id) is call:
             del self._calls[message.id]
             self._protocol.abandon(message.id)
             self._stop_sending(message)

@@ -205,6 +205,8 @@ class NativeRoutes:
         self._members = table.members
         self._connections = [connections.get(member) for member in table.members]
         natives = [each.native if each else ffi.NULL for each in self._connections]
+        self.numbers = 2 if any(each and each.native.route for each in self._connections) else 1
+        """A call takes this many request numbers. A put by RDMA gives the first to its ALLOC."""
         self._fields = (BLOCKING if blocking else ON_A_LOOP) | {
             "owners": ffi.new("int32_t[]", table.owners),
             "connections": ffi.new("p2pkv_client_connection *[]", natives),
@@ -218,6 +220,7 @@ class NativeRoutes:
             "streaming_min": _native.STREAMING_MIN,
             "process": process,
             "sums_puts": sums_puts,
+            "time_parts": TIME_PARTS,
         }
         self._native = ffi.new("p2pkv_client_routes *", self._fields)
         self.address = int(ffi.cast("uintptr_t", self._native))
@@ -250,6 +253,7 @@ class NativeRoutes:
         for member, items, unsent, unread in under_way:
             connection = self._connections[member]
             assert connection is not None
-            connection.adopt(number, unsent, unread, began_ns)
-            sent.append((self._members[member], items))
+            connection.adopt(connection.native.allocating or number, unsent, unread, began_ns)
+            if items:
+                sent.append((self._members[member], items))
         return Begun(results, left, sent, number, began_ns)

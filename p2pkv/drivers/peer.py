@@ -18,8 +18,8 @@ from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.config import ClientConfig
 from p2pkv.drivers.calls import CLOSED, LATE, Call
 from p2pkv.drivers.data_connection import DataConnection
+from p2pkv.drivers.rdma_transfers import RdmaTransfers
 from p2pkv.drivers.transfers import SharedTransfers, Transfers
-from p2pkv.drivers.ucx_transfers import NO_UCX_NS, Slots, UcxTransfers
 from p2pkv.errors import ConfigError, DeviceError, P2PKVError, ProtocolError, TooManyOpenFiles
 from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.operations.routing import Router
@@ -28,6 +28,7 @@ from p2pkv.protocol.node_limits import for_answers
 from p2pkv.protocol.requests import Answer, Lost, Peer, Reply, Request
 from p2pkv.protocol.wire import Kind
 from p2pkv.transport import paths, ucx_library
+from p2pkv.transport.rdma import RdmaUse
 from p2pkv.transport.shared_memory import arena_of
 from p2pkv.transport.views import Lessor
 from p2pkv.transport.zeromq import Waiter, ZmqLink
@@ -36,6 +37,8 @@ log = logging.getLogger("p2pkv.client")
 
 NO_DATA_NS = 5 * SECOND_NS
 """After a data connection has failed, all requests take the control link for this long."""
+NO_UCX_NS = 30 * SECOND_NS
+"""After a node has refused an ATTACH, data connections are made without one for this long."""
 
 
 class Home(Protocol):
@@ -47,9 +50,7 @@ class Home(Protocol):
     blocking: bool
     """True if the loop runs only while a call waits, so that nothing is done in the background."""
     threads: Executor | None
-
-    def slots(self) -> Slots:
-        """Returns the channel's memory for UCX. Raises P2PKVError if there is no UCX."""
+    rdma: RdmaUse | None
 
     def connection_changed(self, to: Peer, connection: DataConnection | None) -> None: ...
 
@@ -147,7 +148,7 @@ class NodePeer:
             if coming and self._waits_for_data:
                 return False
             return self._send_control(call)
-        except (ConfigError, DeviceError, TooManyOpenFiles, _NoUcx) as e:
+        except (ConfigError, DeviceError, TooManyOpenFiles) as e:
             call.error = e if type(e) is ConfigError else None
             call.answer(Lost(str(e)))
             return True
@@ -314,13 +315,13 @@ class NodePeer:
             lessor = partial(Lessor, arena, welcome, self.link.session.id, home.config.limits)
             self._open_data(welcome, SharedTransfers(arena, lessor, home.loop, home.threads))
             return
-        choice = paths.choose(
-            wanted, False, ucx_library.ability(wanted), paths.Ability(welcome.ucx)
-        )
-        if not choice.path:
-            raise ConfigError(f"{self._to}: {choice.why}")
-        if choice.path == "ucx" and now >= self._no_ucx_before:
-            self._attach(welcome)
+        there = paths.Ability(welcome.ucx)
+        if wanted == "ucx":
+            choice = paths.choose(wanted, False, ucx_library.ability(wanted), there)
+            if not choice.path:
+                raise ConfigError(f"{self._to}: {choice.why}")
+        if home.rdma is not None and home.rdma.suits(there) and now >= self._no_ucx_before:
+            self._attach(welcome, home.rdma)
         else:
             self._open_data(welcome, Transfers())
 
@@ -372,37 +373,32 @@ class NodePeer:
 
     # -- UCX
 
-    def _attach(self, welcome: wire.Welcome) -> None:
-        """Exchanges UCX addresses and keys over the control link, and then makes the connection."""
-        try:
-            slots = self._home.slots()
-        except P2PKVError as e:
-            self._without_ucx(str(e))
-            return
-        request = Request("", Kind.ATTACH, wire.Attach(slots.engine.address, slots.region.handle))
-        self._attaching = self._send_control(Call(request, partial(self._attached, welcome, slots)))
+    def _attach(self, welcome: wire.Welcome, use: RdmaUse) -> None:
+        """Asks for the node's UCX address and keys, and then makes the connection."""
+        request = Request("", Kind.ATTACH, use.rdma.introduction)
+        self._attaching = self._send_control(Call(request, partial(self._attached, welcome, use)))
 
-    def _attached(self, welcome: wire.Welcome, slots: Slots, answer: Answer) -> None:
+    def _attached(self, welcome: wire.Welcome, use: RdmaUse, answer: Answer) -> None:
         self._attaching = False
         if isinstance(answer, Lost):  # The link is lost, and all waiting calls have ended with it.
             return
         try:
             if answer.kind != Kind.ATTACHED:
                 raise ProtocolError(getattr(answer.body, "message", "no answer to ATTACH"))
-            transfers = UcxTransfers(slots, str(self._to), answer.body, self._home.config)
+            route = use.rdma.route(str(self._to), answer.body, use.may_emulate)
         except P2PKVError as e:
-            try:
-                self._without_ucx(str(e))
-            except _NoUcx as forced:
-                self._end_all(Lost(str(forced)))
-        else:
-            self._open_data(self.link.welcome or welcome, transfers)
+            self._without_ucx(str(e))
+            return
+        home = self._home
+        transfers = RdmaTransfers(route, self._wanted == "ucx", home.loop, home.blocking)
+        self._open_data(self.link.welcome or welcome, transfers)
 
     def _without_ucx(self, why: str) -> None:
         if self._wanted == "ucx":
-            raise _NoUcx(f"{self._to}: path = 'ucx': {why}")
-        log.warning("%s: no UCX for now: %s", self._to, why)
-        self._no_ucx_before = monotonic() + NO_UCX_NS
+            self._end_all(Lost(f"{self._to}: path = 'ucx': {why}"))
+        else:
+            log.warning("%s: no UCX for now: %s", self._to, why)
+            self._no_ucx_before = monotonic() + NO_UCX_NS
 
     # -- ending
 
@@ -435,7 +431,3 @@ class NodePeer:
         self._unwatch()
         self.link.leave()
         self._end_all(CLOSED)
-
-
-class _NoUcx(Exception):
-    """The path must be UCX, which does not work at the moment."""

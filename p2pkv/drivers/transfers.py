@@ -10,7 +10,6 @@ possible, since the node recognizes a repeated write by it, and forgets old numb
 
 from __future__ import annotations
 
-import socket
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
@@ -26,6 +25,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import GRANULE, HEADER_BYTES
 from p2pkv.protocol.requests import Answer, Reply, Request
 from p2pkv.protocol.wire import Fault, Kind
+from p2pkv.transport.rdma import Route
 from p2pkv.transport.shared_memory import LocatedValues, SharedArena, SharedPut
 from p2pkv.transport.views import Lessor
 from p2pkv.transport.zeromq import ClientSession
@@ -53,16 +53,18 @@ class Carrier(Protocol):
     def tell(self, kind: Kind, body: wire.Body) -> None:
         """Sends a request whose answer nobody wants."""
 
-    def hold_open(self) -> socket.socket:
-        """Returns a duplicate of the socket. The node sees no end before that is closed too."""
-
 
 class Transfers:
     """Transfers over TCP, where all bytes follow their messages. The other paths extend it."""
 
     name = "tcp"
+    """The path that large values take at the moment."""
     address = size = 0
     """Where the node's memory is mapped, and its size. Both are 0 if it cannot be reached."""
+    route: Route | None = None
+    """The route by which RDMA reaches that memory."""
+    needs_route = False
+    """True if values wait for the route, instead of taking the connection while it is down."""
 
     def steps(self, carrier: Carrier, call: Call) -> Steps[Answer] | None:
         """Returns the steps for a call, or None if its request is sent as it is."""
@@ -76,6 +78,14 @@ class Transfers:
         if self.size and type(body) is wire.Put and not request.unsure:
             return self._put(carrier, call, body)
         return None
+
+    def resumed(self, carrier: Carrier, call: Call) -> Steps[Answer] | None:
+        """Returns the steps for a request that a native call has sent, or None if it has none.
+
+        The first message that they yield stands for the one that is under way.
+        """
+        body = call.request.body
+        return self._get(carrier, call, body) if self.size and isinstance(body, wire.Get) else None
 
     def stop(self) -> None:
         """Frees what the transfers hold, since their connection is lost."""
@@ -91,6 +101,10 @@ class Transfers:
         request = call.request
         if lib.p2pkv_client_way(carrier.native, sum(put.sizes), 0) == lib.P2PKV_WAY_SEND:
             return (yield from ask(request))
+        return (yield from self._allocate_and_fill(carrier, call, put))
+
+    def _allocate_and_fill(self, carrier: Carrier, call: Call, put: wire.Put) -> Steps[Answer]:
+        request = call.request
         alloc = wire.Alloc(put.keys, put.sizes, put.options, shared=True, remote=not self.address)
         reply = yield from ask(Request(request.to, Kind.ALLOC, alloc))
         if reply.kind == Kind.ERROR and reply.body.fault == Fault.NOT_READY:
@@ -99,7 +113,7 @@ class Transfers:
             return reply
         filled = yield from self._fill(carrier, call, reply.body)
         if filled is None:
-            return call.outcome
+            return call.outcome if call.ended else (yield from ask(request))
         if not filled.made:
             return filled.reply()
         if call.ended:
@@ -111,7 +125,7 @@ class Transfers:
     def _fill(self, carrier: Carrier, call: Call, made: wire.Allocated) -> Steps[SharedPut | None]:
         """Writes the values into the extents.
 
-        Returns None if that failed; the call is then answered.
+        Returns None if that failed. Unless the call has ended, the values are then sent instead.
         """
         raise NotImplementedError
 

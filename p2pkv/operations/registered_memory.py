@@ -12,10 +12,11 @@ from __future__ import annotations
 import ctypes
 import threading
 from bisect import bisect_right
+from collections.abc import Callable
 from numbers import Integral
 from pathlib import Path
 from struct import Struct
-from typing import Any, Final, NamedTuple, TypeGuard
+from typing import Any, Final, NamedTuple, Protocol, TypeGuard
 
 from p2pkv._native.library import builtin
 from p2pkv.errors import InvalidArgument
@@ -67,6 +68,19 @@ class DevicePool(NamedTuple):
     """The tensor that was registered, or None if its address was."""
 
 
+class Pinned(Protocol):
+    """Memory that RDMA adapters may reach, once it is ``ready`` and until it is closed."""
+
+    @property
+    def ready(self) -> bool: ...
+
+    def close(self) -> None: ...
+
+
+Pinner = Callable[[int, int, str, bool], Pinned]
+"""Pins memory, given its address, its length, its device, and whether it may be written."""
+
+
 class RegisteredMemory:
     """The pools of one client, by address. Any thread may use it."""
 
@@ -75,6 +89,10 @@ class RegisteredMemory:
         """Each change replaces this object, so readers need no lock."""
         self.device_pools: tuple[DevicePool, ...] = ()
         """The pools on GPUs, sorted by address. Each change replaces the tuple."""
+        self.pinner: Pinner | None = None
+        """The client's driver sets this where RDMA may be used."""
+        self.pins: dict[int, Pinned] = {}
+        """The pin of each pool, by the pool's address."""
         self._lock = threading.Lock()
 
     def register(self, memory: Any, length: int | None = None) -> int:
@@ -93,6 +111,8 @@ class RegisteredMemory:
                 (*starts[:i], address, *starts[i:]),
                 (*views[:i], view, *views[i:]),
             )
+            if self.pinner is not None:
+                self.pins[address] = self.pinner(address, len(view), "host", not view.readonly)
         return address
 
     def register_device(self, pool: DevicePool) -> int:
@@ -100,6 +120,8 @@ class RegisteredMemory:
         with self._lock:
             self._check_free(pool.address, pool.size)
             self.device_pools = tuple(sorted((*self.device_pools, pool)))
+            if self.pinner is not None:
+                self.pins[pool.address] = self.pinner(*pool[:2], "cuda", pool.writable)
         return pool.address
 
     def _check_free(self, address: int, size: int) -> None:
@@ -118,6 +140,8 @@ class RegisteredMemory:
         """
         address = int(memory) if isinstance(memory, Integral) else address_of(_view(memory, None))
         with self._lock:
+            if address in self.pins:
+                self.pins.pop(address).close()
             _, views, starts = self.pools
             others = tuple(pool for pool in self.device_pools if pool.address != address)
             if len(others) < len(self.device_pools):
@@ -127,6 +151,23 @@ class RegisteredMemory:
                 raise InvalidArgument(f"address {address:#x}: no registered buffer begins there")
             i = starts.index(address)
             self.pools = Pools.of(starts[:i] + starts[i + 1 :], views[:i] + views[i + 1 :])
+
+    def pin_like(self, other: RegisteredMemory) -> None:
+        """Pins all pools of the host, present and future, for the client that ``other`` is of."""
+        with self._lock:
+            pinner = self.pinner = other.pinner
+            for start, view in zip(self.pools.starts, self.pools.views, strict=True):
+                if pinner is not None:
+                    self.pins[start] = pinner(start, len(view), "host", not view.readonly)
+
+    def unpin(self) -> None:
+        """Takes all pools away from the adapters for good, since their owner may now free them.
+
+        A pin that outlived its memory would send later values to pages that nobody reads.
+        """
+        self.pinner = None
+        while self.pins:
+            self.pins.popitem()[1].close()
 
     def views(self, places: Any, writable: bool) -> tuple[memoryview, ...] | None:
         """Returns the memory at each (address, length) of a list or tuple, in one native call.

@@ -26,7 +26,7 @@ import pwd
 import stat
 import weakref
 from collections.abc import Callable, Iterable, Sequence
-from functools import cached_property, lru_cache, partial
+from functools import lru_cache, partial
 from typing import Any, Protocol
 
 import msgspec
@@ -321,6 +321,14 @@ _mapped: weakref.WeakValueDictionary[tuple[type[SharedArena], int, int, int], Sh
 os.register_at_fork(after_in_child=_mapped.clear)
 
 
+def status_of_commit(status: int) -> int:
+    """Returns the status of a put whose COMMIT has this one.
+
+    After a CONFLICT the allocation is gone, so the put has to begin again.
+    """
+    return Status.MOVING if status == Status.CONFLICT else status
+
+
 class SharedPut:
     """A put whose values the client writes into extents of the node. ``run`` writes them.
 
@@ -349,11 +357,13 @@ class SharedPut:
         if not all(map(arena.holds, self.offsets, self.sizes)):
             raise ProtocolError("an allocation outside of the arena")
 
-    @cached_property
-    def values(self) -> list[Parts]:
-        """Returns the values that have an allocation. This takes time linear in the pieces."""
+    @property
+    def pieces(self) -> Sequence[Any]:
+        """Returns the pieces of the values that have an allocation."""
+        if len(self.made) == len(self._all_sizes):
+            return self._payload
         values = payloads.gathered(self._payload, self._all_sizes)
-        return [values[i] for i in self.made]
+        return flat([values[i] for i in self.made])
 
     def run(self) -> None:
         assert isinstance(self._arena, SharedArena)
@@ -362,8 +372,7 @@ class SharedPut:
             if self._sum:
                 self._checksums = self._arena.sums(self.offsets, self.sizes)
         else:
-            pieces = self._payload if len(self.made) == len(self._all_sizes) else flat(self.values)
-            sums = self._arena.write(self.offsets, self.sizes, pieces, self._sum)
+            sums = self._arena.write(self.offsets, self.sizes, self.pieces, self._sum)
             self._checksums = sums or self._checksums
 
     def commit(self) -> wire.Commit:
@@ -377,8 +386,7 @@ class SharedPut:
         if len(committed) != len(self.made):
             raise ProtocolError(f"{len(committed)} statuses for {len(self.made)} commits")
         for i, status in zip(self.made, committed, strict=True):
-            # The allocation is gone, so the put has to begin again.
-            statuses[i] = Status.MOVING if status == Status.CONFLICT else status
+            statuses[i] = status_of_commit(status)
         copies = self._copies(answer.body.copies if answer else b"")
         body = wire.Statuses(bytes(statuses) if any(statuses) else b"", copies)
         return Reply(Kind.STATUSES, body, (), answer.revision if answer else 0)
@@ -456,13 +464,17 @@ class LocatedValues:
         sums = [found.get(i, 0) for i in range(len(self._keys))] if found else ()
         return Reply(answer.kind, whole, frames, answer.revision, values, values is None, sums)
 
-    def _statuses(self) -> bytes:
+    def changed(self) -> list[int]:
+        """Returns the indexes of the values that changed while they were copied."""
         body, keys, unchanged = self._answer.body, self._keys, self._arena.unchanged
-        changed = [
+        return [
             i
             for i in self._located
             if not unchanged(keys[i], body.offsets[i], self._totals[i], body.versions[i])
         ]
+
+    def _statuses(self) -> bytes:
+        body, keys, changed = self._answer.body, self._keys, self.changed()
         if not changed:
             return bytes(body.statuses)
         statuses = bytearray(body.statuses or bytes(len(keys)))

@@ -29,7 +29,7 @@ import resource
 import shutil
 import subprocess
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -38,11 +38,13 @@ import msgspec
 from p2pkv.errors import P2PKVError
 from p2pkv.transport.paths import Ability
 
-ABI: Final = 3
+ABI: Final = 4
 SONAME: Final = "libucp.so.0"
 INFINIBAND: Final = Path("/sys/class/infiniband")
 ONE_SIDED: Final = ("rc", "dc", "srd", "ugni_rdma")
 """Transports whose hardware reads and writes the peer's memory without the peer's help."""
+RAILS, RAILS_MAX = 2, 4
+"""A connection uses this many adapters unless devices are named, and at most this many."""
 
 _TEXT: Final = 1024
 _DIRECTORIES: Final = (
@@ -257,14 +259,21 @@ def rdma_devices() -> list[str]:
     return sorted(d.name for d in INFINIBAND.iterdir()) if INFINIBAND.is_dir() else []
 
 
-def options_for(wanted: str) -> dict[str, str]:
+def options_for(wanted: str, devices: Sequence[str] = ()) -> dict[str, str]:
     """Returns UCX's options for a client whose ``path``, or a node whose ``ucx``, is ``wanted``.
 
     "auto" is without TCP, over which UCX emulates one-sided access: there the side that answers
     may be aborted when the other dies. So where two hosts have RDMA, but not with each other, the
-    endpoint fails, and sockets are used. ``UCX_TLS`` in the environment wins.
+    endpoint fails, and sockets are used. UCX spreads a transfer over several adapters only if it is
+    told to. Its variables in the environment win over both, but not over ``devices``, which is the
+    setting ``rdma_devices``.
     """
-    return {"TLS": "^tcp"} if wanted == "auto" and "UCX_TLS" not in os.environ else {}
+    rails = min(len(devices), RAILS_MAX) or RAILS
+    defaults = {"MAX_RMA_RAILS": str(rails)} | ({"TLS": "^tcp"} if wanted == "auto" else {})
+    options = {name: value for name, value in defaults.items() if f"UCX_{name}" not in os.environ}
+    if devices:
+        options["NET_DEVICES"] = ",".join(name if ":" in name else f"{name}:1" for name in devices)
+    return options
 
 
 @functools.cache
@@ -312,34 +321,44 @@ def doctor(options: Mapping[str, str] | None = None) -> UcxFacts:
 
 
 def describe(options: Mapping[str, str]) -> str:
-    """Returns UCX's description of a context with these options. Raises UcxUnavailable."""
-    engine = open_native(options)
+    """Returns UCX's description of a context with these options.
+
+    Raises UcxUnavailable, also if no worker can be made in that context.
+    """
+    lib, context = extension()[1], open_context(options)
     try:
-        return described(engine)
+        lib.p2pkv_ucx_engine_close(opened(lib.p2pkv_ucx_engine_open, context), 0)
+        return described(context)
     finally:
-        extension()[1].p2pkv_ucx_engine_close(engine, 0)
+        lib.p2pkv_ucx_context_close(context)
 
 
-def open_native(options: Mapping[str, str]) -> Any:
-    """Opens a native engine, which the caller must close. Raises UcxUnavailable."""
+def open_context(options: Mapping[str, str]) -> Any:
+    """Opens a native context, which the caller must close. Raises UcxUnavailable."""
     library = load()
     ffi, lib = extension()
     options = {**_NO_CACHE, **options}
     texts = [ffi.new("char[]", text.encode()) for pair in options.items() for text in pair]
-    why = ffi.new("char[]", _TEXT)
-    engine = lib.p2pkv_ucx_engine_open(
-        library.native, ffi.new("char *[]", texts), len(options), why, _TEXT
+    return opened(
+        lib.p2pkv_ucx_context_open, library.native, ffi.new("char *[]", texts), len(options)
     )
-    if engine == ffi.NULL:
+
+
+def opened(function: Any, *arguments: object) -> Any:
+    """Returns what a native function has opened, or raises UcxUnavailable with its reason."""
+    ffi, library = extension()[0], load()
+    why = ffi.new("char[]", _TEXT)
+    made = function(*arguments, why, _TEXT)
+    if made == ffi.NULL:
         raise UcxUnavailable(f"{library.file} ({library.version}): {_text(why)}")
-    return engine
+    return made
 
 
-def described(engine: Any) -> str:
-    """Returns UCX's description of the context of a native engine."""
+def described(context: Any) -> str:
+    """Returns UCX's description of a native context."""
     ffi, lib = extension()
     out = ffi.new("char[]", 1 << 16)
-    lib.p2pkv_ucx_engine_describe(engine, out, 1 << 16)
+    lib.p2pkv_ucx_context_describe(context, out, 1 << 16)
     return _text(out)
 
 

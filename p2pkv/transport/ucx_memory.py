@@ -1,18 +1,46 @@
-"""Registered memory of a UCX engine."""
+"""A UCX context, and the memory that is registered with it."""
 
 from __future__ import annotations
 
 import threading
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
+from p2pkv.config import GiB
 from p2pkv.errors import ClosedClient, Conflict, InvalidArgument, OutOfMemory, TooLarge
 from p2pkv.transport.ucx_handles import CHUNKS_MAX, KEY_BYTES_MAX, pack_region
-from p2pkv.transport.ucx_library import extension, say
+from p2pkv.transport.ucx_library import (
+    described,
+    extension,
+    one_sided,
+    open_context,
+    say,
+    transports_of,
+)
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
 
 DEVICES: Final = {"": "ANY_MEMORY", "host": "HOST", "cuda": "CUDA", "rocm": "ROCM"}
+CHUNK_BYTES: Final = 1 * GiB
+
+
+class UcxContext:
+    """The devices that UCX may use, with their registered memory. Raises UcxUnavailable.
+
+    Any thread may use it, and several engines may share it.
+    """
+
+    def __init__(self, options: Mapping[str, str], chunk_bytes: int = CHUNK_BYTES) -> None:
+        self.native = open_context(options)
+        self.transports = transports_of(described(self.native))
+        """The ``transport/device`` names of all that UCX may use."""
+        self.has_rdma = bool(one_sided(self.transports))
+        self.regions = Regions(self.native, chunk_bytes)
+
+    def close(self) -> None:
+        """Unregisters all memory, and frees the context. Its engines must have been closed."""
+        self.regions.close()
 
 
 class UcxRegion:
@@ -39,13 +67,17 @@ class UcxRegion:
     def close(self) -> None:
         """Unregisters the region, so that peers' access fails. Any thread may call it, also twice.
 
-        Raises Conflict while batches of this engine use it.
+        Raises Conflict while batches of this process use it.
         """
         self._regions.unregister(self)
 
+    def withdraw(self) -> None:
+        """Keeps new batches from using the region, so that it can soon be closed."""
+        self._regions.withdraw(self)
+
 
 class Regions:
-    """The regions of one engine. Any thread may use it, since pinning gigabytes takes long."""
+    """The regions of one context. Any thread may use it, since pinning gigabytes takes long."""
 
     def __init__(self, native: Any, chunk_bytes: int) -> None:
         self._native = native
@@ -57,17 +89,29 @@ class Regions:
     def register(self, memory: Buffer | tuple[int, int, str]) -> UcxRegion:
         """See ``UcxEngine.register``."""
         address, length, device, keep = self._place(memory)
+        kind = getattr(self._lib, f"P2PKV_UCX_{DEVICES[device]}")
         with self._lock:
-            if self._native is None:
-                raise ClosedClient("the UCX engine was closed")
-            region = UcxRegion(
-                self, self._map(address, length, device), address, length, device, keep
-            )
+            native = self._map(address, length, kind, self._lib.P2PKV_UCX_FOR_PEERS)
+            region = UcxRegion(self, native, address, length, device, keep)
             try:
                 region.handle = self._pack(region)
             except BaseException:
                 self._lib.p2pkv_ucx_region_unmap(region._native)
                 raise
+            self._all.add(region)
+        return region
+
+    def register_locally(self, place: tuple[int, int, str], writable: bool) -> UcxRegion:
+        """Registers ``(address, length, device)`` for this process's own batches.
+
+        The region has no handle, and raises as in ``register``.
+        """
+        address, length, device, _ = self._place(place)
+        lib = self._lib
+        kind = lib.P2PKV_UCX_HOST if device == "host" else lib.P2PKV_UCX_DEVICE_MEMORY
+        use = lib.P2PKV_UCX_FOR_LOCAL if writable else lib.P2PKV_UCX_FOR_SOURCE
+        with self._lock:
+            region = UcxRegion(self, self._map(address, length, kind, use), *place, None)
             self._all.add(region)
         return region
 
@@ -92,12 +136,18 @@ class Regions:
             )
         return address, length, device, keep
 
-    def _map(self, address: int, length: int, device: str) -> Any:
+    def _map(self, address: int, length: int, kind: int, use: int) -> Any:
+        if self._native is None:
+            raise ClosedClient("the UCX engine was closed")
         out = self._ffi.new("p2pkv_ucx_region **")
-        kind = getattr(self._lib, f"P2PKV_UCX_{DEVICES[device]}")
         error = self._lib.p2pkv_ucx_region_map(
-            self._native, address, length, self._chunk_bytes, kind, out
+            self._native, address, length, self._chunk_bytes, kind, use, out
         )
+        if error == self._lib.P2PKV_UCX_NOT_DEVICE:
+            raise InvalidArgument(
+                f"memory: UCX takes the {length} bytes at {address:#x} for host memory; "
+                "install a UCX that was built with support for this GPU"
+            )
         if error == self._lib.P2PKV_UCX_OVERLAP:
             raise Conflict(f"memory: {length} bytes at {address:#x} overlap a registered region")
         if error != 0:
@@ -128,15 +178,19 @@ class Regions:
             self._all.discard(region)
             region._keep = None
 
-    def close(self, deadline_ns: int) -> int:
-        """Closes the native engine with all regions. Returns the number of unfinished batches."""
+    def withdraw(self, region: UcxRegion) -> None:
+        with self._lock:
+            if region in self._all:
+                self._lib.p2pkv_ucx_region_withdraw(region._native)
+
+    def close(self) -> None:
+        """Closes the native context with all regions."""
         with self._lock:
             native, self._native = self._native, None
-            unfinished: int = self._lib.p2pkv_ucx_engine_close(native, deadline_ns)
+            self._lib.p2pkv_ucx_context_close(native)
             for region in self._all:
                 region._keep = None
             self._all.clear()
-        return unfinished
 
 
-__all__ = ["DEVICES", "Regions", "UcxRegion"]
+__all__ = ["DEVICES", "Regions", "UcxContext", "UcxRegion"]

@@ -30,8 +30,6 @@ class Way:
     """Whether the client may read the index that the node publishes."""
     native: bool = True
     """Whether the client may use the native call."""
-    reads: str = "auto"
-    """The client's ``ucx_reads``."""
     client: str = "Client"
 
     def __str__(self) -> str:
@@ -51,14 +49,15 @@ _ROUTES = [
     Way("in pieces, TCP", LARGE, "tcp", "ALLOC WRITE COMMIT", "OPEN READ RELEASE"),
     Way("ZeroMQ", MEDIUM, "zmq"),
     Way("in pieces, ZeroMQ", LARGE, "zmq"),
-    Way("UCX, the client reads", MEDIUM, "ucx", "ALLOC COMMIT", "GET RELEASE", reads="read"),
-    Way("UCX, the node writes", MEDIUM, "ucx", "ALLOC COMMIT", "GET PUSH RELEASE", reads="write"),
+    Way("native call, UCX", MEDIUM, "ucx"),
+    Way("Python, UCX", MEDIUM, "ucx", "ALLOC COMMIT", "GET", native=False),
 ]
 WAYS = [
     replace(way, client=client)
     for client in ("Client", "AsyncClient", "embedded")
     for way in _ROUTES
     if client != "embedded" or way.path == "shm"  # An embedded client has no choice of path.
+    if (client, way.name) != ("AsyncClient", "native call, UCX")  # A loop cannot wait for RDMA.
 ]
 
 SHAPES = ["flat", "parts", "addresses", "bytes", "view"]

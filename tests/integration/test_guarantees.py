@@ -61,7 +61,7 @@ def callers(cluster: Cluster) -> Iterator[Callers]:
             else:
                 path = "auto" if way.path == "shm" else way.path
                 options = {"checksums": "always", "limits": LIMITS, "timeout_s": FOREVER_S}
-                client = client_of(way.client, cluster, path=path, ucx_reads=way.reads, **options)
+                client = client_of(way.client, cluster, path=path, **options)
                 kv = stack.enter_context(client)
             callers[str(way)] = Caller(way, kv, cluster.key_of("n0", number))
         yield callers

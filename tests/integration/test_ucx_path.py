@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import random
 import signal
@@ -11,30 +10,29 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
 from typing import Any
 
 import pytest
-from support import KINDS, Traffic, client_of, embedded_node, figure, new_seed
+from support import KINDS, Traffic, client_of, figure, new_seed
 from untimed import FOREVER_S
 
-from p2pkv import AsyncClient, ConfigError, DeadlineExceeded, OutOfMemory, P2PKVError
-from p2pkv.drivers import ucx_transfers
-from p2pkv.drivers.data_connection import DataConnection
+from p2pkv import ConfigError, DeadlineExceeded, P2PKVError
+from p2pkv._native.library import ffi, lib
+from p2pkv.drivers import direct
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster, NodeProcess, wait_for
-from p2pkv.transport import paths, ucx_library
+from p2pkv.transport import rdma, ucx_library
 from p2pkv.transport.remote_memory import RemotePut
 from p2pkv.transport.ucx_library import doctor
-from p2pkv.ucx_transfer import PeerLost, UcxEngine
 
 FACTS = doctor({"TLS": "tcp"})
 pytestmark = pytest.mark.skipif(not FACTS.usable, reason=f"no UCX here: {FACTS.why_not}")
 
 KiB, MiB = 1 << 10, 1 << 20
-READS = ["read", "write"]
 QUARANTINE_S = 1.0
 
 
@@ -68,10 +66,9 @@ def connected(kv: Any, cluster: Cluster) -> None:
     cluster.wait(attached, "the client is known to each node's UCX")
 
 
-@pytest.fixture(params=[(kind, reads) for kind in KINDS for reads in READS], ids="-".join)
+@pytest.fixture(params=KINDS)
 def kv(request: pytest.FixtureRequest, cluster: Cluster) -> Iterator[Any]:
-    kind, reads = request.param
-    with client_of(kind, cluster, path="ucx", ucx_reads=reads, timeout_s=20.0) as kv:
+    with client_of(request.param, cluster, path="ucx", timeout_s=20.0) as kv:
         connected(kv, cluster)
         yield kv
         kv.delete_range("")
@@ -117,6 +114,80 @@ def test_ranges_and_scattered_parts_are_read_by_ucx(kv: Any) -> None:
     assert figure(kv, "ucx_values_held_total") - held == 2
 
 
+def moved() -> tuple[int, int]:
+    """Returns the bytes that this process has moved directly, and through slots."""
+    metrics = rdma.rdma_of(ucx_library.options_for("ucx")).metrics()
+    return metrics["direct_bytes"], metrics["copied_bytes"]
+
+
+def test_registered_buffers_are_not_copied_and_all_others_are(kv: Any) -> None:
+    """Each value has more pieces than a batch takes, of which every other one is registered."""
+    client, size = getattr(kv, "_client", kv), 600 * 4 * KiB
+    chance, keys = random.Random(new_seed()), [f"mixed{i}" for i in range(6)]
+    pool, other = bytearray(chance.randbytes(6 * size)), bytearray(chance.randbytes(6 * size))
+    address, loose = client.register_buffer(pool), memoryview(other)
+    wait_for(lambda: client._ops.memory.pins[address].ready, "the pool is pinned")
+    values = [
+        [part for at in starts for part in ((address + at, 4 * KiB), loose[at : at + 4 * KiB])]
+        for starts in (range(i * 4 * KiB, 6 * size, 6 * 4 * KiB) for i in range(6))
+    ]
+    expected, (straight, copied) = (bytes(pool), bytes(other)), moved()
+    assert kv.batch_put_from(keys, values) == [1] * 6
+    assert moved() == (straight + 6 * size, copied + 6 * size)
+    pool[:] = other[:] = bytes(6 * size)
+    assert kv.batch_get_into(keys, values) == [2 * size] * 6
+    assert (pool, other) == expected
+    assert moved() == (straight + 12 * size, copied + 12 * size)
+    client.unregister_buffer(address)
+    assert kv.get_into(keys[0], memoryview(pool)[: 2 * size]) == 2 * size
+    assert moved() == (straight + 12 * size, copied + 14 * size)
+
+
+def test_a_batch_of_which_some_values_exist_already_writes_only_the_others(kv: Any) -> None:
+    values = some_values(new_seed(), [200 * KiB] * 12)
+    kv.batch_put(dict(islice(values.items(), 0, None, 3)), write_once=True)
+    copied = moved()[1]
+    assert kv.batch_put(values, write_once=True) == [1] * 12
+    assert moved()[1] - copied == 8 * 200 * KiB
+    assert kv.batch_put(values, write_once=True) == [1] * 12
+    assert kv.batch_get(list(values)) == list(values.values())
+
+
+@pytest.mark.parametrize("wait_ns", [1, 100_000, 300_000, 1_000_000, 3_000_000])
+def test_python_finishes_whatever_step_the_native_call_has_reached(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, wait_ns: int
+) -> None:
+    monkeypatch.setattr(direct, "_wait_ns", lambda _: wait_ns)
+    monkeypatch.setattr(direct, "TIME_PARTS", 20_000_000_000 // wait_ns)
+    with client_of("Client", cluster, path="ucx", timeout_s=20.0) as kv:
+        connected(kv, cluster)
+        for _ in range(10):
+            values = some_values(new_seed(), [100, 150 * KiB] * 8)
+            assert kv.batch_put(values) == [1] * 16
+            assert kv.batch_get(list(values)) == list(values.values())
+        assert figure(kv, "allocations") == figure(kv, "ucx_quarantine_bytes") == 0
+        kv.delete_range("")
+
+
+def test_all_clients_and_threads_of_a_process_share_one_route_to_each_node(
+    cluster: Cluster,
+) -> None:
+    def use(kv: Any) -> None:
+        together.wait()
+        assert kv.batch_get(list(values)) == list(values.values())
+
+    values, together = some_values(1, [64 * KiB] * 20), threading.Barrier(8)
+    shared = rdma.rdma_of(ucx_library.options_for("ucx"))
+    with cluster.client(path="ucx", timeout=20) as a, cluster.client(path="ucx", timeout=20) as b:
+        a.batch_put(values)
+        with ThreadPoolExecutor(8) as threads:
+            list(threads.map(use, [a, b] * 4))
+        assert shared.metrics()["routes_up"] == 2
+        a.delete_range("")
+    wait_for(lambda: shared._thread is None, "the worker is closed after the last client")
+    assert not shared.context().regions._all
+
+
 def test_what_would_be_viewed_on_the_nodes_host_comes_as_a_copy(cluster: Cluster) -> None:
     values = some_values(new_seed(), [100, 300 * KiB, MiB])
     with client_of("Client", cluster, path="ucx", timeout_s=20.0) as kv:
@@ -132,7 +203,7 @@ def test_nothing_is_held_once_a_call_has_ended(kv: Any) -> None:
     kv.put("held", b"x" * MiB)
     assert kv.get("held") == b"x" * MiB
     kv.delete("held")
-    wait_for(lambda: figure(kv, "memory_retiring_bytes") == 0, "the token is given back", 5)
+    wait_for(lambda: figure(kv, "memory_retiring_bytes") == 0, "its memory is free", 5)
     assert figure(kv, "ucx_quarantine_bytes") == 0
 
 
@@ -214,138 +285,94 @@ def test_a_node_that_must_have_ucx_and_has_none_does_not_start(
 # -- trouble
 
 
+@contextmanager
+def as_by_default(kind: str, cluster: Cluster) -> Iterator[Any]:
+    """Gives a client that uses UCX as the default path does with RDMA: where it works."""
+    with pytest.MonkeyPatch.context() as patch:
+        use = rdma.RdmaUse.of("ucx", ())
+        patch.setattr(rdma.RdmaUse, "of", lambda *_: use)
+        with client_of(kind, cluster, path="tcp", timeout_s=20.0) as kv:
+            connected(kv, cluster)
+            yield kv
+
+
+def break_routes(shared: rdma.Rdma) -> object:
+    """Makes the next move fail after it has posted, as on a cut link. Keep the result alive.
+
+    A real cut would crash the node, whose UCX emulates RDMA here. tests/rdma has that test.
+    """
+
+    @ffi.callback("void(p2pkv_rdma_transfer *, size_t, int, p2pkv_rdma_limits *)")
+    def fail(transfers: Any, count: int, verb: int, limits: Any) -> None:
+        for i in range(count):
+            address = int(ffi.cast("uintptr_t", transfers[i].route))
+            ucx_library.extension()[1].p2pkv_ucx_route_close(shared._mover, address)
+            transfers[i].status = lib.P2PKV_RDMA_SILENT
+
+    wait_for(lambda: shared.metrics()["routes_up"] == len(shared._routes) == 2, "all are up")
+    for route in shared._routes.values():
+        route.native.move = fail
+    return fail
+
+
+@pytest.mark.parametrize("call", ["get", "put"])
 @pytest.mark.parametrize("kind", KINDS)
-def test_ucx_that_keeps_failing_is_done_without_for_a_while(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, kind: str
+def test_a_call_whose_transfer_fails_goes_on_by_tcp_and_rdma_comes_back(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture, kind: str, call: str
 ) -> None:
-    def fails(*_: Any) -> None:
-        tried.append(1)
-        raise PeerLost("n", "a test")
-
-    tried: list[int] = []
-    monkeypatch.setattr(paths, "choose", lambda *_: paths.Choice("ucx", "as if with RDMA"))
-    monkeypatch.setattr(ucx_library, "options_for", lambda _: {})
-    monkeypatch.setattr(ucx_transfers, "NO_UCX_NS", 500_000_000)
-    with client_of(kind, cluster, path="tcp", ucx_reads="read", timeout_s=20.0) as kv:
-        kv.put("worn", b"w" * MiB)
-        connected(kv, cluster)
-        monkeypatch.setattr(UcxEngine, "read", fails)
-        wait_for(lambda: kv.get("worn") == b"w" * MiB and len(tried) >= 3, "it comes by TCP")
-        monkeypatch.undo()
-        held = figure(kv, "ucx_values_held_total")
-        wait_for(lambda: kv.get("worn") and figure(kv, "ucx_values_held_total") > held, "UCX again")
-
-
-def test_an_engine_whose_slots_are_all_lost_is_replaced(cluster: Cluster) -> None:
-    with client_of("Client", cluster, path="ucx", timeout_s=20.0) as kv:
-        connected(kv, cluster)
-        (channel,) = (hot_lease.thing for hot_lease in kv._driver._channels.idle)
-        slots = channel.slots()
-        slots.left, slots._free = 0, []
-        values = some_values(1, [256 * KiB] * 20)
-        assert kv.batch_put(values) == [1] * 20
+    values = some_values(new_seed(), [200 * KiB] * 30)
+    shared = rdma.rdma_of(ucx_library.options_for("ucx"))
+    with as_by_default(kind, cluster) as kv:
+        if call == "get":
+            kv.batch_put(values)
+        fallbacks, _callback = shared.metrics()["fallbacks"], break_routes(shared)
+        if call == "put":
+            assert kv.batch_put(values) == [1] * 30
         assert kv.batch_get(list(values)) == list(values.values())
-        assert channel.slots().left
+        wait_for(lambda: shared.metrics()["fallbacks"] == fallbacks + 2, "both are counted")
+        wait_for(lambda: shared.metrics()["routes_up"] == 2, "the probes succeed")
+        assert caplog.text.count("do not travel by RDMA") == 2
+        copied = moved()[1]
+        assert kv.batch_get(list(values)) == list(values.values())
+        assert moved()[1] - copied == 30 * 200 * KiB
+        assert figure(kv, "allocations") == 0
+        kv.delete_range("")
+        wait_for(lambda: figure(kv, "ucx_quarantine_bytes") == 0, "the quarantine ends")
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_an_engine_that_cannot_register_memory_is_closed(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, kind: str
+def test_a_value_that_is_replaced_while_it_is_read_is_read_again(
+    cluster: Cluster, kind: str
 ) -> None:
-    def refuse(engine: UcxEngine, *_: Any) -> None:
-        engines.append(engine)
-        raise OutOfMemory("see the limit of locked memory")
+    @ffi.callback("void(p2pkv_rdma_transfer *, size_t, int, p2pkv_rdma_limits *)")
+    def replace_first(*arguments: Any) -> None:
+        for route in routes:
+            route.native.move = really
+        writer.put("replaced", b"n" * MiB)
+        really(*arguments)
 
-    engines: list[UcxEngine] = []
-    monkeypatch.setattr(UcxEngine, "register", refuse)
-    with client_of(kind, cluster, path="ucx") as kv:
+    shared = rdma.rdma_of(ucx_library.options_for("ucx"))
+    with as_by_default(kind, cluster) as kv, cluster.client(path="tcp") as writer:
+        wait_for(lambda: shared.metrics()["routes_up"] == len(shared._routes) == 2, "all are up")
+        writer.put("replaced", b"o" * MiB)
+        routes = list(shared._routes.values())
+        really = routes[0].native.move
+        for route in routes:
+            route.native.move = replace_first
+        assert kv.get("replaced") == b"n" * MiB
+        kv.delete_range("")
 
-        def refused() -> bool:
-            with suppress(P2PKVError):
-                kv.put("locked", b"l", timeout=0.1)
-            return bool(engines)
 
-        wait_for(refused, "it tries to register")
-    assert all(engine._native is None for engine in engines)
-
-
-@pytest.mark.parametrize("lost", [False, True])
-def test_an_interrupted_put_tells_the_node_that_nothing_is_written_any_more(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, lost: bool
+def test_calls_take_tcp_where_ucx_cannot_be_opened_and_the_log_says_why_once_for_each_node(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """By the end of its connection, also of one that was given up just before."""
-
-    def interrupt(connection: DataConnection) -> None:
-        if lost:
-            connection.lose("a test")
-        raise KeyboardInterrupt
-
-    def fill(transfers: Any, connection: DataConnection, *arguments: Any) -> Any:
-        sockets.append(connection._sock)
-        connection._loop.call_soon(interrupt, connection)
-        return really(transfers, connection, *arguments)
-
-    really, sockets = ucx_transfers.UcxTransfers._fill, list[Any]()
-    with client_of("Client", cluster, path="ucx", timeout_s=20.0) as kv:
-        connected(kv, cluster)
-        monkeypatch.setattr(ucx_transfers.UcxTransfers, "_fill", fill)
-        with pytest.raises(KeyboardInterrupt):
-            kv.put("interrupted", bytes(256 * KiB))
-        assert [sock.fileno() for sock in sockets] == [-1]
-
-
-async def test_a_node_whose_transfers_stand_still_leaves_a_slot_to_the_others(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def read(engine: UcxEngine, peer: Any, pieces: Any) -> Any:
-        names.append(peer.name)
-        if peer.name != names[0]:
-            return really(engine, peer, pieces)
-        stuck.append(asyncio.get_running_loop().create_future())
-        return stuck[-1]
-
-    really, names, stuck = UcxEngine.read, list[str](), list[asyncio.Future[int]]()
-    values = some_values(1, [16 * KiB] * 60)
-    config = cluster.client_config(path="ucx", ucx_reads="read", timeout_s=20.0)
-    async with AsyncClient.from_config(config) as kv:
-        await kv.batch_put(values)
-        before = {to: s.figures["ucx_values_held_total"] for to, s in (await kv.stats()).items()}
-        await kv.batch_get(list(values))
-        shares = [
-            int(s.figures["ucx_values_held_total"] - before[to])
-            for to, s in (await kv.stats()).items()
-        ]
-        monkeypatch.setattr(UcxEngine, "read", read)
-        gets = [asyncio.ensure_future(kv.get(key)) for key in values]
-        try:
-            for get in islice(asyncio.as_completed(gets), min(shares)):
-                assert await get in values.values()
-        finally:
-            monkeypatch.undo()
-            for transfer in stuck:
-                transfer.set_exception(PeerLost(names[0], "a test"))
-        assert await asyncio.gather(*gets) == list(values.values())
-
-
-async def test_a_read_that_outlasts_an_attempt_crosses_a_slow_link_once(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def slowly(engine: UcxEngine, peer: Any, pieces: Any) -> int:
-        sizes.append(sum(piece[3] for piece in pieces))
-        await asyncio.sleep(sizes[-1] / (2 * MiB))
-        return await really(engine, peer, pieces)
-
-    really, sizes, value = UcxEngine.read, list[int](), bytes(4 * MiB)
-    with cluster.client(path="tcp") as writer:
-        writer.put("slow", value)
-    config = cluster.client_config(path="ucx", ucx_reads="read", timeout_s=20.0)
-    async with AsyncClient.from_config(config) as kv:
-        assert await kv.exists("slow")
-        monkeypatch.setattr(UcxEngine, "read", lambda *args: asyncio.ensure_future(slowly(*args)))
-        monkeypatch.setattr("p2pkv.operations.routing.WAIT_FIRST_NS", 1_000_000_000)
-        assert await kv.get("slow") == value
-        assert len(value) <= sum(sizes) < len(value) + KiB
-        await kv.delete("slow")
+    monkeypatch.setattr(ucx_library, "options_for", lambda *_: {"MAX_RMA_RAILS": "many"})
+    values = some_values(1, [200 * KiB] * 30)
+    with as_by_default("Client", cluster) as kv:
+        assert kv.batch_put(values) == [1] * 30
+        assert kv.batch_get(list(values)) == list(values.values())
+        wait_for(lambda: caplog.text.count("MAX_RMA_RAILS=many") == 2, "the log has the reason")
+        kv.delete_range("")
 
 
 def traffic_until(kv: Any, values: dict[str, bytes], stop: threading.Event) -> list[str]:
@@ -361,20 +388,17 @@ def traffic_until(kv: Any, values: dict[str, bytes], stop: threading.Event) -> l
     return wrong
 
 
-@pytest.mark.parametrize("reads", READS)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("trouble", ["killed", "paused"])
 def test_a_node_in_trouble_in_the_middle_of_batches_serves_the_same_client_again(
-    etcd: EtcdCluster, kind: str, reads: str, trouble: str
+    etcd: EtcdCluster, kind: str, trouble: str
 ) -> None:
     """Its transfers fail or stand still; endpoints are made anew; no value is ever wrong."""
-    if trouble == "killed" and reads == "write":
-        pytest.skip("UCX over TCP may abort this process (ucx_library, 'A dying peer')")
     values = some_values(new_seed(), [600 * KiB] * 20)
     stop, wrong = threading.Event(), list[list[str]]()
     with (
         make_cluster(etcd, 1) as cluster,
-        client_of(kind, cluster, path="ucx", ucx_reads=reads, timeout_s=20.0) as kv,
+        client_of(kind, cluster, path="ucx", timeout_s=20.0) as kv,
     ):
         connected(kv, cluster)
         thread = threading.Thread(target=lambda: wrong.append(traffic_until(kv, values, stop)))
@@ -413,18 +437,18 @@ def test_a_write_that_is_given_up_is_quarantined_and_lands_in_nobodys_value(
     """The node is stopped between ALLOC and the write, and wakes after the client has given up."""
     with (
         make_cluster(etcd, 1) as cluster,
-        client_of("Client", cluster, path="ucx", timeout_s=20.0) as kv,
+        client_of("AsyncClient", cluster, path="ucx", timeout_s=20.0) as kv,
     ):
         connected(kv, cluster)
         kv.put("before", b"b" * MiB)
-        node, store = cluster["n0"], RemotePut.load
+        node, store = cluster["n0"], RemotePut.run
 
         def stopped_store(*arguments: Any) -> None:
             node.pause()
             store(*arguments)
 
         with monkeypatch.context() as patch:
-            patch.setattr(RemotePut, "load", stopped_store)
+            patch.setattr(RemotePut, "run", stopped_store)
             with pytest.raises(DeadlineExceeded):
                 kv.put("late", b"l" * (4 * MiB), timeout=0.5)
         node.resume()
@@ -443,6 +467,7 @@ def test_a_write_that_is_given_up_is_quarantined_and_lands_in_nobodys_value(
 CHILD = """
 import sys, time
 from p2pkv import Client
+from p2pkv.drivers.direct import Direct
 from p2pkv.transport.remote_memory import RemotePut
 from p2pkv.config import ClientConfig, build
 
@@ -450,7 +475,8 @@ def never(*arguments):
     print("between", flush=True)
     time.sleep(600)
 
-RemotePut.load = never
+RemotePut.run = never
+Direct.put = lambda *arguments: None
 kv = Client.from_config(build(ClientConfig, {
     "cluster": sys.argv[1], "path": "ucx", "timeout_s": 60.0,
     "etcd": {"endpoints": sys.argv[2:]},
@@ -514,33 +540,6 @@ def test_a_node_that_has_too_much_in_quarantine_takes_puts_over_the_connection(
         assert figure(kv, "ucx_values_allocated_total") == before
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_a_node_that_has_forgotten_the_clients_engine_is_introduced_to_it_again(
-    etcd: EtcdCluster, kind: str
-) -> None:
-    with (
-        embedded_cluster(etcd) as (cluster, node),
-        client_of(kind, cluster, path="ucx", ucx_reads="write", timeout_s=10.0) as kv,
-    ):
-        connected(kv, cluster)
-        kv.put("known", b"k" * MiB)
-        assert kv.get("known") == b"k" * MiB
-        known = node._fabric._clients
-        assert len(known) == 1
-        known.clear()
-        assert kv.get("known") == b"k" * MiB
-        assert len(known) == 1
-
-
-@contextmanager
-def embedded_cluster(etcd: EtcdCluster) -> Iterator[tuple[Cluster, Any]]:
-    """A cluster of one node, in this process."""
-    cluster = make_cluster(etcd, 0)
-    with cluster, embedded_node(cluster, "inside") as (node, _):
-        cluster.wait_settled(["inside"])
-        yield cluster, node
-
-
 # -- nothing is left behind
 
 
@@ -572,6 +571,8 @@ def test_many_clients_leave_nothing_behind(etcd: EtcdCluster, kind: str) -> None
 
         def counts() -> list[int]:
             cluster.wait(settled, "the node has forgotten all clients")
+            shared = rdma.rdma_of(ucx_library.options_for("ucx"))
+            wait_for(lambda: shared._thread is None, "the worker of this process is closed")
             return [look(pid) for look in LOOKS for pid in ("self", node.pid)]
 
         connect_some(20)

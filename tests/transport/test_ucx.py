@@ -747,7 +747,15 @@ def test_transports_that_the_environment_names_are_taken_in_any_case(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("UCX_TLS", "tcp")
-    assert options_for("auto") == {}
+    assert "TLS" not in options_for("auto")
+
+
+def test_named_devices_are_all_used_and_win_over_the_environment(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("UCX_NET_DEVICES", "lo")
+    options = options_for("on", ("mlx5_0", "mlx5_1:2", "mlx5_2"))
+    assert options == {"NET_DEVICES": "mlx5_0:1,mlx5_1:2,mlx5_2:1", "MAX_RMA_RAILS": "3"}
 
 
 def run_python(code: str, **environment: str) -> subprocess.CompletedProcess[str]:

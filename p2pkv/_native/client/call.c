@@ -24,12 +24,17 @@ static uint64_t extent_of(uint64_t size) {
 
 /* -- routing */
 
-/* Returns whether a get may be sent directly. If the node's memory is within reach, Python reads
- * the values from there instead. A node with a disk is the exception, because a key that its index
+/* Returns whether a get may be sent directly. If the node's memory is mapped, Python reads the
+ * values from there instead. A node with a disk is the exception, because a key that its index
  * leaves open is usually a miss. */
 static int takes_get(const struct call *call, const p2pkv_client_connection *connection) {
     int is_plain = !call_has_options(call) && !call->has_ranges;
-    return !connection->arena_bytes || (connection->arena && connection->has_disk && is_plain);
+    return !connection->arena || (connection->has_disk && is_plain);
+}
+
+/* Returns whether the call itself may use RDMA, which takes a caller that may sleep. */
+static int may_move(const struct call *call, const p2pkv_client_connection *connection) {
+    return call->routes->sleep_ns && p2pkv_route_is_up(connection->route);
 }
 
 static struct subrequest *subrequest_of(struct call *call, const struct item *item) {
@@ -93,21 +98,25 @@ static int was_left(const p2pkv_client_connection *connection, int64_t now) {
     return now - connection->used_ns > IDLE_NS && poll(&ready, 1, 0) != 0;
 }
 
-/* Prepares a put. Returns false if it takes more than one message, or is too large. */
+/* Prepares a put. Returns false if only Python can take its way, or if it is too large. */
 static int begin_put(struct call *call, struct subrequest *sub) {
     p2pkv_client_connection *connection = sub->connection;
     sub->way = p2pkv_client_way(connection, sub->bytes, sub->extents);
     int filled = sub->way == P2PKV_WAY_FILL;
+    sub->by_rdma = sub->way == P2PKV_WAY_ALLOC && may_move(call, connection);
     uint64_t *total = filled ? &call->copied : &call->sent;
     uint64_t allowed = (filled ? call->routes->copied_max : call->routes->sent_max) - *total;
-    if ((!filled && sub->way != P2PKV_WAY_SEND) ||
+    if ((!filled && !sub->by_rdma && sub->way != P2PKV_WAY_SEND) ||
         sub->bytes > least(allowed, call->routes->message_bytes_max) ||
         was_left(connection, call->began))
         return 0;
     *total += sub->bytes;
     sub->reservation_start = connection->room.start;
     sub->reservation_size = p2pkv_client_note_put(connection, sub->bytes, sub->extents);
-    connection->unanswered = call->request;
+    if (sub->by_rdma)
+        connection->allocating = call->request - 1;
+    else
+        connection->unanswered = call->request;
     if (filled)
         connection->room.request = call->request;
     return 1;
@@ -123,6 +132,9 @@ int call_route(struct call *call) {
         if (sub->count > call->routes->keys_max ||
             (call->kind == P2PKV_KIND_PUT && !begin_put(call, sub)))
             continue;
+        if (call->kind == P2PKV_KIND_GET)
+            sub->by_rdma = may_move(call, sub->connection);
+        call->uses_rdma |= sub->by_rdma;
         call_write_request(call, sub);
         call->routes->gets += call->kind == P2PKV_KIND_GET;
         sub->stage = SENDING;
@@ -203,8 +215,10 @@ static void sum_values(const struct subrequest *sub) {
 static void send_request(struct call *call, struct subrequest *sub) {
     if (sub->way == P2PKV_WAY_FILL)
         fill_reservation(call, sub);
-    else if (call->kind == P2PKV_KIND_PUT && call->routes->sums_puts)
+    else if ((sub->kind == P2PKV_KIND_PUT || sub->kind == P2PKV_KIND_COMMIT) &&
+             call->routes->sums_puts)
         sum_values(sub);
+    sub->stage = SENDING;
     if (!move(call, sub, &sub->message))
         return;
     sub->stage = AWAITING;
@@ -216,7 +230,7 @@ static void send_request(struct call *call, struct subrequest *sub) {
 static void leave_corrupt(const struct subrequest *sub) {
     for (size_t i = 0; i < sub->count; i++) {
         struct item *item = sub->items[i];
-        if (item->checksum &&
+        if (item->subrequest && item->checksum &&
             item->checksum != p2pkv_copy_summed(NULL, &item->value, item->reported, 0))
             item->subrequest = NULL;
     }
@@ -242,7 +256,10 @@ static void receive_head(struct call *call, struct subrequest *sub) {
         sub->moved += (uint64_t)n;
         taken = call_read_answer(call, sub);
     }
-    if (taken > 0 && call->kind != P2PKV_KIND_GET) {
+    if (taken > 0 && sub->kind == P2PKV_KIND_ALLOC) {
+        sub->connection->allocating = 0;
+        sub->stage = MOVING;
+    } else if (taken > 0 && call->kind != P2PKV_KIND_GET) {
         finish(sub);
     } else if (taken > 0) {
         sub->stage = RECEIVING;
@@ -250,13 +267,37 @@ static void receive_head(struct call *call, struct subrequest *sub) {
     }
 }
 
-void call_ask(struct call *call) {
+static void exchange(struct call *call) {
     FOR_EACH_SUBREQUEST(sub, call)
         if (sub->stage == SENDING)
             send_request(call, sub);
     FOR_EACH_SUBREQUEST(sub, call)
         if (sub->stage == AWAITING)
             receive_head(call, sub);
+}
+
+void call_ask(struct call *call) {
+    exchange(call);
+    if (!call->uses_rdma || call->kind != P2PKV_KIND_PUT)
+        return;
+    call_write_values(call);
+    FOR_EACH_SUBREQUEST(sub, call)
+        if (sub->stage == MOVING && sub->kind == P2PKV_KIND_ALLOC)
+            finish(sub); /* Nothing was allocated. */
+    FOR_EACH_SUBREQUEST(sub, call)
+        if (sub->stage == MOVING)
+            send_request(call, sub);
+    FOR_EACH_SUBREQUEST(sub, call)
+        if (sub->stage == AWAITING && sub->by_rdma && sub->kind != P2PKV_KIND_ALLOC)
+            receive_head(call, sub);
+}
+
+/* Ends a get whose answer has arrived whole, unless values are still to be read by RDMA. */
+static void take_answer(struct subrequest *sub) {
+    if (sub->by_rdma)
+        sub->stage = MOVING;
+    else
+        finish(sub);
 }
 
 uint64_t call_place(struct call *call) {
@@ -268,7 +309,8 @@ uint64_t call_place(struct call *call) {
         message->count = 1;
         for (size_t i = 0; i < sub->count; i++) {
             const struct item *item = sub->items[i];
-            message->count += p2pkv_cut(sub->iov + message->count, item->value.iov, item->reported);
+            uint64_t sent = item->offset ? 0 : item->reported;
+            message->count += p2pkv_cut(sub->iov + message->count, item->value.iov, sent);
         }
         uint64_t head = sub->iov[0].iov_len;
         struct iovec read = {sub->buffer, sub->moved};
@@ -276,7 +318,7 @@ uint64_t call_place(struct call *call) {
         p2pkv_copy_pieces(message, &received, head, sub->moved - head, 0);
         missing += message->bytes - sub->moved;
         if (sub->moved == message->bytes)
-            finish(sub);
+            take_answer(sub);
     }
     return missing;
 }
@@ -289,6 +331,13 @@ void call_receive(struct call *call, size_t end) {
         while (part.count < sub->message.count && part.iov + part.count < call->iov + end)
             part.bytes += part.iov[part.count++].iov_len;
         if (move(call, sub, &part) && sub->moved == sub->message.bytes)
-            finish(sub);
+            take_answer(sub);
     }
+}
+
+void call_pull(struct call *call) {
+    call_read_values(call);
+    FOR_EACH_SUBREQUEST(sub, call)
+        if (sub->stage == MOVING)
+            finish(sub);
 }

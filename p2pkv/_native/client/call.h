@@ -7,6 +7,7 @@
  */
 #pragma once
 #include "client_api.h"
+#include "rdma.h"
 #include "wire_api.h"
 
 /* This is HEADER_BYTES of protocol/arena_layout.py. */
@@ -22,9 +23,15 @@ struct item {
     int found;
     uint64_t reported; /* The answer gave this size for a get, or this many copies for a put. */
     uint64_t checksum; /* The answer gave this checksum for a get. 0 means none. */
+    /* These are set for a value that travels by RDMA. `offset` is its place in the arena, or 0. */
+    uint64_t offset;
+    uint64_t version, total; /* The header of a value that is read must show these. */
+    uint64_t allocation;     /* This is the id of the extent that a value is written to. */
+    int settled;             /* The answer to an ALLOC has already given this key's result. */
 };
 
-enum stage { UNSENT, SENDING, AWAITING, RECEIVING, ANSWERED };
+/* A sub-request is MOVING while its values wait for RDMA, or travel by it. */
+enum stage { UNSENT, SENDING, AWAITING, RECEIVING, MOVING, ANSWERED };
 
 /* The keys of one owner. */
 struct subrequest {
@@ -32,6 +39,8 @@ struct subrequest {
     int32_t member;
     enum stage stage;
     int stopped, way;
+    int kind;    /* This is the kind of the request that is under way. */
+    int by_rdma; /* A get asks where the values lie, and a put allocates. */
     size_t count, key_bytes, pieces;
     uint64_t bytes, extents; /* The values of a put have these bytes, and take these of an arena. */
     uint64_t reservation_start, reservation_size; /* The request, then the answer, says these. */
@@ -48,9 +57,10 @@ struct call {
     int kind;
     int meets_slow_node; /* The owner of some key is being avoided because it was slow. */
     int has_ranges;      /* The call is a get that asks for a range of each value. */
-    uint64_t request;
+    int uses_rdma;       /* Some sub-request is `by_rdma`. */
+    uint64_t request;    /* An ALLOC has the number before this one. */
     struct iovec options; /* These are a put's packed options, or a read's body without keys. */
-    int64_t began, until;
+    int64_t began, until, deadline;
     uint64_t copied, sent;
     size_t count, subrequest_count, pieces;
     struct item *items;
@@ -66,6 +76,11 @@ static inline uint64_t least(uint64_t a, uint64_t b) {
     return a < b ? a : b;
 }
 
+/* Returns whether large values go by the connection's route now, or have to wait for it. */
+static inline int takes_route(const p2pkv_client_connection *connection) {
+    return connection->needs_route || p2pkv_route_is_up(connection->route);
+}
+
 /* -- messages.c, which makes no system calls */
 
 /* Returns whether a read says more than its keys. */
@@ -73,6 +88,10 @@ int call_has_options(const struct call *call);
 /* Returns a size that is enough for the head of the request, and for that of a plain answer. */
 size_t call_buffer_bytes(const struct call *call, const struct subrequest *sub);
 void call_write_request(const struct call *call, struct subrequest *sub);
+/* These write the request that follows an ALLOC, for the allocations of all items. `late` says that
+ * a write to them may still arrive. */
+void call_write_commit(const struct call *call, struct subrequest *sub);
+void call_write_abort(const struct call *call, struct subrequest *sub, int late);
 /* Fills in the checksum of one value of a put. */
 void call_write_checksum(const struct subrequest *sub, size_t item, uint64_t checksum);
 
@@ -92,3 +111,13 @@ void call_ask(struct call *call);
 uint64_t call_place(struct call *call);
 /* Receives into the pieces of `call->iov` before position `end`. */
 void call_receive(struct call *call, size_t end);
+/* Reads the located values by RDMA. */
+void call_pull(struct call *call);
+
+/* -- remote.c, which moves the values of all sub-requests that are MOVING at once */
+
+/* Reads located values, and leaves those to Python that did not arrive, or changed meanwhile. */
+void call_read_values(struct call *call);
+/* Writes values to their allocations, and prepares each sub-request's COMMIT. After a failure it
+ * prepares an ABORT, and leaves the keys to Python. */
+void call_write_values(struct call *call);

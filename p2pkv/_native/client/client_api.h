@@ -1,6 +1,7 @@
 /* The state of a client's connections that both Python and direct calls (call.h) use. */
 #pragma once
 #include "native.h"
+#include "rdma_api.h"
 
 /* Memory of a node that a connection has reserved ahead of its puts. */
 typedef struct {
@@ -23,6 +24,11 @@ typedef struct {
     uint32_t vain_spins; /* This counts the waits since polling was last enough. */
     uint32_t subrequest; /* This is the connection's position in the call under way. */
     int has_disk;        /* If the node has a disk, its index cannot report a miss. */
+    p2pkv_route *route;  /* RDMA reaches the node's memory while this is up. It may be NULL. */
+    int needs_route;     /* Large values wait for the route instead of taking the socket. */
+    /* These are the numbers of a direct put's ALLOC that awaits its answer, and of the last direct
+     * COMMIT. */
+    uint64_t allocating, committing;
 } p2pkv_client_connection;
 
 typedef struct {
@@ -36,6 +42,9 @@ typedef struct {
     int64_t spin_ns, sleep_ns;
     int process;
     int sums_puts; /* Each value that is put is given its checksum. */
+    /* A call waits for sockets for its timeout divided by this. RDMA may take all of the timeout,
+     * since Python could not continue a transfer. */
+    int64_t time_parts;
     /* The remaining fields are for hedging, which operations/hedging.py does. */
     int64_t overdue_ns; /* If this is not 0, a get sleeps no longer than this. */
     /* For each member, no get with one of its keys begins before this time. */

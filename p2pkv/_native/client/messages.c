@@ -26,10 +26,12 @@ size_t call_buffer_bytes(const struct call *call, const struct subrequest *sub) 
 
 enum { NO_KEYS_BYTES = 2, CHECKSUM_BYTES = 9 };
 
-/* `tell_once` is false, `locate` true. An answer that lacks a value's bytes is left to Python. */
+/* `tell_once` is false, `locate` true. */
 static const uint8_t LOCATE[] = {0xc2, 0xc3};
 /* Both `tell_once` and `locate` are false. */
 static const uint8_t SEND_VALUES[] = {0xc2, 0xc2};
+enum { PACKED_FALSE = 0xc2, PACKED_TRUE = 0xc3 };
+enum { ALLOC_FIELDS = 5, ALLOCATED_FIELDS = 3, COMMIT_FIELDS = 3, ABORT_FIELDS = 2 };
 enum { MINUS_ONE = 0xff };
 
 static size_t fields_of_options(const struct call *call) {
@@ -42,20 +44,39 @@ int call_has_options(const struct call *call) {
     return call->options.iov_len > NO_KEYS_BYTES;
 }
 
+/* Leaves space for the checksums of a put, if it has any. */
+static uint8_t *pack_checksums(uint8_t *at, const struct call *call, const struct subrequest *sub) {
+    size_t checksums = call->routes->sums_puts ? sub->count : 0;
+    return p2pkv_pack_array(at, checksums) + checksums * CHECKSUM_BYTES;
+}
+
 static uint8_t *pack_put(uint8_t *at, const struct call *call, const struct subrequest *sub) {
     at = p2pkv_pack_array(at, sub->count);
     for (size_t i = 0; i < sub->count; i++)
         at = p2pkv_pack_uint(at, sub->items[i]->value.bytes);
     at = mempcpy(at, call->options.iov_base, call->options.iov_len);
+    if (sub->by_rdma) /* The extents are `shared` and `remote`. */
+        return mempcpy(at, (uint8_t[]){PACKED_TRUE, PACKED_TRUE}, 2);
     if (sub->way == P2PKV_WAY_FILL)
         at = p2pkv_pack_uint(p2pkv_pack_uint(at, sub->reservation_start), sub->reservation_size);
-    size_t checksums = call->routes->sums_puts ? sub->count : 0;
-    return p2pkv_pack_array(at, checksums) + checksums * CHECKSUM_BYTES;
+    return pack_checksums(at, call, sub);
+}
+
+/* Packs the fields of a read behind its keys. Those of a get have a byte each, up to its checksums.
+ * A node of version 0.2 gives the checksums of located values only if it is asked for all. */
+static uint8_t *pack_options(uint8_t *at, const struct call *call, int locates) {
+    size_t fields = fields_of_options(call), bytes = call->options.iov_len - NO_KEYS_BYTES;
+    memcpy(at, (uint8_t *)call->options.iov_base + NO_KEYS_BYTES, bytes);
+    if (locates && fields > P2PKV_GET_LOCATE)
+        at[P2PKV_GET_LOCATE - 1] = PACKED_TRUE;
+    if (locates && fields > P2PKV_GET_CHECKSUMS && at[P2PKV_GET_CHECKSUMS - 1] == P2PKV_SUMS_SENT)
+        at[P2PKV_GET_CHECKSUMS - 1] = P2PKV_SUMS_ALL;
+    return at + bytes;
 }
 
 /* Packs the fields of a get behind its keys, up to the starts and the lengths of its ranges. */
-static uint8_t *pack_ranges(uint8_t *at, const struct subrequest *sub) {
-    at = mempcpy(at, SEND_VALUES, sizeof SEND_VALUES);
+static uint8_t *pack_ranges(uint8_t *at, const struct subrequest *sub, int locates) {
+    at = mempcpy(at, locates ? LOCATE : SEND_VALUES, sizeof LOCATE);
     at = p2pkv_pack_array(at, sub->count);
     for (size_t i = 0; i < sub->count; i++)
         at = p2pkv_pack_uint(at, sub->items[i]->range.start);
@@ -76,36 +97,21 @@ void call_write_checksum(const struct subrequest *sub, size_t item, uint64_t che
     p2pkv_pack_big(end - (sub->count - item) * CHECKSUM_BYTES, 0xcf, checksum, 8);
 }
 
-void call_write_request(const struct call *call, struct subrequest *sub) {
-    int put = call->kind == P2PKV_KIND_PUT, filled = sub->way == P2PKV_WAY_FILL;
+static uint64_t number_of(const struct call *call, const struct subrequest *sub) {
+    return call->request - (sub->kind == P2PKV_KIND_ALLOC);
+}
+
+/* Completes the request whose body ends at `end`. The values of a PUT follow it. */
+static void frame(const struct call *call, struct subrequest *sub, int kind, const uint8_t *end) {
     uint8_t *begin = memset(sub->buffer, 0, BODY_AT);
-    size_t fields = filled                   ? P2PKV_FILLED_FIELDS
-                    : put                    ? P2PKV_PUT_FIELDS
-                    : call_has_options(call) ? fields_of_options(call)
-                                             : 1;
-    if (call->has_ranges)
-        fields = P2PKV_GET_LENGTHS + 1;
-    int locates = call->kind == P2PKV_KIND_GET && sub->connection->arena_bytes;
-    uint8_t *at = p2pkv_pack_array(begin + BODY_AT, locates ? 1 + sizeof LOCATE : fields);
-    at = p2pkv_pack_array(at, sub->count);
-    for (size_t i = 0; i < sub->count; i++)
-        at = p2pkv_pack_bytes(at, sub->items[i]->key, sub->items[i]->key_bytes);
-    if (put)
-        at = pack_put(at, call, sub);
-    else if (call->has_ranges)
-        at = pack_ranges(at, sub);
-    else if (locates)
-        at = mempcpy(at, LOCATE, sizeof LOCATE);
-    else if (fields > 1)
-        at = mempcpy(at, (uint8_t *)call->options.iov_base + NO_KEYS_BYTES,
-                     call->options.iov_len - NO_KEYS_BYTES);
-    size_t head = (size_t)(at - begin), following = put && !filled ? sub->count : 0;
+    size_t head = (size_t)(end - begin), following = kind == P2PKV_KIND_PUT ? sub->count : 0;
     uint64_t payload = following ? sub->bytes : 0;
+    sub->kind = kind;
     put_number(begin, head - HEAD_AT, 4);
     put_number(begin + 4, payload, 8);
     begin[HEAD_AT] = P2PKV_WIRE_VERSION;
-    begin[KIND_AT] = (uint8_t)(filled ? P2PKV_KIND_FILLED : call->kind);
-    put_number(begin + REQUEST_AT, call->request, 8);
+    begin[KIND_AT] = (uint8_t)kind;
+    put_number(begin + REQUEST_AT, number_of(call, sub), 8);
     sub->iov[0] = (struct iovec){begin, head};
     size_t pieces = 1;
     for (size_t i = 0; i < following; i++) {
@@ -113,6 +119,59 @@ void call_write_request(const struct call *call, struct subrequest *sub) {
         pieces += p2pkv_cut(sub->iov + pieces, value->iov, value->bytes);
     }
     sub->message = (struct p2pkv_pieces){pieces, head + payload, NULL, sub->iov};
+    sub->moved = 0;
+}
+
+static uint8_t *pack_keys(const struct subrequest *sub, size_t fields) {
+    uint8_t *at = p2pkv_pack_array(p2pkv_pack_array(sub->buffer + BODY_AT, fields), sub->count);
+    for (size_t i = 0; i < sub->count; i++)
+        at = p2pkv_pack_bytes(at, sub->items[i]->key, sub->items[i]->key_bytes);
+    return at;
+}
+
+static void write_put(const struct call *call, struct subrequest *sub) {
+    int filled = sub->way == P2PKV_WAY_FILL;
+    size_t fields = filled ? P2PKV_FILLED_FIELDS : sub->by_rdma ? ALLOC_FIELDS : P2PKV_PUT_FIELDS;
+    int kind = filled ? P2PKV_KIND_FILLED : sub->by_rdma ? P2PKV_KIND_ALLOC : P2PKV_KIND_PUT;
+    frame(call, sub, kind, pack_put(pack_keys(sub, fields), call, sub));
+}
+
+/* Python reads the values that an answer locates, unless the sub-request is `by_rdma`. */
+static void write_read(const struct call *call, struct subrequest *sub) {
+    int locates = call->kind == P2PKV_KIND_GET &&
+                  (sub->by_rdma || sub->connection->arena || takes_route(sub->connection));
+    uint8_t *end;
+    if (call->has_ranges)
+        end = pack_ranges(pack_keys(sub, P2PKV_GET_LENGTHS + 1), sub, locates);
+    else if (call_has_options(call))
+        end = pack_options(pack_keys(sub, fields_of_options(call)), call, locates);
+    else if (locates)
+        end = mempcpy(pack_keys(sub, 1 + sizeof LOCATE), LOCATE, sizeof LOCATE);
+    else
+        end = pack_keys(sub, 1);
+    frame(call, sub, call->kind, end);
+}
+
+void call_write_request(const struct call *call, struct subrequest *sub) {
+    (call->kind == P2PKV_KIND_PUT ? write_put : write_read)(call, sub);
+}
+
+/* Packs the ids of the allocations, and the flag that follows them. */
+static uint8_t *pack_allocations(const struct subrequest *sub, size_t fields, int flag) {
+    uint8_t *at = p2pkv_pack_array(p2pkv_pack_array(sub->buffer + BODY_AT, fields), sub->count);
+    for (size_t i = 0; i < sub->count; i++)
+        at = p2pkv_pack_uint(at, sub->items[i]->allocation);
+    *at = flag ? PACKED_TRUE : PACKED_FALSE;
+    return at + 1;
+}
+
+void call_write_commit(const struct call *call, struct subrequest *sub) {
+    uint8_t *at = pack_allocations(sub, COMMIT_FIELDS, 1);
+    frame(call, sub, P2PKV_KIND_COMMIT, pack_checksums(at, call, sub));
+}
+
+void call_write_abort(const struct call *call, struct subrequest *sub, int late) {
+    frame(call, sub, P2PKV_KIND_ABORT, pack_allocations(sub, ABORT_FIELDS, late));
 }
 
 /* -- answers. Fields at the end of a body may be left out. */
@@ -145,30 +204,59 @@ static void unpack_stored(struct p2pkv_unpacker *in, struct subrequest *sub, siz
     sub->reservation_size = has_reservation ? p2pkv_unpack_uint(in) : 0;
 }
 
-/* Reads the checksums. They follow offsets, versions and totals, which a plain answer lacks. */
-static void unpack_checksums(struct p2pkv_unpacker *in, struct subrequest *sub) {
-    for (int column = 0; column < 3; column++)
-        in->failed |= p2pkv_unpack_array(in) != 0;
+/* Reads a list with a number for each key into a field of the items. Returns false if the list is
+ * empty, and then leaves them as they are. */
+static int unpack_column(struct p2pkv_unpacker *in, const struct subrequest *sub, size_t field) {
     size_t count = p2pkv_unpack_array(in);
     in->failed |= count != 0 && count != sub->count;
     for (size_t i = 0; i < count && !in->failed; i++)
-        sub->items[i]->checksum = p2pkv_unpack_uint(in);
+        *(uint64_t *)((char *)sub->items[i] + field) = p2pkv_unpack_uint(in);
+    return count != 0;
 }
 
-/* Checks that each size is that of the range which was asked for. The sizes of the whole values
- * stand behind offsets and versions, which a plain answer has none of. */
-static void unpack_totals(struct p2pkv_unpacker *in, const struct subrequest *sub) {
-    for (int column = 0; column < 2; column++)
-        in->failed |= p2pkv_unpack_array(in) != 0;
-    in->failed |= p2pkv_unpack_array(in) != sub->count;
-    for (size_t i = 0; i < sub->count && !in->failed; i++) {
-        const struct item *item = sub->items[i];
-        int64_t size = p2pkv_range_bytes(item->range, p2pkv_unpack_uint(in));
-        in->failed |= item->found && (size < 0 || (uint64_t)size != item->reported);
+/* Returns whether `bytes` at this offset lie behind a header within the node's arena. */
+static int is_in_arena(const struct subrequest *sub, uint64_t offset, uint64_t bytes) {
+    uint64_t all = sub->connection->arena_bytes;
+    return offset >= EXTENT_HEADER && bytes <= all && offset <= all - bytes;
+}
+
+/* Reads where to write each value. A key without an allocation has its result already. */
+static void unpack_allocated(struct p2pkv_unpacker *in, struct subrequest *sub) {
+    unpack_statuses(in, sub, P2PKV_EXISTS);
+    in->failed |= !unpack_column(in, sub, offsetof(struct item, allocation));
+    in->failed |= !unpack_column(in, sub, offsetof(struct item, offset));
+    for (size_t i = 0; i < sub->count; i++) {
+        struct item *item = sub->items[i];
+        if (item->allocation)
+            in->failed |= !is_in_arena(sub, item->offset, item->value.bytes);
+        else /* A write-once value is there, and `offset` has the number of its copies. */
+            item->reported = !item->found ? 0 : item->offset ? least(item->offset, UINT8_MAX) : 1;
     }
 }
 
-/* Returns the bytes of all values. Each must fit its target, and follow the last without a gap. */
+/* Reads the fields behind `once`. Only a sub-request that is `by_rdma` takes located values. */
+static void unpack_places(struct p2pkv_unpacker *in, const struct call *call,
+                          struct subrequest *sub, size_t fields) {
+    int located = fields > P2PKV_VALUES_OFFSETS &&
+                  unpack_column(in, sub, offsetof(struct item, offset));
+    int versions = fields > P2PKV_VALUES_VERSIONS &&
+                   unpack_column(in, sub, offsetof(struct item, version));
+    int totals = fields > P2PKV_VALUES_TOTALS &&
+                 unpack_column(in, sub, offsetof(struct item, total));
+    in->failed |= located != versions || located > sub->by_rdma || totals != call->has_ranges;
+    if (fields > P2PKV_VALUES_CHECKSUMS && !call->has_ranges)
+        unpack_column(in, sub, offsetof(struct item, checksum));
+    for (size_t i = 0; i < sub->count && (located || totals); i++) {
+        struct item *item = sub->items[i];
+        if (!totals)
+            item->total = item->reported;
+        else if (item->found)
+            in->failed |= p2pkv_range_bytes(item->range, item->total) != (int64_t)item->reported;
+        in->failed |= item->offset && !(item->found && is_in_arena(sub, item->offset, item->total));
+    }
+}
+
+/* Returns the bytes of the values that are sent. Each value must fit its target. */
 static uint64_t unpack_values(struct p2pkv_unpacker *in, const struct call *call,
                               struct subrequest *sub, size_t fields) {
     uint64_t bytes = 0;
@@ -178,16 +266,15 @@ static uint64_t unpack_values(struct p2pkv_unpacker *in, const struct call *call
         struct item *item = sub->items[i];
         item->reported = p2pkv_unpack_uint(in);
         in->failed |= item->reported > (item->found ? item->value.bytes : 0);
-        in->failed |= __builtin_add_overflow(bytes, item->reported, &bytes);
     }
     in->failed |= p2pkv_unpack_array(in) != 0;
     /* Only Python can use news of hot copies. */
     if (fields > P2PKV_VALUES_ONCE && unpack_each(in, sub))
         in->failed = 1;
-    if (call->has_ranges)
-        unpack_totals(in, sub);
-    else if (fields > P2PKV_VALUES_CHECKSUMS)
-        unpack_checksums(in, sub);
+    unpack_places(in, call, sub, fields);
+    for (size_t i = 0; i < sub->count; i++)
+        if (!sub->items[i]->offset)
+            in->failed |= __builtin_add_overflow(bytes, sub->items[i]->reported, &bytes);
     return bytes;
 }
 
@@ -205,7 +292,13 @@ static uint64_t unpack_body(struct p2pkv_unpacker *in, const struct call *call, 
     size_t fields = p2pkv_unpack_array(in);
     if (asked == P2PKV_KIND_GET && kind == P2PKV_KIND_VALUES && fields > P2PKV_VALUES_STARTS)
         return unpack_values(in, call, sub, fields);
-    if (asked == P2PKV_KIND_PUT && kind == P2PKV_KIND_STATUSES && fields > 0)
+    if (sub->kind == P2PKV_KIND_ALLOC && kind == P2PKV_KIND_ALLOCATED && fields == ALLOCATED_FIELDS)
+        unpack_allocated(in, sub);
+    else if (sub->kind == P2PKV_KIND_ALLOC)
+        in->failed = 1;
+    else if (sub->kind == P2PKV_KIND_ABORT)
+        in->failed |= kind != P2PKV_KIND_STATUSES;
+    else if (asked == P2PKV_KIND_PUT && kind == P2PKV_KIND_STATUSES && fields > 0)
         unpack_stored(in, sub, fields);
     else if (asked == P2PKV_KIND_EXISTS && kind == P2PKV_KIND_STATUSES && fields > 0)
         unpack_statuses(in, sub, P2PKV_MISS);
@@ -228,7 +321,8 @@ int call_read_answer(const struct call *call, struct subrequest *sub) {
     if (sub->moved < head)
         return 0;
     struct p2pkv_unpacker in = {begin + BODY_AT, begin + head, 0};
-    if (begin[HEAD_AT] != P2PKV_WIRE_VERSION || number_at(begin + REQUEST_AT, 8) != call->request ||
+    if (begin[HEAD_AT] != P2PKV_WIRE_VERSION ||
+        number_at(begin + REQUEST_AT, 8) != number_of(call, sub) ||
         unpack_body(&in, call, begin[KIND_AT], sub) != payload || in.failed ||
         sub->moved > head + payload)
         return -1;

@@ -65,7 +65,7 @@ static int take_items(struct call *call, struct made *made, struct p2pkv_memory 
 /* -- the call */
 
 static enum stage stage_of(const struct item *item) {
-    return item->subrequest ? item->subrequest->stage : UNSENT;
+    return item->settled ? ANSWERED : item->subrequest ? item->subrequest->stage : UNSENT;
 }
 
 static int make_values(struct call *call, struct made *made) {
@@ -92,7 +92,11 @@ static void receive_rest(void *argument) {
 
 static void receive_and_take_gil(struct call *call, PyThreadState *state) {
     size_t end = p2pkv_end_of(call->iov, call->pieces, ns_per_mib);
-    if (end < call->pieces) {
+    if (call->uses_rdma) {
+        call_receive(call, call->pieces);
+        call_pull(call);
+        p2pkv_take_gil(state);
+    } else if (end < call->pieces) {
         call_receive(call, end);
         p2pkv_take_gil_beside(receive_rest, call, state);
     } else {
@@ -105,15 +109,16 @@ static void receive_and_take_gil(struct call *call, PyThreadState *state) {
  * Returns false with an exception set if that fails. */
 static int run(struct call *call, struct made *made, int has_buffers) {
     PyThreadState *state = PyEval_SaveThread();
+    int pulls = call->uses_rdma && call->kind == P2PKV_KIND_GET;
     call_ask(call);
-    if (has_buffers && call_place(call)) {
+    if (has_buffers && (call_place(call) || pulls)) {
         receive_and_take_gil(call, state);
         return 1;
     }
     PyEval_RestoreThread(state);
     if (!make_values(call, made))
         return 0;
-    if (call_place(call))
+    if (call_place(call) || pulls)
         receive_and_take_gil(call, PyEval_SaveThread());
     return 1;
 }
@@ -183,6 +188,8 @@ static PyObject *outcome(const struct call *call, const struct made *made) {
         if (result == NULL || PyList_SetItem(results, (Py_ssize_t)i, result))
             Py_CLEAR(results);
     }
+    FOR_EACH_SUBREQUEST(sub, call)
+        whole &= sub->stage == ANSWERED || sub->stage == UNSENT;
     return whole || results == NULL ? results : unfinished(call, results);
 }
 
@@ -225,11 +232,13 @@ P2PKV_EXPORT PyObject *p2pkv_client_call(PyObject *self, PyObject *const *args, 
         .options = {PyBytes_AsString(args[OPTIONS]), (size_t)PyBytes_Size(args[OPTIONS])},
         .began = p2pkv_now_ns(),
     };
-    call.until = call.began + PyLong_AsLongLong(args[WAIT_NS]);
+    int64_t wait_ns = PyLong_AsLongLong(args[WAIT_NS]);
+    call.until = call.began + wait_ns;
     struct p2pkv_memory memory = {.writable = call.kind != P2PKV_KIND_PUT,
                                   .takes_parts = kind != P2PKV_KIND_PUT};
     if (PyErr_Occurred() || p2pkv_memory_use_pools(&memory, args[POOLS]))
         return NULL;
+    call.deadline = call.began + wait_ns * call.routes->time_parts;
     if (call.has_ranges && (call.kind != P2PKV_KIND_GET || call_has_options(&call)))
         Py_RETURN_NONE;
     if (getpid() != call.routes->process ||

@@ -29,7 +29,8 @@ int p2pkv_client_way(const p2pkv_client_connection *connection, uint64_t bytes, 
             return P2PKV_WAY_LEASE;
     }
     int worth = bytes >= P2PKV_WAY_ALLOC_MIN && bytes <= connection->arena_bytes / ALLOC_DIVISOR;
-    return worth ? P2PKV_WAY_ALLOC : P2PKV_WAY_SEND;
+    return worth && (connection->arena || takes_route(connection)) ? P2PKV_WAY_ALLOC
+                                                                   : P2PKV_WAY_SEND;
 }
 
 uint64_t p2pkv_client_note_put(p2pkv_client_connection *connection, uint64_t bytes,

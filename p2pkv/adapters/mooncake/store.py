@@ -97,7 +97,7 @@ class MooncakeDistributedStore(ReplicaCalls):
                 self._end()
                 log.error("%s failed: %s", what, e)
                 return code_of(e)
-            leave = partial(_leave, self._nodes, self._cache)
+            leave = partial(_leave, self._nodes, self._cache, self._memory)
             self._dropped = watch(self, partial(aside, leave))
         return 0
 
@@ -113,6 +113,7 @@ class MooncakeDistributedStore(ReplicaCalls):
         self._prefix = f"mc/{options.tenant}/".encode()
         cache = Cache(Client.from_config(config), cache_config, owned=True)
         self._cache = cache
+        self._memory.pin_like(cache.client._ops.memory)
         cache.connect(SETUP_TIMEOUT_S)
         if options.segment_bytes:
             self._await_share(cache.client)
@@ -147,7 +148,7 @@ class MooncakeDistributedStore(ReplicaCalls):
 
     def _end(self) -> None:
         cache, self._cache = self._cache, None
-        _leave(self._nodes, cache)
+        _leave(self._nodes, cache, self._memory)
         if self._dropped is not None:
             self._dropped.detach()
         self._end_sessions()
@@ -245,7 +246,8 @@ class MooncakeDistributedStore(ReplicaCalls):
 # -- what does not know the store, so that it can be dropped
 
 
-def _leave(nodes: dict[str, Contribution], cache: Cache | None) -> None:
+def _leave(nodes: dict[str, Contribution], cache: Cache | None, memory: RegisteredMemory) -> None:
+    memory.unpin()
     for name in list(nodes):
         _remove(nodes, name, None)
     if cache is not None:

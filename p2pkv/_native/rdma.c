@@ -1,0 +1,32 @@
+/* See rdma_api.h. */
+#include "rdma.h"
+
+void p2pkv_rdma_move(p2pkv_rdma_transfer *transfers, size_t count, int verb,
+                     const p2pkv_rdma_limits *limits) {
+    for (size_t i = 0; i < count; i++)
+        if (p2pkv_route_is_up(transfers[i].route)) {
+            transfers[i].route->move(transfers, count, verb, limits);
+            return;
+        }
+    for (size_t i = 0; i < count; i++)
+        transfers[i].status = P2PKV_RDMA_DOWN;
+}
+
+size_t p2pkv_rdma_pieces(uintptr_t local, const uint64_t *offsets, const uint64_t *sizes, size_t n,
+                         p2pkv_rdma_piece *out) {
+    const struct p2pkv_pieces *pieces = (const void *)local;
+    struct p2pkv_cursor at = {0, 0};
+    size_t count = 0;
+    p2pkv_advance(pieces, &at, 0);
+    for (size_t i = 0; i < n; i++)
+        for (uint64_t done = 0; done < sizes[i] && at.index < pieces->count;) {
+            const struct iovec *piece = &pieces->iov[at.index];
+            uint64_t rest = piece->iov_len - at.offset, wanted = sizes[i] - done;
+            uint64_t length = rest < wanted ? rest : wanted;
+            out[count++] = (p2pkv_rdma_piece){(uintptr_t)piece->iov_base + at.offset,
+                                              offsets[i] + done, length};
+            p2pkv_advance(pieces, &at, length);
+            done += length;
+        }
+    return count;
+}

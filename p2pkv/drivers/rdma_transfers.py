@@ -1,0 +1,153 @@
+"""The steps by which values travel to and from a node on another host by RDMA.
+
+A blocking client's native call usually takes these steps itself (``_native/client/remote.c``). They
+run here for asyncio, and for what the native call has left. While the route is down, and when a
+transfer fails, the values take the connection within the same call.
+"""
+
+from __future__ import annotations
+
+from asyncio import AbstractEventLoop, Future
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from p2pkv.drivers.calls import LATE, Call, Steps
+from p2pkv.drivers.transfers import Carrier, Transfers, ask, in_place_of
+from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Answer, Lost, Request
+from p2pkv.protocol.wire import Checksums, Kind
+from p2pkv.transport import rdma
+from p2pkv.transport.rdma import MoveFailed, Route
+from p2pkv.transport.remote_memory import RemoteArena, RemotePut, RemoteValues
+from p2pkv.transport.shared_memory import SharedPut, status_of_commit
+
+THREADS: Final = 2
+"""An event loop has this many threads for each node, so that a silent node holds up no other."""
+
+
+class RdmaTransfers(Transfers):
+    """Transfers over one route, whose reference it takes over. A blocking caller moves by itself.
+
+    With ``needs_route``, values wait for the route and never take the connection in its place.
+    """
+
+    route: Route
+
+    def __init__(
+        self, route: Route, needs_route: bool, loop: AbstractEventLoop, blocking: bool
+    ) -> None:
+        self.route, self.needs_route, self.size = route, needs_route, route.size
+        self._loop = loop
+        self._threads = None if blocking else ThreadPoolExecutor(THREADS, "p2pkv-rdma")
+        self._moving: list[Any] = []
+        """The limits of the moves that are under way."""
+        self._stopped = False
+
+    @property
+    def name(self) -> str:  # type: ignore[override]
+        return "ucx" if self.needs_route or self.route.up else "tcp"
+
+    def steps(self, carrier: Carrier, call: Call) -> Steps[Answer] | None:
+        if self.name == "tcp":
+            return Transfers().steps(carrier, call)
+        return super().steps(carrier, call)
+
+    def resumed(self, carrier: Carrier, call: Call) -> Steps[Answer] | None:
+        request = call.request
+        if type(request.body) is not wire.Put:
+            return super().resumed(carrier, call)
+        if carrier.native.allocating == request.id - 1 > 0:
+            request.sent = False
+            return self._allocate_and_fill(carrier, call, request.body)
+        return _committed(request) if carrier.native.committing == request.id else None
+
+    def stop(self) -> None:
+        if self._stopped:
+            return
+        self._stopped = True
+        for limits in self._moving:
+            rdma.cancel(limits)
+        if self._threads is not None:
+            self._threads.shutdown(wait=False)
+        self.route.close()
+
+    def _get(self, carrier: Carrier, call: Call, get: wire.Get) -> Steps[Answer]:
+        # A node of version 0.2 gives the checksums of located values only if it is asked for all.
+        checksums = Checksums.ALL if get.checksums else Checksums.NONE
+        locate = msgspec.structs.replace(get, locate=True, checksums=checksums)
+        reply = yield from ask(in_place_of(call.request, carrier, Kind.GET, locate))
+        if reply.kind != Kind.VALUES or not reply.body.offsets:
+            return reply
+        arena = self._arena_for(call)
+        values = RemoteValues(arena, call.request, reply)
+        failure = yield from self._move(call, arena, values.run)
+        if call.ended:
+            return LATE
+        if failure is None and (self.needs_route or not values.changed()):
+            return values.reply()
+        if self.needs_route:
+            return Lost(str(failure))
+        # The node keeps a value that it sends in place, however often the key is overwritten.
+        return (yield from ask(in_place_of(call.request, carrier, Kind.GET, get)))
+
+    def _fill(self, carrier: Carrier, call: Call, made: wire.Allocated) -> Steps[SharedPut | None]:
+        arena = self._arena_for(call)
+        put = RemotePut(arena, call.request, made)
+        failure = (yield from self._move(call, arena, put.run)) if put.made else None
+        if failure is None:
+            return put
+        carrier.tell(Kind.ABORT, wire.Abort(put.ids, late=failure.posted))
+        if self.needs_route:
+            call.answer(Lost(str(failure)))
+        return None
+
+    def _arena_for(self, call: Call) -> RemoteArena:
+        return RemoteArena(self.route, rdma.limits(call.ends_ns or rdma.NEVER))
+
+    def _move(
+        self, call: Call, arena: RemoteArena, job: Callable[[], None]
+    ) -> Steps[MoveFailed | None]:
+        """Runs a job that moves values, and returns its failure, if any."""
+        if self._stopped:
+            return MoveFailed(self.route.name, "the data connection was lost", posted=False)
+        work = partial(_work, self.route.retain(), arena.limits, job, self.needs_route)
+        self._moving.append(arena.limits)
+        done: Future[MoveFailed | None]
+        if self._threads is None:
+            done = Future(loop=self._loop)
+            done.set_result(work())
+        else:
+            done = self._loop.run_in_executor(self._threads, work)
+        call.copying, call.cancel = True, partial(rdma.cancel, arena.limits)
+        yield done
+        self._moving.remove(arena.limits)
+        call.cancel = None
+        return done.result()
+
+
+def _work(route: Route, limits: Any, job: Callable[[], None], waits: bool) -> MoveFailed | None:
+    """Runs the job, and then gives a reference to the route back."""
+    try:
+        if waits:
+            route.wait(limits)
+        job()
+    except MoveFailed as e:
+        return e.with_traceback(None)  # The frames would keep the caller's buffers.
+    finally:
+        route.close()
+    return None
+
+
+def _committed(request: Request) -> Steps[Answer]:
+    """Awaits the answer to the COMMIT that a native call has sent for a put."""
+    reply = yield from ask(request)
+    if reply.kind != Kind.STATUSES:
+        return reply
+    statuses = bytes(map(status_of_commit, reply.body.statuses))
+    return msgspec.structs.replace(
+        reply, body=msgspec.structs.replace(reply.body, statuses=statuses)
+    )

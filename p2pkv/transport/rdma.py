@@ -1,0 +1,433 @@
+"""A process's RDMA: its one UCX context, its routes to nodes, and the memory that it has pinned.
+
+No call waits for any of this. A thread in the background opens UCX, probes each route, pins the
+registered buffers, and only then lets the route come up. A failed transfer takes its route down,
+and the thread probes it again. ``_native/ucx_move.c`` moves the bytes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import logging
+import os
+import random
+import secrets
+import threading
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from p2pkv._native.library import ffi, lib
+from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
+from p2pkv.errors import Conflict, P2PKVError, TooLarge
+from p2pkv.protocol import wire
+from p2pkv.transport import ucx_library
+from p2pkv.transport.paths import Ability
+from p2pkv.transport.route_health import RouteHealth
+from p2pkv.transport.ucx_errors import PeerLost
+from p2pkv.transport.ucx_handles import pack_address, pack_region, unpack_address, unpack_region
+from p2pkv.transport.ucx_library import UcxUnavailable
+from p2pkv.transport.ucx_memory import UcxContext, UcxRegion
+
+if TYPE_CHECKING:
+    from typing_extensions import Buffer
+
+log = logging.getLogger("p2pkv.client")
+
+PLACEHOLDER: Final = b"p2pkv-process:"
+"""The address in an ATTACH begins with this if it only names a process, and is none of UCX."""
+NEVER: Final = 1 << 62
+ROUTES_MAX: Final = 16384
+DRAIN_NS = 2 * SECOND_NS
+"""UCX may take this long to let go of the memory of a transfer whose link was closed."""
+LOOK_S: Final = 0.5
+"""The thread looks this often for routes that native code has taken down."""
+POLL_NS: Final = 20 * MILLISECOND_NS
+"""While a probe is young, the thread lets UCX work for this long at a time."""
+
+_REASONS: Final = {
+    lib.P2PKV_RDMA_DOWN: "its probe has not succeeded yet",
+    lib.P2PKV_RDMA_SILENT: "a transfer made no progress",
+    lib.P2PKV_RDMA_LATE: "a transfer did not end in time",
+    lib.P2PKV_RDMA_NOT_REGISTERED: "the memory is not pinned",
+    lib.P2PKV_RDMA_OUTSIDE: "a piece lies outside of the node's memory",
+    lib.P2PKV_RDMA_NO_MEMORY: "this process has no memory left",
+    lib.P2PKV_RDMA_SHARED_FAILURE: "the connection was closed during a transfer",
+}
+_REFUSALS: Final = (lib.P2PKV_RDMA_DOWN, lib.P2PKV_RDMA_NOT_REGISTERED, lib.P2PKV_RDMA_OUTSIDE)
+
+
+class MoveFailed(PeerLost):
+    """A move has failed. If it had ``posted`` a write, that may still reach the node."""
+
+    def __init__(self, peer: str, message: str, posted: bool) -> None:
+        super().__init__(peer, message)
+        self.posted = posted
+
+
+def limits(
+    deadline_ns: int, direct_only: bool = False, silence_ns: int = lib.P2PKV_RDMA_SILENCE_NS
+) -> Any:
+    """Returns the ``p2pkv_rdma_limits`` for one move, or for several in a row."""
+    return ffi.new("p2pkv_rdma_limits *", (min(deadline_ns, NEVER), silence_ns, 0, direct_only))
+
+
+def cancel(limits: Any) -> None:
+    """Makes the moves with these limits end soon. Any thread may call it."""
+    limits.cancelled = 1
+
+
+def _reason(status: int) -> str:
+    return _REASONS.get(status) or ucx_library.say(status)
+
+
+class Route:
+    """The way to one node's arena. ``Rdma.route`` makes it, and raises ProtocolError."""
+
+    def __init__(self, rdma: Rdma, name: str, attached: wire.Attached, may_emulate: bool) -> None:
+        self.name = name
+        self.may_emulate = may_emulate
+        self.worker = unpack_address(attached.address)
+        self.arena = unpack_region(attached.region)
+        self.size = self.arena.length
+        self.native = ffi.new("p2pkv_route *", {"arena_bytes": self.size})
+        self.address = int(ffi.cast("uintptr_t", self.native))
+        self.health = RouteHealth(random.random)
+        self.references = 0
+        self._rdma = rdma
+
+    @property
+    def up(self) -> bool:
+        return bool(self.native.up)
+
+    def move(self, write: bool, pieces: Buffer, limits: Any) -> None:
+        """Writes or reads pieces, each three 64-bit numbers as in ``p2pkv_rdma_piece``.
+
+        It blocks until nothing accesses their memory any more. Raises MoveFailed.
+        """
+        self.carry_out(lib.P2PKV_RDMA_WRITE if write else lib.P2PKV_RDMA_READ, pieces, limits)
+
+    def carry_out(self, verb: int, pieces: Buffer, limits: Any) -> None:
+        """Works like ``move``, with one of the verbs of ``rdma_api.h``."""
+        table = ffi.from_buffer("p2pkv_rdma_piece[]", pieces)
+        transfer = ffi.new("p2pkv_rdma_transfer *", (self.native, table, len(table)))
+        lib.p2pkv_rdma_move(transfer, 1, verb, limits)
+        if status := transfer.status:
+            self._rdma.wake()
+            why = self.health.why if status == lib.P2PKV_RDMA_DOWN else ""
+            raise MoveFailed(self.name, f"RDMA: {why or _reason(status)}", status not in _REFUSALS)
+
+    def wait(self, limits: Any) -> None:
+        """Waits until the route is up, but no longer than ``limits`` allow."""
+        with self._rdma.changed:
+            while (
+                not (self.up or limits.cancelled) and (left := limits.deadline_ns - monotonic()) > 0
+            ):
+                self._rdma.changed.wait(min(left, POLL_NS) / SECOND_NS)
+
+    def retain(self) -> Route:
+        """Takes one more reference, for a holder of one, and returns the route."""
+        with self._rdma.lock:
+            self.references += 1
+        return self
+
+    def close(self) -> None:
+        """Gives a reference back. Its holder must not use the route any more."""
+        with self._rdma.lock:
+            self.references -= 1
+        if not self.references:
+            self._rdma.wake()
+
+
+class Pin:
+    """Memory that is to be registered with UCX. ``Rdma.pin`` makes it."""
+
+    def __init__(self, rdma: Rdma, place: tuple[int, int, str], writable: bool) -> None:
+        self.place = place
+        self.writable = writable
+        self.references = 0
+        self.error = ""
+        """The reason why the memory could not be registered."""
+        self._rdma = rdma
+        self._region: UcxRegion | None = None
+        self._lock = threading.Lock()
+
+    @property
+    def ready(self) -> bool:
+        return self._region is not None
+
+    def register(self, context: UcxContext) -> None:
+        """Registers the memory, unless that is done, has failed, or is no longer wanted."""
+        with self._lock:
+            if self.ready or self.error or not self.references:
+                return
+            try:
+                self._region = context.regions.register_locally(self.place, self.writable)
+            except P2PKVError as e:
+                self.error = str(e)
+                log.warning("RDMA copies the values of a registered buffer once more: %s", e)
+
+    def close(self) -> None:
+        """Gives a reference back. After the last, no new transfer takes the memory as pinned."""
+        if self._rdma.forget(self):
+            with self._lock:
+                region, self._region = self._region, None
+            if region is not None:
+                self._rdma.unregister(region)
+
+
+class Rdma:
+    """See the module. ``rdma_of`` makes it, and any thread may use it."""
+
+    def __init__(self, options: Mapping[str, str]) -> None:
+        name = pack_address(PLACEHOLDER + secrets.token_bytes(16))
+        self.introduction = wire.Attach(name, pack_region(1, 1, 1, [b"\0"]))
+        """The body of an ATTACH. It gives nodes no access to this process."""
+        # A finalizer may close a client in a thread that has the lock.
+        self.lock = threading.RLock()
+        self.changed = threading.Condition()
+        """This is notified when a route has come up."""
+        self._options = dict(options)
+        self._pid = os.getpid()
+        self._opening = threading.Lock()
+        self._context: UcxContext | None = None
+        self._mover: Any = None
+        self._routes: dict[tuple[bytes, bytes, bool], Route] = {}
+        self._pins: dict[tuple[tuple[int, int, str], bool], Pin] = {}
+        self._withdrawn: list[UcxRegion] = []
+        """The regions that wait for their last transfers before they are unregistered."""
+        self._past = {"direct_bytes": 0, "copied_bytes": 0, "fallbacks": 0}
+        """The counts of the routes that were closed."""
+        self._thread: threading.Thread | None = None
+        self._woken = threading.Event()
+        self._exiting = False
+
+    def context(self) -> UcxContext:
+        """Returns the context, which the first call opens. Raises UcxUnavailable."""
+        with self._opening:
+            if self._context is None:
+                self._context = UcxContext(self._options)
+            return self._context
+
+    def route(self, name: str, attached: wire.Attached, may_emulate: bool = False) -> Route:
+        """Returns a reference to the route to a node's arena. Raises ProtocolError or TooLarge.
+
+        The route never comes up without RDMA hardware, unless it ``may_emulate``.
+        """
+        key = attached.address, attached.region, may_emulate
+        with self.lock:
+            if key not in self._routes:
+                if len(self._routes) >= ROUTES_MAX:
+                    raise TooLarge(f"this process has {ROUTES_MAX} routes for RDMA already")
+                self._routes[key] = Route(self, name, attached, may_emulate)
+            route = self._routes[key].retain()
+            if self._thread is None and not self._exiting:
+                self._thread = threading.Thread(target=self._run, name="p2pkv-probes", daemon=True)
+                self._thread.start()
+        self.wake()
+        return route
+
+    def pin(self, address: int, length: int, device: str = "host", writable: bool = True) -> Pin:
+        """Returns a reference to the pin of this memory, which must stay valid until it is closed.
+
+        Memory is pinned only once RDMA is known to work. If it is, a caller that runs no event loop
+        pins it at once.
+        """
+        place = address, length, device
+        with self.lock:
+            pin = self._pins.setdefault((place, writable), Pin(self, place, writable))
+            pin.references += 1
+            works = any(route.up for route in self._routes.values())
+        if works and asyncio._get_running_loop() is None:
+            pin.register(self.context())
+        self.wake()
+        return pin
+
+    def forget(self, pin: Pin) -> bool:
+        """Takes a reference from a pin. Returns True if its memory is to be unregistered."""
+        if os.getpid() != self._pid:
+            return False
+        with self.lock:
+            pin.references -= 1
+            if not pin.references:
+                del self._pins[pin.place, pin.writable]
+            return not pin.references
+
+    def unregister(self, region: UcxRegion) -> None:
+        """Unregisters a region now, or as soon as no transfer uses it."""
+        region.withdraw()
+        try:
+            region.close()
+        except Conflict:
+            self._withdrawn.append(region)
+
+    def metrics(self) -> dict[str, int]:
+        """Returns the counts of all routes, and how many are up and down."""
+        with self.lock:
+            routes, counts = list(self._routes.values()), dict(self._past)
+        for route in routes:
+            _add_counts(counts, route)
+        up = [route.up for route in routes if route.references]
+        return counts | {"routes_up": sum(up), "routes_down": len(up) - sum(up)}
+
+    def wake(self) -> None:
+        self._woken.set()
+
+    def stop(self) -> None:
+        """Ends the thread, so that it is not inside UCX when the process exits."""
+        self._exiting = True
+        self.wake()
+        if (thread := self._thread) is not None:
+            thread.join(DRAIN_NS / SECOND_NS)
+
+    # -- the thread
+
+    def _run(self) -> None:
+        while not self._exiting:
+            self._woken.clear()
+            for _ in range(len(self._withdrawn)):
+                self.unregister(self._withdrawn.pop(0))
+            if self._close_unused():
+                return
+            with self.lock:
+                routes = list(self._routes.values())
+            for route in routes:
+                self._tend(route)
+            now = monotonic()
+            hurry = self._mover is not None and any(r.health.is_young(now) for r in routes)
+            if not hurry:
+                self._woken.wait(LOOK_S)
+            if self._mover is not None:
+                _ucx().p2pkv_ucx_mover_poll(self._mover, POLL_NS if hurry else 0)
+
+    def _close_unused(self) -> bool:
+        """Closes the routes that nobody uses. After the last, returns True to end the thread.
+
+        The worker goes with the last route, since only that frees the queue pairs on Soft-RoCE.
+        """
+        with self.lock:
+            for key, route in list(self._routes.items()):
+                if route.references:
+                    continue
+                if not route.native.link or not _ucx().p2pkv_ucx_route_close(
+                    self._mover, route.address
+                ):
+                    _add_counts(self._past, self._routes.pop(key))
+            if self._routes or self._withdrawn:
+                return False
+            mover, self._mover = self._mover, None
+        if mover is not None:
+            _ucx().p2pkv_ucx_mover_close(mover)
+        with self.lock:
+            if not self._routes:
+                self._thread = None
+            return not self._routes
+
+    def _tend(self, route: Route) -> None:
+        """Moves a route one step towards being up, and logs what has changed."""
+        health = route.health
+        if self._mover is not None:
+            ucx = _ucx()
+            state = ucx.p2pkv_ucx_route_state(self._mover, route.address, False)
+            if state == ucx.P2PKV_UCX_ROUTE_FROZEN:
+                log.error("UCX did not let go of a transfer's memory, so its worker is abandoned")
+                self._mover = None
+            elif state == ucx.P2PKV_UCX_ROUTE_PROVEN:
+                self._bring_up(route)
+                return
+            elif state == ucx.P2PKV_UCX_ROUTE_PROBED:
+                self._report(route, health.unanswered(monotonic()))
+                return
+        if health.has_link:
+            self._report(route, health.failed(_reason(route.native.status), monotonic()))
+        if route.references and health.is_due(monotonic()):
+            self._probe(route)
+
+    def _probe(self, route: Route) -> None:
+        try:
+            context = self.context()
+            if not (context.has_rdma or route.may_emulate):
+                raise UcxUnavailable("UCX has no RDMA transport here; see `p2pkv doctor`")
+            if self._mover is None:
+                self._mover = ucx_library.opened(
+                    _ucx().p2pkv_ucx_mover_open, context.native, DRAIN_NS
+                )
+        except UcxUnavailable as e:
+            self._report(route, route.health.failed(str(e), monotonic(), for_long=True))
+            return
+        address, length, chunk, ends, keys = route.arena
+        _ucx().p2pkv_ucx_route_probe(
+            self._mover, route.address, route.worker, address, length, chunk, keys, list(ends),
+            len(ends),
+        )  # fmt: skip
+        route.health.probed(monotonic())
+
+    def _bring_up(self, route: Route) -> None:
+        """Pins what waits for it, so that the first transfers over a route go directly too."""
+        with self.lock:
+            pins = list(self._pins.values())
+        for pin in pins:
+            pin.register(self.context())
+        if not route.health.is_up:
+            _ucx().p2pkv_ucx_route_state(self._mover, route.address, True)
+            if route.health.came_up(monotonic()):
+                log.info("%s: values travel by RDMA again", route.name)
+            with self.changed:
+                self.changed.notify_all()
+
+    def _report(self, route: Route, is_news: bool) -> None:
+        if is_news and route.references:
+            log.warning(
+                "%s: values do not travel by RDMA until a probe succeeds: %s",
+                route.name,
+                route.health.why,
+            )
+
+
+def _ucx() -> Any:
+    return ucx_library.extension()[1]
+
+
+def _add_counts(counts: dict[str, int], route: Route) -> None:
+    counts["direct_bytes"] += route.native.direct_bytes
+    counts["copied_bytes"] += route.native.copied_bytes
+    counts["fallbacks"] += route.health.fallbacks
+
+
+_all: dict[frozenset[tuple[str, str]], Rdma] = {}
+
+
+def rdma_of(options: Mapping[str, str]) -> Rdma:
+    """Returns this process's RDMA with these options of UCX. It loads nothing."""
+    key = frozenset(options.items())
+    return _all.get(key) or _all.setdefault(key, Rdma(options))
+
+
+@atexit.register
+def _stop_all() -> None:
+    for rdma in list(_all.values()):
+        rdma.stop()
+
+
+# A child must leave its parent's queue pairs and regions alone.
+os.register_at_fork(after_in_child=_all.clear)
+
+
+class RdmaUse(NamedTuple):
+    """How one client, or one node's driver, uses the process's RDMA."""
+
+    rdma: Rdma
+    may_emulate: bool
+    """True if UCX is wanted even where it has to emulate RDMA over TCP."""
+
+    @classmethod
+    def of(cls, wanted: str, devices: Sequence[str]) -> RdmaUse | None:
+        """Returns None if a client's ``path``, or a node's ``ucx``, leads to no UCX here."""
+        forced = wanted in ("ucx", "on")
+        if forced or (wanted == "auto" and ucx_library.rdma_devices()):
+            return cls(rdma_of(ucx_library.options_for(wanted, devices)), forced)
+        return None
+
+    def suits(self, there: Ability) -> bool:
+        """Returns whether a node with this ability is to be reached by UCX."""
+        return there >= (Ability.TCP if self.may_emulate else Ability.RDMA)

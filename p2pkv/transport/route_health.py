@@ -1,0 +1,66 @@
+"""Decides when a route for RDMA is probed, and which of its changes are news. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from p2pkv.clock import SECOND_NS
+
+ANSWER_NS: Final = 5 * SECOND_NS
+"""A probe without an answer after this long counts as a fallback to TCP, but stays under way."""
+PAUSE_FIRST_NS: Final = SECOND_NS // 2
+PAUSE_MAX_NS: Final = 30 * SECOND_NS
+STEADY_NS: Final = 60 * SECOND_NS
+"""A route that was up for this long is probed at once after its next failure."""
+
+
+class RouteHealth:
+    """The history of one route. ``chance`` returns a number from 0 to 1.
+
+    The pause before the next probe doubles with each failure, also if probes succeed in between. A
+    fabric that passes probes and fails transfers therefore delays few calls.
+    """
+
+    def __init__(self, chance: Callable[[], float]) -> None:
+        self.has_link = self.is_up = False
+        self.why = ""
+        """The reason why values take TCP. It is empty unless that has been reported."""
+        self.fallbacks = 0
+        self._chance = chance
+        self._since_ns = self._due_ns = self._pause_ns = 0
+
+    def is_due(self, now: int) -> bool:
+        return not self.has_link and now >= self._due_ns
+
+    def is_young(self, now: int) -> bool:
+        """Returns whether a probe is under way whose answer may come at any moment."""
+        return self.has_link and not self.is_up and now - self._since_ns < ANSWER_NS
+
+    def probed(self, now: int) -> None:
+        self.has_link, self._since_ns = True, now
+
+    def unanswered(self, now: int) -> bool:
+        """Notes that the probe is still under way. Returns True if that is news."""
+        return not self.is_young(now) and self._falls_back("the node does not answer by RDMA")
+
+    def came_up(self, now: int) -> bool:
+        """Notes that the probe has succeeded. Returns True if that ends a reported fallback."""
+        why, self.why = self.why, ""
+        self.is_up, self._since_ns = True, now
+        return bool(why)
+
+    def failed(self, why: str, now: int, for_long: bool = False) -> bool:
+        """Notes that the link is lost, or could not be made. Returns True if that is news."""
+        if self.is_up and now - self._since_ns >= STEADY_NS:
+            self._pause_ns = 0
+        pause_ns = PAUSE_MAX_NS if for_long else self._pause_ns
+        self._due_ns = now + int(pause_ns * (0.5 + self._chance() / 2))
+        self._pause_ns = min(max(2 * pause_ns, PAUSE_FIRST_NS), PAUSE_MAX_NS)
+        self.has_link = self.is_up = False
+        return self._falls_back(why)
+
+    def _falls_back(self, why: str) -> bool:
+        is_news, self.why = not self.why, why
+        self.fallbacks += is_news
+        return is_news
