@@ -68,7 +68,7 @@ class DevicePool(NamedTuple):
     """The tensor that was registered, or None if its address was."""
 
 
-class Pinned(Protocol):
+class PinnedPool(Protocol):
     """Memory that RDMA adapters may reach, once it is ``ready`` and until it is closed."""
 
     @property
@@ -77,7 +77,7 @@ class Pinned(Protocol):
     def close(self) -> None: ...
 
 
-Pinner = Callable[[int, int, str, bool], Pinned]
+Pinner = Callable[[int, int, str, bool], PinnedPool]
 """Pins memory, given its address, its length, its device, and whether it may be written."""
 
 
@@ -91,7 +91,7 @@ class RegisteredMemory:
         """The pools on GPUs, sorted by address. Each change replaces the tuple."""
         self.pinner: Pinner | None = None
         """The client's driver sets this where RDMA may be used."""
-        self.pins: dict[int, Pinned] = {}
+        self.pins: dict[int, PinnedPool] = {}
         """The pin of each pool, by the pool's address."""
         self._lock = threading.Lock()
 

@@ -139,7 +139,7 @@ class Route:
             self._rdma.wake()
 
 
-class Pin:
+class MemoryPin:
     """Memory that is to be registered with UCX. ``Rdma.pin`` makes it."""
 
     def __init__(self, rdma: Rdma, place: tuple[int, int, str], writable: bool) -> None:
@@ -193,7 +193,7 @@ class Rdma:
         self._context: UcxContext | None = None
         self._mover: Any = None
         self._routes: dict[tuple[bytes, bytes, bool], Route] = {}
-        self._pins: dict[tuple[tuple[int, int, str], bool], Pin] = {}
+        self._pins: dict[tuple[tuple[int, int, str], bool], MemoryPin] = {}
         self._withdrawn: list[UcxRegion] = []
         """The regions that wait for their last transfers before they are unregistered."""
         self._past = {"direct_bytes": 0, "copied_bytes": 0, "fallbacks": 0}
@@ -227,7 +227,9 @@ class Rdma:
         self.wake()
         return route
 
-    def pin(self, address: int, length: int, device: str = "host", writable: bool = True) -> Pin:
+    def pin(
+        self, address: int, length: int, device: str = "host", writable: bool = True
+    ) -> MemoryPin:
         """Returns a reference to the pin of this memory, which must stay valid until it is closed.
 
         Memory is pinned only once RDMA is known to work. If it is, a caller that runs no event loop
@@ -235,7 +237,7 @@ class Rdma:
         """
         place = address, length, device
         with self.lock:
-            pin = self._pins.setdefault((place, writable), Pin(self, place, writable))
+            pin = self._pins.setdefault((place, writable), MemoryPin(self, place, writable))
             pin.references += 1
             works = any(route.up for route in self._routes.values())
         if works and asyncio._get_running_loop() is None:
@@ -243,7 +245,7 @@ class Rdma:
         self.wake()
         return pin
 
-    def forget(self, pin: Pin) -> bool:
+    def forget(self, pin: MemoryPin) -> bool:
         """Takes a reference from a pin. Returns True if its memory is to be unregistered."""
         if os.getpid() != self._pid:
             return False
