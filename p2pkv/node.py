@@ -58,6 +58,7 @@ from p2pkv.replicas.copier import Copier
 from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.link_prober import LinkProber
 from p2pkv.replicas.local_replicas import Objects, ReplicaPace, Replicas
+from p2pkv.replicas.pulling_peers import PullingPeers
 from p2pkv.replicas.quorum_leases import LEASE_MESSAGES_PER_TERM, QuorumLeases
 from p2pkv.replicas.replicator import Replicator, idle_beacon_s
 from p2pkv.replicas.state_machine import Journal
@@ -73,6 +74,7 @@ from p2pkv.server.listeners import Listeners
 from p2pkv.server.load import Load, LoadReporter
 from p2pkv.server.metrics import Metrics
 from p2pkv.server.one_sided import Fabric, OneSided
+from p2pkv.server.pulls import Pulls
 from p2pkv.server.reach_reports import ReachReports
 from p2pkv.server.scrub import Scrubber
 from p2pkv.server.sessions import Session, Sessions
@@ -320,6 +322,7 @@ class Node:
                     self._site.close()
                     self._stop_serving_all()
                     self._last_stats = self.stats()
+                    await self._pulls.close()
                     await self._driver.aclose()
                     await self._hot_primary.close()
                     if self._disk_witness:
@@ -479,12 +482,25 @@ class Node:
         """Create the parts that make copies, keep them in sync, and watch their links."""
         config, replicas, driver = self.config, self._replicas, self._driver
         self._learning = Learning(self._store, replicas, check=config.checksums in ARRIVING)
+        data, slow_ns = self._listeners.data, clock.seconds(config.slow_s)
+        self._pulls = data.pulls = Pulls(
+            self._store, driver, self._learning, data.is_pulling, slow_ns
+        )
+        pulling = PullingPeers(driver, None if self._fabric is None else self._welcome_of)
         copied, random = self._journal.copied, self._random
         left = self._left_behind = LeftBehind(self._cluster_view, self._store, self._has_disk)
         self._copier = Copier(
-            config, self._store, replicas, driver, random, copied, self._has_disk, left.note
+            config,
+            self._store,
+            replicas,
+            driver,
+            random,
+            copied,
+            self._has_disk,
+            left.note,
+            pulling,
         )
-        timeouts = LinkTimeouts.within(clock.seconds(config.slow_s), clock.seconds(config.beacon_s))
+        timeouts = LinkTimeouts.within(slow_ns, clock.seconds(config.beacon_s))
         self._link_monitor = LinkMonitor(
             replicas, timeouts, self._listeners.data.remote_client_ns, clock.monotonic()
         )
@@ -493,13 +509,12 @@ class Node:
             config, replicas, self._learning, self._cluster_view, driver, self._listeners.data,
             self._listeners.control_messages, self._copier, self._link_prober, authority,
             self._random, self._rhythm, self._publish_serving_deadlines, self._quorum_leases,
+            pulling,
         )  # fmt: skip
         self._anti_entropy = AntiEntropy(
             config, self._journal, driver, self._random, has_disk=self._has_disk
         )
-        self._used_values = UsedValues(
-            self._journal, self._anti_entropy, driver, lambda m: self._router.welcomes.of.get(m)
-        )
+        self._used_values = UsedValues(self._journal, self._anti_entropy, driver, self._welcome_of)
 
     def _compose_placement(self, authority: Authority) -> None:
         """Create the parts that record in etcd where buckets belong."""
@@ -526,7 +541,10 @@ class Node:
         )
 
     def _compose_hot_copies(self) -> None:
-        self._hot_holder = HotHolder(self._store, self._router, self._driver, self._reporter.ratio)
+        self._hot_holder = HotHolder(
+            self._store, self._router, self._driver, self._reporter.ratio,
+            self._pulls.connect if self._fabric is not None else lambda _: None,
+        )  # fmt: skip
         self._hot_primary = HotPrimary(
             self.config, self._replicas, self._cluster_view, self._router, self._driver,
             self._reporter, self._contact_ns, self._random,
@@ -543,6 +561,7 @@ class Node:
             self._hot_holder.handlers,
             self._monitor.handlers,
             self._used_values.handlers,
+            self._pulls.handlers,
             replica_requests.handlers(self._learning, self._anti_entropy),
             OneSided(self._fabric, self._sessions, self._store).handlers,
         ):
@@ -589,6 +608,7 @@ class Node:
                 "batch_keys_max": limits.batch_keys_max,
                 "message_bytes_max": limits.message_bytes_max,
                 "inflight_max": limits.inflight_max,
+                wire.PULLS: int(self._fabric is not None),
                 **host_facts(),
             },
             (self._listeners.data_endpoint, *self._listeners.data.local_endpoints),
@@ -780,8 +800,11 @@ class Node:
     def _lineage(self) -> Lineage:
         return Lineage(self._cluster_view.view.history.mark, self._authority_of().restored)
 
+    def _welcome_of(self, member: Member) -> wire.Welcome | None:
+        return self._router.welcomes.of.get(member)
+
     def _has_disk(self, member: Member) -> bool:
-        welcome = self._router.welcomes.of.get(member)
+        welcome = self._welcome_of(member)
         return welcome is not None and bool(welcome.limits.get(wire.DISK))
 
     def _contact_ns(self) -> int:

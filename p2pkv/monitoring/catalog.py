@@ -182,6 +182,14 @@ TOPICS: dict[str, list[MetricDescription]] = {
         _M("batches_replicated_total", "Batches of writes that this node has sent to backups."),
         _M("batches_lost_total", "Batches of writes that did not reach their backup."),
         _M("replicated_bytes_total", "Value bytes that this node has sent to backups."),
+        _M("replicated_by_rdma_bytes_total",
+           "Value bytes that this node has pulled by RDMA: as a backup, in copies of buckets, and "
+           "for hot copies."),
+        _M("replicated_by_tcp_bytes_total",
+           "Value bytes that this node has received by TCP: as a backup, in copies of buckets, and "
+           "for hot copies."),
+        _M("backups_pulling_by_rdma",
+           "Nodes that are set to pull this node's writes by RDMA, as their route to it is up."),
         _M("values_staged", "Large values that are held outside the replication log now."),
         _M("staged_bytes_total", "Bytes of large values that arrived outside the replication log."),
         _M("copies_dropped_total",

@@ -102,6 +102,8 @@ class Reply(msgspec.Struct, frozen=True, gc=False):
     sums: Sequence[int] = ()
     """Holds the checksums that the driver computed while receiving, with 0 for any that it did
     not."""
+    located_bytes: int = 0
+    """The bytes of values that were read from the peer's memory, and so were in no payload."""
 
 
 class Lost(msgspec.Struct, frozen=True):

@@ -13,6 +13,7 @@ from p2pkv.config import NodeConfig
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.protocol.requests import Exchange, Pause
 from p2pkv.replicas.local_replicas import Replicas
+from p2pkv.replicas.pulling_peers import PullingPeers
 from p2pkv.replicas.snapshots import (
     PIECE_BYTES,
     PIECE_KEYS,
@@ -53,7 +54,9 @@ class Copier:
         copied: Callable[[int], object],
         has_disk: Callable[[Member], bool] = lambda _: False,
         left_behind: Callable[[int, int], object] = lambda _bucket, _values: None,
+        pulling: PullingPeers | None = None,
     ) -> None:
+        self._pulling = pulling
         self._left_behind = left_behind
         self._has_disk = has_disk
         self._copied = copied
@@ -114,6 +117,7 @@ class Copier:
             min(PIECE_BYTES, limits.message_bytes_max),
             min(PIECE_KEYS, limits.head_bytes_max // (limits.key_bytes_max + ENTRY_BYTES_MAX)),
             (lambda _: False) if self._store.tier and self._store.tier.off else self._has_disk,
+            self._pulling,
         )
 
     async def _wait(self, call: Callable[[], object]) -> object:

@@ -9,6 +9,7 @@ from p2pkv.protocol.replica_messages import SyncSession
 from p2pkv.protocol.wire import Status
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replicas.snapshots import Incoming
+from p2pkv.store.objects import Object
 from p2pkv.store.store import Store
 from p2pkv.types import BucketId, Member
 
@@ -23,32 +24,55 @@ class Learning:
         self.under_way: dict[int, Incoming] = {}
         self.corrupt_arrivals = 0
         """The number of pieces that arrived with a wrong checksum."""
+        self.rdma_bytes = self.tcp_bytes = 0
+        """The bytes of values that were pulled by RDMA, and those that came in messages."""
         self._store = store
         self._replicas = replicas
         self._check = check
 
     def take(
-        self, body: wire.Snapshot, sender: Member | None, frames: Sequence[wire.Buffer], now: int
+        self,
+        body: wire.Snapshot,
+        sender: Member | None,
+        frames: Sequence[wire.Buffer],
+        now: int,
+        pulled: Sequence[Object | None] | None = None,
     ) -> wire.SnapshotAck:
         """Stores one piece of a snapshot and returns its acknowledgement.
 
+        The values are in ``frames``, or else have been ``pulled`` into the objects of ``allocate``.
         Raises ProtocolError if the piece is malformed.
         """
-        session = SyncSession(body.epoch, body.nonce)
         dropped, status = 0, Status.CONFLICT
-        learned = self.under_way.get(body.bucket)
-        if learned is None or learned.session != session or learned.source != sender:
-            learned = self._begin(body, sender, session, now) if body.seq == 0 else None
-        if learned is not None and self._still(learned):
+        if (learned := self._attempt_of(body, sender, now)) is not None:
             before = learned.dropped
-            status = learned.take(body, frames, now)
+            status = learned.take(body, frames, now, pulled)
             dropped = learned.dropped - before
             self.corrupt_arrivals += status is Status.CORRUPT
+            self.tcp_bytes += sum(memoryview(frame).nbytes for frame in frames)
+            self.rdma_bytes += sum(item.size for item in pulled or () if item)
             if body.last and not status and not self._complete(learned, body.base, now):
                 status = Status.CONFLICT
         elif sender is not None and body.seq == 0:
-            status = self._why_not(body, session, sender)
+            status = self._why_not(body, SyncSession(body.epoch, body.nonce), sender)
         return wire.SnapshotAck(body.bucket, body.nonce, body.seq, status, dropped)
+
+    def allocate(
+        self, body: wire.Snapshot, sender: Member, now: int
+    ) -> list[Object | None] | wire.SnapshotAck:
+        """Returns the objects into which a piece's values are to be pulled, or the acknowledgement
+        if the piece is not wanted. The caller aborts the objects that ``take`` does not commit."""
+        learned = self._attempt_of(body, sender, now)
+        if learned is None or not learned.expects(body):
+            return self.take(body, sender, (), now)
+        return learned.allocate(body.entries, now)
+
+    def _attempt_of(self, body: wire.Snapshot, sender: Member | None, now: int) -> Incoming | None:
+        """Returns the valid attempt that a piece belongs to or begins, or None."""
+        session, learned = SyncSession(body.epoch, body.nonce), self.under_way.get(body.bucket)
+        if learned is None or learned.session != session or learned.source != sender:
+            learned = self._begin(body, sender, session, now) if body.seq == 0 else None
+        return learned if learned is not None and self._still(learned) else None
 
     def take_offer(self, body: wire.Offer, sender: Member, now: int) -> wire.Statuses:
         """Answers OK for each offered write that this node has, and MISS for the others.

@@ -32,6 +32,7 @@ from p2pkv.replicas.copier import Copier
 from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.link_prober import LinkProber
 from p2pkv.replicas.local_replicas import Replicas
+from p2pkv.replicas.pulling_peers import PullingPeers
 from p2pkv.replicas.quorum_leases import QuorumLeases
 from p2pkv.replicas.senders import BatchSender, Threads
 from p2pkv.replicas.staged_values import PIECES_PER_MESSAGE
@@ -85,7 +86,9 @@ class Replicator:
         rhythm: Rhythm,
         on_granted: Callable[[], None],
         quorum_leases: QuorumLeases,
+        pulling: PullingPeers,
     ) -> None:
+        self._pulling = pulling
         self._config = config
         self._replicas = replicas
         self._threads = threads
@@ -133,6 +136,10 @@ class Replicator:
         self._learning.reap(now)
         for member in self._senders.keys() - self._replicas.partners:
             self._senders.pop(member).close()
+        if self._pulling.possible and self._group is not None:
+            # Routes take a while to come up, so they do not wait for the first write.
+            for member in self._replicas.partners - self._senders.keys():
+                self._sender(member, self._group)
         for sender in self._senders.values():
             sender.tick(now)
         self.flush()
@@ -198,8 +205,9 @@ class Replicator:
         if to not in self._senders:
             piece_bytes = self._config.limits.message_bytes_max // PIECES_PER_MESSAGE
             self._senders[to] = BatchSender(
-                to, self._replicas, self._driver, self._threads, group, self.wake, piece_bytes
-            )
+                to, self._replicas, self._driver, self._threads, group, self.wake, piece_bytes,
+                self._pulling,
+            )  # fmt: skip
         return self._senders[to]
 
     # -- etcd

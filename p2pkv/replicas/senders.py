@@ -3,6 +3,9 @@
 Native threads normally send them over a *replication stream*, a data connection of their own, which
 this module only opens and watches. The event loop sends the batches while there is no stream, and
 always sends the values that are staged in pieces.
+
+While the member's route to this node is up, the stream carries only the places of values, and the
+member pulls them by RDMA. A failed pull ends the stream, so the event loop sends the bytes at once.
 """
 
 from __future__ import annotations
@@ -14,12 +17,16 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple, Protocol
 
+from msgspec.msgpack import encode
+
 from p2pkv import clock
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.calls import Call
+from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Answer, Exchange, Reply, Request
 from p2pkv.protocol.wire import Kind, Welcome
 from p2pkv.replicas.local_replicas import Replicas
+from p2pkv.replicas.pulling_peers import PullingPeers
 from p2pkv.replicas.staged_values import send_staged
 from p2pkv.store.replication_log import Batch, Batching
 from p2pkv.transport.stream import open_data
@@ -34,6 +41,7 @@ APART_NS = 60 * clock.SECOND_NS
 RETRY_NS = 50 * clock.MILLISECOND_NS
 REOPEN_NS = clock.SECOND_NS
 """The pause between the end of a replication stream and the opening of the next."""
+BY_RDMA = encode(wire.BY_RDMA)
 
 
 class BatchProgress(NamedTuple):
@@ -50,6 +58,13 @@ class ReplicationStream(Protocol):
 
     @property
     def ended(self) -> bool: ...
+
+    @property
+    def source(self) -> bytes:
+        """Tells the peer how to read this node's memory. If it is empty, the bytes are sent."""
+
+    def use(self, source: bytes) -> None:
+        """Changes the source, for all further batches."""
 
     def flow(self) -> BatchProgress: ...
 
@@ -83,7 +98,9 @@ class BatchSender:
         group: asyncio.TaskGroup,
         wake: Callable[[], object],
         piece_bytes: int,
+        pulling: PullingPeers,
     ) -> None:
+        self._pulling = pulling
         self._to = to
         self._replicas = replicas
         self._logs = replicas.logs
@@ -93,7 +110,6 @@ class BatchSender:
         self._wake = wake
         self._piece_bytes = piece_bytes
         self._stream: ReplicationStream | None = None
-        self._stream_is_local = False
         self._opening: asyncio.Task[None] | None = None
         self._drained: asyncio.Event | None = None
         """A new stream waits for this event, so that it overtakes no batch that is under way."""
@@ -109,10 +125,10 @@ class BatchSender:
 
     def send(self, now: int) -> None:
         """Starts to send the batches that no replication stream takes."""
-        if self._stream and self._stream.ended:
-            self._stream, self._reopen_ns = None, now + REOPEN_NS
+        self._forget_ended_stream(now)
         while now >= self._retry_ns and (which := self._sendable()):
-            batch = self._logs.next_batch(self._to, now, located=self._is_near(now), which=which)
+            located = bool(self._stream.source) if self._stream else self._is_near(now)
+            batch = self._logs.next_batch(self._to, now, located=located, which=which)
             if batch is None:
                 return
             if not batch.body.staged:
@@ -131,8 +147,6 @@ class BatchSender:
 
     def _is_near(self, now: int) -> bool:
         """Returns True if the peer copies values from this node's shared memory by itself."""
-        if self._stream:
-            return self._stream_is_local
         return now >= self._apart_ns and self._driver.shares_memory(self._to)
 
     # -- by the event loop
@@ -194,13 +208,29 @@ class BatchSender:
                     if self._posted:
                         self._drained = asyncio.Event()
                         await self._drained.wait()
-                    self._stream_is_local = self._is_near(clock.monotonic())
-                    source = self._logs.source if self._stream_is_local else b""
+                    source = self._logs.source if self._is_near(clock.monotonic()) else b""
                     self._stream = self._threads.replication_stream(sock.dup(), self._to, source)
         finally:
             self._opening = self._drained = None
             self._reopen_ns = clock.monotonic() + REOPEN_NS
             self._wake()
+
+    @property
+    def _by_rdma(self) -> bool:
+        return self._stream is not None and self._stream.source == BY_RDMA
+
+    def _forget_ended_stream(self, now: int) -> None:
+        if self._stream and self._stream.ended:
+            if self._by_rdma:
+                self._pulling.note_failure(self._to)
+            self._stream, self._reopen_ns = None, now + REOPEN_NS
+
+    def _follow_route(self, now: int) -> None:
+        """Makes the stream carry places while the member's route is up, and otherwise bytes."""
+        self._forget_ended_stream(now)
+        source = BY_RDMA if self._pulling.can_pull(self._to, now) else b""
+        if self._stream and self._stream.source not in (source, self._logs.source):
+            self._stream.use(source)
 
     def close(self) -> None:
         """Drops the replication stream and gives up all batches that await an answer."""
@@ -220,6 +250,8 @@ class BatchSender:
         Bytes that still arrive over a slow link count as an answer (I14). A connection that stands
         still for ``BATCH_TIMEOUT_NS`` is closed.
         """
+        if self._pulling.possible:
+            self._follow_route(now)
         wanted = not (self._stream or self._opening) and now >= self._reopen_ns
         if wanted and (way := self._driver.way_in(self._to)):
             self._opening = self._group.create_task(self._open(*way))
@@ -229,12 +261,17 @@ class BatchSender:
         self._flow = flow
         if flow.answered == flow.sent or flow.answered != before.answered:
             self._moved_ns = now
-        elif before.arrived < flow.arrived < flow.queued:
+        elif before.arrived < flow.arrived < flow.queued or self._is_pulling(now):
             # Only a backlog counts, since the kernel of a paused node accepts small batches too.
             self._moved_ns = now
             self._replicas.note_arrival(self._to, now)
         elif now - self._moved_ns > BATCH_TIMEOUT_NS:
             self.close()
+
+    def _is_pulling(self, now: int) -> bool:
+        """Returns True if the member has been found pulling since the last progress."""
+        since = self._moved_ns
+        return self._by_rdma and self._pulling.busy_ns(self._to, since, now) > since
 
     def _watch_pieces(self, now: int) -> None:
         """Counts arriving bytes of staged values as progress of the backup.

@@ -16,6 +16,9 @@ what the bucket holds as of one operation, and everything behind that comes as P
 starts over, and takes no piece of an older one any more; within one, pieces come in the order of
 ``seq``, each exactly once (a repeat is acknowledged again, a gap ends the attempt).
 
+While the learner has a route to the primary, a piece is a LOCATED_SNAPSHOT, whose values the
+learner pulls by RDMA. If that fails, the same keys are sent again with their bytes.
+
 A learner with a disk gets the primary's disk blocks too. They are offered first, so that one which
 has restarted is sent only what it has missed (``store/recovery.py``).
 
@@ -39,15 +42,17 @@ from p2pkv.clock import MILLISECOND_NS, SECOND_NS, Clock
 from p2pkv.disk.blocks import Block, Disk
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import payloads, wire
+from p2pkv.protocol.arena_layout import ObjectState
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.replica_messages import COPIED, COSTLY, SyncSession
-from p2pkv.protocol.requests import Effect, Exchange, Pause, Reply, Request
+from p2pkv.protocol.requests import Answer, Effect, Exchange, Pause, Reply, Request
 from p2pkv.protocol.wire import Entry, Kind, Snapshot, Status
 from p2pkv.replication import Copy, Replica
 from p2pkv.store.objects import COLD, DECIDED, Object, RemovalReason
 from p2pkv.types import BucketId, Member
 
 if TYPE_CHECKING:
+    from p2pkv.replicas.pulling_peers import PullingPeers
     from p2pkv.store.store import Store
 
 PIECE_BYTES = 2 << 20
@@ -59,6 +64,8 @@ REST_BYTES = 4 << 20
 ACK_TIMEOUT_NS = 5 * SECOND_NS
 ENTRY_BYTES = 64
 """The bytes that each key counts as, in addition to its value."""
+PULLED_BYTES_PER_S_MIN = 16 << 20
+"""A pull that is slower than this, apart from ``ACK_TIMEOUT_NS`` for its start, is given up."""
 
 
 class Failed(Exception):
@@ -98,6 +105,7 @@ class OutgoingSnapshot:
         piece_bytes: int = PIECE_BYTES,
         piece_keys: int = PIECE_KEYS,
         has_disk: Callable[[Member], bool] = lambda _: False,
+        pulling: PullingPeers | None = None,
     ) -> None:
         self.bucket, self.target, self.session = copy.bucket, copy.to, copy.session
         self._replica = replica
@@ -114,6 +122,7 @@ class OutgoingSnapshot:
         self._seq = 0
         self._dirty: dict[bytes, None] = {}
         self._has_disk = has_disk
+        self._pulling = pulling
         self._sent_keys: set[bytes] = set()
         """The keys that were sent or offered. They are only recorded if this node has a disk."""
 
@@ -210,38 +219,72 @@ class OutgoingSnapshot:
             self._sent_keys.update(keys)
         at, disk = 0, self._disk
         while at < len(keys):
-            entries, payload = self._next_piece(keys, at, clock())
+            left = len(keys) - at if last and not disk else 0
+            ahead = keys[at : at + self._ahead]
+            entries = yield from self._send_located(clock, ahead, throttled, left)
             if not entries:
-                yield from self._send_large(clock, keys[at])
-                at += 1
-                continue
-            at += len(entries)
-            ends = last and at == len(keys) and not disk
-            yield from self._piece(entries, payload, clock, throttled, ends)
-            if ends:
+                with holding(self._store, self.bucket, ahead, now := clock()) as items:
+                    entries, found = self._next_piece(ahead, items, now, self._piece_bytes)
+                    payload = b"".join(map(self._store.value, filter(None, found)))
+                if not entries:
+                    yield from self._send_large(clock, keys[at])
+                    at += 1
+                    continue
+                yield from self._piece(entries, payload, clock, throttled, len(entries) == left)
+            if len(entries) == left:
                 return
+            at += len(entries)
             if disk:
                 absent = [entry.key for entry in entries if entry.size < 0]
                 yield from self._send_stored(clock, disk, absent, throttled)
         if last:
             yield from self._piece([], b"", clock, False, True)
 
-    def _next_piece(self, keys: Sequence[bytes], at: int, now: int) -> tuple[list[Entry], bytes]:
-        """Returns the entries and bytes of as many objects from ``keys[at]`` on as fit a piece."""
+    def _next_piece(
+        self, keys: Sequence[bytes], items: list[Object | None], now: int, free_bytes: int
+    ) -> tuple[list[Entry], list[Object | None]]:
+        """Returns the entries and objects of as many of the first keys as fit ``free_bytes``."""
         entries: list[Entry] = []
-        values: list[memoryview] = []
-        free_bytes, keys = self._piece_bytes, keys[at : at + self._ahead]
-        with holding(self._store, self.bucket, keys, now) as items:
-            for key, item, warm in zip(keys, items, self._store.warm(items), strict=True):
-                if item is not None:
-                    if item.size > free_bytes:
-                        break
-                    free_bytes -= item.size
-                    values.append(self._store.value(item))
-                entries.append(entry_of(key, item, now, warm))
-                self._dirty.pop(key, None)
-            self._ahead = min(4 * len(entries) + 4, self._piece_keys)
-            return entries, b"".join(values)
+        for key, item, warm in zip(keys, items, self._store.warm(items), strict=True):
+            if item is not None:
+                if item.size > free_bytes:
+                    break
+                free_bytes -= item.size
+            entries.append(entry_of(key, item, now, warm))
+            self._dirty.pop(key, None)
+        self._ahead = min(4 * len(entries) + 4, self._piece_keys)
+        return entries, items[: len(entries)]
+
+    def _send_located(
+        self, clock: Clock, keys: Sequence[bytes], throttled: bool, left: int
+    ) -> Generator[Effect | CutOver | Wait, Any, list[Entry]]:
+        """Has the learner pull a piece of the first keys, and returns its entries, or else none.
+
+        The piece is the last one if it has ``left`` entries.
+        """
+        pulling, began = self._pulling, clock()
+        if pulling is None or not pulling.can_pull(self.target, began):
+            return []
+        with holding(self._store, self.bucket, keys, began) as items:
+            free_bytes = max(self._piece_bytes, items[0].size if items[0] else 0)
+            entries, items = self._next_piece(keys, items, began, free_bytes)
+            body = wire.LocatedSnapshot(
+                self._body(entries, len(entries) == left),
+                [item.offset if item else 0 for item in items],
+                [item.version if item else 0 for item in items],
+            )
+            size = sum(max(entry.size, 0) for entry in entries)
+            request = Request(self.target, Kind.LOCATED_SNAPSHOT, body)
+            timeout_ns = pull_timeout_ns(size) + ACK_TIMEOUT_NS
+            [answer] = yield Exchange.between_nodes((request,), began, timeout_ns)
+        acknowledged = isinstance(answer, Reply) and answer.kind == Kind.SNAPSHOT_ACK
+        stalled = acknowledged and answer.body.status == Status.STALLED
+        if stalled or not acknowledged:
+            pulling.note_failure(self.target)
+        if stalled:
+            return []
+        yield from self._end_piece(answer, entries, size, began, clock, throttled)
+        return entries
 
     def _send_large(self, clock: Clock, key: bytes) -> Steps:
         """Sends a value that is larger than a piece in several.
@@ -331,18 +374,30 @@ class OutgoingSnapshot:
         throttled: bool,
         last: bool,
     ) -> Steps:
-        began = clock()
-        session = self.session
-        body = Snapshot(
-            self.bucket, session.epoch, session.nonce, self._seq, entries, last, self._base
-        )
+        began, body = clock(), self._body(entries, last)
         request = Request(self.target, Kind.SNAPSHOT, body, [payload] if payload else [])
-        answers = yield Exchange.between_nodes((request,), began, ACK_TIMEOUT_NS)
-        self._check(answers[0], entries)
+        [answer] = yield Exchange.between_nodes((request,), began, ACK_TIMEOUT_NS)
+        yield from self._end_piece(answer, entries, len(payload), began, clock, throttled)
+
+    def _body(self, entries: list[Entry], last: bool) -> Snapshot:
+        epoch, nonce = self.session.epoch, self.session.nonce
+        return Snapshot(self.bucket, epoch, nonce, self._seq, entries, last, self._base)
+
+    def _end_piece(
+        self,
+        answer: Answer,
+        entries: list[Entry],
+        size: int,
+        began: int,
+        clock: Clock,
+        throttled: bool,
+    ) -> Steps:
+        """Takes the answer to a piece with ``size`` bytes of values, and keeps the rate limit."""
+        self._check(answer, entries)
         self._take_changes()
         self._seq += 1
-        self.sent_bytes += len(payload)
-        rest = began + len(payload) * SECOND_NS // self._rate - clock()
+        self.sent_bytes += size
+        rest = began + size * SECOND_NS // self._rate - clock()
         if throttled and rest > 0:
             yield Pause(rest)
 
@@ -362,6 +417,11 @@ class OutgoingSnapshot:
         if ack.status or ack.nonce != self.session.nonce or ack.seq != self._seq:
             raise Failed(f"{self.target} answered status {ack.status} to piece {self._seq}")
         self.dropped += ack.dropped
+
+
+def pull_timeout_ns(size: int) -> int:
+    """Returns how long a learner may take to pull a piece with this many bytes."""
+    return ACK_TIMEOUT_NS + size * SECOND_NS // PULLED_BYTES_PER_S_MIN
 
 
 def _in_pieces(blocks: Iterator[Block], most: int) -> Iterator[list[Block]]:
@@ -465,43 +525,73 @@ class Incoming:
         self._large: Object | None = None
         self._filled = 0
 
-    def take(self, body: Snapshot, frames: Sequence[wire.Buffer], now: int) -> Status:
+    def take(
+        self,
+        body: Snapshot,
+        frames: Sequence[wire.Buffer],
+        now: int,
+        pulled: Sequence[Object | None] | None = None,
+    ) -> Status:
         """Stores one piece, and returns OK, also if it is a repeat.
 
+        The values are in ``frames``, or else have been ``pulled`` into the objects of ``allocate``.
         Returns CONFLICT if the piece is out of order, and CORRUPT if a checksum is wrong. Raises
         ProtocolError if the piece is malformed.
         """
-        if body.seq < self._next:
-            return Status.OK
-        if body.seq > self._next or self.complete:
+        if not self.expects(body):
+            return Status.OK if body.seq < self._next else Status.CONFLICT
+        if pulled is None:
+            status = self._take_sent(body, frames, now)
+        else:
+            status = self._take_pulled(body.entries, list(filter(None, pulled)), now)
+        if not status:
+            self._next += 1
+            self.complete = body.last
+        return status
+
+    def expects(self, body: Snapshot) -> bool:
+        """Returns True if this is the next piece."""
+        return body.seq == self._next and not self.complete
+
+    def allocate(self, entries: Sequence[Entry], now: int) -> list[Object | None]:
+        """Removes the old values of a piece's keys, and allocates the new ones.
+
+        The result has None for a deletion, and where memory is lacking. Raises ProtocolError if an
+        entry is a part of a value.
+        """
+        if any(e.piece >= 0 for e in entries):
+            raise ProtocolError("a part of a value among others")
+        self.give_up_large()
+        self._store.delete_batch([self.bucket] * len(entries), [e.key for e in entries], now)
+        made = iter(allocate(self._store, self.bucket, [e for e in entries if e.size >= 0], now))
+        return [next(made) if e.size >= 0 else None for e in entries]
+
+    def _take_pulled(self, entries: Sequence[Entry], items: list[Object], now: int) -> Status:
+        # Only dropping the bucket takes allocations back, and that takes all of them.
+        if items and self._store.state_of(items[0]) is not ObjectState.ALLOCATED:
             return Status.CONFLICT
+        if self.check and self._store.corrupt_among(items):
+            return Status.CORRUPT
+        self._commit(entries, items, now)
+        return Status.OK
+
+    def _commit(self, entries: Sequence[Entry], items: list[Object], now: int) -> None:
+        self._store.commit_batch(items, now, copied=True)
+        self.dropped += sum(entry.size >= 0 for entry in entries) - len(items)
+
+    def _take_sent(self, body: Snapshot, frames: Sequence[wire.Buffer], now: int) -> Status:
         sizes = [e.piece if e.piece >= 0 else max(e.size, 0) for e in body.entries]
         values = payloads.packed(frames, sizes)
         if len(body.entries) == 1 and body.entries[0].piece >= 0:
-            if not self._take_part(body.entries[0], values[0], now):
-                return Status.CORRUPT
-        elif any(e.piece >= 0 for e in body.entries):
-            raise ProtocolError("a part of a value among others")
-        else:
-            self.give_up_large()
-            if self.check and not _is_whole(body.entries, values):
-                return Status.CORRUPT
-            self._take_whole(body.entries, values, now)
-        self._next += 1
-        self.complete = body.last
-        return Status.OK
-
-    def _take_whole(self, entries: Sequence[Entry], values: Sequence[memoryview], now: int) -> None:
-        bucket = self.bucket
-        gone = [e.key for e in entries]
-        self._store.delete_batch([bucket] * len(gone), gone, now)
-        new = [(e, value) for e, value in zip(entries, values, strict=True) if e.size >= 0]
-        made = allocate(self._store, bucket, [entry for entry, _ in new], now)
-        for item, (_, value) in zip(made, new, strict=True):
+            return Status.OK if self._take_part(body.entries[0], values[0], now) else Status.CORRUPT
+        if self.check and not _is_whole(body.entries, values):
+            return Status.CORRUPT
+        made = self.allocate(body.entries, now)
+        for item, value in zip(made, values, strict=True):
             if item is not None:
                 self._store.write(item.offset, value)
-        self._store.commit_batch(filter(None, made), now, copied=True)
-        self.dropped += made.count(None)
+        self._commit(body.entries, list(filter(None, made)), now)
+        return Status.OK
 
     def _take_part(self, entry: Entry, value: memoryview, now: int) -> bool:
         """Stores one part of a large value.

@@ -26,17 +26,19 @@ from p2pkv.host.forks import leave_socket
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import ArenaRun, address_of
 from p2pkv.protocol.responses import Deferred, Response
-from p2pkv.replicas.senders import BatchProgress
+from p2pkv.replicas.senders import BY_RDMA, BatchProgress
 from p2pkv.server import events
 from p2pkv.server.challenger import Challenger
 from p2pkv.server.events import Ending, RequestCounters, Transport
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.linger import Linger
+from p2pkv.server.pulls import Pulls
 from p2pkv.server.sessions import Shared
 from p2pkv.server.traffic import TRANSPORTS
 from p2pkv.store.replication_log import number_of
 from p2pkv.transport.accepting import Acceptor, listen
 from p2pkv.transport.guard import AccessGuard
+from p2pkv.transport.rdma import Route
 from p2pkv.transport.shared_memory import SharedArena
 from p2pkv.transport.stream import configure, payload_buffer
 from p2pkv.transport.zeromq import NODE
@@ -61,6 +63,8 @@ _resume: Final = builtin("p2pkv_py_server_resume")
 _answer: Final = builtin("p2pkv_py_server_answer")
 _drop: Final = builtin("p2pkv_py_server_drop")
 _introduce: Final = builtin("p2pkv_py_server_introduce")
+_adopt: Final = builtin("p2pkv_py_server_adopt")
+_is_pulling: Final = builtin("p2pkv_py_server_is_pulling")
 _flush: Final = builtin("p2pkv_py_server_flush")
 _stream_state: Final = builtin("p2pkv_py_server_stream_state")
 _sweep: Final = builtin("p2pkv_py_server_sweep")
@@ -94,6 +98,8 @@ class DataServer:
         self.readers_dropped = 0
         self.local_endpoints: tuple[str, ...] = ()
         """The Unix sockets for clients on this host, which have a shorter round trip than TCP."""
+        self.pulls: Pulls | None = None
+        """Gives the routes to primaries. Without it, nothing is pulled by RDMA."""
         self._options = threads, min(connections_max, CONNECTIONS_MAX), stall_ns
         self._guard = guard
         self._listeners: list[socket.socket] = []
@@ -141,7 +147,7 @@ class DataServer:
         """Hands a socket to native code. ``proven`` is its session, if the preface was read."""
         id = _add(self._server, sock.fileno(), transport, last, proven)
         if id:
-            self._peers[id] = _Peer(self._server, id, sock, transport, self._handlers)
+            self._peers[id] = _Peer(self._server, id, sock, transport, self._handlers, self.pulls)
         else:
             self.dropped += 1
             sock.close()
@@ -156,6 +162,16 @@ class DataServer:
                 return self._streams[id]
         sock.close()
         return None
+
+    @property
+    def streams_by_rdma(self) -> int:
+        """The number of replication streams whose backups pull the values by RDMA."""
+        return sum(stream.source == BY_RDMA for stream in self._streams.values())
+
+    def is_pulling(self, member: Member) -> bool:
+        """Returns True while replicated values are being pulled from the member by RDMA."""
+        ids = [id for id, peer in self._peers.items() if peer.pulls_from == member]
+        return any(_is_pulling(self._server, id) for id in ids)
 
     def flush(self) -> None:
         if self._server:
@@ -247,8 +263,13 @@ class _ReplicationStream:
         self, server: int, id: int, sock: socket.socket, to: Member, source: bytes
     ) -> None:
         self.ended = False
-        self._name, self._sock, self._source = (server, id), sock, source
-        _introduce(server, id, number_of(to), source, 0, 0, True)
+        self._name, self._sock, self._to, self.source = (server, id), sock, number_of(to), source
+        _introduce(server, id, self._to, source, 0, 0, True, 0, 0)
+
+    def use(self, source: bytes) -> None:
+        if not self.ended:
+            _introduce(*self._name, self._to, source, 0, 0, False, 0, 0)
+        self.source = source
 
     def flow(self) -> BatchProgress:
         return BatchProgress() if self.ended else BatchProgress(*_stream_state(*self._name))
@@ -266,9 +287,18 @@ class _Peer:
     """Keeps alive the socket and payloads that native code uses for one connection."""
 
     def __init__(
-        self, server: int, id: int, sock: socket.socket, transport: Transport, handlers: Handlers
+        self,
+        server: int,
+        id: int,
+        sock: socket.socket,
+        transport: Transport,
+        handlers: Handlers,
+        pulls: Pulls | None,
     ) -> None:
         self.session = b""
+        self.pulls_from: Member | None = None
+        self._pulls = pulls
+        self._route: Route | None = None
         self._server = server
         self._id = id
         self._sock = sock
@@ -308,6 +338,10 @@ class _Peer:
         self._head = head = _decoded(event.head)
         member = self._handlers.member_of(self.session, now)
         if member and isinstance(head, wire.Head) and isinstance(head.body, wire.Replicate):
+            if head.body.source == wire.BY_RDMA and self._take_route(member):
+                arrival = self._handlers.receiving.allocate(member, head.body, size, now)
+                _adopt(self._server, self._id, arrival.detach())
+                return
             self._introduce(member, head.body.source)
         if size:
             self._targets = [payload_buffer(size)]
@@ -320,7 +354,27 @@ class _Peer:
             arena = SharedArena.open(*source) if source else None
             memory = (address_of(arena.view), len(arena.view)) if arena else (0, 0)
             self._primary = encode(source) if arena else b"", arena
-            _introduce(self._server, self._id, number_of(member), self._primary[0], *memory, False)
+            partner = number_of(member), self._primary[0], *memory
+            _introduce(self._server, self._id, *partner, False, 0, 0)
+
+    def _take_route(self, member: Member) -> bool:
+        """Lets the threads take a primary's further operations, and pull their values by RDMA.
+
+        Returns False if no route to the primary is up.
+        """
+        if self._pulls is None or (route := self._pulls.route_to(member)) is None:
+            return False
+        route.retain()
+        way = route.address, self._pulls.silence_ns
+        _introduce(self._server, self._id, number_of(member), b"", 0, 0, False, *way)
+        self._drop_route()
+        self._primary, self._route, self.pulls_from = (b"", None), route, member
+        return True
+
+    def _drop_route(self) -> None:
+        route, self._route = self._route, None
+        if route is not None:
+            route.close()
 
     def _finish(self, now: int) -> None:
         head, frames = self._head, self._targets
@@ -359,6 +413,7 @@ class _Peer:
         self._server = 0
         self._sock.close()
         self._primary, self._targets = None, []
+        self._drop_route()
         while self._borrowed:
             self.sent()
         self._handlers.sharing.unshare_all(self._shared, proven)

@@ -63,6 +63,7 @@ class DiskRequests:
             Kind.SCAN: self._scan,
             Kind.DELETE_RANGE: self._delete_range,
             Kind.SNAPSHOT: self._learn,
+            Kind.LOCATED_SNAPSHOT: self._learn_located,
         }
         self._store = store
         self._tier = tier
@@ -249,6 +250,16 @@ class DiskRequests:
         return self._after(self._tier.threads, lambda: list(blocks), delete)
 
     # -- snapshots
+
+    def _learn_located(self, kind: int, body: wire.LocatedSnapshot, run: Run, now: int) -> Answer:
+        """Gives the disk the values of a snapshot's piece, once they have been pulled."""
+
+        def take_moves(response: Response) -> Response:
+            keys = [entry.key for entry in body.piece.entries if entry.size >= 0]
+            self._tier.take_moves(body.piece.bucket, keys, monotonic())
+            return response
+
+        return mapped(run(self._handlers[kind], now), take_moves)
 
     def _learn(self, kind: int, body: wire.Snapshot, run: Run, now: int) -> Answer:
         """Stores a snapshot's piece, and answers no faster than this disk takes its blocks.

@@ -16,7 +16,7 @@ from p2pkv.operations.batches import GetBatch
 from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import copy
-from p2pkv.protocol.requests import Exchange, Reply, Request
+from p2pkv.protocol.requests import Answer, Exchange, Reply, Request
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.hot_leasing import Holder
@@ -33,18 +33,28 @@ FETCH_BYTES = 16 * MiB
 
 
 class HotHolder:
-    """Holds hot copies for other primaries. ``load(now)`` returns this node's load."""
+    """Holds hot copies for other primaries. ``load(now)`` returns this node's load.
+
+    ``prepare(primary)`` is called for each primary that may soon offer copies, so that a route for
+    RDMA is up before the first fetch.
+    """
 
     def __init__(
-        self, store: Store, router: Router, driver: AsyncDriver, load: Callable[[int], float]
+        self,
+        store: Store,
+        router: Router,
+        driver: AsyncDriver,
+        load: Callable[[int], float],
+        prepare: Callable[[Member], object] = lambda _: None,
     ) -> None:
+        self._prepare = prepare
         self._store = store
         self._router = router
         self._driver = driver
         self._load = load
         self._holders: dict[Member, Holder] = {}
         self._new: asyncio.Queue[Member] = asyncio.Queue()
-        self._fetched_bytes = self._reads = 0
+        self._fetched_bytes = self._reads = self._rdma_bytes = self._tcp_bytes = 0
 
     @property
     def handlers(self) -> Mapping[Kind, Handler]:
@@ -57,6 +67,8 @@ class HotHolder:
             "hot_copies_bytes": sum(item.size for item in copies),
             "hot_fetched_bytes_total": self._fetched_bytes,
             "hot_reads_total": self._reads,
+            "replicated_by_rdma_bytes_total": self._rdma_bytes,
+            "replicated_by_tcp_bytes_total": self._tcp_bytes,
         }
 
     def _on_offer(
@@ -64,6 +76,7 @@ class HotHolder:
     ) -> Response:
         if (primary := session.member) is None:
             raise ProtocolError("only nodes may offer hot copies")
+        self._prepare(primary)
         willing = primary in self._holders or len(self._holders) < PRIMARIES_MAX
         if willing and body.offers and primary not in self._holders:
             self._holders[primary] = Holder(self._store)
@@ -121,7 +134,13 @@ class HotHolder:
             came = [
                 item for item, size in zip(items, get.results, strict=True) if size == item.size
             ]
-            self._fetched_bytes += sum(item.size for item in came)
+            self._count(primary, sum(item.size for item in came), answer)
             holder.keep(list(set(came).difference(store.corrupt_among(came))), monotonic())
         finally:
             store.abort_batch(items)
+
+    def _count(self, primary: Member, size: int, answer: Answer) -> None:
+        located = min(size, answer.located_bytes) if isinstance(answer, Reply) else 0
+        self._fetched_bytes += size
+        self._rdma_bytes += 0 if self._driver.shares_memory(primary) else located
+        self._tcp_bytes += size - located

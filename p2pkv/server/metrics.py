@@ -190,6 +190,9 @@ class Metrics:
             "batches_lost_total": sent.batches_lost,
             "operations_replicated_total": sent.operations,
             "bytes_replicated_total": sent.value_bytes,
+            "replicated_by_rdma_bytes_total": sent.rdma_bytes + self.learning.rdma_bytes,
+            "replicated_by_tcp_bytes_total": sent.tcp_bytes + self.learning.tcp_bytes,
+            "backups_pulling_by_rdma": self.listeners.data.streams_by_rdma,
             "values_staged": len(self.journal.oversized),
             "bytes_staged_total": self.journal.oversized.staged_bytes,
         }

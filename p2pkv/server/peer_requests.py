@@ -3,7 +3,8 @@
 These are the first of a connection, those that come by ZeroMQ, and very large values.
 
 A primary on this host only says where its values lie, and keeps a reference to them until it has
-the answer. If it has given up meanwhile, the header before each value shows that.
+the answer. If it has given up meanwhile, the header before each value shows that. Values that are
+pulled by RDMA only get their memory here, since the event loop must not wait for the network.
 """
 
 from __future__ import annotations
@@ -44,7 +45,10 @@ class Receiving:
     def _replicate(
         self, session: Session, body: wire.Replicate, frames: Frames, now: int
     ) -> Response:
-        arrival = self._allocate(session, body, sum(memoryview(f).nbytes for f in frames), now)
+        if session.member is None:
+            raise ProtocolError("only nodes replicate")
+        size = sum(memoryview(frame).nbytes for frame in frames)
+        arrival = self.allocate(session.member, body, size, now)
         try:
             arrival.fill(frames)
             if body.source and body.offsets:
@@ -58,10 +62,10 @@ class Receiving:
         finally:
             arrival.abort()
 
-    def _allocate(self, session: Session, body: wire.Replicate, size: int, now: int) -> Arrival:
-        journal, store, member = self._journal, self._journal.store, session.member
-        if member is None:
-            raise ProtocolError("only nodes replicate")
+    def allocate(self, member: Member, body: wire.Replicate, size: int, now: int) -> Arrival:
+        """Returns the arrival of a REPLICATE with ``size`` bytes of payload, with memory for its
+        values. Raises ProtocolError."""
+        journal, store = self._journal, self._journal.store
         if body.staged:
             return self._claim(member, body, size, now)
         for_us = (p for p in body.prepares if journal.replicas.follows(member, p.bucket, p.epoch))

@@ -22,18 +22,18 @@ def handlers(learning: Learning, anti_entropy: AntiEntropy) -> Mapping[Kind, Han
         return Kind.SNAPSHOT_ACK, learning.take(body, session.member, frames, now), ()
 
     def offer(session: Session, body: wire.Offer, frames: Frames, now: int) -> Response:
-        return Kind.STATUSES, learning.take_offer(body, _member_of(session), now), ()
+        return Kind.STATUSES, learning.take_offer(body, member_of(session), now), ()
 
     def compare(session: Session, body: wire.Compare, frames: Frames, now: int) -> Response:
-        _member_of(session)
+        member_of(session)
         return anti_entropy.on_compare(body)
 
     def fetch(session: Session, body: wire.Fetch, frames: Frames, now: int) -> Response:
-        _member_of(session)
+        member_of(session)
         return anti_entropy.on_fetch(body, now)
 
     def dropped(session: Session, body: wire.DroppedCopies, frames: Frames, now: int) -> Response:
-        return anti_entropy.on_dropped(_member_of(session), body)
+        return anti_entropy.on_dropped(member_of(session), body)
 
     return {
         Kind.SNAPSHOT: snapshot,
@@ -44,7 +44,7 @@ def handlers(learning: Learning, anti_entropy: AntiEntropy) -> Mapping[Kind, Han
     }
 
 
-def _member_of(session: Session) -> Member:
+def member_of(session: Session) -> Member:
     """Returns the session's member. Raises ProtocolError if the session is a client's."""
     if session.member is None:
         raise ProtocolError("only nodes may send this request")

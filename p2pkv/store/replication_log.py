@@ -86,14 +86,16 @@ class Progress(_NativeRecord, frozen=True):
 
 
 class LogCounters(_NativeRecord, frozen=True):
-    """Counts, since the start, what was sent and acknowledged, and what was copied from the memory
-    of nodes on this host."""
+    """Counts, since the start, what was sent and acknowledged, and the bytes of values that were
+    received: from the memory of nodes on this host, by RDMA, and in messages."""
 
     batches: int
     batches_lost: int
     operations: int
     value_bytes: int
     pulled_bytes: int
+    rdma_bytes: int
+    tcp_bytes: int
 
 
 class _Finished(_NativeRecord, frozen=True, tag=0):
@@ -427,10 +429,15 @@ class Arrival:
         answer: wire.Replicated = self._end(accept=True)
         return answer
 
+    def detach(self) -> int:
+        """Returns the address of the ``struct p2pkv_arrival``, which the caller now has to end."""
+        address, self._address, self.views = self._address, 0, []
+        return int(address)
+
     def abort(self) -> None:
         """Discards the operations and their values. It does nothing if the arrival has ended."""
         self._end(accept=False)
 
     def _end(self, accept: bool) -> Any:
-        address, self._address, self.views = self._address, 0, []
+        address = self.detach()
         return self._logs.call("end_arrival", address, int(accept)) if address else None

@@ -462,7 +462,10 @@ class LocatedValues:
         frames = [v for v in values if v] if values is not None else ()
         found = dict(zip(self._located, self._sums, strict=True)) if self._sum else {}
         sums = [found.get(i, 0) for i in range(len(self._keys))] if found else ()
-        return Reply(answer.kind, whole, frames, answer.revision, values, values is None, sums)
+        delivered = values is None
+        return Reply(
+            answer.kind, whole, frames, answer.revision, values, delivered, sums, self.nbytes
+        )
 
     def changed(self) -> list[int]:
         """Returns the indexes of the values that changed while they were copied."""

@@ -27,7 +27,7 @@ REQUESTS = [
     Kind.ABORT, Kind.OPEN, Kind.READ, Kind.RELEASE, Kind.PUSH, Kind.RESERVE, Kind.FILLED, Kind.SCAN,
     Kind.DELETE_RANGE, Kind.PIN, Kind.UNPIN, Kind.EXPIRE, Kind.STATS, Kind.ROUTES, Kind.CHECK,
     Kind.ATTACH, Kind.SNAPSHOT, Kind.REPLICATE, Kind.STAGE, Kind.COMPARE, Kind.FETCH, Kind.DROPPED,
-    Kind.USED, Kind.OBSTACLE,
+    Kind.USED, Kind.OBSTACLE, Kind.CAN_PULL, Kind.LOCATED_SNAPSHOT,
 ]  # fmt: skip
 BY_KEY = ("sizes", "starts", "lengths", "checksums", "offsets", "versions")
 """Fields that have something for each key."""

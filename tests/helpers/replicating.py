@@ -343,9 +343,13 @@ class Cluster:
                 except Failed:
                     node.replicas.copy_failed(copy.bucket, copy.session, self.now)
 
-    def outgoing(self, node: Node, copy: Copy, rate: int = 1 << 40) -> OutgoingSnapshot:
+    def outgoing(
+        self, node: Node, copy: Copy, rate: int = 1 << 40, pulling: Any = None
+    ) -> OutgoingSnapshot:
         replica = node.replicas.by_bucket[copy.bucket]
-        return OutgoingSnapshot(node.store, replica, copy, rate, PIECE_BYTES, PIECE_KEYS)
+        return OutgoingSnapshot(
+            node.store, replica, copy, rate, PIECE_BYTES, PIECE_KEYS, pulling=pulling
+        )
 
     def _drive(self, node: Node, copy: Copy) -> None:
         self.carry_out(node, copy, self.outgoing(node, copy))

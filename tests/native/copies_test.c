@@ -1,4 +1,5 @@
 /* Clients write through the threads of a primary and a backup, while terms change and feeds break.
+ * Values travel in messages, through shared memory, and over a route whose pulls fail now and then.
  * Each write is answered once with two copies, and in the end both hold the same. */
 
 #include <pthread.h>
@@ -63,18 +64,41 @@ static void disturb(unsigned step) {
     usleep(100);
 }
 
-static void feed_for_a_while(bool located) {
-    static char source[] = "\x93\xa1x\1\xc4\1p";
-    struct iovec where = {source, located ? sizeof source - 1 : 0};
+static _Atomic unsigned moves;
+
+/* Stands in for an adapter. A move that fails has written other bytes. */
+static void move(p2pkv_rdma_transfer *transfer, size_t count, int verb,
+                 const p2pkv_rdma_limits *limits) {
+    unsigned number = ++moves;
+    bool fails = number % 101 == 0;
+    while (number % 303 == 0 && !__atomic_load_n(&limits->cancelled, __ATOMIC_RELAXED))
+        usleep(100);
+    for (const p2pkv_rdma_piece *p = transfer->pieces; p < transfer->pieces + transfer->count; p++)
+        if (fails)
+            memset((void *)p->local, 0xee, p->length);
+        else
+            memcpy((void *)p->local, p2pkv_arena(primary.service.store) + p->remote, p->length);
+    transfer->status = fails ? P2PKV_RDMA_SILENT : 0;
+}
+
+enum way { IN_MESSAGES, BY_SHARED_MEMORY, BY_RDMA, WAYS };
+
+static void feed_for_a_while(enum way way) {
+    static char file[] = "\x93\xa1x\1\xc4\1p", rdma[] = "\x93\xa0\0\xc4";
+    static p2pkv_route route = {.up = 1, .arena_bytes = ARENA, .move = move};
+    struct iovec where = ((struct iovec[]){{0}, {file, sizeof file - 1}, {rdma, sizeof rdma}})[way];
     struct iovec memory = {p2pkv_arena(primary.service.store), ARENA};
+    struct p2pkv_partner from = {PRIMARY, where, memory, &route};
     int ends[2];
     uint64_t there = connect_to(backup_server, ends);
     uint64_t here = p2pkv_server_add(primary_server, ends[0], P2PKV_OVER_UNIX, false, NULL);
-    p2pkv_server_introduce(backup_server, there, (struct p2pkv_partner){PRIMARY, where, memory}, 0);
+    p2pkv_server_introduce(backup_server, there, from, false);
     p2pkv_server_introduce(primary_server, here, (struct p2pkv_partner){BACKUP, where}, true);
     for (unsigned step = 0; step < 2 * BUCKETS; step++)
         disturb(step);
     p2pkv_server_drop(backup_server, there);
+    while (p2pkv_server_is_pulling(backup_server, there))
+        usleep(100);
     p2pkv_server_drop(primary_server, here);
     close(ends[0]), close(ends[1]);
 }
@@ -101,8 +125,9 @@ int main(void) {
         connect_to(primary_server, ends[i]);
         pthread_create(&clients[i], NULL, client, ends[i]);
     }
-    for (bool located = false; writing; located = !located)
-        feed_for_a_while(located);
+    for (unsigned round = 0; writing; round++)
+        feed_for_a_while(round % WAYS);
+    assert(moves > 0);
     for (int i = 0; i < CLIENTS; i++)
         pthread_join(clients[i], NULL);
     p2pkv_server_stop(primary_server), p2pkv_server_stop(backup_server);

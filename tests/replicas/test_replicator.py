@@ -27,6 +27,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import Beacon, ControlMessage, Grant, decode, encode
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.link_prober import LinkProber
+from p2pkv.replicas.pulling_peers import PullingPeers
 from p2pkv.replicas.replicator import Replicator
 from p2pkv.server.data_connections import DataServer
 from p2pkv.store.replication_log import LogOptions
@@ -100,7 +101,7 @@ def replicator_of(node: Node, view: View) -> Iterator[Replicator]:
     yield Replicator(
         NodeConfig(), node.replicas, node.learning, ClusterView(A, view, "f"), driver,
         DataServer(0, 1, 1), sockets, copier, link_prober, silent, random.Random(1),
-        Rhythm(1, object), lambda: None, node.quorum_leases,
+        Rhythm(1, object), lambda: None, node.quorum_leases, PullingPeers(driver),
     )  # fmt: skip
     driver.close()
     sockets.close()

@@ -23,6 +23,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import PrepareAck, SyncSession
 from p2pkv.protocol.requests import Request
 from p2pkv.protocol.wire import Kind
+from p2pkv.replicas.pulling_peers import WATCH_NS, PullingPeers
 from p2pkv.replicas.senders import BATCH_TIMEOUT_NS, BATCHES_MAX, BatchSender
 from p2pkv.store.arena import Arena
 from p2pkv.transport.stream import PREFACE, SIZES, message
@@ -56,6 +57,8 @@ class Backup(DataPeer):
     def __init__(self) -> None:
         self.came: queue.Queue[Came] = queue.Queue()
         self.reads: queue.Queue[int] = queue.Queue()
+        self.state = wire.PullState(up=False, busy=False)
+        self.asked = 0
         pong = Kind.PONG, wire.Empty(), ()
         super().__init__(lambda *_: pong, self._serve, receive_buffer=16 * KIB)
 
@@ -68,6 +71,10 @@ class Backup(DataPeer):
             if head.kind == Kind.PING:
                 by_feed = False
                 way.send(Kind.PONG, head.request, wire.Empty())
+                continue
+            if head.kind == Kind.CAN_PULL:
+                self.asked += 1
+                way.send(Kind.PULL_STATE, head.request, self.state)
                 continue
             self.came.put(Came(way, by_feed, head))
             for part in iter(self.reads.get, 0) if size >= LONG else [size]:
@@ -86,11 +93,13 @@ class Primary:
         backup: Backup,
         driver: AsyncDriver,
         group: asyncio.TaskGroup,
+        pulling: PullingPeers,
     ) -> None:
         self.node, self.client, self.backup = node, client, backup
         self.sender = BatchSender(
-            B, node.host.replicas, driver, node.server, group, lambda: None, MIB
+            B, node.host.replicas, driver, node.server, group, lambda: None, MIB, pulling
         )
+        self._now = monotonic()
         self._numbers = count(1)
 
     async def put(self, key: bytes, size: int = 1) -> None:
@@ -106,6 +115,16 @@ class Primary:
 
         await until(turn, what)
 
+    async def tick_until(self, condition: Any, what: str) -> None:
+        """Lets time pass quickly, so that the sender may ask the backup again."""
+
+        def turn() -> Any:
+            self._now += WATCH_NS
+            self.sender.tick(self._now)
+            return condition()
+
+        await until(turn, what)
+
     async def batch(self) -> Came:
         await self.wait(self.backup.came.qsize, "a batch")
         return self.backup.came.get()
@@ -117,7 +136,8 @@ class Primary:
 
 
 @asynccontextmanager
-async def running(feed: bool) -> AsyncIterator[Primary]:
+async def running(feed: bool, limits: dict[str, int] | None = None) -> AsyncIterator[Primary]:
+    """The primary has RDMA if the ``limits`` of the backup's WELCOME are given."""
     backup, router = Backup(), Router()
     router.install(wire.Table("f", 1, 1, [A, B], [(), (backup.endpoint,)], [0], [0]))
     driver = AsyncDriver(ClientConfig(seeds=(backup.endpoint,)), router, member=A)
@@ -128,7 +148,9 @@ async def running(feed: bool) -> AsyncIterator[Primary]:
             async with DataNode(arena) as node, Greeted(node) as raw, asyncio.TaskGroup() as group:
                 node.host.share(*range(node.host.BUCKETS), now=monotonic())
                 node.set_serving_deadlines()
-                primary = Primary(node, raw, backup, driver, group)
+                welcome = wire.Welcome(B, 1000, limits or {})
+                pulling = PullingPeers(driver, None if limits is None else lambda _: welcome)
+                primary = Primary(node, raw, backup, driver, group, pulling)
                 if feed:
                     primary.sender.tick(monotonic())
                     await until(lambda: primary.sender._stream, "a feed")
@@ -219,3 +241,48 @@ async def test_a_batch_on_a_slow_way_is_given_up_when_it_stands_still(
         while gets_on():
             now += BATCH_TIMEOUT_NS + 1
         assert replicas.logs.counters().batches_lost == 1
+
+
+async def test_places_are_sent_only_once_the_backups_route_is_up() -> None:
+    async with running(feed=True, limits={wire.PULLS: 1}) as primary:
+        backup, server = primary.backup, primary.node.server
+        await primary.tick_until(lambda: backup.asked > 1, "the backup is asked again")
+        await primary.put(b"sent")
+        sent = await primary.batch()
+        assert sent.head.body.source is None
+        sent.acknowledge()
+
+        backup.state = wire.PullState(up=True, busy=False)
+        await primary.tick_until(lambda: server.streams_by_rdma, "the route is known to be up")
+        await primary.put(b"pulled")
+        way, _, head = await primary.batch()
+        assert (head.body.source, len(head.body.offsets)) == (wire.BY_RDMA, 1)
+
+        way.sock.shutdown(socket.SHUT_RDWR)
+        again = await primary.batch()
+        assert (again.keys, again.head.body.source) == ([b"pulled"], None)
+        again.acknowledge()
+        assert [await primary.copies(), await primary.copies()] == [2, 2]
+        assert leaked_bytes(primary.node.store) == 0
+
+
+async def test_a_backup_that_does_not_announce_pulls_is_not_asked() -> None:
+    async with running(feed=True, limits={}) as primary:
+        await primary.put(b"k")
+        (await primary.batch()).acknowledge()
+        answer = asyncio.create_task(primary.copies())
+        await primary.tick_until(answer.done, "the write is answered")
+        assert (primary.backup.asked, primary.node.server.streams_by_rdma) == (0, 0)
+
+
+async def test_a_long_pull_counts_as_progress() -> None:
+    async with running(feed=True, limits={wire.PULLS: 1}) as primary:
+        replicas, server = primary.node.host.replicas, primary.node.server
+        primary.backup.state = wire.PullState(up=True, busy=True)
+        await primary.tick_until(lambda: server.streams_by_rdma, "the route is known to be up")
+        await primary.put(b"k", MIB)
+        [prepare] = (await primary.batch()).head.body.prepares
+        follower = replicas.by_bucket[prepare.bucket].followers[B]
+        long_after = primary._now + 2 * BATCH_TIMEOUT_NS
+        await primary.tick_until(lambda: follower.arrival_ns > long_after, "it counts")
+        assert replicas.logs.counters().batches_lost == 0

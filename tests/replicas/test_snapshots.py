@@ -8,11 +8,12 @@ from contextlib import ExitStack
 from typing import Any
 
 import pytest
-from nodeside import KIB, MIB, MS, PLAIN, A, B, S, make_store
+from nodeside import KIB, MIB, MS, PLAIN, A, B, S, leaked_bytes, make_store
 from replicating import BEACON_NS, PIECE_BYTES, Cluster, Content, keys_in, plant, same
 
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
+from p2pkv.protocol.arena_layout import read_header
 from p2pkv.protocol.replica_messages import SyncSession
 from p2pkv.protocol.requests import Exchange, Lost, Reply
 from p2pkv.protocol.wire import Entry, Kind, PutOptions, Snapshot, Status
@@ -60,11 +61,12 @@ class Peers:
         between: Callable[[], None] = lambda: None,
         rate: int = 1 << 40,
         copy: Copy | None = None,
+        pulling: Any = None,
     ) -> snapshots.OutgoingSnapshot:
         """One attempt. Raises Failed."""
         copy = copy or self.wanted()
         cluster, replicas = self.cluster, self.source.replicas
-        outgoing = cluster.outgoing(self.source, copy, rate)
+        outgoing = cluster.outgoing(self.source, copy, rate, pulling)
         self.at_cut: Content = {}
 
         def note() -> None:
@@ -716,3 +718,79 @@ def test_in_any_schedule_both_have_the_same_in_the_end(seed: int) -> None:
         for old in schedule.old[-30:]:
             peers.deliver(*old)
         same(peers.target.content(), was)
+
+
+# -- pulled by the learner
+
+
+class Pulling:
+    """Carries located pieces as a route would. Every ``fails``-th pull fails halfway."""
+
+    def __init__(self, peers: Peers, during: Callable[[], object], fails: int = 0) -> None:
+        self._peers, self._during, self._fails = peers, during, fails
+        self.pulls = self.failures = 0
+        self._up = True
+
+    def can_pull(self, member: Any, now: int) -> bool:
+        was_up, self._up = self._up, True
+        return was_up
+
+    def note_failure(self, member: Any) -> None:
+        self.failures += 1
+        self._up = False
+
+    def exchange(self, body: Any, frames: list[bytes]) -> wire.SnapshotAck | Lost:
+        peers, now = self._peers, self._peers.cluster.now
+        if isinstance(body, Snapshot):
+            return peers.deliver(body, frames)
+        assert not frames
+        piece, learning, store = body.piece, peers.target.learning, peers.target.store
+        made = learning.allocate(piece, A, now)
+        assert isinstance(made, list)
+        store.acquire_batch(filter(None, made))
+        self.pulls += 1
+        self._during()
+        ack = wire.SnapshotAck(BUCKET, piece.nonce, piece.seq, Status.STALLED)
+        if not self._fails or self.pulls % self._fails:
+            there = peers.source.store.arena.view
+            for item, at, version in zip(made, body.offsets, body.versions, strict=True):
+                if item:
+                    header = read_header(there, at)
+                    assert header is not None
+                    assert header.version == version
+                    store.write(item.offset, there[at : at + item.size])
+            ack = learning.take(piece, A, (), now, made)
+        store.abort_batch(filter(None, made))
+        store.release_batch(filter(None, made))
+        return ack
+
+
+@pytest.mark.parametrize("fails", [0, 1, 3])
+def test_a_pulled_copy_is_exact_under_writes(peers: Peers, fails: int) -> None:
+    chance, writes = random.Random(fails), iter(range(40))
+
+    def write() -> None:
+        if next(writes, None) is not None and not peers.at_cut:
+            peers.put(chance.choice(KEYS[:20]), chance.randbytes(chance.randrange(900)))
+            peers.source.delete(chance.choice(KEYS[1:]))
+
+    for key in KEYS:
+        peers.put(key, chance.randbytes(chance.choice([0, 700, 3 * PIECE_BYTES])))
+    pulling = Pulling(peers, write, fails)
+    outgoing = peers.drive(pulling.exchange, pulling=pulling)
+    peers.copied()
+    learning = peers.target.learning
+    assert learning.rdma_bytes + learning.tcp_bytes == outgoing.sent_bytes
+    assert (learning.rdma_bytes > 0, learning.tcp_bytes > 0) == (fails != 1, fails != 0)
+    assert pulling.failures == (pulling.pulls // fails if fails else 0)
+    assert leaked_bytes(peers.source.store) == leaked_bytes(peers.target.store) == 0
+
+
+def test_values_that_were_pulled_for_an_attempt_that_has_ended_are_not_kept(peers: Peers) -> None:
+    peers.put(KEYS[0], b"old")
+    copy = peers.wanted()
+    newer = Snapshot(BUCKET, copy.session.epoch, copy.session.nonce + 1, 0, [])
+    pulling = Pulling(peers, lambda: peers.deliver(newer, []))
+    with pytest.raises(Failed, match="status"):
+        peers.drive(pulling.exchange, copy=copy, pulling=pulling)
+    assert peers.target.store.stats().used_bytes == 0

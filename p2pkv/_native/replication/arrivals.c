@@ -98,21 +98,37 @@ bool p2pkv_arrival_stage(Logs *logs, struct p2pkv_arrival *arrival, uint64_t now
 
 /* -- the bytes */
 
+/* Lists the wanted values that lie in the sender's arena. The caller frees the list. Returns NULL
+ * if there is no memory. */
+static p2pkv_pulled *list_pulled(const struct p2pkv_arrival *arrival, size_t *count) {
+    p2pkv_pulled *pulled = malloc((arrival->count + 1) * sizeof *pulled);
+    *count = 0;
+    P2PKV_EACH_VALUE(v, arrival)
+        if (pulled && v->ref && v->source_offset)
+            pulled[(*count)++] = (p2pkv_pulled){v->source_offset, v->offset, v->size, v->version};
+    return pulled;
+}
+
 int p2pkv_arrival_pull(uintptr_t address, uintptr_t arena, uintptr_t source,
                        uint64_t source_bytes) {
-    const struct p2pkv_arrival *arrival = (void *)address;
-    p2pkv_pulled *pulled = malloc((arrival->count + 1) * sizeof *pulled);
-    if (pulled == NULL)
-        return ENOMEM;
-    size_t count = 0;
-    P2PKV_EACH_VALUE(v, arrival)
-        if (v->ref && v->source_offset)
-            pulled[count++] = (p2pkv_pulled){v->source_offset, v->offset, v->size, v->version};
+    size_t count;
+    p2pkv_pulled *pulled = list_pulled((void *)address, &count);
     /* The copies bypass the caches whatever their size, since nobody reads a backup's value
      * soon. */
-    int error = 0;
+    int error = pulled ? 0 : ENOMEM;
     if (count)
         error = p2pkv_pull(source, source_bytes, arena, UINT64_MAX, pulled, count, PULL_THREADS, 0);
+    free(pulled);
+    return error;
+}
+
+int p2pkv_arrival_pull_by_rdma(const struct p2pkv_arrival *arrival, uintptr_t arena,
+                               p2pkv_route *route, const p2pkv_rdma_limits *limits) {
+    size_t count;
+    p2pkv_pulled *pulled = list_pulled(arrival, &count);
+    int error = pulled ? 0 : ENOMEM;
+    if (count)
+        error = p2pkv_rdma_pull(route, arena, pulled, count, limits);
     free(pulled);
     return error;
 }
@@ -142,7 +158,6 @@ static bool accept_put(Logs *logs, struct log *log, struct entry *entry,
     p2pkv_seal(logs->store, value->ref, value->checksum);
     p2pkv_release(logs->store, value->ref);
     entry->op.value = value->ref, value->ref = 0;
-    logs->counters.pulled_bytes += value->source_offset ? value->size : 0;
     return true;
 }
 
@@ -159,8 +174,16 @@ static void accept_prepare(Logs *logs, struct log *log, struct prepare *prepare,
     }
 }
 
+static void count_bytes(Logs *logs, const struct p2pkv_arrival *arrival) {
+    uint64_t *pulled = arrival->by_rdma ? &logs->counters.rdma_bytes : &logs->counters.pulled_bytes;
+    P2PKV_EACH_VALUE(v, arrival)
+        if (v->ref)
+            *(v->source_offset ? pulled : &logs->counters.tcp_bytes) += v->size;
+}
+
 void p2pkv_arrival_accept(Logs *logs, struct p2pkv_arrival *arrival, struct p2pkv_packer *answer) {
     struct p2pkv_items acks = {0};
+    count_bytes(logs, arrival);
     for (size_t i = 0; i < arrival->prepare_count; i++) {
         struct prepare *prepare = &arrival->prepares[i];
         struct log *log = following(logs, arrival->from, prepare);

@@ -13,11 +13,12 @@ struct filling {
     struct iovec source;
     struct p2pkv_items prepares;
     uint64_t ops, value_bytes, head_bytes;
+    uint64_t locate_min; /* With a source, the peer pulls the values of at least this size. */
     bool located, staged;
 };
 
 static bool is_located(const struct filling *f, uint64_t size) {
-    return f->source.iov_len && size >= f->logs->options.locate_min;
+    return f->source.iov_len && size >= f->locate_min;
 }
 
 static bool is_oversized(const struct filling *f, const struct p2pkv_op *op) {
@@ -160,6 +161,7 @@ bool p2pkv_next_batch(Logs *logs, p2pkv_member to, struct iovec source, enum p2p
     /* Evictions travel in the same batch as the puts that caused them. */
     collect_losses(logs);
     struct filling f = {logs, batch, source, .head_bytes = OP_BYTES + source.iov_len};
+    f.locate_min = p2pkv_is_by_rdma(source) ? 1 : logs->options.locate_min;
     batch->count = 0;
     fill(&f, peer, which, now);
     if (f.prepares.count == 0)

@@ -130,7 +130,7 @@ static bool read_places(In *in, struct p2pkv_arrival *arrival, size_t fields) {
     if (arrival->staged)
         return arrival->count == 1 && !offsets && !versions;
     if (offsets)
-        arrival->source = source;
+        arrival->source = source, arrival->by_rdma = p2pkv_is_by_rdma(source);
     for (size_t i = 0; i < arrival->count; i++) {
         uint64_t size = arrival->values[i].source_offset ? 0 : arrival->values[i].size;
         arrival->payload_bytes = bounded(in, arrival->payload_bytes + size, 0, COUNT_MAX);

@@ -97,7 +97,7 @@ struct p2pkv_logs {
     struct p2pkv_items events;
     bool urgent;
     struct {
-        uint64_t batches, batches_lost, operations, value_bytes, pulled_bytes;
+        uint64_t batches, batches_lost, operations, value_bytes, pulled_bytes, rdma_bytes, tcp_bytes;
     } counters;
     /* `written` says by key hash what clients may have written to the bucket of `compared` since
      * its last COMPARE. A value that another copy had then must not overwrite such a write. */

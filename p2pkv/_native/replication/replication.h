@@ -19,6 +19,7 @@
 #include <sys/uio.h>
 
 #include "api.h"
+#include "rdma.h"
 #include "store/store.h"
 
 struct p2pkv_logs;
@@ -176,6 +177,12 @@ bool p2pkv_repair(struct p2pkv_logs *logs, const struct p2pkv_key *key, p2pkv_re
 
 /* -- sending, as primary */
 
+/* Returns true if this source names no file, but tells the peer to pull by RDMA. These bytes are
+ * the MessagePack of wire.BY_RDMA. */
+static inline bool p2pkv_is_by_rdma(struct iovec source) {
+    return source.iov_len == 5 && !memcmp(source.iov_base, "\x93\xa0\x00\xc4\x00", 5);
+}
+
 /* A batch has at most this many operations. */
 enum { P2PKV_BATCH_OPS = 1024 };
 
@@ -203,8 +210,8 @@ enum p2pkv_batching {
  * returns 0 at the end. */
 p2pkv_member p2pkv_next_due(struct p2pkv_logs *logs, void **cursor);
 /* Fills `batch` with entries that `to` has not been sent, and counts them as sent. Returns false if
- * there are none. `source`, unless it is empty, is MessagePack that tells a peer on this host where
- * the arena is. */
+ * there are none. `source`, unless it is empty, is MessagePack that tells the peer how to reach the
+ * arena: by its file, or by RDMA. */
 bool p2pkv_next_batch(struct p2pkv_logs *logs, p2pkv_member to, struct iovec source,
                       enum p2pkv_batching which, struct p2pkv_batch *batch, uint64_t now);
 /* Processes the body of a REPLICATED. Returns false if that is malformed, in which case the
@@ -231,6 +238,7 @@ struct p2pkv_arrival {
     struct iovec source;
     /* The only value was sent ahead in pieces, and the caller sets its `ref`. */
     bool staged;
+    bool by_rdma; /* The sender's arena is to be read by RDMA. */
     uint64_t payload_bytes;
     size_t count, prepare_count;
     struct p2pkv_arriving {
@@ -252,6 +260,10 @@ struct p2pkv_arrival *p2pkv_arrival_read(p2pkv_member from, struct iovec body);
 /* Allocates memory for the values whose entries continue the logs. Returns false if some value
  * would get memory only in a moment. */
 bool p2pkv_arrival_stage(struct p2pkv_logs *logs, struct p2pkv_arrival *arrival, uint64_t now);
+/* Reads the values that lie in the sender's arena by RDMA. It needs no lock. Returns 0, or an error
+ * of `p2pkv_rdma_pull`. */
+int p2pkv_arrival_pull_by_rdma(const struct p2pkv_arrival *arrival, uintptr_t arena,
+                               p2pkv_route *route, const p2pkv_rdma_limits *limits);
 /* Appends the entries to the logs, and the body of REPLICATED to `answer`. All bytes must be
  * there. */
 void p2pkv_arrival_accept(struct p2pkv_logs *logs, struct p2pkv_arrival *arrival,

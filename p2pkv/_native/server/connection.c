@@ -285,8 +285,18 @@ static enum p2pkv_step begin_replicate(Connection *c, uint64_t now) {
 }
 
 static enum p2pkv_step finish_replicate(Connection *c, uint64_t now) {
+    c->state = P2PKV_AT_HEAD;
     p2pkv_backup_finish(c);
     return answer(c, P2PKV_KIND_REPLICATED);
+}
+
+bool p2pkv_adopt(Connection *c, struct p2pkv_arrival *arrival) {
+    c->state = P2PKV_AT_VALUES;
+    return p2pkv_backup_expect(c, arrival) && (c->partner.route || !arrival->by_rdma);
+}
+
+void p2pkv_resume_pulled(Connection *c) {
+    c->state = P2PKV_AT_PULLED, c->paused = false;
 }
 
 /* -- framing */
@@ -344,6 +354,10 @@ static enum p2pkv_step take_payload(Connection *c, uint64_t now) {
         pause_for(c, P2PKV_EVENT_ARRIVED, 0);
         return P2PKV_STEP_WAITS;
     }
+    if (c->arrival && c->arrival->by_rdma) {
+        c->state = P2PKV_AT_PULL, c->paused = true;
+        return P2PKV_STEP_WAITS;
+    }
     if (c->arrival)
         return p2pkv_backup_fill(c) ? locked(finish_replicate, c, now) : P2PKV_STEP_BROKEN;
     p2pkv_verify_values(c->service, &c->request);
@@ -355,6 +369,8 @@ enum p2pkv_step p2pkv_step(Connection *c, uint64_t now) {
         return P2PKV_STEP_WAITS;
     if (c->state == P2PKV_AT_VALUES || c->state == P2PKV_AT_PAYLOAD)
         return take_payload(c, now);
+    if (c->state == P2PKV_AT_PULLED)
+        return locked(finish_replicate, c, now);
     if (buffered(c) == 0)
         return P2PKV_STEP_WAITS;
     return c->state == P2PKV_AT_HEAD ? take_head(c, now) : take_preface(c);

@@ -58,7 +58,16 @@ struct p2pkv_connection {
     uint64_t id;
     bool nodes_only; /* Only a node may use this connection, because few descriptors are left. */
 
-    enum { P2PKV_AT_PREFACE, P2PKV_AT_HEAD, P2PKV_AT_VALUES, P2PKV_AT_PAYLOAD } state;
+    enum {
+        P2PKV_AT_PREFACE,
+        P2PKV_AT_HEAD,
+        P2PKV_AT_VALUES,
+        P2PKV_AT_PAYLOAD,
+        /* The connection is paused for a pull by RDMA. The caller calls `p2pkv_backup_fill` where
+         * that may wait, and then `p2pkv_resume_pulled`. */
+        P2PKV_AT_PULL,
+        P2PKV_AT_PULLED
+    } state;
     bool paused, asked_for_pages;
     uint8_t session[P2PKV_SESSION_ID];
     size_t session_hint;
@@ -92,6 +101,7 @@ struct p2pkv_connection {
 
     struct p2pkv_partner partner;
     struct p2pkv_arrival *arrival; /* This is the REPLICATE that is being received. */
+    p2pkv_rdma_limits pull_limits; /* Any thread may cancel the connection's pull with these. */
     /* This is set if this node sends REPLICATE on the connection. */
     struct p2pkv_stream *stream;
     /* The logs may have something to send on other connections. The caller clears this. */
@@ -112,6 +122,13 @@ enum p2pkv_step p2pkv_step(struct p2pkv_connection *c, uint64_t now);
 /* Resumes after Python has handled an event. `targets` must cover the request's whole payload.
  * Returns false if the connection is broken. */
 bool p2pkv_resume(struct p2pkv_connection *c, const struct iovec *targets, size_t count);
+
+/* Resumes after a pull. If that has failed, the caller must end the connection. */
+void p2pkv_resume_pulled(struct p2pkv_connection *c);
+
+/* Takes over the arrival that Python has staged for the current REPLICATE, so that the connection
+ * receives, pulls and answers it once it is resumed. Returns false if the connection is broken. */
+bool p2pkv_adopt(struct p2pkv_connection *c, struct p2pkv_arrival *arrival);
 
 bool p2pkv_wants_input(const struct p2pkv_connection *c);
 /* Returns true if a preface, a message or an answer is unfinished, so that the peer has to go

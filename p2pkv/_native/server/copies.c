@@ -1,6 +1,7 @@
 /* Connects the replication logs to connections, as copies.h shows. The rules are those of the
  * logs. */
 
+#include "clock.h"
 #include "connection.h"
 
 typedef struct p2pkv_connection Connection;
@@ -8,6 +9,8 @@ typedef struct p2pkv_connection Connection;
 /* A thread copies at most this many bytes from a primary's memory. More would keep it from its
  * reads for too long. */
 enum { PULLED_MAX = 64 << 20 };
+/* A pull by RDMA ends after this long, even if it still makes progress. */
+static const int64_t PULL_NS_MAX = 120000000000;
 
 /* -- a client's writes */
 
@@ -161,39 +164,62 @@ bool p2pkv_stream_take(Connection *c, struct iovec body, uint64_t now) {
 
 /* -- a backup's end */
 
-static bool is_for_a_thread(Connection *c, const struct p2pkv_arrival *arrival) {
+static uint64_t value_bytes(const struct p2pkv_arrival *arrival) {
+    uint64_t bytes = 0;
+    P2PKV_EACH_VALUE(v, arrival) bytes += v->size;
+    return bytes;
+}
+
+static bool is_for_a_thread(const Connection *c, const struct p2pkv_arrival *arrival) {
     struct iovec source = arrival->source, known = c->partner.source;
-    for (size_t i = 0; i < arrival->count; i++)
-        c->request.bytes += arrival->values[i].size;
     if (arrival->staged || arrival->payload_bytes != c->frame.payload_bytes)
         return false;
-    return !source.iov_len || (c->request.bytes <= PULLED_MAX && source.iov_len == known.iov_len &&
+    /* If the route is down, Python may have a newer one. */
+    if (arrival->by_rdma)
+        return p2pkv_route_is_up(c->partner.route);
+    return !source.iov_len || (value_bytes(arrival) <= PULLED_MAX &&
+                               source.iov_len == known.iov_len &&
                                !memcmp(source.iov_base, known.iov_base, known.iov_len));
 }
 
-bool p2pkv_backup_begin(Connection *c, struct iovec body, uint64_t now) {
-    struct p2pkv_arrival *arrival = p2pkv_arrival_read(c->partner.member, body);
-    struct iovec *target;
-    if (arrival == NULL)
+bool p2pkv_backup_expect(Connection *c, struct p2pkv_arrival *arrival) {
+    struct iovec *target = p2pkv_input_expect(&c->in, arrival->count);
+    c->request.kind = P2PKV_KIND_REPLICATE, c->request.count = 0;
+    c->request.bytes = value_bytes(arrival), c->arrival = arrival;
+    if (target == NULL)
         return false;
-    c->request.kind = P2PKV_KIND_REPLICATE, c->request.count = c->request.bytes = 0;
-    if (!is_for_a_thread(c, arrival) || !p2pkv_arrival_stage(c->service->logs, arrival, now) ||
-        !(target = p2pkv_input_expect(&c->in, arrival->count))) {
-        p2pkv_arrival_end(c->service->logs, arrival);
-        return false;
-    }
     P2PKV_EACH_VALUE(v, arrival) {
         uint8_t *place = v->ref ? p2pkv_arena(c->service->store) + v->offset : NULL;
         *target++ = (struct iovec){place, v->source_offset ? 0 : v->size};
     }
-    c->arrival = arrival;
     return true;
+}
+
+bool p2pkv_backup_begin(Connection *c, struct iovec body, uint64_t now) {
+    struct p2pkv_arrival *arrival = p2pkv_arrival_read(c->partner.member, body);
+    if (arrival == NULL)
+        return false;
+    if (is_for_a_thread(c, arrival) && p2pkv_arrival_stage(c->service->logs, arrival, now) &&
+        p2pkv_backup_expect(c, arrival))
+        return true;
+    p2pkv_arrival_end(c->service->logs, arrival);
+    c->arrival = NULL;
+    return false;
+}
+
+static int pull(Connection *c, uintptr_t arena) {
+    const struct p2pkv_partner *from = &c->partner;
+    if (!c->arrival->by_rdma)
+        return p2pkv_arrival_pull((uintptr_t)c->arrival, arena, (uintptr_t)from->memory.iov_base,
+                                  from->memory.iov_len);
+    c->pull_limits.deadline_ns = p2pkv_now_ns() + PULL_NS_MAX;
+    c->pull_limits.silence_ns = from->silence_ns;
+    return p2pkv_arrival_pull_by_rdma(c->arrival, arena, from->route, &c->pull_limits);
 }
 
 bool p2pkv_backup_fill(Connection *c) {
     uintptr_t arrival = (uintptr_t)c->arrival, arena = (uintptr_t)p2pkv_arena(c->service->store);
-    struct iovec memory = c->partner.memory;
-    if (p2pkv_arrival_pull(arrival, arena, (uintptr_t)memory.iov_base, memory.iov_len))
+    if (pull(c, arena))
         return false;
     if (c->service->checksums >= P2PKV_SUMS_SENT)
         __atomic_fetch_add(&c->service->corrupt, p2pkv_arrival_verify(arrival, arena),

@@ -29,6 +29,8 @@ struct p2pkv_partner {
      * payload. */
     struct iovec source;
     struct iovec memory; /* This is that arena, as a backup has mapped it. */
+    p2pkv_route *route;  /* This leads to that arena, for a backup that pulls by RDMA. */
+    int64_t silence_ns;  /* A pull by RDMA fails if nothing moves for this long. */
 };
 
 struct p2pkv_stream {
@@ -68,8 +70,12 @@ bool p2pkv_stream_take(struct p2pkv_connection *c, struct iovec body, uint64_t n
 /* Allocates memory for a REPLICATE, and prepares to receive its payload. Returns false if the
  * message is left to Python. */
 bool p2pkv_backup_begin(struct p2pkv_connection *c, struct iovec body, uint64_t now);
-/* Copies the values from the primary's memory and verifies them, without the lock. Returns false if
- * the primary no longer has them. */
+/* Makes a staged arrival the connection's own, and prepares to receive its payload. Returns false
+ * if there is no memory. */
+bool p2pkv_backup_expect(struct p2pkv_connection *c, struct p2pkv_arrival *arrival);
+/* Copies the values from the primary's memory and verifies them, without the lock. By RDMA, that
+ * waits for the network. Returns false if the primary no longer has them, or the route has
+ * failed. */
 bool p2pkv_backup_fill(struct p2pkv_connection *c);
 /* Appends the entries to the logs, and builds the answer's body. */
 void p2pkv_backup_finish(struct p2pkv_connection *c);

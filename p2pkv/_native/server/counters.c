@@ -56,7 +56,7 @@ static void add_counters(struct p2pkv_items *all, const struct counter *counter,
 
 void p2pkv_server_counters(const Server *server, struct p2pkv_packer *out) {
     struct p2pkv_items all = {0};
-    for (size_t i = 0; i <= server->threads; i++)
+    for (size_t i = 0; i <= server->threads + server->pulls.threads; i++)
         for (size_t kind = 0; kind < COUNTED_KINDS; kind++)
             for (size_t over = 0; over < P2PKV_TRANSPORTS; over++)
                 add_counters(&all, &server->pollers[i].request_counters[kind][over], i, kind, over);

@@ -1,7 +1,7 @@
 #ifndef P2PKV_SERVER_PRIVATE_H
 #define P2PKV_SERVER_PRIVATE_H
 
-/* threads.c, sockets.c, streams.c and counters.c share these declarations. */
+/* threads.c, sockets.c, streams.c, pulls.c and counters.c share these declarations. */
 
 #include <pthread.h>
 
@@ -12,7 +12,21 @@ typedef struct p2pkv_server Server;
 
 enum {
     COUNTED_KINDS = P2PKV_KIND_REPLICATE + 1, /* Message kinds below this one are counted. */
-    DURATIONS = 36 /* A histogram of durations has this many bins, by powers of two. */
+    DURATIONS = 36, /* A histogram of durations has this many bins, by powers of two. */
+    PULLERS_MAX = 16 /* At most this many connections pull by RDMA at once. */
+};
+
+/* These are the numbers of events.Ending. */
+enum ending {
+    /* The connection has not ended. */
+    GOES_ON,
+    /* The peer or its kernel has closed the connection, so the peer begins no more writes to the
+     * arena. */
+    CLOSED,
+    /* The socket has failed with another error, so the peer may still be running. */
+    LOST,
+    /* This node has ended the connection. */
+    DROPPED
 };
 
 /* Only one thread writes these counters. events.RequestCounters explains them. */
@@ -45,7 +59,10 @@ struct peer {
     /* The peer's kernel had not acknowledged this many bytes at the last check. */
     int on_way;
     uint64_t sent_bytes;
-    struct peer *next_stream;
+    struct peer *next_stream, *next_pull;
+    /* A puller has the connection's arrival and partner, or is about to take them. */
+    bool pulling;
+    enum ending ending; /* The connection ends in this way once its pull has stopped. */
 };
 
 /* Slots outlive their peers, so an event for one that has ended finds another id. An id is the
@@ -55,6 +72,14 @@ struct slot {
     _Atomic int waiting;
     _Atomic uint64_t id; /* This is 0 if the slot is free. */
     struct peer peer;
+};
+
+struct pulls {
+    pthread_mutex_t lock;
+    pthread_cond_t wanted;
+    struct peer *first; /* These connections wait for a puller, oldest first. */
+    _Atomic size_t threads, unfinished;
+    bool stopping;
 };
 
 struct p2pkv_server {
@@ -71,22 +96,11 @@ struct p2pkv_server {
     struct p2pkv_items events;
     bool loop_will_look; /* The event loop will look for events anyway, so it need not be woken. */
 
+    struct pulls pulls;
     size_t threads;
-    /* The event loop's poller comes first, and then those of the threads. */
+    /* The event loop's poller comes first, and then those of the threads. The pullers follow. They
+     * watch no sockets, but go on with a connection after its pull. */
     struct poller pollers[];
-};
-
-/* These are the numbers of events.Ending. */
-enum ending {
-    /* The connection has not ended. */
-    GOES_ON,
-    /* The peer or its kernel has closed the connection, so the peer begins no more writes to the
-     * arena. */
-    CLOSED,
-    /* The socket has failed with another error, so the peer may still be running. */
-    LOST,
-    /* This node has ended the connection. */
-    DROPPED
 };
 
 /* -- threads.c */
@@ -95,6 +109,15 @@ enum ending {
  * ended. */
 struct peer *peer_enter(Server *server, uint64_t id);
 void peer_leave(Server *server, struct peer *peer, enum ending ending);
+/* Sends what the poller's connections have given the logs since its last flush. */
+void poller_flush(struct poller *by);
+
+/* -- pulls.c */
+
+/* Passes a connection in the state P2PKV_AT_PULL to a puller. Returns false if none can start. */
+bool pull_begin(Server *server, struct peer *peer);
+/* Returns once the pullers have ended. All connections must have been dropped. */
+void pulls_stop(Server *server);
 
 /* -- streams.c */
 

@@ -252,14 +252,30 @@ METHOD(server_drop) {
     Py_RETURN_NONE;
 }
 
-/* (id, member, source, the memory's address and bytes, feed) */
+/* (id, member, source, the memory's address and bytes, stream, route, silence_ns) */
 METHOD(server_introduce) {
     struct iovec memory = {PyLong_AsVoidPtr(args[4]), number(args[5])};
-    struct p2pkv_partner partner = {number(args[2]), bytes(args[3]), memory};
+    struct p2pkv_partner partner = {number(args[2]), bytes(args[3]), memory,
+                                    PyLong_AsVoidPtr(args[7]), (int64_t)number(args[8])};
     if (PyErr_Occurred())
         return NULL;
     p2pkv_server_introduce(server, number(args[1]), partner, number(args[6]));
     Py_RETURN_NONE;
+}
+
+METHOD(server_adopt) {
+    uint64_t id = number(args[1]);
+    struct p2pkv_arrival *arrival = address(args[2]);
+    if (PyErr_Occurred())
+        return NULL;
+    MAY_AWAIT_DISK(p2pkv_server_adopt(server, id, arrival));
+    Py_RETURN_NONE;
+}
+
+METHOD(server_is_pulling) {
+    uint64_t id = number(args[1]), pulling;
+    MAY_AWAIT_DISK(pulling = p2pkv_server_is_pulling(server, id));
+    return PyLong_FromUnsignedLongLong(pulling);
 }
 
 METHOD(server_flush) {

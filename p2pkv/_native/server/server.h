@@ -63,6 +63,10 @@ void p2pkv_server_drop(struct p2pkv_server *server, uint64_t id);
  * a replication stream, and has sent the preface. */
 void p2pkv_server_introduce(struct p2pkv_server *server, uint64_t id, struct p2pkv_partner partner,
                             bool stream);
+/* Calls `p2pkv_adopt`. The arrival belongs to the server from here on. */
+void p2pkv_server_adopt(struct p2pkv_server *server, uint64_t id, struct p2pkv_arrival *arrival);
+/* Returns true if the connection waits for a pull by RDMA. */
+bool p2pkv_server_is_pulling(struct p2pkv_server *server, uint64_t id);
 /* Sends what the logs have for replication streams and for clients. */
 void p2pkv_server_flush(struct p2pkv_server *server);
 

@@ -91,7 +91,12 @@ void peer_leave(Server *server, struct peer *peer, enum ending ending) {
     struct slot *slot = slot_of(server, c->id);
     if (!ending && !watch(server, peer))
         ending = DROPPED;
-    if (ending) {
+    if (!ending && c->state == P2PKV_AT_PULL && !peer->pulling && !pull_begin(server, peer))
+        ending = DROPPED;
+    if (ending && peer->pulling) {
+        peer->ending = ending;
+        __atomic_store_n(&c->pull_limits.cancelled, 1, __ATOMIC_RELAXED);
+    } else if (ending) {
         unwatch(peer);
         if (c->stream)
             stream_forget(server, peer);
@@ -109,7 +114,7 @@ void peer_leave(Server *server, struct peer *peer, enum ending ending) {
 /* -- polling */
 
 /* After a round, so that the writes of all its connections leave together. */
-static void flush(struct poller *by) {
+void poller_flush(struct poller *by) {
     if (by->needs_flush && !streams_flush(by)) {
         struct p2pkv_items events = {.count = 1};
         p2pkv_add_uints(&events.packed, (uint64_t[]){P2PKV_EVENT_LOGS, 0}, 2);
@@ -158,7 +163,7 @@ uint64_t p2pkv_server_poll(Server *server) {
         serve(&server->pollers[0], ready[i]);
         served = ready[i].data.u64 ? ready[i].data.u64 : served;
     }
-    flush(&server->pollers[0]);
+    poller_flush(&server->pollers[0]);
     return served;
 }
 
@@ -185,7 +190,7 @@ static void *run(void *argument) {
         in_vain = spun && began < until ? 0 : in_vain + (soon > 0);
         for (int i = 0; i < count; i++)
             soon = serve(poller, ready[i]);
-        flush(poller);
+        poller_flush(poller);
         poller->busy_ns += (uint64_t)(p2pkv_now_ns() - began);
     }
     return NULL;
@@ -225,7 +230,7 @@ void p2pkv_server_resume(Server *server, uint64_t id, bool shares, const struct 
     peer->progress = p2pkv_now_ns();
     bool resumed = p2pkv_resume(&peer->connection, targets, count);
     peer_leave(server, peer, resumed ? peer_serve(peer, &server->pollers[0], count > 0) : DROPPED);
-    flush(&server->pollers[0]);
+    poller_flush(&server->pollers[0]);
 }
 
 void p2pkv_server_answer(Server *server, uint64_t id, uint8_t kind, uint64_t number,
@@ -305,12 +310,14 @@ static int open_poller(Server *server, struct poller *poller) {
 
 Server *p2pkv_server_start(struct p2pkv_service *service, size_t threads, size_t connections_max,
                            uint64_t stall_ns) {
-    Server *server = calloc(1, sizeof *server + (1 + threads) * sizeof(struct poller));
+    size_t pollers = 1 + threads + PULLERS_MAX;
+    Server *server = calloc(1, sizeof *server + pollers * sizeof(struct poller));
     if (server == NULL)
         return NULL;
     server->service = service, server->threads = threads, server->stall_ns = stall_ns;
     server->slots = calloc(server->slots_max = connections_max, sizeof(struct slot));
     pthread_mutex_init(&server->events_lock, NULL);
+    pthread_mutex_init(&server->pulls.lock, NULL), pthread_cond_init(&server->pulls.wanted, NULL);
     int error = server->slots ? 0 : ENOMEM;
     for (size_t i = 0; i <= threads && !error; i++)
         error = open_poller(server, &server->pollers[i]);
@@ -338,6 +345,7 @@ void p2pkv_server_stop(Server *server) {
     for (size_t at = 0; at < server->slots_used; at++)
         if (server->slots[at].id)
             p2pkv_server_drop(server, server->slots[at].id);
+    pulls_stop(server);
     for (size_t i = 0; i <= server->threads && server->pollers[i].server; i++)
         close(server->pollers[i].epoll), close(server->pollers[i].wake);
     free(server->events.packed.bytes);

@@ -106,6 +106,9 @@ BODIES: dict[Kind, type[Body]] = {
     Kind.HOT_LEASES: peer.HotLeaseList,
     Kind.USED: peer.Used,
     Kind.KEPT: peer.Kept,
+    Kind.CAN_PULL: Empty,
+    Kind.PULL_STATE: peer.PullState,
+    Kind.LOCATED_SNAPSHOT: peer.LocatedSnapshot,
     Kind.OBSTACLE: client.NoRoom,
     Kind.EXPLAINED: client.Explained,
 }

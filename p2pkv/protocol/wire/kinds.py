@@ -91,6 +91,9 @@ class Kind(IntEnum):
     HOT_LEASES = 86
     USED = 87
     KEPT = 88
+    CAN_PULL = 89
+    PULL_STATE = 90
+    LOCATED_SNAPSHOT = 91
 
 
 MUTATING = frozenset(

@@ -28,6 +28,20 @@ from p2pkv.protocol.wire.fields import (
 )
 from p2pkv.types import BATCH_KEYS_MAX
 
+# -- pulls by RDMA
+
+BY_RDMA = ("", 0, b"")
+"""This source of a ``Replicate`` names no file. The receiver reads the sender's arena by RDMA."""
+
+
+class PullState(Body, frozen=True):
+    """Answers CAN_PULL, by which a primary asks a node with PULLS about its route there."""
+
+    up: bool
+    busy: bool
+    """True if the node is pulling replicated values over that route at this moment."""
+
+
 # -- snapshots
 
 
@@ -58,6 +72,20 @@ class Snapshot(Body, frozen=True):
     last: bool = False
     base: Annotated[int, Limit(ge=0, lt=1 << 62)] = 0
     """In the ``last`` part, the number of the operation up to which the objects are current."""
+
+
+class LocatedSnapshot(Body, frozen=True):
+    """Carries a part of a bucket whose values the learner pulls by RDMA, each one whole.
+
+    The answer is SNAPSHOT_ACK. Its status is STALLED if the values could not be pulled, and the
+    learner then expects another part with the same ``seq``.
+    """
+
+    piece: Snapshot
+    offsets: Sizes
+    """Holds the offset of each entry's value in the sender's arena."""
+    versions: Sizes
+    """Holds the version that each value's header shows until the value changes."""
 
 
 class SnapshotAck(Body, frozen=True):
@@ -94,7 +122,7 @@ class Replicate(Body, frozen=True):
 
     prepares: Annotated[list[Prepare], Limit(max_length=BATCH_KEYS_MAX)]
     source: tuple[Name, Size, Annotated[bytes, Limit(max_length=64)]] | None = None
-    """The file, size and proof of the sender's memory, for a peer on the same host."""
+    """The file, size and proof of the sender's memory for a peer on the same host, or BY_RDMA."""
     offsets: Sizes = []
     """With ``source``, holds the offset of each put's value there, or 0 if it is in the payload."""
     versions: Sizes = []

@@ -1,0 +1,163 @@
+"""Lets this node pull copies from the arenas of other nodes by RDMA.
+
+    primary                                      backup or learner
+      | CAN_PULL  ---------------------------------> |  connects, and so gets a route
+      | <---------------------------- PULL_STATE(up) |
+      | REPLICATE or LOCATED_SNAPSHOT, with places > |  allocates
+      |          <===== reads the values, and then their headers =====
+      | <--------------- REPLICATED or SNAPSHOT_ACK  |
+
+The primary keeps a reference to each value until it has the answer. If it has given up meanwhile,
+the headers show that. Nobody writes to another node's memory, so a failed pull leaves nothing to
+quarantine, and the primary sends the bytes instead.
+
+Native threads pull for replication (``_native/server/pulls.c``), and this module's for snapshots.
+Hot copies are fetched by a get, which the node's driver carries out by RDMA as a client's does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from p2pkv._native.library import ffi, lib
+from p2pkv.clock import monotonic
+from p2pkv.drivers.async_driver import AsyncDriver
+from p2pkv.errors import ProtocolError
+from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Request
+from p2pkv.protocol.responses import Deferred, Response
+from p2pkv.protocol.wire import Kind, Status
+from p2pkv.replicas.learning import Learning
+from p2pkv.replicas.snapshots import pull_timeout_ns
+from p2pkv.server.answers import Frames, Handler
+from p2pkv.server.replica_requests import member_of
+from p2pkv.server.sessions import Session
+from p2pkv.store.objects import Object
+from p2pkv.store.store import Store
+from p2pkv.transport import rdma
+from p2pkv.transport.rdma import Route
+from p2pkv.types import Member
+
+SILENCES_PER_SLOW = 8
+"""A pull fails if nothing moves for ``slow_s`` divided by this. That leaves the primary the time to
+send the bytes, before it would drop its backup."""
+THREADS = 4
+
+
+class Pulls:
+    """Knows the routes to other nodes, and pulls the pieces of snapshots.
+
+    ``is_pulling(member)`` returns True while a native thread pulls from that member.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        driver: AsyncDriver,
+        learning: Learning,
+        is_pulling: Callable[[Member], bool],
+        slow_ns: int,
+    ) -> None:
+        self.silence_ns = slow_ns // SILENCES_PER_SLOW
+        self._store = store
+        self._driver = driver
+        self._learning = learning
+        self._is_pulling = is_pulling
+        self._threads = ThreadPoolExecutor(THREADS, "p2pkv-pull")
+        self._under_way: dict[asyncio.Future[int], Any] = {}
+        """The pulls on the threads, each with its ``p2pkv_rdma_limits``."""
+        self._pinged: set[Member] = set()
+        self._closed = False
+
+    @property
+    def handlers(self) -> Mapping[Kind, Handler]:
+        return {Kind.CAN_PULL: self._on_can_pull, Kind.LOCATED_SNAPSHOT: self._on_snapshot}
+
+    def route_to(self, member: Member) -> Route | None:
+        """Returns the route to the member's arena if that is up, and otherwise None."""
+        route, way = self._driver.route_to(member), self._driver.way_in(member)
+        # A later boot of the node may answer at the same address, with other values.
+        ours = way is not None and way[0].member == member
+        return route if ours and route is not None and route.up and not self._closed else None
+
+    def connect(self, member: Member) -> bool:
+        """Returns True if the route to the member is up. If not, it makes the driver connect."""
+        if self.route_to(member) is not None:
+            return True
+        if member not in self._pinged:
+            self._pinged.add(member)
+            ping = Request(member, Kind.PING, wire.Empty())
+            self._driver.post(ping, lambda _: self._pinged.discard(member))
+        return False
+
+    async def close(self) -> None:
+        """Cancels the pulls of snapshots, and returns once they no longer write to the arena."""
+        self._closed = True
+        for limits in self._under_way.values():
+            rdma.cancel(limits)
+        if self._under_way:
+            await asyncio.wait(self._under_way)
+        self._threads.shutdown(wait=False)
+
+    def _on_can_pull(
+        self, session: Session, body: wire.Empty, frames: Frames, now: int
+    ) -> Response:
+        member = member_of(session)
+        up = self.connect(member)
+        return Kind.PULL_STATE, wire.PullState(up, up and self._is_pulling(member)), ()
+
+    # -- snapshots
+
+    def _on_snapshot(
+        self, session: Session, body: wire.LocatedSnapshot, frames: Frames, now: int
+    ) -> Response | Deferred:
+        sender, piece = member_of(session), body.piece
+        if not len(piece.entries) == len(body.offsets) == len(body.versions):
+            raise ProtocolError("entries, offsets and versions differ in number")
+        if (route := self.route_to(sender)) is None:
+            return _not_pulled(piece)
+        made = self._learning.allocate(piece, sender, now)
+        if isinstance(made, wire.SnapshotAck):
+            return Kind.SNAPSHOT_ACK, made, ()
+        rows = zip(made, body.offsets, body.versions, strict=True)
+        values = [(at, i.offset, i.size, version) for i, at, version in rows if i and i.size]
+        answer = Deferred()
+
+        def finish(pull: asyncio.Future[int]) -> None:
+            response = _not_pulled(piece)
+            try:
+                if not (self._closed or pull.result()):
+                    ack = self._learning.take(piece, sender, (), now, made)
+                    response = Kind.SNAPSHOT_ACK, ack, ()
+            finally:
+                self._store.abort_batch(filter(None, made))
+                self._store.release_batch(filter(None, made))
+                answer.complete(response)
+
+        self._pull(route, made, values).add_done_callback(finish)
+        return answer
+
+    def _pull(
+        self, route: Route, made: Sequence[Object | None], values: list[tuple[int, int, int, int]]
+    ) -> asyncio.Future[int]:
+        """Starts ``p2pkv_rdma_pull`` on a thread. The caller releases the objects after it."""
+        # The references keep the memory from being reused, also if the bucket is dropped.
+        self._store.acquire_batch(filter(None, made))
+        route.retain()
+        deadline_ns = monotonic() + pull_timeout_ns(sum(size for _, _, size, _ in values))
+        limits = rdma.limits(deadline_ns, silence_ns=self.silence_ns)
+        places = ffi.new("p2pkv_pulled[]", values)
+        arguments = route.native, self._store.arena.address, places, len(values), limits
+        pull = asyncio.wrap_future(self._threads.submit(lib.p2pkv_rdma_pull, *arguments))
+        self._under_way[pull] = limits
+        pull.add_done_callback(self._under_way.pop)
+        pull.add_done_callback(lambda _: route.close())
+        return pull
+
+
+def _not_pulled(piece: wire.Snapshot) -> Response:
+    ack = wire.SnapshotAck(piece.bucket, piece.nonce, piece.seq, Status.STALLED)
+    return Kind.SNAPSHOT_ACK, ack, ()
