@@ -141,6 +141,25 @@ def test_where_the_cluster_is(
     assert (config.etcd.endpoints if config.etcd else None, config.seeds) == (etcd, seeds)
 
 
+@pytest.mark.parametrize(
+    ("fields", "variable", "devices"),
+    [
+        ({"rdma_devices": "mlx5_0, mlx5_1,"}, "", ("mlx5_0", "mlx5_1")),
+        ({"rdma_devices": "", "device_name": "mlx5_2"}, "", ("mlx5_2",)),
+        ({"rdma_devices": "auto-discovery"}, "", ()),
+        ({"rdma_devices": '{"0": "mlx5_0"}'}, "", ()),
+        ({"rdma_devices": "mlx5_0"}, "mlx5_3", ("mlx5_3",)),
+    ],
+)
+def test_rdma_devices_become_the_setting_of_that_name(
+    monkeypatch: pytest.MonkeyPatch, fields: dict[str, str], variable: str, devices: tuple[str, ...]
+) -> None:
+    if variable:
+        monkeypatch.setenv("P2PKV_RDMA_DEVICES", variable)
+    config = options.find(options.read({**GOOD, "metadata_server": "tcp://a:1", **fields}))
+    assert (config.rdma_devices, config.seeds) == (devices, ("tcp://a:1",))
+
+
 def test_the_file_is_stronger_than_an_address_and_that_is_told(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Any, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -56,6 +56,8 @@ def contribute(size: int, client: ClientConfig) -> Contribution:
     flags = {"cluster": client.cluster, "etcd": client.etcd, "memory_limit_bytes": size}
     if count is not None:
         flags["bucket_count"] = count
+    if client.rdma_devices:
+        flags["rdma_devices"] = client.rdma_devices
     defaults = load(NodeConfig, flags)
     if "weight" not in config_sources.origins(defaults):
         flags["weight"] = min(1000.0, size / GiB)

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from p2pkv.adapters import logs
 from p2pkv.adapters.options import described
-from p2pkv.config import BY_DEFAULT, RUNS_HERE, ClientConfig, load, parse_size
+from p2pkv.config import BY_DEFAULT, RUNS_HERE, ClientConfig, load, parse_size, replace
 from p2pkv.errors import ConfigError
 from p2pkv.settings import config_sources
 from p2pkv.types import NAME, NAME_IN_WORDS
@@ -24,11 +24,13 @@ FIELDS = (
 """The arguments of ``setup`` in their positional order. The first seven are required."""
 REQUIRED = 7
 DICT_ONLY = ("ipc_socket_path", "device_name")
+ALL_DEVICES = "auto-discovery"
+"""Mooncake takes this, like an empty text, for all RDMA devices."""
 LMCACHE_MASTER = "master_server_address"
 """LMCache's name for ``master_server_addr``, which it passes on in the dictionary."""
 WITHOUT_EFFECT = (
-    "protocol", "rdma_devices", "engine", "enable_ssd_offload", "ssd_offload_path",
-    "enable_client_http_server", "client_http_port", "local_buffer_size", *DICT_ONLY,
+    "protocol", "engine", "enable_ssd_offload", "ssd_offload_path", "enable_client_http_server",
+    "client_http_port", "local_buffer_size", "ipc_socket_path",
 )  # fmt: skip
 NO_ADDRESS = "none"
 TENANT = re.compile(NAME)
@@ -43,6 +45,8 @@ class Options(NamedTuple):
     tenant: str
     addresses: tuple[str, ...]
     """Where the cluster may be: the master's address and ``metadata_server``."""
+    rdma_devices: str = ""
+    """The names of the RDMA devices to use, with commas between them. Empty means all."""
 
 
 def given(args: tuple[Any, ...], more: Mapping[str, Any]) -> dict[str, Any]:
@@ -81,9 +85,15 @@ def read(fields: Mapping[str, Any]) -> Options:
     addresses: tuple[str, ...] = (master, fields["metadata_server"])
     if fields.get(LMCACHE_MASTER):
         addresses += (str(fields[LMCACHE_MASTER]),)
-    return Options(
-        fields["local_hostname"], _size_of_field(fields, "global_segment_size"), tenant, addresses
-    )
+    segment_bytes = _size_of_field(fields, "global_segment_size")
+    return Options(fields["local_hostname"], segment_bytes, tenant, addresses, _devices(fields))
+
+
+def _devices(fields: Mapping[str, Any]) -> str:
+    """Returns the RDMA devices that the fields name. Engines also call them ``device_name``."""
+    named = str(fields.get("rdma_devices") or fields.get("device_name") or "")
+    names = [name.strip() for name in named.split(",")]
+    return ",".join(name for name in names if name not in ("", ALL_DEVICES))
 
 
 def _tell_unused(fields: Mapping[str, Any]) -> None:
@@ -125,7 +135,18 @@ def find(options: Options) -> ClientConfig:
         level = logging.WARNING if _place(other) else logging.INFO
         shown = config_sources.shown("address", other.rpartition("@")[2])
         log.log(level, "setup: the address %s gives way to %s", shown, described(config))
-    return config
+    return _with_devices(config, options.rdma_devices)
+
+
+def _with_devices(config: ClientConfig, devices: str) -> ClientConfig:
+    """Sets ``rdma_devices``, unless the environment or the file has set it."""
+    if not devices or config.rdma_devices:
+        return config
+    try:
+        return replace(config, rdma_devices=tuple(devices.split(",")))
+    except ConfigError as e:
+        log.warning("setup: all RDMA devices are used: %s", e)
+        return config
 
 
 def _place(address: str) -> dict[str, str]:
