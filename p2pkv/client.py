@@ -49,6 +49,7 @@ from p2pkv.protocol.requests import Begun, Operation
 from p2pkv.tensors.calls import TensorCalls
 from p2pkv.tensors.device_buffers import of_parts, pool_of
 from p2pkv.tensors.device_calls import get_parts, put_parts, reaches_directly
+from p2pkv.transport.rdma import RdmaUse, metrics_of
 
 log = logging.getLogger("p2pkv.config")
 
@@ -168,6 +169,7 @@ class BaseClient:
 
     def _setup(self, config: ClientConfig, router: Router) -> None:
         self._config = config
+        self._rdma = RdmaUse.of(config.path, config.rdma_devices)
         self._ops = Operations(config, clock.monotonic, Random(), copy, router)
         self._memory = router.memory
 
@@ -218,6 +220,14 @@ class BaseClient:
         advice: a call delivers the same bytes on either way.
         """
         return reaches_directly(self._ops, encode_keys(keys, self._ops.limits))
+
+    def rdma_metrics(self) -> dict[str, int]:
+        """Return what this process has moved by RDMA, and how often it has fallen back to TCP.
+
+        All clients of the process with the same ``path`` and ``rdma_devices`` share these metrics.
+        They are named like the ``rdma_*`` metrics of a node. No node is asked.
+        """
+        return metrics_of(self._rdma.rdma if self._rdma else None)
 
     def __reduce__(self) -> Any:
         kind = type(self).__name__

@@ -246,7 +246,7 @@ class Node:
         )
         leave_memory(arena)
         try:
-            self._fabric = await Fabric.open(config.ucx, arena)
+            self._fabric = await Fabric.open(config.ucx, config.rdma_devices, arena)
             try:
                 disk = await self._open_disk(authority, meta)
                 with (

@@ -124,6 +124,8 @@ class UcxEngine:
         config: UcxConfig | None = None,
         loop: asyncio.AbstractEventLoop | None = None,
         context: UcxContext | None = None,
+        *,
+        _worker: Any = None,
     ) -> None:
         """Opens the engine on ``loop``, or on the running one.
 
@@ -139,7 +141,7 @@ class UcxEngine:
         self._context = context or UcxContext(self.config.options, self.config.chunk_bytes)
         self._native: Any = None
         try:
-            self._native = opened(self._lib.p2pkv_ucx_engine_open, self._context.native)
+            self._native = _worker or opened(self._lib.p2pkv_ucx_engine_open, self._context.native)
             self._address = self._worker_address()
         except BaseException:
             self._free(self._native)
@@ -161,6 +163,15 @@ class UcxEngine:
         self._fd = self._lib.p2pkv_ucx_engine_event_fd(self._native)
         self._loop.add_reader(self._fd, self._progress)
         self._progress_soon()  # arms the descriptor
+
+    @classmethod
+    async def open_on(cls, context: UcxContext) -> UcxEngine:
+        """Opens an engine on a context, and creates its worker on another thread, as that is slow.
+
+        If the call is cancelled, the worker is never freed.
+        """
+        create = extension()[1].p2pkv_ucx_engine_open
+        return cls(context=context, _worker=await asyncio.to_thread(opened, create, context.native))
 
     # -- memory
 

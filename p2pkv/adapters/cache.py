@@ -517,6 +517,7 @@ class Cache:
             "misses_total": hits.misses_total,
             "misses_unavailable_total": hits.unavailable_total,
             **self._guard.figures(),
+            **self.client.rdma_metrics(),
             **{f"stores_{name}": n for name, n in self._stores.figures().items()},
             **{f"loads_{name}": n for name, n in self._loads.figures().items()},
             **{f"lookups_{name}": n for name, n in self._lookups.figures().items()},

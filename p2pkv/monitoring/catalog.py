@@ -291,7 +291,23 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "Reads that the native threads passed on to the node's Python event loop."),
     ],
     "RDMA (UCX)": [
-        _M("ucx_clients", "Clients that are connected by UCX."),
+        _M("ucx_clients", "Sessions of clients and other nodes that were given access by UCX."),
+        _M("ucx_workers",
+           "UCX workers that serve clients. There are several only on emulated devices, while "
+           "replaced workers still have clients."),
+        _M("ucx_workers_replaced_total",
+           "Workers that were replaced, to free the queue pairs of clients that have gone."),
+        _M("rdma_routes_up", "Other nodes whose memory this node's process can read by RDMA."),
+        _M("rdma_routes_down",
+           "Other nodes that offer RDMA, but are reached by TCP until a probe succeeds."),
+        _M("rdma_fallbacks_total",
+           "Times that this node's process fell back from RDMA to TCP for another node."),
+        _M("rdma_direct_bytes_total",
+           "Bytes that this node's process moved by RDMA straight to or from their memory, such "
+           "as copies that it read from other nodes."),
+        _M("rdma_copied_bytes_total",
+           "Bytes that this node's process moved by RDMA through a staging buffer, because their "
+           "memory was not registered."),
         _M("ucx_values_held_total",
            "Values whose place the node has told a client, for it to read them by UCX."),
         _M("ucx_values_allocated_total",

@@ -44,6 +44,7 @@ from p2pkv.store.store import Store
 from p2pkv.transport.cluster_key import ids
 from p2pkv.transport.guard import Refusal
 from p2pkv.transport.paths import Ability
+from p2pkv.transport.rdma import metrics_of
 
 NodeMetrics = dict[str, float]
 _RELEASED_LABELS = {
@@ -210,6 +211,11 @@ class Metrics:
         fabric = self.fabric
         return {
             "ucx_clients": fabric.clients if fabric is not None else 0,
+            "ucx_workers": fabric.workers if fabric is not None else 0,
+            "ucx_workers_replaced_total": fabric.workers_replaced_total
+            if fabric is not None
+            else 0,
+            **metrics_of(fabric.rdma if fabric is not None else None),
             "ucx_pushes_total": fabric.pushes_total if fabric is not None else 0,
             "ucx_pushed_bytes_total": fabric.pushed_bytes_total if fabric is not None else 0,
             "ucx_push_failures_total": fabric.push_failures_total if fabric is not None else 0,

@@ -405,6 +405,14 @@ def rdma_of(options: Mapping[str, str]) -> Rdma:
     return _all.get(key) or _all.setdefault(key, Rdma(options))
 
 
+def metrics_of(rdma: Rdma | None) -> dict[str, int]:
+    """Returns the metrics under the names that users see. Without RDMA they are all 0."""
+    counts = rdma.metrics() if rdma else {}
+    gauges = {f"rdma_{name}": counts.get(name, 0) for name in ("routes_up", "routes_down")}
+    counters = ("fallbacks", "direct_bytes", "copied_bytes")
+    return gauges | {f"rdma_{name}_total": counts.get(name, 0) for name in counters}
+
+
 @atexit.register
 def _stop_all() -> None:
     for rdma in list(_all.values()):

@@ -254,6 +254,11 @@ def one_sided(transports: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(t for t in transports if re.match(rf"({'|'.join(ONE_SIDED)})(_|/)", t))
 
 
+def devices_of(transports: tuple[str, ...]) -> list[str]:
+    """Returns the RDMA devices, each as ``name:port``, that these transports use."""
+    return sorted({transport.partition("/")[2] for transport in one_sided(transports)})
+
+
 def rdma_devices() -> list[str]:
     """Returns the RDMA devices that the kernel knows, whether or not UCX can use them."""
     return sorted(d.name for d in INFINIBAND.iterdir()) if INFINIBAND.is_dir() else []

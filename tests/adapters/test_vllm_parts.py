@@ -34,6 +34,7 @@ from p2pkv.adapters.vllm.tally import COUNTS, Tally
 from p2pkv.adapters.vllm.working import Working
 from p2pkv.clock import SECOND_NS
 from p2pkv.errors import ConfigError
+from p2pkv.transport.rdma import metrics_of
 
 OPTIONS = Options(blocks_per_group=2, saving_share_max=0.5)
 
@@ -85,6 +86,16 @@ def hashes(transfers: list[Transfer]) -> list[bytes]:
 
 
 # -- plans
+
+
+def test_a_tally_counts_each_gain_of_the_rdma_metrics_once() -> None:
+    tally, metrics = Tally(), metrics_of(None)
+    for direct, fallbacks in ((100, 0), (250, 1)):
+        metrics |= {"rdma_direct_bytes_total": direct, "rdma_fallbacks_total": fallbacks}
+        tally.follow_rdma(metrics)
+    assert tally.take() == {"rdma_direct_bytes": 250, "rdma_fallbacks": 1}
+    tally.follow_rdma(metrics)
+    assert tally.take() == {}
 
 
 def test_blocks_are_named_by_runs_that_begin_at_multiples_of_the_group() -> None:

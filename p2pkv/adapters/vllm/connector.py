@@ -330,6 +330,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         if scheduling and (declined := scheduling.take_declined()):
             self._notices.tell_declined()
             self._tally.add(declined_blocks=declined)
+        if self._working is not None:  # A scheduler in the same process would count them again.
+            self._tally.follow_rdma(self._cache.client.rdma_metrics())
         counts = self._tally.take()
         return Stats(data=counts) if counts else None
 

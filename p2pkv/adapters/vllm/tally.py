@@ -4,9 +4,15 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
+from collections.abc import Mapping
 
 from p2pkv.adapters import retention
 
+RDMA_COUNTS = {
+    "rdma_direct_bytes": "Bytes that workers moved by RDMA straight to or from their memory",
+    "rdma_copied_bytes": "Bytes that workers moved by RDMA through a staging buffer",
+    "rdma_fallbacks": "Times that a worker fell back from RDMA to TCP for a node",
+}
 COUNTS = {
     "lookups": "Lookups of a request's blocks in the store",
     "lookups_unavailable": "Lookups that the store did not answer completely",
@@ -22,6 +28,7 @@ COUNTS = {
     "saved_bytes": "Bytes of the blocks that were saved",
     "save_seconds": "Time spent saving blocks",
     "save_failed_blocks": "Blocks that the store refused, or that were dropped before saving",
+    **RDMA_COUNTS,
     **retention.COUNTS,
 }
 """Each with what it counts."""
@@ -31,6 +38,14 @@ class Tally:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._counts: Counter[str] = Counter()
+        self._rdma_totals: Counter[str] = Counter()
+
+    def follow_rdma(self, metrics: Mapping[str, int]) -> None:
+        """Adds what the counters in a client's ``rdma_metrics`` have gained since the last call."""
+        totals = Counter({name: metrics[f"{name}_total"] for name in RDMA_COUNTS})
+        with self._lock:
+            self._counts.update(totals - self._rdma_totals)
+            self._rdma_totals |= totals
 
     def add(self, **counts: float) -> None:
         """Names are those of COUNTS."""

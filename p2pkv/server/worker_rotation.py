@@ -1,0 +1,100 @@
+"""Decides which of a node's UCX workers serves each client, and when a worker is replaced. Pure.
+
+UCX destroys the queue pair of a client that has gone only after the adapter has sent the event
+LAST_WQE_REACHED. The Soft-RoCE of Linux 6.1 never sends it, so there the queue pairs stay until
+their worker is destroyed. A worker that enough clients have left is therefore retired: it takes no
+new clients, and is destroyed when its last session has ended. No client is ever cut off for this.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from dataclasses import dataclass
+from typing import Final, Generic, TypeVar
+
+W = TypeVar("W", bound=Hashable)
+
+DEPARTURES_MAX: Final = 16
+"""The current worker is replaced once this many client processes have left it."""
+RETIRED_MAX: Final = 3
+"""At most this many retired workers wait for their clients, since each of them pins memory."""
+
+
+@dataclass
+class _Process(Generic[W]):
+    worker: W
+    sessions: int = 0
+    is_node: bool = False
+
+
+class WorkerRotation(Generic[W]):
+    """Assigns sessions to workers. The caller creates and destroys the workers."""
+
+    def __init__(self, first: W) -> None:
+        self.current = first
+        """The worker that takes new clients."""
+        self.retired: list[W] = []
+        self._departures = 0
+        self._processes: dict[bytes, _Process[W]] = {}
+        self._process_of: dict[bytes, bytes] = {}
+
+    def attach(self, session: bytes, process: bytes, is_node: bool) -> W:
+        """Returns the worker for a session, which may be attached already.
+
+        All sessions of a process get the same worker, because they share one endpoint. Other nodes
+        stay for long, so they all get one worker, and keep no more than that one from its end.
+        """
+        if self._process_of.get(session) == process:
+            return self._processes[process].worker
+        self.detach(session)
+        if process not in self._processes:
+            of_nodes = (p.worker for p in self._processes.values() if p.is_node)
+            worker = next(of_nodes, self.current) if is_node else self.current
+            self._processes[process] = _Process(worker)
+        known = self._processes[process]
+        known.sessions += 1
+        known.is_node |= is_node
+        self._process_of[session] = process
+        return known.worker
+
+    def detach(self, session: bytes) -> None:
+        """Forgets a session, which need not be attached."""
+        process = self._process_of.pop(session, None)
+        if process is None:
+            return
+        known = self._processes[process]
+        known.sessions -= 1
+        if not known.sessions:
+            del self._processes[process]
+            self._departures += known.worker == self.current
+
+    @property
+    def wants_worker(self) -> bool:
+        """True if the caller should create a worker and pass it to ``replace``."""
+        has_place = len(self.retired) < RETIRED_MAX or not self._is_used(self.current)
+        return self._departures >= DEPARTURES_MAX and has_place
+
+    def replace(self, new: W) -> bool:
+        """Retires the current worker in favour of a new one, and returns True.
+
+        A client that came while the new one was created may have taken the last place among the
+        retired. Then the new worker is retired instead.
+        """
+        if not self.wants_worker:
+            self.retired.append(new)
+            return False
+        self.retired.append(self.current)
+        self.current, self._departures = new, 0
+        return True
+
+    def take_unused(self) -> list[W]:
+        """Returns the retired workers that have no sessions, for the caller to destroy."""
+        unused = [worker for worker in self.retired if not self._is_used(worker)]
+        self.retired = [worker for worker in self.retired if worker not in unused]
+        return unused
+
+    def _is_used(self, worker: W) -> bool:
+        return any(process.worker == worker for process in self._processes.values())
+
+
+__all__ = ["WorkerRotation"]

@@ -1,0 +1,205 @@
+"""A node's side of UCX: what it pins, its workers, and pushes for clients of version 0.2.
+
+Without a ``UCX_TLS`` in the environment, UCX runs over its TCP emulation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import socket
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+from dataside import Wire
+from support import RawPeer, embedded_node
+
+from p2pkv import ConfigError, Node
+from p2pkv.etcd_server import EtcdCluster
+from p2pkv.protocol import wire
+from p2pkv.protocol.arena_layout import HEADER_BYTES
+from p2pkv.protocol.wire import Kind, Status
+from p2pkv.server import one_sided
+from p2pkv.server.one_sided import Fabric
+from p2pkv.server.worker_rotation import DEPARTURES_MAX
+from p2pkv.store.arena import Arena
+from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.transport import rdma, stream, ucx_library
+from p2pkv.ucx_transfer import UcxEngine
+
+FACTS = ucx_library.doctor({"TLS": "tcp"})
+pytestmark = pytest.mark.skipif(not FACTS.usable, reason=f"no UCX here: {FACTS.why_not}")
+
+MiB = 1 << 20
+VALUE = bytes(range(256)) * 256
+
+
+@pytest.fixture(scope="module", autouse=True)
+def own_context() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(rdma, "_all", {})
+        if "UCX_TLS" not in os.environ:
+            patch.setenv("UCX_TLS", "tcp")
+            patch.setenv("UCX_NET_DEVICES", "lo")
+        yield
+
+
+@pytest.fixture(scope="module")
+def served(own_context: None, etcd: EtcdCluster) -> Iterator[tuple[Cluster, Any]]:
+    """A cluster of one node in this process, which has VALUE under the key k."""
+    with Cluster(0, etcd=etcd, ucx="on") as cluster, embedded_node(cluster, "n") as (node, _):
+        cluster.wait_settled(["n"])
+        with cluster.client(path="tcp") as kv:
+            kv.put("k", VALUE)
+        yield cluster, node
+
+
+class HandMade:
+    """A session that has sent this ATTACH, with a data connection."""
+
+    def __init__(self, control: RawPeer, id: bytes, node: Node, attach: wire.Attach) -> None:
+        self._control = control
+        welcome = control.ask(Kind.HELLO, wire.Hello(node.config.cluster), request=0).body
+        self.attached = control.ask(Kind.ATTACH, attach).body
+        self._socket = socket.create_connection(stream.parse_endpoint(welcome.data[0]), 30)
+        self._socket.sendall(stream.preface(id, welcome.token))
+        self._wire = Wire(self._socket)
+
+    def ask(self, kind: Kind, body: wire.Body) -> tuple[Any, bytes]:
+        self._wire.send(kind, 2, body)
+        head, payload = self._wire.receive()
+        return head.body, payload
+
+    def get(self) -> tuple[wire.Values, bytes]:
+        return self.ask(Kind.GET, wire.Get([b"k"], locate=True, hold=True))
+
+    def push(self) -> Status:
+        push = wire.Push(self.get()[0].token, [0], [HEADER_BYTES], [len(VALUE)], [0])
+        return Status(self.ask(Kind.PUSH, push)[0].statuses[0])
+
+    def close(self) -> None:
+        self._control.send(wire.encode(Kind.BYE, 3, 0, wire.Empty()))
+        self._socket.close()
+
+
+@contextmanager
+def hand_made(node: Any, attach: wire.Attach) -> Iterator[HandMade]:
+    id = b"c" + secrets.token_bytes(15)
+    with RawPeer(node.endpoint, "", id, hello=False) as control:
+        with closing(HandMade(control, id, node, attach)) as client:
+            yield client
+        wait_for(lambda: node._sessions.get(id) is None, "the session ends")
+
+
+def another_process() -> wire.Attach:
+    return rdma.Rdma({}).introduction
+
+
+# -- pushes
+
+
+@pytest.mark.parametrize("too_old", [False, True])
+async def test_a_value_is_pushed_or_else_sent_if_ucx_could_abort_the_node(
+    served: tuple[Cluster, Any], monkeypatch: pytest.MonkeyPatch, too_old: bool
+) -> None:
+    _, node = served
+    if too_old:
+        monkeypatch.setattr(node._fabric, "_may_push", False)
+    pushes = not too_old and not FACTS.version.startswith(("1.12.", "1.13."))
+    engine, memory = UcxEngine(), bytearray(len(VALUE))
+    before = node._fabric.pushed_bytes_total
+
+    def read(attach: wire.Attach) -> None:
+        with hand_made(node, attach) as client:
+            assert client.push() == (Status.OK if pushes else Status.CONFLICT)
+            assert (memory if pushes else client.get()[1]) == VALUE
+
+    try:
+        await asyncio.to_thread(read, wire.Attach(engine.address, engine.register(memory).handle))
+    finally:
+        await engine.close()
+    assert node._fabric.pushed_bytes_total - before == pushes * len(VALUE)
+
+
+def test_a_push_to_a_placeholder_is_refused(served: tuple[Cluster, Any]) -> None:
+    _, node = served
+    before = node._fabric.pushes_total
+    with hand_made(node, another_process()) as client:
+        push = wire.Push(client.get()[0].token, [0], [0], [1], [0])
+        assert client.ask(Kind.PUSH, push)[0].statuses == bytes([Status.CONFLICT])
+    assert node._fabric.pushes_total == before
+
+
+# -- workers
+
+
+def test_a_worker_that_clients_have_left_is_replaced_and_serves_its_last_client(
+    served: tuple[Cluster, Any],
+) -> None:
+    cluster, node = served
+    fabric = node._fabric
+    if not fabric._rotates:
+        pytest.skip("these adapters free queue pairs by themselves")
+
+    def reads_by_ucx(kv: Any) -> bool:
+        before = kv.rdma_metrics()["rdma_copied_bytes_total"]
+        assert kv.get("k") == VALUE
+        return bool(kv.rdma_metrics()["rdma_copied_bytes_total"] - before >= len(VALUE))
+
+    first = fabric._workers.current
+    with cluster.client(path="ucx", timeout=30) as kv:
+        wait_for(lambda: reads_by_ucx(kv), "a read by UCX")
+        for _ in range(DEPARTURES_MAX):
+            with hand_made(node, another_process()):
+                pass
+        wait_for(lambda: fabric.workers_replaced_total, "a new worker")
+        with hand_made(node, another_process()) as client:
+            assert client.attached.address != first.address
+        assert reads_by_ucx(kv)
+        (figures,) = [stats.figures for stats in kv.stats().values()]
+        assert (figures["ucx_workers"], figures["ucx_workers_replaced_total"]) == (2, 1)
+        assert (figures["rdma_routes_up"], figures["rdma_fallbacks_total"]) == (1, 0)
+    wait_for(lambda: fabric.workers == 1 and first._native is None, "the old worker is destroyed")
+    with cluster.client(path="ucx", timeout=30) as kv:
+        wait_for(lambda: reads_by_ucx(kv), "a read through the new worker")
+
+
+# -- pinned memory
+
+
+@pytest.fixture
+def pinning(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes nodes take the present transport for RDMA."""
+    monkeypatch.setattr(ucx_library, "rdma_devices", lambda: ["any"])
+    context = rdma.rdma_of(ucx_library.options_for("auto")).context()
+    monkeypatch.setattr(context, "has_rdma", True)
+
+
+@pytest.mark.usefixtures("pinning")
+async def test_a_node_goes_without_rdma_if_it_may_not_have_all_its_memory(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(one_sided, "headroom", lambda: 16 * MiB)
+    with Arena.create(64 * MiB) as arena:
+        assert await Fabric.open("auto", (), arena) is None
+        (line,) = [record.message for record in caplog.records if record.name == "p2pkv.node"]
+        assert "without RDMA" in line
+        assert "cgroup" in line
+        with pytest.raises(ConfigError, match=r"ucx = 'on'.*cgroup"):
+            await Fabric.open("on", (), arena)
+        assert os.fstat(arena.fd).st_blocks * 512 < arena.size // 2
+
+
+@pytest.mark.usefixtures("pinning")
+async def test_the_arena_has_its_pages_while_it_is_registered_and_is_unmapped_afterwards() -> None:
+    with Arena.create(32 * MiB) as arena:
+        for _ in range(2):  # A region that was left over would overlap the second one.
+            fabric = await Fabric.open("auto", (), arena)
+            assert fabric is not None
+            assert arena.reserve.taken == arena.size
+            await fabric.close()
+    assert str(arena.path) not in await asyncio.to_thread(Path("/proc/self/maps").read_text)
