@@ -47,7 +47,9 @@ class DoctorCheck(msgspec.Struct, frozen=True):
 # -- this machine ---------------------------------------------------------------------------------
 
 
-def machine(memory_bytes: int, *, one_more: bool = False) -> Iterator[DoctorCheck]:
+def machine(
+    memory_bytes: int, *, one_more: bool = False, rdma_devices: tuple[str, ...] = ()
+) -> Iterator[DoctorCheck]:
     """Yields the checks of this machine, which need no cluster.
 
     If ``one_more`` is true, a node of ``memory_bytes`` must fit beside the nodes that already run.
@@ -56,7 +58,7 @@ def machine(memory_bytes: int, *, one_more: bool = False) -> Iterator[DoctorChec
     for library in LIBRARIES:
         yield _library(library)
     yield _uvloop()
-    yield _ucx()
+    yield _ucx(rdma_devices)
     yield _gpu()
     yield _shared_memory(memory_bytes, one_more)
     yield _locked_memory(memory_bytes)
@@ -91,16 +93,22 @@ def _uvloop() -> DoctorCheck:
         return DoctorCheck("uvloop", "note", "missing", remedy)
 
 
-def _ucx() -> DoctorCheck:
+def _ucx(named: tuple[str, ...]) -> DoctorCheck:
     from p2pkv.transport import ucx_library
 
-    facts = ucx_library.doctor()
+    facts = ucx_library.doctor(ucx_library.options_for("ucx", named))
     if not facts.usable:
         remedy = "only RDMA needs it; docs/rdma.md says how to get a libucp that has it"
         return DoctorCheck("ucx", "note", facts.why_not, remedy)
     transports = sorted({transport.partition("/")[0] for transport in facts.transports})
     found = f"libucp {facts.version} ({facts.source}: {facts.library}), {', '.join(transports)}"
     if facts.rdma:
+        devices = ucx_library.devices_of(facts.transports)
+        found += f"; RDMA devices in use: {', '.join(devices)}"
+        known = {*devices, *(device.partition(":")[0] for device in devices)}
+        if unusable := [name for name in named if name not in known]:
+            remedy = f"UCX cannot use {', '.join(unusable)} of rdma_devices: see `ibv_devinfo`"
+            return DoctorCheck("ucx", "note", found, "; ".join([remedy, *facts.advice]))
         return DoctorCheck("ucx", "ok", found, "; ".join(facts.advice))
     return DoctorCheck(
         "ucx", "note", f"{found}; no RDMA: {facts.rdma_reason}", "; ".join(facts.advice)

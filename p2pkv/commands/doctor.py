@@ -59,7 +59,8 @@ def doctor(
     else:
         memory_bytes = load(NodeConfig, {}, given["config"]).memory_limit_bytes
     with progress("checking"):
-        checks = [*look.machine(memory_bytes, one_more=one_more), *engines(), *look.etcd(config)]
+        machine = look.machine(memory_bytes, one_more=one_more, rdma_devices=config.rdma_devices)
+        checks = [*machine, *engines(), *look.etcd(config)]
         seeds = _check_cluster(config, checks)
         checks += shared_memory_checks(config, seeds)
         paths = (
@@ -107,7 +108,8 @@ def _measure(config: ClientConfig, checks: list[DoctorCheck]) -> list[PathMeasur
         remedy = "measuring needs working reads and writes: see the checks above"
         checks.append(DoctorCheck("paths", "failed", str(e), remedy))
         return []
-    checks += [measure.check_of(way, hosts.get(way.node, "")) for way in ways]
+    by_tcp = {way.node: way for way in ways if way.path == "tcp"}
+    checks += [measure.check_of(way, hosts.get(way.node, ""), by_tcp.get(way.node)) for way in ways]
     return ways
 
 

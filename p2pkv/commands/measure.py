@@ -22,8 +22,9 @@ from p2pkv.errors import P2PKVError, Unreachable
 from p2pkv.operations.routing import Router
 from p2pkv.protocol.requests import Exchange, Lost, Operation, Request
 from p2pkv.protocol.wire import Empty, Kind, NodeStats, Routes, Welcome
-from p2pkv.transport import ucx_library
+from p2pkv.transport import rdma, ucx_library
 from p2pkv.transport.paths import Ability, choose
+from p2pkv.transport.route_health import ANSWER_NS
 from p2pkv.transport.shared_memory import ON_THIS_HOST, why_not_mapped
 from p2pkv.types import Member
 
@@ -35,6 +36,11 @@ TTL_S = 60.0
 """The test values expire after this long, in case the measurement is interrupted."""
 WARM_UPS = 5
 """This many calls are made before measuring, to open the session and set up the transport."""
+PROBE_NS = ANSWER_NS + clock.SECOND_NS
+"""A measurement waits this long for the probe that shows whether RDMA works."""
+SLOWER = 0.9
+"""RDMA counts as slower than TCP below this share of its rate."""
+NO_RDMA = "both sides have RDMA, but it does not work between them: "
 PATHS = ("auto", "tcp", "ucx")
 
 
@@ -116,23 +122,34 @@ def _measured(kv: Client, wanted: str, node: NodeStats, keys: Sequence[str]) -> 
     share_bytes = int(node.figures["memory_limit_bytes"]) // 8 // len(keys)
     value = secrets.token_bytes(min(VALUE_BYTES, share_bytes))
     values = dict.fromkeys(keys, value)
-    buffers = [bytearray(len(value)) for _ in keys]
+    total = len(keys) * len(value)
+    pool = memoryview(bytearray(total))
+    buffers = [pool[i * len(value) : (i + 1) * len(value)] for i in range(len(keys))]
+    for memory in (value, pool):  # RDMA moves the bytes of registered buffers without a copy.
+        kv.register_buffer(memory)
     try:
         for _ in range(WARM_UPS):
+            kv.exists(keys[0])
+        _await_probe(_driver_of(kv), node.member)
+        for _ in range(WARM_UPS):
             kv.batch_put(values, ttl=TTL_S)
-        total = len(keys) * len(value)
         put = total / _best(lambda: kv.batch_put(values, ttl=TTL_S))
         get = total / _best(lambda: kv.batch_get_into(keys, buffers))
         trip = _median(lambda: kv.exists(keys[0]))
-        path = _path_of(kv, node.member)
+        path = _driver_of(kv).path_to(node.member)
+        route = _driver_of(kv).route_to(node.member)
+        why_not = f"{NO_RDMA}{route.health.why or 'its probe has no answer'}" if route else ""
     finally:
+        for memory in (value, pool):
+            kv.unregister_buffer(memory)
         kv.batch_delete(keys)
     welcome = kv._ops.router.welcomes.of.get(node.member)
+    why = why_not if why_not and path == "tcp" else _why(path, node, welcome)
     return PathMeasurement(
         node=str(node.member),
         path=path,
         chosen=wanted == "auto",
-        why=_why(path, node, welcome) if wanted == "auto" else "",
+        why=why if wanted == "auto" else "",
         round_trip_us=trip * 1e6,
         get_bytes_per_s=get,
         put_bytes_per_s=put,
@@ -156,14 +173,21 @@ def path_to(config: ClientConfig, node: NodeStats) -> str | None:
     deadline = clock.monotonic() + clock.seconds(config.timeout_s)
     with closing(SocketDriver(config, router)) as driver, suppress(P2PKVError):
         driver.run(greet())
+        _await_probe(driver, node.member)
         return driver.path_to(node.member)
     return None
 
 
-def _path_of(kv: Client, member: Member) -> str:
+def _driver_of(kv: Client) -> SocketDriver:
     driver = kv._driver
     assert isinstance(driver, SocketDriver)
-    return driver.path_to(member)
+    return driver
+
+
+def _await_probe(driver: SocketDriver, member: Member) -> None:
+    """Waits for the probe of the route to a node, since values take TCP until it has succeeded."""
+    if (route := driver.route_to(member)) is not None:
+        route.wait(rdma.limits(clock.monotonic() + PROBE_NS))
 
 
 def _why(path: str, node: NodeStats, welcome: Welcome | None) -> str:
@@ -191,8 +215,11 @@ def _timed(call: Callable[[], Any]) -> float:
 # -- as checks ------------------------------------------------------------------------------------
 
 
-def check_of(way: PathMeasurement, host: str) -> DoctorCheck:
-    """Turns a measurement into a row of the doctor's table. ``host`` is the node's host."""
+def check_of(way: PathMeasurement, host: str, by_tcp: PathMeasurement | None = None) -> DoctorCheck:
+    """Turns a measurement into a row of the doctor's table.
+
+    ``host`` is the node's host, and ``by_tcp`` the measurement of TCP to the same node.
+    """
     name = f"path {way.node} {way.path}"
     if way.error:
         return DoctorCheck(name, "failed" if way.chosen else "note", way.error, _remedy(way, host))
@@ -202,8 +229,29 @@ def check_of(way: PathMeasurement, host: str) -> DoctorCheck:
     )
     if not way.chosen:
         return DoctorCheck(name, "ok", found)
-    remedy = _remedy(way, host)
+    remedy = _remedy(way, host) or _slower_than_tcp(way, by_tcp)
     return DoctorCheck(name, "note" if remedy else "ok", f"{found}; chosen: {way.why}", remedy)
+
+
+def _slower_than_tcp(way: PathMeasurement, by_tcp: PathMeasurement | None) -> str:
+    """Returns a warning if the measurement is of RDMA and TCP was faster, and otherwise ""."""
+    if way.path != "ucx" or by_tcp is None:
+        return ""
+    rates = {
+        "gets": (way.get_bytes_per_s, by_tcp.get_bytes_per_s),
+        "puts": (way.put_bytes_per_s, by_tcp.put_bytes_per_s),
+    }
+    slower = [
+        f"{calls} ({_rate(ours)} against {_rate(theirs)})"
+        for calls, (ours, theirs) in rates.items()
+        if ours < SLOWER * theirs
+    ]
+    if not slower:
+        return ""
+    return (
+        f"RDMA is slower than TCP for {' and '.join(slower)}: check the fabric with "
+        "scripts/check_rdma.sh, name faster adapters in rdma_devices, or set path = 'tcp'"
+    )
 
 
 def _rate(bytes_per_s: float) -> str:
@@ -216,6 +264,11 @@ def _remedy(way: PathMeasurement, host: str) -> str:
         return ""
     if way.path == "zmq":
         return "no data connection: does a firewall let this machine reach the node's data port?"
+    if way.why.startswith(NO_RDMA):
+        return (
+            "see whether the adapters of both hosts reach each other (scripts/check_rdma.sh), and "
+            "name those that do in rdma_devices"
+        )
     if way.why.startswith(ON_THIS_HOST):
         return way.why
     if host == socket.gethostname():

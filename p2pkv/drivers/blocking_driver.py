@@ -36,6 +36,7 @@ from p2pkv.protocol.requests import (
     Pause,
     Peer,
 )
+from p2pkv.transport.rdma import Route
 
 T = TypeVar("T")
 
@@ -274,6 +275,12 @@ class SocketDriver:
         idle = self._channels.idle
         peer = idle[-1].thing.peers.get(to) if idle else None
         return peer.path if peer else "zmq"
+
+    def route_to(self, to: Peer) -> Route | None:
+        """Return the route to a node's arena, up or not, if the last data connection has one."""
+        idle = self._channels.idle
+        peer = idle[-1].thing.peers.get(to) if idle else None
+        return peer.connection.transfers.route if peer and peer.connection else None
 
     def close(self) -> None:
         if os.getpid() == self._shared.pid:

@@ -1063,6 +1063,21 @@ def test_doctor_says_what_would_make_a_better_path(
     assert (unchosen.state, unchosen.remedy) == ("ok", "")
 
 
+@pytest.mark.parametrize(
+    ("get", "put", "slower"), [(10, 10, ""), (9.5, 20, ""), (5, 20, "gets"), (20, 5, "puts")]
+)
+def test_doctor_warns_when_rdma_is_slower_than_tcp(get: float, put: float, slower: str) -> None:
+    def way(path: str, get: float, put: float) -> measure.PathMeasurement:
+        rates = {"get_bytes_per_s": get * 1e9, "put_bytes_per_s": put * 1e9}
+        return measure.PathMeasurement(node="n@1", path=path, chosen=path != "tcp", **rates)
+
+    check = measure.check_of(way("ucx", get, put), "", way("tcp", 10, 10))
+    assert check.state == ("note" if slower else "ok")
+    assert check.remedy.startswith(slower and f"RDMA is slower than TCP for {slower} (")
+    assert " and " not in check.remedy
+    assert measure.check_of(way("shm", get, put), "", way("tcp", 10, 10)).state == "ok"
+
+
 def test_doctor_fails_where_the_chosen_path_does_not_work() -> None:
     broken = measure.PathMeasurement(node="n@1", path="auto", chosen=True, error="gone")
     other = measure.PathMeasurement(node="n@1", path="ucx", chosen=False, error="gone")
