@@ -182,6 +182,7 @@ static void batch_release(struct batch *batch) {
     p2pkv_ucx_link *link = batch->link;
     ring_move(&link->engine->done, &batch->ring);
     link->engine->active_count--;
+    link->requests -= batch->requests;
     p2pkv_ucx_link_release(link);
 }
 
@@ -201,6 +202,7 @@ static void on_request_done(void *request, ucs_status_t status, void *arg) {
 /* Records the result of a non-blocking UCX call. It is NULL if the operation is complete, an error
  * status if it failed, or a request if it is still in flight. */
 static void batch_follow(struct batch *batch, ucs_status_ptr_t request) {
+    batch->requests++, batch->link->requests++;
     if (UCS_PTR_IS_PTR(request))
         batch->waiting++;
     else

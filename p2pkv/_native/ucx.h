@@ -144,6 +144,7 @@ struct p2pkv_ucx_link {
     uint64_t id;
     ucp_ep_h ep;
     uint64_t batches;
+    uint64_t requests;    /* The batches in flight have posted this many requests. */
     uint64_t completions; /* This counts the requests that have succeeded. */
     struct tally probe;   /* Only a mover uses this. */
     /* `lost` is the status with which the link failed, or 0. `told` is set once that failure has
@@ -160,6 +161,7 @@ struct batch {
     uint64_t id;
     /* The number of requests in flight, plus one while the batch is being posted. */
     size_t waiting;
+    size_t requests; /* The batch has posted this many. */
     ucs_status_t status;
     size_t count;
     struct place {

@@ -16,9 +16,13 @@
 #include "clock.h"
 
 enum {
-    BATCH_PIECES = 256,
     BATCH_BYTES = 2 << 20,
-    BATCHES = 4, /* A transfer has at most this many direct batches in flight. */
+    BATCH_RUNS = 32,    /* A batch has at most this many separate runs of bytes. */
+    BATCH_PIECES = 256, /* A slot joins at most this many pieces into those runs. */
+    BATCHES = 4,        /* A transfer has at most this many direct batches in flight. */
+    /* A link takes a further batch only below this many requests. With that batch they are still
+     * fewer than the 256 of a send queue, and UCX cannot stop a queue pair whose queue is full. */
+    LINK_REQUESTS = 160,
     /* A move polls for this long before it sleeps, which spares the wake-up of an idle core. */
     SPIN_NS = 50000,
     GRACE_NS = 50000000 /* Requests in flight may end for this long after the deadline. */
@@ -128,12 +132,15 @@ static size_t take(struct move *move, struct leg *leg, int direct, uint64_t byte
     struct cursor *at = direct ? &leg->direct : &leg->staged;
     p2pkv_route *route = leg->transfer->route;
     uint64_t arena = leg->link->remotes[0]->address, left = bytes;
-    size_t count = 0;
+    size_t count = 0, runs = 0;
     while (count < BATCH_PIECES && left && has_more(leg, at, direct)) {
         const p2pkv_rdma_piece *piece = &leg->transfer->pieces[at->index];
         uint64_t length = least(left, piece->length - at->offset);
-        pieces[count++] = (p2pkv_ucx_piece){piece->local + at->offset, 0,
-                                            arena + piece->remote + at->offset, length};
+        uint64_t remote = arena + piece->remote + at->offset;
+        runs += direct || !count || pieces[count - 1].remote + pieces[count - 1].length != remote;
+        if (runs > BATCH_RUNS)
+            break;
+        pieces[count++] = (p2pkv_ucx_piece){piece->local + at->offset, 0, remote, length};
         at->offset += length, left -= length;
     }
     if (move->counts_bytes)
@@ -143,6 +150,10 @@ static size_t take(struct move *move, struct leg *leg, int direct, uint64_t byte
 
 static int may_post(const struct move *move, const struct leg *leg) {
     return leg->link && !leg->transfer->status && !leg->link->closing && !move->mover->frozen;
+}
+
+static int has_capacity(const struct move *move, const struct leg *leg) {
+    return may_post(move, leg) && leg->link->requests < LINK_REQUESTS;
 }
 
 static void post(struct move *move, struct leg *leg, struct tally *tally,
@@ -159,7 +170,8 @@ static void post(struct move *move, struct leg *leg, struct tally *tally,
 static int post_direct(struct move *move, struct leg *leg) {
     p2pkv_ucx_piece pieces[BATCH_PIECES];
     int any = 0;
-    while (may_post(move, leg) && leg->tally.waiting < BATCHES && has_more(leg, &leg->direct, 1)) {
+    while (has_capacity(move, leg) && leg->tally.waiting < BATCHES &&
+           has_more(leg, &leg->direct, 1)) {
         post(move, leg, &leg->tally, pieces, take(move, leg, 1, BATCH_BYTES, pieces));
         any = 1;
     }
@@ -203,7 +215,7 @@ static void post_slot(struct move *move, struct slot *slot) {
 static struct leg *next_for_a_slot(struct move *move) {
     struct leg *found = NULL;
     for (struct leg *leg = move->legs; leg < move->legs + move->count; leg++)
-        if (may_post(move, leg) && has_more(leg, &leg->staged, 0) &&
+        if (has_capacity(move, leg) && has_more(leg, &leg->staged, 0) &&
             (!found || leg->slots < found->slots))
             found = leg;
     return found;
@@ -218,8 +230,12 @@ static int fill_slot(struct move *move, struct slot *slot) {
     slot->leg->slots++;
     slot->tally = (struct tally){0};
     slot->count = take(move, slot->leg, 0, SLOT_BYTES, slot->pieces);
-    if (move->verb == P2PKV_UCX_WRITE)
+    if (move->verb == P2PKV_UCX_WRITE) {
+        /* Other threads must not use up the link's capacity during the copy. */
+        slot->leg->link->requests += BATCH_RUNS;
         copy(move, slot);
+        slot->leg->link->requests -= BATCH_RUNS;
+    }
     post_slot(move, slot);
     return 1;
 }

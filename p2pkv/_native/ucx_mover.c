@@ -70,6 +70,8 @@ p2pkv_ucx_mover *p2pkv_ucx_mover_open(p2pkv_ucx_context *context, int64_t drain_
 }
 
 void p2pkv_ucx_mover_close(p2pkv_ucx_mover *mover) {
+    if (mover->frozen)
+        return;
     p2pkv_ucx_engine_close(mover->engine, p2pkv_now_ns() + mover->drain_ns);
     unmap_slots(mover);
     pthread_cond_destroy(&mover->moved);

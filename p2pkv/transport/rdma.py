@@ -170,10 +170,13 @@ class MemoryPin:
     def close(self) -> None:
         """Gives a reference back. After the last, no new transfer takes the memory as pinned."""
         if self._rdma.forget(self):
-            with self._lock:
-                region, self._region = self._region, None
-            if region is not None:
-                self._rdma.unregister(region)
+            self.unregister()
+
+    def unregister(self) -> None:
+        with self._lock:
+            region, self._region = self._region, None
+        if region is not None:
+            self._rdma.unregister(region)
 
 
 class Rdma:
@@ -332,8 +335,7 @@ class Rdma:
             ucx = _ucx()
             state = ucx.p2pkv_ucx_route_state(self._mover, route.address, False)
             if state == ucx.P2PKV_UCX_ROUTE_FROZEN:
-                log.error("UCX did not let go of a transfer's memory, so its worker is abandoned")
-                self._mover = None
+                self._abandon_mover()
             elif state == ucx.P2PKV_UCX_ROUTE_PROVEN:
                 self._bring_up(route)
                 return
@@ -344,6 +346,15 @@ class Rdma:
             self._report(route, health.failed(_reason(route.native.status), monotonic()))
         if route.references and health.is_due(monotonic()):
             self._probe(route)
+
+    def _abandon_mover(self) -> None:
+        """Leaves a frozen mover alone for good. It may have revoked pins, so all are made anew."""
+        log.error("UCX did not let go of a transfer's memory, so its worker is abandoned")
+        self._mover = None
+        with self.lock:
+            pins = list(self._pins.values())
+        for pin in pins:
+            pin.unregister()
 
     def _probe(self, route: Route) -> None:
         try:

@@ -63,6 +63,13 @@ _MANNERS: Final = {"UCX_HANDLE_ERRORS": "none", "UCX_LOG_FILE": "stderr", "UCX_M
 _NO_CACHE: Final = {"RCACHE_ENABLE": "no"}
 """Each context gets these options too, since the host program may have loaded UCX with its hooks.
 """
+_NO_TIMEOUT: Final = {"UD_TIMEOUT": "300000000s"}
+"""UCX before 1.14 aborts the process when a connection that is being made times out, so there it
+never does."""
+_NO_COPIES: Final = {"ZCOPY_THRESH": "1024"}
+"""UCX would otherwise copy values through buffers of its own wherever it guesses that this pays."""
+_SHORT_QUEUES: Final = {"IB_RX_QUEUE_LEN": "256", "IB_RX_BUFS_GROW": "256", "IB_TX_BUFS_GROW": "64"}
+"""Only the making of connections sends messages. UCX's defaults would pin 70 MiB for them."""
 
 
 class UcxUnavailable(P2PKVError):
@@ -270,11 +277,12 @@ def options_for(wanted: str, devices: Sequence[str] = ()) -> dict[str, str]:
     "auto" is without TCP, over which UCX emulates one-sided access: there the side that answers
     may be aborted when the other dies. So where two hosts have RDMA, but not with each other, the
     endpoint fails, and sockets are used. UCX spreads a transfer over several adapters only if it is
-    told to. Its variables in the environment win over both, but not over ``devices``, which is the
+    told to. Its variables in the environment win over these defaults, but not over ``devices``, which is the
     setting ``rdma_devices``.
     """
     rails = min(len(devices), RAILS_MAX) or RAILS
     defaults = {"MAX_RMA_RAILS": str(rails)} | ({"TLS": "^tcp"} if wanted == "auto" else {})
+    defaults |= _NO_COPIES | (_SHORT_QUEUES if rdma_devices() else {})
     options = {name: value for name, value in defaults.items() if f"UCX_{name}" not in os.environ}
     if devices:
         options["NET_DEVICES"] = ",".join(name if ":" in name else f"{name}:1" for name in devices)
@@ -343,6 +351,8 @@ def open_context(options: Mapping[str, str]) -> Any:
     library = load()
     ffi, lib = extension()
     options = {**_NO_CACHE, **options}
+    if rdma_devices() and int(library.version.split(".")[1]) < 14:
+        options |= _NO_TIMEOUT
     texts = [ffi.new("char[]", text.encode()) for pair in options.items() for text in pair]
     return opened(
         lib.p2pkv_ucx_context_open, library.native, ffi.new("char *[]", texts), len(options)

@@ -755,7 +755,8 @@ def test_named_devices_are_all_used_and_win_over_the_environment(
 ) -> None:
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
     options = options_for("on", ("mlx5_0", "mlx5_1:2", "mlx5_2"))
-    assert options == {"NET_DEVICES": "mlx5_0:1,mlx5_1:2,mlx5_2:1", "MAX_RMA_RAILS": "3"}
+    assert options["NET_DEVICES"] == "mlx5_0:1,mlx5_1:2,mlx5_2:1"
+    assert options["MAX_RMA_RAILS"] == "3"
 
 
 def run_python(code: str, **environment: str) -> subprocess.CompletedProcess[str]:
