@@ -3,11 +3,16 @@
 
     scripts/check_gpu.py                 some minutes; torch or cupy is needed
     scripts/check_gpu.py --json          the same as JSON
+    scripts/check_gpu.py --seeds ADDR    GPUDirect RDMA with a cluster on other hosts
     scripts/check_gpu.py --fake          GPUs that are not there, to test this script itself
 
-Starts an etcd server and a node in this process. It works as a rank does on the last visible GPU,
-checks that no other GPU has got a context, and then uses all of them at once from several threads.
-Exits with 1 if any byte is wrong, or if another GPU was touched.
+Without --seeds it starts an etcd server and a node in this process. It works as a rank does on the
+last visible GPU, checks that no other GPU has got a context, and then uses all of them at once from
+several threads. With --seeds it puts, gets and deletes up to 500 MiB in that cluster.
+
+A ratio compares a rate with one plain DMA of as many bytes between the GPU and pinned memory. The
+goal is 0.9 for large pages on the direct way, and by RDMA if the network is as fast as that DMA.
+Exits with 1 if any byte is wrong, if values did not take their way, or if another GPU was touched.
 """
 
 from __future__ import annotations
@@ -38,13 +43,18 @@ from p2pkv.etcd_server import EtcdCluster
 from p2pkv.host import SHM_DIRECTORY
 from p2pkv.protocol.buffers import address_of
 from p2pkv.tensors import cuda, gpu_arena, staging
-from p2pkv.testing.fakecuda import FakeCuda
+from p2pkv.testing.fakecuda import FakeCuda, pin_as_host
+from p2pkv.transport.rdma import rdma_of
+from p2pkv.transport.ucx_library import options_for
 
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
 SIZES = [64 * KIB, MIB, 16 * MIB, 256 * MIB, GIB]
 TIMES = 5
 ROUNDS = 10
 LAYERS, BLOCKS = 80, 100
+PAGES = [8 * KIB, 64 * KIB]
+PREFIX = f"check-gpu-{os.urandom(8).hex()}/"
+"""Keys begin with this in a cluster that others use too."""
 WAYS = [("direct", "auto"), ("staged", "tcp")]
 """Straight from and to the node's memory, or by pinned memory and a connection; and their paths."""
 THREADS_PER_GPU = 2
@@ -386,7 +396,7 @@ def check_blocks(kv: Any, gpu: Gpu, block_bytes: int, way: str, report: Report) 
 
 def check_cache(kv: Any, gpu: Any, page_bytes: int, blocks: int, way: str, report: Report) -> None:
     """Blocks of a registered KV cache, named by address, against one plain DMA of as many bytes."""
-    shape, keys = (LAYERS, blocks, page_bytes), [f"cache{i}" for i in range(blocks)]
+    shape, keys = (LAYERS, blocks, page_bytes), [f"{PREFIX}{i}" for i in range(blocks)]
     source, target, size = gpu.random(shape), gpu.zeros(shape), LAYERS * blocks * page_bytes
     limits = copy_rates(gpu, target, cuda.driver().pinned(size, gpu.count - 1))
     starts = np.arange(0, size, page_bytes).reshape(LAYERS, blocks).T.tolist()
@@ -414,6 +424,12 @@ def check_cache(kv: Any, gpu: Any, page_bytes: int, blocks: int, way: str, repor
     kv.batch_delete(keys)
     kv.unregister_buffer(source)
     kv.unregister_buffer(target)
+
+
+def check_caches(kv: Any, gpu: Gpu, largest: int, way: str, report: Report) -> None:
+    for page_bytes in PAGES:
+        if blocks := min(BLOCKS, largest // (LAYERS * page_bytes)):
+            check_cache(kv, gpu, page_bytes, blocks, way, report)
 
 
 def is_direct(kv: Any, keys: list[str]) -> bool:
@@ -596,9 +612,7 @@ def run(gpu: Gpu, largest: int, report: Report) -> None:
             for block_bytes in (4 * KIB, 64 * KIB, 512 * KIB):
                 if 512 * block_bytes <= min(memory // 2, largest * 4):
                     check_blocks(kv, gpu, block_bytes, way, report)
-            for page_bytes in (8 * KIB, 64 * KIB):
-                if blocks := min(BLOCKS, min(memory // 5, largest) // (LAYERS * page_bytes)):
-                    check_cache(kv, gpu, page_bytes, blocks, way, report)
+            check_caches(kv, gpu, min(memory // 5, largest), way, report)
             check_order(kv, gpu, sizes[min(1, len(sizes) - 1)], way, report)
             check_dtypes(kv, gpu, report)
             check_new_thread(kv, gpu, way, report)
@@ -613,11 +627,31 @@ def run(gpu: Gpu, largest: int, report: Report) -> None:
     gpu_arena.forget()
 
 
+def run_remotely(gpu: Gpu, seeds: str, cluster: str | None, largest: int, report: Report) -> None:
+    """Checks registered memory against nodes on other hosts, and that RDMA has moved its bytes."""
+    named: dict[str, Any] = {"cluster": cluster} if cluster else {}
+    with p2pkv.Client(seeds=seeds, path="ucx", timeout=60.0, **named) as kv:
+        if isinstance(gpu, FakeGpu):
+            pin_as_host(kv)
+        counts = rdma_of(options_for("ucx", kv._config.rdma_devices)).metrics
+        before, first = counts(), len(report.rows)
+        check_caches(kv, gpu, largest, "rdma", report)
+        direct, copied = (
+            counts()[name] - before[name] for name in ("direct_bytes", "copied_bytes")
+        )
+    least = 4 * sum(row["bytes"] for row in report.rows[first:])  # Two puts and two gets.
+    report.add("moved by RDMA", direct, copied=copied, right=direct >= least and not copied)
+    check_contexts(gpu, report)
+    staging.forget_stages()
+
+
 def main(arguments: list[str] | None = None, fake: FakeCuda | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--fake", action="store_true", help="without a GPU: tests this script")
     parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
     parser.add_argument("--largest", type=int, default=0, help="bytes of the largest tensor")
+    parser.add_argument("--seeds", help="control endpoint of a node on another host, for RDMA")
+    parser.add_argument("--cluster", help="name of the cluster of --seeds")
     options = parser.parse_args(arguments)
     report = Report(options.json)
     with ExitStack() as stack:
@@ -629,7 +663,11 @@ def main(arguments: list[str] | None = None, fake: FakeCuda | None = None) -> in
             gpu = _framework()
         if not options.json:
             print(f"{gpu.name}; rates in GB/s\n")
-        run(gpu, options.largest or (16 * MIB if options.fake else GIB), report)
+        largest = options.largest or (16 * MIB if options.fake else GIB)
+        if options.seeds:
+            run_remotely(gpu, options.seeds, options.cluster, largest, report)
+        else:
+            run(gpu, largest, report)
     if options.json:
         machine = {"gpu": gpu.name, "host": platform.platform(), "cpus": os.cpu_count()}
         print(json.dumps({**machine, "right": report.right, "rows": report.rows}, indent=1))

@@ -287,6 +287,8 @@ class Channel:
             self._unmap_when_ended(to)
         elif isinstance(connection.transfers, SharedTransfers):
             self._shared.published.add(to, connection.transfers.arena)
+        elif connection.transfers.route is not None:
+            self.router.routes[to] = connection.transfers.route
 
     def _unmap_when_ended(self, to: Peer) -> None:
         """Unmaps a node's memory once the node has ended.

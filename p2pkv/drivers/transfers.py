@@ -72,7 +72,8 @@ class Transfers:
         body = request.body
         if type(body) is wire.Open and body.view:
             return self._view(carrier, call, body.keys)
-        if self.size and isinstance(body, wire.Get):
+        # An operation that asks for the places of values reads them itself.
+        if self.size and isinstance(body, wire.Get) and not body.locate:
             return self._get(carrier, call, body)
         # A put that may have run is repeated as it is, or the node would reserve memory in vain.
         if self.size and type(body) is wire.Put and not request.unsure:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -12,9 +12,11 @@ from p2pkv.errors import OutOfRange, ProtocolError, QuotaExceeded, TooLarge
 from p2pkv.operations.near_cache import WHOLE, Span
 from p2pkv.operations.outcomes import name_of, over_own_limit
 from p2pkv.operations.retries import Keyed
+from p2pkv.operations.routing import ValuePlace
 from p2pkv.protocol import payloads, wire
+from p2pkv.protocol.arena_layout import HEADER_BYTES
 from p2pkv.protocol.checksums import checksums_of
-from p2pkv.protocol.requests import VIEWS_MAX, Reply, Request, Source
+from p2pkv.protocol.requests import VIEWS_MAX, Peer, Reply, Request, Source
 from p2pkv.protocol.scatter_gather import Copy, Parts, cut, fill, flat, sizes_of
 from p2pkv.protocol.wire import Checksums, Kind, PutOptions, Status
 from p2pkv.types import Member
@@ -23,6 +25,9 @@ T = TypeVar("T")
 
 Make = Callable[[int], memoryview]
 """Returns writable memory of the given size for one value."""
+
+NOT_LOCATED = object()
+"""See ``LocateBatch``."""
 
 _HIT_OR_MISS = bytes([Status.OK, Status.MISS])
 
@@ -282,6 +287,49 @@ class GetFresh(GetBatch):
 
     def where(self, item: int, size: int) -> Parts | None:
         return self.made[item]
+
+
+class LocateBatch(GetBatch):
+    """A get whose results are the places of the values behind ``routes``, for the caller to read.
+
+    The result is NOT_LOCATED for a value that exists and has to be fetched in the usual way.
+    """
+
+    def __init__(
+        self, keys: Sequence[bytes], buckets: Sequence[int], copy: Copy, routes: Mapping[Peer, Any]
+    ) -> None:
+        super().__init__(keys, buckets, copy)
+        self._routes = routes
+        self._asked: dict[int, Member] = {}
+
+    def body(self, items: Sequence[int]) -> wire.Get:
+        return wire.Get(self.keys_of(items), locate=True, any_copy=self.any_copy)
+
+    def request(self, to: Member, items: Sequence[int]) -> Request:
+        self._asked.update(dict.fromkeys(items, to))
+        return super().request(to, items)
+
+    def absorb(self, items: Sequence[int], reply: Reply) -> bytes:
+        body: wire.Values = expect(reply, Kind.VALUES)
+        route, zeros = self._routes.get(self._asked[items[0]]), bytes(len(items))
+        columns = body.statuses or zeros, body.offsets or zeros, body.sizes, body.versions or zeros
+        for column in columns:
+            check_number("places", len(column), len(items))
+        end = 0 if route is None else route.size
+        for i, status, offset, size, version in zip(items, *columns, strict=True):
+            if status:
+                continue
+            if HEADER_BYTES <= offset <= end - size:
+                self.results[i] = tuple.__new__(ValuePlace, (route, offset, size, version))
+            else:
+                self.results[i] = NOT_LOCATED
+        return body.statuses
+
+    def settle(self, item: int, status: int) -> None:
+        if status in (Status.LARGE, Status.CORRUPT):
+            self.results[item] = NOT_LOCATED
+        else:
+            super().settle(item, status)
 
 
 class ViewBatch(GetBatch):

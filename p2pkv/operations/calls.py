@@ -44,6 +44,7 @@ from p2pkv.operations.batches import (
     GetBatch,
     GetFresh,
     GetRanges,
+    LocateBatch,
     Make,
     MatchBatch,
     PutBatch,
@@ -146,12 +147,38 @@ class Operations:
 
     def memories(self, keys: list[bytes]) -> list[Any]:
         """Returns the memory of each key's owner, or None for an owner on another host."""
-        table, published = self.router.table, self.router.published
-        if table is None or published is None or self.router.silent:
+        published = self.router.published
+        return (
+            [None] * len(keys) if published is None else self._of_owners(keys, published.memory_of)
+        )
+
+    def routes(self, keys: list[bytes]) -> list[Any]:
+        """Returns the RDMA route to each key's owner if that is up, and otherwise None.
+
+        All results are None if the processor has to compute the checksums of what travels.
+        """
+        if self._writing or not self.router.routes:
+            return [None] * len(keys)
+        return self._of_owners(keys, self.router.route_if_up)
+
+    def _of_owners(self, keys: list[bytes], find: Callable[[Member], Any]) -> list[Any]:
+        """Returns what ``find`` gives for each key's owner, or None while that is in doubt."""
+        table = self.router.table
+        if table is None or self.router.silent:
             return [None] * len(keys)
         owners = [table.owners[bucket] for bucket in ring.buckets_of(keys, table.bucket_count)]
-        memories = {i: published.memory_of(table.members[i]) for i in set(owners) if i >= 0}
-        return list(map(memories.get, owners))
+        found = {i: find(table.members[i]) for i in set(owners) if i >= 0}
+        return list(map(found.get, owners))
+
+    def batch_locate(
+        self, keys: list[bytes], timeout: float | None, hints: Get | None
+    ) -> Operation[list[Any]]:
+        """Asks nodes on other hosts where values lie. Returns the results of ``LocateBatch``."""
+        ctx = self.context(timeout)
+        buckets = yield from self._buckets(ctx, keys)
+        op = LocateBatch(keys, buckets, self.copy, self.router.routes)
+        op.within_ms = hints.within_ms if hints else 0
+        return (yield from self._run_get(ctx, op))
 
     def get_into(
         self,

@@ -152,6 +152,11 @@ class RegisteredMemory:
             i = starts.index(address)
             self.pools = Pools.of(starts[:i] + starts[i + 1 :], views[:i] + views[i + 1 :])
 
+    def pinned_device_pools(self) -> list[DevicePool]:
+        """Returns the pools on GPUs that RDMA adapters reach at the moment."""
+        pins = self.pins
+        return [pool for pool in self.device_pools if (pin := pins.get(pool.address)) and pin.ready]
+
     def pin_like(self, other: RegisteredMemory) -> None:
         """Pins all pools of the host, present and future, for the client that ``other`` is of."""
         with self._lock:

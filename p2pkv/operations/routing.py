@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from random import Random
 from typing import Any, NamedTuple, Protocol
+from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
@@ -197,9 +198,10 @@ class RoutingTable:
 
 
 class ValuePlace(NamedTuple):
-    """Where a value lies in the memory of a node on this host."""
+    """Where a value lies in the memory of a node."""
 
     memory: Any
+    """The mapping of a node on this host, or the route to another."""
     offset: int
     size: int
     version: int
@@ -249,6 +251,8 @@ class Router:
         """The highest revision of the ring that any answer has carried."""
         self.published: Reads | None = None
         """The shared indexes of the nodes on this host, if the client maps any."""
+        self.routes: WeakValueDictionary[Peer, Any] = WeakValueDictionary()
+        """The RDMA route that a connection to each node has had last, whether or not it is up."""
         self.table: RoutingTable | None = None
         self.silent: frozenset[Peer] = frozenset()
         """The nodes that have not answered since the last refresh.
@@ -277,6 +281,11 @@ class Router:
     def is_local(self, member: Member) -> bool:
         """Returns True if the member is known to be on this host."""
         return bool(self.published and self.published.memory_of(member))
+
+    def route_if_up(self, member: Member) -> Any:
+        """Returns the RDMA route to a member if that is up, and otherwise None."""
+        route = self.routes.get(member)
+        return route if route is not None and route.up else None
 
     def is_able(self, member: Member, ability: str) -> bool:
         """Returns whether a node has announced an ability that all nodes of this version have."""

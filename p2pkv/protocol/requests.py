@@ -38,9 +38,9 @@ class Source(Protocol):
         """Copies the values to host memory, and returns them. Raises DeviceError."""
 
     def write(self, memory: Any, made: Sequence[int], offsets: Sequence[int]) -> None:
-        """Copies the values at these indexes to their allocations in a node on this host.
+        """Copies the values at these indexes to their allocations in a node's memory.
 
-        All has arrived when it returns. Raises DeviceError.
+        All has arrived when it returns. Raises DeviceError, or the errors of that memory.
         """
 
 

@@ -186,10 +186,12 @@ def _get_tensors(
             )
         results: list[Any] = yield client._driver.run(host.finish(sizes))
         return results
-    results = yield from _get_directly(client, keys, wanted, as_caller)
+    results = yield from _get_directly(client, keys, wanted, TimeLeft(ops, timeout), as_caller)
     left = [i for i, result in enumerate(results) if result is STAGED]
     outs = None if wanted.outs is None else [wanted.outs[i] for i in left]
-    downloads = as_caller(TensorDownloads, len(left), outs, wanted.framework, wanted.device)
+    downloads = as_caller(
+        TensorDownloads, len(left), outs, wanted.framework, wanted.device, ops.memory.pinner
+    )
     try:
         for part in downloads.groups:
             names = [keys[i] for i in left[part]]
@@ -208,12 +210,16 @@ def _get_tensors(
 
 
 def _get_directly(
-    client: StepClient, keys: list[bytes], wanted: WantedTensors, as_caller: Callable[..., Any]
+    client: StepClient,
+    keys: list[bytes],
+    wanted: WantedTensors,
+    time: TimeLeft,
+    as_caller: Callable[..., Any],
 ) -> Steps[list[Any]]:
-    """Returns each tensor that has arrived without staging, None for a miss, or STAGED."""
+    """Returns each tensor that has arrived without staging, None, an error, or STAGED."""
     places, outs = client._ops.places(keys), wanted.outs
     memories: Sequence[TensorMemory | None] = wanted.memories
-    if not any(places):
+    if not (any(places) or (outs and client._ops.memory.device_pools)):
         return [STAGED] * len(keys)
     if outs is None:
         outs, memories = yield client._block(as_caller, _made_for, keys, places, wanted)
@@ -224,12 +230,10 @@ def _get_directly(
         for memory in memories
     ]
     buffers = device_buffers.of_tensors(targets)
-    places = [p if p and p.size == n else None for p, n in zip(places, buffers.sizes, strict=True)]
-    results = yield from device_calls.get_directly(client, keys, places, buffers)
+    results = yield from device_calls.get_directly(client, keys, places, buffers, time, exact=True)
     for i, target in enumerate(targets):
         if target and isinstance(results[i], int):
-            whole = results[i] == buffers.sizes[i] and target[0] == target[1].header.encode()
-            results[i] = outs[i] if whole else STAGED
+            results[i] = outs[i] if target[0] == target[1].header.encode() else STAGED
     return results
 
 

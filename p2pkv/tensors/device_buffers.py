@@ -35,20 +35,28 @@ class DeviceBuffers:
     """The pieces of some values, each with the stream in whose order it is read or written.
 
     ``counts`` has the number of pieces of each value. ``places`` has the address and the length of
-    each piece, and ``owners`` the position of its stream in ``streams``.
+    each piece. ``allocations`` has the number of the allocation in which each piece lies, since no
+    copy may reach from one into the next, and ``streams`` has the stream of each allocation.
     """
 
     def __init__(
-        self, counts: Sequence[int], places: Any, owners: Any, streams: Sequence[Stream], keep: Any
+        self,
+        counts: Sequence[int],
+        places: Any,
+        allocations: Any,
+        streams: Sequence[Stream],
+        keep: Any,
     ) -> None:
         np = arrays.numpy()
-        self.streams = streams
+        numbers = {stream: i for i, stream in enumerate(dict.fromkeys(streams))}
+        self.streams = list(numbers)
         self.device = max(streams)[0]
         """The GPU whose context pins and registers host memory for these values."""
         self.on_host: dict[int, Parts] = {}
         """By item, the memory of each value that has no piece on a GPU."""
         self._keep = keep
-        self._owners = np.asarray(owners)
+        self._allocations = np.asarray(allocations, np.int64)
+        self._owners = np.array(list(map(numbers.__getitem__, streams)))[self._allocations]
         self._addresses, self._lengths = np.asarray(places, np.int64).reshape(-1, 2).T
         self._firsts = np.array([0, *counts]).cumsum()
         self._items = np.arange(len(counts)).repeat(counts)
@@ -71,7 +79,7 @@ class DeviceBuffers:
         base, size = wanted[:, self._items[some] - low]
         starts, owners = self._starts[some], self._owners[some]
         lengths = np.minimum(self._lengths[some], size - starts)
-        runs = np.array((base + starts, self._addresses[some], lengths)).T
+        runs = np.array((base + starts, self._addresses[some], lengths, self._allocations[some])).T
         found = {}
         for owner, stream in enumerate(self.streams):
             if len(chosen := runs[(owners == owner) & (lengths > 0)]):
@@ -89,12 +97,11 @@ class DeviceBuffers:
 
 
 def _merged(runs: Any, np: Any) -> Any:
-    here, there, lengths = runs.T
-    begins = np.empty(len(runs), bool)
-    begins[0] = True
-    begins[1:] = (here[:-1] + lengths[:-1] != here[1:]) | (there[:-1] + lengths[:-1] != there[1:])
-    (firsts,) = begins.nonzero()
-    merged = runs[firsts]
+    """Takes runs that have their allocations in a fourth column, and joins neighbours."""
+    lengths, steps = runs[:, 2], runs[1:] - runs[:-1]
+    follows = (steps[:, 0] == lengths[:-1]) & (steps[:, 1] == lengths[:-1]) & (steps[:, 3] == 0)
+    (firsts,) = np.concatenate(([True], ~follows)).nonzero()
+    merged = runs[firsts, :3]
     merged[:, 2] = np.add.reduceat(lengths, firsts)
     return merged
 
@@ -128,10 +135,10 @@ def of_tensors(tensors: Iterable[tuple[memoryview, TensorMemory] | None]) -> Dev
 
     None stands for a value without pieces.
     """
-    kept, streams = list(tensors), {ON_HOST: 0}
+    kept, streams = list(tensors), [ON_HOST]
     counts: list[int] = []
     places: list[int] = []
-    owners: list[int] = []
+    allocations: list[int] = []
     for tensor in kept:
         if tensor is None:
             counts.append(0)
@@ -142,9 +149,9 @@ def of_tensors(tensors: Iterable[tuple[memoryview, TensorMemory] | None]) -> Dev
         places += address_of(header), len(header)
         for start in starts:
             places += memory.address + start, length
-        owner = streams.setdefault((memory.device, memory.stream), len(streams))
-        owners += [0] + [owner] * len(starts)
-    return DeviceBuffers(counts, places, array("q", owners), list(streams), kept)
+        allocations += [0] + [len(streams)] * len(starts)
+        streams.append((memory.device, memory.stream))
+    return DeviceBuffers(counts, places, allocations, streams, kept)
 
 
 # --- registered pools
@@ -217,7 +224,7 @@ def of_parts(
     used = sorted(set(found.tolist()) - {-1})
     if not used:
         return None
-    streams, owners = {ON_HOST: 0}, np.zeros(len(pools) + 1, np.int64)
+    streams = [ON_HOST] * (len(pools) + 1)  # The last is that of the pieces in no pool.
     current: dict[tuple[int, type], Stream] = {}
     for i in used:
         pool = pools[i]
@@ -225,7 +232,7 @@ def of_parts(
             raise InvalidArgument("buffer: must be writable")
         if (kind := (pool.device, type(pool.keep))) not in current:
             current[kind] = pool.device, _stream_of(pool, stream)
-        owners[i] = streams.setdefault(current[kind], len(streams))
+        streams[i] = current[kind]
     views = {}
     for i in (found < 0).nonzero()[0].tolist():
         part = parts[i]
@@ -234,7 +241,7 @@ def of_parts(
         )
         places[i] = address_of(view) if len(view) else 0, len(view)
     counts = list(map(len, lists))
-    buffers = DeviceBuffers(counts, places, owners[found], list(streams), (pools, views))
+    buffers = DeviceBuffers(counts, places, found, streams, (pools, views))
     first = 0
     for item, count in enumerate(counts):
         own = range(first, first := first + count)

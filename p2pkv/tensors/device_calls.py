@@ -15,12 +15,12 @@ from msgspec.structs import replace
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
 from p2pkv.errors import BatchError, InvalidArgument
 from p2pkv.operations.arguments import check_value_size, encode_keys, encode_ranges, nanoseconds
+from p2pkv.operations.batches import NOT_LOCATED
 from p2pkv.operations.calls import Operations
 from p2pkv.operations.routing import ValuePlace
 from p2pkv.protocol.wire import Get, PutOptions
-from p2pkv.tensors import gpu_arena
 from p2pkv.tensors.device_buffers import DeviceBuffers
-from p2pkv.tensors.direct_copies import DeviceValues, Wanted, direct_puts, fetch
+from p2pkv.tensors.direct_copies import DeviceValues, Wanted, direct_puts, fetch, is_usable
 from p2pkv.tensors.staging import BufferDownloads, Uploads
 
 T = TypeVar("T")
@@ -28,6 +28,9 @@ Steps = Generator[Any, Any, T]
 
 STAGED: Final = object()
 """The result of a get that is still to be done by ``staging``."""
+
+LOCATE_MIN: Final = 8 << 10
+"""The places of smaller values are not asked for, since nodes would send the values instead."""
 
 TIMEOUT_MIN_S: Final = 0.001
 """Each step gets at least this much time, so that it can say why there is no answer."""
@@ -73,6 +76,12 @@ class TimeLeft:
         left_ns = self._began_ns + self._whole_ns - self._clock()
         return self._timeout if first else max(TIMEOUT_MIN_S, left_ns / SECOND_NS)
 
+    @property
+    def deadline_ns(self) -> int:
+        """The time after which no value is wanted any more."""
+        within_ns = self._hints.within_ms * MILLISECOND_NS if self._hints else self._whole_ns
+        return self._began_ns + min(within_ns, self._whole_ns)
+
     def hints(self) -> Get | None:
         """Returns the hints of the next step, with what is left of ``within``."""
         if self._hints is None:
@@ -94,9 +103,26 @@ def reaches_directly(ops: Operations, keys: list[bytes]) -> list[bool]:
     """Returns for each key whether its bytes would go straight to a GPU's registered memory."""
     if not ops.memory.device_pools or ops.verifies_all:
         return [False] * len(keys)
+    memory = ops.memory
+    pinned = len(memory.pinned_device_pools()) == len(memory.device_pools)
+    memories = _memories(ops, keys, [pinned] * len(keys))
+    usable = set(filter(is_usable, set(memories) - {None}))
+    return list(map(usable.__contains__, memories))
+
+
+def _pinned(ops: Operations, buffers: DeviceBuffers) -> list[bool]:
+    """Returns for each value whether RDMA adapters reach its pieces on GPUs."""
+    pools = ops.memory.pinned_device_pools()
+    return buffers.within(pools) if pools else [False] * len(buffers.sizes)
+
+
+def _memories(ops: Operations, keys: list[bytes], pinned: list[bool]) -> list[Any]:
+    """Returns the mapping or the route by which each value reaches its owner, or None."""
     memories = ops.memories(keys)
-    usable = {memory for memory in set(memories) - {None} if not gpu_arena.of(memory).refused}
-    return [memory in usable for memory in memories]
+    if not any(pinned):
+        return memories
+    rows = zip(memories, ops.routes(keys), pinned, strict=True)
+    return [route if memory is None and is_pinned else memory for memory, route, is_pinned in rows]
 
 
 # --- putting
@@ -112,16 +138,19 @@ def put(
     """Puts the values, and returns the copies or the error of each."""
     ops = client._ops
     results: dict[int, Any] = {}
-    direct = direct_puts(buffers, keys, ops.memories(keys), ops.limits.message_bytes_max)
+    pinned = _pinned(ops, buffers)
+    direct = direct_puts(buffers, keys, _memories(ops, keys, pinned), ops.limits.message_bytes_max)
     if direct:
-        source, names = DeviceValues(buffers, direct), [keys[i] for i in direct]
+        source, names = DeviceValues(buffers, direct, pinned), [keys[i] for i in direct]
         operation = ops.batch_put_source(names, source.sizes, source, options, timeout())
         copies = yield from outcomes(client._driver.run, operation)
         if source.failures:  # The deadline came before the next attempt, which would have raised.
             raise source.failures[0]
         results.update(zip(direct, copies, strict=True))
     if len(direct) < len(keys):
-        uploads = Uploads(buffers, [i for i in range(len(keys)) if i not in results])
+        uploads = Uploads(
+            buffers, [i for i in range(len(keys)) if i not in results], ops.memory.pinner
+        )
         try:
             while (group := (yield client._block(uploads.next))) is not None:
                 items, values = group
@@ -161,22 +190,43 @@ def get_directly(
     keys: list[bytes],
     places: Sequence[ValuePlace | None],
     buffers: DeviceBuffers,
+    time: TimeLeft,
     spans: Sequence[Span] | None = None,
+    exact: bool = False,
 ) -> Steps[list[Any]]:
-    """Copies the values that need no staging. Returns the bytes copied for each key, or STAGED.
+    """Copies the values that need no staging, from ``places`` on this host and from other hosts.
 
-    A value that does not fit its target or its span is left to staging, which names the error.
+    Returns for each key the bytes copied, None for a miss, an error, or STAGED. A value that does
+    not fit its target or its span, or does not fill an ``exact`` target, is left to staging.
     """
+    ops = client._ops
     results: list[Any] = [STAGED] * len(keys)
+    found: dict[int, Any] = {i: place for i, place in enumerate(places) if place}
+    if len(found) < len(keys) and any(pinned := _pinned(ops, buffers)):
+        rows = zip(ops.routes(keys), pinned, buffers.sizes, strict=True)
+        remote = [
+            i
+            for i, (route, is_pinned, size) in enumerate(rows)
+            if route and is_pinned and size >= LOCATE_MIN and i not in found
+            and i not in buffers.on_host
+        ]  # fmt: skip
+        if remote:
+            locate = ops.batch_locate([keys[i] for i in remote], time.timeout(), time.hints())
+            for i, result in zip(remote, (yield client._driver.run(locate)), strict=True):
+                if isinstance(result, ValuePlace):
+                    found[i] = result
+                elif result is not NOT_LOCATED:
+                    results[i] = result
     wanted: dict[int, Wanted] = {}
-    for i, place in enumerate(places):
-        if place is not None and i not in buffers.on_host:
+    for i, place in sorted(found.items()):
+        if i not in buffers.on_host and not (exact and place.size != buffers.sizes[i]):
             start, size = spans[i] if spans else (0, -1)
             size = place.size - start if size < 0 else size
             if 0 < size <= min(buffers.sizes[i], place.size - start):
                 wanted[i] = i, place, start, size
     if wanted:
-        for i in (yield client._block(fetch, buffers, keys, list(wanted.values()))):
+        some = list(wanted.values())
+        for i in (yield client._block(fetch, buffers, keys, some, time.deadline_ns)):
             results[i] = wanted[i][3]
     return results
 
@@ -195,10 +245,10 @@ def get_parts(
     if len(buffers.sizes) != len(keys):
         raise InvalidArgument(f"buffers: {len(buffers.sizes)} for {len(keys)} keys")
     spans = None if ranges is None else list(zip(*encode_ranges(ranges, len(keys)), strict=True))
-    results = yield from get_directly(client, keys, ops.places(keys), buffers, spans)
+    results = yield from get_directly(client, keys, ops.places(keys), buffers, time, spans)
     if not (left := [i for i, result in enumerate(results) if result is STAGED]):
         return results
-    downloads = BufferDownloads(buffers, left, ops.limits.value_bytes_max)
+    downloads = BufferDownloads(buffers, left, ops.limits.value_bytes_max, ops.memory.pinner)
     try:
         for part in downloads.groups:
             items = left[part]

@@ -1,42 +1,67 @@
-"""Copies values straight between GPUs and the memory of nodes on this host.
+"""Copies values straight between GPUs and the memory of nodes: by DMA on this host, else by RDMA.
 
-A put has the node allocate, copies there, waits for the GPU, and commits. A get finds the value in
-the node's index, copies from there, waits for the GPU, and then checks that the value's header
-still has the version that was found. That is the rule of ``shared_memory``, with the GPU's work
-between finding and checking. Everything else goes through ``staging``.
+A put has the node allocate, copies there, waits for the copies, and commits. A get finds the value
+in the node's index or asks for its place, copies from there, waits, and then checks that the
+value's header still has the version that was found. That is the rule of ``shared_memory``.
+Everything else goes through ``staging``.
 
-Whatever goes wrong in a put, all copies that were started end before the allocation is given back.
+A DMA is queued on the caller's stream. An adapter knows no streams, so the thread waits for the
+stream before it posts. Whatever goes wrong in a put, all copies that were started end before the
+allocation is given back.
 """
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import accumulate, compress
 from operator import add
 from typing import Any
 
+from p2pkv._native.library import lib
 from p2pkv.errors import DeviceError
 from p2pkv.operations.routing import ValuePlace
+from p2pkv.protocol.arena_layout import HEADER_BYTES
 from p2pkv.protocol.buffers import address_of
 from p2pkv.tensors import cuda, gpu_arena
-from p2pkv.tensors.device_buffers import DeviceBuffers, start_copies
+from p2pkv.tensors.cuda import Runs, Stream
+from p2pkv.tensors.device_buffers import ON_HOST, DeviceBuffers, start_copies
+from p2pkv.transport import rdma
+from p2pkv.transport.rdma import Route
+from p2pkv.transport.remote_memory import RemoteArena
 from p2pkv.transport.shared_memory import SHARED_PUT_MIN, SharedArena, are_values
+
+
+def _rdma_pieces(runs: dict[Stream, Runs]) -> dict[bool, bytes]:
+    """Turns runs whose bases are offsets in an arena into the pieces of moves: under True those on
+    GPUs, which must never pass through a slot, and under False those on the host."""
+    pieces: dict[bool, bytes] = {}
+    for stream, some in runs.items():
+        on_gpu = stream != ON_HOST
+        pieces[on_gpu] = pieces.get(on_gpu, b"") + some[:, [1, 0, 2]].tobytes()
+    return pieces
+
 
 # --- putting
 
 
 class DeviceValues:
-    """Some values of a ``DeviceBuffers``, as the ``Source`` of a request."""
+    """Some values of a ``DeviceBuffers``, as the ``Source`` of a request.
+
+    ``pinned`` says for each value of the buffers whether adapters reach it.
+    """
 
     def __init__(
         self,
         buffers: DeviceBuffers,
         items: Sequence[int],
+        pinned: Sequence[bool],
         failures: list[DeviceError] | None = None,
     ) -> None:
         self._buffers = buffers
         self._items = items
+        self._pinned = pinned
         self.sizes = [buffers.sizes[i] for i in items]
         self.failures: list[DeviceError] = [] if failures is None else failures
         """The errors of the GPU's driver. After the first, nothing is tried again."""
@@ -44,7 +69,8 @@ class DeviceValues:
     def part(self, items: Sequence[int]) -> DeviceValues:
         if self.failures:
             raise self.failures[0]
-        return DeviceValues(self._buffers, [self._items[i] for i in items], self.failures)
+        some = [self._items[i] for i in items]
+        return DeviceValues(self._buffers, some, self._pinned, self.failures)
 
     def staged(self) -> list[memoryview]:
         """Returns copies of the values in pinned memory."""
@@ -56,9 +82,18 @@ class DeviceValues:
             start_copies(runs, False, copies)
         return [stage[at : at + n] for at, n in zip(starts, self.sizes, strict=True)]
 
-    def write(self, memory: SharedArena, made: Sequence[int], offsets: Sequence[int]) -> None:
-        reached = gpu_arena.of(memory)
+    def write(
+        self, memory: SharedArena | RemoteArena, made: Sequence[int], offsets: Sequence[int]
+    ) -> None:
         items, sizes = [self._items[i] for i in made], [self.sizes[i] for i in made]
+        if isinstance(memory, RemoteArena):
+            if all(map(self._pinned.__getitem__, items)):
+                self._write_remotely(memory, self._buffers.runs(items, offsets, sizes))
+            else:  # The key's bucket has moved to another host since the put began.
+                values = self.staged()
+                memory.write(offsets, sizes, [values[i] for i in made])
+            return
+        reached = gpu_arena.of(memory)
         if not reached.reach(zip(offsets, sizes, strict=True), self._buffers.device):
             values = self.staged()
             memory.write(offsets, sizes, [values[i] for i in made], False)
@@ -66,6 +101,14 @@ class DeviceValues:
         runs = self._buffers.runs(items, [reached.address + at for at in offsets], sizes)
         with self._copying() as copies:
             start_copies(runs, False, copies, reached.cut)
+
+    def _write_remotely(self, memory: RemoteArena, runs: dict[Stream, Runs]) -> None:
+        with self._copying() as earlier:
+            for stream in runs.keys() - {ON_HOST}:
+                earlier.on(stream)
+        for on_gpu, pieces in _rdma_pieces(runs).items():
+            memory.limits.direct_only = on_gpu
+            memory.route.move(True, pieces, memory.limits)
 
     @contextmanager
     def _copying(self) -> Iterator[cuda.DeviceCopies]:
@@ -85,11 +128,17 @@ class DeviceValues:
             raise
 
 
+def is_usable(memory: SharedArena | Route) -> bool:
+    """Returns False for the memory of a node on this host that CUDA has refused to register."""
+    return isinstance(memory, Route) or not gpu_arena.of(memory).refused
+
+
 def direct_puts(
     buffers: DeviceBuffers, keys: Sequence[bytes], memories: Sequence[Any], bytes_max: int
 ) -> list[int]:
     """Returns the indices of the values that can go straight into their primaries' memory.
 
+    ``memories`` has the mapping or the route by which each value would go, or None.
     There are none if a key comes twice, since its last value has to win.
     """
     if not any(memories) or len(set(keys)) < len(keys):
@@ -102,7 +151,7 @@ def direct_puts(
     totals: dict[Any, int] = {}
     for i in chosen:
         totals[memories[i]] = totals.get(memories[i], 0) + buffers.sizes[i]
-    usable = {m for m, n in totals.items() if n >= SHARED_PUT_MIN and not gpu_arena.of(m).refused}
+    usable = {m for m, n in totals.items() if n >= SHARED_PUT_MIN and is_usable(m)}
     return [i for i in chosen if memories[i] in usable]
 
 
@@ -119,8 +168,10 @@ class _Reads:
     def __init__(self, buffers: DeviceBuffers, wanted: Sequence[Wanted]) -> None:
         self._buffers = buffers
         self._items, places, starts, self._sizes = zip(*wanted, strict=True)
-        _, self._offsets, self._totals, self._versions = zip(*places, strict=True)
-        self._starts = list(map(add, self._offsets, starts))
+        _, self.offsets, self._totals, self._versions = zip(*places, strict=True)
+        self._starts = list(map(add, self.offsets, starts))
+        self.headers: bytes | bytearray = b""
+        """The headers of the values, as they were after the copies."""
 
     def start_dma(self, memory: SharedArena, copies: cuda.DeviceCopies) -> bool:
         """Starts the copies from a node on this host. Returns False if CUDA does not reach it."""
@@ -131,13 +182,27 @@ class _Reads:
         start_copies(buffers.runs(self._items, bases, self._sizes), True, copies, reached.cut)
         return True
 
-    def unchanged(self, memory: SharedArena, keys: Sequence[bytes]) -> Iterator[int]:
-        """Returns the items whose values are still in their places."""
+    def rdma_pieces(self) -> dict[bool, bytes]:
+        """Returns the pieces that read the values from another host."""
+        return _rdma_pieces(self._buffers.runs(self._items, self._starts, self._sizes))
+
+    def header_pieces(self) -> array[int]:
+        """Returns the pieces that read the values' headers from another host into ``headers``."""
+        size = HEADER_BYTES * len(self.offsets)
+        self.headers = bytearray(size)
+        start = address_of(memoryview(self.headers))
+        places = zip(range(start, start + size, HEADER_BYTES), self.offsets, strict=True)
+        return array("Q", [n for to, at in places for n in (to, at - HEADER_BYTES, HEADER_BYTES)])
+
+    def unchanged(self, keys: Sequence[bytes]) -> Iterator[int]:
+        """Returns the items whose values were still in their places when ``headers`` were read."""
         values = zip(map(keys.__getitem__, self._items), self._totals, self._versions, strict=True)
-        return compress(self._items, are_values(memory.headers(self._offsets), values))
+        return compress(self._items, are_values(self.headers, values))
 
 
-def fetch(buffers: DeviceBuffers, keys: Sequence[bytes], wanted: Sequence[Wanted]) -> list[int]:
+def fetch(
+    buffers: DeviceBuffers, keys: Sequence[bytes], wanted: Sequence[Wanted], deadline_ns: int
+) -> list[int]:
     """Copies values from their places. Returns the items that have arrived unchanged.
 
     Nothing is written any more when it returns, or when it raises DeviceError.
@@ -145,11 +210,40 @@ def fetch(buffers: DeviceBuffers, keys: Sequence[bytes], wanted: Sequence[Wanted
     by_memory: dict[Any, list[Wanted]] = {}
     for one in wanted:
         by_memory.setdefault(one[1].memory, []).append(one)
-    copies, begun = cuda.DeviceCopies(), {}
+    reads = {memory: _Reads(buffers, some) for memory, some in by_memory.items()}
+    routes = [memory for memory in reads if isinstance(memory, Route)]
+    remote = {route: reads.pop(route) for route in routes}
+    earlier, copies, done = cuda.DeviceCopies(), cuda.DeviceCopies(), []
     try:
-        for memory, some in by_memory.items():
-            if (reads := _Reads(buffers, some)).start_dma(memory, copies):
-                begun[memory] = reads
+        if remote:  # The mark comes first, so that the adapters work during the DMA.
+            for stream in set(buffers.streams) - {ON_HOST}:
+                earlier.on(stream)
+            earlier.mark()
+        reads = {memory: some for memory, some in reads.items() if some.start_dma(memory, copies)}
+        if remote:
+            earlier.wait()
+            done = _read_remotely(remote, deadline_ns)
     finally:  # The node's memory must stay mapped until the copies have ended.
         copies.wait()
-    return [item for memory, reads in begun.items() for item in reads.unchanged(memory, keys)]
+    for memory, some in reads.items():
+        some.headers = memory.headers(some.offsets)
+    return [item for some in (*reads.values(), *done) for item in some.unchanged(keys)]
+
+
+def _read_remotely(reads: dict[Route, _Reads], deadline_ns: int) -> list[_Reads]:
+    """Reads from all nodes at once, and then the headers. Returns the reads that succeeded."""
+    retained = [route for route in reads if route.try_retain()]
+    try:
+        pieces = {route: reads[route].rdma_pieces() for route in retained}
+        failed: set[Route] = set()
+        for on_gpu in (True, False):
+            if some := {route: of[on_gpu] for route, of in pieces.items() if on_gpu in of}:
+                limits = rdma.limits(deadline_ns, direct_only=on_gpu)
+                statuses = rdma.move_all(lib.P2PKV_RDMA_READ, some, limits)
+                failed.update(filter(statuses.get, statuses))
+        headers = {route: reads[route].header_pieces() for route in retained if route not in failed}
+        statuses = rdma.move_all(lib.P2PKV_RDMA_READ_HEADERS, headers, rdma.limits(deadline_ns))
+        return [reads[route] for route, status in statuses.items() if not status]
+    finally:
+        for route in retained:
+            route.close()

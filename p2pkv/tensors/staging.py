@@ -15,6 +15,7 @@ from typing import Any
 from p2pkv.config import Limits
 from p2pkv.errors import DeviceError, P2PKVError, TensorMismatch
 from p2pkv.operations.arguments import check_value_size
+from p2pkv.operations.registered_memory import PinnedPool, Pinner
 from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.tensors import arrays, cuda
@@ -33,26 +34,41 @@ DEVICE_RUNS_MAX = 256
 """A tensor with more runs of elements is made contiguous on the GPU, where its framework can."""
 
 _stages: list[memoryview] = []
+_pins: dict[int, tuple[memoryview, dict[Pinner, PinnedPool]]] = {}
+"""By their ids, the stages that are pinned for RDMA too, so that values need no slot on their way.
+
+An entry keeps its stage alive, since a pin must never outlive its memory.
+"""
 _lock = threading.Lock()
 
 
-def _take_stage(device: int) -> memoryview:
+def _take_stage(device: int, pinner: Pinner | None) -> memoryview:
     with _lock:
-        if _stages:
-            return _stages.pop()
-    return cuda.driver().pinned(STAGE_BYTES, device)
+        unused = _stages.pop() if _stages else None
+    stage = unused or cuda.driver().pinned(STAGE_BYTES, device)
+    if pinner is not None and pinner not in (pins := _pins.setdefault(id(stage), (stage, {}))[1]):
+        pins[pinner] = pinner(address_of(stage), len(stage), "host", True)
+    return stage
 
 
-def _give_back(stages: Sequence[memoryview]) -> None:
+def _give_back(stages: Sequence[memoryview], kept: int = STAGES_KEPT) -> None:
     with _lock:
         _stages.extend(stages)
-        del _stages[STAGES_KEPT:]
+        _stages[:], surplus = _stages[:kept], _stages[kept:]
+    _drop(surplus)
+
+
+def _drop(stages: Sequence[memoryview]) -> None:
+    """Lets stages be freed with their last views."""
+    for stage in stages:
+        if id(stage) in _pins:
+            for pin in _pins.pop(id(stage))[1].values():
+                pin.close()
 
 
 def forget_stages() -> None:
     """Frees the pinned memory of the unused stages."""
-    with _lock:
-        _stages.clear()
+    _give_back((), kept=0)
 
 
 def groups(sizes: Sequence[int], keys_max: int, bytes_max: int) -> list[slice]:
@@ -104,8 +120,8 @@ class Uploads:
     Call ``abandon`` if something goes wrong before.
     """
 
-    def __init__(self, buffers: DeviceBuffers, items: list[int]) -> None:
-        self._buffers = buffers
+    def __init__(self, buffers: DeviceBuffers, items: list[int], pinner: Pinner | None) -> None:
+        self._buffers, self._pinner = buffers, pinner
         sizes = [0 if i in buffers.on_host else buffers.sizes[i] for i in items]
         self._groups = [items[part] for part in groups(sizes, len(sizes), STAGE_BYTES)]
         self._stages: list[memoryview] = []
@@ -137,8 +153,9 @@ class Uploads:
 
         The stages are dropped, since bytes may still be leaving.
         """
+        stages, self._stages = self._stages, []
+        _drop(stages)
         self._copies.wait()
-        self._stages = []
 
     def _begin(self, group: int) -> None:
         buffers, items = self._buffers, self._groups[group]
@@ -160,7 +177,7 @@ class Uploads:
         if size > STAGE_BYTES:
             return cuda.driver().pinned(size, device)
         while len(self._stages) <= group % 2:
-            self._stages.append(_take_stage(device))
+            self._stages.append(_take_stage(device, self._pinner))
         return self._stages[group % 2]
 
 
@@ -171,8 +188,10 @@ class Downloads:
     copies. Then ``finish``; or ``abandon`` when something went wrong.
     """
 
-    def __init__(self, sizes: Sequence[int], keys_max: int, device: int) -> None:
-        self._device = device
+    def __init__(
+        self, sizes: Sequence[int], keys_max: int, device: int, pinner: Pinner | None
+    ) -> None:
+        self._device, self._pinner = device, pinner
         self.groups = groups(sizes, keys_max, STAGE_BYTES)
         self._stages: list[memoryview] = []
         self._copies, self._copies_before = cuda.DeviceCopies(), cuda.DeviceCopies()
@@ -189,7 +208,7 @@ class Downloads:
         self._copies.wait()
         self._used = 0
         if len(self._stages) < 2:
-            self._stages.append(_take_stage(self._device))
+            self._stages.append(_take_stage(self._device, self._pinner))
 
     def make(self, size: int) -> memoryview:
         """Returns pinned memory for one value."""
@@ -222,8 +241,9 @@ class Downloads:
 
         The stages are dropped, since bytes may still be coming.
         """
+        stages, self._stages = self._stages, []
+        _drop(stages)
         self._wait()
-        self._stages = []
 
     def _wait(self) -> None:
         try:
@@ -235,12 +255,16 @@ class Downloads:
 class BufferDownloads(Downloads):
     """Moves the ``items`` of a get to their buffers. No value has more than ``size_max`` bytes."""
 
-    def __init__(self, buffers: DeviceBuffers, items: list[int], size_max: int) -> None:
+    def __init__(
+        self, buffers: DeviceBuffers, items: list[int], size_max: int, pinner: Pinner | None
+    ) -> None:
         self._buffers, self._items = buffers, items
         self._sizes = [
             0 if i in buffers.on_host else min(buffers.sizes[i], size_max) for i in items
         ]
-        super().__init__([-(-size // 64) * 64 for size in self._sizes], len(items), buffers.device)
+        super().__init__(
+            [-(-size // 64) * 64 for size in self._sizes], len(items), buffers.device, pinner
+        )
 
     def targets(self, part: slice) -> list[Parts]:
         """Begins a group, and returns where its values are to be fetched to. Raises DeviceError."""
@@ -270,12 +294,19 @@ class BufferDownloads(Downloads):
 class TensorDownloads(Downloads):
     """Moves the values of a get to ``outs``, or to tensors that ``framework`` makes on a GPU."""
 
-    def __init__(self, count: int, outs: Sequence[Any] | None, framework: str, device: int) -> None:
+    def __init__(
+        self,
+        count: int,
+        outs: Sequence[Any] | None,
+        framework: str,
+        device: int,
+        pinner: Pinner | None,
+    ) -> None:
         self._outs = outs
         self._targets = None if outs is None else [arrays.memory_of(o, writing=True) for o in outs]
         self._framework = framework
         sizes = [m.layout.nbytes + 64 for m in self._targets] if self._targets else [0] * count
-        super().__init__(sizes, count if self._targets else GROUP_KEYS, device)
+        super().__init__(sizes, count if self._targets else GROUP_KEYS, device, pinner)
 
     def land(self, part: slice, names: Sequence[str], values: Sequence[Any]) -> list[Any]:
         """Starts copying the group's values to their GPU. Returns each tensor, None or error."""

@@ -246,3 +246,10 @@ def synchronize(arrays: Sequence[FakeArray]) -> None:
     """Waits for the streams of these arrays."""
     for array in arrays:
         array.cuda.mark(0, array.stream or 1)()
+
+
+def pin_as_host(client: Any) -> None:
+    """Makes a client pin the stand-in's memory for RDMA as what it is: memory of the host."""
+    memory = client._ops.memory
+    pin = memory.pinner
+    memory.pinner = lambda address, length, _, writable: pin(address, length, "host", writable)

@@ -109,11 +109,7 @@ class Route:
 
     def carry_out(self, verb: int, pieces: Buffer, limits: Any) -> None:
         """Works like ``move``, with one of the verbs of ``rdma_api.h``."""
-        table = ffi.from_buffer("p2pkv_rdma_piece[]", pieces)
-        transfer = ffi.new("p2pkv_rdma_transfer *", (self.native, table, len(table)))
-        lib.p2pkv_rdma_move(transfer, 1, verb, limits)
-        if status := transfer.status:
-            self._rdma.wake()
+        if status := move_all(verb, {self: pieces}, limits)[self]:
             why = self.health.why if status == lib.P2PKV_RDMA_DOWN else ""
             raise MoveFailed(self.name, f"RDMA: {why or _reason(status)}", status not in _REFUSALS)
 
@@ -131,12 +127,31 @@ class Route:
             self.references += 1
         return self
 
+    def try_retain(self) -> bool:
+        """Takes a reference, for someone who holds none. Returns False if the route is closed."""
+        with self._rdma.lock:
+            self.references += bool(self.references)
+            return bool(self.references)
+
     def close(self) -> None:
         """Gives a reference back. Its holder must not use the route any more."""
         with self._rdma.lock:
             self.references -= 1
         if not self.references:
             self._rdma.wake()
+
+
+def move_all(verb: int, pieces: Mapping[Route, Buffer], limits: Any) -> dict[Route, int]:
+    """Moves pieces over several routes at once. Returns the status of each, or 0 for success."""
+    tables = {route: ffi.from_buffer("p2pkv_rdma_piece[]", some) for route, some in pieces.items()}
+    rows = [(route.native, table, len(table)) for route, table in tables.items()]
+    transfers = ffi.new("p2pkv_rdma_transfer[]", rows)
+    lib.p2pkv_rdma_move(transfers, len(rows), verb, limits)
+    statuses = {route: transfers[i].status for i, route in enumerate(tables)}
+    for route, status in statuses.items():
+        if status:
+            route._rdma.wake()
+    return statuses
 
 
 class MemoryPin:
@@ -162,6 +177,8 @@ class MemoryPin:
             if self.ready or self.error or not self.references:
                 return
             try:
+                if self.place[2] != "host":
+                    ucx_library.require_gpus(ucx_library.load().version, context.transports)
                 self._region = context.regions.register_locally(self.place, self.writable)
             except P2PKVError as e:
                 self.error = str(e)

@@ -84,8 +84,12 @@ class RemotePut(SharedPut):
     _arena: RemoteArena
 
     def __init__(self, arena: RemoteArena, request: Request, body: wire.Allocated) -> None:
-        request.prepare()  # Values of a GPU go through host memory.
+        if request.seal is not None:  # Only the processor computes checksums.
+            request.prepare()
         super().__init__(arena, request, body)
 
     def run(self) -> None:
-        self._arena.write(self.offsets, self.sizes, self.pieces)
+        if self._source is not None:
+            self._source.write(self._arena, self.made, self.offsets)
+        else:
+            self._arena.write(self.offsets, self.sizes, self.pieces)

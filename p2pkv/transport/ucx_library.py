@@ -43,6 +43,8 @@ SONAME: Final = "libucp.so.0"
 INFINIBAND: Final = Path("/sys/class/infiniband")
 ONE_SIDED: Final = ("rc", "dc", "srd", "ugni_rdma")
 """Transports whose hardware reads and writes the peer's memory without the peer's help."""
+GPU_VERSION_MIN: Final = (1, 19)
+"""Earlier versions support one-sided access to the memory of GPUs only in part."""
 RAILS, RAILS_MAX = 2, 4
 """A connection uses this many adapters unless devices are named, and at most this many."""
 
@@ -266,6 +268,22 @@ def devices_of(transports: tuple[str, ...]) -> list[str]:
     return sorted({transport.partition("/")[2] for transport in one_sided(transports)})
 
 
+def _reaches_gpus(transports: Sequence[str]) -> bool:
+    return any(t.startswith(("cuda", "gdr", "rocm")) for t in transports)
+
+
+def require_gpus(version: str, transports: Sequence[str]) -> None:
+    """Raises UcxUnavailable unless a UCX can move the memory of GPUs by RDMA."""
+    if tuple(map(int, re.findall(r"\d+", version)[:2])) < GPU_VERSION_MIN:
+        wanted = ".".join(map(str, GPU_VERSION_MIN))
+        raise UcxUnavailable(f"the memory of a GPU needs UCX {wanted} or later, not {version}")
+    if not _reaches_gpus(transports):
+        raise UcxUnavailable(
+            "UCX has no CUDA transport: install one that was built with both verbs and CUDA, and "
+            "let UCX_TLS include cuda_copy"
+        )
+
+
 def rdma_devices() -> list[str]:
     """Returns the RDMA devices that the kernel knows, whether or not UCX can use them."""
     return sorted(d.name for d in INFINIBAND.iterdir()) if INFINIBAND.is_dir() else []
@@ -327,7 +345,7 @@ def doctor(options: Mapping[str, str] | None = None) -> UcxFacts:
         transports=transports,
         rdma=rdma,
         rdma_reason=reason,
-        gpu=any(t.startswith(("cuda", "gdr", "rocm")) for t in transports),
+        gpu=_reaches_gpus(transports),
         memlock_bytes=memlock,
         advice=advice,
     )

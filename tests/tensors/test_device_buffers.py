@@ -178,6 +178,14 @@ def test_neighbours_are_one_copy(one: Any, gpu: FakeCuda) -> None:
     assert gpu.log[1:] == [f"to_host {80 * PAGE} on 1", "wait for 1"]
 
 
+def test_no_copy_reaches_from_one_registered_buffer_into_the_next(one: Any, gpu: FakeCuda) -> None:
+    """They may be two allocations, and CUDA refuses a copy that lies in both."""
+    array, half = gpu.protected(numbers(2, 100 * KIB)), 100 * KIB
+    halves = [(one.register_buffer(array.address + at, half, device=0), half) for at in (0, half)]
+    one.put_from("halves", halves)
+    assert gpu.log[1:] == [f"to_host {half} on 1"] * 2 + ["wait for 1"]
+
+
 def test_a_load_calls_no_python_function_for_a_block_or_a_piece(
     one: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch
 ) -> None:
