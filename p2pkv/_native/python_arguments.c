@@ -168,13 +168,50 @@ static int add_piece(struct p2pkv_memory *memory, struct value *value, struct io
     return 1;
 }
 
-/* Adds a place, a buffer or, if `takes_parts` is true, each of a sequence of those. */
+static int add_place(struct p2pkv_memory *memory, struct value *value, struct place place) {
+    return pool_of(memory, place) != NULL &&
+           add_piece(memory, value, (struct iovec){(void *)place.address, place.length});
+}
+
+/* A row of a `PieceTable`, as operations/piece_tables.py packs it. */
+struct table_row {
+    size_t address, stride, length;
+};
+
+/* Returns true if the object is a (block, table). */
+static int is_block(PyObject *object) {
+    return Py_TYPE(object) == &PyTuple_Type && PyTuple_Size(object) == 2 &&
+           Py_TYPE(PyTuple_GetItem(object, 0)) == &PyLong_Type &&
+           PyBytes_Check(PyTuple_GetItem(object, 1));
+}
+
+/* Adds the pieces of a (block, table). Each of them must lie in a pool. */
+static int add_block(struct p2pkv_memory *memory, struct value *value, PyObject *object) {
+    PyObject *table = PyTuple_GetItem(object, 1);
+    const char *rows = PyBytes_AsString(table);
+    size_t block = size_of(PyTuple_GetItem(object, 0)), bytes = (size_t)PyBytes_Size(table);
+    struct table_row row;
+    if (block == SIZE_MAX || bytes == 0 || bytes % sizeof row != 0)
+        return 0;
+    for (size_t at = 0; at < bytes; at += sizeof row) {
+        memcpy(&row, rows + at, sizeof row);
+        struct place place = {.length = row.length};
+        if (__builtin_mul_overflow(block, row.stride, &place.address) ||
+            __builtin_add_overflow(place.address, row.address, &place.address) ||
+            !add_place(memory, value, place))
+            return 0;
+    }
+    return 1;
+}
+
+/* Adds a place or a buffer or, if `takes_parts` is true, a sequence of those or a block. */
 static int add(struct p2pkv_memory *memory, struct value *value, PyObject *object,
                int takes_parts) {
     struct place place;
     if (as_place(object, &place))
-        return pool_of(memory, place) != NULL &&
-               add_piece(memory, value, (struct iovec){(void *)place.address, place.length});
+        return add_place(memory, value, place);
+    if (is_block(object))
+        return takes_parts && add_block(memory, value, object);
     if (!is_sequence(object)) {
         const Py_buffer *buffer = hold_buffer(memory, object);
         return buffer && add_piece(memory, value, (struct iovec){buffer->buf, (size_t)buffer->len});

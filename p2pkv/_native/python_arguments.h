@@ -1,10 +1,11 @@
 /*
  * The memory and the ranges that a caller names, as the index and the native call take them.
  *
- * The memory of a value is a buffer, an (address, length) in a registered pool, or a list or tuple
- * of those. Here each of these shapes becomes pieces. These functions need the GIL and raise
- * nothing: they refuse all that is wrong or unusual, and operations/arguments.py then either
- * accepts it or says what is wrong. This header is to be included after python_abi.h.
+ * The memory of a value is a buffer, an (address, length) in a registered pool, a list or tuple of
+ * those, or a (block, table) of operations/piece_tables.py. Here each of these shapes becomes
+ * pieces. These functions need the GIL and raise nothing: they refuse all that is wrong or unusual,
+ * and operations/arguments.py then either accepts it or says what is wrong. This header is to be
+ * included after python_abi.h.
  */
 #pragma once
 #include "native.h"

@@ -115,11 +115,9 @@ class Breakers(Generic[P]):
         self._peers_max = peers_max
         self._breakers: dict[P, Breaker] = {}
         self._keys: dict[P, bytes] = {}
+        self.failing = self._breakers.keys()
+        """The peers that have failed lately. This view follows all changes."""
         self.opened_total = 0
-
-    def __bool__(self) -> bool:
-        """Returns True if any peer has failed lately."""
-        return bool(self._breakers)
 
     def refuses(self, peer: P) -> bool:
         """Returns True if the peer is not to be asked."""

@@ -17,8 +17,9 @@ import time
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import repeat
 from operator import index
-from types import TracebackType
+from types import NoneType, TracebackType
 from typing import Any, Self
 
 from p2pkv import clock
@@ -55,6 +56,7 @@ from p2pkv.errors import (
 )
 from p2pkv.host.finalizers import aside, watch
 from p2pkv.operations.arguments import OFFSET_MAX, Key
+from p2pkv.operations.piece_tables import is_block
 from p2pkv.operations.registered_memory import is_place
 from p2pkv.protocol.buffers import bytes_of
 from p2pkv.protocol.wire import COST_US_MAX
@@ -265,20 +267,25 @@ class Cache:
         *,
         ranges: Sequence[tuple[int, int | None]] | None = None,
         within: float | None = None,
+        size: int | None = None,
     ) -> list[Any]:
-        """Copies values into targets like ``Client.batch_get_into``. Returns each size, or None."""
+        """Copies values into targets like ``Client.batch_get_into``. Returns each size, or None.
+
+        ``size`` is the bytes of all targets, if the caller knows them. The targets are written
+        only during this call. That of a value which did not come may hold anything.
+        """
         _check_pairs("targets", targets, keys)
         if ranges is not None:
             _check_pairs("ranges", ranges, keys)
-        size, began = sum(map(size_of, targets)), clock.monotonic()
+        size = sum(map(size_of, targets)) if size is None else size
+        get, timeout, began = self.client.batch_get_into, self.patience(size), clock.monotonic()
 
         def call(items: Sequence[int]) -> list[Any]:
-            return self.client.batch_get_into(
-                _of(keys, items),
-                _of(targets, items),
-                ranges=None if ranges is None else _of(ranges, items),
-                within=within,
-                timeout=self.patience(size),
+            if len(items) == len(keys):
+                return get(keys, targets, ranges=ranges, within=within, timeout=timeout)
+            some = None if ranges is None else _of(ranges, items)
+            return get(
+                _of(keys, items), _of(targets, items), ranges=some, within=within, timeout=timeout
             )
 
         outcomes, now = self._load(keys, call), clock.monotonic()
@@ -288,8 +295,8 @@ class Cache:
 
     def _load(self, keys: Sequence[Key], call: Callable[[Sequence[int]], Any]) -> list[Any]:
         outcomes = self.ask(keys, call)
-        loaded = sum([o is not None and not isinstance(o, P2PKVError) for o in outcomes])
-        self.usage.count(keys, loaded=loaded)
+        failed = sum(map(isinstance, outcomes, repeat((NoneType, P2PKVError))))
+        self.usage.count(keys, loaded=len(keys) - failed)
         return outcomes
 
     def store(
@@ -588,13 +595,15 @@ def _prefix(outcomes: Sequence[Any]) -> int:
 
 
 def size_of(value: Any) -> int:
-    """Returns the bytes of a value or target: a buffer, an (address, length), or several
-    of them.
+    """Returns the bytes of a value or target: a buffer, an (address, length), several of them, or
+    a (block, table).
     """
     if value.__class__ is memoryview:
         return int(value.nbytes)
     if is_place(value):
         return int(value[1])
+    if is_block(value):
+        return value[1].value_bytes
     if isinstance(value, (list, tuple)):
         return _size_of_parts(value)
     try:

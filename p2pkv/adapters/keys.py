@@ -19,6 +19,7 @@ the start of the sequence, so everybody who knows the prefix finds the same tags
 
 from __future__ import annotations
 
+from binascii import hexlify
 from collections.abc import Sequence
 from typing import Annotated, Any
 
@@ -117,12 +118,7 @@ class BlockKeys:
 
     def of_group(self, first: bytes, blocks: Sequence[bytes]) -> list[bytes]:
         """Returns the keys of blocks of one run, given the hash of the run's ``first`` block."""
-        if len(blocks) > self.blocks_per_group:
-            raise InvalidArgument(
-                f"blocks: {len(blocks)}, limit blocks_per_group = {self.blocks_per_group}"
-            )
-        head = self._head_of(first)
-        return [head + _digits(block) for block in blocks]
+        return of_run([self], first, blocks)
 
     def _head_of(self, first: bytes) -> bytes:
         return f"{self._tagged}{_checked(first)[:TAG_HASH_BYTES].hex()}}}".encode()
@@ -138,14 +134,22 @@ def side_by_side(
         raise InvalidArgument(f"blocks {start} to {stop}: the chain has {len(chain)}")
     length, keys = ranks[0].blocks_per_group, list[bytes]()
     for run in range(start - start % length, stop, length):
-        heads = [rank._head_of(chain[run]) for rank in ranks]
-        blocks = map(_digits, chain[max(run, start) : min(run + length, stop)])
-        keys += [head + digits for digits in blocks for head in heads]
+        keys += of_run(ranks, chain[run], chain[max(run, start) : min(run + length, stop)])
     return keys
 
 
-def _digits(block: bytes) -> bytes:
-    return _checked(block).hex().encode()
+def of_run(ranks: Sequence[BlockKeys], first: bytes, blocks: Sequence[bytes]) -> list[bytes]:
+    """Returns for each block its keys of all ranks. Otherwise as ``BlockKeys.of_group``."""
+    if len(blocks) > (length := ranks[0].blocks_per_group):
+        raise InvalidArgument(f"blocks: {len(blocks)}, limit blocks_per_group = {length}")
+    heads = [rank._head_of(first) for rank in ranks]
+    if set(map(type, blocks)) != {bytes} or not all(blocks) or _longest(blocks) > HASH_BYTES_MAX:
+        blocks = list(map(_checked, blocks))
+    return [head + digits for digits in map(hexlify, blocks) for head in heads]
+
+
+def _longest(blocks: Sequence[bytes]) -> int:
+    return max(map(len, blocks))
 
 
 def _checked(block: Any) -> bytes:

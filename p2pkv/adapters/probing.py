@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
+from itertools import repeat
 from random import Random
 from typing import Any
 
@@ -72,7 +73,7 @@ class PeerGuard:
 
     def __bool__(self) -> bool:
         """Returns True if any peer has failed lately. Otherwise no key needs a check."""
-        return bool(self._breakers)
+        return bool(self._breakers.failing)
 
     def refused(self, keys: Sequence[Any]) -> dict[int, NotAsked]:
         """Returns, by index, the error for each key whose primary is not to be asked."""
@@ -94,7 +95,8 @@ class PeerGuard:
         for the keys that they have, and only a miss has to wait for the failover. Nearly every
         prompt ends in misses, so an open breaker would lose just the hits that the copies keep.
         """
-        if not self._breakers and not any(issubclass(t, TROUBLE) for t in set(map(type, results))):
+        kinds = set(map(type, results))
+        if not self._breakers.failing and not any(map(issubclass, kinds, repeat(TROUBLE))):
             return
         failed = [i for i, r in enumerate(results) if isinstance(r, TROUBLE)]
         peers = [_peer(place) for place in self._client.locate(keys)]

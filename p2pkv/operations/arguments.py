@@ -12,6 +12,7 @@ from p2pkv.config import Limits
 from p2pkv.errors import InvalidArgument, TooLarge
 from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.operations.outcomes import over_own_limit
+from p2pkv.operations.piece_tables import expanded
 from p2pkv.operations.registered_memory import RegisteredMemory, is_place
 from p2pkv.protocol.buffers import bytes_of
 from p2pkv.protocol.scatter_gather import Parts
@@ -156,6 +157,7 @@ def encode_parts(parts: Any, limits: Limits, memory: RegisteredMemory) -> Parts:
     """Returns the views of a value in one part or several. Raises InvalidArgument or TooLarge."""
     if not _is_several(parts):
         return encode_value(parts, limits, memory)
+    parts = expanded(parts)
     views = memory.views(parts, False) or tuple([view_of(part, "part", memory) for part in parts])
     check_value_size(sum(map(len, views)), limits)
     return views
@@ -183,6 +185,7 @@ def writable(buffer: Any, memory: RegisteredMemory = _NOWHERE) -> memoryview:
 def encode_target(target: Any, memory: RegisteredMemory) -> Parts:
     """Returns the views of one writable buffer or of several. Raises InvalidArgument."""
     if _is_several(target):
+        target = expanded(target)
         return memory.views(target, True) or tuple([writable(part, memory) for part in target])
     return writable(target, memory)
 

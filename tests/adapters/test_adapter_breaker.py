@@ -88,9 +88,9 @@ def fail(breakers: Breakers[str], peer: str, now: int = 0, times: int = 2) -> No
 
 def test_only_the_peer_that_failed_is_refused() -> None:
     breakers = all_of()
-    assert not breakers
+    assert not breakers.failing
     fail(breakers, "a", times=1)
-    assert breakers
+    assert breakers.failing
     assert not breakers.refuses("a")
     fail(breakers, "a", times=1)
     assert breakers.refuses("a")

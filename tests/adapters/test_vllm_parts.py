@@ -553,7 +553,7 @@ class Worker:
     def __init__(self, store: Store, blocks: dict[int, bytes], **options: Any) -> None:
         self.memory = Memory(dict(blocks))
         self.tally = Tally()
-        settings = Options(blocks_per_group=2, staging_bytes=2 * 2 * Memory.block_bytes)
+        settings = Options(blocks_per_group=2, staging_bytes=4 * 2 * Memory.block_bytes)
         self.half = Working(store, self.memory, 0, settings, self.tally, **options)  # type: ignore[arg-type]
 
     def save(self) -> None:
@@ -584,6 +584,22 @@ def test_what_one_worker_saves_another_loads() -> None:
     assert saved.keys() | loaded.keys() < COUNTS.keys()
     assert (saved["saved_blocks"], saved["saved_bytes"]) == (5, 40)
     assert (loaded["loaded_blocks"], loaded["loaded_bytes"]) == (5, 40)
+
+
+def test_the_gpu_copies_one_buffer_while_the_client_is_busy_with_the_other() -> None:
+    copies_under_way: list[int] = []
+
+    class Watching(Store):
+        def _wait(self) -> None:
+            copies_under_way.append(sum(bool(buffer.copy) for buffer in worker.memory.buffers))
+
+    worker = Worker(Watching(), VALUES)
+    worker.save()
+    assert copies_under_way == [1, 1, 0]
+    worker.memory.blocks.clear()
+    assert worker.load() == set()
+    assert copies_under_way[3:] == [0, 1, 1]
+    assert worker.memory.blocks == VALUES
 
 
 @pytest.mark.parametrize("value", [None, b"short"])

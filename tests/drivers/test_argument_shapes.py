@@ -21,6 +21,7 @@ from p2pkv import AsyncClient, BatchError, Client, ClientConfig, InvalidArgument
 from p2pkv.config import Limits
 from p2pkv.drivers import async_driver, direct
 from p2pkv.errors import OutOfRange, TooLarge
+from p2pkv.operations.piece_tables import PieceTable
 
 PACKAGE = str(Path(p2pkv.__file__).parent)
 CALLS_MAX = 20
@@ -139,6 +140,7 @@ SHAPES: dict[str, Callable[[Pool, list[tuple[int, int]]], Any]] = {
     "arrays": lambda pool, places: tuple(np.frombuffer(pool.view(p), "f2") for p in places),
     "addresses": lambda pool, places: places,
     "numpy's addresses": lambda pool, places: [(np.uint64(a), np.int32(n)) for a, n in places],
+    "a block": lambda pool, places: (3, PieceTable.of((a - 3 * n, n, n) for a, n in places)),
     "both": lambda pool, places: [pool.view(places[0]), *places[1:]],
 }
 
@@ -248,6 +250,19 @@ def test_addresses_are_checked_against_each_pool(kv: Counted) -> None:
     with pytest.raises(InvalidArgument, match="not within a registered buffer"):
         kv.get_into("k", [(at, 100), bytearray(500)])
     assert (kv.get("k"), bytes(memory)) == (wanted, before)
+
+
+def test_every_piece_of_a_block_must_lie_in_a_pool(kv: Counted, pool: Pool) -> None:
+    table = PieceTable.of([(pool.address, 0, 10), (pool.address, MIB // 4, MIB // 4)])
+    kv.natively("put_from", "k", (3, table))
+    wanted, before = pool.read(table.places(3)), bytes(pool.memory)
+    for block in (4, -1, 2**46, 2**64):  # The third one's offset is 0 modulo 2**64.
+        for call in (kv.put_from, kv.get_into):
+            with pytest.raises(InvalidArgument, match="not within a registered buffer"):
+                call("k", (block, table))
+    with pytest.raises(InvalidArgument, match="must offer its bytes"):
+        kv.put("k", (3, table))
+    assert (kv.get("k"), bytes(pool.memory)) == (wanted, before)
 
 
 def test_only_the_calls_that_gather_take_parts_and_those_only_one_level_deep(kv: Counted) -> None:

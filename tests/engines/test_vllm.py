@@ -567,35 +567,3 @@ def test_the_tier_answers_as_vllm_asks(cluster: Cluster) -> None:
     assert not tier.has_pending_work()
     tier.drain_jobs()
     tier.shutdown()
-
-
-# -- pages
-
-
-def test_pages_cross_between_host_and_device_in_one_contiguous_copy() -> None:
-    """With host memory in the place of the GPU's."""
-    import torch
-    from torch.overrides import TorchFunctionMode
-
-    from p2pkv.adapters.vllm.pages import TorchPages
-
-    layers = [torch.randint(0, 256, (8, size), dtype=torch.uint8) for size in (16, 48, 16)]
-    pages = TorchPages(layers)
-    staging = pages.staging(4)
-    staging.on_device = staging.tensor.clone()
-    host, crossings = staging.tensor.data_ptr(), []
-
-    class Watching(TorchFunctionMode):
-        def __torch_function__(self, call: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
-            tensors = [a for a in args if isinstance(a, torch.Tensor)]
-            if len(tensors) > 1 and host in [t.untyped_storage().data_ptr() for t in tensors]:
-                crossings.append(all(t.is_contiguous() for t in tensors))
-            return call(*args, **(kwargs or {}))
-
-    with Watching():
-        pages.gather([5, 1, 2], staging, None)
-        staging.on_device.zero_()
-        pages.scatter(staging, [0, 7, 3], None)
-    assert crossings == [True, True]
-    assert bytes(staging.view[:80]) == b"".join(layer[5].numpy().tobytes() for layer in layers)
-    assert all(torch.equal(layer[[0, 7, 3]], layer[[5, 1, 2]]) for layer in layers)

@@ -1,4 +1,4 @@
-"""The pages of a vLLM worker on a host with several GPUs, and layouts that have no pages."""
+"""The pages of a vLLM worker: on a host with several GPUs, and in each layout."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def gpus(monkeypatch: pytest.MonkeyPatch) -> Gpus:
         monkeypatch.setattr(torch.cuda, name, getattr(gpus, name))
     monkeypatch.setattr(torch, "zeros", pinned_zeros)
     monkeypatch.setattr(torch, "tensor", lambda data, dtype, device: tensor(data, dtype=dtype))
-    monkeypatch.setattr(torch.Tensor, "to", lambda self, _: to(self, "cpu", copy=True))
+    monkeypatch.setattr(torch.Tensor, "to", lambda self, _, copy: to(self, "cpu", copy=copy))
     return gpus
 
 
@@ -113,6 +113,8 @@ def test_threads_of_a_worker_keep_to_its_gpu_and_sleep_while_it_copies(gpus: Gpu
     gpus.log.clear()
     on_new_thread(memory.gather, [1], rows, now)
     on_new_thread(memory.scatter, rows, [2], now)
+    assert gpus.log[-1] == "record ours", "the thread is free while the GPU copies"
+    on_new_thread(rows.wait)
     assert all(torch.equal(layer[1], layer[2]) for layer in layers)
     assert gpus.contexts == {OWN}
     assert gpus.log == ["stream waits", "record ours", "thread sleeps"] * 2

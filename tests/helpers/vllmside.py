@@ -20,6 +20,8 @@ from p2pkv.adapters.vllm.plans import Run
 from p2pkv.adapters.vllm.scheduling import Scheduling
 from p2pkv.adapters.vllm.sequence_keys import SequenceKeys
 from p2pkv.errors import Unreachable
+from p2pkv.operations.piece_tables import PieceTable
+from p2pkv.operations.registered_memory import RegisteredMemory
 
 BLOCK = 4
 """Tokens."""
@@ -71,6 +73,7 @@ class Store:
         self.usage.close(0)  # there is no cluster to tell
         self.values: dict[bytes, bytes] = dict.fromkeys(keys, b"")
         self.config = CacheConfig(threads=1)
+        self.client = SimpleNamespace(register_buffer=RegisteredMemory().register)
         self.asked = 0
         self.down = False
         self.late: list[Callable[[], None]] | None = None
@@ -100,7 +103,9 @@ class Store:
 
     def finished(self, request: str) -> None: ...
 
-    def load(self, keys: Sequence[bytes], rows: Sequence[memoryview], within: Any) -> list[Any]:
+    def load(
+        self, keys: Sequence[bytes], rows: Sequence[memoryview], within: Any, size: int
+    ) -> list[Any]:
         outcomes: list[Any] = []
         self._wait()
         for key, row in zip(keys, rows, strict=True):
@@ -157,32 +162,57 @@ def scheduling_of(
 
 
 class Buffer:
+    """A staging buffer of the slowest GPU, whose copies happen only when they are waited for."""
+
     def __init__(self, size: int) -> None:
         self.view = memoryview(bytearray(size))
+        self.copy: Callable[[], None] | None = None
+        self._lock = threading.Lock()
+
+    def wait(self) -> None:
+        with self._lock:
+            copy, self.copy = self.copy, None
+            if copy:
+                copy()
 
 
 class Memory:
-    """The engine's memory, as bytes by block."""
+    """The engine's memory, as bytes by block. It can only be staged."""
 
     block_bytes = 8
+    on_gpu = True
 
     def __init__(self, blocks: dict[int, bytes], shards: int = 1) -> None:
         self.blocks = blocks
         self.shards = shards
         self.broken = False
+        self.buffers: list[Buffer] = []
 
     def now(self) -> None: ...
 
+    def piece_tables(self) -> list[PieceTable]:
+        return []
+
     def staging(self, rows: int) -> Buffer:
-        return Buffer(rows * self.block_bytes)
+        self.buffers.append(Buffer(rows * self.block_bytes))
+        return self.buffers[-1]
 
     def gather(self, blocks: Sequence[int], into: Buffer, after: Any) -> None:
-        if self.broken:
-            raise RuntimeError("the device is lost")
-        into.view[: len(blocks) * self.block_bytes] = b"".join(map(self.blocks.get, blocks))
+        def copy() -> None:
+            into.view[: len(blocks) * self.block_bytes] = b"".join(map(self.blocks.get, blocks))
+
+        self._start(into, copy)
 
     def scatter(self, source: Buffer, blocks: Sequence[int], after: Any) -> None:
+        def copy() -> None:
+            for row, block in enumerate(blocks):
+                start = row * self.block_bytes
+                self.blocks[block] = bytes(source.view[start : start + self.block_bytes])
+
+        self._start(source, copy)
+
+    def _start(self, buffer: Buffer, copy: Callable[[], None]) -> None:
         if self.broken:
             raise RuntimeError("the device is lost")
-        for row, block in enumerate(blocks):
-            self.blocks[block] = bytes(source.view[row * self.block_bytes :][: self.block_bytes])
+        buffer.wait()
+        buffer.copy = copy

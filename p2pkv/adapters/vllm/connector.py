@@ -266,18 +266,24 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         memory = WorkerMemory(kv_caches, self._kv_cache_config, self._vllm_config, self._options)
         self._facts = memory.facts
         first, *more = memory.groups
+        sleeps_unannounced = self._vllm_config.model_config.enable_sleep_mode and not hasattr(
+            KVConnectorBase_V1, "unregister_kv_caches"
+        )
+        if sleeps_unannounced:
+            log.info("blocks are staged, since this vLLM tells no connector when it sleeps")
         self._working = Working(
             self._cache, first.pages, first.first_shard, self._options, self._tally,
-            writer=first.writer, more_groups=more,
+            writer=first.writer, more_groups=more, registers=not sleeps_unannounced,
         )  # fmt: skip
 
     def unregister_kv_caches(self) -> None:
-        """Waits for the transfers under way, before the engine sleeps (vLLM 0.33)."""
-        if self._working is not None and not self._working.settle(SETTLE_TIMEOUT_S):
+        """Lets go of the engine's memory, before the engine sleeps (vLLM 0.33)."""
+        if self._working is not None and not self._working.release_memory(SETTLE_TIMEOUT_S):
             log.warning("transfers are under way %s s after vLLM went to sleep", SETTLE_TIMEOUT_S)
 
     def restore_kv_caches(self) -> None:
-        """Does nothing, since the engine's memory is where it was."""
+        if self._working is not None:
+            self._working.register_memory()
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
         if self._working is not None:

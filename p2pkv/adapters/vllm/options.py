@@ -46,8 +46,11 @@ class Options(ClusterOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
     saving_share_max: Annotated[float, Limit(gt=0, le=0.9)] = 0.25
     """At most this share of the engine's blocks is held for saves that are under way."""
     staging_bytes: Annotated[int, Limit(ge=1)] = 128 << 20
-    """Host memory of each worker through which blocks go, half of it for loads; and as much on its
-    GPU."""
+    """Host memory of each worker through which staged blocks go, half of it for loads; and as much
+    on its GPU."""
+    direct_piece_bytes_min: Annotated[int, Limit(ge=1)] = 4096
+    """Blocks go straight between the store and the engine's cache if their contiguous pieces have
+    this many bytes on average. Otherwise they are staged."""
     shutdown_timeout_s: Duration = 5.0
     """Saves that are under way when the engine ends get this much time."""
     events_medium: Literal["CPU", "STORAGE"] | None = None

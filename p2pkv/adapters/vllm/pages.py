@@ -1,9 +1,10 @@
 """The engine's cache as pages of bytes, and the host memory through which they go.
 
 A block has a page in the memory of each layer of its group. A value in the store is one shard of
-those pages (see ``shards``), one layer after the other. Blocks are gathered into rows of a staging
-buffer, each row with its values side by side. A GPU needs that anyway (pinned, one transfer for
-many blocks), and they are scattered from there.
+those pages (see ``shards``), one layer after the other. On the direct way, the client reads and
+writes the pages themselves, which a ``PieceTable`` describes to it. On the staged way, blocks are
+gathered into rows of a staging buffer, each row with its values side by side, and are scattered
+from there. That takes one kernel for each ``LayerStack``, which usually has all layers.
 
 Between host and GPU only whole rows travel. One layer's columns are not contiguous, and torch would
 copy them through pageable memory and wait for each (``aten/src/ATen/native/cuda/Copy.cu``).
@@ -11,19 +12,44 @@ copy them through pageable memory and wait for each (``aten/src/ATen/native/cuda
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import math
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
-from typing import Any, Protocol
+from itertools import accumulate
+from typing import Any, NamedTuple, Protocol
 
 from p2pkv.errors import ConfigError
+from p2pkv.operations.piece_tables import PieceTable
 
 DEVICES = ("cpu", "cuda")
+ROWS_MAX = 512
+"""One ``gather`` or ``scatter`` takes at most this many blocks."""
+INDEX_BYTES = 8 * ROWS_MAX
 
 
 class StagingBuffer(Protocol):
     """Host memory with room for some blocks, of whichever group of layers."""
 
     view: memoryview
+
+    def wait(self) -> None:
+        """Waits until the last ``gather`` or ``scatter`` of this buffer has ended."""
+
+
+class Extent(NamedTuple):
+    """A range of bytes in one of the engine's allocations."""
+
+    allocation: int
+    """The address of the allocation, from which ``start`` and ``end`` count."""
+    start: int
+    end: int
+    tensor: Any
+    """Any tensor in the allocation."""
+
+    def memory(self) -> Any:
+        """Returns the range in a form that ``Client.register_buffer`` takes."""
+        flat = _bytes_at(self.tensor, self.start, (self.end - self.start,), (1,))
+        return flat.numpy() if flat.device.type == "cpu" else flat
 
 
 class Pages(Protocol):
@@ -33,34 +59,106 @@ class Pages(Protocol):
     block_bytes: int
     shards: int
     """A block is so many values of equal size; 0 if this worker has no layer of the group."""
+    on_gpu: bool
 
     def now(self) -> Any:
         """Returns a marker on the device's stream, by which all earlier work is done."""
 
+    def wait_for(self, marker: Any) -> None:
+        """Waits until the device has reached a marker."""
+
+    def extents(self) -> list[Extent]:
+        """Returns the memory of each layer."""
+
+    def piece_tables(self) -> list[PieceTable]:
+        """Returns the pieces of each shard, in the order of the value's bytes."""
+
+    def clear(self, blocks: Sequence[int]) -> None:
+        """Fills blocks with zeros, and waits for that."""
+
     def staging(self, rows: int) -> StagingBuffer: ...
 
     def gather(self, blocks: Sequence[int], into: Any, after: Any) -> None:
-        """Copies blocks into the first rows of a buffer, once the marker ``after`` is reached."""
+        """Starts to copy blocks into the first rows of a buffer, behind the marker ``after``."""
 
     def scatter(self, source: Any, blocks: Sequence[int], after: Any) -> None:
-        """Copies the first rows of a buffer into blocks, once the marker ``after`` is reached."""
+        """Starts to copy the first rows of a buffer into blocks, behind the marker ``after``."""
 
 
 class TorchStaging:
-    def __init__(self, rows: int, row_bytes: int, device: Any) -> None:
+    """Rows for blocks, behind an index that has the number of each row's block.
+
+    The index lies in the same pinned memory, so that one transfer takes it and the rows to a GPU.
+    """
+
+    def __init__(self, size: int, device: Any, *, mirrored: bool) -> None:
         import torch
 
-        pinned = device.type == "cuda"
-        self.tensor = torch.zeros(
-            rows * row_bytes, dtype=torch.uint8, device="cpu", pin_memory=pinned
+        self._device = device
+        self._host = torch.zeros(
+            INDEX_BYTES + size, dtype=torch.uint8, device="cpu", pin_memory=device.type == "cuda"
         )
-        self.on_device = self.tensor.to(device)
-        """A copy of the rows on the engine's device.
-
-        On a CPU it is ``tensor`` itself. It is allocated at startup, because later the engine may
-        have left no free memory.
-        """
+        self._mirror = self._host.to(device, copy=mirrored)
+        """A copy on the engine's device if ``mirrored``, and otherwise the same tensor."""
+        self._numbers = self._host[:INDEX_BYTES].view(torch.int64).numpy()
+        self._index = self._mirror[:INDEX_BYTES].view(torch.int64).unsqueeze(1)
+        self.tensor = self._host[INDEX_BYTES:]
+        self.on_device = self.tensor if self._mirror is self._host else self._mirror[INDEX_BYTES:]
         self.view = memoryview(self.tensor.numpy())
+        self.copied: Any = None
+        """The marker behind the last copy that was started on a GPU."""
+
+    def upload(self, blocks: Sequence[int], size: int) -> Any:
+        """Starts to copy the index and ``size`` bytes of rows to the device. Returns the index."""
+        self._numbers[: len(blocks)] = blocks
+        if self._mirror is not self._host:
+            end = INDEX_BYTES + size
+            self._mirror[:end].copy_(self._host[:end], non_blocking=True)
+        return self._index[: len(blocks)]
+
+    def download(self, size: int) -> None:
+        """Starts to copy ``size`` bytes of rows from the device."""
+        if self._mirror is not self._host:
+            self.tensor[:size].copy_(self.on_device[:size], non_blocking=True)
+
+    def wait(self) -> None:
+        _sleep_until(self.copied, self._device)
+
+
+class LayerStack:
+    """Layers that one kernel copies: they have one allocation and one shape, and their columns in a
+    row are evenly spaced.
+
+    The kernel gets the layers as an index and not as a stride. For CUDA, torch splits a kernel
+    whose strides span more than 2 GiB, but it computes indexed offsets in 64 bits.
+    """
+
+    def __init__(self, layers: Sequence[Any], columns: Sequence[int]) -> None:
+        import torch
+
+        first, offsets = layers[0], [layer.storage_offset() for layer in layers]
+        low = min(offsets)
+        step = math.gcd(*[offset - low for offset in offsets]) or 1
+        numbers = [(offset - low) // step for offset in offsets]
+        (blocks, *shape), (block_stride, *strides) = first.shape, first.stride()
+        self.pages = first.as_strided(
+            (blocks, max(numbers) + 1, *shape), (block_stride, step, *strides), low
+        )
+        """The pages as (blocks, layers, shards, ...). Only those at ``layers`` are ours."""
+        self.layers = torch.tensor([numbers], dtype=torch.int64, device=first.device)
+        self._shape = (len(layers), *shape)
+        self._first_column = columns[0]
+        self._column_step = columns[1] - columns[0] if len(columns) > 1 else 1
+        self._dense = [math.prod(shape[i + 1 :]) for i in range(1, len(shape))]
+
+    def columns(self, rows: Any) -> Any:
+        """Returns our part of (blocks, shards, numbers), as (blocks, layers, shards, ...)."""
+        block_stride, shard_stride, _ = rows.stride()
+        return rows.as_strided(
+            (rows.shape[0], *self._shape),
+            (block_stride, self._column_step, shard_stride, *self._dense),
+            rows.storage_offset() + self._first_column,
+        )
 
 
 class TorchPages:
@@ -70,81 +168,180 @@ class TorchPages:
         """Takes each layer's bytes, as (blocks, page) or as (blocks, shards, ...)."""
         import torch
 
-        layers = [layer.unsqueeze(1) if layer.dim() == 2 else layer for layer in layers]
+        self._layers = [layer.unsqueeze(1) if layer.dim() == 2 else layer for layer in layers]
         self.device = layers[0].device if layers else torch.device("cpu")
-        self.shards = int(layers[0].shape[1]) if layers else 0
+        self.on_gpu = self.device.type == "cuda"
+        self.shards = int(self._layers[0].shape[1]) if layers else 0
         self.block_bytes = sum(int(layer[0].numel()) for layer in layers)
-        self._layers = _in_wide_numbers(layers)
-        self._cuda = self.device.type == "cuda"
-        self._stream = torch.cuda.Stream(self.device) if self._cuda else None
+        self._stacks = _stacks(_in_wide_numbers(self._layers))
+        self._stream = torch.cuda.Stream(self.device) if self.on_gpu else None
 
     def now(self) -> Any:
-        if not self._cuda:
-            return None
         import torch
 
-        event = torch.cuda.Event()
-        event.record(torch.cuda.current_stream(self.device))
-        return event
+        return _marker(torch.cuda.current_stream(self.device)) if self.on_gpu else None
+
+    def wait_for(self, marker: Any) -> None:
+        _sleep_until(marker, self.device)
+
+    # -- the direct way
+
+    def extents(self) -> list[Extent]:
+        starts = [layer.storage_offset() for layer in self._layers]
+        return [
+            Extent(_allocation(layer), start, start + _extent(layer), layer)
+            for layer, start in zip(self._layers, starts, strict=True)
+        ]
+
+    def piece_tables(self) -> list[PieceTable]:
+        return [PieceTable.of(_pieces(self._layers, shard)) for shard in range(self.shards)]
+
+    def clear(self, blocks: Sequence[int]) -> None:
+        import torch
+
+        try:
+            with self._on_stream(None):
+                index = torch.tensor(blocks, dtype=torch.int64, device=self.device).unsqueeze(1)
+                for stack in self._stacks:
+                    stack.pages[index, stack.layers] = 0
+        finally:
+            self.wait_for(_marker(self._stream))
+
+    # -- the staged way
 
     def staging(self, rows: int) -> TorchStaging:
         import torch
 
-        with torch.cuda.device(self.device) if self._cuda else nullcontext():
-            return TorchStaging(rows, self.block_bytes, self.device)
+        with torch.cuda.device(self.device) if self.on_gpu else nullcontext():
+            return TorchStaging(rows * self.block_bytes, self.device, mirrored=self.on_gpu)
 
     def gather(self, blocks: Sequence[int], into: TorchStaging, after: Any) -> None:
-        with self._copying(blocks, after) as index:
-            size = len(blocks) * self.block_bytes
-            for layer, columns in self._columns(into.on_device[:size], len(blocks)):
-                columns.copy_(layer.index_select(0, index))
-            if into.on_device is not into.tensor:
-                into.tensor[:size].copy_(into.on_device[:size], non_blocking=True)
-
-    def scatter(self, source: TorchStaging, blocks: Sequence[int], after: Any) -> None:
-        with self._copying(blocks, after) as index:
-            size = len(blocks) * self.block_bytes
-            if source.on_device is not source.tensor:
-                source.on_device[:size].copy_(source.tensor[:size], non_blocking=True)
-            for layer, columns in self._columns(source.on_device[:size], len(blocks)):
-                layer.index_copy_(0, index, columns)
-
-    def _columns(self, memory: Any, blocks: int) -> Iterator[tuple[Any, Any]]:
-        """Yields each layer with its part of the rows, in the layer's shape."""
-        rows, low = memory.view(self._layers[0].dtype).view(blocks, self.shards, -1), 0
-        for layer in self._layers:
-            shape = layer.shape[2:]
-            yield layer, rows[:, :, low : low + shape.numel()].unflatten(2, shape)
-            low += shape.numel()
-
-    @contextmanager
-    def _copying(self, blocks: Sequence[int], after: Any) -> Iterator[Any]:
-        """Gives the blocks as an index, for copies that are done at the end."""
         import torch
 
-        with torch.inference_mode(), self._on_stream(after) if self._cuda else nullcontext():
-            yield torch.tensor(blocks, dtype=torch.int64, device=self.device)
+        with self._copying(into, after):
+            index, rows = into.upload(blocks, 0), self._rows(into, len(blocks))
+            for stack in self._stacks:
+                columns = stack.columns(rows)
+                torch.ops.aten.index.Tensor_out(stack.pages, [index, stack.layers], out=columns)
+            into.download(len(blocks) * self.block_bytes)
+
+    def scatter(self, source: TorchStaging, blocks: Sequence[int], after: Any) -> None:
+        with self._copying(source, after):
+            index = source.upload(blocks, len(blocks) * self.block_bytes)
+            rows = self._rows(source, len(blocks))
+            for stack in self._stacks:
+                stack.pages.index_put_((index, stack.layers), stack.columns(rows))
+
+    def _rows(self, buffer: TorchStaging, blocks: int) -> Any:
+        """Returns the first rows on the device, as (blocks, shards, numbers)."""
+        rows = buffer.on_device[: blocks * self.block_bytes]
+        return rows.view(self._stacks[0].pages.dtype).view(blocks, self.shards, -1)
+
+    @contextmanager
+    def _copying(self, buffer: TorchStaging, after: Any) -> Iterator[None]:
+        """Leaves a marker with the buffer behind all copies that were started, whatever happens."""
+        buffer.wait()  # An earlier transfer may still read the index.
+        with self._on_stream(after):
+            try:
+                yield
+            finally:
+                buffer.copied = _marker(self._stream)
 
     @contextmanager
     def _on_stream(self, after: Any) -> Iterator[None]:
-        """Puts the thread's work on our stream, and sleeps at the end until it is done.
+        """Puts the thread's work on our stream, behind the marker ``after``.
 
         The thread stays on our GPU. A new thread is on GPU 0, and to leave a stream is to choose
         the former GPU again, which would make a context in the memory of another rank.
         """
         import torch
 
-        assert self._stream is not None
+        if self._stream is None:
+            with torch.inference_mode():
+                yield
+            return
         torch.cuda.set_device(self.device)
-        with torch.cuda.stream(self._stream):
+        with torch.inference_mode(), torch.cuda.stream(self._stream):
             if after is not None:
                 self._stream.wait_event(after)
-            try:
-                yield
-            finally:
-                done = torch.cuda.Event(blocking=True)  # waiting for the stream itself would spin
-                done.record(self._stream)
-                done.synchronize()
+            yield
+
+
+def _marker(stream: Any) -> Any:
+    """Returns an event behind the work of a stream, or None if there is no stream."""
+    import torch
+
+    if stream is None:
+        return None
+    event = torch.cuda.Event(blocking=True)  # A thread that waits for another kind would spin.
+    event.record(stream)
+    return event
+
+
+def _sleep_until(marker: Any, device: Any) -> None:
+    if marker is not None:
+        import torch
+
+        torch.cuda.set_device(device)  # See ``TorchPages._on_stream``.
+        marker.synchronize()
+
+
+def _stacks(layers: Sequence[Any]) -> list[LayerStack]:
+    """Returns stacks that have every layer once, and are as long as the layers' order allows."""
+    columns = list(accumulate((layer[0, 0].numel() for layer in layers), initial=0))
+    runs: list[list[int]] = []
+    last_of_kind: dict[Any, list[int]] = {}
+    for i, layer in enumerate(layers):
+        kind = _allocation(layer), layer.shape, layer.stride()
+        run = last_of_kind.get(kind, [])
+        uneven = len(run) > 1 and columns[i] - columns[run[-1]] != columns[run[1]] - columns[run[0]]
+        if uneven or not run:
+            run = last_of_kind[kind] = []
+            runs.append(run)
+        run.append(i)
+    return [LayerStack([layers[i] for i in run], [columns[i] for i in run]) for run in runs]
+
+
+def _pieces(layers: Sequence[Any], shard: int) -> list[list[int]]:
+    """Returns the rows of a shard's PieceTable. Neighbours in one allocation become one piece."""
+    rows: list[list[int]] = []
+    previous = None
+    for layer in layers:
+        page, stride = layer[0, shard], layer.stride(0)
+        offsets, length = _runs(page)
+        pieces = [[page.data_ptr() + offset, stride, length] for offset in offsets]
+        kind = _allocation(layer), stride
+        if kind == previous and rows[-1][0] + rows[-1][2] == pieces[0][0]:
+            rows[-1][2] += pieces.pop(0)[2]
+        rows += pieces
+        previous = kind
+    return rows
+
+
+def _runs(page: Any) -> tuple[list[int], int]:
+    """Returns the offsets of the contiguous runs in a tensor of bytes, and their common length."""
+    axes = [axis for axis in zip(page.shape, page.stride(), strict=True) if axis[0] > 1]
+    length, offsets = 1, [0]
+    while axes and axes[-1][1] == length:
+        length *= axes.pop()[0]
+    for count, stride in axes:
+        offsets = [offset + i * stride for offset in offsets for i in range(count)]
+    return offsets, length
+
+
+def joined(extents: Iterable[Extent]) -> list[Extent]:
+    """Joins the extents that overlap or touch in one allocation.
+
+    The gaps between the others are left out, since a cache that can grow has no memory there yet.
+    """
+    whole: list[Extent] = []
+    for extent in sorted(extents, key=lambda extent: extent.allocation + extent.start):
+        last = whole[-1] if whole else None
+        if last and last.allocation == extent.allocation and extent.start <= last.end:
+            whole[-1] = last._replace(end=max(last.end, extent.end))
+        else:
+            whole.append(extent)
+    return whole
 
 
 def pages_of(
@@ -196,8 +393,6 @@ def _in_wide_numbers(layers: Sequence[Any]) -> list[Any]:
 
 
 def _bytes_of(name: str, cache: Any, blocks: int, page: int) -> Any:
-    import torch
-
     if cache.device.type not in DEVICES:
         raise ConfigError(f"layer {name}: on {cache.device}, must be one of {', '.join(DEVICES)}")
     parts, rest = divmod(cache.shape[0], blocks)
@@ -209,10 +404,19 @@ def _bytes_of(name: str, cache: Any, blocks: int, page: int) -> Any:
         )
     size = cache.element_size()
     stride = cache.stride(0) * parts * size
-    empty = torch.empty(0, dtype=torch.uint8, device=cache.device)
-    return empty.set_(
-        cache.untyped_storage(), cache.storage_offset() * size, (blocks, page), (stride, 1)
-    )
+    return _bytes_at(cache, cache.storage_offset() * size, (blocks, page), (stride, 1))
+
+
+def _bytes_at(tensor: Any, start: int, shape: Sequence[int], strides: Sequence[int]) -> Any:
+    """Returns a view of bytes in the allocation of a tensor."""
+    import torch
+
+    empty = torch.empty(0, dtype=torch.uint8, device=tensor.device)
+    return empty.set_(tensor.untyped_storage(), start, shape, strides)
+
+
+def _allocation(tensor: Any) -> int:
+    return int(tensor.untyped_storage().data_ptr())
 
 
 def _extent(tensor: Any) -> int:

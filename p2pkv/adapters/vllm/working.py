@@ -1,32 +1,41 @@
 """The half in each worker: moves blocks between the engine's memory and the store.
 
-Loads and saves have threads of their own, each with a buffer through which the blocks go piece by
-piece. Every load that was planned is reported as finished, and every save as done, whatever comes
-between: the engine holds memory until then.
+Loads and saves have threads of their own, and move their blocks in batches. A direct batch names
+the engine's pages to the client. A staged one goes through a buffer, and a GPU copies one buffer
+while the client is busy with the next.
+
+Every load that was planned is reported as finished, and every save as done, whatever comes between:
+the engine holds memory until then. No copy of theirs is under way after that report.
 """
 
 from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from itertools import groupby
-from queue import SimpleQueue
+from collections import deque
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import ExitStack, closing, suppress
+from itertools import groupby, product, zip_longest
+from operator import attrgetter
+from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple
 
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache, backlog_limits
-from p2pkv.adapters.keys import BlockKeys, Fingerprint
+from p2pkv.adapters.keys import BlockKeys, Fingerprint, of_run
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.pages import Pages, StagingBuffer
+from p2pkv.adapters.vllm.pages import ROWS_MAX, Pages, StagingBuffer
 from p2pkv.adapters.vllm.plans import LOG, Run, SavesDone, StepPlan, Transfer
+from p2pkv.adapters.vllm.registered_pages import RegisteredPages
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.workers import Job, Workers
 from p2pkv.errors import P2PKVError
 
 log = logs.logger(LOG)
+
+DIRECT_BATCH_BYTES = 64 << 20
+"""This is what one message holds by default, so that the client needs only its native call."""
 
 
 class GroupMemory(NamedTuple):
@@ -38,16 +47,19 @@ class GroupMemory(NamedTuple):
     """False if another worker has the same bytes, and saves them."""
 
 
-class BlockChunk(NamedTuple):
-    """The blocks of one group that fit into a buffer together."""
+class BlockBatch(NamedTuple):
+    """The blocks of one group that one call of the client moves."""
 
-    memory: GroupMemory
+    pages: Pages
     blocks: list[int]
     keys: list[bytes]
     """The keys of each block's shards, side by side."""
+    places: list[Any] | None
+    """The engine's memory for each key, or None if the batch is staged."""
 
-    def values(self, buffer: StagingBuffer) -> list[memoryview]:
-        size = self.memory.pages.block_bytes // self.memory.pages.shards
+    def rows(self, buffer: StagingBuffer) -> list[memoryview]:
+        """Returns the memory for each key in a staging buffer."""
+        size = self.pages.block_bytes // self.pages.shards
         return [buffer.view[i * size : (i + 1) * size] for i in range(len(self.keys))]
 
 
@@ -63,8 +75,7 @@ class WorkerKeys:
         """Returns the keys of this worker's shards of a run, those of a block side by side."""
         first = run.first_shard + memory.first_shard
         shards = range(first, first + memory.pages.shards)
-        keys = [self._keys(shard).of_group(run.first, run.hashes) for shard in shards]
-        return [key for block in zip(*keys, strict=True) for key in block]
+        return of_run(list(map(self._keys, shards)), run.first, run.hashes) if shards else []
 
     def _keys(self, shard: int) -> BlockKeys:
         if shard not in self._of_shard:
@@ -73,21 +84,36 @@ class WorkerKeys:
 
 
 class Buffers:
-    """A pool with one staging buffer for each thread, so that one is always free."""
+    """Registered staging buffers, which are taken in turn.
 
-    def __init__(self, pages: Pages, count: int, bytes_each: int) -> None:
-        rows = max(1, bytes_each // pages.block_bytes)
-        self._free: SimpleQueue[StagingBuffer] = SimpleQueue()
+    A thread that holds one never waits for another, so they are enough for any number of threads.
+    Those of a GPU are allocated at once, because later the engine may have left no free memory.
+    Others are allocated when they are first taken, since a CPU usually stages nothing.
+    """
+
+    def __init__(self, cache: Cache, pages: Pages, count: int, rows: int) -> None:
+        self._client, self._pages, self._rows = cache.client, pages, rows
+        self._free: SimpleQueue[StagingBuffer | None] = SimpleQueue()
         for _ in range(count):
-            self._free.put(pages.staging(rows))
+            self._free.put(self._allocate() if pages.on_gpu else None)
 
-    @contextmanager
-    def lent(self) -> Iterator[StagingBuffer]:
-        buffer = self._free.get()
+    def _allocate(self) -> StagingBuffer:
+        buffer = self._pages.staging(self._rows)
+        self._client.register_buffer(buffer.view)
+        return buffer
+
+    def take(self, *, wait: bool = True) -> StagingBuffer:
+        """Returns a buffer, whose last copy may still be under way. Raises Empty if none is free
+        and ``wait`` is False."""
+        buffer = self._free.get(wait)
         try:
-            yield buffer
-        finally:
-            self._free.put(buffer)
+            return buffer or self._allocate()
+        except BaseException:
+            self._free.put(None)
+            raise
+
+    def give_back(self, buffer: StagingBuffer) -> None:
+        self._free.put(buffer)
 
 
 class Working:
@@ -103,11 +129,12 @@ class Working:
         *,
         writer: bool = True,
         more_groups: Sequence[GroupMemory] = (),
+        registers: bool = True,
     ) -> None:
         """Sets up the worker's half.
 
         ``pages``, ``first_shard`` and ``writer`` are the GroupMemory of vLLM's first group of
-        layers, which for many models is the only one.
+        layers, which for many models is the only one. Without ``registers``, all blocks are staged.
         """
         self._cache = cache
         self._notices = Notices(log)
@@ -124,10 +151,17 @@ class Working:
         limits = backlog_limits(cache.config)
         self._loads = Workers("p2pkv-vllm-loads", threads, limits)
         self._saves = Workers("p2pkv-vllm-saves", threads, limits)
-        each = options.staging_bytes // (2 * threads)
-        self._load_buffers = Buffers(self._largest, threads, each)
+        self._registered = RegisteredPages(
+            cache.client, [group.pages for group in self._groups], options.direct_piece_bytes_min
+        )
+        self._registers = registers
+        self.register_memory()
+        count = max(2, threads)
+        rows = max(1, options.staging_bytes // (2 * count) // self._largest.block_bytes)
+        self._buffer_bytes = rows * self._largest.block_bytes
         writes = any(group.writer for group in self._groups)
-        self._save_buffers = Buffers(self._largest, threads if writes else 0, each)
+        self._load_buffers = Buffers(cache, self._largest, count, rows)
+        self._save_buffers = Buffers(cache, self._largest, count if writes else 0, rows)
 
     # -- a step
 
@@ -152,19 +186,30 @@ class Working:
             self._cache.usage.count_as(plan.fingerprint, tokens=self._groups[0].writer)
         return self._keys
 
-    def _pieces(
-        self, keys: WorkerKeys, runs: Sequence[Run], buffer: StagingBuffer
-    ) -> Iterator[BlockChunk]:
-        for number, of_group in groupby(runs, lambda run: run.group):
+    def _batches(self, keys: WorkerKeys, runs: Sequence[Run]) -> list[BlockBatch]:
+        """Returns the blocks of these runs in batches, in their order."""
+        batches: list[BlockBatch] = []
+        for number, of_group in groupby(runs, attrgetter("group")):
             memory, own = self._groups[number], list(of_group)
-            if not (shards := memory.pages.shards):
-                continue
-            blocks = [block for run in own for block in run.blocks]
-            names = [key for run in own for key in keys.of(run, memory)]
-            rows = buffer.view.nbytes // memory.pages.block_bytes
-            for low in range(0, len(blocks), rows):
-                high = low + rows
-                yield BlockChunk(memory, blocks[low:high], names[low * shards : high * shards])
+            if memory.pages.shards:
+                blocks = [block for run in own for block in run.blocks]
+                names = [key for run in own for key in keys.of(run, memory)]
+                batches += self._batches_of_group(number, blocks, names)
+        return batches
+
+    def _batches_of_group(
+        self, number: int, blocks: list[int], keys: list[bytes]
+    ) -> Iterator[BlockBatch]:
+        pages, end = self._groups[number].pages, 0
+        for direct, alike in groupby(self._registered.are_direct(number, keys)):
+            start, end = end, end + len(list(alike))
+            size = DIRECT_BATCH_BYTES if direct else self._buffer_bytes
+            rows = min(max(1, size // pages.block_bytes), ROWS_MAX)
+            for low in range(start, end, rows):
+                high = min(low + rows, end)
+                some, names = blocks[low:high], keys[low * pages.shards : high * pages.shards]
+                places = list(product(some, self._registered.tables[number])) if direct else None
+                yield BlockBatch(pages, some, names, places)
 
     def _blocks(self, runs: Sequence[Run]) -> list[int]:
         """Returns those of which this worker holds something."""
@@ -192,16 +237,15 @@ class Working:
     def _load(self, keys: WorkerKeys, load: Transfer, now: Any) -> int:
         """Runs one load, and returns how many blocks came without a gap."""
         begin, done, size = time.perf_counter(), 0, 0
-        with self._load_buffers.lent() as buffer:
-            for piece in self._pieces(keys, load.runs, buffer):
-                pages, values = piece.memory.pages, piece.values(buffer)
+        with ExitStack() as uploads:
+            for batch in self._batches(keys, load.runs):
                 left = load.within_s and max(0.001, begin + load.within_s - time.perf_counter())
-                outcomes = self._cache.load(piece.keys, values, within=left)
-                came = self._came(outcomes, values[0].nbytes) // pages.shards
-                if came:
-                    pages.scatter(buffer, piece.blocks[:came], now)
-                done, size = done + came, size + came * pages.block_bytes
-                if came < len(piece.blocks):
+                if batch.places is None:
+                    came = self._load_staged(batch, left, now, uploads)
+                else:
+                    came = self._load_directly(batch, batch.places, left, now)
+                done, size = done + came, size + came * batch.pages.block_bytes
+                if came < len(batch.blocks):
                     break
         seconds = time.perf_counter() - begin
         self._tally.add(loaded_blocks=done, loaded_bytes=size, load_seconds=seconds)
@@ -210,10 +254,48 @@ class Working:
             self._saved.loads.append((load.length, asked, seconds))
         return done
 
-    def _came(self, outcomes: Sequence[Any], size: int) -> int:
-        """Returns how many values came whole before the first that did not."""
-        self._notices.tell_loads(outcomes, [size] * len(outcomes))
-        return next((i for i, outcome in enumerate(outcomes) if outcome != size), len(outcomes))
+    def _load_directly(
+        self, batch: BlockBatch, places: list[Any], within: float | None, now: Any
+    ) -> int:
+        """Loads a batch into its pages, and returns how many blocks came without a gap.
+
+        The other blocks are cleared. A value that was evicted while it was read leaves arbitrary
+        bytes, and a NaN behind a sequence's last token spoils the result of some kernels.
+        """
+        came = 0
+        if now is not None:
+            batch.pages.wait_for(now)
+        try:
+            came = self._fetch(batch, places, within)
+        finally:
+            if came < len(batch.blocks):
+                batch.pages.clear(batch.blocks[came:])
+        return came
+
+    def _load_staged(
+        self, batch: BlockBatch, within: float | None, now: Any, uploads: ExitStack
+    ) -> int:
+        """Works like ``_load_directly``, but the blocks are there only when ``uploads`` ends."""
+        buffer = self._load_buffers.take()
+        try:
+            buffer.wait()
+            if came := self._fetch(batch, batch.rows(buffer), within):
+                uploads.callback(buffer.wait)
+                batch.pages.scatter(buffer, batch.blocks[:came], now)
+            return came
+        finally:
+            self._load_buffers.give_back(buffer)
+
+    def _fetch(self, batch: BlockBatch, targets: list[Any], within: float | None) -> int:
+        """Returns how many blocks came whole before the first that did not."""
+        size = batch.pages.block_bytes // batch.pages.shards
+        sizes = [size] * len(targets)
+        outcomes = self._cache.load(batch.keys, targets, within=within, size=size * len(targets))
+        if outcomes == sizes:
+            return len(batch.blocks)
+        self._notices.tell_loads(outcomes, sizes)
+        whole = next(i for i, outcome in enumerate(outcomes) if outcome != size)
+        return whole // batch.pages.shards
 
     def _load_ended(self, request: str, failed: Sequence[int]) -> None:
         self._tally.add(load_failed_blocks=len(failed))
@@ -248,23 +330,52 @@ class Working:
     def _save(self, keys: WorkerKeys, save: Transfer, now: Any) -> int:
         """Runs one save, and returns how many blocks were not stored."""
         begin, saved, size, failed = time.perf_counter(), 0, 0, 0
-        with self._save_buffers.lent() as buffer:
-            for piece in self._pieces(keys, save.runs, buffer):
-                pages = piece.memory.pages
-                pages.gather(piece.blocks, buffer, now)
+        with closing(self._with_values(self._batches(keys, save.runs), now)) as batches:
+            for (pages, blocks, names, _), values in batches:
                 outcomes = self._cache.store(
-                    piece.keys, piece.values(buffer), ttl=self._options.ttl_s, write_once=True,
+                    names, values, ttl=self._options.ttl_s, write_once=True,
                     cost=save.cost_s and save.cost_s / pages.shards,
                 )  # fmt: skip
                 self._notices.tell_outcomes("save", outcomes)
                 bad = (i for i, o in enumerate(outcomes) if isinstance(o, P2PKVError) or not o)
                 lost = len({i // pages.shards for i in bad})
-                stored = len(piece.blocks) - lost
+                stored = len(blocks) - lost
                 saved, failed = saved + stored, failed + lost
                 size += stored * pages.block_bytes
         seconds = time.perf_counter() - begin
         self._tally.add(saved_blocks=saved, saved_bytes=size, save_seconds=seconds)
         return failed
+
+    def _with_values(
+        self, batches: Sequence[BlockBatch], now: Any
+    ) -> Generator[tuple[BlockBatch, list[Any]]]:
+        """Yields each batch with its values, which stay valid until the next one is asked for.
+
+        Meanwhile a GPU gathers the next staged batch, if a second buffer is free.
+        """
+        for batch in batches:
+            if batch.places is not None:
+                batch.pages.wait_for(now)
+                yield batch, batch.places
+        buffers, staged = self._save_buffers, [batch for batch in batches if batch.places is None]
+        held: deque[StagingBuffer] = deque()
+        try:
+            for batch, following in zip_longest(staged, staged[1:]):
+                if not held:
+                    held.append(buffers.take())
+                    batch.pages.gather(batch.blocks, held[0], now)
+                if following and following.pages.on_gpu:
+                    with suppress(Empty):
+                        held.append(buffers.take(wait=False))
+                        following.pages.gather(following.blocks, held[1], now)
+                held[0].wait()
+                yield batch, batch.rows(held[0])
+                buffers.give_back(held.popleft())
+        finally:
+            for buffer in held:
+                buffers.give_back(buffer)
+            for buffer in held:
+                buffer.wait()
 
     def _save_ended(self, job: int, failed: int) -> None:
         self._tally.add(save_failed_blocks=failed)
@@ -301,6 +412,21 @@ class Working:
         """
         end = time.monotonic() + timeout_s
         return self._loads.idle(timeout_s) and self._saves.idle(max(0.0, end - time.monotonic()))
+
+    def register_memory(self) -> None:
+        """Lets blocks take the direct way, at the start and after ``release_memory``."""
+        if self._registers:
+            self._registered.register()
+
+    def release_memory(self, timeout_s: float) -> bool:
+        """Works like ``settle``, and then unregisters the engine's memory.
+
+        A sleeping engine gives its GPU's memory away, and wakes with other memory at the same
+        addresses. A registration would keep the old memory, and RDMA would go on writing there.
+        """
+        settled = self.settle(timeout_s)
+        self._registered.release()
+        return settled
 
     def close(self, timeout_s: float) -> None:
         """Gives the saves ``timeout_s`` to end, and drops what is left."""

@@ -1,0 +1,52 @@
+"""Names the many pieces of a block without an object for each of them. Pure.
+
+The pieces of every block of a paged cache follow one pattern. A ``PieceTable`` states that pattern
+once, and ``(block, table)`` then stands for a value's parts wherever a list of ``(address,
+length)`` does. Native code expands it (``_native/python_arguments.c``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import starmap
+from struct import Struct
+from typing import Any, Final, Self, TypeGuard
+
+_ROW: Final = Struct("@NNN")
+"""The layout of ``table_row`` in ``_native/python_arguments.c``."""
+
+
+class PieceTable(bytes):
+    """Rows of ``(address, stride, length)``, one for each piece of a value.
+
+    In block number ``n``, a piece has ``length`` bytes at ``address + n * stride``.
+    """
+
+    pieces: int
+    value_bytes: int
+
+    @classmethod
+    def of(cls, rows: Iterable[Sequence[int]]) -> Self:
+        table = cls(b"".join(starmap(_ROW.pack, rows)))
+        lengths = [length for _, _, length in _ROW.iter_unpack(table)]
+        table.pieces, table.value_bytes = len(lengths), sum(lengths)
+        return table
+
+    def places(self, block: int) -> list[tuple[int, int]]:
+        """Returns the ``(address, length)`` of each piece of a block."""
+        return [(at + block * stride, length) for at, stride, length in _ROW.iter_unpack(self)]
+
+
+def is_block(value: Any) -> TypeGuard[tuple[int, PieceTable]]:
+    """Returns true for a ``(block, table)``."""
+    return (
+        value.__class__ is tuple
+        and len(value) == 2
+        and value[0].__class__ is int
+        and value[1].__class__ is PieceTable
+    )
+
+
+def expanded(parts: Any) -> Any:
+    """Returns the places of a ``(block, table)``, and any other parts as they are."""
+    return parts[1].places(parts[0]) if is_block(parts) else parts
