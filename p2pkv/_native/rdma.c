@@ -1,15 +1,27 @@
 /* See rdma_api.h. */
 #include "rdma.h"
 
+static void *mover_of(const p2pkv_rdma_transfer *transfer) {
+    return __atomic_load_n(&transfer->route->mover, __ATOMIC_ACQUIRE);
+}
+
+/* Usually one mover has all routes. Spare routes have their own, and wait for their turn. */
 void p2pkv_rdma_move(p2pkv_rdma_transfer *transfers, size_t count, int verb,
                      const p2pkv_rdma_limits *limits) {
-    for (size_t i = 0; i < count; i++)
-        if (p2pkv_route_is_up(transfers[i].route)) {
-            transfers[i].route->move(transfers, count, verb, limits);
-            return;
-        }
-    for (size_t i = 0; i < count; i++)
-        transfers[i].status = P2PKV_RDMA_DOWN;
+    for (size_t i = 0; i < count; i++) {
+        p2pkv_route *route = p2pkv_route_in_use(transfers[i].route);
+        transfers[i].status = route ? 0 : P2PKV_RDMA_DOWN;
+        transfers[i].route = route ? route : transfers[i].route;
+    }
+    for (size_t first = 0, end; first < count; first = end) {
+        end = first + 1;
+        if (transfers[first].status)
+            continue;
+        void *mover = mover_of(&transfers[first]);
+        while (end < count && (transfers[end].status || mover_of(&transfers[end]) == mover))
+            end++;
+        transfers[first].route->move(transfers + first, end - first, verb, limits);
+    }
 }
 
 size_t p2pkv_rdma_pieces(uintptr_t local, const uint64_t *offsets, const uint64_t *sizes, size_t n,

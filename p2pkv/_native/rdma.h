@@ -5,8 +5,15 @@
 #include "pull_api.h"
 #include "rdma_api.h"
 
-static inline int p2pkv_route_is_up(const p2pkv_route *route) {
-    return route && __atomic_load_n(&route->up, __ATOMIC_ACQUIRE);
+/* Returns the route if it is up, else its spare if that is up, else NULL. */
+static inline p2pkv_route *p2pkv_route_in_use(p2pkv_route *route) {
+    while (route && !__atomic_load_n(&route->up, __ATOMIC_ACQUIRE))
+        route = __atomic_load_n(&route->spare, __ATOMIC_ACQUIRE);
+    return route;
+}
+
+static inline int p2pkv_route_is_up(p2pkv_route *route) {
+    return p2pkv_route_in_use(route) != NULL;
 }
 
 /* Returns whether a transfer that ended with this status has certainly posted nothing. */

@@ -35,12 +35,15 @@ struct p2pkv_rdma_transfer;
 
 /* A route leads from this process to the arena of one node. Python owns it, and all threads and
  * clients of the process share it. */
-typedef struct {
+typedef struct p2pkv_route {
     int32_t up;     /* A probe has succeeded, and nothing has failed since. It is atomic. */
     int32_t status; /* This says why the route last went down. */
     uint64_t arena_bytes;
     /* These count the bytes that went straight to or from their memory, and through a slot. */
     uint64_t direct_bytes, copied_bytes;
+    /* While the route is down, transfers take this one, which uses a single adapter. Python sets it
+     * to NULL only when nobody uses the route. */
+    struct p2pkv_route *spare;
     /* The extension sets the remaining fields before the route first comes up. */
     void *mover, *link;
     void (*move)(struct p2pkv_rdma_transfer *transfers, size_t count, int verb,
@@ -69,8 +72,8 @@ enum {
 enum { P2PKV_RDMA_SILENCE_NS = 1000000000 };
 
 /* Carries out the transfers, all at once, and sets their statuses. When it returns, nothing
- * accesses their local memory any more. A write that has succeeded is in the node's memory. Their
- * routes must belong to one context. */
+ * accesses their local memory any more. A write that has succeeded is in the node's memory. A
+ * transfer's route is replaced with its spare if that is taken. */
 P2PKV_EXPORT void p2pkv_rdma_move(p2pkv_rdma_transfer *transfers, size_t count, int verb,
                                   const p2pkv_rdma_limits *limits);
 

@@ -3,6 +3,10 @@
 No call waits for any of this. A thread in the background opens UCX, probes each route, pins the
 registered buffers, and only then lets the route come up. A failed transfer takes its route down,
 and the thread probes it again. ``_native/ucx_move.c`` moves the bytes.
+
+UCX fails a whole connection if one of its adapters is dead, and chooses adapters only for a whole
+context. So a route that stays down gets *spare* routes, each in a context with a single adapter,
+one after the other until one comes up. Values take that one while the route itself is down.
 """
 
 from __future__ import annotations
@@ -19,10 +23,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from p2pkv._native.library import ffi, lib
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
-from p2pkv.errors import Conflict, P2PKVError, TooLarge
+from p2pkv.errors import TooLarge
 from p2pkv.protocol import wire
 from p2pkv.transport import ucx_library
 from p2pkv.transport.paths import Ability
+from p2pkv.transport.pinned_memory import MemoryPin, PinnedMemory
 from p2pkv.transport.route_health import RouteHealth
 from p2pkv.transport.ucx_errors import PeerLost
 from p2pkv.transport.ucx_handles import pack_address, pack_region, unpack_address, unpack_region
@@ -86,6 +91,7 @@ class Route:
 
     def __init__(self, rdma: Rdma, name: str, attached: wire.Attached, may_emulate: bool) -> None:
         self.name = name
+        self.attached = attached
         self.may_emulate = may_emulate
         self.worker = unpack_address(attached.address)
         self.arena = unpack_region(attached.region)
@@ -94,11 +100,15 @@ class Route:
         self.address = int(ffi.cast("uintptr_t", self.native))
         self.health = RouteHealth(random.random)
         self.references = 0
+        self.spares: list[Route] = []
+        """The route has a reference to each until it is closed, since moves may be using them."""
         self._rdma = rdma
 
     @property
     def up(self) -> bool:
-        return bool(self.native.up)
+        """Returns True if this route or its present spare is up."""
+        native = self.native
+        return bool(native.up or (native.spare and native.spare.up))
 
     def move(self, write: bool, pieces: Buffer, limits: Any) -> None:
         """Writes or reads pieces, each three 64-bit numbers as in ``p2pkv_rdma_piece``.
@@ -154,52 +164,13 @@ def move_all(verb: int, pieces: Mapping[Route, Buffer], limits: Any) -> dict[Rou
     return statuses
 
 
-class MemoryPin:
-    """Memory that is to be registered with UCX. ``Rdma.pin`` makes it."""
-
-    def __init__(self, rdma: Rdma, place: tuple[int, int, str], writable: bool) -> None:
-        self.place = place
-        self.writable = writable
-        self.references = 0
-        self.error = ""
-        """The reason why the memory could not be registered."""
-        self._rdma = rdma
-        self._region: UcxRegion | None = None
-        self._lock = threading.Lock()
-
-    @property
-    def ready(self) -> bool:
-        return self._region is not None
-
-    def register(self, context: UcxContext) -> None:
-        """Registers the memory, unless that is done, has failed, or is no longer wanted."""
-        with self._lock:
-            if self.ready or self.error or not self.references:
-                return
-            try:
-                if self.place[2] != "host":
-                    ucx_library.require_gpus(ucx_library.load().version, context.transports)
-                self._region = context.regions.register_locally(self.place, self.writable)
-            except P2PKVError as e:
-                self.error = str(e)
-                log.warning("RDMA copies the values of a registered buffer once more: %s", e)
-
-    def close(self) -> None:
-        """Gives a reference back. After the last, no new transfer takes the memory as pinned."""
-        if self._rdma.forget(self):
-            self.unregister()
-
-    def unregister(self) -> None:
-        with self._lock:
-            region, self._region = self._region, None
-        if region is not None:
-            self._rdma.unregister(region)
-
-
 class Rdma:
-    """See the module. ``rdma_of`` makes it, and any thread may use it."""
+    """See the module. ``rdma_of`` makes it, and any thread may use it.
 
-    def __init__(self, options: Mapping[str, str]) -> None:
+    One with a ``main`` has the spare routes of that one over a single adapter.
+    """
+
+    def __init__(self, options: Mapping[str, str], main: Rdma | None = None) -> None:
         name = pack_address(PLACEHOLDER + secrets.token_bytes(16))
         self.introduction = wire.Attach(name, pack_region(1, 1, 1, [b"\0"]))
         """The body of an ATTACH. It gives nodes no access to this process."""
@@ -208,14 +179,13 @@ class Rdma:
         self.changed = threading.Condition()
         """This is notified when a route has come up."""
         self._options = dict(options)
-        self._pid = os.getpid()
+        self._main = main
+        self._of_device: dict[str, Rdma] = {}
         self._opening = threading.Lock()
         self._context: UcxContext | None = None
         self._mover: Any = None
         self._routes: dict[tuple[bytes, bytes, bool], Route] = {}
-        self._pins: dict[tuple[tuple[int, int, str], bool], MemoryPin] = {}
-        self._withdrawn: list[UcxRegion] = []
-        """The regions that wait for their last transfers before they are unregistered."""
+        self._pins: PinnedMemory = main._pins if main else PinnedMemory()
         self._past = {"direct_bytes": 0, "copied_bytes": 0, "fallbacks": 0}
         """The counts of the routes that were closed."""
         self._thread: threading.Thread | None = None
@@ -255,33 +225,17 @@ class Rdma:
         Memory is pinned only once RDMA is known to work. If it is, a caller that runs no event loop
         pins it at once.
         """
-        place = address, length, device
+        pin = self._pins.add((address, length, device), writable)
         with self.lock:
-            pin = self._pins.setdefault((place, writable), MemoryPin(self, place, writable))
-            pin.references += 1
-            works = any(route.up for route in self._routes.values())
+            works = any(route.native.up for route in self._routes.values())
         if works and asyncio._get_running_loop() is None:
             pin.register(self.context())
         self.wake()
         return pin
 
-    def forget(self, pin: MemoryPin) -> bool:
-        """Takes a reference from a pin. Returns True if its memory is to be unregistered."""
-        if os.getpid() != self._pid:
-            return False
-        with self.lock:
-            pin.references -= 1
-            if not pin.references:
-                del self._pins[pin.place, pin.writable]
-            return not pin.references
-
     def unregister(self, region: UcxRegion) -> None:
-        """Unregisters a region now, or as soon as no transfer uses it."""
-        region.withdraw()
-        try:
-            region.close()
-        except Conflict:
-            self._withdrawn.append(region)
+        """Unregisters a region of the context now, or as soon as no transfer uses it."""
+        self._pins.free(region)
 
     def metrics(self) -> dict[str, int]:
         """Returns the counts of all routes, and how many are up and down."""
@@ -299,6 +253,8 @@ class Rdma:
         """Ends the thread, so that it is not inside UCX when the process exits."""
         self._exiting = True
         self.wake()
+        for spare in list(self._of_device.values()):
+            spare.stop()
         if (thread := self._thread) is not None:
             thread.join(DRAIN_NS / SECOND_NS)
 
@@ -307,14 +263,14 @@ class Rdma:
     def _run(self) -> None:
         while not self._exiting:
             self._woken.clear()
-            for _ in range(len(self._withdrawn)):
-                self.unregister(self._withdrawn.pop(0))
+            self._pins.free_withdrawn()
             if self._close_unused():
                 return
             with self.lock:
                 routes = list(self._routes.values())
             for route in routes:
                 self._tend(route)
+                self._tend_spares(route)
             now = monotonic()
             hurry = self._mover is not None and any(r.health.is_young(now) for r in routes)
             if not hurry:
@@ -331,15 +287,17 @@ class Rdma:
             for key, route in list(self._routes.items()):
                 if route.references:
                     continue
+                _close_spares(route, self._past)
                 if not route.native.link or not _ucx().p2pkv_ucx_route_close(
                     self._mover, route.address
                 ):
                     _add_counts(self._past, self._routes.pop(key))
-            if self._routes or self._withdrawn:
+            if self._routes:
                 return False
             mover, self._mover = self._mover, None
         if mover is not None:
             _ucx().p2pkv_ucx_mover_close(mover)
+        self._pins.free_withdrawn()
         with self.lock:
             if not self._routes:
                 self._thread = None
@@ -364,13 +322,27 @@ class Rdma:
         if route.references and health.is_due(monotonic()):
             self._probe(route)
 
+    def _tend_spares(self, route: Route) -> None:
+        """Has a route that is down use a spare that is up, or tries the next adapter for it."""
+        if route.up or not (route.references and route.health.why and self._context):
+            return
+        if spare := next((spare for spare in route.spares if spare.up), None):
+            route.native.spare = spare.native
+            log.info("%s: values travel by RDMA again, over one adapter", route.name)
+            return
+        devices, now = ucx_library.devices_of(self._context.transports), monotonic()
+        last = (route.spares or [route])[-1].health
+        if len(route.spares) < len(devices) > 1 and last.why and not last.is_young(now):
+            device = devices[len(route.spares)]
+            if device not in self._of_device:
+                self._of_device[device] = Rdma(self._options | {"NET_DEVICES": device}, self)
+            route.spares.append(self._of_device[device].route(route.name, route.attached))
+
     def _abandon_mover(self) -> None:
         """Leaves a frozen mover alone for good. It may have revoked pins, so all are made anew."""
         log.error("UCX did not let go of a transfer's memory, so its worker is abandoned")
         self._mover = None
-        with self.lock:
-            pins = list(self._pins.values())
-        for pin in pins:
+        for pin in self._pins.all():
             pin.unregister()
 
     def _probe(self, route: Route) -> None:
@@ -394,19 +366,17 @@ class Rdma:
 
     def _bring_up(self, route: Route) -> None:
         """Pins what waits for it, so that the first transfers over a route go directly too."""
-        with self.lock:
-            pins = list(self._pins.values())
-        for pin in pins:
+        for pin in self._pins.all():
             pin.register(self.context())
         if not route.health.is_up:
             _ucx().p2pkv_ucx_route_state(self._mover, route.address, True)
-            if route.health.came_up(monotonic()):
+            if route.health.came_up(monotonic()) and self._main is None:
                 log.info("%s: values travel by RDMA again", route.name)
             with self.changed:
                 self.changed.notify_all()
 
     def _report(self, route: Route, is_news: bool) -> None:
-        if is_news and route.references:
+        if is_news and route.references and self._main is None:
             log.warning(
                 "%s: values do not travel by RDMA until a probe succeeds: %s",
                 route.name,
@@ -419,9 +389,21 @@ def _ucx() -> Any:
 
 
 def _add_counts(counts: dict[str, int], route: Route) -> None:
+    counts["fallbacks"] += route.health.fallbacks
+    for each in (route, *route.spares):
+        _add_bytes(counts, each)
+
+
+def _add_bytes(counts: dict[str, int], route: Route) -> None:
     counts["direct_bytes"] += route.native.direct_bytes
     counts["copied_bytes"] += route.native.copied_bytes
-    counts["fallbacks"] += route.health.fallbacks
+
+
+def _close_spares(route: Route, counts: dict[str, int]) -> None:
+    route.native.spare = ffi.NULL
+    while route.spares:
+        _add_bytes(counts, route.spares[-1])
+        route.spares.pop().close()
 
 
 _all: dict[frozenset[tuple[str, str]], Rdma] = {}

@@ -295,8 +295,8 @@ def options_for(wanted: str, devices: Sequence[str] = ()) -> dict[str, str]:
     "auto" is without TCP, over which UCX emulates one-sided access: there the side that answers
     may be aborted when the other dies. So where two hosts have RDMA, but not with each other, the
     endpoint fails, and sockets are used. UCX spreads a transfer over several adapters only if it is
-    told to. Its variables in the environment win over these defaults, but not over ``devices``, which is the
-    setting ``rdma_devices``.
+    told to. Its variables in the environment win over these defaults, but not over ``devices``,
+    which is the setting ``rdma_devices``.
     """
     rails = min(len(devices), RAILS_MAX) or RAILS
     defaults = {"MAX_RMA_RAILS": str(rails)} | ({"TLS": "^tcp"} if wanted == "auto" else {})
@@ -369,8 +369,9 @@ def open_context(options: Mapping[str, str]) -> Any:
     library = load()
     ffi, lib = extension()
     options = {**_NO_CACHE, **options}
-    if rdma_devices() and int(library.version.split(".")[1]) < 14:
-        options |= _NO_TIMEOUT
+    if int(library.version.split(".")[1]) < 14:
+        options.pop("MAX_RMA_RAILS", None)  # These versions take one adapter for each connection.
+        options |= _NO_TIMEOUT if rdma_devices() else {}
     texts = [ffi.new("char[]", text.encode()) for pair in options.items() for text in pair]
     return opened(
         lib.p2pkv_ucx_context_open, library.native, ffi.new("char *[]", texts), len(options)

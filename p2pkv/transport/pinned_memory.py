@@ -1,0 +1,106 @@
+"""The buffers that a process wants its RDMA adapters to reach, and their regions in UCX."""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+
+from p2pkv.errors import Conflict, P2PKVError
+from p2pkv.transport import ucx_library
+from p2pkv.transport.ucx_memory import UcxContext, UcxRegion
+
+log = logging.getLogger("p2pkv.client")
+
+Place = tuple[int, int, str]
+"""The address, length and device of some memory."""
+
+
+class MemoryPin:
+    """Memory that is to be registered with UCX. ``PinnedMemory.add`` makes it."""
+
+    def __init__(self, owner: PinnedMemory, place: Place, writable: bool) -> None:
+        self.place = place
+        self.writable = writable
+        self.references = 0
+        self.error = ""
+        """The reason why the memory could not be registered."""
+        self._owner = owner
+        self._regions: dict[UcxContext, UcxRegion] = {}
+        self._lock = threading.Lock()
+
+    @property
+    def ready(self) -> bool:
+        return bool(self._regions)
+
+    def register(self, context: UcxContext) -> None:
+        """Registers the memory, unless that is done, has failed, or is no longer wanted."""
+        with self._lock:
+            if context in self._regions or self.error or not self.references:
+                return
+            try:
+                if self.place[2] != "host":
+                    ucx_library.require_gpus(ucx_library.load().version, context.transports)
+                self._regions[context] = context.regions.register_locally(self.place, self.writable)
+            except P2PKVError as e:
+                self.error = str(e)
+                log.warning("RDMA copies the values of a registered buffer once more: %s", e)
+
+    def unregister(self) -> None:
+        """Keeps new transfers from taking the memory as pinned, and frees its regions."""
+        with self._lock:
+            regions, self._regions = self._regions, {}
+        for region in regions.values():
+            self._owner.free(region)
+
+    def close(self) -> None:
+        """Gives a reference back, and unregisters the memory after the last."""
+        if self._owner.release(self):
+            self.unregister()
+
+
+class PinnedMemory:
+    """All pins of a process, whose clients may register the same buffer. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self._pid = os.getpid()
+        self._lock = threading.RLock()  # A finalizer may close a client in the thread that has it.
+        self._pins: dict[tuple[Place, bool], MemoryPin] = {}
+        self._withdrawn: list[UcxRegion] = []
+        """The regions that wait for their last transfers before they are freed."""
+
+    def add(self, place: Place, writable: bool) -> MemoryPin:
+        """Returns a reference to the pin of this memory. A new pin is not registered yet."""
+        with self._lock:
+            pin = self._pins.setdefault((place, writable), MemoryPin(self, place, writable))
+            pin.references += 1
+        return pin
+
+    def all(self) -> list[MemoryPin]:
+        with self._lock:
+            return list(self._pins.values())
+
+    def release(self, pin: MemoryPin) -> bool:
+        """Takes a reference from a pin. Returns True if its memory is to be unregistered."""
+        if os.getpid() != self._pid:  # A child must leave its parent's regions alone.
+            return False
+        with self._lock:
+            pin.references -= 1
+            if not pin.references:
+                del self._pins[pin.place, pin.writable]
+            return not pin.references
+
+    def free(self, region: UcxRegion) -> None:
+        """Frees a region now, or leaves it to ``free_withdrawn`` while transfers use it."""
+        region.withdraw()
+        try:
+            region.close()
+        except Conflict:
+            with self._lock:
+                self._withdrawn.append(region)
+
+    def free_withdrawn(self) -> None:
+        with self._lock:
+            regions, self._withdrawn = self._withdrawn, []
+        for region in regions:
+            self.free(region)
