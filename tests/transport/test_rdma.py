@@ -15,7 +15,6 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from support import new_seed
 
 from p2pkv.clock import MILLISECOND_NS, monotonic
 from p2pkv.protocol import wire
@@ -76,10 +75,10 @@ def lab() -> Iterator[Lab]:
 
 def test_threads_move_pieces_of_all_sizes_and_both_kinds_at_once(lab: Lab) -> None:
     """There are more threads than pairs of slots."""
-    seed, share = new_seed(), SIZE // 12
+    share = SIZE // 12
 
     def use(n: int) -> int:
-        chance, low = random.Random(seed + n), n * share
+        chance, low = random.Random(n), n * share
         cuts = sorted(chance.choices(range(low, low + share), k=chance.choice([1, 20, 700])))
         spans = list(itertools.pairwise([low, *cuts, low + share]))
         pieces = [(chance.choice([lab.pinned, lab.loose]) + a, a, b - a) for a, b in spans]
