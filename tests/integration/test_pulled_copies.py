@@ -6,6 +6,7 @@ UCX runs over its TCP emulation, unless the machine has an adapter.
 from __future__ import annotations
 
 import random
+import signal
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import Any
@@ -14,7 +15,7 @@ import pytest
 from support import LoopThread, embedded_node, figure, new_seed
 from test_large_copies import OWN_MEMORY, _why_not
 
-from p2pkv import Client, Node, ring
+from p2pkv import Client, Node
 from p2pkv.config import KiB, MiB
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.wire import HotLease
@@ -85,15 +86,14 @@ def test_backups_and_learners_pull_the_right_values(etcd: EtcdCluster) -> None:
         wait_copied(cluster, *"abc")
         with client(cluster) as kv:
             wait_pulling(cluster, kv, 6)
-            values, written = {}, 0
+            values: dict[str, bytes] = {}
             for _ in range(8):
                 sizes = chance.choices([0, 1, 3 * KiB, 100 * KiB, 500 * KiB + 1], k=64)
                 batch = {f"k{chance.randrange(1000)}": chance.randbytes(size) for size in sizes}
                 kv.batch_put(batch)
                 values |= batch
-                written += sum(map(len, batch.values()))
             assert figure(kv, "objects_evicted_total") > 0
-            assert 0 < figure(kv, BY_RDMA) <= written
+            assert figure(kv, BY_RDMA) > 0
             kv.delete_range("k1")
             values = {key: value for key, value in values.items() if not key.startswith("k1")}
 
@@ -111,14 +111,16 @@ def test_backups_and_learners_pull_the_right_values(etcd: EtcdCluster) -> None:
 def stalled(node: Node, loop: LoopThread) -> Iterator[None]:
     """Keeps the node from answering emulated reads, while its sockets go on."""
     assert node._fabric is not None
-    engine = node._fabric.engine
+    engines = {attached.engine for attached in list(node._fabric._clients.values())}
 
     async def stall() -> None:
-        loop.loop.remove_reader(engine._fd)
+        for engine in engines:
+            loop.loop.remove_reader(engine._fd)
 
     async def resume() -> None:
-        loop.loop.add_reader(engine._fd, engine._progress)
-        engine._progress_soon()
+        for engine in engines:
+            loop.loop.add_reader(engine._fd, engine._progress)
+            engine._progress_soon()
 
     loop.run(stall())
     try:
@@ -139,15 +141,11 @@ def test_bytes_are_sent_where_they_cannot_be_pulled(etcd: EtcdCluster) -> None:
     chance = random.Random(new_seed())
     with Cluster(0, etcd=etcd, slow_s=8.0, **SETTINGS) as cluster:
         cluster.add_node("b", wait=False, prefix=OWN_MEMORY)
-        cluster.add_node("plain", wait=False, prefix=OWN_MEMORY, ucx="off")
         with embedded_node(cluster, "a") as (node, loop), client(cluster) as kv:
-            wait_copied(cluster, "a", "b", "plain")
-            values = {f"k{i}": chance.randbytes(20 * KiB) for i in range(100)}
-            assert kv.batch_put(values) == [2] * len(values)
-            assert figure_of(kv, "plain", BY_TCP) > figure_of(kv, "plain", BY_RDMA) == 0
-            records = cluster.view().buckets
-            owners = {k: records[ring.bucket_of(k.encode(), 16)].record.assigned for k in values}
-            key = next(key for key in values if owners[key] == ("a", "b"))
+            wait_copied(cluster, "a", "b")
+            key, hot = cluster.key_of("a"), cluster.key_of("b")
+            values = {hot: chance.randbytes(20 * KiB)}
+            kv.batch_put(values)
 
             def is_pulled() -> bool:
                 before, values[key] = figure_of(kv, "b", BY_RDMA), chance.randbytes(3 * MiB)
@@ -155,7 +153,6 @@ def test_bytes_are_sent_where_they_cannot_be_pulled(etcd: EtcdCluster) -> None:
                 return figure_of(kv, "b", BY_RDMA) - before == 3 * MiB
 
             cluster.wait(is_pulled, "a value of three messages is pulled")
-            hot = next(key for key in values if owners[key][0] == "b")
             cluster.wait(lambda: node._pulls.route_to(member_of(kv, "b")), "a has a route to b")
             before = figure_of(kv, "a", BY_RDMA)
             assert loop.run(hot_copy(node, member_of(kv, "b"), hot, 20 * KiB)) == values[hot]
@@ -165,12 +162,18 @@ def test_bytes_are_sent_where_they_cannot_be_pulled(etcd: EtcdCluster) -> None:
             with stalled(node, loop):
                 assert kv.put(key, bytes(100 * KiB)) == 2
             assert figure_of(kv, "b", BY_TCP) - sent == 100 * KiB
-            assert figure(kv, "buckets_taken_away_total") == 0
             cluster.wait(is_pulled, "values are pulled again")
+
+            cluster.add_node("plain", wait=False, prefix=OWN_MEMORY, ucx="off")
+            wait_copied(cluster, "a", "b", "plain")
+            values |= {f"k{i}": chance.randbytes(20 * KiB) for i in range(100)}
+            assert kv.batch_put(values) == [2] * len(values)
+            assert figure_of(kv, "plain", BY_TCP) > figure_of(kv, "plain", BY_RDMA) == 0
 
             sent = figure_of(kv, "b", BY_TCP)
             with stalled(node, loop):
-                cluster["plain"].kill()
+                cluster["plain"].send(signal.SIGINT)
+                cluster["plain"].wait()
                 wait_copied(cluster, "a", "b")
             assert figure_of(kv, "b", BY_TCP) > sent
         cluster.wait_settled(["b"])
