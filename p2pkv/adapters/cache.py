@@ -268,6 +268,7 @@ class Cache:
         ranges: Sequence[tuple[int, int | None]] | None = None,
         within: float | None = None,
         size: int | None = None,
+        stream: Any = None,
     ) -> list[Any]:
         """Copies values into targets like ``Client.batch_get_into``. Returns each size, or None.
 
@@ -278,15 +279,14 @@ class Cache:
         if ranges is not None:
             _check_pairs("ranges", ranges, keys)
         size = sum(map(size_of, targets)) if size is None else size
-        get, timeout, began = self.client.batch_get_into, self.patience(size), clock.monotonic()
+        timeout, began = self.patience(size), clock.monotonic()
+        get = partial(self.client.batch_get_into, within=within, timeout=timeout, stream=stream)
 
         def call(items: Sequence[int]) -> list[Any]:
             if len(items) == len(keys):
-                return get(keys, targets, ranges=ranges, within=within, timeout=timeout)
+                return get(keys, targets, ranges=ranges)
             some = None if ranges is None else _of(ranges, items)
-            return get(
-                _of(keys, items), _of(targets, items), ranges=some, within=within, timeout=timeout
-            )
+            return get(_of(keys, items), _of(targets, items), ranges=some)
 
         outcomes, now = self._load(keys, call), clock.monotonic()
         with self._lock:

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from p2pkv.errors import DeviceError, InvalidArgument
 from p2pkv.operations import arguments
+from p2pkv.operations.piece_tables import PieceTable, expanded
 from p2pkv.operations.registered_memory import DevicePool, RegisteredMemory, is_place
 from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.scatter_gather import Parts
@@ -205,21 +206,25 @@ def _pool_of_tensor(tensor: Any, length: Any) -> DevicePool:
 def of_parts(
     values: Sequence[Any], memory: RegisteredMemory, writing: bool, stream: Any
 ) -> DeviceBuffers | None:
-    """Describes values that are given as buffers, ``(address, length)`` pairs or sequences of both.
+    """Describes values that are given as buffers, ``(address, length)`` pairs, sequences of both,
+    or ``(block, table)`` pairs.
 
     Returns None if no part lies in a GPU's pool. Raises InvalidArgument.
     """
-    lists = [
-        value
-        if value.__class__ is list or (isinstance(value, (list, tuple)) and not is_place(value))
-        else (value,)
-        for value in values
-    ]
-    parts = list(chain.from_iterable(lists))
-    if tuple not in (kinds := set(map(type, parts))):
-        return None
     np, pools = arrays.numpy(), memory.device_pools
-    places = np.frombuffer(_numbers(parts, kinds), np.int64).reshape(-1, 2)
+    parts: list[Any] = []
+    if blocks := _places_of_blocks(values, np):
+        counts, places = blocks
+    else:
+        lists = [
+            value if value.__class__ is list else expanded(value)
+            if isinstance(value, (list, tuple)) and not is_place(value) else (value,)
+            for value in values
+        ]  # fmt: skip
+        counts, parts = list(map(len, lists)), list(chain.from_iterable(lists))
+        if tuple not in (kinds := set(map(type, parts))):
+            return None
+        places = np.frombuffer(_numbers(parts, kinds), np.int64).reshape(-1, 2)
     found = _pools_of(places[:, 0], places[:, 1], pools, np)
     used = sorted(set(found.tolist()) - {-1})
     if not used:
@@ -235,12 +240,11 @@ def of_parts(
         streams[i] = current[kind]
     views = {}
     for i in (found < 0).nonzero()[0].tolist():
-        part = parts[i]
+        part = parts[i] if parts else tuple(places[i].tolist())
         view = views[i] = (
             arguments.writable(part, memory) if writing else arguments.view_of(part, "part", memory)
         )
         places[i] = address_of(view) if len(view) else 0, len(view)
-    counts = list(map(len, lists))
     buffers = DeviceBuffers(counts, places, found, streams, (pools, views))
     first = 0
     for item, count in enumerate(counts):
@@ -248,6 +252,26 @@ def of_parts(
         if all(map(views.__contains__, own)):
             buffers.on_host[item] = tuple(map(views.__getitem__, own))
     return buffers
+
+
+def _places_of_blocks(values: Sequence[Any], np: Any) -> tuple[list[int], Any] | None:
+    """Returns the number of pieces of each value, and the address and the length of each piece.
+
+    Returns None unless all values are ``(block, table)`` pairs whose addresses fit an array.
+    """
+    if set(map(type, values)) != {tuple} or set(map(len, values)) != {2}:
+        return None
+    blocks, tables = zip(*values, strict=True)
+    if set(map(type, blocks)) != {int} or set(map(type, tables)) != {PieceTable}:
+        return None
+    rows = np.frombuffer(b"".join(tables), np.uintp).reshape(-1, 3)
+    largest = int(np.maximum.reduce(rows, None, initial=0))
+    stride = int(np.maximum.reduce(rows[:, 1], initial=1))
+    if min(blocks) < 0 or largest + max(blocks) * stride >= _NUMBER_MAX:
+        return None
+    counts, rows = [table.pieces for table in tables], rows.astype(np.int64)
+    rows[:, 0] += np.array(blocks).repeat(counts) * rows[:, 1]
+    return counts, rows[:, ::2]
 
 
 def _numbers(parts: list[Any], kinds: set[type]) -> array[int]:

@@ -104,7 +104,7 @@ class Store:
     def finished(self, request: str) -> None: ...
 
     def load(
-        self, keys: Sequence[bytes], rows: Sequence[memoryview], within: Any, size: int
+        self, keys: Sequence[bytes], rows: Sequence[memoryview], within: Any, size: int, stream: Any
     ) -> list[Any]:
         outcomes: list[Any] = []
         self._wait()
@@ -117,7 +117,7 @@ class Store:
 
     def store(
         self, keys: Sequence[bytes], rows: Sequence[memoryview], *, ttl: float | None,
-        write_once: bool, cost: float | None,
+        write_once: bool, cost: float | None, stream: Any,
     ) -> list[Any]:  # fmt: skip
         assert write_once
         self._wait()
@@ -181,6 +181,7 @@ class Memory:
 
     block_bytes = 8
     on_gpu = True
+    stream = None
 
     def __init__(self, blocks: dict[int, bytes], shards: int = 1) -> None:
         self.blocks = blocks

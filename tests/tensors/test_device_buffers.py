@@ -16,6 +16,7 @@ from ways import KIB, a_client, a_node
 from p2pkv import Client, NodeThread
 from p2pkv.config import ClientConfig
 from p2pkv.errors import BatchError, DeviceError, InvalidArgument, OutOfRange, TooLarge
+from p2pkv.operations.piece_tables import PieceTable
 from p2pkv.tensors import staging
 from p2pkv.testing.fakecuda import FakeArray, FakeCuda
 
@@ -62,6 +63,23 @@ def pages(cache: FakeArray, blocks: Any) -> list[list[tuple[int, int]]]:
     """Returns the parts of some blocks of a cache whose shape is (layers, blocks, page)."""
     layers, count, page = cache.host.shape
     return [[(cache.address + (n * count + b) * page, page) for n in range(layers)] for b in blocks]
+
+
+def test_a_table_names_the_pages_of_any_block(kv: Any, gpu: FakeCuda) -> None:
+    data = numbers(3, 8, PAGE)
+    cache, host, wanted = pool(kv, gpu, data), bytearray(3 * PAGE), data.copy()
+    table = PieceTable.of((address, PAGE, PAGE) for address, _ in pages(cache, [0])[0])
+    on_host = PieceTable.of([(kv.register_buffer(host), 0, len(host))])
+    assert kv.batch_put_from(["a", "b"], [(0, table), (5, table)]) == [1, 1]
+    sizes = [len(host)] * 3
+    assert kv.batch_get_into(["a", "b", "a"], [(7, table), (1, table), (9, on_host)]) == sizes
+    assert kv.batch_get_into(["b", "a"], [(2, table), *pages(cache, [3])]) == sizes[:2]
+    for block in (8, -1, 2**52, 2**64):  # The third one's offset is 0 modulo 2**64.
+        with pytest.raises(InvalidArgument, match="not within a registered buffer"):
+            kv.get_into("b", (block, table))
+    wanted[:, [7, 1, 2, 3]] = wanted[:, [0, 5, 5, 0]]
+    assert (cache.host == wanted).all()
+    assert host == wanted[:, 0].tobytes()
 
 
 def test_blocks_go_from_one_cache_to_another_in_the_order_of_their_streams(

@@ -60,6 +60,8 @@ class Pages(Protocol):
     shards: int
     """A block is so many values of equal size; 0 if this worker has no layer of the group."""
     on_gpu: bool
+    stream: Any
+    """The stream on which a GPU's copies run beside the engine's kernels, or None on a CPU."""
 
     def now(self) -> Any:
         """Returns a marker on the device's stream, by which all earlier work is done."""
@@ -174,7 +176,7 @@ class TorchPages:
         self.shards = int(self._layers[0].shape[1]) if layers else 0
         self.block_bytes = sum(int(layer[0].numel()) for layer in layers)
         self._stacks = _stacks(_in_wide_numbers(self._layers))
-        self._stream = torch.cuda.Stream(self.device) if self.on_gpu else None
+        self.stream = torch.cuda.Stream(self.device) if self.on_gpu else None
 
     def now(self) -> Any:
         import torch
@@ -205,7 +207,7 @@ class TorchPages:
                 for stack in self._stacks:
                     stack.pages[index, stack.layers] = 0
         finally:
-            self.wait_for(_marker(self._stream))
+            self.wait_for(_marker(self.stream))
 
     # -- the staged way
 
@@ -245,7 +247,7 @@ class TorchPages:
             try:
                 yield
             finally:
-                buffer.copied = _marker(self._stream)
+                buffer.copied = _marker(self.stream)
 
     @contextmanager
     def _on_stream(self, after: Any) -> Iterator[None]:
@@ -256,14 +258,14 @@ class TorchPages:
         """
         import torch
 
-        if self._stream is None:
+        if self.stream is None:
             with torch.inference_mode():
                 yield
             return
         torch.cuda.set_device(self.device)
-        with torch.inference_mode(), torch.cuda.stream(self._stream):
+        with torch.inference_mode(), torch.cuda.stream(self.stream):
             if after is not None:
-                self._stream.wait_event(after)
+                self.stream.wait_event(after)
             yield
 
 

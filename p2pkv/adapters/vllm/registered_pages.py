@@ -24,6 +24,7 @@ class RegisteredPages:
         self._client = client
         self._groups = groups
         self._addresses: list[int] = []
+        self._has_told_of_staging = False
         self.tables: dict[int, list[PieceTable]] = {}
         """The table of each shard, by the number of each group whose pieces are large enough."""
         small = []
@@ -63,5 +64,12 @@ class RegisteredPages:
     def are_direct(self, group: int, keys: Sequence[bytes]) -> list[bool]:
         """Returns for each block whether it takes the direct way. ``keys`` has all their shards."""
         pages = self._groups[group]
-        blocks = len(keys) // pages.shards
-        return [bool(self._addresses) and group in self.tables and not pages.on_gpu] * blocks
+        registered = bool(self._addresses) and group in self.tables
+        if not (registered and pages.on_gpu):
+            return [registered] * (len(keys) // pages.shards)
+        reached = iter(self._client.reaches_directly(keys))
+        blocks = list(map(all, zip(*[reached] * pages.shards, strict=True)))
+        if not (all(blocks) or self._has_told_of_staging):
+            self._has_told_of_staging = True
+            log.info("blocks are staged if one of their nodes has no direct way to the GPU yet")
+        return blocks

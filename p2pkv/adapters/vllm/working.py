@@ -290,7 +290,9 @@ class Working:
         """Returns how many blocks came whole before the first that did not."""
         size = batch.pages.block_bytes // batch.pages.shards
         sizes = [size] * len(targets)
-        outcomes = self._cache.load(batch.keys, targets, within=within, size=size * len(targets))
+        outcomes = self._cache.load(
+            batch.keys, targets, within=within, size=size * len(targets), stream=batch.pages.stream
+        )
         if outcomes == sizes:
             return len(batch.blocks)
         self._notices.tell_loads(outcomes, sizes)
@@ -334,7 +336,7 @@ class Working:
             for (pages, blocks, names, _), values in batches:
                 outcomes = self._cache.store(
                     names, values, ttl=self._options.ttl_s, write_once=True,
-                    cost=save.cost_s and save.cost_s / pages.shards,
+                    cost=save.cost_s and save.cost_s / pages.shards, stream=pages.stream,
                 )  # fmt: skip
                 self._notices.tell_outcomes("save", outcomes)
                 bad = (i for i, o in enumerate(outcomes) if isinstance(o, P2PKVError) or not o)
