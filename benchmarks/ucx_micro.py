@@ -7,8 +7,9 @@
 
 Batches of 16 pieces each (fewer from 4 MiB on, so that a batch has at most 64 MiB), medians of the
 runs; the bytes are verified after each size. ``--device cuda`` has this side's memory on a GPU (by
-cupy). ``--json`` for machines. The serving side answers anyone who can connect: keep it among
-machines that you trust, for the minute that it takes.
+cupy). ``--small`` takes only the smallest size, for emulated adapters. ``--json`` for machines. The
+serving side answers anyone who can connect: keep it among machines that you trust, for the minute
+that it takes.
 """
 
 from __future__ import annotations
@@ -274,6 +275,7 @@ def print_result(result: dict[str, Any]) -> None:
 
 
 def main() -> None:
+    global SIZES, SECONDS
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("mode", nargs="?", choices=["run", "serve"], default="run")
     parser.add_argument("--tls", default="tcp", help='UCX_TLS; "" leaves the choice to UCX')
@@ -282,7 +284,10 @@ def main() -> None:
     parser.add_argument("--port", type=int, default=0)
     parser.add_argument("--device", choices=["host", "cuda"], default="host")
     parser.add_argument("--json", action="store_true")
+    parser.add_argument("--small", action="store_true")
     args = parser.parse_args()
+    if args.small:
+        SIZES, SECONDS = SIZES[:1], 0.0
     if args.mode == "serve":
         with suppress(KeyboardInterrupt):
             asyncio.run(serve(args.bind, args.port, args.tls))

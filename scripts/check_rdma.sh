@@ -2,8 +2,13 @@
 # Does RDMA work here, by p2pkv's own code? Looks at devices, limits and libucp, then moves bytes
 # and verifies them, and says what to do about each shortcoming. About five minutes.
 #
+# It then measures each way of values against ucx_perftest: gets and puts with registered and with
+# unregistered buffers, and replication. The goal is 0.9 of ucx_perftest's rate; less is a note, not
+# a failure. On one host the script starts etcd and nodes for that. With two, run a node on the
+# serving host, and name its cluster on the other as for any client (P2PKV_ETCD_ENDPOINTS).
+#
 #   scripts/check_rdma.sh                          this host alone: two processes, over RDMA
-#   scripts/check_rdma.sh serve ADDRESS [PORT]     on one host (port 18515); stop it with Ctrl-C
+#   scripts/check_rdma.sh serve ADDRESS [PORT]     on one host (port 18515 and the next); stop it with Ctrl-C
 #   scripts/check_rdma.sh ADDRESS [PORT]           on another, while the first one serves
 #
 #   P2PKV_PYTHON        a Python that has p2pkv with its UCX extension; default: .venv's, else python3
@@ -11,14 +16,22 @@
 #   P2PKV_RDMA_TLS      UCX_TLS for RDMA; default rc (with an adapter that has it, also try dc)
 #   P2PKV_RDMA_DEVICE   UCX_NET_DEVICES, such as mlx5_0:1; default: UCX chooses
 #   P2PKV_RDMA_GPU=1    this side's memory on a GPU as well (needs cupy; proves GPUDirect)
+#   P2PKV_RDMA_SMALL=1  move only a few MiB, for an emulated adapter, whose rates mean nothing
 #
 # Exit status: 0 if RDMA moved bytes, 1 if not, 2 if it could not be tried. The serving side answers
-# anyone who can connect, so serve on an address of a network that you trust.
+# anyone who can connect, and its ucx_perftest listens on all addresses, so serve only in a network
+# that you trust.
 set -uo pipefail
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 tls=${P2PKV_RDMA_TLS:-rc}
 failures=0
+baselines=()
+if [ -n "${P2PKV_RDMA_SMALL:-}" ]; then
+    small=(--small) message_bytes=262144 messages=8
+else
+    small=() message_bytes=1048576 messages=2000
+fi
 
 say() { printf '%s\n' "$*"; }
 good() { printf '  ok    %s\n' "$*"; }
@@ -107,25 +120,63 @@ END
     esac
 }
 
-# UCX's own test, where it is installed: tells a fault of the machine from one of p2pkv.
+# perftest TEST [ADDRESS PORT] prints the MiB/s of one of UCX's own tests, or fails. Without an
+# address it runs both sides here.
+perftest() {
+    local server='' port=${3:-$((20000 + RANDOM % 10000))} rate=''
+    if [ -z "${2:-}" ]; then
+        UCX_TLS=$tls timeout 90 ucx_perftest -p "$port" >/dev/null 2>&1 &
+        server=$!
+    fi
+    for _ in 1 2 3; do # The other side may not be listening yet.
+        sleep 1
+        rate=$(UCX_TLS=$tls timeout 60 ucx_perftest "${2:-127.0.0.1}" -p "$port" -t "$1" -O 16 \
+            -s "$message_bytes" -n "$messages" -w $((messages / 8)) 2>&1 | awk '/Final:/ { print $7 }')
+        [ -z "$rate" ] || break
+    done
+    if [ -n "$server" ]; then
+        kill "$server" 2>/dev/null
+        wait "$server" 2>/dev/null
+    fi
+    [ -n "$rate" ] && say "$rate"
+}
+
+# check_perftest [ADDRESS PORT] tells a fault of the machine from one of p2pkv, and sets `baselines`.
 check_perftest() {
-    local test server port=$((20000 + RANDOM % 10000))
-    test=$(command -v ucx_perftest) || {
+    local test rate
+    command -v ucx_perftest >/dev/null || {
         note "ucx_perftest is not installed (ucx-utils, ucx): UCX's own figures are left out"
         return
     }
-    say "ucx_perftest, writes of 1 MiB (UCX_TLS=$tls)"
-    UCX_TLS=$tls timeout 60 "$test" -p "$port" >/dev/null 2>&1 &
-    server=$!
-    sleep 1
-    if UCX_TLS=$tls timeout 60 "$test" 127.0.0.1 -p "$port" -t ucp_put_bw -s 1048576 -n 2000 2>&1 |
-        awk '/Final:/ { found = 1; print "  ok    " $6 " MB/s" } END { exit !found }'; then
-        :
-    else
-        bad "ucx_perftest did not get through: the machine's RDMA is at fault, not p2pkv"
-    fi
-    kill "$server" 2>/dev/null
-    wait "$server" 2>/dev/null
+    say "ucx_perftest, messages of $((message_bytes / 1024)) KiB (UCX_TLS=$tls)"
+    for test in get:ucp_get put:ucp_put_bw; do
+        if rate=$(perftest "${test#*:}" "$@"); then
+            good "${test%:*}: $rate MiB/s"
+            baselines+=("--perftest-${test%:*}=$rate")
+        elif [ $# -gt 0 ]; then
+            note "${test#*:} did not get through: is ucx_perftest installed on $1, and port $2 open?"
+        else
+            bad "${test#*:} did not get through: the machine's RDMA is at fault, not p2pkv"
+        fi
+    done
+}
+
+# serve_perftest PORT answers one test after the other, until this script has ended.
+serve_perftest() {
+    while kill -0 $$ 2>/dev/null; do
+        UCX_TLS=$tls timeout --foreground 120 ucx_perftest -p "$1" >/dev/null 2>&1 || sleep 1
+    done
+}
+
+has_etcd() {
+    "$python" -c 'from p2pkv.etcd_server import find_etcd; find_etcd()' 2>/dev/null
+}
+
+# measure_ways [--existing]
+measure_ways() {
+    say "the ways of values (UCX_TLS=$tls)"
+    UCX_TLS=$tls "$python" "$root/benchmarks/rdma_ways.py" "$@" ${small[@]+"${small[@]}"} \
+        ${baselines[@]+"${baselines[@]}"} || bad "not every way was proven; see above"
 }
 
 # measure DEVICE [--peer HOST:PORT]
@@ -133,7 +184,8 @@ measure() {
     local memory=$1
     shift
     say "writes and reads by p2pkv, $memory memory here (UCX_TLS=$tls)"
-    if timeout 150 "$python" "$root/benchmarks/ucx_micro.py" --tls "$tls" --device "$memory" "$@"; then
+    if timeout 150 "$python" "$root/benchmarks/ucx_micro.py" --tls "$tls" --device "$memory" \
+        ${small[@]+"${small[@]}"} "$@"; then
         good "all bytes verified"
     else
         bad "p2pkv could not move bytes over UCX_TLS=$tls; see above"
@@ -149,7 +201,15 @@ if [ "${1:-}" = serve ]; then
     check_devices
     check_limits
     check_library
-    exec "$python" "$root/benchmarks/ucx_micro.py" serve --bind "$2" --port "${3:-18515}" --tls "$tls"
+    set -m # The background job gets a process group of its own, which ends with this script.
+    if command -v ucx_perftest >/dev/null; then
+        serve_perftest $((${3:-18515} + 1)) &
+        perftests=$!
+        trap 'kill -- -$perftests 2>/dev/null' EXIT
+    fi
+    set +m
+    "$python" "$root/benchmarks/ucx_micro.py" serve --bind "$2" --port "${3:-18515}" --tls "$tls"
+    exit
 fi
 
 peer=()
@@ -158,9 +218,16 @@ check_devices
 check_limits
 check_library
 if [ $failures -eq 0 ] || [ -n "${P2PKV_RDMA_TLS:-}" ]; then
-    [ ${#peer[@]} -gt 0 ] || check_perftest
+    if [ -z "${1:-}" ]; then check_perftest; else check_perftest "$1" $((${2:-18515} + 1)); fi
     measure host ${peer[@]+"${peer[@]}"}
     [ -z "${P2PKV_RDMA_GPU:-}" ] || measure cuda ${peer[@]+"${peer[@]}"}
+    if [ -z "${1:-}" ]; then
+        if has_etcd; then measure_ways; else note "there is no etcd here: the ways of values are left out"; fi
+    elif [ -n "${P2PKV_ETCD_ENDPOINTS:-}${P2PKV_SEEDS:-}${P2PKV_CONFIG:-}" ]; then
+        measure_ways --existing
+    else
+        note "no cluster is named (P2PKV_ETCD_ENDPOINTS): the ways of values are left out"
+    fi
 fi
 if [ $failures -eq 0 ]; then
     say "RDMA works here."
