@@ -112,16 +112,16 @@ async def test_a_value_is_pushed_or_else_sent_if_ucx_could_abort_the_node(
     pushes = not too_old and not FACTS.version.startswith(("1.12.", "1.13."))
     engine, memory = UcxEngine(), bytearray(len(VALUE))
     before = node._fabric.pushed_bytes_total
-
-    def read(attach: wire.Attach) -> None:
-        with hand_made(node, attach) as client:
-            assert client.push() == (Status.OK if pushes else Status.CONFLICT)
+    with hand_made(node, wire.Attach(engine.address, engine.register(memory).handle)) as client:
+        try:
+            assert await asyncio.to_thread(client.push) == (
+                Status.OK if pushes else Status.CONFLICT
+            )
             assert (memory if pushes else client.get()[1]) == VALUE
-
-    try:
-        await asyncio.to_thread(read, wire.Attach(engine.address, engine.register(memory).handle))
-    finally:
-        await engine.close()
+        finally:
+            # The engine ends before the session. Over TCP, UCX may abort the node if it has closed
+            # its endpoint, and must then answer a keepalive of an engine that is just ending.
+            await engine.close()
     assert node._fabric.pushed_bytes_total - before == pushes * len(VALUE)
 
 
@@ -150,18 +150,19 @@ def test_a_worker_that_clients_have_left_is_replaced_and_serves_its_last_client(
         assert kv.get("k") == VALUE
         return bool(kv.rdma_metrics()["rdma_copied_bytes_total"] - before >= len(VALUE))
 
-    first = fabric._workers.current
+    first, replaced = fabric._workers.current, fabric.workers_replaced_total
     with cluster.client(path="ucx", timeout=30) as kv:
         wait_for(lambda: reads_by_ucx(kv), "a read by UCX")
         for _ in range(DEPARTURES_MAX):
             with hand_made(node, another_process()):
                 pass
-        wait_for(lambda: fabric.workers_replaced_total, "a new worker")
+        wait_for(lambda: fabric.workers_replaced_total > replaced, "a new worker")
         with hand_made(node, another_process()) as client:
             assert client.attached.address != first.address
         assert reads_by_ucx(kv)
         (figures,) = [stats.figures for stats in kv.stats().values()]
-        assert (figures["ucx_workers"], figures["ucx_workers_replaced_total"]) == (2, 1)
+        assert figures["ucx_workers"] > 1
+        assert figures["ucx_workers_replaced_total"] > replaced
         assert (figures["rdma_routes_up"], figures["rdma_fallbacks_total"]) == (1, 0)
     wait_for(lambda: fabric.workers == 1 and first._native is None, "the old worker is destroyed")
     with cluster.client(path="ucx", timeout=30) as kv:
