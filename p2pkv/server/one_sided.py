@@ -37,8 +37,8 @@ from p2pkv.ucx_transfer import Peer, RemoteRegion, UcxEngine, UcxUnavailable
 
 log = logging.getLogger("p2pkv.node")
 
-WORKER_BYTES: Final = 80 * MiB
-"""A worker pins about this much for each RDMA device, with UCX's default queue lengths."""
+WORKER_BYTES: Final = 24 * MiB
+"""A worker pins up to about this much for each RDMA device."""
 PUSHES_SINCE = (1, 14)
 """An older UCX aborts the process when an endpoint fails or is closed before it is connected. A
 node with such a version therefore opens no endpoint towards a client."""

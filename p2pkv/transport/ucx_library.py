@@ -372,6 +372,8 @@ def open_context(options: Mapping[str, str]) -> Any:
     if int(library.version.split(".")[1]) < 14:
         options.pop("MAX_RMA_RAILS", None)  # These versions take one adapter for each connection.
         options |= _NO_TIMEOUT if rdma_devices() else {}
+    if not has_verbs(library.file):  # Such a UCX refuses the options of transports that it lacks.
+        options = {name: v for name, v in options.items() if not name.startswith(("IB_", "UD_"))}
     texts = [ffi.new("char[]", text.encode()) for pair in options.items() for text in pair]
     return opened(
         lib.p2pkv_ucx_context_open, library.native, ffi.new("char *[]", texts), len(options)
