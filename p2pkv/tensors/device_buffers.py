@@ -59,32 +59,40 @@ class DeviceBuffers:
         self._allocations = np.asarray(allocations, np.int64)
         self._owners = np.array(list(map(numbers.__getitem__, streams)))[self._allocations]
         self._addresses, self._lengths = np.asarray(places, np.int64).reshape(-1, 2).T
-        self._firsts = np.array([0, *counts]).cumsum()
-        self._items = np.arange(len(counts)).repeat(counts)
+        self._counts = np.array(counts)
+        bounds = np.array([0, *counts]).cumsum()
+        self._firsts = bounds[:-1]
         before = np.zeros(len(self._lengths) + 1, np.int64)
         self._lengths.cumsum(out=before[1:])
-        bounds = before[self._firsts]
-        self._starts = before[:-1] - bounds[self._items]
+        bounds = before[bounds]
+        self._starts = before[:-1] - bounds[:-1].repeat(self._counts)
         self.sizes: list[int] = (bounds[1:] - bounds[:-1]).tolist()
 
     def runs(
         self, items: Sequence[int], bases: Sequence[int], sizes: Sequence[int]
     ) -> dict[Stream, Runs]:
-        """Returns the copies between the first ``sizes`` bytes of these values, which must ascend,
-        and contiguous memory at ``bases``. Neighbouring copies are merged."""
+        """Returns the copies between the first ``sizes`` bytes of these values and contiguous
+        memory at ``bases``. Neighbouring copies are merged."""
         np = arrays.numpy()
-        low, high = items[0], items[-1] + 1
-        some = slice(self._firsts[low], self._firsts[high])
-        wanted = np.zeros((2, high - low), np.int64)
-        wanted[:, np.asarray(items) - low] = bases, sizes
-        base, size = wanted[:, self._items[some] - low]
+        chosen, base, size = np.array((items, bases, sizes), np.int64)
+        counts = self._counts[chosen]
+        ends = counts.cumsum()
+        some = np.arange(ends[-1]) + (self._firsts[chosen] + counts - ends).repeat(counts)
         starts, owners = self._starts[some], self._owners[some]
-        lengths = np.minimum(self._lengths[some], size - starts)
-        runs = np.array((base + starts, self._addresses[some], lengths, self._allocations[some])).T
-        found = {}
+        lengths = np.minimum(self._lengths[some], size.repeat(counts) - starts)
+        columns = (
+            base.repeat(counts) + starts,
+            self._addresses[some],
+            lengths,
+            self._allocations[some],
+        )
+        found, have_bytes = {}, lengths > 0
         for owner, stream in enumerate(self.streams):
-            if len(chosen := runs[(owners == owner) & (lengths > 0)]):
-                found[stream] = _merged(chosen, np)
+            (own,) = ((owners == owner) & have_bytes).nonzero()
+            if len(own):
+                found[stream] = _merged(
+                    columns if len(own) == len(some) else [c[own] for c in columns], np
+                )
         return found
 
     def within(self, pools: Sequence[DevicePool]) -> list[bool]:
@@ -93,18 +101,23 @@ class DeviceBuffers:
         outside = _pools_of(self._addresses, self._lengths, pools, np) < 0
         on_gpu = np.array([stream != ON_HOST for stream in self.streams])[self._owners]
         inside = np.ones(len(self.sizes), bool)
-        inside[self._items[outside & on_gpu]] = False
+        inside[np.arange(len(inside)).repeat(self._counts)[outside & on_gpu]] = False
         return list(inside.tolist())
 
 
-def _merged(runs: Any, np: Any) -> Any:
-    """Takes runs that have their allocations in a fourth column, and joins neighbours."""
-    lengths, steps = runs[:, 2], runs[1:] - runs[:-1]
-    follows = (steps[:, 0] == lengths[:-1]) & (steps[:, 1] == lengths[:-1]) & (steps[:, 3] == 0)
-    (firsts,) = np.concatenate(([True], ~follows)).nonzero()
-    merged = runs[firsts, :3]
-    merged[:, 2] = np.add.reduceat(lengths, firsts)
-    return merged
+def _merged(columns: Sequence[Any], np: Any) -> Runs:
+    """Takes the columns of some runs and their allocations, and joins neighbours."""
+    bases, addresses, lengths, allocations = columns
+    begins = np.empty(len(bases), bool)
+    begins[0], begins[1:] = True, addresses[:-1] + lengths[:-1] != addresses[1:]
+    begins[1:] |= (bases[:-1] + lengths[:-1] != bases[1:]) | (allocations[:-1] != allocations[1:])
+    (firsts,) = begins.nonzero()
+    if len(firsts) < len(bases):
+        bases, addresses = bases[firsts], addresses[firsts]
+        lengths = np.add.reduceat(lengths, firsts)
+    runs = np.empty((len(firsts), 3), np.int64)
+    runs[:, 0], runs[:, 1], runs[:, 2] = bases, addresses, lengths
+    return runs
 
 
 def start_copies(

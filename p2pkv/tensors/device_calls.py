@@ -218,7 +218,7 @@ def get_directly(
                 elif result is not NOT_LOCATED:
                     results[i] = result
     wanted: dict[int, Wanted] = {}
-    for i, place in sorted(found.items()):
+    for i, place in found.items():
         if i not in buffers.on_host and not (exact and place.size != buffers.sizes[i]):
             start, size = spans[i] if spans else (0, -1)
             size = place.size - start if size < 0 else size

@@ -108,7 +108,8 @@ class GpuArena:
         runs, starts = np.asarray(runs), np.array(self._starts) + self.address
         begins, ends = runs[:, 0], runs[:, 0] + runs[:, 2]
         crosses = starts.searchsorted(begins, "right") != starts.searchsorted(ends)
-        pieces = [piece for run in runs[crosses].tolist() for piece in self._pieces(*run)]
+        (crossing,) = crosses.nonzero()
+        pieces = [piece for run in runs[crossing].tolist() for piece in self._pieces(*run)]
         return np.concatenate((runs[~crosses], pieces)) if pieces else runs
 
     def _pieces(self, host: int, device: int, size: int) -> Iterator[Run]:
