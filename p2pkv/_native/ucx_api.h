@@ -156,8 +156,8 @@ int p2pkv_ucx_post(p2pkv_ucx_link *link, int verb, uint64_t id, const p2pkv_ucx_
  * `drain_ns`. */
 p2pkv_ucx_mover *p2pkv_ucx_mover_open(p2pkv_ucx_context *context, int64_t drain_ns, char *why,
                                       size_t why_size);
-/* Frees a mover whose routes are all closed, unless it is frozen. */
-void p2pkv_ucx_mover_close(p2pkv_ucx_mover *mover);
+/* Frees a mover whose routes are all closed, unless it is frozen. Returns 1 if it is. */
+int p2pkv_ucx_mover_close(p2pkv_ucx_mover *mover);
 /* Lets UCX work, and returns when a probe has ended, or after `wait_ns`. */
 void p2pkv_ucx_mover_poll(p2pkv_ucx_mover *mover, int64_t wait_ns);
 

@@ -69,14 +69,15 @@ p2pkv_ucx_mover *p2pkv_ucx_mover_open(p2pkv_ucx_context *context, int64_t drain_
     return mover;
 }
 
-void p2pkv_ucx_mover_close(p2pkv_ucx_mover *mover) {
+int p2pkv_ucx_mover_close(p2pkv_ucx_mover *mover) {
     if (mover->frozen)
-        return;
+        return 1;
     p2pkv_ucx_engine_close(mover->engine, p2pkv_now_ns() + mover->drain_ns);
     unmap_slots(mover);
     pthread_cond_destroy(&mover->moved);
     pthread_mutex_destroy(&mover->lock);
     free(mover);
+    return 0;
 }
 
 /* -- Failures */
@@ -217,9 +218,12 @@ int p2pkv_ucx_route_probe(p2pkv_ucx_mover *mover, uintptr_t route_address, const
         route->link = link, route->move = p2pkv_ucx_move;
         error = p2pkv_ucx_link_attach(link, 0, address, length, chunk, packed, ends, chunks);
         error = error ? error : post_probe(mover, link);
-        /* A link that may still be connecting is never closed. It waits like one whose probe gets
-         * no answer, until UCX reports it as lost. */
         link->probe.status = error;
+        /* Before UCX 1.14 such a link has to stay, like one whose probe gets no answer. */
+        unsigned version[3];
+        p2pkv_ucx_library_version(mover->engine->ucx, version);
+        if (error && version[1] >= 14)
+            p2pkv_ucx_mover_drop(link, error);
     }
     route->status = error ? error : route->status;
     pthread_mutex_unlock(&mover->lock);

@@ -342,12 +342,16 @@ class AsyncDriver:
             return False
         self.closed = True
         self._shared.published.close()
-        self._shared.router.memory.unpin()
         if self._finding is not None:
             self._finding.cancel()
         return True
 
     def _let_go(self, wait: bool) -> None:
+        memory = self._shared.router.memory
+        if wait or not memory.pins:
+            memory.unpin()
+        else:  # This may be a finalizer, in a thread that is registering memory.
+            aside(memory.unpin)
         self._channel.close()
         self._threads.shutdown(wait=False)
         if self._own_context and wait:

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakSet
 
-from p2pkv.clock import SECOND_NS, monotonic
+from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
 from p2pkv.config import ClientConfig
 from p2pkv.drivers.calls import Call, Countdown, Timeouts, outcomes
 from p2pkv.drivers.channel import Channel, Shared
@@ -99,10 +99,20 @@ class BlockingChannel(Channel):
             while countdown.left and monotonic() < look_ns:
                 poll(look_ns)
             if countdown.left:
-                poll()  # Answers may have come while this thread moved values by RDMA.
+                self._catch_up(exchange.deadline_ns)
                 self.look(calls, timeouts)
         self.compare(calls, exchange.hedge)
         return outcomes(calls)
+
+    def _catch_up(self, deadline_ns: int) -> None:
+        """Takes the answers that came while this thread moved values by RDMA, so that their nodes
+        do not count as silent."""
+        began = 0
+        while self.rdma is not None and (now := monotonic()) - began > MILLISECOND_NS:
+            self._reactor.turn()
+            began = now
+            if now >= deadline_ns:
+                return
 
 
 class SocketDriver:

@@ -121,7 +121,6 @@ class Direct:
         if hints is not None:
             if isinstance(hints, Get):
                 hints = msgspec.structs.replace(hints, checksums=self._reading)
-                wait_ns = min(wait_ns, hints.within_ms * MILLISECOND_NS)
             elif hints.touch:  # A lookup in the index would not count as a use.
                 reader = None
             packed = _pack(hints)

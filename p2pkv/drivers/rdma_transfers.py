@@ -7,9 +7,9 @@ transfer fails, the values take the connection within the same call.
 
 from __future__ import annotations
 
-from asyncio import AbstractEventLoop, Future
+from asyncio import AbstractEventLoop, Future, wrap_future
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent import futures
 from functools import partial
 from typing import Any, Final
 
@@ -42,7 +42,7 @@ class RdmaTransfers(Transfers):
     ) -> None:
         self.route, self.needs_route, self.size = route, needs_route, route.size
         self._loop = loop
-        self._threads = None if blocking else ThreadPoolExecutor(THREADS, "p2pkv-rdma")
+        self._threads = None if blocking else futures.ThreadPoolExecutor(THREADS, "p2pkv-rdma")
         self._moving: list[Any] = []
         """The limits of the moves that are under way."""
         self._stopped = False
@@ -114,32 +114,41 @@ class RdmaTransfers(Transfers):
         """Runs a job that moves values, and returns its failure, if any."""
         if self._stopped:
             return MoveFailed(self.route.name, "the data connection was lost", posted=False)
-        work = partial(_work, self.route.retain(), arena.limits, job, self.needs_route)
+        work = partial(_work, self.route, arena.limits, job, self.needs_route)
         self._moving.append(arena.limits)
         done: Future[MoveFailed | None]
         if self._threads is None:
             done = Future(loop=self._loop)
             done.set_result(work())
         else:
-            done = self._loop.run_in_executor(self._threads, work)
-        call.copying, call.cancel = True, partial(rdma.cancel, arena.limits)
+            route = self.route.retain()
+            running = self._threads.submit(work)
+            running.add_done_callback(lambda _: route.close())
+            done = wrap_future(running, loop=self._loop)
+            call.cancel = partial(_cancel, running, arena.limits)
+        call.copying = True
         yield done
         self._moving.remove(arena.limits)
         call.cancel = None
+        if done.cancelled():
+            return MoveFailed(self.route.name, "the call ended first", posted=False)
         return done.result()
 
 
 def _work(route: Route, limits: Any, job: Callable[[], None], waits: bool) -> MoveFailed | None:
-    """Runs the job, and then gives a reference to the route back."""
     try:
         if waits:
             route.wait(limits)
         job()
     except MoveFailed as e:
         return e.with_traceback(None)  # The frames would keep the caller's buffers.
-    finally:
-        route.close()
     return None
+
+
+def _cancel(running: futures.Future[Any], limits: Any) -> None:
+    """Ends a job soon, or at once if it still waits for a thread."""
+    rdma.cancel(limits)
+    running.cancel()
 
 
 def _committed(request: Request) -> Steps[Answer]:

@@ -74,6 +74,8 @@ class PinnedPool(Protocol):
     @property
     def ready(self) -> bool: ...
 
+    def wait(self) -> None: ...
+
     def close(self) -> None: ...
 
 
@@ -111,8 +113,7 @@ class RegisteredMemory:
                 (*starts[:i], address, *starts[i:]),
                 (*views[:i], view, *views[i:]),
             )
-            if self.pinner is not None:
-                self.pins[address] = self.pinner(address, len(view), "host", not view.readonly)
+        self._pin(address, len(view), "host", not view.readonly)
         return address
 
     def register_device(self, pool: DevicePool) -> int:
@@ -120,9 +121,17 @@ class RegisteredMemory:
         with self._lock:
             self._check_free(pool.address, pool.size)
             self.device_pools = tuple(sorted((*self.device_pools, pool)))
-            if self.pinner is not None:
-                self.pins[pool.address] = self.pinner(*pool[:2], "cuda", pool.writable)
+        self._pin(pool.address, pool.size, "cuda", pool.writable)
         return pool.address
+
+    def _pin(self, address: int, size: int, device: str, writable: bool) -> None:
+        """Pins a pool. The wait comes last, so that an interrupt finds the pin in its place."""
+        if (pinner := self.pinner) is None:
+            return
+        pin = self.pins[address] = pinner(address, size, device, writable)
+        if self.pinner is None:  # Another thread has closed the client meanwhile.
+            self.unpin()
+        pin.wait()
 
     def _check_free(self, address: int, size: int) -> None:
         """Raises InvalidArgument if the memory overlaps a pool."""
@@ -140,8 +149,8 @@ class RegisteredMemory:
         """
         address = int(memory) if isinstance(memory, Integral) else address_of(_view(memory, None))
         with self._lock:
-            if address in self.pins:
-                self.pins.pop(address).close()
+            if (pin := self.pins.pop(address, None)) is not None:
+                pin.close()
             _, views, starts = self.pools
             others = tuple(pool for pool in self.device_pools if pool.address != address)
             if len(others) < len(self.device_pools):
@@ -159,11 +168,9 @@ class RegisteredMemory:
 
     def pin_like(self, other: RegisteredMemory) -> None:
         """Pins all pools of the host, present and future, for the client that ``other`` is of."""
-        with self._lock:
-            pinner = self.pinner = other.pinner
-            for start, view in zip(self.pools.starts, self.pools.views, strict=True):
-                if pinner is not None:
-                    self.pins[start] = pinner(start, len(view), "host", not view.readonly)
+        self.pinner = other.pinner
+        for start, view in zip(self.pools.starts, self.pools.views, strict=True):
+            self._pin(start, len(view), "host", not view.readonly)
 
     def unpin(self) -> None:
         """Takes all pools away from the adapters for good, since their owner may now free them.
@@ -171,8 +178,9 @@ class RegisteredMemory:
         A pin that outlived its memory would send later values to pages that nobody reads.
         """
         self.pinner = None
-        while self.pins:
-            self.pins.popitem()[1].close()
+        for address in list(self.pins):
+            if (pin := self.pins.pop(address, None)) is not None:
+                pin.close()
 
     def views(self, places: Any, writable: bool) -> tuple[memoryview, ...] | None:
         """Returns the memory at each (address, length) of a list or tuple, in one native call.

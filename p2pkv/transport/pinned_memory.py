@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
+from collections.abc import Callable
 
 from p2pkv.errors import Conflict, P2PKVError
 from p2pkv.transport import ucx_library
@@ -27,16 +28,21 @@ class MemoryPin:
         """The reason why the memory could not be registered."""
         self._owner = owner
         self._regions: dict[UcxContext, UcxRegion] = {}
+        self._refused_by: set[UcxContext] = set()
         self._lock = threading.Lock()
 
     @property
     def ready(self) -> bool:
         return bool(self._regions)
 
+    def wait(self) -> None:
+        """Waits until the memory is registered, if RDMA works and the caller runs no event loop."""
+        self._owner.wait(self)
+
     def register(self, context: UcxContext) -> None:
         """Registers the memory, unless that is done, has failed, or is no longer wanted."""
         with self._lock:
-            if context in self._regions or self.error or not self.references:
+            if context in self._regions or context in self._refused_by or not self.references:
                 return
             try:
                 if self.place[2] != "host":
@@ -44,6 +50,7 @@ class MemoryPin:
                 self._regions[context] = context.regions.register_locally(self.place, self.writable)
             except P2PKVError as e:
                 self.error = str(e)
+                self._refused_by.add(context)
                 log.warning("RDMA copies the values of a registered buffer once more: %s", e)
 
     def unregister(self) -> None:
@@ -62,7 +69,8 @@ class MemoryPin:
 class PinnedMemory:
     """All pins of a process, whose clients may register the same buffer. Any thread may use it."""
 
-    def __init__(self) -> None:
+    def __init__(self, wait: Callable[[MemoryPin], None]) -> None:
+        self.wait = wait
         self._pid = os.getpid()
         self._lock = threading.RLock()  # A finalizer may close a client in the thread that has it.
         self._pins: dict[tuple[Place, bool], MemoryPin] = {}

@@ -19,6 +19,8 @@ import random
 import secrets
 import threading
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from p2pkv._native.library import ffi, lib
@@ -177,19 +179,21 @@ class Rdma:
         # A finalizer may close a client in a thread that has the lock.
         self.lock = threading.RLock()
         self.changed = threading.Condition()
-        """This is notified when a route has come up."""
+        """This is notified when a route has come up, or memory was pinned."""
         self._options = dict(options)
+        self._pid = os.getpid()
         self._main = main
         self._of_device: dict[str, Rdma] = {}
         self._opening = threading.Lock()
         self._context: UcxContext | None = None
         self._mover: Any = None
         self._routes: dict[tuple[bytes, bytes, bool], Route] = {}
-        self._pins: PinnedMemory = main._pins if main else PinnedMemory()
+        self._pins: PinnedMemory = main._pins if main else PinnedMemory(self._await_pin)
         self._past = {"direct_bytes": 0, "copied_bytes": 0, "fallbacks": 0}
         """The counts of the routes that were closed."""
         self._thread: threading.Thread | None = None
-        self._woken = threading.Event()
+        self._woken: SimpleQueue[None] = SimpleQueue()
+        """Unlike an Event, a queue may be used by a finalizer that runs inside its methods."""
         self._exiting = False
 
     def context(self) -> UcxContext:
@@ -222,16 +226,24 @@ class Rdma:
     ) -> MemoryPin:
         """Returns a reference to the pin of this memory, which must stay valid until it is closed.
 
-        Memory is pinned only once RDMA is known to work. If it is, a caller that runs no event loop
-        pins it at once.
+        Only the thread registers memory, since an interrupt could leave a region without an owner.
+        It does so only once RDMA is known to work.
         """
         pin = self._pins.add((address, length, device), writable)
-        with self.lock:
-            works = any(route.native.up for route in self._routes.values())
-        if works and asyncio._get_running_loop() is None:
-            pin.register(self.context())
         self.wake()
         return pin
+
+    def _await_pin(self, pin: MemoryPin) -> None:
+        if asyncio._get_running_loop() is not None:
+            return
+        with self.changed:
+            while pin.references and not (pin.ready or pin.error) and self._works:
+                self.changed.wait(POLL_NS / SECOND_NS)
+
+    @property
+    def _works(self) -> bool:
+        routes = list(self._routes.values())
+        return not self._exiting and os.getpid() == self._pid and any(r.native.up for r in routes)
 
     def unregister(self, region: UcxRegion) -> None:
         """Unregisters a region of the context now, or as soon as no transfer uses it."""
@@ -247,7 +259,8 @@ class Rdma:
         return counts | {"routes_up": sum(up), "routes_down": len(up) - sum(up)}
 
     def wake(self) -> None:
-        self._woken.set()
+        if self._woken.empty():
+            self._woken.put(None)
 
     def stop(self) -> None:
         """Ends the thread, so that it is not inside UCX when the process exits."""
@@ -262,7 +275,6 @@ class Rdma:
 
     def _run(self) -> None:
         while not self._exiting:
-            self._woken.clear()
             self._pins.free_withdrawn()
             if self._close_unused():
                 return
@@ -274,7 +286,8 @@ class Rdma:
             now = monotonic()
             hurry = self._mover is not None and any(r.health.is_young(now) for r in routes)
             if not hurry:
-                self._woken.wait(LOOK_S)
+                with suppress(Empty):
+                    self._woken.get(timeout=LOOK_S)
             if self._mover is not None:
                 _ucx().p2pkv_ucx_mover_poll(self._mover, POLL_NS if hurry else 0)
 
@@ -295,8 +308,8 @@ class Rdma:
             if self._routes:
                 return False
             mover, self._mover = self._mover, None
-        if mover is not None:
-            _ucx().p2pkv_ucx_mover_close(mover)
+        if mover is not None and _ucx().p2pkv_ucx_mover_close(mover):
+            self._abandon_mover()
         self._pins.free_withdrawn()
         with self.lock:
             if not self._routes:
@@ -372,8 +385,8 @@ class Rdma:
             _ucx().p2pkv_ucx_route_state(self._mover, route.address, True)
             if route.health.came_up(monotonic()) and self._main is None:
                 log.info("%s: values travel by RDMA again", route.name)
-            with self.changed:
-                self.changed.notify_all()
+        with self.changed:
+            self.changed.notify_all()
 
     def _report(self, route: Route, is_news: bool) -> None:
         if is_news and route.references and self._main is None:

@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -26,6 +26,7 @@ from p2pkv.drivers import direct
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster, NodeProcess, wait_for
 from p2pkv.transport import rdma, ucx_library
+from p2pkv.transport.pinned_memory import MemoryPin
 from p2pkv.transport.remote_memory import RemotePut
 from p2pkv.transport.ucx_library import doctor
 
@@ -185,6 +186,26 @@ def test_all_clients_and_threads_of_a_process_share_one_route_to_each_node(
         assert shared.metrics()["routes_up"] == 2
         a.delete_range("")
     wait_for(lambda: shared._thread is None, "the worker is closed after the last client")
+    assert not shared.context().regions._all
+
+
+@pytest.mark.parametrize("trouble", ["interrupt", "close"])
+def test_memory_whose_registration_is_disturbed_does_not_stay_pinned(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, trouble: str
+) -> None:
+    def disturbed(pin: MemoryPin) -> None:
+        really(pin)
+        assert pin.ready
+        if trouble == "interrupt":
+            raise KeyboardInterrupt
+        kv.close()
+
+    really, shared = MemoryPin.wait, rdma.rdma_of(ucx_library.options_for("ucx"))
+    with cluster.client(path="ucx", timeout=20) as kv:
+        kv.put("disturbed", bytes(MiB))
+        monkeypatch.setattr(MemoryPin, "wait", disturbed)
+        with suppress(KeyboardInterrupt):
+            kv.register_buffer(bytearray(MiB))
     assert not shared.context().regions._all
 
 

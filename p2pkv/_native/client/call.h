@@ -85,6 +85,8 @@ static inline int takes_route(const p2pkv_client_connection *connection) {
 
 /* Returns whether a read says more than its keys. */
 int call_has_options(const struct call *call);
+/* Returns how long the call may wait for sockets: `most_ns`, or the `within_ms` of a get. */
+int64_t call_wait_ns(const struct call *call, int64_t most_ns);
 /* Returns a size that is enough for the head of the request, and for that of a plain answer. */
 size_t call_buffer_bytes(const struct call *call, const struct subrequest *sub);
 void call_write_request(const struct call *call, struct subrequest *sub);

@@ -44,6 +44,17 @@ int call_has_options(const struct call *call) {
     return call->options.iov_len > NO_KEYS_BYTES;
 }
 
+int64_t call_wait_ns(const struct call *call, int64_t most_ns) {
+    if (call->kind != P2PKV_KIND_GET || !call_has_options(call) ||
+        fields_of_options(call) <= P2PKV_GET_WITHIN_MS)
+        return most_ns;
+    /* The fields between the keys and `within_ms` have a byte each. */
+    const uint8_t *begin = call->options.iov_base, *end = begin + call->options.iov_len;
+    struct p2pkv_unpacker in = {begin + NO_KEYS_BYTES + P2PKV_GET_WITHIN_MS - 1, end, 0};
+    uint64_t within_ms = p2pkv_unpack_uint(&in);
+    return within_ms ? (int64_t)least((uint64_t)most_ns, within_ms * 1000000) : most_ns;
+}
+
 /* Leaves space for the checksums of a put, if it has any. */
 static uint8_t *pack_checksums(uint8_t *at, const struct call *call, const struct subrequest *sub) {
     size_t checksums = call->routes->sums_puts ? sub->count : 0;

@@ -233,11 +233,11 @@ P2PKV_EXPORT PyObject *p2pkv_client_call(PyObject *self, PyObject *const *args, 
         .began = p2pkv_now_ns(),
     };
     int64_t wait_ns = PyLong_AsLongLong(args[WAIT_NS]);
-    call.until = call.began + wait_ns;
     struct p2pkv_memory memory = {.writable = call.kind != P2PKV_KIND_PUT,
                                   .takes_parts = kind != P2PKV_KIND_PUT};
     if (PyErr_Occurred() || p2pkv_memory_use_pools(&memory, args[POOLS]))
         return NULL;
+    call.until = call.began + call_wait_ns(&call, wait_ns);
     call.deadline = call.began + wait_ns * call.routes->time_parts;
     if (call.has_ranges && (call.kind != P2PKV_KIND_GET || call_has_options(&call)))
         Py_RETURN_NONE;
