@@ -16,6 +16,8 @@ from p2pkv.testing import isolation
 WAITING = {"asyncio", "socket", "subprocess", "threading", "time", "zmq", "Cluster", "EtcdCluster"}
 """A file that imports one of these has to do with more than computing."""
 
+collect_ignore = ["rdma"]  # scripts/test-rdma runs these in a guest.
+
 # By default Hypothesis fails an example that takes 200 ms, and a strategy that seems slow.
 settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("untimed")

@@ -1,0 +1,184 @@
+"""On a sound fabric, values travel by RDMA, are not copied, and are right."""
+
+from __future__ import annotations
+
+import asyncio
+import mmap
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import fabric
+import pytest
+from hosts import Engine, KiB, Lab, MiB, metric, rdma_metrics, totals, value_of
+
+from p2pkv.testing import selfdescribing
+
+PACKET_BYTES = 4 * KiB
+BLOCK_BYTES = 256 * KiB
+KEYS = [f"block {number}" for number in range(8)]
+BATCH_BYTES = len(KEYS) * BLOCK_BYTES
+BATCH = b"".join(value_of(key, BLOCK_BYTES) for key in KEYS)
+
+
+def blocks_of(buffer: memoryview) -> list[memoryview]:
+    return [buffer[start : start + BLOCK_BYTES] for start in range(0, BATCH_BYTES, BLOCK_BYTES)]
+
+
+def put_batch(engine: Engine) -> list[int]:
+    engine.buffer[:] = BATCH
+    return engine.kv.batch_put_from(KEYS, blocks_of(engine.buffer))
+
+
+def get_batch(engine: Engine) -> None:
+    engine.buffer[:] = bytes(BATCH_BYTES)
+    assert engine.kv.batch_get_into(KEYS, blocks_of(engine.buffer)) == [BLOCK_BYTES] * len(KEYS)
+    is_right = bytes(engine.buffer) == BATCH
+    assert is_right
+
+
+def test_registered_buffers_travel_by_rdma_without_a_copy(lab: Lab) -> None:
+    lab.start_nodes()
+    engine = Engine(lab).wait_for_rdma()
+    for transfer in (put_batch, get_batch):
+        packets, by_socket = fabric.packets("client0"), fabric.socket_bytes()
+        with engine.without_copies():
+            transfer(engine)
+        assert fabric.packets("client0") - packets >= BATCH_BYTES // PACKET_BYTES
+        assert fabric.socket_bytes() - by_socket < BLOCK_BYTES
+
+
+def test_other_buffers_travel_by_rdma_through_slots(lab: Lab) -> None:
+    """The value is larger than both slots together."""
+    lab.start_nodes(memory_limit_bytes=48 * MiB)
+    engine = Engine(lab).wait_for_rdma()
+    value = value_of("large", 9 * MiB + 1)
+    copied, by_socket = engine.metrics()["copied_bytes"], fabric.socket_bytes()
+    engine.kv.put("large", value)
+    is_right = engine.kv.get("large") == value
+    assert is_right
+    assert engine.metrics()["copied_bytes"] - copied == 2 * len(value)
+    assert fabric.socket_bytes() - by_socket < MiB
+
+
+def test_the_asyncio_client_copies_nothing_either(lab: Lab) -> None:
+    async def run() -> None:
+        buffer = memoryview(mmap.mmap(-1, BATCH_BYTES, flags=mmap.MAP_PRIVATE))
+        async with lab.async_client() as kv:
+            kv.register_buffer(buffer)
+            await kv.put("probe", value_of("probe", 32 * KiB))
+            async with asyncio.timeout(60):
+                while not rdma_metrics()["direct_bytes"]:
+                    await kv.get_into("probe", buffer)
+            before, by_socket = rdma_metrics(), fabric.socket_bytes()
+            buffer[:] = BATCH
+            await kv.batch_put_from(KEYS, blocks_of(buffer))
+            buffer[:] = bytes(BATCH_BYTES)
+            await kv.batch_get_into(KEYS, blocks_of(buffer))
+        copied = rdma_metrics()["copied_bytes"] - before["copied_bytes"]
+        totals["client_copied_bytes"] += copied
+        is_right = bytes(buffer) == BATCH
+        assert (is_right, copied) == (True, 0)
+        assert rdma_metrics()["direct_bytes"] - before["direct_bytes"] >= 2 * BATCH_BYTES
+        assert fabric.socket_bytes() - by_socket < BLOCK_BYTES
+
+    lab.start_nodes()
+    asyncio.run(run())
+
+
+@pytest.fixture
+def several_rails(ucx: str) -> None:
+    if b"MAX_RMA_RAILS" not in Path(ucx).read_bytes():
+        pytest.skip("this UCX uses only one adapter for the reads and writes of a connection")
+
+
+@pytest.mark.usefixtures("several_rails")
+def test_both_of_two_adapters_carry_values(lab: Lab) -> None:
+    lab.start_nodes(("node0", "node1"))
+    engine = Engine(lab, ("client0", "client1")).wait_for_rdma()
+    for transfer in (put_batch, get_batch):
+        before = {name: fabric.cable_bytes(name) for name in fabric.ADAPTERS}
+        with engine.without_copies():
+            transfer(engine)
+        carried = {name: fabric.cable_bytes(name) - before[name] for name in before}
+        assert min(carried.values()) > BATCH_BYTES // 4, carried
+
+
+def test_no_value_is_torn_by_overwrites_and_eviction(lab: Lab) -> None:
+    """The writer uses TCP, which is faster here, and turns the node's memory over many times."""
+    lab.start_nodes(memory_limit_bytes=4 * MiB)
+    engine = Engine(lab).wait_for_rdma()
+    versions: set[str] = set()
+    ended = False
+
+    def write() -> None:
+        version = 0
+        while not ended:
+            version += 1
+            writer.put("read", value_of("read", BLOCK_BYTES, version))
+            writer.put(f"filler {version}", value_of("filler", BLOCK_BYTES, version))
+
+    with lab.client(path="tcp") as writer, ThreadPoolExecutor(1) as threads:
+        writing = threads.submit(write)
+        try:
+            with engine.without_copies():
+                while len(versions) < 40 and not writing.done():
+                    if (value := engine.get("read")) is not None:
+                        version, damage = selfdescribing.read("read", value)
+                        assert damage is None
+                        versions.add(version)
+        finally:
+            ended = True
+        writing.result()
+        assert not writer.exists("filler 1")
+
+
+def test_a_read_whose_value_is_replaced_under_it_returns_no_mixture(lab: Lab) -> None:
+    """The switch keeps the read's requests back until the value's memory has been used again."""
+    lab.start_nodes(memory_limit_bytes=4 * MiB)
+    engine = Engine(lab).wait_for_rdma()
+    engine.put("read", value_of("read", BLOCK_BYTES, "old"))
+    with lab.client(path="tcp") as writer, ThreadPoolExecutor(1) as threads:
+        writer.exists("read")
+        fabric.block("node0")
+        held = fabric.held_bytes("node0")
+        reading = threads.submit(engine.get, "read")
+        lab.wait(lambda: fabric.held_bytes("node0") > held, "the read is posted")
+        writer.delete("read")
+        for number in range(4):
+            writer.put(f"filler {number}", value_of("filler", BLOCK_BYTES))
+        fabric.release("node0")
+        is_miss = reading.result() is None
+        assert is_miss
+
+
+@pytest.mark.short
+def test_two_copies_travel_by_rdma_and_survive_a_failover(lab: Lab) -> None:
+    lab.start_nodes(("node0",), ("node1",), replication_factor=2)
+    keys = [lab.key_of(node.name) for node in lab]
+    engine = Engine(lab).wait_for_rdma(*keys)
+
+    def replicated() -> list[float]:
+        return [metric(engine.kv, f"replicated_by_{way}_bytes_total") for way in ("tcp", "rdma")]
+
+    def is_pulled(key: str) -> bool:
+        before = replicated()[1]
+        engine.put(key, value_of(key, BLOCK_BYTES))
+        return replicated()[1] > before
+
+    for key in keys:
+        lab.wait(lambda key=key: is_pulled(key), f"the backup of {key} pulls by RDMA")
+    before, by_socket = replicated(), fabric.socket_bytes()
+    packets = fabric.packets("client0")
+    with engine.without_copies():
+        assert put_batch(engine) == [2] * len(KEYS)
+        get_batch(engine)
+    assert fabric.packets("client0") - packets >= 2 * BATCH_BYTES // PACKET_BYTES
+    assert fabric.socket_bytes() - by_socket < BATCH_BYTES // 2
+    by_tcp, by_rdma = (now - then for now, then in zip(replicated(), before, strict=True))
+    totals["replicated_by_tcp_bytes"] += int(by_tcp)
+    assert (by_tcp, by_rdma) == (0, BATCH_BYTES)
+
+    lab[engine.kv.locate(KEYS)[0].member.node].kill()
+    direct = engine.metrics()["direct_bytes"]
+    get_batch(engine)
+    assert engine.metrics()["direct_bytes"] > direct
