@@ -1,11 +1,12 @@
 """What it takes vLLM's connector to load 100 blocks of 80 layers, directly and staged. Needs torch.
 
-    python benchmarks/vllm_blocks.py [--path auto|tcp] [--shards 8] [--rounds 7] [--json]
+    python benchmarks/vllm_blocks.py [--path auto|tcp|ucx] [--shards 8] [--rounds 7] [--json]
 
 The worker's half of the connector runs with two real nodes. Its cache is that of Llama 3 70B on one
 rank, in host memory and in vLLM's layout LBHNC. The two ways take turns. The counts need no GPU:
 
-* Copies are the bytes that the client delivers and that torch writes, over the bytes of the blocks.
+* Copies are the bytes that the client delivers, that it copies out of RDMA's slots, and that torch
+  writes, over the bytes of the blocks. Without RDMA, ``--path ucx`` emulates it over TCP.
 * Kernels and transfers are torch's operators that are no views. While they are counted, staging
   buffers have a second copy, as they have on a GPU.
 * Python calls are those of functions, comprehensions and generators on the thread of the load. The
@@ -40,6 +41,8 @@ from p2pkv.adapters.vllm.plans import Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.working import Working
 from p2pkv.testing.cluster import Cluster
+from p2pkv.transport import ucx_library
+from p2pkv.transport.rdma import rdma_of
 
 BLOCKS, LAYERS, HEADS, TOKENS = 100, 80, 8, 16
 TOKEN_BYTES = 512
@@ -130,6 +133,12 @@ def worker_of(cache: Cache, pages: TorchPages, options: Options) -> Iterator[Wor
         worker.close(60)
 
 
+def bytes_through_slots(cache: Cache) -> int:
+    config = cache.client._config
+    options = ucx_library.options_for(config.path, config.rdma_devices)
+    return rdma_of(options).metrics()["copied_bytes"]
+
+
 def count_launches(cache: Cache, engine: Engine, way: str) -> dict[str, float]:
     pages: Any = engine.pages()
     counts, scatter = Counter[str](), pages.scatter
@@ -141,7 +150,9 @@ def count_launches(cache: Cache, engine: Engine, way: str) -> dict[str, float]:
     pages.scatter = counted_scatter
     pages.staging = lambda rows: TorchStaging(rows * pages.block_bytes, pages.device, mirrored=True)
     with worker_of(cache, pages, engine.options(way)) as worker:
+        before = bytes_through_slots(cache)
         engine.load(worker)
+        counts["bytes"] += bytes_through_slots(cache) - before
     copies = round(1 + counts["bytes"] / engine.memory.nbytes, 1)
     return {"copies": copies, "kernels": counts["kernels"], "transfers": counts["transfers"]}
 
@@ -231,8 +242,9 @@ def main() -> int:
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     engine = Engine(arguments.shards)
+    ucx = "on" if arguments.path == "ucx" else "auto"
     with (
-        Cluster(2, memory_limit_bytes=768 << 20) as cluster,
+        Cluster(2, memory_limit_bytes=768 << 20, ucx=ucx) as cluster,
         Cache(cluster.client(path=arguments.path), PATIENT, owned=True) as cache,
     ):
         cache.connect(30.0)

@@ -13,6 +13,7 @@ counted during a save and during a load. The exit code is 1 if a check fails.
 from __future__ import annotations
 
 import argparse
+import gc
 import json
 import os
 import sys
@@ -91,6 +92,9 @@ def main() -> int:
     parser.add_argument("model", help="the folder that tests/engines/tiny_model.py has made")
     model = parser.parse_args().model
     os.environ |= vllm_process.ENVIRONMENT | {"VLLM_ENABLE_V1_MULTIPROCESSING": "0"}
+    # Under emulation, torch's C++ compiler and Python's garbage collector would take many minutes.
+    os.environ["TORCH_COMPILE_DISABLE"] = "1"
+    gc.disable()
     stand_in_for_cuda_events()
     from vllm.model_executor.models import registry
 

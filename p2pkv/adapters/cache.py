@@ -600,10 +600,10 @@ def size_of(value: Any) -> int:
     """
     if value.__class__ is memoryview:
         return int(value.nbytes)
-    if is_place(value):
-        return int(value[1])
     if is_block(value):
         return value[1].value_bytes
+    if is_place(value):
+        return int(value[1])
     if isinstance(value, (list, tuple)):
         return _size_of_parts(value)
     try:

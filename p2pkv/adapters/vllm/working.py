@@ -34,8 +34,11 @@ from p2pkv.errors import P2PKVError
 
 log = logs.logger(LOG)
 
-DIRECT_BATCH_BYTES = 64 << 20
-"""This is what one message holds by default, so that the client needs only its native call."""
+DIRECT_LOAD_BYTES = 64 << 20
+"""A direct load's batches fit one message of the default size, and so the client's native call."""
+DIRECT_SAVE_BYTES = 16 << 20
+"""A direct save's batches fit a reservation of a node on this host, which the native call needs.
+Beyond that call, the client makes a Python object for each piece."""
 
 
 class GroupMemory(NamedTuple):
@@ -186,7 +189,9 @@ class Working:
             self._cache.usage.count_as(plan.fingerprint, tokens=self._groups[0].writer)
         return self._keys
 
-    def _batches(self, keys: WorkerKeys, runs: Sequence[Run]) -> list[BlockBatch]:
+    def _batches(
+        self, keys: WorkerKeys, runs: Sequence[Run], direct_bytes: int
+    ) -> list[BlockBatch]:
         """Returns the blocks of these runs in batches, in their order."""
         batches: list[BlockBatch] = []
         for number, of_group in groupby(runs, attrgetter("group")):
@@ -194,16 +199,16 @@ class Working:
             if memory.pages.shards:
                 blocks = [block for run in own for block in run.blocks]
                 names = [key for run in own for key in keys.of(run, memory)]
-                batches += self._batches_of_group(number, blocks, names)
+                batches += self._batches_of_group(number, blocks, names, direct_bytes)
         return batches
 
     def _batches_of_group(
-        self, number: int, blocks: list[int], keys: list[bytes]
+        self, number: int, blocks: list[int], keys: list[bytes], direct_bytes: int
     ) -> Iterator[BlockBatch]:
         pages, end = self._groups[number].pages, 0
         for direct, alike in groupby(self._registered.are_direct(number, keys)):
             start, end = end, end + len(list(alike))
-            size = DIRECT_BATCH_BYTES if direct else self._buffer_bytes
+            size = direct_bytes if direct else self._buffer_bytes
             rows = min(max(1, size // pages.block_bytes), ROWS_MAX)
             for low in range(start, end, rows):
                 high = min(low + rows, end)
@@ -238,7 +243,7 @@ class Working:
         """Runs one load, and returns how many blocks came without a gap."""
         begin, done, size = time.perf_counter(), 0, 0
         with ExitStack() as uploads:
-            for batch in self._batches(keys, load.runs):
+            for batch in self._batches(keys, load.runs, DIRECT_LOAD_BYTES):
                 left = load.within_s and max(0.001, begin + load.within_s - time.perf_counter())
                 if batch.places is None:
                     came = self._load_staged(batch, left, now, uploads)
@@ -332,8 +337,9 @@ class Working:
     def _save(self, keys: WorkerKeys, save: Transfer, now: Any) -> int:
         """Runs one save, and returns how many blocks were not stored."""
         begin, saved, size, failed = time.perf_counter(), 0, 0, 0
-        with closing(self._with_values(self._batches(keys, save.runs), now)) as batches:
-            for (pages, blocks, names, _), values in batches:
+        batches = self._batches(keys, save.runs, DIRECT_SAVE_BYTES)
+        with closing(self._with_values(batches, now)) as ready:
+            for (pages, blocks, names, _), values in ready:
                 outcomes = self._cache.store(
                     names, values, ttl=self._options.ttl_s, write_once=True,
                     cost=save.cost_s and save.cost_s / pages.shards, stream=pages.stream,
