@@ -381,6 +381,13 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     move_bytes_per_s: Annotated[int, Limit(ge=1)] = 512 * MiB
     """The highest rate at which the node sends buckets to other nodes. Raise it for faster drains
     and rebuilds, or lower it to leave more of the network to clients."""
+    on_stop: Annotated[str, Limit(pattern=r"^(drain|keep)\Z")] = "drain"
+    """Chooses what the node does at SIGTERM. With ``drain`` it moves its values to other nodes.
+    With ``keep`` it leaves them in shared memory and on its disk for the next process with this
+    ``node_id``, and the cluster waits for that process."""
+    restart_timeout_s: Annotated[float, Limit(ge=1, le=7 * 86400)] = 600.0
+    """How long the cluster waits for a node that has stopped with ``on_stop = keep``, before it
+    rebuilds or resets the node's buckets. With one copy, those buckets are not served meanwhile."""
     drain_timeout_s: Positive = 120.0
     """How long the node may spend handing its buckets over after SIGTERM. At the default
     ``move_bytes_per_s``, allow 4 s for each GiB of memory and disk."""
