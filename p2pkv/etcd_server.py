@@ -1,8 +1,8 @@
 """Runs etcd servers as child processes on this machine, for ``p2pkv up`` and for tests.
 
-This is not for production, where etcd is installed separately. The data lies in a temporary
-directory, which is removed with the cluster object. All calls block, so use ``asyncio.to_thread``
-from an event loop.
+This is not for production, where etcd is installed separately. By default the data lies in a
+temporary directory, which is removed with the cluster object. All calls block, so use
+``asyncio.to_thread`` from an event loop.
 """
 
 from __future__ import annotations
@@ -113,9 +113,10 @@ class EtcdServer:
         return self._process.pid
 
     def choose_ports(self) -> None:
-        """Deletes the member's data and picks new free ports. They may be taken again by the
-        start."""
-        shutil.rmtree(self.data, ignore_errors=True)
+        """Picks new free ports, which may be taken again by the start. It deletes the member's
+        data, unless the cluster keeps that."""
+        if not self._cluster.keeps_data:
+            shutil.rmtree(self.data, ignore_errors=True)
         self._log.unlink(missing_ok=True)
         scheme = "https" if self._cluster.tls else "http"
         self.client_url = f"{scheme}://{_free_address(self._cluster.host)}"
@@ -227,7 +228,8 @@ class EtcdCluster:
     ``size`` members (1 or 3, say) listen at ``host``, a loopback address of either family, on
     free ports. With ``tls`` clients must use TLS and show a certificate. ``extra_arguments`` go
     to each member's command line. With ``dies_with_parent`` the kernel ends the members when the
-    thread that started them has ended, if only by SIGKILL of its process. Nothing runs before
+    thread that started them has ended, if only by SIGKILL of its process. A sole member can
+    keep its data in ``directory``, where a later cluster finds it again. Nothing runs before
     ``start``.
     """
 
@@ -240,17 +242,21 @@ class EtcdCluster:
         binary: Path | None = None,
         extra_arguments: Sequence[str] = (),
         dies_with_parent: bool = False,
+        directory: Path | None = None,
     ) -> None:
         if size < 1:
             raise ConfigError(f"size = {size}: must be at least 1")
+        if directory and size > 1:  # Several members would look for each other at the old ports.
+            raise ConfigError(f"size = {size}: must be 1, since directory is set")
         self.host = host
         self.tls = tls
+        self.keeps_data = directory is not None
         self.binary = binary or find_etcd()
         self.extra_arguments = tuple(extra_arguments)
         self.dies_with_parent = dies_with_parent
         self._directory = OwnedDirectory("p2pkv-etcd-")
         weakref.finalize(self, self._directory.remove)
-        root = self._directory.path
+        root = directory or self._directory.path
         self.token = root.name
         self.members = [EtcdServer(self, f"m{i}", root) for i in range(size)]
 
@@ -293,7 +299,7 @@ class EtcdCluster:
         raise AuthorityUnavailable(f"etcd found no free ports in {_PORT_TRIES_MAX} tries")
 
     def stop(self) -> None:
-        """End all members and remove their data. May be called more than once."""
+        """End all members and remove their temporary data. May be called more than once."""
         self._kill_all()
         self._directory.remove()
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pkv.commands.fork_server import ForkServer, Launch
+from p2pkv.commands.local_disks import LocalDisks, node_id, paths_of
 from p2pkv.commands.output import FAILED, UNREACHABLE, USAGE, Failure
 from p2pkv.config import BY_DEFAULT, PORTS, RUNS_HERE, ClientConfig, NodeConfig, replace
 from p2pkv.host import local_state
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
 
 READY_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 10.0
+DISK_STOP_TIMEOUT_S = 60.0
+"""Nodes with disks get this long to stop, because they first write what is only in memory."""
 POLL_S, POLL_PER_NODE_S = 0.2, 0.025
 """The pause between two reads of all records. It is longer where many nodes need the processors."""
 _LOG_TAIL_BYTES = 2000
@@ -77,6 +80,7 @@ class LocalCluster:
         self._fork_server: ForkServer | None = None
         self._etcd: EtcdCluster | None = None
         self._etcd_reported = False
+        self.disks = LocalDisks(config, nodes) if own_etcd and config.disk_path else None
 
     @property
     def own_etcd(self) -> EtcdServer | None:
@@ -92,7 +96,8 @@ class LocalCluster:
         if self.endpoints:
             self._view()
         else:
-            self._etcd = EtcdCluster(1, dies_with_parent=True)
+            directory = self.disks.open() if self.disks else None
+            self._etcd = EtcdCluster(1, dies_with_parent=True, directory=directory)
             self._save(False)
             self.endpoints = self._etcd.start().endpoints
             no_login = dict.fromkeys(_LOGIN, "")
@@ -125,25 +130,8 @@ class LocalCluster:
         ports: dict[str, object] = {name: port + index * span for name, port in fixed.items()}
         if http_port := ports.get("http_address"):
             ports["http_address"] = f"{self.config.http_address.rpartition(':')[0]}:{http_port}"
-        name = f"n{index + 1}"
-        folders = tuple(os.path.join(path, name) for path in self.config.disk_path)
-        return replace(self.config, node_id=name, disk_path=folders, **ports)
-
-    def check_disks(self) -> None:
-        """Raises Failure if a new etcd would make the tiers in the nodes' folders useless."""
-        if self.endpoints or self.config.disk_wipe or not self.config.disk_path:
-            return
-        from p2pkv.disk.folders import has_tier
-
-        paths = (path for index in range(self.count) for path in self._config_of(index).disk_path)
-        if used := [path for path in paths if has_tier(Path(path).expanduser())]:
-            raise Failure(
-                f"{described(self.config, 'disk_path')}: holds the disk tier of an earlier "
-                "cluster, which a cluster in a new etcd cannot use. Name that cluster's etcd "
-                "with --etcd, or give up the blocks with P2PKV_DISK_WIPE=true or "
-                f"`p2pkv disk forget {' '.join(used)}`",
-                USAGE,
-            )
+        own = {"node_id": node_id(index), "disk_path": paths_of(self.config, index)}
+        return replace(self.config, on_stop="drain", **own, **ports)
 
     def unused_settings(self, clients: ClientConfig) -> Iterator[str]:
         """Yields a sentence for each setting that is set, and that these nodes do not take."""
@@ -156,8 +144,8 @@ class LocalCluster:
                 f"{described(self.config, 'etcd.endpoints')} is not taken without --etcd; "
                 "clients that have this setting will look there, and miss this cluster"
             )
-        if not self.endpoints and self.config.disk_path:
-            yield "without --etcd, the blocks on disk are lost to this cluster when it stops"
+        if self.config.on_stop != "drain":
+            yield f"{described(self.config, 'on_stop')} is not taken: `down` frees the memory"
         if clients.seeds and not self.config.control_port:
             seeds = described(clients, "seeds")
             yield f"{seeds} leads clients there, and they will miss this cluster"
@@ -204,6 +192,9 @@ class LocalCluster:
             return f"waiting for {', '.join(absent)} to register"
         total = view.meta.bucket_count if view.meta else 0
         alive = registered(view)
+        holding = {member.node for v in view.buckets.values() for member in v.record.in_sync}
+        if away := sorted(holding - view.nodes.keys()):
+            return f"waiting for {', '.join(away)}, which held buckets; see `p2pkv forget`"
         settled = sum(
             v.record.primary in alive
             and v.record.assigned[:1] == (v.record.primary.node,)
@@ -239,16 +230,21 @@ class LocalCluster:
         return any(n.running for n in self.nodes)
 
     def stop(self) -> None:
-        """End all processes, nodes first, and forget the state."""
+        """Ends all processes, nodes first, and forgets the state. No node drains."""
         if server := self._fork_server:
             for pid in server.pids.values():
                 server.send_signal(pid, signal.SIGINT)
-            deadline = time.monotonic() + STOP_TIMEOUT_S
+            limit_s = DISK_STOP_TIMEOUT_S if self.config.disk_path else STOP_TIMEOUT_S
+            deadline = time.monotonic() + limit_s
             for pid in server.pids.values():
                 server.exit_code(pid, max(0.0, deadline - time.monotonic()))
             server.close()
         if self._etcd is not None:
             self._etcd.stop()
+        if self.disks:
+            self.disks.close()
+        if any(node.failed for node in self.nodes):
+            free_memory_of_killed_nodes()
         local_state.remove(self.cluster)
 
     def _save(self, ready: bool) -> None:
@@ -260,6 +256,12 @@ class LocalCluster:
             self.cluster, os.getpid(), self.endpoints, tuple(processes), ready
         )
         local_state.write(state)
+
+
+def free_memory_of_killed_nodes() -> None:
+    from p2pkv.store.arena import remove_stale
+
+    remove_stale()
 
 
 def _noted(name: str, pid: int, log: str) -> local_state.ProcessIdentity:

@@ -20,7 +20,7 @@ import psutil
 import pytest
 from typer.testing import CliRunner
 
-from p2pkv import errors
+from p2pkv import Client, errors
 from p2pkv.cli import app
 from p2pkv.commands import checks, measure, survey
 from p2pkv.commands.connection import client_config
@@ -574,6 +574,54 @@ def test_detached_it_stays_until_down_and_a_second_one_is_refused(
     assert invoke("down").exit_code == 3
 
 
+def test_up_finds_its_disks_again_or_says_why_not(tmp_path: Path) -> None:
+    values = {f"k{i}": os.urandom(20_000) for i in range(300)}  # More than the memory holds.
+    name, drives = f"disks-{os.getpid()}", [tmp_path / "a", tmp_path / "b"]
+    paths = ",".join(map(str, drives))
+    same = ["up", "--json", f"--cluster={name}", "--memory=2MiB", "--bucket-count=16"]
+    disks = [*same, f"--disk-path={paths}", "--disk-limit=64MiB"]
+
+    first = Command(*disks, "--detach", environ={"P2PKV_ON_STOP": "keep"})
+    try:
+        assert first.line()["disk_blocks"] == 0
+        assert first.end() == 0
+        with Client(cluster=name, timeout=TIMEOUT_S) as kv:
+            for count, (key, value) in enumerate(values.items(), 1):
+                kv.put(key, value)
+                if count % 20 == 0:  # A value that is evicted before its write would be lost.
+                    wait_until(lambda: disk_blocks(kv) == 2 * count)  # noqa: B023
+            kv.delete("k0")
+        other = Command(*disks, "--disk-wipe", "--cluster=other")
+        assert "is in use by another `p2pkv up`" in other.line()["message"]
+    finally:
+        assert invoke("down", f"--cluster={name}").exit_code == 0
+    assert first.said("on_stop = 'keep' (from P2PKV_ON_STOP) is not taken")
+    assert not list(Path("/dev/shm").glob(f"*{name}*"))
+    assert all((drive / node / "p2pkv.json").exists() for drive in drives for node in ("n1", "n3"))
+
+    for option in "--nodes=2", "--bucket-count=32", "--replicas=1", "--cluster=other":
+        refused = invoke(*disks, option)
+        assert refused.exit_code == 2
+        assert f"--cluster {name} --nodes 3 --replicas 2 --bucket-count 16" in refused.stdout
+
+    again = Command(*same, environ={"P2PKV_DISK_PATH": paths, "P2PKV_DISK_LIMIT": "63MiB"})
+    assert again.line()["disk_blocks"] >= 299
+    with Client(cluster=name, timeout=TIMEOUT_S) as kv:
+        assert {key: kv.get(key) for key in values} == values | {"k0": None}
+    assert again.end(signal.SIGINT) == 0
+    assert again.said("the oldest blocks that no longer fit are lost")
+
+    wiped = Command(*disks, "--nodes=1", "--disk-wipe")
+    assert wiped.line()["disk_blocks"] == 0
+    assert wiped.end(signal.SIGINT) == 0
+    assert wiped.said("the disks start empty")
+    assert not (drives[0] / "n3" / "p2pkv.json").exists()
+
+
+def disk_blocks(kv: Client) -> float:
+    return sum(stats.figures["disk_blocks"] for stats in kv.stats().values())
+
+
 def test_a_node_that_dies_is_reported_with_its_log() -> None:
     command = up("--nodes", "2")
     pids = pids_of(command.line())
@@ -584,6 +632,7 @@ def test_a_node_that_dies_is_reported_with_its_log() -> None:
     assert not gone(pids["n1"])
     assert command.end(signal.SIGTERM) == 1
     assert gone(pids["n1"])
+    assert not list(Path("/dev/shm").glob(f"p2pkv-n2-{pids['n2']}-*"))
 
 
 def test_nodes_are_named_for_ps_and_end_with_the_process_that_forked_them() -> None:

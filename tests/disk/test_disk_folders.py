@@ -21,8 +21,6 @@ from typer.testing import CliRunner
 
 from p2pkv import clock
 from p2pkv.cli import app
-from p2pkv.commands.local_cluster import LocalCluster
-from p2pkv.config import NodeConfig
 from p2pkv.disk import folders
 from p2pkv.disk.blocks import Block, WriteOutcome
 from p2pkv.disk.pages import ListingPages
@@ -396,11 +394,6 @@ def test_later_pages_read_no_key_again_and_know_of_changes(paths):
         assert disk.metrics().read_bytes == reads
 
 
-def test_the_nodes_of_up_have_a_folder_each():
-    config = NodeConfig(node_id="n1", disk_path=("/a", "/b"), disk_limit=1 << 30)
-    assert LocalCluster(config, 2, own_etcd=True)._config_of(1).disk_path == ("/a/n2", "/b/n2")
-
-
 def test_up_with_a_new_etcd_wipes_no_tier_unasked(paths):
     tier = [paths[0] / "n2"]
     fill(tier, node_id="n2")
@@ -418,13 +411,3 @@ def test_up_with_a_new_etcd_wipes_no_tier_unasked(paths):
     assert all(way in done.stderr for way in ("--etcd", "P2PKV_DISK_WIPE", "disk forget"))
     with opened(tier, node_id="n2") as disk:
         assert content(disk) == VALUES
-
-
-@pytest.mark.parametrize("wipe", [False, True])
-def test_the_nodes_of_up_wipe_only_with_the_flag(paths, wipe):
-    if wipe:
-        fill([paths[0] / "n1"], node_id="n1")
-    config = NodeConfig(node_id="n", disk_path=(str(paths[0]),), disk_limit=4 << 20, disk_wipe=wipe)
-    local = LocalCluster(config, 1, own_etcd=True)
-    local.check_disks()
-    assert local._config_of(0).disk_wipe == wipe

@@ -1,0 +1,137 @@
+"""The directories of a cluster that ``p2pkv up`` runs with disks.
+
+Each node has a subdirectory in each directory of ``disk_path``. Blocks are valid only together with
+the etcd that knew their buckets, so the cluster's own etcd keeps its data there too.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+
+import msgspec
+
+from p2pkv.commands.output import USAGE, Failure, size
+from p2pkv.config import NodeConfig
+from p2pkv.host.node_lock import HostLock, NodeIdInUse
+from p2pkv.settings.config_sources import described
+
+NODES_MAX = 64
+
+
+class Layout(msgspec.Struct, frozen=True):
+    """The content of ``up.json``: the options with which the directories were last used."""
+
+    cluster: str
+    nodes: int
+    replicas: int
+    bucket_count: int
+    disk_limit: int
+
+    @property
+    def fixed_options(self) -> str:
+        """The options that must stay the same for the blocks to be found again."""
+        return (
+            f"--cluster {self.cluster} --nodes {self.nodes} --replicas {self.replicas} "
+            f"--bucket-count {self.bucket_count}"
+        )
+
+
+def node_id(index: int) -> str:
+    return f"n{index + 1}"
+
+
+def paths_of(config: NodeConfig, index: int) -> tuple[str, ...]:
+    """Returns the ``disk_path`` of one node."""
+    return tuple(os.path.join(path, node_id(index)) for path in config.disk_path)
+
+
+class LocalDisks:
+    """Decides whether a cluster with its own etcd continues the one in its directories."""
+
+    def __init__(self, config: NodeConfig, nodes: int) -> None:
+        self._config = config
+        self._root = Path(config.disk_path[0]).expanduser()
+        self._etcd = self._root / "p2pkv.etcd"
+        self._file = self._etcd / "up.json"
+        self._wanted = Layout(
+            config.cluster, nodes, config.replication_factor, config.bucket_count, config.disk_limit
+        )
+        self._lock: HostLock | None = None
+
+    def check(self) -> str:
+        """Returns a sentence if blocks will be dropped, and otherwise "".
+
+        Raises Failure if the blocks cannot be used, unless ``disk_wipe`` allows dropping them.
+        """
+        tiers, last = self._tiers(), self._last()
+        if not tiers:
+            return ""
+        if last and self._continues(last):
+            if self._wanted.disk_limit >= last.disk_limit:
+                return ""
+            return (
+                f"the disks had {size(last.disk_limit)} each, and now have "
+                f"{size(self._wanted.disk_limit)}; the oldest blocks that no longer fit are lost"
+            )
+        if self._config.disk_wipe:
+            return "the disks start empty, since their blocks belong to another cluster"
+        problem = (
+            f"holds the blocks of a cluster that needs the options {last.fixed_options}. Give those"
+            if last
+            else "holds the blocks of a cluster whose etcd kept its data elsewhere. Name that etcd "
+            "with --etcd"
+        )
+        raise Failure(
+            f"{described(self._config, 'disk_path')}: {problem}, or give up the blocks with "
+            f"--disk-wipe, P2PKV_DISK_WIPE=true or `p2pkv disk forget {' '.join(tiers)}`",
+            USAGE,
+        )
+
+    def open(self) -> Path:
+        """Locks the directories, and returns the one for etcd. Raises Failure and ConfigError.
+
+        It removes an earlier cluster that this one does not continue.
+        """
+        from p2pkv.disk.folders import forget
+
+        where = described(self._config, "disk_path")
+        try:
+            self._root.mkdir(0o700, parents=True, exist_ok=True)
+            self._lock = HostLock.acquire("disk", "up", self._root)
+            self.check()
+            tiers, last = self._tiers(), self._last()
+            if not (tiers and last and self._continues(last)):
+                forget(tiers)
+                shutil.rmtree(self._etcd, ignore_errors=True)
+            self._etcd.mkdir(0o700, exist_ok=True)
+            fresh = self._file.with_suffix(".new")
+            fresh.write_bytes(msgspec.json.encode(self._wanted))
+            fresh.replace(self._file)
+        except NodeIdInUse:
+            raise Failure(f"{where}: is in use by another `p2pkv up`", USAGE) from None
+        except OSError as e:
+            raise Failure(f"{where}: must be a directory that can be written: {e}", USAGE) from None
+        return self._etcd
+
+    def close(self) -> None:
+        if self._lock:
+            self._lock.release()
+
+    def _continues(self, last: Layout) -> bool:
+        return last.fixed_options == self._wanted.fixed_options
+
+    def _tiers(self) -> list[str]:
+        """Returns the directories that hold a disk tier, also those of nodes that will not run."""
+        from p2pkv.disk.folders import has_tier
+
+        paths = (path for index in range(NODES_MAX) for path in paths_of(self._config, index))
+        return [path for path in paths if has_tier(Path(path).expanduser())]
+
+    def _last(self) -> Layout | None:
+        """Returns the layout of the cluster whose etcd has its data here, if there is one."""
+        try:
+            return msgspec.json.decode(self._file.read_bytes(), type=Layout)
+        except (OSError, msgspec.DecodeError):
+            return None
