@@ -76,6 +76,7 @@ from p2pkv.server.metrics import Metrics
 from p2pkv.server.one_sided import Fabric, OneSided
 from p2pkv.server.pulls import Pulls
 from p2pkv.server.reach_reports import ReachReports
+from p2pkv.server.restarting import Restarting
 from p2pkv.server.scrub import Scrubber
 from p2pkv.server.sessions import Session, Sessions
 from p2pkv.server.used_values import UsedValues
@@ -128,6 +129,7 @@ class Node:
         self._random = random.Random()
         self._stopping = asyncio.Event()
         self._ended = False
+        self._restart_prepared = False
         self._may_wipe = config.disk_wipe
         self._renewed = asyncio.Event()
         self._ready: asyncio.Future[None] | None = None
@@ -151,7 +153,7 @@ class Node:
 
     async def stop(self) -> None:
         """Leave the cluster at once. Values that only this node's memory holds are lost, unless
-        ``drain`` has moved them first."""
+        ``drain`` has moved them first, or the node ``comes_back``."""
         self._ended = True
         self._stopping.set()
         if self._main is not None:
@@ -171,6 +173,37 @@ class Node:
         """
         limit = self.config.drain_timeout_s if timeout_s is None else timeout_s
         return await self._draining.drain(limit)
+
+    async def prepare_restart(self) -> bool:
+        """Tell the cluster that this node will be back, and hand its buckets to their backups.
+
+        Call ``stop`` next. No value is moved: buckets without a backup are served until ``stop``,
+        and then wait up to ``restart_timeout_s`` for the next node with this ``node_id``. A backup
+        that is still catching up may finish first, within ``drain_timeout_s``. The call cannot be
+        undone, and holds whatever ``on_stop`` says.
+
+        Returns True once clients have had the time to learn the new primaries. Returns False if
+        etcd or other nodes did not answer in time, and at once if the node is draining. Raises
+        ClosedClient unless the node is running.
+        """
+        if self._clients is None or self._stopping.is_set():
+            raise ClosedClient("the node is not running")
+        self._restart_prepared |= not self._draining.is_wanted
+        return self._restart_prepared and await self._restarting.prepare()
+
+    @property
+    def comes_back(self) -> bool:
+        """True if a stop leaves this node's values and its place to the next node with its id.
+
+        That is so after ``prepare_restart``, and with ``on_stop = keep`` unless the node is
+        draining. It is never so for a node that another one has replaced.
+        """
+        if self._authority is not None and self._authority.superseded:
+            return False
+        if self._clients is None:  # The node has not joined its cluster yet.
+            return self.config.on_stop == "keep"
+        keeps = self.config.on_stop == "keep" and not self._draining.is_wanted
+        return (keeps or self._restart_prepared) and not self._cluster_view.is_refounded
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -536,6 +569,10 @@ class Node:
         self._draining = Draining(
             authority, view, self._sessions, self.liveness, self._left_behind, self._random
         )
+        self._restarting = Restarting(
+            self.config, authority, view, self._replicas, self._store, self._sessions,
+            self._listeners,
+        )  # fmt: skip
         self._reach = ReachReports(
             authority, view, self._driver, self._listeners, self._handlers.requests
         )
@@ -655,9 +692,14 @@ class Node:
             if not self._ready.done():
                 self._ready.set_result(None)
             await self._stopping.wait()
+            if self.comes_back:
+                await self._restarting.stop_serving()
             self.liveness.leave()
             for task in tasks:
                 task.cancel()
+        if self.comes_back:
+            # The tasks have ended, so that no hand-over begins to a node that is stopping too.
+            await self._restarting.announce()
         if authority.superseded:
             raise Conflict(
                 f"node {self.config.node_id!r} was started elsewhere or forgotten by an operator; "
@@ -746,6 +788,7 @@ class Node:
         now = clock.monotonic()
         may_be_lost = self._fencing.may_be_lost(now, self._contact_ns())
         self._replicas.follow_history(self._cluster_view.view, now, may_be_lost)
+        self._replicas.follow_restarts(self._cluster_view.view.restarting)
         self._replicas.adopt(ours, now)
 
     def _on_ring_change(self) -> None:

@@ -70,10 +70,18 @@ class NodeThread:
 
     def drain(self, timeout_s: float | None = None) -> bool:
         """See ``Node.drain``."""
+        node = self._own_node()
+        return self._call(lambda: node.drain(timeout_s))
+
+    def prepare_restart(self) -> bool:
+        """See ``Node.prepare_restart``."""
+        return self._call(self._own_node().prepare_restart)
+
+    def _own_node(self) -> Node:
         node = self.node
         if os.getpid() != self._pid:
             raise ForkedClient("the node runs in the parent process")
-        return self._call(lambda: node.drain(timeout_s))
+        return node
 
     def stop(self) -> None:
         """Leave at once, as ``Node.stop`` does. In a forked process this does nothing."""

@@ -67,6 +67,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     timing: Timing = Timing()
     hot_leases: HotLeases = msgspec.field(default_factory=HotLeases)
     provisional: Provisional = msgspec.field(default_factory=Provisional)
+    restarting: dict[NodeId, Member] = msgspec.field(default_factory=dict)
+    """The members that stop in order to come back, by node. ``Replicas`` keeps it up to date."""
 
 
 class Role(Enum):
@@ -189,6 +191,7 @@ class Replica:
         self.leases = leases
         self.hot_leases = settings.hot_leases
         self._provisional = settings.provisional
+        self._restarting = settings.restarting
         self._member_of = member_of
         self.out = out
         self.record: BucketRecord | None = None
@@ -243,6 +246,8 @@ class Replica:
         """True while a quorum read lease binds this replica to propose nothing, and not to begin to
         serve (``replicas.quorum_leases``).
         """
+        self.closed = False
+        """True once the node is about to stop, and takes no more requests."""
 
     @property
     def role(self) -> Role:
@@ -439,6 +444,7 @@ class Replica:
             epoch == session.epoch
             and self.is_led_by(sender, epoch)
             and not self._counted(self.me)
+            and not self._restarts(self.me)
             and self.revision >= session.revision
             and session > self._copy_floor
             and session > self.session
@@ -499,6 +505,7 @@ class Replica:
         return (
             self.active
             and self.handing is None
+            and not self.closed
             and 0 < self.primary_epoch == self.epoch_seen
             and not self.inferior
         )
@@ -693,6 +700,8 @@ class Replica:
             return True
         record = self.record
         assert record is not None
+        if self._restarting and any(map(self._restarts, (self.me, *self.grantors))):
+            return True
         present = {self.me.node, *(m.node for m in self.followers)}
         return present != set(record.assigned) or self.me.node not in record.assigned[:1]
 
@@ -724,10 +733,15 @@ class Replica:
     # -- adding members
 
     def wanted(self) -> list[Member]:
-        """Returns the registered members that should have a copy, with the wanted primary first."""
+        """Returns the registered members that should have a copy, with the wanted primary first.
+
+        No copy goes to a restarting member. A restarting primary moves no sole copy away.
+        """
         assert self.record is not None
+        if self._restarts(self.me) and len(self.record.assigned) == 1:
+            return []
         members = map(self._member_of, self.record.assigned)
-        return [m for m in members if m is not None]
+        return [m for m in members if m is not None and not self._restarts(m)]
 
     def missing(self, verdicts: Verdicts = ALL_WELL) -> Member | None:
         """Returns the next member that should get a copy and is not out of reach, or None."""
@@ -820,7 +834,9 @@ class Replica:
             if m in dead or self._silent(m, f, now) or self._stuck(m, f, now)
         }
         copying = self.copying
-        if copying is not None and (copying.member in failed or copying.member in dead):
+        if copying is not None and (
+            copying.member in failed or copying.member in dead or self._restarts(copying.member)
+        ):
             self._give_up_copy(now)
         out_of_sync = {
             m
@@ -828,6 +844,10 @@ class Replica:
             if m in record.in_sync
             and goes_on_without(verdicts.get(m), primary=True, overdue=m in failed)
         }
+        if self._restarting:
+            out_of_sync.update(
+                filter(self._restarts, {*record.in_sync, *record.eligible} - {self.me})
+            )
         if self.quorum_leased:
             self._hand_to(None, now)
         elif out_of_sync:
@@ -860,12 +880,14 @@ class Replica:
     def _propose_shrunk(self, record: BucketRecord, gone: Collection[Member]) -> None:
         """Proposes a record without the members in ``gone``.
 
-        They must go on acknowledging until etcd has confirmed it (invariants I3, I14, I15).
+        They must go on acknowledging until etcd has confirmed it (invariants I3, I14, I15). A
+        restarting member does not stay eligible, since its boot ends and reads would wait for it.
         """
         in_sync = tuple(m for m in record.in_sync if m not in gone)
         eligible: tuple[Member, ...] = ()
         if len(in_sync) < self.min_in_sync:
-            eligible = tuple(dict.fromkeys((*record.eligible, *sorted(gone))))
+            left = dict.fromkeys((*record.eligible, *sorted(gone)))
+            eligible = tuple(m for m in left if not self._restarts(m))
         self._propose(msgspec.structs.replace(record, in_sync=in_sync, eligible=eligible))
 
     def _propose(self, record: BucketRecord) -> None:
@@ -893,7 +915,8 @@ class Replica:
         confirmed = (m for m, f in self.followers.items() if f.confirmed)
         ready = [m for m in confirmed if self.log.progress(m).acked >= applied]
         waits = self.missing() is not None
-        stays = waits or not etcd_answers or now < self.stays_until_ns
+        stays = not etcd_answers or now < self.stays_until_ns
+        stays |= waits and not self._restarts(self.me)
         target = None if stays else self._successor(record, ready, now)
         new = [m for m in ready if m not in record.in_sync and self._grants(m, now)]
         if (target or new) and self.hot_leases.recall_range(self.bucket, b"", now):
@@ -921,9 +944,16 @@ class Replica:
         return nodes.issuperset(record.assigned)
 
     def _successor(self, record: BucketRecord, ready: list[Member], now: int) -> Member | None:
-        """Returns the assigned primary if it has caught up and is known to be alive, else None."""
-        first = record.assigned[:1]
-        heirs = (m for m in ready if m.node in first)
+        """Returns the assigned primary if it has caught up and is known to be alive, else None.
+
+        The next assigned node stands in for one that is restarting. If this node is restarting, any
+        member that has caught up will do.
+        """
+        order = [node for node in record.assigned if node not in self._restarting]
+        if self._restarts(self.me):
+            heirs = sorted(ready, key=lambda m: (m != self.handing, [*order, m.node].index(m.node)))
+        else:
+            heirs = [m for m in ready if m.node in order[:1]]
         return next((m for m in heirs if m == self.handing or self._grants(m, now)), None)
 
     def _hand_to(self, target: Member | None, now: int) -> None:
@@ -936,15 +966,45 @@ class Replica:
         stay = [m for m in ready if m != target and m.node in record.assigned]
         if self.log or self.log.progress(target).acked < self.log.last:
             return
+        if self.me.node in record.assigned and not self._restarts(self.me):
+            stay.append(self.me)
         self._propose(
             msgspec.structs.replace(
                 record,
                 epoch=Epoch(record.epoch + 1),
                 primary=target,
-                in_sync=(target, *stay, *((self.me,) if self.me.node in record.assigned else ())),
+                in_sync=(target, *stay),
                 eligible=(),
             )
         )
+
+    # -- stopping in order to come back
+
+    def _restarts(self, member: Member) -> bool:
+        return self._restarting.get(member.node) == member
+
+    @property
+    def is_needed(self) -> bool:
+        """True if other members would notice a failure if this node stopped now.
+
+        They do not once it has left the bucket, or is its active primary and only member.
+        """
+        if not self.primary_epoch:
+            return self._counted(self.me)
+        return bool(self.followers or self.proposing or not self.active)
+
+    def awaits_learner(self, verdicts: Verdicts = ALL_WELL) -> bool:
+        """Returns True if this primary has a backup to bring into step, which could take over."""
+        if not self.primary_epoch:
+            return False
+        learner = self.copying.member if self.copying else self.missing(verdicts)
+        return learner in self.wanted()
+
+    def close(self, now: int) -> None:
+        """Stops serving for good. Clients are told to ask again, and open writes still commit."""
+        self.closed = True
+        if self.primary_epoch:
+            self._changed(now)
 
     # == Promotion
 

@@ -42,8 +42,12 @@ def node(
     code 1 if they have not taken them within --drain-timeout-s. On SIGINT or a second SIGTERM it
     stops at once, and what it held in memory is lost.
 
+    With --on-stop=keep the node moves no value. On SIGTERM it hands its buckets to their backups,
+    and the cluster waits --restart-timeout-s for it. Its values stay on the host, also on SIGINT.
+
     With --json it prints {"event": "ready", "member", "endpoint", "pid", "http"} when it starts to
-    serve, and {"event": "stopped", "drained"} when it has ended.
+    serve, and {"event": "stopped", "drained"} when it has ended. That event also has "restarting":
+    true if the node has stopped in order to come back.
     """
     from p2pkv.commands.serving import run
 

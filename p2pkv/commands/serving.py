@@ -15,6 +15,7 @@ import time
 
 from p2pkv.commands.output import FAILED, OK, print_json
 from p2pkv.config import NodeConfig
+from p2pkv.errors import ClosedClient
 from p2pkv.monitoring import logs
 from p2pkv.node import Node
 from p2pkv.node_thread import new_event_loop
@@ -28,6 +29,7 @@ TIMER_SLACK_S = 0.01
 
 class End(enum.Enum):
     DRAINED = "all buckets were handed over"
+    RESTARTING = "it has stopped in order to come back"
     STOPPED = "it was told to stop at once, or was the last node"
     GAVE_UP = "others did not take its buckets within drain_timeout_s"
     LEFT_VALUES = "others took its buckets, but not all their values"
@@ -44,7 +46,8 @@ def run(
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         end = runner.run(serve(config, as_json))
     if as_json:
-        print_json({"event": "stopped", "drained": end is End.DRAINED})
+        event = {"event": "stopped", "drained": end is End.DRAINED}
+        print_json(event | {"restarting": True} if end is End.RESTARTING else event)
     sys.exit(FAILED if end in (End.GAVE_UP, End.LEFT_VALUES) else OK)
 
 
@@ -56,23 +59,23 @@ async def serve(config: NodeConfig, as_json: bool) -> End:
     await _first(starting, signals.leave)
     if not starting.done():
         await asyncio.gather(node.stop(), starting)  # Both raise the error that ended the start.
-        return End.STOPPED
+        return End.RESTARTING if node.comes_back else End.STOPPED
     await starting
     _announce(node, as_json)
     running = asyncio.create_task(node.wait())
     await _first(running, signals.leave)
     end = End.STOPPED
     if not running.done() and not signals.stop.is_set():
-        end = await _drain(node, signals.stop)
+        end = await (_prepare_restart if node.comes_back else _drain)(node, signals.stop)
     await node.stop()
     await running
     signals.close()
     log.info("stopped")
-    return end
+    return End.RESTARTING if node.comes_back else end
 
 
 class _Signals:
-    """Turns signals into two requests: ``leave`` drains the node first, and ``stop`` does not."""
+    """Turns signals into two requests: ``leave`` hands buckets over first, ``stop`` does not."""
 
     def __init__(self) -> None:
         self.leave = asyncio.Event()
@@ -115,20 +118,33 @@ def _announce(node: Node, as_json: bool) -> None:
         print_json({**event, "pid": os.getpid(), "http": node.http_url or None})
 
 
+async def _outcome(task: asyncio.Task[bool], stop: asyncio.Event) -> bool | None:
+    """Returns the task's result, or cancels it and returns None if ``stop`` is set first."""
+    await _first(task, stop)
+    task.cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        return await task
+    return None
+
+
+async def _prepare_restart(node: Node, stop: asyncio.Event) -> End:
+    wait_s = node.config.restart_timeout_s
+    log.info("stopping in order to come back within %g s; a second signal stops at once", wait_s)
+    with contextlib.suppress(ClosedClient):  # The node has just stopped by itself.
+        await _outcome(asyncio.create_task(node.prepare_restart()), stop)
+    return End.STOPPED
+
+
 async def _drain(node: Node, stop: asyncio.Event) -> End:
     log.info("handing the buckets over; a second signal stops at once")
     disk_s = node.stats().figures.get("disk_value_bytes", 0) / node.config.move_bytes_per_s
     if disk_s > node.config.drain_timeout_s:
         log.warning("the disk needs %d s to move, more than drain_timeout_s: see disk.md", disk_s)
     deadline = time.monotonic() + node.config.drain_timeout_s
-    draining = asyncio.create_task(node.drain())
-    await _first(draining, stop)
-    if not draining.done():
-        draining.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await draining
+    drained = await _outcome(asyncio.create_task(node.drain()), stop)
+    if drained is None:
         return End.STOPPED
-    if draining.result():
+    if drained:
         return End.DRAINED
     metrics = node.stats().figures
     held, left = int(metrics["buckets_owned"]), int(metrics["drain_values_left_behind"])

@@ -90,6 +90,12 @@ class Authority(Protocol):
         Raises Conflict if this boot is superseded.
         """
 
+    async def announce_restart(self, timeout_s: float) -> None:
+        """Asks the cluster to wait ``timeout_s`` from now for the next boot of this node.
+
+        Raises Conflict if this boot is superseded.
+        """
+
     async def deregister(self) -> None:
         """Ends the session now."""
 
@@ -346,6 +352,12 @@ class EtcdAuthority:
         try:
             await self._client.txn([], [change])
         except LeaseLost as e:
+            raise AuthorityUnavailable(str(e)) from None
+
+    async def announce_restart(self, timeout_s: float) -> None:
+        try:
+            await self._registration.announce_restart(timeout_s)
+        except (ConfigError, LeaseLost) as e:
             raise AuthorityUnavailable(str(e)) from None
 
     async def drain(self, node: NodeId, draining: bool) -> None:

@@ -86,14 +86,20 @@ class Balancer:
 
     def shares(self, view: View) -> dict[NodeId, tuple[float, float]]:
         """Returns the factors for ``Planner.step``, whose next plan would otherwise undo moves."""
-        known = ((n, f) for n, f in self.factors.items() if n in view.nodes)
-        return {n: (f.copies, f.primaries) for n, f in known if f.weight == view.nodes[n].weight}
+        weights = {node: view.restarts[node].weight for node in view.restarting}
+        weights |= {node: record.weight for node, record in view.nodes.items()}
+        known = self.factors.items()
+        return {n: (f.copies, f.primaries) for n, f in known if f.weight == weights.get(n)}
 
     def step(self, planner: Planner, view: View, reports: Mapping[NodeId, LoadReport]) -> int:
         """Runs one round, and returns how many buckets are to move.
 
-        No bucket moves while any other move is under way.
+        No bucket moves while any other move is under way. Rounds in which a node is restarting do
+        not count, because the other nodes carry its load only until it is back.
         """
+        if view.restarting:
+            self._over = [Counter() for _ in GOALS]
+            return 0
         if at_rest := planner.at_rest:
             self.factors = {node: self.factors[node] for node in self.shares(view)}
         self._tried &= view.nodes.keys() - reports.keys()

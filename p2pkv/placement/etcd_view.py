@@ -20,6 +20,7 @@ from p2pkv.placement.records import (
     LinkReport,
     Meta,
     NodeRecord,
+    Restart,
     Versioned,
     View,
 )
@@ -76,6 +77,9 @@ class Keys:
 
     def links(self, node: NodeId) -> bytes:
         return self.prefix + f"links/{node}".encode()
+
+    def restart(self, node: NodeId) -> bytes:
+        return self.prefix + f"restarts/{node}".encode()
 
     def bucket(self, bucket: BucketId) -> bytes:
         return self.prefix + b"buckets/%d" % bucket
@@ -148,7 +152,7 @@ class Decoder:
             return kind, None
         if key == self._keys.history:
             return None
-        if kind in ("nodes", "boots", "links") and NAME.fullmatch(name):
+        if kind in ("nodes", "boots", "links", "restarts") and NAME.fullmatch(name):
             return kind, NodeId(name)
         if kind == "buckets" and name.isascii() and name.isdigit() and len(name) < 6:
             bucket = int(name)
@@ -180,6 +184,7 @@ _TYPES: dict[str, Any] = {
     "boots": BootId,
     "buckets": BucketRecord,
     "links": LinkReport,
+    "restarts": Restart,
     "planner": Member,
     "copies": Copies,
 }
@@ -195,6 +200,7 @@ class _Changes(msgspec.Struct):
     boots: dict[NodeId, BootId | None] = msgspec.field(default_factory=dict)
     buckets: dict[BucketId, Versioned | None] = msgspec.field(default_factory=dict)
     links: dict[NodeId, LinkReport | None] = msgspec.field(default_factory=dict)
+    restarts: dict[NodeId, Restart | None] = msgspec.field(default_factory=dict)
     planner: Member | msgspec.UnsetType | None = msgspec.UNSET
     copies: int | msgspec.UnsetType | None = msgspec.UNSET
 
@@ -256,6 +262,7 @@ def copy(view: View) -> View:
         boots=dict(view.boots),
         buckets=dict(view.buckets),
         links=dict(view.links),
+        restarts=dict(view.restarts),
         planner=view.planner,
         copies=view.copies,
     )

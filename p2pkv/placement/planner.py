@@ -5,6 +5,10 @@ into ``assigned`` where the copies should be. The owner brings them there and th
 epoch itself. Only a bucket that has no owner, or whose copies are all provably gone, gets its
 primary from here.
 
+A node that is *restarting* (``records.Restart``) stays in the plan, so its absence moves nothing.
+Its buckets are neither reset nor rebuilt. It gets no further copy: other nodes stand in for it
+where the plan gives it one.
+
 A step looks only at buckets that need attention. Long work is spread over several steps, because
 the planning node has leases to renew meanwhile.
 """
@@ -13,8 +17,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence, Set
+from functools import partial
 
 import msgspec
+from xxhash import xxh3_64_intdigest
 
 from p2pkv.clock import MILLISECOND_NS, Clock, seconds
 from p2pkv.config import NodeConfig, default
@@ -172,18 +178,21 @@ class Planner:
             return []
         if not (self._finishes(self._planning) and self._finishes(self._follow(view))):
             return []
-        members = {m.node: m for m in registered(view) & set(live)}
-        expected = self._expected_back(view, members, now)
-        if not expected and self._is_plan_due(inputs := _inputs(view, members), now):
+        restarting = view.restarting
+        present = set(live).difference(restarting.values())
+        members = {m.node: m for m in registered(view) & present}
+        expected = self._expected_back(view, members, now) - restarting.keys()
+        if not expected and self._is_plan_due(view, inputs := _inputs(view, members), now):
             self._planning = self._replan(view, inputs, shares or {})
             if not self._finishes(self._planning):
                 return []
         self.rounds += 1
         self.detours.adopt(view, now)
-        round_ = _Round(self, view, members, set(live), set(lost), expected, now)
+        round_ = _Round(self, view, members, present, set(lost), expected, now)
         changes = round_.changes()
         unplaced = changes or round_.waits or self.astray or self.missing or self.census.in_flight
-        self.at_rest = not (unplaced or self.pending or expected or self.detours.ends)
+        self.at_rest = not (unplaced or self.pending or expected or restarting or self.detours.ends)
+        untried = untried - view.restarts.keys()  # They were reached before their restart.
         return [change for change in changes if untried.isdisjoint(change.record.assigned)]
 
     @property
@@ -245,10 +254,13 @@ class Planner:
         self._gone_since = {node: since.get(node, now) for node in named - members.keys()}
         return {n for n, at in self._gone_since.items() if now - at < self._rebuild_ns}
 
-    def _is_plan_due(self, inputs: _Inputs, now: int) -> bool:
+    def _is_plan_due(self, view: View, inputs: _Inputs, now: int) -> bool:
         if inputs == self._inputs:
             self._changed_ns = None
             return False
+        known = inputs.nodes.keys() == self.census.assigned.keys()
+        if self._inputs is None and known and view.restarts:
+            return True  # The last planner has restarted, and its buckets wait for this plan.
         if self._changed_ns is None:
             self._changed_ns, self._joined = now, 0
         joined = len(inputs.nodes.keys() - self.census.assigned.keys())
@@ -294,6 +306,9 @@ def _inputs(view: View, members: dict[NodeId, Member]) -> _Inputs:
         for node, record in view.nodes.items()
         if node in members
     }
+    for node in view.restarting:
+        restart = view.restarts[node]
+        specs[node] = NodeSpec(restart.weight, restart.host, restart.zone)
     return _Inputs(specs, view.meta.bucket_count, view.replication_factor)
 
 
@@ -324,8 +339,11 @@ class _Round:
         """The nodes that joined after the plan was made. It takes no bucket from them."""
         self.expected = expected
         """The absent nodes that are expected back. Their buckets wait for them."""
+        self.restarting = view.restarting
+        self.awaited = expected.union(self.restarting)
         self.live = live
-        self.gone = {m for m in planner.holders if _superseded(view, m)} | lost
+        self.gone = {m for m in planner.holders if _superseded(view, m)}
+        self.gone |= lost.difference(self.restarting.values())
         self.now = now
         self.waits = False
         """True if a bucket without copies may not be reset yet."""
@@ -335,7 +353,7 @@ class _Round:
 
     def changes(self) -> list[BucketChange]:
         planner, census = self.planner, self.planner.census
-        for _, versioned in self._owned(census.in_flight - of_any(census.assigned, self.expected)):
+        for _, versioned in self._owned(census.in_flight - of_any(census.assigned, self.awaited)):
             self._count(versioned.record, versioned.record.assigned, 1)
         doubtful = (census.assigned.keys() - self.takers - self.expected) | self.detours.ends
         hindered = census.in_flight & of_any(census.assigned, doubtful)
@@ -358,10 +376,14 @@ class _Round:
         versioned = self.view.buckets.get(bucket)
         if versioned is not None and not self.gone.issuperset(copies(versioned.record)):
             return None
+        if versioned is not None and versioned.record.primary.node in self.restarting:
+            return None  # The node has stopped again before it got the bucket back.
         wanted = self.target[bucket]
         if versioned is not None and (last := versioned.record.primary.node) in self.takers:
-            # The last primary has restarted, and may have the values on its disk.
+            # The last primary has restarted, and may have kept the values.
             wanted = tuple(dict.fromkeys((last, *wanted)))[: len(wanted)]
+        wanted = self._around_restarts(bucket, versioned.record if versioned else None, wanted)
+        wanted = tuple(sorted(wanted, key=self.restarting.__contains__))
         wanted = self.detours.around(bucket, None, wanted, self.takers)
         home = self.members.get(wanted[0]) if wanted else None
         if home is None:
@@ -379,6 +401,39 @@ class _Round:
             record = provisional.reset(home, wanted)
         return BucketChange(bucket, expected, record)
 
+    # -- restarting nodes
+
+    def _reserved(self, record: BucketRecord) -> set[NodeId]:
+        """Returns the restarting nodes whose place in the bucket is kept for them.
+
+        A bucket that has all its copies without them was only on its way to them.
+        """
+        others = sum(member.node not in self.restarting for member in record.in_sync)
+        return self.restarting.keys() & record.assigned if others < len(record.assigned) else set()
+
+    def _around_restarts(
+        self, bucket: BucketId, record: BucketRecord | None, planned: tuple[NodeId, ...]
+    ) -> tuple[NodeId, ...]:
+        """Returns ``planned``, with takers in place of the restarting nodes that it would add.
+
+        A node that has the bucket or is getting it is preferred, and then one that keeps the copies
+        on different hosts. A restarting node stays if no taker is left.
+        """
+        if self.restarting.keys().isdisjoint(planned):
+            return planned
+        reserved = self._reserved(record) if record else set()
+        holders = {*record.assigned, *(m.node for m in record.in_sync)} if record else set()
+        nodes = list(planned)
+
+        def cost(at: int, node: NodeId) -> tuple[bool, bool, int]:
+            legal = self.planner.placement.allows((*nodes[:at], node, *nodes[at + 1 :]))
+            return node not in holders, not legal, xxh3_64_intdigest(node.encode(), bucket)
+
+        for at, node in enumerate(planned):
+            if node in self.restarting and node not in reserved:
+                nodes[at] = min(self.takers.difference(nodes), key=partial(cost, at), default=node)
+        return tuple(nodes)
+
     # -- buckets with an owner
 
     def _owned(self, buckets: Set[int]) -> list[tuple[BucketId, Versioned]]:
@@ -393,7 +448,8 @@ class _Round:
 
     def _move(self, bucket: BucketId, versioned: Versioned) -> BucketChange | None:
         record = versioned.record
-        wanted = self.detours.around(bucket, record, self.target[bucket], self.takers)
+        wanted = self._around_restarts(bucket, record, self.target[bucket])
+        wanted = self.detours.around(bucket, record, wanted, self.takers)
         if not wanted:
             return None
         if in_flight(record, record.assigned):
@@ -414,21 +470,25 @@ class _Round:
         """Returns where a moving bucket should go.
 
         The move goes on while its targets are present and reachable. Otherwise it is redirected to
-        ``wanted``, or called off.
+        ``wanted``, or called off. A bucket that waits for a restarting node is also redirected when
+        one of its holders drains, since the wait may be long.
         """
-        there = self.takers.issuperset(_incoming(record, record.assigned) - self.expected)
+        reserved = self._reserved(record)
+        needed = set(record.assigned) - reserved if reserved else _incoming(record, record.assigned)
+        there = self.takers.issuperset(needed - self.expected)
         blocked = wanted != record.assigned and self.detours.blocks(record, record.assigned)
         if there and not blocked:
             return record.assigned
         self._count(record, record.assigned, -1)
         if not self._affordable(record, wanted):
-            wanted = tuple(dict.fromkeys(m.node for m in (record.primary, *record.in_sync)))
+            holders = [m.node for m in (record.primary, *record.in_sync)]
+            wanted = tuple(dict.fromkeys((*holders, *sorted(reserved))))
         self._count(record, wanted, 1)
         return wanted
 
     def _affordable(self, record: BucketRecord, wanted: tuple[NodeId, ...]) -> bool:
         """Returns True if the bucket may start to move: its targets are up and no limit is hit."""
-        incoming = _incoming(record, wanted)
+        incoming = _incoming(record, wanted) - self._reserved(record)
         most = self.limits.moves_per_node
         return (
             self.takers.issuperset(incoming)
@@ -438,7 +498,7 @@ class _Round:
         )
 
     def _count(self, record: BucketRecord, assigned: tuple[NodeId, ...], by: int) -> None:
-        waits = self.expected.intersection(assigned) or self.detours.blocks(record, assigned)
+        waits = self.awaited.intersection(assigned) or self.detours.blocks(record, assigned)
         if in_flight(record, assigned) and not waits:
             self.moves += by
             self.sources[record.primary.node] += by

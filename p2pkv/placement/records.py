@@ -7,6 +7,7 @@ One cluster's keys, under ``/p2pkv/<cluster>/``::
     boots/<id>    decimal        highest boot ever registered, never deleted
     buckets/<b>   BucketRecord   who owns the bucket; token: mod_revision
     links/<id>    LinkReport     under the node's session, and only while links fail; see ``links``
+    restarts/<id> Restart        under a lease of its own, whose end is the end of the wait
     planner       Member         under a session: the one node that plans placement
     copies        decimal        replication_factor, once an operator has changed it
     history       History        once etcd was restored from a backup or emptied; see ``histories``
@@ -75,6 +76,22 @@ class LinkReport(msgspec.Struct, frozen=True, kw_only=True):
     """True if clients on other hosts have reached the node since its links began to fail."""
 
 
+class Restart(msgspec.Struct, frozen=True, kw_only=True):
+    """Announces that a boot of a node stops in order to come back.
+
+    The record is under a lease that nobody keeps alive, so etcd ends the wait and no clocks are
+    compared. The cluster waits only while ``boots/<id>`` still names ``boot``. After that the
+    record tells that this boot has stopped in order.
+    """
+
+    boot: BootId
+    weight: Annotated[float, Limit(ge=0, le=1e9)] = 1.0
+    host: str = ""
+    zone: str = ""
+    until: float = 0.0
+    """The Unix time at which the lease ends, by the node's clock. It is only for display."""
+
+
 class BucketRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, gc=False):
     """Who owns a bucket. ``epoch`` rises with every change of ``primary`` or ``generation``."""
 
@@ -131,8 +148,15 @@ class View(msgspec.Struct, kw_only=True):
     boots: dict[NodeId, BootId] = msgspec.field(default_factory=dict)
     buckets: dict[BucketId, Versioned] = msgspec.field(default_factory=dict)
     links: dict[NodeId, LinkReport] = msgspec.field(default_factory=dict)
+    restarts: dict[NodeId, Restart] = msgspec.field(default_factory=dict)
     planner: Member | None = None
     copies: int | None = None
+
+    @property
+    def restarting(self) -> dict[NodeId, Member]:
+        """The members that have announced a restart, and whose next boot is still awaited."""
+        announced = self.restarts.items()
+        return {n: Member(n, r.boot) for n, r in announced if self.boots.get(n) == r.boot}
 
     @property
     def replication_factor(self) -> int:
@@ -158,6 +182,7 @@ class Delta(msgspec.Struct, frozen=True, kw_only=True):
     boots: dict[NodeId, BootId | None] = msgspec.field(default_factory=dict)
     buckets: dict[BucketId, Versioned | None] = msgspec.field(default_factory=dict)
     links: dict[NodeId, LinkReport | None] = msgspec.field(default_factory=dict)
+    restarts: dict[NodeId, Restart | None] = msgspec.field(default_factory=dict)
     planner: Member | msgspec.UnsetType | None = msgspec.UNSET
     copies: int | msgspec.UnsetType | None = msgspec.UNSET
 
@@ -165,7 +190,7 @@ class Delta(msgspec.Struct, frozen=True, kw_only=True):
         """Returns True if anything changed."""
         single = (self.meta, self.planner, self.history, self.copies)
         rest = any(value is not msgspec.UNSET for value in single)
-        return bool(self.nodes or self.boots or self.buckets or self.links or rest)
+        return bool(self.nodes or self.boots or self.buckets or self.links or self.restarts or rest)
 
 
 def apply(view: View, delta: Delta) -> None:
@@ -174,6 +199,7 @@ def apply(view: View, delta: Delta) -> None:
     _apply(view.boots, delta.boots)
     _apply(view.buckets, delta.buckets)
     _apply(view.links, delta.links)
+    _apply(view.restarts, delta.restarts)
     if not isinstance(delta.meta, msgspec.UnsetType):
         view.meta = delta.meta
     if not isinstance(delta.planner, msgspec.UnsetType):
@@ -194,6 +220,7 @@ def difference(old: View, new: View) -> Delta:
         boots=_difference(old.boots, new.boots),
         buckets=_difference(old.buckets, new.buckets),
         links=_difference(old.links, new.links),
+        restarts=_difference(old.restarts, new.restarts),
         planner=msgspec.UNSET if old.planner == new.planner else new.planner,
         history=msgspec.UNSET if old.history == new.history else new.history,
         copies=msgspec.UNSET if old.copies == new.copies else new.copies,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -15,7 +16,7 @@ from p2pkv.errors import AuthorityUnavailable, ConfigError, Conflict, InvalidArg
 from p2pkv.etcd import _etcd_pb2 as pb
 from p2pkv.etcd.client import EtcdClient, EtcdLease, LeaseLost, get, if_revision, if_value, put
 from p2pkv.placement.etcd_view import NAME, UNREVISED_MIN, Keys, boot_of, written_to
-from p2pkv.placement.records import NodeRecord
+from p2pkv.placement.records import NodeRecord, Restart
 from p2pkv.types import NAME_IN_WORDS, BootId, NodeId
 
 log = logging.getLogger(__name__)
@@ -162,6 +163,21 @@ class Registration:
                     raise AuthorityUnavailable("etcd lost a session that was just made") from None
         if not published:
             raise Conflict(f"node {self._node} was superseded")
+
+    async def announce_restart(self, timeout_s: float) -> None:
+        """Writes ``restarts/<id>`` under a new lease; see ``Authority.announce_restart``."""
+        own = self._own
+        lease = await self._client.grant(math.ceil(timeout_s))
+        until = self._calendar() + math.ceil(timeout_s)
+        restart = Restart(
+            boot=own.boot, weight=own.weight, host=own.host, zone=own.zone, until=until
+        )
+        done = await self._client.txn(
+            [if_value(self._keys.boot(self._node), b"%d" % own.boot)],
+            [put(self._keys.restart(self._node), msgspec.json.encode(restart), lease.id)],
+        )
+        if not done.succeeded:
+            raise Conflict(f"etcd no longer names boot {own.boot} of node {self._node}")
 
     def observe(self, boot: BootId | None) -> None:
         """Takes a value of ``boots/<id>``. A higher one than its own supersedes this process."""

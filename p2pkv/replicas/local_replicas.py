@@ -129,7 +129,7 @@ class Replicas:
         """Primaries whose claims were compared with the records as they are now."""
         self._covering: dict[Member, Mapping[int, int]] = {}
         """For each primary, a lease that is known to cover all of its buckets that are here."""
-        self._renewing = False
+        self._renewing = self._closed = False
         self._writing_ticks = 0
         """The number of consecutive ticks that found operations under way."""
         self._beacon_ns = self._swept_ns = 0
@@ -209,6 +209,16 @@ class Replicas:
         """Returns how many of the served buckets have fewer than ``wanted`` in-sync copies."""
         return sum(self.by_bucket[bucket].copies < wanted for bucket in self.served)
 
+    @property
+    def are_needed(self) -> bool:
+        """True if a stop of this node would be a failure to another member of some bucket."""
+        return any(replica.is_needed for replica in self.by_bucket.values())
+
+    @property
+    def await_learners(self) -> bool:
+        """True if a bucket that this node leads has a backup that is still catching up."""
+        return any(self.by_bucket[b].awaits_learner(self._verdicts) for b in self._restless)
+
     # -- records
 
     def follow_history(self, view: View, now: int, may_be_lost: bool) -> None:
@@ -225,6 +235,15 @@ class Replicas:
         )
         provisional.follow(view, now, may_be_lost or outranked)
 
+    def follow_restarts(self, restarting: Mapping[NodeId, Member]) -> None:
+        """Takes the members that stop in order to come back (``View.restarting``)."""
+        known = self._settings.restarting
+        if restarting != known:
+            known.clear()
+            known.update(restarting)
+            for replica in self.by_bucket.values():
+                self._follow_up(replica)
+
     def adopt(self, news: Mapping[BucketId, Versioned | None], now: int) -> None:
         """Passes new records from etcd to the replicas, creating those that a record names."""
         for bucket, versioned in news.items():
@@ -232,6 +251,13 @@ class Replicas:
                 replica = self._replica(bucket)
                 replica.adopt(versioned, now)
                 self._follow_up(replica)
+        self.settle(now)
+
+    def close(self, now: int) -> None:
+        """Stops serving all buckets, including those that come later, as the node will stop."""
+        self._closed = True
+        for replica in self.by_bucket.values():
+            replica.close(now)
         self.settle(now)
 
     def bequeath(self, last: Mapping[BucketId, Versioned | None], now: int) -> None:
@@ -263,6 +289,7 @@ class Replicas:
             replica = self.by_bucket[bucket] = Replica(
                 bucket, Log(self.logs, bucket), self._settings, self.leases, self._alive, self._out
             )
+            replica.closed = self._closed
         return replica
 
     def _alive(self, node: NodeId) -> Member | None:
@@ -272,7 +299,8 @@ class Replicas:
     def _follow_up(self, replica: Replica) -> None:
         restless = replica.restless
         (self._restless.add if restless else self._restless.discard)(replica.bucket)
-        ticks = restless and (replica.followers or not replica.serving)
+        rivals_restart = self._settings.restarting and replica.grantors
+        ticks = restless and (replica.followers or not replica.serving or rivals_restart)
         (self._ticking.add if ticks else self._ticking.discard)(replica.bucket)
 
     # -- operations

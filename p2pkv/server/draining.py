@@ -126,6 +126,12 @@ class Draining:
         detector.subscribe(self._on_member)
 
     @property
+    def is_wanted(self) -> bool:
+        """True if this node was asked to drain, by a request or through its record in etcd."""
+        record = self._cluster_view.view.nodes.get(self._cluster_view.me.node)
+        return self._wanted or (record is not None and record.draining)
+
+    @property
     def handlers(self) -> Mapping[Kind, Handler]:
         """The handlers of the requests that administrators send."""
         return {Kind.DRAIN: self._on_drain}
@@ -184,22 +190,10 @@ class Draining:
                         names = ", ".join(sorted(map(str, absent)))
                         log.warning("the drain waits for %s to be back and take the buckets", names)
                     await asyncio.sleep(0.05)
-                await self._until_forgotten()
+                await until_forgotten(self._sessions, FORGOTTEN_MAX_NS)
         except TimeoutError:
             return not self._cluster_view.held
         return True
-
-    async def _until_forgotten(self) -> None:
-        """Waits until the clients that do not know the new owners have stopped asking.
-
-        A client cannot tell whether a request to a node that is stopping was carried out.
-        """
-        end = monotonic() + FORGOTTEN_MAX_NS
-        while True:
-            rest_ns = min(end, self._sessions.asked_ns + QUIET_NS) - monotonic()
-            if rest_ns <= 0:
-                return
-            await asyncio.sleep(rest_ns / SECOND_NS)
 
     def _is_awaited(self) -> bool:
         """Returns True if a copy may be on its way here.
@@ -220,13 +214,13 @@ class Draining:
 
         When etcd's leader stalls, all sessions are lost at once although every node lives. So each
         member that gossip hears, or that holds buckets, is waited for, unless it announced that it
-        leaves.
+        leaves. A restarting node is waited for too.
         """
         if self._others():
             return set()
         view, me = self._cluster_view.view, self._cluster_view.me.node
         heard = {e.member for e in self._detector.entries() if e.status in PRESENT}
-        absent = set()
+        absent = {m for n, m in view.restarting.items() if n != me and view.restarts[n].weight}
         for member in (holders(view) | heard).difference(self._left.values()):
             last = self._cluster_view.address_of(member)
             gone = view.boots.get(member.node, member.boot) > member.boot
@@ -234,6 +228,19 @@ class Draining:
             if not gone and not there and (last is None or _takes(last)):
                 absent.add(member)
         return absent
+
+
+async def until_forgotten(sessions: Sessions, limit_ns: int) -> None:
+    """Waits, for at most ``limit_ns``, until the clients with an old ring have stopped asking.
+
+    A client cannot tell whether a request to a node that is stopping was carried out.
+    """
+    end = monotonic() + limit_ns
+    while True:
+        rest_ns = min(end, sessions.asked_ns + QUIET_NS) - monotonic()
+        if rest_ns <= 0:
+            return
+        await asyncio.sleep(rest_ns / SECOND_NS)
 
 
 def _takes(record: NodeRecord) -> bool:

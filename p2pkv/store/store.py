@@ -107,6 +107,8 @@ class Store:
     """This is True in a forked process, where a thread may have been stopped in the middle of a
     change."""
     tier: Tier | None = None
+    keeps_dropped = False
+    """This is True once the node stops in order to come back, so that it keeps what it gives up."""
 
     def __init__(
         self,

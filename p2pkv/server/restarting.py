@@ -1,0 +1,123 @@
+"""Stops a node in order to come back: it tells the cluster, and moves no value.
+
+The node announces the restart in etcd (``records.Restart``), and the rest follows from that record.
+The planner keeps the node's buckets for it, primaries go on without it, and its own replicas hand
+over to their backups. This module only waits for these steps, each within a bound, since a step
+that is left out costs no more than a failover.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic, seconds
+from p2pkv.config import NodeConfig
+from p2pkv.errors import AuthorityUnavailable, Conflict
+from p2pkv.placement.authority import Authority
+from p2pkv.placement.cluster_view import ClusterView
+from p2pkv.replicas.local_replicas import Replicas
+from p2pkv.server.draining import until_forgotten
+from p2pkv.server.listeners import Listeners
+from p2pkv.server.sessions import Sessions
+from p2pkv.store.store import Store
+
+log = logging.getLogger("p2pkv.node")
+
+POLL_S = 0.005
+ANNOUNCE_S = 2.0
+"""The longest wait for etcd to take the announcement."""
+HAND_OVER_NS = 2 * SECOND_NS
+"""The longest wait for the other members to go on without this node. A primary of an earlier
+version does so only once the node is gone."""
+FORGOTTEN_MAX_NS = 400 * MILLISECOND_NS
+"""The longest wait for clients to learn the new primaries."""
+UNDER_WAY_NS = 500 * MILLISECOND_NS
+"""The longest wait for the requests that were admitted before the node stopped serving."""
+
+
+class Restarting:
+    """Carries out the two steps of a stop: ``prepare`` while the node serves, and its end."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        authority: Authority,
+        cluster_view: ClusterView,
+        replicas: Replicas,
+        store: Store,
+        sessions: Sessions,
+        listeners: Listeners,
+    ) -> None:
+        self._config = config
+        self._authority = authority
+        self._cluster_view = cluster_view
+        self._replicas = replicas
+        self._store = store
+        self._sessions = sessions
+        self._listeners = listeners
+
+    async def prepare(self) -> bool:
+        """Announces the restart and hands over. Returns True if no other member needs this node."""
+        owned = self._cluster_view.owned
+        if not await self.announce():
+            return False
+        done = await self._hand_over()
+        if self._cluster_view.owned < owned:
+            await until_forgotten(self._sessions, FORGOTTEN_MAX_NS)
+        return done
+
+    async def announce(self) -> bool:
+        """Asks the cluster to wait for this node from now on. Returns True if etcd took it."""
+        self._store.keeps_dropped = True
+        try:
+            async with asyncio.timeout(ANNOUNCE_S):
+                await self._authority.announce_restart(self._config.restart_timeout_s)
+        except (AuthorityUnavailable, Conflict, TimeoutError) as e:
+            why = str(e) or "etcd does not answer"
+            log.warning("the cluster was not told that this node will be back: %s", why)
+            return False
+        return True
+
+    async def _hand_over(self) -> bool:
+        """Waits until this node holds only the buckets that have no other member.
+
+        A backup that is still catching up may finish first, so that it can take over. In a rolling
+        restart that is the node that has just come back.
+        """
+        replicas, config, now = self._replicas, self._config, monotonic()
+        catch_up_end = now + seconds(min(config.drain_timeout_s, config.restart_timeout_s))
+        end, logged = now + HAND_OVER_NS, False
+        while True:
+            learners, now = replicas.await_learners, monotonic()
+            if not (learners or replicas.are_needed):
+                return True
+            if learners and now < catch_up_end:
+                end = now + HAND_OVER_NS
+                if not logged:
+                    logged = True
+                    log.info("the stop waits for backups that are still catching up")
+            if now >= end:
+                log.warning("this node stops before all its buckets have gone on without it")
+                return False
+            await asyncio.sleep(POLL_S * (10 if learners else 1))
+
+    async def stop_serving(self) -> None:
+        """Refuses further requests with a status that clients repeat, and answers the open ones.
+
+        A write without an answer has then not been carried out, so its client may send it again to
+        the next process.
+        """
+        self._replicas.close(monotonic())
+        end, done = monotonic() + UNDER_WAY_NS, False
+        while not done:
+            done = not self._has_open_requests() or monotonic() >= end
+            await asyncio.sleep(POLL_S)  # Answers that have just become ready are sent meanwhile.
+
+    def _has_open_requests(self) -> bool:
+        tier, replicas = self._store.tier, self._replicas
+        return (
+            bool(self._listeners.transfers())
+            or (tier is not None and not tier.disk.settled)
+            or any(replicas.by_bucket[bucket].log for bucket in replicas.shared)
+        )
