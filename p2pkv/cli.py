@@ -23,6 +23,7 @@ from p2pkv.commands import (
     drain,
     forget,
     keys,
+    memory,
     mooncake,
     node,
     replicas,
@@ -93,6 +94,7 @@ _COMMANDS: dict[str, Callable[..., None]] = {
     "drain": drain.drain,
     "replicas": replicas.replicas,
     "forget": forget.forget,
+    "memory": memory.memory,
     "scrub": scrub.scrub,
     "mooncake-shim": mooncake.mooncake_shim,
 }

@@ -70,6 +70,8 @@ from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.hot_holder import HotHolder
 from p2pkv.server.hot_primary import HotPrimary
+from p2pkv.server.keeping import Keeping
+from p2pkv.server.late_return import LateReturn
 from p2pkv.server.listeners import Listeners
 from p2pkv.server.load import Load, LoadReporter
 from p2pkv.server.metrics import Metrics
@@ -131,6 +133,8 @@ class Node:
         self._ended = False
         self._restart_prepared = False
         self._may_wipe = config.disk_wipe
+        self._receipt: int | None = None
+        """This is set when the node has stopped in order, and its memory is to be kept."""
         self._renewed = asyncio.Event()
         self._ready: asyncio.Future[None] | None = None
         self._main: asyncio.Task[None] | None = None
@@ -268,53 +272,76 @@ class Node:
 
     async def _run_alone(self, authority: Authority, meta: Meta) -> None:
         config = self.config
+        self._keeping = keeping = Keeping(config, meta.fingerprint)
+        recovers = config.disk_path or config.on_stop == "keep" or keeping.path.exists()
+        testimony = await authority.disks.testimony(config.node_id) if recovers else None
+        self._is_witnessed = testimony is not None
         # The arena is created on a thread, so that the loop keeps the etcd session alive.
-        arena = await asyncio.to_thread(
-            Arena.create,
-            config.memory_limit_bytes,
-            config.node_id,
-            huge_pages=config.huge_pages,
-            prefault=config.prefault,
-            index_bytes=config.index_bytes,
-        )
+        arena = await asyncio.to_thread(keeping.open_arena, testimony)
         leave_memory(arena)
-        try:
+        with closing(keeping):
             self._fabric = await Fabric.open(config.ucx, config.rdma_devices, arena)
             try:
-                disk = await self._open_disk(authority, meta)
+                disk = await asyncio.to_thread(
+                    disk_of, config, meta.fingerprint, meta.bucket_count, testimony, self._may_wipe
+                )
                 with (
                     closing(disk) if disk else nullcontext(),
                     closing(self._make_store(meta, arena, disk)) as self._store,
                 ):
-                    if config.published_index:
-                        self._store.publish()
-                    await self._run_with(authority, meta, arena)
+                    await self._run_and_keep(authority, meta, arena)
             finally:
                 if self._fabric is not None:
                     await self._fabric.close()
-        finally:
-            arena.close()
-
-    async def _open_disk(self, authority: Authority, meta: Meta) -> Disk | None:
-        config = self.config
-        testimony = await authority.disks.testimony(config.node_id) if config.disk_path else None
-        self._disk_is_witnessed = testimony is not None
-        return await asyncio.to_thread(
-            disk_of, config, meta.fingerprint, meta.bucket_count, testimony, self._may_wipe
-        )
 
     def _make_store(self, meta: Meta, arena: Arena, disk: Disk | None) -> Store:
         config = self.config
-        return Store(
-            arena,
-            metadata_limit_bytes=config.metadata_bytes,
-            hard_pin_quota=config.hard_pin_quota,
-            key_bytes_max=config.limits.key_bytes_max,
-            value_bytes_max=config.limits.value_bytes_max,
-            bucket_count=meta.bucket_count,
-            index_bytes=config.index_bytes,
-            tier=TierOptions(disk, self._lineage, config.disk_admission) if disk else None,
-        )
+        with self._keeping.earlier() as earlier:
+            store = Store(
+                arena,
+                metadata_limit_bytes=config.metadata_bytes,
+                hard_pin_quota=config.hard_pin_quota,
+                key_bytes_max=config.limits.key_bytes_max,
+                value_bytes_max=config.limits.value_bytes_max,
+                bucket_count=meta.bucket_count,
+                index_bytes=config.index_bytes,
+                tier=TierOptions(disk, self._lineage, config.disk_admission) if disk else None,
+                lineage=self._lineage if earlier or config.on_stop == "keep" else None,
+                earlier=earlier,
+            )
+        self._keeping.log_adoption(store)
+        return store
+
+    async def _run_and_keep(self, authority: Authority, meta: Meta, arena: Arena) -> None:
+        """Run the node, and then list the values that its next process is to adopt."""
+        keeping = self._keeping
+        try:
+            if self.config.published_index:
+                self._store.publish()
+            await self._run_with(authority, meta, arena)
+        except P2PKVError:
+            # A start that fails, as for a wrong setting, leaves the memory for the next attempt.
+            if keeping.adopted and self.member is None:
+                keeping.list_values(self._store, keeping.adopted.receipt)
+            raise
+        if self._receipt is not None:
+            keeping.list_values(self._store, self._receipt)
+
+    async def _prepare_keeping(self, authority: Authority, member: Member) -> None:
+        """Freeze the memory, and take the receipt by which its next process trusts etcd."""
+        self._keeping.freeze(self._store, member.boot, self._sessions.all_clients_lock)
+
+        async def take_receipt() -> None:
+            self._receipt = await authority.disks.new_receipt(member.node)
+
+        if not self._is_witnessed:
+            self._receipt = 0
+        elif not await _quietly(take_receipt()):
+            log.warning("the memory is freed, because etcd has not confirmed that this node stops")
+
+    @property
+    def _keeps(self) -> bool:
+        return self.config.on_stop == "keep"
 
     async def _run_with(self, authority: Authority, meta: Meta, arena: Arena) -> None:
         listeners = self._listeners = Listeners(
@@ -360,13 +387,16 @@ class Node:
                     await self._hot_primary.close()
                     if self._disk_witness:
                         await _quietly(self._disk_witness.take_receipt())
+                if self._keeps:
+                    await self._prepare_keeping(authority, member)
             finally:
                 await _quietly(authority.resign())
                 reached = await _quietly(authority.deregister())
-            last = await self._last_records(authority) if reached and self._store.tier else {}
+            recovers = bool(self._store.recoveries)
+            last = await self._last_records(authority) if reached and recovers else {}
         finally:
             listeners.close()
-        if self._store.tier:
+        if recovers:
             self._replicas.bequeath(last, clock.monotonic())
 
     async def _last_records(self, authority: Authority) -> News:
@@ -532,6 +562,7 @@ class Node:
             self._has_disk,
             left.note,
             pulling,
+            self._abilities_of,
         )
         timeouts = LinkTimeouts.within(slow_ns, clock.seconds(config.beacon_s))
         self._link_monitor = LinkMonitor(
@@ -561,7 +592,7 @@ class Node:
         self._reporter = LoadReporter(
             self.config, self._store, self._listeners.data, view, authority.loads, self._random
         )
-        tier = self._store.tier if self._disk_is_witnessed else None
+        tier = self._store.tier if self._is_witnessed else None
         self._disk_witness = tier and DiskWitness(
             self.config, authority.disks, self._store, tier, view
         )
@@ -573,6 +604,7 @@ class Node:
             self.config, authority, view, self._replicas, self._store, self._sessions,
             self._listeners,
         )  # fmt: skip
+        self._late_return = LateReturn(authority, view, self._store, self._driver)
         self._reach = ReachReports(
             authority, view, self._driver, self._listeners, self._handlers.requests
         )
@@ -594,6 +626,7 @@ class Node:
             self._scrub.handlers,
             self._draining.handlers,
             self._reach.handlers,
+            self._late_return.handlers,
             self._hot_primary.handlers,
             self._hot_holder.handlers,
             self._monitor.handlers,
@@ -611,6 +644,7 @@ class Node:
             detector=self.liveness,
             heartbeats=self._heartbeats,
             store=self._store,
+            keeping=self._keeping,
             journal=self._journal,
             copier=self._copier,
             left_behind=self._left_behind,
@@ -646,6 +680,7 @@ class Node:
                 "message_bytes_max": limits.message_bytes_max,
                 "inflight_max": limits.inflight_max,
                 wire.PULLS: int(self._fabric is not None),
+                wire.DORMANT: int(bool(self._store.tier or self._keeping.adopted)),
                 **host_facts(),
             },
             (self._listeners.data_endpoint, *self._listeners.data.local_endpoints),
@@ -675,6 +710,7 @@ class Node:
                 self._reporter.run(),
                 self._write_back.run(),
                 self._draining.run(),
+                self._late_return.run(),
                 self._hot_primary.run(at_rest(60)),
                 self._hot_holder.run(),
                 self._reach.run(at_rest(4)),
@@ -745,8 +781,9 @@ class Node:
             self._sessions.reap(now)
             self._handlers.sharing.quarantine.reap(now)
             self._listeners.data.drop_stalled(now)
-            if self._store.tier:
-                self._store.tier.log_recovery(now)
+            for recovery in self._store.recoveries:
+                recovery.log_outcome(now)
+            self._keeping.release_returned(self._store)
             self._publish_serving_deadlines()
             await self._rhythm.pause_chore(HOUSEKEEPING_S, stretch)
 
@@ -846,9 +883,12 @@ class Node:
     def _welcome_of(self, member: Member) -> wire.Welcome | None:
         return self._router.welcomes.of.get(member)
 
-    def _has_disk(self, member: Member) -> bool:
+    def _abilities_of(self, member: Member) -> dict[str, int] | None:
         welcome = self._welcome_of(member)
-        return welcome is not None and bool(welcome.limits.get(wire.DISK))
+        return None if welcome is None else welcome.limits
+
+    def _has_disk(self, member: Member) -> bool:
+        return bool((self._abilities_of(member) or {}).get(wire.DISK))
 
     def _contact_ns(self) -> int:
         return self._authority_of().contact_ns

@@ -32,6 +32,7 @@ from p2pkv.protocol.checksums import WRITING
 from p2pkv.protocol.requests import OVERDUE, Hedge, Lost, Peer
 from p2pkv.transport.rdma import RdmaUse
 from p2pkv.transport.zeromq import (
+    CLIENT,
     NODE,
     ClientSession,
     ZmqLink,
@@ -70,7 +71,7 @@ class Shared:
         if self.rdma is not None:
             router.memory.pinner = self.rdma.rdma.pin
         self.abandoned = Abandoned(router)
-        self.id = new_client_id(NODE if member else b"c")
+        self.id = new_client_id(NODE if member else CLIENT)
         self.pid = os.getpid()
 
     def check_process(self, kind: str) -> None:

@@ -134,6 +134,16 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "Memory that clients have reserved to write their next values into."),
         _M("memory_batch_bytes",
            "Memory taken by the values of offline jobs, which are clients with `batch` set."),
+        _M("memory_dormant_values",
+           "Values that were kept over a restart, and wait for their buckets to come back."),
+        _M("memory_dormant_bytes", "The size of those values."),
+        _M("memory_recovered_total", "Values kept in memory over a restart that are served again."),
+        _M("memory_outdated_total",
+           "Values kept in memory over a restart that were dropped, because their keys may have "
+           "changed."),
+        _M("memory_lent_bytes",
+           "Memory that stays unused, because clients of the node's earlier processes may still "
+           "access it."),
         _M("metadata_bytes", "Memory taken by keys and their index."),
         _M("metadata_limit_bytes", "The most memory that keys and their index may take."),
     ],

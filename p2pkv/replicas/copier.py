@@ -17,6 +17,7 @@ from p2pkv.replicas.pulling_peers import PullingPeers
 from p2pkv.replicas.snapshots import (
     PIECE_BYTES,
     PIECE_KEYS,
+    Abilities,
     CutOver,
     Failed,
     NotYet,
@@ -55,7 +56,9 @@ class Copier:
         has_disk: Callable[[Member], bool] = lambda _: False,
         left_behind: Callable[[int, int], object] = lambda _bucket, _values: None,
         pulling: PullingPeers | None = None,
+        abilities: Abilities = lambda _: {},
     ) -> None:
+        self._abilities = abilities
         self._pulling = pulling
         self._left_behind = left_behind
         self._has_disk = has_disk
@@ -118,6 +121,7 @@ class Copier:
             min(PIECE_KEYS, limits.head_bytes_max // (limits.key_bytes_max + ENTRY_BYTES_MAX)),
             (lambda _: False) if self._store.tier and self._store.tier.off else self._has_disk,
             self._pulling,
+            self._abilities,
         )
 
     async def _wait(self, call: Callable[[], object]) -> object:

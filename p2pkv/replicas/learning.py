@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from p2pkv.protocol import wire
-from p2pkv.protocol.replica_messages import SyncSession
+from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, SyncSession
 from p2pkv.protocol.wire import Status
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replicas.snapshots import Incoming
-from p2pkv.store.objects import Object
+from p2pkv.store.objects import Object, Presence, Tombstones
 from p2pkv.store.store import Store
 from p2pkv.types import BucketId, Member
 
@@ -63,7 +63,7 @@ class Learning:
         """Returns the objects into which a piece's values are to be pulled, or the acknowledgement
         if the piece is not wanted. The caller aborts the objects that ``take`` does not commit."""
         learned = self._attempt_of(body, sender, now)
-        if learned is None or not learned.expects(body):
+        if learned is None or not learned.expects(body.seq):
             return self.take(body, sender, (), now)
         return learned.allocate(body.entries, now)
 
@@ -95,6 +95,37 @@ class Learning:
         if tier and body.session and tier.disk.evicting:
             statuses.append(Status.OUT_OF_MEMORY)
         return wire.Statuses(bytes(statuses))
+
+    def take_values_offer(self, body: wire.OfferValues, sender: Member, now: int) -> wire.Statuses:
+        """Serves again the dormant values that are among those offered, and answers OK for them."""
+        if not self._expects(body, sender):
+            return wire.Statuses(b"")
+        store, bucket = self._store, body.bucket
+        offered = [entry for entry in body.entries if entry.size >= 0]
+        for entry in offered:
+            if store.tier and not entry.ttl_ms:
+                store.tier.confirm(bucket, entry.key, entry.stamp)
+        if store.dormant:
+            store.dormant.confirm(bucket, offered, now)
+        found = store.presence([bucket] * len(body.entries), [e.key for e in body.entries], now)
+        rows = zip(found, body.entries, strict=True)
+        return wire.Statuses(bytes(Status.OK if _is_kept(*row) else Status.MISS for row in rows))
+
+    def take_tombstones(self, body: wire.TombstonesAtCut, sender: Member) -> wire.Statuses:
+        if not self._expects(body, sender):
+            return wire.Statuses(bytes([Status.CONFLICT]))
+        self._store.set_tombstones(body.bucket, Tombstones(body.since, body.bits))
+        return wire.Statuses(bytes([Status.OK]))
+
+    def _expects(self, body: wire.OfferValues | wire.TombstonesAtCut, sender: Member) -> bool:
+        """Returns False for a late message, which would undo what a later piece has done."""
+        learned = self.under_way.get(body.bucket)
+        return (
+            learned is not None
+            and (learned.session, learned.source) == (body.session, sender)
+            and learned.expects(body.seq)
+            and self._still(learned)
+        )
 
     def _begin(
         self, body: wire.Snapshot, sender: Member | None, session: SyncSession, now: int
@@ -146,3 +177,10 @@ class Learning:
         for bucket, learned in list(self.under_way.items()):
             if learned.complete or not self._still(learned):
                 self._forget(bucket)
+
+
+def _is_kept(found: Presence | None, offered: wire.Entry) -> bool:
+    """Returns True if the offered value need not be sent. A pinned one must be in memory."""
+    if found is None or found.stamp != offered.stamp:
+        return False
+    return not (found.on_disk and offered.flags & (HARD_PIN | SOFT_PIN))

@@ -19,9 +19,10 @@ starts over, and takes no piece of an older one any more; within one, pieces com
 While the learner has a route to the primary, a piece is a LOCATED_SNAPSHOT, whose values the
 learner pulls by RDMA. If that fails, the same keys are sent again with their bytes.
 
-A learner with a disk gets the primary's disk blocks too. They are offered first, so that one which
-has restarted is sent only what it has missed (``store/recovery.py``).
+A learner that may have dormant values is offered each value first, so that one which has restarted
+is sent only what it has missed (``store/recovery.py``). The bucket's tombstones follow the cut.
 
+A learner with a disk gets the primary's disk blocks too.
 The exception is a new backup whose disk is full, as in the rebuild after a node's death. Its disk
 evicts in the order of writing, so second copies of old blocks would push out the younger blocks of
 the buckets that it serves. It gets what is in memory, and any other block when that is read again.
@@ -29,7 +30,7 @@ the buckets that it serves. It gets what is in memory, and any other block when 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import groupby
@@ -90,6 +91,8 @@ class Wait(msgspec.Struct, frozen=True):
     call: Callable[[], object]
 
 
+Abilities = Callable[[Member], Mapping[str, int] | None]
+"""Returns the ``limits`` of a member's WELCOME, or None if that has not come yet."""
 Steps = Generator[Effect | CutOver | Wait, Any, None]
 
 
@@ -106,6 +109,7 @@ class OutgoingSnapshot:
         piece_keys: int = PIECE_KEYS,
         has_disk: Callable[[Member], bool] = lambda _: False,
         pulling: PullingPeers | None = None,
+        abilities: Abilities = lambda _: {},
     ) -> None:
         self.bucket, self.target, self.session = copy.bucket, copy.to, copy.session
         self._replica = replica
@@ -123,6 +127,7 @@ class OutgoingSnapshot:
         self._dirty: dict[bytes, None] = {}
         self._has_disk = has_disk
         self._pulling = pulling
+        self._abilities = abilities
         self._sent_keys: set[bytes] = set()
         """The keys that were sent or offered. They are only recorded if this node has a disk."""
 
@@ -131,7 +136,7 @@ class OutgoingSnapshot:
         try:
             self._take_changes()
             # The answer to an empty piece identifies the learner, which then accepts offers.
-            if self._store.tier:
+            if self._store.tier or self._may_offer():
                 yield from self._piece([], b"", clock, False, False)
             yield from self._scan(clock)
             if disk := self._disk:
@@ -141,6 +146,7 @@ class OutgoingSnapshot:
             if base is None:
                 raise Failed("the copy is not wanted any more")
             self._base = base
+            yield from self._send_tombstones(clock)
             self._take_changes()
             yield from self._send(clock, list(self._dirty), throttled=False, last=True)
             if (tier := self._store.tier) and not disk and (held := tier.disk.count(self.bucket)):
@@ -178,12 +184,12 @@ class OutgoingSnapshot:
             yield Pause(0)
         while True:
             page = store.objects(self.bucket, clock(), after=after, limit=self._piece_keys)
-            keys = [item.key for item in page]
-            if len(keys) < self._piece_keys:
+            keys = yield from self._offer(clock, page)
+            if len(page) < self._piece_keys:
                 self._dirty.update(dict.fromkeys(keys))
                 return
             yield from self._send(clock, keys, throttled=True)
-            after = keys[-1]
+            after = page[-1].key
 
     def _passes(self, clock: Clock) -> Steps:
         """Sends the changed keys until little is left, then waits as long as the rest would take.
@@ -305,6 +311,45 @@ class OutgoingSnapshot:
                 if start == item.size:
                     return
         yield from self._piece([Entry(key, -1)], b"", clock, True, False)
+
+    # -- to a learner that has restarted
+
+    def _accepts(self, ability: str) -> bool:
+        return bool((self._abilities(self.target) or {}).get(ability))
+
+    def _may_offer(self) -> bool:
+        """Returns True if there may be values to offer to this learner, or tombstones to send."""
+        unknown, summary = self._abilities(self.target) is None, self._store.summary(self.bucket)
+        if summary and summary.objects and (unknown or self._accepts(wire.DORMANT)):
+            return True
+        return bool(self._store.tombstones(self.bucket)) and (
+            unknown or self._accepts(wire.TOMBSTONES)
+        )
+
+    def _offer(self, clock: Clock, page: list[Object]) -> Generator[Effect, Any, list[bytes]]:
+        """Returns the keys of those objects that the learner has not kept."""
+        keys, now = [item.key for item in page], clock()
+        if not (page and self._seq and self._accepts(wire.DORMANT)):
+            return keys
+        entries = [entry_of(item.key, item, now) for item in page]
+        offer = wire.OfferValues(self.bucket, self.session, self._seq, entries)
+        request = Request(self.target, Kind.OFFER_VALUES, offer)
+        [answer] = yield Exchange.between_nodes((request,), now, ACK_TIMEOUT_NS)
+        self._take_changes()
+        kept = _accepted(keys, answer)
+        if self._store.tier:
+            self._sent_keys.update(kept)
+        return [key for key in keys if key not in kept]
+
+    def _send_tombstones(self, clock: Clock) -> Steps:
+        """Sends the tombstones after the cut. A learner without them only knows less."""
+        found = self._store.tombstones(self.bucket)
+        if found and self._accepts(wire.TOMBSTONES):
+            body = wire.TombstonesAtCut(
+                self.bucket, self.session, self._seq, found.since, found.bits
+            )
+            request = Request(self.target, Kind.TOMBSTONES, body)
+            yield Exchange.between_nodes((request,), clock(), ACK_TIMEOUT_NS)
 
     # -- from disk to disk
 
@@ -440,9 +485,13 @@ def _in_pieces(blocks: Iterator[Block], most: int) -> Iterator[list[Block]]:
 
 def kept_of(offer: wire.Offer, answer: object) -> set[bytes]:
     """Returns the offered keys whose writes the other node says it has."""
+    return _accepted(offer.stamps, answer)
+
+
+def _accepted(keys: Iterable[bytes], answer: object) -> set[bytes]:
     if not isinstance(answer, Reply) or answer.kind != Kind.STATUSES:
         return set()
-    rows = zip(offer.stamps, answer.body.statuses, strict=False)
+    rows = zip(keys, answer.body.statuses, strict=False)
     return {key for key, status in rows if not status}
 
 
@@ -538,7 +587,7 @@ class Incoming:
         Returns CONFLICT if the piece is out of order, and CORRUPT if a checksum is wrong. Raises
         ProtocolError if the piece is malformed.
         """
-        if not self.expects(body):
+        if not self.expects(body.seq):
             return Status.OK if body.seq < self._next else Status.CONFLICT
         if pulled is None:
             status = self._take_sent(body, frames, now)
@@ -549,9 +598,9 @@ class Incoming:
             self.complete = body.last
         return status
 
-    def expects(self, body: Snapshot) -> bool:
-        """Returns True if this is the next piece."""
-        return body.seq == self._next and not self.complete
+    def expects(self, seq: int) -> bool:
+        """Returns True if this is the number of the next piece."""
+        return seq == self._next and not self.complete
 
     def allocate(self, entries: Sequence[Entry], now: int) -> list[Object | None]:
         """Removes the old values of a piece's keys, and allocates the new ones.

@@ -49,7 +49,7 @@ class Frontend:
         self._server = server
         server.on_heartbeat = self._on_heartbeat
         abilities = {wire.HINTS: 1, wire.USES: 1, wire.DISK: int(bool(config.disk_path))}
-        abilities |= {wire.HOT: int(config.hot_copies), wire.OBSTACLES: 1}
+        abilities |= {wire.HOT: int(config.hot_copies), wire.OBSTACLES: 1, wire.TOMBSTONES: 1}
         self._welcome = msgspec.structs.replace(welcome, limits=welcome.limits | abilities)
 
     @property

@@ -32,6 +32,7 @@ from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.hot_holder import HotHolder
 from p2pkv.server.hot_primary import HotPrimary
+from p2pkv.server.keeping import Keeping
 from p2pkv.server.listeners import Listeners
 from p2pkv.server.load import LoadReporter
 from p2pkv.server.one_sided import Fabric
@@ -70,6 +71,7 @@ class Metrics:
     detector: FailureDetector
     heartbeats: Heartbeats
     store: Store
+    keeping: Keeping
     journal: Journal
     copier: Copier
     left_behind: LeftBehind
@@ -227,6 +229,7 @@ class Metrics:
 
     def _memory(self, store: StoreStats) -> NodeMetrics:
         missing_bytes = (self.store.arena.size & -GRANULE) - store.size_bytes
+        kept = self.store.dormant and self.store.dormant.recovery
         return {
             "pins": len(self.sessions.pins),
             "objects": store.objects,
@@ -241,6 +244,11 @@ class Metrics:
             "memory_retiring_bytes": store.retiring_bytes,
             "memory_rooms_bytes": store.reserved_bytes,
             "memory_batch_bytes": store.batch_bytes,
+            "memory_dormant_values": store.dormant,
+            "memory_dormant_bytes": store.dormant_bytes,
+            "memory_recovered_total": kept.recovered if kept else 0,
+            "memory_outdated_total": kept.outdated if kept else 0,
+            "memory_lent_bytes": self.keeping.lent_bytes,
             "memory_fragmentation_ratio": store.fragmentation,
             "hard_pinned_bytes": store.hard_pinned_bytes,
             "hard_pin_quota_bytes": store.hard_pin_quota_bytes,
@@ -282,8 +290,8 @@ class Metrics:
             "disk_voided_total": disk.voided,
             "disk_corrupt_total": disk.corrupt,
             "disk_syncs_total": disk.syncs,
-            "disk_recovered_total": tier.recovered,
-            "disk_outdated_total": tier.outdated,
+            "disk_recovered_total": tier.recovery.recovered,
+            "disk_outdated_total": tier.recovery.outdated,
             "disk_dirty_buckets_dropped_total": disk.dirty_dropped,
         }
 

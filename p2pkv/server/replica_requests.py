@@ -24,6 +24,16 @@ def handlers(learning: Learning, anti_entropy: AntiEntropy) -> Mapping[Kind, Han
     def offer(session: Session, body: wire.Offer, frames: Frames, now: int) -> Response:
         return Kind.STATUSES, learning.take_offer(body, member_of(session), now), ()
 
+    def offer_values(
+        session: Session, body: wire.OfferValues, frames: Frames, now: int
+    ) -> Response:
+        return Kind.STATUSES, learning.take_values_offer(body, member_of(session), now), ()
+
+    def tombstones(
+        session: Session, body: wire.TombstonesAtCut, frames: Frames, now: int
+    ) -> Response:
+        return Kind.STATUSES, learning.take_tombstones(body, member_of(session)), ()
+
     def compare(session: Session, body: wire.Compare, frames: Frames, now: int) -> Response:
         member_of(session)
         return anti_entropy.on_compare(body)
@@ -38,6 +48,8 @@ def handlers(learning: Learning, anti_entropy: AntiEntropy) -> Mapping[Kind, Han
     return {
         Kind.SNAPSHOT: snapshot,
         Kind.OFFER: offer,
+        Kind.OFFER_VALUES: offer_values,
+        Kind.TOMBSTONES: tombstones,
         Kind.COMPARE: compare,
         Kind.FETCH: fetch,
         Kind.DROPPED: dropped,

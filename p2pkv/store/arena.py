@@ -3,7 +3,8 @@
 The file is named ``p2pkv-<hint>-<pid>-<start time>-<number>``, so that local processes of the same
 user can map it, and so that the file of a killed node can be told from that of a running one. A
 file is stale if its process is gone *and* nobody holds the lock on it. The second test is for
-processes in other PID namespaces that share /dev/shm.
+processes in other PID namespaces that share /dev/shm. Memory that is kept for the next process has
+another name (``kept_memory``).
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import os
 import re
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from p2pkv.errors import ConfigError
 from p2pkv.host import SHM_DIRECTORY
@@ -32,6 +33,8 @@ THP_SWITCH = "/sys/kernel/mm/transparent_hugepage/shmem_enabled"
 BULK_BYTES: Final = 256 << 10
 """Writes of this size or more release the GIL. For smaller ones that would cost more than the
 copy."""
+BEHIND_BYTES: Final = PROOF_BYTES + TAKEN.size
+"""This many bytes behind the memory hold the proof and the number of bytes that have pages."""
 
 _NAME = re.compile(r"p2pkv-[A-Za-z0-9._-]*-(\d+)-(\d+)-\d+")
 _HINT = re.compile(r"[A-Za-z0-9._-]{0,64}")
@@ -42,6 +45,14 @@ WAY_OUT: Final = (
 _numbers = itertools.count()
 
 
+class EarlierFile(NamedTuple):
+    """The open and locked file of an earlier arena, whose first ``taken`` bytes have pages."""
+
+    path: Path
+    fd: int
+    taken: int
+
+
 class Arena:
     """Maps ``size`` bytes of shared memory. Use ``create`` to make one; ``with`` closes it."""
 
@@ -50,9 +61,10 @@ class Arena:
         mapping: mmap.mmap,
         path: Path,
         fd: int,
-        index_bytes: int = 0,
+        index_place: tuple[int, int],
         prefault: bool = False,
         huge_pages: bool = False,
+        taken: int = 0,
     ) -> None:
         self._mapping = mapping
         self.fd = fd
@@ -62,13 +74,14 @@ class Arena:
         """These random bytes are stored behind the memory. A process that reads them there knows
         that it has opened the same file."""
         self.size = len(mapping)
-        self.index_place = (_index_offset(self.size), index_bytes)
+        self.index_place = index_place
         """The index occupies this part of the file, given as offset and length in bytes."""
-        os.pwrite(fd, self.proof, self.size)
+        if not taken:  # An earlier arena may have a value there, until the store has adopted it.
+            os.pwrite(fd, self.proof, self.size)
         self.view = memoryview(mapping)
         self.address = address_of(self.view)
         """Byte 0 is mapped at this address in this process. It is invalid after ``close``."""
-        self.reserve = PageReserve(fd, self.address, self.size, huge_pages)
+        self.reserve = PageReserve(fd, self.address, self.size, huge_pages, taken)
         """The reserve tracks which part of the memory has pages. Nobody may touch the rest."""
         self.closed = False
 
@@ -82,10 +95,14 @@ class Arena:
         prefault: bool = False,
         directory: str | Path = SHM_DIRECTORY,
         index_bytes: int = 0,
+        may_grow: bool = False,
+        earlier: EarlierFile | None = None,
     ) -> Arena:
         """Removes the arenas of dead processes, then creates the file (mode 0600) and maps it.
 
-        ``index_bytes`` more are set aside for the index; see ``map_index``.
+        ``index_bytes`` more are set aside for the index; see ``map_index``. With ``may_grow`` the
+        index lies so far behind that a later arena in the same file can be larger. With ``earlier``
+        the arena takes that file over, with its contents; if that fails, it leaves it as it was.
 
         The pages of the index and of the start of the memory are allocated at once. ``reserve``
         allocates the rest ahead of use, unless ``prefault`` asks for all of them now. If huge pages
@@ -100,26 +117,31 @@ class Arena:
         event loop, call this through ``asyncio.to_thread``.
         """
         root = Path(directory)
-        _check(size_bytes, name_hint)
-        huge_pages = huge_pages and _huge_pages_given()
-        remove_stale(root)
-        fits = _check_space(size_bytes, index_bytes, root, prefault)
-        path, fd = _create_file(root, name_hint)
+        path, fd, taken = earlier or (None, -1, 0)
+        found = os.fstat(fd).st_size if earlier else 0
+        taken = min(taken, size_bytes)
+        offset = _index_offset(max(size_bytes, found, _host_bytes() if may_grow else 0))
         try:
-            end = (
-                _index_offset(size_bytes) + index_bytes if index_bytes else size_bytes + PROOF_BYTES
-            )
-            os.ftruncate(fd, end)
+            _check(size_bytes, name_hint)
+            huge_pages = huge_pages and _huge_pages_given()
+            remove_stale(root)
+            fits = _check_space(size_bytes, index_bytes, root, prefault, taken)
+            if path is None:
+                path, fd = _create_file(root, name_hint)
+            os.ftruncate(fd, offset + index_bytes)
             mapping = mmap.mmap(fd, size_bytes)
             if huge_pages:
                 mapping.madvise(mmap.MADV_HUGEPAGE)
-            arena = cls(mapping, path, fd, index_bytes, prefault, huge_pages)
+            arena = cls(mapping, path, fd, (offset, index_bytes), prefault, huge_pages, taken)
             arena._begin(warned=not fits)
+            if earlier:
+                arena.path = path.rename(_new_path(root, name_hint))
             return arena
         except BaseException as e:
-            path.unlink(missing_ok=True)
-            os.close(fd)
-            if isinstance(e, OSError):
+            if path is not None:
+                os.ftruncate(fd, found) if earlier else path.unlink(missing_ok=True)
+                os.close(fd)
+            if isinstance(e, OSError) and path is not None:
                 raise _no_space(size_bytes, index_bytes, root, f"{e}: {WAY_OUT}") from e
             raise
 
@@ -155,9 +177,9 @@ class Arena:
             self.view[offset : offset + size] = view.cast("B")
 
     def tell_taken(self, taken: int) -> None:
-        """Records behind the proof how many bytes have pages. A client registers no more than that
-        with a GPU."""
-        os.pwrite(self.fd, TAKEN.pack(taken), self.size + PROOF_BYTES)
+        """Records the proof, and behind it how many bytes have pages. A client registers no more
+        than that with a GPU."""
+        os.pwrite(self.fd, self.proof + TAKEN.pack(taken), self.size)
 
     def map_index(self, size: int) -> mmap.mmap:
         """Maps ``size`` bytes behind the arena, which are all zero and have no pages yet.
@@ -171,13 +193,20 @@ class Arena:
         self.index_place = offset, size
         return mmap.mmap(self.fd, size, offset=offset)
 
-    def close(self) -> None:
-        """Removes the file. The memory itself is freed when the last view of it is released."""
+    def close(self, keep_as: Path | None = None) -> None:
+        """Removes the file. The memory itself is freed when the last view of it is released.
+
+        With ``keep_as`` the file gets that name instead. If that raises OSError, it stays open.
+        """
         if self.closed:
             return
-        self.closed = True
         self.reserve.close()
-        self.path.unlink(missing_ok=True)
+        if keep_as is None:
+            self.path.unlink(missing_ok=True)
+        else:
+            self.path.rename(keep_as)
+            fcntl.flock(self.fd, fcntl.LOCK_UN)  # A view that outlives the arena would hold it.
+        self.closed = True
         os.close(self.fd)
         with suppress(BufferError):
             self.view.release()
@@ -212,7 +241,11 @@ def huge_pages_enabled(switch: str | Path = THP_SWITCH) -> bool:
 def _index_offset(size: int) -> int:
     """Returns the first offset behind the memory and the proof at which a mapping may begin."""
     unit = mmap.ALLOCATIONGRANULARITY
-    return -(-(size + PROOF_BYTES + TAKEN.size) // unit) * unit
+    return -(-(size + BEHIND_BYTES) // unit) * unit
+
+
+def _host_bytes() -> int:
+    return os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE
 
 
 def _huge_pages_given() -> bool:
@@ -234,7 +267,7 @@ def _check(size_bytes: int, name_hint: str) -> None:
         raise ConfigError(f"name_hint = {name_hint!r}: must be up to 64 of a-z A-Z 0-9 . _ -")
 
 
-def _check_space(size_bytes: int, index_bytes: int, root: Path, at_once: bool) -> bool:
+def _check_space(size_bytes: int, index_bytes: int, root: Path, at_once: bool, taken: int) -> bool:
     """Returns True if the file system has space for the arena and the index now.
 
     Otherwise it logs a warning and returns False. It raises ConfigError instead if the file system
@@ -243,7 +276,7 @@ def _check_space(size_bytes: int, index_bytes: int, root: Path, at_once: bool) -
     usage = os.statvfs(root)
     needed = size_bytes + index_bytes
     # A file system that reports 0 blocks has no limit.
-    if not usage.f_blocks or needed <= usage.f_bavail * usage.f_frsize:
+    if not usage.f_blocks or needed - taken <= usage.f_bavail * usage.f_frsize:
         return True
     if at_once or needed > usage.f_blocks * usage.f_frsize:
         raise _no_space(size_bytes, index_bytes, root, WAY_OUT)
@@ -264,14 +297,18 @@ def _no_space(size_bytes: int, index_bytes: int, root: Path, more: str = "") -> 
     )
 
 
+def _new_path(root: Path, hint: str) -> Path:
+    pid = os.getpid()
+    return root / f"p2pkv-{hint}-{pid}-{start_time(pid)}-{next(_numbers)}"
+
+
 def _create_file(root: Path, hint: str) -> tuple[Path, int]:
     """Creates and locks a new file, and returns its path and descriptor.
 
     It tries again if another process removes the file as stale before it is locked.
     """
-    pid = os.getpid()
     for _ in range(16):
-        path = root / f"p2pkv-{hint}-{pid}-{start_time(pid)}-{next(_numbers)}"
+        path = _new_path(root, hint)
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         fcntl.flock(fd, fcntl.LOCK_EX)
         if os.fstat(fd).st_nlink:

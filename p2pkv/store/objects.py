@@ -118,6 +118,24 @@ class Summary(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The digest is the 64-bit sum of ``digests.mark`` over the objects that do not expire."""
 
 
+class Tombstones(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Says which keys of a bucket were deleted or replaced since it started anew."""
+
+    since: int
+    """The bucket started anew in this epoch."""
+    bits: bytes = b""
+    """This is the Bloom filter of ``_native/store/tombstones.c``, or empty for no keys."""
+
+
+class Inventory(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Lists a store's values for the node's next process."""
+
+    rows: msgspec.Raw
+    values: int
+    version: int
+    """No value of the store has had a higher version."""
+
+
 class Carried(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Counts the load that a bucket has put on the node in one interval.
 
@@ -230,6 +248,9 @@ class StoreStats(msgspec.Struct, frozen=True):
     timed: int
     """This many objects have an expiry time."""
     batch_bytes: int
+    dormant: int
+    """This many values are dormant. They count neither as ``objects`` nor in ``value_bytes``."""
+    dormant_bytes: int
     size_bytes: int
     """This is the arena's size, or less while the host gives no more memory."""
     backed_bytes: int

@@ -14,6 +14,7 @@ import os
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any, Final
 
 from p2pkv.host.free_memory import headroom
@@ -42,18 +43,23 @@ _UNSUPPORTED: Final = {errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, errno.EPERM
 _MADV_POPULATE_WRITE = 23
 _madvise: Any = ctypes.CDLL(None, use_errno=True).madvise
 _madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
+_PUNCH_HOLE = 3  # FALLOC_FL_PUNCH_HOLE and FALLOC_FL_KEEP_SIZE, which the os module lacks.
+_fallocate: Any = ctypes.CDLL(None, use_errno=True).fallocate
+_fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
 
 
 class PageReserve:
     """Allocates the pages of the first ``size`` bytes of a file that is mapped at ``address``.
 
-    ``huge_pages`` says that the mapping asks for huge pages. Close the reserve before the file and
-    the mapping.
+    ``huge_pages`` says that the mapping asks for huge pages, and ``taken`` how many bytes have
+    their pages already. Close the reserve before the file and the mapping.
     """
 
-    def __init__(self, fd: int, address: int, size: int, huge_pages: bool = False) -> None:
+    def __init__(
+        self, fd: int, address: int, size: int, huge_pages: bool = False, taken: int = 0
+    ) -> None:
         self.size = size
-        self.taken = 0
+        self.taken = taken
         """This many bytes from the start have their pages. The number only rises."""
         self.short = False
         """This is True if the last attempt got no more memory, or did not get it in time."""
@@ -80,8 +86,12 @@ class PageReserve:
         ``warned`` says that the log already warns that there may be less than ``size``.
         """
         self._warned = warned
-        self._take()
-        self.reach(0)
+        if self.taken:
+            with self._changed:
+                self._ask(0)  # The thread maps the pages that are there.
+        else:
+            self._take()
+            self.reach(0)
 
     def take_all(self) -> None:
         """Allocates all pages, on several threads because zeroing them is what takes the time.
@@ -102,7 +112,7 @@ class PageReserve:
         with ThreadPoolExecutor(threads, thread_name_prefix="p2pkv-prefault") as pool:
             # Either the kernel is too old, or memory is short. In the second case fallocate raises.
             if any(list(pool.map(take, starts))):
-                _allocate(self._fd, 0, self.size)
+                _allocate(self._fd, self.taken, self.size - self.taken)
         self.taken = self._mapped = self.size
 
     def reach(self, end: int) -> bool:
@@ -227,6 +237,21 @@ def _allocate(fd: int, start: int, size: int) -> None:
         end = start + size
         while start < end:
             start += os.pwrite(fd, _ZEROS[: end - start], start)
+
+
+def free(fd: int, start: int, size: int) -> None:
+    """Frees the pages of a range of a file, which then reads as zeros, if the file system can."""
+    _fallocate(fd, _PUNCH_HOLE, start, size)
+
+
+def backed(fd: int, start: int, size: int) -> int:
+    """Returns how many bytes of a range of a file lie in pages that were written."""
+    total, end = 0, start + size
+    with suppress(OSError):  # No data follows.
+        while (start := os.lseek(fd, start, os.SEEK_DATA)) < end:
+            hole = min(end, os.lseek(fd, start, os.SEEK_HOLE))
+            total, start = total + hole - start, hole
+    return total
 
 
 def populate(address: int, size: int) -> int:

@@ -1,33 +1,49 @@
-"""Decides when the blocks that a bucket left on disk may be served again. Pure.
+"""Decides when the values that a bucket left on disk or in memory may be served again. Pure.
 
-While a node holds a bucket, each change invalidates the key's block. Once the node has crashed or
-given the bucket up, the blocks lie dormant and miss what is written elsewhere. They come back in
-two ways.
+While a node holds a bucket, each change reaches its memory and invalidates the key's block on disk.
+Once the node has stopped or given the bucket up, the values lie *dormant* and miss what is written
+elsewhere. They come back in three ways, which are the same for both places.
 
 *The node is the heir.* A primary notes its epoch when it begins to serve. By then it has committed
 all that earlier primaries acknowledged (I9), and it commits each further write before that is
-acknowledged (I4). So its disk is current to the end of the epoch. If the very next epoch starts the
-bucket anew on the same node, nobody else has written (I1). A run of the node without its disk uses
-up an epoch too. A primary that shuts down cleanly before it has begun to serve notes its epoch then
-(``bequeath``).
+acknowledged (I4). So its values are current to the end of the epoch. If the very next epoch starts
+the bucket anew on the same node, nobody else has written (I1). A run of the node without these
+values uses up an epoch too. A primary that shuts down cleanly before it has begun to serve notes
+its epoch then (``bequeath``).
 
-*The node is a learner.* All blocks are unverified, and one becomes valid when the primary offers
-its key and stamp. Changes after the offer come with the snapshot or the log. The remaining blocks
-are invalidated.
+*The primary confirms them.* On a learner all values are unverified, and one becomes valid when the
+primary offers its key and stamp. Changes after the offer come with the snapshot or the log.
 
-Both ways rest on epochs that never repeat, which holds only within one ``Lineage`` of etcd. If etcd
-is rolled back and shows no sign of it, receipts reveal that (``server/disk_witness.py``).
+*The node is a late heir.* The very next epoch has started the bucket anew, but on another node. The
+bucket has kept *tombstones* since, for all keys that were deleted, replaced or given an expiry.
+Every copy keeps them as it commits, and a learner gets them as of its snapshot's cut. So if the
+late heir learns the bucket, its write-once values without a tombstone are still current. A
+write-once put leaves no tombstone, since it declares the same bytes.
+
+What is still unverified at the end of a snapshot is dropped.
+
+All three ways rest on epochs that never repeat, which holds only within one ``Lineage`` of etcd. If
+etcd is rolled back and shows no sign of it, receipts reveal that (``server/disk_witness.py``).
 """
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Callable
 from struct import Struct
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from xxhash import xxh3_64_intdigest
 
+from p2pkv.clock import SECOND_NS
+
+log = logging.getLogger("p2pkv.node")
+
+LOG_EVERY_NS = 5 * SECOND_NS
+"""The outcome is logged at most this often, since buckets open one by one."""
 _NOTE = Struct("<BQQQ")
 _VERSION = 1
+NO_NOTE = bytes(_NOTE.size)
 
 
 class Lineage(NamedTuple):
@@ -40,7 +56,7 @@ class Lineage(NamedTuple):
 
 
 def note_of(lineage: Lineage, epoch: int) -> bytes:
-    """Returns the note to store with a bucket's blocks. ``epoch`` is the one in which this node
+    """Returns the note to store with a bucket's values. ``epoch`` is the one in which this node
     serves the bucket, or 0."""
     return _NOTE.pack(_VERSION, xxh3_64_intdigest(lineage.mark.encode()), lineage.restored, epoch)
 
@@ -52,8 +68,117 @@ def is_comparable(note: bytes, lineage: Lineage) -> bool:
     return same and lineage.restored <= restored
 
 
+def served_in(note: bytes) -> int:
+    """Returns the epoch in which this node last served the bucket, or 0 if it has learned since."""
+    epoch: int = _NOTE.unpack_from(note)[-1]
+    return epoch
+
+
 def is_heir(note: bytes, epoch: int) -> bool:
     """Returns True if the note says that this node served the bucket in the epoch just before
-    ``epoch``, in which the bucket starts anew here."""
-    served: int = _NOTE.unpack_from(note)[-1]
-    return 0 < served == epoch - 1
+    ``epoch``, in which the bucket starts anew."""
+    return 0 < served_in(note) == epoch - 1
+
+
+class Place(Protocol):
+    """The disk or the memory, as a place in which values lie dormant."""
+
+    def note(self, bucket: int) -> bytes: ...
+
+    def set_note(self, bucket: int, note: bytes) -> None: ...
+
+    def count(self, bucket: int) -> int:
+        """Returns the number of dormant values of a bucket that is not open, or just opened."""
+
+    def drop(self, bucket: int) -> None:
+        """Drops those values, and clears the note."""
+
+    def accept(self, bucket: int) -> int:
+        """Serves all those values, and returns their number."""
+
+    def mark_unverified(self, bucket: int) -> None: ...
+
+    def revive(self, bucket: int) -> int:
+        """Serves the unverified write-once values without a tombstone, and returns their number."""
+
+    def drop_unverified(self, bucket: int) -> int: ...
+
+
+class Recovery:
+    """Applies the rules to one place, and counts the outcome. ``where`` names it in the log."""
+
+    def __init__(
+        self, place: Place, where: str, lineage: Callable[[], Lineage], buckets: int
+    ) -> None:
+        self.recovered = 0
+        """This counts the dormant values that are served again."""
+        self.outdated = 0
+        """This counts the dormant values that were dropped, because their keys may have changed."""
+        self._place = place
+        self._where = where
+        self._logged = 0, 0
+        self._log_at = 0
+        self._lineage = lineage
+        self._unseen = range(buckets)
+        self._before_learning: dict[int, bytes] = {}
+        """These notes were replaced as learning began. A snapshot may take several attempts."""
+
+    def open_bucket(self, bucket: int, epoch: int) -> bool:
+        """Keeps, hides or drops the bucket's dormant values. Returns True if this node is the heir.
+
+        The bucket starts anew here in ``epoch`` or, if that is 0, will be learned from its primary.
+        """
+        place, lineage = self._place, self._lineage()
+        # The first call checks all buckets, because the sign of a restore of etcd fades with time.
+        for closed in self._unseen or [bucket]:
+            note = place.note(closed)
+            if (any(note) or place.count(closed)) and not is_comparable(note, lineage):
+                self.drop(closed)
+        self._unseen = range(0)
+        note = place.note(bucket)
+        inherits = is_heir(note, epoch)
+        if inherits:
+            self.recovered += place.accept(bucket)
+        elif epoch:
+            self.drop(bucket)
+        else:
+            place.mark_unverified(bucket)
+            if served_in(note):
+                self._before_learning[bucket] = note
+        self.note_epoch(bucket, epoch)
+        return inherits
+
+    def note_epoch(self, bucket: int, epoch: int) -> None:
+        """Notes that this node is the bucket's primary in ``epoch``, and has committed all that
+        earlier primaries did."""
+        self._place.set_note(bucket, note_of(self._lineage(), epoch))
+
+    def learned(self, bucket: int, tombstones_since: int) -> None:
+        """Ends a snapshot. The bucket's tombstones begin with that epoch, or it has none."""
+        note = self._before_learning.pop(bucket, NO_NOTE)
+        if is_heir(note, tombstones_since) and is_comparable(note, self._lineage()):
+            self.recovered += self._place.revive(bucket)
+        self.outdated += self._place.drop_unverified(bucket)
+
+    def last_served(self, bucket: int) -> int:
+        """Returns the epoch to whose end a closed bucket's dormant values are current, or 0."""
+        note = self._place.note(bucket)
+        counts = is_comparable(note, self._lineage()) and self._place.count(bucket)
+        return served_in(note) if counts else 0
+
+    def drop(self, bucket: int) -> None:
+        """Drops the dormant values of a bucket that is not open, or just opened."""
+        self.outdated += self._place.count(bucket)
+        self._before_learning.pop(bucket, None)
+        self._place.drop(bucket)
+
+    def log_outcome(self, now: int) -> None:
+        """Logs how many dormant values were recovered or dropped since the last such message."""
+        recovered, outdated = self.recovered - self._logged[0], self.outdated - self._logged[1]
+        if (recovered or outdated) and now >= self._log_at:
+            self._logged, self._log_at = (self.recovered, self.outdated), now + LOG_EVERY_NS
+            log.info(
+                "%d %s are served again; %d were dropped, because their buckets went on without "
+                "them",
+                recovered, self._where, outdated,
+            )  # fmt: skip

@@ -381,12 +381,10 @@ class Log:
 
     def learned(self, base: int) -> None:
         self.restart(base)
-        if tier := self._logs.store.tier:
-            tier.learned(self._bucket)
+        self._logs.store.learned(self._bucket)
 
     def note_epoch(self, epoch: int) -> None:
-        if tier := self._logs.store.tier:
-            tier.note_epoch(self._bucket, epoch)
+        self._logs.store.note_epoch(self._bucket, epoch)
 
 
 class Arrival:

@@ -24,10 +24,12 @@ from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.protocol.wire import Buffer, Removed, Status
 from p2pkv.store.arena import WAY_OUT, Arena
+from p2pkv.store.dormant_values import DormantValues, Earlier
 from p2pkv.store.miss_ratio_curve import MissRatioCurve
 from p2pkv.store.objects import (
     METADATA_BYTES,
     Carried,
+    Inventory,
     KeyAges,
     Loss,
     Object,
@@ -37,8 +39,10 @@ from p2pkv.store.objects import (
     Reservation,
     StoreStats,
     Summary,
+    Tombstones,
     extent_bytes,
 )
+from p2pkv.store.recovery import Lineage
 from p2pkv.store.tier import Tier, TierOptions
 
 ALL: Final = 1 << 62
@@ -54,6 +58,7 @@ _RESULTS: Final[dict[str, Any]] = {
     "find": list[Object | None],
     "history": KeyAges | None,
     "hold": list[Object | None],
+    "inventory": Inventory,
     "objects": list[Object],
     "presence": list[Presence | None],
     "removals": Removed,
@@ -64,6 +69,7 @@ _RESULTS: Final[dict[str, Any]] = {
     "take_reads": tuple[int, list[Object | None]],
     "take_uses": list[tuple[int, bytes]] | None,
     "take_losses": list[Loss] | None,
+    "tombstones": Tombstones | None,
 }
 
 
@@ -99,6 +105,7 @@ class Store:
 
     Each object is charged METADATA_BYTES and its key against ``metadata_limit_bytes``. The index
     allocates ``index_bytes`` of that at once. ``hard_pin_quota`` is a fraction of the arena.
+    Only a store with a ``lineage`` can have dormant values in memory, and adopt ``earlier`` ones.
     """
 
     address = 0
@@ -107,8 +114,9 @@ class Store:
     """This is True in a forked process, where a thread may have been stopped in the middle of a
     change."""
     tier: Tier | None = None
+    dormant: DormantValues | None = None
     keeps_dropped = False
-    """This is True once the node stops in order to come back, so that it keeps what it gives up."""
+    """If this is set, the values of a bucket that is dropped stay in memory, as dormant ones."""
 
     def __init__(
         self,
@@ -121,6 +129,8 @@ class Store:
         key_bytes_max: int = default(Limits, "key_bytes_max"),
         value_bytes_max: int = default(Limits, "value_bytes_max"),
         tier: TierOptions | None = None,
+        lineage: Callable[[], Lineage] | None = None,
+        earlier: Earlier | None = None,
     ) -> None:
         if metadata_limit_bytes < METADATA_BYTES + key_bytes_max:
             raise ConfigError(
@@ -139,9 +149,17 @@ class Store:
         self.value_bytes_max = min(value_bytes_max, self._size - HEADER_BYTES)
         sizes = self._size, metadata_limit_bytes, bucket_count, key_bytes_max, self.value_bytes_max
         self._open((*sizes, round(hard_pin_quota * 1e6), index_bytes // METADATA_BYTES))
+        if lineage:
+            self.dormant = DormantValues(self._call, lineage, bucket_count)
+        if self.dormant and earlier:
+            taken = arena.reserve.taken
+            self._call("extend", taken, int(taken < self._size))
+            self.dormant.adopt(earlier)
         self.take_pages()
         if tier:
             self.tier = Tier(self._call, tier, self._size)
+        self.recoveries = [place.recovery for place in (self.tier, self.dormant) if place]
+        """The disk comes first, since a value in memory that wakes looks for its block."""
 
     def _open(self, options: tuple[int, ...]) -> None:
         arena = self.arena
@@ -237,17 +255,39 @@ class Store:
         """Opens a bucket. Raises ValueError if it is open already.
 
         The bucket is not marked as the only copy and has no serving deadline. It is empty, except
-        for the blocks that ``Tier.open_bucket`` keeps.
+        for the dormant values that ``recovery`` lets it inherit.
         """
         if not self._call("open_bucket", bucket):
             raise ValueError(f"bucket {bucket} is open already, or there is no such bucket")
         self.buckets.add(bucket)
-        if self.tier:
-            self.tier.open_bucket(bucket, epoch)
+        inherited = [recovery.open_bucket(bucket, epoch) for recovery in self.recoveries]
+        if epoch > 1 and not any(inherited):  # Another node may come back with the values.
+            self.set_tombstones(bucket, Tombstones(epoch))
+
+    def note_epoch(self, bucket: int, epoch: int) -> None:
+        """Notes that this node serves the bucket in ``epoch``, and has all earlier writes."""
+        for recovery in self.recoveries:
+            recovery.note_epoch(bucket, epoch)
+
+    def learned(self, bucket: int) -> None:
+        """Serves or drops the dormant values that the bucket's snapshot has left unverified."""
+        tombstones = self.tombstones(bucket)
+        for recovery in self.recoveries:
+            recovery.learned(bucket, tombstones.since if tombstones else 0)
+
+    def tombstones(self, bucket: int) -> Tombstones | None:
+        """Returns the bucket's tombstones, or None if it does not know what has changed."""
+        tombstones: Tombstones | None = self._call("tombstones", bucket)
+        return tombstones
+
+    def set_tombstones(self, bucket: int, tombstones: Tombstones) -> None:
+        self._call("set_tombstones", bucket, tombstones.since, tombstones.bits)
 
     def drop_bucket(self, bucket: int) -> int:
-        """Forgets the bucket, aborts its allocations, and returns how many objects it had."""
+        """Forgets the bucket, aborts its allocations, and returns how many objects it has freed."""
         self.buckets.discard(bucket)
+        if self.keeps_dropped and self.dormant:
+            self._call("hide_bucket", bucket)
         return int(self._call("drop_bucket", bucket))
 
     def set_serving_deadlines(self, untils: array[int], first: int = 0) -> None:

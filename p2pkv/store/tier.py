@@ -2,27 +2,21 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, NamedTuple
 
-from p2pkv.clock import SECOND_NS
 from p2pkv.config import NodeConfig, default
 from p2pkv.disk.blocks import Disk
 from p2pkv.disk.folders import Testimony, open_disk
-from p2pkv.store import recovery
 from p2pkv.store.loads import Loads
 from p2pkv.store.objects import TierCounts
-
-log = logging.getLogger("p2pkv.node")
+from p2pkv.store.recovery import Lineage, Recovery
 
 GHOSTS_MAX: Final = 1 << 25
 """Admission on second use remembers at most this many evicted keys."""
 LISTERS: Final = 4
 """This many threads make the disk calls that block, such as listings."""
-LOG_EVERY_NS: Final = 5 * SECOND_NS
-"""The recovery of dormant blocks is logged at most this often, since buckets open one by one."""
 
 
 def disk_of(
@@ -49,7 +43,7 @@ def disk_of(
 class TierOptions(NamedTuple):
     disk: Disk
     """The owner closes the disk after the store."""
-    lineage: Callable[[], recovery.Lineage]
+    lineage: Callable[[], Lineage]
     admission: str = default(NodeConfig, "disk_admission")
     threaded: bool = True
     """If this is False, only ``Tier.write`` and eviction write to the disk."""
@@ -61,15 +55,10 @@ class Tier:
 
     def __init__(self, call: Callable[..., Any], options: TierOptions, memory_bytes: int) -> None:
         self.disk = disk = options.disk
-        self.recovered = 0
-        """This counts the dormant blocks that are served again."""
-        self.outdated = 0
-        """This counts the dormant blocks that were dropped, because their keys may have changed."""
-        self._logged = 0, 0
-        self._log_at = 0
+        self.recovery = Recovery(
+            DormantBlocks(call, disk), "blocks on disk", options.lineage, disk.shape.buckets
+        )
         self._call = call
-        self._lineage = options.lineage
-        self._unseen = set(range(disk.shape.buckets))
         blocks = min(disk.shape.segments * disk.shape.segment_blocks, GHOSTS_MAX)
         ghosts = blocks if options.admission == "second_use" else 0
         if not call("open_tier", (disk.address, ghosts, int(options.threaded))):
@@ -102,53 +91,20 @@ class Tier:
     def counts(self) -> TierCounts:
         return TierCounts(*self._call("tier_counts"))
 
-    # -- opening and learning buckets; ``recovery`` explains the rules
-
-    def open_bucket(self, bucket: int, epoch: int) -> None:
-        """Keeps, hides or drops the bucket's dormant blocks.
-
-        The bucket starts anew here in ``epoch`` or, if that is 0, will be learned from its primary.
-        """
-        disk, lineage = self.disk, self._lineage()
-        # The first call checks all buckets, because the sign of a restore of etcd fades with time.
-        for closed in self._unseen or [bucket]:
-            note = disk.note(closed)
-            if (any(note) or disk.count(closed)) and not recovery.is_comparable(note, lineage):
-                self._drop(closed)
-        self._unseen.clear()
-        if recovery.is_heir(disk.note(bucket), epoch):
-            self.recovered += disk.count(bucket)
-        elif not epoch:
-            disk.mark_unverified(bucket)
-        else:
-            self._drop(bucket)
-        self.note_epoch(bucket, epoch)
-
-    def note_epoch(self, bucket: int, epoch: int) -> None:
-        """Notes on disk that this node is the bucket's primary in ``epoch``, and has committed all
-        that earlier primaries did."""
-        self.disk.set_note(bucket, recovery.note_of(self._lineage(), epoch))
-
     def confirm(self, bucket: int, key: bytes, stamp: int) -> None:
         """Serves the key's dormant block again if it has this stamp. The caller knows that the
         primary has this write, and that it does not expire."""
-        self.recovered += self.disk.confirm(bucket, key, stamp)
+        self.recovery.recovered += self.disk.confirm(bucket, key, stamp)
 
-    def learned(self, bucket: int) -> None:
-        self.outdated += self.disk.drop_unverified(bucket)
 
-    def _drop(self, bucket: int) -> None:
-        self.outdated += self.disk.count(bucket)
-        self.disk.drop(bucket)
+class DormantBlocks:
+    """The disk as a ``recovery.Place``."""
 
-    def log_recovery(self, now: int) -> None:
-        """Logs how many dormant blocks were recovered or dropped since the last such message."""
-        recovered, outdated = self.recovered - self._logged[0], self.outdated - self._logged[1]
-        if (recovered or outdated) and now >= self._log_at:
-            self._logged, self._log_at = (self.recovered, self.outdated), now + LOG_EVERY_NS
-            log.info(
-                "%d blocks on disk are served again; %d were dropped, because their buckets went "
-                "on without this disk",
-                recovered,
-                outdated,
-            )
+    def __init__(self, call: Callable[..., Any], disk: Disk) -> None:
+        self._call = call
+        self.note, self.set_note, self.drop = disk.note, disk.set_note, disk.drop
+        self.count = self.accept = disk.count  # The disk serves its blocks unless told otherwise.
+        self.mark_unverified, self.drop_unverified = disk.mark_unverified, disk.drop_unverified
+
+    def revive(self, bucket: int) -> int:
+        return int(self._call("revive_on_disk", bucket))

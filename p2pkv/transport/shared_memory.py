@@ -24,6 +24,7 @@ import mmap
 import os
 import pwd
 import stat
+import struct
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache, partial
@@ -36,7 +37,7 @@ from p2pkv import _native, clock
 from p2pkv._native.index import Map, acquire_fence
 from p2pkv._native.library import lib
 from p2pkv.errors import ProtocolError
-from p2pkv.host import BOOT_ID
+from p2pkv.host import BOOT_ID, mapping_locks
 from p2pkv.host.forks import leave_memory
 from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.protocol import payloads, wire
@@ -117,7 +118,7 @@ class SharedArena:
             ours = stat.S_ISREG(status.st_mode) and status.st_uid == os.geteuid()
             if not ours or len(proof) < PROOF_BYTES_MIN or os.pread(fd, len(proof), size) != proof:
                 return None
-            file = (cls, status.st_dev, status.st_ino, size)
+            file = (cls, status.st_dev, status.st_ino, proof)
             arena = _mapped.get(file) or cls(mmap.mmap(fd, size), fd, path)
             return _mapped.setdefault(file, arena)
         except (OSError, ValueError, OverflowError) as e:
@@ -125,6 +126,16 @@ class SharedArena:
             return None
         finally:
             os.close(fd)
+
+    def hold(self, boot: int) -> bool:
+        """Keeps the node's next process from reusing what this boot lends us while we have it
+        mapped (``store/lent_memory.py``). Returns False if that fails."""
+        try:
+            mapping_locks.hold(self._fd, boot)
+        except (OSError, struct.error) as e:
+            raise_if_interrupt(e)
+            return False
+        return True
 
     def allow_writes(self) -> None:
         """Makes the mapping writable. Raises OSError."""
@@ -246,7 +257,9 @@ def host_facts() -> dict[str, int]:
 def mapped(welcome: wire.Welcome) -> SharedArena | None:
     """Maps a node's memory and its index, as far as possible. Returns None for another host's."""
     arena = SharedArena.open(*welcome.arena) if welcome.arena else None
-    if arena is not None and arena.index is None and welcome.index is not None:
+    if arena is None or not arena.hold(welcome.member.boot):
+        return None
+    if arena.index is None and welcome.index is not None:
         offset, size, clock_name = welcome.index
         ahead_ns = clock.ahead_ns(clock_name, welcome.limits.get(wire.CLOCK_OFFSET))
         arena.map_index(offset, size, ahead_ns)
@@ -312,10 +325,11 @@ def _taken(fd: int, size: int) -> int:
     return int(TAKEN.unpack(os.pread(fd, TAKEN.size, size + PROOF_BYTES))[0])
 
 
-_mapped: weakref.WeakValueDictionary[tuple[type[SharedArena], int, int, int], SharedArena] = (
+_mapped: weakref.WeakValueDictionary[tuple[type[SharedArena], int, int, bytes], SharedArena] = (
     weakref.WeakValueDictionary()
 )
-"""The arenas that this process has mapped, by class, device, inode and size."""
+"""The arenas that this process has mapped, by class, device, inode and proof. A node that keeps its
+memory over a restart has the same file, but another proof."""
 
 # A child has empty memory in the place of these (``host.forks``): its puts would store none of it.
 os.register_at_fork(after_in_child=_mapped.clear)

@@ -517,6 +517,8 @@ class Waiter:
 
 NODE = b"n"
 """The session ids of nodes begin with this letter."""
+CLIENT = b"C"
+"""Those of clients begin with this one. Version 0.2 uses another, and takes no mapping locks."""
 
 
 def new_client_id(kind: bytes) -> bytes:

@@ -100,6 +100,22 @@ bool p2pkv_disk_confirm(Disk *disk, const struct p2pkv_block *block) {
     return same;
 }
 
+uint64_t p2pkv_disk_confirm_if(Disk *disk, uint32_t number,
+                               bool (*is_current)(const void *, uint64_t, uint32_t),
+                               const void *context) {
+    lock(disk);
+    uint64_t confirmed = 0, count, *positions = disk_positions(disk, number, &count);
+    for (uint64_t i = 0; i < count; i++) {
+        struct entry *entry = disk_live_entry(disk, positions[i]);
+        if (entry->unverified && is_current(context, entry->hash, entry->flags))
+            entry->unverified = false, confirmed++;
+    }
+    disk->buckets[number].unverified -= confirmed;
+    unlock(disk);
+    free(positions);
+    return confirmed;
+}
+
 uint64_t p2pkv_disk_drop_unverified(Disk *disk, uint32_t number) {
     struct bucket *bucket = &disk->buckets[number];
     lock(disk);

@@ -18,8 +18,10 @@ static void apply_put(Logs *logs, const struct entry *entry, uint64_t now) {
         return;
     }
     p2pkv_ref none = 0, *parent = entry->waiting ? &entry->waiting->outcome->parent : &none;
-    if (p2pkv_commit(logs->store, entry->op.value, stamp_of(entry), *parent, now))
+    if (p2pkv_commit(logs->store, entry->op.value, stamp_of(entry), *parent, now)) {
         remove_key(logs, &entry->op.key, P2PKV_EVICTED); /* The old value must not stay. */
+        p2pkv_add_tombstone(logs->store, &entry->op.key);
+    }
     *parent = entry->op.value;
 }
 
@@ -39,6 +41,7 @@ static void apply_expiry(Logs *logs, struct log *log, const struct entry *entry,
     const struct p2pkv_op *op = &entry->op;
     uint64_t late = log->terms.serving ? 0 : least(now, logs->options.lapsed_kept_ns);
     p2pkv_ref ref = p2pkv_find(logs->store, &op->key, now - late);
+    p2pkv_add_tombstone(logs->store, &op->key);
     if (ref) {
         p2pkv_expire(logs->store, ref, op->ttl_ms ? now + op->ttl_ms * MILLISECOND : 0);
         return;
@@ -58,6 +61,8 @@ static bool remove_object(void *store, p2pkv_ref ref, const struct p2pkv_key *ke
  * threads see half of this entry. */
 static void apply_range(Logs *logs, const struct p2pkv_op *op) {
     struct p2pkv_range range = range_of(op);
+    if (!MUTANT(rangeunnoted))
+        p2pkv_set_tombstones(logs->store, range.bucket, 0, NULL);
     p2pkv_walk(logs->store, &range, remove_object, logs->store);
     p2pkv_invalidate_prefix_on_disk(logs->store, &range);
 }
@@ -111,6 +116,8 @@ void apply(Logs *logs, struct log *log, const struct entry *entry, uint64_t now)
         break;
     case P2PKV_OP_EVICT:
         remove_key(logs, &op->key, P2PKV_EVICTED);
+        if (op->flags & NO_MEMORY)
+            p2pkv_add_tombstone(logs->store, &op->key);
         break;
     case P2PKV_OP_EXPIRE:
         apply_expiry(logs, log, entry, now);

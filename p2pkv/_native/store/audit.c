@@ -19,12 +19,14 @@ static const char *add_committed(const Store *store, uint32_t id, struct sums *s
     const struct p2pkv_value_header *header = header_of(store, id);
     uint8_t bytes[P2PKV_KEY_MAX];
     struct p2pkv_key key = key_read(store, id, bytes);
-    CHECK(table_find(store, &key) == id);
+    bool dormant = record->flags & DORMANT;
+    CHECK((table_find(store, &key) == id) != dormant);
     CHECK(header->version == entry->version && header->size == entry->size);
     CHECK(header->key_hash == key.hash);
     if (!(record->flags & HARD))
         sums->ringed++, sums->metrics.evictable_bytes += length_of(store, id);
-    if (ring_of(store, id) == HOT_RING)
+    sums->metrics.dormant += dormant, sums->metrics.dormant_bytes += dormant * entry->size;
+    if (ring_of(store, id) == HOT_RING || dormant)
         return NULL;
     if (entry->expires_at) {
         CHECK(store->heap[store->heap_at[id]] == id);
@@ -64,7 +66,7 @@ static const char *add_extent(const Store *store, uint32_t id, struct sums *sums
     }
     bool hot = ring_of(store, id) == HOT_RING;
     sums->hot_bytes += hot ? length : 0;
-    CHECK(record->state != UNUSED && (hot || bucket_of(store, id)->open));
+    CHECK(record->state != UNUSED && (hot || record->flags & DORMANT || bucket_of(store, id)->open));
     if (record->flags & HARD)
         metrics->hard_pinned++, metrics->hard_pinned_bytes += length;
     metrics->batch_bytes += ring_of(store, id) == BATCH_RING ? length : 0;
@@ -82,7 +84,7 @@ static uint64_t queued(const Store *store, const struct list *lists, size_t n, e
 
 const char *p2pkv_audit(const Store *store) {
     struct sums sums = {0};
-    uint64_t end = 0, digest = 0, objects = 0;
+    uint64_t end = 0, digest = 0, objects = 0, dormant = 0;
     for (uint32_t id = store->places.first; id; id = beside(store, id, AFTER)) {
         CHECK(store->entries[id].offset == end + P2PKV_VALUE_HEADER);
         end += length_of(store, id);
@@ -93,11 +95,13 @@ const char *p2pkv_audit(const Store *store) {
     for (uint64_t i = 0; i < store->options.buckets; i++) {
         sums.metrics.buckets += store->buckets[i].open;
         digest += store->buckets[i].digest, objects += store->buckets[i].objects;
+        dormant += store->buckets[i].dormant.count;
     }
     CHECK(end == store->usable);
     CHECK(sums.hot_bytes == store->hot.bytes);
     CHECK(memcmp(&sums.metrics, &store->metrics, sizeof sums.metrics) == 0);
     CHECK(digest == sums.digest && objects == sums.metrics.objects);
+    CHECK(dormant == sums.metrics.dormant);
     CHECK(queued(store, store->rings, RINGS, COMMITTED) == sums.ringed);
     CHECK(!store->last_old || (store->records[store->last_old].state == COMMITTED &&
                                ring_of(store, store->last_old) == MAIN_RING));

@@ -71,6 +71,23 @@ static void ring_leave(Store *store, uint32_t id) {
     }
 }
 
+void object_admit(Store *store, uint32_t id) {
+    count_share(store, id, 1);
+    ring_enter(store, id, 0);
+}
+
+void object_enter_bucket(Store *store, uint32_t id, const struct p2pkv_key *key) {
+    list_insert(store, &bucket_of(store, id)->unsorted, ORDER, id, 0);
+    count_life(store, id, key, 1);
+    count_value(store, id, 1);
+}
+
+void object_leave_bucket(Store *store, uint32_t id, const struct p2pkv_key *key) {
+    order_remove(store, id, key);
+    count_life(store, id, key, -1);
+    count_value(store, id, -1);
+}
+
 bool quota_allows(Store *store, uint64_t length) {
     bool allows = store->metrics.hard_pinned_bytes + length <= hard_pin_quota(store);
     store->counters.refused_quota += !allows;
@@ -96,6 +113,11 @@ static uint32_t retire(Store *store, uint32_t id) {
     store->metrics.retired++;
     store->metrics.retired_bytes += length_of(store, id);
     return 0;
+}
+
+uint32_t object_discard(Store *store, uint32_t id) {
+    ring_leave(store, id);
+    return retire(store, id);
 }
 
 static void note_departure(Store *store, uint32_t id, const struct p2pkv_key *key,
@@ -139,13 +161,10 @@ void p2pkv_add_removals(Store *store, uint64_t since, uint64_t most, struct p2pk
 /* Takes a committed object, which is already out of the table, out of all other structures. */
 static uint32_t leave(Store *store, uint32_t id, const struct p2pkv_key *key,
                       enum p2pkv_reason reason) {
-    order_remove(store, id, key);
-    ring_leave(store, id);
-    count_life(store, id, key, -1);
-    count_value(store, id, -1);
+    object_leave_bucket(store, id, key);
     curve_leave(store, id, reason);
     note_departure(store, id, key, reason);
-    return retire(store, id);
+    return object_discard(store, id);
 }
 
 static void prefetch_extent(const Store *store, uint32_t id) {
@@ -202,6 +221,8 @@ static uint32_t remove_hot_copy(Store *store, uint32_t id) {
 uint32_t object_remove(Store *store, uint32_t id, enum p2pkv_reason reason) {
     if (ring_of(store, id) == HOT_RING)
         return remove_hot_copy(store, id);
+    if (store->records[id].flags & DORMANT)
+        return dormant_remove(store, id);
     uint8_t bytes[P2PKV_KEY_MAX];
     struct p2pkv_key key = key_read(store, id, bytes);
     table_replace(store, id, 0);
@@ -212,7 +233,7 @@ uint32_t object_remove(Store *store, uint32_t id, enum p2pkv_reason reason) {
     return leave(store, id, &key, reason);
 }
 
-/* Evicts a value that stays on disk. Nobody is status, because the key keeps its value. */
+/* Evicts a value that stays on disk. Nobody is told, because the key keeps its value. */
 static uint32_t leave_for_disk(Store *store, uint32_t id) {
     uint8_t bytes[P2PKV_KEY_MAX];
     struct p2pkv_key key = key_read(store, id, bytes);
@@ -221,8 +242,8 @@ static uint32_t leave_for_disk(Store *store, uint32_t id) {
 }
 
 uint32_t object_lose(Store *store, uint32_t id, enum p2pkv_reason reason) {
-    if (ring_of(store, id) == HOT_RING)
-        return remove_hot_copy(store, id);
+    if (ring_of(store, id) == HOT_RING || store->records[id].flags & DORMANT)
+        return object_remove(store, id, reason);
     if (store->tier.disk && reason == P2PKV_EVICTED && tier_keeps(store, id))
         return leave_for_disk(store, id);
     struct p2pkv_packer *out = &store->losses.packed;
@@ -262,6 +283,8 @@ enum p2pkv_status p2pkv_delete(Store *store, const struct p2pkv_key *key, enum p
         note_removal(store, key, reason);
         status = P2PKV_OK;
     }
+    if (reason == P2PKV_DELETED)
+        p2pkv_add_tombstone(store, key);
     if (!MUTANT(keepdeleted))
         p2pkv_invalidate_on_disk(store, key);
     return status;
@@ -275,7 +298,7 @@ void object_begin(Store *store, uint32_t id, const struct p2pkv_put *put) {
     entry->size = put->size;
     entry->version = ++store->version;
     entry->expires_at = put->ttl_ms * MILLISECOND;
-    store->records[id].flags = put->flags & (SORTED - 1);
+    store->records[id].flags = put->flags & (DORMANT - 1);
     store->records[id].stamp = 0;
     store->records[id].written = p2pkv_second(store->now);
     list_insert(store, &bucket_of(store, id)->allocated, ORDER, id, 0);
@@ -334,10 +357,8 @@ void object_show(Store *store, uint32_t id, const struct p2pkv_key *key, uint32_
         show_hot_copy(store, id, old);
         return;
     }
-    list_insert(store, &bucket_of(store, id)->unsorted, ORDER, id, 0);
     ring_enter(store, id, parent);
-    count_life(store, id, key, 1);
-    count_value(store, id, 1);
+    object_enter_bucket(store, id, key);
     table_replace(store, old, id);
     if (old) {
         enum p2pkv_reason reason = has_expired(store, old, now) ? P2PKV_EXPIRED : P2PKV_OVERWRITTEN;
@@ -349,6 +370,9 @@ void object_show(Store *store, uint32_t id, const struct p2pkv_key *key, uint32_
         return;
     }
     note_write(store, id, key);
+    /* A write-once put declares the same bytes as any earlier one, so it replaces nothing. */
+    if (!(store->records[id].flags & P2PKV_WRITE_ONCE))
+        p2pkv_add_tombstone(store, key);
     bucket_of(store, id)->carried.puts++;
     bucket_of(store, id)->carried.put_bytes += entry->size;
     store->counters.puts++;
@@ -360,6 +384,10 @@ void object_show(Store *store, uint32_t id, const struct p2pkv_key *key, uint32_
 static enum p2pkv_status rewrite(Store *store, uint32_t id, uint64_t expires_at, uint64_t stamp) {
     uint8_t bytes[P2PKV_KEY_MAX];
     struct p2pkv_key key = key_read(store, id, bytes);
+    if (store->records[id].flags & DORMANT)
+        return P2PKV_MISS;
+    if (expires_at != store->entries[id].expires_at)
+        p2pkv_add_tombstone(store, &key);
     count_life(store, id, &key, -1);
     struct p2pkv_chain *chain = change_begin(store, id);
     store->entries[id].expires_at = expires_at;

@@ -5,7 +5,7 @@
  * The files of the store share these declarations. From the bottom up the files are table.c
  * (numbers, keys, chains), extents.c, expiry.c, order.c, stack.c, miss_ratio_curve.c, objects.c
  * (adding and removing objects), compaction.c, eviction.c, put.c, hot.c and uses.c. The disk tier
- * adds tier.c, writer.c and loads.c.
+ * adds tier.c, writer.c and loads.c, and restarts add dormant.c, tombstones.c and inventory.c.
  *
  * Every extent of the arena, free or not, has a number, which the code calls `id`. It selects the
  * extent's entry in the index and its private record. Number 0 stands for none.
@@ -30,6 +30,7 @@ enum { MILLISECOND = 1000000, SECOND = 1000000000 };
 enum {
     LOADED = 512,    /* The value came from the disk. */
     ADMITTED = 1024, /* The value is to be written to the disk. */
+    DORMANT = 2048,  /* The object is hidden; see dormant.c. */
     SORTED = 4096    /* The object is in its bucket's tree, and not in the unsorted list. */
 };
 enum { HARD = P2PKV_HARD_PIN | P2PKV_CLIENT_PIN }; /* Either of these flags forbids eviction. */
@@ -76,10 +77,17 @@ struct read_sample {
     p2pkv_ref refs[READS_SAMPLED];
 };
 
+struct tombstones {
+    uint64_t since; /* They are complete from the start of this epoch on. 0 says they are not. */
+    uint8_t *bits;  /* This is NULL while there are none. */
+};
+
 struct bucket {
     bool open, deleting, watched;
     uint64_t alone; /* This is the epoch in which this node has the only copy, or 0. */
     struct list allocated, unsorted;
+    struct list dormant; /* Only this outlasts the closing of the bucket. */
+    struct tombstones tombstones;
     uint32_t tree;
     uint64_t objects, value_bytes, digest;
     struct carried carried;
@@ -91,6 +99,7 @@ struct metrics {
     uint64_t buckets, objects, allocated, value_bytes;
     uint64_t evictable_bytes, free_bytes, free_extents, retired, retired_bytes, reserved_bytes;
     uint64_t hard_pinned, hard_pinned_bytes, metadata_bytes, timed, batch_bytes;
+    uint64_t dormant, dormant_bytes;
 };
 
 /* Lists what the store counts from its start. Each name becomes a field of `struct counters`, and
@@ -192,6 +201,7 @@ struct p2pkv_store {
 
     uint64_t usable; /* This many bytes of the arena have pages and may be used. */
     bool growing;
+    bool frozen; /* No memory is given out any more. */
     struct pool numbers, cells;
     struct list places, bins[BINS], rings[RINGS];
     uint64_t bitmap[BINS / 64]; /* A bit is set for each bin that is not empty. */
@@ -407,12 +417,32 @@ void object_begin(Store *store, uint32_t id, const struct p2pkv_put *put);
  * ring. */
 void object_show(Store *store, uint32_t id, const struct p2pkv_key *key, uint32_t old,
                  uint32_t parent, uint64_t now);
+/* Makes a committed object, which is in no ring yet, count against its share and await eviction. */
+void object_admit(Store *store, uint32_t id);
+/* Undoes `object_admit`, and frees the object. */
+uint32_t object_discard(Store *store, uint32_t id);
+/* These two calls make a committed object count for its bucket, and undo that. */
+void object_enter_bucket(Store *store, uint32_t id, const struct p2pkv_key *key);
+void object_leave_bucket(Store *store, uint32_t id, const struct p2pkv_key *key);
 /* Prefetches what removing the next objects of this one's list will touch. */
 void object_prefetch_next(const Store *store, uint32_t id, enum link by);
 uint32_t object_remove(Store *store, uint32_t id, enum p2pkv_reason reason);
 /* Removes the object like `object_remove`, and records the loss for the other copies. No loss is
  * recorded for an evicted value that stays on disk. */
 uint32_t object_lose(Store *store, uint32_t id, enum p2pkv_reason reason);
+
+/* -- dormant.c */
+
+/* Makes a committed object dormant. It must be in its ring, but not in the table or its bucket. */
+void dormant_enter(Store *store, uint32_t id, const struct p2pkv_key *key);
+uint32_t dormant_remove(Store *store, uint32_t id);
+
+/* -- tombstones.c */
+
+void tombstones_forget(Store *store, uint32_t bucket);
+/* Returns true if a value with this key hash and these flags, which was current when the `struct
+ * tombstones` began, may still be served. */
+bool tombstones_spare(const void *tombstones, uint64_t hash, uint32_t flags);
 
 /* -- hot.c */
 

@@ -48,6 +48,8 @@ static bool is_refused(Store *store, const struct p2pkv_put *put, enum p2pkv_sta
     bool hot = put->key.bucket == store->options.buckets && put->flags & P2PKV_DECIDED;
     if (!hot && !is_open(store, put->key.bucket))
         *status = P2PKV_NOT_PRIMARY;
+    else if (store->frozen)
+        *status = P2PKV_MOVING;
     else if (hot && p2pkv_extent_bytes(put->size) > hot_capacity(store))
         *status = P2PKV_QUOTA;
     else if (put->key.length == 0 || put->key.length > store->options.key_bytes_max)
@@ -76,7 +78,7 @@ struct p2pkv_reservation p2pkv_reserve(Store *store, uint64_t least, uint64_t mo
     uint64_t all = memory_of(store) / RESERVATIONS_SHARE;
     uint64_t left = all - min(all, store->metrics.reserved_bytes);
     uint64_t allowed = min(memory_of(store) / RESERVATION_SHARE, left);
-    if (least == 0 || least > allowed - allowed % P2PKV_VALUE_HEADER)
+    if (store->frozen || least == 0 || least > allowed - allowed % P2PKV_VALUE_HEADER)
         return none;
     least += -least % P2PKV_VALUE_HEADER;
     most = most > least ? min(most, allowed) / least * least : least;

@@ -115,6 +115,8 @@ METHOD(stats) {
         {"metadata_bytes", store->metrics.metadata_bytes},
         {"timed", store->metrics.timed},
         {"batch_bytes", store->metrics.batch_bytes},
+        {"dormant", store->metrics.dormant},
+        {"dormant_bytes", store->metrics.dormant_bytes},
         {"size_bytes", memory_of(store)},
         {"backed_bytes", store->usable},
         {"hard_pin_quota_bytes", hard_pin_quota(store)},

@@ -48,7 +48,7 @@ void p2pkv_store_close(Store *store) {
     writer_stop(store);
     free(store->tier.queue), free(store->tier.moves), free(store->tier.ghosts);
     for (uint64_t i = 0; i < store->options.buckets; i++)
-        free(store->buckets[i].changes.packed.bytes);
+        free(store->buckets[i].changes.packed.bytes), free(store->buckets[i].tombstones.bits);
     free(store->losses.packed.bytes);
     free(store->removals), free(store->hot.leased);
     if (store->records != MAP_FAILED)
@@ -113,7 +113,8 @@ uint64_t p2pkv_drop_bucket(Store *store, uint32_t number) {
             p2pkv_yield(store);
     }
     free(bucket->changes.packed.bytes);
-    *bucket = (struct bucket){0};
+    tombstones_forget(store, number);
+    *bucket = (struct bucket){.dormant = bucket->dormant};
     store->metrics.buckets--;
     return count;
 }

@@ -343,6 +343,60 @@ bool p2pkv_walk(struct p2pkv_store *store, const struct p2pkv_range *range, p2pk
 bool p2pkv_delete_range(struct p2pkv_store *store, const struct p2pkv_range *range, uint64_t limit,
                         uint64_t *count, uint64_t now);
 
+/* -- dormant values; see dormant.c */
+
+/* Stops serving the bucket, and makes its values dormant. Drop the bucket next. It yields. */
+void p2pkv_hide_bucket(struct p2pkv_store *store, uint32_t bucket);
+
+/* These are the numbers of dormant_values.Waking. */
+enum p2pkv_waking {
+    P2PKV_WAKE_ALL,
+    P2PKV_WAKE_SPARED, /* Wakes the write-once values that the bucket has no tombstone for. */
+    P2PKV_WAKE_ON_DISK /* Wakes the values whose blocks on disk are valid. */
+};
+/* Serves dormant values of an open bucket again, and returns how many. It yields. */
+uint64_t p2pkv_wake(struct p2pkv_store *store, uint32_t bucket, enum p2pkv_waking which);
+/* Serves the key's dormant value again, with this expiry and these pins, if it has this stamp. */
+bool p2pkv_confirm(struct p2pkv_store *store, const struct p2pkv_key *key, uint64_t stamp,
+                   uint64_t expires_at, uint32_t flags);
+/* Frees the bucket's dormant values, and returns how many there were. It yields. */
+uint64_t p2pkv_drop_dormant(struct p2pkv_store *store, uint32_t bucket);
+
+/* -- tombstones; see tombstones.c */
+
+enum { P2PKV_TOMBSTONE_BYTES = 4096 };
+/* Sets a bucket's tombstones, which are complete from the start of the epoch `since` on. `bits` is
+ * NULL for none. With 0, the bucket no longer knows what has changed, as after a range deletion. */
+void p2pkv_set_tombstones(struct p2pkv_store *store, uint32_t bucket, uint64_t since,
+                          const uint8_t *bits);
+/* Records a change of the key that the store itself does not see. */
+void p2pkv_add_tombstone(struct p2pkv_store *store, const struct p2pkv_key *key);
+/* Shows the bucket's unverified write-once blocks that have no tombstone. Returns how many. */
+uint64_t p2pkv_revive_on_disk(struct p2pkv_store *store, uint32_t bucket);
+
+/* -- keeping the memory for the node's next process; see inventory.c */
+
+/* Refuses all further allocations and reservations, so that no value moves any more. Appends
+ * (start, length) for each extent that somebody may be reading or writing. */
+void p2pkv_freeze(struct p2pkv_store *store, struct p2pkv_packer *out);
+/* Appends the inventory and returns its number of values. The store may only be closed after it. */
+uint64_t p2pkv_add_inventory(struct p2pkv_store *store, uint64_t now, struct p2pkv_packer *out);
+
+/* Keeps a part of a new store's memory unused until the returned ref is released. Parts must come
+ * in ascending order. Returns 0 if that is not possible. */
+p2pkv_ref p2pkv_set_aside(struct p2pkv_store *store, uint64_t start, uint64_t length);
+
+/* This describes the store that has written an inventory. */
+struct p2pkv_earlier {
+    uint64_t arena, bytes; /* Its memory is mapped here too, since it may have had more. */
+    uint64_t version;      /* No value of it had a higher version. */
+    uint64_t listed_at;    /* The inventory's times to live count from this time. */
+};
+/* Takes the inventory's values into a new store, as dormant ones. It leaves out those that are
+ * malformed or do not fit. Returns false if there is no memory. */
+bool p2pkv_adopt_values(struct p2pkv_store *store, const struct p2pkv_earlier *earlier,
+                 struct p2pkv_unpacker inventory);
+
 /* -- hot copies. A copy is put with P2PKV_DECIDED into the extra bucket behind the last one. */
 
 /* Returns our copy of another node's value while its lease lasts, and 0 otherwise. */

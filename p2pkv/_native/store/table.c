@@ -226,7 +226,7 @@ void table_replace(Store *store, uint32_t old, uint32_t new) {
     if (new)
         store->entries[new].next = *link, *link = new;
     change_end(chain);
-    if (store->metrics.objects > store->index->chains)
+    if (store->metrics.objects + store->metrics.dormant > store->index->chains)
         grow_chains(store);
 }
 

@@ -73,6 +73,13 @@ void p2pkv_invalidate_prefix_on_disk(Store *store, const struct p2pkv_range *ran
     note_change(store, &(struct p2pkv_key){range->prefix, 0, range->bucket});
 }
 
+uint64_t p2pkv_revive_on_disk(Store *store, uint32_t bucket) {
+    if (!store->tier.disk || !is_open(store, bucket))
+        return 0;
+    return p2pkv_disk_confirm_if(store->tier.disk, bucket, tombstones_spare,
+                                 &store->buckets[bucket].tombstones);
+}
+
 void p2pkv_settle(const Store *store) {
     if (store->tier.disk)
         p2pkv_disk_settle(store->tier.disk);
@@ -101,7 +108,7 @@ static bool is_admitted(const Store *store, uint32_t id, const struct p2pkv_key 
 
 void tier_admit(Store *store, uint32_t id) {
     struct tier *tier = &store->tier;
-    if (!tier->disk || ring_of(store, id) == HOT_RING)
+    if (!tier->disk || ring_of(store, id) == HOT_RING || store->records[id].flags & DORMANT)
         return;
     store->records[id].flags |= ADMITTED;
     if (tier->counts.queued - tier->counts.taken < QUEUE_MAX)
@@ -205,7 +212,7 @@ static size_t begin_queued(Store *store, struct write writes[STEPS_PER_YIELD], u
         struct write *write = &writes[count];
         write->ref = queue[*taken % QUEUE_MAX];
         uint32_t id = id_of(store, write->ref, COMMITTED, COMMITTED);
-        if (!id || has_expired(store, id, now))
+        if (!id || has_expired(store, id, now) || store->records[id].flags & DORMANT)
             continue;
         enum p2pkv_disk_answer answer = begin(store, id, &write->block, moved, now);
         counts->over_budget = moved ? counts->over_budget : answer == P2PKV_DISK_OVER_BUDGET;

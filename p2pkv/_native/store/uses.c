@@ -38,7 +38,7 @@ void p2pkv_take_uses(Store *store, uint64_t most, struct p2pkv_packer *out) {
             continue;
         store->reported[id] = mark;
         if (store->records[id].state != COMMITTED || ring_of(store, id) == HOT_RING ||
-            bucket_of(store, id)->alone)
+            store->records[id].flags & DORMANT || bucket_of(store, id)->alone)
             continue;
         uint8_t key[P2PKV_KEY_MAX];
         p2pkv_add_array(&keys.packed, 2);

@@ -109,6 +109,9 @@ BODIES: dict[Kind, type[Body]] = {
     Kind.CAN_PULL: Empty,
     Kind.PULL_STATE: peer.PullState,
     Kind.LOCATED_SNAPSHOT: peer.LocatedSnapshot,
+    Kind.OFFER_VALUES: peer.OfferValues,
+    Kind.TOMBSTONES: peer.TombstonesAtCut,
+    Kind.RECLAIM: peer.Reclaim,
     Kind.OBSTACLE: client.NoRoom,
     Kind.EXPLAINED: client.Explained,
 }

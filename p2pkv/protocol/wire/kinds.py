@@ -94,6 +94,9 @@ class Kind(IntEnum):
     CAN_PULL = 89
     PULL_STATE = 90
     LOCATED_SNAPSHOT = 91
+    OFFER_VALUES = 92
+    TOMBSTONES = 93
+    RECLAIM = 94
 
 
 MUTATING = frozenset(

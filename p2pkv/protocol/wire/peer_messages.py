@@ -111,6 +111,42 @@ class Offer(Body, frozen=True):
     """Names the snapshot, if there is one. Its learner may keep the offered writes that it has."""
 
 
+# -- restarts
+
+
+class OfferValues(Body, frozen=True):
+    """Asks a learner with DORMANT whether it has kept these values of a snapshot. The answer is
+    STATUSES, with OK for each that need not be sent."""
+
+    bucket: Bucket
+    session: SyncSession
+    seq: Size
+    """The offer counts only while the learner expects the snapshot's part with this number."""
+    entries: Annotated[list[Entry], Limit(max_length=BATCH_KEYS_MAX)]
+
+
+class TombstonesAtCut(Body, frozen=True):
+    """Gives a learner with TOMBSTONES those of the bucket. The answer is STATUSES, with one OK.
+
+    The first three fields are as in ``OfferValues``, the others as in ``objects.Tombstones``.
+    """
+
+    bucket: Bucket
+    session: SyncSession
+    seq: Size
+    since: Size
+    bits: Annotated[bytes, Limit(max_length=1 << 20)]
+
+
+class Reclaim(Body, frozen=True):
+    """Names the last epoch in which the sender has served each of these buckets.
+
+    The answer is STATUSES, with OK for each bucket whose tombstones begin with the next epoch.
+    """
+
+    epochs: Annotated[dict[Bucket, Size], Limit(max_length=BATCH_KEYS_MAX)]
+
+
 # -- replication
 
 

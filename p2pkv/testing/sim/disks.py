@@ -102,7 +102,7 @@ class DiskLife(Life):
             self.world.rng.choice([self.node.device.kill] * 2 + [self.node.device.power_cut])()
             self.tier.disk.work(self.now)
             self.tier.loads.finish(self.now)
-            self.node.recovered += self.tier.recovered
+            self.node.recovered += self.tier.recovery.recovered
         super().end()
         if self.tier:
             self.objects.store.close()

@@ -1,0 +1,150 @@
+/*
+ * A dormant value lies in memory, but its key may have changed elsewhere since. store/recovery.py
+ * decides when it is served again.
+ *
+ * Such a value keeps its place in the eviction order, and is evicted or moved like any other. It is
+ * in the table under another hash, so that no lookup of its key finds it. Its bucket does not count
+ * it, it never goes to disk, and nobody is told when it leaves.
+ */
+
+#include "private.h"
+
+static const uint32_t HIDDEN = 1u << 31; /* This bit of an entry's hash is flipped. */
+
+static struct p2pkv_key hidden(struct p2pkv_key key) {
+    key.hash ^= (uint64_t)HIDDEN << 32;
+    return key;
+}
+
+static uint32_t find_dormant(const Store *store, const struct p2pkv_key *key) {
+    struct p2pkv_key other = hidden(*key);
+    return table_find(store, &other);
+}
+
+void dormant_enter(Store *store, uint32_t id, const struct p2pkv_key *key) {
+    uint32_t older = find_dormant(store, key);
+    if (older)
+        dormant_remove(store, older);
+    store->records[id].flags = (store->records[id].flags & ~(SORTED | ADMITTED)) | DORMANT;
+    store->entries[id].hash ^= HIDDEN;
+    list_insert(store, &bucket_of(store, id)->dormant, ORDER, id, 0);
+    store->metrics.dormant++, store->metrics.dormant_bytes += store->entries[id].size;
+    table_replace(store, 0, id);
+}
+
+static void dormant_leave(Store *store, uint32_t id) {
+    table_replace(store, id, 0);
+    store->metrics.dormant--, store->metrics.dormant_bytes -= store->entries[id].size;
+    list_remove(store, &bucket_of(store, id)->dormant, ORDER, id);
+    store->entries[id].hash ^= HIDDEN;
+    store->records[id].flags &= ~DORMANT;
+}
+
+uint32_t dormant_remove(Store *store, uint32_t id) {
+    dormant_leave(store, id);
+    return object_discard(store, id);
+}
+
+void p2pkv_hide_bucket(Store *store, uint32_t number) {
+    if (!is_open(store, number))
+        return;
+    struct bucket *bucket = &store->buckets[number];
+    p2pkv_set_serving_deadline(store, number, 0);
+    for (uint64_t count = 1; bucket->objects; count++) {
+        uint32_t id = bucket->tree ? bucket->tree : bucket->unsorted.first;
+        uint8_t bytes[P2PKV_KEY_MAX];
+        struct p2pkv_key key = key_read(store, id, bytes);
+        table_replace(store, id, 0);
+        object_leave_bucket(store, id, &key);
+        dormant_enter(store, id, &key);
+        if (count % STEPS_PER_YIELD == 0)
+            p2pkv_yield(store);
+    }
+}
+
+/* -- serving them again */
+
+/* Makes a dormant value its key's value and returns true, unless the key has another by now. */
+static bool wake(Store *store, uint32_t id, const struct p2pkv_key *key) {
+    struct p2pkv_block block;
+    bool on_disk = tier_find(store, key, &block, 0);
+    if (table_find(store, key) || (on_disk && block.stamp != store->records[id].stamp))
+        return false;
+    dormant_leave(store, id);
+    object_enter_bucket(store, id, key);
+    table_replace(store, 0, id);
+    if (on_disk)
+        store->records[id].flags |= ADMITTED;
+    else if (store->tier.disk)
+        tier_replace(store, id, key);
+    return true;
+}
+
+/* Sets the flags of pins and of the batch pool. The value keeps its place if they stay. */
+static void set_pins(Store *store, uint32_t id, uint32_t flags) {
+    const uint32_t pins = P2PKV_HARD_PIN | P2PKV_SOFT_PIN | P2PKV_BATCH;
+    if ((store->records[id].flags ^ flags) & pins)
+        p2pkv_repin(store, ref_of(store, id), flags & pins, ~flags & pins);
+}
+
+static bool is_on_disk_too(const Store *store, uint32_t id, const struct p2pkv_key *key) {
+    struct p2pkv_block block;
+    return tier_find(store, key, &block, 0) && block.stamp == store->records[id].stamp &&
+           !block.expires_at && !store->entries[id].expires_at;
+}
+
+static bool is_chosen(Store *store, uint32_t id, const struct p2pkv_key *key,
+                      enum p2pkv_waking which) {
+    if (which == P2PKV_WAKE_SPARED)
+        return tombstones_spare(&bucket_of(store, id)->tombstones, key->hash,
+                                store->records[id].flags);
+    if (which == P2PKV_WAKE_ALL)
+        return true;
+    if (!is_on_disk_too(store, id, key))
+        return false;
+    /* The primary has this value only on disk, so it has no pin there. */
+    set_pins(store, id, store->records[id].flags & P2PKV_BATCH);
+    return true;
+}
+
+uint64_t p2pkv_wake(Store *store, uint32_t number, enum p2pkv_waking which) {
+    if (!is_open(store, number))
+        return 0;
+    struct list *dormant = &store->buckets[number].dormant;
+    uint64_t woken = 0;
+    /* Values that stay dormant go to the end of the list, since any may be evicted in a yield. */
+    for (uint32_t left = dormant->count; left > 0 && dormant->first; left--) {
+        uint32_t id = dormant->first;
+        uint8_t bytes[P2PKV_KEY_MAX];
+        struct p2pkv_key key = key_read(store, id, bytes);
+        if (is_chosen(store, id, &key, which) && wake(store, id, &key)) {
+            woken++;
+        } else {
+            list_remove(store, dormant, ORDER, id);
+            list_insert(store, dormant, ORDER, id, 0);
+        }
+        if (left % STEPS_PER_YIELD == 0)
+            p2pkv_yield(store);
+    }
+    return woken;
+}
+
+bool p2pkv_confirm(Store *store, const struct p2pkv_key *key, uint64_t stamp, uint64_t expires_at,
+                   uint32_t flags) {
+    uint32_t id = is_open(store, key->bucket) ? find_dormant(store, key) : 0;
+    if (!id || (store->records[id].stamp != stamp && !MUTANT(anystamp)))
+        return false;
+    store->entries[id].expires_at = expires_at;
+    set_pins(store, id, flags);
+    return wake(store, id, key);
+}
+
+uint64_t p2pkv_drop_dormant(Store *store, uint32_t number) {
+    uint64_t count = 0;
+    while (number < store->options.buckets && store->buckets[number].dormant.first) {
+        dormant_remove(store, store->buckets[number].dormant.first);
+        if (++count % STEPS_PER_YIELD == 0)
+            p2pkv_yield(store);
+    }
+    return count;
+}

@@ -1,0 +1,268 @@
+/*
+ * Lists a store's values for the node's next process, and builds a store around the values of such
+ * a list, which stay where they are. docs/formats.md describes the list, the *inventory*, and
+ * store/kept_memory.py the file that holds it.
+ */
+
+#include "native.h"
+#include "private.h"
+
+enum {
+    /* These flags are listed. The pins of clients end with the node's process. */
+    LISTED = P2PKV_WRITE_ONCE | P2PKV_SOFT_PIN | P2PKV_HARD_PIN | P2PKV_BATCH | P2PKV_COSTLY
+};
+
+/* A row has the key and then these numbers. */
+struct facts {
+    uint64_t bucket, offset, size, version, stamp, ttl_ns, flags;
+    uint64_t quarters, written, read; /* These three say how old the value is, for eviction. */
+};
+enum { FACTS = sizeof(struct facts) / sizeof(uint64_t) };
+
+static uint64_t start_of(const Store *store, uint32_t id) {
+    return (uint64_t)store->entries[id].offset - P2PKV_VALUE_HEADER;
+}
+
+/* -- listing */
+
+void p2pkv_freeze(Store *store, struct p2pkv_packer *out) {
+    struct p2pkv_items lent = {0};
+    store->frozen = true;
+    for (uint32_t id = store->places.first; id; id = beside(store, id, AFTER)) {
+        const struct record *record = &store->records[id];
+        if (record->state == FREE || (record->state == COMMITTED && !record->refcount))
+            continue;
+        p2pkv_add_uints(&lent.packed, (uint64_t[]){start_of(store, id), length_of(store, id)}, 2);
+        lent.count++;
+    }
+    p2pkv_add_items(out, &lent);
+}
+
+/* Appends the row of a committed value. Returns false, and appends nothing, if it is of no use. */
+static bool list_value(const Store *store, uint32_t id, uint64_t now, struct p2pkv_items *rows) {
+    const struct p2pkv_entry *entry = &store->entries[id];
+    const struct record *record = &store->records[id];
+    uint8_t bytes[P2PKV_KEY_MAX];
+    struct p2pkv_key key = key_read(store, id, bytes);
+    if (has_expired(store, id, now) || (record->flags & DORMANT && table_find(store, &key)))
+        return false;
+    const struct facts facts = {
+        .bucket = entry->bucket,
+        .offset = entry->offset,
+        .size = entry->size,
+        .version = entry->version,
+        .stamp = record->stamp,
+        .ttl_ns = entry->expires_at ? entry->expires_at - now : 0,
+        .flags = record->flags & LISTED,
+        .quarters = (store->quarter - record->quarter) % 32,
+        .written = record->written,
+        .read = p2pkv_reference_bits(store->index)[id],
+    };
+    p2pkv_add_array(&rows->packed, 1 + FACTS);
+    p2pkv_add_bytes(&rows->packed, key.bytes, key.length);
+    for (size_t i = 0; i < FACTS; i++)
+        p2pkv_add_uint(&rows->packed, ((const uint64_t *)&facts)[i]);
+    rows->count++;
+    return true;
+}
+
+/* A reader may still hold the place of a value that is not listed. So its header is cleared, as
+ * always before memory is reused. */
+static void clear(struct p2pkv_value_header *header) {
+    *header = (struct p2pkv_value_header){0};
+    atomic_thread_fence(memory_order_release);
+}
+
+uint64_t p2pkv_add_inventory(Store *store, uint64_t now, struct p2pkv_packer *out) {
+    struct p2pkv_items rows = {0};
+    for (enum ring ring = HOT_RING; ring < RINGS; ring++)
+        for (uint32_t id = store->rings[ring].first; id; id = store->records[id].links[QUEUE][AFTER])
+            if (ring == HOT_RING || !list_value(store, id, now, &rows))
+                clear(header_of(store, id));
+    for (uint32_t id = store->places.first; id; id = beside(store, id, AFTER)) {
+        enum state state = store->records[id].state;
+        bool hard_pin = state == COMMITTED && ring_of(store, id) == RINGS;
+        if (state == SEALED || state == RETIRED || (hard_pin && !list_value(store, id, now, &rows)))
+            clear(header_of(store, id));
+    }
+    uint64_t count = rows.count;
+    out->failed |= rows.packed.failed;
+    p2pkv_add_items(out, &rows);
+    return count;
+}
+
+/* -- adopting */
+
+struct row {
+    struct p2pkv_key key;
+    struct facts facts;
+    struct p2pkv_value_header *header; /* This is NULL if the value is not adopted. */
+    uint32_t id;
+};
+
+/* Makes an extent at a given place, and returns it, or 0 if that place is not free. The search
+ * begins at `*from`, and moves it on, so places must come in ascending order. */
+static uint32_t cut_at(Store *store, uint32_t *from, uint64_t start, uint64_t length) {
+    while (*from && start_of(store, *from) + length_of(store, *from) <= start)
+        *from = beside(store, *from, AFTER);
+    uint32_t hole = *from, gap = 0;
+    if (!hole || start < start_of(store, hole) ||
+        start - start_of(store, hole) + length > free_length(store, hole))
+        return 0;
+    if (start > start_of(store, hole) && table_has_capacity(store, 0))
+        gap = extent_cut(store, hole, start - start_of(store, hole), RESERVED);
+    bool cuts = start == start_of(store, hole) && table_has_capacity(store, 0);
+    uint32_t id = cuts ? extent_cut(store, hole, length, ALLOCATED) : 0;
+    gap = gap ? extent_free(store, gap) : 0;
+    *from = id ? id : gap ? gap : hole;
+    return id;
+}
+
+static void begin(Store *store, uint32_t id, const struct p2pkv_key *key, uint64_t size) {
+    key_write(store, id, key);
+    store->entries[id].size = size;
+    store->records[id].flags = 0;
+    store->metrics.metadata_bytes += P2PKV_METADATA + key->length;
+}
+
+p2pkv_ref p2pkv_set_aside(Store *store, uint64_t start, uint64_t length) {
+    uint32_t from = store->places.last;
+    bool aligned = length && (start | length) % P2PKV_VALUE_HEADER == 0;
+    bool fits = store->metrics.metadata_bytes + P2PKV_METADATA <= store->options.metadata_bytes;
+    uint32_t id = aligned && fits && length <= store->usable ? cut_at(store, &from, start, length) : 0;
+    if (!id)
+        return 0;
+    begin(store, id, &(struct p2pkv_key){(const uint8_t *)""}, length - P2PKV_VALUE_HEADER);
+    store->records[id].state = RETIRED;
+    store->records[id].refcount = 1;
+    store->metrics.retired++, store->metrics.retired_bytes += length;
+    return ref_of(store, id);
+}
+
+static struct row take_row(struct p2pkv_unpacker *in, const struct p2pkv_earlier *earlier) {
+    struct row row = {0};
+    size_t length;
+    in->failed |= p2pkv_unpack_array(in) != 1 + FACTS;
+    const uint8_t *bytes = p2pkv_unpack_bytes(in, &length);
+    for (size_t i = 0; i < FACTS; i++)
+        ((uint64_t *)&row.facts)[i] = p2pkv_unpack_uint(in);
+    const struct facts *facts = &row.facts;
+    if (in->failed || facts->offset < P2PKV_VALUE_HEADER || facts->offset % P2PKV_VALUE_HEADER ||
+        facts->offset > earlier->bytes || facts->size > earlier->bytes - facts->offset)
+        return row;
+    row.key = p2pkv_key_in((uint32_t)facts->bucket, bytes, length);
+    struct p2pkv_value_header *header = (void *)(uintptr_t)(earlier->arena + facts->offset);
+    if (p2pkv_header_is_of(--header, facts->version, facts->size) && header->key_hash == row.key.hash)
+        row.header = header;
+    return row;
+}
+
+static void give_up(struct row *row) {
+    clear(row->header);
+    row->header = NULL;
+}
+
+/* Gives up the values that the store's limits do not allow, from the first to be evicted on. */
+static void choose(const Store *store, struct row *rows, size_t count) {
+    uint64_t bytes = store->metrics.free_bytes;
+    uint64_t metadata = store->options.metadata_bytes - store->metrics.metadata_bytes;
+    for (struct row *row = rows + count; row-- > rows;) {
+        if (row->header == NULL)
+            continue;
+        uint64_t length = p2pkv_extent_bytes(row->facts.size);
+        if (row->facts.bucket >= store->options.buckets || !row->key.length ||
+            row->key.length > store->options.key_bytes_max ||
+            row->facts.size > store->options.value_bytes_max || length > bytes ||
+            P2PKV_METADATA + row->key.length > metadata)
+            give_up(row);
+        else
+            bytes -= length, metadata -= P2PKV_METADATA + row->key.length;
+    }
+}
+
+static int by_offset(const void *one, const void *other) {
+    uint64_t a = (*(struct row *const *)one)->facts.offset;
+    uint64_t b = (*(struct row *const *)other)->facts.offset;
+    return (a > b) - (a < b);
+}
+
+/* Makes an extent for each value that can stay where it is. Returns false if there is no memory. */
+static bool place_all(Store *store, struct row *rows, size_t count) {
+    struct row **sorted = malloc((count + 1) * sizeof *sorted);
+    if (sorted == NULL)
+        return false;
+    for (size_t i = 0; i < count; i++)
+        sorted[i] = &rows[i];
+    qsort(sorted, count, sizeof *sorted, by_offset);
+    uint32_t from = store->places.first;
+    for (size_t i = 0; i < count; i++) {
+        struct row *row = sorted[i];
+        if (row->header == NULL)
+            continue;
+        uint64_t start = row->facts.offset - P2PKV_VALUE_HEADER;
+        if (table_has_capacity(store, row->key.length))
+            row->id = cut_at(store, &from, start, p2pkv_extent_bytes(row->facts.size));
+        if (row->id)
+            begin(store, row->id, &row->key, row->facts.size);
+        /* Only a value that no hole overlaps keeps its bytes until it is moved. */
+        else if (start < store->usable && (!from || store->records[from].state != RETIRED))
+            give_up(row);
+    }
+    free(sorted);
+    return true;
+}
+
+/* Copies a value that lies beyond the memory, or in a part that is set aside, into a hole. */
+static void move_in(Store *store, struct row *row) {
+    uint64_t length = p2pkv_extent_bytes(row->facts.size);
+    uint32_t hole = hole_for(store, length, 0);
+    if (hole && table_has_capacity(store, row->key.length)) {
+        row->id = extent_cut(store, hole, length, ALLOCATED);
+        begin(store, row->id, &row->key, row->facts.size);
+        struct p2pkv_value_header header = *row->header;
+        memmove(header_of(store, row->id) + 1, row->header + 1, row->facts.size);
+        header.version = row->facts.version = ++store->version;
+        *header_of(store, row->id) = header;
+        store->counters.moved_bytes += row->facts.size;
+    }
+    give_up(row);
+}
+
+static void adopt_row(Store *store, const struct row *row, uint64_t listed_at) {
+    const struct facts *facts = &row->facts;
+    struct record *record = &store->records[row->id];
+    store->entries[row->id].version = facts->version;
+    store->entries[row->id].expires_at = facts->ttl_ns ? listed_at + facts->ttl_ns : 0;
+    record->flags = facts->flags & LISTED;
+    if (record->flags & P2PKV_HARD_PIN && !quota_allows(store, length_of(store, row->id)))
+        record->flags = (record->flags & ~P2PKV_HARD_PIN) | P2PKV_SOFT_PIN;
+    record->state = COMMITTED;
+    record->stamp = facts->stamp;
+    record->quarter = (store->quarter - facts->quarters) % 32;
+    record->written = (uint16_t)facts->written;
+    p2pkv_reference_bits(store->index)[row->id] = store->reported[row->id] = (uint16_t)facts->read;
+    object_admit(store, row->id);
+    dormant_enter(store, row->id, &row->key);
+}
+
+bool p2pkv_adopt_values(Store *store, const struct p2pkv_earlier *earlier, struct p2pkv_unpacker in) {
+    size_t count = p2pkv_unpack_array(&in);
+    /* Each row takes at least a byte for each number, so the input bounds the memory. */
+    struct row *rows = calloc(min(count, (size_t)(in.end - in.at) / FACTS) + 1, sizeof *rows);
+    if (rows == NULL)
+        return false;
+    size_t taken = 0;
+    for (struct row row; taken < count && (row = take_row(&in, earlier), !in.failed);)
+        rows[taken++] = row;
+    store->version = earlier->version;
+    choose(store, rows, taken);
+    bool placed = place_all(store, rows, taken);
+    for (struct row *row = rows + taken; placed && row-- > rows;)
+        if (row->header != NULL && !row->id)
+            move_in(store, row);
+    for (struct row *row = rows; row < rows + taken; row++)
+        if (row->id)
+            adopt_row(store, row, earlier->listed_at);
+    free(rows);
+    return placed;
+}

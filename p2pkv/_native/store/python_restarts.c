@@ -1,0 +1,94 @@
+/* Binds the store's functions for restarts. This file only converts arguments and results. */
+
+#include "binding.h"
+#include "private.h"
+
+#define METHOD(name) BINDING(store, name, true)
+
+/* -- dormant values */
+
+METHOD(hide_bucket) {
+    p2pkv_hide_bucket(store, (uint32_t)number(c));
+}
+
+METHOD(count_dormant) {
+    give(c, store->buckets[min(number(c), store->options.buckets)].dormant.count);
+}
+
+METHOD(wake) {
+    uint32_t bucket = (uint32_t)number(c);
+    give(c, p2pkv_wake(store, bucket, (enum p2pkv_waking)number(c)));
+}
+
+METHOD(confirm) {
+    EACH {
+        struct p2pkv_key key = row_key(c);
+        uint64_t stamp = number(c), expires_at = number(c), flags = number(c);
+        give(c, !c->in.failed && p2pkv_confirm(store, &key, stamp, expires_at, (uint32_t)flags));
+    }
+}
+
+METHOD(drop_dormant) {
+    give(c, p2pkv_drop_dormant(store, (uint32_t)number(c)));
+}
+
+/* -- tombstones */
+
+/* Returns an objects.Tombstones, or None. */
+METHOD(tombstones) {
+    uint64_t bucket = number(c);
+    if (!is_open(store, bucket) || !store->buckets[bucket].tombstones.since)
+        return;
+    const struct tombstones *tombstones = &store->buckets[bucket].tombstones;
+    p2pkv_add_array(&c->out, 2);
+    give(c, tombstones->since);
+    if (tombstones->bits != NULL)
+        p2pkv_add_bytes(&c->out, tombstones->bits, P2PKV_TOMBSTONE_BYTES);
+    else
+        p2pkv_add_bytes(&c->out, "", 0);
+}
+
+/* Bits of another length, as a later version might send them, say nothing. */
+METHOD(set_tombstones) {
+    size_t length;
+    uint64_t bucket = number(c), since = number(c);
+    const uint8_t *bits = p2pkv_unpack_bytes(&c->in, &length);
+    bool whole = length == P2PKV_TOMBSTONE_BYTES;
+    if (!c->in.failed)
+        p2pkv_set_tombstones(store, (uint32_t)bucket, whole || !length ? since : 0,
+                             whole ? bits : NULL);
+}
+
+METHOD(revive_on_disk) {
+    give(c, p2pkv_revive_on_disk(store, (uint32_t)number(c)));
+}
+
+/* -- keeping the memory */
+
+METHOD(freeze) {
+    p2pkv_freeze(store, &c->out);
+}
+
+/* Returns an objects.Inventory. */
+METHOD(inventory) {
+    p2pkv_add_array(&c->out, 3);
+    give(c, p2pkv_add_inventory(store, number(c), &c->out));
+    give(c, store->version);
+}
+
+METHOD(set_aside) {
+    EACH {
+        uint64_t part[2];
+        TAKE(part);
+        give(c, p2pkv_set_aside(store, part[0], part[1]));
+    }
+}
+
+METHOD(adopt) {
+    struct p2pkv_earlier earlier;
+    TAKE(earlier);
+    size_t length;
+    const uint8_t *rows = p2pkv_unpack_bytes(&c->in, &length);
+    if (!c->in.failed)
+        c->out.failed = !p2pkv_adopt_values(store, &earlier, (struct p2pkv_unpacker){rows, rows + length});
+}

@@ -1,0 +1,56 @@
+/*
+ * Remembers which keys were deleted, replaced or given an expiry since a bucket started anew, for
+ * the node that held it before. store/recovery.py says what that node does with it.
+ *
+ * The tombstones are a Bloom filter (B. Bloom, "Space/time trade-offs in hash coding with allowable
+ * errors", CACM 1970). So they take the same memory however many there are, and an error only drops
+ * a value that could have been served.
+ */
+
+#include "private.h"
+
+enum { BITS = 8 * P2PKV_TOMBSTONE_BYTES, BITS_PER_KEY = 2 };
+
+/* The low bits of the hash have chosen the bucket, so they are the same for all its keys. */
+static uint32_t bit_of(uint64_t hash, int which) {
+    return (uint32_t)(hash >> (32 + 16 * which)) % BITS;
+}
+
+void tombstones_forget(Store *store, uint32_t number) {
+    free(store->buckets[number].tombstones.bits);
+    store->buckets[number].tombstones = (struct tombstones){0};
+}
+
+static bool has_bits(Store *store, uint32_t number) {
+    struct tombstones *tombstones = &store->buckets[number].tombstones;
+    if (tombstones->bits == NULL && (tombstones->bits = calloc(1, P2PKV_TOMBSTONE_BYTES)) == NULL)
+        tombstones_forget(store, number);
+    return tombstones->bits != NULL;
+}
+
+void p2pkv_set_tombstones(Store *store, uint32_t number, uint64_t since, const uint8_t *bits) {
+    if (!is_open(store, number))
+        return;
+    tombstones_forget(store, number);
+    store->buckets[number].tombstones.since = since;
+    if (bits != NULL && has_bits(store, number))
+        memcpy(store->buckets[number].tombstones.bits, bits, P2PKV_TOMBSTONE_BYTES);
+}
+
+void p2pkv_add_tombstone(Store *store, const struct p2pkv_key *key) {
+    if (!is_open(store, key->bucket) || !store->buckets[key->bucket].tombstones.since ||
+        MUTANT(notombstone) || !has_bits(store, key->bucket))
+        return;
+    for (int which = 0; which < BITS_PER_KEY; which++) {
+        uint32_t bit = bit_of(key->hash, which);
+        store->buckets[key->bucket].tombstones.bits[bit / 8] |= (uint8_t)(1 << bit % 8);
+    }
+}
+
+bool tombstones_spare(const void *of_bucket, uint64_t hash, uint32_t flags) {
+    const struct tombstones *tombstones = of_bucket;
+    bool covered = tombstones->bits != NULL;
+    for (int which = 0; which < BITS_PER_KEY && covered; which++)
+        covered = tombstones->bits[bit_of(hash, which) / 8] >> bit_of(hash, which) % 8 & 1;
+    return tombstones->since && flags & P2PKV_WRITE_ONCE && !covered;
+}

@@ -1,0 +1,85 @@
+"""``p2pkv memory`` lists and frees the memory that stopped nodes have kept on this host."""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from p2pkv.commands.output import MISS, Failure, print_json, print_table
+from p2pkv.commands.parameters import Json
+from p2pkv.monitoring.formatting import duration, size
+
+if TYPE_CHECKING:
+    from p2pkv.store.kept_memory import KeptFile
+
+
+def memory(
+    node: Annotated[
+        str | None, typer.Argument(metavar="[NODE]", help="A node's id. The default is all.")
+    ] = None,
+    *,
+    cluster: Annotated[
+        str | None, typer.Option(help="A cluster's name. The default is all.")
+    ] = None,
+    free: Annotated[bool, typer.Option("--free", help="Free the memory.")] = False,
+    as_json: Json = False,
+) -> None:
+    """List or free the memory that nodes with on_stop = keep have left on this host.
+
+    The memory of a running node is neither listed nor freed.
+
+    With --json: a list of {"node", "cluster", "path", "taken_bytes", "values", "stopped_at",
+    "freed"}.
+    """
+    from p2pkv.store import kept_memory
+
+    files = [
+        file
+        for file in kept_memory.find_all()
+        if node in (None, file.node_id) and cluster in (None, file.cluster)
+    ]
+    if node is not None and not files:
+        raise Failure(f"node {node!r} has kept no memory on this host", MISS)
+    rows = [row for file in files if (row := _visit(file, free))]
+    if as_json:
+        print_json(rows)
+    elif not rows:
+        print("No node has kept memory on this host.")
+    else:
+        columns = "node", "cluster", "memory", "values", "stopped"
+        print_table("freed" if free else "kept", columns, map(_in_words, rows))
+
+
+def _visit(file: KeptFile, free: bool) -> dict[str, Any] | None:
+    """Describes the file, and frees it if asked. Returns None if a node has just adopted it."""
+    from p2pkv.store import kept_memory
+
+    row: dict[str, Any] = {"node": file.node_id, "cluster": file.cluster, "path": str(file.path)}
+    try:
+        row |= {"taken_bytes": 512 * file.path.lstat().st_blocks}
+        row |= {"values": None, "stopped_at": None, "freed": free}
+        with suppress(kept_memory.Unusable, OSError):
+            fd = os.open(file.path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
+            try:
+                kept = kept_memory.read(fd).description
+            finally:
+                os.close(fd)
+            row |= {"values": kept.values, "stopped_at": kept.stopped_at}
+        if free:
+            kept_memory.free(file.path)
+    except (FileNotFoundError, BlockingIOError):
+        return None
+    except OSError as e:
+        raise Failure(f"{file.path}: {e.strerror}: run this as the node's user") from None
+    return row
+
+
+def _in_words(row: dict[str, Any]) -> tuple[object, ...]:
+    known = row["stopped_at"] is not None
+    ago = f"{duration(max(0, time.time() - row['stopped_at']))} ago" if known else "unknown"
+    values = row["values"] if known else "unknown"
+    return row["node"], row["cluster"], size(row["taken_bytes"]), values, ago

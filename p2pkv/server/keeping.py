@@ -1,0 +1,242 @@
+"""Passes a node's memory from one process to the next, as ``on_stop = keep`` asks.
+
+The calls come in this order: ``open_arena``, ``earlier`` around the making of the store, ``freeze``
+while clients are still connected, ``list_values`` when nothing changes any more, and ``close``.
+"""
+
+from __future__ import annotations
+
+import logging
+import mmap
+import os
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Final
+
+import msgspec
+
+from p2pkv import clock
+from p2pkv.config import NodeConfig
+from p2pkv.disk.folders import Testimony
+from p2pkv.protocol import wire
+from p2pkv.protocol.arena_layout import GRANULE
+from p2pkv.protocol.buffers import address_of
+from p2pkv.store import kept_memory, pages
+from p2pkv.store.arena import BEHIND_BYTES, Arena, EarlierFile
+from p2pkv.store.dormant_values import Earlier
+from p2pkv.store.kept_memory import Contents, Description, Unusable
+from p2pkv.store.lent_memory import FOR_GOOD, NOBODY, LentMemory
+from p2pkv.store.recovery import NO_NOTE
+from p2pkv.store.store import Store
+from p2pkv.transport.shared_memory import host_facts
+
+log = logging.getLogger("p2pkv.node")
+
+LENT_SHARE_MAX: Final = 2
+"""Memory is not adopted if clients may still access more than one part in this many."""
+
+
+class Keeping:
+    """Adopts the memory that the node's last process has kept, and keeps it for the next."""
+
+    def __init__(self, config: NodeConfig, fingerprint: str) -> None:
+        self.path = kept_memory.path_of(config.cluster, config.node_id)
+        self.adopted: Description | None = None
+        """This describes the memory that was adopted, if any."""
+        self._config = config
+        self._fingerprint = fingerprint
+        self._lent = LentMemory()
+        self._untouched: Contents | None = None
+        """This is set while the adopted file is as it was found."""
+        self._found_bytes = 0
+        self._listed: tuple[Description, msgspec.Raw] | None = None
+
+    @property
+    def lent_bytes(self) -> int:
+        """So much of the memory for values is unused, because clients may still access it."""
+        return sum(length for _, length in self._lent.within(0, self._arena.size))
+
+    # -- adopting
+
+    def open_arena(self, testimony: Testimony | None) -> Arena:
+        """Returns the kept memory as an arena, or else a new one. The call blocks."""
+        config, file = self._config, self._take_file(testimony)
+        size = config.memory_limit_bytes
+        if self.adopted:
+            # A client of 0.2 would take a mapping of the same file and size for this one. So the
+            # size differs from boot to boot, by bytes that hold no value.
+            size = (size & -GRANULE) + (size + self.adopted.restarts + 1) % GRANULE
+        self._arena = Arena.create(
+            size,
+            config.node_id,
+            huge_pages=config.huge_pages,
+            prefault=config.prefault,
+            index_bytes=config.index_bytes,
+            may_grow=config.on_stop == "keep",
+            earlier=file,
+        )
+        return self._arena
+
+    def _take_file(self, testimony: Testimony | None) -> EarlierFile | None:
+        fd = None
+        try:
+            fd = kept_memory.open_locked(self.path)
+            contents = kept_memory.read(fd)
+            lent = LentMemory(contents.description.lent)
+            for part in lent.take_returned(fd):
+                if part[0] >= contents.description.memory_bytes:
+                    pages.free(fd, *part)
+            self._check(contents.description, testimony)
+            self._check_lent(contents.description, lent, fd)
+        except FileNotFoundError:
+            return None
+        except (Unusable, OSError) as why:
+            if fd is not None:
+                os.close(fd)
+            self._free(why)
+            return None
+        self.adopted, self._untouched, self._lent = contents.description, contents, lent
+        self._found_bytes = os.fstat(fd).st_size
+        return EarlierFile(self.path, fd, contents.description.backed_bytes)
+
+    def _check(self, kept: Description, testimony: Testimony | None) -> None:
+        if kept.fingerprint != self._fingerprint:
+            raise Unusable("it belongs to an earlier cluster of this name")
+        if testimony is not None and testimony.receipt < kept.receipt:
+            raise Unusable("etcd has lost data since, so nobody knows what was deleted")
+        if kept.host_boot != host_facts().get(wire.HOST) or _listed_at(kept) is None:
+            raise Unusable("its times to live go by a clock that this process cannot read")
+        if any(len(note) < len(NO_NOTE) for note in kept.notes.values()):
+            raise Unusable("its description is malformed")
+
+    def _check_lent(self, kept: Description, lent: LentMemory, fd: int) -> None:
+        size = self._config.memory_limit_bytes & -GRANULE
+        usable = min(size, kept.backed_bytes & -GRANULE)
+        if lent.within(usable, size + GRANULE + BEHIND_BYTES):
+            raise Unusable("clients still access a part of it that the new memory limit needs")
+        inside = sum(length for _, length in lent.within(0, usable))
+        behind = sum(pages.backed(fd, *part) for part in lent.within(usable, 1 << 63))
+        if inside + behind > size // LENT_SHARE_MAX:
+            raise Unusable(f"clients may still access {inside + behind} bytes of it")
+
+    def _free(self, why: Exception) -> None:
+        try:
+            kept_memory.free(self.path)
+        except OSError as e:
+            log.warning("%s is neither adopted nor freed: %s; %s", self.path, why, e.strerror)
+        else:
+            log.warning("the memory kept in %s is freed, because %s", self.path, why)
+
+    @contextmanager
+    def earlier(self) -> Iterator[Earlier | None]:
+        """Yields what the new store is to adopt. The store must be made within the block."""
+        contents, self._untouched = self._untouched, None
+        if contents is None:
+            yield None
+            return
+        kept, arena = contents.description, self._arena
+        lent = self._lent.within(0, arena.size)
+        mapping = mmap.mmap(arena.fd, kept.memory_bytes)
+        with mapping, memoryview(mapping) as view:
+            place = address_of(view), kept.backed_bytes
+            listed_at = _listed_at(kept) or 0
+            yield Earlier(contents.rows, kept.version, kept.notes, listed_at, *place, lent)
+        pages.free(arena.fd, contents.start, self._found_bytes - contents.start)
+        self._free_beyond(arena.size + BEHIND_BYTES, kept.memory_bytes + BEHIND_BYTES)
+
+    def _free_beyond(self, start: int, end: int) -> None:
+        """Frees the pages that a smaller memory limit leaves over, unless they are lent."""
+        for at, length in [*self._lent.within(start, end), (end, 0)]:
+            if at > start:
+                pages.free(self._arena.fd, start, at - start)
+            start = at + length
+
+    def log_adoption(self, store: Store) -> None:
+        if self.adopted is None:
+            return
+        stats = store.stats()
+        log.info(
+            "%d values of %d bytes are adopted from the memory that the last process has kept",
+            stats.dormant, stats.dormant_bytes,
+        )  # fmt: skip
+        if freed := self.adopted.values - stats.dormant:
+            log.warning(
+                "%d kept values are freed, because they do not fit this node's limits of memory, "
+                "metadata or size, or were damaged",
+                freed,
+            )
+
+    def release_returned(self, store: Store) -> None:
+        """Uses or frees the lent parts that no client can access any more."""
+        for part in self._lent.take_returned(self._arena.fd):
+            if not (store.dormant and store.dormant.release(part)):
+                pages.free(self._arena.fd, *part)
+
+    # -- keeping
+
+    def freeze(self, store: Store, boot: int, all_clients_lock: bool) -> None:
+        """Notes what this boot's clients may access, before their connections are closed."""
+        assert store.dormant is not None
+        parts = [*store.dormant.freeze(), self._arena.index_place]
+        self._lent.add(parts, boot if all_clients_lock else FOR_GOOD)
+
+    def list_values(self, store: Store, receipt: int) -> None:
+        """Makes the inventory that ``close`` writes. The store may only be closed afterwards."""
+        assert store.dormant is not None
+        self._lent.add([self._arena.index_place], NOBODY)
+        stats, now = store.stats(), clock.monotonic()
+        inventory = store.dormant.inventory(now)
+        description = Description(
+            fingerprint=self._fingerprint,
+            memory_bytes=self._arena.size,
+            backed_bytes=stats.backed_bytes,
+            values=inventory.values,
+            value_bytes=stats.value_bytes + stats.dormant_bytes,
+            version=inventory.version,
+            restarts=self.adopted.restarts + 1 if self.adopted else 0,
+            receipt=receipt,
+            stopped_at=time.time(),
+            host_boot=host_facts().get(wire.HOST),
+            clock=clock.namespace(),
+            clock_offset_ns=clock.offset_ns(),
+            clock_ns=now,
+            notes=store.dormant.notes,
+            lent=[],
+        )
+        self._listed = description, inventory.rows
+
+    def close(self) -> None:
+        """Closes the arena, once the store is closed and no adapter can write to it.
+
+        The memory is kept if its values are listed, or if a failed start has not touched it.
+        """
+        arena = self._arena
+        try:
+            if self._untouched:
+                os.ftruncate(arena.fd, self._found_bytes)
+                arena.close(keep_as=self.path)
+            elif self._listed:
+                self._write(*self._listed)
+        except OSError as e:
+            log.warning("the memory is freed, because it could not be kept in %s: %s", self.path, e)
+        finally:
+            arena.close()
+
+    def _write(self, description: Description, rows: msgspec.Raw) -> None:
+        arena = self._arena
+        for part in self._lent.take_returned(arena.fd):
+            if part[0] >= arena.size:
+                with suppress(OSError):
+                    pages.free(arena.fd, *part)
+        kept_memory.append(
+            arena.fd, msgspec.structs.replace(description, lent=self._lent.listed()), rows
+        )
+        arena.close(keep_as=self.path)
+        log.info("%d values are kept in %s for the next process", description.values, self.path)
+
+
+def _listed_at(kept: Description) -> int | None:
+    """Returns when the inventory was made, by this process's clock, or None if that is unknown."""
+    ahead = clock.ahead_ns(kept.clock, kept.clock_offset_ns)
+    return None if ahead is None else max(0, kept.clock_ns - ahead)

@@ -1,0 +1,146 @@
+"""Gets back the buckets that have started anew elsewhere while this node was away.
+
+A node that returns with dormant values asks each bucket's primary whether the bucket's tombstones
+begin where those values end. If so, it writes itself into the bucket's ``assigned``. The bucket
+then comes here like any other, and the write-once values are served again where they lie
+(``store/recovery.py``). If the plan wants the bucket elsewhere, it moves on, now with these values.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import defaultdict
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+from p2pkv import clock
+from p2pkv.drivers.async_driver import AsyncDriver
+from p2pkv.errors import AuthorityUnavailable, Conflict
+from p2pkv.placement.authority import Authority
+from p2pkv.placement.cluster_view import ClusterView
+from p2pkv.placement.records import BucketChange, Versioned
+from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Reply, Request
+from p2pkv.protocol.responses import Response
+from p2pkv.protocol.wire import Kind, Status
+from p2pkv.server.answers import Frames, Handler
+from p2pkv.server.replica_requests import member_of
+from p2pkv.server.sessions import Session
+from p2pkv.store.store import Store
+from p2pkv.types import BucketId, Member, NodeId
+
+log = logging.getLogger("p2pkv.node")
+
+ROUNDS: Final = 60
+"""The node asks at most this often for a bucket whose primary is missing or silent."""
+PAUSE_S: Final = 0.5
+ANSWER_NS: Final = 2 * clock.SECOND_NS
+UNWANTED_S: Final = 30.0
+"""Dormant values in memory are freed if their bucket is not assigned here after this long."""
+
+
+def reclaimed(bucket: BucketId, found: Versioned, node: NodeId) -> BucketChange:
+    """Returns the change that makes ``node`` the bucket's assigned primary."""
+    assigned = tuple(dict.fromkeys((node, *found.record.assigned)))[: len(found.record.assigned)]
+    record = msgspec.structs.replace(found.record, assigned=assigned)
+    return BucketChange(bucket, found.mod_revision, record)
+
+
+class LateReturn:
+    """Asks for this node's former buckets, and answers other nodes that do so."""
+
+    def __init__(
+        self, authority: Authority, cluster_view: ClusterView, store: Store, driver: AsyncDriver
+    ) -> None:
+        self._authority = authority
+        self._cluster_view = cluster_view
+        self._store = store
+        self._driver = driver
+
+    @property
+    def handlers(self) -> Mapping[Kind, Handler]:
+        return {Kind.RECLAIM: self._on_reclaim}
+
+    def _on_reclaim(
+        self, session: Session, body: wire.Reclaim, frames: Frames, now: int
+    ) -> Response:
+        member_of(session)
+        statuses = bytes(self._status(bucket, epoch) for bucket, epoch in body.epochs.items())
+        return Kind.STATUSES, wire.Statuses(statuses), ()
+
+    def _status(self, bucket: int, epoch: int) -> Status:
+        if bucket not in self._store.buckets:
+            return Status.MOVING
+        tombstones = self._store.tombstones(bucket)
+        return Status.OK if tombstones and tombstones.since == epoch + 1 else Status.MISS
+
+    async def run(self) -> None:
+        """Reclaims buckets, then frees the dormant memory that no bucket comes for, and returns."""
+        wanted = {
+            BucketId(bucket): epoch
+            for recovery in self._store.recoveries
+            for bucket in range(self._store.bucket_count)
+            if bucket not in self._store.buckets and (epoch := recovery.last_served(bucket))
+        }
+        for _ in range(ROUNDS):
+            try:
+                await self._reclaim(wanted)
+            except (AuthorityUnavailable, Conflict) as e:
+                log.debug("getting buckets back waits for etcd: %s", e)
+            if not wanted:
+                break
+            await asyncio.sleep(PAUSE_S)
+        while self._store.stats().dormant:
+            await asyncio.sleep(UNWANTED_S)
+            self._free_unwanted()
+
+    async def _reclaim(self, wanted: dict[BucketId, int]) -> None:
+        """Makes one attempt, and removes from ``wanted`` the buckets that need no other."""
+        view, me = self._cluster_view.view, self._cluster_view.me
+        own = view.nodes.get(me.node)
+        if self._store.keeps_dropped or (own and (own.draining or not own.weight)):
+            wanted.clear()
+        asking: dict[Member, dict[int, int]] = defaultdict(dict)
+        for bucket, epoch in list(wanted.items()):
+            found = view.buckets.get(bucket)
+            if bucket in self._store.buckets or found is None:
+                del wanted[bucket]
+            elif (primary := found.record.primary) == self._cluster_view.member_of(primary.node):
+                asking[primary][bucket] = epoch
+        asking.pop(me, None)
+        changes = []
+        for bucket, status in (await self._ask(asking)).items():
+            found = view.buckets.get(bucket)
+            if status == Status.OK and found and found.record.assigned[0] != me.node:
+                changes.append(reclaimed(bucket, found, me.node))
+            elif status != Status.MOVING:
+                del wanted[bucket]
+        if changes:
+            log.info("this node asks for %d buckets back, whose values it has kept", len(changes))
+            outcomes = await self._authority.update_buckets(changes)
+            self._cluster_view.take_records((o.bucket, o.current) for o in outcomes)
+
+    async def _ask(self, asking: Mapping[Member, dict[int, int]]) -> dict[BucketId, int]:
+        """Returns the primaries' statuses. The refusal of version 0.2 counts as MISS."""
+        requests = [Request(to, Kind.RECLAIM, wire.Reclaim(each)) for to, each in asking.items()]
+        if not requests:
+            return {}
+        answers = await self._driver.exchange(requests, clock.monotonic() + ANSWER_NS)
+        statuses: dict[BucketId, int] = {}
+        for epochs, answer in zip(asking.values(), answers, strict=True):
+            if isinstance(answer, Reply) and answer.kind == Kind.STATUSES:
+                statuses.update(zip(map(BucketId, epochs), answer.body.statuses, strict=False))
+            elif isinstance(answer, Reply):
+                statuses.update(dict.fromkeys(map(BucketId, epochs), Status.MISS))
+        return statuses
+
+    def _free_unwanted(self) -> None:
+        store, me = self._store, self._cluster_view.me.node
+        if store.dormant is None or store.keeps_dropped:
+            return
+        for bucket, found in self._cluster_view.view.buckets.items():
+            if bucket not in store.buckets and me not in found.record.assigned:
+                store.dormant.recovery.drop(bucket)

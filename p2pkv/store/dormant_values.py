@@ -1,0 +1,120 @@
+"""Gives Python access to the dormant values in a store's memory, and to its inventory.
+
+The mechanisms are in ``_native/store/dormant.c`` and ``inventory.c``, the rules in ``recovery``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from enum import IntEnum
+from typing import Any, NamedTuple
+
+from p2pkv.clock import MILLISECOND_NS
+from p2pkv.protocol.wire import Entry
+from p2pkv.store.objects import Inventory
+from p2pkv.store.recovery import NO_NOTE, Lineage, Recovery
+
+Part = tuple[int, int]
+"""The start and the length of a part of the arena's file."""
+
+
+class Waking(IntEnum):
+    """Selects dormant values. ``_native/store/store.h`` explains the choices."""
+
+    ALL = 0
+    SPARED = 1
+    ON_DISK = 2
+
+
+class Earlier(NamedTuple):
+    """Describes what an earlier store has left in the arena."""
+
+    rows: bytes
+    version: int
+    """These are the fields of its ``Inventory``."""
+    notes: Mapping[int, bytes]
+    listed_at: int
+    """The inventory was made at this time, by this process's clock."""
+    address: int
+    size: int
+    """The earlier store's memory is mapped there."""
+    lent: Sequence[Part] = ()
+    """These parts of the new store's memory must stay unused."""
+
+
+class DormantValues:
+    """The memory as a ``recovery.Place``. ``call`` reaches the store's native functions."""
+
+    def __init__(
+        self, call: Callable[..., Any], lineage: Callable[[], Lineage], buckets: int
+    ) -> None:
+        self.notes: dict[int, bytes] = {}
+        self.recovery = Recovery(self, "values in memory", lineage, buckets)
+        self._call = call
+        self._set_aside: dict[Part, int] = {}
+
+    # -- from one process to the next
+
+    def freeze(self) -> list[Part]:
+        """Ends all allocation for good, and returns the parts that somebody may be accessing."""
+        return [(start, length) for start, length in self._call("freeze")]
+
+    def inventory(self, now: int) -> Inventory:
+        """Lists all values, dormant or not. The store may only be closed afterwards."""
+        inventory: Inventory = self._call("inventory", now)
+        return inventory
+
+    def adopt(self, earlier: Earlier) -> None:
+        """Takes an earlier store's values into this new one. Raises MemoryError if that fails."""
+        lent = sorted(earlier.lent)
+        self._set_aside = dict(zip(lent, self._call("set_aside", lent), strict=True))
+        if not all(self._set_aside.values()):
+            raise MemoryError("the memory that clients still access could not be set aside")
+        place = earlier.address, earlier.size, earlier.version, earlier.listed_at
+        self._call("adopt", place, earlier.rows)
+        self.notes = dict(earlier.notes)
+
+    def release(self, part: Part) -> bool:
+        """Lets the store use a part that was lent. Returns False if the part is not the store's."""
+        ref = self._set_aside.pop(part, 0)
+        return all(self._call("release", [ref]))
+
+    # -- serving them again
+
+    def confirm(self, bucket: int, entries: Sequence[Entry], now: int) -> None:
+        """Serves the dormant values that are these writes of the primary, with their pins and
+        times to live."""
+        rows = [
+            (bucket, e.key, e.stamp, e.ttl_ms and now + e.ttl_ms * MILLISECOND_NS, e.flags)
+            for e in entries
+        ]
+        self.recovery.recovered += sum(self._call("confirm", rows))
+
+    def note(self, bucket: int) -> bytes:
+        return self.notes.get(bucket, NO_NOTE)
+
+    def set_note(self, bucket: int, note: bytes) -> None:
+        self.notes[bucket] = note
+
+    def count(self, bucket: int) -> int:
+        return int(self._call("count_dormant", bucket))
+
+    def drop(self, bucket: int) -> None:
+        self.notes.pop(bucket, None)
+        self._call("drop_dormant", bucket)
+
+    def accept(self, bucket: int) -> int:
+        woken = int(self._call("wake", bucket, Waking.ALL))
+        self._call("drop_dormant", bucket)
+        return woken
+
+    def mark_unverified(self, bucket: int) -> None:
+        """Does nothing, since dormant values in memory are hidden until they are accepted."""
+
+    def revive(self, bucket: int) -> int:
+        return int(self._call("wake", bucket, Waking.SPARED))
+
+    def drop_unverified(self, bucket: int) -> int:
+        # The primary has confirmed these by their blocks, as it has them only on its disk.
+        self.recovery.recovered += self._call("wake", bucket, Waking.ON_DISK)
+        return int(self._call("drop_dormant", bucket))

@@ -1,0 +1,169 @@
+"""Reads and writes the file in which a stopped node keeps its memory for its next process.
+
+It is the node's arena, with an inventory behind it. ``docs/formats.md`` describes it. Only an
+orderly stop gives the arena its name as kept memory, and the next process renames it back before it
+changes anything. So the memory of a process that has crashed is never found.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import stat
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from struct import Struct
+from typing import Annotated, Final, NamedTuple
+
+import msgspec
+from xxhash import xxh3_64, xxh3_64_intdigest
+
+from p2pkv.host import SHM_DIRECTORY
+from p2pkv.types import BUCKETS_MAX
+
+FORMAT_VERSION: Final = 1
+MAGIC: Final = b"p2pkvmem"
+TRAILER: Final = Struct("<QQQQ8s")
+"""The lengths of description and inventory, their common checksum, the version, and MAGIC."""
+DESCRIPTION_BYTES_MAX: Final = 1 << 28
+_PREFIX, _SUFFIX = "p2pkv-", ".kept"
+
+Number = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
+
+
+class Unusable(Exception):
+    """The file cannot be adopted. The message completes "... is freed, because"."""
+
+
+class LentPart(msgspec.Struct, frozen=True, array_like=True):
+    """A part of the file that clients of these boots may still access; see ``lent_memory``."""
+
+    start: Number
+    length: Number
+    boots: frozenset[Number]
+
+
+class Description(msgspec.Struct, frozen=True, kw_only=True):
+    """What a stopped node says of its memory. A later version may add fields."""
+
+    fingerprint: str
+    memory_bytes: Number
+    """The arena had this size."""
+    backed_bytes: Number
+    """So many bytes from its start have pages."""
+    values: Number
+    value_bytes: Number
+    version: Number
+    restarts: Number
+    """The file has been adopted this often."""
+    receipt: Number
+    stopped_at: float
+    """This is a Unix time, and only for people to read."""
+    host_boot: int | None
+    clock: str
+    clock_offset_ns: int | None
+    clock_ns: Number
+    """The inventory was made at this time of that clock."""
+    notes: dict[Annotated[int, msgspec.Meta(ge=0, lt=BUCKETS_MAX)], bytes]
+    lent: list[LentPart]
+
+
+class KeptFile(NamedTuple):
+    """A file with kept memory, as its name describes it."""
+
+    path: Path
+    cluster: str
+    node_id: str
+
+
+def path_of(cluster: str, node_id: str, directory: str | Path = SHM_DIRECTORY) -> Path:
+    """Returns the name of a node's kept memory. No version takes it for a dead process's arena."""
+    return Path(directory, f"{_PREFIX}{node_id}@{cluster}{_SUFFIX}")
+
+
+def find_all(directory: str | Path = SHM_DIRECTORY) -> Iterator[KeptFile]:
+    """Yields the kept memory of all nodes of this host."""
+    for path in sorted(Path(directory).glob(f"{_PREFIX}*@*{_SUFFIX}")):
+        node_id, _, cluster = path.name[len(_PREFIX) : -len(_SUFFIX)].partition("@")
+        yield KeptFile(path, cluster, node_id)
+
+
+def open_locked(path: Path) -> int:
+    """Opens the file and takes the lock of an arena. Raises OSError or Unusable."""
+    fd = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
+    try:
+        status = os.fstat(fd)
+        if not stat.S_ISREG(status.st_mode) or status.st_uid != os.geteuid():
+            raise Unusable("it is not a file of this user")
+        if status.st_mode & 0o077 or status.st_nlink != 1:
+            raise Unusable("other users may have written to it")
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BaseException:
+        os.close(fd)
+        raise
+    return fd
+
+
+def append(fd: int, description: Description, rows: bytes | msgspec.Raw) -> None:
+    """Writes description and inventory behind the end of the file. Raises OSError."""
+    text, checksum = msgspec.json.encode(description), xxh3_64()
+    checksum.update(text)
+    checksum.update(memoryview(rows))
+    trailer = TRAILER.pack(len(text), len(rows), checksum.intdigest(), FORMAT_VERSION, MAGIC)
+    at = os.fstat(fd).st_size
+    for part in memoryview(text), memoryview(rows), memoryview(trailer):
+        while part:
+            written = os.pwrite(fd, part, at)
+            at, part = at + written, part[written:]
+
+
+class Contents(NamedTuple):
+    description: Description
+    rows: bytes
+    start: int
+    """Description and inventory begin at this offset of the file."""
+
+
+def read(fd: int) -> Contents:
+    """Returns what ``append`` has written. Raises Unusable."""
+    status = os.fstat(fd)
+    end = status.st_size - TRAILER.size
+    if end < 0 or not (trailer := os.pread(fd, TRAILER.size, end)).endswith(MAGIC):
+        raise Unusable("it has no inventory")
+    text_bytes, row_bytes, checksum, version, _ = TRAILER.unpack(trailer)
+    if version != FORMAT_VERSION:
+        raise Unusable(f"it has format {version}, and this version of p2pkv reads {FORMAT_VERSION}")
+    start = end - text_bytes - row_bytes
+    # The file is sparse, so its size alone would allow a huge read.
+    if start < 0 or text_bytes > DESCRIPTION_BYTES_MAX or row_bytes > 512 * status.st_blocks:
+        raise Unusable("its inventory is damaged")
+    with open(fd, "rb", closefd=False) as file:
+        file.seek(start)
+        both = file.read(text_bytes + row_bytes)
+    if xxh3_64_intdigest(both) != checksum:
+        raise Unusable("its inventory is damaged")
+    try:
+        description = msgspec.json.decode(both[:text_bytes], type=Description)
+    except (msgspec.DecodeError, RecursionError) as e:
+        raise Unusable(f"its description is malformed: {e}") from None
+    if not description.backed_bytes <= description.memory_bytes <= start:
+        raise Unusable("it is shorter than its description says")
+    return Contents(description, both[text_bytes:], start)
+
+
+def free(path: Path) -> None:
+    """Removes kept memory. Raises OSError if that is not allowed, or a node is adopting it."""
+    fd = None
+    try:
+        with suppress(Unusable):
+            fd = open_locked(path)
+    except OSError as e:
+        if e.errno != errno.ELOOP:  # A symbolic link is just removed.
+            raise
+    try:
+        path.unlink()
+    finally:
+        if fd is not None:
+            os.close(fd)

@@ -1,0 +1,49 @@
+"""Tracks the parts of an arena that clients of the node's earlier processes may still access.
+
+A client on the node's host fills reservations, holds views and reads the index without asking. It
+may go on with that after the node has restarted, since it may have been paused in the middle of a
+copy. So the next process leaves these parts alone until ``host.mapping_locks`` proves that nobody
+can reach them. Clients of version 0.2 take no such lock, so their parts stay lent for good.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from p2pkv.host import mapping_locks
+from p2pkv.store.dormant_values import Part
+from p2pkv.store.kept_memory import LentPart
+
+FOR_GOOD: Final = 0
+"""No node has this boot. It stands for clients that take no lock."""
+NOBODY: Final = (1 << 62) - 1
+"""No client locks this boot. A part with it is freed at the next occasion."""
+
+
+class LentMemory:
+    """Keeps the lent parts, each with the boots whose clients may access it."""
+
+    def __init__(self, parts: Iterable[LentPart] = ()) -> None:
+        self.boots: dict[Part, frozenset[int]] = {(p.start, p.length): p.boots for p in parts}
+
+    def add(self, parts: Iterable[Part], boot: int) -> None:
+        for part in parts:
+            self.boots[part] = self.boots.get(part, frozenset()) | {boot}
+
+    def take_returned(self, fd: int) -> list[Part]:
+        """Forgets the parts that nobody can access any more, and returns them."""
+        boots = frozenset().union(*self.boots.values())
+        gone = {boot for boot in boots - {FOR_GOOD} if not mapping_locks.is_held(fd, boot)}
+        if not gone:
+            return []
+        left = {part: boots - gone for part, boots in self.boots.items()}
+        self.boots = {part: boots for part, boots in left.items() if boots}
+        return [part for part, boots in left.items() if not boots]
+
+    def within(self, start: int, end: int) -> list[Part]:
+        """Returns in ascending order the parts that overlap a range of the file."""
+        return sorted((at, length) for at, length in self.boots if at < end and at + length > start)
+
+    def listed(self) -> list[LentPart]:
+        return [LentPart(*part, boots) for part, boots in sorted(self.boots.items())]
