@@ -273,9 +273,9 @@ class Node:
     async def _run_alone(self, authority: Authority, meta: Meta) -> None:
         config = self.config
         self._keeping = keeping = Keeping(config, meta.fingerprint)
-        recovers = config.disk_path or config.on_stop == "keep" or keeping.path.exists()
+        recovers = config.disk_path or keeping.path.exists()
         testimony = await authority.disks.testimony(config.node_id) if recovers else None
-        self._is_witnessed = testimony is not None
+        self._disk_is_witnessed = testimony is not None
         # The arena is created on a thread, so that the loop keeps the etcd session alive.
         arena = await asyncio.to_thread(keeping.open_arena, testimony)
         leave_memory(arena)
@@ -306,7 +306,7 @@ class Node:
                 bucket_count=meta.bucket_count,
                 index_bytes=config.index_bytes,
                 tier=TierOptions(disk, self._lineage, config.disk_admission) if disk else None,
-                lineage=self._lineage if earlier or config.on_stop == "keep" else None,
+                lineage=self._lineage,
                 earlier=earlier,
             )
         self._keeping.log_adoption(store)
@@ -332,11 +332,10 @@ class Node:
         self._keeping.freeze(self._store, member.boot, self._sessions.all_clients_lock)
 
         async def take_receipt() -> None:
-            self._receipt = await authority.disks.new_receipt(member.node)
+            may_write = await authority.disks.testimony(member.node) is not None
+            self._receipt = await authority.disks.new_receipt(member.node) if may_write else 0
 
-        if not self._is_witnessed:
-            self._receipt = 0
-        elif not await _quietly(take_receipt()):
+        if not await _quietly(take_receipt()):
             log.warning("the memory is freed, because etcd has not confirmed that this node stops")
 
     @property
@@ -392,7 +391,7 @@ class Node:
             finally:
                 await _quietly(authority.resign())
                 reached = await _quietly(authority.deregister())
-            recovers = bool(self._store.recoveries)
+            recovers = self._store.tier is not None or self._receipt is not None
             last = await self._last_records(authority) if reached and recovers else {}
         finally:
             listeners.close()
@@ -592,7 +591,7 @@ class Node:
         self._reporter = LoadReporter(
             self.config, self._store, self._listeners.data, view, authority.loads, self._random
         )
-        tier = self._store.tier if self._is_witnessed else None
+        tier = self._store.tier if self._disk_is_witnessed else None
         self._disk_witness = tier and DiskWitness(
             self.config, authority.disks, self._store, tier, view
         )

@@ -11,7 +11,7 @@ import mmap
 import os
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Final
 
 import msgspec
@@ -116,7 +116,8 @@ class Keeping:
         if lent.within(usable, size + GRANULE + BEHIND_BYTES):
             raise Unusable("clients still access a part of it that the new memory limit needs")
         inside = sum(length for _, length in lent.within(0, usable))
-        behind = sum(pages.backed(fd, *part) for part in lent.within(usable, 1 << 63))
+        for_good = (part for part, boots in lent.boots.items() if FOR_GOOD in boots)
+        behind = sum(pages.backed(fd, *part) for part in for_good if part[0] >= usable)
         if inside + behind > size // LENT_SHARE_MAX:
             raise Unusable(f"clients may still access {inside + behind} bytes of it")
 
@@ -212,6 +213,8 @@ class Keeping:
         The memory is kept if its values are listed, or if a failed start has not touched it.
         """
         arena = self._arena
+        if arena.closed:
+            return
         try:
             if self._untouched:
                 os.ftruncate(arena.fd, self._found_bytes)
@@ -227,8 +230,7 @@ class Keeping:
         arena = self._arena
         for part in self._lent.take_returned(arena.fd):
             if part[0] >= arena.size:
-                with suppress(OSError):
-                    pages.free(arena.fd, *part)
+                pages.free(arena.fd, *part)
         kept_memory.append(
             arena.fd, msgspec.structs.replace(description, lent=self._lent.listed()), rows
         )

@@ -41,6 +41,7 @@ from p2pkv.host import SHM_DIRECTORY
 from p2pkv.placement.authority import discover
 from p2pkv.placement.records import View
 from p2pkv.store.arena import remove_stale
+from p2pkv.store.kept_memory import path_of
 from p2pkv.types import Member, NodeId
 
 TIMEOUT_S = 60.0
@@ -140,6 +141,11 @@ class NodeProcess:
         """Returns the files that this node's processes have, or have left, in shared memory."""
         begins = tuple(f"p2pkv-{self.name}-{pid}-" for pid in self._pids)
         return [p for p in Path(SHM_DIRECTORY).iterdir() if p.name.startswith(begins)]
+
+    @property
+    def kept_memory(self) -> Path:
+        """Returns the file in which this node keeps its memory while it is stopped."""
+        return path_of(self.config.cluster, self.name)
 
     def kill(self) -> None:
         """Sends SIGKILL, and waits for the process to end."""
@@ -264,6 +270,7 @@ class Cluster:
         finally:
             for node in self:
                 node.end()
+                node.kept_memory.unlink(missing_ok=True)
             remove_stale()
             if self._own_etcd:
                 self.etcd.stop()

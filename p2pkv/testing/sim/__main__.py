@@ -17,6 +17,7 @@ from p2pkv.testing.sim.simulation import ScheduleVerdict
 WITH = {
     "links": "failing links", "disks": "disks", "races": "aimed faults",
     "outages": "faults while etcd is away", "lossless": "no eviction of the clients' values",
+    "kept": "memory and disks that outlast stops and long absences",
 }  # fmt: skip
 MEANS = "acknowledged committed records generations evicted rests quorum_leased recovered"
 

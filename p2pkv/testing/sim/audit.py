@@ -130,8 +130,11 @@ class Auditor:
             )
 
     def _is_part(self, content: Content, whole: Content) -> bool:
+        if self._disks:
+            # A write-once value keeps its expiry, also if it was put again while it lay dormant.
+            return all(whole.get(key) in (held, (held[0], False)) for key, held in content.items())
         lacking = {whole[key][0] for key in whole.keys() - content.keys()}
-        return content.items() <= whole.items() and (self._disks or lacking <= self.evicted)
+        return content.items() <= whole.items() and lacking <= self.evicted
 
     # -- membership
 

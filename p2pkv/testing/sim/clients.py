@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from p2pkv.protocol.replica_messages import Op, OpKind
+from p2pkv.protocol.replica_messages import WRITE_ONCE, Op, OpKind
 from p2pkv.protocol.wire import Status
 from p2pkv.store.objects import IF_ABSENT
 from p2pkv.store.replication_log import Results, Row
@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from p2pkv.testing.sim.node import Life, SimNode, Surroundings
 
 NOT_HERE = "not here"
+ONCE = 1 << 30
+"""The write-once values begin with this number, which no other value reaches."""
 
 WEIGHTS = {
     "get": 8, "put": 8, "put_if_absent": 3, "delete": 3, "delete_range": 1, "expire": 1,
@@ -81,7 +83,7 @@ class SimClient:
         self.records = records
         self.name = f"c{number}"
         self.stopped = False
-        self._calls = GETS if number < around.plan.readers else CALLS
+        self.calls = GETS if number < around.plan.readers else CALLS
         self._guess: dict[int, int] = {}
         self._pace_ns = (
             around.world.rng.choice([60] if around.plan.short else [4, 10, 25]) * 1_000_000
@@ -95,7 +97,7 @@ class SimClient:
         if world.now in lull:
             world.after(lull.stop - world.now, self._call)
         else:
-            self.call(*world.rng.choice(self._calls))
+            self.call(*world.rng.choice(self.calls))
 
     def call(self, kind: str, bucket: int, number: int) -> None:
         rng, world = self.world.rng, self.world
@@ -202,8 +204,21 @@ class Served:
 
     def _put(self) -> None:
         value = next(self.records.values)
-        self._row(Kind.PUT, self.key, value)
-        self._submit(OpKind.PUT, self.life.objects.stage(self.bucket, self.key, value))
+        if row := self.life.objects.stage(self.bucket, self.key, value):
+            self._row(Kind.PUT, self.key, value)
+            self._submit(OpKind.PUT, row)
+        else:  # The key has a write-once value.
+            self.reply([])
+
+    def _put_once(self) -> None:
+        """Puts a write-once value. That declares the same bytes for a key each time."""
+        value = ONCE + int(self.key[-1:])
+        if self.life.may_read(self.bucket) and (
+            row := self.life.objects.stage(self.bucket, self.key, value, WRITE_ONCE)
+        ):
+            self._submit(OpKind.PUT, row)
+        else:
+            self.reply(NOT_HERE)
 
     def _put_if_absent(self) -> None:
         value = next(self.records.values)

@@ -7,6 +7,7 @@ of its objects: what it has is what the last committed write left, in this gener
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Callable
 from contextlib import suppress
 from random import Random
 from typing import Any
@@ -65,13 +66,15 @@ class DiskLife(Life):
     def __init__(self, node: DiskNode, me: Member) -> None:
         world, restored = node.around.world, node.around.etcd.backed_up
         options = None
-        if world.rng.random() < 0.9:
+
+        def lineage() -> Lineage:
+            return Lineage(self.view.history.mark, restored)
+
+        if world.rng.random() < node.disk_chance:
             disk = node.device.open(measures.BUCKETS, node.clock(), WALL_NS + world.now)
             admission = world.rng.choice(["all", "all", "all", "second_use"])
-            options = TierOptions(
-                disk, lambda: Lineage(self.view.history.mark, restored), admission, threaded=False
-            )
-        super().__init__(node, me, DiskObjects(measures.BUCKETS, options))
+            options = TierOptions(disk, lineage, admission, threaded=False)
+        super().__init__(node, me, node.new_objects(options, lineage))
         self.tier = self.objects.store.tier
         self._learning = Learning(self.objects.store, self.replicas)
         self._copies: dict[Copy, Steps] = {}
@@ -152,10 +155,16 @@ class DiskLife(Life):
         life = self.auditor.lives.get(member)
         return life is not None and life.objects.store.tier is not None
 
+    def abilities(self, member: Member) -> dict[str, int] | None:
+        """Returns what a member's WELCOME says. These nodes know nothing of restarts."""
+        return {}
+
     def start_copy(self, copy: Copy) -> None:
         store, replica = self.objects.store, self.replicas.by_bucket[copy.bucket]
         pieces = self.world.rng.choice([(VALUE_BYTES - 1, 1), (VALUE_BYTES, 1), (64, 8)])
-        outgoing = OutgoingSnapshot(store, replica, copy, 1 << 30, *pieces, self._has_disk)
+        outgoing = OutgoingSnapshot(
+            store, replica, copy, 1 << 30, *pieces, self._has_disk, None, self.abilities
+        )
         self._copies[copy] = outgoing.run(self.node.clock)
         self._later(0, copy, None)
 
@@ -189,21 +198,28 @@ class DiskLife(Life):
         self.world.after(2 * measures.PIECE_TIMEOUT_NS, answer, None)
 
     def take_request(self, sender: Member, request: Request, answer: Answer) -> None:
+        if request.to == self.me:
+            self.send(sender, "take_reply", answer, Reply(*self._answer(sender, request), (), 0))
+
+    def _answer(self, sender: Member, request: Request) -> tuple[Kind, Any]:
         body: Any = request.body
-        if request.to != self.me:
-            return
-        if request.kind == Kind.OFFER:
-            reply = Reply(Kind.STATUSES, self._learning.take_offer(body, sender, self.now), (), 0)
-        else:
-            ack = self._learning.take(body, sender, request.payload, self.now)
-            reply = Reply(Kind.SNAPSHOT_ACK, ack, (), 0)
-        self.send(sender, "take_reply", answer, reply)
+        match request.kind:
+            case Kind.OFFER:
+                return Kind.STATUSES, self._learning.take_offer(body, sender, self.now)
+            case Kind.OFFER_VALUES:
+                return Kind.STATUSES, self._learning.take_values_offer(body, sender, self.now)
+            case Kind.TOMBSTONES:
+                return Kind.STATUSES, self._learning.take_tombstones(body, sender)
+        return Kind.SNAPSHOT_ACK, self._learning.take(body, sender, request.payload, self.now)
 
     def take_reply(self, answer: Answer, reply: Reply) -> None:
         answer(reply)
 
 
 class DiskNode(SimNode):
+    disk_chance = 0.9
+    """A life has its disk with this probability."""
+
     def __init__(self, around: Surroundings, number: int) -> None:
         super().__init__(around, number)
         self.device = MemoryDevice(around.world.rng)
@@ -213,6 +229,9 @@ class DiskNode(SimNode):
 
     def new_life(self, member: Member) -> Life:
         return DiskLife(self, member)
+
+    def new_objects(self, tier: TierOptions | None, lineage: Callable[[], Lineage]) -> DiskObjects:
+        return DiskObjects(measures.BUCKETS, tier)
 
     def restart(self) -> None:
         world = self.around.world

@@ -33,6 +33,7 @@ from p2pkv.replication import (
     Replica,
 )
 from p2pkv.store import recovery
+from p2pkv.store.dormant_values import DormantValues
 from p2pkv.testing.linearizability import Kind
 from p2pkv.testing.sim import etcd_model, node
 from p2pkv.testing.sim.clients import NOT_HERE, Served
@@ -48,6 +49,9 @@ SWITCHES = {
     "keeprange": "the delete of a range does",
     "keepend": "a new time to live does",
     "quietvoid": "a snapshot does not hear that a block was voided",
+    "notombstone": "a bucket keeps no tombstones",
+    "rangeunnoted": "a copy's tombstones count though a range was deleted",
+    "anystamp": "a dormant value in memory is confirmed whatever its stamp",
     "lateload": "a block is committed though its key changed while it was read",
     "anyprimary": "operations are taken from anybody, in any epoch (I2)",
     "lateexpand": "a learner has to acknowledge only when it is known to be in sync (I3)",
@@ -562,3 +566,27 @@ def keepdoubted() -> list[Patch]:
 @mutant("writes are acknowledged before the dirty bit is synced")
 def unsettled() -> list[Patch]:
     return [(Disk, "settle", lambda self: None)]
+
+
+# -- kept memory and late heirs
+
+
+@mutant("tombstones count whenever they have begun")
+def anysince() -> list[Patch]:
+    learned = recovery.Recovery.learned
+
+    def learning(self: Any, bucket: int, since: int) -> None:
+        note = self._before_learning.get(bucket, recovery.NO_NOTE)
+        learned(self, bucket, since and recovery.served_in(note) + 1)
+
+    return [(recovery.Recovery, "learned", learning)]
+
+
+@mutant("a learner serves all that it has kept in memory")
+def allwake() -> list[Patch]:
+    return [(DormantValues, "drop_unverified", DormantValues.accept)]
+
+
+@mutant("a node that is no heir serves what it has kept in memory")
+def nodrop() -> list[Patch]:
+    return [(DormantValues, "drop", DormantValues.accept)]

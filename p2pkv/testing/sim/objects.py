@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from itertools import count
 
 from p2pkv.protocol.replica_messages import BATCH, Op, OpKind
 from p2pkv.store.arena import Arena
+from p2pkv.store.dormant_values import Earlier
 from p2pkv.store.objects import DECIDED, Object, extent_bytes
+from p2pkv.store.recovery import Lineage
 from p2pkv.store.replication_log import Event, LostCopy, Row, Traced
 from p2pkv.store.store import Store
 from p2pkv.store.tier import TierOptions
@@ -51,10 +53,18 @@ def _arena() -> Arena:
 class SimObjects:
     """See ``p2pkv.replicas.local_replicas.Objects``."""
 
-    def __init__(self, buckets: int, tier: TierOptions | None = None) -> None:
+    def __init__(
+        self,
+        buckets: int,
+        tier: TierOptions | None = None,
+        lineage: Callable[[], Lineage] | None = None,
+        kept: tuple[Arena, Earlier] | None = None,
+    ) -> None:
+        arena, earlier = kept or (_arena(), None)
         self.store = Store(
-            _arena(), bucket_count=buckets, metadata_limit_bytes=ARENA_BYTES, tier=tier
-        )
+            arena, bucket_count=buckets, metadata_limit_bytes=ARENA_BYTES, tier=tier,
+            lineage=lineage, earlier=earlier,
+        )  # fmt: skip
         self.close = weakref.finalize(self, _spare.append, self.store)
         self.traced: list[Traced] = []
 

@@ -15,6 +15,7 @@ from unittest.mock import patch
 from p2pkv._native import _build
 from p2pkv.testing.sim.bad_links import BadLinks
 from p2pkv.testing.sim.disks import Disks
+from p2pkv.testing.sim.kept_memory import KeptMemory
 from p2pkv.testing.sim.mutants import SWITCHES, planted
 from p2pkv.testing.sim.outages import Outages
 from p2pkv.testing.sim.races import Races
@@ -23,7 +24,7 @@ from p2pkv.types import Member
 
 KINDS = {
     "long": Simulation, "lossless": Lossless, "links": BadLinks, "disks": Disks, "races": Races,
-    "outages": Outages,
+    "outages": Outages, "kept": KeptMemory,
 }  # fmt: skip
 
 

@@ -47,6 +47,7 @@ class Simulation:
 
     draw = staticmethod(measures.draw)
     node_type = SimNode
+    probed_key = 0
 
     def __init__(self, seed: int, tracing: bool = False) -> None:
         self.seed = seed
@@ -147,7 +148,7 @@ class Simulation:
             primary = self._primary(bucket)
             served = Served(primary, self.records, "probe", self.world.now, [], answers.append)
             primary.asked_ns = primary.now
-            primary.node.do(primary, served.serve, "put", bucket, 0)
+            primary.node.do(primary, served.serve, "put", bucket, self.probed_key)
         self._wait(measures.PROBE_NS)
         if answers != [[True]] * len(buckets):
             raise InvariantViolation(f"not-well: writes to all buckets were answered {answers}")

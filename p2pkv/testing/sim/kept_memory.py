@@ -1,0 +1,146 @@
+"""Schedules in which nodes keep their memory over orderly stops, and stay away for long.
+
+They add to those of ``disks``, and are checked alike: what a copy has is what the last committed
+write left, in this generation or before. Clients also put write-once values, for late heirs.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+from random import Random
+
+from msgspec.structs import replace
+
+from p2pkv.clock import MILLISECOND_NS
+from p2pkv.protocol import wire
+from p2pkv.server.late_return import reclaimed
+from p2pkv.store.arena import Arena
+from p2pkv.store.dormant_values import Earlier
+from p2pkv.store.recovery import Lineage
+from p2pkv.store.tier import TierOptions
+from p2pkv.testing.sim import plan as measures
+from p2pkv.testing.sim.disks import DiskLife, DiskNode, DiskObjects, Disks
+from p2pkv.testing.sim.node import Life, Surroundings
+from p2pkv.testing.sim.simulation import ScheduleVerdict
+from p2pkv.types import BucketId, Member
+
+KINDS = (
+    ["put_once"] * 12 + ["get"] * 8 + ["put", "put", "delete", "delete", "expire", "delete_range"]
+)
+CALLS = list(itertools.product(KINDS, range(measures.BUCKETS), range(measures.KEYS)))
+AWAY_MS = (10, 100, 700, 1600, 1600)
+"""A stopped node is away for about one of these times. Its buckets are reset within the longest."""
+
+
+class KeepingLife(DiskLife):
+    node: KeepingNode
+    in_order = False
+    """True if this life ends by an orderly stop."""
+
+    def start(self) -> None:
+        super().start()
+        for recovery in [] if self.over else self.objects.store.recoveries:
+            for bucket in set(range(measures.BUCKETS)) - self.objects.store.buckets:
+                if recovery.last_served(bucket) and self.world.now < measures.FAULTS_NS:
+                    self._reclaim(BucketId(bucket))
+
+    def _reclaim(self, bucket: BucketId) -> None:
+        """Asks for the bucket back, without first asking whether that is of any use."""
+        if found := self.view.buckets.get(bucket):
+            change, history = reclaimed(bucket, found, self.me.node), self.view.history
+            self.ask_etcd(lambda: self.etcd.change(change, history), lambda _: None)
+
+    def abilities(self, member: Member) -> dict[str, int] | None:
+        """The nodes that the plan calls older know nothing of tombstones."""
+        life = self.auditor.lives.get(member)
+        newer = isinstance(life, Life) and not life.is_older
+        return {wire.DORMANT: 1, wire.TOMBSTONES: int(newer)}
+
+    def end(self) -> None:
+        store = self.objects.store
+        assert store.dormant is not None
+        self.node.recovered += store.dormant.recovery.recovered
+        if not self.in_order or self.killed:
+            super().end()
+            return
+        store.dormant.freeze()
+        self.replicas.bequeath({}, self.now)
+        self.objects.close.detach()
+        self.auditor.stepped(self, {b: r.generation for b, r in self.replicas.by_bucket.items()})
+        inventory, arena = store.dormant.inventory(self.now), store.arena
+        listed = bytes(inventory.rows), inventory.version, store.dormant.notes, self.now
+        self.node.kept = arena, Earlier(*listed, arena.address, arena.size)
+        super().end()
+        store.close()
+
+
+class KeepingNode(DiskNode):
+    life: KeepingLife | None
+
+    def __init__(self, around: Surroundings, number: int) -> None:
+        super().__init__(around, number)
+        self.disk_chance = around.world.rng.choice([0, 0.9])
+        self.kept: tuple[Arena, Earlier] | None = None
+
+    def new_life(self, member: Member) -> Life:
+        return KeepingLife(self, member)
+
+    def new_objects(self, tier: TierOptions | None, lineage: Callable[[], Lineage]) -> DiskObjects:
+        """Adopts the kept memory. Now and then it is left for a later life, as by version 0.2."""
+        kept = self.kept if self.around.world.rng.random() < 0.9 else None
+        self.kept = None if kept else self.kept
+        return DiskObjects(measures.BUCKETS, tier, lineage, kept)
+
+    def stop_in_order(self) -> None:
+        """Stops after a while in which the values of the buckets that it gives up stay dormant."""
+        world, life = self.around.world, self.life
+        if life is not None:
+            life.objects.store.keeps_dropped = True
+            world.after(world.rng.random() * measures.SLOW_NS, self._stop, life)
+
+    def _stop(self, life: KeepingLife) -> None:
+        if life.over:
+            return
+        world, life.in_order = self.around.world, True
+        self.drop_kept()
+        self.crash()
+        away_ns = world.rng.choice(AWAY_MS) * world.rng.uniform(0.7, 1.3) * MILLISECOND_NS
+        world.after(away_ns, self.boot)
+
+    def drop_kept(self) -> None:
+        if self.kept:
+            self.kept[0].close()
+        self.kept = None
+
+
+class KeptMemory(Disks):
+    """Beside the faults of ``Disks``: orderly stops of one node or of all."""
+
+    node_type = KeepingNode
+    probed_key = measures.KEYS  # The others may have write-once values.
+
+    @staticmethod
+    def draw(rng: Random, seed: int) -> measures.SchedulePlan:
+        return replace(Disks.draw(rng, seed), older=rng.choice([0, 0, 0, 1]), rebuild_ns=10**8)
+
+    def run(self) -> None:
+        self._keepers = [node for node in self.nodes if isinstance(node, KeepingNode)]
+        for client in self.clients:
+            client.calls = CALLS
+        for _ in range(5):
+            self.world.after(self.world.rng.random() * measures.FAULTS_NS, self._stop_some)
+        super().run()
+
+    def _stop_some(self) -> None:
+        """All stop only where etcd is never restored, since it may lose what only they remember."""
+        rng, all_may = self.world.rng, not self.faults.weights["restore"]
+        everybody = all_may and rng.random() < 0.2
+        for node in self._keepers if everybody else [rng.choice(self._keepers)]:
+            node.stop_in_order()
+
+    def verdict(self) -> ScheduleVerdict:
+        verdict = super().verdict()
+        for node in self._keepers:
+            node.drop_kept()
+        return verdict

@@ -1,0 +1,448 @@
+"""A node's memory passes from one process to the next, here without a cluster around it."""
+
+import json
+import mmap
+import os
+import random
+import secrets
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import msgspec
+import pytest
+from storeside import KIB, MIB, PAGE, Keyed, S, named, value_of
+from typer.testing import CliRunner
+
+from p2pkv import clock
+from p2pkv.cli import app
+from p2pkv.config import NodeConfig, build
+from p2pkv.disk.folders import Testimony as Receipt
+from p2pkv.errors import ConfigError
+from p2pkv.host import mapping_locks
+from p2pkv.protocol.arena_layout import read_header
+from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
+from p2pkv.protocol.wire import Entry, Status
+from p2pkv.server.keeping import Keeping
+from p2pkv.store import kept_memory
+from p2pkv.store.dormant_values import Earlier
+from p2pkv.store.objects import Tombstones
+from p2pkv.store.recovery import Lineage
+from p2pkv.store.store import Store
+
+MEMORY = 256 * KIB
+PAGES = MEMORY // (4 * KIB)
+KEYS = named(range(PAGES))
+SAMPLE = Path(__file__).with_name("kept-memory-1.bin")
+
+
+class Life(Keyed):
+    """One process of a node with one bucket."""
+
+    def __init__(self, cluster, boot, memory=MEMORY, fingerprint="f", receipt=9, mark="", **limits):
+        fields = {"cluster": cluster, "node_id": "n", "on_stop": "keep", "prefault": True}
+        config = msgspec.structs.replace(build(NodeConfig, fields), memory_limit_bytes=memory)
+        self.keeping, self.boot = Keeping(config, fingerprint), boot
+        self.arena = self.keeping.open_arena(Receipt(receipt))
+        limits.setdefault("metadata_limit_bytes", MIB)
+        with self.keeping.earlier() as earlier:
+            self.store = Store(
+                self.arena, bucket_count=1, lineage=lambda: Lineage(mark, 0), earlier=earlier,
+                **limits,
+            )  # fmt: skip
+        self.keeping.log_adoption(self.store)
+        self.store.validate()
+        self.buckets, self.now = 1, clock.monotonic()
+
+    def serve(self, epoch):
+        self.store.open_bucket(0, epoch)
+        self.store.set_alone(0, epoch)
+        self.store.validate()
+        return self
+
+    def stop(self, clients_lock=True):
+        self.keeping.freeze(self.store, self.boot, clients_lock)
+        self.store.validate()
+        self.keeping.list_values(self.store, 9)
+        self.close()
+
+    def close(self):
+        self.store.close()
+        self.keeping.close()
+
+    def map_as_client(self):
+        with self.arena.path.open("r+b") as file:
+            mapping_locks.hold(file.fileno(), self.boot)
+            return mmap.mmap(file.fileno(), self.arena.size)
+
+
+@pytest.fixture
+def cluster():
+    name = f"test-{secrets.token_hex(4)}"
+    yield name
+    kept_memory.path_of(name, "n").unlink(missing_ok=True)
+
+
+@pytest.fixture
+def start(cluster):
+    with ExitStack() as stack:
+        boots = iter(range(1, 100))
+        yield lambda **how: stack.enter_context(closing(Life(cluster, next(boots), **how)))
+
+
+def stopped_full(start, **put):
+    life = start().serve(1)
+    life.fill(KEYS, **put)
+    life.stop()
+
+
+# -- what is adopted
+
+
+def test_the_heir_serves_all_values_where_they_lay(start):
+    first = start().serve(1)
+    first.fill(KEYS)
+    before = [(o.offset, o.stamp, o.version) for o in first.find(*KEYS)]
+    digest = first.store.summary(0).digest
+    first.stop()
+    second = start()
+    assert (second.stats.dormant, second.stats.objects) == (PAGES, 0)
+    assert second.missing(KEYS) == KEYS
+    assert not second.serve(2).missing(KEYS)
+    assert [(o.offset, o.stamp, o.version) for o in second.find(*KEYS)] == before
+    assert second.store.summary(0).digest == digest
+    assert second.stats.counters.moved_bytes == 0
+    second.put(b"new")
+    assert second.find(b"new")[0].version > max(version for *_, version in before)
+
+
+def test_times_to_live_pins_and_the_eviction_order_stay(start):
+    first = start().serve(1)
+    first.fill([b"hard"], flags=HARD_PIN)
+    first.fill([b"soft"], flags=SOFT_PIN)
+    first.fill([b"ends"], ttl_ms=3_600_000, flags=WRITE_ONCE)
+    order = KEYS[: PAGES - 3]
+    random.Random(1).shuffle(order)
+    first.fill(order)
+    first.get(order[0])
+    ends = first.find(b"ends")[0].expires_at
+    first.stop()
+
+    second = start().serve(2)
+    second.now = first.now
+    [found] = second.find(b"ends")
+    assert (found.expires_at, found.write_once) == (ends, True)
+    second.fill(named(range(5), "new"))
+    assert second.missing([b"ends", *order]) == [b"ends", *order[1:5]]
+    second.fill(named(range(3 * PAGES), "flood"))
+    assert not second.missing([b"hard", b"soft"])
+    assert second.stats.hard_pinned == 1
+
+
+def test_a_value_that_has_expired_meanwhile_is_not_served(start):
+    stopped_full(start, ttl_ms=60_000)
+    second = start().serve(2)
+    second.now += 61 * S
+    assert second.missing(KEYS) == KEYS
+
+
+def test_a_larger_limit_adds_memory(start):
+    stopped_full(start)
+    second = start(memory=2 * MEMORY).serve(2)
+    more = named(range(PAGES), "more")
+    second.fill(more)
+    assert not second.missing(KEYS + more)
+
+
+def test_a_smaller_limit_keeps_what_eviction_would_have_kept_and_frees_the_rest(start, caplog):
+    stopped_full(start)
+    second = start(memory=MEMORY // 4).serve(2)
+    assert second.missing(KEYS) == KEYS[: PAGES * 3 // 4]
+    assert f"{PAGES * 3 // 4} kept values are freed, because they do not fit" in caplog.text
+    assert not any(os.pread(second.arena.fd, MEMORY, MEMORY // 4 + 4 * KIB))
+
+
+def test_hard_pins_beyond_a_smaller_quota_become_soft(start):
+    first = start(hard_pin_quota=0.5).serve(1)
+    first.fill(KEYS[: PAGES // 2], flags=HARD_PIN)
+    first.stop()
+    second = start(hard_pin_quota=0.25).serve(2)
+    assert second.stats.hard_pinned == PAGES // 4
+    assert not second.missing(KEYS[: PAGES // 2])
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_no_value_is_wrong_after_restarts_with_any_limits(start, seed):
+    rng, known = random.Random(seed), {}
+    for epoch in range(1, 6):
+        life = start(memory=rng.randrange(64 * KIB, 512 * KIB)).serve(epoch)
+        found = {key: value for key in known if (value := life.get(key)) is not None}
+        assert found.items() <= known.items()
+        assert found or epoch == 1
+        for _ in range(80):
+            key = b"%d" % rng.randrange(120) * rng.choice([1, 30])
+            known[key] = rng.randbytes(rng.choice([1, 100, 5000, 20_000]))
+            assert life.put(key, value=known[key]) == [Status.OK]
+        life.stop()
+
+
+def test_memory_of_format_1_is_adopted():
+    """The sample is an arena of 8 KiB with two values, and its inventory."""
+    with SAMPLE.open("rb") as file:
+        kept, rows, _ = kept_memory.read(file.fileno())
+    with Keyed(8 * KIB) as empty:
+        arena = empty.arena
+        arena.write(0, SAMPLE.read_bytes()[: 8 * KIB])
+        empty.store.close()
+        earlier = Earlier(rows, kept.version, kept.notes, S, arena.address, kept.backed_bytes)
+        empty.store = Store(
+            arena, bucket_count=1, metadata_limit_bytes=MIB, lineage=lambda: Lineage("", 0),
+            earlier=earlier,
+        )  # fmt: skip
+        empty.store.open_bucket(0, 2)
+        assert (empty.get(b"pinned"), empty.get(b"ends")) == (b"one", b"two")
+        pinned, ends = empty.find(b"pinned", b"ends")
+        assert pinned.flags == HARD_PIN | WRITE_ONCE
+        assert 3500 * S < ends.expires_at <= 3601 * S
+
+
+# -- what is not
+
+
+@pytest.mark.parametrize("epoch", [1, 3])
+def test_a_node_that_is_no_heir_drops_the_values(start, epoch):
+    stopped_full(start)
+    second = start().serve(epoch)
+    assert second.missing(KEYS) == KEYS
+    assert (second.stats.dormant, second.store.dormant.recovery.outdated) == (0, PAGES)
+
+
+def test_values_do_not_count_in_another_history_of_etcd(start):
+    stopped_full(start)
+    assert start(mark="restored").serve(2).missing(KEYS) == KEYS
+
+
+@pytest.mark.parametrize(
+    ("change", "why"),
+    [({"fingerprint": "other"}, "an earlier cluster"), ({"receipt": 8}, "etcd has lost data")],
+)
+def test_memory_that_cannot_be_trusted_is_freed_with_its_reason(start, caplog, change, why):
+    stopped_full(start)
+    second = start(**change)
+    assert (second.stats.dormant, second.keeping.path.exists()) == (0, False)
+    assert why in caplog.text
+
+
+def test_a_crash_after_an_adoption_leaves_nothing_to_adopt(start):
+    stopped_full(start)
+    assert not start().keeping.path.exists()
+    assert start().stats.dormant == 0
+
+
+def damage(path, back, data):
+    with path.open("r+b") as file:
+        file.seek(-back, os.SEEK_END)
+        file.write(data)
+
+
+@pytest.mark.parametrize(
+    ("harm", "why"),
+    [
+        (lambda path: damage(path, 16, b"\x02"), "it has format 2"),
+        (lambda path: damage(path, 50, b"\xff"), "inventory is damaged"),
+        (lambda path: damage(path, 29, b"\x7f"), "inventory is damaged"),
+        (lambda path: os.truncate(path, MEMORY), "no inventory"),
+        (lambda path: os.truncate(path, 0), "no inventory"),
+        (lambda path: path.chmod(0o666), "other users"),
+    ],
+)
+def test_a_damaged_file_is_freed_with_its_reason(start, cluster, caplog, harm, why):
+    stopped_full(start)
+    harm(path := kept_memory.path_of(cluster, "n"))
+    assert (start().stats.dormant, path.exists()) == (0, False)
+    assert why in caplog.text
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_a_malformed_inventory_leaves_a_sound_store(start, seed):
+    first, rng = start().serve(1), random.Random(seed)
+    first.fill(KEYS, ttl_ms=10**6)
+    inventory = first.store.dormant.inventory(first.now)
+    rows = bytearray(inventory.rows)
+    for _ in range(rng.choice([1, 5, 50])):
+        rows[rng.randrange(len(rows))] = rng.choice([0, 0x40, 0xCD, 0xCF, rng.randrange(256)])
+    first.store.close()
+    notes, arena = first.store.dormant.notes, first.arena
+    earlier = Earlier(bytes(rows), inventory.version, notes, first.now, arena.address, MEMORY)
+    first.store = Store(
+        arena, bucket_count=1, metadata_limit_bytes=MIB, lineage=lambda: Lineage("", 0),
+        earlier=earlier,
+    )  # fmt: skip
+    assert len(first.serve(2).missing(KEYS)) <= PAGES  # `missing` compares the bytes of the others.
+    first.fill(named(range(2 * PAGES), "new"))
+    first.store.validate()
+
+
+def test_a_start_that_fails_leaves_the_memory_for_the_next(start, cluster):
+    stopped_full(start)
+    with pytest.raises(ConfigError):
+        start(memory=1 << 50)
+    keeping = Keeping(build(NodeConfig, {"cluster": cluster, "node_id": "n"}), "f")
+    keeping.open_arena(None)
+    keeping.close()
+    assert not start().serve(2).missing(KEYS)
+
+
+# -- clients of the earlier process
+
+
+def test_a_reservation_stays_unused_while_its_client_has_the_memory_mapped(start):
+    first = start().serve(1)
+    client, reserved = first.map_as_client(), first.store.reserve(8 * KIB, 8 * KIB, first.now)
+    first.stop()
+    for epoch in (2, 3):
+        life = start().serve(epoch)
+        life.fill(KEYS)
+        client[reserved.start : reserved.start + reserved.size] = b"\xff" * reserved.size
+        life.keeping.release_returned(life.store)
+        assert len(life.missing(KEYS)) == 2
+        assert life.keeping.lent_bytes == 8 * KIB
+        if epoch == 2:
+            life.stop()
+    client.close()
+    life.keeping.release_returned(life.store)
+    life.fill(life.missing(KEYS))
+    assert not life.missing(KEYS)
+
+
+def test_a_view_stays_whole_and_its_value_is_kept_too(start):
+    first = start().serve(1)
+    first.fill(KEYS)
+    with first.map_as_client() as client:
+        [viewed] = first.find(KEYS[-1], hold=True)
+        first.stop()
+        second = start().serve(2)
+        assert second.missing(KEYS) == KEYS[:1]
+        second.fill(named(range(2 * PAGES), "new"))
+        assert client[viewed.offset : viewed.offset + PAGE] == value_of(KEYS[-1], PAGE)
+
+
+def test_what_a_client_without_locks_was_lent_is_never_reused(start):
+    first = start(memory=MIB).serve(1)
+    first.store.reserve(8 * KIB, 8 * KIB, first.now)
+    first.stop(clients_lock=False)
+    start(memory=MIB).serve(2).stop()
+    third = start(memory=MIB)
+    third.keeping.release_returned(third.store)
+    assert third.keeping.lent_bytes == 8 * KIB
+    assert len({first.arena.size, third.arena.size}) == 2
+
+
+def test_the_earlier_index_stays_readable_until_its_clients_have_gone(start):
+    first = start().serve(1)
+    client, (at, _) = first.map_as_client(), first.arena.index_place
+    head = os.pread(first.arena.fd, 16, at)
+    first.stop()
+    second = start(memory=2 * MEMORY)
+    second.keeping.release_returned(second.store)
+    assert os.pread(second.arena.fd, 16, at) == head != bytes(16)
+    client.close()
+    second.keeping.release_returned(second.store)
+    assert os.pread(second.arena.fd, 16, at) == bytes(16)
+
+
+def test_a_value_that_is_not_kept_has_no_header_for_a_late_reader(start):
+    first = start().serve(1)
+    first.fill(KEYS[:2])
+    [held] = first.find(KEYS[0], hold=True)
+    first.delete(KEYS[0])
+    [sealed] = first.allocate(b"sealed")
+    first.store.seal_batch([sealed])
+    first.stop()
+    view = start().arena.view
+    assert (read_header(view, held.offset), read_header(view, sealed.offset)) == (None, None)
+
+
+# -- a learner
+
+
+def test_a_learner_serves_what_the_primary_confirms_as_the_primary_has_it(start):
+    first = start().serve(1)
+    first.fill(KEYS[:3])
+    same, other, _ = first.find(*KEYS[:3])
+    first.store.keeps_dropped = True
+    assert first.store.drop_bucket(0) == 0
+    first.stop()
+    second = start().serve(0)
+    offered = [
+        Entry(same.key, PAGE, 5000, SOFT_PIN, stamp=same.stamp),
+        Entry(other.key, PAGE, stamp=other.stamp + 1),
+    ]
+    second.store.dormant.confirm(0, offered, second.now)
+    second.store.learned(0)
+    assert second.missing(KEYS[:3]) == KEYS[1:3]
+    [found] = second.find(same.key)
+    assert (found.flags, found.expires_at) == (SOFT_PIN, second.now + 5 * S)
+    assert second.stats.dormant == 0
+
+
+def changed_elsewhere(change, epoch=2):
+    """Returns the tombstones of a bucket that has started anew on another node."""
+    with Keyed() as other:
+        other.store.drop_bucket(0)
+        other.store.open_bucket(0, epoch)
+        change(other)
+        return other.store.tombstones(0)
+
+
+def put_and_expire(kv):
+    kv.put(KEYS[0], flags=WRITE_ONCE)
+    kv.store.expire_batch([0], KEYS[:1], S, kv.now)
+
+
+@pytest.mark.parametrize(
+    ("change", "epoch", "missing"),
+    [
+        (lambda kv: kv.put(KEYS[0], flags=WRITE_ONCE), 2, []),
+        (lambda kv: kv.delete(KEYS[0]), 2, KEYS[:1]),
+        (lambda kv: kv.put(KEYS[0]), 2, KEYS[:1]),
+        (put_and_expire, 2, KEYS[:1]),
+        (lambda kv: kv.store.delete_range(0, b"k0", kv.now), 2, KEYS[:8]),
+        (lambda kv: None, 3, KEYS[:8]),
+    ],
+)
+def test_a_late_heir_serves_the_write_once_values_without_a_tombstone(
+    start, change, epoch, missing
+):
+    first = start().serve(1)
+    first.fill(KEYS[:8], flags=WRITE_ONCE)
+    first.put(b"plain")
+    first.stop()
+    second = start().serve(0)
+    if tombstones := changed_elsewhere(change, epoch):
+        second.store.set_tombstones(0, tombstones)
+    second.store.learned(0)
+    assert second.missing([*KEYS[:8], b"plain"]) == [*missing, b"plain"]
+
+
+def test_tombstones_of_an_unknown_size_say_nothing(start):
+    store = start().serve(0).store
+    store.set_tombstones(0, Tombstones(2, bytes(8192)))
+    assert store.tombstones(0) is None
+
+
+# -- the command
+
+
+def test_the_command_lists_and_frees_kept_memory(start, cluster):
+    def memory(*arguments):
+        return CliRunner().invoke(app, ["memory", "--cluster", cluster, *arguments])
+
+    stopped_full(start)
+    [row] = json.loads(memory("--json").stdout)
+    assert (row["node"], row["values"], row["freed"]) == ("n", PAGES, False)
+    assert row["taken_bytes"] >= MEMORY
+    assert cluster in memory().stdout
+    assert memory("other", "--free").exit_code != 0
+    assert memory("n", "--free").exit_code == 0
+    assert "No node has kept memory" in memory().stdout
+    assert start().stats.dormant == 0
