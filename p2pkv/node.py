@@ -338,10 +338,6 @@ class Node:
         if not await _quietly(take_receipt()):
             log.warning("the memory is freed, because etcd has not confirmed that this node stops")
 
-    @property
-    def _keeps(self) -> bool:
-        return self.config.on_stop == "keep"
-
     async def _run_with(self, authority: Authority, meta: Meta, arena: Arena) -> None:
         listeners = self._listeners = Listeners(
             self.config,
@@ -386,7 +382,7 @@ class Node:
                     await self._hot_primary.close()
                     if self._disk_witness:
                         await _quietly(self._disk_witness.take_receipt())
-                if self._keeps:
+                if self.comes_back:
                     await self._prepare_keeping(authority, member)
             finally:
                 await _quietly(authority.resign())
