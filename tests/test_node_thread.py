@@ -189,7 +189,7 @@ async def test_the_figures_are_named_by_unit_and_tell_what_was_done(etcd: EtcdCl
     counts |= {"members_suspected", "members_dead", "members_left", "gossip_awareness"}
     counts |= {"buckets_backed_up", "buckets_served", "buckets_waiting", "buckets_copying"}
     counts |= {"index_slots", "index_objects", "index_refused_objects", "read_connections"}
-    counts |= {"ucx_workers", "rdma_routes_up", "rdma_routes_down"}
+    counts |= {"nodes_restarting", "ucx_workers", "rdma_routes_up", "rdma_routes_down"}
     counts |= {"ucx_clients", "copies_missing", "values_staged", "buckets_lacking_copies"}
     counts |= {"replication_factor", "hidden_from_clients", "hot_keys", "hot_copies"}
     counts |= {"load_unreported", "copies_found_missing", "copies_in_use_missing"}

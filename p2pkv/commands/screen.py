@@ -20,7 +20,7 @@ from p2pkv.monitoring.formatting import printable, size
 from p2pkv.monitoring.overview import Overview, disk_in_words
 from p2pkv.monitoring.reports import EngineUsage
 
-_STYLES = {"ok": "green", "warning": "yellow", "error": "red"}
+_STYLES = {"ok": "green", "note": "dim", "warning": "yellow", "error": "red"}
 _NODES = ("node", "state", "memory", "", "buckets", "busy", "gets/s", "puts/s", "version")
 _NODES_OPTIONAL = ("version", "", "puts/s", "gets/s", "buckets", "busy", "memory")
 _ENGINES = ("model", "fingerprint", "hits", "tokens loaded", "saved", "dropped")
@@ -53,13 +53,11 @@ def draw_failure(error: Exception) -> RenderableType:
 
 
 def _findings(shown: Overview) -> Iterator[Text]:
-    if shown["health"] == "ok":
+    if shown["health"] == "ok" and not (shown["buckets"] and shown["buckets"].restarting):
         yield Text("all is well", "bold green")
     for finding in shown["findings"]:
         line = Text(printable(f"{finding.level}: {finding}"))
-        line.stylize(
-            _STYLES.get(finding.level, "dim"), 0, len(line) - len(printable(finding.remedy))
-        )
+        line.stylize(_STYLES[finding.level], 0, len(line) - len(printable(finding.remedy)))
         yield line
 
 
@@ -100,6 +98,7 @@ def _hits(shown: Overview) -> str:
 
 def _node(node: dict[str, Any]) -> Sequence[str | Text]:
     level = "ok" if node["state"] == "serving" else "warning" if node["serving"] else "error"
+    level = "note" if node["state"] == "restarting" else level
     who = node["member"] or node["endpoint"], Text(node["state"], _STYLES[level])
     if not node["reachable"]:
         return who

@@ -30,9 +30,10 @@ def status(config: ClientConfig, *, as_json: Json = False) -> None:
     A narrow terminal shows fewer columns, and a pipe gets all of them.
 
     With --json: {"cluster", "health", "findings": [{"level", "topic", "message", "remedy"}],
-    "advice", "planner", "replication_factor", "nodes", "gone", "buckets": {"total",
-    "without_owner", "moving", "lost_owner", "short_of_copies", "reset"}, "moves", "balance",
-    "totals", "rates", "engines", "events", "sizing": what advise prints}.
+    "advice", "planner", "replication_factor", "nodes", "gone", "restarting": {member: {"left_s"}},
+    "buckets": {"total", "without_owner", "moving", "lost_owner", "short_of_copies", "reset",
+    "restarting"}, "moves", "balance", "totals", "rates", "engines", "events", "sizing": what advise
+    prints}.
 
     A node has "member", "endpoint", "http", "state", "reachable", "reason", "serving", "draining",
     "host", "zone", "version", "keys", "rates", "buckets_owned", "buckets_backed_up",
@@ -78,21 +79,24 @@ _OPTIONAL = ("etcd contact", "misses", "hits", "endpoint", "seen as", "objects",
 def _print_status(report: dict[str, Any]) -> None:
     from p2pkv.monitoring.overview import disk_in_words
 
-    if report["health"] == "ok":
+    buckets = report["buckets"]
+    if report["health"] == "ok" and not (buckets and buckets.restarting):
         print("all is well")
     for finding in report["findings"]:
         print_line(f"{finding.level}: {finding}")
     print()
-    rows = map(_row, report["nodes"])
+    rows = [_row(node) for node in report["nodes"]]
+    listed = {node["member"] for node in report["nodes"]}
+    rows += [(member, "", "restarting") for member in report["restarting"] if member not in listed]
     print_table(f"cluster {report['cluster']}", _COLUMNS, rows, optional=_OPTIONAL)
-    buckets = report["buckets"]
     for member, seen_as in report["gone"].items():
         absent = "was not asked" if buckets is None else "is not registered"
         print_line(f"{member} {absent}, and seen as {_in_words(seen_as) or 'dead'}")
     if buckets is not None:
-        troubles = (buckets.without_owner, buckets.moving, buckets.lost_owner)
+        troubles = (buckets.without_owner, buckets.moving, buckets.lost_owner, buckets.restarting)
+        waiting = f"{buckets.restarting} waiting for a restart, " * bool(buckets.restarting)
         print(
-            f"{buckets.total} buckets: {buckets.total - sum(troubles)} in place, "
+            f"{buckets.total} buckets: {buckets.total - sum(troubles)} in place, {waiting}"
             f"{buckets.moving} moving, {buckets.without_owner} without owner, "
             f"{buckets.lost_owner} whose owner is gone, {buckets.short_of_copies} under-replicated "
             f"(replication_factor = {report['replication_factor']})"

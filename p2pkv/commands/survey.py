@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Self, TypeVar
@@ -119,7 +120,8 @@ class ClusterObserver:
             return await self._by_nodes(sorted(known), str(e))
         places = list(control_endpoints(view).values())
         local_state.note_nodes(cluster, etcd.endpoints, places)
-        return Observation(cluster, view, await self.ask(places), "", self._engines())
+        answers = await self.ask(places)
+        return Observation(cluster, view, answers, "", self._engines(), time.time())
 
     async def _by_nodes(self, places: Sequence[str], etcd_error: str = "") -> Observation:
         """Observes without etcd, using the records of the node that was in contact with it last."""
@@ -132,7 +134,9 @@ class ClusterObserver:
         if view is not None:
             own = [reply.label("endpoint") for reply in answers.values() if reply.stats]
             answers = await self.ask([*control_endpoints(view).values(), *own])
-        return Observation(self._config.cluster, view, answers, etcd_error, self._engines())
+        return Observation(
+            self._config.cluster, view, answers, etcd_error, self._engines(), time.time()
+        )
 
     def _engines(self) -> dict[str, list[EngineUsage]]:
         return dict(self._poller.engines)

@@ -264,6 +264,8 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "Nodes as this node's failure detector sees them: `suspected`, `dead` or `left`. The "
            "state `seen` counts all that are alive or suspected, including this one.",
            labels=("state",)),
+        _M("nodes_restarting",
+           "Nodes of the cluster that have stopped in order to come back, and are still awaited."),
         _M("gossip_awareness",
            "How much the failure detector doubts this node's own health. It is 0 on a healthy "
            "node; a higher value lengthens the node's probe timeouts."),

@@ -73,6 +73,7 @@ class EventLog:
         self._of_bucket: dict[int, list[Event]] = defaultdict(list)
         self._boots = {m.node: m.boot for m in registered(view) if m != me}
         self._outages: dict[Member, _Outage] = {}
+        self._restarting: set[Member] = set()
         self._hurt_at: int | None = None
         """When the outage that has cost copies began. It is None once all copies are restored."""
         self._emptied: list[BucketRecord] = []
@@ -92,6 +93,7 @@ class EventLog:
         """
         self._time = time
         heard, self._heard = self._heard, []
+        self._record_restarts()
         for news, then in heard:
             if isinstance(news, Mapping):
                 self._take_records(news, then)
@@ -137,6 +139,24 @@ class EventLog:
         return event
 
     # -- nodes
+
+    def _has_announced_restart(self, who: Member) -> bool:
+        restart = self._view.restarts.get(who.node)
+        return restart is not None and restart.boot == who.boot
+
+    def _record_restarts(self) -> None:
+        restarting = set(self._view.restarting.values())
+        for who in restarting - self._restarting:
+            self._record("info", "node_restarting", who, f"{who.node} stops in order to come back")
+        for who in self._restarting - restarting:
+            if self._view.boots.get(who.node) == who.boot:
+                message = f"{who.node} has not come back within its restart_timeout_s"
+                self._record("warning", "node_overdue", who, message)
+        self._restarting = restarting
+
+    def _is_resumed(self, old: BucketRecord, new: BucketRecord) -> bool:
+        """Returns true if the bucket starts anew on the node that has kept it over a restart."""
+        return new.primary.node == old.primary.node and self._has_announced_restart(old.primary)
 
     def _take_gossip(self, news: members.Event, now: int) -> None:
         who = news.member
@@ -221,7 +241,7 @@ class EventLog:
     def _note_losses(
         self, bucket: BucketId, old: BucketRecord, new: BucketRecord, now: int
     ) -> None:
-        if new.generation > old.generation:
+        if new.generation > old.generation and not self._is_resumed(old, new):
             self._emptied.append(old)
         for who, outage in self._outages.items():
             if bucket in outage.unserved and new.primary != who:
@@ -233,7 +253,9 @@ class EventLog:
 
     def _record_change(self, bucket: BucketId, old: BucketRecord, new: BucketRecord) -> None:
         """Records a change of a bucket. Every node remembers it, but only the primary logs it."""
-        if change := _change(old, new, planned=old.primary not in self._outages):
+        planned = old.primary not in self._outages
+        wanted = old.assigned[0] == new.primary.node or self._has_announced_restart(old.primary)
+        if change := _change(old, new, planned and wanted, self._is_resumed(old, new)):
             level, name, what = change
             message = f"bucket {bucket} {what}"
             event = Event(self._time, level, name, message, str(new.primary), bucket, new.epoch)
@@ -281,16 +303,20 @@ class EventLog:
         return all(len(set(copies) - self._outages.keys()) >= factor for copies in in_sync)
 
 
-def _change(old: BucketRecord, new: BucketRecord, planned: bool) -> tuple[str, str, str] | None:
+def _change(
+    old: BucketRecord, new: BucketRecord, planned: bool, resumed: bool
+) -> tuple[str, str, str] | None:
     """Returns the level, name and text of the event for a change, or None if it needs no event.
 
     Planned changes come by the thousand, so their level is debug.
     """
+    if new.generation > old.generation and resumed:
+        return "debug", "bucket_resumed", f"started again on {new.primary}, from what that had kept"
     if new.generation > old.generation:
         return "info", "bucket_reset", f"started again empty on {new.primary}"
     if new.primary != old.primary:
         way = f"from {old.primary} to {new.primary}"
-        if planned and old.assigned[0] == new.primary.node:
+        if planned:
             return "debug", "bucket_moved", f"moved {way}"
         return "info", "bucket_failed_over", f"failed over {way}"
     if added := set(new.in_sync) - set(old.in_sync):

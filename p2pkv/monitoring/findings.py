@@ -63,11 +63,11 @@ def _each(seen: Observation) -> Iterator[tuple[str, NodeAnswer]]:
 
 
 def _silent(seen: Observation) -> Findings:
-    if seen.view and not seen.view.nodes:
+    if seen.view and not (seen.view.nodes or seen.restarting):
         yield Finding(ERROR, "nodes", "no node is registered", "start some with `p2pkv node`")
     dead = set(map(str, seen.dead))
     for who, said in seen.nodes.items():
-        if said.stats or who in dead:
+        if said.stats or who in dead or who in seen.restarting:
             continue
         node, place = node_of(who), seen.places[who]
         if said.wants_key:
@@ -97,6 +97,16 @@ def _dead(seen: Observation) -> Findings:
         level = _absence_level(seen, str(member)) if seen.buckets.short_of_copies else WARNING
         remedy = f"start it again, or run `p2pkv forget {member.node}` if it is gone for good"
         yield Finding(level, "nodes", f"{member.node} died", remedy)
+
+
+def _restarting(seen: Observation) -> Findings:
+    for who, left_s in seen.restarting.items():
+        node = node_of(who)
+        message = f"{node} is restarting, and is awaited for another {duration(round(left_s))}"
+        records = seen.records.items()
+        if own := sum(n for r, n in records if str(r.primary) == who and seen.waits_for_restart(r)):
+            message += f"; {counted(own, 'bucket is', 'buckets are')} not served until it is back"
+        yield Finding(NOTE, "nodes", message, f"`p2pkv forget {node}` ends the wait")
 
 
 def _links(seen: Observation) -> Findings:
@@ -215,6 +225,7 @@ def _unserved(seen: Observation) -> Findings:
     if seen.view is None or not seen.alive:
         return
     orphans = {r: n for r, n in seen.records.items() if seen.alive.isdisjoint(copies(r))}
+    orphans = {r: n for r, n in orphans.items() if not seen.waits_for_restart(r)}
     holders = {member for record in orphans for member in copies(record)}
     awaited = {m.node for m in holders if seen.view.boots.get(m.node, 0) <= m.boot}
     lost = sum(orphans.values()) if awaited else 0
@@ -250,19 +261,27 @@ def _copies(seen: Observation) -> Findings:
     factor, takers = seen.view.replication_factor, seen.takers
     least = seen.view.meta.min_in_sync if seen.view.meta else 1
     remedy = "they are copied again `rebuild_delay_s` after a loss; stop no node until then"
+    takers += sum(who not in map(str, seen.alive) for who in seen.restarting)
     if takers < factor:
         remedy = f"start {counted(factor - takers, 'more node', 'more nodes')}"
     if refusing := sum(n for record, n in seen.records.items() if len(record.in_sync) < least):
         message = f"{_have(refusing)} fewer copies than `min_in_sync`, so writes are refused"
         yield Finding(ERROR, "copies", message, remedy)
-    elif factor > 1 and (short := seen.buckets.short_of_copies):
+    elif factor > 1 and (short := _short_of_copies(seen, factor)):
         yield Finding(WARNING, "copies", f"{_have(short)} fewer than {factor} copies", remedy)
     if reset := seen.buckets.reset:
         message = f"{_have(reset)} started again empty since the cluster was created"
+        message += ", or from what a restarted node had kept"
         yield Finding(NOTE, "buckets", message)
     if factor == 1 < len(seen.alive):
         remedy = "run `p2pkv replicas 2` so that values survive the loss of a node"
         yield Finding(NOTE, "copies", "there is one copy of each value", remedy)
+
+
+def _short_of_copies(seen: Observation, factor: int) -> int:
+    """Counts the buckets that will still lack a copy when all restarting nodes are back."""
+    served = ((r, n) for r, n in seen.records.items() if not seen.waits_for_restart(r))
+    return sum(n for record, n in served if seen.copies(record) + seen.awaited(record) < factor)
 
 
 def _values(seen: Observation) -> Findings:
@@ -352,6 +371,6 @@ def _disk(seen: Observation) -> Findings:
 
 
 _RULES = (
-    _silent, _dead, _etcd, _fenced, _links, _unserved, _provisional, _copies, _slow, _load,
-    _memory, _shared_memory, _disk, _values, _versions, _keys,
+    _silent, _dead, _restarting, _etcd, _fenced, _links, _unserved, _provisional, _copies, _slow,
+    _load, _memory, _shared_memory, _disk, _values, _versions, _keys,
 )  # fmt: skip

@@ -25,7 +25,7 @@ from p2pkv.monitoring.observation import Observation, control_endpoints, moving
 from p2pkv.monitoring.polling import Poller
 from p2pkv.monitoring.prometheus import Scrape
 from p2pkv.monitoring.reports import HOT_COPY, KeyTrace, NodeReport
-from p2pkv.placement.planner import registered
+from p2pkv.placement.planner import copies, registered
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
 from p2pkv.protocol.responses import Response
@@ -57,6 +57,8 @@ class Monitor:
         self._poller = Poller(driver, POLL_TIMEOUT_S)
         self._start_time = time.time()
         self._changed_ns = 0
+        self._returning = parts.config.on_stop == "keep"
+        """True until this node is seen to have all its buckets again after a restart."""
         self._samples = deque([(clock.monotonic(), self._activity())], maxlen=SAMPLES)
         parts.detector.subscribe(self.hear)
 
@@ -112,11 +114,27 @@ class Monitor:
         ours = [bucket for bucket, r in records if r.primary == self._me and not moving(r)]
         return sum(map(bool, self._parts.handlers.admission.refusals(ours, now)))
 
+    def _awaits_buckets(self) -> bool:
+        """Returns True if a bucket lacks the copy that an earlier boot of this node had.
+
+        A bucket that waits for another absent node does not count, as this node cannot get it.
+        """
+        me, present = self._me, registered(self._view)
+        for found in self._view.buckets.values():
+            record, held = found.record, copies(found.record)
+            if me not in held and me.node in record.assigned:
+                living = len(held & present)
+                if 0 < living < len(record.assigned) or {m.node for m in held} == {me.node}:
+                    return True
+        return False
+
     def why_not_ready(self) -> str:
         """Returns the reason why the node is not ready, or "" if it is ready."""
         now = clock.monotonic()
         if self._is_draining():
             return "draining"
+        if self._me.node in self._view.restarting:
+            return "restarting"
         if self._is_shut_out():
             return "key refused"
         if not self._parts.may_serve(now):
@@ -124,6 +142,9 @@ class Monitor:
         placed = len(self._view.buckets) >= self._parts.cluster_view.bucket_count
         if not placed or self._parts.cluster_view.member_of(self._me.node) != self._me:
             return "joining"
+        self._returning = self._returning and self._awaits_buckets()
+        if self._returning:
+            return "catching up"
         return "stalled" if self._stalled(now) else ""
 
     def _flows(self) -> Flows:
@@ -182,11 +203,12 @@ class Monitor:
             boots=dict(view.boots),
             buckets=dict(view.buckets),
             links=dict(view.links),
+            restarts=dict(view.restarts),
         )
         places = control_endpoints(view) | {self._me: self._parts.listeners.control_endpoint}
         answers = await self._poller.latest(places.values(), self._changed_ns)
         earlier = dict(self._poller.engines)
-        return Observation(self._parts.config.cluster, view, answers, earlier_engines=earlier)
+        return Observation(self._parts.config.cluster, view, answers, "", earlier, time.time())
 
     # -- what others ask
 

@@ -11,7 +11,7 @@ import msgspec
 
 from p2pkv.monitoring.engines import merged
 from p2pkv.monitoring.reports import EngineUsage, NodeAnswer, NodeReport
-from p2pkv.placement.planner import registered
+from p2pkv.placement.planner import copies, registered
 from p2pkv.placement.records import BucketRecord, View
 from p2pkv.types import Member
 
@@ -29,7 +29,11 @@ class Buckets(msgspec.Struct):
     short_of_copies: int = 0
     """Buckets with fewer copies than the replication factor."""
     reset: int = 0
-    """Buckets that have started again empty since the cluster was created."""
+    """Buckets that have started again empty since the cluster was created, or from what
+    their node had kept."""
+    restarting: int = 0
+    """Buckets that are not served until a restarting node is back. They count under nothing else
+    but ``reset``."""
 
 
 def moving(record: BucketRecord) -> bool:
@@ -67,6 +71,15 @@ class Observation:
     earlier_engines: Mapping[str, list[EngineUsage]] = field(default_factory=dict)
     """The engine usage that members reported earlier. It is used for those that no longer
     answer."""
+    time: float = 0.0
+    """The Unix time of the observation."""
+
+    @cached_property
+    def restarting(self) -> dict[str, float]:
+        """Returns the restarting members, each with the seconds for which it is still awaited."""
+        view = self.view or View()
+        members = sorted(view.restarting.items())
+        return {str(m): max(0.0, view.restarts[node].until - self.time) for node, m in members}
 
     @cached_property
     def places(self) -> dict[str, str]:
@@ -90,9 +103,12 @@ class Observation:
 
     @cached_property
     def dead(self) -> list[Member]:
-        """Returns the members that gossip calls dead, except those that answer or refuse us."""
+        """Returns the members that gossip calls dead, except those that answer, refuse us, or
+        are restarting."""
         living = {who for who, said in self.nodes.items() if said.stats or said.refuses}
-        return [member for member in self.witness.dead if str(member) not in living]
+        return [
+            member for member in self.witness.dead if str(member) not in {*living, *self.restarting}
+        ]
 
     @cached_property
     def engines(self) -> list[EngineUsage]:
@@ -144,6 +160,16 @@ class Observation:
         """Returns the number of the bucket's in-sync copies that are on living nodes."""
         return sum(member in self.alive for member in record.in_sync)
 
+    def awaited(self, record: BucketRecord) -> int:
+        """Returns the number of the bucket's copies that come back with restarting nodes."""
+        living = {member.node for member in record.in_sync if member in self.alive}
+        return len(set(map(node_of, self.restarting)).intersection(record.assigned) - living)
+
+    def waits_for_restart(self, record: BucketRecord) -> bool:
+        """Returns true if no living node holds the bucket, but a restarting one does."""
+        held = copies(record)
+        return self.alive.isdisjoint(held) and any(str(m) in self.restarting for m in held)
+
     @cached_property
     def records(self) -> Counter[BucketRecord]:
         """Returns how many buckets have each distinct record. Most records are equal."""
@@ -157,12 +183,15 @@ class Observation:
         total = view.meta.bucket_count if view.meta else 0
         buckets = Buckets(total, without_owner=total - self.records.total())
         for record, count in self.records.items():
+            if record.generation > 1:
+                buckets.reset += count
+            if self.waits_for_restart(record):
+                buckets.restarting += count
+                continue
             if record.primary not in self.alive:
                 buckets.lost_owner += count
-            elif moving(record):
+            elif moving(record) and not self.awaited(record):
                 buckets.moving += count
             if self.copies(record) < view.replication_factor:
                 buckets.short_of_copies += count
-            if record.generation > 1:
-                buckets.reset += count
         return buckets

@@ -34,7 +34,7 @@ Overview = dict[str, Any]
 
 def overview(seen: Observation) -> Overview:
     view, found, answers = seen.view, findings(seen), seen.answering.values()
-    heard_of = {*seen.opinions, *map(str, seen.witness.dead)}
+    heard_of = {*seen.opinions, *map(str, seen.witness.dead)} - seen.restarting.keys()
     totals = {name: int(sum(said.metric(name) for said in answers)) for name in _SUMMED}
     return {
         "cluster": seen.cluster,
@@ -45,6 +45,7 @@ def overview(seen: Observation) -> Overview:
         "replication_factor": view.replication_factor if view else None,
         "nodes": [_node(seen, who, said) for who, said in seen.nodes.items()],
         "gone": {who: seen.opinions.get(who, {}) for who in sorted(heard_of - seen.nodes.keys())},
+        "restarting": {who: {"left_s": round(left)} for who, left in seen.restarting.items()},
         "buckets": seen.buckets if view else None,
         "moves": _moves(seen),
         "balance": _balance(totals),
@@ -79,11 +80,12 @@ def _node(seen: Observation, who: str, said: NodeAnswer) -> dict[str, Any]:
     metrics = said.stats.figures if said.stats else {}
     labels = said.stats.labels if said.stats else {}
     record = seen.view.nodes.get(NodeId(node_of(who))) if seen.view else None
+    draining = record is not None and record.draining
     return {
         "member": None if who == seen.places[who] else who,
         "endpoint": seen.places[who],
         "http": said.label("http") or None,
-        "state": _state(said, draining=bool(record and record.draining)),
+        "state": "restarting" if who in seen.restarting else _state(said, draining),
         "reachable": said.stats is not None,
         "reason": said.reason,
         "serving": said.label("serving") == "true",
@@ -120,6 +122,8 @@ def _moves(seen: Observation) -> dict[str, Any]:
     queued = sum(said.report.moves_queued for said in seen.answering.values())
     left: Counter[str] = Counter(moving=queued, repairing=0)
     for record, count in seen.records.items():
+        if seen.awaited(record):
+            continue
         if seen.copies(record) < possible:
             left["repairing"] += count
         elif unsettled(record):

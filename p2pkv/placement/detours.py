@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence, Set
 
+from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
 from p2pkv.placement.links import Links
@@ -32,7 +33,12 @@ class Detours:
         self._now = 0
 
     def adopt(self, view: View, now: int) -> None:
-        """Notes which links are broken, and since when. Call it before each round of planning."""
+        """Notes which links are broken, and since when. Call it before each round of planning.
+
+        The silence of a restarting node is expected, even while it is still registered.
+        """
+        if away := view.restarting:
+            view = replace(view, nodes={n: r for n, r in view.nodes.items() if n not in away})
         self._view, self._links, self._now = view, Links(view), now
         self._names = sorted(view.nodes)
         before = self._broken_ns

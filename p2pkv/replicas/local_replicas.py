@@ -211,7 +211,12 @@ class Replicas:
 
     @property
     def are_needed(self) -> bool:
-        """True if a stop of this node would be a failure to another member of some bucket."""
+        """True if a stop of this node would be a failure to another member of some bucket.
+
+        That is assumed until the node has read its own announcement, and with it all older records.
+        """
+        if self._settings.restarting.get(self.me.node) != self.me:
+            return True
         return any(replica.is_needed for replica in self.by_bucket.values())
 
     @property

@@ -145,6 +145,7 @@ class Metrics:
             "members_suspected": sum(e.status == MemberStatus.SUSPECT for e in entries),
             "members_dead": sum(e.status == MemberStatus.DEAD for e in entries),
             "members_left": sum(e.status == MemberStatus.LEFT for e in entries),
+            "nodes_restarting": len(self.cluster_view.view.restarting),
             "heartbeats_sent_total": self.heartbeats.sent_total,
             "gossip_awareness": swim.awareness,
             "gossip_away_total": swim.away_total,

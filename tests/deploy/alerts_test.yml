@@ -40,6 +40,22 @@ tests:
         exp_samples:
           - {labels: '{alertname="P2pkvNodeDown",instance="a"}', value: 1}
 
+  - name: a node is awaited for 20 minutes, and does not come back
+    interval: 1m
+    input_series:
+      - {series: 'up{job="p2pkv",instance="a"}', values: 0x40}
+      - {series: 'up{job="p2pkv",instance="b"}', values: 1x40}
+      - {series: 'p2pkv_nodes_restarting{job="p2pkv",instance="b"}', values: 1x19 0x20}
+      - {series: 'p2pkv_buckets_lacking_copies{job="p2pkv",instance="b"}', values: 7x40}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 19m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 26m
+        exp_samples:
+          - {labels: '{alertname="P2pkvNodeDown",instance="a"}', value: 1}
+
   - name: a crash loop, and an upgrade
     interval: 1m
     input_series:

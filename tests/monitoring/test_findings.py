@@ -12,7 +12,15 @@ from p2pkv.monitoring.observation import Observation
 from p2pkv.monitoring.overview import disk_in_words, overview
 from p2pkv.monitoring.reports import NodeAnswer, NodeReport
 from p2pkv.placement.planner import Planner, PlannerLimits, registered
-from p2pkv.placement.records import BucketRecord, EtcdHistory, Meta, NodeRecord, Versioned, View
+from p2pkv.placement.records import (
+    BucketRecord,
+    EtcdHistory,
+    Meta,
+    NodeRecord,
+    Restart,
+    Versioned,
+    View,
+)
 from p2pkv.protocol.wire import NodeStats, Usage
 from p2pkv.types import Member
 
@@ -230,3 +238,34 @@ def test_the_engines_that_are_busy_now_are_shown():
         engines.take(Usage(str(n), "", {"found_keys": n, "unknown": 1}), today)
     shown = [engine.fingerprint for engine in engines.busiest(today)]
     assert shown == [str(KEPT_MAX - n) for n in range(50)]
+
+
+@pytest.mark.parametrize("copies", [1, 2])
+def test_a_restarting_node_is_no_fault(copies):
+    view = a_view()
+    view.copies, view.boots["b"], view.restarts["b"] = copies, 1, Restart(boot=1, until=1300)
+    del view.nodes["b"]
+    view.buckets = {0: record("a", "ab"), 1: record("c", "bc", epoch=2), 2: record("ca")}
+    if copies == 1:
+        view.buckets = dict(enumerate(map(record, "abc")))
+    answers = {node: said for node, said in seen(a={"dead": [B]}).answers.items() if node != "b"}
+    shown = overview(Observation("x", view, answers, time=1000))
+    assert (shown["health"], shown["gone"]) == ("ok", {})
+    assert shown["restarting"] == {"b@1": {"left_s": 300}}
+    assert shown["moves"]["message"] == "nothing to move or repair now"
+    assert shown["findings"][0].message == "b is restarting, and is awaited for another 5 min" + (
+        "; 1 bucket is not served until it is back" * (copies == 1)
+    )
+
+
+def test_only_a_bucket_that_starts_anew_elsewhere_counts_as_lost():
+    view = a_view()
+    view.boots["b"], view.restarts["b"] = 1, Restart(boot=1)
+    event_log = EventLog(Member("c", 1), view)
+    assert "b stops in order to come back" in told(event_log, 0)
+    told(event_log, 1, {1: record("b", epoch=2, generation=2)})
+    assert event_log.counts["bucket_reset"] == event_log.counts["values_lost"] == 0
+    told(event_log, 2, {1: record("c", epoch=3, generation=3)})
+    assert event_log.counts["bucket_reset"] == event_log.counts["values_lost"] == 1
+    view.restarts.clear()
+    assert "b has not come back within its restart_timeout_s" in told(event_log, 3)

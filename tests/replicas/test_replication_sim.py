@@ -106,6 +106,11 @@ def test_no_bucket_goes_on_from_an_older_record_after_a_restore(pool: Pool, seed
 
 
 @pytest.mark.slow
+def test_no_orderly_stop_violates_an_invariant(pool: Pool) -> None:
+    assert all(v.committed for v in passed(pool, "rolling", 0, 16))
+
+
+@pytest.mark.slow
 def test_no_race_violates_an_invariant(pool: Pool) -> None:
     assert all(v.committed for v in passed(pool, "races", 0, 100))
 

@@ -18,6 +18,7 @@ WITH = {
     "links": "failing links", "disks": "disks", "races": "aimed faults",
     "outages": "faults while etcd is away", "lossless": "no eviction of the clients' values",
     "kept": "memory and disks that outlast stops and long absences",
+    "rolling": "nodes that stop in order to come back",
 }  # fmt: skip
 MEANS = "acknowledged committed records generations evicted rests quorum_leased recovered"
 

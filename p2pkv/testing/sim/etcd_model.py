@@ -19,6 +19,7 @@ from p2pkv.placement.records import (
     LinkReport,
     Meta,
     NodeRecord,
+    Restart,
     Versioned,
     View,
 )
@@ -110,6 +111,8 @@ class EtcdModel:
         for member in registered:
             self._gone_ns.pop(member, None)
             self._keep(member)
+        for node, restart in self.view.restarts.items():
+            self.world.after(RESET_NS, self._end_restart, node, restart)
 
     def declare(self, known: View, before: EtcdHistory, history: EtcdHistory) -> None:
         """Begins another history with what is ``known``, if ``before`` is the present one."""
@@ -159,6 +162,17 @@ class EtcdModel:
         if record is not None and record.draining != draining:
             self._put("nodes", node, NodeRecord(boot=record.boot, control=(), draining=draining))
 
+    def announce_restart(self, member: Member, timeout_ns: int) -> None:
+        """Writes the member's announcement under a lease of its own, unless it is superseded."""
+        if self.view.boots.get(member.node) == member.boot:
+            restart = Restart(boot=member.boot, until=self.world.now + timeout_ns)
+            self._put("restarts", member.node, restart)
+            self.world.after(timeout_ns, self._end_restart, member.node, restart)
+
+    def _end_restart(self, node: NodeId, restart: Restart) -> None:
+        if self.view.restarts.get(node) == restart:
+            self._put("restarts", node, None)
+
     def report_links(self, member: Member, report: LinkReport | None) -> None:
         if member in self._sessions and self.view.links.get(member.node) != report:
             self.world.note(member, "reports", report)
@@ -183,6 +197,12 @@ class EtcdModel:
             # while etcd is down nobody's time runs out
             delay = max(end - self.world.now, SESSION_NS // 4)
             self.world.after(delay, self._expire, member, data)
+            return
+        self.deregister(member)
+
+    def deregister(self, member: Member) -> None:
+        """Ends the member's session, if it has one."""
+        if member not in self._sessions:
             return
         self.report_links(member, None)
         del self._sessions[member]

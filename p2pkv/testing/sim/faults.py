@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 from p2pkv.clock import MILLISECOND_NS
+from p2pkv.testing.sim.orderly_stop import OrderlyStop
 from p2pkv.testing.sim.world import CONTROL_MESSAGES, REPLIES, REQUESTS, WAYS, Wire
 
 if TYPE_CHECKING:
@@ -14,7 +16,7 @@ if TYPE_CHECKING:
 WEIGHTS = {
     "partition": 5, "bridge": 1, "one_way": 3, "etcd_cut": 4, "etcd_down": 1, "pause": 5,
     "crash": 4, "rumour": 4, "drain": 2, "link": 5,
-    "restore": 1, "empty": 1, "stall": 2,
+    "restore": 1, "empty": 1, "stall": 2, "restart": 0,
 }  # fmt: skip
 
 
@@ -27,6 +29,7 @@ class Faults:
         self.nodes = nodes
         self.healed = False
         self._outages_ended = 0
+        self._stops: list[OrderlyStop] = []
         self.weights = dict(WEIGHTS)
         if around.plan.ambushes:
             around.etcd.on_record.append(self._ambush)
@@ -63,6 +66,8 @@ class Faults:
         around.etcd.cut.clear()
         around.etcd.down = False
         self.world.note("all is well again")
+        for stop in self._stops:
+            stop.finish()
         for node in self.nodes:
             if node.paused:
                 node.paused_until = self.world.now
@@ -167,6 +172,8 @@ class Faults:
 
     def _replace(self, duration: float, empty: bool) -> None:
         etcd = self.around.etcd
+        if self._stops and not any(node.life for node in self.nodes):
+            return  # All nodes have stopped, so none would know what etcd loses.
         if not etcd.down and etcd.is_whole:
             self.world.note("etcd loses its data; empty:", empty)
             etcd.replace(empty)
@@ -188,6 +195,17 @@ class Faults:
             if other is not node and self.world.rng.random() < 0.7:
                 delay = self.world.rng.uniform(5, 150) * MILLISECOND_NS
                 self.world.after(delay, other.receive, "hear_of_death", life.me)
+
+    def _restart(self, duration: float) -> None:
+        """One node, or all at once, stop in order to come back. They may come too late."""
+        rng = self.world.rng
+        for node in self.nodes if rng.random() < 0.15 else [rng.choice(self.nodes)]:
+            if node.life is not None and not node.paused:
+                timeout_ns = rng.choice([200, 2000]) * MILLISECOND_NS
+                may_stop = partial(self._is_remembered_without, node)
+                stop = OrderlyStop(node.life, duration * rng.uniform(0.5, 2), timeout_ns, may_stop)
+                self._stops.append(stop)
+                rng.choice([stop.prepare, stop.prepare, stop.finish])()
 
     def _is_remembered_without(self, node: SimNode) -> bool:
         """Returns True if another living node knows what etcd has lost."""

@@ -55,6 +55,7 @@ WAY_OF = {
     "take_acks": REPLIES, "take_piece_ack": REPLIES,
     "take_request": REQUESTS, "take_reply": REPLIES,
 }  # fmt: skip
+WATCHED = "nodes", "boots", "buckets", "links", "restarts"
 NUMBERS = {f"n{number}": number for number in range(10)}
 LINK_TIMEOUTS = replace(
     LinkTimeouts.within(measures.SLOW_NS, measures.BEACON_NS), probe_ns=measures.PROBE_EVERY_NS
@@ -133,9 +134,9 @@ class SimNode:
             self.life.tick()
         waiting, self._waiting = self._waiting, []
         for what, arguments in waiting:
-            if self.life is not None:
+            if (life := self.life) is not None:
                 what(*arguments)
-                self.life.flush()
+                life.flush()
 
     def boot(self) -> None:
         """Starts a new process with empty memory, once the node reaches etcd."""
@@ -154,6 +155,10 @@ class SimNode:
     def new_life(self, member: Member) -> Life:
         objects = FullObjects if self.around.plan.full else SimObjects
         return Life(self, member, objects(measures.BUCKETS))
+
+    def stop(self) -> None:
+        """Ends the process after an ``OrderlyStop``. A node that keeps nothing just dies."""
+        self.crash()
 
     def crash(self) -> None:
         if self.life is not None:
@@ -362,6 +367,7 @@ class Life:
     def _adopt(self, news: News) -> None:
         may_be_lost = self.now - self.contact_ns > 0.9 * measures.RESET_AFTER_NS
         self.replicas.follow_history(self.view, self.now, may_be_lost)
+        self.replicas.follow_restarts({} if self.is_older else self.view.restarting)
         self.replicas.adopt(news, self.now)
         self._rhythm.wake()
         for bucket in news:
@@ -591,6 +597,8 @@ class Life:
             limit = len(events)
             if not self.plan.short and self.world.rng.random() < 0.5:
                 limit = min(limit, self._seen + 1)
+                if events[limit - 1][1] == "boots" and self.view.restarts:
+                    limit = min(len(events), limit + 1)  # One transaction writes boot and node.
             if limit > self._seen:
                 news, self._seen = events[self._seen : limit], limit
                 self.world.after(0, self.node.do, self, self._take_news, news)
@@ -600,7 +608,7 @@ class Life:
         self.world.after(self.network.delay_ns() + measures.TICK_NS / 3, self._watching)
 
     def _take_news(self, news: Sequence[Any]) -> None:
-        changes: dict[str, Any] = {"nodes": {}, "boots": {}, "buckets": {}, "links": {}}
+        changes: dict[str, Any] = {field: {} for field in WATCHED}
         base = self.view.history.base
         for _, field, key, value in news:
             if field == "history":

@@ -43,6 +43,8 @@ PIECE_TRIES_MAX = 5
 PLANNER_NS = 100 * MILLISECOND_NS
 RETURN_NS = 900 * MILLISECOND_NS
 """The planner waits so long for records that etcd has lost."""
+HAND_OVER_NS = 1500 * MILLISECOND_NS
+"""A node that stops in order to come back waits so long for the others to go on without it."""
 CLIENT_TIMEOUT_NS = 250 * MILLISECOND_NS
 
 FAULTS_NS = 3000 * MILLISECOND_NS

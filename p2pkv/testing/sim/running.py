@@ -19,12 +19,13 @@ from p2pkv.testing.sim.kept_memory import KeptMemory
 from p2pkv.testing.sim.mutants import SWITCHES, planted
 from p2pkv.testing.sim.outages import Outages
 from p2pkv.testing.sim.races import Races
+from p2pkv.testing.sim.rolling_restarts import RollingRestarts
 from p2pkv.testing.sim.simulation import Lossless, ScheduleVerdict, Simulation
 from p2pkv.types import Member
 
 KINDS = {
     "long": Simulation, "lossless": Lossless, "links": BadLinks, "disks": Disks, "races": Races,
-    "outages": Outages, "kept": KeptMemory,
+    "outages": Outages, "kept": KeptMemory, "rolling": RollingRestarts,
 }  # fmt: skip
 
 

@@ -13,7 +13,10 @@ groups:
             changes with the key.
 
       - alert: P2pkvNodeDown
-        expr: up{job=~"p2pkv.*"} == 0 and on (job) up == 1
+        # Nodes that have stopped in order to come back do not count while they are awaited.
+        expr: >-
+          up{job=~"p2pkv.*"} == 0 and on (job) up == 1
+          unless on (job) count by (job) (up == 0) <= max by (job) (p2pkv_nodes_restarting)
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -58,7 +61,9 @@ groups:
             Open `control_port` and `data_port` to clients, and check `advertise`.
 
       - alert: P2pkvUnderReplicated
-        expr: sum by (job) (p2pkv_buckets_lacking_copies) > 0
+        expr: >-
+          sum by (job) (p2pkv_buckets_lacking_copies) > 0
+          unless on (job) max by (job) (p2pkv_nodes_restarting) > 0
         for: 15m
         labels: {severity: warning}
         annotations:

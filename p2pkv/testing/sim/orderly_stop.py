@@ -1,0 +1,61 @@
+"""A life that stops in order to come back, by the steps of ``server/restarting.py``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from p2pkv.testing.sim import plan as measures
+
+if TYPE_CHECKING:
+    from p2pkv.testing.sim.node import Life
+
+
+class OrderlyStop:
+    """Ends ``life``, and boots its node again ``away_ns`` later.
+
+    The cluster is asked to wait for ``timeout_ns``. The life goes on instead if ``may_stop``
+    returns False when its end has come.
+    """
+
+    def __init__(
+        self, life: Life, away_ns: float, timeout_ns: int, may_stop: Callable[[], bool]
+    ) -> None:
+        self.life = life
+        self.done = False
+        self._away_ns = away_ns
+        self._timeout_ns = timeout_ns
+        self._may_stop = may_stop
+
+    def prepare(self) -> None:
+        """Announces the restart and hands over before the end, as on SIGTERM."""
+        life = self.life
+        life.world.note(life.me, "prepares a restart")
+        end = life.world.now + measures.HAND_OVER_NS
+        life.ask_etcd(self._announce, lambda _: self._hand_over(end), lambda _: self.finish())
+
+    def _announce(self) -> None:
+        self.life.etcd.announce_restart(self.life.me, self._timeout_ns)
+
+    def _hand_over(self, end: int) -> None:
+        life, replicas = self.life, self.life.replicas
+        if life.world.now < end and (replicas.await_learners or replicas.are_needed):
+            life.world.after(measures.TICK_NS, life.node.do, life, self._hand_over, end)
+        else:
+            self.finish()
+
+    def finish(self) -> None:
+        """Stops now, as on SIGINT. etcd is told if the node reaches it."""
+        life, node, etcd = self.life, self.life.node, self.life.etcd
+        done, self.done = self.done, True
+        if done or life.over or not self._may_stop():
+            return
+        life.replicas.close(life.now)
+        life.flush()
+        if life.over:
+            return
+        if etcd.reached_by(node.number):
+            self._announce()
+            etcd.deregister(life.me)
+        node.stop()
+        life.world.after(self._away_ns, node.boot)

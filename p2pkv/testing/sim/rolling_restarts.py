@@ -1,0 +1,70 @@
+"""Schedules in which nodes stop in order to come back: first in turn, then among other faults."""
+
+from __future__ import annotations
+
+from random import Random
+
+from msgspec.structs import replace
+
+from p2pkv.placement.census import copies
+from p2pkv.placement.records import Versioned
+from p2pkv.testing.sim import plan as measures
+from p2pkv.testing.sim.audit import InvariantViolation
+from p2pkv.testing.sim.node import SimNode
+from p2pkv.testing.sim.orderly_stop import OrderlyStop
+from p2pkv.testing.sim.simulation import Simulation
+
+LONG_NS = 3 * measures.RESET_AFTER_NS // 2
+"""An absence that would cost a node its buckets, if it were not announced."""
+
+
+class RollingRestarts(Simulation):
+    """Two to four nodes with one to three copies. The stores lose their objects at a stop."""
+
+    @staticmethod
+    def draw(rng: Random, seed: int) -> measures.SchedulePlan:
+        plan, nodes = measures.draw(rng, seed), rng.choice([2, 3, 3, 4])
+        factor = min(nodes, rng.choice([1, 2, 2, 3]))
+        return replace(
+            plan, nodes=nodes, replication_factor=factor, min_in_sync=min(plan.min_in_sync, factor),
+            older=0, clients=2, late_joiners=0, lull=range(0), evictions=False, ambushes=False,
+            rebuild_ns=measures.SLOW_NS,
+        )  # fmt: skip
+
+    def go_wrong(self) -> None:
+        faults = self.network.loss, self.network.twice, self.network.straggling
+        self.network.calm()
+        for node in self.nodes:
+            node.boot()
+        self._await_wellness()
+        self.etcd.on_record.append(self._check_record)
+        for node in self.nodes:
+            self._restart(node)
+        self._await_wellness()
+        self.etcd.on_record.remove(self._check_record)
+
+        self.network.loss, self.network.twice, self.network.straggling = faults
+        self.faults.weights["restart"] = 20
+        self.faults.begin()
+        self._wait(measures.FAULTS_NS)
+
+    def _restart(self, node: SimNode) -> None:
+        """Restarts a node, and returns as soon as it runs again, before it has caught up."""
+        life = node.life
+        assert life is not None
+        away_ns = self.world.rng.choice([measures.TICK_NS, measures.SLOW_NS, LONG_NS])
+        OrderlyStop(life, away_ns, 2 * LONG_NS, lambda: True).prepare()
+        self._await(lambda: "" if life.over else "it does not stop", LONG_NS, "not-well")
+        for found in self.etcd.view.buckets.values():
+            if life.me in copies(found.record) and self.plan.replication_factor > 1:
+                raise InvariantViolation(f"restart: {life.me} has stopped in {found.record}")
+        self._await(lambda: "" if node.life else "it does not boot", 2 * LONG_NS, "not-well")
+
+    def _check_record(self, bucket: int, old: Versioned | None, new: Versioned) -> None:
+        """Checks that nothing moves, and that only a sole copy starts anew, as its own heir."""
+        assert old is not None
+        before, after = old.record, new.record
+        heir = after.primary.node == before.primary.node and after.epoch == before.epoch + 1
+        kept = after.generation == before.generation or (heir and len(after.assigned) == 1)
+        if set(after.assigned) != set(before.assigned) or not kept:
+            raise InvariantViolation(f"restart: bucket {bucket} was {before}, and is {after}")

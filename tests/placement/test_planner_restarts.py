@@ -1,0 +1,137 @@
+"""The planner while nodes have stopped in order to come back."""
+
+from __future__ import annotations
+
+import pytest
+from test_planner import AT_ONCE, Cluster, cluster
+
+from p2pkv.clock import SECOND_NS
+from p2pkv.placement.balancer import Balancer, Factor
+from p2pkv.placement.planner import Planner, PlannerLimits
+from p2pkv.placement.records import LinkReport, Restart
+from p2pkv.types import Member
+
+
+def announce(world: Cluster, name: str) -> Member:
+    member = Member(name, world.view.boots[name])
+    world.view.restarts[name] = Restart(boot=member.boot)
+    return member
+
+
+def stop(world: Cluster, name: str) -> list[int]:
+    """Stops a node for so long that the Reset rule gives it up, and returns its buckets."""
+    member = announce(world, name)
+    world.kill(name)
+    world.lost.add(member)
+    world.now += 300 * SECOND_NS
+    return [b for b, v in world.view.buckets.items() if v.record.primary == member]
+
+
+def with_two_copies(names: str) -> tuple[Cluster, Planner]:
+    world, planner = Cluster(copies=2), Planner(PlannerLimits(settle_s=0, rebuild_delay_s=0))
+    for name in names:
+        world.start(name)
+    world.step(planner)
+    for bucket in range(16):
+        world.put(bucket, in_sync=tuple(Member(n, 1) for n in world.record(bucket).assigned))
+    return world, planner
+
+
+def leave_to_backups(world: Cluster, name: str) -> list[int]:
+    shared = [b for b in range(16) if name in world.record(b).assigned]
+    for bucket in shared:
+        [other] = (m for m in world.record(bucket).in_sync if m.node != name)
+        world.put(bucket, primary=other, in_sync=(other,))
+    return shared
+
+
+@pytest.mark.parametrize("elected_anew", [False, True])
+def test_sole_copies_wait_and_start_anew_on_their_node_in_the_next_epoch(elected_anew):
+    world, planner = cluster("a", "b", "c")
+    buckets = stop(world, "c")
+    assert world.step(Planner(AT_ONCE) if elected_anew else planner) == []
+    back = world.start("c")
+    planner = Planner() if elected_anew else planner  # No time passes for its settle_s.
+    changes = planner.step(world.view, world.live, world.lost, world.now, untried={"c"})
+    assert sorted(change.bucket for change in changes) == buckets
+    for change in changes:
+        assert change.record.primary == back
+        assert change.record.epoch == world.record(change.bucket).epoch + 1
+
+
+@pytest.mark.parametrize("how", ["expired", "forgotten"])
+def test_the_wait_ends(how):
+    world, planner = cluster("a", "b", "c")
+    stop(world, "c")
+    world.step(planner)
+    if how == "expired":
+        world.view.restarts.clear()
+    else:
+        world.view.boots["c"] += 1
+    world.settle(planner)
+    assert world.counts() == {"a": 8, "b": 8}
+
+
+def test_buckets_wait_for_a_node_that_stops_again_before_it_got_them():
+    world, planner = cluster("a", "b")
+    stop(world, "b")
+    world.start("b")
+    announce(world, "b")
+    assert world.step(planner) == []
+
+
+@pytest.mark.parametrize("how", ["dies", "drains"])
+def test_present_nodes_stand_in_for_the_absent_one(how):
+    world, planner = cluster("a", "b", "c", bucket_count=32)
+    kept = len(stop(world, "c"))
+    if how == "dies":
+        world.kill("b")
+        world.lost.add(Member("b", 1))
+    else:
+        world.set("b", draining=True)
+    world.settle(planner)
+    assert world.counts() == {"a": 32 - kept, "c": kept}
+    world.start("c")
+    world.settle(planner)
+    assert min(world.counts().values()) >= 14
+
+
+def test_a_move_to_a_node_is_called_off_when_it_restarts():
+    world, planner = cluster("a")
+    world.start("b")
+    assert world.step(planner)
+    announce(world, "b")
+    world.step(planner)
+    assert {world.record(bucket).assigned for bucket in range(16)} == {("a",)}
+
+
+def test_copies_are_rebuilt_only_after_the_wait():
+    world, planner = with_two_copies("abc")
+    shared = leave_to_backups(world, "c")
+    silent = ((announce(world, "c"), 1),)
+    world.view.links |= {node: LinkReport(boot=1, unheard=silent) for node in "ab"}
+    assert world.step(planner) == []
+    stop(world, "c")
+    assert world.step(planner) == []
+    assert not planner.at_rest
+    world.view.restarts.clear()
+    changes = world.step(planner)
+    assert changes
+    assert {change.bucket for change in changes} <= set(shared)
+
+
+def test_a_holder_drains_and_the_absent_node_keeps_its_place():
+    world, planner = with_two_copies("abcd")
+    shared = [b for b in leave_to_backups(world, "d") if "a" in world.record(b).assigned]
+    stop(world, "d")
+    world.set("a", draining=True)
+    world.step(planner)
+    assert shared
+    for bucket in shared:
+        assert set(world.record(bucket).assigned) in ({"b", "d"}, {"c", "d"})
+
+
+def test_the_balancer_keeps_the_share_of_an_absent_node():
+    world, _ = cluster("a", "b")
+    stop(world, "b")
+    assert Balancer({"b": Factor(1.0, 2, 3)}).shares(world.view) == {"b": (2, 3)}
