@@ -72,6 +72,7 @@ def test_a_returning_copy_is_sent_only_what_it_has_missed():
     config = KEEPING | {"replication_factor": 2, "memory_limit_bytes": 16 * MIB}
     with Cluster(2, **config) as cluster, cluster.client(timeout=60) as kv:
         values = fill(kv, 60) | fill(kv, 20, "timed", ttl=3600)
+        cluster.wait(lambda: figure(kv, "objects") == 2 * len(values), "both have committed all")
         cluster["n0"].terminate()
         sent = lambda: kv.stats()["n1@1"].figures["buckets_copied_bytes_total"]  # noqa: E731
         values |= fill(kv, 5)
