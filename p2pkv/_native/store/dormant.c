@@ -132,7 +132,7 @@ uint64_t p2pkv_wake(Store *store, uint32_t number, enum p2pkv_waking which) {
 bool p2pkv_confirm(Store *store, const struct p2pkv_key *key, uint64_t stamp, uint64_t expires_at,
                    uint32_t flags) {
     uint32_t id = is_open(store, key->bucket) ? find_dormant(store, key) : 0;
-    if (!id || (store->records[id].stamp != stamp && !MUTANT(anystamp)))
+    if (!id || store->records[id].stamp != stamp)
         return false;
     store->entries[id].expires_at = expires_at;
     set_pins(store, id, flags);

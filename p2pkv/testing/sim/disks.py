@@ -245,6 +245,7 @@ class Disks(Simulation):
     """Beside the usual faults: those of devices, and all nodes dying together."""
 
     node_type = DiskNode
+    strikes = 6
 
     @staticmethod
     def draw(rng: Random, seed: int) -> measures.SchedulePlan:
@@ -268,7 +269,7 @@ class Disks(Simulation):
             self.faults.weights |= {"restore": 0, "empty": 0}
             if self.plan.ambushes:
                 self.etcd.on_record.append(self._ambush)
-            for _ in range(6):
+            for _ in range(self.strikes):
                 self.world.after(self.world.rng.random() * measures.FAULTS_NS, self.strike)
             for node in self._disks:
                 node.frail_until = measures.FAULTS_NS

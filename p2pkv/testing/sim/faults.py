@@ -187,7 +187,7 @@ class Faults:
     def _crash(self, duration: float) -> None:
         node = self.world.rng.choice(self.nodes)
         life = node.life
-        if life is None or not self._is_remembered_without(node):
+        if life is None or not self.is_remembered_without(node):
             return
         node.crash()
         self.world.after(duration, node.boot)
@@ -202,12 +202,12 @@ class Faults:
         for node in self.nodes if rng.random() < 0.15 else [rng.choice(self.nodes)]:
             if node.life is not None and not node.paused:
                 timeout_ns = rng.choice([200, 2000]) * MILLISECOND_NS
-                may_stop = partial(self._is_remembered_without, node)
+                may_stop = partial(self.is_remembered_without, node)
                 stop = OrderlyStop(node.life, duration * rng.uniform(0.5, 2), timeout_ns, may_stop)
                 self._stops.append(stop)
                 rng.choice([stop.prepare, stop.prepare, stop.finish])()
 
-    def _is_remembered_without(self, node: SimNode) -> bool:
+    def is_remembered_without(self, node: SimNode) -> bool:
         """Returns True if another living node knows what etcd has lost."""
         etcd = self.around.etcd
         others = (other.life for other in self.nodes if other is not node)

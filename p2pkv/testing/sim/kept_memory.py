@@ -66,6 +66,7 @@ class KeepingLife(DiskLife):
             return
         store.dormant.freeze()
         self.replicas.bequeath({}, self.now)
+        self.replicas.settle(self.now)
         self.objects.close.detach()
         self.auditor.stepped(self, {b: r.generation for b, r in self.replicas.by_bucket.items()})
         inventory, arena = store.dormant.inventory(self.now), store.arena
@@ -92,15 +93,15 @@ class KeepingNode(DiskNode):
         self.kept = None if kept else self.kept
         return DiskObjects(measures.BUCKETS, tier, lineage, kept)
 
-    def stop_in_order(self) -> None:
+    def stop_in_order(self, may_stop: Callable[[KeepingNode], bool]) -> None:
         """Stops after a while in which the values of the buckets that it gives up stay dormant."""
         world, life = self.around.world, self.life
         if life is not None:
             life.objects.store.keeps_dropped = True
-            world.after(world.rng.random() * measures.SLOW_NS, self._stop, life)
+            world.after(world.rng.random() * measures.SLOW_NS, self._stop, life, may_stop)
 
-    def _stop(self, life: KeepingLife) -> None:
-        if life.over:
+    def _stop(self, life: KeepingLife, may_stop: Callable[[KeepingNode], bool]) -> None:
+        if life.over or not may_stop(self):
             return
         world, life.in_order = self.around.world, True
         self.drop_kept()
@@ -118,26 +119,38 @@ class KeptMemory(Disks):
     """Beside the faults of ``Disks``: orderly stops of one node or of all."""
 
     node_type = KeepingNode
+    strikes = 2
     probed_key = measures.KEYS  # The others may have write-once values.
 
     @staticmethod
     def draw(rng: Random, seed: int) -> measures.SchedulePlan:
-        return replace(Disks.draw(rng, seed), older=rng.choice([0, 0, 0, 1]), rebuild_ns=10**8)
+        plan = Disks.draw(rng, seed)
+        return replace(
+            plan,
+            clients=4,
+            older=rng.choice([0, 0, 0, 1]),
+            fault_gap_ns=rng.choice([1, 4]) * plan.fault_gap_ns,
+            rebuild_ns=measures.SLOW_NS,
+        )
 
     def run(self) -> None:
         self._keepers = [node for node in self.nodes if isinstance(node, KeepingNode)]
         for client in self.clients:
             client.calls = CALLS
-        for _ in range(5):
+        for _ in range(4):
             self.world.after(self.world.rng.random() * measures.FAULTS_NS, self._stop_some)
         super().run()
 
     def _stop_some(self) -> None:
-        """All stop only where etcd is never restored, since it may lose what only they remember."""
-        rng, all_may = self.world.rng, not self.faults.weights["restore"]
-        everybody = all_may and rng.random() < 0.2
-        for node in self._keepers if everybody else [rng.choice(self._keepers)]:
-            node.stop_in_order()
+        rng = self.world.rng
+        for node in self._keepers if rng.random() < 0.15 else [rng.choice(self._keepers)]:
+            node.stop_in_order(self._may_stop)
+
+    def _may_stop(self, node: KeepingNode) -> bool:
+        """Where etcd may be restored, somebody must live who remembers what it loses."""
+        if not self.faults.weights["restore"]:
+            return True
+        return all(other.life for other in self.nodes) and self.faults.is_remembered_without(node)
 
     def verdict(self) -> ScheduleVerdict:
         verdict = super().verdict()

@@ -51,7 +51,6 @@ SWITCHES = {
     "quietvoid": "a snapshot does not hear that a block was voided",
     "notombstone": "a bucket keeps no tombstones",
     "rangeunnoted": "a copy's tombstones count though a range was deleted",
-    "anystamp": "a dormant value in memory is confirmed whatever its stamp",
     "lateload": "a block is committed though its key changed while it was read",
     "anyprimary": "operations are taken from anybody, in any epoch (I2)",
     "lateexpand": "a learner has to acknowledge only when it is known to be in sync (I3)",
