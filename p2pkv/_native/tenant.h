@@ -1,0 +1,26 @@
+#ifndef P2PKV_TENANT_H
+#define P2PKV_TENANT_H
+
+/* A tenant's keys begin with its prefix. protocol/tenants.py explains the layout. */
+
+#include <stddef.h>
+#include <stdint.h>
+#include <string.h>
+
+#define P2PKV_TENANT_MAGIC "\xff\xfetenant"
+
+enum {
+    P2PKV_TENANT_MAGIC_BYTES = 8,
+    P2PKV_TENANT_PREFIX_BYTES = 14,
+    P2PKV_TENANT_SLOTS = 128 /* Slot 0 stands for the holders of the cluster's key. */
+};
+
+/* Returns the slot of the tenant that a key belongs to, or 0. It reads only the prefix. */
+static inline uint32_t p2pkv_tenant_slot(const uint8_t *key, size_t length) {
+    if (length < P2PKV_TENANT_PREFIX_BYTES ||
+        memcmp(key, P2PKV_TENANT_MAGIC, P2PKV_TENANT_MAGIC_BYTES))
+        return 0;
+    return key[P2PKV_TENANT_MAGIC_BYTES] % P2PKV_TENANT_SLOTS;
+}
+
+#endif
