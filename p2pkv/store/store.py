@@ -22,6 +22,7 @@ from p2pkv.protocol.arena_layout import GRANULE, HEADER_BYTES, ObjectState
 from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.scatter_gather import Parts
+from p2pkv.protocol.tenants import Tenants
 from p2pkv.protocol.wire import Buffer, Removed, Status
 from p2pkv.store.arena import WAY_OUT, Arena
 from p2pkv.store.dormant_values import DormantValues, Earlier
@@ -117,6 +118,7 @@ class Store:
     dormant: DormantValues | None = None
     keeps_dropped = False
     """If this is set, the values of a bucket that is dropped stay in memory, as dormant ones."""
+    tenants = Tenants()
 
     def __init__(
         self,
@@ -248,6 +250,12 @@ class Store:
         """Raises AssertionError if index, extents, rings and metrics disagree. It is for tests."""
         wrong = self._call("audit")
         assert wrong is None, f"does not hold: {wrong.decode()}"
+
+    # -- tenants
+
+    def set_tenants(self, tenants: Tenants) -> None:
+        """Tells the store which tenants exist, and which were removed."""
+        self.tenants = tenants
 
     # -- buckets
 
