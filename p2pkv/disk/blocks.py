@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import enum
 import logging
+import math
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from errno import ETIMEDOUT
@@ -254,6 +255,21 @@ class Disk:
         """Declares that the disk's failure is recorded elsewhere, so it will not be opened
         again."""
         lib.p2pkv_disk_witnessed(self._disk)
+
+    # -- tenants
+
+    def set_share(self, slot: int, least: float, most: float) -> None:
+        """Sets a tenant's shares, as fractions of the disk. If ``most`` is 0, its blocks are
+        erased in the background, and no more are taken."""
+        lib.p2pkv_disk_set_share(self._disk, slot, (round(least * 1e6), math.ceil(most * 1e6)))
+
+    def tenant_bytes(self, slot: int) -> int:
+        """Returns what the tenant's blocks count against its shares."""
+        return int(lib.p2pkv_disk_tenant_bytes(self._disk, slot))
+
+    def hold(self, bucket: int, held: bool) -> None:
+        """Says whether the node holds the bucket. No guarantee keeps the blocks of any other."""
+        lib.p2pkv_disk_hold(self._disk, self._checked(bucket), held)
 
     # -- buckets
 

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 from p2pkv.config import NodeConfig, default
 from p2pkv.disk.blocks import Disk
 from p2pkv.disk.folders import Testimony, open_disk
+from p2pkv.protocol.tenants import Tenants, slot_of
 from p2pkv.store.loads import Loads
 from p2pkv.store.objects import TierCounts
 from p2pkv.store.recovery import Lineage, Recovery
@@ -17,6 +18,9 @@ GHOSTS_MAX: Final = 1 << 25
 """Admission on second use remembers at most this many evicted keys."""
 LISTERS: Final = 4
 """This many threads make the disk calls that block, such as listings."""
+GUARANTEED_MAX: Final = 0.75
+"""The tenants' guarantees are scaled down to this part of the disk. Guaranteed blocks are written
+again in each round of the ring, so this bounds the writes at four times what is put."""
 
 
 def disk_of(
@@ -59,6 +63,8 @@ class Tier:
             DormantBlocks(call, disk), "blocks on disk", options.lineage, disk.shape.buckets
         )
         self._call = call
+        self._slots: list[int] = []
+        self._erased: set[bytes] = set()
         blocks = min(disk.shape.segments * disk.shape.segment_blocks, GHOSTS_MAX)
         ghosts = blocks if options.admission == "second_use" else 0
         if not call("open_tier", (disk.address, ghosts, int(options.threaded))):
@@ -90,6 +96,25 @@ class Tier:
 
     def counts(self) -> TierCounts:
         return TierCounts(*self._call("tier_counts"))
+
+    def set_tenants(self, tenants: Tenants) -> None:
+        """Gives the tenants their shares of the disk, and erases the blocks of removed ones."""
+        disk, present = self.disk, {tenant.slot: tenant for tenant in tenants.present}
+        guaranteed = sum(tenant.disk_min for tenant in tenants.present)
+        scale = GUARANTEED_MAX / max(guaranteed, GUARANTEED_MAX)
+        for slot, tenant in present.items():
+            disk.set_share(slot, tenant.disk_min * scale, tenant.disk_max)
+        for prefix in set(tenants.removed) - self._erased:
+            if (slot := slot_of(prefix)) not in present:
+                disk.set_share(slot, 0, 0)
+            elif disk.tenant_bytes(slot):  # The slot may have changed hands while we were away.
+                for bucket in range(disk.shape.buckets):
+                    disk.invalidate_range(bucket, prefix)
+        self._erased, self._slots = set(tenants.removed), list(present)
+
+    def tenant_bytes(self) -> dict[int, int]:
+        """Returns by slot what each tenant's blocks count against its shares."""
+        return {slot: self.disk.tenant_bytes(slot) for slot in self._slots}
 
     def confirm(self, bucket: int, key: bytes, stamp: int) -> None:
         """Serves the key's dormant block again if it has this stamp. The caller knows that the

@@ -38,7 +38,7 @@ static void *keeper(void *argument) {
 
 void p2pkv_disk_work(Disk *disk, uint64_t now) {
     lock(disk);
-    while (disk_write_some(disk))
+    while (disk_write_some(disk) || disk_share_some(disk))
         continue;
     disk_read_all(disk);
     keep_house(disk, now);
@@ -83,12 +83,13 @@ static void release(Disk *disk) {
     free(disk->buckets);
     free(disk->segments);
     free(disk->gone);
+    free(disk->shares);
     free(disk);
 }
 
 static void make_locks(Disk *disk) {
     pthread_cond_t *signals[] = {&disk->to_read,  &disk->to_write, &disk->to_keep, &disk->to_sync,
-                                 &disk->to_watch, &disk->progress, &disk->settled};
+                                 &disk->to_watch, &disk->to_share, &disk->progress, &disk->settled};
     pthread_condattr_t monotonic;
     pthread_condattr_init(&monotonic);
     pthread_condattr_setclock(&monotonic, CLOCK_MONOTONIC);
@@ -98,7 +99,7 @@ static void make_locks(Disk *disk) {
     disk->segment_sync_lock = (pthread_mutex_t)PTHREAD_MUTEX_INITIALIZER;
 }
 
-static void start(Disk *disk, void *(*run)(void *), const char *name, uint64_t count) {
+void disk_start(Disk *disk, void *(*run)(void *), const char *name, uint64_t count) {
     while (disk->options.threads && count-- > 0) {
         int error = p2pkv_thread(&disk->threads[disk->thread_count], NULL, run, disk);
         if (!error)
@@ -121,13 +122,13 @@ Disk *p2pkv_disk_open(const struct p2pkv_disk_options *options) {
     disk->options.device = options->device ? options->device : &disk_system;
     make_locks(disk);
     lock(disk);
-    start(disk, disk_reader, "p2pkv-disk-read",
-          uring ? min(RING_READERS * disk->shape.devices, READERS_MAX) : READERS_MAX);
+    disk_start(disk, disk_reader, "p2pkv-disk-read",
+               uring ? min(RING_READERS * disk->shape.devices, READERS_MAX) : READERS_MAX);
     disk_load(disk);
-    start(disk, disk_writer, "p2pkv-disk-put", 1);
-    start(disk, keeper, "p2pkv-disk-keep", 1);
-    start(disk, disk_syncer, "p2pkv-disk-sync", 1);
-    start(disk, disk_watchdog, "p2pkv-disk-dog", 1);
+    disk_start(disk, disk_writer, "p2pkv-disk-put", 1);
+    disk_start(disk, keeper, "p2pkv-disk-keep", 1);
+    disk_start(disk, disk_syncer, "p2pkv-disk-sync", 1);
+    disk_start(disk, disk_watchdog, "p2pkv-disk-dog", 1);
     unlock(disk);
     p2pkv_disk_settle(disk);
     return disk;
@@ -141,6 +142,7 @@ void p2pkv_disk_close(Disk *disk) {
     pthread_cond_signal(&disk->to_keep);
     pthread_cond_signal(&disk->to_sync);
     pthread_cond_signal(&disk->to_watch);
+    pthread_cond_signal(&disk->to_share);
     unlock(disk);
     for (uint32_t i = 0; i < disk->thread_count; i++)
         pthread_join(disk->threads[i], NULL);

@@ -3,8 +3,8 @@
 
 /*
  * The disk stores blocks by key, in a ring of segments. Segments are written in order, and the
- * oldest is evicted. It knows nothing of the store or the cluster. docs/formats.md describes the
- * files.
+ * oldest is evicted. It knows nothing of the store or the cluster, except that keys have tenants.
+ * docs/formats.md describes the files.
  *
  * The disk may lose any block, but never brings back one that was invalidated. That holds after
  * `kill -9` once the invalidating call has returned, and after a power cut once `p2pkv_disk_settle`
@@ -100,7 +100,7 @@ struct p2pkv_block {
 };
 
 /* Looks up `block`'s key and bucket. Returns true, and fills in the other fields, if there is a
- * valid block. It consults only the index in memory, which compares 96 bits of hash. */
+ * valid block. It consults only the index in memory, which compares 89 bits of hash. */
 P2PKV_EXPORT bool p2pkv_disk_find(struct p2pkv_disk *disk, struct p2pkv_block *block, uint64_t now);
 
 /* Returns true if the block at this position will be evicted so soon that a use should rewrite
@@ -122,7 +122,7 @@ enum p2pkv_disk_answer {
     P2PKV_DISK_OVER_BUDGET,
     /* The block does not fit into a segment. */
     P2PKV_DISK_TOO_LARGE,
-    /* The disk has failed and is off. */
+    /* The disk has failed and is off, or the key's tenant has no share of it. */
     P2PKV_DISK_OFF
 };
 
@@ -198,7 +198,8 @@ struct p2pkv_disk_range {
  * they exceed 256 KiB, it loses them at once. */
 P2PKV_EXPORT void p2pkv_disk_invalidate_range(struct p2pkv_disk *disk, uint32_t bucket,
                                               const struct p2pkv_disk_range *range, uint64_t stamp);
-/* Invalidates all blocks of the bucket and zeroes its note, in constant time. */
+/* Invalidates all blocks of the bucket and zeroes its note. Without tenants, that takes constant
+ * time. */
 P2PKV_EXPORT void p2pkv_disk_drop(struct p2pkv_disk *disk, uint32_t bucket);
 
 /* A ring of removed key hashes has this many slots. */
@@ -270,6 +271,19 @@ P2PKV_EXPORT struct p2pkv_disk_listing p2pkv_disk_list(struct p2pkv_disk *disk,
 
 /* Returns true if all footers together are less to read than the heads of this many blocks. */
 P2PKV_EXPORT bool p2pkv_disk_prefers_footers(struct p2pkv_disk *disk, uint64_t blocks);
+
+/* -- tenants; see shares.c */
+
+/* These are millionths of the disk. With a greatest share of 0, the tenant's blocks are erased. */
+struct p2pkv_disk_share {
+    uint32_t min_ppm, max_ppm;
+};
+P2PKV_EXPORT void p2pkv_disk_set_share(struct p2pkv_disk *disk, uint32_t slot,
+                                       struct p2pkv_disk_share share);
+/* Returns what the tenant's blocks count against its shares. */
+P2PKV_EXPORT uint64_t p2pkv_disk_tenant_bytes(struct p2pkv_disk *disk, uint32_t slot);
+/* Says whether the node holds the bucket. No guarantee keeps the blocks of any other. */
+P2PKV_EXPORT void p2pkv_disk_hold(struct p2pkv_disk *disk, uint32_t bucket, bool held);
 
 /* -- the whole disk */
 

@@ -26,7 +26,7 @@ static struct entry *entry_of(const Disk *disk, uint32_t link) {
 }
 
 static uint32_t more_hash(const Disk *disk, const uint8_t *key, size_t length) {
-    return (uint32_t)p2pkv_hash_seeded(key, length, disk->header.salt);
+    return p2pkv_hash_seeded(key, length, disk->header.salt) % (1 << MORE_HASH_BITS);
 }
 
 static uint32_t *chain_of(const struct bucket *bucket, uint32_t hash) {
@@ -96,6 +96,7 @@ void disk_enter(Disk *disk, uint64_t position, const struct description *block) 
     *entry_of(disk, link_to(disk, position)) = (struct entry){
         .hash = p2pkv_hash(block->key, block->key_length),
         .more_hash = more_hash(disk, block->key, block->key_length),
+        .tenant = p2pkv_tenant_slot(block->key, block->key_length),
         .stamp = block->stamp,
         .ends = block->ends,
         .flags = block->flags,
@@ -167,6 +168,7 @@ void disk_unlink(Disk *disk, uint64_t position) {
         from = &entry_of(disk, *from)->next;
     *from = entry->next;
     entry->live = false;
+    disk_account(disk, position, entry, -1);
     bucket->blocks--;
     bucket->unverified -= entry->unverified;
     bucket->bytes -= entry->size;

@@ -84,12 +84,16 @@ void p2pkv_disk_punch(int file, uint64_t at, uint64_t length) {
     fallocate(file, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, (off_t)at, (off_t)length);
 }
 
-void disk_punch(Disk *disk, uint64_t serial) {
+void disk_punch_part(Disk *disk, uint64_t serial, uint64_t at, uint64_t length) {
     if (disk->options.device != &disk_system)
         return;
     unlock(disk);
-    p2pkv_disk_punch(file_of(disk, serial), start_of(disk, serial), disk->shape.segment_bytes);
+    p2pkv_disk_punch(file_of(disk, serial), start_of(disk, serial) + at, length);
     lock(disk);
+}
+
+void disk_punch(Disk *disk, uint64_t serial) {
+    disk_punch_part(disk, serial, 0, disk->shape.segment_bytes);
 }
 
 /* -- failing */

@@ -33,10 +33,16 @@ static void save_change(Disk *disk, uint32_t number) {
 }
 
 static void empty(Disk *disk, struct bucket *bucket) {
+    if (disk->shares != NULL && bucket->blocks) {
+        uint64_t count, *positions = disk_positions(disk, bucket - disk->buckets, &count);
+        for (uint64_t i = 0; i < count; i++)
+            disk_account(disk, positions[i], disk_live_entry(disk, positions[i]), -1);
+        free(positions);
+    }
     disk->metrics.voided += bucket->blocks;
     free(bucket->chains);
     free(bucket->ranges);
-    *bucket = (struct bucket){bucket->record};
+    *bucket = (struct bucket){bucket->record, .held = bucket->held};
     bucket->record.floor = next_position(disk);
     bucket->record.range_bytes = 0;
 }

@@ -31,6 +31,7 @@
 #include "disk_api.h"
 #include "index.h"
 #include "packer.h"
+#include "tenant.h"
 
 typedef struct p2pkv_disk Disk;
 typedef struct p2pkv_disk_read Read;
@@ -44,6 +45,7 @@ enum {
     READERS_MAX = 16,       /* At most this many threads read. */
     FOOTERS_AT_ONCE = 32,   /* An opening or a listing reads this many footers together. */
     ORDINAL_BITS = 16,      /* These low bits of a position number a segment's blocks. */
+    MORE_HASH_BITS = 25,    /* An entry has these bits of a second, salted hash of its key. */
     WORD_BLOCKS = 32,       /* One word of the live bitmap covers this many blocks. */
     TOMBSTONE_AT = 512      /* A failed disk's tombstone is at this offset of its files. */
 };
@@ -101,7 +103,8 @@ struct entry {
     uint64_t hash, stamp;
     uint64_t ends : 45, live : 1, filled : 1, unverified : 1, flags : 16;
     uint64_t size : 27, line : 21, bucket : 16;
-    uint32_t more_hash, next;
+    uint32_t more_hash : MORE_HASH_BITS, tenant : 7; /* The key's prefix names this slot. */
+    uint32_t next;
 };
 _Static_assert(sizeof(struct entry) == 40, "with its share of chains, under 48 bytes");
 
@@ -124,6 +127,21 @@ struct bucket {
     uint32_t sweeping; /* The sweep that is under way will remove this many bytes of `ranges`. */
     uint64_t blocks, unverified, bytes, changed_at;
     uint64_t *loss; /* If the opening drops this bucket, it counts the blocks here. */
+    bool held;      /* The node holds the bucket, so its blocks are worth writing again. */
+};
+
+struct account {
+    struct p2pkv_disk_share share;
+    uint64_t bytes;
+    uint64_t trimmed; /* The tenant has no block that counts before this position. */
+};
+
+struct shares {
+    uint64_t examined;    /* The blocks before this position count for nobody. */
+    uint64_t admitted_in; /* This was `next` when a new block was last admitted. */
+    bool must_erase;
+    bool erasing_oldest; /* A segment is being erased whose place a new one would take. */
+    struct account accounts[P2PKV_TENANT_SLOTS];
 };
 
 struct p2pkv_disk {
@@ -133,17 +151,18 @@ struct p2pkv_disk {
      * of the wall clock changes a running time to live. */
     uint64_t wall_offset;
     uint32_t rows, buffer_count, thread_count;
-    pthread_t threads[READERS_MAX + 4];
+    pthread_t threads[READERS_MAX + 5];
 
     /* Locks are taken in this order. `lock` covers all fields below, and is never held while
      * waiting for a device. */
     pthread_mutex_t segment_sync_lock, sync_lock, lock, marks_lock;
-    pthread_cond_t to_read, to_write, to_keep, to_sync, to_watch, progress, settled;
+    pthread_cond_t to_read, to_write, to_keep, to_sync, to_watch, to_share, progress, settled;
     _Atomic uint64_t syncs_asked, syncs_done;
 
     struct header header;
     struct bucket *buckets;
     struct segment *segments;
+    struct shares *shares; /* This is NULL while there are no tenants. */
     struct buffer buffers[BUFFERS_MAX];
     uint64_t oldest, writing, next;
     uint64_t now, paced_until, flush_to, flushed_to;
@@ -253,6 +272,7 @@ bool disk_put(Disk *disk, int file, void *bytes, uint64_t n, uint64_t at);
 bool disk_put_blocks(Disk *disk, uint64_t serial, void *bytes, uint64_t n, uint64_t at);
 bool disk_sync_segment(Disk *disk, uint64_t serial);
 void disk_punch(Disk *disk, uint64_t serial);
+void disk_punch_part(Disk *disk, uint64_t serial, uint64_t at, uint64_t length);
 bool disk_sync(Disk *disk, int file);
 void disk_sync_marks(Disk *disk, uint64_t needed);
 void disk_write_tombstones(Disk *disk);
@@ -349,10 +369,25 @@ void disk_retire_oldest(Disk *disk);
 void disk_bound_index(Disk *disk);
 bool disk_free_drive(Disk *disk);
 
-/* -- writes.c */
+/* -- shares.c */
+
+/* These keep the lock. `disk_admit` returns BEGUN if the shares allow the block now. */
+void disk_account(Disk *disk, uint64_t position, const struct entry *entry, int sign);
+enum p2pkv_disk_answer disk_admit(Disk *disk, const struct p2pkv_block *block);
+
+/* This releases the lock while it waits, and takes it again. */
+bool disk_share_some(Disk *disk);
+
+/* -- disk.c */
 
 /* This keeps the lock. */
+void disk_start(Disk *disk, void *(*run)(void *), const char *name, uint64_t count);
+
+/* -- writes.c */
+
+/* These keep the lock. */
 void disk_close_segment(Disk *disk);
+bool disk_append_again(Disk *disk, struct p2pkv_block *block);
 
 /* These release the lock while they wait, and take it again. */
 bool disk_await_fill(Disk *disk, uint64_t position);

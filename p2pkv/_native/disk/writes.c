@@ -71,8 +71,10 @@ static void append(Disk *disk, struct p2pkv_block *block) {
     if (!disk->buckets[block->bucket].record.sum)
         disk_save_bucket(disk, block->bucket);
     block->position = next_position(disk);
+    uint32_t ordinal = ordinal_of(block->position);
     disk_enter(disk, block->position, described);
     disk_link(disk, block->position);
+    disk_account(disk, block->position, &segment_of(disk, disk->next - 1)->entries[ordinal], 1);
     segment_of(disk, disk->next - 1)->count++;
     disk->entries++;
 
@@ -115,12 +117,27 @@ static enum p2pkv_disk_answer begin(Disk *disk, struct p2pkv_block *block) {
         return P2PKV_DISK_TOO_LARGE;
     if (!has_budget(disk, block->moved))
         return same ? P2PKV_DISK_PRESENT : P2PKV_DISK_OVER_BUDGET;
+    enum p2pkv_disk_answer admitted = disk_admit(disk, block);
+    if (admitted != P2PKV_DISK_BEGUN)
+        return same ? P2PKV_DISK_PRESENT : admitted;
     if (!find_space(disk, bytes, described))
         return same ? P2PKV_DISK_PRESENT : P2PKV_DISK_BUSY;
     charge(disk, bytes + described, block->moved);
     append(disk, block);
     disk->metrics.rewritten += same != 0;
     return P2PKV_DISK_BEGUN;
+}
+
+/* Begins a copy of a valid block, whatever the budgets say. Returns false if no buffer is free. */
+bool disk_append_again(Disk *disk, struct p2pkv_block *block) {
+    uint64_t described = described_bytes(block->key_length);
+    uint64_t bytes = block_bytes(block->key_length, block->size);
+    if (!find_space(disk, bytes, described))
+        return false;
+    charge(disk, bytes + described, false);
+    append(disk, block);
+    disk->metrics.rewritten++;
+    return true;
 }
 
 enum p2pkv_disk_answer p2pkv_disk_begin(Disk *disk, struct p2pkv_block *block, uint64_t now) {

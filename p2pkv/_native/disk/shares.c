@@ -1,0 +1,283 @@
+/*
+ * Gives each tenant a guaranteed and a greatest share of the disk. Nothing here runs before shares
+ * are first set.
+ *
+ * The ring evicts whatever is oldest, whoever has written the new blocks. So a thread examines each
+ * segment shortly before its eviction, and writes again the blocks of the tenants that are within
+ * their guarantee. Other writes wait if it falls behind. A tenant above its greatest share loses its
+ * own oldest blocks, and one without any share has its blocks erased.
+ *
+ *     oldest ... | examined ... blocks that count for their tenants ... | next
+ */
+
+#include "private.h"
+
+enum {
+    /* Writes wait when only this many segments are left for the blocks that are written again. The
+     * thread begins one segment earlier. */
+    RESERVE = 2,
+    ENTRIES_PER_YIELD = 1024,
+    MILLION = 1000000
+};
+#define RETRY (5 * MILLISECOND)
+
+/* -- accounts */
+
+static uint64_t ring_segments(const Disk *disk) {
+    return disk->drive_segments ? disk->drive_segments : disk->shape.segments;
+}
+
+static uint64_t share_bytes(const Disk *disk, uint64_t ppm) {
+    return ring_segments(disk) * disk->shape.segment_bytes / MILLION * ppm;
+}
+
+/* Returns what a block costs its tenant: the part of a segment that it takes with its padding, or
+ * the part of the index if that is more. So tiny values cannot displace others either. */
+static uint64_t cost_of(const Disk *disk, const struct entry *entry) {
+    uint64_t segment = disk->shape.segment_bytes, index = disk->options.index_bytes_max;
+    uint64_t in_segment = segment / block_bytes(LINE, entry->size);
+    uint64_t in_index = index ? disk->shape.segments * segment * INDEX_BYTES_EACH / index : 0;
+    return max(segment / min(max(in_segment, 1), disk->shape.segment_blocks), in_index);
+}
+
+static bool is_above(const Disk *disk, const struct account *account) {
+    return account->share.max_ppm < MILLION &&
+           account->bytes > share_bytes(disk, account->share.max_ppm);
+}
+
+void disk_account(Disk *disk, uint64_t position, const struct entry *entry, int sign) {
+    if (disk->shares == NULL || !entry->tenant || position < disk->shares->examined)
+        return;
+    struct account *account = &disk->shares->accounts[entry->tenant];
+    account->bytes += sign * cost_of(disk, entry);
+    if (sign > 0 && is_above(disk, account))
+        pthread_cond_signal(&disk->to_share);
+}
+
+/* Returns true if the first segment that is not examined goes within `spare` more segments. */
+static bool is_due(const Disk *disk, uint64_t spare) {
+    uint64_t first = max(serial_of(disk->shares->examined), disk->oldest), entries = disk->entries;
+    if (!is_on(disk) || first >= disk->writing)
+        return false;
+    for (uint64_t serial = disk->oldest; serial < first; serial++)
+        entries -= segment_of(disk, serial)->count;
+    uint64_t index_bytes = (entries + spare * disk->shape.segment_blocks) * INDEX_BYTES_EACH;
+    return disk->next - first + spare > ring_segments(disk) ||
+           (disk->options.index_bytes_max && index_bytes > disk->options.index_bytes_max);
+}
+
+enum p2pkv_disk_answer disk_admit(Disk *disk, const struct p2pkv_block *block) {
+    struct shares *shares = disk->shares;
+    if (shares == NULL)
+        return P2PKV_DISK_BEGUN;
+    uint32_t slot = p2pkv_tenant_slot(block->key, block->key_length);
+    if (slot && !shares->accounts[slot].share.max_ppm)
+        return P2PKV_DISK_OFF;
+    if (is_due(disk, RESERVE + 1))
+        pthread_cond_signal(&disk->to_share);
+    if (shares->erasing_oldest || is_due(disk, RESERVE))
+        return P2PKV_DISK_BUSY;
+    shares->admitted_in = disk->next;
+    return P2PKV_DISK_BEGUN;
+}
+
+/* -- the thread's work. These functions release the lock now and then. */
+
+static void yield(Disk *disk) {
+    unlock(disk);
+    sched_yield();
+    lock(disk);
+}
+
+/* Lets the writer go on. Returns false if nothing will come of waiting for it. */
+static bool await_writer(Disk *disk) {
+    if (!disk->options.threads)
+        return disk_write_some(disk);
+    disk_sleep(disk, &disk->progress, RETRY);
+    return is_on(disk) && !disk->closing && !disk->starved;
+}
+
+/* Returns the position of the first block from `position` on, valid or not, or `next_position`. */
+static uint64_t block_from(const Disk *disk, uint64_t position) {
+    position = max(position, first_position(disk->oldest));
+    while (position < next_position(disk) &&
+           ordinal_of(position) >= segment_of(disk, serial_of(position))->count)
+        position = first_position(serial_of(position) + 1);
+    return min(position, next_position(disk));
+}
+
+/* Writes a block again, from a copy of its segment. */
+static void write_again(Disk *disk, uint64_t position, const uint8_t *bytes, uint64_t capacity) {
+    const struct description *described = disk_parse_block(disk, bytes, capacity, position);
+    if (described == NULL)
+        return;
+    struct p2pkv_block block = disk_block_of(described, position);
+    block.checksum = ((const struct block_head *)bytes)->checksum;
+    while (disk_describe(disk, &block, disk->now) && block.size == described->size) {
+        if (disk_append_again(disk, &block)) {
+            unlock(disk);
+            p2pkv_disk_fill(disk, &block, bytes + value_offset(block.key_length));
+            lock(disk);
+            return;
+        }
+        if (!await_writer(disk))
+            return;
+    }
+}
+
+static bool is_guaranteed(const Disk *disk, const struct entry *entry) {
+    const struct account *account = &disk->shares->accounts[entry->tenant];
+    /* If a whole round has made no space, padding has made the guarantees too large for the disk. */
+    bool futile = disk->next - disk->shares->admitted_in > ring_segments(disk);
+    return entry->tenant && disk->buckets[entry->bucket].held && !entry->unverified && !futile &&
+           account->bytes <= share_bytes(disk, account->share.min_ppm);
+}
+
+static void examine_segment(Disk *disk) {
+    struct shares *shares = disk->shares;
+    uint64_t serial = max(serial_of(shares->examined), disk->oldest);
+    uint64_t bytes = disk->shape.segment_bytes;
+    uint8_t *copy = NULL;
+    for (uint32_t i = 0; serial >= disk->oldest && i < segment_of(disk, serial)->count; i++) {
+        uint64_t position = first_position(serial) + i;
+        const struct entry *entry = disk_live_entry(disk, position);
+        bool stays = entry && is_guaranteed(disk, entry) && !disk->closing;
+        uint64_t at = entry ? entry->line * LINE : 0;
+        if (entry)
+            disk_account(disk, position, entry, -1);
+        shares->examined = position + 1;
+        if (stays && copy == NULL && (copy = disk_need(disk, disk_pages(bytes))))
+            disk_get(disk, file_of(disk, serial), copy, bytes, start_of(disk, serial));
+        if (stays && is_on(disk))
+            write_again(disk, position, copy + at, bytes - at);
+        if ((i + 1) % ENTRIES_PER_YIELD == 0)
+            yield(disk);
+    }
+    shares->examined = first_position(serial + 1);
+    free(copy);
+}
+
+/* Invalidates some of the tenant's oldest blocks. Returns false if it has looked at all. */
+static bool trim(Disk *disk, uint32_t slot) {
+    struct account *account = &disk->shares->accounts[slot];
+    for (int step = 0; step < ENTRIES_PER_YIELD && is_above(disk, account); step++) {
+        uint64_t position = block_from(disk, max(account->trimmed, disk->shares->examined));
+        if (position == next_position(disk))
+            return false;
+        const struct entry *entry = disk_live_entry(disk, position);
+        if (entry && entry->tenant == slot)
+            disk->metrics.evicted += disk_invalidate_at(disk, position);
+        account->trimmed = position + 1;
+    }
+    yield(disk);
+    return true;
+}
+
+static bool is_erased(const Disk *disk, const struct entry *entry) {
+    return entry->tenant && !disk->shares->accounts[entry->tenant].share.max_ppm;
+}
+
+/* Erases a run of a finished segment's blocks, valid or not. Returns the number behind the run. */
+static uint32_t erase_run(Disk *disk, uint64_t serial, uint32_t first) {
+    struct segment *segment = segment_of(disk, serial);
+    uint32_t end = first;
+    for (; end < segment->count && is_erased(disk, &segment->entries[end]); end++) {
+        disk_invalidate_at(disk, first_position(serial) + end);
+        segment->entries[end].tenant = 0;
+    }
+    uint64_t at = segment->entries[first].line * LINE;
+    uint64_t to = end < segment->count ? segment->entries[end].line * LINE
+                                       : footer_offset(disk, segment->footer_bytes);
+    /* A segment whose place a newer one has is about to be overwritten. */
+    if (serial + disk->shape.segments >= disk->next && segment->footer_bytes && to > at) {
+        disk->shares->erasing_oldest = serial <= serial_of(disk->shares->examined);
+        disk_punch_part(disk, serial, at, to - at);
+        disk->shares->erasing_oldest = false;
+    }
+    return end;
+}
+
+static void erase(Disk *disk) {
+    uint64_t end = disk->next;
+    disk->shares->must_erase = false;
+    disk_close_segment(disk);
+    while (disk->writing < end && await_writer(disk))
+        continue;
+    for (uint64_t serial = disk->oldest; serial < min(end, disk->writing); serial++) {
+        for (uint32_t i = 0; is_on(disk) && !disk->closing && serial >= disk->oldest &&
+                             i < segment_of(disk, serial)->count;)
+            i = is_erased(disk, &segment_of(disk, serial)->entries[i]) ? erase_run(disk, serial, i)
+                                                                       : i + 1;
+        while (is_due(disk, RESERVE + 1) && !disk->closing)
+            examine_segment(disk);
+        yield(disk);
+    }
+}
+
+/* Does one step of the work. Returns false if there is none. */
+bool disk_share_some(Disk *disk) {
+    if (disk->shares == NULL || !is_on(disk))
+        return false;
+    bool due = is_due(disk, RESERVE + 1), erases = disk->shares->must_erase;
+    if (erases)
+        erase(disk);
+    else if (due)
+        examine_segment(disk);
+    bool trimmed = false;
+    for (uint32_t slot = 1; slot < P2PKV_TENANT_SLOTS && !disk->shares->must_erase; slot++)
+        trimmed |= is_above(disk, &disk->shares->accounts[slot]) && trim(disk, slot);
+    return due || erases || trimmed;
+}
+
+static void *sharer(void *argument) {
+    Disk *disk = argument;
+    lock(disk);
+    while (!disk->closing)
+        if (!disk_share_some(disk) && !disk->closing)
+            disk_sleep(disk, &disk->to_share, SECOND);
+    unlock(disk);
+    return NULL;
+}
+
+/* -- calls */
+
+/* Counts all blocks under the lock, which takes a second for some hundred million. */
+static bool begin_sharing(Disk *disk) {
+    if ((disk->shares = disk_need(disk, calloc(1, sizeof *disk->shares))) == NULL)
+        return false;
+    disk->shares->admitted_in = disk->next;
+    for (uint32_t slot = 0; slot < P2PKV_TENANT_SLOTS; slot++)
+        disk->shares->accounts[slot].share.max_ppm = MILLION;
+    for (uint64_t at = block_from(disk, 0); at < next_position(disk); at = block_from(disk, at + 1)) {
+        const struct entry *entry = disk_live_entry(disk, at);
+        if (entry)
+            disk_account(disk, at, entry, 1);
+    }
+    disk_start(disk, sharer, "p2pkv-disk-fair", 1);
+    return true;
+}
+
+void p2pkv_disk_set_share(Disk *disk, uint32_t slot, struct p2pkv_disk_share share) {
+    lock(disk);
+    if (slot && slot < P2PKV_TENANT_SLOTS && (disk->shares != NULL || begin_sharing(disk))) {
+        struct account *account = &disk->shares->accounts[slot];
+        disk->shares->must_erase |= account->share.max_ppm && !share.max_ppm;
+        account->share = share;
+        pthread_cond_signal(&disk->to_share);
+    }
+    unlock(disk);
+}
+
+uint64_t p2pkv_disk_tenant_bytes(Disk *disk, uint32_t slot) {
+    lock(disk);
+    bool counted = is_on(disk) && disk->shares != NULL && slot < P2PKV_TENANT_SLOTS;
+    uint64_t bytes = counted ? disk->shares->accounts[slot].bytes : 0;
+    unlock(disk);
+    return bytes;
+}
+
+void p2pkv_disk_hold(Disk *disk, uint32_t bucket, bool held) {
+    lock(disk);
+    disk->buckets[bucket].held = held;
+    unlock(disk);
+}
