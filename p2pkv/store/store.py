@@ -256,6 +256,8 @@ class Store:
     def set_tenants(self, tenants: Tenants) -> None:
         """Tells the store which tenants exist, and which were removed."""
         self.tenants = tenants
+        if self.tier:
+            self.tier.set_tenants(tenants)
 
     # -- buckets
 
@@ -268,6 +270,8 @@ class Store:
         if not self._call("open_bucket", bucket):
             raise ValueError(f"bucket {bucket} is open already, or there is no such bucket")
         self.buckets.add(bucket)
+        if self.tier:
+            self.tier.disk.hold(bucket, True)
         inherited = [recovery.open_bucket(bucket, epoch) for recovery in self.recoveries]
         if epoch > 1 and not any(inherited):  # Another node may come back with the values.
             self.set_tombstones(bucket, Tombstones(epoch))
@@ -293,6 +297,8 @@ class Store:
 
     def drop_bucket(self, bucket: int) -> int:
         """Forgets the bucket, aborts its allocations, and returns how many objects it has freed."""
+        if self.tier and bucket in self.buckets:
+            self.tier.disk.hold(bucket, False)
         self.buckets.discard(bucket)
         if self.keeps_dropped and self.dormant:
             self._call("hide_bucket", bucket)

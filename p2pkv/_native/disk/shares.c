@@ -185,6 +185,9 @@ static uint32_t erase_run(Disk *disk, uint64_t serial, uint32_t first) {
         disk_invalidate_at(disk, first_position(serial) + end);
         segment->entries[end].tenant = 0;
     }
+    /* The entries of blocks that were invalid at the opening are empty, and have no place. */
+    while (end < segment->count && !segment->entries[end].line)
+        end++;
     uint64_t at = segment->entries[first].line * LINE;
     uint64_t to = end < segment->count ? segment->entries[end].line * LINE
                                        : footer_offset(disk, segment->footer_bytes);

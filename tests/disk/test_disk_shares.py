@@ -1,0 +1,217 @@
+"""Tenants' shares of a disk: on files in memory without threads, and on real files with them."""
+
+import time
+from contextlib import closing
+from itertools import count
+from random import Random
+
+import pytest
+
+from p2pkv import clock
+from p2pkv.disk.blocks import Block, WriteOutcome
+from p2pkv.disk.folders import open_disk
+from p2pkv.protocol.tenants import Tenant, Tenants, prefix_of
+from p2pkv.store.arena import Arena
+from p2pkv.store.recovery import Lineage
+from p2pkv.store.store import Store
+from p2pkv.store.tier import TierOptions
+from p2pkv.testing.cluster import wait_for
+from p2pkv.testing.memory_device import MemoryDevice
+
+KIB, MIB = 1 << 10, 1 << 20
+WALL = 18 * 10**17
+SEGMENTS, SEGMENT_BYTES = 32, 32 * KIB
+DISK_BYTES = SEGMENTS * SEGMENT_BYTES
+A, B = prefix_of(1, b"aaaaa"), prefix_of(2, b"bbbbb")
+
+
+def value_of(key, size):
+    return (key * size)[:size]
+
+
+class Rig:
+    def __init__(self, **options):
+        self.device = MemoryDevice(Random(0), SEGMENTS, SEGMENT_BYTES)
+        self.numbers, self.sizes, self.options = count(), {}, options
+        self.open()
+
+    def open(self):
+        self.disk = self.device.open(2, 0, WALL, **self.options)
+        self.disk.hold(0, True)
+
+    def close(self):
+        self.disk.close()
+
+    def put(self, prefix, blocks, size=3000, bucket=0):
+        keys = [b"%s%d" % (prefix, next(self.numbers)) for _ in range(blocks)]
+        for key in keys:
+            self.sizes[key] = size
+            for _ in range(2):
+                outcome = self.disk.write(Block(key, bucket, 1, size), value_of(key, size), 0)
+                if outcome is not WriteOutcome.BUSY:
+                    break
+                self.disk.work(0)
+            assert outcome is WriteOutcome.BEGUN
+        self.disk.work(0)
+        return keys
+
+    def kept(self, keys, bucket=0):
+        """Returns the keys that have blocks, whose values must be right."""
+        blocks = [block for key in keys if (block := self.disk.find(bucket, key, 0))]
+        values = [bytearray(block.size) for block in blocks]
+        assert None not in self.disk.read(blocks, values)
+        assert values == [value_of(block.key, self.sizes[block.key]) for block in blocks]
+        return [block.key for block in blocks]
+
+
+@pytest.fixture
+def rig():
+    with closing(Rig()) as made:
+        yield made
+
+
+@pytest.mark.parametrize("flooder", [B, b""])
+@pytest.mark.parametrize(("blocks", "size"), [(1000, 10_000), (8000, 1)])
+def test_a_flood_takes_nothing_of_a_guarantee(rig, flooder, blocks, size):
+    rig.disk.set_share(1, 0.25, 1)
+    ours = rig.put(A, 70)
+    flood = rig.put(flooder, blocks, size)
+    assert rig.kept(ours) == ours
+    assert rig.kept(flood[:10]) == []
+    assert rig.kept(flood[-30:]) == flood[-30:]
+
+
+def test_a_flood_that_fills_the_index_takes_nothing_of_it_either():
+    with closing(Rig(index_bytes_max=48 * 1000)) as rig:
+        rig.disk.set_share(1, 0.25, 1)
+        ours = rig.put(A, 70)
+        assert rig.kept(rig.put(B, 8000, 1)[:10]) == []
+        assert rig.kept(ours) == ours
+
+
+def test_a_tenant_borrows_what_is_free_and_keeps_its_newest_blocks(rig):
+    rig.disk.set_share(1, 0.25, 1)
+    ours = rig.put(A, 240)
+    assert rig.kept(ours) == ours
+    rig.put(B, 1000)
+    kept = rig.kept(ours)
+    assert kept == ours[-len(kept) :]
+    assert 0.23 * DISK_BYTES < rig.disk.tenant_bytes(1) <= 0.25 * DISK_BYTES
+
+
+def test_a_tenant_above_its_greatest_share_loses_its_own_oldest_blocks(rig):
+    rig.disk.set_share(1, 0, 0.25)
+    others, ours = rig.put(B, 20), rig.put(A, 200)
+    kept = rig.kept(ours)
+    assert kept == ours[-len(kept) :]
+    assert 0.23 * DISK_BYTES < len(kept) * SEGMENT_BYTES / 10 <= 0.25 * DISK_BYTES
+    assert rig.kept(others) == others
+
+
+def test_blocks_that_were_there_before_the_shares_count_and_stay_over_a_restart(rig):
+    ours = rig.put(A, 70)
+    for _ in range(2):
+        rig.close()
+        rig.open()
+        rig.disk.set_share(1, 0.25, 1)
+        rig.put(B, 700)
+        assert rig.kept(ours) == ours
+    rig.disk.drop(0)
+    assert rig.disk.tenant_bytes(1) == rig.disk.tenant_bytes(2) == 0
+
+
+def test_no_invalid_block_is_written_again(rig):
+    rig.disk.set_share(1, 0.5, 1)
+    deleted, ranged = rig.put(A + b"d", 5), rig.put(A + b"r", 5)
+    moved_away, ours = rig.put(A, 5, bucket=1), rig.put(A, 5)
+    for key in deleted:
+        rig.disk.invalidate(0, key)
+    rig.disk.invalidate_range(0, A + b"r")
+    rig.put(B, 700)
+    assert rig.kept(deleted + ranged + ours) == ours
+    assert rig.kept(moved_away, bucket=1) == []
+
+
+def test_guarantees_that_the_disk_cannot_hold_do_not_stop_it(rig):
+    rig.disk.set_share(1, 1, 1)
+    rig.put(A, 300)
+    newest = rig.put(B, 100)[-1:]
+    assert rig.kept(newest) == newest
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_no_crash_while_blocks_are_written_again_brings_a_deleted_one_back(rig, seed):
+    rng = Random(seed)
+    rig.disk.set_share(1, 0.5, 1)
+    ours = rig.put(A, 60)
+    rig.put(B, rng.randrange(200, 400))
+    deleted = rng.sample(ours, 20)
+    for key in deleted:
+        rig.disk.invalidate(0, key)
+    rig.disk.settle()
+    rig.device.fail(rng.randrange(40), "kill")
+    for number in range(100):
+        rig.disk.write(Block(B + b"late%d" % number, 0, 1, 3000), bytes(3000), 0)
+        rig.disk.work(0)
+    rng.choice([rig.device.kill, rig.device.power_cut])()
+    rig.close()
+    rig.open()
+    assert not set(rig.kept(ours)) & set(deleted)
+
+
+# -- on real files
+
+
+def write(disk, key, value, bucket=0):
+    while (
+        disk.write(Block(key, bucket, 1, len(value)), value, clock.monotonic()) is WriteOutcome.BUSY
+    ):
+        time.sleep(0.001)
+
+
+def disk_in(folder):
+    return closing(open_disk([str(folder)], 4 * MIB, cluster="c", node_id="n", buckets=1))
+
+
+def test_threads_keep_a_guarantee_under_a_flood(tmp_path):
+    with disk_in(tmp_path) as disk:
+        disk.hold(0, True)
+        disk.set_share(1, 0.25, 1)
+        ours = [A + b"%d" % number for number in range(80)]
+        for key in ours:
+            write(disk, key, value_of(key, 8000))
+        for number in range(1200):
+            write(disk, B + b"%d" % number, bytes(10_000))
+        assert disk.find(0, B + b"0", 0) is None
+
+        def is_read(key):  # A read fails if its block is written again just then.
+            block, value = disk.find(0, key, 0), bytearray(8000)
+            assert block is not None
+            return disk.read([block], [value]) != [None] and value == value_of(key, 8000)
+
+        wait_for(lambda: all(map(is_read, ours)), "all blocks are read")
+
+
+@pytest.mark.parametrize("slot_is_taken", [False, True])
+def test_a_node_that_was_away_erases_the_blocks_of_a_removed_tenant(tmp_path, slot_is_taken):
+    marker, heir = b"a secret prompt ", prefix_of(1, b"heirs")
+    with disk_in(tmp_path) as disk:
+        for number in range(30):
+            write(disk, A + b"%d" % number, marker * 300)
+            write(disk, B + b"%d" % number, bytes(5000))
+        write(disk, heir + b"0", b"of the heir")
+        disk.invalidate(0, B + b"3")
+    present = [Tenant(name="b", prefix=B), *[Tenant(name="heir", prefix=heir)] * slot_is_taken]
+    with disk_in(tmp_path) as disk, Arena.create(64 * KIB) as arena:
+        tier = TierOptions(disk, lambda: Lineage("", 0))
+        with closing(Store(arena, bucket_count=1, metadata_limit_bytes=MIB, tier=tier)) as store:
+            store.set_tenants(Tenants(present=tuple(present), removed=(A,)))
+            wait_for(lambda: disk.count(0) == 29 + slot_is_taken, "the blocks are invalid")
+            assert not any(disk.find(0, A + b"%d" % number, 0) for number in range(30))
+            if not slot_is_taken:
+                segments = tmp_path / "p2pkv.segments"
+                wait_for(lambda: marker not in segments.read_bytes(), "their bytes are gone")
+                assert disk.write(Block(A + b"late", 0, 1, 1), b"x", 0) is WriteOutcome.OFF
+            blocks = list(disk.blocks([0], 0))
+            assert None not in disk.read(blocks, [bytearray(block.size) for block in blocks])
+            assert len(blocks) == 29 + slot_is_taken
