@@ -18,6 +18,8 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
+import msgspec
+
 from p2pkv import clock, ring
 from p2pkv.async_client import AsyncClient
 from p2pkv.client import TIMEOUT_S, BaseClient
@@ -46,7 +48,7 @@ from p2pkv.placement.elected_planner import ElectedPlanner
 from p2pkv.placement.link_monitor import LinkMonitor, LinkTimeouts
 from p2pkv.placement.planner import PlannerLimits
 from p2pkv.placement.provisional import Provisional
-from p2pkv.placement.records import Meta, View
+from p2pkv.placement.records import Meta, View, is_same_cluster
 from p2pkv.placement.write_back import WriteBack
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import ARRIVING
@@ -400,7 +402,7 @@ class Node:
         with suppress(P2PKVError, TimeoutError):
             async with asyncio.timeout(FAREWELL_S):
                 view = await authority.load()
-            if (view.meta, view.history) == (known.meta, known.history):
+            if is_same_cluster(known.meta, view.meta) and view.history == known.history:
                 return {b: v for b, v in view.buckets.items() if b < self._store.bucket_count}
         return {}
 
@@ -431,6 +433,7 @@ class Node:
         self._route_requests()
         self._last_stats = None
 
+        self._on_tenants()
         self._register_contacts(gap=True)
         self._link_prober.adopt(view)
         self._cluster_view.begin()
@@ -755,6 +758,8 @@ class Node:
                 self._cluster_view.take_delta(delta)
                 if self._cluster_view.is_refounded:
                     self._stopping.set()
+                elif delta.tenants is not msgspec.UNSET:
+                    self._on_tenants()
                 if delta.nodes or delta.links:
                     self._link_prober.adopt(view)
                 if delta.nodes or delta.gap:
@@ -822,6 +827,15 @@ class Node:
         self._replicas.follow_history(self._cluster_view.view, now, may_be_lost)
         self._replicas.follow_restarts(self._cluster_view.view.restarting)
         self._replicas.adopt(ours, now)
+
+    def _on_tenants(self) -> None:
+        """Apply the record of the tenants, and have it written back if etcd has lost it."""
+        tenants = self._cluster_view.view.tenants
+        self._listeners.guard.set_tenants(tenants)
+        keying.enforce(self._listeners, self._sessions)
+        self._store.set_tenants(tenants)
+        if self._cluster_view.has_lost_tenants:
+            self._renewed.set()
 
     def _on_ring_change(self) -> None:
         self._router.install(self._cluster_view.table(), trusted=True)

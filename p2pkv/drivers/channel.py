@@ -71,7 +71,7 @@ class Shared:
         if self.rdma is not None:
             router.memory.pinner = self.rdma.rdma.pin
         self.abandoned = Abandoned(router)
-        self.id = new_client_id(NODE if member else CLIENT)
+        self.id = new_client_id(NODE if member else self.key_file.session_mark or CLIENT)
         self.pid = os.getpid()
 
     def check_process(self, kind: str) -> None:

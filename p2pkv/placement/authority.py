@@ -35,8 +35,18 @@ from p2pkv.placement.disk_board import DiskBoard
 from p2pkv.placement.etcd_buckets import ChangeOutcome, ChangeResult
 from p2pkv.placement.etcd_follower import EtcdFollower
 from p2pkv.placement.load_board import LoadBoard
-from p2pkv.placement.records import BucketChange, Delta, LinkReport, Meta, NodeRecord, View
+from p2pkv.placement.records import (
+    FORMAT_VERSION,
+    FORMAT_WITH_TENANTS,
+    BucketChange,
+    Delta,
+    LinkReport,
+    Meta,
+    NodeRecord,
+    View,
+)
 from p2pkv.placement.registration import Registration
+from p2pkv.protocol.tenants import Change, Tenants
 from p2pkv.types import BootId, Member, NodeId
 
 log = logging.getLogger("p2pkv.node")
@@ -112,6 +122,14 @@ class Authority(Protocol):
 
     async def update_buckets(self, changes: Sequence[BucketChange]) -> list[ChangeOutcome]:
         """Changes buckets, each under its own guard. Returns the outcomes in the same order."""
+        ...
+
+    async def change_tenants(self, change: Change) -> Tenants:
+        """Replaces the record of the tenants with what ``change`` makes of it, and returns that.
+
+        ``change`` is called again if another change came first, or if the outcome was unknown.
+        Raises what it raises, and InvalidArgument if the cluster does not exist.
+        """
         ...
 
     async def campaign(self, member: Member) -> bool:
@@ -294,6 +312,32 @@ class EtcdAuthority:
         if not done.succeeded and [found.value for found in done.reads[0]] != [value]:
             raise Conflict("somebody else has changed the number of copies just now")
 
+    async def change_tenants(self, change: Change) -> Tenants:
+        names = self._keys.tenants, self._keys.meta
+        reads, wanted = [get(name) for name in names], None
+        done = await self._client.txn([], reads)
+        while True:
+            kvs = [kv for found in done.reads for kv in found]
+            view = self._decoder.view(done.revision, kvs, View())
+            if view.meta is None:
+                raise InvalidArgument(f"there is no cluster {self._cluster!r} in etcd")
+            if view.tenants != wanted:  # Otherwise an attempt without an answer has succeeded.
+                wanted = change(view.tenants)
+            meta = view.meta.with_format_for(wanted)
+            if (wanted, meta) == (view.tenants, view.meta):
+                return wanted
+            revisions = {kv.key: kv.mod_revision for kv in kvs}
+            done = await self._client.txn(
+                [if_revision(name, revisions.get(name, 0)) for name in names],
+                [
+                    put(n, msgspec.json.encode(v))
+                    for n, v in zip(names, (wanted, meta), strict=True)
+                ],
+                reads,
+            )
+            if done.succeeded:
+                return wanted
+
     async def load(self) -> View:
         view = await etcd_view.load(self._client, self._keys, self._decoder, View())
         self._history = view.history
@@ -433,7 +477,9 @@ class _Format(msgspec.Struct):
 def _joined(cluster: str, text: bytes, wanted: Meta) -> Meta:
     """Returns the parameters of the existing cluster. Raises ClusterMismatch if they conflict."""
     try:
-        _compare(cluster, msgspec.json.decode(text, type=_Format), wanted, "format_version")
+        found = msgspec.json.decode(text, type=_Format)
+        if (found.format_version, wanted.format_version) != (FORMAT_WITH_TENANTS, FORMAT_VERSION):
+            _compare(cluster, found, wanted, "format_version")
         existing = msgspec.json.decode(text, type=Meta)
     except msgspec.DecodeError as e:
         raise ClusterMismatch(

@@ -30,7 +30,7 @@ from p2pkv.placement.records import (
     View,
     apply,
 )
-from p2pkv.protocol import wire
+from p2pkv.protocol import tenants, wire
 from p2pkv.types import BootId, BucketId, Member, NodeId, Revision
 
 News = Mapping[BucketId, Versioned | None]
@@ -95,6 +95,8 @@ class ClusterView:
         self.me = me
         self.view = view
         self.bucket_count = view.meta.bucket_count if view.meta else 0
+        self.has_lost_tenants = False
+        """True while etcd has an older record of the tenants than this node."""
         self._on_news = on_news
         self._on_change = on_change
         self._proposed = proposed
@@ -134,7 +136,12 @@ class ClusterView:
             mine = current.get(bucket)
             if mine is not None and self._knows_better(bucket, mine, found, history):
                 kept[bucket] = mine
+        known_tenants = self.view.tenants
         apply(self.view, delta)
+        if delta.tenants is not msgspec.UNSET:
+            in_etcd = self.view.tenants
+            self.view.tenants = tenants.merged(known_tenants, in_etcd)
+            self.has_lost_tenants = self.view.tenants != in_etcd
         current.update(kept)
         self._remember_lives(delta.boots, delta.nodes)
         if delta.nodes:

@@ -16,7 +16,7 @@ from p2pkv.placement.balancer import Balancer, Factor
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.link_monitor import LinkMonitor
 from p2pkv.placement.planner import Planner, PlannerLimits, registered
-from p2pkv.placement.records import BucketChange, View
+from p2pkv.placement.records import BucketChange, View, is_same_cluster
 from p2pkv.types import NodeId
 
 log = logging.getLogger("p2pkv.node")
@@ -143,7 +143,7 @@ class ElectedPlanner:
 
     def _is_as_created(self, view: View) -> bool:
         """Returns True if ``meta`` is unchanged. It is written once, and plans depend on it."""
-        changed = view.meta != self._meta
+        changed = not is_same_cluster(self._meta, view.meta)
         if changed and not self._changed:
             log.error(
                 "the cluster's parameters in etcd were changed or deleted: no bucket moves until "

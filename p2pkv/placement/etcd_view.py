@@ -24,6 +24,7 @@ from p2pkv.placement.records import (
     Versioned,
     View,
 )
+from p2pkv.protocol.tenants import Tenants
 from p2pkv.types import (
     BUCKETS_MAX,
     NAME_IN_WORDS,
@@ -68,6 +69,7 @@ class Keys:
         self.planner = self.prefix + b"planner"
         self.history = self.prefix + b"history"
         self.copies = self.prefix + b"copies"
+        self.tenants = self.prefix + b"tenants"
 
     def node(self, node: NodeId) -> bytes:
         return self.prefix + f"nodes/{node}".encode()
@@ -148,7 +150,7 @@ class Decoder:
     def _place(self, key: bytes) -> tuple[str, Any] | None:
         """Returns the field of a View that a key belongs to, and its key there, or None."""
         kind, _, name = key.removeprefix(self._keys.prefix).decode(errors="replace").partition("/")
-        if kind in ("meta", "planner", "copies") and not name:
+        if kind in ("meta", "planner", "copies", "tenants") and not name:
             return kind, None
         if key == self._keys.history:
             return None
@@ -187,6 +189,7 @@ _TYPES: dict[str, Any] = {
     "restarts": Restart,
     "planner": Member,
     "copies": Copies,
+    "tenants": Tenants,
 }
 
 
@@ -203,6 +206,7 @@ class _Changes(msgspec.Struct):
     restarts: dict[NodeId, Restart | None] = msgspec.field(default_factory=dict)
     planner: Member | msgspec.UnsetType | None = msgspec.UNSET
     copies: int | msgspec.UnsetType | None = msgspec.UNSET
+    tenants: Tenants | msgspec.UnsetType | None = msgspec.UNSET
 
     def freeze(self) -> Delta:
         return Delta(**{name: getattr(self, name) for name in self.__struct_fields__})
@@ -265,4 +269,5 @@ def copy(view: View) -> View:
         restarts=dict(view.restarts),
         planner=view.planner,
         copies=view.copies,
+        tenants=view.tenants,
     )

@@ -35,7 +35,14 @@ from __future__ import annotations
 
 import msgspec
 
-from p2pkv.placement.records import BucketRecord, Delta, EtcdHistory, Versioned, View
+from p2pkv.placement.records import (
+    BucketRecord,
+    Delta,
+    EtcdHistory,
+    Versioned,
+    View,
+    is_same_cluster,
+)
 from p2pkv.types import BucketId, Epoch, Revision
 
 LINE_MAX = 16
@@ -52,7 +59,7 @@ def continues(known: View, found: View) -> bool:
     return (
         found.history == known.history
         and found.revision >= known.revision
-        and (known.meta is None or found.meta == known.meta)
+        and (known.meta is None or is_same_cluster(known.meta, found.meta))
         and all(found.boots.get(node, 0) >= boot for node, boot in known.boots.items())
         and all(
             bucket in found.buckets and found.buckets[bucket].mod_revision >= record.mod_revision

@@ -2,7 +2,7 @@
 
 One cluster's keys, under ``/p2pkv/<cluster>/``::
 
-    meta          Meta           written once, at the cluster's creation
+    meta          Meta           written at the creation; only its format_version changes
     nodes/<id>    NodeRecord     under the node's session: there while the process keeps it alive
     boots/<id>    decimal        highest boot ever registered, never deleted
     buckets/<b>   BucketRecord   who owns the bucket; token: mod_revision
@@ -10,6 +10,7 @@ One cluster's keys, under ``/p2pkv/<cluster>/``::
     restarts/<id> Restart        under a lease of its own, whose end is the end of the wait
     planner       Member         under a session: the one node that plans placement
     copies        decimal        replication_factor, once an operator has changed it
+    tenants       Tenants        once an operator has added one; see ``protocol.tenants``
     history       History        once etcd was restored from a backup or emptied; see ``histories``
 
 Values are JSON, so that ``etcdctl get --prefix`` is readable when nothing else works.
@@ -22,9 +23,12 @@ from typing import Annotated, TypeVar
 import msgspec
 from msgspec import Meta as Limit
 
+from p2pkv.protocol.tenants import Tenants
 from p2pkv.types import BootId, BucketCount, BucketId, Epoch, Member, NodeId, Revision
 
 FORMAT_VERSION = 1
+FORMAT_WITH_TENANTS = 2
+"""A cluster has this format while it has tenants. Nodes that know no tenants refuse to join it."""
 NUMBER_MAX = (1 << 62) - 1
 """The largest number in a record. No message holds more, though a person could write it."""
 
@@ -39,6 +43,18 @@ class Meta(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True
     min_in_sync: Annotated[int, Limit(ge=1)] = 1
     fingerprint: str
     """A random string that tells a recreated cluster from its deleted predecessor."""
+
+    def with_format_for(self, tenants: Tenants) -> Meta:
+        """Returns the parameters with the format that a cluster with these tenants has."""
+        version = FORMAT_WITH_TENANTS if tenants.present else FORMAT_VERSION
+        return msgspec.structs.replace(self, format_version=version)
+
+
+def is_same_cluster(one: Meta | None, other: Meta | None) -> bool:
+    """Returns True if the parameters differ at most in their format."""
+    if one is None or other is None:
+        return one is other
+    return one == msgspec.structs.replace(other, format_version=one.format_version)
 
 
 class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -151,6 +167,7 @@ class View(msgspec.Struct, kw_only=True):
     restarts: dict[NodeId, Restart] = msgspec.field(default_factory=dict)
     planner: Member | None = None
     copies: int | None = None
+    tenants: Tenants = Tenants()
 
     @property
     def restarting(self) -> dict[NodeId, Member]:
@@ -185,10 +202,11 @@ class Delta(msgspec.Struct, frozen=True, kw_only=True):
     restarts: dict[NodeId, Restart | None] = msgspec.field(default_factory=dict)
     planner: Member | msgspec.UnsetType | None = msgspec.UNSET
     copies: int | msgspec.UnsetType | None = msgspec.UNSET
+    tenants: Tenants | msgspec.UnsetType | None = msgspec.UNSET
 
     def __bool__(self) -> bool:
         """Returns True if anything changed."""
-        single = (self.meta, self.planner, self.history, self.copies)
+        single = (self.meta, self.planner, self.history, self.copies, self.tenants)
         rest = any(value is not msgspec.UNSET for value in single)
         return bool(self.nodes or self.boots or self.buckets or self.links or self.restarts or rest)
 
@@ -208,6 +226,8 @@ def apply(view: View, delta: Delta) -> None:
         view.history = delta.history
     if not isinstance(delta.copies, msgspec.UnsetType):
         view.copies = delta.copies
+    if not isinstance(delta.tenants, msgspec.UnsetType):
+        view.tenants = delta.tenants or Tenants()
     view.revision = delta.revision
 
 
@@ -224,6 +244,7 @@ def difference(old: View, new: View) -> Delta:
         planner=msgspec.UNSET if old.planner == new.planner else new.planner,
         history=msgspec.UNSET if old.history == new.history else new.history,
         copies=msgspec.UNSET if old.copies == new.copies else new.copies,
+        tenants=msgspec.UNSET if old.tenants == new.tenants else new.tenants,
     )
 
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+from functools import partial
 
 from p2pkv import clock
-from p2pkv.errors import AuthorityUnavailable, Conflict
+from p2pkv.errors import AuthorityUnavailable, Conflict, InvalidArgument
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.records import BucketChange
+from p2pkv.protocol import tenants
 
 log = logging.getLogger("p2pkv.node")
 
@@ -42,14 +44,20 @@ class WriteBack:
             asked_ns = clock.monotonic()
             try:
                 await self._authority.update_node()
+                await self._write_back_tenants()
                 await self._write_back()
                 await self._write(self._cluster_view.affirmations())
-            except (AuthorityUnavailable, Conflict) as e:
+            except (AuthorityUnavailable, Conflict, InvalidArgument) as e:
                 log.warning("this node's records cannot be written to etcd again yet: %s", e)
                 wanted.set()
                 await self._pause(0.5)
             if not wanted.is_set():
                 self._authority.affirm(asked_ns)
+
+    async def _write_back_tenants(self) -> None:
+        known = self._cluster_view
+        if known.has_lost_tenants and not known.is_refounded:
+            await self._authority.change_tenants(partial(tenants.merged, known.view.tenants))
 
     async def _write_back(self) -> None:
         """Writes back the bucket records that etcd has lost (``histories``), until all are there.

@@ -12,12 +12,14 @@ them is the brace of a tag.
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from collections.abc import Callable, Sequence
+from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec import Meta as Limit
 
 from p2pkv import types
+from p2pkv.errors import InvalidArgument
 
 MAGIC: Final = b"\xff\xfetenant"
 SERIAL_BYTES: Final = 5
@@ -25,6 +27,10 @@ PREFIX_BYTES: Final = len(MAGIC) + 1 + SERIAL_BYTES
 TENANTS_MAX: Final = 127
 """Tenants have the slots from 1 to this. Slot 0 stands for the holders of the cluster's key."""
 
+ROUNDING: Final = 1e-9
+"""Shares that are meant to add up to 1 may exceed it by this much."""
+
+Count = Annotated[int, Limit(ge=0, lt=1 << 62)]
 Prefix = Annotated[bytes, Limit(min_length=PREFIX_BYTES, max_length=PREFIX_BYTES)]
 Share = Annotated[float, Limit(ge=0, le=1)]
 
@@ -39,6 +45,21 @@ def slot_of(key: bytes) -> int:
     return key[len(MAGIC)] & 0x7F if len(key) >= PREFIX_BYTES and key.startswith(MAGIC) else 0
 
 
+def is_prefix(prefix: bytes) -> bool:
+    """Returns True if ``prefix_of`` can have made these bytes."""
+    slot = slot_of(prefix)
+    return slot > 0 and prefix == prefix_of(slot, prefix[-SERIAL_BYTES:])
+
+
+def session_mark(prefix: bytes, read_only: bool) -> bytes:
+    """Returns the two bytes with which the ids of a tenant's clients and sessions must begin.
+
+    Clients choose their ids. The mark keeps them from choosing those of anybody else, whose ids
+    begin with another mark or with a letter.
+    """
+    return bytes((0x80 | slot_of(prefix),)) + (b"r" if read_only else b"w")
+
+
 class Tenant(msgspec.Struct, frozen=True, kw_only=True):
     """One tenant. The shares are fractions of each node's memory and disk."""
 
@@ -50,6 +71,23 @@ class Tenant(msgspec.Struct, frozen=True, kw_only=True):
     disk_max: Share = 1.0
     trusted: bool = False
     """True if the tenant may use shared memory and RDMA, which open a node's whole memory."""
+    generation: Count = 0
+    """The number of times that the tenant's key was rotated. Its secrets are derived from this."""
+    oldest_generation: Count = 0
+    """The oldest generation that is accepted. It is one behind during a rotation."""
+
+    def __post_init__(self) -> None:
+        if not is_prefix(self.prefix):
+            raise ValueError("the prefix is not that of a tenant")
+        if self.memory_min > self.memory_max or self.disk_min > self.disk_max:
+            raise ValueError("a guaranteed share must not exceed the greatest share")
+        if self.generation - self.oldest_generation not in (0, 1):
+            raise ValueError("one or two generations of the key must be accepted")
+
+    @property
+    def generations(self) -> range:
+        """The generations of the key that are accepted, newest first."""
+        return range(self.generation, self.oldest_generation - 1, -1)
 
     @property
     def slot(self) -> int:
@@ -59,8 +97,101 @@ class Tenant(msgspec.Struct, frozen=True, kw_only=True):
 class Tenants(msgspec.Struct, frozen=True, kw_only=True):
     """All tenants of a cluster, as one record in etcd. It holds no secret."""
 
-    version: int = 0
+    version: Count = 0
     """This rises with each change."""
     present: Annotated[tuple[Tenant, ...], Limit(max_length=TENANTS_MAX)] = ()
     removed: tuple[Prefix, ...] = ()
     """Nodes erase the values with these prefixes, also if they return later. The newest is last."""
+
+    def __post_init__(self) -> None:
+        present = self.present
+        if not len(present) == len({t.name for t in present}) == len({t.slot for t in present}):
+            raise ValueError("two tenants have the same name or slot")
+        if not all(map(is_prefix, self.removed)):
+            raise ValueError("a removed prefix is not that of a tenant")
+        if {t.prefix for t in present}.intersection(self.removed):
+            raise ValueError("a tenant is both present and removed")
+        for kind in ("memory", "disk"):
+            if (total := sum(getattr(t, f"{kind}_min") for t in present)) > 1 + ROUNDING:
+                raise ValueError(
+                    f"the guaranteed shares of the {kind} would add up to {100 * total:g}%, "
+                    "and must not exceed 100%"
+                )
+
+    def named(self, name: str) -> Tenant:
+        """Returns the tenant of this name. Raises InvalidArgument if there is none."""
+        for tenant in self.present:
+            if tenant.name == name:
+                return tenant
+        raise InvalidArgument(f"there is no tenant {name!r}; `p2pkv tenants list` shows them")
+
+
+Change = Callable[[Tenants], Tenants]
+
+
+def added(tenants: Tenants, name: str, serial: bytes, **fields: Any) -> Tenants:
+    """Returns the record with one more tenant. Raises InvalidArgument.
+
+    The tenant gets the slot that has been free the longest, since nodes may still be erasing the
+    values of the slot's last owner. Repeating the change with the same ``serial`` does nothing.
+    """
+    for tenant in tenants.present:
+        if tenant.name == name:
+            if tenant.prefix == prefix_of(tenant.slot, serial):
+                return tenants
+            raise InvalidArgument(f"the tenant {name!r} exists already")
+    free = set(range(1, TENANTS_MAX + 1)) - {t.slot for t in tenants.present}
+    if not free:
+        raise InvalidArgument(f"a cluster has at most {TENANTS_MAX} tenants")
+    freed = {slot_of(prefix): turn for turn, prefix in enumerate(tenants.removed)}
+    slot = min(free, key=lambda slot: (freed.get(slot, -1), slot))
+    new = {"name": name, "prefix": prefix_of(slot, serial), **fields}
+    return _next(tenants, [*tenants.present, new], tenants.removed)
+
+
+def changed(tenants: Tenants, name: str, **fields: Any) -> Tenants:
+    """Returns the record with other fields for one tenant. Raises InvalidArgument."""
+    old = tenants.named(name)
+    new = msgspec.structs.asdict(old) | fields
+    return _next(tenants, [new if t is old else t for t in tenants.present], tenants.removed)
+
+
+def without(tenants: Tenants, name: str) -> Tenants:
+    """Returns the record in which a tenant is removed. Raises InvalidArgument."""
+    old = tenants.named(name)
+    present = [t for t in tenants.present if t is not old]
+    return _next(tenants, present, (*tenants.removed, old.prefix))
+
+
+def _next(tenants: Tenants, present: Sequence[object], removed: Sequence[bytes]) -> Tenants:
+    fields = {"version": tenants.version + 1, "present": present, "removed": removed}
+    try:
+        return msgspec.convert(msgspec.to_builtins(fields), Tenants)
+    except msgspec.ValidationError as e:
+        raise InvalidArgument(str(e).partition(" - at `$")[0]) from None
+
+
+def merged(known: Tenants, found: Tenants) -> Tenants:
+    """Returns what holds for a node that knew one record, and finds another in etcd.
+
+    That is the found record, unless etcd has lost data. Then the higher version counts. An
+    operator may have changed the older record meanwhile, so no tenant that either record has
+    removed returns, and no key that either has retired.
+    """
+    newer, older = (known, found) if known.version > found.version else (found, known)
+    removed = tuple(dict.fromkeys((*newer.removed, *older.removed)))
+    others, gone = {t.prefix: t for t in older.present}, set(removed)
+    present = tuple(
+        _with_newest_keys(t, others.get(t.prefix, t)) for t in newer.present if t.prefix not in gone
+    )
+    if (present, removed) == (newer.present, newer.removed):
+        return newer
+    return Tenants(version=newer.version + 1, present=present, removed=removed)
+
+
+def _with_newest_keys(tenant: Tenant, other: Tenant) -> Tenant:
+    return msgspec.structs.replace(
+        tenant,
+        generation=max(tenant.generation, other.generation),
+        oldest_generation=max(tenant.oldest_generation, other.oldest_generation),
+    )

@@ -132,7 +132,8 @@ class Frontend:
             return self._handlers.refuse(
                 Fault.SESSIONS_MAX, f"sessions_max = {self._config.sessions_max} is reached"
             )
-        session.admit(self._server.key_of(session_id))
+        key = self._server.key_of(session_id)
+        session.admit(key, self._server.guard.tenant_of(key))
         welcome = msgspec.structs.replace(self._welcome, token=session.secret)
         return Kind.WELCOME, welcome, ()
 

@@ -35,21 +35,34 @@ def check_fit(config: NodeConfig, view: View) -> None:
         return
     seeds = sample(others, min(len(others), ASKED_MAX))
     fields = {"cluster": config.cluster, "etcd": config.etcd, "key_file": config.key_file}
-    driver = SocketDriver(build(ClientConfig, fields), Router())
-    try:
-        bodies = [answer.body for answer in driver.run(_ping(seeds)) if isinstance(answer, Reply)]
-    finally:
-        driver.close()
+    bodies = [r.body for r in _ask(build(ClientConfig, fields), seeds, wire.Kind.PING) if r]
     if bodies and all(map(wire.is_about_key, bodies)):
         raise ConfigError(
             f"cannot join cluster {config.cluster!r}: {bodies[0].message}", "key_file"
         )
 
 
-def _ping(endpoints: list[str]) -> Operation[list[Answer]]:
-    pings = [Request(endpoint, wire.Kind.PING, wire.Empty()) for endpoint in endpoints]
-    answers: list[Answer] = yield Exchange(pings, clock.monotonic() + clock.SECOND_NS)
-    return answers
+def tenant_versions(config: ClientConfig, endpoints: list[str]) -> dict[str, int]:
+    """Returns the version of the tenants' record that each node has applied, or -1 if it does not
+    say. Blocks for a second at most."""
+    replies = _ask(config, endpoints, wire.Kind.STATS)
+    stats: list[dict[str, str]] = [
+        r.body.labels if r and r.kind == wire.Kind.NODE_STATS else {} for r in replies
+    ]
+    return {e: int(s.get("tenants_version", -1)) for e, s in zip(endpoints, stats, strict=True)}
+
+
+def _ask(config: ClientConfig, endpoints: list[str], kind: wire.Kind) -> list[Reply | None]:
+    def exchange() -> Operation[list[Answer]]:
+        requests = [Request(endpoint, kind, wire.Empty()) for endpoint in endpoints]
+        answers: list[Answer] = yield Exchange(requests, clock.monotonic() + clock.SECOND_NS)
+        return answers
+
+    driver = SocketDriver(config, Router())
+    try:
+        return [a if isinstance(a, Reply) else None for a in driver.run(exchange())]
+    finally:
+        driver.close()
 
 
 async def follow(file: KeyFile, listeners: Listeners, sessions: Sessions) -> None:
@@ -59,7 +72,13 @@ async def follow(file: KeyFile, listeners: Listeners, sessions: Sessions) -> Non
         before = file.keys
         if file.reload() != before:
             log.info("%s has changed; accepted now: %s", file, ", ".join(ids(file.keys)))
-            listeners.server.drop_retired()
-            sessions.suspend_retired(file.keys)
+            listeners.guard.set_tenants(listeners.guard.tenants)
+            enforce(listeners, sessions)
         listeners.gossip.follow_keys()
         listeners.control_messages.follow_keys()
+
+
+def enforce(listeners: Listeners, sessions: Sessions) -> None:
+    """Applies a change of the accepted keys or of the tenants to the peers that are connected."""
+    listeners.server.drop_retired()
+    sessions.follow(listeners.guard)

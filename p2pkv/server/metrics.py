@@ -130,6 +130,7 @@ class Metrics:
             "arena": str(self.store.arena.path),
             "ucx": (Ability.NONE if fabric is None else fabric.ability).name.lower(),
             "keys": ",".join(ids(self.listeners.guard.keys)),
+            "tenants_version": str(self.listeners.guard.tenants.version),
             "planner": str(self.cluster_view.view.planner == self.cluster_view.me).lower(),
             "serving": str(self.may_serve(now)).lower(),
             "members": ",".join(f"{e.member}={e.status.name.lower()}" for e in entries),

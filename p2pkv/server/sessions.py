@@ -21,11 +21,13 @@ from msgspec.msgpack import encode
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol.arena_layout import ObjectState
 from p2pkv.protocol.responses import Deferred, Response
+from p2pkv.protocol.tenants import Tenant
 from p2pkv.protocol.wire import CANCELS_MAX, Error, Fault, Kind, Status, decode_body
 from p2pkv.store.objects import Object
 from p2pkv.store.pins import KeyPins
 from p2pkv.store.store import Bindings, Store
-from p2pkv.transport.cluster_key import Key, Keys, Purpose
+from p2pkv.transport.cluster_key import Key, Keys, Purpose, TenantKey
+from p2pkv.transport.guard import AccessGuard
 from p2pkv.transport.zeromq import CLIENT, NODE
 from p2pkv.types import Member
 
@@ -146,6 +148,9 @@ class Session:
         """The random bytes that admit the session's data connections."""
         self.proved: Keys = ()
         """The key with which the peer last said HELLO, if it came over the network."""
+        self.tenant: Tenant | None = None
+        """The tenant whose key that was, or None for the cluster's key."""
+        self.read_only = False
         self.suspended = False
         self.attached = False
         """True if the client has sent ATTACH, so that it reads located values by UCX."""
@@ -183,8 +188,9 @@ class Session:
         key = next(iter(self.proved), None)
         return key.derive(Purpose.DATA, self.token) if key else self.token
 
-    def admit(self, key: Key | None) -> None:
-        self.proved = (key,)
+    def admit(self, key: Key | None, tenant: Tenant | None = None) -> None:
+        self.proved, self.tenant = (key,), tenant
+        self.read_only = isinstance(key, TenantKey) and key.read_only
         self.suspend(False)
 
     def suspend(self, suspended: bool = True) -> None:
@@ -292,14 +298,20 @@ class Sessions:
         session = self._by_id.get(id)
         return None if session is None or session.suspended else session
 
-    def suspend_retired(self, accepted: Keys) -> None:
-        """Hides the sessions whose key is no longer accepted, until their next HELLO.
+    def follow(self, guard: AccessGuard) -> None:
+        """Ends the sessions of removed tenants, and hides those whose key is no longer accepted.
 
-        They keep their answers and allocations, so that a client with a new key goes on where it
-        was.
+        The hidden ones keep their answers and allocations until their next HELLO, so that a client
+        with a new key goes on where it was.
         """
-        for session in self:
-            if not set(session.proved) <= set(accepted):
+        for session in list(self):
+            if session.tenant is not None:
+                tenant = guard.tenant_of(session.proved[0])
+                if tenant is None:
+                    self.end(session)
+                    continue
+                session.tenant = tenant
+            if not all(map(guard.accepts, session.proved)):
                 session.suspend()
 
     def begin(self, id: bytes, member: Member | None, now: int, used: int = 0) -> Session | None:
@@ -316,7 +328,7 @@ class Sessions:
                     return None
             session = self._by_id[id] = Session(self._table, id, used, self._answers_max)
             session.cancel(self._unborn.pop(id, ((), 0))[0])
-            self.all_clients_lock &= id.startswith((CLIENT, NODE))
+            self.all_clients_lock &= id.startswith((CLIENT, NODE)) or not id[:1].isascii()
         session.member = member
         session.keep_alive(now)
         return session

@@ -38,10 +38,13 @@ from p2pkv.config import ClientConfig, EtcdConfig, NodeConfig, build, replace
 from p2pkv.errors import P2PKVError
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.host import SHM_DIRECTORY
-from p2pkv.placement.authority import discover
+from p2pkv.placement.authority import EtcdAuthority, discover
 from p2pkv.placement.records import View
+from p2pkv.protocol import tenants
+from p2pkv.server.keying import tenant_versions
 from p2pkv.store.arena import remove_stale
 from p2pkv.store.kept_memory import path_of
+from p2pkv.transport.cluster_key import KeyFile, render_for_tenant
 from p2pkv.types import Member, NodeId
 
 TIMEOUT_S = 60.0
@@ -336,6 +339,43 @@ class Cluster:
     def async_client(self, **changes: Any) -> AsyncClient:
         """Returns a new asyncio client."""
         return AsyncClient(self.etcd.endpoints, cluster=self.name, **self._key | changes)
+
+    # -- tenants
+
+    def add_tenant(self, name: str, **fields: Any) -> Path:
+        """Adds a tenant with these fields of ``Tenant``, and returns its key file.
+
+        The cluster needs a ``key_file``. Do not call it on an event loop.
+        """
+        serial = secrets.token_bytes(tenants.SERIAL_BYTES)
+        self.change_tenants(lambda old: tenants.added(old, name, serial, **fields))
+        return self.tenant_key(name)
+
+    def tenant_key(self, name: str, *, read_only: bool = False) -> Path:
+        """Writes a new file with the present key of a tenant, and returns it."""
+        keys, tenant = KeyFile(self._key["key_file"]).keys, self.view().tenants.named(name)
+        path = self._directory / f"{name}-{secrets.token_hex(4)}.key"
+        path.touch(0o600)
+        path.write_text(render_for_tenant(keys, self.name, tenant, read_only))
+        return path
+
+    def change_tenants(self, change: tenants.Change) -> tenants.Tenants:
+        """Changes the record of the tenants, and waits until the running nodes have applied it."""
+
+        async def write() -> tenants.Tenants:
+            async with EtcdAuthority(self.etcd_config(), self.name) as authority:
+                return await authority.change_tenants(change)
+
+        record = asyncio.run(write())
+        view = self.view()
+        running = [n.name for n in self if n.serves and not n.paused]
+        asked = [r.control[0] for name, r in view.nodes.items() if name in running]
+        config = self.client_config()
+        self.wait(
+            lambda: all(v >= record.version for v in tenant_versions(config, asked).values()),
+            "the nodes know the tenants",
+        )
+        return record
 
     # -- what etcd says
 

@@ -1,10 +1,20 @@
-"""The cluster's key, and the file that holds it.
+"""The cluster's key, the tenants' keys that are derived from it, and the files that hold them.
 
 ::
 
     version = 1
     previous = "none"   # while the key is introduced; or, while it is changed, the one before
     key = "64 hexadecimal digits"
+
+A tenant's file has the same name in the settings, and other fields::
+
+    version = 2
+    cluster = "name"
+    tenant = "name"
+    prefix = "28 hexadecimal digits"
+    read_only = false
+    seeds = ["tcp://10.0.0.7:4711"]
+    keys = ["the nodes' public key:the tenant's secret"]   # 64 hexadecimal digits each
 
 The key itself is used for nothing: each purpose has a subkey, which tells nothing of the others.
 No message quotes the file, since any part of a damaged one may be the secret.
@@ -13,23 +23,35 @@ No message quotes the file, since any part of a damaged one may be the secret.
 from __future__ import annotations
 
 import hmac
+import json
 import logging
 import os
 import re
 import secrets
 import stat
 import tomllib
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
-from functools import cache
+from functools import cache, lru_cache
 from pathlib import Path
+from typing import Annotated, Any
 
+import msgspec
+import zmq
+from msgspec import Meta as Limit
+from zmq.utils import z85
+
+from p2pkv import types
 from p2pkv.errors import ConfigError
+from p2pkv.protocol import tenants
+from p2pkv.protocol.tenants import Tenant
 from p2pkv.settings import config_syntax
 
 log = logging.getLogger("p2pkv.config")
 
 VERSION = 1
+TENANT_VERSION = 2
 FILE_BYTES_MAX = 64 << 10
 NONE = "none"
 _SECRET = re.compile(r"[0-9a-fA-F]{64}")
@@ -44,6 +66,7 @@ class Purpose(Enum):
     CURVE_CLIENT = b"curve client"
     DATA = b"data connection"
     HTTP = b"http token"
+    TENANT = b"tenant"
 
 
 @dataclass(frozen=True, repr=False)
@@ -67,8 +90,45 @@ class Key:
         """Returns the token that admits to HTTP, and to nothing else."""
         return self.derive(Purpose.HTTP).hex()
 
+    @property
+    def own_public(self) -> bytes:
+        """Returns the public CURVE key with which a holder of this key connects."""
+        return _public(self.derive(Purpose.CURVE_CLIENT))
+
+    @property
+    def nodes_public(self) -> bytes:
+        """Returns the public CURVE key of the nodes."""
+        return _public(self.derive(Purpose.CURVE_SERVER))
+
+    def for_tenant(self, prefix: bytes, generation: int, read_only: bool) -> TenantKey:
+        """Derives a tenant's key from the cluster's."""
+        context = prefix + generation.to_bytes(8, "big") + (b"r" if read_only else b"w")
+        return TenantKey(self.derive(Purpose.TENANT, context), self.nodes_public, prefix, read_only)
+
     def __repr__(self) -> str:
         return f"<key {self.id}>"
+
+
+@dataclass(frozen=True, repr=False)
+class TenantKey(Key):
+    """A tenant's key. It has only the public key of the nodes, so it cannot pass for one."""
+
+    nodes: bytes
+    prefix: bytes
+    read_only: bool
+
+    @property
+    def nodes_public(self) -> bytes:
+        return self.nodes
+
+    @property
+    def session_mark(self) -> bytes:
+        return tenants.session_mark(self.prefix, self.read_only)
+
+
+@lru_cache(maxsize=2048)
+def _public(secret: bytes) -> bytes:
+    return bytes(z85.decode(zmq.curve_public(z85.encode(secret))))
 
 
 Keys = tuple[Key | None, ...]
@@ -87,13 +147,84 @@ def render(keys: Keys) -> str:
     return "\n".join(["# The key of a p2pkv cluster. Keep it secret.", *lines, ""])
 
 
+def tenant_keys(keys: Keys, tenant: Tenant, read_only: bool) -> list[TenantKey]:
+    """Returns the keys of a tenant that nodes with these cluster keys accept, newest first."""
+    return [
+        key.for_tenant(tenant.prefix, generation, read_only)
+        for key in filter(None, keys)
+        for generation in tenant.generations
+    ]
+
+
+_Name = Annotated[str, Limit(pattern=rf"^{types.NAME}\Z")]
+_Pair = Annotated[str, Limit(pattern=rf"^{_SECRET.pattern}:{_SECRET.pattern}\Z")]
+
+
+class TenantFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The fields of a tenant's key file."""
+
+    version: int = TENANT_VERSION
+    cluster: _Name
+    tenant: _Name
+    prefix: str
+    read_only: bool
+    seeds: tuple[str, ...] = ()
+    keys: Annotated[tuple[_Pair, ...], Limit(min_length=1, max_length=4)]
+
+    def __post_init__(self) -> None:
+        if not tenants.is_prefix(bytes.fromhex(self.prefix)):
+            raise ValueError("the prefix is not that of a tenant")
+
+    def __repr__(self) -> str:
+        return f"<key file of {self.tenant}>"
+
+    def parsed_keys(self) -> Keys:
+        prefix = bytes.fromhex(self.prefix)
+        pairs = (map(bytes.fromhex, pair.split(":")) for pair in self.keys)
+        return tuple(TenantKey(secret, nodes, prefix, self.read_only) for nodes, secret in pairs)
+
+
+def render_for_tenant(
+    keys: Keys, cluster: str, tenant: Tenant, read_only: bool = False, seeds: Sequence[str] = ()
+) -> str:
+    """Returns the content of a tenant's key file. ``keys`` are those of the cluster."""
+    file = TenantFile(
+        cluster=cluster,
+        tenant=tenant.name,
+        prefix=tenant.prefix.hex(),
+        read_only=read_only,
+        seeds=tuple(seeds),
+        keys=tuple(
+            f"{k.nodes.hex()}:{k.secret.hex()}" for k in tenant_keys(keys, tenant, read_only)
+        ),
+    )
+    lines = [f"{name} = {json.dumps(value)}" for name, value in msgspec.to_builtins(file).items()]
+    return "\n".join(["# The key of a tenant of a p2pkv cluster. Keep it secret.", *lines, ""])
+
+
 def parse(content: bytes) -> Keys:
     """Returns the keys in the content of a key file. Raises ValueError."""
+    return _parse(content)[0]
+
+
+def _parse(content: bytes) -> tuple[Keys, TenantFile | None]:
     try:
         fields = tomllib.loads(config_syntax.lines(config_syntax.decode(content)))
     except (ValueError, RecursionError) as e:
         line = re.search(r"at line \d+", str(e))
         raise ValueError(f"is not TOML{f' {line[0]}' if line else ''}: {_COPY_AGAIN}") from None
+    if fields.get("version") != TENANT_VERSION or "tenant" not in fields:
+        return _cluster_keys(fields), None
+    try:
+        file = msgspec.convert(fields, TenantFile)
+    except msgspec.ValidationError:
+        raise ValueError(
+            "is a damaged key file of a tenant: get it again from the operator"
+        ) from None
+    return file.parsed_keys(), file
+
+
+def _cluster_keys(fields: dict[str, Any]) -> Keys:
     version = fields.get("version")
     if type(version) is int and version > VERSION:
         raise ValueError(f"has a version after {VERSION}: upgrade p2pkv")
@@ -122,7 +253,13 @@ class KeyFile:
         self.path = path and os.path.abspath(os.path.expanduser(path))
         self._exposed = exposed
         self._complaint = ""
-        self.keys = self._read() if path else KEYLESS
+        self.keys, tenant = self._read() if path else (KEYLESS, None)
+        self.tenant = tenant
+        """The fields of a tenant's file as they were at first, or None for the cluster's key."""
+        self.prefix = bytes.fromhex(tenant.prefix) if tenant else b""
+        """The bytes with which all keys of the tenant begin, or b"" for the cluster's key."""
+        self.session_mark = _session_mark(self.keys)
+        """The bytes with which a tenant's client ids begin, or b"" for the cluster's key."""
 
     def __str__(self) -> str:
         # The user may have given the key in place of a path.
@@ -135,23 +272,31 @@ class KeyFile:
         """
         if self.path:
             try:
-                self.keys, self._complaint = self._read(), ""
+                self.keys, self._complaint = self._read_again(), ""
             except ConfigError as e:
                 if str(e) != self._complaint:
                     self._complaint = str(e)
                     log.warning("%s; the keys of before stay in use", e)
         return self.keys
 
-    def _read(self) -> Keys:
+    def _read_again(self) -> Keys:
+        keys, tenant = self._read()
+        prefix = bytes.fromhex(tenant.prefix) if tenant else b""
+        if (prefix, _session_mark(keys)) != (self.prefix, self.session_mark):
+            why = "is now for another tenant or permission, which needs a new client"
+            raise ConfigError(f"{self}: {why}", "key_file")
+        return keys
+
+    def _read(self) -> tuple[Keys, TenantFile | None]:
         try:
-            keys = parse(self._content())
+            keys, tenant = _parse(self._content())
         except FileNotFoundError:
             why = "no such file: copy the cluster's there, or make one by `p2pkv keys new`"
         except (OSError, ValueError) as e:
             why = getattr(e, "strerror", None) or str(e)
         else:
             if not (self._exposed and None in keys):
-                return keys
+                return keys, tenant
             why = "still admits peers without a key: run `p2pkv keys require`, or set insecure"
         raise ConfigError(f"{self}: {why}", "key_file")
 
@@ -162,6 +307,10 @@ class KeyFile:
         if status.st_mode & (stat.S_IROTH | stat.S_IWOTH):
             _warn_once(f"{self} is open to every user of this host: chmod o-rw it")
         return Path(self.path).read_bytes()
+
+
+def _session_mark(keys: Keys) -> bytes:
+    return keys[0].session_mark if isinstance(keys[0], TenantKey) else b""
 
 
 @cache

@@ -1,7 +1,8 @@
 """The server's half of CurveZMQ, for clients that use libzmq. The boxes are libsodium's.
 
-C and S are the permanent keys of client and server, both derived from the cluster's; C' and S' are
-made for one connection, so that a key which leaks later opens nothing that was recorded.
+C and S are the permanent keys of client and server. S is derived from the cluster's key, and C from
+that or from a tenant's. C' and S' are made for one connection, so that a key which leaks later
+opens nothing that was recorded.
 
 ::
 
@@ -19,6 +20,7 @@ from __future__ import annotations
 
 import hmac
 import secrets
+from collections.abc import Mapping
 from struct import Struct
 
 from nacl import bindings as sodium
@@ -61,24 +63,27 @@ class CurveConnection:
             return key, shared
         raise Refused(Refusal.WRONG_KEY)
 
-    def initiate(self, body: bytes) -> bytes:
-        """Checks the client's INITIATE, and returns its properties if it has proved the key."""
+    def initiate(self, body: bytes, tenant_keys: Mapping[bytes, Key]) -> bytes:
+        """Checks the client's INITIATE, and returns its properties if it has proved a key.
+
+        ``key`` is that key afterwards. ``tenant_keys`` has those of the tenants by their C.
+        """
         if len(body) < INITIATE.size:
             raise ProtocolError("an INITIATE that is cut off")
         cookie, nonce = INITIATE.unpack_from(body)
         plain = self._open(b"CurveZMQINITIATE", nonce, body[INITIATE.size :])
         if len(plain) < VOUCH.size or not hmac.compare_digest(cookie, self._cookie):
             raise ProtocolError("an INITIATE that does not follow our WELCOME")
-        if not self._vouches(*VOUCH.unpack_from(plain)[1:]):
+        named, nonce, box = VOUCH.unpack_from(plain)
+        key = tenant_keys.get(named, self.key)
+        if key.nodes_public != self.key.nodes_public or not self._vouches(key, nonce, box):
             raise Refused(Refusal.WRONG_KEY)
+        self.key = key
         return plain[VOUCH.size :]
 
-    def _vouches(self, nonce: bytes, box: bytes) -> bool:
-        """Returns True if the vouch opens with the C derived here, whichever C the client names."""
-        client, server = (
-            sodium.crypto_scalarmult_base(self.key.derive(purpose))
-            for purpose in (Purpose.CURVE_CLIENT, Purpose.CURVE_SERVER)
-        )
+    def _vouches(self, key: Key, nonce: bytes, box: bytes) -> bool:
+        """Returns True if the vouch opens with the C of this key."""
+        client, server = key.own_public, key.nodes_public
         try:
             vouched = sodium.crypto_box_open(box, b"VOUCH---" + nonce, client, self._secret)
         except CryptoError:

@@ -11,12 +11,14 @@ import hmac
 import logging
 import socket
 import time
+from collections import Counter
 from collections.abc import Callable
 from enum import StrEnum
 from itertools import product
 
 from p2pkv.errors import ProtocolError
-from p2pkv.transport.cluster_key import KeyFile, Keys
+from p2pkv.protocol.tenants import Tenant, Tenants
+from p2pkv.transport.cluster_key import Key, KeyFile, Keys, TenantKey, tenant_keys
 
 log = logging.getLogger("p2pkv.node")
 
@@ -53,12 +55,40 @@ class AccessGuard:
         self.refusals = dict.fromkeys(product(PORTS, Refusal), 0) if self.keyed else {}
         self.unauthenticated: dict[Unauthenticated, None] = {}
         """The connections that have not proved a key yet, oldest first."""
+        self.denials: Counter[tuple[str, str]] = Counter()
+        """How often a tenant was refused what it asked for, by its name and the reason."""
+        self.tenant_keys: dict[bytes, TenantKey] = {}
+        """The accepted keys of the tenants, by their public CURVE keys."""
+        self.tenants = Tenants()
+        self._by_prefix: dict[bytes, Tenant] = {}
         self._file = file
         self._logged_s = dict.fromkeys(Refusal, -LOG_EVERY_S)
 
     @property
     def keys(self) -> Keys:
         return self._file.keys
+
+    def set_tenants(self, tenants: Tenants) -> None:
+        """Derives the keys of the tenants. Call it again when the cluster's keys have changed."""
+        self.tenants = tenants
+        self._by_prefix = {tenant.prefix: tenant for tenant in tenants.present}
+        self.tenant_keys = {
+            key.own_public: key
+            for tenant, read_only in product(tenants.present, (False, True))
+            for key in tenant_keys(self.keys, tenant, read_only)
+        }
+        names = {tenant.name for tenant in tenants.present}
+        self.denials = Counter({at: n for at, n in self.denials.items() if at[0] in names})
+
+    def accepts(self, key: Key | None) -> bool:
+        """Returns True if the key is one of the cluster's or of a tenant's present keys."""
+        return (
+            key.own_public in self.tenant_keys if isinstance(key, TenantKey) else key in self.keys
+        )
+
+    def tenant_of(self, key: Key | None) -> Tenant | None:
+        """Returns the tenant that a key belongs to, unless it was removed."""
+        return self._by_prefix.get(key.prefix) if isinstance(key, TenantKey) else None
 
     def admits_token(self, token: str, peer: str = "a peer") -> bool:
         given = token.encode(errors="replace")

@@ -72,6 +72,11 @@ _MONITORED = (
     | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
     | zmq.EVENT_HANDSHAKE_FAILED_AUTH
 )
+_ANOTHER_KEY = "the cluster has another; copy its key file"
+_NO_SUCH_TENANT = (
+    "the cluster does not accept it: the tenant was removed, or its key or the cluster's was "
+    "changed; get a new file from the operator"
+)
 _OTHER_MECHANISM = zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL, zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH
 
 
@@ -129,11 +134,9 @@ def configure(socket: zmq.Socket[bytes], limits: Limits) -> None:
 def use_key(socket: zmq.Socket[bytes], key: Key | None) -> None:
     """Makes the socket speak CURVE if there is a key. Call it before the socket connects."""
     if key is not None:
-        own = z85.encode(key.derive(Purpose.CURVE_CLIENT))
-        nodes = z85.encode(key.derive(Purpose.CURVE_SERVER))
-        socket.setsockopt(zmq.CURVE_SECRETKEY, own)
-        socket.setsockopt(zmq.CURVE_PUBLICKEY, zmq.curve_public(own))
-        socket.setsockopt(zmq.CURVE_SERVERKEY, zmq.curve_public(nodes))
+        socket.setsockopt(zmq.CURVE_SECRETKEY, z85.encode(key.derive(Purpose.CURVE_CLIENT)))
+        socket.setsockopt(zmq.CURVE_PUBLICKEY, z85.encode(key.own_public))
+        socket.setsockopt(zmq.CURVE_SERVERKEY, z85.encode(key.nodes_public))
 
 
 def open_key_file(path: str, *, exposed: bool = False) -> KeyFile:
@@ -150,7 +153,7 @@ def refusal_in(event: bytes) -> str:
     """
     kind, value = int.from_bytes(event[:2], "little"), int.from_bytes(event[2:], "little")
     if kind == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
-        return "the cluster has another; copy its key file"
+        return _ANOTHER_KEY
     if (kind, value) == _OTHER_MECHANISM:
         return "the cluster has none; unset key_file, or introduce a key by `p2pkv keys add`"
     return ""
@@ -397,7 +400,8 @@ class ZmqLink:
         if not (self._refused and self._key_file.path and self.session.of_client):
             return None
         held = f"{self._key_file} holds key {ids(self._key_file.keys)[0]}"
-        return Reply(Kind.ERROR, wire.key_refusal(f"{held}, but {self._refused}"), (), 0)
+        why = _NO_SUCH_TENANT if self._key_file.tenant else self._refused
+        return Reply(Kind.ERROR, wire.key_refusal(f"{held}, but {why}"), (), 0)
 
     def _unmet(self) -> Lost:
         """Returns why no connection to a node came about."""
@@ -523,9 +527,9 @@ CLIENT = b"C"
 
 def new_client_id(kind: bytes) -> bytes:
     """Returns the prefix of a new client's session ids: a letter, as ZeroMQ forbids 0,
-    and 8 bytes.
+    or a tenant's mark, and then random bytes.
     """
-    return kind + os.urandom(CLIENT_ID_BYTES - 1)
+    return kind + os.urandom(CLIENT_ID_BYTES - len(kind))
 
 
 def new_session(client_id: bytes) -> bytes:

@@ -408,7 +408,8 @@ class _GuardedPeer(_Peer):
             if self._keyless and name == b"READY":
                 self._admit(None, body)
             elif self._curve and name == b"INITIATE":
-                self._admit(self._curve.key, self._curve.initiate(body))
+                said = self._curve.initiate(body, self._server.guard.tenant_keys)
+                self._admit(self._curve.key, said)
             elif not (self._keyless or self._curve) and name == b"HELLO":
                 self._curve = CurveConnection(self._server.guard.keys, body)
                 self._queue(OutgoingMessage(command(b"WELCOME", self._curve.welcome)))
@@ -418,7 +419,7 @@ class _GuardedPeer(_Peer):
             self._refuse(e.reason)
 
     def _admit(self, key: Key | None, said: bytes) -> None:
-        if key not in self._server.guard.keys:
+        if not self._server.guard.accepts(key):
             raise Refused(Refusal.WRONG_KEY if key else Refusal.NO_KEY)
         self.key = key
         self._buffer = memoryview(bytearray(self._buffer).ljust(BUFFER_BYTES))
@@ -571,7 +572,7 @@ class ServerSocket:
     def drop_retired(self) -> None:
         """Closes the connections whose key is no longer accepted."""
         for peer in list(self._named.values()):
-            if peer.key not in self.guard.keys:
+            if not self.guard.accepts(peer.key):
                 peer.close()
 
     def _sweep(self) -> None:
@@ -594,7 +595,7 @@ class ServerSocket:
         self._peers.discard(peer)
         if self._named.get(peer.name) is peer:
             del self._named[peer.name]
-            if self._acceptor is not None and peer.key in self.guard.keys:
+            if self._acceptor is not None and self.guard.accepts(peer.key):
                 self.on_close(peer.name)
 
     def transfers(self) -> list[tuple[bytes, int]]:
