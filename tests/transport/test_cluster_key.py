@@ -27,6 +27,7 @@ def test_subkeys_differ_and_stay_what_other_versions_derive():
         "05efa8e4",
         "4bd623f6",
         "b1baeba2",
+        "951683c4",
     ]
     assert SECRET[:8] not in repr(NEW)
 
