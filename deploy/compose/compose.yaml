@@ -3,6 +3,8 @@
 #   docker compose up --build --detach
 #   docker compose exec node-1 p2pkv bench        load, to watch at http://localhost:3000
 #   docker compose exec node-1 p2pkv keys token   the password of http://localhost:7405
+#   docker compose restart node-2                 a restart, which keeps the node's values
+#   docker compose exec node-1 p2pkv drain node-3 comes before node-3 is removed for good
 name: p2pkv
 
 x-node: &node
@@ -15,8 +17,9 @@ x-node: &node
     P2PKV_ETCD__ENDPOINTS: http://etcd:2379
     P2PKV_REPLICATION_FACTOR: "2"
     P2PKV_MEMORY_LIMIT_BYTES: 512MiB
-  shm_size: 576m  # values and index
-  mem_limit: 1g   # includes /dev/shm
+    P2PKV_ON_STOP: keep
+  ipc: service:memory
+  mem_limit: 1g  # includes what this container has taken of /dev/shm since its start
   stop_grace_period: 150s  # longer than drain_timeout_s
   restart: unless-stopped
   read_only: true
@@ -30,6 +33,7 @@ x-node: &node
   depends_on:
     key: {condition: service_completed_successfully}
     etcd: {condition: service_healthy}
+    memory: {condition: service_started}
 
 services:
   # Makes the cluster's key, once. Prometheus is another user, and can read only the token.
@@ -41,6 +45,20 @@ services:
     network_mode: none
     volumes: ["key:/etc/p2pkv"]
 
+  # Holds the nodes' /dev/shm, since a container's own is emptied at each restart. `down` frees it.
+  # It has another image than the nodes, so that a new version of p2pkv does not replace it.
+  memory:
+    image: debian:trixie-slim
+    command: [sleep, infinity]
+    init: true
+    ipc: shareable
+    shm_size: 1800m  # values and index of three nodes
+    network_mode: none
+    restart: unless-stopped
+    read_only: true
+    cap_drop: [ALL]
+
+  # A node's id is its hostname.
   node-1: {<<: *node, hostname: node-1, ports: ["127.0.0.1:7405:7405"]}
   node-2: {<<: *node, hostname: node-2}
   node-3: {<<: *node, hostname: node-3}

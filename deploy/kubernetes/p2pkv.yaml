@@ -41,6 +41,7 @@ data:
   P2PKV_GOSSIP_PORT: "7403"
   P2PKV_HTTP_ADDRESS: "0.0.0.0:7405"
   P2PKV_MEMORY_LIMIT_BYTES: "64GiB"
+  P2PKV_ON_STOP: "keep"
   P2PKV_REPLICATION_FACTOR: "2"
   P2PKV_REPLICATION_PORT: "7404"
 ---
@@ -67,9 +68,9 @@ spec:
         app.kubernetes.io/instance: p2pkv
         app.kubernetes.io/name: p2pkv
       annotations:
-        checksum/config: 3d7cea7421b0d56b5028f4484001849ebaaa22abbb716f57a7d8090d908be654
+        checksum/config: 438993698f808682c2542417a3301f0e88581f2215b41741e6ab698f77b8c3cf
     spec:
-      # Longer than drain_timeout_s: on SIGTERM a node hands its buckets over.
+      # This is longer than drain_timeout_s, which limits what a node does after SIGTERM.
       terminationGracePeriodSeconds: 346
       # A Service named p2pkv-data would set P2PKV_DATA_PORT.
       enableServiceLinks: false
@@ -81,6 +82,7 @@ spec:
           key: nvidia.com/gpu
           operator: Exists
       # `kubectl drain` leaves a DaemonSet's pods alone; this label on a host ends its node.
+      # Run `p2pkv drain` first if the node is not to come back.
       affinity:
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -109,7 +111,8 @@ spec:
             - {name: gossip, containerPort: 7403}
             - {name: http, containerPort: 7405}
             - {name: replication, containerPort: 7404}
-          # Values, index and process. All of /dev/shm that the node takes is charged here.
+          # Values, index and process. All of /dev/shm that the node takes is charged here. What it
+          # adopts stays charged to the pod before, but still needs the request.
           resources:
             requests: {memory: 75776Mi, cpu: "2"}
             limits: {memory: 75776Mi}
@@ -118,7 +121,7 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 60
-          # Patient, since a restart empties the node. It does not depend on etcd.
+          # Patient, since a node that is killed loses its memory. It does not depend on etcd.
           livenessProbe:
             httpGet: {path: /live, port: http}
             periodSeconds: 10

@@ -20,6 +20,8 @@ export P2PKV_CLUSTER=job-$SLURM_JOB_ID
 export P2PKV_KEY_FILE=$private/key
 export P2PKV_MEMORY_LIMIT_BYTES=${P2PKV_MEMORY_LIMIT_BYTES:-64GiB}
 export P2PKV_REPLICATION_FACTOR=${P2PKV_REPLICATION_FACTOR:-$((hosts > 1 ? 2 : 1))}
+# No node comes back after the job, so none may leave its memory to the host's next job.
+export P2PKV_ON_STOP=drain
 # Below Slurm's KillWait, since a killed node leaves its memory in /dev/shm.
 export P2PKV_DRAIN_TIMEOUT_S=10
 

@@ -13,6 +13,7 @@ from deployed import (
     CLIENT,
     DASHBOARD,
     DEPLOY,
+    FREE_MEMORY,
     MANIFESTS,
     SERVICES,
     documents,
@@ -65,7 +66,7 @@ def node_config(environ, kill_after_s, **flags):
     assert environ.keys() - {"XDG_STATE_HOME"} <= KNOWN
     config = load(NodeConfig, flags, environ=environ)
     assert config.needs_key
-    assert config.replication_factor == 2
+    assert (config.replication_factor, config.on_stop) == (2, "keep")
     full_drain_s = (config.memory_limit_bytes + config.disk_limit) / config.move_bytes_per_s
     assert 2 * full_drain_s <= config.drain_timeout_s <= kill_after_s - 30
     return config
@@ -124,6 +125,21 @@ def test_the_charts_choices_arrive(other):
     assert [volume["hostPath"]["path"] for volume in pod["volumes"][-2:]] == [*config.disk_path]
     assert spec_of("PrometheusRule", other)["groups"][0]["rules"] == ALERTS
     assert {"p2pkv.json": text("monitoring/dashboard.json")} in [m.get("data") for m in other]
+
+
+@pytest.mark.parametrize("values", [{"sharedMemory": "pod"}, {"config": {"on_stop": "drain"}}])
+def test_a_pod_drains_if_its_values_would_end_with_it_or_if_it_is_told_to(values):
+    manifests = chart({"etcd": {"endpoints": "http://etcd:2379"}} | values)
+    assert environment(node_pod(manifests), manifests)["P2PKV_ON_STOP"] == "drain"
+
+
+def test_memory_is_freed_where_and_as_whom_the_nodes_keep_it():
+    test_manifests_fit_the_schema([FREE_MEMORY])
+    pod, node = node_pod([FREE_MEMORY]), node_pod()
+    assert pod["securityContext"].items() <= node["securityContext"].items()
+    assert all(pod[field] == node[field] for field in ("nodeSelector", "tolerations"))
+    assert pod["volumes"] == node["volumes"][:1]
+    assert pod["initContainers"][0]["volumeMounts"] == node["containers"][0]["volumeMounts"][:1]
 
 
 @pytest.mark.parametrize(
@@ -230,6 +246,8 @@ def test_images_have_this_version():
     users = (
         *node_pod()["containers"],
         *CLIENT["spec"]["containers"],
+        *node_pod([FREE_MEMORY])["initContainers"],
+        *node_pod([FREE_MEMORY])["containers"],
         SERVICES["node-1"],
         SERVICES["key"],
     )
@@ -238,12 +256,16 @@ def test_images_have_this_version():
 
 def test_composes_nodes_have_what_their_settings_need_and_are_scraped():
     (job,) = yaml.safe_load(text("monitoring/prometheus.yml"))["scrape_configs"]
-    for target in job["static_configs"][0]["targets"]:
+    targets = job["static_configs"][0]["targets"]
+    for target in targets:
         node = SERVICES[target.partition(":")[0]]
         environ = variables("Dockerfile") | node["environment"]
         config = node_config(environ, int(node["stop_grace_period"][:-1]), bind="10.0.0.7")
         assert target == f"{node['hostname']}:{config.http[1]}"
-        assert shared_bytes(config) <= parse_size(node["shm_size"]) < parse_size(node["mem_limit"])
+        assert shared_bytes(config) < parse_size(node["mem_limit"])
+        holder = SERVICES[node["ipc"].removeprefix("service:")]
+        assert (holder["ipc"], holder["image"] != node["image"]) == ("shareable", True)
+        assert len(targets) * shared_bytes(config) <= parse_size(holder["shm_size"])
     for source in re.findall(r"- (\.\S+?):", text("compose/compose.yaml")):
         assert (DEPLOY / "compose" / source).is_file()
 
@@ -259,8 +281,10 @@ def test_systemd_finds_no_fault(tmp_path):
     node, engine = tmp_path / "p2pkv.service", tmp_path / "engine.service"
     node.write_text(text("systemd/p2pkv.service").replace("/opt/p2pkv", sys.prefix))
     engine.write_text(text("systemd/engine.conf") + "ExecStart=/bin/true\n")
+    parent = tmp_path / re.search(r"^Slice=(.*)", node.read_text(), re.MULTILINE)[1]
+    parent.write_text(text(f"systemd/{parent.name}"))
     # Of a line that it does not understand it only warns.
-    said = run(program("systemd-analyze"), "verify", node, engine, stderr=subprocess.STDOUT)
+    said = run(program("systemd-analyze"), "verify", node, engine, parent, stderr=subprocess.STDOUT)
     assert str(tmp_path) not in said
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from deployed import ALERTS, CLIENT, DASHBOARD, SERVICES, environment, node_pod, text
+from deployed import ALERTS, CLIENT, DASHBOARD, FREE_MEMORY, SERVICES, environment, node_pod, text
 from onduty import get
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -113,15 +113,19 @@ def test_a_units_node_is_replaced_by_a_pod_which_exports_all_that_is_watched(tmp
             wait_for(lambda: passes_probes(url), "the probes pass")
             return process, url
 
-        old, _ = node(["node"], unit | {"P2PKV_BIND": "127.0.0.2"})
+        unit |= {"P2PKV_BIND": "127.0.0.2", "P2PKV_NODE_ID": "unit"}
+        old, _ = node(["node"], unit)
         engine = environment(CLIENT["spec"]) | here
         config = load(ClientConfig, {"key_file": str(secret / "key")}, environ=engine)
         with Client.from_config(config) as kv:
             kv.batch_put(values)
+        assert stop(old) == 0
+        old, _ = node(["node"], unit)
         disk = {"P2PKV_DISK_PATH": "/dev/shm/disk", "P2PKV_DISK_LIMIT": "256MiB"}
         new, url = node(CONTAINER["args"], environment(POD, address="127.0.0.3") | disk)
         if ROOTS:
             assert start(CLIENT["spec"]["containers"][0]["args"], engine, secret).wait() == 0
+        assert start(["drain", "unit"], engine, secret).wait() == 0
         assert stop(old) == 0
         with Client.from_config(config) as kv:
             assert {name: kv.get(name) for name in values} == values
@@ -134,7 +138,9 @@ def test_a_units_node_is_replaced_by_a_pod_which_exports_all_that_is_watched(tmp
         wait_for(lambda: get(url, "/metrics", **bearer)[0] == 200, "the new key is taken")
         assert not not_exported(get(url, "/metrics", **bearer)[1])
         assert stop(new) == 0
-    assert not list(Path("/dev/shm").glob("p2pkv-gpu-1-*"))
+    assert [file.name for file in Path("/dev/shm").glob("p2pkv-*")] == ["p2pkv-gpu-1@prod.kept"]
+    assert start(node_pod([FREE_MEMORY])["initContainers"][0]["args"], {}, secret).wait() == 0
+    assert not list(Path("/dev/shm").glob("p2pkv-*"))
     assert "chmod" not in capfd.readouterr().err
 
 

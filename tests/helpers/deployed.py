@@ -19,6 +19,7 @@ def documents(content):
 
 MANIFESTS = documents(text("kubernetes/p2pkv.yaml"))
 CLIENT = yaml.safe_load(text("kubernetes/client.yaml"))
+FREE_MEMORY = yaml.safe_load(text("kubernetes/free-memory.yaml"))
 SERVICES = yaml.safe_load(text("compose/compose.yaml"))["services"]
 ALERTS = yaml.safe_load(text("monitoring/alerts.yml"))["groups"][0]["rules"]
 DASHBOARD = json.loads(text("monitoring/dashboard.json"))

@@ -31,7 +31,9 @@ cpu: 2
 drainSeconds: 0
 
 # host: the host's /dev/shm, in which engines that run as `user` read values without a request.
+#       The values stay there when the pod is replaced.
 # pod:  one of its own; engines use TCP. Passes the Pod Security Standard "restricted".
+#       It ends with the pod, so a node without a disk drains whenever it stops.
 sharedMemory: host
 # null: the platform assigns user and fsGroup, as OpenShift does. Only 0 runs the node as root.
 user: 10001
@@ -40,6 +42,7 @@ ports: {control: 7400, data: 7401, gossip: 7403, replication: 7404, http: 7405}
 
 # Other fields of docs/configuration.md, by their names there, such as `etcd.session_ttl_s: 8`.
 # Without hostNetwork set `network_bytes_per_s`: a pod's link passes for 10 Gbit/s.
+# The chart chooses `on_stop` unless it is set here. Raise `restart_timeout_s` if hosts boot slowly.
 # Tables do as well, such as `etcd: {session_ttl_s: 8}`. `etcd.password` is put into a Secret.
 config:
   replication_factor: 2

@@ -30,6 +30,9 @@
 {{- if gt (len (compact (list $config.zone $zones.byHost $zones.fromPodLabel))) 1 }}
 {{- fail "config.zone, zone.byHost and zone.fromPodLabel: give only one of them" }}
 {{- end }}
+{{- /* An emptyDir ends with its pod, so without a disk only a drain saves its values. */}}
+{{- $lasting := or (eq .Values.sharedMemory "host") (not (empty .Values.disk.paths)) }}
+{{- $_ := set $node "on_stop" (ternary "keep" "drain" $lasting) }}
 {{- $_ := set $node "http_address" (print "0.0.0.0:" .Values.ports.http) }}
 # For nodes and engines.
 apiVersion: v1

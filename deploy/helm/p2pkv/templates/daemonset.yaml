@@ -26,7 +26,7 @@ spec:
         checksum/config: {{ include (print .Template.BasePath "/config.yaml") . | sha256sum }}
         {{- with .Values.podAnnotations }}{{ include "p2pkv.strings" . | nindent 8 }}{{ end }}
     spec:
-      # Longer than drain_timeout_s: on SIGTERM a node hands its buckets over.
+      # This is longer than drain_timeout_s, which limits what a node does after SIGTERM.
       terminationGracePeriodSeconds: {{ add (include "p2pkv.drainSeconds" .) 30 }}
       # A Service named p2pkv-data would set P2PKV_DATA_PORT.
       enableServiceLinks: false
@@ -44,6 +44,7 @@ spec:
       nodeSelector: {{- include "p2pkv.strings" .Values.nodeSelector | nindent 8 }}
       tolerations: {{- toYaml .Values.tolerations | nindent 8 }}
       # `kubectl drain` leaves a DaemonSet's pods alone; this label on a host ends its node.
+      # Run `p2pkv drain` first if the node is not to come back.
       affinity:
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -94,7 +95,8 @@ spec:
             {{- range $name, $port := .Values.ports }}
             - {name: {{ $name }}, containerPort: {{ $port }}}
             {{- end }}
-          # Values, index and process. All of /dev/shm that the node takes is charged here.
+          # Values, index and process. All of /dev/shm that the node takes is charged here. What it
+          # adopts stays charged to the pod before, but still needs the request.
           resources:
             requests: {memory: {{ $memoryMiB }}Mi, cpu: {{ quote .Values.cpu }}}
             limits: {memory: {{ $memoryMiB }}Mi}
@@ -103,7 +105,7 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 60
-          # Patient, since a restart empties the node. It does not depend on etcd.
+          # Patient, since a node that is killed loses its memory. It does not depend on etcd.
           livenessProbe:
             httpGet: {path: /live, port: http}
             periodSeconds: 10
