@@ -2,6 +2,7 @@
 
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -31,7 +32,7 @@ def requests_of(steps):
 
 
 def test_first_turns_share_nothing_and_later_ones_reuse_the_blocks_of_the_turn_before():
-    first, second, third = map(requests_of, steps_of(*rounds.ROUNDS))
+    first, second, third = map(requests_of, steps_of(*list(rounds.ROUNDS)[:3]))
     assert {request.reusable_tokens for request in first} == {0}
     assert min(len(request.prompt) for request in first) >= 2000
     assert sum(len(request.prompt) for request in first) > 4 * OWN_CACHE_TOKENS
@@ -52,6 +53,15 @@ def test_the_kill_comes_once_and_midway():
     assert last.disturb
     assert not any(step.disturb for step in before)
     assert len(requests_of(before)) == len(last.requests)
+
+
+def test_each_process_is_restarted_once_and_requests_follow():
+    _, steps = steps_of("nothing_to_reuse", "restarted")
+    restarted = []
+    for step in filter(lambda step: step.disturb, steps):
+        step.disturb(SimpleNamespace(restart=restarted.append))
+    assert restarted == list(range(arms.NODES))
+    assert not steps[-1].disturb
 
 
 def test_a_round_after_the_kill_gets_new_stores():

@@ -134,15 +134,31 @@ class Servers:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._processes: list[subprocess.Popen[bytes]] = []
+        self._launches: list[tuple[Sequence[str], dict[str, str]]] = []
 
     def start(self, command: Sequence[str], **environment: str) -> None:
-        log = self.directory / f"{Path(command[0]).name}-{len(self._processes)}.log"
-        with log.open("wb") as out:
-            process = subprocess.Popen(
+        self._launches.append((command, environment))
+        self._processes.append(self._spawn(len(self._processes)))
+
+    def _spawn(self, number: int) -> subprocess.Popen[bytes]:
+        command, environment = self._launches[number]
+        with (self.directory / f"{Path(command[0]).name}-{number}.log").open("ab") as out:
+            return subprocess.Popen(
                 command, stdout=out, stderr=out, stdin=subprocess.DEVNULL,
                 cwd=self.directory, env={**os.environ, **environment},
             )  # fmt: skip
-        self._processes.append(process)
+
+    def restart(self, number: int, port: int) -> None:
+        """Stops the server that was started as this one in turn, and starts it again.
+
+        Returns when it listens on ``port``. Raises StoreFailed.
+        """
+        _end([self._processes[number]])
+        self._processes[number] = self._spawn(number)
+        self.wait(lambda: connects(port), f"the restarted server on port {port}", number)
+
+    def kill(self, number: int) -> None:
+        self._processes[number].kill()
 
     @property
     def pid(self) -> int:
@@ -156,12 +172,12 @@ class Servers:
         self.wait(lambda: connects(port), f"{command(port)[0]} on port {port}")
         return port
 
-    def wait(self, ready: Callable[[], bool], what: str) -> None:
-        """Until the server that was started last is ready. Raises StoreFailed."""
-        deadline = time.monotonic() + START_TIMEOUT_S
+    def wait(self, ready: Callable[[], bool], what: str, number: int = -1) -> None:
+        """Waits until a server is ready, by default the one started last. Raises StoreFailed."""
+        process, deadline = self._processes[number], time.monotonic() + START_TIMEOUT_S
         while not ready():
-            if self._processes[-1].poll() is not None:
-                raise StoreFailed(f"{what}: ended with {self._processes[-1].returncode}")
+            if process.poll() is not None:
+                raise StoreFailed(f"{what}: ended with {process.returncode}")
             if time.monotonic() > deadline:
                 raise StoreFailed(f"{what}: not ready after {START_TIMEOUT_S} s")
             time.sleep(0.05)
@@ -170,14 +186,18 @@ class Servers:
         return self
 
     def __exit__(self, *_: object) -> None:
-        for process in self._processes:
-            process.terminate()
-        for process in self._processes:
-            try:
-                process.wait(10)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
+        _end(self._processes)
+
+
+def _end(processes: Sequence[subprocess.Popen[bytes]]) -> None:
+    for process in processes:
+        process.terminate()
+    for process in processes:
+        try:
+            process.wait(10)
+        except subprocess.TimeoutExpired:
+            process.kill()
+            process.wait()
 
 
 def free_port() -> int:

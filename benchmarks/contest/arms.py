@@ -5,7 +5,6 @@ from __future__ import annotations
 import importlib.util
 import json
 import os
-import signal
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -18,6 +17,7 @@ from compare.servers import SHIPPED, mooncake_environment, start_mooncake
 from compare.work import MIB
 
 from p2pkv.testing.cluster import Cluster
+from p2pkv.testing.observer import lacking
 
 from .conversations import BLOCK_TOKENS
 from .report import BASELINE
@@ -42,6 +42,10 @@ class Store(Protocol):
     def kill(self) -> None:
         """Ends one process of the store by SIGKILL. Nothing starts it again."""
 
+    def restart(self, number: int) -> None:
+        """Stops the store's process of this number by SIGTERM, if it has so many, and starts it
+        again. Returns when that is ready."""
+
 
 class NoStore:
     def __init__(self, stack: ExitStack, folder: Path, memory_bytes: int) -> None:
@@ -53,9 +57,12 @@ class NoStore:
     def kill(self) -> None:
         """There is nothing to kill."""
 
+    def restart(self, number: int) -> None:
+        """There is nothing to restart."""
+
 
 class P2PKV:
-    """Nodes and connector as they are shipped, with two exceptions.
+    """Nodes and connector as they are shipped in ``deploy/``, with two exceptions.
 
     The nodes take their memory at the start, as a cache has after its first minutes. Generated
     tokens are not saved, since the other connectors do not save them, and they are rounded unlike
@@ -64,7 +71,8 @@ class P2PKV:
 
     def __init__(self, stack: ExitStack, folder: Path, memory_bytes: int, path: str) -> None:
         settings = SHIPPED | {"memory_limit_bytes": memory_bytes // NODES, "prefault": True}
-        self._cluster = stack.enter_context(Cluster(NODES, replication_factor=COPIES, **settings))
+        cluster = Cluster(NODES, replication_factor=COPIES, on_stop="keep", **settings)
+        self._cluster = stack.enter_context(cluster)
         self._path = path
 
     def connection(self) -> Connection:
@@ -74,6 +82,13 @@ class P2PKV:
 
     def kill(self) -> None:
         next(iter(self._cluster)).kill()
+
+    def restart(self, number: int) -> None:
+        node = list(self._cluster)[number]
+        node.terminate()
+        node.start()
+        self._cluster.wait_settled()
+        self._cluster.wait(lambda: not lacking(self._cluster.view()), "the copies are back")
 
 
 class LMCache:
@@ -86,20 +101,19 @@ class LMCache:
 
     def __init__(self, stack: ExitStack, folder: Path, memory_bytes: int) -> None:
         _need("lmcache")
-        self._port, web = free_port(), free_port()
+        self._port, self._web = free_port(), free_port()
         segment = Path(f"/dev/shm/lmcache_l1_pool_contest_{os.getpid()}")
         stack.callback(segment.unlink, missing_ok=True)
-        servers = stack.enter_context(Servers(folder))
+        servers = self._servers = stack.enter_context(Servers(folder))
         command = [
             sys.executable, "-m", "lmcache.cli.main", "server", "--host=127.0.0.1",
-            f"--port={self._port}", "--http-host=127.0.0.1", f"--http-port={web}",
+            f"--port={self._port}", "--http-host=127.0.0.1", f"--http-port={self._web}",
             f"--chunk-size={BLOCK_TOKENS}", f"--l1-size-gb={memory_bytes / (1 << 30)}",
             "--eviction-policy=LRU", "--eviction-trigger-watermark=0.95", "--eviction-ratio=0.05",
             "--supported-transfer-mode=auto", "--no-l1-use-lazy", f"--shm-name={segment.name}",
         ]  # fmt: skip
         servers.start(command, **dict(self.ENVIRONMENT))
-        servers.wait(lambda: connects(web), "lmcache server")
-        self._pid = servers.pid
+        servers.wait(lambda: connects(self._web), "lmcache server")
         with segment.open("r+b") as pool:  # It gets its memory at the start, as p2pkv's nodes do.
             pool.writelines(bytes(MIB) for _ in range(memory_bytes // MIB))
 
@@ -112,7 +126,11 @@ class LMCache:
         return Connection("LMCacheMPConnector", options, dict(self.ENVIRONMENT), stand_ins)
 
     def kill(self) -> None:
-        os.kill(self._pid, signal.SIGKILL)
+        self._servers.kill(0)
+
+    def restart(self, number: int) -> None:
+        if number == 0:
+            self._servers.restart(0, self._web)
 
 
 class Mooncake:
@@ -123,10 +141,10 @@ class Mooncake:
 
     def __init__(self, stack: ExitStack, folder: Path, memory_bytes: int) -> None:
         _need("mooncake")
-        servers = stack.enter_context(Servers(folder))
+        servers = self._servers = stack.enter_context(Servers(folder))
         self._environment = mooncake_environment(sys.executable)
         started = start_mooncake(servers, sys.executable, memory_bytes, self._environment)
-        self._master_pid = started.pids[0]
+        self._ports = started.master_port, started.storage_port
         settings = {
             "mode": "standalone-store", "global_segment_size": 0, "local_buffer_size": "128MB",
             "protocol": "tcp", "metadata_server": "P2PHANDSHAKE",
@@ -142,7 +160,11 @@ class Mooncake:
         return Connection("MooncakeStoreConnector", options, environment, stand_ins)
 
     def kill(self) -> None:
-        os.kill(self._master_pid, signal.SIGKILL)
+        self._servers.kill(0)
+
+    def restart(self, number: int) -> None:
+        if number < len(self._ports):
+            self._servers.restart(number, self._ports[number])
 
 
 def _need(module: str) -> None:

@@ -14,6 +14,8 @@ from .conversations import Conversations, Request
 
 FILLER, READER = "filler", "reader"
 """The two engines of an arm. The filler serves the first turn of a conversation."""
+PROCESSES_MAX = 3
+"""No store has more processes than this."""
 
 
 class Scale(NamedTuple):
@@ -62,6 +64,14 @@ def killed(talks: Conversations, scale: Scale) -> Iterator[Step]:
     yield Step(READER, requests[half:], methodcaller("kill"))
 
 
+def restarted(talks: Conversations, scale: Scale) -> Iterator[Step]:
+    """Each of the first requests meets the restart of one process. The others show what is left."""
+    yield from _fill_if_empty(talks, scale)
+    for number, request in enumerate(talks.go_on(scale.turns)):
+        restart = methodcaller("restart", number) if number < PROCESSES_MAX else None
+        yield Step(READER, [request], restart)
+
+
 class Round(NamedTuple):
     steps: Callable[[Conversations, Scale], Iterator[Step]]
     damages: bool = False
@@ -72,6 +82,7 @@ ROUNDS = {
     "nothing_to_reuse": Round(nothing_to_reuse),
     "healthy": Round(healthy),
     "killed": Round(killed, damages=True),
+    "restarted": Round(restarted, damages=True),
 }
 
 
