@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from p2pkv.commands.fork_server import ForkServer, Launch
 from p2pkv.commands.local_disks import LocalDisks, node_id, paths_of
-from p2pkv.commands.output import FAILED, UNREACHABLE, USAGE, Failure
+from p2pkv.commands.output import FAILED, UNREACHABLE, USAGE, Failure, say
 from p2pkv.config import BY_DEFAULT, PORTS, RUNS_HERE, ClientConfig, NodeConfig, replace
 from p2pkv.host import local_state
 from p2pkv.host.processes import start_time
@@ -102,10 +102,28 @@ class LocalCluster:
             self.endpoints = self._etcd.start().endpoints
             no_login = dict.fromkeys(_LOGIN, "")
             self.config = replace(self.config, **no_login, **{"etcd.endpoints": self.endpoints})
+            if self.disks:
+                self._forget_other_nodes()
         self._save(False)
         self._start_nodes(server)
         if len(self.nodes) < self.count:
             raise Failure(f"the nodes could not be started; the end of {log}:\n{tail(log)}")
+
+    def _forget_other_nodes(self) -> None:
+        """Gives up the buckets of nodes that had joined by hand, and cannot find the new etcd."""
+        import asyncio
+
+        from p2pkv.placement.authority import EtcdAuthority
+        from p2pkv.placement.planner import holders
+
+        async def forget() -> None:
+            async with EtcdAuthority(self.config.etcd, self.cluster) as authority:
+                held = {member.node for member in holders(await authority.load())}
+                for node in sorted(held.difference(map(node_id, range(self.count)))):
+                    say(f"node {node} was not started by `up`; what only it held is lost")
+                    await authority.forget(node)
+
+        asyncio.run(forget())
 
     def _start_nodes(self, server: ForkServer) -> None:
         directory = local_state.directory(self.cluster)

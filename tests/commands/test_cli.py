@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ from p2pkv import Client, errors
 from p2pkv.cli import app
 from p2pkv.commands import checks, measure, survey
 from p2pkv.commands.connection import client_config
+from p2pkv.commands.local_disks import LocalDisks
 from p2pkv.commands.output import exit_code
 from p2pkv.commands.parameters import field_options
 from p2pkv.config import PORTS, NodeConfig
@@ -575,10 +577,10 @@ def test_detached_it_stays_until_down_and_a_second_one_is_refused(
 
 
 def test_up_finds_its_disks_again_or_says_why_not(tmp_path: Path) -> None:
-    values = {f"k{i}": os.urandom(20_000) for i in range(300)}  # More than the memory holds.
+    values = {f"k{i}": os.urandom(20_000) for i in range(140)}  # More than the memory holds.
     name, drives = f"disks-{os.getpid()}", [tmp_path / "a", tmp_path / "b"]
     paths = ",".join(map(str, drives))
-    same = ["up", "--json", f"--cluster={name}", "--memory=2MiB", "--bucket-count=16"]
+    same = ["up", "--json", f"--cluster={name}", "--nodes=2", "--memory=2MiB", "--bucket-count=16"]
     disks = [*same, f"--disk-path={paths}", "--disk-limit=64MiB"]
 
     first = Command(*disks, "--detach", environ={"P2PKV_ON_STOP": "keep"})
@@ -597,25 +599,35 @@ def test_up_finds_its_disks_again_or_says_why_not(tmp_path: Path) -> None:
         assert invoke("down", f"--cluster={name}").exit_code == 0
     assert first.said("on_stop = 'keep' (from P2PKV_ON_STOP) is not taken")
     assert not list(Path("/dev/shm").glob(f"*{name}*"))
-    assert all((drive / node / "p2pkv.json").exists() for drive in drives for node in ("n1", "n3"))
+    assert all((drive / node / "p2pkv.json").exists() for drive in drives for node in ("n1", "n2"))
 
-    for option in "--nodes=2", "--bucket-count=32", "--replicas=1", "--cluster=other":
+    for option in "--nodes=3", "--bucket-count=32", "--replicas=1", "--cluster=other":
         refused = invoke(*disks, option)
         assert refused.exit_code == 2
-        assert f"--cluster {name} --nodes 3 --replicas 2 --bucket-count 16" in refused.stdout
+        assert f"--cluster {name} --nodes 2 --replicas 2 --bucket-count 16" in refused.stdout
 
     again = Command(*same, environ={"P2PKV_DISK_PATH": paths, "P2PKV_DISK_LIMIT": "63MiB"})
-    assert again.line()["disk_blocks"] >= 299
+    assert again.line()["disk_blocks"] >= 139
     with Client(cluster=name, timeout=TIMEOUT_S) as kv:
         assert {key: kv.get(key) for key in values} == values | {"k0": None}
+        extra = Command("node", f"--cluster={name}", "--node-id=x", "--bucket-count=16",
+                        "--memory-limit-bytes=2MiB", "--http-address=off")  # fmt: skip
+        wait_until(lambda: any(s.figures["buckets_owned"] for s in kv.stats().values()
+                               if s.member.node == "x"))  # fmt: skip
     assert again.end(signal.SIGINT) == 0
     assert again.said("the oldest blocks that no longer fit are lost")
+    extra.end(signal.SIGKILL)
 
-    wiped = Command(*disks, "--nodes=1", "--disk-wipe")
-    assert wiped.line()["disk_blocks"] == 0
-    assert wiped.end(signal.SIGINT) == 0
-    assert wiped.said("the disks start empty")
-    assert not (drives[0] / "n3" / "p2pkv.json").exists()
+    without_it = Command(*disks)
+    assert without_it.line()["event"] == "ready"
+    assert without_it.end(signal.SIGINT) == 0
+    assert without_it.said("node x was not started by `up`")
+
+    config = NodeConfig(disk_path=tuple(map(str, drives)), disk_limit=64 << 20, disk_wipe=True)
+    with closing(LocalDisks(config, nodes=1)) as wiping:
+        assert wiping.check().startswith("the disks start empty")
+        assert [file.name for file in wiping.open().iterdir()] == ["up.json"]
+    assert not list(tmp_path.glob("?/n?/p2pkv.*"))
 
 
 def disk_blocks(kv: Client) -> float:
