@@ -219,7 +219,7 @@ class Store:
             taken = pages.taken
             if taken > self._backed:
                 self.arena.tell_taken(taken)
-            self._backed = self._call("extend", taken, int(taken < pages.size and not pages.short))
+            self._backed = self._call("extend", taken, int(taken < self._size and not pages.short))
 
     def awaits(self, more_bytes: int) -> bool:
         """Returns True if the pages for ``more_bytes`` are being allocated, and so many are missing

@@ -53,6 +53,10 @@ def test_a_full_node_keeps_its_values_and_its_clients_their_views():
         cluster.wait(lambda: figure(kv, "memory_lent_bytes") == 0, "the lent memory is used again")
         assert figure(kv, "index_hits_total") > 0
 
+        assert node.terminate() == 0
+        node.start()
+        assert present(kv, fill(kv, 20, "newest"))  # A node that begins full evicts for them.
+
         node.kill()
         node.start()
         assert not present(kv, newer)
