@@ -321,7 +321,7 @@ class Node:
             await self._run_with(authority, meta, arena)
         except P2PKVError:
             # A start that fails, as for a wrong setting, leaves the memory for the next attempt.
-            if keeping.adopted and self.member is None:
+            if keeping.adopted and self._clients is None:
                 keeping.list_values(self._store, keeping.adopted.receipt)
             raise
         if self._receipt is not None:

@@ -342,8 +342,7 @@ class _Round:
         self.restarting = view.restarting
         self.awaited = expected.union(self.restarting)
         self.live = live
-        self.gone = {m for m in planner.holders if _superseded(view, m)}
-        self.gone |= lost.difference(self.restarting.values())
+        self.gone = {m for m in planner.holders if _superseded(view, m)} | lost
         self.now = now
         self.waits = False
         """True if a bucket without copies may not be reset yet."""
@@ -377,7 +376,7 @@ class _Round:
         if versioned is not None and not self.gone.issuperset(copies(versioned.record)):
             return None
         if versioned is not None and versioned.record.primary.node in self.restarting:
-            return None  # The node has stopped again before it got the bucket back.
+            return None  # Only this node can inherit the values, so the bucket waits for it.
         wanted = self.target[bucket]
         if versioned is not None and (last := versioned.record.primary.node) in self.takers:
             # The last primary has restarted, and may have kept the values.

@@ -331,14 +331,14 @@ class OutgoingSnapshot:
         keys, now = [item.key for item in page], clock()
         if not (page and self._seq and self._accepts(wire.DORMANT)):
             return keys
+        if self._store.tier:
+            self._sent_keys.update(keys)
         entries = [entry_of(item.key, item, now) for item in page]
         offer = wire.OfferValues(self.bucket, self.session, self._seq, entries)
         request = Request(self.target, Kind.OFFER_VALUES, offer)
         [answer] = yield Exchange.between_nodes((request,), now, ACK_TIMEOUT_NS)
         self._take_changes()
         kept = _accepted(keys, answer)
-        if self._store.tier:
-            self._sent_keys.update(kept)
         return [key for key in keys if key not in kept]
 
     def _send_tombstones(self, clock: Clock) -> Steps:

@@ -19,6 +19,7 @@ import msgspec
 from p2pkv import clock
 from p2pkv.config import NodeConfig
 from p2pkv.disk.folders import Testimony
+from p2pkv.errors import ConfigError
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import GRANULE
 from p2pkv.protocol.buffers import address_of
@@ -67,15 +68,21 @@ class Keeping:
             # A client of 0.2 would take a mapping of the same file and size for this one. So the
             # size differs from boot to boot, by bytes that hold no value.
             size = (size & -GRANULE) + (size + self.adopted.restarts + 1) % GRANULE
-        self._arena = Arena.create(
-            size,
-            config.node_id,
-            huge_pages=config.huge_pages,
-            prefault=config.prefault,
-            index_bytes=config.index_bytes,
-            may_grow=config.on_stop == "keep",
-            earlier=file,
-        )
+        try:
+            self._arena = Arena.create(
+                size,
+                config.node_id,
+                huge_pages=config.huge_pages,
+                prefault=config.prefault,
+                index_bytes=config.index_bytes,
+                may_grow=config.on_stop == "keep",
+                earlier=file,
+            )
+        except BaseException:
+            if file and self._untouched:
+                self._put_back(file.fd, self._untouched)
+                os.close(file.fd)
+            raise
         return self._arena
 
     def _take_file(self, testimony: Testimony | None) -> EarlierFile | None:
@@ -142,15 +149,23 @@ class Keeping:
         with mapping, memoryview(mapping) as view:
             place = address_of(view), kept.backed_bytes
             listed_at = _listed_at(kept) or 0
-            yield Earlier(contents.rows, kept.version, kept.notes, listed_at, *place, lent)
+            try:
+                yield Earlier(contents.rows, kept.version, kept.notes, listed_at, *place, lent)
+            except ConfigError:  # The store checks its limits before it adopts anything.
+                self._untouched = contents
+                raise
         pages.free(arena.fd, contents.start, self._found_bytes - contents.start)
-        self._free_beyond(arena.size + BEHIND_BYTES, kept.memory_bytes + BEHIND_BYTES)
+        self._free_unlent(arena.fd, arena.size + BEHIND_BYTES, contents.start)
 
-    def _free_beyond(self, start: int, end: int) -> None:
-        """Frees the pages that a smaller memory limit leaves over, unless they are lent."""
+    def _put_back(self, fd: int, found: Contents) -> None:
+        """Frees what a start that has failed has added to the file."""
+        os.ftruncate(fd, self._found_bytes)
+        self._free_unlent(fd, found.description.memory_bytes + BEHIND_BYTES, found.start)
+
+    def _free_unlent(self, fd: int, start: int, end: int) -> None:
         for at, length in [*self._lent.within(start, end), (end, 0)]:
             if at > start:
-                pages.free(self._arena.fd, start, at - start)
+                pages.free(fd, start, at - start)
             start = at + length
 
     def log_adoption(self, store: Store) -> None:
@@ -217,10 +232,12 @@ class Keeping:
             return
         try:
             if self._untouched:
-                os.ftruncate(arena.fd, self._found_bytes)
+                self._put_back(arena.fd, self._untouched)
                 arena.close(keep_as=self.path)
             elif self._listed:
                 self._write(*self._listed)
+            elif self.adopted:
+                log.info("the memory is freed, because the node has not stopped to come back")
         except OSError as e:
             log.warning("the memory is freed, because it could not be kept in %s: %s", self.path, e)
         finally:

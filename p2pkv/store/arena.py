@@ -102,7 +102,7 @@ class Arena:
 
         ``index_bytes`` more are set aside for the index; see ``map_index``. With ``may_grow`` the
         index lies so far behind that a later arena in the same file can be larger. With ``earlier``
-        the arena takes that file over, with its contents; if that fails, it leaves it as it was.
+        the arena takes that file over, with its contents; if that fails, the file stays open.
 
         The pages of the index and of the start of the memory are allocated at once. ``reserve``
         allocates the rest ahead of use, unless ``prefault`` asks for all of them now. If huge pages
@@ -128,7 +128,9 @@ class Arena:
             fits = _check_space(size_bytes, index_bytes, root, prefault, taken)
             if path is None:
                 path, fd = _create_file(root, name_hint)
-            os.ftruncate(fd, offset + index_bytes)
+            os.ftruncate(
+                fd, offset + index_bytes if index_bytes or earlier else size_bytes + PROOF_BYTES
+            )
             mapping = mmap.mmap(fd, size_bytes)
             if huge_pages:
                 mapping.madvise(mmap.MADV_HUGEPAGE)
@@ -138,8 +140,8 @@ class Arena:
                 arena.path = path.rename(_new_path(root, name_hint))
             return arena
         except BaseException as e:
-            if path is not None:
-                os.ftruncate(fd, found) if earlier else path.unlink(missing_ok=True)
+            if path is not None and not earlier:
+                path.unlink(missing_ok=True)
                 os.close(fd)
             if isinstance(e, OSError) and path is not None:
                 raise _no_space(size_bytes, index_bytes, root, f"{e}: {WAY_OUT}") from e

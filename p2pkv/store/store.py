@@ -152,8 +152,7 @@ class Store:
         if lineage:
             self.dormant = DormantValues(self._call, lineage, bucket_count)
         if self.dormant and earlier:
-            taken = arena.reserve.taken
-            self._call("extend", taken, int(taken < self._size))
+            self._call("extend", arena.reserve.taken, 0)
             self.dormant.adopt(earlier)
         self.take_pages()
         if tier:

@@ -135,3 +135,14 @@ def test_the_balancer_keeps_the_share_of_an_absent_node():
     world, _ = cluster("a", "b")
     stop(world, "b")
     assert Balancer({"b": Factor(1.0, 2, 3)}).shares(world.view) == {"b": (2, 3)}
+
+
+def test_a_restarting_backup_does_not_hold_up_the_reset_of_its_lost_primary():
+    world, planner = with_two_copies("ab")
+    orphans = [b for b in range(16) if world.record(b).primary.node == "a"]
+    stop(world, "b")
+    world.kill("a")
+    back = world.start("a")
+    world.step(planner)
+    assert orphans
+    assert {world.record(bucket).primary for bucket in orphans} == {back}

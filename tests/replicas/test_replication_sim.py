@@ -50,6 +50,7 @@ FOUND_BY = {
         "unsettled": 16, "keepold": 0, "keepdeleted": 0, "keeprange": 0, "keepend": 7,
         "lateload": 0, "quietvoid": 323, "planatonce": 77,
     },
+    "kept": {"anysince": 107, "allwake": 3, "nodrop": 17, "notombstone": 137, "rangeunnoted": 49},
 }  # fmt: skip
 """By kind of schedule and mutant, the seed at which the search begins. It only saves time."""
 EQUIVALENT = {"origins"}
@@ -123,6 +124,11 @@ def test_no_promise_is_broken(pool: Pool) -> None:
 @pytest.mark.slow
 def test_no_disk_tells_an_old_value(pool: Pool) -> None:
     assert any(v.recovered for v in passed(pool, "disks", 0, 15))
+
+
+@pytest.mark.slow
+def test_no_kept_value_is_an_old_one(pool: Pool) -> None:
+    assert any(v.recovered for v in passed(pool, "kept", 0, 20))
 
 
 @pytest.mark.slow

@@ -44,11 +44,13 @@ class Life(Keyed):
         self.keeping, self.boot = Keeping(config, fingerprint), boot
         self.arena = self.keeping.open_arena(Receipt(receipt))
         limits.setdefault("metadata_limit_bytes", MIB)
-        with self.keeping.earlier() as earlier:
+        with ExitStack() as failing, self.keeping.earlier() as earlier:
+            failing.callback(self.keeping.close)
             self.store = Store(
                 self.arena, bucket_count=1, lineage=lambda: Lineage(mark, 0), earlier=earlier,
                 **limits,
             )  # fmt: skip
+            failing.pop_all()
         self.keeping.log_adoption(self.store)
         self.store.validate()
         self.buckets, self.now = 1, clock.monotonic()
@@ -159,6 +161,15 @@ def test_a_smaller_limit_keeps_what_eviction_would_have_kept_and_frees_the_rest(
     assert second.missing(KEYS) == KEYS[: PAGES * 3 // 4]
     assert f"{PAGES * 3 // 4} kept values are freed, because they do not fit" in caplog.text
     assert not any(os.pread(second.arena.fd, MEMORY, MEMORY // 4 + 4 * KIB))
+
+
+def test_a_pin_beyond_a_smaller_limit_gets_its_place_among_scattered_values(start):
+    first = start().serve(1)
+    first.fill(KEYS[:-4])
+    first.put(b"pinned", size=16 * KIB - 64, flags=HARD_PIN)
+    first.delete(*KEYS[:-4:2])
+    first.stop()
+    assert not start(memory=MEMORY * 3 // 4).serve(2).missing([b"pinned", *KEYS[1:-4:2]])
 
 
 def test_hard_pins_beyond_a_smaller_quota_become_soft(start):
@@ -282,13 +293,16 @@ def test_a_malformed_inventory_leaves_a_sound_store(start, seed):
     first.store.validate()
 
 
-def test_a_start_that_fails_leaves_the_memory_for_the_next(start, cluster):
+@pytest.mark.parametrize(
+    "wrong", [{"memory": 1 << 50}, {"memory": 8 * MIB, "metadata_limit_bytes": 512}]
+)
+def test_a_start_that_fails_leaves_the_memory_as_it_was(start, cluster, wrong):
     stopped_full(start)
+    path = kept_memory.path_of(cluster, "n")
+    blocks = path.stat().st_blocks
     with pytest.raises(ConfigError):
-        start(memory=1 << 50)
-    keeping = Keeping(build(NodeConfig, {"cluster": cluster, "node_id": "n"}), "f")
-    keeping.open_arena(None)
-    keeping.close()
+        start(**wrong)
+    assert path.stat().st_blocks == blocks
     assert not start().serve(2).missing(KEYS)
 
 

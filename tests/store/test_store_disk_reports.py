@@ -1,7 +1,8 @@
 """What a store with a disk tells routers, and those who ask how much memory is worth it."""
 
-from contextlib import closing
+from contextlib import closing, suppress
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 from storeside import KIB, PAGE, Keyed, S, named
@@ -10,12 +11,19 @@ from p2pkv.clock import monotonic
 from p2pkv.disk.blocks import Block
 from p2pkv.disk.folders import open_disk
 from p2pkv.operations.removals import key_hash
+from p2pkv.protocol import wire
+from p2pkv.protocol.replica_messages import SyncSession
+from p2pkv.protocol.requests import Exchange, Reply
+from p2pkv.protocol.wire import Kind
+from p2pkv.replicas.snapshots import OutgoingSnapshot
+from p2pkv.replication import Copy
 from p2pkv.store.miss_ratio_curve import PRESENT
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.store import ALL
 from p2pkv.store.tier import TierOptions
 from p2pkv.testing.cluster import wait_for
 from p2pkv.testing.memory_device import MemoryDevice
+from p2pkv.types import Member
 
 FIT = 64
 
@@ -105,3 +113,32 @@ def test_a_stop_writes_what_the_disk_has_given_up_and_the_memory_kept(tmp_path, 
                 disk.write(Block(b"other", 0, monotonic(), 40 * KIB), bytes(40 * KIB), monotonic())
                 disk.flush()
         assert disk.find(0, b"kept", monotonic())
+
+
+def test_a_learner_hears_of_a_range_that_deletes_a_value_while_it_is_offered():
+    """The value leaves for the disk meanwhile, so the store cannot name it among the changes."""
+    session, kept = SyncSession(2, 1), set()
+    replica = SimpleNamespace(copying=SimpleNamespace(session=session, taken_back=False))
+
+    def answer(request):
+        body = request.body
+        if request.kind == Kind.OFFER_VALUES:
+            kept.update(entry.key for entry in body.entries)
+            kv.save(named(range(70), "victims' successor"))
+            assert kv.find(b"victim") == [None]
+            kv.store.delete_range(0, b"vic", kv.now)
+            return Reply(Kind.STATUSES, wire.Statuses(bytes(len(body.entries))), (), 0)
+        kept.difference_update(entry.key for entry in body.entries if entry.size < 0)
+        return Reply(Kind.SNAPSHOT_ACK, wire.SnapshotAck(0, body.nonce, body.seq, 0), (), 0)
+
+    kv = Tiered()
+    with closing(kv.disk), kv, suppress(StopIteration):
+        kv.save([b"victim"])
+        copy = Copy(0, Member("learner", 2), session)
+        steps = OutgoingSnapshot(
+            kv.store, replica, copy, 1 << 40, abilities=lambda _: {wire.DORMANT: 1}
+        ).run(lambda: kv.now)
+        effect = next(steps)
+        while True:
+            effect = steps.send([answer(*effect.requests)] if isinstance(effect, Exchange) else 0)
+    assert not kept

@@ -212,10 +212,9 @@ static bool place_all(Store *store, struct row *rows, size_t count) {
     return true;
 }
 
-/* Copies a value that lies beyond the memory, or in a part that is set aside, into a hole. */
-static void move_in(Store *store, struct row *row) {
+/* Copies a value that lies beyond the memory, or in a part that is set aside, into the hole. */
+static void move_in(Store *store, struct row *row, uint32_t hole) {
     uint64_t length = p2pkv_extent_bytes(row->facts.size);
-    uint32_t hole = hole_for(store, length, 0);
     if (hole && table_has_capacity(store, row->key.length)) {
         row->id = extent_cut(store, hole, length, ALLOCATED);
         begin(store, row->id, &row->key, row->facts.size);
@@ -224,8 +223,17 @@ static void move_in(Store *store, struct row *row) {
         header.version = row->facts.version = ++store->version;
         *header_of(store, row->id) = header;
         store->counters.moved_bytes += row->facts.size;
+        give_up(row);
     }
-    give_up(row);
+}
+
+/* Makes a hole for a value that fits into none. Only a pinned one may evict others for it. */
+static uint32_t make_hole_for(Store *store, const struct row *row, uint64_t now) {
+    uint64_t length = p2pkv_extent_bytes(row->facts.size);
+    if (row->facts.flags & (P2PKV_HARD_PIN | P2PKV_SOFT_PIN))
+        return make_hole(store, length, now);
+    uint32_t hole = hole_for(store, length, 0);
+    return hole ? hole : holes_join(store, length, move_budget(length, DEAR));
 }
 
 static void adopt_row(Store *store, const struct row *row, uint64_t listed_at) {
@@ -259,10 +267,17 @@ bool p2pkv_adopt_values(Store *store, const struct p2pkv_earlier *earlier, struc
     bool placed = place_all(store, rows, taken);
     for (struct row *row = rows + taken; placed && row-- > rows;)
         if (row->header != NULL && !row->id)
-            move_in(store, row);
+            move_in(store, row, hole_for(store, p2pkv_extent_bytes(row->facts.size), 0));
     for (struct row *row = rows; row < rows + taken; row++)
         if (row->id)
             adopt_row(store, row, earlier->listed_at);
+    /* Only adopted values can be moved or evicted, so the rest loses its place in the order. */
+    for (struct row *row = rows + taken; placed && row-- > rows;) {
+        if (row->header == NULL || row->id)
+            continue;
+        move_in(store, row, make_hole_for(store, row, earlier->listed_at));
+        row->id ? adopt_row(store, row, earlier->listed_at) : give_up(row);
+    }
     free(rows);
     return placed;
 }
