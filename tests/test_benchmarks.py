@@ -17,6 +17,7 @@ sys.path.insert(0, str(BENCHMARKS))
 import advice  # noqa: E402
 import lost_node  # noqa: E402
 import replay  # noqa: E402
+import restart  # noqa: E402
 import soak  # noqa: E402
 import targets  # noqa: E402
 from compare.processes import Spec, StoreFailed, WorkerProcess  # noqa: E402
@@ -89,6 +90,16 @@ def test_a_node_is_killed_in_a_cluster_that_has_turned_over(tmp_path: Path, caps
     found = json.loads(capsys.readouterr().out)
     assert found["turnovers"] >= 5
     assert found["wrong"] == 0 < min(found["in_use"], found["hit_percent_after"])
+
+
+@pytest.mark.slow
+def test_a_timed_restart_reads_back_the_values_of_a_full_node(tmp_path: Path, capsys) -> None:
+    trace = conversations(tmp_path / "trace", 100)
+    sizes = ["--start-bytes=4MiB", "--buckets=8", "--turns=1"]
+    restart.main([f"--trace={trace}", "--json", "--rows=start", *sizes])
+    found = json.loads(capsys.readouterr().out)
+    assert (found["kept"], found["same_file"], found["wrong"]) == (1, True, 0)
+    assert found["value_bytes"] > 2 << 20
 
 
 def test_advice_agrees_with_replays_of_growing_conversations(tmp_path: Path) -> None:
