@@ -28,8 +28,8 @@ POLL_S = 0.005
 ANNOUNCE_S = 2.0
 """The longest wait for etcd to take the announcement."""
 HAND_OVER_NS = 2 * SECOND_NS
-"""The longest wait for the other members to go on without this node. A primary of an earlier
-version does so only once the node is gone."""
+"""The longest wait for one more bucket to go on without this node. A primary of an earlier version
+goes on only once the node is gone."""
 FORGOTTEN_MAX_NS = 400 * MILLISECOND_NS
 """The longest wait for clients to learn the new primaries."""
 UNDER_WAY_NS = 500 * MILLISECOND_NS
@@ -87,11 +87,13 @@ class Restarting:
         """
         replicas, config, now = self._replicas, self._config, monotonic()
         catch_up_end = now + seconds(min(config.drain_timeout_s, config.restart_timeout_s))
-        end, logged = now + HAND_OVER_NS, False
+        end, held, logged = now + HAND_OVER_NS, self._cluster_view.held, False
         while True:
             learners, now = replicas.await_learners, monotonic()
             if not (learners or replicas.are_needed):
                 return True
+            if self._cluster_view.held < held:
+                end, held = now + HAND_OVER_NS, self._cluster_view.held
             if learners and now < catch_up_end:
                 end = now + HAND_OVER_NS
                 if not logged:
