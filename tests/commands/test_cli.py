@@ -962,7 +962,7 @@ def test_status_shows_every_node(cluster: dict[str, Any]) -> None:
     said = json.loads(run(cluster, "status", "--json").stdout)
     assert said["buckets"] == {
         "total": 16, "without_owner": 0, "moving": 0, "lost_owner": 0, "short_of_copies": 0,
-        "reset": 0,
+        "reset": 0, "restarting": 0,
     }  # fmt: skip
     assert [n["member"] for n in said["nodes"]] == ["n1@1", "n2@1"]
     for shown in said["nodes"]:
