@@ -20,7 +20,7 @@ from p2pkv.settings.config_sources import described
 NODES_MAX = 64
 
 
-class Layout(msgspec.Struct, frozen=True):
+class TrialLayout(msgspec.Struct, frozen=True):
     """The content of ``up.json``: the options with which the directories were last used."""
 
     cluster: str
@@ -55,7 +55,7 @@ class LocalDisks:
         self._root = Path(config.disk_path[0]).expanduser()
         self._etcd = self._root / "p2pkv.etcd"
         self._file = self._etcd / "up.json"
-        self._wanted = Layout(
+        self._wanted = TrialLayout(
             config.cluster, nodes, config.replication_factor, config.bucket_count, config.disk_limit
         )
         self._lock: HostLock | None = None
@@ -119,7 +119,7 @@ class LocalDisks:
         if self._lock:
             self._lock.release()
 
-    def _continues(self, last: Layout) -> bool:
+    def _continues(self, last: TrialLayout) -> bool:
         return last.fixed_options == self._wanted.fixed_options
 
     def _tiers(self) -> list[str]:
@@ -129,9 +129,9 @@ class LocalDisks:
         paths = (path for index in range(NODES_MAX) for path in paths_of(self._config, index))
         return [path for path in paths if has_tier(Path(path).expanduser())]
 
-    def _last(self) -> Layout | None:
+    def _last(self) -> TrialLayout | None:
         """Returns the layout of the cluster whose etcd has its data here, if there is one."""
         try:
-            return msgspec.json.decode(self._file.read_bytes(), type=Layout)
+            return msgspec.json.decode(self._file.read_bytes(), type=TrialLayout)
         except (OSError, msgspec.DecodeError):
             return None
