@@ -154,8 +154,7 @@ class Store:
         if lineage:
             self.dormant = DormantValues(self._call, lineage, bucket_count)
         if self.dormant and earlier:
-            taken = arena.reserve.taken
-            self._call("extend", taken, int(taken < self._size))
+            self._call("extend", arena.reserve.taken, 0)
             self.dormant.adopt(earlier)
         self.take_pages()
         if tier:
@@ -221,7 +220,7 @@ class Store:
             taken = pages.taken
             if taken > self._backed:
                 self.arena.tell_taken(taken)
-            self._backed = self._call("extend", taken, int(taken < pages.size and not pages.short))
+            self._backed = self._call("extend", taken, int(taken < self._size and not pages.short))
 
     def awaits(self, more_bytes: int) -> bool:
         """Returns True if the pages for ``more_bytes`` are being allocated, and so many are missing
