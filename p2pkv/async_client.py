@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping, Sequenc
 from types import TracebackType
 from typing import Any, Self, TypeVar, overload
 
-from p2pkv.client import PIN_TTL_S, BaseClient, scan_cursor
+from p2pkv.client import PIN_TTL_S, BaseClient
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.direct import EXISTS, GET, MATCH, PUT, PUT_PARTS
 from p2pkv.host.finalizers import watch
@@ -415,7 +415,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
     async def _pages(
         self, prefix: Key, page: int, timeout: float | None
     ) -> AsyncIterator[list[tuple[bytes, int]]]:
-        cursor = scan_cursor(self._ops, prefix, page)
+        cursor = self._ops.scan_cursor(prefix, page)
         while not cursor.done:
             yield await self._driver.run(self._ops.scan_page(cursor, timeout))
 

@@ -26,17 +26,9 @@ from p2pkv.drivers.direct import EXISTS, GET, MATCH, PUT, PUT_PARTS, Direct
 from p2pkv.drivers.parallel_reads import Lanes
 from p2pkv.errors import ConfigError, Conflict, Miss
 from p2pkv.host.finalizers import aside, watch
-from p2pkv.operations.arguments import (
-    encode_keys,
-    get_hints,
-    key_list,
-    listed,
-    lookup_hints,
-    pairs_of,
-    whole_number,
-)
+from p2pkv.operations.arguments import get_hints, key_list, listed, lookup_hints, pairs_of
 from p2pkv.operations.batches import matched
-from p2pkv.operations.calls import Key, Operations, ScanCursor, encode_prefix
+from p2pkv.operations.calls import Key, Operations
 from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.outcomes import all_of, only
 from p2pkv.operations.prefixes import Prefix
@@ -177,6 +169,14 @@ class BaseClient:
         """Create the driver. It opens its sockets when the first call needs them."""
         raise NotImplementedError
 
+    @property
+    def tenant_prefix(self) -> bytes:
+        """The bytes that this client puts before each key, or none if it is not a tenant's.
+
+        Calls take and return keys without them, but they count against ``limits.key_bytes_max``.
+        """
+        return self._ops.router.tenant
+
     def locate(self, keys: Iterable[Key]) -> list[Location | None]:
         """Return the node that owns each key, as far as this client knows. No node is asked.
 
@@ -219,7 +219,7 @@ class BaseClient:
         that itself. The answer is False until a call has connected to the key's node. It is only
         advice: a call delivers the same bytes on either way.
         """
-        return reaches_directly(self._ops, encode_keys(keys, self._ops.limits))
+        return reaches_directly(self._ops, self._ops.stored_keys(keys))
 
     def rdma_metrics(self) -> dict[str, int]:
         """Return what this process has moved by RDMA, and how often it has fallen back to TCP.
@@ -250,6 +250,8 @@ class Client(BaseClient, TensorCalls):
     buffer of up to ``limits.value_bytes_max`` bytes. Wherever a call takes a buffer, it also takes
     an ``(address, length)`` pair within memory that was passed to ``register_buffer``. Every call
     takes a ``timeout`` in seconds, which defaults to the client's.
+
+    With a tenant's ``key_file``, all calls concern only that tenant's keys, of up to 1,010 bytes.
 
     Besides the errors that it names, any call may raise these:
 
@@ -635,7 +637,7 @@ class Client(BaseClient, TensorCalls):
     def _pages(
         self, prefix: Key, page: int, timeout: float | None
     ) -> Iterator[list[tuple[bytes, int]]]:
-        cursor = scan_cursor(self._ops, prefix, page)
+        cursor = self._ops.scan_cursor(prefix, page)
         while not cursor.done:
             yield self._driver.run(self._ops.scan_page(cursor, timeout))
 
@@ -715,9 +717,3 @@ def _close(lanes: Lanes | None, driver: SocketDriver) -> None:
     if lanes is not None:
         lanes.close()
     driver.close()
-
-
-def scan_cursor(ops: Operations, prefix: Key, page: int) -> ScanCursor:
-    """Return the cursor with which a scan begins. Raises InvalidArgument."""
-    page = whole_number("page", page, 1, ops.limits.scan_keys_max)
-    return ScanCursor(encode_prefix(prefix, ops.limits), page)

@@ -64,6 +64,7 @@ class Shared:
         self.config = config
         self.key_file = open_key_file(config.key_file)
         self.router = router
+        router.tenant = self.key_file.prefix
         self.published = router.published = published
         self.context = context or new_context()
         self.member = member

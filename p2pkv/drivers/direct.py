@@ -25,7 +25,7 @@ from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.drivers.shared_index import ANY_BYTES, Published
 from p2pkv.drivers.transfers import OFF_LOOP_MIN
 from p2pkv.operations.abandoned_writes import Abandoned
-from p2pkv.operations.arguments import encode_keys, nanoseconds
+from p2pkv.operations.arguments import encode_key, encode_keys, nanoseconds
 from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.routing import Router, RoutingTable, known_flags
 from p2pkv.protocol.checksums import READING
@@ -57,7 +57,10 @@ _pack: Final = msgspec.msgpack.Encoder().encode
 
 
 class Direct:
-    """The direct calls of one client. Keys, buffers and ranges are given as lists."""
+    """The direct calls of one client. Keys, buffers and ranges are given as lists.
+
+    Keys are as the caller gave them. Those of a tenant get its prefix here.
+    """
 
     def __init__(
         self,
@@ -69,6 +72,7 @@ class Direct:
     ) -> None:
         self._limits = config.limits
         self._router = router
+        self._tenant = router.tenant
         self._published = published
         self._abandoned = abandoned
         self._ask = ask if router.near is None else partial(_ask_beside, router.near, ask)
@@ -90,6 +94,8 @@ class Direct:
         """
         if self._abandoned or self._router.silent or len(keys) != len(values):
             return None
+        if self._tenant:
+            keys = self._stored(keys)
         if len(keys) > 1 and not options.write_once and not _are_distinct(keys):
             return None
         wait_ns = self._wait_ns if timeout is None else _wait_ns(timeout)
@@ -111,6 +117,8 @@ class Direct:
         """
         if targets is not None and len(targets) != len(keys):
             return None
+        if self._tenant:
+            keys = self._stored(keys)
         wait_ns = self._wait_ns if timeout is None else _wait_ns(timeout)
         published = self._published
         reader, packed = published.reader, self._get if kind == GET else b""
@@ -143,6 +151,11 @@ class Direct:
         ranges = ranges and [ranges[i] for i in left]
         rest = self._ask(kind, [keys[i] for i in left], targets, ranges, packed, wait_ns)
         return _merged(results, left, rest)
+
+    def _stored(self, keys: list[Any]) -> list[bytes]:
+        if len(keys) == 1:  # The checks of a batch would take longer than a read of the index.
+            return [encode_key(keys[0], self._limits, self._tenant)]
+        return encode_keys(keys, self._limits, self._tenant)
 
 
 def _ask_beside(

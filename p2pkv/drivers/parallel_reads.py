@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
 from p2pkv.errors import BatchError
-from p2pkv.operations.arguments import encode_keys, encode_target, nanoseconds
+from p2pkv.operations.arguments import encode_target, nanoseconds
 from p2pkv.operations.calls import Operations
 from p2pkv.operations.outcomes import all_of
 from p2pkv.protocol.scatter_gather import sizes_of
@@ -98,5 +98,5 @@ class Lanes:
         if len(keys) != len(targets):
             return []
         ops = self._ops
-        encode_keys(keys, ops.limits)
+        ops.stored_keys(keys)
         return cut(sizes_of([encode_target(t, ops.memory) for t in targets]), ops.config.lanes)

@@ -41,13 +41,13 @@ _NOWHERE = RegisteredMemory()
 REPLICAS_MAX = 8
 
 
-def encode_key(key: Key, limits: Limits) -> bytes:
-    """Returns the bytes of a key. Raises InvalidArgument or TooLarge."""
+def encode_key(key: Key, limits: Limits, tenant: bytes = b"") -> bytes:
+    """Returns a key's bytes behind the prefix ``tenant``. Raises InvalidArgument or TooLarge."""
     if type(key) is not bytes:
         key = _encoded(key, "key")
-    if not 0 < len(key) <= limits.key_bytes_max:
-        raise _key_length(key, limits)
-    return key
+    if not 0 < len(key) <= limits.key_bytes_max - len(tenant):
+        raise _key_length(key, limits, tenant)
+    return tenant + key
 
 
 def key_list(keys: Iterable[Key]) -> list[Key]:
@@ -62,8 +62,8 @@ def key_list(keys: Iterable[Key]) -> list[Key]:
         raise InvalidArgument(f"keys: must be iterable, not {type(keys).__name__}") from None
 
 
-def encode_keys(keys: Iterable[Key], limits: Limits) -> list[bytes]:
-    """Returns the bytes of each key. Raises InvalidArgument or TooLarge."""
+def encode_keys(keys: Iterable[Key], limits: Limits, tenant: bytes = b"") -> list[bytes]:
+    """Returns what ``encode_key`` does for each key."""
     given: list[Any] = key_list(keys)
     try:
         if set(map(type, given)) == _TEXT_ONLY:
@@ -75,18 +75,18 @@ def encode_keys(keys: Iterable[Key], limits: Limits) -> list[bytes]:
     if encoded and (
         set(map(type, encoded)) != _BYTES_ONLY
         or not all(encoded)
-        or max(map(len, encoded)) > limits.key_bytes_max
+        or max(map(len, encoded)) > limits.key_bytes_max - len(tenant)
     ):
-        return [encode_key(key, limits) for key in encoded]
-    return encoded
+        return [encode_key(key, limits, tenant) for key in encoded]
+    return [tenant + key for key in encoded] if tenant else encoded
 
 
-def encode_prefix(prefix: Key, limits: Limits) -> bytes:
-    """Returns the bytes of a prefix, which may be empty. Raises InvalidArgument or TooLarge."""
+def encode_prefix(prefix: Key, limits: Limits, tenant: bytes = b"") -> bytes:
+    """Returns what ``encode_key`` does, for the prefix of a range, which may be empty."""
     data = _encoded(prefix, "prefix")
-    if len(data) > limits.key_bytes_max:
-        raise TooLarge(f"prefix: {len(data)} bytes, {_key_limit(limits)}")
-    return data
+    if len(data) > limits.key_bytes_max - len(tenant):
+        raise TooLarge(f"prefix: {len(data)} bytes, {_key_limit(limits, tenant)}")
+    return tenant + data
 
 
 def _encoded(text: Any, name: str) -> bytes:
@@ -100,18 +100,19 @@ def _encoded(text: Any, name: str) -> bytes:
     raise InvalidArgument(f"{name}: must be str or bytes, not {type(text).__name__}")
 
 
-def _key_length(key: bytes, limits: Limits) -> InvalidArgument:
+def _key_length(key: bytes, limits: Limits, tenant: bytes) -> InvalidArgument:
     if not key:
         return InvalidArgument(
             f"key: is empty; it must have 1 to key_bytes_max = {limits.key_bytes_max} bytes"
         )
-    return TooLarge(f"key: {len(key)} bytes, {_key_limit(limits)}")
+    return TooLarge(f"key: {len(key)} bytes, {_key_limit(limits, tenant)}")
 
 
-def _key_limit(limits: Limits) -> str:
+def _key_limit(limits: Limits, tenant: bytes) -> str:
+    more = f"and {len(tenant)} that name the tenant, " if tenant else ""
     if limits.key_bytes_max < KEY_BYTES_MAX:
-        return over_own_limit("key_bytes_max", limits.key_bytes_max)
-    return f"limit key_bytes_max = {KEY_BYTES_MAX}"
+        return more + over_own_limit("key_bytes_max", limits.key_bytes_max)
+    return f"{more}limit key_bytes_max = {KEY_BYTES_MAX}"
 
 
 def pairs_of(items: Mapping[Any, Any] | Iterable[tuple[Any, Any]]) -> tuple[list[Any], list[Any]]:

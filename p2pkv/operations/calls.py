@@ -3,6 +3,9 @@
 ``Operations`` checks arguments against the limits before anything is sent, and builds the generator
 of each call. ``Client`` and ``AsyncClient`` only run these generators. A put or get begins in
 ``drivers/direct.py``, which also reads the shared index, and ``begun`` says how far it came there.
+
+Nodes know a tenant's key with the tenant's prefix before it, which is its *stored* form. Arguments
+of the type ``Key`` are as the caller gave them, and those of the type ``bytes`` are stored keys.
 """
 
 from __future__ import annotations
@@ -114,9 +117,22 @@ class Operations:
             ctx.count_from(begun.began_ns)
         return ctx
 
+    def stored_key(self, key: Key) -> bytes:
+        """Returns a key as the nodes know it. Raises InvalidArgument or TooLarge."""
+        return encode_key(key, self.limits, self.router.tenant)
+
+    def stored_keys(self, keys: Iterable[Key]) -> list[bytes]:
+        """Returns each key as the nodes know it. Raises InvalidArgument or TooLarge."""
+        return encode_keys(keys, self.limits, self.router.tenant)
+
+    def given_keys(self, keys: list[bytes]) -> list[bytes]:
+        """Returns stored keys as the caller knows them."""
+        start = len(self.router.tenant)
+        return [key[start:] for key in keys] if start else keys
+
     def locate(self, keys: Iterable[Key]) -> list[Location | None]:
         """Returns where each key lies according to the newest table. No node is asked."""
-        encoded, table = encode_keys(keys, self.limits), self.router.table
+        encoded, table = self.stored_keys(keys), self.router.table
         if table is None:
             return [None] * len(encoded)
         return table.locate(ring.buckets_of(encoded, table.bucket_count))
@@ -131,7 +147,7 @@ class Operations:
     def get(
         self, key: Key, timeout: float | None = None, begun: Begun | None = None
     ) -> Operation[bytes | None]:
-        keys = [encode_key(key, self.limits)]
+        keys = [self.stored_key(key)]
         value: bytes | None = only((yield from self._get(keys, None, timeout, begun)))
         return value
 
@@ -189,7 +205,7 @@ class Operations:
         length: int | None = None,
         begun: Begun | None = None,
     ) -> Operation[int | None]:
-        keys, targets = [encode_key(key, self.limits)], [encode_target(target, self.memory)]
+        keys, targets = [self.stored_key(key)], [encode_target(target, self.memory)]
         if offset == 0 and length is None:
             results = yield from self._get(keys, targets, timeout, begun)
         else:
@@ -204,7 +220,7 @@ class Operations:
         begun: Begun | None = None,
         hints: Get | None = None,
     ) -> Operation[list[bytes | None]]:
-        encoded = encode_keys(keys, self.limits)
+        encoded = self.stored_keys(keys)
         return all_of((yield from self._get(encoded, None, timeout, begun, hints)))
 
     def batch_get_into(
@@ -216,7 +232,7 @@ class Operations:
         begun: Begun | None = None,
         hints: Get | None = None,
     ) -> Operation[list[int | None]]:
-        encoded, memory = encode_keys(keys, self.limits), self.memory
+        encoded, memory = self.stored_keys(keys), self.memory
         views = [encode_target(t, memory) for t in listed("targets", targets)]
         if len(views) != len(encoded):
             raise InvalidArgument(f"buffers: {len(views)} for {len(encoded)} keys")
@@ -232,7 +248,7 @@ class Operations:
         timeout: float | None = None,
         begun: Begun | None = None,
     ) -> Operation[bytes | None]:
-        keys, ranges = [encode_key(key, self.limits)], [(offset, length)]
+        keys, ranges = [self.stored_key(key)], [(offset, length)]
         value: bytes | None = only(
             (yield from self._get_ranges(keys, None, ranges, timeout, begun))
         )
@@ -245,16 +261,16 @@ class Operations:
         timeout: float | None = None,
         begun: Begun | None = None,
     ) -> Operation[list[bytes | None]]:
-        encoded = encode_keys(keys, self.limits)
+        encoded = self.stored_keys(keys)
         return all_of((yield from self._get_ranges(encoded, None, ranges, timeout, begun)))
 
     def batch_get_fresh(
-        self, keys: Iterable[Key], make: Make, timeout: float | None = None
+        self, keys: list[bytes], make: Make, timeout: float | None = None
     ) -> Operation[list[memoryview | None]]:
         """Reads each value into the writable memory that ``make(size)`` returns for it."""
-        encoded, ctx = encode_keys(keys, self.limits), self.context(timeout)
-        buckets = yield from self._buckets(ctx, encoded)
-        op = GetFresh(encoded, buckets, self.copy, make, self.limits.value_bytes_max, self._reading)
+        ctx = self.context(timeout)
+        buckets = yield from self._buckets(ctx, keys)
+        op = GetFresh(keys, buckets, self.copy, make, self.limits.value_bytes_max, self._reading)
         return all_of((yield from self._run_get(ctx, op, make=make)))
 
     def batch_get_views(
@@ -263,11 +279,11 @@ class Operations:
         """Returns read-only views, which point into a local node's memory where possible."""
         if hints is not None:
             raise InvalidArgument("within: does not go with zero_copy; give it to batch_exists")
-        return all_of((yield from self._views(encode_keys(keys, self.limits), timeout)))
+        return all_of((yield from self._views(self.stored_keys(keys), timeout)))
 
     def get_view(self, key: Key, timeout: float | None = None) -> Operation[memoryview | None]:
         """Returns a view of one value, as ``batch_get_views`` does."""
-        results = yield from self._views([encode_key(key, self.limits)], timeout)
+        results = yield from self._views([self.stored_key(key)], timeout)
         view: memoryview | None = only(results)
         return view
 
@@ -399,7 +415,7 @@ class Operations:
         timeout: float | None = None,
         begun: Begun | None = None,
     ) -> Operation[int]:
-        data, view = encode_key(key, self.limits), encode_value(value, self.limits, self.memory)
+        data, view = self.stored_key(key), encode_value(value, self.limits, self.memory)
         return int(only((yield from self._put([data], [view], options, timeout, begun))))
 
     def put_from(
@@ -410,7 +426,7 @@ class Operations:
         timeout: float | None = None,
         begun: Begun | None = None,
     ) -> Operation[int]:
-        data, value = encode_key(key, self.limits), encode_parts(parts, self.limits, self.memory)
+        data, value = self.stored_key(key), encode_parts(parts, self.limits, self.memory)
         return int(only((yield from self._put([data], [value], options, timeout, begun))))
 
     def batch_put(
@@ -421,7 +437,7 @@ class Operations:
         begun: Begun | None = None,
     ) -> Operation[list[int]]:
         keys, values = pairs_of(items)
-        encoded = encode_keys(keys, self.limits)
+        encoded = self.stored_keys(keys)
         views = encode_values(values, self.limits, self.memory)
         return all_of((yield from self._put(encoded, views, options, timeout, begun)))
 
@@ -433,7 +449,7 @@ class Operations:
         timeout: float | None = None,
         begun: Begun | None = None,
     ) -> Operation[list[int]]:
-        encoded, memory = encode_keys(keys, self.limits), self.memory
+        encoded, memory = self.stored_keys(keys), self.memory
         parts = [encode_parts(v, self.limits, memory) for v in listed("values", values)]
         if len(parts) != len(encoded):
             raise InvalidArgument(f"values: {len(parts)} for {len(encoded)} keys")
@@ -485,7 +501,7 @@ class Operations:
     def exists(
         self, key: Key, timeout: float | None = None, begun: Begun | None = None
     ) -> Operation[bool]:
-        return bool(only((yield from self._exists([encode_key(key, self.limits)], timeout, begun))))
+        return bool(only((yield from self._exists([self.stored_key(key)], timeout, begun))))
 
     def batch_exists(
         self,
@@ -494,7 +510,7 @@ class Operations:
         begun: Begun | None = None,
         hints: Exists | None = None,
     ) -> Operation[list[bool]]:
-        encoded = encode_keys(keys, self.limits)
+        encoded = self.stored_keys(keys)
         return all_of((yield from self._exists(encoded, timeout, begun, hints))) if encoded else []
 
     def prefetch(self, keys: Iterable[Key], timeout: float | None = None) -> Operation[int]:
@@ -518,11 +534,11 @@ class Operations:
     def batch_delete(
         self, keys: Iterable[Key], timeout: float | None = None
     ) -> Operation[list[bool]]:
-        encoded = encode_keys(keys, self.limits)
+        encoded = self.stored_keys(keys)
         return all_of((yield from self._flags(Kind.DELETE, encoded, wire.Delete, timeout)))
 
     def delete(self, key: Key, timeout: float | None = None) -> Operation[bool]:
-        data = encode_key(key, self.limits)
+        data = self.stored_key(key)
         results = yield from self._flags(Kind.DELETE, [data], wire.Delete, timeout)
         return bool(only(results))
 
@@ -530,18 +546,18 @@ class Operations:
         self, keys: Iterable[Key], ttl: float, timeout: float | None = None
     ) -> Operation[list[bool]]:
         ms = milliseconds("ttl", ttl)
-        encoded = encode_keys(keys, self.limits)
+        encoded = self.stored_keys(keys)
         return all_of(
             (yield from self._flags(Kind.PIN, encoded, lambda k: wire.Pin(k, ms), timeout))
         )
 
     def unpin(self, keys: Iterable[Key], timeout: float | None = None) -> Operation[list[bool]]:
-        encoded = encode_keys(keys, self.limits)
+        encoded = self.stored_keys(keys)
         return all_of((yield from self._flags(Kind.UNPIN, encoded, wire.Unpin, timeout)))
 
     def expire(self, key: Key, ttl: float | None, timeout: float | None = None) -> Operation[None]:
         ms = 0 if ttl is None else milliseconds("ttl", ttl)
-        data = encode_key(key, self.limits)
+        data = self.stored_key(key)
         results = yield from self._flags(Kind.EXPIRE, [data], lambda k: wire.Expire(k, ms), timeout)
         if not only(results):
             raise Miss(f"{name_of(data)} is not there")
@@ -571,27 +587,34 @@ class Operations:
         hints: Exists | None = None,
     ) -> Operation[int]:
         """Returns how many keys exist before the first miss. Each owner gets one message."""
-        encoded, ctx = encode_keys(keys, self.limits), self.context(timeout, begun)
+        encoded, ctx = self.stored_keys(keys), self.context(timeout, begun)
         op = MatchBatch(encoded, (yield from self._buckets(ctx, encoded)), _body(hints))
         op.any_copy = self.any_copy
         yield from keyed(ctx, op, begun=begun)
         return op.count()
 
     def locate_prefix(self, keys: Iterable[Key], timeout: float | None = None) -> Operation[Prefix]:
-        encoded, ctx = encode_keys(keys, self.limits), self.context(timeout)
+        encoded, ctx = self.stored_keys(keys), self.context(timeout)
         op = MatchBatch(encoded, (yield from self._buckets(ctx, encoded)))
         op.any_copy = self.any_copy
         return (yield from self._locator.locate(ctx, op))
+
+    def scan_cursor(self, prefix: Key, page: int) -> ScanCursor:
+        """Returns the cursor with which a scan begins. Raises InvalidArgument."""
+        page = whole_number("page", page, 1, self.limits.scan_keys_max)
+        return ScanCursor(encode_prefix(prefix, self.limits, self.router.tenant), page)
 
     def scan_page(
         self, cursor: ScanCursor, timeout: float | None = None
     ) -> Operation[list[tuple[bytes, int]]]:
         """Returns the next keys with their sizes, and sets ``cursor.done`` at the end."""
-        return (yield from scans.scan_page(self.context(timeout), cursor))
+        page = yield from scans.scan_page(self.context(timeout), cursor)
+        start = len(self.router.tenant)
+        return [(key[start:], size) for key, size in page] if start else page
 
     def delete_range(self, prefix: Key, timeout: float | None = None) -> Operation[int]:
         """Deletes every key with the prefix, and returns how many there were."""
-        cursor = ScanCursor(encode_prefix(prefix, self.limits), self.limits.scan_keys_max)
+        cursor = self.scan_cursor(prefix, self.limits.scan_keys_max)
         delete, near = scans.delete_range(self.context(timeout), cursor), self.router.near
         return (yield from near.after(delete, None) if near else delete)
 

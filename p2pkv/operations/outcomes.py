@@ -11,6 +11,7 @@ from typing import Any
 
 from p2pkv import errors
 from p2pkv.errors import P2PKVError, ProtocolError
+from p2pkv.protocol.tenants import without_prefix
 from p2pkv.protocol.wire import Error, Fault, Status
 from p2pkv.settings.config_sources import variable_of
 
@@ -43,7 +44,7 @@ _BUCKET_WAITS = {Status(status).name.lower() for status in RETRY}
 
 def name_of(key: bytes) -> str:
     """Returns the name of a key for messages."""
-    return f"key {key[:80]!r}"
+    return f"key {without_prefix(key)[:80]!r}"
 
 
 def over_own_limit(name: str, limit: int) -> str:

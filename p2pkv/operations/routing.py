@@ -242,6 +242,8 @@ class Router:
     """Keeps the newest ring that a client has seen, and what it knows of the nodes' health."""
 
     def __init__(self, near: NearCache | None = None) -> None:
+        self.tenant = b""
+        """The prefix of the client's keys, which its driver reads from a tenant's key file."""
         self.hot = HotKeys()
         self.memory = RegisteredMemory()
         """The pools in which the client's calls may name memory by address."""

@@ -11,6 +11,7 @@ from p2pkv.operations.outcomes import RETRY
 from p2pkv.operations.routing import CallContext, RoutingTable, reason_of
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Answer, Lost, Operation, Reply, Request
+from p2pkv.protocol.tenants import without_prefix
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.types import Member
 
@@ -91,7 +92,7 @@ class ScanCursor:
     @property
     def name(self) -> str:
         """Returns the name of the scan for messages."""
-        return f"prefix {self.prefix[:80]!r}"
+        return f"prefix {without_prefix(self.prefix)[:80]!r}"
 
 
 def scan_page(ctx: CallContext, cursor: ScanCursor) -> Operation[list[tuple[bytes, int]]]:

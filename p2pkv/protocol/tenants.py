@@ -60,6 +60,11 @@ def session_mark(prefix: bytes, read_only: bool) -> bytes:
     return bytes((0x80 | slot_of(prefix),)) + (b"r" if read_only else b"w")
 
 
+def without_prefix(key: bytes) -> bytes:
+    """Returns a key, or the prefix of a range, as its tenant knows it."""
+    return key[PREFIX_BYTES:] if slot_of(key) else key
+
+
 class Tenant(msgspec.Struct, frozen=True, kw_only=True):
     """One tenant. The shares are fractions of each node's memory and disk."""
 

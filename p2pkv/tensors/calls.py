@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.blocking_driver import SocketDriver
 from p2pkv.errors import BatchError, InvalidArgument, P2PKVError, TooLarge
-from p2pkv.operations.arguments import Key, encode_keys, pairs_of
+from p2pkv.operations.arguments import Key, pairs_of
 from p2pkv.operations.calls import Operations
 from p2pkv.operations.outcomes import all_of, name_of, only
 from p2pkv.operations.routing import ValuePlace
@@ -162,14 +162,14 @@ def _put_tensors(
     client: StepClient, keys: list[Any], tensors: list[Any], options: PutOptions,
     timeout: float | None,
 ) -> Steps[list[Any]]:  # fmt: skip
-    limits = client._ops.limits
-    keys, values = encode_keys(keys, limits), [outgoing(tensor, limits) for tensor in tensors]
+    ops = client._ops
+    stored, values = ops.stored_keys(keys), [outgoing(tensor, ops.limits) for tensor in tensors]
     on_host = {i: tuple(value) for i, value in enumerate(values) if isinstance(value, list)}
     if len(on_host) == len(values):
         return (yield from outcomes(client._put_parts, keys, values, options, timeout))
     buffers = device_buffers.of_tensors([None if isinstance(v, list) else v for v in values])
     buffers.on_host.update(on_host)
-    return (yield from device_calls.put(client, keys, buffers, options, lambda: timeout))
+    return (yield from device_calls.put(client, stored, buffers, options, lambda: timeout))
 
 
 def _get_tensors(
@@ -182,7 +182,7 @@ def _get_tensors(
         host, sizes = _HostGets(ops, keys, wanted, timeout), []
         if host.keys:
             sizes = yield from outcomes(
-                client._read_into, host.keys, host.targets, host.time.timeout()
+                client._read_into, ops.given_keys(host.keys), host.targets, host.time.timeout()
             )
         results: list[Any] = yield client._driver.run(host.finish(sizes))
         return results
@@ -360,7 +360,7 @@ class TensorCalls:
         framework: str | None,
         timeout: float | None,
     ) -> list[Any]:
-        encoded = encode_keys(keys, self._ops.limits)
+        encoded = self._ops.stored_keys(keys)
         wanted = WantedTensors(len(encoded), outs, device, like, framework)
         return self._run_steps(_get_tensors(self, encoded, wanted, timeout))
 
@@ -469,7 +469,7 @@ class AsyncTensorCalls:
         framework: str | None,
         timeout: float | None,
     ) -> list[Any]:
-        encoded = encode_keys(keys, self._ops.limits)
+        encoded = self._ops.stored_keys(keys)
         wanted = WantedTensors(len(encoded), outs, device, like, framework)
         as_caller = call if wanted.device == HOST else wanted.caller().run
         return await self._run_steps(_get_tensors(self, encoded, wanted, timeout, as_caller))

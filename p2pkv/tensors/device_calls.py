@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
 from p2pkv.errors import BatchError, InvalidArgument
-from p2pkv.operations.arguments import check_value_size, encode_keys, encode_ranges, nanoseconds
+from p2pkv.operations.arguments import check_value_size, encode_ranges, nanoseconds
 from p2pkv.operations.batches import NOT_LOCATED
 from p2pkv.operations.calls import Operations
 from p2pkv.operations.routing import ValuePlace
@@ -154,7 +154,7 @@ def put(
         try:
             while (group := (yield client._block(uploads.next))) is not None:
                 items, values = group
-                names = [keys[i] for i in items]
+                names = ops.given_keys([keys[i] for i in items])
                 copies = yield from outcomes(client._put_parts, names, values, options, timeout())
                 results.update(zip(items, copies, strict=True))
         except BaseException:
@@ -172,7 +172,7 @@ def put_parts(
 ) -> Steps[list[Any]]:
     """Checks the arguments of ``batch_put_from``, and returns its steps."""
     ops = client._ops
-    encoded = encode_keys(keys, ops.limits)
+    encoded = ops.stored_keys(keys)
     if len(buffers.sizes) != len(keys):
         raise InvalidArgument(f"values: {len(buffers.sizes)} for {len(keys)} keys")
     check_value_size(max(buffers.sizes), ops.limits)
@@ -241,7 +241,7 @@ def get_parts(
 ) -> Steps[list[Any]]:
     """Does ``batch_get_into``, and returns the bytes copied, None or the error for each key."""
     ops = client._ops
-    keys, time = encode_keys(keys, ops.limits), TimeLeft(ops, timeout, hints)
+    keys, time = ops.stored_keys(keys), TimeLeft(ops, timeout, hints)
     if len(buffers.sizes) != len(keys):
         raise InvalidArgument(f"buffers: {len(buffers.sizes)} for {len(keys)} keys")
     spans = None if ranges is None else list(zip(*encode_ranges(ranges, len(keys)), strict=True))
@@ -254,7 +254,7 @@ def get_parts(
             items = left[part]
             targets = yield client._block(downloads.targets, part)
             some = ranges and [ranges[i] for i in items]
-            names = [keys[i] for i in items]
+            names = ops.given_keys([keys[i] for i in items])
             sizes = yield from outcomes(
                 client._read_into, names, targets, time.timeout(), time.hints(), some
             )
