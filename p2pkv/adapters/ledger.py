@@ -25,9 +25,13 @@ Keys = Sequence[bytes]
 
 
 class Ledger:
-    """Holds blocks by the engine's hashes. Beyond ``blocks_max`` the least recent are removed."""
+    """Holds blocks by the engine's hashes. Beyond ``blocks_max`` the least recent are removed.
 
-    def __init__(self, blocks_max: int) -> None:
+    ``tenant_prefix`` is that of the client, since nodes hash each key with it.
+    """
+
+    def __init__(self, blocks_max: int, tenant_prefix: bytes = b"") -> None:
+        self._prefix = tenant_prefix
         self._blocks_max = blocks_max
         self._keys: OrderedDict[bytes, Keys] = OrderedDict()
         self._by_hash: dict[int, bytes] = {}
@@ -60,14 +64,14 @@ class Ledger:
             return
         self._keys[block] = keys
         for key in keys:
-            self._by_hash[key_hash(key)] = block
+            self._by_hash[key_hash(self._prefix + key)] = block
         self._gone.discard(block)
         self._asked.discard(block)  # A pending answer may predate this save.
         self._unverified[block] = None  # Its removal may have been reported already.
 
     def _remove(self, block: bytes) -> None:
         for key in self._keys.pop(block):
-            self._by_hash.pop(key_hash(key), None)
+            self._by_hash.pop(key_hash(self._prefix + key), None)
         self._unverified.pop(block, None)
         self._asked.discard(block)
         self._silent_since.pop(block, None)

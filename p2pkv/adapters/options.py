@@ -31,7 +31,7 @@ class ClusterOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     seeds: str | tuple[str, ...] | None = None
     """The control endpoints of some nodes, as a list or a comma-separated text."""
     key_file: str | None = None
-    """The file with the cluster's key, if the cluster has one."""
+    """The file with the cluster's key or a tenant's, if the cluster has a key."""
     path: str | None = None
     """The path by which values travel; see ``ClientConfig.path``."""
     connect_timeout_s: Duration = 5.0

@@ -31,7 +31,7 @@ class Watcher:
 
     def __init__(self, client: Client, blocks_max: int = BLOCKS_MAX) -> None:
         self._client = client
-        self._ledger = Ledger(blocks_max)
+        self._ledger = Ledger(blocks_max, client.tenant_prefix)
         self._cursor = RemovalCursor()
         self._lock = threading.Lock()
         self._closed = threading.Event()

@@ -9,6 +9,7 @@ from threading import Lock
 from typing import Final
 
 from p2pkv.disk.blocks import Block, Disk
+from p2pkv.protocol.tenants import in_range
 
 KEPT_MAX: Final = 8
 """The keys of at most this many unfinished listings are cached."""
@@ -53,6 +54,7 @@ class ListingPages:
         with self._lock:
             keys, position = self._kept.pop((bucket, prefix), ([], 0))
         if new := self._disk.blocks_from(position, bucket, now, prefix):
-            keys = [key for key, _ in groupby(sorted(keys + [block.key for block in new]))]
+            keys += [block.key for block in new if in_range(block.key, prefix)]
+            keys = [key for key, _ in groupby(sorted(keys))]
             position = new[-1].position + 1
         return keys, position

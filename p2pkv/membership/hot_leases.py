@@ -26,6 +26,7 @@ from __future__ import annotations
 
 from p2pkv.clock import MILLISECOND_NS
 from p2pkv.membership.read_leases import RATE_ERROR
+from p2pkv.protocol.tenants import in_range
 
 HOT_LEASE_NS = 500 * MILLISECOND_NS
 RECALL_NS = 4 * HOT_LEASE_NS
@@ -65,7 +66,7 @@ class HotLeases:
         return True
 
     def recall_range(self, bucket: int, prefix: bytes, now: int) -> bool:
-        keys = (key for key in self.ends.get(bucket, ()) if key.startswith(prefix))
+        keys = (key for key in self.ends.get(bucket, ()) if in_range(key, prefix))
         return sum(self.recall(bucket, key, now) for key in keys) > 0
 
     def prune(self, now: int) -> set[bytes]:

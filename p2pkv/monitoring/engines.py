@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from msgspec.structs import replace
+
 from p2pkv.clock import SECOND_NS
 from p2pkv.monitoring.reports import EngineUsage
 from p2pkv.protocol.wire import USAGE, Usage
@@ -12,6 +14,8 @@ SHOWN_MAX = 50
 """Reports and metrics include only this many of the busiest fingerprints."""
 KEPT_MAX = 500
 """A node keeps counters for at most this many fingerprints."""
+TENANT_KEPT_MAX = 16
+"""At most this many of them are one tenant's, so that it does not displace those of the others."""
 HALF_LIFE_NS = 600 * SECOND_NS
 """A fingerprint's activity decays with this half-life, so that current models displace old ones."""
 
@@ -24,13 +28,23 @@ class Engines:
         self._engines: dict[str, EngineUsage] = {}
         self._activity: dict[str, tuple[float, int]] = {}
 
-    def take(self, usage: Usage, now: int) -> None:
+    def take(self, usage: Usage, now: int, tenant: str = "") -> None:
+        """Counts a report. A tenant's fingerprints are kept apart, as ``tenant/fingerprint``."""
+        if tenant:
+            usage = replace(usage, fingerprint=f"{tenant}/{usage.fingerprint}")
         name = usage.fingerprint
-        if name not in self._engines and len(self._engines) >= KEPT_MAX:
-            idlest = min(self._engines, key=lambda other: self._weight(other, now))
-            del self._engines[idlest], self._activity[idlest]
+        if name not in self._engines:
+            own = [other for other in self._engines if tenant and other.startswith(f"{tenant}/")]
+            if len(own) >= TENANT_KEPT_MAX:
+                self._drop_idlest(own, now)
+            elif len(self._engines) >= KEPT_MAX:
+                self._drop_idlest(self._engines, now)
         _add(self._engines, usage)
         self._activity[name] = self._weight(name, now) + _keys(usage.counts), now
+
+    def _drop_idlest(self, names: Iterable[str], now: int) -> None:
+        idlest = min(names, key=lambda name: self._weight(name, now))
+        del self._engines[idlest], self._activity[idlest]
 
     def busiest(self, now: int) -> list[EngineUsage]:
         names = sorted(self._engines, key=lambda name: -self._weight(name, now))

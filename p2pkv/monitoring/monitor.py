@@ -251,7 +251,7 @@ class Monitor:
     def _on_trace(self, session: Session, body: wire.Trace, frames: Frames, now: int) -> Response:
         store = self._parts.store
         bucket = ring.bucket_of(body.key, self._parts.cluster_view.bucket_count)
-        trace = KeyTrace(events=self._event_log.of_bucket(bucket))
+        trace = KeyTrace(events=[] if session.tenant else self._event_log.of_bucket(bucket))
         if found := store.find(bucket, body.key, now):
             trace.bytes = found.size
             trace.options = [name for name, flag in _OPTIONS.items() if found.flags & flag]
@@ -267,7 +267,7 @@ class Monitor:
         return _document(trace)
 
     def _on_usage(self, session: Session, body: wire.Usage, frames: Frames, now: int) -> Response:
-        self._engines.take(body, now)
+        self._engines.take(body, now, session.tenant.name if session.tenant else "")
         return Kind.PONG, wire.Empty(), ()
 
 

@@ -20,7 +20,7 @@ from p2pkv.types import Member
 
 class RemovedKeys(NamedTuple):
     hashes: list[int]
-    """The ``key_hash`` of keys that left some node."""
+    """The ``key_hash`` of keys that left some node, each with the client's ``tenant_prefix``."""
     gap: bool
     """Others may be gone too: the ring has changed, a node fell silent, or too many left."""
 

@@ -60,6 +60,14 @@ def session_mark(prefix: bytes, read_only: bool) -> bytes:
     return bytes((0x80 | slot_of(prefix),)) + (b"r" if read_only else b"w")
 
 
+def in_range(key: bytes, prefix: bytes) -> bool:
+    """Returns True if a scan or a ``delete_range`` of this prefix includes the key.
+
+    A prefix that is too short to begin with MAGIC leaves out the keys of tenants.
+    """
+    return key.startswith(prefix) and (len(prefix) >= len(MAGIC) or not key.startswith(MAGIC))
+
+
 def without_prefix(key: bytes) -> bytes:
     """Returns a key, or the prefix of a range, as its tenant knows it."""
     return key[PREFIX_BYTES:] if slot_of(key) else key

@@ -21,6 +21,7 @@ from p2pkv.disk.blocks import Block
 from p2pkv.disk.pages import ListingPages
 from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Deferred, Response, mapped
+from p2pkv.protocol.tenants import in_range
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.server.admission import Admission
 from p2pkv.server.answers import Frames, Handler
@@ -226,7 +227,7 @@ class DiskRequests:
 
             def merge(blocks: list[Block]) -> Answer:
                 self._tier.loads.watchers.remove(loaded.extend)
-                ours = [(b, k) for b, k in loaded if b in buckets and k.startswith(body.prefix)]
+                ours = [(b, k) for b, k in loaded if b in buckets and in_range(k, body.prefix)]
                 keys, now = [key for _, key in ours], monotonic()
                 rows = zip(ours, self._store.presence([b for b, _ in ours], keys, now), strict=True)
                 blocks += [Block(key, b, p.stamp, p.size) for (b, key), p in rows if p]
@@ -241,7 +242,8 @@ class DiskRequests:
 
         def delete(blocks: list[Block]) -> Answer:
             for bucket, key in {(block.bucket, block.key) for block in blocks}:
-                stored[bucket].append(key)
+                if in_range(key, body.prefix):
+                    stored[bucket].append(key)
             return run(partial(self._ranges.delete, stored=stored), monotonic())
 
         if not (buckets := self._with_blocks(stored)):

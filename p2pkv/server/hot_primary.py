@@ -20,6 +20,7 @@ from p2pkv.placement.loads import KEY_BYTES, LOAD_MIN
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Reply, Request
 from p2pkv.protocol.responses import Response
+from p2pkv.protocol.tenants import in_range
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.hot_leasing import HotLeaseGranter
 from p2pkv.replicas.local_replicas import Replicas
@@ -110,7 +111,8 @@ class HotPrimary:
         return Kind.HOT_LEASES, wire.HotLeaseList(self._granter.grant(keys, session_end, now)), ()
 
     def _on_holders(self, session: Session, body: wire.Empty, frames: Frames, now: int) -> Response:
-        hot = self._rules.keys
+        prefix = session.tenant.prefix if session.tenant else b""
+        hot = {key: copied for key, copied in self._rules.keys.items() if in_range(key, prefix)}
         shares = {key: [(self._me, copied.shares[self._me.node])] for key, copied in hot.items()}
         for member, peer in self._peers.items():
             for key in peer.renewal.reads if now - peer.renewed_ns < HOT_LEASE_NS else ():

@@ -11,6 +11,7 @@ from p2pkv.disk.blocks import Block
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Deferred, Response
+from p2pkv.protocol.tenants import MAGIC
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.replicas.state_machine import Journal, RequestOutcome
 from p2pkv.server.admission import Admission
@@ -49,7 +50,7 @@ class Ranges:
     def _scan(
         self, session: Session, body: wire.Scan, frames: Frames, now: int
     ) -> Response | Deferred:
-        _check_distinct(body.buckets)
+        _check(session, body)
         if self._store.sort(body.buckets[0], KEYS_PER_CHUNK):
             return self._page(body, now)
         answer = Deferred()
@@ -122,7 +123,7 @@ class Ranges:
         If given, ``stored`` has the chunk's buckets, each with the keys of the range that it has on
         disk.
         """
-        _check_distinct(body.buckets)
+        _check(session, body)
         count, finished, limit = 0, 0, min(body.limit, self._keys_max)
         status = Status.OK
 
@@ -148,6 +149,8 @@ class Ranges:
         return result
 
 
-def _check_distinct(buckets: Sequence[int]) -> None:
-    if len(set(buckets)) < len(buckets):
-        raise ProtocolError(f"{len(buckets)} buckets, some of them more than once")
+def _check(session: Session, body: wire.Scan | wire.DeleteRange) -> None:
+    if len(set(body.buckets)) < len(body.buckets):
+        raise ProtocolError(f"{len(body.buckets)} buckets, some of them more than once")
+    if session.tenant is None and body.prefix.startswith(MAGIC):
+        raise ProtocolError("the keys with this prefix are a tenant's: use that tenant's key file")

@@ -96,7 +96,8 @@ class ReadHandlers:
     def _removals(
         self, session: Session, body: wire.Removals, frames: Frames, now: int
     ) -> Response:
-        return Kind.REMOVED, self._store.removals(body.since, body.most), ()
+        slot = session.tenant.slot if session.tenant else 0
+        return Kind.REMOVED, self._store.removals(body.since, body.most, slot), ()
 
     def _open(self, session: Session, body: wire.Open, frames: Frames, now: int) -> Response:
         if body.view:

@@ -384,12 +384,12 @@ class Store:
         """
         return self._call("take_losses") or []
 
-    def removals(self, since: int | None, most: int) -> Removed:
-        """Returns the hashes of the keys that were removed from position ``since`` on.
+    def removals(self, since: int | None, most: int, slot: int = 0) -> Removed:
+        """Returns the hashes of a tenant's keys that were removed from position ``since`` on.
 
         Keys that were dropped with their bucket are left out. Recording begins with the first call.
         """
-        removed: Removed = self._call("removals", ALL if since is None else since, most)
+        removed: Removed = self._call("removals", ALL if since is None else since, most, slot)
         return removed
 
     def sort(self, bucket: int, steps: int) -> bool:
@@ -400,18 +400,28 @@ class Store:
         return bool(self._call("sort", bucket, steps))
 
     def objects(
-        self, bucket: int, now: int, *, prefix: bytes = b"", after: bytes = b"", limit: int = ALL
+        self,
+        bucket: int,
+        now: int,
+        *,
+        prefix: bytes | None = None,
+        after: bytes = b"",
+        limit: int = ALL,
     ) -> list[Object]:
-        """Returns up to ``limit`` objects with the prefix, in key order, beginning behind
-        ``after``."""
-        found: list[Object] = self._call("objects", bucket, prefix, b"", after, limit, now)
+        """Returns up to ``limit`` objects in key order, beginning behind ``after``.
+
+        They are those in the range of ``prefix`` (see ``tenants.in_range``), or all without one.
+        """
+        found: list[Object] = self._call(
+            "objects", bucket, prefix or b"", b"", after, limit, now, int(prefix is None)
+        )
         return found
 
     def delete_range(
         self, bucket: int, prefix: bytes, now: int, *, last: bytes = b"", limit: int = ALL
     ) -> tuple[int, bool]:
-        """Deletes up to ``limit`` keys that have the prefix and are not above ``last``, in no
-        order.
+        """Deletes up to ``limit`` keys that are in the range of ``prefix`` and not above ``last``,
+        in no order.
 
         Returns how many were deleted, and whether more may remain.
         """

@@ -195,19 +195,25 @@ struct p2pkv_disk_range {
 /* Invalidates the range's blocks that were begun by now and have stamps up to `stamp`, by writing
  * one range tombstone. They are still counted until that is swept, in a second or so. If a bucket's
  * unswept tombstones exceed a page, it loses all its blocks when the disk is reopened meanwhile. If
- * they exceed 256 KiB, it loses them at once. */
+ * they exceed 256 KiB, it loses them at once. Only a tenant's range invalidates its blocks. */
 P2PKV_EXPORT void p2pkv_disk_invalidate_range(struct p2pkv_disk *disk, uint32_t bucket,
                                               const struct p2pkv_disk_range *range, uint64_t stamp);
 /* Invalidates all blocks of the bucket and zeroes its note. Without tenants, that takes constant
  * time. */
 P2PKV_EXPORT void p2pkv_disk_drop(struct p2pkv_disk *disk, uint32_t bucket);
 
-/* A ring of removed key hashes has this many slots. */
+/* This describes a removed key by its hash and the slot of its tenant. */
+struct p2pkv_removal {
+    uint64_t hash;
+    uint32_t tenant;
+};
+/* A ring of removed keys has this many slots. */
 enum { P2PKV_REMOVALS = 65536 };
-/* Adds to `ring`, from position `at` on, the key hashes of the blocks that were evicted or
+/* Adds to `ring`, from position `at` on, the keys of the blocks that were evicted or
  * invalidated one by one since the last call. Returns the next position. That is more than a whole
  * ring further on if there were too many, or if the disk has turned off. */
-P2PKV_EXPORT uint64_t p2pkv_disk_take_gone(struct p2pkv_disk *disk, uint64_t *ring, uint64_t at);
+P2PKV_EXPORT uint64_t p2pkv_disk_take_gone(struct p2pkv_disk *disk, struct p2pkv_removal *ring,
+                                           uint64_t at);
 
 /* Returns true if no power cut can undo an invalidation or a note. It takes no lock. It returns
  * false only after a bucket's first change in some seconds, whose dirty bit must be synced. */

@@ -178,11 +178,12 @@ void disk_unlink(Disk *disk, uint64_t position) {
 void disk_give_up(Disk *disk, uint64_t position) {
     const struct entry *entry = entry_of(disk, link_to(disk, position));
     if (disk->gone != NULL)
-        disk->gone[disk->gone_count++ % P2PKV_REMOVALS] = entry->hash;
+        disk->gone[disk->gone_count++ % P2PKV_REMOVALS] =
+            (struct p2pkv_removal){entry->hash, entry->tenant};
     disk_unlink(disk, position);
 }
 
-uint64_t p2pkv_disk_take_gone(Disk *disk, uint64_t *ring, uint64_t at) {
+uint64_t p2pkv_disk_take_gone(Disk *disk, struct p2pkv_removal *ring, uint64_t at) {
     lock(disk);
     for (uint64_t i = 0; i < min(disk->gone_count, P2PKV_REMOVALS); i++)
         ring[(at + i) % P2PKV_REMOVALS] = disk->gone[i];

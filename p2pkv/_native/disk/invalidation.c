@@ -170,7 +170,8 @@ bool disk_is_covered(const Disk *disk, const struct p2pkv_block *block) {
         struct p2pkv_disk_range range = {mark->keys, mark->keys + mark->prefix_length,
                                          mark->prefix_length, mark->last_length};
         if (block->position < mark->before && block->stamp <= mark->stamp &&
-            disk_in_range(&range, block->key, block->key_length))
+            disk_in_range(&range, block->key, block->key_length) &&
+            !p2pkv_range_spares(range.prefix_length, block->key, block->key_length))
             return true;
     }
     return false;
@@ -217,11 +218,27 @@ static bool add_tombstone(Disk *disk, struct bucket *bucket, const struct p2pkv_
     return true;
 }
 
+/* Returns true if the range is a tenant's whose tombstones crowd the bucket. */
+static bool crowds(const struct bucket *bucket, const struct p2pkv_disk_range *range) {
+    uint32_t slot = p2pkv_tenant_slot(range->prefix, range->prefix_length), own_bytes = 0;
+    if (!slot || bucket->record.range_bytes < RANGE_BYTES_MAX / 4)
+        return false;
+    for (uint32_t at = 0, before = 0; at < bucket->record.range_bytes; before = at) {
+        const struct range_tombstone *mark = next_tombstone(bucket, &at);
+        if (mark && p2pkv_tenant_slot(mark->keys, mark->prefix_length) == slot)
+            own_bytes += at - before;
+    }
+    return own_bytes > RANGE_BYTES_MAX / 2 / P2PKV_TENANT_SLOTS;
+}
+
 void p2pkv_disk_invalidate_range(Disk *disk, uint32_t number, const struct p2pkv_disk_range *range,
                                  uint64_t stamp) {
     struct bucket *bucket = &disk->buckets[number];
     lock(disk);
     if (bucket->blocks) {
+        /* Such a tenant loses all its blocks in the bucket, so that the others keep theirs. */
+        struct p2pkv_disk_range whole = {range->prefix, NULL, P2PKV_TENANT_PREFIX_BYTES, 0};
+        range = crowds(bucket, range) ? &whole : range;
         if (!renew_tombstone(disk, bucket, range, stamp) &&
             !add_tombstone(disk, bucket, range, stamp))
             empty(disk, bucket);

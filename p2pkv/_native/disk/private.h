@@ -182,7 +182,8 @@ struct p2pkv_disk {
     struct p2pkv_disk_losses losses;
 
     /* This is the ring for `p2pkv_disk_take_gone`. It is NULL until that is first called. */
-    uint64_t *gone, gone_count;
+    struct p2pkv_removal *gone;
+    uint64_t gone_count;
 
     Read *this_pass, *next_pass;
     uint64_t runs_under_way, busy_since, busy_ns, busy_bytes;

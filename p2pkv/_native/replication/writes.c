@@ -5,6 +5,7 @@
  */
 
 #include "private.h"
+#include "tenant.h"
 
 /* One chunk of a range deletion has at most this many keys, since other threads wait for it. */
 enum { RANGE_KEYS_MAX = 1024 };
@@ -13,6 +14,8 @@ enum { RANGE_KEYS_MAX = 1024 };
 
 static bool is_within(const struct p2pkv_op *range, const struct p2pkv_key *key) {
     if (key->length < range->key.length || memcmp(key->bytes, range->key.bytes, range->key.length))
+        return false;
+    if (p2pkv_range_spares(range->key.length, key->bytes, key->length))
         return false;
     if (!range->extra_length)
         return true;

@@ -3,6 +3,7 @@
 
 #include "native.h"
 #include "private.h"
+#include "tenant.h"
 
 /* At most this many bytes of changes or losses are kept while nobody takes them. */
 enum { NOTES_MAX = 64 << 20 };
@@ -137,25 +138,31 @@ static void note_departure(Store *store, uint32_t id, const struct p2pkv_key *ke
 
 static void note_removal(Store *store, const struct p2pkv_key *key, enum p2pkv_reason reason) {
     if (store->removals != NULL && reason != P2PKV_OVERWRITTEN && reason != P2PKV_DROPPED)
-        store->removals[store->removed++ % REMOVALS] = key->hash;
+        store->removals[store->removed++ % REMOVALS] =
+            (struct p2pkv_removal){key->hash, p2pkv_tenant_slot(key->bytes, key->length)};
 }
 
-void p2pkv_add_removals(Store *store, uint64_t since, uint64_t most, struct p2pkv_packer *out) {
+void p2pkv_add_removals(Store *store, uint32_t tenant, uint64_t since, uint64_t most,
+                        struct p2pkv_packer *out) {
     bool kept = store->removals != NULL;
     if (!kept)
         store->removals = malloc(REMOVALS * sizeof *store->removals);
     if (store->tier.disk && store->removals != NULL)
         store->removed = p2pkv_disk_take_gone(store->tier.disk, store->removals, store->removed);
-    kept = kept && since <= store->removed && store->removed - since <= min(most, REMOVALS);
+    kept = kept && since <= store->removed && store->removed - since <= REMOVALS;
+    uint64_t count = 0;
+    for (uint64_t at = since; kept && at < store->removed; at++)
+        count += store->removals[at % REMOVALS].tenant == tenant;
     p2pkv_add_array(out, 2);
     p2pkv_add_uint(out, store->removed);
-    if (!kept) {
+    if (!kept || count > most) {
         p2pkv_add_nil(out);
         return;
     }
-    p2pkv_add_array(out, store->removed - since);
+    p2pkv_add_array(out, count);
     for (; since < store->removed; since++)
-        p2pkv_add_uint(out, store->removals[since % REMOVALS]);
+        if (store->removals[since % REMOVALS].tenant == tenant)
+            p2pkv_add_uint(out, store->removals[since % REMOVALS].hash);
 }
 
 /* Takes a committed object, which is already out of the table, out of all other structures. */

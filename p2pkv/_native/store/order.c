@@ -7,6 +7,7 @@
  */
 
 #include "private.h"
+#include "tenant.h"
 
 /* One walk sorts at most this many of the unsorted keys that it passes. */
 enum { SORTED_IN_PASSING = 256 };
@@ -74,15 +75,25 @@ bool p2pkv_sort(Store *store, uint32_t number, uint64_t steps) {
 
 /* -- ranges */
 
-static bool is_within(const Store *store, const struct p2pkv_range *range, uint32_t id) {
+enum place { OUTSIDE, WITHIN, SPARED };
+
+static enum place place_of(const Store *store, const struct p2pkv_range *range, uint32_t id) {
     uint8_t key[P2PKV_KEY_MAX];
-    return p2pkv_copy_key(store, id, key) >= range->prefix_length &&
-           memcmp(key, range->prefix, range->prefix_length) == 0 &&
-           (!range->last_length || compare(store, range->last, range->last_length, id) >= 0);
+    size_t length = p2pkv_copy_key(store, id, key);
+    if (length < range->prefix_length || memcmp(key, range->prefix, range->prefix_length) ||
+        (range->last_length && compare(store, range->last, range->last_length, id) < 0))
+        return OUTSIDE;
+    bool spared = !range->with_tenants && p2pkv_range_spares(range->prefix_length, key, length);
+    return spared ? SPARED : WITHIN;
 }
 
-p2pkv_ref p2pkv_next(const Store *store, const struct p2pkv_range *range, const uint8_t *after,
-                     size_t length) {
+static bool is_within(const Store *store, const struct p2pkv_range *range, uint32_t id) {
+    return place_of(store, range, id) == WITHIN;
+}
+
+/* Returns the first sorted object behind the key `after` and not before the range, or 0. */
+static uint32_t first_behind(const Store *store, const struct p2pkv_range *range,
+                             const uint8_t *after, size_t length) {
     uint32_t first = 0;
     for (uint32_t id = store->buckets[range->bucket].tree; id;) {
         bool early = (length && compare(store, after, length, id) >= 0) ||
@@ -90,7 +101,20 @@ p2pkv_ref p2pkv_next(const Store *store, const struct p2pkv_range *range, const 
         first = early ? first : id;
         id = *child(store, id, early);
     }
-    return first && is_within(store, range, first) ? ref_of(store, first) : 0;
+    return first;
+}
+
+p2pkv_ref p2pkv_next(const Store *store, const struct p2pkv_range *range, const uint8_t *after,
+                     size_t length) {
+    uint32_t first = first_behind(store, range, after, length);
+    enum place place = first ? place_of(store, range, first) : OUTSIDE;
+    if (place != SPARED)
+        return place == WITHIN ? ref_of(store, first) : 0;
+    /* The keys of all tenants lie together, and this is the greatest that they can have. */
+    uint8_t greatest[P2PKV_KEY_MAX];
+    memset(greatest, 0xff, sizeof greatest);
+    memcpy(greatest, P2PKV_TENANT_MAGIC, P2PKV_TENANT_MAGIC_BYTES);
+    return p2pkv_next(store, range, greatest, sizeof greatest);
 }
 
 /* Visits the unsorted objects of the range. Sorting a key costs more than passing it, but only

@@ -220,9 +220,10 @@ struct p2pkv_store {
     struct counters counters;
     struct lost lost;
     struct departure *departures;
-    /* This is a ring of removed key hashes and its position. The ring is allocated when it is first
-     * asked for. */
-    uint64_t *removals, removed;
+    /* This is a ring of removed keys and its position. The ring is allocated when it is first asked
+     * for. */
+    struct p2pkv_removal *removals;
+    uint64_t removed;
     /* This is the time of the last put or `p2pkv_tidy`, which is good enough for ages. */
     uint64_t now;
     struct tier tier;

@@ -203,8 +203,8 @@ METHOD(take_changes) {
 }
 
 METHOD(removals) {
-    uint64_t since = number(c);
-    p2pkv_add_removals(store, since, number(c), &c->out);
+    uint64_t since = number(c), most = number(c);
+    p2pkv_add_removals(store, (uint32_t)number(c), since, most, &c->out);
 }
 
 METHOD(take_uses) {
@@ -250,6 +250,7 @@ METHOD(objects) {
     size_t length, count = 0;
     const uint8_t *after = p2pkv_unpack_bytes(&c->in, &length);
     uint64_t limit = number(c), now = number(c);
+    range.with_tenants = number(c);
     uint8_t key[P2PKV_KEY_MAX];
     for (uint64_t step = 1; count < limit && is_open(store, range.bucket); step++) {
         if (step % STEPS_PER_YIELD == 0)

@@ -276,8 +276,8 @@ void p2pkv_take_losses(struct p2pkv_store *store, struct p2pkv_packer *out);
 
 /* Appends a wire.Removed with the hashes of the keys that were evicted, deleted, corrupt or expired
  * from position `since` on. The hashes are nil if some are no longer kept, or if there are more
- * than `most`. Recording begins with the first call. */
-void p2pkv_add_removals(struct p2pkv_store *store, uint64_t since, uint64_t most,
+ * than `most`. Only the keys of the slot `tenant` count. Recording begins with the first call. */
+void p2pkv_add_removals(struct p2pkv_store *store, uint32_t tenant, uint64_t since, uint64_t most,
                         struct p2pkv_packer *out);
 
 /* Appends the bucket's objects.Summary. */
@@ -317,11 +317,13 @@ uint32_t p2pkv_obstacles(struct p2pkv_store *store, uint64_t size, size_t key_le
 
 /* -- keys in order */
 
-/* A range has the keys of a bucket that start with `prefix`, up to `last` unless that is empty. */
+/* A range has the keys of a bucket that start with `prefix`, up to `last` unless that is empty.
+ * The keys of tenants are left out as `p2pkv_range_spares` says, unless `with_tenants` is set. */
 struct p2pkv_range {
     uint32_t bucket;
     const uint8_t *prefix, *last;
     size_t prefix_length, last_length;
+    bool with_tenants;
 };
 
 /* Sorts up to `steps` new keys. Returns true if all keys of the bucket are sorted now. */

@@ -25,7 +25,8 @@ _NO_TAG = str.maketrans({"{": "%7B", "}": "%7D"})
 class ObjectNames:
     """Names the ObjectKeys of LMCache's server. LMCache allows no ``@`` in a model or a salt."""
 
-    def __init__(self, namespace: str) -> None:
+    def __init__(self, namespace: str, tenant_prefix: bytes = b"") -> None:
+        self._bytes_max = KEY_BYTES_MAX - len(tenant_prefix)
         self.prefix = f"lmc-l2:{namespace}/"
 
     def of(self, key: Any) -> bytes:
@@ -33,7 +34,7 @@ class ObjectNames:
             f"{self.prefix}{key.model_name}@{key.kv_rank:x}@{key.object_group_id:x}"
             f"@{key.cache_salt}@{key.chunk_hash.hex()}"
         )
-        return _with_digest(text) if _may_hold_braces(text) else _bare(text)
+        return (_with_digest if _may_hold_braces(text) else _bare)(text, self._bytes_max)
 
 
 class EngineNames:
@@ -42,7 +43,8 @@ class EngineNames:
     A name includes the encoding of the bytes, so that nobody reads what they could not decode.
     """
 
-    def __init__(self, namespace: str, serde: str, with_header: bool) -> None:
+    def __init__(self, namespace: str, serde: str, with_header: bool, tenant_prefix: bytes = b"") -> None:
+        self._bytes_max = KEY_BYTES_MAX - len(tenant_prefix)
         encoding = f"{serde}+header" if with_header else serde
         self.prefix = f"lmc:{namespace}/{encoding}/"
 
@@ -57,21 +59,21 @@ class EngineNames:
         tags = [(name, f"{value}") for name, value in getattr(key, "tags", None) or ()]
         tail = "".join(f"@{name}%{value}" for name, value in tags)
         if tail.translate(_NO_TAG).count("%") > 1 or _may_hold_braces(text.removesuffix(tail)):
-            return _with_digest(text, tags)
-        return _bare(text)
+            return _with_digest(text, self._bytes_max, tags)
+        return _bare(text, self._bytes_max)
 
 
 def _may_hold_braces(text: str) -> bool:
     return "{" in text or "}" in text or "%7B" in text or "%7D" in text
 
 
-def _bare(text: str) -> bytes:
+def _bare(text: str, bytes_max: int) -> bytes:
     data = _escaped(text)
-    return data if len(data) <= KEY_BYTES_MAX else _ending_in(data, _digest(data))
+    return data if len(data) <= bytes_max else _ending_in(data, _digest(data), bytes_max)
 
 
-def _with_digest(text: str, tags: Sequence[tuple[str, str]] = ()) -> bytes:
-    return _ending_in(_escaped(text), b"}" + _digest(json.dumps([text, tags]).encode()))
+def _with_digest(text: str, bytes_max: int, tags: Sequence[tuple[str, str]] = ()) -> bytes:
+    return _ending_in(_escaped(text), b"}" + _digest(json.dumps([text, tags]).encode()), bytes_max)
 
 
 def _escaped(text: str) -> bytes:
@@ -83,8 +85,8 @@ def _digest(data: bytes) -> bytes:
     return hashlib.sha256(data).hexdigest().encode()
 
 
-def _ending_in(data: bytes, end: bytes) -> bytes:
-    return data[: KEY_BYTES_MAX - len(end)] + end
+def _ending_in(data: bytes, end: bytes, bytes_max: int) -> bytes:
+    return data[: bytes_max - len(end)] + end
 
 
 __all__ = ["EngineNames", "ObjectNames"]

@@ -39,6 +39,7 @@ class Base:
         self._cache: Cache | None = None
         self._prefix = b""
         self._limits = Limits()
+        self._key_bytes_max = self._limits.key_bytes_max
         self._memory = RegisteredMemory()
         self._notices = Notices(log)
         self._untold: Sequence[str] = WITHOUT_EFFECT
@@ -54,7 +55,7 @@ class Base:
             data = key.encode() if isinstance(key, str) else bytes(memoryview(key))
         except (TypeError, UnicodeEncodeError) as e:
             raise InvalidKey(f"key {key!r}: must be str (UTF-8) or bytes: {e}") from None
-        room = self._limits.key_bytes_max - len(self._prefix)
+        room = self._key_bytes_max - len(self._prefix)
         if not 0 < len(data) <= room:
             if not data:
                 raise InvalidArgument("key: is empty")
@@ -109,7 +110,7 @@ class Base:
         except (AttributeError, UnicodeEncodeError):
             return [self._name(key) for key in keys]
         lengths = set(map(len, names))
-        if lengths and not len(prefix) < min(lengths) <= max(lengths) <= self._limits.key_bytes_max:
+        if lengths and not len(prefix) < min(lengths) <= max(lengths) <= self._key_bytes_max:
             raise InvalidKey("a key is empty or too long")
         return names
 

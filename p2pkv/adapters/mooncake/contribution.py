@@ -12,6 +12,7 @@ from p2pkv.host.node_lock import NodeIdInUse
 from p2pkv.node_thread import NodeThread
 from p2pkv.placement.authority import discover
 from p2pkv.settings import config_sources
+from p2pkv.transport.cluster_key import KeyFile
 
 log = logs.logger("p2pkv.adapters.mooncake")
 
@@ -49,6 +50,10 @@ def contribute(size: int, client: ClientConfig) -> Contribution:
     the buckets. Every field of NodeConfig can be set by the environment (``P2PKV_BIND``,
     ``P2PKV_ADVERTISE``, ...).
     """
+    if KeyFile(client.key_file).tenant:
+        raise ConfigError(
+            "global_segment_size: a node needs the cluster's key; with a tenant's it must be 0"
+        )
     if client.etcd is None:
         raise ConfigError("global_segment_size: a node needs etcd; with seeds alone it must be 0")
     size = max(size, MEMORY_MIN)

@@ -113,6 +113,7 @@ class MooncakeDistributedStore(ReplicaCalls):
         self._prefix = f"mc/{options.tenant}/".encode()
         cache = Cache(Client.from_config(config), cache_config, owned=True)
         self._cache = cache
+        self._key_bytes_max = config.limits.key_bytes_max - len(cache.client.tenant_prefix)
         self._memory.pin_like(cache.client._ops.memory)
         cache.connect(SETUP_TIMEOUT_S)
         if options.segment_bytes:
