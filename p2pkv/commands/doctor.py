@@ -42,12 +42,13 @@ def doctor(
     The command measures the bandwidth and round trip to each node over shared memory, TCP and UCX,
     where these are available, and says which transport clients on this host choose and why. To
     measure, it puts 16 MiB into each node and deletes them again, which may evict other values.
-    Exits with code 1 if a check failed.
+    Exits with code 1 if a check failed. A tenant's key leaves out the checks of etcd and the ring.
 
     With --json: {"checks": [{"check", "state", "found", "remedy"}], "paths": [{"node", "path",
     "chosen", "why", "round_trip_us", "get_bytes_per_s", "put_bytes_per_s", "error"}], "failed"}. A
     state is "ok", "note" (it works, but could be better) or "failed".
     """
+    from p2pkv.commands import as_tenant
     from p2pkv.commands import checks as look
     from p2pkv.commands.connection import client_config
     from p2pkv.commands.engine_checks import engines
@@ -60,8 +61,12 @@ def doctor(
         memory_bytes = load(NodeConfig, {}, given["config"]).memory_limit_bytes
     with progress("checking"):
         machine = look.machine(memory_bytes, one_more=one_more, rdma_devices=config.rdma_devices)
-        checks = [*machine, *engines(), *look.etcd(config)]
-        seeds = _check_cluster(config, checks)
+        checks = [*machine, *engines()]
+        if tenant := as_tenant.tenant_of(config):
+            seeds = _check_as_tenant(config, tenant, checks)
+        else:
+            checks += look.etcd(config)
+            seeds = _check_cluster(config, checks)
         checks += shared_memory_checks(config, seeds)
         paths = (
             _measure(replace(config, etcd=None, seeds=seeds), checks) if measure and seeds else []
@@ -92,6 +97,28 @@ def _check_cluster(config: ClientConfig, checks: list[DoctorCheck]) -> tuple[str
         return ()
     checks += cluster(seen)
     return tuple(seen.places[who] for who in seen.answering)
+
+
+def _check_as_tenant(
+    config: ClientConfig, tenant: str, checks: list[DoctorCheck]
+) -> tuple[str, ...]:
+    """Does what ``_check_cluster`` does, with what the nodes tell a tenant."""
+    from p2pkv.commands import as_tenant
+    from p2pkv.commands.checks import DoctorCheck
+
+    try:
+        seen = as_tenant.observe(config)
+    except P2PKVError as e:
+        name = "key" if isinstance(e, ClusterMismatch) else "nodes"
+        checks.append(DoctorCheck(name, "failed", str(e)))
+        return ()
+    remedy = "checking etcd, the ring and the health of the nodes needs the cluster's key"
+    checks.append(DoctorCheck("key", "note", f"accepted as that of tenant {tenant!r}", remedy))
+    for who, endpoint in seen.endpoints.items():
+        state = seen.state_of(who)
+        found = f"{endpoint}, {state}"
+        checks.append(DoctorCheck(f"node {who}", "ok" if state == "serving" else "failed", found))
+    return tuple(endpoint for who, endpoint in seen.endpoints.items() if who in seen.stats)
 
 
 def _measure(config: ClientConfig, checks: list[DoctorCheck]) -> list[PathMeasurement]:

@@ -110,7 +110,7 @@ def _keys_of_each(kv: Client) -> dict[Member, list[str]]:
     owners = {table.members[i] for i in set(table.owners) if i >= 0}
     for i in range(VALUES * 64 * max(1, len(owners))):
         key = f"{prefix}/{i}"
-        owner = table.owner(ring.bucket_of(key.encode(), table.bucket_count))
+        owner = table.owner(ring.bucket_of(kv.tenant_prefix + key.encode(), table.bucket_count))
         if owner is not None and len(keys.setdefault(owner, [])) < VALUES:
             keys[owner].append(key)
         if len(keys) == len(owners) and all(len(k) == VALUES for k in keys.values()):

@@ -27,18 +27,28 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Nowhere
 from p2pkv.protocol.wire import Kind
 from p2pkv.settings import config_sources
+from p2pkv.transport.cluster_key import KeyFile
 from p2pkv.transport.zeromq import endpoint_of
 from p2pkv.types import NodeId
 
 T = TypeVar("T")
 
 
+def require_cluster_key(config: ClientConfig) -> None:
+    """Raises Failure if the key file is a tenant's."""
+    file = KeyFile(config.key_file)
+    if file.tenant:
+        why = f"{file} is that of tenant {file.tenant.tenant!r}"
+        raise Failure(f"this command needs the cluster's key, but {why}", USAGE)
+
+
 def read_view(config: ClientConfig) -> View:
     """Reads the cluster's records from etcd.
 
     Raises AuthorityUnavailable if etcd does not answer, and Failure if the configuration names no
-    etcd or the cluster does not exist.
+    etcd, the key is a tenant's or the cluster does not exist.
     """
+    require_cluster_key(config)
     return asyncio.run(_read_view(config))
 
 
@@ -69,9 +79,13 @@ def change(config: ClientConfig, how: Callable[[EtcdAuthority], Awaitable[T]]) -
 
 
 class ClusterObserver:
-    """Observes a cluster: the first time through etcd, and later through the nodes that it saw."""
+    """Observes a cluster: the first time through etcd, and later through the nodes that it saw.
+
+    Raises Failure for a tenant's key.
+    """
 
     def __init__(self, config: ClientConfig) -> None:
+        require_cluster_key(config)
         self._config = config
         self._driver = AsyncDriver(config, Router())
         self._poller = Poller(self._driver, config.timeout_s)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 import typer
@@ -14,11 +14,11 @@ from p2pkv.commands.output import MISS, OK, UNREACHABLE, Failure, print_json, pr
 from p2pkv.commands.parameters import Json, with_connection
 from p2pkv.config import ClientConfig
 from p2pkv.monitoring.formatting import duration, size
-from p2pkv.types import BucketId
 
 if TYPE_CHECKING:
     from p2pkv.monitoring.observation import Observation
     from p2pkv.monitoring.reports import KeyTrace
+    from p2pkv.protocol.wire import NodeStats
 
 _LEFT = {"evicted": "evicted to free memory", "dropped": "dropped with its bucket",
          "corrupt": "dropped as corrupt"}  # fmt: skip
@@ -33,21 +33,20 @@ def trace(config: ClientConfig, *, key: Key, is_hex: Hex = False, as_json: Json 
 
     With --json: {"key", "key_hex", "bucket", "epoch", "generation", "found", "transport", "events",
     "nodes": [{"member", "role", "error", "bytes", "options", "expires_s", "written_s", "read_s",
-    "left_s", "reason"}]}. "expires_s" is in seconds from now; other times are seconds ago.
+    "left_s", "reason"}]}. "expires_s" is in seconds from now; other times are seconds ago. A tenant
+    gets no "epoch" and no "events".
     """
-    import asyncio
-
     from p2pkv.commands import measure
     from p2pkv.operations.arguments import encode_key
+    from p2pkv.transport.cluster_key import KeyFile
 
-    name = encode_key(parse_key(key, is_hex), config.limits)
+    given, prefix = parse_key(key, is_hex), KeyFile(config.key_file).prefix
+    name = encode_key(given, config.limits, prefix)
     with progress("asking the nodes"):
-        seen, traces = asyncio.run(_ask(config, name))
-        report = _report(name, seen, traces)
-        primary = seen.answering.get(report["nodes"][0]["member"])
-        report["transport"] = (
-            measure.path_to(config, primary.stats) if primary and primary.stats else None
-        )
+        asked = (_ask_as_tenant if prefix else _ask)(config, name)
+        report = key_names(given) | _report(asked)
+        primary = asked.answering.get(asked.primary)
+        report["transport"] = measure.path_to(config, primary) if primary else None
     if as_json:
         print_json(report)
     else:
@@ -56,50 +55,86 @@ def trace(config: ClientConfig, *, key: Key, is_hex: Hex = False, as_json: Json 
     raise typer.Exit({True: OK, False: MISS, None: UNREACHABLE}[report["found"]])
 
 
-async def _ask(config: ClientConfig, key: bytes) -> tuple[Observation, dict[str, KeyTrace]]:
+class _Asked(NamedTuple):
+    """The key's bucket, and what the nodes have answered. Members are given as ``node@boot``."""
+
+    bucket: int
+    epoch: int | None
+    generation: int
+    primary: str
+    in_sync: list[str]
+    answering: Mapping[str, NodeStats | None]
+    traces: dict[str, KeyTrace]
+
+
+def _ask(config: ClientConfig, key: bytes) -> _Asked:
+    import asyncio
+
+    from p2pkv import ring
     from p2pkv.commands.survey import ClusterObserver
 
-    async with ClusterObserver(config) as observer:
-        seen = await observer.observe()
-        return seen, await observer.trace(seen, key)
+    async def ask() -> tuple[Observation, dict[str, KeyTrace]]:
+        async with ClusterObserver(config) as observer:
+            seen = await observer.observe()
+            return seen, await observer.trace(seen, key)
 
-
-def _report(key: bytes, seen: Observation, traces: dict[str, KeyTrace]) -> dict[str, Any]:
-    from p2pkv import ring
-    from p2pkv.monitoring.reports import HOT_COPY
-
+    seen, traces = asyncio.run(ask())
     if seen.view is None or seen.view.meta is None:
         raise Failure(
             "the ring is available from neither etcd nor a node: see `p2pkv status`", UNREACHABLE
         )
-    bucket = BucketId(ring.bucket_of(key, seen.view.meta.bucket_count))
+    bucket = ring.bucket_of(key, seen.view.meta.bucket_count)
     if bucket not in seen.view.buckets:
-        raise Failure(f"the key's bucket {bucket} has no owner: see `p2pkv status`", UNREACHABLE)
+        raise _without_owner(bucket)
     record = seen.view.buckets[bucket].record
-    roles = {str(record.primary): "primary"}
-    roles |= {str(member): "backup" for member in record.in_sync if member != record.primary}
+    members = str(record.primary), list(map(str, record.in_sync))
+    answering = {who: answer.stats for who, answer in seen.answering.items()}
+    return _Asked(bucket, record.epoch, record.generation, *members, answering, traces)
+
+
+def _ask_as_tenant(config: ClientConfig, key: bytes) -> _Asked:
+    from p2pkv import ring
+    from p2pkv.commands import as_tenant
+
+    table, stats, traces = as_tenant.observe(config, key)
+    bucket = ring.bucket_of(key, table.bucket_count)
+    if (primary := table.owner(bucket)) is None:
+        raise _without_owner(bucket)
+    backups = [str(table.members[i]) for i in table.backups[bucket]] if table.backups else []
+    return _Asked(bucket, None, table.generations[bucket], str(primary), backups, stats, traces)
+
+
+def _without_owner(bucket: int) -> Failure:
+    return Failure(f"the key's bucket {bucket} has no owner: see `p2pkv status`", UNREACHABLE)
+
+
+def _report(asked: _Asked) -> dict[str, Any]:
+    from p2pkv.monitoring.reports import HOT_COPY
+
+    roles, traces = {asked.primary: "primary"}, asked.traces
+    roles |= {member: "backup" for member in asked.in_sync if member != asked.primary}
     for who, traced in traces.items():
         if HOT_COPY in traced.options:
             roles.setdefault(who, "holder")
         elif traced.written_s is not None:
             roles.setdefault(who, "formerly" if traced.bytes is None else "not in sync")
-    nodes = [_node(who, role, seen, traces.get(who)) for who, role in roles.items()]
+    nodes = [_node(who, role, asked) for who, role in roles.items()]
     return {
-        **key_names(key),
-        "bucket": bucket,
-        "epoch": record.epoch,
-        "generation": record.generation,
+        "bucket": asked.bucket,
+        "epoch": asked.epoch,
+        "generation": asked.generation,
         "found": None if nodes[0]["error"] else nodes[0]["bytes"] is not None,
         "nodes": nodes,
         "events": max((traced.events for traced in traces.values()), key=len, default=[]),
     }
 
 
-def _node(who: str, role: str, seen: Observation, traced: KeyTrace | None) -> dict[str, Any]:
+def _node(who: str, role: str, asked: _Asked) -> dict[str, Any]:
     from p2pkv.monitoring.reports import KeyTrace
 
+    traced = asked.traces.get(who)
     silence = (
-        "gives no trace; older versions cannot" if who in seen.answering else "does not answer"
+        "gives no trace; older versions cannot" if who in asked.answering else "does not answer"
     )
     facts = msgspec.structs.asdict(traced or KeyTrace())
     del facts["events"]
@@ -109,8 +144,8 @@ def _node(who: str, role: str, seen: Observation, traced: KeyTrace | None) -> di
 def _lines(report: dict[str, Any]) -> Iterator[str]:
     verdict = {True: "is there", False: "is not there", None: "may or may not be there"}
     yield f"{report['key']!r} {verdict[report['found']]}"
-    epoch, generation = report["epoch"], report["generation"]
-    yield f"bucket      {report['bucket']}, epoch {epoch}, generation {generation}"
+    epoch = "" if report["epoch"] is None else f"epoch {report['epoch']}, "
+    yield f"bucket      {report['bucket']}, {epoch}generation {report['generation']}"
     if report["transport"]:
         yield f"transport   {report['transport']}, from here to the primary"
     for node in report["nodes"]:

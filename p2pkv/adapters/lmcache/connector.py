@@ -45,9 +45,10 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
         self._memory = local_cpu_backend
         self._header_bytes = self.remote_metadata_bytes if self.save_chunk_meta else 0
         serde = str(config.remote_serde or "naive")
-        self._names = EngineNames(options.namespace, serde, self.save_chunk_meta)
         self._notices = Notices(log)
         self._cache: Cache = options.open(log)
+        tenant_prefix = self._cache.client.tenant_prefix
+        self._names = EngineNames(options.namespace, serde, self.save_chunk_meta, tenant_prefix)
 
     # -- whether chunks are there
 

@@ -45,7 +45,6 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
     def __init__(self, params: Mapping[str, Any], l1_memory_desc: Any = None) -> None:
         super().__init__()
         self._options = options = read(params)
-        self._names = ObjectNames(options.namespace)
         self._notices = Notices(log)
         ids = itertools.count(1)
         self._stores: Tasks[Any] = Tasks(create_event_notifier(), ids)
@@ -56,6 +55,7 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
         self._locks = Locks(round(options.lock_ttl_s * clock.SECOND_NS))
         self._cluster = options.client_config().cluster
         self._cache: Cache = options.open(log)
+        self._names = ObjectNames(options.namespace, self._cache.client.tenant_prefix)
         self._pool = (0, 0)
         if l1_memory_desc is not None and l1_memory_desc.size > 0:
             self._pool = (int(l1_memory_desc.ptr), int(l1_memory_desc.size))

@@ -1,0 +1,60 @@
+"""Gathers what the nodes tell a tenant, for ``status``, ``trace`` and ``doctor``.
+
+A tenant gets the ring, its own figures and the traces of its own keys. It gets no node's report,
+and does not read etcd's records.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from p2pkv.client import Client
+from p2pkv.config import ClientConfig
+from p2pkv.monitoring.polling import document
+from p2pkv.monitoring.reports import KeyTrace
+from p2pkv.operations.routing import RoutingTable
+from p2pkv.protocol.requests import Request
+from p2pkv.protocol.wire import Kind, NodeStats, Trace
+from p2pkv.transport.cluster_key import KeyFile
+
+
+class TenantView(NamedTuple):
+    """The ring, and what each of its members has answered, by ``node@boot``."""
+
+    table: RoutingTable
+    stats: dict[str, NodeStats]
+    traces: dict[str, KeyTrace]
+
+    @property
+    def endpoints(self) -> dict[str, str]:
+        """The control endpoint of each member that has one."""
+        return {str(m): self.table.endpoints[m][0] for m in self.table.reachable()}
+
+    def state_of(self, who: str) -> str:
+        if who not in self.stats:
+            return "does not answer"
+        return "serving" if self.stats[who].labels["serving"] == "true" else "not serving"
+
+
+def tenant_of(config: ClientConfig) -> str:
+    """Returns the name of the tenant whose key file this is, or "". Raises ConfigError."""
+    file = KeyFile(config.key_file).tenant
+    return file.tenant if file else ""
+
+
+def observe(config: ClientConfig, key: bytes | None = None) -> TenantView:
+    """Asks all nodes for the tenant's figures, and for the trace of a stored key if one is given.
+
+    Raises P2PKVError if no node sends the ring.
+    """
+    with Client.from_config(config) as kv:
+        stats, table = kv.stats(), kv._ops.router.table
+        assert table is not None
+        seen = TenantView(table, stats, {})
+        if key is not None and stats:
+            asked = [Request(s.labels["endpoint"], Kind.TRACE, Trace(key)) for s in stats.values()]
+            answers = kv._driver.run(kv._ops.context(None).exchange(asked))
+            for who, answer in zip(stats, answers, strict=True):
+                if trace := document(answer, KeyTrace):
+                    seen.traces[who] = trace
+        return seen
