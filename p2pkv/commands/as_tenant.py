@@ -15,7 +15,6 @@ from p2pkv.monitoring.reports import KeyTrace
 from p2pkv.operations.routing import RoutingTable
 from p2pkv.protocol.requests import Request
 from p2pkv.protocol.wire import Kind, NodeStats, Trace
-from p2pkv.transport.cluster_key import KeyFile
 
 
 class TenantView(NamedTuple):
@@ -34,12 +33,6 @@ class TenantView(NamedTuple):
         if who not in self.stats:
             return "does not answer"
         return "serving" if self.stats[who].labels["serving"] == "true" else "not serving"
-
-
-def tenant_of(config: ClientConfig) -> str:
-    """Returns the name of the tenant whose key file this is, or "". Raises ConfigError."""
-    file = KeyFile(config.key_file).tenant
-    return file.tenant if file else ""
 
 
 def observe(config: ClientConfig, key: bytes | None = None) -> TenantView:

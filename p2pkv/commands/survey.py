@@ -34,12 +34,21 @@ from p2pkv.types import NodeId
 T = TypeVar("T")
 
 
+def tenant_of(config: ClientConfig) -> str:
+    """Returns the name of the tenant whose key file this is, or "" for any other file."""
+    with suppress(ConfigError):  # Those who need the key say what is wrong with its file.
+        if file := KeyFile(config.key_file).tenant:
+            return file.tenant
+    return ""
+
+
 def require_cluster_key(config: ClientConfig) -> None:
     """Raises Failure if the key file is a tenant's."""
-    file = KeyFile(config.key_file)
-    if file.tenant:
-        why = f"{file} is that of tenant {file.tenant.tenant!r}"
-        raise Failure(f"this command needs the cluster's key, but {why}", USAGE)
+    if tenant := tenant_of(config):
+        raise Failure(
+            f"this command needs the cluster's key, but key_file is that of tenant {tenant!r}",
+            USAGE,
+        )
 
 
 def read_view(config: ClientConfig) -> View:

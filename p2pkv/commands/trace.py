@@ -44,7 +44,7 @@ def trace(config: ClientConfig, *, key: Key, is_hex: Hex = False, as_json: Json 
     name = encode_key(given, config.limits, prefix)
     with progress("asking the nodes"):
         asked = (_ask_as_tenant if prefix else _ask)(config, name)
-        report = key_names(given) | _report(asked)
+        report: dict[str, Any] = key_names(given) | _report(asked)
         primary = asked.answering.get(asked.primary)
         report["transport"] = measure.path_to(config, primary) if primary else None
     if as_json:

@@ -43,7 +43,9 @@ class EngineNames:
     A name includes the encoding of the bytes, so that nobody reads what they could not decode.
     """
 
-    def __init__(self, namespace: str, serde: str, with_header: bool, tenant_prefix: bytes = b"") -> None:
+    def __init__(
+        self, namespace: str, serde: str, with_header: bool, tenant_prefix: bytes = b""
+    ) -> None:
         self._bytes_max = KEY_BYTES_MAX - len(tenant_prefix)
         encoding = f"{serde}+header" if with_header else serde
         self.prefix = f"lmc:{namespace}/{encoding}/"
