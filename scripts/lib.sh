@@ -52,6 +52,12 @@ need_compiler() {
     apt_install gcc libc6-dev python3-dev
 }
 
+need_venv() {
+    ! "$1" -c 'import ensurepip, venv' 2>/dev/null || return 0
+    can_use_apt || die "the module venv is missing: apt-get install python3-venv"
+    apt_install python3-venv
+}
+
 # make_venv DIR EXTRAS: an environment in DIR with p2pkv from this checkout and these extras.
 # If that was done before, only a stale native library is built again.
 make_venv() {
@@ -66,10 +72,7 @@ make_venv() {
     say "making the environment $venv"
     rm -rf "$venv"
     mkdir -p "$(dirname "$venv")"
-    if ! "$python" -c 'import ensurepip, venv' 2>/dev/null; then
-        can_use_apt || die "the module venv is missing: apt-get install python3-venv"
-        apt_install python3-venv
-    fi
+    need_venv "$python"
     [[ ",$extras," != *,ucx,* ]] || need_compiler "$python"
     "$python" -m venv "$venv" || die "$python -m venv $venv failed"
     "$venv/bin/python" -m pip install -qq --disable-pip-version-check --no-input \
