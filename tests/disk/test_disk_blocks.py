@@ -11,6 +11,7 @@ from xxhash import xxh3_64_intdigest
 from p2pkv.disk import upkeep
 from p2pkv.disk.blocks import Block, WriteOutcome
 from p2pkv.errors import InvalidArgument
+from p2pkv.protocol.tenants import prefix_of
 from p2pkv.testing.memory_device import MARKS, SEGMENTS, MemoryDevice
 
 SECOND, WALL = 10**9, 18 * 10**17
@@ -191,6 +192,15 @@ def test_too_many_range_marks_empty_their_bucket_alone(rig):
     for n in range(256):
         rig.disk.invalidate_range(0, b"%1024d" % n)
     assert rig.keys() == [b"b"]
+
+
+def test_too_many_range_marks_of_a_tenant_cost_only_its_own_blocks(rig):
+    flooder, other = prefix_of(1, bytes(5)), prefix_of(2, bytes(5))
+    rig.put(b"a"), rig.put(flooder + b"a"), rig.put(other + b"a")
+    for n in range(300):
+        rig.disk.invalidate_range(0, flooder + b"%1000d" % n)
+    rig.disk.invalidate_range(0, other + b"z")
+    assert rig.keys() == [b"a", other + b"a"]
 
 
 @pytest.mark.parametrize(("swept", "left"), [(True, [b"a", b"b"]), (False, [b"b"])])

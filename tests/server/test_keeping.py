@@ -21,6 +21,7 @@ from p2pkv.errors import ConfigError
 from p2pkv.host import mapping_locks
 from p2pkv.protocol.arena_layout import read_header
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
+from p2pkv.protocol.tenants import prefix_of
 from p2pkv.protocol.wire import Entry, Status
 from p2pkv.server.keeping import Keeping
 from p2pkv.store import kept_memory
@@ -436,6 +437,19 @@ def test_a_late_heir_serves_the_write_once_values_without_a_tombstone(
         second.store.set_tombstones(0, tombstones)
     second.store.learned(0)
     assert second.missing([*KEYS[:8], b"plain"]) == [*missing, b"plain"]
+
+
+def test_a_tenants_range_drops_only_its_own_values_of_a_late_heir(start):
+    deleter, other = prefix_of(1, bytes(5)), prefix_of(2, bytes(5))
+    keys = [deleter + b"k", other + b"k", b"k"]
+    first = start().serve(1)
+    first.fill(keys, flags=WRITE_ONCE)
+    first.stop()
+    second = start().serve(0)
+    tombstones = changed_elsewhere(lambda kv: kv.store.delete_range(0, deleter, kv.now))
+    second.store.set_tombstones(0, tombstones)
+    second.store.learned(0)
+    assert second.missing(keys) == keys[:1]
 
 
 def test_tombstones_of_an_unknown_size_say_nothing(start):

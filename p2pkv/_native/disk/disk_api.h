@@ -245,9 +245,10 @@ P2PKV_EXPORT void p2pkv_disk_mark_unverified(struct p2pkv_disk *disk, uint32_t b
 /* Shows a block again, and returns true, if it has this key, bucket and stamp, and no expiry. */
 P2PKV_EXPORT bool p2pkv_disk_confirm(struct p2pkv_disk *disk, const struct p2pkv_block *block);
 /* Shows those hidden blocks of the bucket again for which `is_current` returns true, given
- * `context`, the key's hash and the block's flags. Returns their number. */
+ * `context`, the key's hash, the block's flags and its tenant's slot. Returns their number. */
 P2PKV_EXPORT uint64_t p2pkv_disk_confirm_if(struct p2pkv_disk *disk, uint32_t bucket,
-                                            bool (*is_current)(const void *, uint64_t, uint32_t),
+                                            bool (*is_current)(const void *, uint64_t, uint32_t,
+                                                               uint32_t),
                                             const void *context);
 /* Invalidates the bucket's blocks that are still hidden, and returns their number. */
 P2PKV_EXPORT uint64_t p2pkv_disk_drop_unverified(struct p2pkv_disk *disk, uint32_t bucket);

@@ -107,13 +107,13 @@ bool p2pkv_disk_confirm(Disk *disk, const struct p2pkv_block *block) {
 }
 
 uint64_t p2pkv_disk_confirm_if(Disk *disk, uint32_t number,
-                               bool (*is_current)(const void *, uint64_t, uint32_t),
+                               bool (*is_current)(const void *, uint64_t, uint32_t, uint32_t),
                                const void *context) {
     lock(disk);
     uint64_t confirmed = 0, count, *positions = disk_positions(disk, number, &count);
     for (uint64_t i = 0; i < count; i++) {
         struct entry *entry = disk_live_entry(disk, positions[i]);
-        if (entry->unverified && is_current(context, entry->hash, entry->flags))
+        if (entry->unverified && is_current(context, entry->hash, entry->flags, entry->tenant))
             entry->unverified = false, confirmed++;
     }
     disk->buckets[number].unverified -= confirmed;

@@ -62,7 +62,7 @@ static bool remove_object(void *store, p2pkv_ref ref, const struct p2pkv_key *ke
 static void apply_range(Logs *logs, const struct p2pkv_op *op) {
     struct p2pkv_range range = range_of(op);
     if (!MUTANT(rangeunnoted))
-        p2pkv_set_tombstones(logs->store, range.bucket, 0, NULL);
+        p2pkv_add_range_tombstone(logs->store, &range);
     p2pkv_walk(logs->store, &range, remove_object, logs->store);
     p2pkv_invalidate_prefix_on_disk(logs->store, &range);
 }

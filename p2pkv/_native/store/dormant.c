@@ -8,6 +8,7 @@
  */
 
 #include "private.h"
+#include "tenant.h"
 
 static const uint32_t HIDDEN = 1u << 31; /* This bit of an entry's hash is flipped. */
 
@@ -97,7 +98,8 @@ static bool is_chosen(Store *store, uint32_t id, const struct p2pkv_key *key,
                       enum p2pkv_waking which) {
     if (which == P2PKV_WAKE_SPARED)
         return tombstones_spare(&bucket_of(store, id)->tombstones, key->hash,
-                                store->records[id].flags);
+                                store->records[id].flags,
+                                p2pkv_tenant_slot(key->bytes, key->length));
     if (which == P2PKV_WAKE_ALL)
         return true;
     if (!is_on_disk_too(store, id, key))

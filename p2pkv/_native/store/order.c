@@ -158,7 +158,7 @@ bool p2pkv_walk(Store *store, const struct p2pkv_range *range, p2pkv_visit *visi
 bool p2pkv_delete_range(Store *store, const struct p2pkv_range *range, uint64_t limit,
                         uint64_t *count, uint64_t now) {
     struct bucket *bucket = &store->buckets[range->bucket];
-    p2pkv_set_tombstones(store, range->bucket, 0, NULL);
+    p2pkv_add_range_tombstone(store, range);
     for (int64_t steps = 0;; steps--) {
         /* Keys that were put during the yield lengthen the next chunk, so that this loop ends. */
         if (steps <= 0) {

@@ -441,9 +441,9 @@ uint32_t dormant_remove(Store *store, uint32_t id);
 /* -- tombstones.c */
 
 void tombstones_forget(Store *store, uint32_t bucket);
-/* Returns true if a value with this key hash and these flags, which was current when the `struct
+/* Returns true if a value with this key hash, flags and slot, which was current when the `struct
  * tombstones` began, may still be served. */
-bool tombstones_spare(const void *tombstones, uint64_t hash, uint32_t flags);
+bool tombstones_spare(const void *tombstones, uint64_t hash, uint32_t flags, uint32_t tenant);
 
 /* -- hot.c */
 

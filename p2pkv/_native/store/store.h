@@ -373,6 +373,8 @@ void p2pkv_set_tombstones(struct p2pkv_store *store, uint32_t bucket, uint64_t s
                           const uint8_t *bits);
 /* Records a change of the key that the store itself does not see. */
 void p2pkv_add_tombstone(struct p2pkv_store *store, const struct p2pkv_key *key);
+/* Records the deletion of a range. Unless that is a tenant's, it covers the whole bucket. */
+void p2pkv_add_range_tombstone(struct p2pkv_store *store, const struct p2pkv_range *range);
 /* Shows the bucket's unverified write-once blocks that have no tombstone. Returns how many. */
 uint64_t p2pkv_revive_on_disk(struct p2pkv_store *store, uint32_t bucket);
 

@@ -4,10 +4,12 @@
  *
  * The tombstones are a Bloom filter (B. Bloom, "Space/time trade-offs in hash coding with allowable
  * errors", CACM 1970). So they take the same memory however many there are, and an error only drops
- * a value that could have been served.
+ * a value that could have been served. A tenant's `delete_range` leaves one tombstone for all keys
+ * of its slot.
  */
 
 #include "private.h"
+#include "tenant.h"
 
 enum { BITS = 8 * P2PKV_TOMBSTONE_BYTES, BITS_PER_KEY = 2 };
 
@@ -47,10 +49,28 @@ void p2pkv_add_tombstone(Store *store, const struct p2pkv_key *key) {
     }
 }
 
-bool tombstones_spare(const void *of_bucket, uint64_t hash, uint32_t flags) {
-    const struct tombstones *tombstones = of_bucket;
+static uint64_t hash_of_slot(uint32_t tenant) {
+    return tenant * UINT64_C(0x9e3779b97f4a7c15);
+}
+
+void p2pkv_add_range_tombstone(Store *store, const struct p2pkv_range *range) {
+    uint32_t tenant = p2pkv_tenant_slot(range->prefix, range->prefix_length);
+    if (tenant)
+        p2pkv_add_tombstone(
+            store, &(struct p2pkv_key){.bucket = range->bucket, .hash = hash_of_slot(tenant)});
+    else
+        p2pkv_set_tombstones(store, range->bucket, 0, NULL);
+}
+
+static bool covers(const struct tombstones *tombstones, uint64_t hash) {
     bool covered = tombstones->bits != NULL;
     for (int which = 0; which < BITS_PER_KEY && covered; which++)
         covered = tombstones->bits[bit_of(hash, which) / 8] >> bit_of(hash, which) % 8 & 1;
-    return tombstones->since && flags & P2PKV_WRITE_ONCE && !covered;
+    return covered;
+}
+
+bool tombstones_spare(const void *of_bucket, uint64_t hash, uint32_t flags, uint32_t tenant) {
+    const struct tombstones *tombstones = of_bucket;
+    return tombstones->since && flags & P2PKV_WRITE_ONCE && !covers(tombstones, hash) &&
+           !(tenant && covers(tombstones, hash_of_slot(tenant)));
 }
