@@ -161,7 +161,7 @@ class BaseClient:
 
     def _setup(self, config: ClientConfig, router: Router) -> None:
         self._config = config
-        self._rdma = RdmaUse.of(config.path, config.rdma_devices)
+        self._rdma = RdmaUse.of(config.ucx, config.rdma_devices)
         self._ops = Operations(config, clock.monotonic, Random(), copy, router)
         self._memory = router.memory
 

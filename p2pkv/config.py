@@ -20,7 +20,7 @@ import socket
 from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 from msgspec import Meta as Limit
@@ -42,6 +42,7 @@ Duration = Annotated[float, Limit(ge=0, lt=1e6)]
 Few = Annotated[int, Limit(ge=0, le=64)]
 Bytes = Annotated[int, Limit(ge=0)]
 Policy = Annotated[str, Limit(pattern=r"^(always|remote|demand|never)\Z")]
+Encrypt = bool | Literal["accept"]
 Port = Annotated[int, Limit(ge=0, le=65535)]
 
 DEFAULT_CLUSTER = "default"
@@ -253,6 +254,13 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     insecure: bool = False
     """Allows the node to listen beyond loopback without requiring a key. Anybody who can reach its
     ports can then read, change and delete all values."""
+    encrypt: Encrypt = False
+    """Encrypts the TCP data connections with TLS 1.3, and needs ``key_file``. With ``true`` the
+    node refuses peers that do not encrypt. With ``accept`` it encrypts wherever the peer can, which
+    is the step between ``false`` and ``true`` in a running cluster."""
+    rdma_trusted: bool = False
+    """Declares that nobody can read or alter what crosses the RDMA fabric. RDMA is not encrypted,
+    so with ``encrypt = true`` it is used only if this is set."""
 
     # -- Placement
     weight: Annotated[float, Limit(ge=0, le=1000)] = 1.0
@@ -457,6 +465,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
             raise _error("min_in_sync", self.min_in_sync, allowed)
         check_addresses("etcd.endpoints", self.etcd.endpoints, ETCD_SCHEMES)
         self._check_listening()
+        _check_encryption(self, bool(self.encrypt), "ucx", "on")
         self._check_disk()
 
     def _check_disk(self) -> None:
@@ -529,6 +538,11 @@ class ClientConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fiel
     ``etcd.endpoints`` if the client should not talk to etcd."""
     key_file: str = ""
     """The file with the cluster's key. Set it if the nodes require a key."""
+    encrypt: Encrypt = False
+    """With ``true`` the client refuses nodes that do not encrypt. Whatever the value, it encrypts
+    its TCP data connections to every node that does."""
+    rdma_trusted: bool = False
+    """Lets the client use RDMA, which is not encrypted, although it has ``encrypt = true``."""
     timeout_s: Positive = 5.0
     """The timeout of every call that is not given its own."""
     limits: Limits = Limits()
@@ -576,6 +590,12 @@ class ClientConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fiel
             check_addresses("seeds", self.seeds, ("tcp",))
         else:
             check_addresses("etcd.endpoints", self.etcd.endpoints, ETCD_SCHEMES)
+        _check_encryption(self, self.encrypt is True, "path", "ucx")
+
+    @property
+    def ucx(self) -> str:
+        """Returns ``path``, or "off" if the client may not use RDMA."""
+        return self.path if may_use_rdma(self) else "off"
 
 
 class CacheConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -625,6 +645,20 @@ class CacheConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_field
     nothing."""
     retain_ttl_max_s: Annotated[float, Limit(gt=0, le=86400)] = 3600.0
     """The longest time for which a hint may pin its blocks."""
+
+
+def may_use_rdma(config: NodeConfig | ClientConfig) -> bool:
+    """Returns false if encryption is required, and the fabric is not declared trusted."""
+    return config.encrypt is not True or config.rdma_trusted
+
+
+def _check_encryption(
+    config: NodeConfig | ClientConfig, needs_key: bool, field: str, forces_ucx: str
+) -> None:
+    if needs_key and not config.key_file:
+        raise _error("encrypt", config.encrypt, "false, unless key_file is set (see `p2pkv keys`)")
+    if getattr(config, field) == forces_ucx and not may_use_rdma(config):
+        raise _error(field, forces_ucx, "auto with encrypt = true, unless rdma_trusted is set")
 
 
 def _error(field: str, value: object, allowed: str) -> ConfigError:

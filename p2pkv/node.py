@@ -23,7 +23,7 @@ import msgspec
 from p2pkv import clock, ring
 from p2pkv.async_client import AsyncClient
 from p2pkv.client import TIMEOUT_S, BaseClient
-from p2pkv.config import ClientConfig, NodeConfig, build, default
+from p2pkv.config import ClientConfig, NodeConfig, build, default, may_use_rdma
 from p2pkv.disk.blocks import Disk
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.embedded_clients import EmbeddedClients
@@ -90,6 +90,7 @@ from p2pkv.store.recovery import Lineage
 from p2pkv.store.replication_log import LogOptions
 from p2pkv.store.store import Store
 from p2pkv.store.tier import TierOptions, disk_of
+from p2pkv.transport import tls
 from p2pkv.transport.guard import AccessGuard
 from p2pkv.transport.paths import Ability
 from p2pkv.transport.shared_memory import host_facts
@@ -223,6 +224,7 @@ class Node:
 
     async def _run(self) -> None:
         self._key_file = open_key_file(self.config.key_file, exposed=self.config.needs_key)
+        tls.check(self.config.encrypt)
         given = self._authority
         while True:
             self._authority = given or self._make_authority()
@@ -282,7 +284,8 @@ class Node:
         arena = await asyncio.to_thread(keeping.open_arena, testimony)
         leave_memory(arena)
         with closing(keeping):
-            self._fabric = await Fabric.open(config.ucx, config.rdma_devices, arena)
+            ucx = config.ucx if may_use_rdma(config) else "off"
+            self._fabric = await Fabric.open(ucx, config.rdma_devices, arena)
             try:
                 disk = await asyncio.to_thread(
                     disk_of, config, meta.fingerprint, meta.bucket_count, testimony, self._may_wipe
@@ -529,6 +532,7 @@ class Node:
             "limits": config.limits,
             "key_file": self._key_file.path,
             "rdma_devices": config.rdma_devices,
+            "encrypt": config.encrypt,
         }
         self._driver = AsyncDriver(
             build(ClientConfig, as_client),
@@ -938,6 +942,8 @@ class Node:
             "cluster": self.config.cluster,
             "seeds": [self.endpoint],
             "key_file": self._key_file.path,
+            "encrypt": self.config.encrypt,
+            "rdma_trusted": self.config.rdma_trusted,
             "timeout_s": timeout,
             "limits": self.config.limits,
             "checksums": self.config.checksums,

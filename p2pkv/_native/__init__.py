@@ -17,7 +17,7 @@ from __future__ import annotations
 import os
 from array import array
 from collections.abc import Callable, Sequence
-from errno import EFAULT, EINTR, ETIMEDOUT
+from errno import EBADMSG, EFAULT, EINTR, ETIMEDOUT
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from p2pkv._native.library import builtin as builtin
@@ -36,6 +36,8 @@ CLOSED: Final = 4096
 STREAMING_MIN: Final = 4 << 20
 """From here on a copy goes around the caches, which halves its traffic. Source and target together
 are then more than a core's own cache holds, so that memory is what a plain copy waits for."""
+
+_PLAIN: Final = _ffi.NULL
 
 _of_buffers = builtin("p2pkv_pieces_of_buffers")
 _of_places = builtin("p2pkv_pieces_of_places")
@@ -196,29 +198,36 @@ def _refused(what: str, error: int, sizes: array[int], *batches: Pieces) -> Inva
 
 
 def send_all(
-    fd: int, batch: Batch, deadline_ns: int, spin_ns: int = 0, start: int = 0
+    fd: int, batch: Batch, deadline_ns: int, spin_ns: int = 0, start: int = 0, tls: Any = _PLAIN
 ) -> tuple[int, int]:
     """Sends everything from byte ``start`` on; ``(bytes, error)``.
 
     The socket may be in either mode. Before it sleeps it polls for ``spin_ns``. A deadline in the
-    past allows what can be done without waiting.
+    past allows what can be done without waiting. ``tls`` is the state of an encrypted connection.
     """
     pieces = _sources(batch)
-    return _to_the_end(_lib.p2pkv_send_all, fd, pieces, start, deadline_ns, spin_ns)
+    return _to_the_end(_lib.p2pkv_send_all, fd, tls, pieces, start, deadline_ns, spin_ns)
 
 
 def recv_all(
-    fd: int, batch: Batch, deadline_ns: int, spin_ns: int = 0, start: int = 0
+    fd: int, batch: Batch, deadline_ns: int, spin_ns: int = 0, start: int = 0, tls: Any = _PLAIN
 ) -> tuple[int, int]:
     """Receives until the pieces are full; as ``send_all``."""
     pieces = _targets(batch)
-    return _to_the_end(_lib.p2pkv_recv_all, fd, pieces, start, deadline_ns, spin_ns)
+    return _to_the_end(_lib.p2pkv_recv_all, fd, tls, pieces, start, deadline_ns, spin_ns)
 
 
-def recv_some(fd: int, batch: Batch, start: int = 0) -> int:
+def send_some(fd: int, batch: Batch, tls: Any = _PLAIN) -> int:
+    """Sends up to a MiB without waiting. Returns the bytes sent, or the error, negative."""
+    pieces = _sources(batch)
+    sent: int = _lib.p2pkv_send_some(fd, tls, pieces._address, 0)
+    return sent
+
+
+def recv_some(fd: int, batch: Batch, start: int = 0, tls: Any = _PLAIN) -> int:
     """What is there, up to a MiB, without waiting: bytes received, or the error, negative."""
     pieces = _targets(batch)
-    received: int = _lib.p2pkv_recv_some(fd, pieces._address, start)
+    received: int = _lib.p2pkv_recv_some(fd, tls, pieces._address, start)
     return received
 
 
@@ -232,12 +241,15 @@ def describe(error: int) -> str:
     error = abs(error)
     if error == CLOSED:
         return "the peer closed the connection"
+    if error == EBADMSG:
+        return "TLS has refused bytes that were altered on their way"
     return "the deadline has passed" if error == ETIMEDOUT else os.strerror(error)
 
 
 def _to_the_end(
     transfer: Callable[..., Any],
     fd: int,
+    tls: Any,
     pieces: Pieces,
     start: int,
     deadline_ns: int,
@@ -245,7 +257,7 @@ def _to_the_end(
 ) -> tuple[int, int]:
     """Goes on after each signal: its handler has run in between, and may have raised."""
     while True:
-        made = transfer(fd, pieces._address, start, deadline_ns, spin_ns)
+        made = transfer(fd, tls, pieces._address, start, deadline_ns, spin_ns)
         start, error = made.bytes, made.error
         if error != EINTR:
             return start, error

@@ -13,6 +13,9 @@ enum {
     P2PKV_CLOSED = 4096,
 };
 
+/* The state of an encrypted connection (tls_api.h). It is NULL for a plain one. */
+typedef struct p2pkv_tls p2pkv_tls;
+
 /* The progress of a transfer. `bytes` counts from the start of the pieces. `error` is 0 if the
  * transfer is complete. */
 typedef struct {
@@ -54,10 +57,10 @@ int p2pkv_copy_checksums(uintptr_t targets, uintptr_t sources, const uint64_t *s
 /* These two send or receive all of the pieces from byte `start` on. The socket may be blocking or
  * non-blocking. After a signal they return EINTR with their progress, so that the caller can run
  * its signal handlers and resume from there. */
-p2pkv_transfer p2pkv_send_all(int fd, uintptr_t pieces, uint64_t start, int64_t deadline_ns,
-                              int64_t spin_ns);
-p2pkv_transfer p2pkv_recv_all(int fd, uintptr_t pieces, uint64_t start, int64_t deadline_ns,
-                              int64_t spin_ns);
+p2pkv_transfer p2pkv_send_all(int fd, p2pkv_tls *tls, uintptr_t pieces, uint64_t start,
+                              int64_t deadline_ns, int64_t spin_ns);
+p2pkv_transfer p2pkv_recv_all(int fd, p2pkv_tls *tls, uintptr_t pieces, uint64_t start,
+                              int64_t deadline_ns, int64_t spin_ns);
 
 /* Busy-polls the socket for up to `spin_ns`, without sleeping. Returns 0 if nothing arrived in that
  * time, and 1 if the caller should try to receive. */
@@ -65,7 +68,11 @@ int p2pkv_poll_readable(int fd, int64_t spin_ns);
 
 /* Receives the bytes that have already arrived, and stops after about 1 MiB. Returns the number of
  * bytes received, or a negated error code. */
-int64_t p2pkv_recv_some(int fd, uintptr_t pieces, uint64_t start);
+int64_t p2pkv_recv_some(int fd, p2pkv_tls *tls, uintptr_t pieces, uint64_t start);
+
+/* Sends the pieces from byte `start` on, as far as that is possible without waiting, and at most
+ * 1 MiB. Returns the number of bytes sent, or a negated errno. */
+int64_t p2pkv_send_some(int fd, p2pkv_tls *tls, uintptr_t pieces, uint64_t start);
 
 /* -- The published index (index.h). `memory` is its address. */
 

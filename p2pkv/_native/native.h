@@ -91,10 +91,6 @@ uint64_t p2pkv_hash(const uint8_t *bytes, size_t n);
 /* Returns the 64-bit XXH3 with a seed, which is used for keys. */
 uint64_t p2pkv_hash_seeded(const uint8_t *bytes, size_t n, uint64_t seed);
 
-/* Sends the pieces from byte `start` on with one non-blocking system call. Returns the number of
- * bytes sent, or a negated errno. */
-int64_t p2pkv_send_some(int fd, uintptr_t pieces, uint64_t start);
-
 /* Waits until the socket is ready, and busy-polls for `spin_ns` before it sleeps. Returns 0 if the
  * socket is ready, ETIMEDOUT at the deadline, or the errno of poll. */
 int p2pkv_wait(int fd, short events, int64_t deadline_ns, int64_t spin_ns);

@@ -4,9 +4,9 @@
 #include <errno.h>
 #include <poll.h>
 #include <sched.h>
-#include <sys/socket.h>
 
 #include "clock.h"
+#include "tls.h"
 
 enum {
     MAX_IOV = 1024, /* This is the kernel's UIO_MAXIOV. */
@@ -22,7 +22,7 @@ enum {
 
 /* The pieces that one system call is to send or receive. */
 struct window {
-    struct msghdr message;
+    size_t count;
     uint64_t bytes;
     struct iovec iov[MAX_IOV];
 };
@@ -43,10 +43,10 @@ static void open_window(struct window *window, const struct p2pkv_pieces *pieces
         window->bytes += piece.iov_len;
         window->iov[n++] = piece;
     }
-    window->message = (struct msghdr){.msg_iov = window->iov, .msg_iovlen = n};
+    window->count = n;
 }
 
-int64_t p2pkv_send_some(int fd, uintptr_t pieces, uint64_t start) {
+int64_t p2pkv_send_some(int fd, p2pkv_tls *tls, uintptr_t pieces, uint64_t start) {
     const struct p2pkv_pieces *all = (const void *)pieces;
     struct window window;
     struct p2pkv_cursor at = {0, 0};
@@ -54,13 +54,11 @@ int64_t p2pkv_send_some(int fd, uintptr_t pieces, uint64_t start) {
         return 0;
     p2pkv_advance(all, &at, start);
     open_window(&window, all, at, SENT_MAX);
-    int flags = MSG_DONTWAIT | MSG_NOSIGNAL;
-    ssize_t n = all->count == 1 ? send(fd, window.iov->iov_base, window.bytes, flags)
-                                : sendmsg(fd, &window.message, flags);
+    ssize_t n = p2pkv_send(fd, tls, window.iov, window.count);
     return n >= 0 ? n : -errno;
 }
 
-int64_t p2pkv_recv_some(int fd, uintptr_t pieces, uint64_t start) {
+int64_t p2pkv_recv_some(int fd, p2pkv_tls *tls, uintptr_t pieces, uint64_t start) {
     const struct p2pkv_pieces *all = (const void *)pieces;
     struct window window;
     struct p2pkv_cursor at = {0, 0};
@@ -68,7 +66,7 @@ int64_t p2pkv_recv_some(int fd, uintptr_t pieces, uint64_t start) {
     p2pkv_advance(all, &at, start);
     while (start + done < all->bytes && done < SOME_BYTES) {
         open_window(&window, all, at, RECEIVED_MAX);
-        ssize_t n = recvmsg(fd, &window.message, MSG_DONTWAIT);
+        ssize_t n = p2pkv_receive(fd, tls, window.iov, window.count);
         if (n <= 0)
             return done ? (int64_t)done : n ? -errno : -P2PKV_CLOSED;
         done += (uint64_t)n;
@@ -104,11 +102,11 @@ int p2pkv_wait(int fd, short events, int64_t deadline_ns, int64_t spin_ns) {
     return n > 0 ? 0 : n < 0 ? errno : ETIMEDOUT;
 }
 
-static p2pkv_transfer move_all(int fd, short events, uintptr_t pieces, uint64_t done,
-                               int64_t deadline_ns, int64_t spin_ns) {
+static p2pkv_transfer move_all(int fd, p2pkv_tls *tls, short events, uintptr_t pieces,
+                               uint64_t done, int64_t deadline_ns, int64_t spin_ns) {
     int error = 0;
     while (!error && done < ((const struct p2pkv_pieces *)pieces)->bytes) {
-        int64_t n = (events == POLLOUT ? p2pkv_send_some : p2pkv_recv_some)(fd, pieces, done);
+        int64_t n = (events == POLLOUT ? p2pkv_send_some : p2pkv_recv_some)(fd, tls, pieces, done);
         if (n >= 0)
             done += (uint64_t)n;
         else
@@ -117,12 +115,12 @@ static p2pkv_transfer move_all(int fd, short events, uintptr_t pieces, uint64_t 
     return (p2pkv_transfer){done, error};
 }
 
-p2pkv_transfer p2pkv_send_all(int fd, uintptr_t pieces, uint64_t start, int64_t deadline_ns,
-                              int64_t spin_ns) {
-    return move_all(fd, POLLOUT, pieces, start, deadline_ns, spin_ns);
+p2pkv_transfer p2pkv_send_all(int fd, p2pkv_tls *tls, uintptr_t pieces, uint64_t start,
+                              int64_t deadline_ns, int64_t spin_ns) {
+    return move_all(fd, tls, POLLOUT, pieces, start, deadline_ns, spin_ns);
 }
 
-p2pkv_transfer p2pkv_recv_all(int fd, uintptr_t pieces, uint64_t start, int64_t deadline_ns,
-                              int64_t spin_ns) {
-    return move_all(fd, POLLIN, pieces, start, deadline_ns, spin_ns);
+p2pkv_transfer p2pkv_recv_all(int fd, p2pkv_tls *tls, uintptr_t pieces, uint64_t start,
+                              int64_t deadline_ns, int64_t spin_ns) {
+    return move_all(fd, tls, POLLIN, pieces, start, deadline_ns, spin_ns);
 }

@@ -237,6 +237,9 @@ def cluster(seen: Observation) -> Iterator[DoctorCheck]:
     remedies."""
     for who, answer in seen.nodes.items():
         found = f"{answer.round_trip_us / 1e3:.1f} ms" if answer.stats else answer.reason
+        found += {"accept": ", accepts TLS", "true": ", requires TLS"}.get(
+            answer.label("encrypt"), ""
+        )
         state = "ok" if answer.label("serving") == "true" else "failed"
         yield DoctorCheck(f"node {who}", state, f"{seen.places[who]}, {found}")
     if seen.view is not None:

@@ -16,6 +16,7 @@ import typer
 
 from p2pkv.config import DEFAULT_CLUSTER, ClientConfig, EtcdConfig, default
 from p2pkv.errors import ConfigError
+from p2pkv.settings.config_sources import fields as types_of
 from p2pkv.settings.config_sources import is_size, variable_of
 from p2pkv.settings.config_syntax import duration
 
@@ -172,7 +173,7 @@ def fields(kind: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[str, Any]]:
 
 def field_options(kind: Any) -> list[inspect.Parameter]:
     """Returns an option for each field, such as ``--etcd-user`` for ``etcd.user``."""
-    return [_field_option(name, default) for name, default in fields(kind)]
+    return [_field_option(name, default, types_of(kind)[name]) for name, default in fields(kind)]
 
 
 def flag(name: str) -> str:
@@ -180,14 +181,14 @@ def flag(name: str) -> str:
     return "--" + name.replace(".", "-").replace("_", "-")
 
 
-def _field_option(name: str, default: Any) -> inspect.Parameter:
+def _field_option(name: str, default: Any, hint: Any) -> inspect.Parameter:
     argument = name.replace(".", "__")
     parent, _, _ = name.rpartition(".")
     more = {
         "help": f"({variable_of(name)}; default: {shown(default)})",
         "rich_help_panel": f"Fields of {parent}" if parent else "Fields of NodeConfig",
     }
-    if isinstance(default, bool):
+    if hint is bool:
         flags = f"{flag(name)}/--no-{flag(name)[2:]}"
         return option(argument, bool | None, flags, **more)
     return option(argument, str | None, flag(name), metavar=_metavar(name, default), **more)
@@ -198,7 +199,7 @@ def _metavar(name: str, default: Any) -> str:
         return "SIZE"
     if isinstance(default, tuple):
         return "A,B,..."
-    if isinstance(default, str):
+    if isinstance(default, str | bool):
         return "TEXT"
     return "SECONDS" if name.endswith("_s") else "NUMBER"
 

@@ -36,7 +36,7 @@ def status(config: ClientConfig, *, as_json: Json = False) -> None:
     prints}.
 
     A node has "member", "endpoint", "http", "state", "reachable", "reason", "serving", "draining",
-    "host", "zone", "version", "keys", "rates", "buckets_owned", "buckets_backed_up",
+    "host", "zone", "version", "keys", "encrypt", "rates", "buckets_owned", "buckets_backed_up",
     "buckets_copying", "buckets_lacking_copies", "objects", "memory_used_bytes",
     "memory_limit_bytes", "memory_missing_bytes", "metadata_bytes", "metadata_limit_bytes",
     "disk_blocks", "disk_value_bytes", "disk_limit_bytes", "disk_loaded_total", "load_ratio",
@@ -103,6 +103,11 @@ def _print_status(report: dict[str, Any]) -> None:
         )
     if report["totals"]["disk_limit_bytes"]:
         print(f"disk: {disk_in_words(report['totals'])}")
+    if encrypting := sum(node["encrypt"] in ("accept", "true") for node in report["nodes"]):
+        requiring = sum(node["encrypt"] == "true" for node in report["nodes"])
+        print(
+            f"encryption: on {encrypting} of {len(report['nodes'])} nodes, required on {requiring}"
+        )
     if report["balance"]:
         print(report["balance"])
     if report["moves"]["left_s"]:

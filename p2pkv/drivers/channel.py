@@ -30,6 +30,7 @@ from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import WRITING
 from p2pkv.protocol.requests import OVERDUE, Hedge, Lost, Peer
+from p2pkv.transport import tls
 from p2pkv.transport.rdma import RdmaUse
 from p2pkv.transport.zeromq import (
     CLIENT,
@@ -63,12 +64,13 @@ class Shared:
     ) -> None:
         self.config = config
         self.key_file = open_key_file(config.key_file)
+        tls.check(config.encrypt is True)
         self.router = router
         router.tenant = self.key_file.prefix
         self.published = router.published = published
         self.context = context or new_context()
         self.member = member
-        self.rdma = RdmaUse.of(config.path if member is None else ucx, config.rdma_devices)
+        self.rdma = RdmaUse.of(config.ucx if member is None else ucx, config.rdma_devices)
         if self.rdma is not None:
             router.memory.pinner = self.rdma.rdma.pin
         self.abandoned = Abandoned(router)
@@ -253,7 +255,7 @@ class Channel:
         hello = wire.Hello(self.config.cluster, shared.member)
         link = ZmqLink(
             shared.context, endpoint, session, hello, self.config.limits, self.router.welcomed,
-            shared.key_file,
+            shared.key_file, knows_tls=shared.member is None or bool(self.config.encrypt),
         )  # fmt: skip
         peer = self.peers[to] = NodePeer(to, link, self)
         return peer

@@ -26,6 +26,7 @@ from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Answer, Lost, Reply, Request
 from p2pkv.protocol.wire import Fault, Kind
+from p2pkv.transport import tls
 from p2pkv.transport.client_connection import ClientConnection
 from p2pkv.transport.connection import OutgoingMessage, Stream
 from p2pkv.transport.stream import Closed, open_data, receive_some
@@ -134,7 +135,8 @@ class DataConnection(Stream):
         self._introduce(preface)
 
     def _introduce(self, preface: bytes) -> None:
-        self._queue(OutgoingMessage(preface))
+        if preface:
+            self._queue(OutgoingMessage(preface))
         if self._prover is None:
             self.tell(Kind.PING, wire.Empty())  # A wrong token gets no error, only a hang-up.
         else:
@@ -343,7 +345,7 @@ class DataConnection(Stream):
         """
         now = monotonic()
         stay_ns = STAY_BRIEFLY_NS if self._owner.router.hedging.reads_evenly(now) else STAY_NS
-        count: int = move(self._fd, views, now + stay_ns)[0]
+        count: int = move(self._fd, views, now + stay_ns, tls=self.native.tls)[0]
         return count
 
     # -- receiving
@@ -352,6 +354,7 @@ class DataConnection(Stream):
         if self._prover is not None:
             with suppress(BlockingIOError):
                 response, self._prover = self._prover.respond(self._sock), None
+                self.native.tls = tls.state_of(self._sock)
                 self._introduce(response)
             return False
         protocol = self._protocol
@@ -442,10 +445,13 @@ class DataConnection(Stream):
     def _stop_sending(self, message: Request) -> None:
         for outgoing in self._outgoing:
             if isinstance(outgoing, _Message) and outgoing.request is message:
-                if outgoing.left == outgoing.size:
+                if outgoing is self._outgoing[0] and tls.is_ahead(self._sock):
+                    outgoing.begin()  # TLS has taken a byte that it does not yet report as sent.
+                elif outgoing.left == outgoing.size:
                     self._withdraw(outgoing)
                     del self._protocol.awaited[message.id]
-                elif outgoing.left <= RESCUE_BYTES_MAX:
+                    return
+                if outgoing.left <= RESCUE_BYTES_MAX:
                     outgoing.views = [memoryview(b"".join(outgoing.views))]
                 else:
                     self.lose("a call ended while its payload was being sent")

@@ -27,7 +27,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.node_limits import for_answers
 from p2pkv.protocol.requests import Answer, Lost, Peer, Reply, Request
 from p2pkv.protocol.wire import Kind
-from p2pkv.transport import paths, ucx_library
+from p2pkv.transport import paths, tls, ucx_library
 from p2pkv.transport.rdma import RdmaUse
 from p2pkv.transport.shared_memory import arena_of
 from p2pkv.transport.views import Lessor
@@ -176,6 +176,11 @@ class NodePeer:
             call.answer(lost)
             return True
         self.open()
+        if why := self._lacks_encryption():
+            if self.link.session.of_client:
+                raise ConfigError(f"{self._to}: {why}", "encrypt")
+            call.answer(Lost(f"{self._to}: {why}"))
+            return True
         # The WELCOME tells if the node has UCX.
         if self._wanted == "ucx" and self.link.welcome is None:
             return False
@@ -184,6 +189,12 @@ class NodePeer:
             self.waiting[call.request.id] = call
         self._poke()
         return sent
+
+    def _lacks_encryption(self) -> str:
+        """Returns why the node may not be used, or "". A seed is only asked about the cluster."""
+        if self.link.welcome is None or isinstance(self._to, str):
+            return ""
+        return tls.obstacle(self.link.welcome, self._home.config.encrypt is True)
 
     def _watch(self) -> None:
         sockets = self.link.socket, self.link.monitor
@@ -308,7 +319,7 @@ class NodePeer:
         welcome, home, wanted, now = self.link.welcome, self._home, self._wanted, monotonic()
         if wanted == "zmq" or welcome is None or self.link.closed:
             return
-        if self._attaching or now < self._no_data_before:
+        if self._attaching or now < self._no_data_before or self._lacks_encryption():
             return
         arena = arena_of(welcome) if wanted == "auto" else None
         if arena is not None:

@@ -72,8 +72,8 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "Values, requests and connections that the node refused. A value is refused for lack "
            "of `memory`, for the hard-pin `quota` or for its `size`. A message is refused as an "
            "invalid `request` or as `undecodable`. A connection is refused with `no_key`, "
-           "`wrong_key`, `no_session` or `malformed`, or because its authentication was "
-           "`too_slow` or too many were authenticating (`crowded`).",
+           "`wrong_key`, `no_session`, `malformed` or `not_encrypted`, or because its "
+           "authentication was `too_slow` or too many were authenticating (`crowded`).",
            labels=("reason",)),
         _M("answers_dropped_total",
            "Answers that the node dropped because the peer was gone or its queue was full."),
@@ -283,6 +283,8 @@ TOPICS: dict[str, list[MetricDescription]] = {
         _M("sessions_reaped_total",
            "Sessions that the node ended because their client had gone silent."),
         _M("data_connections", "Data connections that are open."),
+        _M("data_connections_unencrypted", "Open data connections by TCP that do not use TLS."),
+        _M("encryption", "The setting `encrypt`: 0 for `false`, 1 for `accept` and 2 for `true`."),
         _M("data_connections_dropped_total",
            "Data connections that the node closed because they sent malformed data, stalled, or "
            "were too many."),

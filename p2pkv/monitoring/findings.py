@@ -179,6 +179,23 @@ def _keys(seen: Observation) -> Findings:
         yield Finding(NOTE, "keys", f"peers offer another key to {listed(nodes)}", remedy)
 
 
+def _encryption(seen: Observation) -> Findings:
+    settings = {node: said.label("encrypt") or "false" for node, said in _each(seen)}
+    off, accepting = ([n for n in settings if settings[n] == s] for s in ("false", "accept"))
+    unencrypted = [n for n, said in _each(seen) if said.metric("data_connections_unencrypted")]
+    if off and len(off) < len(settings):
+        level = ERROR if "true" in settings.values() else NOTE
+        message = f"encryption is off on {listed(off)}, and on elsewhere"
+        yield Finding(level, "encryption", message, "restart them with `encrypt = accept`")
+    elif accepting and unencrypted:
+        message = f"clients still connect to {listed(unencrypted)} without encryption"
+        remedy = "upgrade them, and give them the key and libssl, before you set `encrypt = true`"
+        yield Finding(NOTE, "encryption", message, remedy)
+    elif accepting:
+        message = f"encryption is not yet required on {listed(accepting)}"
+        yield Finding(NOTE, "encryption", message, "restart them with `encrypt = true`")
+
+
 # -- etcd
 
 
@@ -372,5 +389,5 @@ def _disk(seen: Observation) -> Findings:
 
 _RULES = (
     _silent, _dead, _restarting, _etcd, _fenced, _links, _unserved, _provisional, _copies, _slow,
-    _load, _memory, _shared_memory, _disk, _values, _versions, _keys,
+    _load, _memory, _shared_memory, _disk, _values, _versions, _keys, _encryption,
 )  # fmt: skip

@@ -94,6 +94,7 @@ def _node(seen: Observation, who: str, said: NodeAnswer) -> dict[str, Any]:
         "zone": labels.get("zone", record.zone if record else None),
         "version": labels.get("version"),
         "keys": labels.get("keys"),
+        "encrypt": labels.get("encrypt", "false") if said.stats else None,
         "seen_as": seen.opinions.get(who, {}),
         "rates": {name: said.report.rates.get(name, 0) for name in RATES},
         **{name: _plain(name, metrics.get(name)) for name in NODE_METRICS},

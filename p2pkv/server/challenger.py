@@ -1,4 +1,4 @@
-"""The node's end of ``transport/challenge.py``, which authenticates data connections.
+"""The node's end of ``transport/challenge.py`` and ``tls.py``, which admit data connections.
 
 Native code sees no byte of a connection before it is authenticated.
 """
@@ -12,14 +12,15 @@ from collections.abc import Callable
 
 from p2pkv.protocol import wire
 from p2pkv.server.sessions import Sessions
-from p2pkv.transport import challenge, stream
+from p2pkv.transport import challenge, stream, tls
 from p2pkv.transport.guard import AccessGuard, Refusal, Refused, Unauthenticated
 
 
 class Challenger:
     """Challenges one new connection, and calls ``admit`` with its session's id or closes it.
 
-    The constructor may raise OSError.
+    A ``TlsSocket`` may use TLS, and with ``encrypted`` it has to. The constructor may raise
+    OSError.
     """
 
     def __init__(
@@ -28,7 +29,10 @@ class Challenger:
         guard: AccessGuard,
         sessions: Sessions,
         admit: Callable[[bytes], None],
+        encrypted: bool = False,
     ) -> None:
+        self._encrypted = encrypted
+        self._handshake: tls.Handshake | None = None
         self._sock = sock
         self._guard = guard
         self._sessions = sessions
@@ -43,12 +47,16 @@ class Challenger:
         try:
             if not self._session:
                 self._take_preface(self._receive(stream.PREFACE.size))
-            if not hmac.compare_digest(self._receive(len(self._expected)), self._expected):
+            if self._handshake is not None:
+                self._handshake.respond(self._sock)
+            elif not hmac.compare_digest(self._receive(len(self._expected)), self._expected):
                 raise Refused(Refusal.WRONG_KEY)
         except BlockingIOError:
             return
         except Refused as e:
             self._unauthenticated.expel(e.reason)
+        except PermissionError:
+            self._unauthenticated.expel(Refusal.WRONG_KEY)
         except OSError:
             self._close()
         else:
@@ -62,14 +70,19 @@ class Challenger:
 
     def _take_preface(self, preface: bytes) -> None:
         magic, version, self._session, token = stream.PREFACE.unpack(preface)
-        if magic not in (stream.MAGIC, challenge.MAGIC) or version != wire.VERSION:
+        by_tls = magic == tls.MAGIC and isinstance(self._sock, tls.TlsSocket)
+        if not (by_tls or magic in (stream.MAGIC, challenge.MAGIC)) or version != wire.VERSION:
             raise Refused(Refusal.MALFORMED)
+        if self._encrypted and not by_tls:
+            raise Refused(Refusal.NOT_ENCRYPTED)
         if magic == stream.MAGIC and None not in self._guard.keys:
             raise Refused(Refusal.NO_KEY)
         session = self._sessions.get(self._session)
         if session is None:
             raise Refused(Refusal.NO_SESSION)
-        if magic == challenge.MAGIC:
+        if by_tls:
+            self._handshake = tls.Handshake(session.secret, preface, accepts=True)
+        elif magic == challenge.MAGIC:
             sent, self._expected = challenge.exchange(session.secret, preface, challenge.nonce())
             self._sock.sendall(sent)
         elif not hmac.compare_digest(session.secret, token):

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.msgpack import Decoder, encode
 
-from p2pkv._native.library import builtin
+from p2pkv._native.library import builtin, ffi
 from p2pkv.clock import monotonic
 from p2pkv.errors import ConfigError, ProtocolError
 from p2pkv.host.forks import leave_socket
@@ -36,8 +36,9 @@ from p2pkv.server.pulls import Pulls
 from p2pkv.server.sessions import Shared
 from p2pkv.server.traffic import TRANSPORTS
 from p2pkv.store.replication_log import number_of
+from p2pkv.transport import tls
 from p2pkv.transport.accepting import Acceptor, listen
-from p2pkv.transport.guard import AccessGuard
+from p2pkv.transport.guard import AccessGuard, Refusal
 from p2pkv.transport.rdma import Route
 from p2pkv.transport.shared_memory import SharedArena
 from p2pkv.transport.stream import configure, payload_buffer
@@ -91,8 +92,14 @@ class DataServer:
     """Listens for data connections. With no ``threads`` the event loop drives them all."""
 
     def __init__(
-        self, threads: int, stall_ns: int, connections_max: int, guard: AccessGuard | None = None
+        self,
+        threads: int,
+        stall_ns: int,
+        connections_max: int,
+        guard: AccessGuard | None = None,
+        encryption: wire.Encryption = wire.Encryption.OFF,
     ) -> None:
+        self._encryption = encryption
         self.dropped = 0
         """The number of connections closed as malformed, as stalled, or as one too many."""
         self.readers_dropped = 0
@@ -137,15 +144,19 @@ class DataServer:
         self._acceptors = [Acceptor(listener, self._accept) for listener in self._listeners]
 
     def _accept(self, sock: socket.socket, last: bool) -> None:
+        may_encrypt = bool(self._encryption) and sock.family != socket.AF_UNIX
+        if may_encrypt:
+            sock = tls.TlsSocket.of(sock)
         serve = partial(self._serve, sock, _prepare(sock), last)
         if self._guard and self._guard.keyed:
-            Challenger(sock, self._guard, self._handlers.sessions, serve)
+            required = may_encrypt and self._encryption is wire.Encryption.REQUIRED
+            Challenger(sock, self._guard, self._handlers.sessions, serve, required)
         else:
             serve(b"")
 
     def _serve(self, sock: socket.socket, transport: Transport, last: bool, proven: bytes) -> None:
         """Hands a socket to native code. ``proven`` is its session, if the preface was read."""
-        id = _add(self._server, sock.fileno(), transport, last, proven)
+        id = _add(self._server, sock.fileno(), transport, last, proven, _tls_address(sock))
         if id:
             self._peers[id] = _Peer(self._server, id, sock, transport, self._handlers, self.pulls)
         else:
@@ -157,7 +168,8 @@ class DataServer:
     ) -> _ReplicationStream | None:
         """Hands a socket to the native threads as a replication stream (``senders.Threads``)."""
         with suppress(OSError):
-            if self._server and (id := _add(self._server, sock.fileno(), _prepare(sock), 0, b"")):
+            way = _prepare(sock), 0, b"", _tls_address(sock)
+            if self._server and (id := _add(self._server, sock.fileno(), *way)):
                 self._streams[id] = _ReplicationStream(self._server, id, sock, to, source)
                 return self._streams[id]
         sock.close()
@@ -167,6 +179,12 @@ class DataServer:
     def streams_by_rdma(self) -> int:
         """The number of replication streams whose backups pull the values by RDMA."""
         return sum(stream.source == BY_RDMA for stream in self._streams.values())
+
+    @property
+    def unencrypted(self) -> int:
+        """The number of accepted TCP connections that do not use TLS."""
+        socks = [peer.sock for peer in self._peers.values()]
+        return sum(sock.family != socket.AF_UNIX and not tls.state_of(sock) for sock in socks)
 
     def is_pulling(self, member: Member) -> bool:
         """Returns True while replicated values are being pulled from the member by RDMA."""
@@ -195,17 +213,23 @@ class DataServer:
         if isinstance(event, events.LogsWait):
             self._handlers.journal.wake()
         elif event.connection in self._streams:  # A replication stream's only event is its end.
+            self._count_altered(self._streams[event.connection].sock)
             self._streams.pop(event.connection).close()
             self._handlers.journal.wake()
         elif isinstance(event, events.PayloadSent):
             self._peers[event.connection].sent()
         elif isinstance(event, events.ConnectionEnded):
+            self._count_altered(self._peers[event.connection].sock)
             self._peers.pop(event.connection).close(proven=event.how is Ending.CLOSED)
             if event.how is Ending.DROPPED:
                 self.dropped += 1
                 self.readers_dropped += event.has_read
         else:
             self._peers[event.connection].see_to(event)
+
+    def _count_altered(self, sock: socket.socket) -> None:
+        if self._guard and tls.was_altered(sock):
+            self._guard.count("data", Refusal.MALFORMED, "altered bytes")
 
     def drop_stalled(self, now: int) -> None:
         """Ends the connections that have stalled in the middle of a request or an answer."""
@@ -256,6 +280,10 @@ def _prepare(sock: socket.socket) -> Transport:
     return Transport.UNIX if sock.family == socket.AF_UNIX else Transport.LOOPBACK
 
 
+def _tls_address(sock: socket.socket) -> int:
+    return int(ffi.cast("uintptr_t", tls.state_of(sock)))
+
+
 class _ReplicationStream:
     """Keeps alive the Python objects that native code uses for a replication stream."""
 
@@ -263,7 +291,7 @@ class _ReplicationStream:
         self, server: int, id: int, sock: socket.socket, to: Member, source: bytes
     ) -> None:
         self.ended = False
-        self._name, self._sock, self._to, self.source = (server, id), sock, number_of(to), source
+        self._name, self.sock, self._to, self.source = (server, id), sock, number_of(to), source
         _introduce(server, id, self._to, source, 0, 0, True, 0, 0)
 
     def use(self, source: bytes) -> None:
@@ -280,7 +308,7 @@ class _ReplicationStream:
 
     def close(self) -> None:
         self.ended = True
-        self._sock.close()
+        self.sock.close()
 
 
 class _Peer:
@@ -301,7 +329,7 @@ class _Peer:
         self._route: Route | None = None
         self._server = server
         self._id = id
-        self._sock = sock
+        self.sock = sock
         self._over = TRANSPORTS[transport]
         self._handlers = handlers
         self._shared: Shared = {}
@@ -411,7 +439,7 @@ class _Peer:
         ``proven`` is True if the client closed it, and so begins no more writes to the arena.
         """
         self._server = 0
-        self._sock.close()
+        self.sock.close()
         self._primary, self._targets = None, []
         self._drop_route()
         while self._borrowed:

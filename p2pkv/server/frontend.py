@@ -20,6 +20,8 @@ from p2pkv.protocol.wire import Fault, Kind
 from p2pkv.server.answers import Handler
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.sessions import OWNER_BYTES, Session, Sessions
+from p2pkv.transport.guard import Refusal
+from p2pkv.transport.trailers import trailer
 from p2pkv.transport.zmtp import ServerSocket
 
 _TOO_OLD: Response = Kind.ERROR, wire.version_refusal("this process"), ()
@@ -50,6 +52,7 @@ class Frontend:
         server.on_heartbeat = self._on_heartbeat
         abilities = {wire.HINTS: 1, wire.USES: 1, wire.DISK: int(bool(config.disk_path))}
         abilities |= {wire.HOT: int(config.hot_copies), wire.OBSTACLES: 1, wire.TOMBSTONES: 1}
+        abilities |= {wire.ENCRYPT: int(wire.Encryption.of(config.encrypt))}
         self._welcome = msgspec.structs.replace(welcome, limits=welcome.limits | abilities)
 
     @property
@@ -86,7 +89,7 @@ class Frontend:
         response: Response | Deferred
         session = self._sessions.get(session_id)
         if head.kind == Kind.HELLO:
-            response = self._greet(session_id, head.body, now)
+            response = self._greet(session_id, head.body, wire.flags_of(frames[0]), now)
         elif head.kind == Kind.BYE:
             if session is not None:
                 self._sessions.end(session)
@@ -94,14 +97,19 @@ class Frontend:
         else:
             response = self._handlers.respond(session_id, head, frames[1:], now)
             self._handlers.traffic.count(head.kind, head.body, "zmq", now, response)
+        trailers = session is not None and session.trailers
         if isinstance(response, Deferred):
-            response.then(lambda answer: self._answer(session_id, head.request, answer))
+            response.then(lambda answer: self._answer(session_id, head.request, answer, trailers))
         else:
-            self._answer(session_id, head.request, response)
+            self._answer(session_id, head.request, response, trailers)
 
-    def _answer(self, session_id: bytes, request: int, response: Response) -> None:
+    def _answer(
+        self, session_id: bytes, request: int, response: Response, trailers: bool = False
+    ) -> None:
         kind, body, payload = response
         frame = wire.encode(Kind(kind), request, self.revision(), body)
+        if payload and trailers:
+            payload = (*payload, trailer(frame, payload))
         self._server.send(session_id, frame, payload)
 
     def _on_garbage(self, session_id: bytes, frame: wire.Buffer, error: ProtocolError) -> None:
@@ -120,13 +128,19 @@ class Frontend:
             self._sessions.end(session)
         self._answer(session_id, 0, _TOO_OLD)
 
-    def _greet(self, session_id: bytes, body: wire.Hello, now: int) -> Response:
+    def _greet(self, session_id: bytes, body: wire.Hello, flags: int, now: int) -> Response:
         if self._server.sends_heartbeats(session_id):
             return _TOO_OLD
         if body.cluster != self._config.cluster:
             return self._handlers.refuse(
                 Fault.CLUSTER, f"this is cluster {self._config.cluster!r}, not {body.cluster!r}"
             )
+        knows_tls = bool(flags & wire.KNOWS_TLS) and self._server.key_of(session_id) is not None
+        if self._config.encrypt is True and not knows_tls:
+            self._server.guard.count(
+                "control", Refusal.NOT_ENCRYPTED, str(body.member or "a client")
+            )
+            return Kind.ERROR, wire.ENCRYPTION_REQUIRED, ()
         session = self._sessions.begin(session_id, body.member, now, body.used)
         if session is None:
             return self._handlers.refuse(
@@ -134,6 +148,7 @@ class Frontend:
             )
         key = self._server.key_of(session_id)
         session.admit(key, self._server.guard.tenant_of(key))
+        session.trailers = knows_tls and bool(self._config.encrypt)
         welcome = msgspec.structs.replace(self._welcome, token=session.secret)
         return Kind.WELCOME, welcome, ()
 

@@ -25,21 +25,29 @@ ASKED_MAX = 3
 
 
 def check_fit(config: NodeConfig, view: View) -> None:
-    """Raises ConfigError if the members refuse this node's key. Blocks for a second at most.
+    """Raises ConfigError if the members refuse this node's key, or its ``encrypt`` does not fit.
 
-    Such a node would be given buckets that nobody can reach. Members that do not answer are
-    ignored.
+    Such a node would be given buckets that nobody can reach. Members that do not answer within a
+    second are ignored.
     """
     others = [r.control[0] for n, r in view.nodes.items() if r.control and n != config.node_id]
     if not others:
         return
     seeds = sample(others, min(len(others), ASKED_MAX))
     fields = {"cluster": config.cluster, "etcd": config.etcd, "key_file": config.key_file}
-    bodies = [r.body for r in _ask(build(ClientConfig, fields), seeds, wire.Kind.PING) if r]
+    bodies = [r.body for r in _ask(build(ClientConfig, fields), seeds, wire.Kind.STATS) if r]
     if bodies and all(map(wire.is_about_key, bodies)):
         raise ConfigError(
             f"cannot join cluster {config.cluster!r}: {bodies[0].message}", "key_file"
         )
+    for stats in (body for body in bodies if isinstance(body, wire.NodeStats)):
+        theirs = stats.labels.get("encrypt", "false")
+        if {theirs, str(config.encrypt).lower()} == {"true", "false"}:
+            raise ConfigError(
+                f"encrypt = {config.encrypt}: cannot join cluster {config.cluster!r}, where "
+                f"{stats.member} has encrypt = {theirs}; first set encrypt = accept on all nodes",
+                "encrypt",
+            )
 
 
 def tenant_versions(config: ClientConfig, endpoints: list[str]) -> dict[str, int]:

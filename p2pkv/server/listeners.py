@@ -12,6 +12,7 @@ from p2pkv.config import NodeConfig
 from p2pkv.errors import ConfigError
 from p2pkv.host.forks import leave_ports
 from p2pkv.placement.records import NodeRecord
+from p2pkv.protocol.wire import Encryption
 from p2pkv.server.data_connections import DataServer
 from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
@@ -58,7 +59,13 @@ class Listeners:
             guard=guard,
             port_name="replication",
         )
-        self.data = DataServer(config.read_threads, stall_ns, 2 * config.sessions_max, guard)
+        self.data = DataServer(
+            config.read_threads,
+            stall_ns,
+            2 * config.sessions_max,
+            guard,
+            Encryption.of(config.encrypt),
+        )
         self._config = config
         self.ports: set[int] = set()
         leave_ports(self)

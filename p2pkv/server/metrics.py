@@ -131,6 +131,7 @@ class Metrics:
             "ucx": (Ability.NONE if fabric is None else fabric.ability).name.lower(),
             "keys": ",".join(ids(self.listeners.guard.keys)),
             "tenants_version": str(self.listeners.guard.tenants.version),
+            "encrypt": str(self.config.encrypt).lower(),
             "planner": str(self.cluster_view.view.planner == self.cluster_view.me).lower(),
             "serving": str(self.may_serve(now)).lower(),
             "members": ",".join(f"{e.member}={e.status.name.lower()}" for e in entries),
@@ -207,6 +208,8 @@ class Metrics:
             "sessions": len(self.sessions),
             "sessions_reaped_total": self.sessions.reaped,
             "data_connections": len(self.listeners.data),
+            "encryption": int(wire.Encryption.of(self.config.encrypt)),
+            "data_connections_unencrypted": self.listeners.data.unencrypted,
             "data_connections_dropped_total": self.listeners.data.dropped,
             "hidden_from_clients": int(self.reach.hidden),
         }

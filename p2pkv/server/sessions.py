@@ -152,6 +152,8 @@ class Session:
         """The tenant whose key that was, or None for the cluster's key."""
         self.read_only = False
         self.suspended = False
+        self.trailers = False
+        """True if its answers on the control connection get trailers (``transport/trailers``)."""
         self.attached = False
         """True if the client has sent ATTACH, so that it reads located values by UCX."""
         self.is_refused_pushes = False

@@ -306,6 +306,8 @@ def _explained(kind: Any, error: msgspec.ValidationError, source: Source) -> Con
 
 
 def _literals(hint: Any) -> list[str]:
+    if hint is bool:
+        return ["true", "false"]
     return [hint] if isinstance(hint, str) else [w for h in get_args(hint) for w in _literals(h)]
 
 

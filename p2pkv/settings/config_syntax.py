@@ -21,6 +21,7 @@ _BITS = re.compile(r"[KMGT]i?b/s")
 _DURATION = re.compile(_NUMBER + r"\s*(ms|s|sec|m|min|h|d)", re.IGNORECASE)
 _SECONDS = {"ms": 0.001, "s": 1, "sec": 1, "m": 60, "min": 60, "h": 3600, "d": 86400}
 _FLAGS = {"yes": True, "on": True, "no": False, "off": False}
+_FLAGS |= {"true": True, "1": True, "false": False, "0": False}
 _BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8"),
     (codecs.BOM_UTF32_LE, "utf-32-le"),  # It comes before UTF-16's mark, which is a prefix of it.
@@ -54,7 +55,7 @@ def duration(text: str) -> float | None:
 
 
 def flag(text: str) -> bool | None:
-    """Parses ``yes``, ``on``, ``no`` or ``off``. Returns None for any other text."""
+    """Parses ``true``, ``yes``, ``on``, ``1`` and their opposites. Returns None for other text."""
     return _FLAGS.get(text.strip().lower())
 
 

@@ -36,6 +36,7 @@ class Refusal(StrEnum):
     MALFORMED = "malformed"
     TOO_SLOW = "too_slow"
     CROWDED = "crowded"
+    NOT_ENCRYPTED = "not_encrypted"
 
 
 class Refused(ProtocolError):

@@ -7,7 +7,7 @@
 
 The token is handed out over the control channel (WELCOME), so whoever has none is not listened to.
 There is no answer to the preface: a peer that does not accept it closes the connection. With a key,
-``challenge`` takes the place of the preface.
+``challenge`` takes the place of the preface, or ``tls`` if the node encrypts.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from p2pkv.errors import ProtocolError
 from p2pkv.host.forks import leave_socket
 from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.protocol import wire
-from p2pkv.transport import challenge
+from p2pkv.transport import challenge, tls
 
 MAGIC = b"P2KVDATA"
 PREFACE = Struct("<8sB16s16s")
@@ -98,12 +98,12 @@ def is_here(endpoint: str) -> bool:
 
 def open_data(
     welcome: wire.Welcome, session: bytes, *, local: bool, patient: bool, hasty: bool = False
-) -> tuple[socket.socket, bytes, challenge.Prover | None]:
+) -> tuple[socket.socket, bytes, challenge.Prover | tls.Handshake | None]:
     """Starts connecting to a node's data endpoint. Raises OSError or ValueError.
 
     Returns the socket, the bytes to send first, and, with a key, the prover for the node's
-    challenge. ``local`` says that the node is proven to be on this host. ``patient`` applies
-    ``wait_for_ever``; without it, ``hasty`` applies ``give_up_soon``.
+    challenge, or TLS's handshake. ``local`` says that the node is proven to be on this host.
+    ``patient`` applies ``wait_for_ever``; without it, ``hasty`` applies ``give_up_soon``.
     """
     if not welcome.data:
         raise ValueError("the node has no data endpoint")
@@ -114,6 +114,10 @@ def open_data(
             wait_for_ever(sock)
         elif hasty:
             give_up_soon(sock)
+        if tls.is_offered(welcome) and not tls.lack():
+            first = PREFACE.pack(tls.MAGIC, wire.VERSION, session, challenge.nonce())
+            sock, handshake = tls.TlsSocket.of(sock), tls.Handshake(welcome.token, first)
+            return sock, first + handshake.hello(), handshake
     if len(welcome.token) != challenge.SECRET_BYTES:
         return sock, preface(session, welcome.token), None
     first = PREFACE.pack(challenge.MAGIC, wire.VERSION, session, challenge.nonce())
@@ -226,9 +230,9 @@ def receive_some(sock: socket.socket, targets: list[memoryview]) -> int:
 
     Raises BlockingIOError if there is nothing, OSError.
     """
-    got = _native.recv_some(sock.fileno(), targets)
+    got = _native.recv_some(sock.fileno(), targets, 0, tls.state_of(sock))
     if got < 0 and got != -_native.CLOSED:
-        raise OSError(-got, os.strerror(-got))
+        raise OSError(-got, _native.describe(got))
     return max(got, 0)
 
 

@@ -34,6 +34,7 @@ from p2pkv.protocol.node_limits import limit_of
 from p2pkv.protocol.requests import Lost, Reply, Request
 from p2pkv.protocol.scatter_gather import joined
 from p2pkv.protocol.wire import Kind
+from p2pkv.transport import tls
 from p2pkv.transport.cluster_key import Key, KeyFile, Purpose, ids
 from p2pkv.transport.stream import (
     CLIENT_KEEPALIVE_S,
@@ -44,6 +45,7 @@ from p2pkv.transport.stream import (
     UNACKNOWLEDGED_MS,
     moved_ago_ns,
 )
+from p2pkv.transport.trailers import without_trailer
 
 CLIENT_ID_BYTES = 9
 SESSION_BYTES = 16
@@ -205,7 +207,7 @@ class ZmqLink:
     def __init__(self, context: zmq.Context[Any], endpoint: str, session: ClientSession,
                  hello: wire.Hello, limits: Limits,
                  welcomed: Callable[[wire.Welcome], None] = lambda _: None,
-                 key_file: KeyFile | None = None) -> None:  # fmt: skip
+                 key_file: KeyFile | None = None, knows_tls: bool = True) -> None:  # fmt: skip
         self.endpoint = endpoint
         self.session = session
         self.revision = 0
@@ -214,6 +216,9 @@ class ZmqLink:
         self._limits = limits
         self._welcomed = welcomed
         self._key_file = key_file or KeyFile()
+        self._knows_tls = knows_tls
+        self._trailers: bool | None = None
+        """True if payloads end with a trailer. It is None until the first WELCOME."""
         self._unreported: Lost | None = None
         self.credit = limits.inflight_max
         """The number of requests that may be under way."""
@@ -269,7 +274,8 @@ class ZmqLink:
     def greet(self) -> None:
         """Sends the HELLO that begins the session."""
         hello = msgspec.structs.replace(self._hello, used=self.session.used)
-        send_frames(self.socket, wire.encode(Kind.HELLO, 0, 0, hello), ())
+        flags = wire.KNOWS_TLS if self._knows_tls and self._key_file.path else 0
+        send_frames(self.socket, wire.encode(Kind.HELLO, 0, 0, hello, flags), ())
 
     def begin_again(self) -> bool:
         """Begins the session again.
@@ -354,6 +360,10 @@ class ZmqLink:
         """
         replies: list[tuple[int, Reply]] = []
         while (frames := receive_frames(self.socket)) is not None:
+            if len(frames) > 1 and self._trailers:
+                frames = without_trailer(frames)
+            elif len(frames) > 1 and self._trailers is None and self._key_file.path:
+                continue  # This link has asked for nothing yet, and cannot check the frames.
             head = wire.decode(frames[0], self._limits.head_bytes_max)
             self.heard_ns = monotonic()
             if head.kind == Kind.WELCOME:
@@ -367,6 +377,7 @@ class ZmqLink:
             raise ProtocolError(wire.version_refusal(f"the node at {self.endpoint}").message)
         own = self._limits
         self.welcome, self._unreported = welcome, None
+        self._trailers = self._knows_tls and tls.is_offered(welcome)
         self.credit = min(own.inflight_max, limit_of(welcome, "inflight_max", own))
         self._welcomed(welcome)
 

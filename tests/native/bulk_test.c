@@ -128,7 +128,7 @@ static void *send_everything(void *argument) {
     struct sending *sending = argument;
     p2pkv_transfer sent = {0, EINTR};
     while (sent.error == EINTR)
-        sent = p2pkv_send_all(sending->fd, at(sending->pieces), sent.bytes,
+        sent = p2pkv_send_all(sending->fd, NULL, at(sending->pieces), sent.bytes,
                               in_ns(20 * (int64_t)SECOND), 0);
     CHECK(sent.error == 0);
     CHECK(sent.bytes == sending->pieces->bytes);
@@ -140,7 +140,7 @@ static p2pkv_transfer receive(int fd, const struct p2pkv_pieces *into, int64_t n
     p2pkv_transfer got = {0, EINTR};
     int64_t deadline = in_ns(ns);
     while (got.error == EINTR)
-        got = p2pkv_recv_all(fd, at(into), got.bytes, deadline, spin_ns);
+        got = p2pkv_recv_all(fd, NULL, at(into), got.bytes, deadline, spin_ns);
     return got;
 }
 
@@ -171,7 +171,7 @@ static void deadlines(void) {
         struct p2pkv_pieces *much = cut(5, 1 << 20, 1), *some = cut(3, 100, 0);
         p2pkv_transfer sent = {0, EINTR};
         while (sent.error == EINTR)
-            sent = p2pkv_send_all(fds[0], at(much), sent.bytes, in_ns(SECOND / 50), 0);
+            sent = p2pkv_send_all(fds[0], NULL, at(much), sent.bytes, in_ns(SECOND / 50), 0);
         CHECK(sent.error == ETIMEDOUT);
         CHECK(sent.bytes > 0 && sent.bytes < much->bytes);
         p2pkv_transfer got = receive(fds[0], some, SECOND / 50, 1000);
@@ -195,9 +195,9 @@ static void ends(void) {
     p2pkv_transfer got = receive(fds[1], into, SECOND, 0);
     CHECK(got.error == P2PKV_CLOSED);
     CHECK(got.bytes == 7);
-    CHECK(p2pkv_recv_some(fds[1], at(into), 0) == -P2PKV_CLOSED);
-    CHECK(p2pkv_send_some(fds[1], at(out), 0) == -EPIPE);
-    CHECK(p2pkv_recv_some(fds[1], at(none), 0) == 0);
+    CHECK(p2pkv_recv_some(fds[1], NULL, at(into), 0) == -P2PKV_CLOSED);
+    CHECK(p2pkv_send_some(fds[1], NULL, at(out), 0) == -EPIPE);
+    CHECK(p2pkv_recv_some(fds[1], NULL, at(none), 0) == 0);
     CHECK(receive(fds[1], none, SECOND, 0).error == 0);
     close(fds[1]);
     CHECK(receive(-1, into, SECOND, 0).error == EBADF);

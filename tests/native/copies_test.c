@@ -25,7 +25,7 @@ static uint64_t connect_to(struct p2pkv_server *server, int ends[2]) {
     const char preface[] = "P2KVDATA\1" SESSION TOKEN;
     assert(socketpair(AF_UNIX, SOCK_STREAM, 0, ends) == 0);
     assert(write(ends[0], preface, sizeof preface - 1) > 0);
-    return p2pkv_server_add(server, ends[1], P2PKV_OVER_UNIX, false, NULL);
+    return p2pkv_server_add(server, ends[1], P2PKV_OVER_UNIX, false, NULL, NULL);
 }
 
 /* Size 0: a delete. */
@@ -91,7 +91,7 @@ static void feed_for_a_while(enum way way) {
     struct p2pkv_partner from = {PRIMARY, where, memory, &route};
     int ends[2];
     uint64_t there = connect_to(backup_server, ends);
-    uint64_t here = p2pkv_server_add(primary_server, ends[0], P2PKV_OVER_UNIX, false, NULL);
+    uint64_t here = p2pkv_server_add(primary_server, ends[0], P2PKV_OVER_UNIX, false, NULL, NULL);
     p2pkv_server_introduce(backup_server, there, from, false);
     p2pkv_server_introduce(primary_server, here, (struct p2pkv_partner){BACKUP, where}, true);
     for (unsigned step = 0; step < 2 * BUCKETS; step++)

@@ -131,7 +131,7 @@ int main(void) {
     server = p2pkv_server_start(&node.service, 2, CLIENTS, UINT32_MAX);
     for (int i = 0; i < CLIENTS; i++) {
         assert(socketpair(AF_UNIX, SOCK_STREAM, 0, ends[i]) == 0);
-        assert(p2pkv_server_add(server, ends[i][1], P2PKV_OVER_UNIX, false, NULL));
+        assert(p2pkv_server_add(server, ends[i][1], P2PKV_OVER_UNIX, false, NULL, NULL));
         pthread_create(&clients[i], NULL, client, ends[i]);
     }
     for (unsigned turn = 0; finished < CLIENTS; turn++) {

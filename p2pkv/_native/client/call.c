@@ -5,10 +5,10 @@
 #include <poll.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/socket.h>
 
 #include "clock.h"
 #include "index.h"
+#include "tls.h"
 
 enum {
     IDLE_NS = 1000000,
@@ -175,10 +175,11 @@ static int wait_for_answer(struct call *call, struct subrequest *sub) {
 /* Sends or receives up to the end of `pieces`. Returns false if it stopped before that. */
 static int move(struct call *call, struct subrequest *sub, const struct p2pkv_pieces *pieces) {
     int fd = sub->connection->fd, sending = sub->stage == SENDING;
+    p2pkv_tls *tls = sub->connection->tls;
     int64_t spin_ns = call->routes->sleep_ns ? 0 : call->routes->spin_ns;
     while (sub->moved < pieces->bytes && !sub->stopped) {
         int64_t n =
-            (sending ? p2pkv_send_some : p2pkv_recv_some)(fd, (uintptr_t)pieces, sub->moved);
+            (sending ? p2pkv_send_some : p2pkv_recv_some)(fd, tls, (uintptr_t)pieces, sub->moved);
         if (n > 0)
             sub->moved += (uint64_t)n;
         else if (n != -EAGAIN || !wait_for(call, fd, sending ? POLLOUT : POLLIN, spin_ns))
@@ -249,8 +250,10 @@ static void finish(struct subrequest *sub) {
 static void receive_head(struct call *call, struct subrequest *sub) {
     int taken = 0;
     while (!taken && wait_for_answer(call, sub)) {
-        ssize_t n = recv(sub->connection->fd, sub->buffer + sub->moved,
-                         sub->buffer_bytes - sub->moved, MSG_DONTWAIT);
+        struct iovec rest = {sub->buffer + sub->moved, sub->buffer_bytes - sub->moved};
+        ssize_t n = p2pkv_receive(sub->connection->fd, sub->connection->tls, &rest, 1);
+        if (n < 0 && errno == EAGAIN) /* Only a part of a TLS record has arrived. */
+            continue;
         if (n <= 0)
             return;
         sub->moved += (uint64_t)n;

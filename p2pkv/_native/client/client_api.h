@@ -29,6 +29,7 @@ typedef struct {
     /* These are the numbers of a direct put's ALLOC that awaits its answer, and of the last direct
      * COMMIT. */
     uint64_t allocating, committing;
+    p2pkv_tls *tls; /* This is NULL unless the connection is encrypted. */
 } p2pkv_client_connection;
 
 typedef struct {

@@ -7,6 +7,7 @@
 
 #include "clock.h"
 #include "server.h"
+#include "tls.h"
 
 typedef struct p2pkv_server Server;
 
@@ -49,6 +50,7 @@ struct poller {
 struct peer {
     struct p2pkv_connection connection;
     int fd;
+    p2pkv_tls *tls; /* This is NULL unless the connection is encrypted. */
     enum p2pkv_transport transport;
     struct poller *watcher;
     /* epoll watches for these events. It is 0 if the socket is in no epoll set. */

@@ -197,7 +197,8 @@ METHOD(server_stop) {
 METHOD(server_add) {
     struct iovec proven = bytes(args[4]);
     uint64_t id = p2pkv_server_add(server, (int)number(args[1]), number(args[2]), number(args[3]),
-                                   proven.iov_len == P2PKV_SESSION_ID ? proven.iov_base : NULL);
+                                   proven.iov_len == P2PKV_SESSION_ID ? proven.iov_base : NULL,
+                                   PyLong_AsVoidPtr(args[5]));
     return PyLong_FromUnsignedLongLong(id);
 }
 

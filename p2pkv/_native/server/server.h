@@ -16,6 +16,7 @@
  */
 
 #include "connection.h"
+#include "native.h"
 
 struct p2pkv_server;
 
@@ -37,9 +38,10 @@ enum p2pkv_transport {
 };
 
 /* Serves a socket until the event ENDED. Returns its id, or 0 if there are too many connections.
- * `proven` is its session if the caller has read the preface, and NULL otherwise. */
+ * `proven` is its session if the caller has read the preface, and NULL otherwise. The server
+ * takes a reference to `tls`, which is NULL for a plain connection. */
 uint64_t p2pkv_server_add(struct p2pkv_server *server, int fd, enum p2pkv_transport transport,
-                          bool nodes_only, const uint8_t *proven);
+                          bool nodes_only, const uint8_t *proven, p2pkv_tls *tls);
 
 /* Returns a descriptor that is readable while `p2pkv_server_poll` has work, or events wait to be
  * taken. */

@@ -41,14 +41,11 @@ static void disable_tcp_timeout(struct peer *peer) {
 
 enum ending peer_send(struct peer *peer) {
     struct iovec pieces[PIECES];
-    const int flags = MSG_NOSIGNAL | MSG_DONTWAIT;
     if (!peer->no_tcp_timeout && shares_memory(peer))
         disable_tcp_timeout(peer);
     for (size_t moved = 0; peer->connection.out.first != NULL && moved < SLICE_BYTES;) {
         size_t count = p2pkv_output_next(&peer->connection, pieces, PIECES);
-        struct msghdr message = {.msg_iov = pieces, .msg_iovlen = count};
-        ssize_t sent = count > 1 ? sendmsg(peer->fd, &message, flags)
-                                 : send(peer->fd, pieces->iov_base, pieces->iov_len, flags);
+        ssize_t sent = p2pkv_send(peer->fd, peer->tls, pieces, count);
         if (sent < 0)
             return ending_of(errno);
         p2pkv_output_sent(&peer->connection, (uint64_t)sent);
@@ -63,9 +60,7 @@ static enum ending receive(struct peer *peer, size_t *bytes) {
     size_t count = p2pkv_input_buffers(&peer->connection.in, pieces, PIECES);
     if (count == 0)
         return DROPPED;
-    struct msghdr message = {.msg_iov = pieces, .msg_iovlen = count};
-    ssize_t got = count > 1 ? recvmsg(peer->fd, &message, MSG_DONTWAIT)
-                            : recv(peer->fd, pieces->iov_base, pieces->iov_len, MSG_DONTWAIT);
+    ssize_t got = p2pkv_receive(peer->fd, peer->tls, pieces, count);
     if (got <= 0)
         return got == 0 ? CLOSED : ending_of(errno);
     p2pkv_input_received(&peer->connection.in, *bytes = (size_t)got);

@@ -101,6 +101,7 @@ void peer_leave(Server *server, struct peer *peer, enum ending ending) {
         if (c->stream)
             stream_forget(server, peer);
         p2pkv_connection_end(c);
+        p2pkv_tls_release(peer->tls);
         struct p2pkv_packer *out = p2pkv_add_event(c, P2PKV_EVENT_ENDED, 2);
         p2pkv_add_uint(out, ending);
         p2pkv_add_uint(out, peer->has_read);
@@ -199,7 +200,7 @@ static void *run(void *argument) {
 /* -- what Python does to connections */
 
 uint64_t p2pkv_server_add(Server *server, int fd, enum p2pkv_transport transport, bool nodes_only,
-                          const uint8_t *proven) {
+                          const uint8_t *proven, p2pkv_tls *tls) {
     size_t at = 0;
     while (at < server->slots_used && server->slots[at].id)
         at++;
@@ -214,6 +215,7 @@ uint64_t p2pkv_server_add(Server *server, int fd, enum p2pkv_transport transport
     slot->id = id;
     slot->peer = (struct peer){.connection = {server->service, id, nodes_only},
                                .fd = fd,
+                               .tls = p2pkv_tls_retain(tls),
                                .transport = transport,
                                .progress = p2pkv_now_ns()};
     bool refused = proven != NULL && !p2pkv_admit(&slot->peer.connection, proven);

@@ -130,9 +130,9 @@ class Head(msgspec.Struct, frozen=True, gc=False):
     body: Any
 
 
-def encode(kind: int, request: int, revision: int, body: Body) -> bytes:
+def encode(kind: int, request: int, revision: int, body: Body, flags: int = 0) -> bytes:
     """Returns the head frame of a message."""
-    return PREFIX.pack(VERSION, kind, 0, request, revision) + _encoder.encode(body)
+    return PREFIX.pack(VERSION, kind, flags, request, revision) + _encoder.encode(body)
 
 
 def peek(frame: Buffer) -> tuple[int, int, int]:
@@ -144,6 +144,11 @@ def peek(frame: Buffer) -> tuple[int, int, int]:
         raise ProtocolError(f"a head of {len(frame)} bytes is shorter than {PREFIX_BYTES}")
     version, kind, _, request, _ = PREFIX.unpack_from(frame)
     return version, kind, request
+
+
+def flags_of(frame: Buffer) -> int:
+    """Returns the flags of a head frame that was decoded. Unknown flags are ignored."""
+    return int(PREFIX.unpack_from(frame)[2])
 
 
 def decode(frame: Buffer, head_bytes_max: int) -> Head:

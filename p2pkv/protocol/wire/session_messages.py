@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from enum import IntEnum
 from typing import Annotated
 
 from msgspec import Meta as Limit
@@ -42,6 +43,10 @@ def is_about_key(body: Body) -> bool:
 
 
 KEY_REQUIRED = key_refusal("the cluster requires its key; set key_file (P2PKV_KEY_FILE)")
+ENCRYPTION_REQUIRED = key_refusal(
+    "the cluster requires encryption; upgrade p2pkv, give it the key, and on a node set encrypt"
+)
+"""As a refusal of the key, it stops a client of any version at once, and a node at its start."""
 
 
 def version_refusal(peer: str) -> Error:
@@ -103,10 +108,28 @@ PULLS = "pulls"
 """The node has RDMA, and accepts CAN_PULL, LOCATED_SNAPSHOT and the source BY_RDMA."""
 OBSTACLES = "obstacles"
 """The node accepts OBSTACLE."""
+ENCRYPT = "encrypt"
+"""Names the node's ``Encryption``."""
 HOST = "host"
 """Names a number that all processes of the node's host share, in whichever container they run."""
 CLOCK_OFFSET = "clock_offset_ns"
 """Names how far the node's clock is ahead of its host's. The offset may be negative."""
+
+KNOWS_TLS = 1
+"""A flag in the head of HELLO: the client follows ENCRYPT, or the node announces it too."""
+
+
+class Encryption(IntEnum):
+    """What a node does about TLS on its data connections."""
+
+    OFF = 0
+    ACCEPTED = 1
+    REQUIRED = 2
+
+    @classmethod
+    def of(cls, setting: bool | str) -> Encryption:
+        """Returns the meaning of the setting ``encrypt``."""
+        return cls.REQUIRED if setting is True else cls.ACCEPTED if setting else cls.OFF
 
 
 class Cancel(Body, frozen=True):

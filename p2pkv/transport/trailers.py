@@ -1,0 +1,31 @@
+"""Binds the frames of an answer on a control connection to each other. Pure.
+
+libzmq's CURVE client accepts any rising nonce, so somebody on the network can cut frames out
+unnoticed, and thus join one answer's head to another's payload. A node that encrypts therefore ends
+each answer that has a payload with a trailer. Frames can be neither forged nor reordered, so an
+answer is whole if its last frame fits its head and the size of its payload.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from hashlib import blake2b
+
+from p2pkv.errors import ProtocolError
+from p2pkv.protocol.buffers import ArenaRun
+from p2pkv.protocol.wire import Buffer
+
+TRAILER_BYTES = 16
+"""A trailer is shorter than any head, so it cannot be taken for one."""
+
+
+def trailer(head: Buffer, payload: Sequence[Buffer | ArenaRun]) -> bytes:
+    size = sum(memoryview(p.view if isinstance(p, ArenaRun) else p).nbytes for p in payload)
+    return blake2b(head, digest_size=TRAILER_BYTES, salt=size.to_bytes(8, "little")).digest()
+
+
+def without_trailer(frames: list[Buffer]) -> list[Buffer]:
+    """Returns the head and the payload. Raises ProtocolError if frames were cut out."""
+    if frames[-1] != trailer(frames[0], frames[1:-1]):
+        raise ProtocolError("an answer was altered on its way")
+    return frames[:-1]
