@@ -104,6 +104,8 @@ C = TypeVar("C", bound=BaseClient)
 HOUSEKEEPING_S = 0.1
 FAREWELL_S = 2.0
 """A node that is stopping waits this long for each answer from etcd."""
+ERASING_PAUSE_S = 0.01
+"""Housekeeping pauses only this long while the values of a removed tenant are being erased."""
 CHORES_STRETCH = 20
 """On an idle node, periodic chores wait this many times longer between runs."""
 COMPARING_STRETCH = 80
@@ -789,7 +791,10 @@ class Node:
                 recovery.log_outcome(now)
             self._keeping.release_returned(self._store)
             self._publish_serving_deadlines()
-            await self._rhythm.pause_chore(HOUSEKEEPING_S, stretch)
+            if self._store.erase():
+                await asyncio.sleep(ERASING_PAUSE_S)
+            else:
+                await self._rhythm.pause_chore(HOUSEKEEPING_S, stretch)
 
     def _publish_serving_deadlines(self) -> None:
         """Tell native threads and local readers until when they may serve each bucket.

@@ -32,6 +32,11 @@ NOTES = {
         "exports these metrics unless `published_index` is off."
     ),
     "The disk tier": "A node exports these metrics only if it has a [disk tier](disk.md).",
+    "Tenants": (
+        "A node exports these metrics only if the cluster has tenants, whose [shares](shares.md)\n"
+        "they show. The tenant `(cluster)` stands for the holders of the cluster's key. In\n"
+        "`Client.stats()`, the names have the form `tenant/team-a/hits_total`."
+    ),
 }
 
 VLLM_NOTE = """\

@@ -20,6 +20,7 @@ import replay  # noqa: E402
 import restart  # noqa: E402
 import soak  # noqa: E402
 import targets  # noqa: E402
+import tenants  # noqa: E402
 from compare.processes import Spec, StoreFailed, WorkerProcess  # noqa: E402
 from compare.report import table  # noqa: E402
 from compare.work import RUN, Work  # noqa: E402
@@ -107,6 +108,14 @@ def test_advice_agrees_with_replays_of_growing_conversations(tmp_path: Path) -> 
     runs = {size: advice.replay(trace, 128, int(size), nodes=1) for size in (400.0, 800.0, 1600.0)}
     assert runs[1600][0] > runs[400][0] + 0.1
     assert list(advice.errors(runs).values()) == pytest.approx([0] * 9, abs=2)
+
+
+def test_a_tenant_finds_beside_a_flood_what_it_finds_alone(tmp_path: Path, capsys) -> None:
+    trace = conversations(tmp_path / "trace", 600)
+    assert tenants.main([f"--trace={trace}", "--json", "--percent=50"]) == 0
+    rates = json.loads(capsys.readouterr().out)
+    for flood in tenants.FLOODS:
+        assert rates[flood] >= rates["alone"] - 0.5 > rates[f"{flood}_without_shares"] + 2
 
 
 # -- workers

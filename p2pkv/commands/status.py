@@ -44,6 +44,9 @@ def status(config: ClientConfig, *, as_json: Json = False) -> None:
     "hits_total", "misses_total", "etcd_contact_age_s", "uptime_s", and "seen_as": how many others
     see it as "alive", "suspect", "dead" or "left". "gone" has these counts for the nodes that were
     not asked.
+
+    A cluster with tenants also has "tenants". Each has its "name", and the sums over all nodes of
+    the tenants' metrics, such as "memory_bytes", "hits_total" and "refusals_total".
     """
     from p2pkv.commands import survey
     from p2pkv.monitoring.overview import overview
@@ -112,8 +115,29 @@ def _print_status(report: dict[str, Any]) -> None:
         print(report["balance"])
     if report["moves"]["left_s"]:
         print(report["moves"]["message"])
+    if "tenants" in report:
+        _print_tenants(report["tenants"])
     if node := next((node for node in report["nodes"] if node["http"]), None):
         print_line(f"status page: {node['http']} (on {node['host']})")
+
+
+def _print_tenants(tenants: list[dict[str, Any]]) -> None:
+    sizes = {"memory": "memory_bytes", "guaranteed": "memory_min_bytes",
+             "at most": "memory_max_bytes", "metadata": "metadata_bytes"}  # fmt: skip
+    if any("disk_bytes" in tenant for tenant in tenants):
+        sizes["disk"] = "disk_bytes"
+    counts = ("hits", "misses", "evictions", "refusals")
+    rows = [
+        (
+            tenant["name"],
+            *(size(tenant[name]) if name in tenant else "" for name in sizes.values()),
+            *(tenant[f"{name}_total"] for name in counts),
+        )
+        for tenant in tenants
+    ]
+    columns = ("tenant", *(f"{name}>" for name in (*sizes, *counts)))
+    print()
+    print_table("tenants", columns, rows, optional=("metadata", "at most", "misses", "evictions"))
 
 
 def _row(node: dict[str, Any]) -> tuple[object, ...]:

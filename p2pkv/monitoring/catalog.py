@@ -381,6 +381,35 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "Buckets whose values on disk were dropped because the host went down before a change "
            "was flushed."),
     ],
+    "Tenants": [
+        _M("tenant_hits_total",
+           "Keys that the tenant's gets found. Reads through the shared-memory index are not "
+           "counted by tenant.",
+           labels=("tenant",)),
+        _M("tenant_misses_total", "Keys that the tenant's gets did not find.", labels=("tenant",)),
+        _M("tenant_evictions_total",
+           "Values of the tenant that were evicted from memory.", labels=("tenant",)),
+        _M("tenant_refusals_total",
+           "Values and requests of the tenant that the node refused. A value is refused for lack "
+           "of `memory` in the tenant's share, or for its `quota` of hard pins. Any other reason "
+           "stands for a request that the tenant's key does not allow.",
+           labels=("tenant", "reason")),
+        _M("tenant_memory_bytes",
+           "Memory that counts against the tenant's shares.", labels=("tenant",)),
+        _M("tenant_memory_min_bytes", "The tenant's guaranteed memory.", labels=("tenant",)),
+        _M("tenant_memory_max_bytes",
+           "The most memory that the tenant may use.", labels=("tenant",)),
+        _M("tenant_metadata_bytes",
+           "Metadata that counts against the tenant's shares.", labels=("tenant",)),
+        _M("tenant_metadata_min_bytes", "The tenant's guaranteed metadata.", labels=("tenant",)),
+        _M("tenant_metadata_max_bytes",
+           "The most metadata that the tenant may use.", labels=("tenant",)),
+        _M("tenant_hard_pinned_bytes",
+           "Memory taken by the tenant's hard-pinned values.", labels=("tenant",)),
+        _M("tenant_disk_bytes",
+           "Disk space that counts against the tenant's shares, on a node with a disk tier.",
+           labels=("tenant",)),
+    ],
 }
 """The metrics by topic, in the order in which the manual lists them."""
 # fmt: on

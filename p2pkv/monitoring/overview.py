@@ -7,6 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from p2pkv.monitoring import tenant_figures
 from p2pkv.monitoring.findings import NOTE, findings
 from p2pkv.monitoring.formatting import OTHER_KEY, counted, duration, size
 from p2pkv.monitoring.observation import Observation, node_of, unsettled
@@ -36,6 +37,7 @@ def overview(seen: Observation) -> Overview:
     view, found, answers = seen.view, findings(seen), seen.answering.values()
     heard_of = {*seen.opinions, *map(str, seen.witness.dead)} - seen.restarting.keys()
     totals = {name: int(sum(said.metric(name) for said in answers)) for name in _SUMMED}
+    tenants = tenant_figures.summed(said.stats.figures for said in answers if said.stats)
     return {
         "cluster": seen.cluster,
         "health": next((f.level for f in found if f.level != NOTE), "ok"),
@@ -54,6 +56,7 @@ def overview(seen: Observation) -> Overview:
         "engines": seen.engines,
         "sizing": sizing(seen),
         "events": _events(seen),
+        **({"tenants": tenants} if tenants else {}),
     }
 
 

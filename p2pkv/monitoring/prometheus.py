@@ -14,6 +14,7 @@ from itertools import accumulate
 from types import SimpleNamespace
 from typing import NamedTuple
 
+from p2pkv.monitoring import tenant_figures
 from p2pkv.monitoring.catalog import METRICS, PREFIX, scalar_type
 from p2pkv.monitoring.reports import EngineUsage
 from p2pkv.protocol.wire import NodeStats
@@ -114,6 +115,9 @@ def _stats(out: _Families, scrape: Scrape) -> None:
 
 @cache
 def _metric_of(stat: str) -> tuple[str, dict[str, str]]:
+    if of_tenant := tenant_figures.split(stat):
+        name, labels = _metric_of(of_tenant[1])
+        return f"tenant_{name}", {"tenant": of_tenant[0], **labels}
     for pattern, name, label, value in _LABELLED:
         if found := re.fullmatch(pattern, stat):
             return name, {label: found.expand(value)}

@@ -30,7 +30,7 @@ _FINAL: dict[int, tuple[type[P2PKVError], str]] = {
         "found no room that eviction could make, and its node has not said why: release hard pins "
         "or zero_copy views, or raise memory_limit_bytes",
     ),
-    Status.QUOTA: (errors.QuotaExceeded, "is over its node's hard_pin_quota"),
+    Status.QUOTA: (errors.QuotaExceeded, "is over its node's hard_pin_quota, or its share of that"),
     Status.TOO_LARGE: (errors.TooLarge, "has a value larger than its node's memory"),
     Status.CONFLICT: (errors.Conflict, "is no longer allocated or open"),
     Status.CORRUPT: (errors.CorruptValue, "did not arrive as it was sent"),

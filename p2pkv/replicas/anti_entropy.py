@@ -31,6 +31,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import ObjectState
 from p2pkv.protocol.requests import Exchange, Reply, Request
 from p2pkv.protocol.responses import Response
+from p2pkv.protocol.tenants import slot_of
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replicas.snapshots import allocate, entry_of, holding, kept_of
@@ -48,6 +49,7 @@ from p2pkv.store.digests import (
     unpack,
 )
 from p2pkv.store.objects import METADATA_BYTES, Object, RemovalReason, extent_bytes
+from p2pkv.store.store import ALL
 from p2pkv.types import BucketId, Member
 
 log = logging.getLogger("p2pkv.comparing")
@@ -171,7 +173,8 @@ class AntiEntropy:
 
     async def compare(self, bucket: BucketId, members: Sequence[Member]) -> None:
         copies = await self._noted(bucket, None, members)
-        if copies is None:
+        # Each copy erases a removed tenant's values by itself, so they differ until all are done.
+        if copies is None or self._store.erasing:
             return
         self.compared_total += 1
         note = copies.note
@@ -302,11 +305,18 @@ class AntiEntropy:
         answers = copies.answers.values()
         free_bytes = min(answer.room for answer in answers)
         largest = min(answer.largest for answer in answers)
+        rooms: dict[int, int] = {}
+        for answer in answers:
+            if isinstance(answer, wire.ComparedWithShares):
+                rooms |= {slot: min(n, rooms.get(slot, n)) for slot, n in answer.rooms.items()}
         fitting: list[Object] = []
         for item in self._store.objects(bucket, self._now()):
-            if key_hash(item.key) in hashes and item.extent_bytes <= min(free_bytes, largest):
+            slot = slot_of(item.key)
+            room = rooms.get(slot, free_bytes)
+            if key_hash(item.key) in hashes and item.extent_bytes <= min(free_bytes, largest, room):
                 fitting.append(item)
                 free_bytes -= item.extent_bytes
+                rooms[slot] = room - item.extent_bytes
         self.write_again(fitting)
 
     def write_again(self, items: Iterable[Object]) -> set[int]:
@@ -382,7 +392,8 @@ class AntiEntropy:
             return True
         entry, checksum = entries[0], self._corrupt_sum(bucket, hash_, stamp)
         expected = checksum or entry.checksum
-        if checksum is None and extent_bytes(entry.size) > min(self._free_space()):
+        room = self._tenant_rooms().get(slot_of(entry.key), ALL)
+        if checksum is None and extent_bytes(entry.size) > min(*self._free_space(), room):
             return False
         if checksum is not None and not expected:
             return False
@@ -462,10 +473,14 @@ class AntiEntropy:
     def on_compare(self, body: wire.Compare) -> Response:
         """Answers a primary that asks for this copy's note at a position of the log."""
         note = self._journal.notes.at(body.bucket, body.position)
-        if note is None:
+        if note is None or self._store.erasing:
             return Kind.COMPARED, wire.Compared(Status.MOVING), ()
-        free_bytes, largest = self._free_space()
-        answer = wire.Compared(Status.OK, note.objects, note.digest, free_bytes, largest)
+        fields, rooms = (note.objects, note.digest, *self._free_space()), self._tenant_rooms()
+        answer = (
+            wire.ComparedWithShares(Status.OK, *fields, rooms)
+            if rooms
+            else wire.Compared(Status.OK, *fields)
+        )
         return Kind.COMPARED, answer, (pack(note.stamps),) if note.stamps else ()
 
     def _free_space(self) -> tuple[int, int]:
@@ -475,6 +490,17 @@ class AntiEntropy:
         if space.metadata_bytes + spare > store.metadata_limit_bytes:
             return 0, 0
         return max(0, space.free_bytes - space.size_bytes // SPARE_SHARE), space.largest_free_bytes
+
+    def _tenant_rooms(self) -> dict[int, int]:
+        """Returns by slot how many bytes fit into each tenant's greatest share, if it has one."""
+        slots = [tenant.slot for tenant in self._store.tenants.present if tenant.memory_max < 1]
+        rooms = dict.fromkeys(slots, 0)
+        for slot, account in zip(slots, self._store.accounts(slots), strict=True):
+            most, keys_most = account.memory_max_bytes, account.metadata_max_bytes
+            spare = keys_most // SPARE_SHARE + RESEND_KEYS * METADATA_BYTES
+            if account.metadata_bytes + spare <= keys_most:
+                rooms[slot] = max(0, most - most // SPARE_SHARE - account.memory_bytes)
+        return rooms
 
     def on_fetch(self, body: wire.Fetch, now: int) -> Response:
         """Answers a primary that asks for objects that it lacks.

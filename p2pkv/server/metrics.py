@@ -12,15 +12,19 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from msgspec.structs import asdict
+
 from p2pkv._version import __version__
 from p2pkv.config import NodeConfig
 from p2pkv.membership.failure_detector import FailureDetector
 from p2pkv.membership.heartbeats import Heartbeats
 from p2pkv.membership.messages import MemberStatus
+from p2pkv.monitoring.tenant_figures import CLUSTER_KEY, figure_name
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.elected_planner import ElectedPlanner
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import GRANULE
+from p2pkv.protocol.tenants import Tenant
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.anti_entropy import AntiEntropy
 from p2pkv.replicas.copier import Copier
@@ -113,12 +117,38 @@ class Metrics:
             self._shared_index(store),
             self._read_threads(request_counters),
             self._by_kind(store, request_counters),
+            self._tenants(),
         )
         metrics: NodeMetrics = {}
         for topic in topics:
             for name, value in topic.items():
                 metrics[name] = metrics.get(name, 0) + value
         return wire.NodeStats(self.cluster_view.me, self._labels(now), metrics)
+
+    def of_tenant(self, tenant: Tenant) -> NodeMetrics:
+        """Returns one tenant's figures, which say nothing about the others."""
+        return self._accounts({tenant.slot: tenant.name})[tenant.name]
+
+    def _tenants(self) -> NodeMetrics:
+        names = {tenant.slot: tenant.name for tenant in self.store.tenants.present}
+        return {
+            figure_name(name, metric): value
+            for name, figures in self._accounts(names and {0: CLUSTER_KEY, **names}).items()
+            for metric, value in figures.items()
+        }
+
+    def _accounts(self, names: dict[int, str]) -> dict[str, NodeMetrics]:
+        """Returns the figures of the tenants that have these slots and names."""
+        disk = self.store.tier.tenant_bytes() if self.store.tier else {}
+        found: dict[str, NodeMetrics] = {}
+        for slot, account in zip(names, self.store.accounts(list(names)), strict=True):
+            found[names[slot]] = asdict(account)
+            if slot in disk:
+                found[names[slot]]["disk_bytes"] = disk[slot]
+        for (name, reason), count in self.listeners.guard.denials.items():
+            if name in found:
+                found[name][f"refused_{reason}_total"] = count
+        return found
 
     def _labels(self, now: int) -> dict[str, str]:
         fabric, entries = self.fabric, self.detector.entries()

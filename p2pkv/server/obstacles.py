@@ -7,11 +7,12 @@ from collections.abc import Mapping
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import GRANULE
 from p2pkv.protocol.responses import Response
+from p2pkv.protocol.tenants import slot_of
 from p2pkv.protocol.wire import Kind
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.sessions import Session
 from p2pkv.server.shared_extents import Sharing
-from p2pkv.store.objects import Obstacle, StoreStats
+from p2pkv.store.objects import Account, Obstacle, StoreStats
 from p2pkv.store.store import Store
 
 
@@ -27,8 +28,16 @@ class Obstacles:
         return {Kind.OBSTACLE: self._explain}
 
     def _explain(self, session: Session, body: wire.NoRoom, frames: Frames, now: int) -> Response:
-        found = self._store.obstacles(body.size, len(body.key), now)
-        return Kind.EXPLAINED, wire.Explained(self._in_words(found, self._store.stats())), ()
+        slot = slot_of(body.key)
+        found = self._store.obstacles(body.size, len(body.key), now, slot)
+        if found & (Obstacle.GREATEST_SHARE | Obstacle.GUARANTEES):
+            cause = _about_shares(found, *self._store.accounts([slot]), of_tenant=bool(slot))
+        elif found and slot:
+            # The node's own figures would tell a tenant what the others do.
+            cause = "values that are pinned or in use are in the way; put it again later"
+        else:
+            cause = self._in_words(found, self._store.stats())
+        return Kind.EXPLAINED, wire.Explained(cause), ()
 
     def _in_words(self, found: Obstacle, stats: StoreStats) -> str:
         if not found:
@@ -68,3 +77,24 @@ class Obstacles:
         if quarantine:
             return f"the {quarantine} bytes in UCX quarantine", "wait for ucx_quarantine_s"
         return "values that are being read or copied", "wait for these transfers"
+
+
+def _about_shares(found: Obstacle, account: Account, *, of_tenant: bool) -> str:
+    """Explains a refusal that the shares have caused, with the writer's own figures only."""
+    who = "the tenant" if of_tenant else "the cluster's key"
+    uses = (
+        f"it uses {account.memory_bytes} and {account.metadata_bytes}, and evicting its own values "
+        f"frees too little ({account.hard_pinned_bytes} bytes have hard pins)"
+    )
+    if found is Obstacle.GREATEST_SHARE:
+        return (
+            f"{who} may use at most {account.memory_max_bytes} bytes of memory and "
+            f"{account.metadata_max_bytes} of metadata there; {uses}; raise its --memory-max with "
+            "`p2pkv tenants set`"
+        )
+    remedy = "raise its --memory-min" if of_tenant else "lower the tenants' --memory-min"
+    return (
+        f"{who} is guaranteed {account.memory_min_bytes} bytes of memory and "
+        f"{account.metadata_min_bytes} of metadata there, and others use the rest; {uses}; "
+        f"{remedy} with `p2pkv tenants set`"
+    )

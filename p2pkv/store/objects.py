@@ -27,7 +27,7 @@ def extent_bytes(size: int) -> int:
 
 
 class Obstacle(Flag):
-    """Names what keeps a put from getting memory. Only the last three can be combined."""
+    """Names what keeps a put from getting memory. Only 16, 32 and 64 can be combined."""
 
     FULL_INDEX = 1
     """The metadata limit is reached, and too few keys can be evicted."""
@@ -43,6 +43,10 @@ class Obstacle(Flag):
     """A value in the way is allocated but not yet committed."""
     RESERVATION = 64
     """A client's reservation is in the way."""
+    GREATEST_SHARE = 128
+    """The tenant would exceed its greatest share, even with all evicted that can be."""
+    GUARANTEES = 256
+    """The memory or the metadata that is needed is guaranteed to others."""
 
 
 class RemovalReason(IntEnum):
@@ -194,6 +198,26 @@ class Counters(msgspec.Struct, frozen=True):
     ages: list[list[int]]
     """For each reason, this histogram counts those that were less than 1, 2, 4, ... seconds old.
     Its last bin also counts all older ones."""
+
+
+class Account(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Describes what one tenant, or the cluster's key, has in the store. The fields are named as
+    the metrics are."""
+
+    memory_bytes: int
+    """This counts whole extents, also of unfinished, retired and dormant values, of hot copies and
+    of reservations."""
+    memory_min_bytes: int
+    memory_max_bytes: int
+    metadata_bytes: int
+    metadata_min_bytes: int
+    metadata_max_bytes: int
+    hard_pinned_bytes: int
+    hits_total: int
+    misses_total: int
+    evictions_total: int
+    refused_memory_total: int
+    refused_quota_total: int
 
 
 class TierCounts(msgspec.Struct, frozen=True):

@@ -29,6 +29,7 @@ from p2pkv.store.dormant_values import DormantValues, Earlier
 from p2pkv.store.miss_ratio_curve import MissRatioCurve
 from p2pkv.store.objects import (
     METADATA_BYTES,
+    Account,
     Carried,
     Inventory,
     KeyAges,
@@ -52,6 +53,7 @@ TIDY_STEPS: Final = 8192
 """One ``reap`` expires or passes at most this many objects, which takes a few milliseconds."""
 
 _RESULTS: Final[dict[str, Any]] = {
+    "accounts": list[Account],
     "allocate": tuple[list[Object | Status], tuple[int, int, int]],
     "commit": list[Status],
     "delete": list[Status],
@@ -253,10 +255,29 @@ class Store:
     # -- tenants
 
     def set_tenants(self, tenants: Tenants) -> None:
-        """Tells the store which tenants exist, and which were removed."""
+        """Tells the store the tenants' shares, and whose values it must refuse and erase."""
+        shares = [
+            (t.prefix, round(t.memory_min * 1e6), round(t.memory_max * 1e6))
+            for t in tenants.present
+        ]
+        self._call("set_tenants", shares, b"".join(tenants.removed))
         self.tenants = tenants
         if self.tier:
             self.tier.set_tenants(tenants)
+
+    @property
+    def erasing(self) -> bool:
+        """True while values of removed tenants may be left in memory."""
+        return bool(self.tenants.removed and self._call("erasing"))
+
+    def erase(self) -> bool:
+        """Erases values of removed tenants for some milliseconds. Returns ``erasing``."""
+        return bool(self.tenants.removed and self._call("erase"))
+
+    def accounts(self, slots: Sequence[int]) -> list[Account]:
+        """Returns the account in each slot. Slot 0 is that of the cluster's key."""
+        accounts: list[Account] = self._call("accounts", slots)
+        return accounts
 
     # -- buckets
 
@@ -369,9 +390,9 @@ class Store:
         """Returns for each object whether it was read or written lately."""
         return list(map(bool, self._call("warm", [item.ref if item else 0 for item in items])))
 
-    def obstacles(self, size: int, key_bytes: int, now: int) -> Obstacle:
+    def obstacles(self, size: int, key_bytes: int, now: int, slot: int = 0) -> Obstacle:
         """Returns what would have to go for such a value to fit; nothing if eviction will do."""
-        return Obstacle(self._call("obstacles", size, key_bytes, now))
+        return Obstacle(self._call("obstacles", slot, size, key_bytes, now))
 
     def cold_bytes(self) -> int:
         """Returns how many bytes can be stored without evicting a value that was read."""
@@ -430,10 +451,12 @@ class Store:
 
     # -- putting
 
-    def reserve(self, least: int, most: int, now: int, *, evict: bool = True) -> Reservation:
+    def reserve(
+        self, least: int, most: int, now: int, *, evict: bool = True, slot: int = 0
+    ) -> Reservation:
         """Reserves memory for values that have no keys yet. The size is 0 if none is available."""
         self.take_pages(min(most, self._size // 16))
-        reservation: Reservation = self._call("reserve", least, most, int(evict), now)
+        reservation: Reservation = self._call("reserve", slot, least, most, int(evict), now)
         return reservation
 
     def unreserve(self, reservation: Reservation) -> None:

@@ -79,7 +79,10 @@ def passes_probes(url):
 
 
 def not_exported(metrics):
-    """The metrics, labels and values of labels that alerts and dashboard ask for in vain."""
+    """The metrics, labels and values of labels that alerts and dashboard ask for in vain.
+
+    Those of tenants are left out, since this cluster has none.
+    """
     samples = [s for family in text_string_to_metric_families(metrics) for s in family.samples]
     there = {
         (s.name, *pair[:n]) for s in samples for pair in [(), *s.labels.items()] for n in (1, 2)
@@ -94,7 +97,11 @@ def not_exported(metrics):
             asked |= {(name,), *((name, label) for label in groups)}
             for label, values in re.findall(r'(\w+)=~?"(.*?)"', matchers):
                 asked |= {(name, label, value) for value in values.split("|")}
-    return {wanted for wanted in asked - there if not {"job", "instance"} & set(wanted)}
+    return {
+        wanted
+        for wanted in asked - there
+        if not {"job", "instance"} & set(wanted) and not wanted[0].startswith("p2pkv_tenant_")
+    }
 
 
 @pytest.mark.isolated  # for the fixed ports; and all processes end with the test

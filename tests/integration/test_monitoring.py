@@ -116,6 +116,7 @@ def test_a_node_exports_exactly_the_metrics_of_the_catalog_with_their_help(etcd,
     assert exported == {
         catalog.PREFIX + name.removesuffix("_total"): (metric.type, metric.help, set(metric.labels))
         for name, metric in catalog.METRICS.items()
+        if "tenant" not in metric.labels
     }
 
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from typing import Any, cast
 
+import msgspec
 import pytest
 from nodeside import KIB, LIMITS, MIB, A, B, C
 from replicating import Cluster, Node, keys_in, plant
@@ -15,9 +16,11 @@ from replicating import Cluster, Node, keys_in, plant
 from p2pkv.config import NodeConfig
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Exchange, Lost, Reply, Request
+from p2pkv.protocol.tenants import Tenant, Tenants, prefix_of
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas import state_machine
 from p2pkv.replicas.anti_entropy import AntiEntropy
+from p2pkv.ring import bucket_of
 from p2pkv.server import replica_requests
 from p2pkv.store.digests import key_hash
 from p2pkv.store.objects import Object, RemovalReason
@@ -257,6 +260,37 @@ def hog(node: Node, size: int) -> Object:
     [item] = node.store.allocate_batch([3], [b"hog"], [size], 1)
     assert isinstance(item, Object)
     return item
+
+
+TEAM = Tenant(name="team", prefix=prefix_of(1, b"12345"))
+
+
+def fill_for_team(cluster: Compared) -> None:
+    keys = (TEAM.prefix + b"%d" % number for number in range(2000))
+    for key in [key for key in keys if bucket_of(key, cluster[A].store.bucket_count) == 0][:10]:
+        cluster[A].put(key, value=bytes(100 * KIB))
+        cluster.replicate()
+    cluster.settle()
+
+
+def test_no_repair_is_sent_that_would_evict_in_a_tenants_full_share(roomy: Compared) -> None:
+    small = msgspec.structs.replace(TEAM, memory_max=0.05)
+    roomy[B].store.set_tenants(Tenants(present=(small,)))
+    fill_for_team(roomy)
+    assert len(roomy[B].content()) == 8
+    assert roomy.compare(rounds=2).resent_total == 0
+    roomy[B].store.set_tenants(Tenants(present=(TEAM,)))
+    assert roomy.compare(rounds=2).resent_total == 2
+
+
+def test_copies_erase_a_removed_tenant_without_any_repair(roomy: Compared) -> None:
+    fill_for_team(roomy)
+    for node in roomy.nodes.values():
+        node.store.set_tenants(Tenants(removed=(TEAM.prefix,)))
+    for member in (B, A, C):
+        roomy[member].store.erase()
+        side = roomy.compare()
+        assert (side.differing_total, side.resent_total, roomy[member].content()) == (0, 0, {})
 
 
 def take_over(cluster: Compared) -> None:

@@ -21,7 +21,7 @@ from p2pkv.errors import ConfigError
 from p2pkv.host import mapping_locks
 from p2pkv.protocol.arena_layout import read_header
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
-from p2pkv.protocol.tenants import prefix_of
+from p2pkv.protocol.tenants import Tenant, Tenants, prefix_of
 from p2pkv.protocol.wire import Entry, Status
 from p2pkv.server.keeping import Keeping
 from p2pkv.store import kept_memory
@@ -116,6 +116,42 @@ def test_the_heir_serves_all_values_where_they_lay(start):
     assert second.stats.counters.moved_bytes == 0
     second.put(b"new")
     assert second.find(b"new")[0].version > max(version for *_, version in before)
+
+
+TEAMS = tuple(Tenant(name=f"t{n}", prefix=prefix_of(n, b"12345"), memory_min=0.5) for n in (1, 2))
+
+
+def stopped_with_tenants(start):
+    """Returns the keys of two tenants that fill half of the memory each, the oldest first."""
+    life = start().serve(1)
+    keys = [[team.prefix + key for key in KEYS[: PAGES // 2]] for team in TEAMS]
+    life.fill(keys[0] + keys[1])
+    life.stop()
+    return keys
+
+
+def test_dormant_values_count_against_their_tenant_and_keep_their_order(start):
+    quiet, busy = stopped_with_tenants(start)
+    second = start()
+    second.store.set_tenants(Tenants(present=TEAMS))
+    assert [a.memory_bytes for a in second.store.accounts([1, 2])] == [MEMORY // 2] * 2
+    second.serve(2).fill([TEAMS[1].prefix + key for key in named(range(5), "new")])
+    assert second.missing(quiet + busy) == busy[:5]
+
+
+def test_less_memory_costs_each_tenant_the_same_part(start):
+    one, other = stopped_with_tenants(start)
+    second = start(memory=MEMORY // 2).serve(2)
+    assert second.missing(one + other) == one[: PAGES // 4] + other[: PAGES // 4]
+
+
+def test_a_tenant_that_was_removed_meanwhile_is_erased_from_the_kept_memory(start):
+    removed, other = stopped_with_tenants(start)
+    second = start()
+    second.store.set_tenants(Tenants(present=TEAMS[1:], removed=(TEAMS[0].prefix,)))
+    assert not second.store.erase()
+    assert TEAMS[0].prefix not in bytes(second.arena.view[:MEMORY])
+    assert second.serve(2).missing(removed + other) == removed
 
 
 def test_times_to_live_pins_and_the_eviction_order_stay(start):

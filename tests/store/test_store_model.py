@@ -7,6 +7,7 @@ import pytest
 from storeside import KIB, S
 
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
+from p2pkv.protocol.tenants import Tenant, Tenants, prefix_of, slot_of
 from p2pkv.protocol.wire import Status
 from p2pkv.store.objects import IF_ABSENT, Object
 
@@ -24,6 +25,8 @@ class Value:
 
 
 class Model:
+    keys = KEYS
+
     def __init__(self, kv, rng):
         self.kv, self.store, self.rng = kv, kv.store, rng
         self.values = {}
@@ -48,7 +51,7 @@ class Model:
         else:
             refusals = self.refusal(key, flags), Status.OUT_OF_MEMORY, Status.QUOTA
             assert made in refusals or (made is Status.STALLED and self.allocated)
-            assert not self.store.take_losses()
+            assert self.store.tenants.present or not self.store.take_losses()
 
     def commit(self, key):
         while len(self.allocated) > self.rng.randrange(2):
@@ -97,7 +100,7 @@ class Model:
         self.store.validate()
         for loss in self.store.take_losses():
             assert self.values.pop(loss.key).flags != HARD_PIN
-        found = {o.key: bytes(self.store.value(o)) for o in self.kv.find(*KEYS) if o}
+        found = {o.key: bytes(self.store.value(o)) for o in self.kv.find(*self.keys) if o}
         assert found == {key: value.data for key, value in self.values.items()}
         for item, data in self.held + self.allocated:
             assert bytes(self.store.value(item)) == data
@@ -113,3 +116,48 @@ def test_the_store_is_a_dictionary_that_tells_what_it_loses(make, seed):
         step(rng.choice(KEYS))
         m.check()
     assert m.kv.stats.counters.moved_bytes > 0
+
+
+TENANTS = (
+    Tenant(name="a", prefix=prefix_of(1, b"aaaaa"), memory_min=0.4),
+    Tenant(name="b", prefix=prefix_of(2, b"bbbbb"), memory_min=0.3, memory_max=0.6),
+    Tenant(name="c", prefix=prefix_of(127, b"ccccc"), memory_max=0.5),
+)
+SLOTS = [0, *(tenant.slot for tenant in TENANTS)]
+
+
+class ModelWithTenants(Model):
+    keys = tuple(
+        prefix + key for prefix in (b"", *(t.prefix for t in TENANTS)) for key in KEYS[::3]
+    )
+    taken = 0
+
+    def reserve(self, key):
+        self.store.unreserve(self.room)
+        self.room = self.store.reserve(KIB, 4 * KIB, self.kv.now, slot=slot_of(key))
+
+    def take_step(self, step, key):
+        """Others lose values only if they have borrowed, and nobody passes its greatest share."""
+        before = self.store.accounts(SLOTS)
+        step(key)
+        for slot, was, now in zip(SLOTS, before, self.store.accounts(SLOTS), strict=True):
+            assert now.memory_bytes <= now.memory_max_bytes
+            assert now.metadata_bytes <= now.metadata_max_bytes
+            if slot not in (0, slot_of(key)) and now.evictions_total > was.evictions_total:
+                self.taken += 1
+                assert (
+                    was.memory_bytes > was.memory_min_bytes
+                    or was.metadata_bytes > was.metadata_min_bytes
+                )
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_tenants_lose_to_others_only_what_they_have_borrowed(make, seed):
+    rng = random.Random(seed)
+    m = ModelWithTenants(make(metadata_limit_bytes=[8, 1000][seed % 2] * KIB), rng)
+    m.store.set_tenants(Tenants(present=TENANTS))
+    steps = [m.allocate, m.commit] * 10 + [m.reserve, m.hold, m.delete, m.expire, m.wait]
+    for step in rng.choices(steps, k=1500):
+        m.take_step(step, rng.choice(m.keys))
+        m.check()
+    assert m.taken > 0

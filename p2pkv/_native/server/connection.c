@@ -131,7 +131,9 @@ static bool is_new(const Connection *c, const struct p2pkv_session *session) {
 struct p2pkv_reservation p2pkv_next_reservation(Connection *c, uint64_t now) {
     if (c->request.kind != P2PKV_KIND_FILLED && c->request.kind != P2PKV_KIND_RESERVE)
         return (struct p2pkv_reservation){0};
-    p2pkv_renew(c->service->store, &c->reservation, c->request.wants, now);
+    const struct p2pkv_item *first = c->request.items;
+    uint32_t slot = c->request.count ? p2pkv_tenant_slot(first->key.bytes, first->key.length) : 0;
+    p2pkv_renew(c->service->store, &c->reservation, slot, c->request.wants, now);
     return c->reservation;
 }
 

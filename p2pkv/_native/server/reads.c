@@ -164,7 +164,7 @@ uint8_t p2pkv_answer_read(struct p2pkv_service *service, struct p2pkv_request *r
         if (request->prefetch)
             p2pkv_mark(service->store, item->ref, now);
         else if ((get || request->touch) && counts)
-            p2pkv_use(service->store, item->ref, now);
+            p2pkv_use(service->store, &item->key, item->ref, now);
         bool carried = get && travels(request, item);
         if (item->ref)
             p2pkv_carry(service->store, item->ref, carried ? item->size : 0);

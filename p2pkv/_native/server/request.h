@@ -111,7 +111,7 @@ void p2pkv_abort_values(struct p2pkv_store *store, struct p2pkv_request *put);
 void p2pkv_delete_values(struct p2pkv_store *store, struct p2pkv_request *request, uint64_t now);
 
 /* Replaces a reservation that has fewer than `wants` bytes left. A `wants` of 0 gives it up. */
-void p2pkv_renew(struct p2pkv_store *store, struct p2pkv_reservation *reservation, uint64_t wants,
-                 uint64_t now);
+void p2pkv_renew(struct p2pkv_store *store, struct p2pkv_reservation *reservation, uint32_t slot,
+                 uint64_t wants, uint64_t now);
 
 #endif

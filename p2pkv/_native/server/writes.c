@@ -110,11 +110,11 @@ void p2pkv_delete_values(struct p2pkv_store *store, struct p2pkv_request *reques
     }
 }
 
-void p2pkv_renew(struct p2pkv_store *store, struct p2pkv_reservation *reservation, uint64_t wants,
-                 uint64_t now) {
+void p2pkv_renew(struct p2pkv_store *store, struct p2pkv_reservation *reservation, uint32_t slot,
+                 uint64_t wants, uint64_t now) {
     if (wants > 0 && reservation->bytes >= wants)
         return;
     uint64_t most = wants < RESERVED_BYTES / RESERVED_PUTS ? wants * RESERVED_PUTS : RESERVED_BYTES;
     p2pkv_unreserve(store, reservation);
-    *reservation = p2pkv_reserve(store, wants, most, true, now);
+    *reservation = p2pkv_reserve(store, slot, wants, most, true, now);
 }

@@ -10,7 +10,10 @@
 /* These sums are recomputed from the extents themselves. */
 struct sums {
     struct metrics metrics;
-    uint64_t digest, ringed, cells, hot_bytes;
+    uint64_t digest, ringed, cells, hot_bytes, hot_count;
+    struct account_sums {
+        uint64_t used[RESOURCES], pinned[RESOURCES], batch_bytes, reserved_bytes, allocated;
+    } accounts[P2PKV_TENANT_SLOTS];
 };
 
 static const char *add_committed(const Store *store, uint32_t id, struct sums *sums) {
@@ -26,6 +29,7 @@ static const char *add_committed(const Store *store, uint32_t id, struct sums *s
     if (!(record->flags & HARD))
         sums->ringed++, sums->metrics.evictable_bytes += length_of(store, id);
     sums->metrics.dormant += dormant, sums->metrics.dormant_bytes += dormant * entry->size;
+    sums->hot_count += ring_of(store, id) == HOT_RING;
     if (ring_of(store, id) == HOT_RING || dormant)
         return NULL;
     if (entry->expires_at) {
@@ -53,8 +57,18 @@ static const char *add_extent(const Store *store, uint32_t id, struct sums *sums
         return NULL;
     }
     if (record->state == RESERVED) {
+        CHECK(record->stamp < store->slots);
         metrics->reserved_bytes += length;
+        sums->accounts[record->stamp].reserved_bytes += length;
+        sums->accounts[record->stamp].used[MEMORY] += length;
         return NULL;
+    }
+    CHECK(slot_of(store, id) < store->slots);
+    struct account_sums *account = &sums->accounts[slot_of(store, id)];
+    for (enum resource resource = 0; resource < RESOURCES; resource++) {
+        account->used[resource] += cost_of(store, id, resource);
+        if (record->state != RETIRED && record->flags & HARD)
+            account->pinned[resource] += cost_of(store, id, resource);
     }
     metrics->metadata_bytes += P2PKV_METADATA + store->entries[id].key_length;
     for (uint32_t cell = store->entries[id].cell; cell; cell = p2pkv_cells(store->index)[cell].next)
@@ -71,6 +85,8 @@ static const char *add_extent(const Store *store, uint32_t id, struct sums *sums
         metrics->hard_pinned++, metrics->hard_pinned_bytes += length;
     metrics->batch_bytes += ring_of(store, id) == BATCH_RING ? length : 0;
     metrics->allocated += record->state != COMMITTED;
+    account->batch_bytes += ring_of(store, id) == BATCH_RING ? length : 0;
+    account->allocated += record->state != COMMITTED;
     return record->state == COMMITTED ? add_committed(store, id, sums) : NULL;
 }
 
@@ -80,6 +96,21 @@ static uint64_t queued(const Store *store, const struct list *lists, size_t n, e
         for (uint32_t id = lists[i].first; id; id = store->records[id].links[QUEUE][AFTER])
             count += store->records[id].state == state;
     return count;
+}
+
+static const char *audit_account(const Store *store, uint32_t slot, const struct account_sums *sums) {
+    const struct account *account = &store->accounts[slot];
+    CHECK(memcmp(account->used, sums->used, sizeof sums->used) == 0);
+    CHECK(memcmp(account->pinned, sums->pinned, sizeof sums->pinned) == 0);
+    CHECK(account->batch_bytes == sums->batch_bytes && account->allocated == sums->allocated);
+    CHECK(account->reserved_bytes == sums->reserved_bytes);
+    for (enum ring ring = 0; ring < RINGS; ring++)
+        for (uint32_t id = account->rings[ring].first; id; id = store->records[id].links[QUEUE][AFTER])
+            CHECK(slot_of(store, id) == slot && ring_of(store, id) == ring);
+    uint32_t old = account->last_old;
+    CHECK(!old || (store->records[old].state == COMMITTED && ring_of(store, old) == MAIN_RING &&
+                   slot_of(store, old) == slot));
+    return NULL;
 }
 
 const char *p2pkv_audit(const Store *store) {
@@ -98,13 +129,19 @@ const char *p2pkv_audit(const Store *store) {
         dormant += store->buckets[i].dormant.count;
     }
     CHECK(end == store->usable);
-    CHECK(sums.hot_bytes == store->hot.bytes);
+    CHECK(sums.hot_bytes == store->hot.bytes && sums.hot_count == store->hot.count);
     CHECK(memcmp(&sums.metrics, &store->metrics, sizeof sums.metrics) == 0);
     CHECK(digest == sums.digest && objects == sums.metrics.objects);
     CHECK(dormant == sums.metrics.dormant);
-    CHECK(queued(store, store->rings, RINGS, COMMITTED) == sums.ringed);
-    CHECK(!store->last_old || (store->records[store->last_old].state == COMMITTED &&
-                               ring_of(store, store->last_old) == MAIN_RING));
+    uint64_t ringed = 0, guaranteed = 0;
+    for (uint32_t slot = 0; slot < store->slots; slot++) {
+        const char *wrong = audit_account(store, slot, &sums.accounts[slot]);
+        if (wrong != NULL)
+            return wrong;
+        ringed += queued(store, store->accounts[slot].rings, RINGS, COMMITTED);
+        guaranteed += store->accounts[slot].least[MEMORY];
+    }
+    CHECK(ringed == sums.ringed && guaranteed <= memory_of(store));
     CHECK(queued(store, store->bins, BINS, FREE) == sums.metrics.free_extents);
     CHECK(store->numbers.backed == 1 + store->numbers.spare + store->places.count);
     CHECK(store->cells.backed == 1 + store->cells.spare + sums.cells);

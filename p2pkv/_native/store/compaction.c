@@ -6,10 +6,7 @@
 
 #include "private.h"
 
-enum {
-    LOOKS = 256, /* After looking at this many extents, the search tries no further place. */
-    STUCK_S = 2  /* An allocation this old is not waited for, since its client may be stopped. */
-};
+enum { LOOKS = 256 }; /* After looking at this many extents, the search tries no further place. */
 
 static enum obstacle obstacle_of(const Store *store, uint32_t id) {
     const struct record *record = &store->records[id];
@@ -28,15 +25,17 @@ static enum obstacle obstacle_of(const Store *store, uint32_t id) {
     return record->flags & P2PKV_SOFT_PIN && !(record->flags & HARD) ? SOFT : PLAIN;
 }
 
-/* Returns the extent's length if it is a hard pin, whose bytes never come free, and 0 otherwise. */
-static uint64_t pinned_length(const Store *store, uint32_t id) {
+/* Returns the extent's length if its bytes never come free, because it is a hard pin or a value of
+ * a spared account. Returns 0 otherwise. */
+static uint64_t pinned_length(const Store *store, uint32_t id, Slots spared) {
     const struct record *record = &store->records[id];
     bool is_value = record->state >= ALLOCATED && record->state <= COMMITTED;
-    return is_value && record->flags & HARD ? length_of(store, id) : 0;
+    bool stays = is_value && (record->flags & HARD || (spared && spared >> slot_of(store, id) & 1));
+    return stays ? length_of(store, id) : 0;
 }
 
-static uint64_t unpinned_length(const Store *store, uint32_t id) {
-    return length_of(store, id) - pinned_length(store, id);
+static uint64_t unpinned_length(const Store *store, uint32_t id, Slots spared) {
+    return length_of(store, id) - pinned_length(store, id, spared);
 }
 
 /* -- moving. `slide` and `evacuate` return the hole that the value leaves. */
@@ -141,19 +140,20 @@ uint32_t holes_join(Store *store, uint64_t length, uint64_t budget) {
 
 /* -- windows */
 
-static uint32_t window_from(const Store *store, uint32_t id, uint64_t length, enum obstacle worst) {
+static uint32_t window_from(const Store *store, uint32_t id, uint64_t length, enum obstacle worst,
+                            Slots spared) {
     uint64_t pinned_max = move_budget(length, DEAR), pinned = 0, found = 0;
     for (uint32_t first = id; id; id = beside(store, id, AFTER)) {
-        if (obstacle_of(store, id) > worst || (id == first && pinned_length(store, id))) {
+        if (obstacle_of(store, id) > worst || (id == first && pinned_length(store, id, spared))) {
             first = beside(store, id, AFTER), pinned = found = 0;
             continue;
         }
-        pinned += pinned_length(store, id);
-        found += unpinned_length(store, id);
+        pinned += pinned_length(store, id, spared);
+        found += unpinned_length(store, id, spared);
         /* The window's start follows until it has few enough pins, and does not begin with one. */
-        while (pinned > pinned_max || (pinned && pinned_length(store, first))) {
-            pinned -= pinned_length(store, first);
-            found -= unpinned_length(store, first);
+        while (pinned > pinned_max || (pinned && pinned_length(store, first, spared))) {
+            pinned -= pinned_length(store, first, spared);
+            found -= unpinned_length(store, first, spared);
             first = beside(store, first, AFTER);
         }
         if (found >= length)
@@ -162,12 +162,12 @@ static uint32_t window_from(const Store *store, uint32_t id, uint64_t length, en
     return 0;
 }
 
-uint32_t window_for(const Store *store, uint64_t length, enum obstacle worst) {
-    uint32_t first = window_from(store, hole_large(store), length, worst);
-    return first ? first : window_from(store, store->places.first, length, worst);
+uint32_t window_for(const Store *store, uint64_t length, enum obstacle worst, Slots spared) {
+    uint32_t first = window_from(store, hole_large(store), length, worst, spared);
+    return first ? first : window_from(store, store->places.first, length, worst, spared);
 }
 
-uint32_t window_obstacles(const Store *store, uint32_t first, uint64_t length) {
+uint32_t window_obstacles(const Store *store, uint32_t first, uint64_t length, Slots spared) {
     static const uint32_t BITS[BUSY + 1] = {
         [UNDER_WAY] = P2PKV_OBSTACLE_UNFINISHED_WRITE,
         [HOLD] = P2PKV_OBSTACLE_HELD_VALUE,
@@ -175,26 +175,28 @@ uint32_t window_obstacles(const Store *store, uint32_t first, uint64_t length) {
         [RESERVATION] = P2PKV_OBSTACLE_RESERVATION,
     };
     uint32_t last = first, bits = 0;
-    for (uint64_t found = 0; (found += unpinned_length(store, last)) < length;)
+    for (uint64_t found = 0; (found += unpinned_length(store, last, spared)) < length;)
         last = beside(store, last, AFTER);
     /* The window may begin with extents that it does not need, so it is read from its end. */
     for (uint64_t found = 0; found < length; last = beside(store, last, BEFORE)) {
         bits |= BITS[obstacle_of(store, last)];
-        found += unpinned_length(store, last);
+        found += unpinned_length(store, last, spared);
     }
     return bits;
 }
 
-uint32_t window_clear(Store *store, uint32_t first, uint64_t length) {
+uint32_t window_clear(Store *store, uint32_t first, const struct claim *claim, Slots spared) {
     uint32_t hole = free_length(store, first) ? first : 0;
-    while (free_length(store, hole) < length) {
+    while (free_length(store, hole) < claim->bytes[MEMORY]) {
         uint32_t id = hole ? beside(store, hole, AFTER) : first, grown = evacuate(store, id, hole);
         if (grown)
             hole = grown;
-        else if (pinned_length(store, id))
+        else if (pinned_length(store, id, spared))
             hole = slide(store, id, hole);
-        else
+        else if (share_to_give(store, claim, account_of(store, id), MEMORY))
             hole = object_lose(store, id, P2PKV_EVICTED);
+        else
+            return 0;
     }
     return hole;
 }

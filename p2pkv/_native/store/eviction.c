@@ -7,6 +7,8 @@
  * Multics system", 1968). A read, in any process, only sets a reference bit. An object that has the
  * bit loses it and goes round again. The walk is never cut short, because a victim out of order
  * breaks a chain of blocks and makes its tail useless. Instead the walk is done ahead of need.
+ *
+ * Each tenant has rings of its own. shares.c decides whose rings give the next victim.
  */
 
 #include "private.h"
@@ -25,7 +27,7 @@ enum {
 };
 
 enum {
-    BATCH_SHARE = 10, /* Batch jobs keep 1/BATCH_SHARE of the memory. */
+    BATCH_SHARE = 10, /* Batch jobs keep 1/BATCH_SHARE of their account's memory. */
     COSTLY = 2,       /* A value is costly if its bytes cost more than this many times the usual. */
     COSTS = 1024      /* The usual cost of a byte is averaged over about this many values. */
 };
@@ -39,16 +41,17 @@ enum {
 
 /* -- the rings */
 
-bool weigh_cost(Store *store, const struct p2pkv_put *put) {
+bool weigh_cost(struct account *account, const struct p2pkv_put *put) {
     double cost = put->cost_us / (double)p2pkv_extent_bytes(put->size);
-    store->usual_cost += (cost - store->usual_cost) / (store->usual_cost > 0 ? COSTS : 1);
-    return cost > COSTLY * store->usual_cost;
+    account->usual_cost += (cost - account->usual_cost) / (account->usual_cost > 0 ? COSTS : 1);
+    return cost > COSTLY * account->usual_cost;
 }
 
 void ring_remove(Store *store, enum ring ring, uint32_t id) {
-    if (id == store->last_old)
-        store->last_old = store->records[id].links[QUEUE][BEFORE];
-    list_remove(store, &store->rings[ring], QUEUE, id);
+    struct account *account = account_of(store, id);
+    if (id == account->last_old)
+        account->last_old = store->records[id].links[QUEUE][BEFORE];
+    list_remove(store, &account->rings[ring], QUEUE, id);
 }
 
 /* Clears the object's reference bit. Returns true if it showed a read that earns another round. */
@@ -68,7 +71,7 @@ static bool take_reference_bit(Store *store, uint32_t id, uint64_t now) {
 static bool goes_round(Store *store, uint32_t id, uint64_t now) {
     if (ring_of(store, id) != HOT_RING && take_reference_bit(store, id, now)) {
         /* It starts its next round like a new value. */
-        store->records[id].quarter = store->quarter % 32;
+        store->records[id].quarter = account_of(store, id)->quarter % 32;
         return true;
     }
     bool costly = store->records[id].flags & P2PKV_COSTLY;
@@ -78,8 +81,9 @@ static bool goes_round(Store *store, uint32_t id, uint64_t now) {
 
 /* Advances a ring to its first object that is neither read nor referenced, and returns that.
  * Returns 0 if it finds none within `steps`. */
-static uint32_t walk(Store *store, enum ring which, uint64_t steps, uint64_t now) {
-    struct list *ring = &store->rings[which];
+static uint32_t walk(Store *store, struct account *account, enum ring which, uint64_t steps,
+                     uint64_t now) {
+    struct list *ring = &account->rings[which];
     for (uint64_t step = 0; step < min(steps, 2ull * ring->count); step++) {
         uint32_t id = ring->first;
         /* Reference bits count for one round only, since readers can set them as fast as this loop
@@ -92,25 +96,50 @@ static uint32_t walk(Store *store, enum ring which, uint64_t steps, uint64_t now
     return 0;
 }
 
-static bool has_its_share(const Store *store, enum ring ring) {
+static bool has_its_share(const Store *store, const struct account *account, enum ring ring) {
     if (ring == HOT_RING)
         return store->hot.bytes > hot_share(store);
-    return ring != BATCH_RING || store->metrics.batch_bytes >= memory_of(store) / BATCH_SHARE;
+    return ring != BATCH_RING || account->batch_bytes >= memory_in(account) / BATCH_SHARE;
 }
 
-/* Returns the ring in which the next victim is looked for. */
-static enum ring victim_ring(const Store *store) {
+/* Returns the account's ring in which the next victim is looked for. */
+static enum ring victim_ring(const Store *store, const struct account *account) {
     for (enum ring ring = 0; ring < SOFT_RING; ring++)
-        if (store->rings[ring].count && has_its_share(store, ring))
+        if (account->rings[ring].count && has_its_share(store, account, ring))
             return ring;
     return BATCH_RING;
 }
 
-static uint32_t next_victim(Store *store, bool soft, uint64_t now) {
-    uint32_t id = walk(store, victim_ring(store), UINT64_MAX, now);
+static uint32_t victim_in(Store *store, struct account *account, bool soft, uint64_t now) {
+    uint32_t id = walk(store, account, victim_ring(store, account), UINT64_MAX, now);
     for (enum ring ring = 0; !id && ring < (soft ? RINGS : SOFT_RING); ring++)
-        id = walk(store, ring, UINT64_MAX, now);
+        id = walk(store, account, ring, UINT64_MAX, now);
     return id;
+}
+
+/* Returns the next victim for the claim, or 0. A soft pin ranks only among its own tenant's values,
+ * so no other account gives in its place. */
+static uint32_t next_victim(Store *store, const struct claim *claim, enum resource resource,
+                            bool soft, uint64_t now) {
+    Slots passed = 0;
+    for (struct account *donor; (donor = share_donor(store, claim, resource, passed));) {
+        uint32_t id = victim_in(store, donor, soft, now);
+        if (id || (!soft && donor->rings[SOFT_RING].count))
+            return id;
+        passed |= slot_bit(store, donor);
+    }
+    return 0;
+}
+
+/* Returns how much of a resource the account's evictable objects have, but at most `enough`. */
+static uint64_t evictable_in(const Store *store, const struct account *account,
+                             enum resource resource, uint64_t enough) {
+    uint64_t found = 0;
+    for (enum ring ring = 0; ring < RINGS; ring++)
+        for (uint32_t id = account->rings[ring].first; id && found < enough;
+             id = store->records[id].links[QUEUE][AFTER])
+            found += store->records[id].refcount ? 0 : cost_of(store, id, resource);
+    return min(found, enough);
 }
 
 static bool expire_one(Store *store, uint64_t now) {
@@ -118,6 +147,22 @@ static bool expire_one(Store *store, uint64_t now) {
     if (id)
         object_remove(store, id, P2PKV_EXPIRED);
     return id;
+}
+
+/* Returns true if the account uses more than so many eighths of either of these limits. */
+static bool uses_over(const struct account *account, const uint64_t limits[RESOURCES], int eighths) {
+    return account->used[MEMORY] * 8 > limits[MEMORY] * eighths ||
+           account->used[METADATA] * 8 > limits[METADATA] * eighths;
+}
+
+/* Evicts up to `steps` values that lie beyond the account's greatest share, which was lowered. */
+static void trim(Store *store, struct account *account, uint64_t steps, uint64_t now) {
+    for (uint32_t id; steps > 0 && uses_over(account, account->most, 8) &&
+                      (id = victim_in(store, account, true, now));) {
+        object_lose(store, id, P2PKV_EVICTED);
+        if (--steps % STEPS_PER_YIELD == 0)
+            p2pkv_yield(store);
+    }
 }
 
 uint64_t p2pkv_tidy(Store *store, uint64_t steps, uint64_t expired, uint64_t now) {
@@ -130,10 +175,18 @@ uint64_t p2pkv_tidy(Store *store, uint64_t steps, uint64_t expired, uint64_t now
     const struct metrics *metrics = &store->metrics;
     bool full = (!store->growing && metrics->free_bytes < store->usable / 8) ||
                 metrics->metadata_bytes > store->options.metadata_bytes / 8 * 7;
-    enum ring ring = victim_ring(store);
-    /* A short ring is no long walk for a put, so it is not walked ahead. */
-    if (full && store->rings[ring].count > steps)
-        walk(store, ring, steps, now);
+    for (uint32_t slot = 0; slot < store->slots; slot++) {
+        struct account *account = &store->accounts[slot];
+        if (slot) {
+            p2pkv_yield(store);
+            trim(store, account, steps, now);
+        }
+        enum ring ring = victim_ring(store, account);
+        /* A short ring is no long walk for a put, so it is not walked ahead. */
+        if ((full || (slot && uses_over(account, account->most, 7))) &&
+            account->rings[ring].count > steps)
+            walk(store, account, ring, steps, now);
+    }
     return count;
 }
 
@@ -155,9 +208,10 @@ static uint32_t hole_without_eviction(Store *store, uint64_t length, uint64_t no
 /* Returns true if the value was put while the current or the previous quarter of the memory was
  * filled. A batch job beyond its share has only such values, so they do not count as young. */
 static bool is_young(const Store *store, uint32_t id) {
-    if (ring_of(store, id) < MAIN_RING && has_its_share(store, ring_of(store, id)))
+    const struct account *account = &store->accounts[slot_of(store, id)];
+    if (ring_of(store, id) < MAIN_RING && has_its_share(store, account, ring_of(store, id)))
         return false;
-    return (store->quarter - store->records[id].quarter) % 32 < YOUNG_QUARTERS;
+    return (account->quarter - store->records[id].quarter) % 32 < YOUNG_QUARTERS;
 }
 
 bool p2pkv_is_warm(const Store *store, p2pkv_ref ref) {
@@ -169,21 +223,23 @@ bool p2pkv_is_warm(const Store *store, p2pkv_ref ref) {
 
 /* Moves a value of the main ring behind its old ones, and so before all that are young. */
 static void place_as_old(Store *store, uint32_t id) {
-    struct list *ring = &store->rings[MAIN_RING];
+    struct account *account = account_of(store, id);
+    struct list *ring = &account->rings[MAIN_RING];
     ring_remove(store, MAIN_RING, id);
-    uint32_t next = store->last_old ? store->records[store->last_old].links[QUEUE][AFTER]
-                                    : ring->first;
+    uint32_t next = account->last_old ? store->records[account->last_old].links[QUEUE][AFTER]
+                                      : ring->first;
     for (int step = 0; next && !is_young(store, next) && step < OLD_STEPS; step++)
         next = store->records[next].links[QUEUE][AFTER];
     list_insert(store, ring, QUEUE, id, next);
-    store->records[id].quarter = (store->quarter - YOUNG_QUARTERS) % 32;
-    store->last_old = id;
+    store->records[id].quarter = (account->quarter - YOUNG_QUARTERS) % 32;
+    account->last_old = id;
 }
 
 enum p2pkv_status p2pkv_commit_copy(Store *store, p2pkv_ref ref, uint64_t stamp, uint64_t now) {
-    uint64_t quarter = store->quarter, quarter_bytes = store->quarter_bytes;
+    struct account *account = account_of(store, id_of(store, ref, ALLOCATED, SEALED));
+    uint64_t quarter = account->quarter, quarter_bytes = account->quarter_bytes;
     enum p2pkv_status status = p2pkv_commit(store, ref, stamp, 0, now);
-    store->quarter = quarter, store->quarter_bytes = quarter_bytes;
+    account->quarter = quarter, account->quarter_bytes = quarter_bytes;
     uint32_t id = id_of(store, ref, COMMITTED, COMMITTED);
     if (status != P2PKV_OK || !id)
         return status;
@@ -193,13 +249,14 @@ enum p2pkv_status p2pkv_commit_copy(Store *store, p2pkv_ref ref, uint64_t stamp,
     return status;
 }
 
-/* Evicts in ring order until there is a hole of `length` bytes, or until more eviction would only
- * make more small holes. Returns the hole, or 0. */
-static uint32_t evict_in_order(Store *store, uint64_t length, bool only_old, uint64_t now) {
+/* Evicts in ring order until there is a hole for the claim, or until more eviction would only make
+ * more small holes. Returns the hole, or 0. */
+static uint32_t evict_in_order(Store *store, const struct claim *claim, bool only_old,
+                               uint64_t now) {
     const uint64_t *free_bytes = &store->metrics.free_bytes;
-    uint64_t join_at = length;
+    uint64_t length = claim->bytes[MEMORY], join_at = length;
     for (int round = 0; round < ROUNDS;) {
-        uint32_t victim = next_victim(store, !only_old && *free_bytes < length, now);
+        uint32_t victim = next_victim(store, claim, MEMORY, !only_old && *free_bytes < length, now);
         if (!victim || (only_old && is_young(store, victim)))
             break;
         object_prefetch_next(store, victim, QUEUE);
@@ -217,102 +274,185 @@ static uint32_t evict_in_order(Store *store, uint64_t length, bool only_old, uin
     return holes_join(store, length, move_budget(length, DEAR));
 }
 
-static bool is_too_long(const Store *store, uint64_t length) {
-    return length > store->usable - store->metrics.hard_pinned_bytes ||
+static bool is_too_long(const Store *store, const struct claim *claim) {
+    uint64_t length = claim->bytes[MEMORY];
+    return length > shares_obtainable(store, claim) ||
            (store->too_long && length >= store->too_long);
 }
 
-static bool eviction_helps(Store *store, uint64_t length) {
-    uint32_t oldest = store->rings[victim_ring(store)].first;
+/* Returns the first object of the ring in which the account's next victim is looked for, or 0. */
+static uint32_t oldest_in(const Store *store, const struct account *account) {
+    return account->rings[victim_ring(store, account)].first;
+}
+
+static bool eviction_helps(Store *store, const struct claim *claim) {
+    uint64_t length = claim->bytes[MEMORY];
+    uint32_t oldest = oldest_in(store, share_donor(store, claim, MEMORY, 0));
     if (oldest && !store->records[oldest].refcount && length_of(store, oldest) >= length)
         return true;
-    if (is_too_long(store, length))
+    if (is_too_long(store, claim))
         return false;
-    if (window_for(store, length, SOFT))
+    if (window_for(store, length, SOFT, shares_spared(store, claim)))
         return true;
-    if (!window_for(store, length, BUSY))
+    if (!window_for(store, length, BUSY, 0))
         store->too_long = length; /* This spares the next put the walk through all extents. */
     return false;
 }
 
-uint32_t make_hole(Store *store, uint64_t length, uint64_t now) {
+/* Returns a window for the claim, without soft pins if the donor has other values, or 0. */
+static uint32_t window_among(const Store *store, const struct claim *claim,
+                             const struct account *donor, Slots spared) {
+    uint64_t length = claim->bytes[MEMORY];
+    uint32_t first = oldest_in(store, donor) ? window_for(store, length, PLAIN, spared) : 0;
+    return first ? first : window_for(store, length, SOFT, spared);
+}
+
+/* Evicts neighbouring values regardless of their order, and returns their hole, or 0. The claim's
+ * own account is spared if another is to give first. Each further round spares one more account. */
+static uint32_t evict_window(Store *store, const struct claim *claim) {
+    for (;;) {
+        const struct account *donor = share_donor(store, claim, MEMORY, 0);
+        Slots others = shares_spared(store, claim), spared = others | slot_bit(store, claim->account);
+        uint32_t first = donor != claim->account ? window_among(store, claim, donor, spared) : 0;
+        if (!first && !(first = window_among(store, claim, donor, spared = others)))
+            return 0;
+        uint32_t hole = window_clear(store, first, claim, spared);
+        if (hole)
+            return hole;
+    }
+}
+
+uint32_t make_hole(Store *store, const struct claim *claim, uint64_t now) {
+    uint64_t length = claim->bytes[MEMORY];
     uint32_t hole = hole_without_eviction(store, length, now);
     if (hole || store->growing)
         return hole;
-    if (!eviction_helps(store, length))
+    if (!eviction_helps(store, claim))
         return holes_join(store, length, move_budget(length, DEAR));
-    if ((hole = evict_in_order(store, length, false, now)))
-        return hole;
-    uint32_t first = store->rings[victim_ring(store)].count ? window_for(store, length, PLAIN) : 0;
-    return window_clear(store, first ? first : window_for(store, length, SOFT), length);
+    hole = evict_in_order(store, claim, false, now);
+    return hole ? hole : evict_window(store, claim);
 }
 
-uint32_t make_hole_ahead(Store *store, uint64_t length, uint64_t now) {
+uint32_t make_hole_ahead(Store *store, const struct claim *claim, uint64_t now) {
+    uint64_t length = claim->bytes[MEMORY];
     uint32_t hole = hole_without_eviction(store, length, now);
-    if (hole || store->growing || has_slack(store, length) || !eviction_helps(store, length))
+    if (hole || store->growing || has_slack(store, length) || !eviction_helps(store, claim))
         return hole;
-    return evict_in_order(store, length, true, now);
+    return evict_in_order(store, claim, true, now);
 }
 
-bool has_space_soon(const Store *store, uint64_t length) {
+bool has_space_soon(const Store *store, const struct claim *claim) {
     /* With less memory than clients were told of, their own reservations may be in the way. */
     bool lacks_memory = store->usable < store->options.arena_bytes;
     enum obstacle passing = lacks_memory || store->tier.refcount ? BUSY : UNDER_WAY;
-    return store->growing || (!is_too_long(store, length) && window_for(store, length, passing));
+    return store->growing ||
+           (!is_too_long(store, claim) &&
+            window_for(store, claim->bytes[MEMORY], passing, shares_spared(store, claim)));
 }
 
 /* -- freeing capacity in the index */
 
-/* Returns true if the evictable objects together have at least `bytes` of metadata. */
-static bool metadata_may_go(const Store *store, uint64_t bytes) {
-    uint64_t found = 0;
-    for (enum ring ring = 0; ring < RINGS; ring++)
-        for (uint32_t id = store->rings[ring].first; id && found < bytes;
-             id = store->records[id].links[QUEUE][AFTER])
-            found +=
-                store->records[id].refcount ? 0 : P2PKV_METADATA + store->entries[id].key_length;
-    return found >= bytes;
+/* Returns true if the objects that the claim may evict have at least `bytes` of metadata. */
+static bool metadata_may_go(const Store *store, const struct claim *claim, uint64_t bytes) {
+    for (uint32_t slot = 0; slot < store->slots && bytes; slot++) {
+        const struct account *account = &store->accounts[slot];
+        uint64_t allowed = share_to_give(store, claim, account, METADATA);
+        bytes -= evictable_in(store, account, METADATA, min(bytes, allowed));
+    }
+    return !bytes;
 }
 
-/* Returns how many bytes of metadata must be freed before a key of this length fits. */
-static uint64_t metadata_lacking(Store *store, size_t length) {
-    uint64_t most = store->options.metadata_bytes - P2PKV_METADATA - length;
+/* Returns how many bytes of metadata must be freed before the claim's key fits. */
+static uint64_t metadata_lacking(Store *store, const struct claim *claim) {
+    uint64_t most = store->options.metadata_bytes - claim->bytes[METADATA];
     uint64_t used = store->metrics.metadata_bytes;
-    return used > most ? used - most : !table_has_capacity(store, length);
+    return used > most ? used - most
+                       : !table_has_capacity(store, claim->bytes[METADATA] - P2PKV_METADATA);
 }
 
-bool key_may_fit(Store *store, size_t length, uint64_t now) {
-    uint64_t lacking = metadata_lacking(store, length);
+bool key_may_fit(Store *store, const struct claim *claim, uint64_t now) {
+    uint64_t lacking = metadata_lacking(store, claim);
     while (lacking && expire_one(store, now))
-        lacking = metadata_lacking(store, length);
-    return !lacking || metadata_may_go(store, lacking);
+        lacking = metadata_lacking(store, claim);
+    return !lacking || metadata_may_go(store, claim, lacking);
 }
 
-bool evict_for_key(Store *store, size_t length, uint64_t now) {
-    while (key_may_fit(store, length, now)) {
-        if (!metadata_lacking(store, length))
+bool evict_for_key(Store *store, const struct claim *claim, uint64_t now) {
+    while (key_may_fit(store, claim, now)) {
+        if (!metadata_lacking(store, claim))
             return true;
-        object_lose(store, next_victim(store, true, now), P2PKV_EVICTED);
+        object_lose(store, next_victim(store, claim, METADATA, true, now), P2PKV_EVICTED);
     }
     return false;
 }
 
+/* -- keeping a tenant within its greatest share */
+
+/* Returns how much the account may use before the claim is added. One that is already beyond its
+ * share gives only as much as it takes, so that no single put has to evict all the rest. */
+static uint64_t usage_allowed(const struct claim *claim, enum resource resource) {
+    uint64_t used = claim->account->used[resource], most = claim->account->most[resource];
+    return (used > most ? used : most) - claim->bytes[resource];
+}
+
+/* Returns true if the claim fits into its account's greatest share, or eviction can make it fit. */
+static bool share_may_fit(const Store *store, const struct claim *claim) {
+    const struct account *account = claim->account;
+    if (account->shares.most_ppm >= MILLION)
+        return true;
+    for (enum resource resource = 0; resource < RESOURCES; resource++) {
+        if (claim->bytes[resource] > account->most[resource])
+            return false;
+        uint64_t used = account->used[resource];
+        uint64_t lacking = used - min(used, usage_allowed(claim, resource));
+        if (evictable_in(store, account, resource, lacking) < lacking)
+            return false;
+    }
+    return true;
+}
+
+bool evict_for_share(Store *store, const struct claim *claim, bool only_old, uint64_t now) {
+    struct account *account = claim->account;
+    if (account->shares.most_ppm >= MILLION)
+        return true;
+    if (!share_may_fit(store, claim))
+        return false;
+    const uint64_t allowed[] = {usage_allowed(claim, MEMORY), usage_allowed(claim, METADATA)};
+    while (uses_over(account, allowed, 8)) {
+        if (expire_one(store, now))
+            continue;
+        uint32_t victim = victim_in(store, account, !only_old, now);
+        if (!victim || (only_old && is_young(store, victim)))
+            return false;
+        object_lose(store, victim, P2PKV_EVICTED);
+    }
+    return true;
+}
+
 /* -- why a put gets no memory */
 
-uint32_t p2pkv_obstacles(Store *store, uint64_t size, size_t key_length, uint64_t now) {
-    if (!key_may_fit(store, key_length, now))
-        return P2PKV_OBSTACLE_FULL_INDEX;
+uint32_t p2pkv_obstacles(Store *store, uint32_t slot, uint64_t size, size_t key_length,
+                         uint64_t now) {
     uint64_t length = p2pkv_extent_bytes(min(size, store->options.arena_bytes));
+    const struct claim claim = {account_in(store, slot), {length, P2PKV_METADATA + key_length}};
+    if (!share_may_fit(store, &claim))
+        return P2PKV_OBSTACLE_GREATEST_SHARE;
+    if (!key_may_fit(store, &claim, now))
+        return store->has_tenants ? P2PKV_OBSTACLE_GUARANTEES : P2PKV_OBSTACLE_FULL_INDEX;
     if (length > memory_of(store))
         return P2PKV_OBSTACLE_SMALL_MEMORY;
     if (store->growing)
         return 0;
     if (length > store->usable - store->metrics.hard_pinned_bytes)
         return P2PKV_OBSTACLE_PINNED_BYTES;
+    if (length > shares_obtainable(store, &claim))
+        return P2PKV_OBSTACLE_GUARANTEES;
+    Slots spared = shares_spared(store, &claim);
     for (enum obstacle worst = SOFT; worst <= BUSY; worst++) {
-        uint32_t first = window_for(store, length, worst);
+        uint32_t first = window_for(store, length, worst, spared);
         if (first)
-            return window_obstacles(store, first, length);
+            return window_obstacles(store, first, length, spared);
     }
-    return P2PKV_OBSTACLE_SCATTERED_PINS;
+    return spared && window_for(store, length, BUSY, 0) ? P2PKV_OBSTACLE_GUARANTEES
+                                                        : P2PKV_OBSTACLE_SCATTERED_PINS;
 }

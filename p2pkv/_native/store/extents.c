@@ -118,4 +118,5 @@ void p2pkv_extend(Store *store, uint64_t bytes, bool growing) {
         store->too_long = 0;
     }
     store->growing = growing && bytes <= store->usable;
+    shares_update(store);
 }

@@ -9,7 +9,9 @@
 
 enum {
     /* These flags are listed. The pins of clients end with the node's process. */
-    LISTED = P2PKV_WRITE_ONCE | P2PKV_SOFT_PIN | P2PKV_HARD_PIN | P2PKV_BATCH | P2PKV_COSTLY
+    LISTED = P2PKV_WRITE_ONCE | P2PKV_SOFT_PIN | P2PKV_HARD_PIN | P2PKV_BATCH | P2PKV_COSTLY,
+    /* The ring of each account is listed in this many parts. */
+    PARTS = 256
 };
 
 /* A row has the key and then these numbers. */
@@ -54,7 +56,7 @@ static bool list_value(const Store *store, uint32_t id, uint64_t now, struct p2p
         .stamp = record->stamp,
         .ttl_ns = entry->expires_at ? entry->expires_at - now : 0,
         .flags = record->flags & LISTED,
-        .quarters = (store->quarter - record->quarter) % 32,
+        .quarters = (store->accounts[slot_of(store, id)].quarter - record->quarter) % 32,
         .written = record->written,
         .read = p2pkv_reference_bits(store->index)[id],
     };
@@ -73,12 +75,27 @@ static void clear(struct p2pkv_value_header *header) {
     atomic_thread_fence(memory_order_release);
 }
 
+/* Lists this ring of all accounts, a part of each in turn. A store with less memory gives up the
+ * first rows, and so the same fraction of each tenant's values. */
+static void list_rings(Store *store, enum ring ring, uint64_t now, struct p2pkv_items *rows) {
+    uint32_t next[P2PKV_TENANT_SLOTS];
+    for (uint32_t slot = 0; slot < store->slots; slot++)
+        next[slot] = store->accounts[slot].rings[ring].first;
+    for (uint64_t part = 0; part < PARTS; part++)
+        for (uint32_t slot = 0; slot < store->slots; slot++) {
+            uint64_t count = store->accounts[slot].rings[ring].count;
+            for (uint64_t i = count * part / PARTS; i < count * (part + 1) / PARTS; i++) {
+                if (ring == HOT_RING || !list_value(store, next[slot], now, rows))
+                    clear(header_of(store, next[slot]));
+                next[slot] = store->records[next[slot]].links[QUEUE][AFTER];
+            }
+        }
+}
+
 uint64_t p2pkv_add_inventory(Store *store, uint64_t now, struct p2pkv_packer *out) {
     struct p2pkv_items rows = {0};
     for (enum ring ring = HOT_RING; ring < RINGS; ring++)
-        for (uint32_t id = store->rings[ring].first; id; id = store->records[id].links[QUEUE][AFTER])
-            if (ring == HOT_RING || !list_value(store, id, now, &rows))
-                clear(header_of(store, id));
+        list_rings(store, ring, now, &rows);
     for (uint32_t id = store->places.first; id; id = beside(store, id, AFTER)) {
         enum state state = store->records[id].state;
         bool hard_pin = state == COMMITTED && ring_of(store, id) == RINGS;
@@ -122,7 +139,7 @@ static void begin(Store *store, uint32_t id, const struct p2pkv_key *key, uint64
     key_write(store, id, key);
     store->entries[id].size = size;
     store->records[id].flags = 0;
-    store->metrics.metadata_bytes += P2PKV_METADATA + key->length;
+    object_charge(store, id, 1);
 }
 
 p2pkv_ref p2pkv_set_aside(Store *store, uint64_t start, uint64_t length) {
@@ -230,8 +247,9 @@ static void move_in(Store *store, struct row *row, uint32_t hole) {
 /* Makes a hole for a value that fits into none. Only a pinned one may evict others for it. */
 static uint32_t make_hole_for(Store *store, const struct row *row, uint64_t now) {
     uint64_t length = p2pkv_extent_bytes(row->facts.size);
+    struct account *account = account_in(store, p2pkv_tenant_slot(row->key.bytes, row->key.length));
     if (row->facts.flags & (P2PKV_HARD_PIN | P2PKV_SOFT_PIN))
-        return make_hole(store, length, now);
+        return make_hole(store, &(struct claim){account, {length}}, now);
     uint32_t hole = hole_for(store, length, 0);
     return hole ? hole : holes_join(store, length, move_budget(length, DEAR));
 }
@@ -242,11 +260,12 @@ static void adopt_row(Store *store, const struct row *row, uint64_t listed_at) {
     store->entries[row->id].version = facts->version;
     store->entries[row->id].expires_at = facts->ttl_ns ? listed_at + facts->ttl_ns : 0;
     record->flags = facts->flags & LISTED;
-    if (record->flags & P2PKV_HARD_PIN && !quota_allows(store, length_of(store, row->id)))
+    struct claim claim = claim_of(store, row->id);
+    if (record->flags & P2PKV_HARD_PIN && !quota_allows(store, &claim))
         record->flags = (record->flags & ~P2PKV_HARD_PIN) | P2PKV_SOFT_PIN;
     record->state = COMMITTED;
     record->stamp = facts->stamp;
-    record->quarter = (store->quarter - facts->quarters) % 32;
+    record->quarter = (claim.account->quarter - facts->quarters) % 32;
     record->written = (uint16_t)facts->written;
     p2pkv_reference_bits(store->index)[row->id] = store->reported[row->id] = (uint16_t)facts->read;
     object_admit(store, row->id);

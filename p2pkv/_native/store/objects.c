@@ -43,14 +43,25 @@ static void count_value(Store *store, uint32_t id, int sign) {
     store->metrics.value_bytes += sign * size;
 }
 
+void object_charge(Store *store, uint32_t id, int sign) {
+    struct account *account = account_in(store, slot_of(store, id));
+    for (enum resource resource = 0; resource < RESOURCES; resource++)
+        account->used[resource] += sign * cost_of(store, id, resource);
+    store->metrics.metadata_bytes += sign * cost_of(store, id, METADATA);
+}
+
 static void count_share(Store *store, uint32_t id, int sign) {
     if (ring_of(store, id) == HOT_RING)
         store->hot.bytes += sign * length_of(store, id);
-    if (ring_of(store, id) == BATCH_RING)
+    if (ring_of(store, id) == BATCH_RING) {
         store->metrics.batch_bytes += sign * length_of(store, id);
+        account_of(store, id)->batch_bytes += sign * length_of(store, id);
+    }
     if (store->records[id].flags & HARD) {
         store->metrics.hard_pinned += sign;
         store->metrics.hard_pinned_bytes += sign * length_of(store, id);
+        for (enum resource resource = 0; resource < RESOURCES; resource++)
+            account_of(store, id)->pinned[resource] += sign * cost_of(store, id, resource);
         store->too_long = sign > 0 ? store->too_long : 0;
     }
 }
@@ -58,8 +69,9 @@ static void count_share(Store *store, uint32_t id, int sign) {
 static void ring_enter(Store *store, uint32_t id, uint32_t parent) {
     enum ring ring = ring_of(store, id);
     if (ring != RINGS) {
-        uint32_t next = ring == ring_of(store, parent) ? parent : 0;
-        list_insert(store, &store->rings[ring], QUEUE, id, next);
+        struct account *account = account_of(store, id);
+        bool together = ring == ring_of(store, parent) && account == account_of(store, parent);
+        list_insert(store, &account->rings[ring], QUEUE, id, together ? parent : 0);
         store->metrics.evictable_bytes += length_of(store, id);
     }
 }
@@ -89,19 +101,15 @@ void object_leave_bucket(Store *store, uint32_t id, const struct p2pkv_key *key)
     count_value(store, id, -1);
 }
 
-bool quota_allows(Store *store, uint64_t length) {
-    bool allows = store->metrics.hard_pinned_bytes + length <= hard_pin_quota(store);
-    store->counters.refused_quota += !allows;
-    return allows;
-}
-
 /* -- removing */
 
 static uint32_t destroy(Store *store, uint32_t id) {
     *header_of(store, id) = (struct p2pkv_value_header){0};
     /* Readers must see the cleared header before any new bytes. */
     atomic_thread_fence(memory_order_release);
-    store->metrics.metadata_bytes -= P2PKV_METADATA + store->entries[id].key_length;
+    object_charge(store, id, -1);
+    if (is_erased(store, account_of(store, id), store->entries[id].key))
+        erasing_wipe(store, id);
     key_erase(store, id);
     return extent_free(store, id);
 }
@@ -125,8 +133,10 @@ static void note_departure(Store *store, uint32_t id, const struct p2pkv_key *ke
                            enum p2pkv_reason reason) {
     uint64_t written = min(header_of(store, id)->written_at, store->now);
     uint64_t age = (store->now - written) / SECOND;
-    if (reason == P2PKV_EVICTED)
+    if (reason == P2PKV_EVICTED) {
         bucket_of(store, id)->carried.evicted_bytes += store->entries[id].size;
+        account_of(store, id)->counters.evictions++;
+    }
     store->lost.objects[reason]++;
     store->lost.bytes[reason] += store->entries[id].size;
     store->lost.seconds[reason] += age;
@@ -220,7 +230,7 @@ void p2pkv_prefetch_removals(const Store *store, const struct p2pkv_key *const *
 static uint32_t remove_hot_copy(Store *store, uint32_t id) {
     table_replace(store, id, 0);
     ring_leave(store, id);
-    if (!store->rings[HOT_RING].count)
+    if (--store->hot.count == 0)
         p2pkv_serving_deadlines(store->index)[store->options.buckets] = 0;
     return retire(store, id);
 }
@@ -311,13 +321,16 @@ void object_begin(Store *store, uint32_t id, const struct p2pkv_put *put) {
     list_insert(store, &bucket_of(store, id)->allocated, ORDER, id, 0);
     count_share(store, id, 1);
     store->metrics.allocated++;
-    store->metrics.metadata_bytes += P2PKV_METADATA + put->key.length;
+    object_charge(store, id, 1);
+    struct account *account = account_of(store, id);
+    account->allocated++, account->allocated_at = store->records[id].written;
     __builtin_prefetch(header_of(store, id), 1);
 }
 
 static void end_allocation(Store *store, uint32_t id) {
     list_remove(store, &bucket_of(store, id)->allocated, ORDER, id);
     store->metrics.allocated--;
+    account_of(store, id)->allocated--;
 }
 
 bool p2pkv_is_allocated(const Store *store, p2pkv_ref ref) {
@@ -335,10 +348,11 @@ bool p2pkv_abort(Store *store, p2pkv_ref ref) {
 }
 
 static void note_age(Store *store, uint32_t id, uint64_t now) {
-    store->quarter_bytes += length_of(store, id);
-    if (store->quarter_bytes >= memory_of(store) / 4)
-        store->quarter++, store->quarter_bytes = 0;
-    store->records[id].quarter = store->quarter % 32;
+    struct account *account = account_of(store, id);
+    account->quarter_bytes += length_of(store, id);
+    if (account->quarter_bytes >= memory_in(account) / 4)
+        account->quarter++, account->quarter_bytes = 0;
+    store->records[id].quarter = account->quarter % 32;
     header_of(store, id)->written_at = store->now = now;
     store->records[id].written = p2pkv_second(now);
     atomic_store_explicit(&p2pkv_reference_bits(store->index)[id], 0, memory_order_relaxed);
@@ -349,6 +363,7 @@ static void show_hot_copy(Store *store, uint32_t id, uint32_t old) {
     if (old)
         remove_hot_copy(store, old);
     store->entries[id].expires_at = 1; /* The copy has no lease yet, so it counts as expired. */
+    store->hot.count++;
     ring_enter(store, id, 0);
     table_replace(store, 0, id);
 }
@@ -360,6 +375,9 @@ void object_show(Store *store, uint32_t id, const struct p2pkv_key *key, uint32_
     store->records[id].state = COMMITTED;
     entry->expires_at += entry->expires_at ? now : 0;
     note_age(store, id, now);
+    /* The value was allocated before its tenant was removed, and a log may rely on this commit. */
+    if (is_erased(store, account_of(store, id), key->bytes))
+        erasing_begin(store);
     if (ring_of(store, id) == HOT_RING) {
         show_hot_copy(store, id, old);
         return;
@@ -421,7 +439,8 @@ enum p2pkv_status p2pkv_repin(Store *store, p2pkv_ref ref, uint32_t set, uint32_
     if (!id)
         return P2PKV_MISS;
     struct record *record = &store->records[id];
-    if (set & HARD && !(record->flags & HARD) && !quota_allows(store, length_of(store, id)))
+    struct claim claim = claim_of(store, id);
+    if (set & HARD && !(record->flags & HARD) && !quota_allows(store, &claim))
         return P2PKV_QUOTA;
     ring_leave(store, id);
     count_share(store, id, -1);
@@ -441,10 +460,12 @@ p2pkv_ref p2pkv_find(const Store *store, const struct p2pkv_key *key, uint64_t n
     return has_expired(store, id, now) ? 0 : ref_of(store, id);
 }
 
-void p2pkv_use(Store *store, p2pkv_ref ref, uint64_t now) {
+void p2pkv_use(Store *store, const struct p2pkv_key *key, p2pkv_ref ref, uint64_t now) {
+    struct account *account = &store->accounts[p2pkv_tenant_slot(key->bytes, key->length)];
     if (ref)
         curve_read(store, (uint32_t)ref, now);
     ++*(ref ? &store->counters.hits : &store->counters.misses);
+    ++*(ref ? &account->counters.hits : &account->counters.misses);
 }
 
 /* The bit is set as of a second ago, because the curve hears only of a key's first use in each
@@ -477,7 +498,7 @@ void p2pkv_carry(Store *store, p2pkv_ref ref, uint64_t bytes) {
 
 p2pkv_ref p2pkv_get(Store *store, const struct p2pkv_key *key, uint64_t now) {
     p2pkv_ref ref = p2pkv_find(store, key, now);
-    p2pkv_use(store, ref, now);
+    p2pkv_use(store, key, ref, now);
     if (ref)
         p2pkv_carry(store, ref, store->entries[(uint32_t)ref].size);
     return ref;

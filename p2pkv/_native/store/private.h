@@ -6,6 +6,7 @@
  * (numbers, keys, chains), extents.c, expiry.c, order.c, stack.c, miss_ratio_curve.c, objects.c
  * (adding and removing objects), compaction.c, eviction.c, put.c, hot.c and uses.c. The disk tier
  * adds tier.c, writer.c and loads.c, and restarts add dormant.c, tombstones.c and inventory.c.
+ * Tenants add shares.c, which lies below objects.c, and erasing.c.
  *
  * Every extent of the arena, free or not, has a number, which the code calls `id`. It selects the
  * extent's entry in the index and its private record. Number 0 stands for none.
@@ -25,7 +26,7 @@ enum link {
     PLACE  /* Links it to its neighbours in the arena. */
 };
 enum { BEFORE, AFTER };
-enum { MILLISECOND = 1000000, SECOND = 1000000000 };
+enum { MILLISECOND = 1000000, SECOND = 1000000000, MILLION = 1000000 };
 /* These flags of objects are private to the store. They extend those of store.h. */
 enum {
     LOADED = 512,    /* The value came from the disk. */
@@ -38,12 +39,14 @@ enum {
     BINS = 640,          /* Free extents are sorted by size into this many bins. */
     STEPS_PER_YIELD = 64 /* A long loop lets other threads have the lock after this many steps. */
 };
+/* An allocation that is this many seconds old is not waited for, since its client may be stopped. */
+enum { STUCK_S = 2 };
 
 struct __attribute__((packed, aligned(4))) record {
-    uint64_t stamp;
+    uint64_t stamp; /* A reservation keeps the slot of its tenant here. */
     uint32_t links[3][2];
     uint32_t generation;
-    /* `refcount` counts the references. `quarter` is the store's at the write, modulo 32. */
+    /* `refcount` counts the references. `quarter` is the account's at the write, modulo 32. */
     uint32_t refcount : 27, quarter : 5;
     /* This is the `p2pkv_second` of the commit or, before that, of the allocation. */
     uint16_t written;
@@ -180,6 +183,46 @@ struct tier {
     pthread_cond_t wake;
 };
 
+/* Tenants have shares of these two resources. Both are counted in bytes. */
+enum resource { MEMORY, METADATA, RESOURCES };
+
+/* This is the greatest share of an account that may use everything. */
+static const uint64_t NO_LIMIT = 1ull << 56;
+
+/* An account has the objects of one tenant, or those of the cluster's key. */
+struct account {
+    struct list rings[RINGS];
+    /* This is the last known old value of the main ring. 0 stands for its start. */
+    uint32_t last_old;
+    uint32_t allocated;    /* This many objects are not committed yet. */
+    uint16_t allocated_at; /* This is the `p2pkv_second` of the last allocation. */
+    bool known;            /* The store has been told the shares. */
+    bool has_removed;      /* A removed tenant had this slot. */
+    /* `used` counts every extent that is not free, and `pinned` the hard pins among them. */
+    uint64_t used[RESOURCES], pinned[RESOURCES];
+    /* These are the guaranteed and the greatest share. */
+    uint64_t least[RESOURCES], most[RESOURCES];
+    uint64_t batch_bytes, reserved_bytes;
+    /* `quarter` counts how often a quarter of the account's memory has been put, and
+     * `quarter_bytes` what was put since. Together they are the clock by which values grow old. */
+    uint64_t quarter, quarter_bytes;
+    /* This is the average cost of a byte, over the recent puts that gave a cost. */
+    double usual_cost;
+    struct account_counters {
+        uint64_t hits, misses, evictions, refused_memory, refused_quota;
+    } counters;
+    struct p2pkv_tenant_shares shares;
+};
+
+/* This is a set of accounts, with one bit for each slot. */
+typedef unsigned __int128 Slots;
+
+/* A claim is what one put or reservation needs. */
+struct claim {
+    struct account *account;
+    uint64_t bytes[RESOURCES];
+};
+
 struct p2pkv_store {
     struct p2pkv_store_options options;
     uint8_t *arena;
@@ -203,18 +246,11 @@ struct p2pkv_store {
     bool growing;
     bool frozen; /* No memory is given out any more. */
     struct pool numbers, cells;
-    struct list places, bins[BINS], rings[RINGS];
+    struct list places, bins[BINS];
     uint64_t bitmap[BINS / 64]; /* A bit is set for each bin that is not empty. */
     uint64_t version;
-    /* `quarter` counts how often a quarter of the memory has been put, and `quarter_bytes` what was
-     * put since. Together they are the clock by which values grow old. */
-    uint64_t quarter, quarter_bytes;
-    /* This is the last known old value of the main ring. 0 stands for its start. */
-    uint32_t last_old;
     /* Hard pins leave no window of this length. It is 0 if no such length is known. */
     uint64_t too_long;
-    /* This is the average cost of a byte, over the recent puts that gave a cost. */
-    double usual_cost;
     struct p2pkv_items losses;
     struct metrics metrics;
     struct counters counters;
@@ -229,12 +265,21 @@ struct p2pkv_store {
     struct tier tier;
     struct {
         uint64_t bytes; /* The hot copies on this node take this many bytes. */
+        uint64_t count; /* This many of them are committed. */
         /* These are the sorted chain hashes of our keys that have hot copies elsewhere. */
         uint32_t *leased;
         size_t leased_count;
     } hot;
     struct curve curve;
     struct read_sample read_sample;
+    struct {
+        uint8_t *prefixes; /* These are the sorted prefixes of the removed tenants. */
+        size_t count;
+        uint32_t left; /* The numbers below this have yet to be searched for their values. */
+    } erasing;
+    bool has_tenants;
+    uint32_t slots; /* The accounts from this slot on have never been used. */
+    struct account accounts[P2PKV_TENANT_SLOTS];
 };
 
 typedef struct p2pkv_store Store;
@@ -276,6 +321,37 @@ static inline struct bucket *bucket_of(const Store *store, uint32_t id) {
     return &store->buckets[store->entries[id].bucket];
 }
 
+/* Returns the slot of an object's tenant. The entry has enough of the key to tell it. */
+static inline uint32_t slot_of(const Store *store, uint32_t id) {
+    return p2pkv_tenant_slot(store->entries[id].key, store->entries[id].key_length);
+}
+
+static inline struct account *account_of(Store *store, uint32_t id) {
+    return &store->accounts[slot_of(store, id)];
+}
+
+/* Returns the account in a slot that is about to be used. */
+static inline struct account *account_in(Store *store, uint32_t slot) {
+    store->slots = slot < store->slots ? store->slots : slot + 1;
+    return &store->accounts[slot];
+}
+
+static inline Slots slot_bit(const Store *store, const struct account *account) {
+    return (Slots)1 << (account - store->accounts);
+}
+
+/* Returns the memory that an account has for its values: its guarantee, and what it has borrowed. */
+static inline uint64_t memory_in(const struct account *account) {
+    return account->used[MEMORY] > account->least[MEMORY] ? account->used[MEMORY]
+                                                          : account->least[MEMORY];
+}
+
+/* Returns how much of a resource an object takes. */
+static inline uint64_t cost_of(const Store *store, uint32_t id, enum resource resource) {
+    return resource == MEMORY ? length_of(store, id)
+                              : (uint64_t)P2PKV_METADATA + store->entries[id].key_length;
+}
+
 static inline bool is_open(const Store *store, uint64_t bucket) {
     return bucket < store->options.buckets && store->buckets[bucket].open;
 }
@@ -294,8 +370,12 @@ static inline uint64_t memory_of(const Store *store) {
     return store->growing ? store->options.arena_bytes : store->usable;
 }
 
+static inline uint64_t part_of(uint64_t whole, uint64_t ppm) {
+    return (uint64_t)((unsigned __int128)whole * ppm / MILLION);
+}
+
 static inline uint64_t hard_pin_quota(const Store *store) {
-    return (uint64_t)((unsigned __int128)memory_of(store) * store->options.hard_pin_ppm / 1000000);
+    return part_of(memory_of(store), store->options.hard_pin_ppm);
 }
 
 /* Returns the object's eviction ring, or RINGS for a hard pin, which is in none. */
@@ -405,14 +485,50 @@ static inline void curve_leave(Store *store, uint32_t id, enum p2pkv_reason reas
         curve_note(store, id, USE_END);
 }
 
+/* -- shares.c */
+
+/* Computes all shares in bytes. Call it when the shares or the memory have changed. */
+void shares_update(Store *store);
+/* Returns what the claim may take from this account. That is all but the hard pins of its own
+ * account, and what any other has borrowed. */
+uint64_t share_to_give(const Store *store, const struct claim *claim, const struct account *account,
+                       enum resource resource);
+/* Returns the account that gives next, among those that are not `passed`, or NULL if none does. */
+struct account *share_donor(Store *store, const struct claim *claim, enum resource resource,
+                            Slots passed);
+/* Returns the other accounts whose memory the claim must leave alone. */
+Slots shares_spared(const Store *store, const struct claim *claim);
+/* Returns the most memory that the claim could get, if nothing were in the way but hard pins. */
+uint64_t shares_obtainable(const Store *store, const struct claim *claim);
+/* Returns true if the claim fits into the quotas of hard pins, and counts a refusal otherwise. */
+bool quota_allows(Store *store, const struct claim *claim);
+
+static inline struct claim claim_of(Store *store, uint32_t id) {
+    return (struct claim){account_of(store, id),
+                          {cost_of(store, id, MEMORY), cost_of(store, id, METADATA)}};
+}
+
+/* -- erasing.c */
+
+bool erasing_names(const Store *store, const uint8_t prefix[P2PKV_TENANT_PREFIX_BYTES]);
+
+/* Returns true if a key of this account is one of a removed tenant. */
+static inline bool is_erased(const Store *store, const struct account *account, const uint8_t *key) {
+    return account->has_removed && erasing_names(store, key);
+}
+
+/* Makes `p2pkv_erase` search all objects again. */
+void erasing_begin(Store *store);
+/* Overwrites the value and the key of an object that is being freed with zeros. */
+void erasing_wipe(Store *store, uint32_t id);
+
 /* -- objects.c. Functions that free an extent return its hole, or 0 while it is referenced. */
 
 /* Records a changed key if its bucket is watched. An empty key means that any key on disk may have
  * gone. */
 void note_change(Store *store, const struct p2pkv_key *key);
-/* Returns true if `length` more bytes fit into the quota of hard pins, and counts a refusal
- * otherwise. */
-bool quota_allows(Store *store, uint64_t length);
+/* Charges an object's extent and metadata to its account if `sign` is 1, and undoes that if -1. */
+void object_charge(Store *store, uint32_t id, int sign);
 void object_begin(Store *store, uint32_t id, const struct p2pkv_put *put);
 /* Commits an allocated object, which replaces `old` in the index and precedes `parent` in its
  * ring. */
@@ -520,13 +636,15 @@ static inline uint64_t move_budget(uint64_t length, uint64_t times) {
 
 /* Finds a window: neighbouring extents, none worse than `worst`, that have `length` bytes together
  * without the hard pins among them. It includes no more pins than may be moved for such a hole.
- * Returns the window's first extent, or 0 if there is no window. */
-uint32_t window_for(const Store *store, uint64_t length, enum obstacle worst);
+ * The values of the `spared` accounts count as hard pins. Returns the window's first extent, or 0
+ * if there is no window. */
+uint32_t window_for(const Store *store, uint64_t length, enum obstacle worst, Slots spared);
 /* Returns the P2PKV_OBSTACLE bits of the extents in such a window that cannot be moved. */
-uint32_t window_obstacles(const Store *store, uint32_t first, uint64_t length);
+uint32_t window_obstacles(const Store *store, uint32_t first, uint64_t length, Slots spared);
 /* Turns a window with no obstacle worse than SOFT into one hole, and returns that. A value that
- * fits into no other hole is evicted, or pushed aside if it is a hard pin. */
-uint32_t window_clear(Store *store, uint32_t first, uint64_t length);
+ * fits into no other hole is evicted, or pushed aside if it counts as a hard pin. Returns 0 if an
+ * account has given all that it must before the hole is large enough. */
+uint32_t window_clear(Store *store, uint32_t first, const struct claim *claim, Slots spared);
 /* Joins holes into one of `length` bytes by moving up to `budget` bytes, and returns it. If that is
  * impossible, it moves nothing and returns 0. */
 uint32_t holes_join(Store *store, uint64_t length, uint64_t budget);
@@ -534,20 +652,23 @@ uint32_t holes_join(Store *store, uint64_t length, uint64_t budget);
 /* -- eviction.c */
 
 /* Adds the put's cost to the running average. Returns true if the value earns P2PKV_COSTLY. */
-bool weigh_cost(Store *store, const struct p2pkv_put *put);
+bool weigh_cost(struct account *account, const struct p2pkv_put *put);
 /* Takes an object out of its ring. */
 void ring_remove(Store *store, enum ring ring, uint32_t id);
-/* Returns a hole of `length` bytes, evicting if needed. If it returns 0, nothing was evicted. */
-uint32_t make_hole(Store *store, uint64_t length, uint64_t now);
+/* Returns a hole for the claim, evicting if needed, or 0. */
+uint32_t make_hole(Store *store, const struct claim *claim, uint64_t now);
 /* Tries the same for values that may never come, so it evicts only old values without pins. */
-uint32_t make_hole_ahead(Store *store, uint64_t length, uint64_t now);
-/* Returns true if the index has capacity for such a key, or eviction can free it. This call itself
- * removes only expired objects. */
-bool key_may_fit(Store *store, size_t length, uint64_t now);
-/* Evicts until the index has capacity for such a key. Returns false if that is impossible. */
-bool evict_for_key(Store *store, size_t length, uint64_t now);
-/* Returns true if `length` bytes will be available in a moment, because the arena grows or what is
- * in the way will end. */
-bool has_space_soon(const Store *store, uint64_t length);
+uint32_t make_hole_ahead(Store *store, const struct claim *claim, uint64_t now);
+/* Returns true if the index has capacity for the claim's key, or eviction can free it. This call
+ * itself removes only expired objects. */
+bool key_may_fit(Store *store, const struct claim *claim, uint64_t now);
+/* Evicts until the index has capacity for that key. Returns false if that is impossible. */
+bool evict_for_key(Store *store, const struct claim *claim, uint64_t now);
+/* Evicts the account's own values until the claim fits into its greatest share. Returns false if
+ * that is impossible, or if it would take a young or pinned value despite `only_old`. */
+bool evict_for_share(Store *store, const struct claim *claim, bool only_old, uint64_t now);
+/* Returns true if the claim's memory will be available in a moment, because the arena grows or what
+ * is in the way will end. */
+bool has_space_soon(const Store *store, const struct claim *claim);
 
 #endif

@@ -4,7 +4,7 @@
 #include "private.h"
 
 enum {
-    /* One reservation takes at most 1/RESERVATION_SHARE of the memory. */
+    /* One reservation takes at most 1/RESERVATION_SHARE of the memory that its tenant may use. */
     RESERVATION_SHARE = 16,
     /* All reservations together take at most 1/RESERVATIONS_SHARE, since they cannot be evicted. */
     RESERVATIONS_SHARE = 8
@@ -43,8 +43,8 @@ static bool old_stays(Store *store, const struct p2pkv_key *key, uint32_t old, u
 
 /* Returns true, and sets `*status`, if the put stores nothing. This is checked before memory is
  * freed, so that nothing is evicted for such a put. */
-static bool is_refused(Store *store, const struct p2pkv_put *put, enum p2pkv_status *status,
-                       uint64_t now) {
+static bool is_refused(Store *store, const struct p2pkv_put *put, const struct claim *claim,
+                       enum p2pkv_status *status, uint64_t now) {
     bool hot = put->key.bucket == store->options.buckets && put->flags & P2PKV_DECIDED;
     if (!hot && !is_open(store, put->key.bucket))
         *status = P2PKV_NOT_PRIMARY;
@@ -56,10 +56,12 @@ static bool is_refused(Store *store, const struct p2pkv_put *put, enum p2pkv_sta
         *status = P2PKV_INVALID;
     else if (put->size > store->options.value_bytes_max)
         *status = P2PKV_TOO_LARGE, store->counters.refused_size++;
+    else if (is_erased(store, claim->account, put->key.bytes))
+        *status = P2PKV_OUT_OF_MEMORY;
     else if (!store->buckets[put->key.bucket].deleting &&
              old_stays(store, &put->key, table_find(store, &put->key), put->flags, status, now))
         return true;
-    else if (put->flags & HARD && !quota_allows(store, p2pkv_extent_bytes(put->size)))
+    else if (put->flags & HARD && !quota_allows(store, claim))
         *status = P2PKV_QUOTA;
     else
         return false;
@@ -72,22 +74,35 @@ bool p2pkv_lacks_pages(Store *store, uint64_t bytes) {
 
 /* -- reservations */
 
-struct p2pkv_reservation p2pkv_reserve(Store *store, uint64_t least, uint64_t most, bool evict,
-                                       uint64_t now) {
+static void count_reserved(Store *store, uint32_t id, int64_t bytes) {
+    struct account *account = &store->accounts[store->records[id].stamp];
+    store->metrics.reserved_bytes += bytes;
+    account->reserved_bytes += bytes, account->used[MEMORY] += bytes;
+}
+
+struct p2pkv_reservation p2pkv_reserve(Store *store, uint32_t slot, uint64_t least, uint64_t most,
+                                       bool evict, uint64_t now) {
     const struct p2pkv_reservation none = {0};
+    struct account *account = account_in(store, slot);
     uint64_t all = memory_of(store) / RESERVATIONS_SHARE;
-    uint64_t left = all - min(all, store->metrics.reserved_bytes);
-    uint64_t allowed = min(memory_of(store) / RESERVATION_SHARE, left);
+    uint64_t share = min(memory_of(store), account->most[MEMORY]), own = share / RESERVATIONS_SHARE;
+    uint64_t left = min(all - min(all, store->metrics.reserved_bytes),
+                        own - min(own, account->reserved_bytes));
+    uint64_t allowed = min(share / RESERVATION_SHARE, left);
     if (store->frozen || least == 0 || least > allowed - allowed % P2PKV_VALUE_HEADER)
         return none;
     least += -least % P2PKV_VALUE_HEADER;
     most = most > least ? min(most, allowed) / least * least : least;
+    const struct claim claim = {account, {most}};
+    if (evict ? !evict_for_share(store, &claim, true, now)
+              : account->used[MEMORY] + most > account->most[MEMORY])
+        return none;
 
     uint32_t hole = hole_for(store, most, 0);
     if (!hole && free_length(store, hole_large(store)) >= least)
         hole = hole_large(store);
     if (!hole && evict)
-        hole = make_hole_ahead(store, most, now);
+        hole = make_hole_ahead(store, &claim, now);
     if (!hole)
         hole = hole_for(store, least, 0);
     if (!hole || !table_has_capacity(store, 0))
@@ -95,21 +110,22 @@ struct p2pkv_reservation p2pkv_reserve(Store *store, uint64_t least, uint64_t mo
     uint64_t bytes = min(most, length_of(store, hole));
     uint32_t id = extent_cut(store, hole, bytes, RESERVED);
     uint64_t offset = store->entries[id].offset;
-    store->metrics.reserved_bytes += bytes;
+    store->records[id].stamp = slot;
+    count_reserved(store, id, bytes);
     return (struct p2pkv_reservation){ref_of(store, id), offset - P2PKV_VALUE_HEADER, bytes};
 }
 
 void p2pkv_unreserve(Store *store, struct p2pkv_reservation *reservation) {
     uint32_t id = id_of(store, reservation->ref, RESERVED, RESERVED);
     if (id) {
-        store->metrics.reserved_bytes -= length_of(store, id);
+        count_reserved(store, id, -length_of(store, id));
         extent_free(store, id);
     }
     *reservation = (struct p2pkv_reservation){0};
 }
 
 static uint32_t cut_reserved(Store *store, uint32_t id, uint64_t length) {
-    store->metrics.reserved_bytes -= length;
+    count_reserved(store, id, -length);
     return extent_cut(store, id, length, ALLOCATED);
 }
 
@@ -126,16 +142,20 @@ static bool drop_passed(Store *store, uint32_t id, const struct p2pkv_reservatio
 /* -- allocating. Each function returns the extent, or 0 with the put's answer in `*status`. */
 
 static uint32_t allocate_reserved(Store *store, const struct p2pkv_put *put,
-                                  struct p2pkv_reservation *from, enum p2pkv_status *status,
-                                  uint64_t now) {
+                                  const struct claim *claim, struct p2pkv_reservation *from,
+                                  enum p2pkv_status *status, uint64_t now) {
     uint32_t whole = id_of(store, from->ref, RESERVED, RESERVED), id = 0;
     uint64_t length = p2pkv_extent_bytes(min(put->size, from->bytes));
     if (!whole || length > from->bytes || from->bytes > length_of(store, whole)) {
         *status = P2PKV_INVALID;
         return 0;
     }
-    if (!is_refused(store, put, status, now) && drop_passed(store, whole, from) &&
-        evict_for_key(store, put->key.length, now))
+    /* The memory is charged already, unless the reservation is another account's. */
+    struct claim more = *claim;
+    if (claim->account == &store->accounts[store->records[whole].stamp])
+        more.bytes[MEMORY] = 0;
+    if (!is_refused(store, put, claim, status, now) && drop_passed(store, whole, from) &&
+        evict_for_share(store, &more, false, now) && evict_for_key(store, claim, now))
         id = cut_reserved(store, whole, length);
     from->start += length, from->bytes -= length;
     if (from->bytes == 0)
@@ -143,34 +163,57 @@ static uint32_t allocate_reserved(Store *store, const struct p2pkv_put *put,
     return id;
 }
 
+/* Returns true if a put that its greatest share has refused may fit once the tenant's other writes
+ * have ended. A copy never waits for that, since it would hold up the copies of all tenants. */
+static bool has_share_soon(const Store *store, const struct p2pkv_put *put,
+                           const struct claim *claim) {
+    const struct account *account = claim->account;
+    for (enum resource resource = 0; resource < RESOURCES; resource++)
+        if (account->pinned[resource] + claim->bytes[resource] > account->most[resource])
+            return false;
+    bool writing = account->allocated &&
+                   (uint16_t)(p2pkv_second(store->now) - account->allocated_at) < STUCK_S;
+    bool is_copy = put->flags & P2PKV_DECIDED && !(put->flags & LOADED);
+    return (writing || store->tier.refcount) && !is_copy;
+}
+
 static uint32_t allocate_anywhere(Store *store, const struct p2pkv_put *put,
-                                  enum p2pkv_status *status, uint64_t now) {
-    if (is_refused(store, put, status, now) || !key_may_fit(store, put->key.length, now))
+                                  const struct claim *claim, enum p2pkv_status *status,
+                                  uint64_t now) {
+    if (is_refused(store, put, claim, status, now) || !key_may_fit(store, claim, now))
         return 0;
-    uint64_t length = p2pkv_extent_bytes(put->size);
-    uint32_t hole = make_hole(store, length, now);
-    if (!hole && has_space_soon(store, length))
+    if (!evict_for_share(store, claim, false, now)) {
+        *status = has_share_soon(store, put, claim) ? P2PKV_STALLED : *status;
+        return 0;
+    }
+    uint32_t hole = make_hole(store, claim, now);
+    if (!hole && has_space_soon(store, claim))
         *status = P2PKV_STALLED;
-    if (!hole || !evict_for_key(store, put->key.length, now))
+    if (!hole || !evict_for_key(store, claim, now))
         return 0;
     /* The hole has merged with an extent that was evicted for the key. */
     if (!free_length(store, hole))
-        hole = make_hole(store, length, now);
-    return hole && table_has_capacity(store, 0) ? extent_cut(store, hole, length, ALLOCATED) : 0;
+        hole = make_hole(store, claim, now);
+    bool cuts = hole && table_has_capacity(store, 0);
+    return cuts ? extent_cut(store, hole, claim->bytes[MEMORY], ALLOCATED) : 0;
 }
 
 struct p2pkv_allocation p2pkv_allocate(Store *store, const struct p2pkv_put *put,
                                        struct p2pkv_reservation *from, uint64_t now) {
     enum p2pkv_status status = P2PKV_OUT_OF_MEMORY;
     store->now = now > store->now ? now : store->now;
-    uint32_t id = from ? allocate_reserved(store, put, from, &status, now)
-                       : allocate_anywhere(store, put, &status, now);
+    struct account *account = account_in(store, p2pkv_tenant_slot(put->key.bytes, put->key.length));
+    const struct claim claim = {account,
+                                {p2pkv_extent_bytes(put->size), P2PKV_METADATA + put->key.length}};
+    uint32_t id = from ? allocate_reserved(store, put, &claim, from, &status, now)
+                       : allocate_anywhere(store, put, &claim, &status, now);
     if (!id) {
-        store->counters.refused_memory += status == P2PKV_OUT_OF_MEMORY && !put->tentative;
+        bool refused = status == P2PKV_OUT_OF_MEMORY && !put->tentative;
+        store->counters.refused_memory += refused, account->counters.refused_memory += refused;
         return (struct p2pkv_allocation){.status = status};
     }
     object_begin(store, id, put);
-    if (put->cost_us && weigh_cost(store, put))
+    if (put->cost_us && weigh_cost(account, put))
         store->records[id].flags |= P2PKV_COSTLY;
     return (struct p2pkv_allocation){ref_of(store, id), store->entries[id].offset, P2PKV_OK};
 }

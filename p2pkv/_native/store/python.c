@@ -216,8 +216,9 @@ METHOD(warm) {
 }
 
 METHOD(obstacles) {
+    uint32_t slot = number(c) % P2PKV_TENANT_SLOTS;
     uint64_t size = number(c), key_length = number(c);
-    give(c, p2pkv_obstacles(store, size, key_length, number(c)));
+    give(c, p2pkv_obstacles(store, slot, size, key_length, number(c)));
 }
 
 METHOD(cold_bytes) {
@@ -280,8 +281,9 @@ METHOD(delete_range) {
 /* -- putting */
 
 METHOD(reserve) {
-    uint64_t least = number(c), most = number(c), evict = number(c);
-    struct p2pkv_reservation reservation = p2pkv_reserve(store, least, most, evict, number(c));
+    uint32_t slot = number(c) % P2PKV_TENANT_SLOTS;
+    uint64_t least = number(c), most = number(c), evict = number(c), now = number(c);
+    struct p2pkv_reservation reservation = p2pkv_reserve(store, slot, least, most, evict, now);
     GIVE(reservation);
 }
 

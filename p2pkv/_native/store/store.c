@@ -41,6 +41,7 @@ Store *p2pkv_store_open(const struct p2pkv_store_options *options, void *arena, 
     store->heap_at = store->heap + store->index->layout.entries;
     store->departures = (void *)(store->heap_at + store->index->layout.entries);
     store->reported = (void *)(store->departures + DEPARTURES);
+    p2pkv_set_shares(store, NULL, 0);
     return store;
 }
 
@@ -50,7 +51,7 @@ void p2pkv_store_close(Store *store) {
     for (uint64_t i = 0; i < store->options.buckets; i++)
         free(store->buckets[i].changes.packed.bytes), free(store->buckets[i].tombstones.bits);
     free(store->losses.packed.bytes);
-    free(store->removals), free(store->hot.leased);
+    free(store->removals), free(store->hot.leased), free(store->erasing.prefixes);
     if (store->records != MAP_FAILED)
         munmap(store->records, private_bytes(store));
     pthread_mutex_destroy(&store->lock);

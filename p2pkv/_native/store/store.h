@@ -22,6 +22,7 @@
 
 #include "index.h"
 #include "packer.h"
+#include "tenant.h"
 #include "wire_api.h"
 
 /* MUTANT switches on a deliberate bug for the simulator to find. See testing/sim/mutants.py. */
@@ -140,6 +141,24 @@ bool p2pkv_lacks_pages(struct p2pkv_store *store, uint64_t bytes);
  * expired by the time `expired`, and advances eviction's walk. Returns how many it removed. */
 uint64_t p2pkv_tidy(struct p2pkv_store *store, uint64_t steps, uint64_t expired, uint64_t now);
 
+/* -- tenants; see shares.c and erasing.c */
+
+/* A tenant's shares are millionths of the memory, and of the metadata limit. */
+struct p2pkv_tenant_shares {
+    uint8_t prefix[P2PKV_TENANT_PREFIX_BYTES];
+    uint64_t least_ppm, most_ppm;
+};
+
+/* Replaces the shares of all tenants. */
+void p2pkv_set_shares(struct p2pkv_store *store, const struct p2pkv_tenant_shares *tenants,
+                      size_t count);
+/* Sets the prefixes of all removed tenants, which lie one behind the other. Their values are refused
+ * from now on, and `p2pkv_erase` removes them. Returns false if there is no memory. */
+bool p2pkv_set_removed(struct p2pkv_store *store, const uint8_t *prefixes, size_t count);
+/* Erases values of removed tenants for some milliseconds, and returns true if more may remain. It
+ * yields. */
+bool p2pkv_erase(struct p2pkv_store *store);
+
 /* -- buckets */
 
 /* Opens the bucket. Returns false if it is open already, or if there is no such bucket. */
@@ -170,9 +189,10 @@ struct p2pkv_reservation {
 };
 
 /* Reserves from `least` to `most` bytes within the reservations' share of the arena, or returns an
- * empty reservation. With `evict`, old values without pins are evicted for it. */
-struct p2pkv_reservation p2pkv_reserve(struct p2pkv_store *store, uint64_t least, uint64_t most,
-                                       bool evict, uint64_t now);
+ * empty reservation. It counts against the tenant in `slot`. With `evict`, old values without pins
+ * are evicted for it. */
+struct p2pkv_reservation p2pkv_reserve(struct p2pkv_store *store, uint32_t slot, uint64_t least,
+                                       uint64_t most, bool evict, uint64_t now);
 /* Frees what is left of the reservation. */
 void p2pkv_unreserve(struct p2pkv_store *store, struct p2pkv_reservation *reservation);
 
@@ -195,7 +215,8 @@ struct p2pkv_allocation {
  * of that reservation, which shrinks even if the put is refused.
  *
  * OUT_OF_MEMORY means that no eviction would help, so nothing was evicted. STALLED means that there
- * will be memory in a moment, when the arena has grown or allocated values are committed. */
+ * will be memory in a moment, when the arena has grown or allocated values are committed. With
+ * tenants, a refused put may have evicted borrowed memory, or values of its own tenant. */
 struct p2pkv_allocation p2pkv_allocate(struct p2pkv_store *store, const struct p2pkv_put *put,
                                        struct p2pkv_reservation *from, uint64_t now);
 
@@ -231,8 +252,8 @@ bool p2pkv_keeps_old(uint32_t old, uint32_t put, enum p2pkv_status *status);
 p2pkv_ref p2pkv_find(const struct p2pkv_store *store, const struct p2pkv_key *key, uint64_t now);
 /* Finds the key like `p2pkv_find`, and counts a hit or a miss, a use for eviction, and load. */
 p2pkv_ref p2pkv_get(struct p2pkv_store *store, const struct p2pkv_key *key, uint64_t now);
-/* Counts a hit and a use of the object, or a miss if `ref` is 0. */
-void p2pkv_use(struct p2pkv_store *store, p2pkv_ref ref, uint64_t now);
+/* Counts a hit and a use of the object, or a miss of the key if `ref` is 0. */
+void p2pkv_use(struct p2pkv_store *store, const struct p2pkv_key *key, p2pkv_ref ref, uint64_t now);
 /* Tells eviction that the object will be read, without counting a hit. */
 void p2pkv_mark(struct p2pkv_store *store, p2pkv_ref ref, uint64_t now);
 /* Counts as load that `bytes` of the value go to a reader. `p2pkv_get` does this for the whole
@@ -309,11 +330,15 @@ enum {
     P2PKV_OBSTACLE_SCATTERED_PINS = 8,
     P2PKV_OBSTACLE_HELD_VALUE = 16,
     P2PKV_OBSTACLE_UNFINISHED_WRITE = 32,
-    P2PKV_OBSTACLE_RESERVATION = 64
+    P2PKV_OBSTACLE_RESERVATION = 64,
+    P2PKV_OBSTACLE_GREATEST_SHARE = 128,
+    P2PKV_OBSTACLE_GUARANTEES = 256
 };
 
-/* Returns what would have to go for such a value to fit, or 0 if eviction can free the memory. */
-uint32_t p2pkv_obstacles(struct p2pkv_store *store, uint64_t size, size_t key_length, uint64_t now);
+/* Returns what would have to go for such a value of the tenant in `slot` to fit, or 0 if eviction
+ * can free the memory. */
+uint32_t p2pkv_obstacles(struct p2pkv_store *store, uint32_t slot, uint64_t size, size_t key_length,
+                         uint64_t now);
 
 /* -- keys in order */
 

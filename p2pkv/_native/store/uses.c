@@ -13,7 +13,7 @@ enum {
     SWEEP_ENTRIES = 1 << 18,
     /* The sweep yields the lock after this many entries. */
     SWEEP_CHUNK = 4096,
-    /* This many objects of a ring are searched for unread ones. */
+    /* This many objects of a kind of ring are searched for unread ones, over all accounts. */
     COLD_STEPS = 8192
 };
 
@@ -63,17 +63,24 @@ enum p2pkv_status p2pkv_keep(Store *store, const struct p2pkv_key *key, uint64_t
     return p2pkv_disk_is_old(store->tier.disk, block.position) ? P2PKV_DEFERRED : P2PKV_OK;
 }
 
-uint64_t p2pkv_cold_bytes(const Store *store) {
-    uint64_t bytes = store->metrics.free_bytes + memory_of(store) - store->usable;
+static uint64_t cold_bytes_in(const Store *store, const struct account *account) {
+    uint64_t bytes = 0;
     for (enum ring ring = BATCH_RING; ring < RINGS; ring++) {
-        uint32_t id = store->rings[ring].first;
-        for (int step = 0; id && step < COLD_STEPS; step++) {
+        uint32_t id = account->rings[ring].first;
+        for (uint32_t step = 0; id && step < COLD_STEPS / store->slots; step++) {
             if (!store->records[id].refcount && !reference_of(store, id))
                 bytes += length_of(store, id);
             id = store->records[id].links[QUEUE][AFTER];
         }
-        if (ring == MAIN_RING && store->rings[ring].count)
+        if (ring == MAIN_RING && account->rings[ring].count)
             break; /* Soft pins go only when nothing else is left. */
     }
+    return bytes;
+}
+
+uint64_t p2pkv_cold_bytes(const Store *store) {
+    uint64_t bytes = store->metrics.free_bytes + memory_of(store) - store->usable;
+    for (uint32_t slot = 0; slot < store->slots; slot++)
+        bytes += cold_bytes_in(store, &store->accounts[slot]);
     return bytes;
 }

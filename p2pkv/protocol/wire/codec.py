@@ -91,7 +91,7 @@ BODIES: dict[Kind, type[Body]] = {
     Kind.REPLICATE: peer.Replicate,
     Kind.REPLICATED: peer.Replicated,
     Kind.COMPARE: peer.Compare,
-    Kind.COMPARED: peer.Compared,
+    Kind.COMPARED: peer.ComparedWithShares,
     Kind.FETCH: peer.Fetch,
     Kind.FETCHED: peer.Fetched,
     Kind.DROPPED: peer.DroppedCopies,

@@ -223,6 +223,13 @@ class Compared(Body, frozen=True):
     """The size of the replica's largest free extent."""
 
 
+class ComparedWithShares(Compared, frozen=True):
+    """The form of COMPARED in a cluster with tenants. Older nodes refuse its further field."""
+
+    rooms: dict[Code, Size] = {}
+    """By slot, how many more bytes each tenant may store without evicting its own values."""
+
+
 class Fetch(Body, frozen=True):
     """Asks a replica for the objects whose keys have these hashes. The answer is FETCHED."""
 

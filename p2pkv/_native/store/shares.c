@@ -1,0 +1,145 @@
+/*
+ * Divides the memory and the metadata among tenants. It decides who gives, and eviction.c what.
+ *
+ * Each tenant has an account, which is charged for every extent with one of its keys, in whatever
+ * state, and for its reservations. The account in slot 0 is that of the cluster's key. It is
+ * guaranteed what no tenant is.
+ *
+ * What an account uses beyond its guarantee is *borrowed*. When a resource runs out, the account
+ * that has borrowed most gives, and the new value counts as if it were there already. So a flood
+ * ends up evicting its own values. An account that has borrowed nothing gives only to itself.
+ *
+ * A hard pin cannot be given back, so it must not lie in memory that another tenant is guaranteed.
+ * Each account has the hard-pin quota's fraction of its guarantee. A tenant's further pins come out
+ * of the quota of slot 0, whose guarantee shrinks by what they borrow.
+ */
+
+#include "private.h"
+
+static uint64_t beyond(uint64_t used, uint64_t limit) {
+    return used - min(used, limit);
+}
+
+/* -- the shares */
+
+void shares_update(Store *store) {
+    const uint64_t whole[] = {memory_of(store), store->options.metadata_bytes};
+    for (struct account *a = store->accounts; a < store->accounts + store->slots; a++)
+        for (enum resource resource = 0; resource < RESOURCES; resource++) {
+            a->least[resource] = part_of(whole[resource], a->shares.least_ppm);
+            a->most[resource] = a->shares.most_ppm < MILLION
+                                    ? part_of(whole[resource], a->shares.most_ppm)
+                                    : NO_LIMIT;
+        }
+}
+
+void p2pkv_set_shares(Store *store, const struct p2pkv_tenant_shares *tenants, size_t count) {
+    for (struct account *a = store->accounts; a < store->accounts + P2PKV_TENANT_SLOTS; a++) {
+        a->known = false;
+        a->shares.least_ppm = 0, a->shares.most_ppm = MILLION;
+        a->most[MEMORY] = a->most[METADATA] = NO_LIMIT;
+    }
+    uint64_t rest = MILLION;
+    for (const struct p2pkv_tenant_shares *tenant = tenants; count > 0; count--, tenant++) {
+        struct account *account =
+            account_in(store, p2pkv_tenant_slot(tenant->prefix, sizeof tenant->prefix));
+        /* A tenant does not inherit the counters of an earlier one in its slot. */
+        if (account->shares.prefix[0] &&
+            memcmp(account->shares.prefix, tenant->prefix, sizeof tenant->prefix))
+            account->counters = (struct account_counters){0};
+        account->known = true;
+        account->shares = *tenant;
+        account->shares.least_ppm = min(min(tenant->least_ppm, tenant->most_ppm), rest);
+        rest -= account->shares.least_ppm;
+    }
+    struct account *cluster = account_in(store, 0);
+    cluster->known = true;
+    cluster->shares = (struct p2pkv_tenant_shares){.least_ppm = rest, .most_ppm = MILLION};
+    store->has_tenants = false;
+    for (uint32_t slot = 1; slot < store->slots; slot++)
+        store->has_tenants |= store->accounts[slot].known;
+    shares_update(store);
+}
+
+/* -- who gives */
+
+/* Returns what an account keeps despite this claim. */
+static uint64_t guarantee(const Store *store, const struct claim *claim,
+                          const struct account *account, enum resource resource) {
+    uint64_t least = account->least[resource];
+    if (account != store->accounts)
+        return least;
+    /* The guarantee of a tenant that this node has not heard of yet is still part of slot 0's. */
+    if (!claim->account->known)
+        return 0;
+    for (const struct account *a = account + 1; a < store->accounts + store->slots; a++)
+        least = beyond(least, beyond(a->pinned[resource], a->least[resource]));
+    return least;
+}
+
+uint64_t share_to_give(const Store *store, const struct claim *claim, const struct account *account,
+                       enum resource resource) {
+    uint64_t used = account->used[resource], unpinned = used - account->pinned[resource];
+    if (account == claim->account)
+        return unpinned;
+    return min(unpinned, beyond(used, guarantee(store, claim, account, resource)));
+}
+
+struct account *share_donor(Store *store, const struct claim *claim, enum resource resource,
+                            Slots passed) {
+    struct account *donor = passed & slot_bit(store, claim->account) ? NULL : claim->account;
+    if (store->slots == 1)
+        return donor;
+    uint64_t most = donor ? beyond(donor->used[resource] + claim->bytes[resource],
+                                   guarantee(store, claim, donor, resource))
+                          : 0;
+    for (struct account *a = store->accounts; a < store->accounts + store->slots; a++) {
+        if (a->used[resource] == a->pinned[resource] || passed & slot_bit(store, a))
+            continue;
+        uint64_t borrowed = beyond(a->used[resource], guarantee(store, claim, a, resource));
+        if (borrowed > most)
+            donor = a, most = borrowed;
+    }
+    return donor;
+}
+
+Slots shares_spared(const Store *store, const struct claim *claim) {
+    Slots spared = 0;
+    for (const struct account *a = store->accounts; a < store->accounts + store->slots; a++)
+        if (a != claim->account && !share_to_give(store, claim, a, MEMORY))
+            spared |= slot_bit(store, a);
+    return spared;
+}
+
+uint64_t shares_obtainable(const Store *store, const struct claim *claim) {
+    uint64_t bytes = store->metrics.free_bytes;
+    for (const struct account *a = store->accounts; a < store->accounts + store->slots; a++)
+        bytes += share_to_give(store, claim, a, MEMORY);
+    return bytes;
+}
+
+/* -- hard pins */
+
+static bool pin_fits_share(const Store *store, const struct claim *claim, enum resource resource) {
+    uint64_t ppm = store->options.hard_pin_ppm, common = 0;
+    for (const struct account *a = store->accounts; a < store->accounts + store->slots; a++) {
+        uint64_t pinned = a->pinned[resource] + (a == claim->account ? claim->bytes[resource] : 0);
+        uint64_t own = a == store->accounts ? 0 : part_of(a->least[resource], ppm);
+        if (a == claim->account && pinned <= own)
+            return true;
+        /* A tenant whose pins filled its greatest share could store nothing else. */
+        if (a == claim->account && pinned > part_of(a->most[resource], ppm))
+            return false;
+        common += beyond(pinned, own);
+    }
+    return common <= part_of(store->accounts[0].least[resource], ppm);
+}
+
+bool quota_allows(Store *store, const struct claim *claim) {
+    bool allows = store->metrics.hard_pinned_bytes + claim->bytes[MEMORY] <= hard_pin_quota(store) &&
+                  (!store->has_tenants ||
+                   (pin_fits_share(store, claim, MEMORY) && pin_fits_share(store, claim, METADATA)));
+    store->counters.refused_quota += !allows;
+    claim->account->counters.refused_quota += !allows;
+    return allows;
+}

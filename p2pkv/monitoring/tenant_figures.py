@@ -1,0 +1,37 @@
+"""Names the tenants' figures among a node's metrics, and sums them over nodes. Pure.
+
+A figure is called ``tenant/NAME/METRIC``. That needs no new field, so older clients can read a
+node's stats.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+CLUSTER_KEY: Final = "(cluster)"
+"""This stands for the holders of the cluster's key. No tenant can have this name."""
+
+
+def figure_name(tenant: str, metric: str) -> str:
+    return f"tenant/{tenant}/{metric}"
+
+
+def split(figure: str) -> tuple[str, str] | None:
+    """Returns the tenant and the metric of a figure, or None if it is no tenant's."""
+    parts = figure.split("/")
+    return (parts[1], parts[2]) if len(parts) == 3 and parts[0] == "tenant" else None
+
+
+def summed(nodes: Iterable[Mapping[str, float]]) -> list[dict[str, str | int]]:
+    """Returns the name and the summed metrics of each tenant, given the figures of each node."""
+    sums: dict[str, Counter[str]] = defaultdict(Counter)
+    for figures in nodes:
+        for figure, value in figures.items():
+            if found := split(figure):
+                tenant, metric = found
+                sums[tenant][metric] += int(value)
+                if metric.startswith("refused_"):
+                    sums[tenant]["refusals_total"] += int(value)
+    return [{"name": tenant, **sums[tenant]} for tenant in sorted(sums)]
