@@ -25,6 +25,7 @@ from random import Random
 from typing import NamedTuple
 
 from advice import TRACE_BLOCK_TOKENS, Request, read_trace
+from msgspec.structs import replace
 
 from p2pkv.config import parse_size
 from p2pkv.protocol.replica_messages import SOFT_PIN, WRITE_ONCE
@@ -51,11 +52,14 @@ class Flood(NamedTuple):
     least: float
     most: float
     flags: int = 0
+    borrowing: bool = True
+    """False keeps the reading tenant within its guarantee."""
 
 
 FLOODS = {
     "large": Flood(4, 32),
     "tiny": Flood(0, 0),
+    "tiny_no_borrowing": Flood(0, 0, borrowing=False),
     "mixed": Flood(0, 2),
     "soft_pins": Flood(1, 8, SOFT_PIN),
 }
@@ -119,8 +123,9 @@ def hit_rate(
     """Returns the percentage of the trace's blocks that were found."""
     found = 0
     with store_of(memory) as store:
-        if shares:
-            store.set_tenants(Tenants(present=(READER, FLOODER)))
+        if flood and shares:
+            reader = replace(READER, memory_max=1 if flood.borrowing else GUARANTEED)
+            store.set_tenants(Tenants(present=(reader, FLOODER)))
         flooder = flood and Flooder(store, flood, block_bytes)
         for number, request in enumerate(trace):
             if flooder:
@@ -140,7 +145,10 @@ def measure(trace: list[Request], percent: float, block_bytes: int) -> dict[str,
     rates = {"alone": hit_rate(trace, own, block_bytes, None, shares=False)}
     for name, flood in FLOODS.items():
         rates[name] = hit_rate(trace, memory, block_bytes, flood, shares=True)
-        rates[f"{name}_without_shares"] = hit_rate(trace, memory, block_bytes, flood, shares=False)
+        if flood.borrowing:
+            rates[f"{name}_without_shares"] = hit_rate(
+                trace, memory, block_bytes, flood, shares=False
+            )
     return rates
 
 

@@ -114,8 +114,10 @@ def test_a_tenant_finds_beside_a_flood_what_it_finds_alone(tmp_path: Path, capsy
     trace = conversations(tmp_path / "trace", 600)
     assert tenants.main([f"--trace={trace}", "--json", "--percent=50"]) == 0
     rates = json.loads(capsys.readouterr().out)
-    for flood in tenants.FLOODS:
-        assert rates[flood] >= rates["alone"] - 0.5 > rates[f"{flood}_without_shares"] + 2
+    for flood in ("large", "tiny_no_borrowing", "mixed", "soft_pins"):
+        assert rates[flood] == pytest.approx(rates["alone"], abs=0.5)
+    for flood in ("large", "tiny", "mixed", "soft_pins"):
+        assert rates[f"{flood}_without_shares"] < rates["alone"] - 2
 
 
 # -- workers

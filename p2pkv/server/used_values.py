@@ -15,7 +15,7 @@ All of this is advice to eviction. A message that is lost or late changes no ans
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
@@ -26,6 +26,7 @@ from p2pkv.membership.rhythm import Pause
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Reply, Request
 from p2pkv.protocol.responses import Response
+from p2pkv.protocol.tenants import slot_of
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.replicas.anti_entropy import ANSWER_TIMEOUT_NS, AntiEntropy, RequestCarrier
 from p2pkv.replicas.state_machine import Journal
@@ -45,6 +46,9 @@ IN_USE_NS = 60 * clock.SECOND_NS
 """A value counts as in use for this long after its last read."""
 LACKING_ANSWERS = 2
 """A value counts as lacking a copy after so many answers in a row, as the first starts a repair."""
+
+Rooms = Counter[tuple[Member, int]]
+"""How many bytes each backup can still store, by the backup and the slot of a tenant."""
 
 
 class _Use(NamedTuple):
@@ -124,7 +128,7 @@ class UsedValues:
 
     async def _tell(
         self, places: Sequence[Place]
-    ) -> tuple[set[Place], dict[Place, list[Member]], dict[Member, int]]:
+    ) -> tuple[set[Place], dict[Place, list[Member]], Rooms]:
         """Returns the places that are to be told again, who lacks which, and each backup's room.
 
         A backup that has not said yet what it can do is only greeted, and an older one is left out.
@@ -143,14 +147,15 @@ class UsedValues:
                 self.told_total += len(theirs)
         unanswered: set[Place] = set()
         lacking: dict[Place, list[Member]] = {}
-        room: dict[Member, int] = {}
+        room: Rooms = Counter()
         deadline = self._now() + ANSWER_TIMEOUT_NS
         replies = await self._driver.exchange(list(requests.values()), deadline) if requests else []
         for member, reply in zip(requests, replies, strict=True):
             if not isinstance(reply, Reply) or reply.kind != Kind.KEPT:
                 unanswered.update(told[member])
                 continue
-            room[member] = reply.body.room
+            rooms = reply.body.rooms if isinstance(reply.body, wire.KeptWithShares) else {}
+            room.update({(member, slot): n for slot, n in {**rooms, 0: reply.body.room}.items()})
             for place, status in zip(told[member], reply.body.statuses, strict=False):
                 if status == Status.MISS:
                     lacking.setdefault(place, []).append(member)
@@ -158,16 +163,15 @@ class UsedValues:
                     unanswered.add(place)
         return unanswered, lacking, room
 
-    def _repair(
-        self, wanted: Sequence[tuple[Object, list[Member]]], room: dict[Member, int]
-    ) -> None:
+    def _repair(self, wanted: Sequence[tuple[Object, list[Member]]], room: Rooms) -> None:
         """Writes values again, each if one of the backups that lack it has the room."""
         fitting: list[Object] = []
         for item, members in wanted:
-            if any(item.extent_bytes <= room[member] for member in members):
+            slot = slot_of(item.key)
+            if any(item.extent_bytes <= room[member, slot] for member in members):
                 fitting.append(item)
                 for member in members:
-                    room[member] -= item.extent_bytes
+                    room[member, slot] -= item.extent_bytes
         for bucket in self._anti_entropy.write_again(fitting):
             self._journal.copied(bucket)  # pins do not pass to the objects that copies got anew
 
@@ -180,8 +184,17 @@ class UsedValues:
         if Status.DEFERRED in statuses:
             rows = zip(body.places, statuses, strict=True)
             self._renew([place for place, status in rows if status == Status.DEFERRED], now)
-        room = self._store.cold_bytes() if Status.MISS in statuses else 0
-        return Kind.KEPT, wire.Kept(statuses if any(statuses) else b"", room), ()
+        answered = zip(body.places, statuses, strict=False)
+        slots = {slot_of(key) for (_, key), status in answered if status == Status.MISS}
+        rooms = {slot: self._store.cold_bytes(slot) for slot in slots}
+        fields = statuses if any(statuses) else b"", rooms.pop(0, 0)
+        # A key may look like a tenant's in a cluster that has none, and perhaps older nodes.
+        with_shares = rooms and self._store.tenants.present
+        return (
+            Kind.KEPT,
+            wire.KeptWithShares(*fields, rooms) if with_shares else wire.Kept(*fields),
+            (),
+        )
 
     def _renew(self, places: Sequence[Place], now: int) -> None:
         """Loads blocks that the disk is about to give up: it writes them anew, as after a read."""

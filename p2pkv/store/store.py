@@ -394,9 +394,9 @@ class Store:
         """Returns what would have to go for such a value to fit; nothing if eviction will do."""
         return Obstacle(self._call("obstacles", slot, size, key_bytes, now))
 
-    def cold_bytes(self) -> int:
-        """Returns how many bytes can be stored without evicting a value that was read."""
-        return int(self._call("cold_bytes"))
+    def cold_bytes(self, slot: int = 0) -> int:
+        """Returns how many bytes a tenant can store without evicting a value that was read."""
+        return int(self._call("cold_bytes", slot))
 
     def take_losses(self) -> list[Loss]:
         """Returns the objects that were evicted or found corrupt since the last call.

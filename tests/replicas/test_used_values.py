@@ -16,6 +16,7 @@ from test_anti_entropy import Compared, lose
 from p2pkv import ring
 from p2pkv.clock import SECOND_NS
 from p2pkv.protocol import wire
+from p2pkv.protocol.tenants import Tenant, Tenants, prefix_of
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.hot_leasing import HotLeaseGranter
 from p2pkv.server.used_values import IN_USE_NS, UsedValues
@@ -191,3 +192,19 @@ def test_only_nodes_tell_of_uses_and_any_bucket_is_answered(cluster: Told) -> No
     assert refused[0] == Kind.ERROR
     answer: Any = cluster[B].ask(Kind.USED, body, [], cluster._links[B, A])
     assert list(answer[1].statuses) == [wire.Status.MOVING] * 2
+
+
+def test_a_tenants_values_in_use_do_not_displace_each_other_in_its_full_share(
+    cluster: Told,
+) -> None:
+    prefix, buckets = prefix_of(1, b"12345"), cluster[A].store.bucket_count
+    keys = [prefix + b"%d" % number for number in range(2000)]
+    keys = [key for key in keys if not ring.bucket_of(key, buckets)][:8]
+    for most, resent in (0.25, 0), (0.5, 3):
+        team = Tenant(name="team", prefix=prefix, memory_max=most)
+        cluster[B].store.set_tenants(Tenants(present=(team,)))
+        if not resent:
+            cluster.write_values(keys)
+        cluster.read(*keys)
+        cluster.sweep(3)
+        assert (cluster.sides[A].resent_total, len(cluster[B].keys())) == (resent, 5 + resent)

@@ -288,6 +288,10 @@ static inline uint64_t min(uint64_t a, uint64_t b) {
     return a < b ? a : b;
 }
 
+static inline uint64_t beyond(uint64_t used, uint64_t limit) {
+    return used - min(used, limit);
+}
+
 static inline p2pkv_ref ref_of(const Store *store, uint32_t id) {
     return id ? (uint64_t)store->records[id].generation << 32 | id : 0;
 }

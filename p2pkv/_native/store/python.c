@@ -222,7 +222,7 @@ METHOD(obstacles) {
 }
 
 METHOD(cold_bytes) {
-    give(c, p2pkv_cold_bytes(store));
+    give(c, p2pkv_cold_bytes(store, number(c) % P2PKV_TENANT_SLOTS));
 }
 
 METHOD(take_losses) {

@@ -16,10 +16,6 @@
 
 #include "private.h"
 
-static uint64_t beyond(uint64_t used, uint64_t limit) {
-    return used - min(used, limit);
-}
-
 /* -- the shares */
 
 void shares_update(Store *store) {

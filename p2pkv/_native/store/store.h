@@ -317,8 +317,9 @@ void p2pkv_take_uses(struct p2pkv_store *store, uint64_t most, struct p2pkv_pack
 enum p2pkv_status p2pkv_keep(struct p2pkv_store *store, const struct p2pkv_key *key, uint64_t now);
 /* Returns true if the value was read since eviction last passed it, or is still young. */
 bool p2pkv_is_warm(const struct p2pkv_store *store, p2pkv_ref ref);
-/* Returns the bytes that are free, or hold unread values that are next in line for eviction. */
-uint64_t p2pkv_cold_bytes(const struct p2pkv_store *store);
+/* Returns the bytes that are free, or hold unread values that are next in line for eviction, as far
+ * as the tenant in `slot` can get them. */
+uint64_t p2pkv_cold_bytes(const struct p2pkv_store *store, uint32_t slot);
 
 /* -- why a put gets no memory */
 

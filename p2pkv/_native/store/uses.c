@@ -13,7 +13,7 @@ enum {
     SWEEP_ENTRIES = 1 << 18,
     /* The sweep yields the lock after this many entries. */
     SWEEP_CHUNK = 4096,
-    /* This many objects of a kind of ring are searched for unread ones, over all accounts. */
+    /* This many objects of a ring are searched for unread ones. */
     COLD_STEPS = 8192
 };
 
@@ -63,11 +63,11 @@ enum p2pkv_status p2pkv_keep(Store *store, const struct p2pkv_key *key, uint64_t
     return p2pkv_disk_is_old(store->tier.disk, block.position) ? P2PKV_DEFERRED : P2PKV_OK;
 }
 
-static uint64_t cold_bytes_in(const Store *store, const struct account *account) {
+static uint64_t cold_bytes_in(const Store *store, const struct account *account, uint32_t steps) {
     uint64_t bytes = 0;
     for (enum ring ring = BATCH_RING; ring < RINGS; ring++) {
         uint32_t id = account->rings[ring].first;
-        for (uint32_t step = 0; id && step < COLD_STEPS / store->slots; step++) {
+        for (uint32_t step = 0; id && step < steps; step++) {
             if (!store->records[id].refcount && !reference_of(store, id))
                 bytes += length_of(store, id);
             id = store->records[id].links[QUEUE][AFTER];
@@ -78,9 +78,16 @@ static uint64_t cold_bytes_in(const Store *store, const struct account *account)
     return bytes;
 }
 
-uint64_t p2pkv_cold_bytes(const Store *store) {
-    uint64_t bytes = store->metrics.free_bytes + memory_of(store) - store->usable;
-    for (uint32_t slot = 0; slot < store->slots; slot++)
-        bytes += cold_bytes_in(store, &store->accounts[slot]);
-    return bytes;
+uint64_t p2pkv_cold_bytes(const Store *store, uint32_t slot) {
+    const struct account *own = &store->accounts[slot];
+    uint64_t more = store->metrics.free_bytes + memory_of(store) - store->usable;
+    /* Another account gives only while it has borrowed more than this one. */
+    uint64_t borrowed = memory_in(own) - own->least[MEMORY];
+    for (const struct account *a = store->accounts; a < store->accounts + store->slots; a++) {
+        uint64_t ahead = beyond(memory_in(a) - a->least[MEMORY], borrowed);
+        if (ahead)
+            more += min(ahead, cold_bytes_in(store, a, COLD_STEPS / store->slots));
+    }
+    return cold_bytes_in(store, own, COLD_STEPS) +
+           min(more, beyond(own->most[MEMORY], own->used[MEMORY]));
 }

@@ -105,7 +105,7 @@ BODIES: dict[Kind, type[Body]] = {
     Kind.RENEW_HOT: peer.RenewHot,
     Kind.HOT_LEASES: peer.HotLeaseList,
     Kind.USED: peer.Used,
-    Kind.KEPT: peer.Kept,
+    Kind.KEPT: peer.KeptWithShares,
     Kind.CAN_PULL: Empty,
     Kind.PULL_STATE: peer.PullState,
     Kind.LOCATED_SNAPSHOT: peer.LocatedSnapshot,

@@ -271,6 +271,13 @@ class Kept(Body, frozen=True):
     use."""
 
 
+class KeptWithShares(Kept, frozen=True):
+    """The form of KEPT if a tenant's value is missing. Older nodes refuse its further field."""
+
+    rooms: dict[Code, Size] = {}
+    """By slot, the room of each tenant that lacks a value. ``room`` is that of slot 0."""
+
+
 # -- hot copies
 
 
