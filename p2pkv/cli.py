@@ -30,6 +30,7 @@ from p2pkv.commands import (
     ring,
     scrub,
     status,
+    tenants,
     top,
     trace,
     up,
@@ -106,6 +107,9 @@ for _name, _module in {"keys": keys, "disk": disk}.items():
     for _function in _module.COMMANDS:
         _add(_module.group, _function.__name__, _function)
     app.add_typer(_module.group, name=_name)
+for _name, _function in tenants.COMMANDS.items():
+    _add(tenants.group, _name, _function)
+app.add_typer(tenants.group, name="tenants")
 
 
 def main() -> None:

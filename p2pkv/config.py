@@ -28,7 +28,7 @@ from msgspec import Meta as Limit
 from p2pkv import types
 from p2pkv.errors import ConfigError
 from p2pkv.host import local_state
-from p2pkv.settings import config_sources, config_syntax
+from p2pkv.settings import config_sources, config_syntax, key_syntax
 from p2pkv.settings.config_sources import GivenValue, Source, refusal
 from p2pkv.types import BATCH_KEYS_MAX, KEY_BYTES_MAX, BucketCount, Copies
 
@@ -537,7 +537,8 @@ class ClientConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fiel
     """The control endpoints of some nodes, such as ``tcp://10.0.0.7:4711``. Set it instead of
     ``etcd.endpoints`` if the client should not talk to etcd."""
     key_file: str = ""
-    """The file with the cluster's key. Set it if the nodes require a key."""
+    """The file with the cluster's key, or with a tenant's. Set it if the nodes require a key. A
+    tenant's file also gives ``cluster`` and ``seeds``, unless they or etcd are set."""
     encrypt: Encrypt = False
     """With ``true`` the client refuses nodes that do not encrypt. Whatever the value, it encrypts
     its TCP data connections to every node that does."""
@@ -728,6 +729,8 @@ def _compose(
     merged: Source = {}
     for source in reversed(sources):
         merged |= source
+    if "seeds" in fields and "key_file" in merged:
+        merged = _from_tenant_file(merged, environ) | merged
     if "etcd.endpoints" in fields and not {"etcd.endpoints", "etcd", "seeds"} & merged.keys():
         merged["etcd.endpoints"] = _usual_etcd(merged, environ)
     return config_sources.convert(kind, merged)
@@ -751,6 +754,20 @@ def _seeds_or_etcd(sources: Sequence[Source]) -> list[Source]:
         way = way or ("seeds" if seeds else "etcd" if etcd else "")
         kept.append(source)
     return kept
+
+
+def _from_tenant_file(merged: Source, environ: Mapping[str, str]) -> Source:
+    """Returns the cluster's name and seeds from a tenant's key file, as the weakest source."""
+    path = merged["key_file"].value
+    file = key_syntax.tenant_file_at(path) if isinstance(path, str | Path) else None
+    if file is None:
+        return {}
+    origin = "the tenant's key_file"
+    found = {"cluster": GivenValue(file.cluster, origin)}
+    located = any(name.partition(".")[0] in ("etcd", "seeds") for name in merged)
+    if file.seeds and not located and not local_state.endpoints(file.cluster, environ):
+        found["seeds"] = GivenValue(file.seeds, origin)
+    return found
 
 
 def _usual_etcd(merged: Source, environ: Mapping[str, str]) -> GivenValue:

@@ -21,6 +21,7 @@
     │                                 ``kv[key] = value`` on a key that was put write_once
     ├── ProtocolError                 a peer does not speak this protocol or version
     ├── ClusterMismatch               the cluster has other fixed parameters, or another key
+    ├── PermissionDenied              a tenant's key does not allow the call
     ├── AuthorityUnavailable          etcd does not answer
     ├── TooManyOpenFiles (OSError)    this process may not open the descriptors that a call needs
     ├── DeviceError (RuntimeError)    a GPU's driver refused a copy
@@ -143,6 +144,10 @@ class ProtocolError(P2PKVError):
 
 class ClusterMismatch(P2PKVError):
     """The cluster has other fixed parameters, or another key; the message says which."""
+
+
+class PermissionDenied(P2PKVError):
+    """The tenant's key does not allow the call; the message says why. Nothing was changed."""
 
 
 class AuthorityUnavailable(P2PKVError):

@@ -226,6 +226,7 @@ class Node:
 
     async def _run(self) -> None:
         self._key_file = open_key_file(self.config.key_file, exposed=self.config.needs_key)
+        self._key_file.require_cluster_key()
         tls.check(self.config.encrypt)
         given = self._authority
         while True:
@@ -467,6 +468,7 @@ class Node:
             sessions_max=config.sessions_max,
             answers_max=2 * config.limits.inflight_max,
             on_end=self._on_session_end,
+            guard=self._listeners.guard,
         )
         self._journal = Journal(
             self._store,

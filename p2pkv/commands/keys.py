@@ -34,7 +34,7 @@ def new(place: KeyPath = None, *, file: File = None, as_json: Json = False) -> N
         Path(os.path.realpath(path)).parent.mkdir(parents=True, exist_ok=True)
     except OSError as e:
         raise Failure(f"cannot create the directory of {path}: {e.strerror}") from None
-    _write(path, (Key.new(),))
+    write_secret(path, render((Key.new(),)))
     _report(path, as_json, f"{_HAND_OUT}.")
 
 
@@ -59,17 +59,20 @@ def add(
         if sys.stdin.isatty():
             raise Failure(missing, USAGE)
         say(f"p2pkv: warning: {missing}")
-    old = KeyFile(path).keys if os.path.exists(path) else KEYLESS
+    old = _keys_in(path) if os.path.exists(path) else KEYLESS
     if len(old) > 1:
         raise Failure(f"{path} is in the middle of a change; `p2pkv keys require` ends it", USAGE)
-    _write(path, (Key.new(), *old))
+    write_secret(path, render((Key.new(), *old)))
     _report(path, as_json, f"{_HAND_OUT}, then run `p2pkv keys require`.")
 
 
 def require(place: KeyPath = None, *, file: File = None, as_json: Json = False) -> None:
-    """Step 2 of 2 of a key change: accept only the new key. All nodes and clients must have it."""
+    """Step 2 of 2 of a key change: accept only the new key. All nodes and clients must have it.
+
+    Each tenant needs a new file from `p2pkv tenants key` before this step.
+    """
     path = _path(place, file)
-    _write(path, KeyFile(path).keys[:1])
+    write_secret(path, render(_keys_in(path)[:1]))
     _report(path, as_json, f"{_HAND_OUT}; none needs a restart.")
 
 
@@ -86,7 +89,7 @@ def token(place: KeyPath = None, *, file: File = None, as_json: Json = False) ->
 
     With --json: {"token"}.
     """
-    key = KeyFile(_path(place, file)).keys[0]
+    key = _keys_in(_path(place, file))[0]
     assert key is not None
     if as_json:
         print_json({"token": key.token})
@@ -104,8 +107,14 @@ def _path(place: str | None, file: str | None) -> str:
     return os.path.expanduser(path)
 
 
-def _write(path: str, keys: Keys) -> None:
-    """Replaces the key file atomically.
+def _keys_in(path: str) -> Keys:
+    file = KeyFile(path)
+    file.require_cluster_key()
+    return file.keys
+
+
+def write_secret(path: str, content: str) -> None:
+    """Replaces a key file atomically.
 
     Only its owner can read a new file. An existing file keeps its owner, group and mode.
     """
@@ -115,7 +124,7 @@ def _write(path: str, keys: Keys) -> None:
             fresh = Path(private, target.name)
             fresh.touch(0o600)
             with fresh.open("w") as out:
-                out.write(render(keys))
+                out.write(content)
                 out.flush()
                 os.fsync(out)
             if target.exists():
@@ -127,9 +136,14 @@ def _write(path: str, keys: Keys) -> None:
 
 
 def _report(path: str, as_json: bool, advice: str = "") -> None:
-    keys = KeyFile(path).keys
+    file = KeyFile(path)
+    keys = file.keys
     if as_json:
         print_json({"file": path, "accepted": ids(keys)})
+        return
+    if file.tenant is not None:
+        kind = "read-only key" if file.tenant.read_only else "key"
+        print(f"{path}: {kind} {', '.join(ids(keys))} of the tenant {file.tenant.tenant}.")
         return
     newest, *previous = (f"key {key.id}" if key else "anybody without a key" for key in keys)
     state = f"is accepted, and so is {previous[0]}" if previous else "is required"

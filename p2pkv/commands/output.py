@@ -36,6 +36,7 @@ EXIT_CODES = {
 _CODES: list[tuple[type[BaseException], int]] = [
     (errors.Miss, MISS),
     (errors.ClusterMismatch, USAGE),
+    (errors.PermissionDenied, USAGE),
     (errors.InvalidArgument, USAGE),
     (errors.Unreachable, UNREACHABLE),
     (errors.AuthorityUnavailable, UNREACHABLE),

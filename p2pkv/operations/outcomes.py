@@ -39,6 +39,11 @@ _FINAL: dict[int, tuple[type[P2PKVError], str]] = {
     Status.INDETERMINATE: (errors.Indeterminate, "may or may not have been changed"),
 }
 
+_REFUSALS: dict[int, type[P2PKVError]] = {
+    Fault.CLUSTER: errors.ClusterMismatch,
+    Fault.DENIED: errors.PermissionDenied,
+}
+
 _BUCKET_WAITS = {Status(status).name.lower() for status in RETRY}
 
 
@@ -63,8 +68,7 @@ def error_of(status: int, key: bytes) -> P2PKVError:
 
 def refusal(error: Error, what: str) -> P2PKVError:
     """Returns the error for a refused request that it makes no sense to repeat."""
-    kind = errors.ClusterMismatch if error.fault == Fault.CLUSTER else ProtocolError
-    return kind(f"{what}: refused: {error.message}")
+    return _REFUSALS.get(error.fault, ProtocolError)(f"{what}: refused: {error.message}")
 
 
 def indeterminate(why: str, what: str) -> errors.Indeterminate:

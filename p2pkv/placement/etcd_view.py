@@ -166,7 +166,7 @@ class Decoder:
     def _value(self, kind: str, kv: pb.KeyValue, otherwise: Any, history: EtcdHistory) -> Any:
         try:
             value = msgspec.json.decode(kv.value, type=_TYPES[kind])
-        except msgspec.DecodeError as e:
+        except (msgspec.DecodeError, UnicodeDecodeError) as e:
             self._pass_over(kv.key, str(e))
             return otherwise
         if kind != "buckets":

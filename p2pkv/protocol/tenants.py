@@ -73,6 +73,11 @@ def without_prefix(key: bytes) -> bytes:
     return key[PREFIX_BYTES:] if slot_of(key) else key
 
 
+def slot_of_session(id: bytes) -> int:
+    """Returns the slot in the ``session_mark`` of an id, or 0 if it has no mark."""
+    return id[0] & 0x7F if id[1:2] in (b"r", b"w") and id[0] & 0x80 else 0
+
+
 class Tenant(msgspec.Struct, frozen=True, kw_only=True):
     """One tenant. The shares are fractions of each node's memory and disk."""
 

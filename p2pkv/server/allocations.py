@@ -75,6 +75,7 @@ class Allocating:
             return self._admission.refuse(Fault.NOT_READY, "too much memory is in quarantine")
         if self._store.awaits(sum(body.sizes)):
             return self._admission.refuse(Fault.NOT_READY, "memory for it is being taken")
+        self._sessions.holdings.check(session.tenant, body.sizes)
         ids, offsets = [0] * len(body.keys), [0] * len(body.keys)
 
         def run(items: list[int], buckets: Sequence[int], keys: Sequence[bytes]) -> Sequence[int]:
@@ -85,7 +86,7 @@ class Allocating:
                 session, [o for _, o in made], now, body.options.min_replicas
             )
             for (i, item), id in zip(made, new, strict=True):
-                ids[i], offsets[i] = id, item.offset
+                ids[i], offsets[i] = id, item.offset if session.shares_memory else 0
             if body.shared and session.shared is not None:
                 self._sharing.share(
                     session.shared, dict(zip(new, [o for _, o in made], strict=True))
@@ -130,8 +131,8 @@ class Allocating:
         items: list[Object] = []
         shared = session.shared or ()
         served = self._admission.primary if self._admission.all_readable(now) else ()
-        for i, id in enumerate(body.ids):
-            allocation = session.allocations.pop(id, None)
+        taken = self._sessions.take_allocations(session, body.ids)
+        for i, (id, allocation) in enumerate(zip(body.ids, taken, strict=True)):
             if allocation is None:
                 outcome.statuses[i] = Status.CONFLICT
                 continue
@@ -162,10 +163,9 @@ class Allocating:
         return result
 
     def _abort(self, session: Session, body: wire.Abort, frames: Frames, now: int) -> Response:
-        dropped = [session.allocations.pop(id, None) for id in body.ids]
-        self._store.abort_batch([a.item for a in dropped if a is not None])
+        statuses = self._sessions.abort(session, body.ids)
         if session.shared and body.late:
             self._sharing.unshare_late(session.shared, body.ids, proven=True)
         if session.shared:
             self._sharing.unshare(session.shared, body.ids)
-        return answers.statuses([Status.CONFLICT if a is None else Status.OK for a in dropped])
+        return answers.statuses(statuses)

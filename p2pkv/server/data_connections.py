@@ -23,9 +23,11 @@ from p2pkv._native.library import builtin, ffi
 from p2pkv.clock import monotonic
 from p2pkv.errors import ConfigError, ProtocolError
 from p2pkv.host.forks import leave_socket
-from p2pkv.protocol import wire
+from p2pkv.protocol import tenant_limits, wire
 from p2pkv.protocol.buffers import ArenaRun, address_of
+from p2pkv.protocol.permissions import Denial
 from p2pkv.protocol.responses import Deferred, Response
+from p2pkv.protocol.tenants import slot_of_session
 from p2pkv.replicas.senders import BY_RDMA, BatchProgress
 from p2pkv.server import events
 from p2pkv.server.challenger import Challenger
@@ -33,11 +35,12 @@ from p2pkv.server.events import Ending, RequestCounters, Transport
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.linger import Linger
 from p2pkv.server.pulls import Pulls
-from p2pkv.server.sessions import Shared
+from p2pkv.server.sessions import Session, Shared
 from p2pkv.server.traffic import TRANSPORTS
 from p2pkv.store.replication_log import number_of
 from p2pkv.transport import tls
 from p2pkv.transport.accepting import Acceptor, listen
+from p2pkv.transport.cluster_key import TenantKey
 from p2pkv.transport.guard import AccessGuard, Refusal
 from p2pkv.transport.rdma import Route
 from p2pkv.transport.shared_memory import SharedArena
@@ -88,6 +91,15 @@ class Survey(NamedTuple):
     """When bytes last went to or from a client of another host."""
 
 
+class _TenantsConnection(NamedTuple):
+    """What a node knows of a tenant's data connection, which may outlive its session."""
+
+    session: bytes
+    key: TenantKey
+    shares_memory: bool
+    """True if the client has ever been allowed to reach the node's memory."""
+
+
 class DataServer:
     """Listens for data connections. With no ``threads`` the event loop drives them all."""
 
@@ -112,6 +124,7 @@ class DataServer:
         self._listeners: list[socket.socket] = []
         self._acceptors: list[Acceptor] = []
         self._peers: dict[int, _Peer] = {}
+        self._of_tenants: dict[int, _TenantsConnection] = {}
         self._streams: dict[int, _ReplicationStream] = {}
         self._server = 0
         self._pid = os.getpid()
@@ -156,12 +169,43 @@ class DataServer:
 
     def _serve(self, sock: socket.socket, transport: Transport, last: bool, proven: bytes) -> None:
         """Hands a socket to native code. ``proven`` is its session, if the preface was read."""
+        session = self._handlers.sessions.get(proven)
+        if slot_of_session(proven) and not self._admits_tenant(session):
+            sock.close()
+            return
         id = _add(self._server, sock.fileno(), transport, last, proven, _tls_address(sock))
         if id:
             self._peers[id] = _Peer(self._server, id, sock, transport, self._handlers, self.pulls)
+            if session and session.tenant and isinstance(key := session.proved[0], TenantKey):
+                self._of_tenants[id] = _TenantsConnection(proven, key, session.shares_memory)
         else:
             self.dropped += 1
             sock.close()
+
+    def _admits_tenant(self, session: Session | None) -> bool:
+        """Returns True if a tenant's session is still served, and may have another connection."""
+        if session is None or session.tenant is None:
+            return False
+        guard, taken = self._handlers.sessions.guard, self._of_tenants.values()
+        ids = (connection.session for connection in taken)
+        if tenant_limits.has_place(guard.tenants, self._options[1], ids, session.id):
+            return True
+        guard.deny(session.tenant, Denial.CONNECTIONS)
+        return False
+
+    def drop_retired(self) -> None:
+        """Ends the connections of tenants whose key is no longer accepted.
+
+        A connection with access to the node's memory stays until its client closes it, and its
+        requests are refused. Ending it would free memory that the client may still be using.
+        """
+        for id, connection in list(self._of_tenants.items()):
+            guard = self._handlers.sessions.guard
+            tenant = guard.tenant_of(connection.key)
+            if tenant is not None and tenant.trusted and not connection.key.read_only:
+                connection = self._of_tenants[id] = connection._replace(shares_memory=True)
+            if not (guard.accepts(connection.key) or connection.shares_memory):
+                _drop(self._server, id)
 
     def replication_stream(
         self, sock: socket.socket, to: Member, source: bytes
@@ -220,6 +264,7 @@ class DataServer:
             self._peers[event.connection].sent()
         elif isinstance(event, events.ConnectionEnded):
             self._count_altered(self._peers[event.connection].sock)
+            self._of_tenants.pop(event.connection, None)
             self._peers.pop(event.connection).close(proven=event.how is Ending.CLOSED)
             if event.how is Ending.DROPPED:
                 self.dropped += 1
@@ -260,6 +305,7 @@ class DataServer:
             _stop(server, self._handlers.core)
             while self._peers:
                 self._peers.popitem()[1].close(proven=False)
+            self._of_tenants.clear()
             while self._streams:
                 self._streams.popitem()[1].close()
         while self._acceptors:
@@ -411,7 +457,8 @@ class _Peer:
             self._answer(head.request, self._handlers.refuse(wire.Fault.BAD_REQUEST, head.why))
             return
         response = self._handlers.respond(self.session, head, frames, now, self._shared)
-        self._views = head.kind == wire.Kind.OPEN and head.body.view
+        refused = not isinstance(response, Deferred) and response[0] == wire.Kind.ERROR
+        self._views = head.kind == wire.Kind.OPEN and head.body.view and not refused
         self._answer(head.request, response)
         attached = self._handlers.is_attached(self.session)
         self._handlers.traffic.count(head.kind, head.body, self._over, now, response, attached)

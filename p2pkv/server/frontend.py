@@ -15,6 +15,7 @@ from p2pkv.config import NodeConfig
 from p2pkv.errors import ProtocolError
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.protocol import wire
+from p2pkv.protocol.permissions import Denial
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Fault, Kind
 from p2pkv.server.answers import Handler
@@ -70,6 +71,8 @@ class Frontend:
 
     def _on_cancel(self, session: Session, body: wire.Cancel, frames: Any, now: int) -> Response:
         if body.session[:OWNER_BYTES] != session.owner:
+            if session.tenant is not None:
+                return self._handlers.deny(session.tenant, Denial.IDENTITY)
             raise ProtocolError("the writes of another client")
         self._sessions.cancel(body.session, body.requests, now)
         return Kind.PONG, wire.Empty(), ()
@@ -141,17 +144,29 @@ class Frontend:
                 "control", Refusal.NOT_ENCRYPTED, str(body.member or "a client")
             )
             return Kind.ERROR, wire.ENCRYPTION_REQUIRED, ()
-        session = self._sessions.begin(session_id, body.member, now, body.used)
+        guard, key = self._server.guard, self._server.key_of(session_id)
+        tenant = guard.tenant_of(key)
+        if tenant is not None and body.member is not None:
+            return self._handlers.deny(tenant, Denial.IDENTITY)
+        session = self._sessions.begin(session_id, body.member, now, body.used, bool(tenant))
+        if session is None and tenant is not None:
+            guard.deny(tenant, Denial.CONNECTIONS)
+            why = f"this tenant has its share of sessions_max = {self._config.sessions_max}"
+            return self._handlers.refuse(Fault.SESSIONS_MAX, why)
         if session is None:
             return self._handlers.refuse(
                 Fault.SESSIONS_MAX, f"sessions_max = {self._config.sessions_max} is reached"
             )
-        key = self._server.key_of(session_id)
-        session.admit(key, self._server.guard.tenant_of(key))
+        session.admit(key, tenant)
         session.trailers = knows_tls and bool(self._config.encrypt)
         welcome = msgspec.structs.replace(self._welcome, token=session.secret)
-        return Kind.WELCOME, welcome, ()
+        return Kind.WELCOME, welcome if session.shares_memory else _for_sockets(welcome), ()
 
     def revision(self) -> int:
         """Return the revision of the ring as this node knows it."""
         return int(self._cluster_view.revision)
+
+
+def _for_sockets(welcome: wire.Welcome) -> wire.Welcome:
+    """Returns a WELCOME without the ways into the node's memory, and with only its TCP port."""
+    return msgspec.structs.replace(welcome, data=welcome.data[:1], arena=None, index=None, ucx=0)

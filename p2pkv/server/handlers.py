@@ -17,7 +17,9 @@ from p2pkv.clock import seconds
 from p2pkv.config import Limits, NodeConfig, default
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
+from p2pkv.protocol.permissions import EXPLANATIONS, Denial, denial_of
 from p2pkv.protocol.responses import Deferred, Response, mapped
+from p2pkv.protocol.tenants import Tenant
 from p2pkv.protocol.wire import Checksums, Fault, Kind
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.server import answers
@@ -28,6 +30,7 @@ from p2pkv.server.arrival_checksums import Arrivals
 from p2pkv.server.core import ServerCore
 from p2pkv.server.disk_requests import DiskRequests
 from p2pkv.server.events import Sealed
+from p2pkv.server.holdings import HoldsTooMuch
 from p2pkv.server.obstacles import Obstacles
 from p2pkv.server.peer_requests import Receiving
 from p2pkv.server.quarantine import Quarantine
@@ -116,7 +119,13 @@ class Handlers:
 
         ``shared`` belongs to the data connection by which the request came, if any.
         """
-        if not self.disk or head.kind not in self.disk.kinds or not self.sessions.get(id):
+        session = self.sessions.get(id)
+        if session and session.tenant and session.rights:
+            denial = denial_of(session.rights, head.kind, head.body, shared is not None)
+            if denial is not None:
+                session.keep_alive(now)
+                return self.deny(session.tenant, denial)
+        if not self.disk or head.kind not in self.disk.kinds or not session:
             return self._run(id, head, frames, shared, None, now)
         run = partial(self._run, id, head, frames, shared)
         try:
@@ -208,7 +217,7 @@ class Handlers:
         return self.refuse(Fault.NO_SESSION, "no session; say HELLO first")
 
     def _failed(self, kind: int, error: Exception) -> Response:
-        if isinstance(error, Busy):
+        if isinstance(error, Busy | HoldsTooMuch):
             return self.refuse(Fault.NOT_READY, str(error))
         name = Kind(kind).name
         log.error("a request of kind %s failed", name, exc_info=error)
@@ -217,6 +226,11 @@ class Handlers:
     def count(self, kind: int) -> None:
         """Counts one request of this kind."""
         self.requests[kind] = self.requests.get(kind, 0) + 1
+
+    def deny(self, tenant: Tenant, denial: Denial) -> Response:
+        """Counts a request that a tenant may not send, and returns the error that answers it."""
+        self.sessions.guard.deny(tenant, denial)
+        return self.refuse(Fault.DENIED, EXPLANATIONS[denial])
 
     def refuse(self, fault: Fault, message: str) -> Response:
         """Returns the error that answers a request that is not run."""

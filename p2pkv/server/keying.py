@@ -89,4 +89,5 @@ async def follow(file: KeyFile, listeners: Listeners, sessions: Sessions) -> Non
 def enforce(listeners: Listeners, sessions: Sessions) -> None:
     """Applies a change of the accepted keys or of the tenants to the peers that are connected."""
     listeners.server.drop_retired()
-    sessions.follow(listeners.guard)
+    sessions.follow_guard()
+    listeners.data.drop_retired()

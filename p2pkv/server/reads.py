@@ -147,7 +147,7 @@ class ReadHandlers:
                 corrupt = set(self._store.corrupt_among(there))
                 self._store.remove_batch(corrupt, RemovalReason.CORRUPT)
             for i, item in zip(items, found, strict=True):
-                offsets[i] = 0 if item is None else item.offset
+                offsets[i] = item.offset if item is not None and session.shares_memory else 0
             return [
                 Status.CORRUPT if item in corrupt else s
                 for item, s in zip(found, statuses, strict=True)

@@ -19,14 +19,17 @@ from typing import Any, Final
 from msgspec.msgpack import encode
 
 from p2pkv.errors import ProtocolError
+from p2pkv.protocol import tenant_limits
 from p2pkv.protocol.arena_layout import ObjectState
+from p2pkv.protocol.permissions import Rights
 from p2pkv.protocol.responses import Deferred, Response
-from p2pkv.protocol.tenants import Tenant
+from p2pkv.protocol.tenants import Tenant, slot_of_session
 from p2pkv.protocol.wire import CANCELS_MAX, Error, Fault, Kind, Status, decode_body
+from p2pkv.server.holdings import Holdings
 from p2pkv.store.objects import Object
 from p2pkv.store.pins import KeyPins
 from p2pkv.store.store import Bindings, Store
-from p2pkv.transport.cluster_key import Key, Keys, Purpose, TenantKey
+from p2pkv.transport.cluster_key import Key, KeyFile, Keys, Purpose, TenantKey
 from p2pkv.transport.guard import AccessGuard
 from p2pkv.transport.zeromq import CLIENT, NODE
 from p2pkv.types import Member
@@ -141,7 +144,9 @@ class Token:
 class Session:
     """The state of one client or node that sends requests. Once ended, it remembers nothing."""
 
-    def __init__(self, table: _Table, id: bytes, used: int, answers_max: int) -> None:
+    def __init__(
+        self, table: _Table, id: bytes, used: int, answers_max: int, suspended: bool = False
+    ) -> None:
         self.id = id
         self.member: Member | None = None
         self.token = secrets.token_bytes(TOKEN_BYTES)
@@ -150,8 +155,9 @@ class Session:
         """The key with which the peer last said HELLO, if it came over the network."""
         self.tenant: Tenant | None = None
         """The tenant whose key that was, or None for the cluster's key."""
-        self.read_only = False
-        self.suspended = False
+        self.rights: Rights | None = None
+        """What that tenant may do with its key. The cluster's key may do everything."""
+        self.suspended = suspended
         self.trailers = False
         """True if its answers on the control connection get trailers (``transport/trailers``)."""
         self.attached = False
@@ -167,7 +173,7 @@ class Session:
         self._under_way: dict[int, Deferred] = {}
         self._repeats: dict[int, Deferred] = {}
         self._table = table
-        self._place = table.call("begin", id, self.token, used, answers_max)
+        self._place = table.call("begin", id, self.token, used, answers_max, int(suspended))
 
     def _call(self, name: str, *arguments: object) -> Any:
         if self._place is None or not self._table.store.address:
@@ -190,9 +196,18 @@ class Session:
         key = next(iter(self.proved), None)
         return key.derive(Purpose.DATA, self.token) if key else self.token
 
+    @property
+    def shares_memory(self) -> bool:
+        """True if the peer may learn of places in the node's memory."""
+        return self.rights is None or self.rights.shares_memory
+
     def admit(self, key: Key | None, tenant: Tenant | None = None) -> None:
+        """Serves the session with the rights of a key, and of the tenant that it belongs to."""
         self.proved, self.tenant = (key,), tenant
-        self.read_only = isinstance(key, TenantKey) and key.read_only
+        if isinstance(key, TenantKey):
+            assert tenant is not None
+            rights = self.rights = Rights(tenant.prefix, not key.read_only, tenant.trusted)
+            self._call("set_rights", rights.prefix, int(rights.writes), int(rights.shares_memory))
         self.suspend(False)
 
     def suspend(self, suspended: bool = True) -> None:
@@ -269,7 +284,10 @@ class Sessions:
         sessions_max: int,
         answers_max: int,
         on_end: Callable[[Session], None] = lambda _: None,
+        guard: AccessGuard | None = None,
     ) -> None:
+        self.guard = guard or AccessGuard(KeyFile())
+        self.holdings = Holdings(self.guard, store.arena.size)
         self._store = store
         self._table = _Table(store)
         self.address = self._table.address
@@ -300,40 +318,53 @@ class Sessions:
         session = self._by_id.get(id)
         return None if session is None or session.suspended else session
 
-    def follow(self, guard: AccessGuard) -> None:
-        """Ends the sessions of removed tenants, and hides those whose key is no longer accepted.
+    def follow_guard(self) -> None:
+        """Ends the sessions of removed tenants, and hides those whose key or trust has changed.
 
         The hidden ones keep their answers and allocations until their next HELLO, so that a client
         with a new key goes on where it was.
         """
+        guard = self.guard
         for session in list(self):
-            if session.tenant is not None:
+            if (before := session.tenant) is not None:
                 tenant = guard.tenant_of(session.proved[0])
                 if tenant is None:
                     self.end(session)
                     continue
                 session.tenant = tenant
+                if tenant.trusted != before.trusted:
+                    session.suspend()
             if not all(map(guard.accepts, session.proved)):
                 session.suspend()
 
-    def begin(self, id: bytes, member: Member | None, now: int, used: int = 0) -> Session | None:
+    def begin(
+        self, id: bytes, member: Member | None, now: int, used: int = 0, of_tenant: bool = False
+    ) -> Session | None:
         """Returns the session of this id, new or known, or None if there are too many.
 
         The client may have had writes up to the number ``used`` answered in an earlier session of
-        this id, which is no longer known.
+        this id, which is no longer known. A new session of a tenant is hidden until ``admit`` has
+        set its rights, since a data connection of an earlier one may still be open.
         """
         session = self._by_id.get(id)
         if session is None:
-            if len(self._by_id) >= self._max:
+            if not self._has_place(id, of_tenant):
                 self.reap(now)
-                if len(self._by_id) >= self._max:
+                if not self._has_place(id, of_tenant):
                     return None
-            session = self._by_id[id] = Session(self._table, id, used, self._answers_max)
+            session = self._by_id[id] = Session(self._table, id, used, self._answers_max, of_tenant)
             session.cancel(self._unborn.pop(id, ((), 0))[0])
-            self.all_clients_lock &= id.startswith((CLIENT, NODE)) or not id[:1].isascii()
+            self.all_clients_lock &= of_tenant or id.startswith((CLIENT, NODE))
         session.member = member
         session.keep_alive(now)
         return session
+
+    def _has_place(self, id: bytes, of_tenant: bool) -> bool:
+        if of_tenant and not tenant_limits.has_place(
+            self.guard.tenants, self._max, self._by_id, id
+        ):
+            return False
+        return len(self._by_id) < self._max
 
     def cancel(self, id: bytes, requests: Sequence[int], now: int) -> None:
         """Cancels those of the writes that have not begun, even if the session is unknown."""
@@ -342,6 +373,12 @@ class Sessions:
             session.cancel(requests)
             return
         before, _ = self._unborn.pop(id, ([], 0))
+        slot, tenants = slot_of_session(id), self.guard.tenants
+        if slot and not tenant_limits.has_place(tenants, self._max, self._unborn, id):
+            # A tenant displaces its own oldest cancellation, and not that of somebody else.
+            self._unborn.pop(
+                next((i for i in self._unborn if slot_of_session(i) == slot), id), None
+            )
         self._unborn[id] = [*before, *requests][-CANCELS_MAX:], now
         if len(self._unborn) > self._max:
             self._unborn.popitem(last=False)
@@ -355,8 +392,7 @@ class Sessions:
         """Ends a session, and frees its allocations and tokens."""
         self._by_id.pop(session.id, None)
         session.close()
-        self._store.abort_batch([a.item for a in session.allocations.values()])
-        session.allocations.clear()
+        self.abort(session, list(session.allocations))
         self.release(session, list(session.tokens))
         self._on_end(session)
 
@@ -379,7 +415,19 @@ class Sessions:
             allocation.connection = session.connection
             session.allocations[self._next_id] = allocation
             ids.append(self._next_id)
+            self.holdings.add(session.tenant, self._next_id, (item.size,))
         return ids
+
+    def take_allocations(self, session: Session, ids: Sequence[int]) -> list[Allocation | None]:
+        """Removes allocations from their session. The caller commits or aborts them."""
+        self.holdings.remove(id for id in ids if id in session.allocations)
+        return [session.allocations.pop(id, None) for id in ids]
+
+    def abort(self, session: Session, ids: Sequence[int]) -> list[Status]:
+        """Frees allocations. The status is CONFLICT for those that the session does not have."""
+        taken = self.take_allocations(session, ids)
+        self._store.abort_batch([a.item for a in taken if a is not None])
+        return [Status.CONFLICT if a is None else Status.OK for a in taken]
 
     def touch_allocation(self, session: Session, id: int, now: int) -> Allocation | None:
         allocation = session.allocations.get(id)
@@ -392,7 +440,8 @@ class Sessions:
 
     def open(self, session: Session, items: Sequence[Object], now: int) -> list[int]:
         """Returns a token for each object, which keeps it readable whatever happens to its key."""
-        ids = [self.hold(session, (item,), now) for item in items]
+        self.holdings.check(session.tenant, [item.size for item in items])
+        ids = [self._hold(session, (item,), now) for item in items]
         for id in ids:
             session.tokens[id].connection = session.connection
         return ids
@@ -400,14 +449,19 @@ class Sessions:
     def hold(self, session: Session, items: Sequence[Object], now: int) -> int:
         """Returns one token for objects that the caller has references to.
 
-        Raises ProtocolError if the session has too many tokens or objects.
+        Raises ProtocolError if the session has too many tokens or objects, and HoldsTooMuch.
         """
+        self.holdings.check(session.tenant, [item.size for item in items])
+        return self._hold(session, items, now)
+
+    def _hold(self, session: Session, items: Sequence[Object], now: int) -> int:
         if len(session.tokens) >= TOKENS_MAX or session.held + len(items) > HELD_MAX:
             raise ProtocolError(f"{TOKENS_MAX} tokens, or {HELD_MAX} objects, in one session")
         self._store.acquire_batch(items)
         session.held += len(items)
         self._next_id += 1
         session.tokens[self._next_id] = Token(items, now + self._read_ns)
+        self.holdings.add(session.tenant, self._next_id, [item.size for item in items])
         return self._next_id
 
     @property
@@ -424,6 +478,7 @@ class Sessions:
         return token
 
     def release(self, session: Session, ids: Sequence[int]) -> list[Status]:
+        self.holdings.remove(id for id in ids if id in session.tokens)
         tokens = [session.tokens.pop(id, None) for id in ids]
         items = [item for t in tokens if t is not None for item in t.items]
         session.held -= len(items)
@@ -443,7 +498,7 @@ class Sessions:
             return
         closed = session if shared is None else shared
         ended = [i for i, a in session.allocations.items() if a.connection is closed]
-        self._store.abort_batch([session.allocations.pop(i).item for i in ended])
+        self.abort(session, ended)
         self.release(session, [i for i, t in session.tokens.items() if t.connection is closed])
 
     def note_transfers(self, transfers: Iterable[tuple[bytes, int]]) -> None:
@@ -473,7 +528,7 @@ class Sessions:
             session.answer_repeats()
             if session.allocations:
                 late = [i for i, a in session.allocations.items() if a.deadline <= now]
-                self._store.abort_batch([session.allocations.pop(i).item for i in late])
+                self.abort(session, late)
             if session.tokens:
                 self.release(session, [i for i, t in session.tokens.items() if t.deadline <= now])
         while self._unborn and now - next(iter(self._unborn.values()))[1] > self._ttl:

@@ -53,6 +53,7 @@ class Sharing:
         ids = {id for id in ids if id in shared}
         self.quarantine.remote.difference_update(ids)
         if ids:
+            self._sessions.holdings.remove(id for id in ids if _is_view(shared[id]))
             items = [shared.pop(id) for id in ids]
             self.views -= sum(map(_is_view, items))
             self._store.release_batch(items)
@@ -86,6 +87,9 @@ class Sharing:
         tokens, sizes, offsets = [0] * count, [0] * count, [0] * count
         quota = self._view_quota_bytes or self._store.stats().size_bytes // 4
         quota_left = quota - sum([o.extent_bytes for o in shared.values() if _is_view(o)])
+        holdings = self._sessions.holdings
+        if session.tenant is not None:
+            quota_left = min(quota_left, holdings.bytes_left(session.tenant))
 
         def run(items: list[int], buckets: Sequence[int], keys: Sequence[bytes]) -> Sequence[int]:
             nonlocal quota_left
@@ -107,6 +111,7 @@ class Sharing:
             for (i, item), id in zip(viewed, self._sessions.numbers(len(viewed)), strict=True):
                 shared[id] = item
                 self.views += _is_view(item)
+                holdings.add(session.tenant, id, (item.size,))
                 tokens[i], sizes[i], offsets[i] = id, item.size, item.offset
             return statuses
 

@@ -368,8 +368,8 @@ class Cluster:
 
         record = asyncio.run(write())
         view = self.view()
-        running = [n.name for n in self if n.serves and not n.paused]
-        asked = [r.control[0] for name, r in view.nodes.items() if name in running]
+        silent = {n.name for n in self} - {n.name for n in self if n.serves and not n.paused}
+        asked = [r.control[0] for name, r in view.nodes.items() if name not in silent]
         config = self.client_config()
         self.wait(
             lambda: all(v >= record.version for v in tenant_versions(config, asked).values()),

@@ -26,36 +26,28 @@ import hmac
 import json
 import logging
 import os
-import re
 import secrets
 import stat
-import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 from functools import cache, lru_cache
-from pathlib import Path
-from typing import Annotated, Any
+from typing import Any
 
 import msgspec
 import zmq
-from msgspec import Meta as Limit
 from zmq.utils import z85
 
-from p2pkv import types
 from p2pkv.errors import ConfigError
 from p2pkv.protocol import tenants
 from p2pkv.protocol.tenants import Tenant
-from p2pkv.settings import config_syntax
+from p2pkv.settings import key_syntax
+from p2pkv.settings.key_syntax import COPY_AGAIN, SECRET, TenantFile
 
 log = logging.getLogger("p2pkv.config")
 
 VERSION = 1
-TENANT_VERSION = 2
-FILE_BYTES_MAX = 64 << 10
 NONE = "none"
-_SECRET = re.compile(r"[0-9a-fA-F]{64}")
-_COPY_AGAIN = "copy it again from where `p2pkv keys` made it"
 
 
 class Purpose(Enum):
@@ -156,34 +148,6 @@ def tenant_keys(keys: Keys, tenant: Tenant, read_only: bool) -> list[TenantKey]:
     ]
 
 
-_Name = Annotated[str, Limit(pattern=rf"^{types.NAME}\Z")]
-_Pair = Annotated[str, Limit(pattern=rf"^{_SECRET.pattern}:{_SECRET.pattern}\Z")]
-
-
-class TenantFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The fields of a tenant's key file."""
-
-    version: int = TENANT_VERSION
-    cluster: _Name
-    tenant: _Name
-    prefix: str
-    read_only: bool
-    seeds: tuple[str, ...] = ()
-    keys: Annotated[tuple[_Pair, ...], Limit(min_length=1, max_length=4)]
-
-    def __post_init__(self) -> None:
-        if not tenants.is_prefix(bytes.fromhex(self.prefix)):
-            raise ValueError("the prefix is not that of a tenant")
-
-    def __repr__(self) -> str:
-        return f"<key file of {self.tenant}>"
-
-    def parsed_keys(self) -> Keys:
-        prefix = bytes.fromhex(self.prefix)
-        pairs = (map(bytes.fromhex, pair.split(":")) for pair in self.keys)
-        return tuple(TenantKey(secret, nodes, prefix, self.read_only) for nodes, secret in pairs)
-
-
 def render_for_tenant(
     keys: Keys, cluster: str, tenant: Tenant, read_only: bool = False, seeds: Sequence[str] = ()
 ) -> str:
@@ -208,20 +172,13 @@ def parse(content: bytes) -> Keys:
 
 
 def _parse(content: bytes) -> tuple[Keys, TenantFile | None]:
-    try:
-        fields = tomllib.loads(config_syntax.lines(config_syntax.decode(content)))
-    except (ValueError, RecursionError) as e:
-        line = re.search(r"at line \d+", str(e))
-        raise ValueError(f"is not TOML{f' {line[0]}' if line else ''}: {_COPY_AGAIN}") from None
-    if fields.get("version") != TENANT_VERSION or "tenant" not in fields:
-        return _cluster_keys(fields), None
-    try:
-        file = msgspec.convert(fields, TenantFile)
-    except msgspec.ValidationError:
-        raise ValueError(
-            "is a damaged key file of a tenant: get it again from the operator"
-        ) from None
-    return file.parsed_keys(), file
+    file = key_syntax.parse(content)
+    if not isinstance(file, TenantFile):
+        return _cluster_keys(file), None
+    if not tenants.is_prefix(prefix := bytes.fromhex(file.prefix)):
+        raise ValueError(key_syntax.DAMAGED)
+    pairs = (map(bytes.fromhex, pair.split(":")) for pair in file.keys)
+    return tuple(TenantKey(secret, nodes, prefix, file.read_only) for nodes, secret in pairs), file
 
 
 def _cluster_keys(fields: dict[str, Any]) -> Keys:
@@ -229,7 +186,7 @@ def _cluster_keys(fields: dict[str, Any]) -> Keys:
     if type(version) is int and version > VERSION:
         raise ValueError(f"has a version after {VERSION}: upgrade p2pkv")
     if version != VERSION or fields.keys() - {"previous"} != {"version", "key"}:
-        raise ValueError(f"must hold `version = 1`, `key` and at most `previous`: {_COPY_AGAIN}")
+        raise ValueError(f"must hold `version = 1`, `key` and at most `previous`: {COPY_AGAIN}")
     key, previous = _key("key", fields["key"]), fields.get("previous")
     if previous is None:
         return (key,)
@@ -237,8 +194,8 @@ def _cluster_keys(fields: dict[str, Any]) -> Keys:
 
 
 def _key(name: str, value: object) -> Key:
-    if not (isinstance(value, str) and _SECRET.fullmatch(value.strip())):
-        raise ValueError(f"`{name}` must be 64 hexadecimal digits in quotes: {_COPY_AGAIN}")
+    if not (isinstance(value, str) and SECRET.fullmatch(value.strip())):
+        raise ValueError(f"`{name}` must be 64 hexadecimal digits in quotes: {COPY_AGAIN}")
     return Key(bytes.fromhex(value))
 
 
@@ -263,7 +220,13 @@ class KeyFile:
 
     def __str__(self) -> str:
         # The user may have given the key in place of a path.
-        return f"key_file = {_SECRET.sub('***', self.path)!r}"
+        return f"key_file = {SECRET.sub('***', self.path)!r}"
+
+    def require_cluster_key(self) -> None:
+        """Raises ConfigError if this is a tenant's file."""
+        if self.tenant is not None:
+            why = f"is the key of the tenant {self.tenant.tenant!r}, and this needs the cluster's"
+            raise ConfigError(f"{self}: {why}", "key_file")
 
     def reload(self) -> Keys:
         """Reads the file again, and returns the keys.
@@ -301,12 +264,10 @@ class KeyFile:
         raise ConfigError(f"{self}: {why}", "key_file")
 
     def _content(self) -> bytes:
-        status = os.stat(self.path)
-        if not stat.S_ISREG(status.st_mode) or status.st_size > FILE_BYTES_MAX:
-            raise ValueError("must be the small file that `p2pkv keys` makes")
-        if status.st_mode & (stat.S_IROTH | stat.S_IWOTH):
+        content = key_syntax.content_of(self.path)
+        if os.stat(self.path).st_mode & (stat.S_IROTH | stat.S_IWOTH):
             _warn_once(f"{self} is open to every user of this host: chmod o-rw it")
-        return Path(self.path).read_bytes()
+        return content
 
 
 def _session_mark(keys: Keys) -> bytes:

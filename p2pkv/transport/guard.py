@@ -17,6 +17,7 @@ from enum import StrEnum
 from itertools import product
 
 from p2pkv.errors import ProtocolError
+from p2pkv.protocol.permissions import Denial
 from p2pkv.protocol.tenants import Tenant, Tenants
 from p2pkv.transport.cluster_key import Key, KeyFile, Keys, TenantKey, tenant_keys
 
@@ -56,14 +57,14 @@ class AccessGuard:
         self.refusals = dict.fromkeys(product(PORTS, Refusal), 0) if self.keyed else {}
         self.unauthenticated: dict[Unauthenticated, None] = {}
         """The connections that have not proved a key yet, oldest first."""
-        self.denials: Counter[tuple[str, str]] = Counter()
+        self.denials: Counter[tuple[str, Denial]] = Counter()
         """How often a tenant was refused what it asked for, by its name and the reason."""
         self.tenant_keys: dict[bytes, TenantKey] = {}
         """The accepted keys of the tenants, by their public CURVE keys."""
         self.tenants = Tenants()
         self._by_prefix: dict[bytes, Tenant] = {}
         self._file = file
-        self._logged_s = dict.fromkeys(Refusal, -LOG_EVERY_S)
+        self._logged_s = dict.fromkeys((*Refusal, *Denial), -LOG_EVERY_S)
 
     @property
     def keys(self) -> Keys:
@@ -100,9 +101,17 @@ class AccessGuard:
 
     def count(self, port: str, reason: Refusal, peer: str) -> None:
         self.refusals[port, reason] += 1
+        self._log(reason, f"{peer} at the {port} port")
+
+    def deny(self, tenant: Tenant, reason: Denial) -> None:
+        """Counts that a tenant was refused something."""
+        self.denials[tenant.name, reason] += 1
+        self._log(reason, f"the tenant {tenant.name}")
+
+    def _log(self, reason: Refusal | Denial, who: str) -> None:
         if (now := time.monotonic()) - self._logged_s[reason] >= LOG_EVERY_S:
             self._logged_s[reason] = now
-            log.warning("refused %s at the %s port: %s", peer, port, reason.replace("_", " "))
+            log.warning("refused %s: %s", who, reason.replace("_", " "))
 
     def refused(self, reason: Refusal) -> int:
         return sum(self.refusals.get((port, reason), 0) for port in PORTS)

@@ -34,10 +34,12 @@ from typing import TYPE_CHECKING
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
 from p2pkv.config import Limits
 from p2pkv.errors import ProtocolError
-from p2pkv.protocol import wire
+from p2pkv.protocol import tenant_limits, wire
 from p2pkv.protocol.buffers import ArenaRun
+from p2pkv.protocol.permissions import Denial
+from p2pkv.protocol.tenants import slot_of_session
 from p2pkv.transport.accepting import Acceptor, listen
-from p2pkv.transport.cluster_key import Key, KeyFile
+from p2pkv.transport.cluster_key import Key, KeyFile, TenantKey
 from p2pkv.transport.connection import BUFFER_BYTES, OUTGOING_BYTES_MAX, Connection, OutgoingMessage
 from p2pkv.transport.guard import AccessGuard, Refusal, Refused, Unauthenticated
 from p2pkv.transport.stream import configure, payload_buffer
@@ -416,14 +418,19 @@ class _GuardedPeer(_Peer):
             else:
                 raise ProtocolError("a command out of its turn")
         except Refused as e:
+            if e.reason is Refusal.CROWDED:  # The peer must not take this for a wrong key.
+                self._unauthenticated.refuse(e.reason)
+                raise
             self._refuse(e.reason)
 
     def _admit(self, key: Key | None, said: bytes) -> None:
         if not self._server.guard.accepts(key):
             raise Refused(Refusal.WRONG_KEY if key else Refusal.NO_KEY)
+        introduction = dict(properties(said))
+        self._server.check_name(key, introduction.get(b"identity", b""))
         self.key = key
         self._buffer = memoryview(bytearray(self._buffer).ljust(BUFFER_BYTES))
-        self._introduce(dict(properties(said)))
+        self._introduce(introduction)
         self._unauthenticated.leave()
 
     def _say_ready(self, own: bytes) -> None:
@@ -560,6 +567,25 @@ class ServerSocket:
         configure(sock)
         kind = _GuardedPeer if keyed else _Peer
         self._peers.add(kind(sock, self, asyncio.get_running_loop(), last))
+
+    def check_name(self, key: Key | None, name: bytes) -> None:
+        """Raises Refused unless the holder of an accepted key may connect under this name."""
+        tenant = self.guard.tenant_of(key)
+        if tenant is None or not isinstance(key, TenantKey):
+            if slot_of_session(name):
+                raise Refused(Refusal.WRONG_KEY)
+            return
+        others = (other for other in self._named if other != name)
+        if self.role is not SocketRole.ROUTER:
+            denial = Denial.PORT
+        elif not name.startswith(key.session_mark):
+            denial = Denial.IDENTITY
+        elif not tenant_limits.has_place(self.guard.tenants, self._connections_max, others, name):
+            denial = Denial.CONNECTIONS
+        else:
+            return
+        self.guard.deny(tenant, denial)
+        raise Refused(Refusal.CROWDED if denial is Denial.CONNECTIONS else Refusal.WRONG_KEY)
 
     def key_of(self, name: bytes) -> Key | None:
         """Returns the key that a connected peer has authenticated with, or None if it has none."""

@@ -3,15 +3,13 @@
 import asyncio
 import json
 import socket
-import threading
 from base64 import b64encode
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 
 import psutil
 import pytest
 import zmq
-from keyside import NEW, OLD, OTHER, key_file
+from keyside import NEW, OLD, OTHER, key_file, load
 from onduty import Browser, get, urls
 from typer.testing import CliRunner
 
@@ -173,49 +171,6 @@ def test_a_response_opens_only_the_connection_that_it_was_made_for(keyed, sessio
         sock.sendall(preface)
         with pytest.raises(PermissionError, match="has not proved"):
             challenge.Prover(bytes(32), preface).respond(sock)
-
-
-@contextmanager
-def load(cluster, file):
-    """Clients on all paths, none of whose calls may fail. Yields a wait for more of them."""
-    done, rounds = threading.Event(), dict.fromkeys(("auto", "tcp", "zmq", "async"), 0)
-
-    def items(name):
-        while not done.wait(0.002):
-            n = rounds[name] = rounds[name] + 1
-            yield f"{name}-{n}", b"%8d" % n * (1 if n % 8 else 40_000)
-
-    def work(path):
-        with cluster.client(key_file=file, path=path, timeout=20) as kv:
-            for key, value in items(path):
-                assert kv.put(key, value, if_absent=True)  # 0 if it ran twice
-                assert kv.get(key, zero_copy=rounds[path] % 2 == 0) == value
-                assert kv.delete(key)
-
-    async def work_async():
-        async with cluster.async_client(key_file=file, timeout=20) as kv:
-            for key, value in items("async"):
-                keys = [key + end for end in "abc"]
-                assert all(await asyncio.gather(*(kv.put(k, value, if_absent=True) for k in keys)))
-                assert await kv.batch_get(keys) == [value] * 3
-                assert all(await asyncio.gather(*map(kv.delete, keys)))
-
-    def go_on():
-        for job, (name, begun) in zip(jobs, dict(rounds).items(), strict=True):
-            while rounds[name] < begun + 10:
-                if job.done() or done.wait(0.01):
-                    job.result()
-
-    with ThreadPoolExecutor(4) as threads:
-        jobs = [threads.submit(work, path) for path in ("auto", "tcp", "zmq")]
-        jobs.append(threads.submit(asyncio.run, work_async()))
-        try:
-            go_on()
-            yield go_on
-        finally:
-            done.set()
-        for job in jobs:
-            job.result()
 
 
 def test_a_key_is_introduced_and_changed_without_a_failed_request(etcd, tmp_path):

@@ -221,7 +221,8 @@ static enum p2pkv_step begin_request(Connection *c, uint64_t now) {
     struct p2pkv_session *session = heard(c, now);
     uint8_t kind = c->request.kind;
     c->no_session = session == NULL;
-    if (!session || c->frame.payload_bytes != (kind == P2PKV_KIND_PUT ? c->request.bytes : 0))
+    if (!session || !p2pkv_is_permitted(&session->rights, &c->request) ||
+        c->frame.payload_bytes != (kind == P2PKV_KIND_PUT ? c->request.bytes : 0))
         return P2PKV_STEP_PASSED;
     switch (kind) {
     case P2PKV_KIND_PING:

@@ -35,15 +35,15 @@ METHOD(begin) {
     size_t id_bytes, token_bytes;
     const uint8_t *id = p2pkv_unpack_bytes(&c->in, &id_bytes);
     const uint8_t *token = p2pkv_unpack_bytes(&c->in, &token_bytes);
-    uint64_t forgotten = number(c), answers_max = number(c);
+    uint64_t forgotten = number(c), answers_max = number(c), suspended = number(c);
     if ((c->in.failed |= token_bytes != P2PKV_SESSION_TOKEN))
         return;
     struct p2pkv_session *session =
         p2pkv_session_begin(table, id, id_bytes, token, forgotten, answers_max);
-    if (session == NULL)
-        c->out.failed = true;
-    else
-        give(c, (uint64_t)(session - table->all));
+    if ((c->out.failed |= session == NULL))
+        return;
+    session->suspended = suspended;
+    give(c, (uint64_t)(session - table->all));
 }
 
 METHOD(end) {
@@ -53,6 +53,17 @@ METHOD(end) {
 METHOD(suspend) {
     struct p2pkv_session *session = take_session(c);
     session->suspended = number(c);
+}
+
+/* Gives the session the rights of a tenant: its prefix, and whether it writes and shares memory. */
+METHOD(set_rights) {
+    struct p2pkv_rights *rights = &take_session(c)->rights;
+    size_t length;
+    const uint8_t *prefix = p2pkv_unpack_bytes(&c->in, &length);
+    rights->of_tenant = true;
+    rights->writes = number(c), rights->shares_memory = number(c);
+    if (!(c->in.failed |= length != sizeof rights->prefix))
+        memcpy(rights->prefix, prefix, length);
 }
 
 METHOD(attach) {

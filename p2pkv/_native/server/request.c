@@ -172,6 +172,36 @@ bool p2pkv_parse(const struct p2pkv_service *service, uint8_t kind, const uint8_
 
 /* -- what reads and writes have in common */
 
+static bool may_send(const struct p2pkv_rights *rights, const struct p2pkv_request *request) {
+    switch (request->kind) {
+    case P2PKV_KIND_PING:
+    case P2PKV_KIND_EXISTS:
+    case P2PKV_KIND_MATCH:
+        return true;
+    case P2PKV_KIND_GET:
+        return rights->shares_memory || !(request->locate || request->hold);
+    case P2PKV_KIND_PUT:
+    case P2PKV_KIND_DELETE:
+        return rights->writes;
+    case P2PKV_KIND_RESERVE:
+    case P2PKV_KIND_FILLED:
+        return rights->writes && rights->shares_memory;
+    default:
+        return false;
+    }
+}
+
+bool p2pkv_is_permitted(const struct p2pkv_rights *rights, const struct p2pkv_request *request) {
+    if (!rights->of_tenant)
+        return true;
+    P2PKV_EACH(item, request) {
+        if (item->key.length < sizeof rights->prefix ||
+            memcmp(item->key.bytes, rights->prefix, sizeof rights->prefix))
+            return false;
+    }
+    return may_send(rights, request);
+}
+
 bool p2pkv_may_serve_request(const struct p2pkv_store *store, const struct p2pkv_request *request,
                       uint64_t now) {
     bool open = true;

@@ -7,6 +7,7 @@
 #include "store/store.h"
 
 #include "server/api.h"
+#include "server/sessions.h"
 #include "wire_api.h"
 
 /* One key of a request, and what became of it. */
@@ -49,6 +50,10 @@ struct p2pkv_request {
  * keys of the request point into `body`. */
 bool p2pkv_parse(const struct p2pkv_service *service, uint8_t kind, const uint8_t *body,
                  size_t length, struct p2pkv_request *request);
+
+/* Returns whether a session with these rights may send a request that was parsed. The rules are
+ * those of protocol/permissions.py. */
+bool p2pkv_is_permitted(const struct p2pkv_rights *rights, const struct p2pkv_request *request);
 
 /* Adds a status byte for each key, or none if all are OK. */
 void p2pkv_add_statuses(struct p2pkv_packer *out, const struct p2pkv_request *request);

@@ -12,6 +12,8 @@
 #include <stddef.h>
 #include <stdint.h>
 
+#include "tenant.h"
+
 enum {
     P2PKV_SESSION_ID = 16,   /* A session's id has this many bytes. */
     P2PKV_SESSION_TOKEN = 16 /* The token that proves a session has this many bytes. */
@@ -40,12 +42,19 @@ struct p2pkv_write {
     uint8_t body[];
 };
 
+/* These are a session's permissions.Rights. If all is zero, it has the cluster's key. */
+struct p2pkv_rights {
+    bool of_tenant, writes, shares_memory;
+    uint8_t prefix[P2PKV_TENANT_PREFIX_BYTES];
+};
+
 struct p2pkv_session {
     uint8_t id[P2PKV_SESSION_ID], token[P2PKV_SESSION_TOKEN];
     /* `named` is false if the id has another length, so that no preface can name it. */
     bool open, named;
     bool suspended; /* The session's key was retired, so it is not found by its id. */
     bool attached;  /* The client has sent ATTACH, so it reads located values by UCX. */
+    struct p2pkv_rights rights;
     uint64_t last_seen;
     /* These are the highest numbers of a forgotten write, and of any write. */
     uint64_t forgotten, highest;

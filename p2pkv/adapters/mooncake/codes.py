@@ -51,6 +51,7 @@ _CODES: list[tuple[type[P2PKVError], ErrorCode]] = [
     (errors.AuthorityUnavailable, ErrorCode.RPC_FAIL),
     (errors.TooManyOpenFiles, ErrorCode.RPC_FAIL),
     (errors.ClusterMismatch, ErrorCode.RPC_FAIL),
+    (errors.PermissionDenied, ErrorCode.RPC_FAIL),
     (errors.ProtocolError, ErrorCode.RPC_FAIL),
     (errors.ClosedClient, ErrorCode.RPC_FAIL),
     (errors.ForkedClient, ErrorCode.RPC_FAIL),

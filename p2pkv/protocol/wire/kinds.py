@@ -150,6 +150,8 @@ class Fault(IntEnum):
     INTERNAL = 7
     FORGOTTEN = 8
     """The write is a repeat whose first answer is no longer kept. It may or may not have run."""
+    DENIED = 9
+    """A tenant may not send the request (``permissions``). Nobody else gets this fault."""
 
 
 class Checksums(IntEnum):

@@ -1,0 +1,159 @@
+"""Decides which requests a tenant may send. Pure.
+
+``RULES`` has a row for every kind of message, and what has no row is denied. Native threads answer
+a tenant's request only if ``p2pkv_is_permitted`` in ``_native/server/request.c`` agrees with these
+rules. They pass all others to Python, which refuses and counts them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from enum import Enum, StrEnum, auto
+from typing import Any, Final, NamedTuple
+
+from p2pkv.protocol.wire import Kind
+
+
+class Rights(NamedTuple):
+    """What the holder of one of a tenant's keys may do."""
+
+    prefix: bytes
+    writes: bool
+    trusted: bool
+
+    @property
+    def shares_memory(self) -> bool:
+        """True if it may reach the node's memory. That would let a read-only key write."""
+        return self.trusted and self.writes
+
+
+class Denial(StrEnum):
+    """The reason why a tenant was refused. The values are labels of a metric."""
+
+    REQUEST = "request"
+    FOREIGN_KEY = "foreign_key"
+    READ_ONLY = "read_only"
+    UNTRUSTED = "untrusted"
+    IDENTITY = "identity"
+    PORT = "port"
+    CONNECTIONS = "connections"
+    HELD_MEMORY = "held_memory"
+
+
+EXPLANATIONS: Final = {
+    Denial.REQUEST: "this request needs the cluster's key, and not a tenant's",
+    Denial.FOREIGN_KEY: "a tenant may name only its own keys",
+    Denial.READ_ONLY: "this key of the tenant is read-only",
+    Denial.UNTRUSTED: "shared memory and RDMA need a trusted tenant, and a key that may write",
+    Denial.IDENTITY: "a tenant may act neither as a node nor as another client",
+}
+"""What a refused client is told. It depends on nothing that the node stores."""
+
+
+class Who(Enum):
+    """Which keys of a tenant may send a kind of message."""
+
+    NOBODY = auto()
+    READERS = auto()
+    WRITERS = auto()
+
+
+class Rule(NamedTuple):
+    """One row of the table. The functions take the body of a request."""
+
+    who: Who
+    names: Callable[[Any], Iterable[bytes]] = lambda body: ()
+    """Returns the keys and ranges that must begin with the tenant's prefix."""
+    shares_memory: Callable[[Any], bool] = lambda body: False
+    """Returns True if the request is about places in the node's memory."""
+
+
+def _keys(body: Any) -> Iterable[bytes]:
+    return body.keys  # type: ignore[no-any-return]
+
+
+def _always(body: Any) -> bool:
+    return True
+
+
+_NEVER = Rule(Who.NOBODY)
+
+RULES: Final[dict[int, Rule]] = {
+    # The session and the ring. ``Frontend`` checks whom HELLO and CANCEL name.
+    Kind.HELLO: Rule(Who.READERS),
+    Kind.BYE: Rule(Who.READERS),
+    Kind.PING: Rule(Who.READERS),
+    Kind.ROUTES: Rule(Who.READERS),
+    Kind.CANCEL: Rule(Who.READERS),
+    # Reads. A token is valid only in its own session.
+    Kind.GET: Rule(Who.READERS, _keys, lambda body: body.locate or body.hold),
+    Kind.EXISTS: Rule(Who.READERS, _keys),
+    Kind.MATCH: Rule(Who.READERS, _keys),
+    Kind.OPEN: Rule(Who.READERS, _keys, lambda body: body.view),
+    Kind.READ: Rule(Who.READERS),
+    Kind.RELEASE: Rule(Who.READERS),
+    Kind.CHECK: Rule(Who.READERS, _keys),
+    Kind.SCAN: Rule(Who.READERS, lambda body: (body.prefix,)),
+    # Writes. An allocation is valid only in its own session.
+    Kind.PUT: Rule(Who.WRITERS, _keys),
+    Kind.DELETE: Rule(Who.WRITERS, _keys),
+    Kind.DELETE_RANGE: Rule(Who.WRITERS, lambda body: (body.prefix,)),
+    Kind.PIN: Rule(Who.WRITERS, _keys),
+    Kind.UNPIN: Rule(Who.WRITERS, _keys),
+    Kind.EXPIRE: Rule(Who.WRITERS, _keys),
+    Kind.ALLOC: Rule(Who.WRITERS, _keys, lambda body: body.shared or body.remote),
+    Kind.WRITE: Rule(Who.WRITERS),
+    Kind.COMMIT: Rule(Who.WRITERS, shares_memory=lambda body: body.filled),
+    Kind.ABORT: Rule(Who.WRITERS),
+    # Shared memory and RDMA
+    Kind.RESERVE: Rule(Who.WRITERS, shares_memory=_always),
+    Kind.FILLED: Rule(Who.WRITERS, _keys, _always),
+    Kind.ATTACH: Rule(Who.READERS, shares_memory=_always),
+    Kind.PUSH: Rule(Who.READERS, shares_memory=_always),
+    # Statistics and diagnosis. The handlers answer with only what is the tenant's.
+    Kind.STATS: _NEVER,
+    Kind.INSPECT: _NEVER,
+    Kind.TRACE: Rule(Who.READERS, lambda body: (body.key,)),
+    Kind.USAGE: Rule(Who.READERS),
+    Kind.REMOVALS: Rule(Who.READERS),
+    Kind.HOLDERS: Rule(Who.READERS),
+    Kind.OBSTACLE: _NEVER,
+    # Administration. UNREACHED can make a node give up its buckets.
+    **dict.fromkeys((Kind.DRAIN, Kind.SCRUB, Kind.UNREACHED), _NEVER),
+    # Requests between nodes
+    **dict.fromkeys(
+        (
+            Kind.SNAPSHOT, Kind.LOCATED_SNAPSHOT, Kind.REPLICATE, Kind.COMPARE, Kind.FETCH,
+            Kind.DROPPED, Kind.STAGE, Kind.HEARTBEAT, Kind.OFFER, Kind.OFFER_HOT, Kind.RENEW_HOT,
+            Kind.USED, Kind.CAN_PULL, Kind.OFFER_VALUES, Kind.TOMBSTONES, Kind.RECLAIM,
+        ),
+        _NEVER,
+    ),
+    # Answers
+    **dict.fromkeys(
+        (
+            Kind.ERROR, Kind.WELCOME, Kind.PONG, Kind.VALUES, Kind.STATUSES, Kind.MATCHED,
+            Kind.ALLOCATED, Kind.OPENED, Kind.PAGE, Kind.DELETED, Kind.NODE_STATS, Kind.TABLE,
+            Kind.CHECKED, Kind.SCRUBBED, Kind.ATTACHED, Kind.DOCUMENT, Kind.REMOVED, Kind.SHARES,
+            Kind.EXPLAINED, Kind.SNAPSHOT_ACK, Kind.REPLICATED, Kind.COMPARED, Kind.FETCHED,
+            Kind.STAGED, Kind.SPARE, Kind.HOT_LEASES, Kind.KEPT, Kind.PULL_STATE,
+        ),
+        _NEVER,
+    ),
+}  # fmt: skip
+
+
+def denial_of(rights: Rights, kind: int, body: Any, on_data_connection: bool) -> Denial | None:
+    """Returns why a tenant may not send this request, or None if it may."""
+    rule = RULES.get(kind, _NEVER)
+    if rule.who is Who.NOBODY:
+        return Denial.REQUEST
+    if rule.who is Who.WRITERS and not rights.writes:
+        return Denial.READ_ONLY
+    if not all(name.startswith(rights.prefix) for name in rule.names(body)):
+        return Denial.FOREIGN_KEY
+    # On a control connection, a request for views is answered with the values themselves.
+    is_plain_get = kind == Kind.OPEN and not on_data_connection
+    if rule.shares_memory(body) and not (rights.shares_memory or is_plain_get):
+        return Denial.UNTRUSTED
+    return None

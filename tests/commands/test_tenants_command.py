@@ -1,0 +1,156 @@
+"""``p2pkv tenants``, and changes of keys while a tenant's clients run."""
+
+import asyncio
+import json
+import stat
+from pathlib import Path
+
+import pytest
+from keyside import NEW, OLD, OTHER, key_file, load
+from typer.testing import CliRunner
+
+from p2pkv import Client, Node
+from p2pkv.cli import app
+from p2pkv.errors import ClusterMismatch, ConfigError
+from p2pkv.placement.records import FORMAT_VERSION, FORMAT_WITH_TENANTS
+from p2pkv.protocol import tenants
+from p2pkv.testing.cluster import Cluster
+from p2pkv.testing.etcd import restore
+from p2pkv.transport.cluster_key import KeyFile, ids
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    file = key_file(tmp_path_factory.mktemp("keys") / "key", OLD)
+    with Cluster(1, key_file=file, bucket_count=4, memory_limit_bytes=128 << 20) as cluster:
+        yield cluster
+
+
+def invoke(cluster, *words, key=None):
+    where = [f"--cluster={cluster.name}", f"--etcd-endpoints={cluster.etcd.endpoints[0]}"]
+    key = cluster["n0"].config.key_file if key is None else key
+    return CliRunner().invoke(app, ["tenants", *map(str, words), *where, f"--key-file={key}"])
+
+
+def run(cluster, *words):
+    result = invoke(cluster, *words, "--json")
+    assert result.exit_code == 0, result.output
+    return json.loads(result.stdout)
+
+
+def accept(cluster, *keys):
+    def accepted():
+        with cluster.client() as kv:
+            return [stats.labels["keys"] for stats in kv.stats().values()] == [",".join(ids(keys))]
+
+    key_file(Path(cluster["n0"].config.key_file), *keys)
+    cluster.wait(accepted, "the node has read its key file")
+
+
+def test_a_tenant_is_added_changed_and_removed(cluster, tmp_path):
+    file, reader = tmp_path / "a.key", tmp_path / "reader.key"
+    shares = "--memory-min=25%", "--memory-max=60%", "--disk-max=80%"
+    added = run(cluster, "add", "a", *shares, "--out", file, "--read-only-out", reader)
+    assert (added["files"], added["pending"]) == ([str(file), str(reader)], [])
+    assert stat.S_IMODE(file.stat().st_mode) == 0o600
+    assert OLD.secret.hex() not in file.read_text()
+    assert KeyFile(str(reader)).tenant.read_only
+    assert cluster.view().meta.format_version == FORMAT_WITH_TENANTS
+    with Client(key_file=str(file)) as kv:  # The file alone leads to the cluster.
+        kv.put("k", b"1")
+        assert kv.get("k") == b"1"
+    run(cluster, "set", "a", "--memory-min=12.5%", "--trusted")
+    (listed,) = run(cluster, "list")["tenants"]
+    names = "memory_min", "memory_max", "disk_min", "disk_max", "trusted"
+    assert [listed[name] for name in names] == [0.125, 0.6, 0.25, 0.8, True]
+    assert "12.5%" in invoke(cluster, "list").stdout
+    run(cluster, "remove", "a")
+    assert run(cluster, "list") == {"tenants": []}
+    assert cluster.view().meta.format_version == FORMAT_VERSION
+
+
+async def test_what_is_refused_changes_nothing(cluster, tmp_path):
+    file, own = tmp_path / "b.key", cluster["n0"].config.key_file
+    new = "--out", tmp_path / "new.key"
+
+    def refused(*words, key=None):
+        result = invoke(cluster, *words, key=key)
+        assert result.exit_code in (2, 4), result.output
+        return " ".join(result.stderr.split())
+
+    def try_all():
+        run(cluster, "add", "b", "--memory-min=70%", "--out", file)
+        before = cluster.view().tenants
+        assert "add up to 110%" in refused("add", "c", "--memory-min=40%", *new)
+        assert "must not exceed the greatest" in refused("set", "b", "--memory-max=60%")
+        assert "from 0% to 100%" in refused("set", "b", "--memory-min=0.5")
+        assert "exists already" in refused("add", "b", *new)
+        assert "no tenant 'c'" in refused("remove", "c")
+        assert "--out" in refused("add", "c")
+        assert "name another" in refused("add", "c", "--out", own)
+        assert "name another" in refused("key", "b", "--read-only-out", file)
+        assert "needs the cluster's" in refused("set", "b", "--trusted", key=file)
+        assert "requires its key" in refused("add", "c", *new, key="")
+        assert "has another" in refused("add", "c", *new, key=key_file(tmp_path / "other", OTHER))
+        accept(cluster, OLD, None)
+        strict = key_file(tmp_path / "strict", OLD)
+        assert "n0 admits peers without a key" in refused("add", "c", *new, key=strict)
+        accept(cluster, OLD)
+        for command in "add", "require", "token":
+            assert CliRunner().invoke(app, ["keys", command, str(file)]).exit_code == 2
+        assert cluster.view().tenants == before
+        assert not (tmp_path / "new.key").exists()
+        run(cluster, "remove", "b")
+
+    await asyncio.to_thread(try_all)
+    with pytest.raises(ConfigError, match="needs the cluster's"):
+        await Node(cluster.node_config("n9", key_file=str(file))).start()
+
+
+@pytest.mark.parametrize("trust", ["--no-trusted", "--trusted"])
+def test_keys_are_changed_without_a_failed_request(cluster, tmp_path, trust, caplog):
+    file, old = tmp_path / "busy.key", tmp_path / "old.key"
+
+    def shut_out():
+        with cluster.client(key_file=str(old)) as kv, pytest.raises(ClusterMismatch):
+            kv.get("kept")
+        go_on()
+
+    run(cluster, "add", "busy", trust, "--out", file)
+    with load(cluster, str(file)) as go_on, cluster.client(key_file=str(file)) as idle:
+        idle.put("kept", b"kept")
+        view = idle.get("kept", zero_copy=True)
+        run(cluster, "key", "busy", "--out", old)
+        assert run(cluster, "rotate", "busy", "--out", file)["tenant"]["rotating"]
+        assert "middle of a rotation" in invoke(cluster, "rotate", "busy", "--out", file).stderr
+        go_on()
+        run(cluster, "rotate", "busy", "--retire")
+        shut_out()
+
+        (before,) = KeyFile(cluster["n0"].config.key_file).keys
+        after = OLD if before == NEW else NEW
+        run(cluster, "key", "busy", "--out", old)
+        accept(cluster, after, before)
+        run(cluster, "key", "busy", "--out", file)
+        go_on()
+        accept(cluster, after)
+        shut_out()
+        assert idle.get("kept") == view == b"kept"
+    assert not [r for r in caplog.records if r.name == "p2pkv.client" and r.levelname != "INFO"]
+    run(cluster, "remove", "busy")
+
+
+def test_a_restore_of_etcd_brings_back_no_tenant_and_no_key(cluster, tmp_path):
+    gone = cluster.add_tenant("gone")
+    cluster.add_tenant("stays")
+    cluster.etcd.ctl("snapshot", "save", str(tmp_path / "backup"))
+    cluster.change_tenants(lambda t: tenants.without(t, "gone"))
+    cluster.change_tenants(lambda t: tenants.changed(t, "stays", generation=1, oldest_generation=1))
+    late = cluster.add_tenant("late")
+    known = cluster.view().tenants
+    restore(cluster.etcd, tmp_path / "backup")
+    cluster.wait(lambda: cluster.view().tenants == known, "the tenants are written back")
+    with cluster.client(key_file=str(gone)) as kv, pytest.raises(ClusterMismatch):
+        kv.get("k")
+    with cluster.client(key_file=str(late), timeout=30) as kv:
+        assert kv.get("k") is None

@@ -1,0 +1,129 @@
+"""The record of the tenants, their key files, and the division of what a node has."""
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from keyside import NEW, OLD
+
+from p2pkv.errors import InvalidArgument
+from p2pkv.etcd._etcd_pb2 import KeyValue
+from p2pkv.placement.etcd_view import Decoder, Keys
+from p2pkv.placement.records import View
+from p2pkv.protocol import tenant_limits, tenants
+from p2pkv.protocol.tenants import TENANTS_MAX, Tenants
+from p2pkv.transport.cluster_key import KeyFile, Purpose, parse, render_for_tenant, tenant_keys
+
+
+def add(record, name, **fields):
+    return tenants.added(record, name, bytes([0, 0, 0, *divmod(record.version, 128)]), **fields)
+
+
+TWO = add(add(Tenants(), "a", memory_min=0.5), "b", generation=1)
+KEYS = Keys("c")
+RECORD = msgspec.json.encode(tenants.without(add(TWO, "c"), "c"))
+FILE = render_for_tenant((NEW, OLD), "c", TWO.named("b"), seeds=["tcp://127.0.0.1:1"]).encode()
+EDITS = st.lists(
+    st.tuples(
+        st.floats(0, 1),
+        st.integers(0, 3),
+        st.binary(max_size=3) | st.sampled_from([b"9", b'"', b"-", b"A"]),
+    ),
+    min_size=1,
+    max_size=3,
+)
+
+
+def edited(text, edits):
+    for where, cut, new in edits:
+        at = int(where * len(text))
+        text = text[:at] + new + text[at + cut :]
+    return text
+
+
+def test_a_tenant_gets_the_slot_that_has_been_free_the_longest():
+    record = Tenants()
+    for n in range(TENANTS_MAX - 1):
+        record = add(record, f"t{n + 1}")
+    record = tenants.without(tenants.without(record, "t9"), "t3")
+    for name in "xyz":
+        record = add(record, name)
+    assert [record.named(name).slot for name in "xyz"] == [TENANTS_MAX, 9, 3]
+    with pytest.raises(InvalidArgument, match="at most 127"):
+        add(record, "more")
+
+
+def test_guarantees_may_add_up_to_all_despite_rounding():
+    record = Tenants()
+    for n, percent in enumerate((33, 56, 11)):
+        record = add(record, f"t{n}", disk_min=percent / 100)
+    with pytest.raises(InvalidArgument, match="disk would add up to 101%"):
+        add(record, "more", disk_min=0.01)
+
+
+def test_a_change_to_a_restored_record_undoes_no_removal_and_no_rotation():
+    known = tenants.changed(tenants.without(TWO, "a"), "b", generation=2, oldest_generation=2)
+    assert tenants.merged(known, TWO) == tenants.merged(TWO, known) == known
+    found = add(add(add(TWO, "x"), "y"), "z")
+    merged = tenants.merged(known, found)
+    assert [t.name for t in merged.present] == ["b", "x", "y", "z"]
+    assert list(merged.named("b").generations) == [2]
+    assert merged.version > found.version
+    assert tenants.merged(known, merged) == tenants.merged(found, merged) == merged
+
+
+@given(EDITS)
+def test_a_damaged_record_is_refused_or_sound(edits):
+    stored = KeyValue(key=KEYS.tenants, value=edited(RECORD, edits))
+    record = Decoder(KEYS, quiet=True).view(1, [stored], View()).tenants
+    assert sum(tenant.memory_min for tenant in record.present) <= 1.001
+    for tenant in record.present:
+        assert 1 <= tenant.slot <= TENANTS_MAX
+        assert len(tenant_keys((NEW,), tenant, False)) in (1, 2)
+    assert tenants.merged(record, TWO).version >= TWO.version
+
+
+@given(EDITS)
+def test_a_damaged_key_file_is_refused_without_being_quoted(edits):
+    keys, complaint = (), ""
+    try:
+        keys = parse(edited(FILE, edits))
+    except ValueError as e:
+        complaint = str(e)
+    assert not any(key.secret.hex()[:8] in complaint for key in parse(FILE))
+    for key in keys:
+        assert (len(key.secret), len(key.nodes), tenants.is_prefix(key.prefix)) == (32, 32, True)
+
+
+def test_no_part_of_a_key_file_is_one():
+    for end in range(len(FILE) - 1):
+        with pytest.raises(ValueError, match=r"again|upgrade"):
+            parse(FILE[:end])
+
+
+def test_each_key_has_a_secret_of_its_own_and_none_of_the_nodes():
+    keys = [k for t in TWO.present for only in (0, 1) for k in tenant_keys((NEW, OLD), t, only)]
+    assert len({key.secret for key in keys}) == len(keys) == 12
+    assert keys[0].id == "d1553413"  # Other versions derive the same.
+    for secret in NEW.secret, *map(NEW.derive, Purpose):
+        assert secret.hex().encode() not in FILE
+
+
+def test_a_running_client_keeps_its_tenant_and_permission(tmp_path):
+    path = tmp_path / "key"
+    path.touch(0o600)
+    path.write_bytes(FILE)
+    file = KeyFile(str(path))
+    for name, read_only in ("a", False), ("b", True):
+        path.write_text(render_for_tenant((NEW,), "c", TWO.named(name), read_only))
+        assert file.reload() == parse(FILE)
+
+
+@given(st.lists(st.tuples(st.sampled_from([1, 2]), st.integers(1, 600))))
+def test_whatever_others_take_a_tenant_can_hold_its_guarantee(wishes):
+    held = {1: 0, 2: 0}
+    for slot, wish in wishes:
+        held[slot] += min(wish, tenant_limits.bytes_left(TWO, 1200, held, slot))
+        assert held[1] + tenant_limits.bytes_left(TWO, 1200, held, 1) >= 700
+        assert held[2] + tenant_limits.bytes_left(TWO, 1200, held, 2) >= 100
+        assert sum(held.values()) <= 1100
