@@ -117,7 +117,7 @@ RULES: Final[dict[int, Rule]] = {
     Kind.USAGE: Rule(Who.READERS),
     Kind.REMOVALS: Rule(Who.READERS),
     Kind.HOLDERS: Rule(Who.READERS),
-    Kind.OBSTACLE: _NEVER,
+    Kind.OBSTACLE: Rule(Who.WRITERS, lambda body: (body.key,)),
     # Administration. UNREACHED can make a node give up its buckets.
     **dict.fromkeys((Kind.DRAIN, Kind.SCRUB, Kind.UNREACHED), _NEVER),
     # Requests between nodes

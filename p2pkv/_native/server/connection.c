@@ -131,8 +131,11 @@ static bool is_new(const Connection *c, const struct p2pkv_session *session) {
 struct p2pkv_reservation p2pkv_next_reservation(Connection *c, uint64_t now) {
     if (c->request.kind != P2PKV_KIND_FILLED && c->request.kind != P2PKV_KIND_RESERVE)
         return (struct p2pkv_reservation){0};
-    const struct p2pkv_item *first = c->request.items;
-    uint32_t slot = c->request.count ? p2pkv_tenant_slot(first->key.bytes, first->key.length) : 0;
+    const struct p2pkv_session *session =
+        p2pkv_session_named(c->service->sessions, c->session, &c->session_hint);
+    bool of_tenant = session != NULL && session->rights.of_tenant;
+    uint32_t slot =
+        of_tenant ? p2pkv_tenant_slot(session->rights.prefix, sizeof session->rights.prefix) : 0;
     p2pkv_renew(c->service->store, &c->reservation, slot, c->request.wants, now);
     return c->reservation;
 }

@@ -1,0 +1,123 @@
+"""The tenants' shares of memory on real nodes, and where an operator sees them."""
+
+import json
+import re
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from keyside import NEW, key_file
+from msgspec.structs import replace
+from onduty import Browser, get, urls
+from prometheus_client.parser import text_string_to_metric_families
+from typer.testing import CliRunner
+
+from p2pkv import Client
+from p2pkv.cli import app
+from p2pkv.errors import OutOfMemory
+from p2pkv.monitoring import catalog
+from p2pkv.protocol import tenants
+from p2pkv.testing.cluster import Cluster
+
+KIB, MIB = 1 << 10, 1 << 20
+QUIET = {f"k{i}": bytes([i]) * 60 * KIB for i in range(50)}
+
+
+def client_of(cluster, name, path="tcp"):
+    seeds = tuple(record.control[0] for record in cluster.view().nodes.values())
+    config, key = cluster.client_config(timeout_s=30.0, path=path), str(cluster.tenant_key(name))
+    return Client.from_config(replace(config, etcd=None, seeds=seeds, key_file=key))
+
+
+def figures(cluster, name):
+    with cluster.client() as kv:
+        return [stats.figures.get(name) for stats in kv.stats().values()]
+
+
+@pytest.fixture(scope="module")
+def cluster(etcd, tmp_path_factory):
+    """Both nodes have a copy of everything. The tenant `loud` has flooded them."""
+    folder = tmp_path_factory.mktemp("shares")
+    config = {"bucket_count": 4, "replication_factor": 2, "memory_limit_bytes": 8 * MIB}
+    with Cluster(0, etcd=etcd, key_file=key_file(folder / "key", NEW), **config) as cluster:
+        cluster.add_node("n0", wait=False)
+        cluster.add_node("n1", wait=False, disk_path=[str(folder / "disk")], disk_limit=256 * MIB)
+        cluster.wait_settled()
+        cluster.wait(cluster._has_all_copies, "each bucket has its copies")
+        cluster.key_file = folder / "key"
+        cluster.add_tenant("quiet", memory_min=0.4, memory_max=0.5)
+        cluster.add_tenant("loud", memory_min=0.1, trusted=True)
+        with client_of(cluster, "quiet") as quiet, client_of(cluster, "loud") as loud:
+            quiet.batch_put(QUIET)
+            for number in range(300):
+                loud.put(f"k{number}", bytes(100 * KIB))
+            assert quiet.batch_get([*QUIET, "absent"]) == [*QUIET.values(), None]
+        yield cluster
+
+
+def test_a_flood_evicts_on_all_copies_only_its_own_values(cluster):
+    assert figures(cluster, "tenant/quiet/evictions_total") == [0, 0]
+    assert min(figures(cluster, "tenant/loud/evictions_total")) > 200
+
+
+def test_a_reservation_counts_against_the_tenant_of_its_client(cluster):
+    with client_of(cluster, "loud", "auto") as loud:
+        loud.batch_delete([f"k{number}" for number in range(300)])
+
+        def has_reserved():
+            loud.put("small", bytes(8 * KIB))
+            return any(figures(cluster, "memory_rooms_bytes"))
+
+        cluster.wait(has_reserved, "a reservation")
+        assert figures(cluster, "tenant/(cluster)/memory_bytes") == [0, 0]
+
+
+def test_a_put_beyond_the_greatest_share_says_what_to_raise(cluster):
+    with client_of(cluster, "quiet") as quiet, pytest.raises(OutOfMemory, match="--memory-max"):
+        quiet.put("large", bytes(5 * MIB))
+
+
+def test_the_metrics_show_each_tenant_as_the_catalog_says(cluster):
+    text = get(urls(cluster)["n1"], "/metrics", Authorization=f"Bearer {NEW.token}")[1]
+    families = [f for f in text_string_to_metric_families(text) if "tenant" in f.name]
+    assert {f.name: set(f.samples[0].labels) for f in families} == {
+        catalog.PREFIX + metric.name.removesuffix("_total"): set(metric.labels)
+        for metric in catalog.TOPICS["Tenants"]
+    }
+    [most] = (f.samples for f in families if f.name == "p2pkv_tenant_memory_max_bytes")
+    wanted = {"(cluster)": 8 * MIB, "quiet": 4 * MIB, "loud": 8 * MIB}
+    assert {sample.labels["tenant"]: sample.value for sample in most} == wanted
+
+
+def test_status_sums_the_tenants_over_the_nodes(cluster, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    command = ["status", f"--cluster={cluster.name}", f"--key-file={cluster.key_file}"]
+    command.append(f"--etcd-endpoints={cluster.etcd.endpoints[0]}")
+    listed = json.loads(CliRunner().invoke(app, [*command, "--json"]).stdout)["tenants"]
+    assert [tenant["name"] for tenant in listed] == ["(cluster)", "loud", "quiet"]
+    assert listed[2]["hits_total"] >= len(QUIET) > listed[2]["misses_total"] > 0
+    assert re.search(r"quiet +5.9 MiB +6.4 MiB +8", CliRunner().invoke(app, command).stdout)
+
+
+def test_the_page_shows_the_tenants(cluster, tmp_path):
+    with closing(Browser(tmp_path)) as tab:
+        tab.call("Page.navigate", url=urls(cluster)["n0"].replace("//", f"//any:{NEW.token}@"))
+        cluster.wait(lambda: "6.4 MiB guaranteed, at most 8 MiB" in tab.text("#tenants"), "a row")
+        assert tab.value("document.querySelector('#tenants').checkVisibility()")
+        assert not tab.errors
+
+
+def test_each_node_erases_a_removed_tenant(cluster):
+    cluster.add_tenant("leaving", memory_min=0.1)
+    with client_of(cluster, "leaving") as leaving:
+        leaving.put("key", b"a secret prompt" * 1000)
+    with cluster.client() as kv:
+        arenas = [Path(stats.labels["arena"]) for stats in kv.stats().values()]
+
+    def holding():
+        return sum(b"a secret prompt" in arena.read_bytes()[: 8 * MIB] for arena in arenas)
+
+    assert holding() == 2
+    cluster.change_tenants(lambda old: tenants.without(old, "leaving"))
+    cluster.wait(lambda: not holding(), "the value is zeroed")
+    assert figures(cluster, "tenant/leaving/memory_bytes") == [None, None]
