@@ -919,6 +919,8 @@ class Node:
     # -- what others see and ask
 
     def _on_stats(self, session: Session, body: wire.Empty, frames: Any, now: int) -> Response:
+        if session.tenant is not None:
+            return Kind.NODE_STATS, self._monitor.stats_for(session.tenant, now), ()
         return Kind.NODE_STATS, self.stats(), ()
 
     def stats(self) -> wire.NodeStats:

@@ -119,7 +119,8 @@ def _keys_of_each(kv: Client) -> dict[Member, list[str]]:
 
 
 def _measured(kv: Client, wanted: str, node: NodeStats, keys: Sequence[str]) -> PathMeasurement:
-    share_bytes = int(node.figures["memory_limit_bytes"]) // 8 // len(keys)
+    memory_bytes = node.figures.get("memory_max_bytes", node.figures["memory_limit_bytes"])
+    share_bytes = int(memory_bytes) // 8 // len(keys)
     value = secrets.token_bytes(min(VALUE_BYTES, share_bytes))
     values = dict.fromkeys(keys, value)
     total = len(keys) * len(value)

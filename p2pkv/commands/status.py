@@ -47,10 +47,16 @@ def status(config: ClientConfig, *, as_json: Json = False) -> None:
 
     A cluster with tenants also has "tenants". Each has its "name", and the sums over all nodes of
     the tenants' metrics, such as "memory_bytes", "hits_total" and "refusals_total".
+
+    A tenant's key gives only {"cluster", "nodes": [{"member", "endpoint", "state", "host", "zone",
+    "version"}], "tenants"}, with that tenant alone.
     """
     from p2pkv.commands import survey
     from p2pkv.monitoring.overview import overview
 
+    if tenant := survey.tenant_of(config):
+        _status_of_tenant(config, tenant, as_json)
+        return
     with progress("asking etcd and the nodes"):
         seen = survey.observe(config)
     trouble = AuthorityUnavailable(seen.etcd_error) if seen.etcd_error else None
@@ -62,6 +68,40 @@ def status(config: ClientConfig, *, as_json: Json = False) -> None:
         say(f"p2pkv: {trouble}")
     if trouble or not seen.answering:
         raise typer.Exit(UNREACHABLE)
+
+
+def _status_of_tenant(config: ClientConfig, tenant: str, as_json: bool) -> None:
+    from p2pkv.commands import as_tenant
+    from p2pkv.monitoring.tenant_figures import figure_name, summed
+
+    with progress("asking the nodes"):
+        seen = as_tenant.observe(config)
+    nodes = [
+        {"member": who, "endpoint": endpoint, "state": seen.state_of(who)}
+        | {
+            name: seen.stats[who].labels[name] if who in seen.stats else ""
+            for name in ("host", "zone", "version")
+        }
+        for who, endpoint in seen.endpoints.items()
+    ]
+    tenants = summed(
+        {figure_name(tenant, name): n for name, n in stats.figures.items() if name not in _OF_NODES}
+        for stats in seen.stats.values()
+    )
+    if as_json:
+        print_json({"cluster": config.cluster, "nodes": nodes, "tenants": tenants})
+    else:
+        columns = ("member", "endpoint", "state", "host", "zone", "version")
+        rows = [[node[name] for name in columns] for node in nodes]
+        print_table(f"cluster {config.cluster}", columns, rows, optional=columns[:2:-1])
+        _print_tenants(tenants)
+        print_line("the health of the cluster is shown only with the cluster's key")
+    if not seen.stats:
+        raise typer.Exit(UNREACHABLE)
+
+
+_OF_NODES = ("memory_limit_bytes", "load_ratio")
+"""These figures that a tenant gets are not its own."""
 
 
 def _in_words(seen_as: dict[str, int]) -> str:

@@ -29,6 +29,7 @@ from p2pkv.placement.planner import copies, registered
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
 from p2pkv.protocol.responses import Response
+from p2pkv.protocol.tenants import Tenant
 from p2pkv.protocol.wire import Kind
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.metrics import Metrics
@@ -188,6 +189,9 @@ class Monitor:
             etcd_lost_s_total=self._event_log.spent_s("etcd_lost", now),
         )
         return stats
+
+    def stats_for(self, tenant: Tenant, now: int) -> wire.NodeStats:
+        return self._parts.collect_for(tenant, now)
 
     def scrape(self) -> Scrape:
         engines, store = self._engines.busiest(clock.monotonic()), self._parts.store.stats()

@@ -57,7 +57,7 @@ from p2pkv.operations.batches import (
 from p2pkv.operations.corrupt_values import recheck
 from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.obstacles import name_obstacles
-from p2pkv.operations.outcomes import all_of, name_of, only
+from p2pkv.operations.outcomes import all_of, name_of, only, refusal
 from p2pkv.operations.prefixes import Locator, Prefix
 from p2pkv.operations.retries import keyed
 from p2pkv.operations.routing import (
@@ -70,7 +70,7 @@ from p2pkv.operations.routing import (
 from p2pkv.operations.scans import ScanCursor
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import READING, WRITING
-from p2pkv.protocol.requests import Begun, Exchange, Lost, Operation, Reply, Request, Source
+from p2pkv.protocol.requests import Answer, Begun, Exchange, Lost, Operation, Reply, Request, Source
 from p2pkv.protocol.scatter_gather import Copy, Parts
 from p2pkv.protocol.wire import Checksums, Exists, Get, Kind, PutOptions
 from p2pkv.settings import config_sources
@@ -639,6 +639,7 @@ class Operations:
         ctx = self.context(timeout)
         (member,) = yield from self._chosen(ctx, node_names("node", [node]))
         answer = yield from ctx.ask(Request(member, Kind.DRAIN, wire.Drain(bool(draining))))
+        _raise_if_denied([answer], "drain")
         if not isinstance(answer, Reply) or answer.kind != Kind.PONG:
             why = answer.reason if isinstance(answer, Lost) else answer.body
             raise Unreachable(
@@ -657,6 +658,7 @@ class Operations:
         ctx = self.context(timeout)
         chosen = yield from self._chosen(ctx, node_names("nodes", nodes))
         answers = yield from ctx.exchange([Request(m, Kind.SCRUB, body) for m in chosen])
+        _raise_if_denied(answers, "scrub")
         return {
             str(m): a.body
             for m, a in zip(chosen, answers, strict=True)
@@ -691,6 +693,12 @@ class Operations:
             for m, a in zip(members, answers, strict=True)
             if isinstance(a, Reply) and a.kind == Kind.NODE_STATS
         }
+
+
+def _raise_if_denied(answers: Iterable[Answer], what: str) -> None:
+    for answer in answers:
+        if isinstance(answer, Reply) and getattr(answer.body, "fault", 0) == wire.Fault.DENIED:
+            raise refusal(answer.body, what)
 
 
 def _body(hints: Exists | None) -> Callable[[list[bytes]], wire.Body]:

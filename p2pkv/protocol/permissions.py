@@ -111,7 +111,7 @@ RULES: Final[dict[int, Rule]] = {
     Kind.ATTACH: Rule(Who.READERS, shares_memory=_always),
     Kind.PUSH: Rule(Who.READERS, shares_memory=_always),
     # Statistics and diagnosis. The handlers answer with only what is the tenant's.
-    Kind.STATS: _NEVER,
+    Kind.STATS: Rule(Who.READERS),
     Kind.INSPECT: _NEVER,
     Kind.TRACE: Rule(Who.READERS, lambda body: (body.key,)),
     Kind.USAGE: Rule(Who.READERS),

@@ -60,6 +60,8 @@ _RELEASED_LABELS = {
 }
 """These kinds keep the labels that released versions gave them, since queries may name those."""
 
+_LABELS_FOR_TENANTS = ("version", "endpoint", "host", "zone", "ucx", "serving")
+
 
 def kind_label(kind: int) -> str:
     """Returns the name that metrics give a kind of message."""
@@ -149,6 +151,16 @@ class Metrics:
             if name in found:
                 found[name][f"refused_{reason}_total"] = count
         return found
+
+    def collect_for(self, tenant: Tenant, now: int) -> wire.NodeStats:
+        """Returns what a tenant may know: its own figures, and the node's size and load."""
+        labels = self._labels(now)
+        of_node = {
+            "memory_limit_bytes": self.config.memory_limit_bytes,
+            "load_ratio": self.reporter.ratio(now),
+        }
+        shown = {name: labels[name] for name in _LABELS_FOR_TENANTS}
+        return wire.NodeStats(self.cluster_view.me, shown, of_node | self.of_tenant(tenant))
 
     def _labels(self, now: int) -> dict[str, str]:
         fabric, entries = self.fabric, self.detector.entries()

@@ -106,6 +106,29 @@ def test_clients_find_the_copies(hot, how):
         assert figure(kv, "h", "objects") == 0 < figure(kv, "h", "hot_copies")
 
 
+def holders(kv, endpoint):
+    """Returns the hot keys that a primary tells this client of."""
+    request = Request(endpoint, Kind.HOLDERS, wire.Empty())
+    return kv._driver.run(kv._ops.context(30).ask(request)).body.shares.keys()
+
+
+def test_a_tenant_reads_its_copies_and_hears_of_no_others(hot):
+    cluster, kv, blocks, _ = hot
+    keys, primary = list(blocks)[:4], cluster.endpoint("a")
+    with cluster.client(key_file=str(cluster.add_tenant("t")), path="tcp", timeout=30) as own:
+        own.batch_put(dict.fromkeys(keys, bytes(16 * KiB)), write_once=True)
+
+        def read():
+            for _ in range(4):
+                assert own.batch_get(keys) == [bytes(16 * KiB)] * 4
+            return figure(own, "h", "hits_total")
+
+        cluster.wait(read, "the holder is read")
+        assert {key[:14] for key in holders(own, primary)} == {own.tenant_prefix}
+        assert holders(kv, primary) <= {key.encode() for key in blocks}
+        assert own.delete_range("") == 4
+
+
 def test_trace_names_the_holder(hot):
     cluster, _, _, copies = hot
     key = cluster.wait(copies, "there are copies")[0]

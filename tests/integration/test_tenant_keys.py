@@ -18,8 +18,10 @@ from p2pkv.adapters import ledger
 from p2pkv.adapters.mooncake.store import MooncakeDistributedStore
 from p2pkv.adapters.watching import Watcher
 from p2pkv.cli import app
-from p2pkv.errors import Miss, ProtocolError, TooLarge
+from p2pkv.errors import Miss, PermissionDenied, ProtocolError, TooLarge
+from p2pkv.monitoring.engines import TENANT_KEPT_MAX
 from p2pkv.operations.removals import RemovalCursor, key_hash
+from p2pkv.protocol.wire import Usage
 from p2pkv.tensors import cuda, gpu_arena, staging
 from p2pkv.testing.cluster import Cluster, wait_for
 from p2pkv.testing.fakecuda import FakeCuda
@@ -253,6 +255,35 @@ def test_the_clusters_key_names_no_range_of_a_tenant(admin, a):
     assert a.exists("mine")
 
 
+def test_statistics_have_only_the_tenants_own_figures(cluster, admin, a, b):
+    before = figure(b, "memory_bytes"), figure(b, "hits_total"), figure(a, "hits_total")
+    assert a.put("counted", bytes(100 * KIB))
+    assert a.get("counted")
+    assert figure(a, "hits_total") == before[2] + 1
+    assert figure(b, "memory_bytes") <= before[0]
+    assert figure(b, "hits_total") == before[1]
+    for member, stats in admin.stats().items():
+        own = {name.removeprefix("tenant/a/") for name in stats.figures if "/a/" in name}
+        told = a.stats()[member]
+        assert told.figures.keys() == own | {"memory_limit_bytes", "load_ratio"}
+        assert told.labels.keys() == {"version", "endpoint", "host", "zone", "ucx", "serving"}
+    assert None not in [part.load for part in a.locate_prefix(["counted"]).nodes.values()]
+    for call in (a.scrub, lambda: a.drain("n0")):
+        with pytest.raises(PermissionDenied, match="needs the cluster's key"):
+            call()
+
+
+def test_a_tenants_engines_are_counted_apart_and_displace_no_others(cluster, admin, a):
+    admin.stats(), a.stats()  # A report needs the ring.
+    assert admin.report_usage(Usage("f", "model", {"found_keys": 1}))
+    for name in ["f", *map(str, range(100))]:
+        assert a.report_usage(Usage(name, "model", {"found_keys": 1000 if name == "f" else 10}))
+    engines = json.loads(command(cluster, "status", "--json", tenant="").stdout)["engines"]
+    found = {engine["fingerprint"]: engine["counts"]["found_keys"] for engine in engines}
+    assert (found["f"], found["a/f"]) == (1, 1000)
+    assert len(found) <= 1 + 2 * TENANT_KEPT_MAX
+
+
 def test_an_engine_learns_which_of_its_blocks_are_gone(cluster, a, monkeypatch):
     for timer in ("SWEEP_EVERY_NS", "SILENCE_NS"):  # Neither may come to the rescue.
         monkeypatch.setattr(ledger, timer, 1 << 60)
@@ -295,6 +326,10 @@ def test_commands_work_for_a_tenant_or_ask_for_the_clusters_key(cluster, b):
     assert [node["role"] for node in traced["nodes"]] == ["primary", "backup"]
     assert "'shell' is not there" in command(cluster, "trace", "shell", tenant="b").stdout
     assert command(cluster, "delete", "shell").exit_code == 0
+    status = json.loads(command(cluster, "status", "--json").stdout)
+    assert [node["state"] for node in status["nodes"]] == ["serving"] * 2
+    assert [tenant["name"] for tenant in status["tenants"]] == ["a"]
+    assert "guaranteed" in command(cluster, "status").stdout
     for name in ("top", "advise"):
         result = command(cluster, name)
         assert (result.exit_code, "needs the cluster's key" in result.stderr) == (2, True), name
