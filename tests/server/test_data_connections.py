@@ -386,7 +386,7 @@ async def test_who_shares_memory_is_never_dropped_for_standing_still(node: DataN
         assert len(node.server) == 1
         (peer,) = node.server._peers.values()
         option = (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
-        assert peer._sock.getsockopt(*option) == 0, "nor does the kernel drop it"
+        assert peer.sock.getsockopt(*option) == 0, "nor does the kernel drop it"
         await raw.send(whole[-1:])
         assert (await raw.receive())[0].kind == Kind.STATUSES
 
