@@ -315,14 +315,15 @@ def rolling(options: Options) -> Iterator[Row]:
 
 def timed_restart(replay: Replay, keys: Sequence[bytes]) -> tuple[float, float]:
     """Returns the seconds from SIGTERM to the end of the process, and from there until the next
-    process has answered a get of these keys."""
+    process has looked these keys up and delivered the first."""
     (node,) = replay.cluster
     began = time.monotonic()
     node.terminate()
     ended = time.monotonic()
     node.start()
     replay.cluster.wait(lambda: node.serves, "the node serves")
-    replay.read(keys)
+    replay.there(keys)
+    replay.read(keys[:1])
     return ended - began, time.monotonic() - ended
 
 

@@ -152,7 +152,11 @@ static struct row take_row(struct p2pkv_unpacker *in, const struct p2pkv_earlier
         return row;
     row.key = p2pkv_key_in((uint32_t)facts->bucket, bytes, length);
     struct p2pkv_value_header *header = (void *)(uintptr_t)(earlier->arena + facts->offset);
-    if (p2pkv_header_is_of(--header, facts->version, facts->size) && header->key_hash == row.key.hash)
+    header--;
+    /* The first access is a write that changes nothing. For a read, Linux would map the pages
+     * around the header too, which takes three times as long with values of 64 KiB. */
+    __atomic_fetch_or((volatile uint64_t *)&header->reserved, 0, __ATOMIC_RELAXED);
+    if (p2pkv_header_is_of(header, facts->version, facts->size) && header->key_hash == row.key.hash)
         row.header = header;
     return row;
 }
