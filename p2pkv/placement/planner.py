@@ -134,6 +134,8 @@ class Planner:
         self._inputs: _Inputs | None = None
         self._changed_ns: int | None = None
         self._joined = self._joined_ns = 0
+        self._overtaken = False
+        """True if a bucket has begun a move that the plan does not have."""
 
     @property
     def target(self) -> Sequence[tuple[NodeId, ...]]:
@@ -222,7 +224,20 @@ class Planner:
         for bucket in self.census.follow(view.buckets):
             if bucket < len(self.target):
                 self._compare(view, bucket)
+                self._overtaken |= self._is_reclaimed(view, bucket)
             yield
+
+    def _is_reclaimed(self, view: View, bucket: int) -> bool:
+        """Returns True if the bucket moves to an unplanned primary, though nothing is bypassed.
+
+        A node that comes back late asks for its former buckets so. If the plan stayed, they would
+        move on, and others would come and push the node's values out.
+        """
+        if bucket not in self.astray or self.detours.ends or view.restarting:
+            return False
+        record = view.buckets[BucketId(bucket)].record
+        expected = (record.primary.node, *self.target[bucket][:1])
+        return bool(record.assigned) and record.assigned[0] not in expected
 
     def _compare(self, view: View, bucket: int) -> None:
         found = view.buckets.get(BucketId(bucket))
@@ -257,7 +272,7 @@ class Planner:
     def _is_plan_due(self, view: View, inputs: _Inputs, now: int) -> bool:
         if inputs == self._inputs:
             self._changed_ns = None
-            return False
+            return self._overtaken
         known = inputs.nodes.keys() == self.census.assigned.keys()
         if self._inputs is None and known and view.restarts:
             return True  # The last planner has restarted, and its buckets wait for this plan.
@@ -271,6 +286,7 @@ class Planner:
 
     def _replan(self, view: View, inputs: _Inputs, shares: Factors) -> Iterator[None]:
         """Plans anew from the assigned nodes, and forgets planned moves that have not begun."""
+        self._overtaken = False
         stale: Iterable[int] = self.astray | self.missing
         if len(self.target) != inputs.bucket_count:
             self.placement, stale = Placement(inputs.bucket_count), range(inputs.bucket_count)

@@ -146,3 +146,17 @@ def test_a_restarting_backup_does_not_hold_up_the_reset_of_its_lost_primary():
     world.step(planner)
     assert orphans
     assert {world.record(bucket).primary for bucket in orphans} == {back}
+
+
+def test_the_plan_follows_a_late_node_that_asks_for_its_buckets_only_after_planning():
+    world, planner = cluster("a", "b")
+    world.start("c")
+    planner.step(world.view, world.live, world.lost, world.now)  # No move has begun yet.
+    planned = [b for b in range(16) if planner.target[b] == ("c",)]
+    others = [[b for b in range(16) if planner.target[b] == (name,)] for name in "ab"]
+    reclaimed = sorted(others[0][:3] + others[1][:2])
+    for bucket in reclaimed:
+        world.put(bucket, assigned=("c",))
+    assert planned
+    assert world.step(planner) == []
+    assert [b for b in range(16) if planner.target[b] == ("c",)] == reclaimed
