@@ -322,6 +322,8 @@ class Replica:
                 return
             self.log.open_bucket(record.epoch)
             self.generation = record.generation
+        elif self._predecessor and self._restarts(self._predecessor):
+            self.log.begin_tombstones(record.epoch)  # It will be back as a late heir.
         self._begin_primary_epoch(record, now)
 
     def _follow(self, before: BucketRecord | None, record: BucketRecord, now: int) -> None:

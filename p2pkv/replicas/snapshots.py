@@ -26,6 +26,7 @@ A learner with a disk gets the primary's disk blocks too.
 The exception is a new backup whose disk is full, as in the rebuild after a node's death. Its disk
 evicts in the order of writing, so second copies of old blocks would push out the younger blocks of
 the buckets that it serves. It gets what is in memory, and any other block when that is read again.
+For the same reason, a returning learner with a full disk is not sent the blocks that it dropped.
 """
 
 from __future__ import annotations
@@ -65,6 +66,8 @@ REST_BYTES = 4 << 20
 ACK_TIMEOUT_NS = 5 * SECOND_NS
 ENTRY_BYTES = 64
 """The bytes that each key counts as, in addition to its value."""
+UNLOGGED = 1 << 63
+"""The stamps of writes without a log have this bit; see ``_native/store/put.c``."""
 PULLED_BYTES_PER_S_MIN = 16 << 20
 """A pull that is slower than this, apart from ``ACK_TIMEOUT_NS`` for its start, is given up."""
 
@@ -362,27 +365,31 @@ class OutgoingSnapshot:
         blocks: list[Block] = yield Wait(partial(list, disk.blocks([self.bucket], clock())))
         blocks = [b for b in blocks if b.key not in self._sent_keys and b.key not in self._dirty]
         self._sent_keys.update(block.key for block in blocks)
-        returning = False
+        kept: set[bytes] = set()
+        is_full = False
         for at in range(0, len(blocks), self._piece_keys):
             page = blocks[at : at + self._piece_keys]
             stamps = {block.key: block.stamp for block in page if not block.expires_at}
             offer = wire.Offer(self.bucket, stamps, self.session)
             request = Request(self.target, Kind.OFFER, offer)
             [answer] = yield Exchange.between_nodes((request,), clock(), ACK_TIMEOUT_NS)
-            kept = kept_of(offer, answer)
-            returning |= bool(kept)
-            if returning or not (_is_disk_full(offer, answer) and self._adds_backup()):
-                lacking = [block.key for block in page if block.key not in kept]
-                yield from self._send_stored(clock, disk, lacking, throttled=True)
+            kept |= kept_of(offer, answer)
+            is_full |= _is_disk_full(offer, answer)
+        lacking = [block for block in blocks if block.key not in kept]
+        if is_full and self._replaces_no_copy():
+            if kept:
+                lacking = _written_after([block for block in blocks if block.key in kept], lacking)
+            elif not self._is_assigned_primary():
+                lacking = []
+        yield from self._send_stored(clock, disk, [block.key for block in lacking], throttled=True)
 
-    def _adds_backup(self) -> bool:
-        """Returns whether the learner will neither serve the bucket nor replace another copy."""
+    def _replaces_no_copy(self) -> bool:
         record = self._replica.record
-        return (
-            record is not None
-            and record.assigned[0] != self.target.node
-            and all(member.node in record.assigned for member in record.in_sync)
-        )
+        return record is not None and all(m.node in record.assigned for m in record.in_sync)
+
+    def _is_assigned_primary(self) -> bool:
+        record = self._replica.record
+        return record is not None and record.assigned[0] == self.target.node
 
     def _send_stored(self, clock: Clock, disk: Disk, keys: list[bytes], throttled: bool) -> Steps:
         """Sends disk blocks without loading them into the store.
@@ -493,6 +500,16 @@ def _accepted(keys: Iterable[bytes], answer: object) -> set[bytes]:
         return set()
     rows = zip(keys, answer.body.statuses, strict=False)
     return {key for key, status in rows if not status}
+
+
+def _written_after(kept: Sequence[Block], lacking: Sequence[Block]) -> list[Block]:
+    """Returns the lacking blocks that a returning learner may have missed, rather than dropped.
+
+    The stamps of a log rise with time, and lie below those of writes to a sole copy. Blocks that
+    expire were not offered.
+    """
+    newest = max((block.stamp for block in kept if block.stamp < UNLOGGED), default=0)
+    return [block for block in lacking if block.stamp > newest or block.expires_at]
 
 
 def _is_disk_full(offer: wire.Offer, answer: object) -> bool:

@@ -119,10 +119,10 @@ class Summary(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Tombstones(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Says which keys of a bucket were deleted or replaced since it started anew."""
+    """Says which keys of a bucket were deleted or replaced since an epoch began."""
 
     since: int
-    """The bucket started anew in this epoch."""
+    """In this epoch the bucket started anew, or was taken over from a restarting primary."""
     bits: bytes = b""
     """This is the Bloom filter of ``_native/store/tombstones.c``, or empty for no keys."""
 

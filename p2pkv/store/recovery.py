@@ -14,11 +14,12 @@ its epoch then (``bequeath``).
 *The primary confirms them.* On a learner all values are unverified, and one becomes valid when the
 primary offers its key and stamp. Changes after the offer come with the snapshot or the log.
 
-*The node is a late heir.* The very next epoch has started the bucket anew, but on another node. The
-bucket has kept *tombstones* since, for all keys that were deleted, replaced or given an expiry.
-Every copy keeps them as it commits, and a learner gets them as of its snapshot's cut. So if the
-late heir learns the bucket, its write-once values without a tombstone are still current. A
-write-once put leaves no tombstone, since it declares the same bytes.
+*The node is a late heir.* The very next epoch has started the bucket anew on another node, or a
+backup has taken it over in that epoch because this node restarts. The bucket has kept *tombstones*
+since, for all keys that were deleted, replaced or given an expiry. A backup begins them before it
+commits anything that this node has not (I5). Every copy keeps them as it commits, and a learner
+gets them as of its snapshot's cut. So if the late heir learns the bucket, its write-once values
+without a tombstone are still current. A write-once put leaves none, as it declares the same bytes.
 
 What is still unverified at the end of a snapshot is dropped.
 

@@ -25,7 +25,7 @@ from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.replica_messages import LOG_ENTRIES_MAX, Op, PrepareAck
 from p2pkv.protocol.wire import Status
-from p2pkv.store.objects import Object, Summary
+from p2pkv.store.objects import Object, Summary, Tombstones
 from p2pkv.store.store import Bindings, Store
 from p2pkv.types import Member
 
@@ -382,6 +382,10 @@ class Log:
     def learned(self, base: int) -> None:
         self.restart(base)
         self._logs.store.learned(self._bucket)
+
+    def begin_tombstones(self, epoch: int) -> None:
+        """Has the bucket remember what changes from now on, which is the start of ``epoch``."""
+        self._logs.store.set_tombstones(self._bucket, Tombstones(epoch))
 
     def note_epoch(self, epoch: int) -> None:
         self._logs.store.note_epoch(self._bucket, epoch)

@@ -121,3 +121,23 @@ def test_a_late_node_serves_its_write_once_values_unless_they_have_changed(place
             settle(cluster)
             assert present(kv, values) == values.keys()
             assert kv.batch_get([deleted, replaced, plain]) == [None] * 3
+
+
+def test_a_returning_primary_keeps_the_write_once_values_that_its_backup_lacks():
+    """The backup has less memory, so it has evicted some of them."""
+    with Cluster(0, replication_factor=2, **KEEPING) as cluster:
+        large = cluster.add_node(wait=False, memory_limit_bytes=16 * MIB)
+        cluster.add_node(wait=False, memory_limit_bytes=2 * MIB)
+        settle(cluster, 2)
+        with cluster.client(timeout=60, read="primary") as kv:
+            keys = [cluster.key_of("n0", index) for index in range(100)]
+            values = {key: random.randbytes(32 * KIB) for key in keys}
+            for key, value in values.items():
+                kv.put(key, value, write_once=True)
+            large.terminate()
+            assert present(kv, values) < values.keys()
+            kv.delete(keys[0])
+            large.start()
+            settle(cluster, 2)
+            cluster.wait(lambda: len(present(kv, values)) >= 99, "the values are back")
+            assert kv.get(keys[0]) is None

@@ -61,19 +61,26 @@ class KeepingLife(DiskLife):
         store = self.objects.store
         assert store.dormant is not None
         self.node.recovered += store.dormant.recovery.recovered
-        if not self.in_order or self.killed:
-            super().end()
+        self.in_order &= not self.killed
+        if self.in_order:
+            store.dormant.freeze()
+            self.replicas.bequeath({}, self.now)
+            self.replicas.settle(self.now)
+            generations = {b: replica.generation for b, replica in self.replicas.by_bucket.items()}
+            self.auditor.stepped(self, generations)
+        super().end()
+        if self.in_order:
+            store.close()
+
+    def leave_memory(self) -> None:
+        store = self.objects.store
+        if not (self.in_order and store.dormant):
+            super().leave_memory()
             return
-        store.dormant.freeze()
-        self.replicas.bequeath({}, self.now)
-        self.replicas.settle(self.now)
         self.objects.close.detach()
-        self.auditor.stepped(self, {b: r.generation for b, r in self.replicas.by_bucket.items()})
         inventory, arena = store.dormant.inventory(self.now), store.arena
         listed = bytes(inventory.rows), inventory.version, store.dormant.notes, self.now
         self.node.kept = arena, Earlier(*listed, arena.address, arena.size)
-        super().end()
-        store.close()
 
 
 class KeepingNode(DiskNode):
@@ -98,6 +105,9 @@ class KeepingNode(DiskNode):
         world, life = self.around.world, self.life
         if life is not None:
             life.objects.store.keeps_dropped = True
+            if world.rng.random() < 0.7:
+                etcd, timeout_ns = self.around.etcd, world.rng.choice([200, 900]) * MILLISECOND_NS
+                life.ask_etcd(lambda: etcd.announce_restart(life.me, timeout_ns), lambda _: None)
             world.after(world.rng.random() * measures.SLOW_NS, self._stop, life, may_stop)
 
     def _stop(self, life: KeepingLife, may_stop: Callable[[KeepingNode], bool]) -> None:

@@ -291,6 +291,9 @@ class Life:
         for arrival in self.arriving:
             arrival.abort()
         self.auditor.check_memory(self)
+        self.leave_memory()
+
+    def leave_memory(self) -> None:
         self.objects.close()
 
     @property
