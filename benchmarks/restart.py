@@ -422,7 +422,7 @@ def arguments(words: Sequence[str] | None) -> Options:
     add("--timeout", type=float, default=30, help="of each call, in seconds")
     add("--read-only", action="store_true", help="after the fill, the trace only reads")
     add("--memory", type=parse_size, default="1GiB", help="rolling: of a node without a disk")
-    add("--disk", type=parse_size, default="6GiB", help="rolling, away: of each node")
+    add("--disk", type=parse_size, default="4GiB", help="rolling, away: of each node")
     add("--block-bytes", type=parse_size, default="64KiB", help="in nodes without a disk")
     add("--disk-block-bytes", type=parse_size, default="256KiB", help="in nodes with a disk")
     choose("--copies", ("1", "2"), "rolling")
