@@ -315,14 +315,15 @@ def rolling(options: Options) -> Iterator[Row]:
 
 def timed_restart(replay: Replay, keys: Sequence[bytes]) -> tuple[float, float]:
     """Returns the seconds from SIGTERM to the end of the process, and from there until the next
-    process has answered a get of these keys."""
+    process has looked these keys up and delivered the first."""
     (node,) = replay.cluster
     began = time.monotonic()
     node.terminate()
     ended = time.monotonic()
     node.start()
     replay.cluster.wait(lambda: node.serves, "the node serves")
-    replay.read(keys)
+    replay.there(keys)
+    replay.read(keys[:1])
     return ended - began, time.monotonic() - ended
 
 
@@ -421,7 +422,7 @@ def arguments(words: Sequence[str] | None) -> Options:
     add("--timeout", type=float, default=30, help="of each call, in seconds")
     add("--read-only", action="store_true", help="after the fill, the trace only reads")
     add("--memory", type=parse_size, default="1GiB", help="rolling: of a node without a disk")
-    add("--disk", type=parse_size, default="6GiB", help="rolling, away: of each node")
+    add("--disk", type=parse_size, default="4GiB", help="rolling, away: of each node")
     add("--block-bytes", type=parse_size, default="64KiB", help="in nodes without a disk")
     add("--disk-block-bytes", type=parse_size, default="256KiB", help="in nodes with a disk")
     choose("--copies", ("1", "2"), "rolling")

@@ -38,7 +38,7 @@ class Challenger:
         self._sessions = sessions
         self._admit = admit
         self._received = bytearray()
-        self._session = self._expected = b""
+        self._session = self._secret = self._expected = b""
         self._unauthenticated = Unauthenticated(guard, "data", sock, self._close)
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(sock.fileno(), self._readable)
@@ -50,6 +50,9 @@ class Challenger:
             if self._handshake is not None:
                 self._handshake.respond(self._sock)
             elif not hmac.compare_digest(self._receive(len(self._expected)), self._expected):
+                raise Refused(Refusal.WRONG_KEY)
+            # The session may have gone on with a newer key, for which this peer proves nothing.
+            if (session := self._sessions.get(self._session)) and session.secret != self._secret:
                 raise Refused(Refusal.WRONG_KEY)
         except BlockingIOError:
             return
@@ -80,6 +83,7 @@ class Challenger:
         session = self._sessions.get(self._session)
         if session is None:
             raise Refused(Refusal.NO_SESSION)
+        self._secret = session.secret
         if by_tls:
             self._handshake = tls.Handshake(session.secret, preface, accepts=True)
         elif magic == challenge.MAGIC:

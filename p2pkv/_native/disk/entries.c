@@ -70,12 +70,13 @@ struct entry *disk_live_entry(const Disk *disk, uint64_t position) {
     return entry->live && position >= disk->buckets[entry->bucket].record.floor ? entry : NULL;
 }
 
-static uint64_t search(const Disk *disk, const struct bucket *bucket, uint64_t hash,
-                       uint32_t more) {
+/* The tenant is compared too, since anybody can make a key with the hash of another's. */
+static uint64_t search(const Disk *disk, const struct bucket *bucket, uint64_t hash, uint32_t more,
+                       uint32_t tenant) {
     for (uint32_t link = *chain_of(bucket, more), ordinal; link;) {
         const struct segment *segment = follow(disk, link, &ordinal);
         const struct entry *entry = &segment->entries[ordinal];
-        if (entry->more_hash == more && entry->hash == hash)
+        if (entry->more_hash == more && entry->hash == hash && entry->tenant == tenant)
             return first_position(segment->serial) + ordinal;
         link = entry->next;
     }
@@ -88,7 +89,8 @@ uint64_t disk_lookup(const Disk *disk, uint32_t number, const uint8_t *key, size
     const struct bucket *bucket = &disk->buckets[number];
     if (!bucket->blocks || !is_on(disk))
         return 0;
-    return search(disk, bucket, p2pkv_hash(key, length), more_hash(disk, key, length));
+    return search(disk, bucket, p2pkv_hash(key, length), more_hash(disk, key, length),
+                  p2pkv_tenant_slot(key, length));
 }
 
 /* Creates and counts the entry of a block. The caller must link it afterwards. */
@@ -120,7 +122,7 @@ void disk_link(Disk *disk, uint64_t position) {
     while (2 * bucket->blocks > 3ull * bucket->chain_count)
         if (!add_chain(disk, bucket))
             return;
-    uint64_t earlier = search(disk, bucket, entry->hash, entry->more_hash);
+    uint64_t earlier = search(disk, bucket, entry->hash, entry->more_hash, entry->tenant);
     if (earlier) {
         disk_unlink(disk, earlier);
         disk_save_live(disk, earlier);

@@ -129,6 +129,13 @@ uint32_t object_discard(Store *store, uint32_t id) {
     return retire(store, id);
 }
 
+static void remember_departure(Store *store, const struct p2pkv_key *key, enum p2pkv_reason reason,
+                               uint32_t written) {
+    *departure_of(store, key) = (struct departure){p2pkv_chain_hash(key), written,
+                                                   store->now / SECOND, reason,
+                                                   p2pkv_tenant_slot(key->bytes, key->length)};
+}
+
 static void note_departure(Store *store, uint32_t id, const struct p2pkv_key *key,
                            enum p2pkv_reason reason) {
     uint64_t written = min(header_of(store, id)->written_at, store->now);
@@ -142,8 +149,7 @@ static void note_departure(Store *store, uint32_t id, const struct p2pkv_key *ke
     store->lost.seconds[reason] += age;
     store->lost.ages[reason][age ? min(64 - __builtin_clzll(age), AGES - 1) : 0]++;
     if (reason != P2PKV_OVERWRITTEN)
-        *departure_of(store, key) = (struct departure){p2pkv_chain_hash(key), reason,
-                                                       written / SECOND, store->now / SECOND};
+        remember_departure(store, key, reason, written / SECOND);
 }
 
 static void note_removal(Store *store, const struct p2pkv_key *key, enum p2pkv_reason reason) {
@@ -294,9 +300,9 @@ enum p2pkv_status p2pkv_delete(Store *store, const struct p2pkv_key *key, enum p
                                uint64_t now) {
     enum p2pkv_status status = p2pkv_remove(store, p2pkv_find(store, key, now), reason);
     if (status && p2pkv_is_on_disk(store, key, NULL, now)) {
-        struct departure *last = departure_of(store, key);
-        uint32_t hash = p2pkv_chain_hash(key), left = store->now / SECOND;
-        *last = (struct departure){hash, reason, last->hash == hash ? last->written : left, left};
+        const struct departure *last = departure_of(store, key);
+        remember_departure(store, key, reason,
+                           is_departure_of(last, key) ? last->written : store->now / SECOND);
         note_removal(store, key, reason);
         status = P2PKV_OK;
     }

@@ -133,7 +133,8 @@ struct lost {
 /* This records the last key that left, among those whose hashes share a slot of a small table.
  * Times are in seconds. */
 struct departure {
-    uint32_t hash, reason, written, left;
+    uint32_t hash, written, left;
+    uint16_t reason, tenant; /* Anybody can make a key with the hash of another tenant's. */
 };
 
 /* miss_ratio_curve.py has the same two numbers. */
@@ -366,6 +367,11 @@ static inline bool has_expired(const Store *store, uint32_t id, uint64_t now) {
 
 static inline struct departure *departure_of(const Store *store, const struct p2pkv_key *key) {
     return &store->departures[(key->hash >> 16) % DEPARTURES];
+}
+
+static inline bool is_departure_of(const struct departure *departure, const struct p2pkv_key *key) {
+    return departure->hash == p2pkv_chain_hash(key) &&
+           departure->tenant == p2pkv_tenant_slot(key->bytes, key->length);
 }
 
 /* Returns the memory on which shares and quotas are based. That is less than the arena while the

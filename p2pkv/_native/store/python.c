@@ -373,7 +373,7 @@ METHOD(history) {
         const uint64_t ago[] = {second - min(second, header_of(store, id)->written_at / SECOND),
                                 (p2pkv_second(now) + UINT16_MAX - mark) % UINT16_MAX};
         p2pkv_add_uints(&c->out, ago, mark ? 2 : 1);
-    } else if (gone->hash == p2pkv_chain_hash(&key)) {
+    } else if (is_departure_of(gone, &key)) {
         p2pkv_add_array(&c->out, 4);
         give(c, second - min(second, gone->written)), p2pkv_add_nil(&c->out);
         give(c, second - min(second, gone->left)), give(c, gone->reason);
