@@ -15,6 +15,7 @@ from p2pkv.monitoring.reports import KeyTrace
 from p2pkv.operations.routing import RoutingTable
 from p2pkv.protocol.requests import Request
 from p2pkv.protocol.wire import Kind, NodeStats, Trace
+from p2pkv.transport.cluster_key import KeyFile
 
 
 class TenantView(NamedTuple):
@@ -33,6 +34,11 @@ class TenantView(NamedTuple):
         if who not in self.stats:
             return "does not answer"
         return "serving" if self.stats[who].labels["serving"] == "true" else "not serving"
+
+
+def is_read_only(config: ClientConfig) -> bool:
+    file = KeyFile(config.key_file).tenant
+    return file is not None and file.read_only
 
 
 def observe(config: ClientConfig, key: bytes | None = None) -> TenantView:

@@ -48,8 +48,8 @@ def doctor(
     "chosen", "why", "round_trip_us", "get_bytes_per_s", "put_bytes_per_s", "error"}], "failed"}. A
     state is "ok", "note" (it works, but could be better) or "failed".
     """
+    from p2pkv.commands import as_tenant, survey
     from p2pkv.commands import checks as look
-    from p2pkv.commands import survey
     from p2pkv.commands.connection import client_config
     from p2pkv.commands.engine_checks import engines
     from p2pkv.commands.shm_checks import shared_memory_checks
@@ -64,6 +64,7 @@ def doctor(
         checks = [*machine, *engines()]
         if tenant := survey.tenant_of(config):
             seeds = _check_as_tenant(config, tenant, checks)
+            measure = measure and not as_tenant.is_read_only(config)
         else:
             checks += look.etcd(config)
             seeds = _check_cluster(config, checks)

@@ -41,6 +41,7 @@ PROBE_NS = ANSWER_NS + clock.SECOND_NS
 SLOWER = 0.9
 """RDMA counts as slower than TCP below this share of its rate."""
 NO_RDMA = "both sides have RDMA, but it does not work between them: "
+UNTRUSTED = "the tenant is not trusted"
 PATHS = ("auto", "tcp", "ucx")
 
 
@@ -98,6 +99,8 @@ def _all_nodes(
 def _has_ucx(node: NodeStats) -> bool:
     """Returns true if both the node and this process can use UCX."""
     there = Ability[node.labels.get("ucx", "none").upper()]
+    if node.labels.get("trusted") == "false":
+        return False
     return Ability.NONE not in (there, ucx_library.ability("ucx"))
 
 
@@ -192,6 +195,8 @@ def _await_probe(driver: SocketDriver, member: Member) -> None:
 
 
 def _why(path: str, node: NodeStats, welcome: Welcome | None) -> str:
+    if path == "tcp" and node.labels.get("trusted") == "false":
+        return UNTRUSTED
     if path in ("tcp", "ucx") and welcome is not None and (why := why_not_mapped(welcome)):
         return why
     there = Ability[node.labels.get("ucx", "none").upper()]
@@ -265,6 +270,8 @@ def _remedy(way: PathMeasurement, host: str) -> str:
         return ""
     if way.path == "zmq":
         return "no data connection: does a firewall let this machine reach the node's data port?"
+    if way.why == UNTRUSTED:
+        return "only a tenant that the operator has marked --trusted gets shared memory and RDMA"
     if way.why.startswith(NO_RDMA):
         return (
             "see whether the adapters of both hosts reach each other (scripts/check_rdma.sh), and "

@@ -160,6 +160,7 @@ class Metrics:
             "load_ratio": self.reporter.ratio(now),
         }
         shown = {name: labels[name] for name in _LABELS_FOR_TENANTS}
+        shown["trusted"] = str(tenant.trusted).lower()
         return wire.NodeStats(self.cluster_view.me, shown, of_node | self.of_tenant(tenant))
 
     def _labels(self, now: int) -> dict[str, str]:

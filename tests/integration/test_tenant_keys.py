@@ -266,7 +266,15 @@ def test_statistics_have_only_the_tenants_own_figures(cluster, admin, a, b):
         own = {name.removeprefix("tenant/a/") for name in stats.figures if "/a/" in name}
         told = a.stats()[member]
         assert told.figures.keys() == own | {"memory_limit_bytes", "load_ratio"}
-        assert told.labels.keys() == {"version", "endpoint", "host", "zone", "ucx", "serving"}
+        assert told.labels.keys() == {
+            "version",
+            "endpoint",
+            "host",
+            "zone",
+            "ucx",
+            "serving",
+            "trusted",
+        }
     assert None not in [part.load for part in a.locate_prefix(["counted"]).nodes.values()]
     for call in (a.scrub, lambda: a.drain("n0")):
         with pytest.raises(PermissionDenied, match="needs the cluster's key"):
@@ -330,6 +338,13 @@ def test_commands_work_for_a_tenant_or_ask_for_the_clusters_key(cluster, b):
     assert [node["state"] for node in status["nodes"]] == ["serving"] * 2
     assert [tenant["name"] for tenant in status["tenants"]] == ["a"]
     assert "guaranteed" in command(cluster, "status").stdout
+    paths = json.loads(command(cluster, "doctor", "--json").stdout)["paths"]
+    found = [(path["path"], path["why"], path["error"]) for path in paths]
+    assert found == [("tcp", "the tenant is not trusted", "")] * 2
+    cluster.files["reader"] = cluster.tenant_key("a", read_only=True)
+    report = json.loads(command(cluster, "doctor", "--json", tenant="reader").stdout)
+    states = {check["check"]: check["state"] for check in report["checks"]}
+    assert (states["key"], "paths" in states, report["paths"]) == ("note", False, [])
     for name in ("top", "advise"):
         result = command(cluster, name)
         assert (result.exit_code, "needs the cluster's key" in result.stderr) == (2, True), name
