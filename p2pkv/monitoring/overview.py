@@ -7,12 +7,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from p2pkv.monitoring import tenant_figures
 from p2pkv.monitoring.findings import NOTE, findings
 from p2pkv.monitoring.formatting import OTHER_KEY, counted, duration, size
 from p2pkv.monitoring.observation import Observation, node_of, unsettled
 from p2pkv.monitoring.reports import Event, NodeAnswer
 from p2pkv.monitoring.sizing import sizing
+from p2pkv.protocol import tenant_figures
 from p2pkv.types import NodeId
 
 EVENTS_MAX = 30

@@ -14,9 +14,9 @@ from itertools import accumulate
 from types import SimpleNamespace
 from typing import NamedTuple
 
-from p2pkv.monitoring import tenant_figures
 from p2pkv.monitoring.catalog import METRICS, PREFIX, scalar_type
 from p2pkv.monitoring.reports import EngineUsage
+from p2pkv.protocol import tenant_figures
 from p2pkv.protocol.wire import NodeStats
 from p2pkv.server.traffic import Flows
 from p2pkv.store.objects import Counters, RemovalReason

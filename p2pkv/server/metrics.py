@@ -19,11 +19,11 @@ from p2pkv.config import NodeConfig
 from p2pkv.membership.failure_detector import FailureDetector
 from p2pkv.membership.heartbeats import Heartbeats
 from p2pkv.membership.messages import MemberStatus
-from p2pkv.monitoring.tenant_figures import CLUSTER_KEY, figure_name
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.elected_planner import ElectedPlanner
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import GRANULE
+from p2pkv.protocol.tenant_figures import CLUSTER_KEY, figure_name
 from p2pkv.protocol.tenants import Tenant
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.anti_entropy import AntiEntropy
