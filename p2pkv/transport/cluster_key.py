@@ -35,8 +35,6 @@ from functools import cache, lru_cache
 from typing import Any
 
 import msgspec
-import zmq
-from zmq.utils import z85
 
 from p2pkv.errors import ConfigError
 from p2pkv.protocol import tenants
@@ -120,6 +118,9 @@ class TenantKey(Key):
 
 @lru_cache(maxsize=2048)
 def _public(secret: bytes) -> bytes:
+    import zmq  # This takes long, and `p2pkv --help` imports this module.
+    from zmq.utils import z85
+
     return bytes(z85.decode(zmq.curve_public(z85.encode(secret))))
 
 

@@ -1,8 +1,12 @@
 """The store's ring of keys that left."""
 
+import struct
+
 from storeside import MIB, Keyed, S, named
+from xxhash import xxh3_64_intdigest
 
 from p2pkv.operations.removals import key_hash
+from p2pkv.protocol.tenants import prefix_of
 from p2pkv.protocol.wire import Removed
 from p2pkv.store.store import ALL
 
@@ -33,3 +37,30 @@ def test_who_comes_too_late_is_told_so():
         kv.delete(*keys)
         assert kv.store.removals(0, ALL).hashes is None
         assert kv.store.removals(1, ALL).hashes == list(map(key_hash, keys[1:]))
+
+
+def colliding(target, head):
+    """Returns a key that begins with these 16 bytes and has the hash ``target``.
+
+    XXH3 folds the last 16 bytes of such a key by one multiplication, here by 1.
+    """
+    secret = struct.unpack("<2Q", bytes.fromhex("ded46de9839097db7240a4a4b7b3671f"))
+
+    def unmixed(number):
+        number = (number ^ number >> 32) * pow(0x165667919E3779F9, -1, 1 << 64) % (1 << 64)
+        return number ^ number >> 37
+
+    def key(factor):
+        return head + struct.pack("<2Q", factor ^ secret[0], 1 ^ secret[1])
+
+    return key((unmixed(target) - unmixed(xxh3_64_intdigest(key(0)))) % (1 << 64))
+
+
+def test_a_key_with_the_hash_of_another_tenants_tells_nothing_of_its_history(kv):
+    theirs = b"somebody/else/block-17"
+    ours = colliding(xxh3_64_intdigest(theirs), prefix_of(1, b"12345") + b"ab")
+    assert xxh3_64_intdigest(ours) == xxh3_64_intdigest(theirs)
+    kv.put(theirs)
+    kv.delete(theirs)
+    assert kv.store.history(0, theirs, kv.now) is not None
+    assert kv.store.history(0, ours, kv.now) is None
