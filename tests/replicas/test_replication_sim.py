@@ -50,7 +50,7 @@ FOUND_BY = {
         "unsettled": 16, "keepold": 0, "keepdeleted": 0, "keeprange": 0, "keepend": 7,
         "lateload": 0, "quietvoid": 323, "planatonce": 77,
     },
-    "kept": {"anysince": 107, "allwake": 3, "nodrop": 17, "notombstone": 137, "rangeunnoted": 49},
+    "kept": {"anysince": 244, "allwake": 11, "nodrop": 2, "notombstone": 298, "rangeunnoted": 2},
 }  # fmt: skip
 """By kind of schedule and mutant, the seed at which the search begins. It only saves time."""
 EQUIVALENT = {"origins"}
