@@ -179,10 +179,17 @@ class Replay:
     def surviving(self, keys: Collection[bytes], verified: bool) -> float:
         """Returns the share of the keys that are there without having been put again.
 
-        Reading them changes what is evicted next, so a control that plays on does not verify.
+        They are counted before they are read. A full disk writes the old blocks that are read
+        again, and evicts others for them, so reading all values loses some by itself. For that
+        reason too, a control that plays on does not verify.
         """
         there = self.there(sorted(set(keys).difference(self.put)))
-        return (self.read(there) if verified else len(there)) / len(keys)
+        if not verified:
+            return len(there) / len(keys)
+        evicted = total(self.kv, "disk_evicted_total")
+        unread = len(there) - self.read(there)
+        unexplained = unread - (total(self.kv, "disk_evicted_total") - evicted)
+        return (len(there) - max(unexplained, 0) - total(self.kv, "disk_corrupt_total")) / len(keys)
 
     def buckets_of(self, node: NodeProcess) -> Callable[[bytes], bool]:
         """Returns a test for the keys of which the node holds a copy now."""
