@@ -47,10 +47,10 @@ ANSWERED = {
 class Caller:
     """A session that sends what a test says, by its control or its data connection."""
 
-    def __init__(self, world, file, client_id=None, member=None):
+    def __init__(self, world, file, client_id=None, member=None, session=None):
         self.file = KeyFile(str(file))
         mark = self.file.session_mark or b"C"
-        self.session = ClientSession(client_id or mark + b"%07d" % next(world.numbers))
+        self.session = session or ClientSession(client_id or mark + b"%07d" % next(world.numbers))
         hello, endpoint = wire.Hello(world.cluster.name, member), world.record.control[0]
         self.link = ZmqLink(world.zmq, endpoint, self.session, hello, Limits(), key_file=self.file)
         self.wires = {}
@@ -351,6 +351,28 @@ def test_a_key_that_has_ended_serves_nothing(world, end, trusted):
             kv.get("k")
     if end == "rotated":
         cluster.change_tenants(lambda t: tenants.without(t, name))
+
+
+def test_a_retired_key_cannot_finish_a_challenge_for_a_session_that_has_the_next_key(world):
+    cluster, name = world.cluster, "overtaken"
+    with world.caller(cluster.add_tenant(name)) as old:
+        welcome = old.greeting().body
+        sock, preface, prover = stream.open_data(welcome, old.session.id, local=False, patient=True)
+        with sock:
+            path = Wire(sock)
+            sock.sendall(preface)
+            response = prover.respond(sock)
+            cluster.change_tenants(
+                lambda t: tenants.changed(t, name, generation=1, oldest_generation=1)
+            )
+            wait_for(old.link.lost, "the control connection ends")
+            with world.caller(cluster.tenant_key(name), session=old.session) as new:
+                new.greeting()
+                sock.sendall(response)
+                with pytest.raises(ConnectionError):
+                    old.ask(path, Kind.PING, wire.Empty())
+                assert new.ask(new.connect(), Kind.PING, wire.Empty())[0] == wire.Empty()
+    cluster.change_tenants(lambda t: tenants.without(t, name))
 
 
 def test_a_file_that_was_edited_gives_no_more_rights(world, tmp_path):
