@@ -154,8 +154,8 @@ class Keeping:
             except ConfigError:  # The store checks its limits before it adopts anything.
                 self._untouched = contents
                 raise
-        pages.free(arena.fd, contents.start, self._found_bytes - contents.start)
-        self._free_unlent(arena.fd, arena.size + BEHIND_BYTES, contents.start)
+        # No page of the arena is freed, since an RDMA adapter would go on using it.
+        self._free_unlent(arena.fd, arena.size + BEHIND_BYTES, self._found_bytes)
 
     def _put_back(self, fd: int, found: Contents) -> None:
         """Frees what a start that has failed has added to the file."""
