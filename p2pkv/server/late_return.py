@@ -79,11 +79,15 @@ class LateReturn:
 
     async def run(self) -> None:
         """Reclaims buckets, then frees the dormant memory that no bucket comes for, and returns."""
+        view, me = self._cluster_view.view, self._cluster_view.me.node
+        # The plan has kept this node's place in these. It may have served them for another node.
+        placed = {bucket for bucket, found in view.buckets.items() if me in found.record.assigned}
+        placed.update(map(BucketId, self._store.buckets))
         wanted = {
             BucketId(bucket): epoch
             for recovery in self._store.recoveries
             for bucket in range(self._store.bucket_count)
-            if bucket not in self._store.buckets and (epoch := recovery.last_served(bucket))
+            if bucket not in placed and (epoch := recovery.last_served(bucket))
         }
         for _ in range(ROUNDS):
             try:

@@ -20,7 +20,11 @@ def test_no_call_fails_in_a_rolling_restart_with_two_copies(etcd: EtcdCluster) -
         Cluster(2, etcd=etcd, replication_factor=2, on_stop="keep") as cluster,
         Traffic(cluster, new_seed(), copies=(1, 2)) as traffic,
     ):
-        before = cluster.view().buckets
+
+        def assigned():
+            return {b: found.record.assigned for b, found in cluster.view().buckets.items()}
+
+        before = assigned()
         for node in cluster:  # The second one stops while the first is still catching up.
             assert node.terminate() == 0
             assert node.said('"restarting":true')
@@ -30,10 +34,9 @@ def test_no_call_fails_in_a_rolling_restart_with_two_copies(etcd: EtcdCluster) -
             cluster.wait(lambda node=node: node.serves, "the node serves")
         url = urls(cluster)["n1"]
         cluster.wait(lambda: get(url, "/ready")[0] == 200, "the node is ready")
-        for bucket, found in cluster.view().buckets.items():
-            assert len(found.record.in_sync) == 2
-            assert found.record.generation == 1
-            assert found.record.assigned == before[bucket].record.assigned
+        for found in cluster.view().buckets.values():
+            assert (len(found.record.in_sync), found.record.generation) == (2, 1)
+        cluster.wait(lambda: assigned() == before, "the buckets are back in their places")
 
 
 def test_calls_wait_for_the_only_node_and_find_it_on_other_ports(
