@@ -26,7 +26,7 @@ from p2pkv.protocol.wire import Entry, Status
 from p2pkv.server.keeping import Keeping
 from p2pkv.store import kept_memory
 from p2pkv.store.dormant_values import Earlier
-from p2pkv.store.objects import Tombstones
+from p2pkv.store.objects import DECIDED, Tombstones
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.store import Store
 
@@ -40,7 +40,8 @@ class Life(Keyed):
     """One process of a node with one bucket."""
 
     def __init__(self, cluster, boot, memory=MEMORY, fingerprint="f", receipt=9, mark="", **limits):
-        fields = {"cluster": cluster, "node_id": "n", "on_stop": "keep", "prefault": True}
+        on_stop = limits.pop("on_stop", "keep")
+        fields = {"cluster": cluster, "node_id": "n", "on_stop": on_stop, "prefault": True}
         config = msgspec.structs.replace(build(NodeConfig, fields), memory_limit_bytes=memory)
         self.keeping, self.boot = Keeping(config, fingerprint), boot
         self.arena = self.keeping.open_arena(Receipt(receipt))
@@ -192,6 +193,15 @@ def test_a_larger_limit_adds_memory(start):
     assert not second.missing(KEYS + more)
 
 
+def test_a_larger_limit_frees_no_page_of_the_arena_which_an_adapter_may_have_pinned(start):
+    first = start(on_stop="drain").serve(1)  # Its inventory follows right behind its index.
+    first.fill(KEYS)
+    first.stop()
+    second = start(memory=32 * MIB).serve(2)
+    assert os.lseek(second.arena.fd, 0, os.SEEK_HOLE) >= 32 * MIB
+    assert not second.missing(KEYS)
+
+
 def test_a_smaller_limit_keeps_what_eviction_would_have_kept_and_frees_the_rest(start, caplog):
     stopped_full(start)
     second = start(memory=MEMORY // 4).serve(2)
@@ -216,6 +226,31 @@ def test_hard_pins_beyond_a_smaller_quota_become_soft(start):
     second = start(hard_pin_quota=0.25).serve(2)
     assert second.stats.hard_pinned == PAGES // 4
     assert not second.missing(KEYS[: PAGES // 2])
+
+
+def test_hard_pins_beyond_a_tenants_quota_become_soft(start):
+    keys = [TEAMS[0].prefix + key for key in KEYS[: PAGES // 4]]
+    first = start().serve(1)
+    first.fill(keys, flags=HARD_PIN)
+    first.stop()
+    second = start()
+    second.store.set_tenants(Tenants(present=TEAMS))
+    assert not second.serve(2).missing(keys)
+    assert second.stats.hard_pinned == PAGES // 8
+
+
+def test_dormant_pins_leave_the_quota_to_a_primarys_copies_but_not_to_new_pins(start):
+    first = start().serve(1)
+    first.fill(KEYS[: PAGES // 4], flags=HARD_PIN)
+    first.stop()
+    second, newer = start().serve(0), named(range(PAGES // 4), "newer")
+    assert second.put(b"new", flags=HARD_PIN) == [Status.QUOTA]
+    second.fill(newer, flags=HARD_PIN | DECIDED)
+    assert second.put(b"too many", flags=HARD_PIN | DECIDED) == [Status.QUOTA]
+    second.store.learned(0)
+    second.store.validate()
+    assert not second.missing(newer)
+    assert second.stats.hard_pinned == PAGES // 4
 
 
 @pytest.mark.parametrize("seed", range(20))

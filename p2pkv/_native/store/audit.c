@@ -12,7 +12,8 @@ struct sums {
     struct metrics metrics;
     uint64_t digest, ringed, cells, hot_bytes, hot_count;
     struct account_sums {
-        uint64_t used[RESOURCES], pinned[RESOURCES], batch_bytes, reserved_bytes, allocated;
+        uint64_t used[RESOURCES], pinned[RESOURCES], dormant_pinned[RESOURCES];
+        uint64_t batch_bytes, reserved_bytes, allocated;
     } accounts[P2PKV_TENANT_SLOTS];
 };
 
@@ -69,6 +70,8 @@ static const char *add_extent(const Store *store, uint32_t id, struct sums *sums
         account->used[resource] += cost_of(store, id, resource);
         if (record->state != RETIRED && record->flags & HARD)
             account->pinned[resource] += cost_of(store, id, resource);
+        if (record->flags & DORMANT && record->flags & HARD)
+            account->dormant_pinned[resource] += cost_of(store, id, resource);
     }
     metrics->metadata_bytes += P2PKV_METADATA + store->entries[id].key_length;
     for (uint32_t cell = store->entries[id].cell; cell; cell = p2pkv_cells(store->index)[cell].next)
@@ -102,6 +105,7 @@ static const char *audit_account(const Store *store, uint32_t slot, const struct
     const struct account *account = &store->accounts[slot];
     CHECK(memcmp(account->used, sums->used, sizeof sums->used) == 0);
     CHECK(memcmp(account->pinned, sums->pinned, sizeof sums->pinned) == 0);
+    CHECK(memcmp(account->dormant_pinned, sums->dormant_pinned, sizeof sums->pinned) == 0);
     CHECK(account->batch_bytes == sums->batch_bytes && account->allocated == sums->allocated);
     CHECK(account->reserved_bytes == sums->reserved_bytes);
     for (enum ring ring = 0; ring < RINGS; ring++)

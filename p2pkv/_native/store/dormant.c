@@ -26,7 +26,8 @@ void dormant_enter(Store *store, uint32_t id, const struct p2pkv_key *key) {
     uint32_t older = find_dormant(store, key);
     if (older)
         dormant_remove(store, older);
-    store->records[id].flags = (store->records[id].flags & ~(SORTED | ADMITTED)) | DORMANT;
+    store->records[id].flags &= ~(SORTED | ADMITTED);
+    object_set_dormant(store, id, true);
     store->entries[id].hash ^= HIDDEN;
     list_insert(store, &bucket_of(store, id)->dormant, ORDER, id, 0);
     store->metrics.dormant++, store->metrics.dormant_bytes += store->entries[id].size;
@@ -38,7 +39,7 @@ static void dormant_leave(Store *store, uint32_t id) {
     store->metrics.dormant--, store->metrics.dormant_bytes -= store->entries[id].size;
     list_remove(store, &bucket_of(store, id)->dormant, ORDER, id);
     store->entries[id].hash ^= HIDDEN;
-    store->records[id].flags &= ~DORMANT;
+    object_set_dormant(store, id, false);
 }
 
 uint32_t dormant_remove(Store *store, uint32_t id) {
@@ -71,6 +72,9 @@ static bool wake(Store *store, uint32_t id, const struct p2pkv_key *key) {
     bool on_disk = tier_find(store, key, &block, 0);
     if (table_find(store, key) || (on_disk && block.stamp != store->records[id].stamp))
         return false;
+    struct claim claim = claim_of(store, id);
+    if (store->records[id].flags & P2PKV_HARD_PIN && !quota_allows(store, &claim, true))
+        p2pkv_repin(store, ref_of(store, id), P2PKV_SOFT_PIN, P2PKV_HARD_PIN);
     dormant_leave(store, id);
     object_enter_bucket(store, id, key);
     table_replace(store, 0, id);

@@ -265,7 +265,7 @@ static void adopt_row(Store *store, const struct row *row, uint64_t listed_at) {
     store->entries[row->id].expires_at = facts->ttl_ns ? listed_at + facts->ttl_ns : 0;
     record->flags = facts->flags & LISTED;
     struct claim claim = claim_of(store, row->id);
-    if (record->flags & P2PKV_HARD_PIN && !quota_allows(store, &claim))
+    if (record->flags & P2PKV_HARD_PIN && !quota_allows(store, &claim, false))
         record->flags = (record->flags & ~P2PKV_HARD_PIN) | P2PKV_SOFT_PIN;
     record->state = COMMITTED;
     record->stamp = facts->stamp;

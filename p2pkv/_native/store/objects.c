@@ -60,10 +60,20 @@ static void count_share(Store *store, uint32_t id, int sign) {
     if (store->records[id].flags & HARD) {
         store->metrics.hard_pinned += sign;
         store->metrics.hard_pinned_bytes += sign * length_of(store, id);
-        for (enum resource resource = 0; resource < RESOURCES; resource++)
-            account_of(store, id)->pinned[resource] += sign * cost_of(store, id, resource);
+        struct account *account = account_of(store, id);
+        for (enum resource resource = 0; resource < RESOURCES; resource++) {
+            account->pinned[resource] += sign * cost_of(store, id, resource);
+            if (store->records[id].flags & DORMANT)
+                account->dormant_pinned[resource] += sign * cost_of(store, id, resource);
+        }
         store->too_long = sign > 0 ? store->too_long : 0;
     }
+}
+
+void object_set_dormant(Store *store, uint32_t id, bool dormant) {
+    count_share(store, id, -1);
+    store->records[id].flags = (store->records[id].flags & ~DORMANT) | (dormant ? DORMANT : 0);
+    count_share(store, id, 1);
 }
 
 static void ring_enter(Store *store, uint32_t id, uint32_t parent) {
@@ -446,7 +456,8 @@ enum p2pkv_status p2pkv_repin(Store *store, p2pkv_ref ref, uint32_t set, uint32_
         return P2PKV_MISS;
     struct record *record = &store->records[id];
     struct claim claim = claim_of(store, id);
-    if (set & HARD && !(record->flags & HARD) && !quota_allows(store, &claim))
+    if (set & HARD && !(record->flags & HARD) &&
+        !quota_allows(store, &claim, record->flags & DORMANT))
         return P2PKV_QUOTA;
     ring_leave(store, id);
     count_share(store, id, -1);

@@ -201,6 +201,7 @@ struct account {
     bool has_removed;      /* A removed tenant had this slot. */
     /* `used` counts every extent that is not free, and `pinned` the hard pins among them. */
     uint64_t used[RESOURCES], pinned[RESOURCES];
+    uint64_t dormant_pinned[RESOURCES]; /* This part of `pinned` is dormant. */
     /* These are the guaranteed and the greatest share. */
     uint64_t least[RESOURCES], most[RESOURCES];
     uint64_t batch_bytes, reserved_bytes;
@@ -510,8 +511,10 @@ struct account *share_donor(Store *store, const struct claim *claim, enum resour
 Slots shares_spared(const Store *store, const struct claim *claim);
 /* Returns the most memory that the claim could get, if nothing were in the way but hard pins. */
 uint64_t shares_obtainable(const Store *store, const struct claim *claim);
-/* Returns true if the claim fits into the quotas of hard pins, and counts a refusal otherwise. */
-bool quota_allows(Store *store, const struct claim *claim);
+/* Returns true if the claim fits into the quotas of hard pins, and counts a refusal otherwise.
+ * A pin that was `granted` earlier, here or by a primary, does not compete with dormant pins, since
+ * those may be outdated. They are checked in their turn when they wake. */
+bool quota_allows(Store *store, const struct claim *claim, bool granted);
 
 static inline struct claim claim_of(Store *store, uint32_t id) {
     return (struct claim){account_of(store, id),
@@ -546,6 +549,7 @@ void object_show(Store *store, uint32_t id, const struct p2pkv_key *key, uint32_
                  uint32_t parent, uint64_t now);
 /* Makes a committed object, which is in no ring yet, count against its share and await eviction. */
 void object_admit(Store *store, uint32_t id);
+void object_set_dormant(Store *store, uint32_t id, bool dormant);
 /* Undoes `object_admit`, and frees the object. */
 uint32_t object_discard(Store *store, uint32_t id);
 /* These two calls make a committed object count for its bucket, and undo that. */

@@ -61,7 +61,7 @@ static bool is_refused(Store *store, const struct p2pkv_put *put, const struct c
     else if (!store->buckets[put->key.bucket].deleting &&
              old_stays(store, &put->key, table_find(store, &put->key), put->flags, status, now))
         return true;
-    else if (put->flags & HARD && !quota_allows(store, claim))
+    else if (put->flags & HARD && !quota_allows(store, claim, put->flags & P2PKV_DECIDED))
         *status = P2PKV_QUOTA;
     else
         return false;

@@ -116,10 +116,16 @@ uint64_t shares_obtainable(const Store *store, const struct claim *claim) {
 
 /* -- hard pins */
 
-static bool pin_fits_share(const Store *store, const struct claim *claim, enum resource resource) {
+static uint64_t pins_of(const struct account *account, enum resource resource, bool granted) {
+    return account->pinned[resource] - (granted ? account->dormant_pinned[resource] : 0);
+}
+
+static bool pin_fits_share(const Store *store, const struct claim *claim, enum resource resource,
+                           bool granted) {
     uint64_t ppm = store->options.hard_pin_ppm, common = 0;
     for (const struct account *a = store->accounts; a < store->accounts + store->slots; a++) {
-        uint64_t pinned = a->pinned[resource] + (a == claim->account ? claim->bytes[resource] : 0);
+        uint64_t claimed = a == claim->account ? claim->bytes[resource] : 0;
+        uint64_t pinned = pins_of(a, resource, granted) + claimed;
         uint64_t own = a == store->accounts ? 0 : part_of(a->least[resource], ppm);
         if (a == claim->account && pinned <= own)
             return true;
@@ -131,10 +137,13 @@ static bool pin_fits_share(const Store *store, const struct claim *claim, enum r
     return common <= part_of(store->accounts[0].least[resource], ppm);
 }
 
-bool quota_allows(Store *store, const struct claim *claim) {
-    bool allows = store->metrics.hard_pinned_bytes + claim->bytes[MEMORY] <= hard_pin_quota(store) &&
-                  (!store->has_tenants ||
-                   (pin_fits_share(store, claim, MEMORY) && pin_fits_share(store, claim, METADATA)));
+bool quota_allows(Store *store, const struct claim *claim, bool granted) {
+    uint64_t pinned = claim->bytes[MEMORY];
+    for (uint32_t slot = 0; slot < store->slots; slot++)
+        pinned += pins_of(&store->accounts[slot], MEMORY, granted);
+    bool allows = pinned <= hard_pin_quota(store) &&
+                  (!store->has_tenants || (pin_fits_share(store, claim, MEMORY, granted) &&
+                                           pin_fits_share(store, claim, METADATA, granted)));
     store->counters.refused_quota += !allows;
     claim->account->counters.refused_quota += !allows;
     return allows;
