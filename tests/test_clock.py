@@ -38,7 +38,8 @@ def test_nanoseconds_come_from_one_clock() -> None:
         for path in SOURCES.rglob(pattern)
         if others.search(comments.sub("", path.read_text()))
     }
-    timed_waits = {"_native/gil.c", "_native/disk/disk.c", "_native/disk/files.c"}  # cannot use it
+    # The timed waits of POSIX threads cannot use it.
+    timed_waits = {f"_native/{name}.c" for name in ("gil", "disk/disk", "disk/files", "ucx_mover")}
     assert found - timed_waits == {"clock.py", "_native/clock.h"}
 
 

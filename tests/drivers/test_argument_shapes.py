@@ -101,6 +101,8 @@ def kv(request: pytest.FixtureRequest, node: NodeThread) -> Iterator[Counted]:
         patch.setattr(async_driver, "TIME_SLICE_NS", 10**10)
         kv = Counted(config, kind)
         wait_until(lambda: kv.put("warm", b"up") and kv.calls <= CALLS_MAX, "a data connection")
+        # A new node publishes its buckets in the index at its next tick.
+        wait_until(lambda: kv.batch_get(KEYS) and kv.calls <= CALLS_MAX, "the index")
         yield kv
         kv.close()
         kv.loop.close()
