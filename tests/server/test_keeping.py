@@ -195,11 +195,11 @@ def test_a_larger_limit_adds_memory(start):
 
 def test_a_larger_limit_frees_no_page_of_the_arena_which_an_adapter_may_have_pinned(start):
     first = start(on_stop="drain").serve(1)  # Its inventory follows right behind its index.
-    first.fill(KEYS)
+    first.fill(keys := named(range(1000)), size=64)
     first.stop()
     second = start(memory=32 * MIB).serve(2)
     assert os.lseek(second.arena.fd, 0, os.SEEK_HOLE) >= 32 * MIB
-    assert not second.missing(KEYS)
+    assert not second.missing(keys)
 
 
 def test_a_smaller_limit_keeps_what_eviction_would_have_kept_and_frees_the_rest(start, caplog):
