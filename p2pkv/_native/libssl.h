@@ -1,4 +1,4 @@
-/* What p2pkv uses of OpenSSL 1.1.1 and 3, declared by hand so that a build needs no headers of it.
+/* What p2pkv uses of OpenSSL 1.1.1, 3 and 4, declared by hand so that a build needs no headers.
  * tests/transport/test_tls.py compares this file with them. */
 #pragma once
 #include <stddef.h>

@@ -31,8 +31,8 @@ from p2pkv.protocol import wire
 from p2pkv.transport.challenge import SECRET_BYTES
 
 MAGIC: Final = b"P2KV+TLS"
-LIBRARIES: Final = ("libssl.so.3", "libssl.so.1.1")
-"""If Python's ``ssl`` module has loaded a library of one of these names, that one is used."""
+LIBRARIES: Final = ("libssl.so.4", "libssl.so.3", "libssl.so.1.1")
+"""The first of these that can be loaded is used, since newer versions encrypt faster."""
 RECORDS_PER_KEY = 1 << 23
 """RFC 8446 allows AES-GCM 2**24.5 records under one key, and libssl changes no key by itself."""
 _FLIGHT_BYTES: Final = 4096
@@ -53,7 +53,7 @@ def lack() -> str:
     """Loads libssl. Returns "", or the end of a message that says that it is missing."""
     with _loading:
         why = _load(LIBRARIES)
-    way_out = "install OpenSSL 3 (Debian: libssl3, Red Hat: openssl-libs)"
+    way_out = "install OpenSSL 3 or 4 (Debian: libssl3, Red Hat: openssl-libs)"
     return why and f"this host has no usable libssl; {way_out}: {why}"
 
 
