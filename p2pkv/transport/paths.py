@@ -44,7 +44,8 @@ def _forced_ucx(here: Ability, there: Ability) -> Choice:
     if here is Ability.NONE:
         return Choice("", "path = 'ucx', but UCX cannot be used here (see `p2pkv doctor`)")
     if there is Ability.NONE:
-        return Choice("", "path = 'ucx', but the node offers no UCX (its configuration: ucx)")
+        why = "see its settings ucx and rdma_trusted; a tenant must be trusted"
+        return Choice("", f"path = 'ucx', but the node offers no UCX ({why})")
     slow = Ability.TCP in (here, there)
     return Choice("ucx", "path = 'ucx'" + (", without RDMA: slower than tcp" if slow else ""))
 

@@ -5,10 +5,12 @@ import json
 import os
 import socket
 from contextlib import ExitStack, closing, suppress
+from itertools import product
 
 import pytest
 import zmq
 from keyside import NEW, key_file
+from support import Traffic, new_seed
 from tapped import Tap
 from typer.testing import CliRunner
 
@@ -237,6 +239,21 @@ def test_a_client_that_requires_encryption_sends_nothing_to_a_plain_node(mixed):
             kv.put(key := mixed.key_of("plain"), b"v")
     with mixed.client(timeout=20) as kv:
         assert kv.get(key) is None
+
+
+def test_no_call_fails_while_encryption_is_switched_on_node_by_node(etcd, key):
+    with (
+        Cluster(2, etcd=etcd, key_file=key, replication_factor=2, on_stop="keep") as cluster,
+        Traffic(cluster, new_seed(), copies=(1, 2), path="tcp") as traffic,
+    ):
+        for encrypt, node in product(("accept", True), cluster):
+            assert node.terminate() == 0
+            node.start(encrypt=encrypt)
+            cluster.wait(lambda node=node: node.serves, "the node serves")
+            traffic.go_on(20)
+        with cluster.client() as kv:
+            names = "encryption", "data_connections_unencrypted"
+            assert [[s.figures[n] for n in names] for s in kv.stats().values()] == [[2, 0]] * 2
 
 
 def test_status_and_doctor_say_which_nodes_encrypt(mixed):

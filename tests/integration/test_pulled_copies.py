@@ -12,10 +12,11 @@ from contextlib import closing, contextmanager
 from typing import Any
 
 import pytest
+from keyside import NEW, key_file
 from support import LoopThread, embedded_node, figure, new_seed
 from test_large_copies import OWN_MEMORY, _why_not
 
-from p2pkv import Client, Node
+from p2pkv import Client, ConfigError, Node
 from p2pkv.config import KiB, MiB
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.wire import HotLease
@@ -105,6 +106,34 @@ def test_backups_and_learners_pull_the_right_values(etcd: EtcdCluster) -> None:
             assert all(values[key] == value for key, value in kept.items())
             assert figure(kv, "buckets_copied_bytes_total") > 0
             assert figure(kv, BY_TCP) == figure(kv, "corrupt_arrivals_total") == 0
+
+
+def test_an_encrypted_cluster_uses_a_trusted_fabric_but_only_for_trusted_tenants(etcd, tmp_path):
+    guarded = {"key_file": key_file(tmp_path / "key", NEW), "encrypt": True, "rdma_trusted": True}
+    with Cluster(0, etcd=etcd, slow_s=240.0, **SETTINGS, **guarded) as cluster:
+        for name in "ab":
+            cluster.add_node(name, wait=False, prefix=OWN_MEMORY)
+        wait_copied(cluster, *"ab")
+        admin = client(cluster)
+
+        def reads_and_writes_by_ucx(kv: Client) -> bool:
+            values = {f"k{n}": random.randbytes(300 * KiB) for n in range(8)}
+            held = figure(admin, "ucx_values_held_total")
+            kv.batch_put(values)
+            assert kv.batch_get(list(values)) == list(values.values())
+            allocated = figure(admin, "ucx_values_allocated_total")
+            return allocated > 0 and figure(admin, "ucx_values_held_total") > held
+
+        def tenant(name: str, trusted: bool) -> Client:
+            file = str(cluster.add_tenant(name, trusted=trusted))
+            return cluster.client(key_file=file, path="ucx", timeout=60.0, limits=LIMITS)
+
+        with admin, tenant("plain", False) as plain, tenant("trusted", True) as trusted:
+            wait_pulling(cluster, admin, 2)
+            with pytest.raises(ConfigError, match="a tenant must be trusted"):
+                plain.put("k", b"v")
+            cluster.wait(lambda: reads_and_writes_by_ucx(trusted), "the tenant has a route")
+            assert figure(admin, BY_RDMA) > figure(admin, BY_TCP) == 0
 
 
 @contextmanager
