@@ -66,6 +66,7 @@ _events: Final = builtin("p2pkv_py_server_events")
 _resume: Final = builtin("p2pkv_py_server_resume")
 _answer: Final = builtin("p2pkv_py_server_answer")
 _drop: Final = builtin("p2pkv_py_server_drop")
+_drop_unless_sharing: Final = builtin("p2pkv_py_server_drop_unless_sharing")
 _introduce: Final = builtin("p2pkv_py_server_introduce")
 _adopt: Final = builtin("p2pkv_py_server_adopt")
 _is_pulling: Final = builtin("p2pkv_py_server_is_pulling")
@@ -96,8 +97,6 @@ class _TenantsConnection(NamedTuple):
 
     session: bytes
     key: TenantKey
-    shares_memory: bool
-    """True if the client has ever been allowed to reach the node's memory."""
 
 
 class DataServer:
@@ -177,7 +176,7 @@ class DataServer:
         if id:
             self._peers[id] = _Peer(self._server, id, sock, transport, self._handlers, self.pulls)
             if session and session.tenant and isinstance(key := session.proved[0], TenantKey):
-                self._of_tenants[id] = _TenantsConnection(proven, key, session.shares_memory)
+                self._of_tenants[id] = _TenantsConnection(proven, key)
         else:
             self.dropped += 1
             sock.close()
@@ -196,16 +195,12 @@ class DataServer:
     def drop_retired(self) -> None:
         """Ends the connections of tenants whose key is no longer accepted.
 
-        A connection with access to the node's memory stays until its client closes it, and its
-        requests are refused. Ending it would free memory that the client may still be using.
+        A connection that holds a reservation, an allocation or a view stays until its client closes
+        it, and its requests are refused. Ending it would free memory that the client may be using.
         """
-        for id, connection in list(self._of_tenants.items()):
-            guard = self._handlers.sessions.guard
-            tenant = guard.tenant_of(connection.key)
-            if tenant is not None and tenant.trusted and not connection.key.read_only:
-                connection = self._of_tenants[id] = connection._replace(shares_memory=True)
-            if not (guard.accepts(connection.key) or connection.shares_memory):
-                _drop(self._server, id)
+        for id, connection in self._of_tenants.items():
+            if not self._handlers.sessions.guard.accepts(connection.key):
+                _drop_unless_sharing(self._server, id)
 
     def replication_stream(
         self, sock: socket.socket, to: Member, source: bytes

@@ -317,6 +317,20 @@ def test_a_tenant_has_no_way_to_the_ports_of_nodes(world):
     assert world.guard.denials["trusted", Denial.PORT] >= 2
 
 
+def connections_that_hold_memory(caller):
+    """Returns a connection with a reservation, one with an allocation, and one with a view."""
+    key, connections = caller.file.prefix + NAME, []
+    caller.ask(None, Kind.PUT, wire.Put([key], [1], wire.PLAIN), b"v")
+    for request in (
+        (Kind.RESERVE, wire.Reserve(4096)),
+        (Kind.ALLOC, wire.Alloc([key + b"2"], [1], wire.PLAIN, shared=True)),
+        (Kind.OPEN, wire.Open([key], view=True)),
+    ):
+        connections.append(caller.connect())
+        assert fault_of(caller.ask(connections[-1], *request)[0]) is None
+    return connections
+
+
 @pytest.mark.parametrize("trusted", [False, True])
 @pytest.mark.parametrize("end", ["rotated", "removed"])
 def test_a_key_that_has_ended_serves_nothing(world, end, trusted):
@@ -326,6 +340,7 @@ def test_a_key_that_has_ended_serves_nothing(world, end, trusted):
         caller.greeting()
         path = caller.connect()
         assert caller.ask(path, Kind.PING, wire.Empty())[0] == wire.Empty()
+        sharing = connections_that_hold_memory(caller) if trusted else []
         if end == "rotated":
             cluster.change_tenants(lambda t: tenants.changed(t, name, generation=1))
             assert caller.ask(path, Kind.PING, wire.Empty())[0] == wire.Empty()
@@ -333,14 +348,13 @@ def test_a_key_that_has_ended_serves_nothing(world, end, trusted):
         else:
             cluster.change_tenants(lambda t: tenants.without(t, name))
         wait_for(caller.link.lost, "the control connection ends")
-        if trusted:
-            own = [(Kind.GET, wire.Get([caller.file.prefix + NAME]), b"")]
+        assert is_closed(path)
+        own = [(Kind.GET, wire.Get([caller.file.prefix + NAME]), b"")]
+        for kept in sharing:
             faults = {
-                fault_of(caller.ask(path, *m)[0]) for m in messages + own if m[0] in wire.BODIES
+                fault_of(caller.ask(kept, *m)[0]) for m in messages + own if m[0] in wire.BODIES
             }
             assert faults == {Fault.NO_SESSION}
-        else:
-            assert is_closed(path)
         with pytest.raises(ConnectionError):
             caller.connect()
         knock(world, caller.file.keys[0], messages)

@@ -133,6 +133,8 @@ void stream_forget(Server *server, struct peer *peer);
 /* Receives, answers and sends, until nothing is left to do or the time slice is used up. */
 enum ending peer_serve(struct peer *peer, struct poller *by, bool readable);
 enum ending peer_send(struct peer *peer);
+/* Returns true if the peer may be using memory of the arena that its connection holds. */
+bool peer_shares_memory(const struct peer *peer);
 /* Returns how many bytes the peer's kernel has acknowledged. */
 uint64_t peer_arrived(const struct peer *peer);
 bool peer_stands_still(struct peer *peer, uint64_t limit, uint64_t now);

@@ -253,6 +253,11 @@ METHOD(server_drop) {
     Py_RETURN_NONE;
 }
 
+METHOD(server_drop_unless_sharing) {
+    p2pkv_server_drop_unless_sharing(server, number(args[1]));
+    Py_RETURN_NONE;
+}
+
 /* (id, member, source, the memory's address and bytes, stream, route, silence_ns) */
 METHOD(server_introduce) {
     struct iovec memory = {PyLong_AsVoidPtr(args[4]), number(args[5])};

@@ -60,6 +60,8 @@ void p2pkv_server_resume(struct p2pkv_server *server, uint64_t id, bool shares,
 void p2pkv_server_answer(struct p2pkv_server *server, uint64_t id, uint8_t kind, uint64_t number,
                          struct iovec body, const struct iovec *payload, size_t count);
 void p2pkv_server_drop(struct p2pkv_server *server, uint64_t id);
+/* Drops a connection, unless that would free memory which its client may be using. */
+void p2pkv_server_drop_unless_sharing(struct p2pkv_server *server, uint64_t id);
 
 /* Records which node is at the other end. `stream` says that this node has opened the connection as
  * a replication stream, and has sent the preface. */

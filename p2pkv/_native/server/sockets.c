@@ -27,7 +27,7 @@ static enum ending ending_of(int error) {
     return error == ECONNRESET || error == EPIPE ? CLOSED : LOST;
 }
 
-static bool shares_memory(const struct peer *peer) {
+bool peer_shares_memory(const struct peer *peer) {
     return peer->shares || peer->connection.reservation.ref;
 }
 
@@ -41,7 +41,7 @@ static void disable_tcp_timeout(struct peer *peer) {
 
 enum ending peer_send(struct peer *peer) {
     struct iovec pieces[PIECES];
-    if (!peer->no_tcp_timeout && shares_memory(peer))
+    if (!peer->no_tcp_timeout && peer_shares_memory(peer))
         disable_tcp_timeout(peer);
     for (size_t moved = 0; peer->connection.out.first != NULL && moved < SLICE_BYTES;) {
         size_t count = p2pkv_output_next(&peer->connection, pieces, PIECES);
@@ -146,5 +146,5 @@ bool peer_stands_still(struct peer *peer, uint64_t limit, uint64_t now) {
     if (c->out.first != NULL && now > peer->progress + LOOK_NS &&
         ioctl(peer->fd, SIOCOUTQ, &on_way) == 0 && on_way != peer->on_way)
         peer->on_way = on_way, peer->progress = now;
-    return now > peer->progress + limit && !c->paused && !shares_memory(peer);
+    return now > peer->progress + limit && !c->paused && !peer_shares_memory(peer);
 }

@@ -254,6 +254,12 @@ void p2pkv_server_drop(Server *server, uint64_t id) {
         peer_leave(server, peer, DROPPED);
 }
 
+void p2pkv_server_drop_unless_sharing(Server *server, uint64_t id) {
+    struct peer *peer = peer_enter(server, id);
+    if (peer != NULL)
+        peer_leave(server, peer, peer_shares_memory(peer) ? GOES_ON : DROPPED);
+}
+
 struct p2pkv_survey p2pkv_server_sweep(Server *server, uint64_t now) {
     struct p2pkv_survey survey = {0};
     for (size_t at = 0; at < server->slots_used; at++) {
