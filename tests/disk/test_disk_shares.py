@@ -1,11 +1,13 @@
 """Tenants' shares of a disk: on files in memory without threads, and on real files with them."""
 
+import struct
 import time
 from contextlib import closing
 from itertools import count
 from random import Random
 
 import pytest
+from xxhash import xxh3_64_intdigest
 
 from p2pkv import clock
 from p2pkv.disk.blocks import Block, WriteOutcome
@@ -16,7 +18,7 @@ from p2pkv.store.recovery import Lineage
 from p2pkv.store.store import Store
 from p2pkv.store.tier import TierOptions
 from p2pkv.testing.cluster import wait_for
-from p2pkv.testing.memory_device import MemoryDevice
+from p2pkv.testing.memory_device import MARKS, MemoryDevice
 
 KIB, MIB = 1 << 10, 1 << 20
 WALL = 18 * 10**17
@@ -215,3 +217,37 @@ def test_a_node_that_was_away_erases_the_blocks_of_a_removed_tenant(tmp_path, sl
             blocks = list(disk.blocks([0], 0))
             assert None not in disk.read(blocks, [bytearray(block.size) for block in blocks])
             assert len(blocks) == 29 + slot_is_taken
+
+
+def keys_with_one_hash(prefix):
+    """Yields keys of 32 bytes that all have the same unseeded XXH3, whatever the prefix.
+
+    XXH3 adds up the folded products of two pairs of words, each xored with a word of its public
+    secret. The second pair is chosen to have the product that makes the sum 0.
+    """
+    secret = 0xBE4BA423396CFEB8, 0x1CAD21F72C81017C, 0xDB979083E96DD4DE, 0x1F67B3B7A4A44072
+    for number in range(1 << 16):
+        head = prefix + struct.pack("<H", number)
+        low, high = struct.unpack("<QQ", head)
+        carry, product = divmod((low ^ secret[0]) * (high ^ secret[1]), 1 << 64)
+        yield head + struct.pack("<QQ", 1 ^ secret[2], -(carry ^ product) % (1 << 64) ^ secret[3])
+
+
+def test_a_key_with_the_hashes_of_another_tenants_key_reaches_only_its_own_block(rig):
+    (salt,) = struct.unpack_from("<Q", rig.device.files[MARKS], 16)
+
+    def hashes(key):
+        return xxh3_64_intdigest(key), xxh3_64_intdigest(key, salt) % (1 << 25)
+
+    of_a = {hashes(key): key for key in keys_with_one_hash(A)}
+    forged = next(key for key in keys_with_one_hash(B) if hashes(key) in of_a)
+    victim = of_a[hashes(forged)]
+    rig.sizes = {victim: 100, forged: 200}
+    rig.disk.write(Block(victim, 0, 1, 100), value_of(victim, 100), 0)
+    assert rig.disk.find(0, forged, 0) is None
+    assert not rig.disk.invalidate(0, forged)
+    rig.disk.write(Block(forged, 0, 2, 200), value_of(forged, 200), 0)
+    rig.disk.work(0)
+    rig.close()
+    rig.open()
+    assert rig.kept([victim, forged]) == [victim, forged]
