@@ -28,6 +28,7 @@ from p2pkv.placement.records import View
 from p2pkv.testing import selfdescribing
 from p2pkv.testing.cluster import Cluster, NodeProcess, wait_for
 from p2pkv.transport import ucx_library
+from p2pkv.transport.cluster_key import Key, render
 from p2pkv.transport.rdma import rdma_of
 
 KiB, MiB = 1 << 10, 1 << 20
@@ -124,17 +125,30 @@ class Lab(Cluster):
         super().__init__(0, etcd=etcd, **NODE)
         self.seeds: list[str] = []
 
-    def start_nodes(
-        self, *adapters: tuple[str, ...], cgroup: Path | None = None, **changes: Any
-    ) -> None:
+    def use_a_key(self) -> None:
+        """Gives a new key to the nodes and clients that start from now on."""
+        file = self._directory / "cluster.key"
+        file.touch(0o600)
+        file.write_text(render((Key(os.urandom(32)),)))
+        self._key = {"key_file": str(file)}
+        self._config |= self._key
+
+    def start_node(
+        self, devices: tuple[str, ...], cgroup: Path | None = None, **changes: Any
+    ) -> ForkedNode:
+        """Starts a node on these adapters, and does not wait for it."""
+        name = f"n{len(self._nodes)}"
+        etcd = {"endpoints": self.etcd.endpoints, "session_ttl_s": 10, "attempt_timeout_s": 10}
+        config = self.node_config(name, host=name, rdma_devices=devices, etcd=etcd, **changes)
+        node = self._nodes[name] = ForkedNode(config, self._directory / f"{name}.log")
+        node.cgroup = cgroup
+        node.start()
+        return node
+
+    def start_nodes(self, *adapters: tuple[str, ...], **changes: Any) -> None:
         """Starts a node for each tuple of adapters, by default one node on ``node0``."""
         for devices in adapters or [("node0",)]:
-            name = f"n{len(self._nodes)}"
-            etcd = {"endpoints": self.etcd.endpoints, "session_ttl_s": 10, "attempt_timeout_s": 10}
-            config = self.node_config(name, host=name, rdma_devices=devices, etcd=etcd, **changes)
-            node = self._nodes[name] = ForkedNode(config, self._directory / f"{name}.log")
-            node.cgroup = cgroup
-            node.start()
+            self.start_node(devices, **changes)
             self._count += 1
         view = self.wait_settled()
         if self._count > 1:
@@ -153,7 +167,7 @@ class Lab(Cluster):
 
     def _arguments(self) -> dict[str, Any]:
         where = {"seeds": self.seeds, "cluster": self.name}
-        return where | {"timeout": TIMEOUT_S, "rdma_devices": ("client0",)}
+        return where | self._key | {"timeout": TIMEOUT_S, "rdma_devices": ("client0",)}
 
 
 def metric(kv: Client, name: str) -> float:
@@ -174,10 +188,10 @@ class Engine:
     """A client with a registered buffer, through which all its puts and gets go."""
 
     def __init__(
-        self, lab: Lab, devices: tuple[str, ...] = ("client0",), size: int = 2 * MiB
+        self, lab: Lab, devices: tuple[str, ...] = ("client0",), size: int = 2 * MiB, **changes: Any
     ) -> None:
         self.lab = lab
-        self.kv = lab.client(rdma_devices=devices)
+        self.kv = lab.client(rdma_devices=devices, **changes)
         self.metrics = partial(rdma_metrics, devices)
         self.buffer = memoryview(mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE))
         self.kv.register_buffer(self.buffer)

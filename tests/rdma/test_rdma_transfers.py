@@ -182,3 +182,19 @@ def test_two_copies_travel_by_rdma_and_survive_a_failover(lab: Lab) -> None:
     direct = engine.metrics()["direct_bytes"]
     get_batch(engine)
     assert engine.metrics()["direct_bytes"] > direct
+
+
+def test_only_a_trusted_tenant_uses_the_trusted_fabric_of_an_encrypted_cluster(lab: Lab) -> None:
+    lab.use_a_key()
+    lab.start_nodes(encrypt=True, rdma_trusted=True)
+    plain = Engine(lab, ("client1",), key_file=str(lab.add_tenant("plain")))
+    trusted = Engine(lab, key_file=str(lab.add_tenant("trusted", trusted=True)))
+    packets = fabric.packets("client1")
+    plain.put(KEYS[0], value_of("plain", BLOCK_BYTES))
+    trusted.wait_for_rdma()
+    with trusted.without_copies():
+        put_batch(trusted)
+        get_batch(trusted)
+    is_its_own = plain.get(KEYS[0]) == value_of("plain", BLOCK_BYTES)
+    assert is_its_own
+    assert fabric.packets("client1") == packets
