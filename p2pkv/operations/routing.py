@@ -304,8 +304,11 @@ class Router:
         return [m for m in members if (absence := self.absence(m, now)) and absence.rests(now)]
 
     def take_unreached(self, now: int) -> list[Member]:
-        """Returns the members that have been unreachable beyond a failover, if a report is due."""
-        if not self.absences or self.table is None or now < self._report_due_ns:
+        """Returns the members that have been unreachable beyond a failover, if a report is due.
+
+        A tenant's client reports none, since nodes would count that as a forbidden request.
+        """
+        if self.tenant or not self.absences or self.table is None or now < self._report_due_ns:
             return []
         members = [
             m for m in self.table.members if (a := self.absence(m, now)) and a.outlasts(0, now)

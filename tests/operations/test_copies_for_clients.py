@@ -28,6 +28,7 @@ from p2pkv.operations.retries import ROUNDS_WITHOUT
 from p2pkv.operations.routing import RoutingTable
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Exchange, Lost, Pause, Reply
+from p2pkv.protocol.tenants import prefix_of
 from p2pkv.protocol.wire import Kind, Status
 
 K0, K1 = key_in(0), key_in(1)
@@ -419,9 +420,11 @@ def test_a_read_waits_for_the_ring_by_which_it_may_ask_the_copy_of_a_cut_off_own
     assert (script.result, script.error) == (b"v", None)
 
 
+@pytest.mark.parametrize("tenant", [b"", prefix_of(1, b"serie")])
 def test_a_node_without_connections_is_reported_after_a_failover_s_time_and_seldom(
-    desk: Desk,
+    desk: Desk, tenant: bytes
 ) -> None:
+    desk.ops.router.tenant = tenant
     began, reports = desk.now, []
     script = desk.start(desk.ops.put(K0, b"v", wire.PutOptions(), 30))
     for _ in range(12):
@@ -429,7 +432,7 @@ def test_a_node_without_connections_is_reported_after_a_failover_s_time_and_seld
         if script.request.kind == Kind.UNREACHED:
             reports.append((script.request.body.member, (desk.now - began) // SECOND_NS))
             script.answer(reply(wire.Error(wire.Fault.BAD_REQUEST, "unknown message kind")))
-    assert reports == [(A, 4), (A, 9)]
+    assert reports == ([] if tenant else [(A, 4), (A, 9)])
     assert script.answer(statuses()).result == 1
 
 
