@@ -60,9 +60,10 @@ def wait_saved(cluster: Cluster, blocks: int, prefix: str = "kv:") -> None:
 
 
 def transfer(cluster: Cluster, role: str = "kv_both", **options: Any) -> dict[str, Any]:
+    """A block is one value, and is loaded even where the tiny model would compute it faster."""
     where = {"etcd_endpoints": ",".join(cluster.etcd.endpoints), "cluster": cluster.name}
-    one_value_a_block = {"shards_per_block": 1}
-    return {"kv_role": role, "kv_connector_extra_config": where | one_value_a_block | options}
+    usual = {"shards_per_block": 1, "cache": {"compute_bytes_per_s": 0}}
+    return {"kv_role": role, "kv_connector_extra_config": where | usual | options}
 
 
 def ask(engine: Engine, *prompts: str, **more: Any) -> dict[str, Any]:
@@ -536,7 +537,7 @@ def test_the_tier_answers_as_vllm_asks(cluster: Cluster) -> None:
     config = Of(
         model=Of(name="m", dtype="float16"), cache=Of(tokens_per_hash=16, blocks_per_chunk=2),
         parallel=parallel, replicated_layout=False, canonical_layout=False, kv_cache_layout="LBHNC",
-        groups=[Of(tokens_per_block=16, layer_names=("a",))],
+        groups=[Of(group_id=0, tokens_per_block=16, layer_names=("a",))],
     )  # fmt: skip
     where = transfer(cluster)["kv_connector_extra_config"]
     memory = bytearray(b"".join(bytes([row]) * 512 for row in range(8)))
