@@ -44,6 +44,7 @@ from p2pkv.protocol import tenants
 from p2pkv.server.keying import tenant_versions
 from p2pkv.store.arena import remove_stale
 from p2pkv.store.kept_memory import path_of
+from p2pkv.testing.observer import lacking
 from p2pkv.transport.cluster_key import KeyFile, render_for_tenant
 from p2pkv.types import Member, NodeId
 
@@ -249,16 +250,11 @@ class Cluster:
                 self.add_node(wait=False)
             if self._count:
                 self.wait_settled()
-                self.wait(self._has_all_copies, "each bucket has its copies")
+                self.wait_copied()
         except BaseException:
             self.stop(check=False)
             raise
         return self
-
-    def _has_all_copies(self) -> bool:
-        view = self.view()
-        wanted = min(view.replication_factor, self._count)
-        return all(len(v.record.in_sync) >= wanted for v in view.buckets.values())
 
     def stop(self, check: bool = True) -> None:
         """Stops the serving nodes by SIGINT, without draining, and the others by SIGKILL."""
@@ -460,6 +456,35 @@ class Cluster:
         except TimeoutError as e:
             raise TimeoutError(f"{why[0]}: {e}") from None
         return found[0]
+
+    def wait_copied(self, timeout_s: float = TIMEOUT_S) -> View:
+        """Waits until every bucket has its copies on live nodes, so that a put reports them all.
+
+        Raises TimeoutError.
+        """
+
+        def copied() -> View | None:
+            running = {n.name for n in self if n.running}
+            # Until a restarted node serves, etcd may show its former boot with all its copies.
+            if not all(n.serves for n in self if n.running):
+                return None
+            view = self.view()
+            registered = {n.name for n in self if n.name in view.nodes}
+            if registered != running or lacking(view):
+                return None
+            return view if self._primaries_count_all_copies(view) else None
+
+        view: View = self.wait(copied, "a bucket lacks a copy", timeout_s)
+        return view
+
+    def _primaries_count_all_copies(self, view: View) -> bool:
+        """A primary learns a moment after etcd that a backup is in sync."""
+        if not 1 < view.replication_factor <= len(view.nodes):
+            return True  # The metric compares with a factor that is out of reach, or is 1.
+        with self.client(path="zmq") as kv:
+            nodes = [stats.figures for stats in kv.stats().values()]
+        whole = sum(node["buckets_served"] - node["buckets_lacking_copies"] for node in nodes)
+        return whole == len(view.buckets)
 
     def logs(self) -> str:
         """Returns the end of each node's output."""

@@ -27,7 +27,6 @@ def test_a_value_that_flipped_in_a_primary_s_memory_comes_back_from_its_copy(
         ) as cluster,
         cluster.client() as kv,
     ):
-        cluster.wait(lambda: not lacking(cluster.view()), "every bucket has its copies")
         values = {f"k{i}": random.randbytes(5000) for i in range(64)}
         kv.batch_put(values)
         compared = lambda: figure(kv, "copies_compared_total")  # noqa: E731
@@ -69,8 +68,7 @@ def test_copies_are_the_same_again_after_a_partition_and_want_of_room() -> None:
                 name, wait=False, prefix=network.prefix(name), bind=address, insecure=True,
                 memory_limit_bytes=memory,
             )  # fmt: skip
-        whole = lambda: len(cluster.view().nodes) == 2 and not lacking(cluster.view())  # noqa: E731
-        cluster.wait(whole, "every bucket has its copies")
+        cluster.wait_copied()
         with cluster.client(timeout=30.0) as kv:
             keys = [cluster.key_of("n0", i) for i in range(24)]
             values = {key: random.randbytes(1 << 20) for key in keys}
@@ -86,7 +84,7 @@ def test_copies_are_the_same_again_after_a_partition_and_want_of_room() -> None:
             values[keys[0]] = b"written meanwhile"
             assert kv.put(keys[0], values[keys[0]]) == 1
             network.heal()
-            cluster.wait(whole, "every bucket has its copies again")
+            cluster.wait_copied()
 
             for key in keys[4:]:
                 kv.delete(key)

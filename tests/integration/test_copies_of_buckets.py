@@ -7,8 +7,6 @@ import random
 import threading
 import time
 import traceback
-from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import partial
 from typing import Any, Self
 
@@ -17,46 +15,18 @@ from support import RawPeer, Traffic, client_of, figure, new_seed
 
 from p2pkv import NotEnoughReplicas, P2PKVError, ring
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.placement.records import View
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind
 from p2pkv.testing.cluster import Cluster, wait_for
 from p2pkv.testing.etcd import survives_kills
-from p2pkv.testing.observer import lacking
 
 COPIES: dict[str, Any] = {"replication_factor": 2, "rebuild_delay_s": 0.5}
 COUNTS = range(1, 4)
 """What a put may answer while copies go from one node to another: for a moment there are three."""
 
 
-def wait_copied(cluster: Cluster) -> View:
-    """Until every bucket has all its copies, on nodes that live, and its primary knows, which it
-    does a moment after etcd."""
-    found: list[View] = []
-
-    def copied() -> bool:
-        found[:] = [cluster.view()]
-        running = {n.name for n in cluster if n.running}
-        return found[0].nodes.keys() == running and not lacking(found[0])
-
-    # Until a restarted node serves, etcd may still show its former life, with all its copies.
-    cluster.wait(lambda: all(n.serves for n in cluster if n.running), "all have started")
-    cluster.wait(copied, "every bucket has its copies")
-    with cluster.client() as kv:
-        cluster.wait(lambda: figure(kv, "buckets_lacking_copies") == 0, "the primaries know")
-    return found[0]
-
-
 def copied(etcd: EtcdCluster | None, nodes: int = 3, **config: Any) -> Cluster:
     return Cluster(nodes, etcd=etcd, **{**COPIES, **config})
-
-
-@contextmanager
-def settled(etcd: EtcdCluster | None, nodes: int = 3, **config: Any) -> Iterator[Cluster]:
-    """A cluster in which every bucket has its copies."""
-    with copied(etcd, nodes, **config) as cluster:
-        wait_copied(cluster)
-        yield cluster
 
 
 class Writer(threading.Thread):
@@ -135,7 +105,7 @@ class Writer(threading.Thread):
 
 
 def test_put_tells_the_number_of_copies_and_both_nodes_have_the_value(etcd: EtcdCluster) -> None:
-    with settled(etcd) as cluster, cluster.client() as kv:
+    with copied(etcd) as cluster, cluster.client() as kv:
         assert kv.put("a", b"1") == 2
         assert kv.put("large", bytes(3 << 20)) == 2
         assert kv.batch_put({f"k{i}": b"%d" % i for i in range(100)}) == [2] * 100
@@ -156,13 +126,13 @@ def test_reads_go_on_after_a_put_that_was_cancelled(etcd: EtcdCluster) -> None:
                 put.cancel()
                 assert await kv.batch_get(["k"]) == [bytes(9000)]
 
-    with settled(etcd, 2) as cluster:
+    with copied(etcd, 2) as cluster:
         for path in ("zmq", "tcp"):
             asyncio.run(cancel(cluster, path))
 
 
 def test_more_copies_than_there_are_cannot_be_had(etcd: EtcdCluster) -> None:
-    with settled(etcd) as cluster, cluster.client() as kv:
+    with copied(etcd) as cluster, cluster.client() as kv:
         with pytest.raises(NotEnoughReplicas):
             kv.put("a", b"1", min_replicas=3)
         assert kv.get("a") is None
@@ -172,7 +142,7 @@ def test_values_and_batches_larger_than_a_message_are_copied(etcd: EtcdCluster) 
     limits = {"message_bytes_max": 1 << 20}
     values = {f"k{i}": b"%d" % i * (100 << 10) for i in range(30)} | {"large": bytes(5 << 20)}
     with (
-        settled(etcd, 2, limits=limits) as cluster,
+        copied(etcd, 2, limits=limits) as cluster,
         client_of("Client", cluster, limits=limits, timeout_s=30.0) as kv,
     ):
         assert kv.batch_put(values) == [2] * 31
@@ -187,14 +157,14 @@ def test_values_and_batches_larger_than_a_message_are_copied(etcd: EtcdCluster) 
 
 def test_what_was_acknowledged_is_there_after_its_primary_was_killed(etcd: EtcdCluster) -> None:
     seed = new_seed()
-    with settled(etcd) as cluster, cluster.client(timeout=30.0) as kv:
+    with copied(etcd) as cluster, cluster.client(timeout=30.0) as kv:
         hit = [cluster.key_of("n1", i) for i in range(40)]
         others = [cluster.key_of("n0", i) for i in range(20)]
         with Writer(kv, "hit", hit, seed) as one, Writer(kv, "others", others, seed) as other:
             cluster["n1"].kill()
             one.goes_on()
             other.goes_on()
-            wait_copied(cluster)
+            cluster.wait_copied()
         one.check()
         other.check()
         assert one.unknown + other.unknown <= 4
@@ -205,7 +175,7 @@ def test_what_was_acknowledged_is_there_after_its_primary_was_killed(etcd: EtcdC
 def test_a_backup_that_is_killed_stops_writes_until_the_set_has_shrunk(etcd: EtcdCluster) -> None:
     """With two nodes nobody is there to take its place."""
     seed = new_seed()
-    with settled(etcd, 2) as cluster, cluster.client(timeout=30.0) as kv:
+    with copied(etcd, 2) as cluster, cluster.client(timeout=30.0) as kv:
         keys = [cluster.key_of("n0", i) for i in range(40)]
         with Writer(kv, "writer", keys, seed) as writer:
             cluster["n1"].kill()
@@ -214,7 +184,7 @@ def test_a_backup_that_is_killed_stops_writes_until_the_set_has_shrunk(etcd: Etc
         assert writer.unknown == 0
         assert kv.put(keys[0], b"alone") == 1
         cluster["n1"].start()
-        wait_copied(cluster)
+        cluster.wait_copied()
         assert kv.put(keys[0], b"both") == 2
         cluster["n0"].kill()
         assert kv.get(keys[0], timeout=30.0) == b"both"
@@ -222,7 +192,7 @@ def test_a_backup_that_is_killed_stops_writes_until_the_set_has_shrunk(etcd: Etc
 
 def test_a_value_that_is_there_already_tells_its_copies_by_every_way(etcd: EtcdCluster) -> None:
     small_messages = {"message_bytes_max": 1 << 20}
-    with settled(etcd) as cluster:
+    with copied(etcd) as cluster:
         for limits in ({}, small_messages):
             with cluster.client(limits=limits) as kv:
                 for size in (10, 100 << 10, 8 << 20):
@@ -235,7 +205,7 @@ def test_a_value_that_is_there_already_tells_its_copies_by_every_way(etcd: EtcdC
 def test_reads_of_what_is_written_once_never_fail_while_its_primary_is_killed(
     etcd: EtcdCluster,
 ) -> None:
-    with settled(etcd) as cluster, cluster.client(timeout=2.0) as kv:
+    with copied(etcd) as cluster, cluster.client(timeout=2.0) as kv:
         values = {cluster.key_of("n1", i): b"%d" % i * 100 for i in range(40)}
         assert kv.batch_put(values, write_once=True) == [2] * 40
         wait_for(lambda: figure(kv, "objects") == 80, "the copies are applied")
@@ -252,14 +222,14 @@ def test_reads_of_what_is_written_once_never_fail_while_its_primary_is_killed(
 def test_one_node_after_the_other_is_killed_and_comes_back(etcd: EtcdCluster) -> None:
     """Each time both copies are there again before the next one dies."""
     seed = new_seed()
-    with settled(etcd) as cluster, cluster.client(timeout=30.0) as kv:
+    with copied(etcd) as cluster, cluster.client(timeout=30.0) as kv:
         keys = [f"key-{i}" for i in range(100)]
         with Writer(kv, "writer", keys, seed) as writer:
             for name in ("n0", "n1", "n2"):
                 cluster[name].kill()
                 writer.goes_on()
                 cluster[name].start()
-                wait_copied(cluster)
+                cluster.wait_copied()
         writer.check()
 
 
@@ -268,11 +238,11 @@ def test_one_node_after_the_other_is_killed_and_comes_back(etcd: EtcdCluster) ->
 
 def test_a_node_is_drained_under_traffic_and_no_request_fails(etcd: EtcdCluster) -> None:
     seed = new_seed()
-    with settled(etcd) as cluster, Traffic(cluster, seed, copies=COUNTS) as traffic:
+    with copied(etcd) as cluster, Traffic(cluster, seed, copies=COUNTS) as traffic:
         assert cluster["n1"].terminate() == 0
         assert cluster["n1"].drained
         traffic.go_on()
-        wait_copied(cluster)
+        cluster.wait_copied()
         traffic.go_on(30)
 
 
@@ -280,14 +250,14 @@ def test_all_nodes_are_restarted_one_after_the_other_and_no_request_fails(
     etcd: EtcdCluster,
 ) -> None:
     seed = new_seed()
-    with settled(etcd) as cluster, Traffic(cluster, seed, copies=COUNTS) as traffic:
+    with copied(etcd) as cluster, Traffic(cluster, seed, copies=COUNTS) as traffic:
         for name in ("n0", "n1", "n2"):
             assert cluster[name].terminate() == 0
             assert cluster[name].drained
             cluster[name].start()
             cluster.wait_settled()
             traffic.go_on(20)
-        wait_copied(cluster)
+        cluster.wait_copied()
 
 
 # -- etcd is away
@@ -296,7 +266,7 @@ def test_all_nodes_are_restarted_one_after_the_other_and_no_request_fails(
 @pytest.mark.skipif(not survives_kills(), reason="this etcd loses data when it is killed")
 def test_etcd_is_killed_under_load_and_no_operation_fails() -> None:
     seed = new_seed()
-    with settled(None) as cluster, Traffic(cluster, seed, copies=COUNTS) as traffic:
+    with copied(None) as cluster, Traffic(cluster, seed, copies=COUNTS) as traffic:
         cluster.etcd.members[0].kill()
         until = time.monotonic() + 4.0
         while time.monotonic() < until:
@@ -304,11 +274,11 @@ def test_etcd_is_killed_under_load_and_no_operation_fails() -> None:
         cluster.etcd.members[0].restart()
         cluster.wait_settled()
         traffic.go_on()
-        wait_copied(cluster)
+        cluster.wait_copied()
 
 
 def test_reads_go_on_when_a_node_dies_without_etcd_and_writes_once_it_is_back() -> None:
-    with settled(None, fence_after_s=10.0, reset_after_s=20.0) as cluster, cluster.client() as kv:
+    with copied(None, fence_after_s=10.0, reset_after_s=20.0) as cluster, cluster.client() as kv:
         keys = [f"k{i}".encode() for i in range(64)]
         kv.batch_put([(key, key) for key in keys])
         records = cluster.view().buckets
@@ -337,7 +307,7 @@ def test_reads_go_on_when_a_node_dies_without_etcd_and_writes_once_it_is_back() 
 
 def test_a_primary_that_was_paused_serves_nothing_stale_when_it_wakes(etcd: EtcdCluster) -> None:
     seed = new_seed()
-    with settled(etcd) as cluster, cluster.client(timeout=30.0) as kv:
+    with copied(etcd) as cluster, cluster.client(timeout=30.0) as kv:
         other, *keys = [cluster.key_of("n1", i) for i in range(21)]
         kv.put(other, b"stale")
         with Writer(kv, "writer", keys, seed) as writer:
@@ -349,8 +319,25 @@ def test_a_primary_that_was_paused_serves_nothing_stale_when_it_wakes(etcd: Etcd
                 cluster["n1"].resume()
                 for client in [late, kv] * 50:
                     assert client.get(other) == b"of another client"
-            wait_copied(cluster)
+            cluster.wait_copied()
         writer.check()
+
+
+def test_the_wait_for_copies_counts_nodes_that_were_added_later(etcd: EtcdCluster) -> None:
+    session = {"endpoints": etcd.endpoints, "session_ttl_s": 600}
+    with copied(etcd, 0, bucket_count=8) as cluster:
+        cluster.add_node(wait=False)
+        backup = cluster.add_node(wait=False, etcd=session)
+        cluster.wait_copied()
+        backup.pause()
+        with cluster.client(timeout=60) as kv:
+            key = cluster.key_of("n0")
+            cluster.wait(lambda: kv.put(key, b"alone") == 1, "n1 is out of sync")
+            with pytest.raises(TimeoutError, match="lacks a copy"):
+                cluster.wait_copied(timeout_s=0.2)
+            backup.resume()
+            cluster.wait_copied()
+            assert kv.put(key, b"both") == 2
 
 
 # -- min_in_sync
@@ -359,7 +346,7 @@ def test_a_primary_that_was_paused_serves_nothing_stale_when_it_wakes(etcd: Etcd
 def test_below_min_in_sync_writes_are_refused_and_reads_go_on_once_the_copy_is_back(
     etcd: EtcdCluster,
 ) -> None:
-    with settled(etcd, 2, min_in_sync=2) as cluster, cluster.client() as kv:
+    with copied(etcd, 2, min_in_sync=2) as cluster, cluster.client() as kv:
         key = cluster.key_of("n0")
         assert kv.put(key, b"1") == 2
         cluster["n1"].kill()
@@ -376,6 +363,6 @@ def test_below_min_in_sync_writes_are_refused_and_reads_go_on_once_the_copy_is_b
         wait_for(refused, "writes are refused")
         cluster["n1"].start()
         cluster.wait(lambda: kv.get(key, timeout=1.0) in (b"1", b"2"), "it is read again")
-        wait_copied(cluster)
+        cluster.wait_copied()
         assert kv.put(key, b"3") == 2
         assert kv.get(key) == b"3"

@@ -48,9 +48,7 @@ class Tapped(Cluster):
             tap = self.taps[name, way] = Tap(TAPPED, BOUND)
             changes[f"{way}_port"] = tap.port
         self.add_node(name, prefix=apart, host=name, **changes)
-        copies = min(len(self.view().nodes), self.view().replication_factor)
-        records = lambda: [v.record for v in self.view().buckets.values()]  # noqa: E731
-        self.wait(lambda: all(len(r.in_sync) == copies for r in records()), "all copies are made")
+        self.wait_copied()
 
     def stop(self, check=True):
         super().stop(check)

@@ -19,7 +19,6 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Exchange, Request
 from p2pkv.protocol.wire import Kind
 from p2pkv.testing.cluster import Cluster, wait_for
-from p2pkv.testing.observer import lacking
 from p2pkv.transport.ucx_library import doctor
 
 KIB, MIB = 1 << 10, 1 << 20
@@ -31,11 +30,6 @@ def disk_in(folder: Path, limit: int = DISK) -> dict[str, Any]:
     return {"disk_path": [str(folder)], "disk_limit": limit, "disk_writes_per_day": 0}
 
 
-def await_copies(cluster: Cluster) -> None:
-    cluster.wait_settled()
-    cluster.wait(lambda: not lacking(cluster.view()), "every bucket has its copies")
-
-
 @contextmanager
 def cluster_of(
     etcd: EtcdCluster, nodes: dict[str, dict[str, Any]], **settings: Any
@@ -45,7 +39,8 @@ def cluster_of(
     with Cluster(0, etcd=etcd, replication_factor=2, bucket_count=16, **settings) as cluster:
         for name, own in nodes.items():
             cluster.add_node(name, wait=False, **own)
-        await_copies(cluster)
+        cluster.wait_settled()
+        cluster.wait_copied()
         yield cluster
 
 

@@ -27,10 +27,9 @@ def present(kv, values):
     return {key for key, value in found.items() if value is not None}
 
 
-def settle(cluster, copies=1):
+def settle(cluster):
     cluster.wait_settled()
-    records = lambda: (found.record for found in cluster.view().buckets.values())  # noqa: E731
-    cluster.wait(lambda: all(len(r.in_sync) == copies for r in records()), "all copies are there")
+    cluster.wait_copied()
 
 
 def test_a_full_node_keeps_its_values_and_its_clients_their_views():
@@ -83,7 +82,7 @@ def test_a_returning_copy_is_sent_only_what_it_has_missed():
         kv.delete("k10")
         before = sent()
         cluster["n0"].start()
-        settle(cluster, 2)
+        settle(cluster)
         cluster.wait(lambda: sent() - before >= 5 * 32 * KIB, "the copies are counted")
         assert sent() - before == 5 * 32 * KIB
         cluster["n1"].kill()
@@ -128,7 +127,7 @@ def test_a_returning_primary_keeps_the_write_once_values_that_its_backup_lacks()
     with Cluster(0, replication_factor=2, **KEEPING) as cluster:
         large = cluster.add_node(wait=False, memory_limit_bytes=16 * MIB)
         cluster.add_node(wait=False, memory_limit_bytes=2 * MIB)
-        settle(cluster, 2)
+        settle(cluster)
         with cluster.client(timeout=60, read="primary") as kv:
             keys = [cluster.key_of("n0", index) for index in range(100)]
             values = {key: random.randbytes(32 * KIB) for key in keys}
@@ -138,6 +137,6 @@ def test_a_returning_primary_keeps_the_write_once_values_that_its_backup_lacks()
             assert present(kv, values) < values.keys()
             kv.delete(keys[0])
             large.start()
-            settle(cluster, 2)
+            settle(cluster)
             cluster.wait(lambda: len(present(kv, values)) >= 99, "the values are back")
             assert kv.get(keys[0]) is None

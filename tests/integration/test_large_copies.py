@@ -16,7 +16,6 @@ from support import client_of, figure
 from p2pkv import P2PKVError
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster, wait_for
-from p2pkv.testing.observer import lacking
 
 MESSAGE = 1 << 20
 LIMITS = {"message_bytes_max": MESSAGE}
@@ -45,19 +44,8 @@ def apart(etcd: EtcdCluster, nodes: int = 2) -> Iterator[Cluster]:
     with Cluster(0, etcd=etcd, **copies, **memory) as cluster:
         for i in range(nodes):
             cluster.add_node(f"n{i}", wait=False, prefix=OWN_MEMORY)
-        cluster.wait(lambda: len(cluster.view().nodes) == nodes, "they are registered")
-        wait_copied(cluster)
+        cluster.wait_copied()
         yield cluster
-
-
-def wait_copied(cluster: Cluster) -> None:
-    def copied() -> bool:
-        view = cluster.view()
-        return view.nodes.keys() == {n.name for n in cluster if n.running} and not lacking(view)
-
-    cluster.wait(copied, "every bucket has its copies")
-    with cluster.client() as kv:
-        cluster.wait(lambda: figure(kv, "buckets_lacking_copies") == 0, "the primaries know")
 
 
 def client(cluster: Cluster) -> Any:
@@ -128,7 +116,7 @@ def test_a_backup_killed_in_the_middle_is_done_without(etcd: EtcdCluster) -> Non
         cluster["n1"].kill()
         assert put.ended() == 1
         cluster["n1"].start()
-        wait_copied(cluster)
+        cluster.wait_copied()
         cluster["n0"].kill()
         cluster.wait(lambda: cluster.owned("n1") == 64, "n1 has taken over")
         assert kv.get(key) == bytes(HUGE)

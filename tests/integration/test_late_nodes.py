@@ -22,14 +22,12 @@ from p2pkv.operations import node_health
 from p2pkv.operations.routing import Router
 from p2pkv.protocol.requests import OVERDUE, Lost
 from p2pkv.testing.cluster import Cluster
-from p2pkv.testing.observer import lacking
 
 
 @pytest.fixture(scope="module")
 def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
     patient = {"slow_s": 20.0, "fence_after_s": 50.0, "reset_after_s": 60.0}
     with Cluster(2, etcd=etcd, replication_factor=2, **patient) as cluster:
-        cluster.wait(lambda: not lacking(cluster.view()), "every bucket has its copies")
         yield cluster
 
 
@@ -124,7 +122,7 @@ def test_gets_go_around_a_node_that_sends_slowly(
         for endpoint in (*record.control, *record.data, *record.gossip, *record.replication):
             proxy.serve(int(endpoint.rpartition(":")[2]))
         cluster.wait_settled()
-        cluster.wait(lambda: not lacking(cluster.view()), "every bucket has its copies")
+        cluster.wait_copied()
         values = {cluster.key_of(name): name.encode() * 100_000 for name in ("n0", "n1")}
         with client_of(kind, cluster, path="tcp", timeout_s=30.0) as kv:
             kv.batch_put(values, write_once=True)

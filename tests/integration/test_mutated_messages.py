@@ -169,8 +169,6 @@ def test_no_message_does_harm(etcd: EtcdCluster) -> None:
     seed = int(os.environ.get("P2PKV_SEED", "0")) or new_seed()
     times: dict[str, Any] = {"session_ttl_s": 3.0, "alloc_deadline_s": 1.0, "read_deadline_s": 1.0}
     with Cluster(2, etcd=etcd, replication_factor=2, rebuild_delay_s=0.5, **times) as cluster:
-        with cluster.client() as kv:
-            wait_for(lambda: figure(kv, "buckets_lacking_copies") == 0, "there are two copies")
         with Traffic(cluster, seed, keys=60, copies=(2,)) as traffic:
             process = psutil.Process(cluster["n0"].pid)
             with get_context("spawn").Pool(1) as attackers:

@@ -22,7 +22,6 @@ from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.wire import HotLease
 from p2pkv.replicas.hot_leasing import Holder
 from p2pkv.testing.cluster import Cluster
-from p2pkv.testing.observer import lacking
 from p2pkv.transport import ucx_library
 from p2pkv.types import Member
 
@@ -64,14 +63,13 @@ def member_of(kv: Client, node: str) -> Member:
 def wait_copied(cluster: Cluster, *names: str) -> None:
     """Waits until these nodes have their shares, and all copies of all buckets."""
 
-    def copied() -> bool:
-        view = cluster.view()
-        records = [found.record for found in view.buckets.values()]
-        placed = all({m.node for m in r.in_sync} == set(r.assigned) <= set(names) for r in records)
-        return placed and not lacking(view)
+    def placed() -> bool:
+        records = [found.record for found in cluster.view().buckets.values()]
+        return all({m.node for m in r.in_sync} == set(r.assigned) <= set(names) for r in records)
 
     cluster.wait_settled(names)
-    cluster.wait(copied, "every bucket has its copies")
+    cluster.wait(placed, "the copies lie where the plan wants them")
+    cluster.wait_copied()
 
 
 def wait_pulling(cluster: Cluster, kv: Client, streams: int) -> None:

@@ -7,7 +7,6 @@ import asyncio
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.node import Node
 from p2pkv.testing.cluster import Cluster
-from p2pkv.testing.observer import lacking
 
 
 async def test_a_resting_node_takes_over_from_one_that_stops(etcd: EtcdCluster) -> None:
@@ -18,7 +17,7 @@ async def test_a_resting_node_takes_over_from_one_that_stops(etcd: EtcdCluster) 
         )
         async with Node(cluster.node_config("here")) as node:
             await asyncio.to_thread(cluster.wait_settled, ["n0", "here"])
-            await asyncio.to_thread(cluster.wait, lambda: not lacking(cluster.view()), "copied")
+            await asyncio.to_thread(cluster.wait_copied)
             kv, values = node.client(timeout=30), {f"k{i}": b"%d" % i for i in range(64)}
             await kv.batch_put(values)
             await asyncio.to_thread(cluster.wait, lambda: not node._rhythm.idle, "it is in use")

@@ -45,7 +45,7 @@ def cluster(etcd, tmp_path_factory):
         for name in ("n0", "n1"):
             cluster.add_node(name, wait=False, disk_path=[str(folder / name)], disk_limit=256 * MIB)
         cluster.wait_settled()
-        cluster.wait(cluster._has_all_copies, "each bucket has its copies")
+        cluster.wait_copied()
         cluster.files = {"a": cluster.add_tenant("a"), "b": cluster.add_tenant("b", trusted=True)}
         yield cluster
 
@@ -243,7 +243,7 @@ def test_ranges_and_removals_have_only_the_callers_keys_also_on_disks_and_copies
         if name == b"a":
             cluster["n1"].start()
             cluster.wait_settled()
-            cluster.wait(cluster._has_all_copies, "each bucket has its copies")
+            cluster.wait_copied()
 
 
 def test_the_clusters_key_names_no_range_of_a_tenant(admin, a):

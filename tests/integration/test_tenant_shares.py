@@ -43,7 +43,7 @@ def cluster(etcd, tmp_path_factory):
         cluster.add_node("n0", wait=False)
         cluster.add_node("n1", wait=False, disk_path=[str(folder / "disk")], disk_limit=256 * MIB)
         cluster.wait_settled()
-        cluster.wait(cluster._has_all_copies, "each bucket has its copies")
+        cluster.wait_copied()
         cluster.key_file = folder / "key"
         cluster.add_tenant("quiet", memory_min=0.4, memory_max=0.5)
         cluster.add_tenant("loud", memory_min=0.1, trusted=True)

@@ -149,11 +149,9 @@ class Lab(Cluster):
         """Starts a node for each tuple of adapters, by default one node on ``node0``."""
         for devices in adapters or [("node0",)]:
             self.start_node(devices, **changes)
-            self._count += 1
         view = self.wait_settled()
-        if self._count > 1:
-            self.wait(self._has_all_copies, "each bucket has its copies")
         self.seeds = [record.control[0] for record in view.nodes.values()]
+        self.wait_copied()
 
     def view(self) -> View:
         time.sleep(0.2)  # A wait that polls etcd without a pause would starve the nodes.

@@ -7,7 +7,6 @@ import pytest
 from hosts import KiB, Lab, metric, totals, value_of
 
 from p2pkv import Client
-from p2pkv.testing.observer import lacking
 
 PACKET_BYTES = 4 * KiB
 BLOCK_BYTES = 64 * KiB
@@ -38,7 +37,7 @@ def test_the_copies_of_a_node_that_dies_or_drains_are_pulled(lab: Lab, end: str)
     packets = fabric.packets("node0") + fabric.packets("node1")
     getattr(lab["n2"], end)()
     lab.wait_settled(["n0", "n1"])
-    lab.wait(lambda: not lacking(lab.view()), "each bucket has its copies again")
+    lab.wait_copied()
     after = replicated(kv, "n0", "n1")
     by_tcp, by_rdma = (now - then for now, then in zip(after, before, strict=True))
     totals["replicated_by_tcp_bytes"] += int(by_tcp)
