@@ -12,7 +12,6 @@ import http.client
 import importlib.util
 import itertools
 import os
-import random
 import re
 import shutil
 import signal
@@ -23,6 +22,7 @@ import time
 import weakref
 from collections.abc import Sequence
 from pathlib import Path
+from random import SystemRandom
 from types import TracebackType
 from typing import Any, NamedTuple
 
@@ -391,7 +391,7 @@ def _free_address(host: str) -> str:
     server's port as its own, and block it.
     """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    for port in random.sample(_PORTS, 100):
+    for port in SystemRandom().sample(_PORTS, 100):
         with socket.socket(family, socket.SOCK_STREAM) as probe, contextlib.suppress(OSError):
             probe.bind((host, port))
             return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

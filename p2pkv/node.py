@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
 import secrets
 from collections.abc import Coroutine, Iterable
 from contextlib import aclosing, closing, nullcontext, suppress
 from functools import partial
+from random import Random
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -133,7 +133,7 @@ class Node:
         self.http_url = ""
         """The URL of the metrics and the status page. It is empty if ``http_address`` is off."""
         self._authority = authority
-        self._random = random.Random()
+        self._random = Random()
         self._stopping = asyncio.Event()
         self._ended = False
         self._restart_prepared = False

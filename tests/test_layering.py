@@ -105,6 +105,19 @@ def test_a_module_that_calls_itself_pure_imports_nothing_that_acts(trees):
     assert acting == []
 
 
+def test_nothing_draws_from_the_random_generator_of_the_embedding_program(trees):
+    """An engine seeds it. Our threads would change its sequence, and all ranks would get the same
+    jitter."""
+    shared = [
+        f"{module} imports {name}"
+        for module, tree in trees.items()
+        for name in imports(tree)
+        if package_of(name) == "random" and name not in ("random.Random", "random.SystemRandom")
+        if package_of(module) != "testing"
+    ]
+    assert shared == []
+
+
 @pytest.mark.parametrize(
     ("source", "names"),
     [

@@ -8,11 +8,11 @@ fingerprint, and says in its log in what those of the same model differ.
 from __future__ import annotations
 
 import itertools
-import random
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
+from random import SystemRandom
 from typing import TypeVar
 
 import msgspec
@@ -83,7 +83,7 @@ class Announcer:
 
     def _keep(self) -> None:
         while True:
-            self._due.wait(RENEW_S * random.uniform(0.5, 1.0))
+            self._due.wait(RENEW_S * SystemRandom().uniform(0.5, 1.0))
             self._due.clear()
             if self._closed:
                 return

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import random
 import threading
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
+from random import SystemRandom
 
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.client import Client
@@ -68,7 +68,7 @@ class Reporter:
                 self._thread.start()
 
     def _run(self) -> None:
-        while not self._closed.wait(EVERY_S * random.uniform(0.5, 1.0)):
+        while not self._closed.wait(EVERY_S * SystemRandom().uniform(0.5, 1.0)):
             self._report()
         self._report()
 

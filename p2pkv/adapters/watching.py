@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import random
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import groupby
+from random import SystemRandom
 
 from p2pkv import clock
 from p2pkv.adapters.ledger import Keys, Ledger
@@ -99,7 +99,7 @@ class Watcher:
         self._thread.start()
 
     def _run(self) -> None:
-        while not self._closed.wait(EVERY_S * random.uniform(0.5, 1.0)):
+        while not self._closed.wait(EVERY_S * SystemRandom().uniform(0.5, 1.0)):
             self.look()
 
     def close(self) -> None:

@@ -27,8 +27,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from random import Random
 from typing import Any, NamedTuple, Protocol
 
 import grpc
@@ -166,14 +166,14 @@ class EtcdClient:
         self,
         config: EtcdConfig,
         clock: Clock = monotonic,
-        rng: random.Random | None = None,
+        rng: Random | None = None,
         patient: bool = True,
     ) -> None:
         self._config = config
         self._patient = patient
         self._absence_logged = False
         self._clock = clock
-        self._rng = rng or random.Random()
+        self._rng = rng or Random()
         self._endpoints = Channels(config)
         self._targets = self._endpoints.targets
         self._channels: list[Any] = []

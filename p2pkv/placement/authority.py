@@ -11,10 +11,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import random
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
+from random import Random
 from typing import Any, Protocol
 
 import msgspec
@@ -205,7 +205,7 @@ class EtcdAuthority:
         self._cluster = cluster
         self._keys = etcd_view.Keys(cluster)
         self._decoder = etcd_view.Decoder(self._keys)
-        self._rng = random.Random()
+        self._rng = Random()
         self._clock = clock
         self._total_timeout_s = config.total_timeout_s
         self._client = EtcdClient(config, clock, self._rng)

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
 import secrets
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
+from random import Random
 
 import msgspec
 
@@ -61,7 +61,7 @@ class EtcdFollower:
         keys: Keys,
         decoder: Decoder,
         clock: Clock,
-        rng: random.Random,
+        rng: Random,
         remembers: Callable[[], bool],
     ) -> None:
         self.breaks = 0

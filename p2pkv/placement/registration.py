@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import random
 from collections.abc import Callable
+from random import Random
 from typing import Any, NamedTuple
 
 import msgspec
@@ -48,7 +48,7 @@ class Registration:
         keys: Keys,
         ttl_s: int,
         clock: Clock,
-        rng: random.Random,
+        rng: Random,
         on_superseded: Callable[[], None],
         on_renewed: Callable[[], None],
         contact_every_s: float,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
 from functools import partial
+from random import Random
 
 from p2pkv import clock
 from p2pkv.errors import AuthorityUnavailable, Conflict, InvalidArgument
@@ -28,7 +28,7 @@ class WriteBack:
         authority: Authority,
         cluster_view: ClusterView,
         wanted: asyncio.Event,
-        chance: random.Random,
+        chance: Random,
     ) -> None:
         self._authority = authority
         self._cluster_view = cluster_view

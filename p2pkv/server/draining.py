@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
 from collections.abc import Callable, Mapping
+from random import Random
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
 from p2pkv.errors import AuthorityUnavailable, Conflict
@@ -108,7 +108,7 @@ class Draining:
         sessions: Sessions,
         detector: FailureDetector,
         left_behind: LeftBehind,
-        chance: random.Random,
+        chance: Random,
     ) -> None:
         self._left_behind = left_behind
         self._authority = authority

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from random import sample
+from random import SystemRandom
 
 from p2pkv import clock
 from p2pkv.config import ClientConfig, NodeConfig, build
@@ -33,7 +33,7 @@ def check_fit(config: NodeConfig, view: View) -> None:
     others = [r.control[0] for n, r in view.nodes.items() if r.control and n != config.node_id]
     if not others:
         return
-    seeds = sample(others, min(len(others), ASKED_MAX))
+    seeds = SystemRandom().sample(others, min(len(others), ASKED_MAX))
     fields = {"cluster": config.cluster, "etcd": config.etcd, "key_file": config.key_file}
     bodies = [r.body for r in _ask(build(ClientConfig, fields), seeds, wire.Kind.STATS) if r]
     if bodies and all(map(wire.is_about_key, bodies)):

@@ -15,12 +15,12 @@ import asyncio
 import atexit
 import logging
 import os
-import random
 import secrets
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from queue import Empty, SimpleQueue
+from random import SystemRandom
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from p2pkv._native.library import ffi, lib
@@ -100,7 +100,7 @@ class Route:
         self.size = self.arena.length
         self.native = ffi.new("p2pkv_route *", {"arena_bytes": self.size})
         self.address = int(ffi.cast("uintptr_t", self.native))
-        self.health = RouteHealth(random.random)
+        self.health = RouteHealth(SystemRandom().random)
         self.references = 0
         self.spares: list[Route] = []
         """The route has a reference to each until it is closed, since moves may be using them."""
