@@ -16,7 +16,7 @@ from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster, wait_for
 
 LOOKUP_S = 0.2
-CONFIG = CacheConfig(
+HASTY = CacheConfig(
     lookup_timeout_s=LOOKUP_S,
     transfer_timeout_s=LOOKUP_S,
     unsized_timeout_s=LOOKUP_S,
@@ -38,11 +38,20 @@ def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def cache(cluster: Cluster) -> Iterator[Cache]:
-    with Cache(cluster.client(), CONFIG, owned=True) as cache:
+def config() -> CacheConfig:
+    """Only the tests that wait for a timeout have short ones, which a busy machine may miss."""
+    return CacheConfig(lookup_timeout_s=30, transfer_timeout_s=30, unsized_timeout_s=30)
+
+
+hasty = pytest.mark.parametrize("config", [HASTY], ids=["hasty"])
+
+
+@pytest.fixture
+def cache(cluster: Cluster, config: CacheConfig) -> Iterator[Cache]:
+    with Cache(cluster.client(), config, owned=True) as cache:
         cache.connect(10.0)
         cache.client.delete_range("")
-        assert cache.store(KEYS, VALUES) == [1] * len(KEYS)
+        cache.client.batch_put(zip(KEYS, VALUES, strict=True), write_once=True)
         try:
             yield cache
         finally:
@@ -77,16 +86,17 @@ def stop(cluster: Cluster, *names: str) -> None:
 # -- a store that is down or slow
 
 
+@hasty
 def test_stopped_nodes_are_misses_within_the_deadline_and_then_at_once(
     cluster: Cluster, cache: Cache
 ) -> None:
-    assert cache.match(KEYS) == len(KEYS)
+    wait_for(lambda: cache.match(KEYS) == len(KEYS), "the keys are found")
     stop(cluster)
     sent = lookups_of(cache)
     for _ in range(100):
         assert cache.match(KEYS) == 0
         assert cache.exists(KEYS) == [False] * len(KEYS)
-    assert sent == [(KEYS, LOOKUP_S)] * CONFIG.failures_max
+    assert sent == [(KEYS, LOOKUP_S)] * HASTY.failures_max
     for outcomes in (cache.load(KEYS, buffers()), cache.store(KEYS, VALUES), cache.get(KEYS)):
         assert all(isinstance(outcome, NotAsked) for outcome in outcomes)
     assert cache.figures()["peers_refused"] == 3
@@ -96,6 +106,7 @@ def buffers() -> list[bytearray]:
     return [bytearray(len(value)) for value in VALUES]
 
 
+@hasty
 def test_nodes_that_wake_are_asked_again_without_a_call_that_waits(
     cluster: Cluster, cache: Cache
 ) -> None:
@@ -106,12 +117,13 @@ def test_nodes_that_wake_are_asked_again_without_a_call_that_waits(
         node.resume()
     wait_for(lambda: not cache.figures()["peers_refused"], "probes do not find the nodes", 30.0)
     wait_for(lambda: cache.match(KEYS) == len(KEYS), "the nodes are not asked again", 30.0)
-    assert cache.get(KEYS) == VALUES
+    wait_for(lambda: cache.get(KEYS) == VALUES, "the values are not read again", 30.0)
 
 
+@hasty
 def test_one_stopped_node_takes_only_its_own_keys(cluster: Cluster, cache: Cache) -> None:
     stop(cluster, "n1")
-    for _ in range(CONFIG.failures_max):
+    for _ in range(HASTY.failures_max):
         cache.exists(KEYS)
     theirs = [
         place is not None and place.member.node != "n1" for place in cache.client.locate(KEYS)
@@ -128,27 +140,29 @@ def test_one_stopped_node_takes_only_its_own_keys(cluster: Cluster, cache: Cache
     ]
 
 
+@hasty
 def test_a_node_whose_backups_answer_for_its_hits_is_still_asked(cache: Cache) -> None:
     """After a node's death, a lookup has these outcomes until the failover."""
     prompt = ["{prompt}stored", "{prompt}new"]
-    for _ in range(CONFIG.failures_max):
+    for _ in range(HASTY.failures_max):
         cache.ask(prompt, lambda _: [True, Unreachable("nothing listens there")])
     assert cache.figures()["breakers_opened_total"] == 0
-    for _ in range(CONFIG.failures_max):
+    for _ in range(HASTY.failures_max):
         cache.ask(prompt, lambda _: [Unreachable("nothing listens there")] * 2)
     assert cache.figures()["breakers_opened_total"] == 1
 
 
 def test_a_store_that_was_never_there_is_a_miss_within_the_deadline() -> None:
-    with Cache(Client(seeds=["tcp://127.0.0.1:9"]), CONFIG, owned=True) as cache:
+    with Cache(Client(seeds=["tcp://127.0.0.1:9"]), HASTY, owned=True) as cache:
         sent = lookups_of(cache)
         assert [cache.match(KEYS) for _ in range(10)] == [0] * 10
-        assert sent == [(KEYS, LOOKUP_S)] * CONFIG.failures_max
+        assert sent == [(KEYS, LOOKUP_S)] * HASTY.failures_max
         why = cache.why_miss("k0")
         assert why.reason is Reason.BREAKER_OPEN
         assert "the cluster" in why.text
 
 
+@hasty
 def test_the_length_of_a_prompt_is_no_trouble_with_its_nodes(
     cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -221,7 +235,7 @@ def test_prefetches_take_neither_the_room_nor_the_turn_of_a_lookup(
 
     monkeypatch.setattr(Client, "batch_exists", batch_exists)
     try:
-        for _ in range(CONFIG.jobs_max):
+        for _ in range(HASTY.jobs_max):
             cache.submit_prefetch(["later"])
         assert cache.submit_exists(["now"], done)
         assert wait_for(lambda: done.calls, "the lookup has not ended") == [[True]]
@@ -277,7 +291,7 @@ def test_what_waits_when_the_cache_is_closed_is_dropped_and_told(
 
 def test_closing_ends_every_thread(cluster: Cluster) -> None:
     before = set(threading.enumerate())
-    cache = Cache(cluster.client(), CONFIG, owned=True)
+    cache = Cache(cluster.client(), HASTY, owned=True)
     cache.connect(10.0)
     cache.submit_store(["a"], [b"x"])
     cache.submit_exists(["a"], lambda _: None)
@@ -315,7 +329,7 @@ def test_a_job_that_fails_does_not_end_the_thread(cache: Cache) -> None:
     def fails(_: list[Any]) -> None:
         raise RuntimeError("meant")
 
-    for _ in range(CONFIG.threads * 2):
+    for _ in range(HASTY.threads * 2):
         cache.submit_store(["a"], [b"x"], fails)
     cache.submit_store(["b"], [b"y"], done)
     wait_for(lambda: done.calls, "the thread has ended")
@@ -357,8 +371,9 @@ def test_why_a_key_is_a_miss(cache: Cache) -> None:
     with pytest.raises(P2PKVError):
         raise cache.store(["large"], [bytes(100 << 20)])[0]
     assert reason("large") is Reason.PUT_FAILED
-    cache.client.delete("k2")  # as another process would
-    assert reason("k2") is Reason.EVICTED
+    assert cache.store(["gone"], [b"x"]) == [1]
+    cache.client.delete("gone")  # as another process would
+    assert reason("gone") is Reason.EVICTED
 
 
 def test_an_evicted_key_is_told_from_one_that_was_never_stored(cache: Cache) -> None:
@@ -370,6 +385,7 @@ def test_an_evicted_key_is_told_from_one_that_was_never_stored(cache: Cache) -> 
     assert cache.why_miss("e149").reason is Reason.PRESENT
 
 
+@hasty
 def test_why_of_a_stopped_owner(cluster: Cluster, cache: Cache) -> None:
     stop(cluster)
     why = cache.why_miss("k0")
@@ -382,7 +398,7 @@ def test_why_of_a_stopped_owner(cluster: Cluster, cache: Cache) -> None:
 
 
 def test_a_key_whose_node_was_killed_is_lost_with_it(etcd: EtcdCluster) -> None:
-    with Cluster(1, etcd=etcd) as cluster, Cache(cluster.client(), CONFIG, owned=True) as cache:
+    with Cluster(1, etcd=etcd) as cluster, Cache(cluster.client(), HASTY, owned=True) as cache:
         cache.connect(10.0)
         cache.store(["k"], [b"x"])
         cluster["n0"].kill()

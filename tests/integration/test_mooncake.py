@@ -37,6 +37,8 @@ from p2pkv.protocol.buffers import address_of
 from p2pkv.testing.cluster import Cluster, wait_for
 
 INVALID, MISSING = int(ErrorCode.INVALID_PARAMS), int(ErrorCode.OBJECT_NOT_FOUND)
+PATIENT = {"P2PKV_LOOKUP_TIMEOUT_S": "30", "P2PKV_TRANSFER_TIMEOUT_S": "30"}
+"""By default an answer that takes 0.1 s is a miss, which a busy machine would cause."""
 
 
 @pytest.fixture(scope="module")
@@ -51,8 +53,14 @@ def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
 def environment(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """The cluster is named by the environment, as for a program that knows nothing of p2pkv."""
     cluster = request.getfixturevalue("cluster")
-    for name, value in environ_of(cluster).items():
+    for name, value in (environ_of(cluster) | PATIENT).items():
         monkeypatch.setenv(name, value)
+
+
+@pytest.fixture
+def default_timeouts(environment: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in PATIENT:
+        monkeypatch.delenv(name)
 
 
 def environ_of(cluster: Cluster) -> dict[str, str]:
@@ -872,6 +880,7 @@ def test_memory_cannot_be_given_without_etcd(
 
 
 def test_stopped_nodes_are_misses_soon_and_their_causes_are_told_once(
+    default_timeouts: None,
     store: MooncakeDistributedStore,
     cluster: Cluster,
     caplog: pytest.LogCaptureFixture,

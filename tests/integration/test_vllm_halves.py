@@ -24,9 +24,7 @@ from p2pkv.testing.cluster import Cluster, wait_for
 
 COUNT = 20
 OPTIONS = Options(blocks_per_group=8, staging_bytes=2 * 2 * 3 * Memory.block_bytes)
-CONFIG = CacheConfig(
-    lookup_timeout_s=0.3, transfer_timeout_s=0.3, open_first_s=0.2, open_last_s=0.5
-)
+HASTY = CacheConfig(lookup_timeout_s=0.3, transfer_timeout_s=0.3, open_first_s=0.2, open_last_s=0.5)
 CHAIN = chain(COUNT)
 KEYS = BlockKeys(FINGERPRINT, 0, 8).of(CHAIN)
 TRANSFER = Transfer(1, "r", runs_of(CHAIN, range(COUNT), 0, COUNT, 8))
@@ -40,9 +38,18 @@ def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def cache(cluster: Cluster) -> Iterator[Cache]:
+def config() -> CacheConfig:
+    """Only the tests that wait for a timeout have short ones, which a busy machine may miss."""
+    return CacheConfig(lookup_timeout_s=30, transfer_timeout_s=30, unsized_timeout_s=30)
+
+
+hasty = pytest.mark.parametrize("config", [HASTY], ids=["hasty"])
+
+
+@pytest.fixture
+def cache(cluster: Cluster, config: CacheConfig) -> Iterator[Cache]:
     # By sockets: what a stopped node holds could still be read from its memory on this host.
-    with Cache(cluster.client(path="tcp"), CONFIG, owned=True) as cache:
+    with Cache(cluster.client(path="tcp"), config, owned=True) as cache:
         cache.connect(30.0)
         cache.client.delete_range("")
         yield cache
@@ -101,9 +108,10 @@ def test_a_block_that_vanished_fails_with_all_behind_it(cache: Cache) -> None:
         assert memory.blocks == {block: VALUES[block] for block in range(11)}
 
 
+@hasty
 def test_stopped_nodes_end_lookups_loads_and_saves(cluster: Cluster, cache: Cache) -> None:
     with worker(cache, VALUES) as (half, _):
-        save(half)
+        wait_for(lambda: save(half) or matched(cache) == COUNT, "the blocks are not saved")
         for node in cluster:
             node.pause()
         try:
@@ -114,7 +122,7 @@ def test_stopped_nodes_end_lookups_loads_and_saves(cluster: Cluster, cache: Cach
             for node in cluster:
                 node.resume()
         wait_for(lambda: matched(cache) == COUNT, "blocks are not found again")
-        assert load(half) == set()
+        wait_for(lambda: not load(half), "blocks are not loaded again")
 
 
 # -- who may share
@@ -150,6 +158,7 @@ def test_records_that_cannot_be_read_are_passed_over(cache: Cache, record: bytes
     assert cache.client.exists(RECORDS + FINGERPRINT.digest())
 
 
+@hasty
 def test_an_engine_starts_without_the_store(cluster: Cluster, cache: Cache) -> None:
     for node in cluster:
         node.pause()

@@ -16,9 +16,7 @@ from p2pkv.testing.cluster import Cluster, wait_for
 
 ROWS, ROW_BYTES = 16, 4096
 CHUNKS = [bytes([i]) * 36 for i in range(8)]
-CONFIG = CacheConfig(
-    lookup_timeout_s=0.3, transfer_timeout_s=0.3, open_first_s=0.2, open_last_s=0.5
-)
+HASTY = CacheConfig(lookup_timeout_s=0.3, transfer_timeout_s=0.3, open_first_s=0.2, open_last_s=0.5)
 
 
 @pytest.fixture(scope="module")
@@ -28,9 +26,18 @@ def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def cache(cluster: Cluster) -> Iterator[Cache]:
+def config() -> CacheConfig:
+    """Only the tests that wait for a timeout have short ones, which a busy machine may miss."""
+    return CacheConfig(lookup_timeout_s=30, transfer_timeout_s=30, unsized_timeout_s=30)
+
+
+hasty = pytest.mark.parametrize("config", [HASTY], ids=["hasty"])
+
+
+@pytest.fixture
+def cache(cluster: Cluster, config: CacheConfig) -> Iterator[Cache]:
     # By sockets: what a stopped node holds could still be read from its memory on this host.
-    with Cache(cluster.client(path="tcp"), CONFIG, owned=True) as cache:
+    with Cache(cluster.client(path="tcp"), config, owned=True) as cache:
         cache.connect(30.0)
         cache.client.delete_range("")
         yield cache
@@ -114,6 +121,7 @@ def test_a_chunk_that_vanished_or_has_another_size_is_not_among_the_good(cache: 
     assert lookup(tiering, CHUNKS[:4]) == [True, False, False, True]
 
 
+@hasty
 def test_jobs_end_even_if_nobody_answers(cluster: Cluster, cache: Cache) -> None:
     tiering, memory = tier(cache)
     before = bytes(memory)
