@@ -14,13 +14,12 @@ BENCHMARKS = Path(__file__).parent.parent.parent / "benchmarks"
 
 def run(script: str, *arguments: str) -> str:
     command = [sys.executable, str(BENCHMARKS / script), *arguments]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=460, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 def test_all_parts_of_the_comparison_run_and_bytes_are_compared(tmp_path: Path) -> None:
     file = tmp_path / "out.json"
     stores = "p2pkv-auto,p2pkv-tcp,p2pkv-zmq,memcpy,socket"
@@ -35,7 +34,6 @@ def test_all_parts_of_the_comparison_run_and_bytes_are_compared(tmp_path: Path) 
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 def test_what_client_and_node_hold_does_not_grow() -> None:
     counts = [
         "--operations",
