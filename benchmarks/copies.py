@@ -22,7 +22,6 @@ from statistics import median
 from p2pkv import Client
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster
-from p2pkv.testing.observer import lacking
 
 KIB, MIB = 1 << 10, 1 << 20
 SHAPES = ((1, 64 * KIB), (1, MIB), (32, 64 * KIB), (32, MIB))
@@ -80,7 +79,7 @@ def turn(workers: Sequence[Connection], seconds: float) -> float:
 
 
 def fill(cluster: Cluster, size: int) -> None:
-    cluster.wait(lambda: not lacking(cluster.view()), "every bucket has its copies")
+    cluster.wait_copied()
     with cluster.client() as kv:
         value = os.urandom(size)
         for first in range(0, NODES * NODE_BYTES // size, 32):

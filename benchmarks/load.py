@@ -34,7 +34,6 @@ from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing import isolation
 from p2pkv.testing.cluster import Cluster, NodeProcess
 from p2pkv.testing.namespaces import Namespaces
-from p2pkv.testing.observer import lacking
 
 BLOCKS_EACH, BLOCK_BYTES = 24, 32 << 10
 STOP_S, STOP_EVERY = 0.2, 10
@@ -58,7 +57,7 @@ def hosts(nodes: int, bits_per_s: int, **settings: Any) -> Iterator[tuple[Cluste
             network.slow(name, bits_per_s)
             cluster.add_node(name, wait=False, prefix=network.prefix(name), bind=address, host=name)
         cluster.wait_settled()
-        cluster.wait(lambda: not lacking(cluster.view()), "every bucket has its copies")
+        cluster.wait_copied()
         yield cluster, network
 
 

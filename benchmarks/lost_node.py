@@ -31,7 +31,6 @@ from p2pkv import Client
 from p2pkv.config import MiB, parse_size
 from p2pkv.store.objects import extent_bytes
 from p2pkv.testing.cluster import Cluster
-from p2pkv.testing.observer import lacking
 
 COPIES = 2
 BEFORE_KILL = 0.7
@@ -55,7 +54,7 @@ def cluster_of(nodes: int, memory: int, args: argparse.Namespace) -> Iterator[Cl
             }
             cluster.add_node(wait=False, **disk if args.disk_times else {})
         cluster.wait_settled()
-        cluster.wait(lambda: not lacking(cluster.view()), "every bucket has its copies")
+        cluster.wait_copied()
         yield cluster
 
 

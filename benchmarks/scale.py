@@ -37,7 +37,6 @@ from peers import chosen, machine, say
 from p2pkv import Client, ClientConfig
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster
-from p2pkv.testing.observer import lacking
 
 SETTINGS = dict(SHIPPED)
 KEY = b"object:%017d"
@@ -91,7 +90,7 @@ def fragmentation(etcd: EtcdCluster, share: float) -> Row:
 def delete_range(etcd: EtcdCluster, share: float, copies: int = 1) -> Row:
     count = objects(5_000_000, share)
     with node_for(count, etcd, copies) as cluster, cluster.client() as kv:
-        cluster.wait(lambda: not lacking(cluster.view()), "copies")
+        cluster.wait_copied()
         fill(kv, count)
         with bystander(cluster) as before:
             time.sleep(2)

@@ -17,7 +17,6 @@ from compare.servers import SHIPPED, mooncake_environment, start_mooncake
 from compare.work import MIB
 
 from p2pkv.testing.cluster import Cluster
-from p2pkv.testing.observer import lacking
 
 from .conversations import BLOCK_TOKENS
 from .report import BASELINE
@@ -88,7 +87,7 @@ class P2PKV:
         node.terminate()
         node.start()
         self._cluster.wait_settled()
-        self._cluster.wait(lambda: not lacking(self._cluster.view()), "the copies are back")
+        self._cluster.wait_copied()
 
 
 class LMCache:

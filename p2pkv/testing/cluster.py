@@ -457,34 +457,42 @@ class Cluster:
             raise TimeoutError(f"{why[0]}: {e}") from None
         return found[0]
 
-    def wait_copied(self, timeout_s: float = TIMEOUT_S) -> View:
+    def wait_copied(self, timeout_s: float = TIMEOUT_S) -> None:
         """Waits until every bucket has its copies on live nodes, so that a put reports them all.
 
-        Raises TimeoutError.
+        Raises TimeoutError, which says what is missing.
         """
+        why = [""]
 
-        def copied() -> View | None:
-            running = {n.name for n in self if n.running}
-            # Until a restarted node serves, etcd may show its former boot with all its copies.
-            if not all(n.serves for n in self if n.running):
-                return None
-            view = self.view()
-            registered = {n.name for n in self if n.name in view.nodes}
-            if registered != running or lacking(view):
-                return None
-            return view if self._primaries_count_all_copies(view) else None
+        def copied() -> bool:
+            why[0] = self._why_not_copied()
+            return not why[0]
 
-        view: View = self.wait(copied, "a bucket lacks a copy", timeout_s)
-        return view
+        try:
+            self.wait(copied, "a bucket lacks a copy", timeout_s)
+        except TimeoutError as e:
+            raise TimeoutError(f"{why[0]}: {e}") from None
 
-    def _primaries_count_all_copies(self, view: View) -> bool:
-        """A primary learns a moment after etcd that a backup is in sync."""
-        if not 1 < view.replication_factor <= len(view.nodes):
-            return True  # The metric compares with a factor that is out of reach, or is 1.
-        with self.client(path="zmq") as kv:
-            nodes = [stats.figures for stats in kv.stats().values()]
-        whole = sum(node["buckets_served"] - node["buckets_lacking_copies"] for node in nodes)
-        return whole == len(view.buckets)
+    def _why_not_copied(self) -> str:
+        """Returns why a put might report too few copies, or "" if it would report all."""
+        # Until a restarted node serves, etcd may show its former boot with all its copies.
+        if starting := [n.name for n in self if n.running and not n.serves]:
+            return f"{starting} do not serve yet"
+        view = self.view()
+        running = {n.name for n in self if n.running}
+        if (registered := {n.name for n in self if n.name in view.nodes}) != running:
+            return f"{sorted(running)} run, but {sorted(registered)} are registered"
+        if short := lacking(view):
+            return f"{len(short)} buckets lack a copy, such as {min(short)} ({short[min(short)]})"
+        # A primary learns a moment after etcd that a backup is in sync. Its metric tells that only
+        # if there are enough nodes for all copies.
+        if 1 < view.replication_factor <= len(view.nodes):
+            with self.client(path="zmq") as kv:
+                nodes = [stats.figures for stats in kv.stats().values()]
+            whole = sum(node["buckets_served"] - node["buckets_lacking_copies"] for node in nodes)
+            if whole != len(view.buckets):
+                return f"the primaries serve {whole} of {len(view.buckets)} buckets with all copies"
+        return ""
 
     def logs(self) -> str:
         """Returns the end of each node's output."""

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator
 
 import pytest
+from timeouts import PATIENT
 
+from p2pkv.adapters.cache import CacheConfig
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import clusters
 
@@ -15,6 +17,11 @@ def etcd() -> Iterator[EtcdCluster]:
     """Shared: clusters have names of their own. Not to be killed or paused."""
     with EtcdCluster(1) as cluster:
         yield cluster
+
+
+@pytest.fixture
+def cache_config() -> CacheConfig:
+    return PATIENT
 
 
 @pytest.hookimpl(wrapper=True)

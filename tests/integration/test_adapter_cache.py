@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from timeouts import PATIENT, with_timeouts
 
 from p2pkv import Client, ClosedClient, InvalidArgument
 from p2pkv.adapters.cache import Cache, CacheConfig, NotAsked, Reason
@@ -38,20 +39,11 @@ def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def config() -> CacheConfig:
-    """Only the tests that wait for a timeout have short ones, which a busy machine may miss."""
-    return CacheConfig(lookup_timeout_s=30, transfer_timeout_s=30, unsized_timeout_s=30)
-
-
-hasty = pytest.mark.parametrize("config", [HASTY], ids=["hasty"])
-
-
-@pytest.fixture
-def cache(cluster: Cluster, config: CacheConfig) -> Iterator[Cache]:
-    with Cache(cluster.client(), config, owned=True) as cache:
+def cache(cluster: Cluster, cache_config: CacheConfig) -> Iterator[Cache]:
+    with Cache(cluster.client(), cache_config, owned=True) as cache:
         cache.connect(10.0)
         cache.client.delete_range("")
-        cache.client.batch_put(zip(KEYS, VALUES, strict=True), write_once=True)
+        assert all(cache.client.batch_put(zip(KEYS, VALUES, strict=True), write_once=True))
         try:
             yield cache
         finally:
@@ -86,11 +78,11 @@ def stop(cluster: Cluster, *names: str) -> None:
 # -- a store that is down or slow
 
 
-@hasty
+@with_timeouts(HASTY)
 def test_stopped_nodes_are_misses_within_the_deadline_and_then_at_once(
     cluster: Cluster, cache: Cache
 ) -> None:
-    wait_for(lambda: cache.match(KEYS) == len(KEYS), "the keys are found")
+    wait_for(lambda: cache.match(KEYS) == len(KEYS), "the keys are not found")
     stop(cluster)
     sent = lookups_of(cache)
     for _ in range(100):
@@ -106,7 +98,7 @@ def buffers() -> list[bytearray]:
     return [bytearray(len(value)) for value in VALUES]
 
 
-@hasty
+@with_timeouts(HASTY)
 def test_nodes_that_wake_are_asked_again_without_a_call_that_waits(
     cluster: Cluster, cache: Cache
 ) -> None:
@@ -117,10 +109,15 @@ def test_nodes_that_wake_are_asked_again_without_a_call_that_waits(
         node.resume()
     wait_for(lambda: not cache.figures()["peers_refused"], "probes do not find the nodes", 30.0)
     wait_for(lambda: cache.match(KEYS) == len(KEYS), "the nodes are not asked again", 30.0)
-    wait_for(lambda: cache.get(KEYS) == VALUES, "the values are not read again", 30.0)
+
+    def answered() -> list[Any] | None:
+        got = cache.get(KEYS)
+        return None if any(isinstance(outcome, Exception) for outcome in got) else got
+
+    assert wait_for(answered, "the values are not read again", 30.0) == VALUES
 
 
-@hasty
+@with_timeouts(HASTY)
 def test_one_stopped_node_takes_only_its_own_keys(cluster: Cluster, cache: Cache) -> None:
     stop(cluster, "n1")
     for _ in range(HASTY.failures_max):
@@ -140,7 +137,7 @@ def test_one_stopped_node_takes_only_its_own_keys(cluster: Cluster, cache: Cache
     ]
 
 
-@hasty
+@with_timeouts(HASTY)
 def test_a_node_whose_backups_answer_for_its_hits_is_still_asked(cache: Cache) -> None:
     """After a node's death, a lookup has these outcomes until the failover."""
     prompt = ["{prompt}stored", "{prompt}new"]
@@ -162,7 +159,7 @@ def test_a_store_that_was_never_there_is_a_miss_within_the_deadline() -> None:
         assert "the cluster" in why.text
 
 
-@hasty
+@with_timeouts(HASTY)
 def test_the_length_of_a_prompt_is_no_trouble_with_its_nodes(
     cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -235,7 +232,7 @@ def test_prefetches_take_neither_the_room_nor_the_turn_of_a_lookup(
 
     monkeypatch.setattr(Client, "batch_exists", batch_exists)
     try:
-        for _ in range(HASTY.jobs_max):
+        for _ in range(PATIENT.jobs_max):
             cache.submit_prefetch(["later"])
         assert cache.submit_exists(["now"], done)
         assert wait_for(lambda: done.calls, "the lookup has not ended") == [[True]]
@@ -329,7 +326,7 @@ def test_a_job_that_fails_does_not_end_the_thread(cache: Cache) -> None:
     def fails(_: list[Any]) -> None:
         raise RuntimeError("meant")
 
-    for _ in range(HASTY.threads * 2):
+    for _ in range(PATIENT.threads * 2):
         cache.submit_store(["a"], [b"x"], fails)
     cache.submit_store(["b"], [b"y"], done)
     wait_for(lambda: done.calls, "the thread has ended")
@@ -385,7 +382,7 @@ def test_an_evicted_key_is_told_from_one_that_was_never_stored(cache: Cache) -> 
     assert cache.why_miss("e149").reason is Reason.PRESENT
 
 
-@hasty
+@with_timeouts(HASTY)
 def test_why_of_a_stopped_owner(cluster: Cluster, cache: Cache) -> None:
     stop(cluster)
     why = cache.why_miss("k0")

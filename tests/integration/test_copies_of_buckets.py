@@ -333,7 +333,7 @@ def test_the_wait_for_copies_counts_nodes_that_were_added_later(etcd: EtcdCluste
         with cluster.client(timeout=60) as kv:
             key = cluster.key_of("n0")
             cluster.wait(lambda: kv.put(key, b"alone") == 1, "n1 is out of sync")
-            with pytest.raises(TimeoutError, match="lacks a copy"):
+            with pytest.raises(TimeoutError, match=r"buckets lack a copy, such as .* in sync n0@1"):
                 cluster.wait_copied(timeout_s=0.2)
             backup.resume()
             cluster.wait_copied()

@@ -20,6 +20,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from timeouts import PATIENT_ENVIRON
 
 from p2pkv.adapters.mooncake import (
     ErrorCode,
@@ -37,8 +38,6 @@ from p2pkv.protocol.buffers import address_of
 from p2pkv.testing.cluster import Cluster, wait_for
 
 INVALID, MISSING = int(ErrorCode.INVALID_PARAMS), int(ErrorCode.OBJECT_NOT_FOUND)
-PATIENT = {"P2PKV_LOOKUP_TIMEOUT_S": "30", "P2PKV_TRANSFER_TIMEOUT_S": "30"}
-"""By default an answer that takes 0.1 s is a miss, which a busy machine would cause."""
 
 
 @pytest.fixture(scope="module")
@@ -53,13 +52,13 @@ def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
 def environment(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """The cluster is named by the environment, as for a program that knows nothing of p2pkv."""
     cluster = request.getfixturevalue("cluster")
-    for name, value in (environ_of(cluster) | PATIENT).items():
+    for name, value in (environ_of(cluster) | PATIENT_ENVIRON).items():
         monkeypatch.setenv(name, value)
 
 
 @pytest.fixture
 def default_timeouts(environment: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in PATIENT:
+    for name in PATIENT_ENVIRON:
         monkeypatch.delenv(name)
 
 

@@ -60,7 +60,7 @@ def member_of(kv: Client, node: str) -> Member:
     return next(s.member for s in kv.stats().values() if s.member.node == node)
 
 
-def wait_copied(cluster: Cluster, *names: str) -> None:
+def wait_placed(cluster: Cluster, *names: str) -> None:
     """Waits until these nodes have their shares, and all copies of all buckets."""
 
     def placed() -> bool:
@@ -82,7 +82,7 @@ def test_backups_and_learners_pull_the_right_values(etcd: EtcdCluster) -> None:
     with Cluster(0, etcd=etcd, slow_s=240.0, **SETTINGS) as cluster:
         for name in "abc":
             cluster.add_node(name, wait=False, prefix=OWN_MEMORY)
-        wait_copied(cluster, *"abc")
+        wait_placed(cluster, *"abc")
         with client(cluster) as kv:
             wait_pulling(cluster, kv, 6)
             values: dict[str, bytes] = {}
@@ -97,7 +97,7 @@ def test_backups_and_learners_pull_the_right_values(etcd: EtcdCluster) -> None:
             values = {key: value for key, value in values.items() if not key.startswith("k1")}
 
             cluster["a"].kill()
-            wait_copied(cluster, *"bc")
+            wait_placed(cluster, *"bc")
             found = dict(zip(values, kv.batch_get(list(values)), strict=True))
             kept = {key: value for key, value in found.items() if value is not None}
             assert len(kept) > 50
@@ -111,7 +111,7 @@ def test_an_encrypted_cluster_uses_a_trusted_fabric_but_only_for_trusted_tenants
     with Cluster(0, etcd=etcd, slow_s=240.0, **SETTINGS, **guarded) as cluster:
         for name in "ab":
             cluster.add_node(name, wait=False, prefix=OWN_MEMORY)
-        wait_copied(cluster, *"ab")
+        wait_placed(cluster, *"ab")
         admin = client(cluster)
 
         def reads_and_writes_by_ucx(kv: Client) -> bool:
@@ -169,7 +169,7 @@ def test_bytes_are_sent_where_they_cannot_be_pulled(etcd: EtcdCluster) -> None:
     with Cluster(0, etcd=etcd, slow_s=8.0, **SETTINGS) as cluster:
         cluster.add_node("b", wait=False, prefix=OWN_MEMORY)
         with embedded_node(cluster, "a") as (node, loop), client(cluster) as kv:
-            wait_copied(cluster, "a", "b")
+            wait_placed(cluster, "a", "b")
             key, hot = cluster.key_of("a"), cluster.key_of("b")
             values = {hot: chance.randbytes(20 * KiB)}
             kv.batch_put(values)
@@ -192,7 +192,7 @@ def test_bytes_are_sent_where_they_cannot_be_pulled(etcd: EtcdCluster) -> None:
             cluster.wait(is_pulled, "values are pulled again")
 
             cluster.add_node("plain", wait=False, prefix=OWN_MEMORY, ucx="off")
-            wait_copied(cluster, "a", "b", "plain")
+            wait_placed(cluster, "a", "b", "plain")
             values |= {f"k{i}": chance.randbytes(20 * KiB) for i in range(100)}
             assert kv.batch_put(values) == [2] * len(values)
             assert figure_of(kv, "plain", BY_TCP) > figure_of(kv, "plain", BY_RDMA) == 0
@@ -201,7 +201,7 @@ def test_bytes_are_sent_where_they_cannot_be_pulled(etcd: EtcdCluster) -> None:
             with stalled(node, loop):
                 cluster["plain"].send(signal.SIGINT)
                 cluster["plain"].wait()
-                wait_copied(cluster, "a", "b")
+                wait_placed(cluster, "a", "b")
             assert figure_of(kv, "b", BY_TCP) > sent
         cluster.wait_settled(["b"])
         with client(cluster) as kv:

@@ -125,5 +125,6 @@ def test_a_bucket_is_copied_over_a_link_on_which_one_piece_outlasts_its_timeout(
             kv.put("k", value)
         proxy.bytes_per_s = len(value) * SECOND_NS // (ACK_TIMEOUT_NS + 2 * SECOND_NS)
         add_behind(cluster, proxy, "n1")
+        # wait_copied would also ask the nodes, and its answers would count at the proxy.
         cluster.wait(lambda: not lacking(cluster.view()), "every bucket has its copy")
         assert len(value) // 2 < proxy.slowed_bytes < len(value) + MIB // 8

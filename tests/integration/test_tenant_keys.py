@@ -10,6 +10,7 @@ import pytest
 from keyside import NEW, key_file
 from msgspec.structs import replace
 from support import figure
+from timeouts import PATIENT_ENVIRON
 from typer.testing import CliRunner
 from ways import Blocking
 
@@ -307,8 +308,8 @@ def test_an_engine_learns_which_of_its_blocks_are_gone(cluster, a, monkeypatch):
 def test_the_mooncake_store_gives_no_memory_as_a_tenant(cluster, a, monkeypatch, caplog):
     monkeypatch.setenv("P2PKV_KEY_FILE", str(cluster.files["a"]))
     monkeypatch.setenv("P2PKV_CLUSTER", cluster.name)
-    monkeypatch.setenv("P2PKV_LOOKUP_TIMEOUT_S", "30")
-    monkeypatch.setenv("P2PKV_TRANSFER_TIMEOUT_S", "30")
+    for name, value in PATIENT_ENVIRON.items():
+        monkeypatch.setenv(name, value)
     address = seeds_of(cluster)[0]
     with closing(MooncakeDistributedStore()) as store:
         assert store.setup("localhost", address, 16 * MIB, 0, "tcp", "", "") != 0

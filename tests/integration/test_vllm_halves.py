@@ -7,6 +7,7 @@ from contextlib import contextmanager
 
 import msgspec
 import pytest
+from timeouts import with_timeouts
 from vllmside import FINGERPRINT, Memory, Pool, chain, request, runs_of, scheduling_of
 
 from p2pkv.adapters.announcing import RECORDS
@@ -38,18 +39,9 @@ def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def config() -> CacheConfig:
-    """Only the tests that wait for a timeout have short ones, which a busy machine may miss."""
-    return CacheConfig(lookup_timeout_s=30, transfer_timeout_s=30, unsized_timeout_s=30)
-
-
-hasty = pytest.mark.parametrize("config", [HASTY], ids=["hasty"])
-
-
-@pytest.fixture
-def cache(cluster: Cluster, config: CacheConfig) -> Iterator[Cache]:
+def cache(cluster: Cluster, cache_config: CacheConfig) -> Iterator[Cache]:
     # By sockets: what a stopped node holds could still be read from its memory on this host.
-    with Cache(cluster.client(path="tcp"), config, owned=True) as cache:
+    with Cache(cluster.client(path="tcp"), cache_config, owned=True) as cache:
         cache.connect(30.0)
         cache.client.delete_range("")
         yield cache
@@ -108,7 +100,7 @@ def test_a_block_that_vanished_fails_with_all_behind_it(cache: Cache) -> None:
         assert memory.blocks == {block: VALUES[block] for block in range(11)}
 
 
-@hasty
+@with_timeouts(HASTY)
 def test_stopped_nodes_end_lookups_loads_and_saves(cluster: Cluster, cache: Cache) -> None:
     with worker(cache, VALUES) as (half, _):
         wait_for(lambda: save(half) or matched(cache) == COUNT, "the blocks are not saved")
@@ -158,7 +150,7 @@ def test_records_that_cannot_be_read_are_passed_over(cache: Cache, record: bytes
     assert cache.client.exists(RECORDS + FINGERPRINT.digest())
 
 
-@hasty
+@with_timeouts(HASTY)
 def test_an_engine_starts_without_the_store(cluster: Cluster, cache: Cache) -> None:
     for node in cluster:
         node.pause()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
+from timeouts import with_timeouts
 from vllmside import FINGERPRINT
 
 from p2pkv.adapters.cache import Cache, CacheConfig
@@ -26,18 +27,9 @@ def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def config() -> CacheConfig:
-    """Only the tests that wait for a timeout have short ones, which a busy machine may miss."""
-    return CacheConfig(lookup_timeout_s=30, transfer_timeout_s=30, unsized_timeout_s=30)
-
-
-hasty = pytest.mark.parametrize("config", [HASTY], ids=["hasty"])
-
-
-@pytest.fixture
-def cache(cluster: Cluster, config: CacheConfig) -> Iterator[Cache]:
+def cache(cluster: Cluster, cache_config: CacheConfig) -> Iterator[Cache]:
     # By sockets: what a stopped node holds could still be read from its memory on this host.
-    with Cache(cluster.client(path="tcp"), config, owned=True) as cache:
+    with Cache(cluster.client(path="tcp"), cache_config, owned=True) as cache:
         cache.connect(30.0)
         cache.client.delete_range("")
         yield cache
@@ -121,7 +113,7 @@ def test_a_chunk_that_vanished_or_has_another_size_is_not_among_the_good(cache: 
     assert lookup(tiering, CHUNKS[:4]) == [True, False, False, True]
 
 
-@hasty
+@with_timeouts(HASTY)
 def test_jobs_end_even_if_nobody_answers(cluster: Cluster, cache: Cache) -> None:
     tiering, memory = tier(cache)
     before = bytes(memory)
