@@ -11,7 +11,7 @@ spec:
   securityContext: {runAsUser: 10001, runAsGroup: 10001, fsGroup: 10001}  # as the node
   containers:
     - name: doctor
-      image: p2pkv:0.3.0
+      image: p2pkv:0.4.0
       args: [doctor]
       envFrom:
         - configMapRef: {name: p2pkv-client}

@@ -96,7 +96,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: node
-          image: p2pkv:0.3.0
+          image: p2pkv:0.4.0
           args: [node, --log-format=json]
           envFrom:
             - configMapRef: {name: p2pkv-client}
