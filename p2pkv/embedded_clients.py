@@ -12,13 +12,34 @@ from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from p2pkv.client import BaseClient
-from p2pkv.config import ClientConfig
+from p2pkv.config import ClientConfig, NodeConfig, build
 from p2pkv.errors import ClosedClient, ForkedClient
 from p2pkv.operations.routing import RoutingTable
 
 C = TypeVar("C", bound=BaseClient)
 
 STOPPED = "the node of this client has stopped"
+
+INHERITED = {*NodeConfig.__struct_fields__} & {*ClientConfig.__struct_fields__} - {"etcd"}
+"""A setting that nodes and clients both have applies to a node's own clients too. The exception is
+etcd, since they ask their node for the ring."""
+
+
+class _WithoutRdma(ClientConfig, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Rules RDMA out. No value of ``path`` does that without giving up shared memory too."""
+
+    @property
+    def ucx(self) -> str:
+        return "off"
+
+
+def client_config_of(
+    node: NodeConfig, endpoint: str, key_file: str, timeout_s: float
+) -> ClientConfig:
+    """Returns the configuration with which a node, or the program that embeds it, calls nodes."""
+    fields = {name: getattr(node, name) for name in INHERITED}
+    fields |= {"seeds": [endpoint], "key_file": key_file, "timeout_s": timeout_s}
+    return build(_WithoutRdma if node.ucx == "off" else ClientConfig, fields)
 
 
 class EmbeddedClients:

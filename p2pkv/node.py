@@ -23,10 +23,10 @@ import msgspec
 from p2pkv import clock, ring
 from p2pkv.async_client import AsyncClient
 from p2pkv.client import TIMEOUT_S, BaseClient
-from p2pkv.config import ClientConfig, NodeConfig, build, default, may_use_rdma
+from p2pkv.config import ClientConfig, NodeConfig, default, may_use_rdma
 from p2pkv.disk.blocks import Disk
 from p2pkv.drivers.async_driver import AsyncDriver
-from p2pkv.embedded_clients import EmbeddedClients
+from p2pkv.embedded_clients import EmbeddedClients, client_config_of
 from p2pkv.errors import ClosedClient, Conflict, P2PKVError
 from p2pkv.host.forks import leave_memory
 from p2pkv.host.node_lock import HostLock
@@ -530,16 +530,8 @@ class Node:
             self._welcome(member, arena),
         )  # fmt: skip
         self._router = Router()
-        as_client = {
-            "cluster": config.cluster,
-            "seeds": [self.endpoint],
-            "limits": config.limits,
-            "key_file": self._key_file.path,
-            "rdma_devices": config.rdma_devices,
-            "encrypt": config.encrypt,
-        }
         self._driver = AsyncDriver(
-            build(ClientConfig, as_client),
+            self._client_config(TIMEOUT_S),
             self._router,
             listeners.context,
             member,
@@ -932,7 +924,8 @@ class Node:
         return self._monitor.stats()
 
     def client(self, timeout: float = TIMEOUT_S) -> AsyncClient:
-        """Return a client of this node's cluster, with the node's key, limits and checksum policy.
+        """Return a client of this node's cluster, with the node's key, limits, checksum policy and
+        RDMA adapters.
 
         Calls with the same ``timeout`` share one client. The node closes it when it stops, so the
         client's own ``close`` does nothing. Raises ClosedClient unless the node is running.
@@ -942,22 +935,14 @@ class Node:
     def _client(self, kind: type[C], timeout: float) -> C:
         if self._clients is None:
             raise ClosedClient("the node is not running")
-        config, router, _ = self.hosting(float(timeout))
-        return self._clients.get(kind, config, router.table)
+        return self._clients.get(kind, self._client_config(float(timeout)), self._router.table)
 
     def hosting(self, timeout: float) -> tuple[ClientConfig, Router, AsyncDriver]:
         """Return the configuration of this node's clients, and the node's own router and driver."""
-        config = {
-            "cluster": self.config.cluster,
-            "seeds": [self.endpoint],
-            "key_file": self._key_file.path,
-            "encrypt": self.config.encrypt,
-            "rdma_trusted": self.config.rdma_trusted,
-            "timeout_s": timeout,
-            "limits": self.config.limits,
-            "checksums": self.config.checksums,
-        }
-        return build(ClientConfig, config), self._router, self._driver
+        return self._client_config(timeout), self._router, self._driver
+
+    def _client_config(self, timeout_s: float) -> ClientConfig:
+        return client_config_of(self.config, self.endpoint, self._key_file.path, timeout_s)
 
 
 class _Refounded(Conflict):
