@@ -1,13 +1,14 @@
 """Starts many nodes for the price of one import, which is half of the work of a node's start.
 
-The fork server is a fresh process without threads. It imports the node's modules, reads a list of
+The fork server is a fresh process without threads. It imports the node's modules, reads lists of
 ``Launch`` from its standard input, and forks the nodes. Each node's process id, and later its exit
-code, is reported on the server's standard output. The server ends after the last node.
+code, is reported on the server's standard output. The server ends after its input and its last
+node have.
 
-The server forks a few session leaders, and these fork the nodes, because Linux shares out the
-processors by session (autogroup in sched(7)). With a session for each of many nodes, etcd would
-get too little time to answer them. With one session for all, a single busy program would take as
-much as all nodes together. The kernel kills each of these processes when its parent dies.
+For each list the server forks a few session leaders, and these fork the nodes, because Linux shares
+out the processors by session (autogroup in sched(7)). With a session for each of many nodes, etcd
+would get too little time to answer them. With one session for all, a single busy program would take
+as much as all nodes together. The kernel kills each of these processes when its parent dies.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ SESSIONS_PER_CORE = 3
 
 
 class Launch(NamedTuple):
-    """Describes one node to start. Its settings are in ``environ``."""
+    """Describes one node to start. Its settings are in ``environ``, and it appends to ``log``."""
 
     node_id: str
     log: str
@@ -48,12 +49,12 @@ class Launch(NamedTuple):
 class ForkServer:
     """Starts the fork server, which imports while the caller prepares the launches.
 
-    The server's own errors go to ``log``.
+    The server's own errors go to ``log``. Only one thread at a time may use this object.
     """
 
     def __init__(self, environ: dict[str, str], log: Path) -> None:
         self.pids: dict[str, int] = {}
-        """The process ids of the nodes that were started, by node id."""
+        """The process ids of the nodes that were started last, by node id."""
         self._codes: dict[int, int | None] = {}
         with log.open("wb") as errors:
             self.process = subprocess.Popen(
@@ -69,13 +70,14 @@ class ForkServer:
             )
 
     def launch(self, launches: Sequence[Launch]) -> None:
-        """Starts the nodes, and waits for their process ids. May be called once."""
+        """Starts the nodes, and waits for their process ids."""
         assert self.process.stdin is not None
-        with suppress(BrokenPipeError), self.process.stdin as orders:
+        self.pids = {}
+        with suppress(BrokenPipeError):
             # Unlike JSON, a pickle can hold variables that are not valid UTF-8.
             left = pickle.dumps([tuple(launch) for launch in launches])
             while left:
-                left = left[orders.write(left) :]
+                left = left[self.process.stdin.write(left) :]
         while len(self.pids) < len(launches) and self._read(None):
             pass
 
@@ -98,10 +100,10 @@ class ForkServer:
     def close(self) -> None:
         """Kills the nodes that are left, and waits until they and the server have ended."""
         assert self.process.stdin is not None
-        if not self.process.stdin.closed:  # It still waits for its launches.
+        if not self._codes:  # It may still be importing.
             self.process.kill()
-            self.process.stdin.close()
-        for pid in self.pids.values():
+        self.process.stdin.close()
+        for pid in list(self._codes):
             self.send_signal(pid, signal.SIGKILL)
         while self._read(None):
             pass
@@ -118,7 +120,9 @@ class ForkServer:
                 return False
         if line := reports.readline():
             node_id, pid, code = json.decode(line)
-            self.pids[node_id], self._codes[pid] = pid, code
+            self._codes[pid] = code
+            if code is None:
+                self.pids[node_id] = pid
             return True
         reports.close()
         self.process.wait()
@@ -129,23 +133,39 @@ class ForkServer:
 def main() -> None:
     gc.disable()  # Imports make no garbage. Each node enables the collector again.
     importlib.import_module("p2pkv.commands.serving")
-    launches = [Launch(*fields) for fields in pickle.load(sys.stdin.buffer)]
+    signal.signal(signal.SIGCHLD, lambda *_: _reap_leaders(os.WNOHANG))
+    while sys.stdin.buffer.peek(1):  # type: ignore[union-attr]
+        if _fork_sessions([Launch(*fields) for fields in pickle.load(sys.stdin.buffer)]):
+            return
+    _reap_leaders(0)
+
+
+def _fork_sessions(launches: Sequence[Launch]) -> bool:
+    """Returns False in the server, and True in each node when that has ended."""
     sessions = min(len(launches), SESSIONS_PER_CORE * len(os.sched_getaffinity(0)))
     # The nodes begin together, when all have closed this pipe. Otherwise the first ones would share
     # out the buckets among themselves, only to move most of them again.
     barrier = os.pipe()
     for number in range(sessions):
         if _fork() == 0:
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             _lead_session(launches[number::sessions], barrier)
-            return
-    os.close(barrier[1])
-    for _ in range(sessions):
-        if os.wait()[1]:
-            sys.exit("a session leader has died, and all nodes end with it")
+            return True
+    for end in barrier:
+        os.close(end)
+    return False
+
+
+def _reap_leaders(options: int) -> None:
+    """Collects the session leaders that have ended, and ends the server if one has failed."""
+    with suppress(ChildProcessError):
+        while (ended := os.waitpid(-1, options))[0]:
+            if ended[1]:
+                sys.exit("a session leader has died, and all nodes end with it")
 
 
 def _lead_session(launches: Sequence[Launch], barrier: tuple[int, int]) -> None:
-    """Forks these nodes, and reports on them. Returns in each node, too, when that has ended."""
+    """Forks these nodes, and reports on them. Returns only in a node, when that has ended."""
     os.setsid()
     node_ids = {}
     for launch in launches:
@@ -162,6 +182,7 @@ def _lead_session(launches: Sequence[Launch], barrier: tuple[int, int]) -> None:
     for _ in launches:
         pid, status = os.wait()
         _report(node_ids[pid], pid, os.waitstatus_to_exitcode(status))
+    os._exit(0)  # An orderly exit would copy most pages, and there is nothing to clean up.
 
 
 def _fork() -> int:
@@ -178,7 +199,7 @@ def _report(node_id: str, pid: int, exit_code: int | None) -> None:
 
 def _become(launch: Launch) -> None:
     """Gives a forked process the files, environment and title of its node."""
-    with open(os.devnull, "rb") as nothing, open(launch.log, "wb") as log:
+    with open(os.devnull, "rb") as nothing, open(launch.log, "ab") as log:
         os.dup2(nothing.fileno(), STDIN)
         os.dup2(log.fileno(), STDOUT)
         os.dup2(log.fileno(), STDERR)

@@ -135,6 +135,8 @@ class LocalCluster:
             )
             for config in map(self._config_of, range(self.count))
         ]
+        for launch in launches:
+            Path(launch.log).write_bytes(b"")
         server.launch(launches)
         self.nodes = [ChildNode(server, each) for each in launches if each.node_id in server.pids]
         self._save(False)
