@@ -62,7 +62,7 @@ from p2pkv.replicas.link_prober import LinkProber
 from p2pkv.replicas.local_replicas import Objects, ReplicaPace, Replicas
 from p2pkv.replicas.pulling_peers import PullingPeers
 from p2pkv.replicas.quorum_leases import LEASE_MESSAGES_PER_TERM, QuorumLeases
-from p2pkv.replicas.replicator import Replicator, idle_beacon_s
+from p2pkv.replicas.replicator import CONTACT_MAX_NS, Replicator, idle_beacon_s
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Settings, Timing
 from p2pkv.server import keying, replica_requests
@@ -116,6 +116,8 @@ CONTACTS_PER_LIMIT = 4
 """A node contacts etcd this many times per ``peer_contact_s``, so that its peers hear of it."""
 CONTACTS_LATE = 1.6
 """etcd counts as unreachable after this many times the usual pause between two contacts."""
+CONTACT_EVERY_MAX_S = CONTACT_MAX_NS / clock.SECOND_NS / CONTACTS_LATE
+"""A node contacts etcd at least this often, because it hands buckets over only soon after that."""
 
 
 class Node:
@@ -249,7 +251,7 @@ class Node:
             config.cluster,
             on_superseded=self._stopping.set,
             on_renewed=self._renewed.set,
-            contact_every_s=config.peer_contact_s / CONTACTS_PER_LIMIT,
+            contact_every_s=min(config.peer_contact_s / CONTACTS_PER_LIMIT, CONTACT_EVERY_MAX_S),
         )
 
     async def _join(self, authority: Authority) -> None:
