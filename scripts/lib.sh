@@ -58,25 +58,28 @@ need_venv() {
     apt_install python3-venv
 }
 
-# make_venv DIR EXTRAS: an environment in DIR with p2pkv from this checkout and these extras.
+# make_venv DIR EXTRAS: an environment in DIR with p2pkv from this checkout and at least these extras.
 # If that was done before, only a stale native library is built again.
 make_venv() {
     local venv=$1 extras=$2 python stamp
     python=$(find_python)
-    stamp=$(cd "$root" && cat setup.* pyproject.toml <("$python" -VV) <(echo "$root $extras") | sha256sum)
-    if [ "$(cat "$venv/stamp" 2>/dev/null)" = "$stamp" ]; then
+    stamp=$(cd "$root" && cat setup.* pyproject.toml <("$python" -VV) <(echo "$root") | sha256sum)
+    if [ "$(cat "$venv/stamp" 2>/dev/null)" != "$stamp" ]; then
+        [ -w "$root" ] || die "$root must be writable: p2pkv is installed from it in place"
+        say "making the environment $venv"
+        rm -rf "$venv"
+        mkdir -p "$(dirname "$venv")"
+        need_venv "$python"
+        "$python" -m venv "$venv" || die "$python -m venv $venv failed"
+        : >"$venv/extras"
+    elif ! grep -qvxFf "$venv/extras" <<<"${extras//,/$'\n'}"; then
         "$venv/bin/python" -c 'import p2pkv._native' 2>/dev/null || build_native "$venv/bin/python"
         return
     fi
-    [ -w "$root" ] || die "$root must be writable: p2pkv is installed from it in place"
-    say "making the environment $venv"
-    rm -rf "$venv"
-    mkdir -p "$(dirname "$venv")"
-    need_venv "$python"
     [[ ",$extras," != *,ucx,* ]] || need_compiler "$python"
-    "$python" -m venv "$venv" || die "$python -m venv $venv failed"
     "$venv/bin/python" -m pip install -qq --disable-pip-version-check --no-input \
         --editable "$root[$extras]" || die "pip could not install p2pkv[$extras]"
+    printf '%s\n' ${extras//,/ } >>"$venv/extras"
     printf '%s\n' "$stamp" >"$venv/stamp"
 }
 

@@ -1,38 +1,33 @@
-"""What the markers do, and in which order the files run."""
+"""In which order the files run, and where."""
 
 from __future__ import annotations
 
+import contextlib
 import gc
-import inspect
+import os
 import sys
 from collections import Counter
 from collections.abc import Generator
 
 import pytest
-from hypothesis import HealthCheck, settings
 
 from p2pkv.testing import isolation
 
-WAITING = {"asyncio", "socket", "subprocess", "threading", "time", "zmq", "Cluster", "EtcdCluster"}
-"""A file that imports one of these has to do with more than computing."""
-
+pytest_plugins = ["tiers", "seeds"]
 collect_ignore = ["rdma"]  # scripts/test-rdma runs these in a guest.
-
-# By default Hypothesis fails an example that takes 200 ms, and a strategy that seems slow.
-settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("untimed")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "isolated: runs in namespaces of its own; needs root")
-    config.addinivalue_line("markers", "quick: only computes, and not for long; set by itself")
+    # Linux shares out the processors by session (autogroup in sched(7)), and each node has one. In
+    # a common session all workers together would get as much time as a single node.
+    if hasattr(config, "workerinput"):
+        with contextlib.suppress(PermissionError):
+            os.setsid()
 
 
-@pytest.hookimpl(wrapper=True)
+@pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, None, None]:
-    for item in filter(is_quick, items):
-        item.add_marker("quick")
-    yield  # -k and -m choose
+    yield  # -k, -m and --tier choose
     longest_files_first(items)
     items[:] = map(in_its_place, items)
 
@@ -41,24 +36,18 @@ def pytest_collection_finish() -> None:
     gc.freeze()  # or each full collection would walk through thousands of tests
 
 
-def is_quick(item: pytest.Function) -> bool:
-    marked = any(map(item.get_closest_marker, ("slow", "engines", "isolated")))
-    waits = inspect.iscoroutinefunction(item.obj) or WAITING & vars(item.module).keys()
-    return not marked and not waits
-
-
 def longest_files_first(items: list[pytest.Item]) -> None:
     """So that no worker begins a long file when the others are about to end."""
     slow = Counter(item.path for item in items if item.get_closest_marker("slow"))
-    quick = {item.path for item in items if item.get_closest_marker("quick")}
-    items.sort(key=lambda item: (-slow[item.path], item.path in quick))
+    starting = {item.path for item in items if item.get_closest_marker("processes")}
+    items.sort(key=lambda item: (-slow[item.path], item.path not in starting))
 
 
 def in_its_place(item: pytest.Item) -> pytest.Item:
     if not item.get_closest_marker("isolated") or isolation.inside():
         return item
     outer = Isolated.from_parent(item.parent, name=item.name)
-    outer.own_markers.extend(item.iter_markers("timeout"))
+    outer.own_markers.extend(m for m in item.iter_markers() if m.name in ("timeout", "isolated"))
     return outer
 
 

@@ -74,7 +74,8 @@ def conversations(path: Path, turns: int) -> Path:
     return path
 
 
-@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.long
 def test_a_replay_finds_more_with_a_disk_even_across_a_kill(tmp_path: Path, capsys) -> None:
     trace = conversations(tmp_path / "trace", 400)
     sizes = ["--block-bytes=64KiB", "--disk-times=150", "--speed=500"]
@@ -84,7 +85,8 @@ def test_a_replay_finds_more_with_a_disk_even_across_a_kill(tmp_path: Path, caps
     assert found["bytes_read"] > 0
 
 
-@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.long
 def test_a_node_is_killed_in_a_cluster_that_has_turned_over(tmp_path: Path, capsys) -> None:
     trace = conversations(tmp_path / "trace", 600)
     lost_node.main([f"--trace={trace}", "--json", "--block-bytes=64KiB", "--seconds=2"])
@@ -93,7 +95,8 @@ def test_a_node_is_killed_in_a_cluster_that_has_turned_over(tmp_path: Path, caps
     assert found["wrong"] == 0 < min(found["in_use"], found["hit_percent_after"])
 
 
-@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.long
 def test_a_timed_restart_reads_back_the_values_of_a_full_node(tmp_path: Path, capsys) -> None:
     trace = conversations(tmp_path / "trace", 100)
     sizes = ["--start-bytes=4MiB", "--buckets=8", "--turns=1"]
@@ -130,11 +133,13 @@ def memcpy() -> Iterator[WorkerProcess]:
         yield worker
 
 
+@pytest.mark.processes
 def test_wrong_bytes_are_noticed(memcpy: WorkerProcess) -> None:
     with pytest.raises(StoreFailed, match="wrong answer"):
         memcpy.ask("verify", workload="batch_get_into")
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("kind", ["Memcpy", "Socket"])
 def test_what_was_put_comes_back_from_each_limit(kind: str) -> None:
     with WorkerProcess(Spec(kind, f"limits:{kind}", limit=True), 8 * KIB) as worker:
@@ -144,12 +149,14 @@ def test_what_was_put_comes_back_from_each_limit(kind: str) -> None:
             assert worker.ask("verify", workload=workload) == {"values": 8}
 
 
+@pytest.mark.processes
 def test_writes_are_measured_in_rounds_over_all_keys(memcpy: WorkerProcess) -> None:
     figures = memcpy.ask("measure", workload="batch_put", seconds=0.01)
     assert figures["calls"] >= 5
     assert figures["p50_us"] <= figures["p99_us"]
 
 
+@pytest.mark.processes
 def test_a_store_that_cannot_be_had_is_an_error_that_says_which() -> None:
     with (
         WorkerProcess(Spec("nowhere", "redis_store:Redis", port=1), 8) as worker,

@@ -90,6 +90,7 @@ print(slept, *reader.get([b"old"], 1 << 20))
 """
 
 
+@pytest.mark.processes
 @pytest.mark.skipif(not hasattr(time, "CLOCK_BOOTTIME"), reason="not Linux")
 def test_what_was_published_before_the_host_slept_is_not_read_afterwards(tmp_path: Path) -> None:
     compiler = shutil.which("cc")

@@ -62,6 +62,7 @@ def test_the_configuration_page_names_every_field(kind: type) -> None:
         assert f"| `{prefix}{name}` |" in page or name in ("etcd", "limits")
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("script", ["gen_configuration.py", "gen_metrics.py"])
 def test_a_generated_page_is_current(script: str) -> None:
     command = [sys.executable, str(ROOT / "scripts" / script), "--check"]

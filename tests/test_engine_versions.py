@@ -129,6 +129,7 @@ def test_a_missing_engine_is_a_missing_module(monkeypatch: pytest.MonkeyPatch) -
         load_adapter("sglang")
 
 
+@pytest.mark.processes
 def test_doctor_names_the_engines_and_whether_they_fit(install: Install) -> None:
     sites = [install("vllm", "0.35.0"), install("sglang", "0.4.1"), install("lmcache")]
     doctor = [sys.executable, "-m", "p2pkv.cli", "doctor", "--json", "--timeout", "0.3"]

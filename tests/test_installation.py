@@ -10,6 +10,8 @@ import pytest
 
 from p2pkv.etcd_server import find_etcd
 
+pytestmark = pytest.mark.processes
+
 ROOT = Path(__file__).parent.parent
 
 

@@ -54,6 +54,7 @@ def answer(native, flavour=""):
     return (ran.stderr if ran.returncode else ran.stdout).decode().strip()
 
 
+@pytest.mark.processes
 def test_a_changed_header_is_noticed_and_only_its_users_are_compiled(native, tmp_path):
     build(native)
     assert answer(native) == "42"
@@ -66,12 +67,14 @@ def test_a_changed_header_is_noticed_and_only_its_users_are_compiled(native, tmp
     assert [o.stat().st_mtime_ns for o in tmp_path.rglob("python_builtin.*.o")] == [compiled]
 
 
+@pytest.mark.processes
 def test_a_flavour_is_loaded_only_by_who_names_it(native):
     build(native, "mutants")
     assert answer(native, "mutants") == "38"
     assert re.search(r"cannot load.*_build\.py release", answer(native))
 
 
+@pytest.mark.processes
 def test_our_declarations_are_those_of_pythons_stable_abi():
     include = Path(sysconfig.get_path("include"))
     if sys.version_info[:2] != (3, 11) or not (include / "Python.h").exists():

@@ -8,15 +8,22 @@ import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
+from clusters import Cluster
 from keyside import OLD, key_file
 
 from p2pkv import EtcdConfig, Node, NodeConfig, NodeThread
+from p2pkv.clock import SECOND_NS
 from p2pkv.config import replace
 from p2pkv.errors import AuthorityUnavailable, ClosedClient, P2PKVError, TooLarge
+from p2pkv.etcd.client import EtcdClient
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.requests import Operation, Pause
+from p2pkv.replicas.replicator import CONTACT_MAX_NS
+from p2pkv.testing.waiting import wait_for
+from p2pkv.transport.rdma import RdmaUse
 
 
 @pytest.fixture(scope="module")
@@ -35,6 +42,7 @@ def config_of(etcd: EtcdCluster, cluster: str, node: str = "n") -> NodeConfig:
     )
 
 
+@pytest.mark.processes
 def test_a_blocking_program_hosts_a_node_and_uses_it_from_any_thread(etcd: EtcdCluster) -> None:
     with NodeThread(config_of(etcd, "threads")) as node:
         kv = node.client(timeout=10)
@@ -52,6 +60,7 @@ def test_a_blocking_program_hosts_a_node_and_uses_it_from_any_thread(etcd: EtcdC
         assert node.node.stats().figures["objects"] == 40
 
 
+@pytest.mark.processes
 def test_a_stopped_node_says_so_and_its_thread_is_gone(etcd: EtcdCluster) -> None:
     node = NodeThread(config_of(etcd, "stopped"))
     with pytest.raises(ClosedClient, match="not running"):
@@ -69,6 +78,7 @@ def test_a_stopped_node_says_so_and_its_thread_is_gone(etcd: EtcdCluster) -> Non
         node.drain()
 
 
+@pytest.mark.processes
 def test_a_call_that_waits_while_the_node_stops_ends(etcd: EtcdCluster) -> None:
     node = NodeThread(config_of(etcd, "waiting"))
     node.start()
@@ -88,10 +98,11 @@ def test_a_call_that_waits_while_the_node_stops_ends(etcd: EtcdCluster) -> None:
             call.result(30)
 
 
+@pytest.mark.processes
 def test_calls_that_race_with_the_end_get_an_answer_or_a_clear_error(etcd: EtcdCluster) -> None:
     node = NodeThread(config_of(etcd, "race"))
     node.start()
-    kv = node.client(timeout=5)
+    kv = node.client(timeout=60)
     ended: list[BaseException] = []
 
     def calls() -> None:
@@ -112,6 +123,7 @@ def test_calls_that_race_with_the_end_get_an_answer_or_a_clear_error(etcd: EtcdC
     assert all(isinstance(e, P2PKVError) for e in ended), ended
 
 
+@pytest.mark.processes
 @pytest.mark.filterwarnings("error")
 def test_the_node_owns_its_clients_and_opens_no_new_one_for_each_call(etcd: EtcdCluster) -> None:
     with NodeThread(config_of(etcd, "owned")) as node:
@@ -126,6 +138,7 @@ def test_the_node_owns_its_clients_and_opens_no_new_one_for_each_call(etcd: Etcd
         assert first() is None, "clients with ever new timeouts must not pile up"
 
 
+@pytest.mark.processes
 async def test_the_client_has_the_key_and_the_ring_of_its_node(
     etcd: EtcdCluster, tmp_path: Path
 ) -> None:
@@ -152,6 +165,7 @@ def test_a_node_that_cannot_start_raises_and_leaves_no_thread() -> None:
     assert not any(t.name == "p2pkv-node" for t in threading.enumerate())
 
 
+@pytest.mark.processes
 def test_draining_gives_everything_to_the_others(etcd: EtcdCluster) -> None:
     with NodeThread(config_of(etcd, "drain", "a")) as first:
         kv = first.client()
@@ -163,6 +177,7 @@ def test_draining_gives_everything_to_the_others(etcd: EtcdCluster) -> None:
             assert there.batch_get([f"k{i}" for i in range(100)]) == [b"%d" % i for i in range(100)]
 
 
+@pytest.mark.processes
 async def test_the_figures_are_named_by_unit_and_tell_what_was_done(etcd: EtcdCluster) -> None:
     began = time.monotonic()
     config = replace(config_of(etcd, "figures"), published_index=False)  # so gets are requests
@@ -206,3 +221,33 @@ async def test_an_event_loop_is_made_for_the_thread() -> None:
     loop = new_event_loop()
     assert isinstance(loop, asyncio.AbstractEventLoop)
     loop.close()
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("ucx", "wanted"), [("auto", "auto"), ("off", "off")])
+def test_its_clients_use_only_the_adapters_that_the_node_may_use(
+    etcd: EtcdCluster, ucx: str, wanted: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = Cluster(0, etcd=etcd, ucx=ucx, rdma_devices=("mlx5_0",)).node_config("n")
+    with NodeThread(config) as node:
+        asked = set[object]()
+        monkeypatch.setattr(RdmaUse, "of", lambda *arguments: asked.add(arguments))
+        kv = node.client(timeout=60)
+        kv.put("k", b"v")
+        assert asked == {(wanted, ("mlx5_0",))}
+        wait_for(lambda: kv.get("k") and kv._ops.router.published.reader, "it maps the memory")
+
+
+@pytest.mark.processes
+def test_a_node_with_long_timers_asks_etcd_often_enough_to_hand_buckets_over(
+    etcd: EtcdCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hold, pauses_s = EtcdClient.hold, list[float]()
+
+    async def noted(client: EtcdClient, lease: Any, alive: Any, every_s: float) -> None:
+        pauses_s.append(min(every_s, lease.ttl_s / 3))
+        await hold(client, lease, alive, every_s)
+
+    monkeypatch.setattr(EtcdClient, "hold", noted)
+    with NodeThread(Cluster(0, etcd=etcd, peer_contact_s=60).node_config("n")):
+        assert wait_for(lambda: pauses_s)[0] * SECOND_NS < CONTACT_MAX_NS

@@ -20,14 +20,13 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from signal import Signals
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Protocol, Self
 
 import msgspec
 
@@ -45,11 +44,12 @@ from p2pkv.server.keying import tenant_versions
 from p2pkv.store.arena import remove_stale
 from p2pkv.store.kept_memory import path_of
 from p2pkv.testing.observer import lacking
+from p2pkv.testing.waiting import POLL_S as POLL_S
+from p2pkv.testing.waiting import TIMEOUT_S as TIMEOUT_S
+from p2pkv.testing.waiting import wait_for as wait_for
 from p2pkv.transport.cluster_key import KeyFile, render_for_tenant
 from p2pkv.types import Member, NodeId
 
-TIMEOUT_S = 60.0
-POLL_S = 0.02
 LOG_TAIL_BYTES = 4000
 FAST: dict[str, Any] = {
     "bucket_count": 64,
@@ -67,17 +67,17 @@ clusters: weakref.WeakSet[Cluster] = weakref.WeakSet()
 """The clusters that still exist, for whoever reports a failure."""
 
 
-def wait_for(condition: Callable[[], Any], what: str, timeout_s: float = TIMEOUT_S) -> Any:
-    """Polls ``condition``, and returns its first true result.
+class Process(Protocol):
+    """What a node needs of ``subprocess.Popen``."""
 
-    Raises TimeoutError, naming ``what``.
-    """
-    deadline = time.monotonic() + timeout_s
-    while not (result := condition()):
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"after {timeout_s} s: {what}")
-        time.sleep(POLL_S)
-    return result
+    @property
+    def pid(self) -> int: ...
+
+    def poll(self) -> int | None: ...
+
+    def wait(self, timeout: float = ...) -> int: ...
+
+    def kill(self) -> None: ...
 
 
 class NodeProcess:
@@ -90,7 +90,7 @@ class NodeProcess:
         self.paused = False
         self._log = log
         self._prefix = list(prefix)
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: Process | None = None
         self._pids: list[int] = []
         self._log_begins = 0
 
@@ -101,21 +101,24 @@ class NodeProcess:
         self.config = replace(self.config, **changes) if changes else self.config
         file = self._log.with_suffix(".toml")
         file.write_text(_toml(self.config))
-        command = [sys.executable, "-m", "p2pkv.commands.bare_node"]
         environ = {k: v for k, v in os.environ.items() if not k.startswith("P2PKV_")}
-        with self._log.open("ab") as log:
-            self._log_begins = log.tell()
-            self._process = subprocess.Popen(
-                [*self._prefix, *command],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                env=environ | {"P2PKV_CONFIG": str(file)},
-                start_new_session=True,
-            )
+        self._log.touch()
+        self._log_begins = self._log.stat().st_size
+        self._process = self._spawn(environ | {"P2PKV_CONFIG": str(file)})
         self._pids.append(self._process.pid)
         self.paused = False
         weakref.finalize(self, _reap, self._process)
+
+    def _spawn(self, environ: dict[str, str]) -> Process:
+        with self._log.open("ab") as log:
+            return subprocess.Popen(
+                [*self._prefix, sys.executable, "-m", "p2pkv.commands.bare_node"],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                env=environ,
+                start_new_session=True,
+            )
 
     @property
     def running(self) -> bool:
@@ -219,6 +222,8 @@ class Cluster:
     AssertionError is raised if one that ended in order has left its arena.
     """
 
+    _node_class = NodeProcess
+
     def __init__(
         self,
         nodes: int = 3,
@@ -312,7 +317,7 @@ class Cluster:
         """
         name = name or f"n{len(self._nodes)}"
         log = self._directory / f"{name}-{len(self._nodes)}.log"
-        node = NodeProcess(self.node_config(name, **changes), log, prefix)
+        node = self._node_class(self.node_config(name, **changes), log, prefix)
         self._nodes[name if name not in self._nodes else f"{name}-{len(self._nodes)}"] = node
         node.start()
         if wait:
@@ -526,7 +531,7 @@ def _stands_still(pid: int) -> bool:
     return all(stat.read_text().rpartition(")")[2].split()[0] == "T" for stat in stats)
 
 
-def _reap(process: subprocess.Popen[bytes]) -> None:
+def _reap(process: Process) -> None:
     """Kills a child that its owner has forgotten."""
     if process.poll() is None:
         process.kill()

@@ -86,6 +86,7 @@ options.log.debug("of no interest")
 """
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     "set_up",
     [

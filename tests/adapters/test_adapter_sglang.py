@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from seeds import new_seed
 
 from p2pkv import ConfigError, ring
 from p2pkv.adapters.sglang import hits
@@ -229,8 +230,7 @@ def test_a_pool_with_a_page_for_each_block_serves_whole_leading_blocks() -> None
 
 
 def test_windows_agree_with_their_definition() -> None:
-    seed = random.randrange(1 << 32)
-    print(f"seed = {seed}")
+    seed = new_seed()
     chance = random.Random(seed)
     for _ in range(200):
         there = [chance.random() < 0.7 for _ in range(chance.randint(0, 12))]

@@ -10,7 +10,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 import psutil
 import pytest
+from clusters import Cluster
 from typer.testing import CliRunner
 
 from p2pkv import Client, errors
@@ -37,8 +38,8 @@ from p2pkv.monitoring.findings import findings
 from p2pkv.monitoring.observation import Buckets, Observation
 from p2pkv.placement.records import BucketRecord, LinkReport, Meta, NodeRecord, Versioned, View
 from p2pkv.tensors import cuda
-from p2pkv.testing.cluster import Cluster
 from p2pkv.testing.fakecuda import FakeCuda
+from p2pkv.testing.waiting import wait_for
 from p2pkv.transport import ucx_library
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
 
@@ -57,14 +58,6 @@ def own_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         if name.startswith("P2PKV_") and name != "P2PKV_ETCD":
             monkeypatch.delenv(name)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-
-
-def wait_until(condition: Callable[[], Any], timeout_s: float = TIMEOUT_S) -> Any:
-    deadline = time.monotonic() + timeout_s
-    while not (result := condition()):
-        assert time.monotonic() < deadline, "waited in vain"
-        time.sleep(0.02)
-    return result
 
 
 COMMANDS: list[Command] = []
@@ -129,6 +122,7 @@ class Command:
 # -- help and refusals ----------------------------------------------------------------------------
 
 
+@pytest.mark.processes
 def test_help_does_not_import_what_is_slow() -> None:
     command = [sys.executable, "-X", "importtime", "-m", "p2pkv.cli", "--help"]
     done = subprocess.run(command, capture_output=True, text=True, check=True)
@@ -203,6 +197,7 @@ def test_a_password_in_an_address_is_not_printed(option: str, url: str) -> None:
     assert "hunter2" not in result.output
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("named", ["/", "http://me:hunter2@a:2379"])
 def test_up_refuses_an_etcd_that_is_no_program_and_warns_of_seeds(named: str) -> None:
     environ = {"P2PKV_ETCD": named, "P2PKV_SEEDS": "tcp://127.0.0.1:1"}
@@ -219,14 +214,16 @@ def test_up_refuses_nodes_that_would_never_get_a_bucket() -> None:
     assert "weight = 0.0 (from P2PKV_WEIGHT): must be above 0" in result.stderr
 
 
+@pytest.mark.processes
 def test_a_node_that_is_stopped_while_it_waits_for_etcd_prints_no_traceback() -> None:
     command = Command("node", f"--etcd-endpoints={NOBODY}", "--etcd-total-timeout-s=2")
-    wait_until(lambda: command.said("trying for 2 s"))
+    wait_for(lambda: command.said("trying for 2 s"))
     command.end(signal.SIGTERM)
     assert command.said("Connection refused")
     assert not command.said("Traceback")
 
 
+@pytest.mark.processes
 def test_what_a_node_refuses_as_it_starts_is_told_with_its_source(tmp_path: Path) -> None:
     file = tmp_path / "p2pkv.toml"
     file.write_text(f'key_file = "{tmp_path}"')
@@ -516,6 +513,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]
     assert all(gone(pid) for pid in pids_of(ready).values())
 
 
+@pytest.mark.processes
 def test_up_tells_how_to_connect_and_ctrl_c_ends_everything() -> None:
     command = Command("up", "--nodes", "1", "--memory", "32MiB", "--bucket-count", "16")
     assert command.process.stdout is not None
@@ -533,6 +531,7 @@ def test_up_tells_how_to_connect_and_ctrl_c_ends_everything() -> None:
     assert state.read("default") is None
 
 
+@pytest.mark.processes
 def test_ctrl_c_ends_up_at_whichever_step_of_its_waiting_it_comes() -> None:
     program = """if True:
         import signal, sys, types
@@ -553,6 +552,7 @@ def test_ctrl_c_ends_up_at_whichever_step_of_its_waiting_it_comes() -> None:
     subprocess.run([sys.executable, "-c", program], timeout=TIMEOUT_S, check=True)
 
 
+@pytest.mark.processes
 def test_detached_it_stays_until_down_and_a_second_one_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -576,6 +576,7 @@ def test_detached_it_stays_until_down_and_a_second_one_is_refused(
     assert invoke("down").exit_code == 3
 
 
+@pytest.mark.processes
 def test_up_finds_its_disks_again_or_says_why_not(tmp_path: Path) -> None:
     values = {f"k{i}": os.urandom(20_000) for i in range(140)}  # More than the memory holds.
     name, drives = f"disks-{os.getpid()}", [tmp_path / "a", tmp_path / "b"]
@@ -591,7 +592,7 @@ def test_up_finds_its_disks_again_or_says_why_not(tmp_path: Path) -> None:
             for count, (key, value) in enumerate(values.items(), 1):
                 kv.put(key, value)
                 if count % 20 == 0:  # A value that is evicted before its write would be lost.
-                    wait_until(lambda: disk_blocks(kv) == 2 * count)  # noqa: B023
+                    wait_for(lambda: disk_blocks(kv) == 2 * count)  # noqa: B023
             kv.delete("k0")
         other = Command(*disks, "--disk-wipe", "--cluster=other")
         assert "is in use by another `p2pkv up`" in other.line()["message"]
@@ -612,7 +613,7 @@ def test_up_finds_its_disks_again_or_says_why_not(tmp_path: Path) -> None:
         assert {key: kv.get(key) for key in values} == values | {"k0": None}
         extra = Command("node", f"--cluster={name}", "--node-id=x", "--bucket-count=16",
                         "--memory-limit-bytes=2MiB", "--http-address=off")  # fmt: skip
-        wait_until(lambda: any(s.figures["buckets_owned"] for s in kv.stats().values()
+        wait_for(lambda: any(s.figures["buckets_owned"] for s in kv.stats().values()
                                if s.member.node == "x"))  # fmt: skip
     assert again.end(signal.SIGINT) == 0
     assert again.said("the oldest blocks that no longer fit are lost")
@@ -634,12 +635,13 @@ def disk_blocks(kv: Client) -> float:
     return sum(stats.figures["disk_blocks"] for stats in kv.stats().values())
 
 
+@pytest.mark.processes
 def test_a_node_that_dies_is_reported_with_its_log() -> None:
     command = up("--nodes", "2")
     pids = pids_of(command.line())
     os.kill(pids["n2"], signal.SIGKILL)
-    wait_until(lambda: command.said("node n2 has ended (signal SIGKILL)"))
-    wait_until(lambda: command.said("n2@1 serves at"))
+    wait_for(lambda: command.said("node n2 has ended (signal SIGKILL)"))
+    wait_for(lambda: command.said("n2@1 serves at"))
     assert not command.said('{"event"')
     assert not gone(pids["n1"])
     assert command.end(signal.SIGTERM) == 1
@@ -647,6 +649,7 @@ def test_a_node_that_dies_is_reported_with_its_log() -> None:
     assert not list(Path("/dev/shm").glob(f"p2pkv-n2-{pids['n2']}-*"))
 
 
+@pytest.mark.processes
 def test_nodes_are_named_for_ps_and_end_with_the_process_that_forked_them() -> None:
     command = up("--nodes", "2", "--bucket-count", "16")
     pids = pids_of(command.line())
@@ -655,15 +658,16 @@ def test_nodes_are_named_for_ps_and_end_with_the_process_that_forked_them() -> N
     os.kill(node.ppid(), signal.SIGKILL)
     assert command.end() == 1
     assert command.said("node n1 has ended (signal SIGKILL)")
-    wait_until(lambda: all(gone(pid) for pid in pids.values()))
+    wait_for(lambda: all(gone(pid) for pid in pids.values()))
 
 
+@pytest.mark.processes
 def test_an_etcd_that_dies_is_reported_and_nodes_go_on() -> None:
     command = up("--nodes", "1")
     ready = command.line()
     pids = pids_of(ready)
     os.kill(pids["etcd"], signal.SIGKILL)
-    wait_until(lambda: command.said("etcd has ended"))
+    wait_for(lambda: command.said("etcd has ended"))
     result = invoke("status", "--json")
     said = json.loads(result.stdout)
     assert (result.exit_code, said["error"]) == (4, "AuthorityUnavailable")
@@ -671,6 +675,7 @@ def test_an_etcd_that_dies_is_reported_and_nodes_go_on() -> None:
     assert command.end(signal.SIGINT) == 1
 
 
+@pytest.mark.processes
 def test_up_gives_its_nodes_the_file_and_the_environment(tmp_path: Path) -> None:
     """On an address of their own, where the ports are free."""
     address = f"127.7.{os.getpid() >> 8 & 255}.{os.getpid() & 255}"
@@ -698,6 +703,7 @@ def test_up_gives_its_nodes_the_file_and_the_environment(tmp_path: Path) -> None
     assert command.end() == 0
 
 
+@pytest.mark.processes
 def test_a_killed_up_takes_its_children_along_and_the_next_removes_what_they_left(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -710,7 +716,7 @@ def test_a_killed_up_takes_its_children_along_and_the_next_removes_what_they_lef
     assert len(arenas) == 1
     command.process.kill()
     command.end()
-    wait_until(lambda: all(gone(pid) for pid in pids.values()), 5)
+    wait_for(lambda: all(gone(pid) for pid in pids.values()))
     left = set(tmp_path.glob("p2pkv-etcd-*"))
     assert len(left) == 1
     again = up("--nodes", "1")
@@ -721,6 +727,7 @@ def test_a_killed_up_takes_its_children_along_and_the_next_removes_what_they_lef
     assert not list(tmp_path.glob("p2pkv-etcd-*"))
 
 
+@pytest.mark.processes
 def test_etcds_data_outlives_its_owner_as_long_as_a_member_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -736,10 +743,11 @@ def test_etcds_data_outlives_its_owner_as_long_as_a_member_runs(
         assert remove_ownerless("p2pkv-etcd-") == []
     finally:
         os.kill(pid, signal.SIGKILL)
-    wait_until(lambda: remove_ownerless("p2pkv-etcd-"), 5)
+    wait_for(lambda: remove_ownerless("p2pkv-etcd-"))
     assert not list(tmp_path.glob("p2pkv-etcd-*"))
 
 
+@pytest.mark.processes
 def test_up_uses_a_running_etcd_and_leaves_it() -> None:
     with EtcdCluster() as etcd:
         command = up("--nodes", "1", "--etcd", etcd.endpoints[0], "--cluster", "guest")
@@ -750,6 +758,7 @@ def test_up_uses_a_running_etcd_and_leaves_it() -> None:
         assert etcd.members[0].healthy()
 
 
+@pytest.mark.processes
 def test_up_with_an_etcd_that_is_not_there_is_refused_and_leaves_nothing() -> None:
     result = Command("up", "--etcd", NOBODY, "--nodes", "1", "--memory", "32MiB", "--json")
     assert result.line()["exit_code"] == 4
@@ -788,13 +797,14 @@ def both_own(etcd: EtcdCluster, cluster: str) -> dict[str, int]:
     return counts if counts.get("a") and counts.get("b") else {}
 
 
+@pytest.mark.processes
 def test_sigterm_hands_the_buckets_over_before_the_node_ends(etcd: EtcdCluster) -> None:
     name, buckets = "drains", ("--bucket-count", "8")
     first = node(etcd, name, "a", *buckets)
     assert first.line()["event"] == "ready"
     second = node(etcd, name, "b", *buckets)
     assert second.line()["member"] == "b@1"
-    wait_until(lambda: both_own(etcd, name))
+    wait_for(lambda: both_own(etcd, name))
     where = ["--cluster", name, "--etcd-endpoints", *etcd.endpoints]
     for number in range(40):
         assert invoke("put", f"key-{number}", str(number), *where).exit_code == 0
@@ -807,6 +817,7 @@ def test_sigterm_hands_the_buckets_over_before_the_node_ends(etcd: EtcdCluster) 
     assert second.end(signal.SIGINT) == 0
 
 
+@pytest.mark.processes
 def test_a_second_signal_ends_a_drain_that_cannot_succeed(etcd: EtcdCluster) -> None:
     name = "stuck"
     options = ("--bucket-count", "4096", "--drain-timeout-s", "600")
@@ -815,9 +826,9 @@ def test_a_second_signal_ends_a_drain_that_cannot_succeed(etcd: EtcdCluster) -> 
         first.line()
         second = node(etcd, name, "b", *options)
         second.line()
-        wait_until(lambda: owned(etcd, name).get("a"))
+        wait_for(lambda: owned(etcd, name).get("a"))
         first.process.send_signal(signal.SIGTERM)
-        wait_until(lambda: first.said("handing the buckets over"))
+        wait_for(lambda: first.said("handing the buckets over"))
         assert first.process.poll() is None
         first.process.send_signal(signal.SIGTERM)
         assert first.line() == {"event": "stopped", "drained": False}
@@ -827,6 +838,7 @@ def test_a_second_signal_ends_a_drain_that_cannot_succeed(etcd: EtcdCluster) -> 
         assert second.end(signal.SIGINT) == 0
 
 
+@pytest.mark.processes
 def test_a_node_takes_file_environment_and_options_in_this_order(
     etcd: EtcdCluster, tmp_path: Path
 ) -> None:
@@ -853,6 +865,7 @@ def test_a_node_takes_file_environment_and_options_in_this_order(
         assert command.end(signal.SIGINT) == 0
 
 
+@pytest.mark.processes
 def test_a_node_that_does_not_fit_the_cluster_says_so(etcd: EtcdCluster) -> None:
     first = node(etcd, "fits", "a", "--bucket-count", "8")
     try:
@@ -866,6 +879,7 @@ def test_a_node_that_does_not_fit_the_cluster_says_so(etcd: EtcdCluster) -> None
         assert first.end(signal.SIGINT) == 0
 
 
+@pytest.mark.processes
 @pytest.mark.slow
 def test_the_number_of_copies_changes_under_load(etcd: EtcdCluster) -> None:
     keys = [f"key-{number}" for number in range(64)]
@@ -885,7 +899,7 @@ def test_the_number_of_copies_changes_under_load(etcd: EtcdCluster) -> None:
         try:
             for copies in (3, 2):
                 assert invoke("replicas", str(copies), "--limit=60", *where).exit_code == 0
-                wait_until(lambda copies=copies: set(kv.batch_put(others)) == {copies})
+                wait_for(lambda copies=copies: set(kv.batch_put(others)) == {copies})
         finally:
             done.set()
         loading.result()
@@ -895,19 +909,20 @@ def test_the_number_of_copies_changes_under_load(etcd: EtcdCluster) -> None:
         assert kv.batch_get(keys, timeout=20) == [b"kept"] * len(keys)
 
 
+@pytest.mark.processes
 def test_a_drain_that_fails_and_the_buckets_that_it_loses_are_told(etcd: EtcdCluster) -> None:
     options = ("--bucket-count=8", "--drain-timeout-s=0.2")
     first = node(etcd, "loses", "a", *options)
-    wait_until(lambda: owned(etcd, "loses"))  # the shares depend on who comes first
+    wait_for(lambda: owned(etcd, "loses"))  # the shares depend on who comes first
     second = node(etcd, "loses", "b", *options)
     where = ["--cluster", "loses", "--etcd-endpoints", *etcd.endpoints]
-    wait_until(lambda: owned(etcd, "loses") == {"a": 5, "b": 3})
+    wait_for(lambda: owned(etcd, "loses") == {"a": 5, "b": 3})
     second.process.send_signal(signal.SIGSTOP)
     assert first.end(signal.SIGTERM) == 1
     second.process.send_signal(signal.SIGCONT)
     assert invoke("forget", "a", "--yes", *where).exit_code == 0
-    wait_until(lambda: second.said("buckets start again empty: their values were lost with a@1"))
-    wait_until(lambda: "5 buckets have started again empty" in invoke("status", *where).stdout)
+    wait_for(lambda: second.said("buckets start again empty: their values were lost with a@1"))
+    wait_for(lambda: "5 buckets have started again empty" in invoke("status", *where).stdout)
     assert second.end(signal.SIGINT) == 0
     assert invoke("status", *where).exit_code == 4
 
@@ -924,6 +939,7 @@ def launch(home: str, *arguments: str, **environ: str) -> subprocess.Popen[str]:
     )
 
 
+@pytest.mark.processes
 def test_the_wrapper_names_the_host_and_becomes_the_node(etcd: EtcdCluster) -> None:
     process = launch(
         sys.prefix, "--json", "--cluster", "launched", "--etcd-endpoints", etcd.endpoints[0],
@@ -944,6 +960,7 @@ def test_the_wrapper_names_the_host_and_becomes_the_node(etcd: EtcdCluster) -> N
             process.kill()
 
 
+@pytest.mark.processes
 def test_the_wrapper_refuses_a_home_without_p2pkv(tmp_path: Path) -> None:
     with launch(str(tmp_path)) as process:
         assert process.stderr is not None
@@ -958,6 +975,7 @@ def run(cluster: dict[str, Any], *arguments: str, **options: Any) -> Any:
     return invoke(*arguments, *cluster["options"], **options)
 
 
+@pytest.mark.processes
 def test_status_shows_every_node(cluster: dict[str, Any]) -> None:
     said = json.loads(run(cluster, "status", "--json").stdout)
     assert said["buckets"] == {
@@ -978,6 +996,7 @@ def test_status_shows_every_node(cluster: dict[str, Any]) -> None:
         assert f'"{key}"' in help_text
 
 
+@pytest.mark.processes
 def test_status_of_a_cluster_that_is_not_there(cluster: dict[str, Any]) -> None:
     result = invoke("status", "--cluster", "none", "--etcd-endpoints", *cluster["etcd_endpoints"])
     assert result.exit_code == 3
@@ -985,6 +1004,7 @@ def test_status_of_a_cluster_that_is_not_there(cluster: dict[str, Any]) -> None:
     assert "shared" in result.stderr
 
 
+@pytest.mark.processes
 def test_ring_show_tells_each_bucket(cluster: dict[str, Any]) -> None:
     said = json.loads(run(cluster, "ring", "show", "--buckets", "--json").stdout)
     assert sum(n["owned"] for n in said["nodes"]) == 16
@@ -995,6 +1015,7 @@ def test_ring_show_tells_each_bucket(cluster: dict[str, Any]) -> None:
     assert "arriving" in run(cluster, "ring", "show").stdout
 
 
+@pytest.mark.processes
 def test_values_come_from_argument_stdin_and_file(cluster: dict[str, Any], tmp_path: Path) -> None:
     content = bytes(range(256)) * 10
     file = tmp_path / "value"
@@ -1009,6 +1030,7 @@ def test_values_come_from_argument_stdin_and_file(cluster: dict[str, Any], tmp_p
     assert target.read_bytes() == content
 
 
+@pytest.mark.processes
 def test_get_in_json_has_the_value_and_tells_a_miss(cluster: dict[str, Any]) -> None:
     run(cluster, "put", "j", "")
     assert json.loads(run(cluster, "get", "j", "--json").stdout) == {
@@ -1019,6 +1041,7 @@ def test_get_in_json_has_the_value_and_tells_a_miss(cluster: dict[str, Any]) -> 
     assert run(cluster, "get", "nope").exit_code == 3
 
 
+@pytest.mark.processes
 def test_put_if_absent_does_not_replace(cluster: dict[str, Any]) -> None:
     assert run(cluster, "put", "once", "1", "--if-absent").exit_code == 0
     second = run(cluster, "put", "once", "2", "--if-absent", "--json")
@@ -1026,17 +1049,20 @@ def test_put_if_absent_does_not_replace(cluster: dict[str, Any]) -> None:
     assert run(cluster, "get", "once").stdout == "1"
 
 
+@pytest.mark.processes
 def test_a_value_with_a_ttl_expires(cluster: dict[str, Any]) -> None:
     assert run(cluster, "put", "short", "1", "--ttl", "0.3").exit_code == 0
-    wait_until(lambda: run(cluster, "get", "short").exit_code == 3)
+    wait_for(lambda: run(cluster, "get", "short").exit_code == 3)
 
 
+@pytest.mark.processes
 def test_binary_keys_go_in_hexadecimal(cluster: dict[str, Any]) -> None:
     assert run(cluster, "put", "ff00fe", "v", "--hex").exit_code == 0
     (shown,) = json.loads(run(cluster, "exists", "ff00fe", "--hex", "--json").stdout)["keys"]
     assert shown == {"key": "\\xff\x00\\xfe", "key_hex": "ff00fe", "exists": True}
 
 
+@pytest.mark.processes
 def test_exists_and_delete_report_each_key(cluster: dict[str, Any]) -> None:
     run(cluster, "put", "d1", "1")
     run(cluster, "put", "d2", "2")
@@ -1048,6 +1074,7 @@ def test_exists_and_delete_report_each_key(cluster: dict[str, Any]) -> None:
     assert json.loads(run(cluster, "delete", "--prefix", "d", "--json").stdout) == {"deleted": 1}
 
 
+@pytest.mark.processes
 def test_scan_lists_what_has_the_prefix(cluster: dict[str, Any]) -> None:
     for number in range(5):
         run(cluster, "put", f"s:{number}", "x" * number)
@@ -1060,6 +1087,7 @@ def test_scan_lists_what_has_the_prefix(cluster: dict[str, Any]) -> None:
     assert base64.b64decode(json.loads(values)["value_base64"]) == b"xxxx"
 
 
+@pytest.mark.processes
 def test_doctor_finds_nothing_wrong_with_a_running_cluster(cluster: dict[str, Any]) -> None:
     result = run(cluster, "doctor", "--memory", "1MiB", "--json")
     found = {check["check"]: check for check in json.loads(result.stdout)["checks"]}
@@ -1068,6 +1096,7 @@ def test_doctor_finds_nothing_wrong_with_a_running_cluster(cluster: dict[str, An
     assert "ms" in found["node n1@1"]["found"]
 
 
+@pytest.mark.processes
 def test_doctor_measures_each_path_to_each_node_and_says_which_is_chosen(
     cluster: dict[str, Any],
 ) -> None:
@@ -1085,6 +1114,7 @@ def test_doctor_measures_each_path_to_each_node_and_says_which_is_chosen(
     assert scanned.stdout == "", "what was measured with is gone"
 
 
+@pytest.mark.processes
 def test_doctor_measures_ucx_where_nodes_offer_it(
     etcd: EtcdCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -1101,6 +1131,7 @@ def test_doctor_measures_ucx_where_nodes_offer_it(
     assert paths["ucx"]["get_bytes_per_s"] > 0
 
 
+@pytest.mark.processes
 def test_doctor_does_not_measure_when_told_not_to(cluster: dict[str, Any]) -> None:
     result = run(cluster, "doctor", "--memory", "1MiB", "--no-measure", "--json")
     assert json.loads(result.stdout)["paths"] == []
@@ -1145,6 +1176,7 @@ def test_doctor_fails_where_the_chosen_path_does_not_work() -> None:
     assert [measure.check_of(way, "").state for way in (broken, other)] == ["failed", "note"]
 
 
+@pytest.mark.processes
 def test_forget_asks_first_and_knows_its_nodes(cluster: dict[str, Any]) -> None:
     unknown = run(cluster, "forget", "nobody", "--yes")
     assert (unknown.exit_code, "never registered" in unknown.stderr) == (3, True)
@@ -1154,6 +1186,7 @@ def test_forget_asks_first_and_knows_its_nodes(cluster: dict[str, Any]) -> None:
     assert "--yes" in unasked.stderr
 
 
+@pytest.mark.processes
 def test_forget_lets_a_dead_node_s_buckets_start_again(etcd: EtcdCluster) -> None:
     name = "forgets"
     options = ("--bucket-count", "8", "--reset-after-s", "3600")
@@ -1161,16 +1194,17 @@ def test_forget_lets_a_dead_node_s_buckets_start_again(etcd: EtcdCluster) -> Non
     try:
         survivor.line()
         victim.line()
-        before = wait_until(lambda: both_own(etcd, name))
+        before = wait_for(lambda: both_own(etcd, name))
         victim.end(signal.SIGKILL)
         where = ["--cluster", name, "--etcd-endpoints", *etcd.endpoints]
         said = json.loads(invoke("forget", "b", "--yes", "--json", *where).stdout)
         assert said == {"node": "b", "boot": 2, "buckets": before["b"]}
-        wait_until(lambda: owned(etcd, name) == {"a": 8})
+        wait_for(lambda: owned(etcd, name) == {"a": 8})
     finally:
         assert survivor.end(signal.SIGINT) == 0
 
 
+@pytest.mark.processes
 def test_bench_prints_rows(cluster: dict[str, Any]) -> None:
     result = run(cluster, "bench", "--sizes", "4KiB", "--workloads", "put,batch_get_into",
                  "--batch", "8", "--seconds", "0.1", "--json")  # fmt: skip

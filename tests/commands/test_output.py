@@ -71,6 +71,7 @@ def test_a_message_of_the_text_log_is_one_line():
     assert TextFormatter().format(record).endswith(r"model a\n\x1b[2J")
 
 
+@pytest.mark.processes
 def test_what_python_prints_by_itself_is_json_too():
     program = """
 import threading, warnings

@@ -6,6 +6,7 @@ import stat
 from pathlib import Path
 
 import pytest
+from clusters import Cluster
 from keyside import NEW, OLD, OTHER, key_file, load
 from typer.testing import CliRunner
 
@@ -14,9 +15,10 @@ from p2pkv.cli import app
 from p2pkv.errors import ClusterMismatch, ConfigError
 from p2pkv.placement.records import FORMAT_VERSION, FORMAT_WITH_TENANTS
 from p2pkv.protocol import tenants
-from p2pkv.testing.cluster import Cluster
 from p2pkv.testing.etcd import restore
 from p2pkv.transport.cluster_key import KeyFile, ids
+
+pytestmark = pytest.mark.processes
 
 
 @pytest.fixture(scope="module")

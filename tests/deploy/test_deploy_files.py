@@ -277,6 +277,7 @@ def test_the_environment_file_fits_the_unit():
     node_config(environ, int(kill_after_s))
 
 
+@pytest.mark.processes
 def test_systemd_finds_no_fault(tmp_path):
     node, engine = tmp_path / "p2pkv.service", tmp_path / "engine.service"
     node.write_text(text("systemd/p2pkv.service").replace("/opt/p2pkv", sys.prefix))
@@ -288,6 +289,7 @@ def test_systemd_finds_no_fault(tmp_path):
     assert str(tmp_path) not in said
 
 
+@pytest.mark.processes
 def test_the_slurm_script_parses_and_names_only_fields():
     run("bash", "-n", DEPLOY / "slurm/p2pkv.sbatch")
     assert set() < set(re.findall(r"P2PKV_\w+", text("slurm/p2pkv.sbatch"))) <= KNOWN

@@ -23,7 +23,7 @@ from p2pkv import Client
 from p2pkv.config import ClientConfig, load
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.wire import Usage
-from p2pkv.testing.cluster import wait_for
+from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.cluster_key import Key, render
 
 ROOTS = os.environ.get("P2PKV_TEST_ROOTS")
@@ -104,6 +104,7 @@ def not_exported(metrics):
     }
 
 
+@pytest.mark.processes
 @pytest.mark.isolated  # for the fixed ports; and all processes end with the test
 def test_a_units_node_is_replaced_by_a_pod_which_exports_all_that_is_watched(tmp_path, capfd):
     secret, key, new_key = tmp_path / "secret", Key.new(), Key.new()

@@ -103,18 +103,21 @@ def killed(paths, writable_bytes, before="", after=""):
     return done.stderr
 
 
+@pytest.mark.processes
 def test_writes_and_voids_outlive_the_process(paths):
     killed(paths, 1 << 30)
     with opened(paths) as disk:
         assert content(disk).keys() == VALUES.keys() ^ {b"7", b"new"}
 
 
+@pytest.mark.processes
 def test_a_void_that_the_system_refused_is_not_undone_by_a_restart(paths):
     assert killed(paths, 4096).count("is off") == 1
     with opened(paths) as disk:
         assert content(disk) == {}
 
 
+@pytest.mark.processes
 def test_if_no_file_takes_the_tombstone_the_log_says_what_to_do(paths):
     assert "p2pkv disk forget" in killed(paths, 0)
 
@@ -131,6 +134,7 @@ assert disk.settled
 """
 
 
+@pytest.mark.processes
 def test_then_writes_wait_for_a_witness_if_there_is_one(paths):
     log = killed(paths, 0, "disk.await_witness(True)", WITNESSED)
     assert "is off" in log
@@ -280,6 +284,7 @@ for life in range(2):
 """
 
 
+@pytest.mark.processes
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting a small drive needs root")
 def test_on_a_drive_below_the_limit_it_holds_less_and_goes_on(paths):
     paths[0].mkdir()
@@ -394,6 +399,7 @@ def test_later_pages_read_no_key_again_and_know_of_changes(paths):
         assert disk.metrics().read_bytes == reads
 
 
+@pytest.mark.processes
 def test_up_with_a_new_etcd_wipes_no_tier_unasked(paths):
     tier = [paths[0] / "n2"]
     fill(tier, node_id="n2")

@@ -1,7 +1,6 @@
 """Tenants' shares of a disk: on files in memory without threads, and on real files with them."""
 
 import struct
-import time
 from contextlib import closing
 from itertools import count
 from random import Random
@@ -17,8 +16,8 @@ from p2pkv.store.arena import Arena
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.store import Store
 from p2pkv.store.tier import TierOptions
-from p2pkv.testing.cluster import wait_for
 from p2pkv.testing.memory_device import MARKS, MemoryDevice
+from p2pkv.testing.waiting import wait_for
 
 KIB, MIB = 1 << 10, 1 << 20
 WALL = 18 * 10**17
@@ -165,10 +164,8 @@ def test_no_crash_while_blocks_are_written_again_brings_a_deleted_one_back(rig, 
 
 
 def write(disk, key, value, bucket=0):
-    while (
-        disk.write(Block(key, bucket, 1, len(value)), value, clock.monotonic()) is WriteOutcome.BUSY
-    ):
-        time.sleep(0.001)
+    block = Block(key, bucket, 1, len(value))
+    wait_for(lambda: disk.write(block, value, clock.monotonic()) is not WriteOutcome.BUSY)
 
 
 def disk_in(folder):

@@ -13,7 +13,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from dataside import wait_until
 from ways import KIB, MIB, a_node
 
 import p2pkv
@@ -22,6 +21,9 @@ from p2pkv.config import Limits
 from p2pkv.drivers import async_driver, direct
 from p2pkv.errors import OutOfRange, TooLarge
 from p2pkv.operations.piece_tables import PieceTable
+from p2pkv.testing.waiting import wait_for
+
+pytestmark = pytest.mark.processes
 
 PACKAGE = str(Path(p2pkv.__file__).parent)
 CALLS_MAX = 20
@@ -100,9 +102,9 @@ def kv(request: pytest.FixtureRequest, node: NodeThread) -> Iterator[Counted]:
         patch.setitem(direct.ON_A_LOOP, "sleep_ns", 10**10)
         patch.setattr(async_driver, "TIME_SLICE_NS", 10**10)
         kv = Counted(config, kind)
-        wait_until(lambda: kv.put("warm", b"up") and kv.calls <= CALLS_MAX, "a data connection")
+        wait_for(lambda: kv.put("warm", b"up") and kv.calls <= CALLS_MAX, "a data connection")
         # A new node publishes its buckets in the index at its next tick.
-        wait_until(lambda: kv.batch_get(KEYS) and kv.calls <= CALLS_MAX, "the index")
+        wait_for(lambda: kv.batch_get(KEYS) and kv.calls <= CALLS_MAX, "the index")
         yield kv
         kv.close()
         kv.loop.close()

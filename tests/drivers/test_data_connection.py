@@ -11,9 +11,11 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from dataside import PEER, DataPeer, Wire, get, new_seed, ping, put, until
+from clusters import Cluster
+from dataside import PEER, DataPeer, Wire, get, ping, put
 from nodeside import KIB, MIB, MS
 from rawpeer import echo, table_of
+from seeds import new_random
 from untimed import FOREVER_S
 
 from p2pkv.clock import monotonic, seconds
@@ -26,7 +28,7 @@ from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Exchange, Lost, Request
 from p2pkv.protocol.wire import Fault, Kind
-from p2pkv.testing.cluster import Cluster
+from p2pkv.testing.waiting import until
 from p2pkv.transport.stream import message
 from p2pkv.types import BootId, Member, NodeId
 
@@ -284,6 +286,7 @@ async def test_a_token_that_is_not_accepted_is_asked_for_again() -> None:
 # -- deadlines and cancellation
 
 
+@pytest.mark.timed
 async def test_a_deadline_ends_one_call_and_the_connection_serves_the_others() -> None:
     go_on = threading.Event()
 
@@ -309,6 +312,7 @@ async def test_a_deadline_ends_one_call_and_the_connection_serves_the_others() -
         await until(lambda: s.path.under_way == 0, "the late answer")  # type: ignore[union-attr]
 
 
+@pytest.mark.timed
 async def test_a_late_answer_goes_nowhere_and_not_into_its_buffer() -> None:
     go_on = threading.Event()
     value = b"x" * MIB
@@ -445,12 +449,13 @@ async def test_a_long_rest_of_an_ended_call_ends_the_connection() -> None:
 @pytest.mark.parametrize("receive_buffer", [0, 64 * KIB])
 async def test_a_storm_of_cancellations_harms_no_byte(receive_buffer: int) -> None:
     """Each value is one byte over and over, and each buffer belongs to one call at a time."""
-    chance = new_seed()
+    chance = new_random()
     mixed: list[int] = []
 
     def answer(head: wire.Head, frames: list[bytes]) -> Any:
         if head.kind == Kind.PUT:
-            if len(set(b"".join(frames))) != 1:
+            value = b"".join(frames)
+            if value != value[:1] * len(value):
                 mixed.append(head.request)
             return Kind.STATUSES, wire.Statuses(b""), ()
         if head.kind == Kind.PING:
@@ -700,6 +705,7 @@ def etcd() -> Iterator[EtcdCluster]:
         yield etcd
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("path", ["auto", "tcp", "zmq"])
 def test_a_node_that_is_killed_and_started_again_is_used_again(
     etcd: EtcdCluster, path: str
@@ -730,6 +736,7 @@ def test_a_node_that_is_killed_and_started_again_is_used_again(
         asyncio.run(main(cluster))
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("path", ["auto", "tcp"])
 def test_a_paused_node_ends_calls_at_their_deadline_and_serves_again_when_it_wakes(
     etcd: EtcdCluster, path: str
@@ -757,6 +764,7 @@ def test_a_paused_node_ends_calls_at_their_deadline_and_serves_again_when_it_wak
         asyncio.run(main(cluster))
 
 
+@pytest.mark.processes
 def test_buckets_move_over_data_connections(etcd: EtcdCluster) -> None:
     values = {f"moved/{i}": os.urandom(100 * KIB) for i in range(200)}
     values["moved/large"] = os.urandom(5 * MIB)

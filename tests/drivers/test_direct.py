@@ -12,7 +12,7 @@ from itertools import count
 from typing import Any
 
 import pytest
-from dataside import DataPeer, Wire, wait_until
+from dataside import DataPeer, Wire
 from rawpeer import table_of
 from ways import KIB, MIB, Blocking
 from xxhash import xxh3_64_intdigest
@@ -23,6 +23,7 @@ from p2pkv.operations.calls import Operations
 from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.requests import Begun
 from p2pkv.protocol.wire import Fault, Kind, Status
+from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.stream import configure, message
 
 A, B = ([k for i in range(9000) if ring.bucket_of(k := b"%d" % i, 2) == b] for b in (0, 1))
@@ -103,7 +104,7 @@ def kv(request: pytest.FixtureRequest, a: Owner, b: Owner) -> Iterator[Any]:
         kv.batch_exists([A[0], B[0]])
         return all(driver.path_to(member) == "tcp" for member in table.members)
 
-    wait_until(connected, "data connections")
+    wait_for(connected, "data connections")
     a.asked.clear()
     b.asked.clear()
     yield kv
@@ -165,7 +166,7 @@ def test_checksums_need_none_either(
     values = {b"empty": b"", b"short": b"v", b"long": os.urandom(40_000)}
     with Client(seeds=a.endpoint, checksums="remote") as kv:
         (member,) = a.table.members
-        wait_until(lambda: not kv.exists("k") and kv._driver.path_to(member) == "tcp", "a path")
+        wait_for(lambda: not kv.exists("k") and kv._driver.path_to(member) == "tcp", "a path")
         monkeypatch.delattr(Operations, "context")
         kv.batch_put(values)
         assert kv.batch_get(list(values)) == list(values.values())
@@ -189,7 +190,7 @@ def test_checksums_cover_all_parts_of_a_value(patient: None, a: Owner) -> None:
 
     with Client(seeds=a.endpoint, checksums="remote") as kv:
         (member,) = a.table.members
-        wait_until(lambda: not kv.exists("k") and kv._driver.path_to(member) == "tcp", "a path")
+        wait_for(lambda: not kv.exists("k") and kv._driver.path_to(member) == "tcp", "a path")
         kv.put_from("k", [value[:7], value[7:]])
         assert a.asked[-1].body.checksums == [checksum]
         for sent, requests in ((value, 1), (value[:-1] + bytes([value[-1] ^ 1]), 2)):
@@ -233,6 +234,7 @@ def test_a_put_whose_answer_is_lost_is_repeated_under_its_number(kv: Any, a: Own
     assert first == second
 
 
+@pytest.mark.timed
 @blocking
 def test_no_put_is_sent_on_a_connection_that_ended_while_it_was_idle(kv: Any, a: Owner) -> None:
     """It would be Indeterminate."""
@@ -268,6 +270,7 @@ def test_errors_stand_in_their_places(kv: Any, a: Owner) -> None:
     assert targets == [b"\0", b"b", b"a"]
 
 
+@pytest.mark.timed
 def test_a_put_that_is_late_is_cancelled_before_the_next(kv: Any, a: Owner) -> None:
     a.trouble.append(lambda *_: None)
     with pytest.raises(errors.Indeterminate):
@@ -386,7 +389,7 @@ def test_hints_reach_the_nodes(kv: Any, a: Owner) -> None:
 def test_a_node_of_the_first_version_is_refused_with_the_way_to_upgrade(a: Owner) -> None:
     a.table, a.abilities = table_of(a.endpoint), {}
     with Client(seeds=a.endpoint) as kv, pytest.raises(errors.P2PKVError, match=r"to 0\.2 first"):
-        kv.get("k", timeout=1)
+        kv.get("k", timeout=60)
 
 
 def test_the_first_put_of_a_batch_client_says_so(a: Owner) -> None:

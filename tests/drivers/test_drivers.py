@@ -29,6 +29,7 @@ from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Exchange, Lost, Operation, Pause, Reply, Request
 from p2pkv.protocol.wire import Fault, Kind, PutOptions
+from p2pkv.testing.waiting import until
 from p2pkv.transport import zeromq
 from p2pkv.types import BootId, Member, NodeId
 
@@ -105,13 +106,6 @@ def kinds(answers: Sequence[Any]) -> list[Any]:
 
 def all_lost(answers: Sequence[Any], reason: str) -> bool:
     return all(isinstance(a, Lost) and reason in a.reason and not a.deadline for a in answers)
-
-
-async def until(condition: Any, what: str, timeout_s: float = 10.0) -> None:
-    end = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < end, what
-        await asyncio.sleep(0.002)
 
 
 # -- the usual way
@@ -239,6 +233,7 @@ while True:
 """
 
 
+@pytest.mark.processes
 async def test_a_killed_process_is_lost_at_once(driver: Driver) -> None:
     process = await asyncio.to_thread(
         subprocess.Popen, [sys.executable, "-c", KILLED], stdout=subprocess.PIPE, text=True
@@ -298,6 +293,7 @@ async def test_one_lost_peer_does_not_touch_the_answers_of_another(driver: Drive
         assert all_lost(answers[1:2], "no connection")
 
 
+@pytest.mark.timed
 async def test_the_deadline_ends_the_waiting_for_some_answers(driver: Driver) -> None:
     def first_only(head: wire.Head, frames: list[bytes]) -> Answer:
         return echo(head, frames) if head.request == 1 else None
@@ -336,6 +332,7 @@ async def test_nothing_is_sent_where_descriptors_for_all_are_missing(
         assert [h.kind for h in known.heads] == [Kind.PING, Kind.PING]
 
 
+@pytest.mark.timed
 async def test_an_answer_that_comes_after_its_deadline_is_nobodys(driver: Driver) -> None:
     late: list[tuple[bytes, int]] = []
 
@@ -600,6 +597,7 @@ async def test_half_of_a_put_is_never_made_whole_by_what_is_sent_afterwards(
     driver.driver.close()
 
 
+@pytest.mark.timed
 async def test_threads_share_connections_up_to_the_limit_and_others_wait() -> None:
     driver = Driver("blocking", connections_max=2, timeout_s=0.3)
     with RawPeer(silent) as peer:
@@ -615,6 +613,7 @@ async def test_threads_share_connections_up_to_the_limit_and_others_wait() -> No
     driver.driver.close()
 
 
+@pytest.mark.timed
 async def test_closing_waits_for_no_call_and_the_last_one_closes_the_sockets() -> None:
     driver = Driver("blocking")
     with RawPeer(silent) as peer:
@@ -665,6 +664,7 @@ async def test_a_cancelled_call_leaves_nothing_behind(async_driver: Driver) -> N
         assert len(peer.hellos) == 1
 
 
+@pytest.mark.timed
 async def test_a_given_up_payload_leaves_with_its_connection(async_driver: Driver) -> None:
     """Its buffer belongs to the caller again, so it must not stand in a queue any more."""
     with RawPeer(silent) as peer:

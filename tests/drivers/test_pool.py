@@ -5,10 +5,10 @@ from __future__ import annotations
 import threading
 
 import pytest
-from dataside import wait_until
 
 from p2pkv.drivers.pool import Pool
 from p2pkv.errors import ClosedClient, DeadlineExceeded
+from p2pkv.testing.waiting import wait_for
 
 
 class Log:
@@ -46,7 +46,7 @@ def test_who_waits_gets_the_place_that_is_left(how: str, next_one: str) -> None:
     taken: list[str] = []
     thread = threading.Thread(target=lambda: taken.append(pool.take(20.0).thing))
     thread.start()
-    wait_until(lambda: pool.waiting, "it waits")
+    wait_for(lambda: pool.waiting, "it waits")
     if how == "drop":
         del a
     else:
@@ -83,7 +83,7 @@ def test_closing_ends_the_waiting() -> None:
 
     thread = threading.Thread(target=wait)
     thread.start()
-    wait_until(lambda: pool.waiting, "it waits")
+    wait_for(lambda: pool.waiting, "it waits")
     pool.close()
     thread.join()
     assert len(errors) == 1

@@ -13,7 +13,8 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from dataside import new_seed, put, until, wait_until
+from dataside import put
+from seeds import new_random
 from ways import KIB, MIB, a_client, a_node
 
 from p2pkv import AsyncClient, NodeThread
@@ -24,6 +25,7 @@ from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Request
 from p2pkv.protocol.wire import Kind
+from p2pkv.testing.waiting import until, wait_for
 from p2pkv.transport.shared_memory import SharedArena
 
 MEMORY = 128 * MIB
@@ -41,7 +43,7 @@ def other(node: NodeThread) -> Iterator[Any]:
     with a_client(node, "tcp") as other:
         yield other
         other.delete_range("")
-        wait_until(lambda: not figure(other, "memory_used_bytes"), "all memory is free")
+        wait_for(lambda: not figure(other, "memory_used_bytes"), "all memory is free")
 
 
 def figure(kv: Any, name: str) -> float:
@@ -55,7 +57,7 @@ def mapped(kv: Any) -> bool:
 @pytest.fixture(params=["auto", "asyncio"])
 def kv(request: pytest.FixtureRequest, node: NodeThread, other: Any) -> Iterator[Any]:
     with a_client(node, request.param) as kv:
-        wait_until(lambda: kv.put("warm", b"up") and mapped(kv), "the data connection")
+        wait_for(lambda: kv.put("warm", b"up") and mapped(kv), "the data connection")
         yield kv
 
 
@@ -82,6 +84,7 @@ def sent(monkeypatch: pytest.MonkeyPatch) -> Sent:
     return sent
 
 
+@pytest.mark.processes
 def test_the_way_of_each_put(kv: Any, sent: Sent) -> None:
     for size, messages in (
         (100, "PUT"),
@@ -103,6 +106,7 @@ def test_the_way_of_each_put(kv: Any, sent: Sent) -> None:
         sent.clear()
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("size", [10, 4 * KIB, MIB])
 def test_a_direct_put_has_all_options(kv: Any, sent: Sent, size: int) -> None:
     a, b = b"a" * size, b"b" * size
@@ -115,9 +119,10 @@ def test_a_direct_put_has_all_options(kv: Any, sent: Sent, size: int) -> None:
     assert kv.put("brief", a, ttl=0.01) == 1
     assert sent.take() == ""
     assert kv.batch_get(["k", "new", "once"]) == [a, b, a]
-    wait_until(lambda: not kv.exists("brief"), "it expires")
+    wait_for(lambda: not kv.exists("brief"), "it expires")
 
 
+@pytest.mark.processes
 def test_each_key_of_a_put_into_extents_has_its_own_outcome(kv: Any, sent: Sent) -> None:
     values = {"warm": bytes(5 * MIB), "new": bytes(5 * MIB)}
     assert kv.batch_put(values, if_absent=True) == [0, 1]
@@ -125,8 +130,9 @@ def test_each_key_of_a_put_into_extents_has_its_own_outcome(kv: Any, sent: Sent)
     assert sent.take().startswith("ALLOC COMMIT ALLOC")
 
 
+@pytest.mark.processes
 def test_direct_puts_and_operations_of_all_sizes_share_one_room(kv: Any) -> None:
-    chance, stored = new_seed(), {}
+    chance, stored = new_random(), {}
     for _ in range(150):
         sizes = chance.choices((0, 1, 5000, 40_000, 200_000), k=chance.randint(1, 4))
         values = {f"k{chance.randrange(30)}": chance.randbytes(size) for size in sizes}
@@ -139,6 +145,7 @@ def test_direct_puts_and_operations_of_all_sizes_share_one_room(kv: Any) -> None
     assert kv.batch_get_range(stored, [(0, None)] * len(stored)) == list(stored.values())
 
 
+@pytest.mark.processes
 def test_a_client_that_got_no_room_does_not_ask_with_every_put(
     kv: Any, sent: Sent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -159,6 +166,7 @@ def test_room_at_an_impossible_place_is_none(room: tuple[int, int]) -> None:
     assert connection.room.size == 0
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("copy", ["read", "load"])
 @pytest.mark.parametrize("after", [b"b", None])
 def test_a_value_that_leaves_during_the_copy_is_asked_for_again(
@@ -211,6 +219,7 @@ class Held:
         monkeypatch.setattr(SharedArena, name, held)
 
 
+@pytest.mark.processes
 async def test_of_puts_that_leave_together_one_has_the_room(akv: Any, sent: Sent) -> None:
     for size in (50_000, 60_000, 200_000, 200_000):
         values = {f"k{i}": os.urandom(size) for i in range(80)}
@@ -220,6 +229,7 @@ async def test_of_puts_that_leave_together_one_has_the_room(akv: Any, sent: Sent
     assert {"FILLED", "PUT", "COMMIT"} <= set(sent)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("before", [0, 2], ids=["extents", "room"])
 async def test_a_put_that_may_have_run_is_not_run_twice(akv: Any, other: Any, before: int) -> None:
     for _ in range(before):
@@ -233,6 +243,7 @@ async def test_a_put_that_may_have_run_is_not_run_twice(akv: Any, other: Any, be
         request.unsure = True
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("what", ["get", "extents", "room"])
 async def test_a_call_whose_copy_is_under_way_ends_when_the_copy_does(
     akv: Any, other: Any, monkeypatch: pytest.MonkeyPatch, what: str
@@ -257,6 +268,7 @@ async def test_a_call_whose_copy_is_under_way_ends_when_the_copy_does(
     assert await akv.put("n", buffer) == 1
 
 
+@pytest.mark.processes
 async def test_what_the_node_holds_for_a_call_that_ended_is_given_back(
     akv: Any, other: Any, sent: Sent
 ) -> None:
@@ -267,6 +279,7 @@ async def test_what_the_node_holds_for_a_call_that_ended_is_given_back(
     assert (sent.take(), figure(other, "allocations")) == ("ALLOC ABORT OPEN RELEASE", 0)
 
 
+@pytest.mark.processes
 async def test_a_lost_connection_stays_open_as_long_as_a_thread_writes_to_the_memory(
     akv: Any, other: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -282,8 +295,9 @@ async def test_a_lost_connection_stays_open_as_long_as_a_thread_writes_to_the_me
     await until(lambda: not figure(other, "allocations"), "the end of the connection")
 
 
+@pytest.mark.processes
 async def test_a_storm_of_cancelled_puts_and_gets_harms_no_byte(akv: Any) -> None:
-    chance = new_seed()
+    chance = new_random()
 
     async def caller(key: str) -> None:
         buffer = bytearray(4 * MIB)
@@ -305,6 +319,7 @@ async def test_a_storm_of_cancelled_puts_and_gets_harms_no_byte(akv: Any) -> Non
     await asyncio.gather(*[caller(f"k{n}") for n in range(4)])
 
 
+@pytest.mark.processes
 async def test_calls_that_need_not_wait_let_the_loop_turn(akv: Any) -> None:
     turned = asyncio.create_task(asyncio.sleep(0))
     for _ in range(100_000):

@@ -18,9 +18,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from unittest import mock
 
+from clusters import Cluster
 from sglang_pages import PAGE, backend, with_stand_ins
 
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 
 ON_A_CPU = {
     "device": "cpu", "dtype": "float32", "attention_backend": "torch_native",

@@ -12,10 +12,11 @@ from contextlib import ExitStack
 from typing import Any
 
 import pytest
+from clusters import Cluster
 
 from p2pkv import Client
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 
 pytestmark = pytest.mark.filterwarnings("default")
 
@@ -25,7 +26,7 @@ WAIT_S = 60.0
 
 @pytest.fixture(scope="module")
 def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
-    with Cluster(1, etcd=etcd, reset_after_s=60.0, fence_after_s=50.0) as cluster:
+    with Cluster(1, etcd=etcd) as cluster:
         yield cluster
 
 

@@ -17,6 +17,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
+from clusters import Cluster
 
 from p2pkv import Client
 from p2pkv.adapters import mooncake
@@ -24,7 +25,7 @@ from p2pkv.commands.mooncake import SHIM
 from p2pkv.engine_versions import SUPPORTED, folder_of
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.buffers import address_of
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 
 pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.timeout(600)]
 
@@ -88,7 +89,7 @@ def test_the_shim_has_all_that_an_engine_imports_and_calls(engine: str) -> None:
 
 @pytest.fixture(scope="module")
 def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
-    with Cluster(1, etcd=etcd, reset_after_s=600.0, fence_after_s=500.0) as cluster:
+    with Cluster(1, etcd=etcd) as cluster:
         yield cluster
 
 

@@ -17,12 +17,13 @@ from threading import Event
 from typing import Any
 
 import pytest
+from clusters import Cluster
 from envelopes import MEMORY_BYTES, action, as_json, envelope, flood, release, retain
 from sglang_pages import HEADS, LAYERS, PAGE, TOKENS, WIDTH, backend, hashes
 
 from p2pkv.adapters.sglang import configuration, hits, internals
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 
 pytestmark = [
     pytest.mark.usefixtures("importable"),
@@ -36,8 +37,7 @@ PROMPT = array("q", range(PAGES * PAGE))
 
 @pytest.fixture(scope="module")
 def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
-    patient: dict[str, Any] = {"reset_after_s": 600.0, "fence_after_s": 500.0}
-    with Cluster(1, etcd=etcd, memory_limit_bytes=MEMORY_BYTES, **patient) as cluster:
+    with Cluster(1, etcd=etcd, memory_limit_bytes=MEMORY_BYTES) as cluster:
         yield cluster
 
 

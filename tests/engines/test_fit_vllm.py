@@ -8,6 +8,7 @@ from unittest import mock
 import pytest
 import vllm_forks
 import vllm_models
+from clusters import Cluster
 from envelopes import MEMORY_BYTES, action, as_json, envelope, fetch, flood, release, retain
 from vllm_forks import (
     BLOCK,
@@ -24,7 +25,7 @@ from vllm_forks import (
     update,
 )
 
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 
 pytestmark = pytest.mark.timeout(900)
 

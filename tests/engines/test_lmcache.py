@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from clusters import Cluster
 
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 
 pytestmark = pytest.mark.filterwarnings("default")
 
@@ -30,7 +31,7 @@ PATIENCE = {"lookup_timeout_s": 2.0, "transfer_timeout_s": 5.0}
 def cluster() -> Iterator[Cluster]:
     with (
         EtcdCluster(1) as etcd,
-        Cluster(2, etcd=etcd, reset_after_s=60.0, fence_after_s=50.0) as cluster,
+        Cluster(2, etcd=etcd) as cluster,
     ):
         yield cluster
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from clusters import Cluster
 from sglang_pages import HEADS, PAGE, PAGES, backend, hashes, host_pool, with_stand_ins
 
 from p2pkv.adapters.settings import differences
@@ -18,7 +19,7 @@ from p2pkv.adapters.sglang.engine import EngineState
 from p2pkv.adapters.sglang.identity import Content
 from p2pkv.adapters.sglang.requests import RequestKeys
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 
 pytestmark = [
     pytest.mark.usefixtures("importable"),
@@ -34,7 +35,7 @@ LAYOUTS = ["page_first", "layer_first", "page_first_direct", "page_head"]
 def cluster() -> Iterator[Cluster]:
     with (
         EtcdCluster(1) as etcd,
-        Cluster(2, etcd=etcd, reset_after_s=60.0, fence_after_s=50.0) as cluster,
+        Cluster(2, etcd=etcd) as cluster,
     ):
         yield cluster
 

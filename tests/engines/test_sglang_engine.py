@@ -18,12 +18,13 @@ from typing import Any, NamedTuple
 
 import pytest
 import tiny_model
+from clusters import Cluster
 from sglang_engine import HICACHE, Answer, Engine, with_p2pkv
 from sglang_pages import PAGE, with_stand_ins
 
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("default"), pytest.mark.timeout(900)]
 
@@ -80,7 +81,7 @@ def folders(tmp_path_factory: pytest.TempPathFactory) -> Folders:
 
 @pytest.fixture(scope="module")
 def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
-    with Cluster(1, etcd=etcd, reset_after_s=600.0, fence_after_s=500.0) as cluster:
+    with Cluster(1, etcd=etcd) as cluster:
         yield cluster
 
 

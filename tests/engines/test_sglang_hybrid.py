@@ -15,11 +15,11 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from clusters import Cluster
 from sglang_engine import Engine, with_p2pkv
 from sglang_pages import PAGE, with_stand_ins
 
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("default"), pytest.mark.timeout(900)]
 
@@ -35,7 +35,7 @@ tiny(sys.argv[1], "Mellum", **SLIDING, head_dim=32, mlp_layer_types=["dense", "d
 
 @pytest.fixture(scope="module")
 def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
-    with Cluster(1, etcd=etcd, reset_after_s=600.0, fence_after_s=500.0) as cluster:
+    with Cluster(1, etcd=etcd) as cluster:
         yield cluster
 
 

@@ -20,10 +20,11 @@ from typing import Any
 
 import pytest
 import zmq
+from clusters import Cluster
 from vllm_process import Engine, engines
 
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 
 pytestmark = pytest.mark.timeout(1800)
 
@@ -293,7 +294,7 @@ def test_two_copies_outlive_a_node_that_dies_under_an_engine(
 ) -> None:
     # By sockets: what a stopped node holds could still be read from its memory on this host.
     with (
-        Cluster(3, etcd=etcd, replication_factor=2, fence_after_s=100.0, reset_after_s=120.0)
+        Cluster(3, etcd=etcd, replication_factor=2)
         as cluster,
         engines({"model": str(model), "transfer": transfer(cluster, path="tcp")}) as (engine,),
     ):  # fmt: skip
@@ -323,7 +324,7 @@ def test_a_store_that_stands_still_fails_no_request_and_is_soon_not_asked(
 ) -> None:
     # By sockets: what a stopped node holds could still be read from its memory on this host.
     with (
-        Cluster(3, etcd=etcd, fence_after_s=100.0, reset_after_s=120.0) as cluster,
+        Cluster(3, etcd=etcd) as cluster,
         engines({"model": str(model), "transfer": transfer(cluster, path="tcp")}) as (engine,),
     ):
         right = [ask(engine, prompt(n))["tokens"] for n in range(20)]

@@ -7,12 +7,12 @@ from typing import NamedTuple
 
 import pytest
 import vllm_models
+from clusters import Cluster
 from vllm_forks import Engine, Failed, clear_own_caches, connector, core_of, replace_values, stored
 from vllm_models import NEMOTRON, SLIDING
 from vllm_traffic import differences, first_turns, next_turns, serve
 
 from p2pkv.adapters.vllm.sequence_keys import SHARDS_MAX
-from p2pkv.testing.cluster import Cluster
 
 pytestmark = pytest.mark.timeout(900)
 

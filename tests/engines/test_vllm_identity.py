@@ -8,6 +8,7 @@ import shutil
 
 import pytest
 import vllm_models
+from clusters import Cluster
 from vllm_forks import (
     BLOCK,
     WHOLE,
@@ -28,7 +29,6 @@ from vllm_forks import (
 )
 
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
-from p2pkv.testing.cluster import Cluster
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -37,7 +37,7 @@ both_adapters = pytest.mark.parametrize("adapter", [connector, tier])
 
 @pytest.fixture(scope="module")
 def cluster(etcd):
-    with Cluster(1, etcd=etcd, fence_after_s=1000.0, reset_after_s=1200.0) as cluster:
+    with Cluster(1, etcd=etcd) as cluster:
         yield cluster
 
 

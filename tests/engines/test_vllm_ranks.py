@@ -2,10 +2,9 @@
 
 import pytest
 import vllm_models
+from clusters import Cluster
 from vllm_forks import WHOLE, Engine, clear_own_caches, connector, prompt, replace_values, stored
 from vllm_traffic import differences, serve
-
-from p2pkv.testing.cluster import Cluster
 
 pytestmark = pytest.mark.timeout(900)
 

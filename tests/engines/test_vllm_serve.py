@@ -11,12 +11,13 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
+from clusters import Cluster
 from test_vllm import free_ports
 from vllm_forks import connector, stored
 from vllm_process import ENVIRONMENT, START_TIMEOUT_S
 
-from p2pkv.testing.cluster import Cluster, wait_for
 from p2pkv.testing.vllm_cpu import named_vllm
+from p2pkv.testing.waiting import wait_for
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 BLOCK = 32

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from clusters import Cluster
 from vllmside import FINGERPRINT, chain, runs_of
 
 from p2pkv.adapters.cache import Cache, CacheConfig
@@ -21,7 +22,6 @@ from p2pkv.adapters.vllm.working import Working
 from p2pkv.drivers import direct
 from p2pkv.errors import InvalidArgument
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster
 
 SIZES = {"L": 5, "B": 12, "H": 4, "N": 4, "C": 16}
 """Layers, blocks, heads, tokens, and bytes of a token."""

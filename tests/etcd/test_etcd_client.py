@@ -9,13 +9,14 @@ import re
 import shutil
 import socket
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import aclosing
+from collections.abc import AsyncIterator, Iterator
+from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import Any, Self
 
 import grpc
 import pytest
+from seeds import new_seed
 from untimed import FOREVER_S
 
 from p2pkv import etcd_server
@@ -41,6 +42,7 @@ from p2pkv.testing.etcd import (
     make_certificates,
     survives_kills,
 )
+from p2pkv.testing.waiting import until
 
 needs_openssl = pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is missing")
 needs_sound_etcd = pytest.mark.skipif(
@@ -66,13 +68,6 @@ def prefix() -> bytes:
     return b"test-%d/" % next(_numbers)
 
 
-async def eventually(condition: Callable[[], bool], timeout_s: float = 15.0) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, "the condition did not come true in time"
-        await asyncio.sleep(0.01)
-
-
 class Follower:
     """Watches in a task and keeps what it got."""
 
@@ -96,6 +91,7 @@ class Follower:
 # -- keys and transactions
 
 
+@pytest.mark.processes
 async def test_a_put_is_read_and_a_delete_removes_it(client: EtcdClient, prefix: bytes) -> None:
     assert await client.get(prefix) is None
     revision = await client.put(prefix, b"1")
@@ -106,6 +102,7 @@ async def test_a_put_is_read_and_a_delete_removes_it(client: EtcdClient, prefix:
     assert await client.get(prefix) is None
 
 
+@pytest.mark.processes
 async def test_a_guarded_transaction_takes_one_branch(client: EtcdClient, prefix: bytes) -> None:
     guards, success = [if_revision(prefix, 0)], [put(prefix, b"1")]
     first = await client.txn(guards, success, [get(prefix)])
@@ -118,6 +115,7 @@ async def test_a_guarded_transaction_takes_one_branch(client: EtcdClient, prefix
     assert third.reads == [[], []]
 
 
+@pytest.mark.processes
 async def test_paged_reads_are_of_one_revision(
     client: EtcdClient, prefix: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -142,6 +140,7 @@ async def test_paged_reads_are_of_one_revision(
     assert len(seen) > 3
 
 
+@pytest.mark.processes
 async def test_a_refused_request_is_an_invalid_argument(client: EtcdClient, prefix: bytes) -> None:
     with pytest.raises(InvalidArgument, match="duplicate key"):
         await client.txn([], [put(prefix, b""), put(prefix, b"")])
@@ -152,6 +151,8 @@ async def test_a_refused_request_is_an_invalid_argument(client: EtcdClient, pref
     assert await client.get(prefix) is None
 
 
+@pytest.mark.timed
+@pytest.mark.processes
 async def test_a_transaction_without_an_answer_is_carried_out_once(prefix: bytes) -> None:
     with EtcdCluster() as cluster:
         config = cluster.config(attempt_timeout_s=0.3, total_timeout_s=20)
@@ -190,6 +191,7 @@ async def test_no_answer_is_authority_unavailable_within_the_total_time() -> Non
             assert client.last_contact_ns is None
 
 
+@pytest.mark.processes
 async def test_closing_ends_calls_under_way_and_leaves_no_task() -> None:
     with EtcdCluster() as cluster:
         async with EtcdClient(cluster.config(attempt_timeout_s=10, total_timeout_s=10)) as client:
@@ -202,12 +204,13 @@ async def test_closing_ends_calls_under_way_and_leaves_no_task() -> None:
             await asyncio.sleep(0.2)
         results = await asyncio.gather(watching, reading, renewing, return_exceptions=True)
         assert [type(r) for r in results] == [AuthorityUnavailable] * 3
-        await eventually(lambda: asyncio.all_tasks() == {asyncio.current_task()})
+        await until(lambda: asyncio.all_tasks() == {asyncio.current_task()})
 
 
+@pytest.mark.processes
 async def test_cancelling_leaves_no_task(client: EtcdClient, prefix: bytes) -> None:
     before = asyncio.all_tasks()
-    lease = await client.grant(5)
+    lease = await client.grant(600)
     tasks = [
         asyncio.create_task(client.hold(lease)),
         asyncio.create_task(anext(client.watch(prefix, 1 + await client.put(prefix, b"")))),
@@ -217,15 +220,15 @@ async def test_cancelling_leaves_no_task(client: EtcdClient, prefix: bytes) -> N
         task.cancel()
     results = await asyncio.gather(*tasks, return_exceptions=True)
     assert [type(r) for r in results] == [asyncio.CancelledError] * 2
-    await eventually(lambda: asyncio.all_tasks() == before)
+    await until(lambda: asyncio.all_tasks() == before)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("close", [False, True])
 async def test_a_cancellation_at_any_moment_ends_a_watch(
     server: EtcdCluster, prefix: bytes, close: bool
 ) -> None:
-    seed = random.randrange(1 << 32)
-    print(f"seed {seed}")
+    seed = new_seed()
     rng = random.Random(seed)
     before = asyncio.all_tasks()
     async with EtcdClient(server.config()) as writer:
@@ -237,13 +240,13 @@ async def test_a_cancellation_at_any_moment_ends_a_watch(
                 if close:
                     await client.close()
                 watching.cancel()
-                done, _ = await asyncio.wait({watching}, timeout=5)
+                done, _ = await asyncio.wait({watching}, timeout=60)
                 assert done
                 assert watching.cancelled() or close
                 assert watching.cancelled() or isinstance(
                     watching.exception(), AuthorityUnavailable
                 )
-    await eventually(lambda: asyncio.all_tasks() == before)
+    await until(lambda: asyncio.all_tasks() == before)
 
 
 async def _drain(client: EtcdClient, prefix: bytes, revision: int) -> None:
@@ -252,6 +255,7 @@ async def _drain(client: EtcdClient, prefix: bytes, revision: int) -> None:
             pass
 
 
+@pytest.mark.processes
 async def test_last_contact_is_when_the_answered_request_was_sent() -> None:
     with EtcdCluster() as cluster:
         async with EtcdClient(cluster.config(attempt_timeout_s=10, total_timeout_s=10)) as client:
@@ -281,6 +285,8 @@ async def test_last_contact_is_when_the_answered_request_was_sent() -> None:
 # -- leases
 
 
+@pytest.mark.timed
+@pytest.mark.processes
 async def test_a_held_lease_lives_until_it_is_revoked(client: EtcdClient, prefix: bytes) -> None:
     lease = await client.grant(2)
     await client.put(prefix, b"", lease.id)
@@ -298,6 +304,7 @@ async def test_a_held_lease_lives_until_it_is_revoked(client: EtcdClient, prefix
 # -- watching
 
 
+@pytest.mark.processes
 async def test_a_watch_starts_in_the_past_and_sees_deletions(
     client: EtcdClient, prefix: bytes
 ) -> None:
@@ -318,6 +325,7 @@ async def test_a_watch_starts_in_the_past_and_sees_deletions(
     ]
 
 
+@pytest.mark.processes
 async def test_a_watch_of_compacted_history_says_so(client: EtcdClient, prefix: bytes) -> None:
     first = await client.put(prefix, b"1")
     last = await client.put(prefix, b"2")
@@ -327,11 +335,13 @@ async def test_a_watch_of_compacted_history_says_so(client: EtcdClient, prefix: 
     assert caught.value.revision == last
 
 
+@pytest.mark.processes
 async def test_a_watch_needs_a_start(client: EtcdClient, prefix: bytes) -> None:
     with pytest.raises(InvalidArgument, match="start_revision = 0"):
         await anext(client.watch(prefix, 0))
 
 
+@pytest.mark.processes
 async def test_large_revisions_arrive_whole(client: EtcdClient, prefix: bytes) -> None:
     """A catch-up of 4.8 MB comes in fragments, cut without regard for revisions."""
     value = bytes(600 * 1024)
@@ -340,21 +350,23 @@ async def test_large_revisions_arrive_whole(client: EtcdClient, prefix: bytes) -
         done = await client.txn([], [put(b"%s%d-%d" % (prefix, i, j), value) for j in (0, 1)])
         revisions.append(done.revision)
     follower = Follower(client, prefix, revisions[0])
-    await eventually(lambda: len(follower.revisions) == 8)
+    await until(lambda: len(follower.revisions) == 8)
     await follower.stop()
     assert follower.revisions == [r for r in revisions for _ in range(2)]
     assert len(follower.batches) > 1
     assert all(len(batch) % 2 == 0 for batch in follower.batches)
 
 
+@pytest.mark.timed
+@pytest.mark.processes
 async def test_an_idle_watch_survives_and_goes_on(server: EtcdCluster, prefix: bytes) -> None:
     async with EtcdClient(server.config(attempt_timeout_s=0.2)) as client:
         revision = await client.put(prefix, b"")
         follower = Follower(client, prefix, revision)
-        await eventually(lambda: len(follower.revisions) == 1)
+        await until(lambda: len(follower.revisions) == 1)
         await asyncio.sleep(1.5)  # several requests for progress
         last = await client.put(prefix, b"")
-        await eventually(lambda: follower.revisions == [revision, last])
+        await until(lambda: follower.revisions == [revision, last])
         await follower.stop()
 
 
@@ -362,14 +374,16 @@ async def _disturb(cluster: EtcdCluster, client: EtcdClient, how: str) -> None:
     """Put without pause while each member in turn is lost and comes back."""
     for member in cluster.members:
         member.kill() if how == "kill" else member.pause()
-        puts, until = 0, time.monotonic() + 1.5
-        while puts < 4 or time.monotonic() < until:
+        puts, end = 0, time.monotonic() + 1.5
+        while puts < 4 or time.monotonic() < end:
             await client.put(b"a/x", b"")
             puts += 1
         member.resume() if how == "pause" else await asyncio.to_thread(member.restart)
         await asyncio.to_thread(cluster.wait, cluster.members, 20)
 
 
+@pytest.mark.timed
+@pytest.mark.processes
 @needs_sound_etcd
 async def test_three_members_killed_and_paused_in_turn_lose_no_event_and_no_lease() -> None:
     with EtcdCluster(3) as cluster:
@@ -382,7 +396,7 @@ async def test_three_members_killed_and_paused_in_turn_lose_no_event_and_no_leas
             await _disturb(cluster, client, "kill")
             await _disturb(cluster, client, "pause")
             last = await client.put(b"a/x", b"")
-            await eventually(lambda: last in follower.revisions)
+            await until(lambda: last in follower.revisions)
             await follower.stop()
             # The one foreign revision is that of the key under the lease. A put that was repeated
             # has more than one revision, and each is there once.
@@ -392,17 +406,19 @@ async def test_three_members_killed_and_paused_in_turn_lose_no_event_and_no_leas
             holding.cancel()
 
 
+@pytest.mark.timed
+@pytest.mark.processes
 async def test_a_silent_member_is_left_for_the_next() -> None:
     with EtcdCluster(3) as cluster:
         async with EtcdClient(cluster.config(attempt_timeout_s=0.5, total_timeout_s=20)) as client:
             revision = await client.put(b"a/x", b"")
             follower = Follower(client, b"a/", revision)
-            await eventually(lambda: len(follower.revisions) == 1)
+            await until(lambda: len(follower.revisions) == 1)
             used = client._preferred
             cluster.members[used].pause()
             last = await client.put(b"a/x", b"")
             assert client._preferred != used
-            await eventually(lambda: last in follower.revisions, timeout_s=8)
+            await until(lambda: last in follower.revisions)
             await follower.stop()
             cluster.members[used].resume()
 
@@ -424,10 +440,11 @@ def _user(cluster: EtcdCluster, user: str, password: str) -> EtcdConfig:
     return cluster.config(user=user, password=password, total_timeout_s=15)
 
 
+@pytest.mark.processes
 async def test_a_user_works_below_its_prefix_only(guarded: EtcdCluster) -> None:
     async with EtcdClient(_user(guarded, "store", PASSWORD)) as client:
         revision = await client.put(b"/p2pkv/a", b"1")
-        lease = await client.grant(5)
+        lease = await client.grant(600)
         assert await client.keep_alive(lease.id) > 0
         async with aclosing(client.watch(b"/p2pkv/", revision)) as batches:
             assert [e.kv.value for e in await anext(batches)] == [b"1"]
@@ -437,6 +454,7 @@ async def test_a_user_works_below_its_prefix_only(guarded: EtcdCluster) -> None:
             await anext(client.watch(b"/other", 1))
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(("user", "password"), [("store", "wrong"), ("nobody", "x"), ("", "")])
 async def test_wrong_credentials_name_the_field(
     guarded: EtcdCluster, user: str, password: str
@@ -446,6 +464,7 @@ async def test_wrong_credentials_name_the_field(
             await client.get(b"/p2pkv/a")
 
 
+@pytest.mark.processes
 async def test_a_call_renews_a_forgotten_token(guarded: EtcdCluster) -> None:
     async with EtcdClient(_user(guarded, "store", PASSWORD)) as client:
         await client.put(b"/p2pkv/t", b"1")
@@ -454,23 +473,26 @@ async def test_a_call_renews_a_forgotten_token(guarded: EtcdCluster) -> None:
         await client.put(b"/p2pkv/t", b"2")
 
 
+@pytest.mark.processes
 async def test_a_watch_renews_a_forgotten_token(guarded: EtcdCluster) -> None:
     async with EtcdClient(_user(guarded, "store", PASSWORD)) as client:
         first = await client.put(b"/p2pkv/t", b"1")
         follower = Follower(client, b"/p2pkv/t", first)
-        await eventually(lambda: follower.revisions == [first])
+        await until(lambda: follower.revisions == [first])
         guarded.members[0].terminate()
         await asyncio.to_thread(guarded.members[0].restart)
         last = await client.put(b"/p2pkv/t", b"2")
-        await eventually(lambda: last in follower.revisions)
+        await until(lambda: last in follower.revisions)
         await follower.stop()
 
 
+@pytest.mark.processes
 async def test_credentials_do_no_harm_where_etcd_wants_none(server: EtcdCluster) -> None:
     async with EtcdClient(_user(server, "store", PASSWORD)) as client:
         assert await client.get(b"x") is None
 
 
+@pytest.mark.processes
 async def test_authentication_may_be_switched_on_later() -> None:
     with EtcdCluster() as cluster:
         async with EtcdClient(_user(cluster, "store", PASSWORD)) as client:
@@ -479,6 +501,7 @@ async def test_authentication_may_be_switched_on_later() -> None:
             await client.put(b"/p2pkv/a", b"2")
 
 
+@pytest.mark.processes
 @needs_openssl
 async def test_tls_with_client_certificates(tmp_path: Path) -> None:
     ours, foreign = tmp_path / "ours", tmp_path / "foreign"
@@ -520,6 +543,7 @@ def test_a_bad_configuration_names_its_field(fields: dict[str, object], message:
     assert message in str(caught.value)
 
 
+@pytest.mark.processes
 @needs_openssl
 def test_certificates_that_do_not_fit_are_told_at_once(tmp_path: Path) -> None:
     ours, other = (make_certificates(_made(tmp_path / name)) for name in ("ours", "other"))
@@ -541,16 +565,17 @@ def _made(directory: Path) -> Path:
 
 async def _served_again(client: EtcdClient, key: bytes) -> None:
     """Until a call is answered; each one ends as an outage until then."""
-    deadline = time.monotonic() + 20
-    while True:
-        try:
-            await client.put(key, b"")
-        except AuthorityUnavailable:
-            assert time.monotonic() < deadline
-        else:
-            return
+
+    async def answered() -> bool:
+        with suppress(AuthorityUnavailable):
+            return await client.put(key, b"") > 0
+        return False
+
+    await until(answered, "etcd answers")
 
 
+@pytest.mark.timed
+@pytest.mark.processes
 async def test_what_etcd_refuses_later_is_an_outage_that_ends(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -561,7 +586,7 @@ async def test_what_etcd_refuses_later_is_an_outage_that_ends(
             first = await client.put(b"/p2pkv/a", b"")
             client.endure()
             follower = Follower(client, b"/p2pkv/", first)
-            await eventually(lambda: follower.revisions == [first])
+            await until(lambda: follower.revisions == [first])
             for refuse, allow in (
                 (["revoke-role", "store", "store"], []),
                 (["delete", "store"], ["add", "store:old"]),
@@ -574,13 +599,15 @@ async def test_what_etcd_refuses_later_is_an_outage_that_ends(
                 cluster.ctl("user", "grant-role", "store", "store", user="root:old")
                 await _served_again(client, b"/p2pkv/a")
             last = await client.put(b"/p2pkv/a", b"")
-            await eventually(lambda: last in follower.revisions)
+            await until(lambda: last in follower.revisions)
             await follower.stop()
     warnings = [r.getMessage() for r in caplog.records if r.name == "p2pkv.etcd"]
     assert 0 < len(warnings) < 6, warnings
     assert "permission denied (grant its role" in warnings[0]
 
 
+@pytest.mark.timed
+@pytest.mark.processes
 async def test_a_full_etcd_refuses_at_once_and_is_an_outage_later() -> None:
     with EtcdCluster(extra_arguments=["--quota-backend-bytes=200000"]) as cluster:
         async with EtcdClient(cluster.config(total_timeout_s=2)) as client:
@@ -633,6 +660,7 @@ class Foreign:
 LEARNER = (grpc.StatusCode.FAILED_PRECONDITION, "etcdserver: rpc not supported for learner")
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     "says",
     [
@@ -653,7 +681,7 @@ async def test_another_endpoint_is_asked_instead_of_one_that_does_not_serve(
         async with EtcdClient(config, rng=random.Random(1)) as client:
             client._preferred = 0
             first = await client.put(prefix, b"")
-            lease = await client.grant(5)
+            lease = await client.grant(600)
             client._preferred = 0
             assert await client.keep_alive(lease.id) > 0
             client._preferred = 0
@@ -674,6 +702,7 @@ async def test_endpoints_that_all_refuse_are_told_at_once_with_what_they_say() -
             await client.get(b"x")
 
 
+@pytest.mark.timed
 async def test_who_asks_for_patience_is_asked_less_and_less() -> None:
     busy = (grpc.StatusCode.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
     async with Foreign(*busy) as foreign:
@@ -690,6 +719,8 @@ async def test_who_asks_for_patience_is_asked_less_and_less() -> None:
             assert counts[-1] <= 3
 
 
+@pytest.mark.timed
+@pytest.mark.processes
 @needs_openssl
 async def test_renewed_certificates_are_used(tmp_path: Path) -> None:
     files = make_certificates(tmp_path)
@@ -699,7 +730,7 @@ async def test_renewed_certificates_are_used(tmp_path: Path) -> None:
             client.endure()
             first = await client.put(b"x", b"")
             follower = Follower(client, b"x", first)
-            await eventually(lambda: follower.revisions == [first])
+            await until(lambda: follower.revisions == [first])
             make_certificates(tmp_path)
             after = {path: path.read_bytes() for path in files}
             for path, content in before.items():
@@ -715,10 +746,11 @@ async def test_renewed_certificates_are_used(tmp_path: Path) -> None:
             await asyncio.to_thread(cluster.members[0].restart)
             await _served_again(client, b"x")
             last = await client.put(b"x", b"")
-            await eventually(lambda: last in follower.revisions)
+            await until(lambda: last in follower.revisions)
             await follower.stop()
 
 
+@pytest.mark.processes
 async def test_an_idle_connection_is_not_pinged(
     server: EtcdCluster, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -735,6 +767,7 @@ async def test_an_idle_connection_is_not_pinged(
 # -- the servers themselves
 
 
+@pytest.mark.processes
 @pytest.mark.skipif(not Path("/proc/net/if_inet6").exists(), reason="no IPv6 here")
 async def test_ipv6() -> None:
     with EtcdCluster(host="::1") as cluster:
@@ -742,6 +775,7 @@ async def test_ipv6() -> None:
             assert await client.put(b"x", b"") > 0
 
 
+@pytest.mark.processes
 def test_a_taken_port_is_tried_elsewhere(monkeypatch: pytest.MonkeyPatch) -> None:
     choose = etcd_server._free_address
     with socket.socket() as occupant:
@@ -755,6 +789,7 @@ def test_a_taken_port_is_tried_elsewhere(monkeypatch: pytest.MonkeyPatch) -> Non
             assert cluster.members[0].healthy()
 
 
+@pytest.mark.processes
 def test_a_server_that_cannot_start_shows_its_log() -> None:
     with (
         pytest.raises(AuthorityUnavailable, match="no-such-flag"),
@@ -763,6 +798,7 @@ def test_a_server_that_cannot_start_shows_its_log() -> None:
         pass
 
 
+@pytest.mark.processes
 def test_stopping_leaves_neither_process_nor_data() -> None:
     cluster = EtcdCluster().start()
     member = cluster.members[0]

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
-import random
 import socket
 import threading
-import time
 from array import array
 from collections.abc import Callable
 from typing import Any, Self
@@ -28,20 +25,6 @@ from p2pkv.types import BootId, Member, NodeId
 PEER = Member(NodeId("n0"), BootId(1))
 
 
-async def until(condition: Any, what: str, timeout_s: float = 10.0) -> None:
-    end = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < end, f"in vain: {what}"
-        await asyncio.sleep(0.002)
-
-
-def wait_until(condition: Any, what: str, timeout_s: float = 10.0) -> None:
-    end = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < end, f"in vain: {what}"
-        time.sleep(0.002)
-
-
 def ping() -> Request:
     return Request(PEER, Kind.PING, wire.Empty())
 
@@ -55,13 +38,6 @@ def get(*keys: bytes, into: list[memoryview] | None = None) -> Request:
     if into is not None:
         request.sink = lambda body: [b[:n] for b, n in zip(into, body.sizes, strict=True)]
     return request
-
-
-def new_seed() -> random.Random:
-    """Chance whose seed is printed."""
-    seed = time.time_ns() & 0xFFFF_FFFF
-    print(f"seed = {seed}")
-    return random.Random(seed)
 
 
 class DataNode:

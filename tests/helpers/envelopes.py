@@ -6,7 +6,7 @@ import secrets
 from types import SimpleNamespace
 from typing import Any
 
-from p2pkv.testing.cluster import Cluster
+from clusters import Cluster
 
 MEMORY_BYTES = 16 << 20
 """The memory of a node that ``flood`` can fill."""

@@ -1,7 +1,7 @@
 """Timeouts for the tests of adapters.
 
 An adapter takes a late answer for a miss, and a busy machine answers late. So only the tests that
-wait for a timeout have short ones.
+wait for a timeout have short ones, and they are marked ``timed``.
 """
 
 import pytest

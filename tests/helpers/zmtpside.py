@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
-from collections.abc import Callable
 from typing import Any
 
 import zmq
@@ -13,6 +10,7 @@ from nodeside import MIB
 from p2pkv.config import Limits
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind
+from p2pkv.testing.waiting import until
 from p2pkv.transport.guard import AccessGuard
 from p2pkv.transport.zmtp import ServerSocket
 
@@ -25,16 +23,6 @@ LIMITS = Limits(
     inflight_max=4,
 )
 HEAD = wire.encode(Kind.PONG, 1, 0, wire.Empty())
-
-
-async def until(condition: Callable[[], Any], what: str, timeout_s: float = 10.0) -> Any:
-    """Let the loop run until the condition is true."""
-    end = time.monotonic() + timeout_s
-    while not (result := condition()):
-        if time.monotonic() > end:
-            raise TimeoutError(what)
-        await asyncio.sleep(0.002)
-    return result
 
 
 class Listener:

@@ -48,6 +48,7 @@ def test_a_released_lock_leaves_no_file_and_can_be_taken_again(tmp_path: Path) -
         assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("paused", [False, True], ids=["running", "stopped"])
 def test_a_live_process_keeps_it_and_a_killed_one_does_not(tmp_path: Path, paused: bool) -> None:
     holder = subprocess.Popen(
@@ -88,6 +89,7 @@ def test_a_file_that_vanished_before_it_was_locked_is_not_taken_for_the_lock(
     second.release()
 
 
+@pytest.mark.processes
 def test_what_killed_holders_left_goes_when_the_next_one_starts(tmp_path: Path) -> None:
     held = HostLock.acquire("c", "held", tmp_path)
     killed = subprocess.Popen(
@@ -104,6 +106,7 @@ def test_what_killed_holders_left_goes_when_the_next_one_starts(tmp_path: Path) 
     other.release()
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("fork", ["python", "c"])
 def test_children_of_a_killed_holder_do_not_keep_it(tmp_path: Path, fork: str) -> None:
     holder = subprocess.Popen(

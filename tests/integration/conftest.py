@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator
+from pathlib import Path
 
 import pytest
 from timeouts import PATIENT
@@ -10,6 +11,13 @@ from timeouts import PATIENT
 from p2pkv.adapters.cache import CacheConfig
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import clusters
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """All tests in this directory start processes."""
+    for item in items:
+        if item.path.parent == Path(__file__).parent:
+            item.add_marker("processes")
 
 
 @pytest.fixture(scope="session")

@@ -5,18 +5,18 @@ from __future__ import annotations
 import asyncio
 import random
 import threading
-import time
 import traceback
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from typing import Any, Self
 
 import zmq
+from clusters import Cluster
 
 from p2pkv import AsyncClient, Client, ClientConfig, Node
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import TIMEOUT_S, wait_for
 from p2pkv.transport.zeromq import receive_frames
 
 
@@ -122,7 +122,7 @@ class Caller(threading.Thread):
         seed: int,
         keys: int,
         stopped: threading.Event,
-        copies: Collection[int] = (1,),
+        copies: Collection[int],
     ) -> None:
         super().__init__(name=name, daemon=True)
         self.kv = kv
@@ -160,19 +160,22 @@ class Caller(threading.Thread):
         text = f"{key}={self._version};".encode()
         return text * (1 + (size or self._random.choice((0, 100, 4000, 40_000))) // len(text))
 
+    def _check_copies(self, copies: list[int]) -> None:
+        assert set(copies).issubset(self.copies), f"puts have reported {copies} copies"
+
     def _some(self) -> list[str]:
         return self._random.sample(self._keys, 20)
 
     def _put(self) -> None:
         key = self._random.choice(self._keys)
         value = self._value(key)
-        assert self.kv.put(key, value) in self.copies
+        self._check_copies([self.kv.put(key, value)])
         self.model[key] = value
 
     def _large(self) -> None:
         key = self._random.choice(self._keys[:3])
         value = self._value(key, 600_000)
-        assert self.kv.put(key, value) in self.copies
+        self._check_copies([self.kv.put(key, value)])
         self.model[key] = value
 
     def _get(self) -> None:
@@ -183,7 +186,7 @@ class Caller(threading.Thread):
         values = {key: self._value(key, 100) for key in self._some()}
         copies = self.kv.batch_put(values)
         assert len(copies) == len(values)
-        assert set(copies).issubset(self.copies), copies
+        self._check_copies(copies)
         self.model.update(values)
 
     def _batch_get(self) -> None:
@@ -213,8 +216,8 @@ class Traffic:
         seed: int,
         *,
         keys: int = 200,
-        timeout: float = 20.0,
-        copies: Collection[int] = (1,),
+        timeout: float = TIMEOUT_S,
+        copies: Collection[int] = (1, 2),  # A sole copy that moves is two for a moment.
         path: str = "auto",
     ) -> None:
         self.endpoints = [r.control[0] for r in cluster.view().nodes.values()]
@@ -232,7 +235,7 @@ class Traffic:
             Caller(kv, name, seed, keys, self._stopped, copies) for name, kv in clients.items()
         ]
 
-    def go_on(self, operations: int = 100, timeout_s: float = 30.0) -> None:
+    def go_on(self, operations: int = 100, timeout_s: float = 2 * TIMEOUT_S) -> None:
         """Wait until each caller has done so many more."""
         goals = {c: c.operations + operations for c in self.callers}
         wait_for(
@@ -306,7 +309,7 @@ class RawPeer:
         self.send(wire.encode(kind, request, 0, body), *payload)
         return self.receive()[0]
 
-    def receive(self, timeout_s: float = 10.0) -> tuple[wire.Head, list[Any]]:
+    def receive(self, timeout_s: float = TIMEOUT_S) -> tuple[wire.Head, list[Any]]:
         """The next answer. Raises TimeoutError."""
         if not self.socket.poll(int(timeout_s * 1000)):
             raise TimeoutError("no answer")
@@ -326,13 +329,6 @@ class RawPeer:
         self._context.term()
 
 
-def new_seed() -> int:
-    """A seed, printed, so that a failure can be had again."""
-    seed = time.time_ns() & 0xFFFF_FFFF
-    print(f"seed = {seed}")
-    return seed
-
-
 def figure(kv: Any, name: str) -> float:
     """A figure, summed over all nodes."""
     return sum(stats.figures.get(name, 0) for stats in kv.stats().values())
@@ -348,5 +344,4 @@ __all__ = [
     "client_of",
     "embedded_node",
     "figure",
-    "new_seed",
 ]

@@ -9,13 +9,13 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
+from clusters import Cluster
 from support import KINDS, RawPeer, client_of
 
 from p2pkv import P2PKVError
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind, PutOptions
-from p2pkv.testing.cluster import Cluster
 
 WRITES: dict[str, Callable[[Any, str], Any]] = {
     "put": lambda kv, key: kv.put(key, b"old", timeout=0.15),

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from clusters import Cluster
 from timeouts import PATIENT, with_timeouts
 
 from p2pkv import Client, ClosedClient, InvalidArgument
@@ -14,7 +15,7 @@ from p2pkv.adapters.cache import Cache, CacheConfig, NotAsked, Reason
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.errors import DeadlineExceeded, P2PKVError, Unreachable
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 
 LOOKUP_S = 0.2
 HASTY = CacheConfig(
@@ -31,10 +32,8 @@ VALUES = [b"%d" % i * 500 for i in range(128)]
 
 @pytest.fixture(scope="module")
 def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
-    # Nodes are stopped for a while: none may be taken for dead meanwhile.
-    options = {"reset_after_s": 60.0, "fence_after_s": 50.0}
     # Without the index, since by that a node is read for a while after it was stopped.
-    with Cluster(3, etcd=etcd, published_index=False, **options) as cluster:
+    with Cluster(3, etcd=etcd, published_index=False) as cluster:
         yield cluster
 
 
@@ -78,6 +77,7 @@ def stop(cluster: Cluster, *names: str) -> None:
 # -- a store that is down or slow
 
 
+@pytest.mark.timed
 @with_timeouts(HASTY)
 def test_stopped_nodes_are_misses_within_the_deadline_and_then_at_once(
     cluster: Cluster, cache: Cache
@@ -98,6 +98,7 @@ def buffers() -> list[bytearray]:
     return [bytearray(len(value)) for value in VALUES]
 
 
+@pytest.mark.timed
 @with_timeouts(HASTY)
 def test_nodes_that_wake_are_asked_again_without_a_call_that_waits(
     cluster: Cluster, cache: Cache
@@ -107,16 +108,17 @@ def test_nodes_that_wake_are_asked_again_without_a_call_that_waits(
         cache.match(KEYS)
     for node in cluster:
         node.resume()
-    wait_for(lambda: not cache.figures()["peers_refused"], "probes do not find the nodes", 30.0)
-    wait_for(lambda: cache.match(KEYS) == len(KEYS), "the nodes are not asked again", 30.0)
+    wait_for(lambda: not cache.figures()["peers_refused"], "probes do not find the nodes")
+    wait_for(lambda: cache.match(KEYS) == len(KEYS), "the nodes are not asked again")
 
     def answered() -> list[Any] | None:
         got = cache.get(KEYS)
         return None if any(isinstance(outcome, Exception) for outcome in got) else got
 
-    assert wait_for(answered, "the values are not read again", 30.0) == VALUES
+    assert wait_for(answered, "the values are not read again") == VALUES
 
 
+@pytest.mark.timed
 @with_timeouts(HASTY)
 def test_one_stopped_node_takes_only_its_own_keys(cluster: Cluster, cache: Cache) -> None:
     stop(cluster, "n1")
@@ -137,6 +139,7 @@ def test_one_stopped_node_takes_only_its_own_keys(cluster: Cluster, cache: Cache
     ]
 
 
+@pytest.mark.timed
 @with_timeouts(HASTY)
 def test_a_node_whose_backups_answer_for_its_hits_is_still_asked(cache: Cache) -> None:
     """After a node's death, a lookup has these outcomes until the failover."""
@@ -159,6 +162,7 @@ def test_a_store_that_was_never_there_is_a_miss_within_the_deadline() -> None:
         assert "the cluster" in why.text
 
 
+@pytest.mark.timed
 @with_timeouts(HASTY)
 def test_the_length_of_a_prompt_is_no_trouble_with_its_nodes(
     cache: Cache, monkeypatch: pytest.MonkeyPatch
@@ -382,6 +386,7 @@ def test_an_evicted_key_is_told_from_one_that_was_never_stored(cache: Cache) -> 
     assert cache.why_miss("e149").reason is Reason.PRESENT
 
 
+@pytest.mark.timed
 @with_timeouts(HASTY)
 def test_why_of_a_stopped_owner(cluster: Cluster, cache: Cache) -> None:
     stop(cluster)
@@ -394,6 +399,7 @@ def test_why_of_a_stopped_owner(cluster: Cluster, cache: Cache) -> None:
     assert "has not been asked for" in why.text
 
 
+@pytest.mark.timed
 def test_a_key_whose_node_was_killed_is_lost_with_it(etcd: EtcdCluster) -> None:
     with Cluster(1, etcd=etcd) as cluster, Cache(cluster.client(), HASTY, owned=True) as cache:
         cache.connect(10.0)

@@ -10,13 +10,14 @@ from contextlib import ExitStack
 from typing import Any
 
 import pytest
+from clusters import Cluster
 from envelopes import MEMORY_BYTES, action, envelope, flood, release, retain
 from untimed import FOREVER_S
 
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.retention import Retention
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 
 SIZE = 64 << 10
 Start = Callable[..., Retention]
@@ -24,12 +25,7 @@ Start = Callable[..., Retention]
 
 @pytest.fixture(scope="module")
 def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
-    options: dict[str, Any] = {
-        "replication_factor": 2,
-        "reset_after_s": 600.0,
-        "fence_after_s": 500.0,
-    }
-    with Cluster(2, etcd=etcd, memory_limit_bytes=MEMORY_BYTES, **options) as cluster:
+    with Cluster(2, etcd=etcd, memory_limit_bytes=MEMORY_BYTES, replication_factor=2) as cluster:
         yield cluster
 
 
@@ -58,7 +54,7 @@ def put(cluster: Cluster, keys: list[bytes]) -> list[bytes]:
     return keys
 
 
-def until(retention: Retention, name: str, values: int) -> None:
+def wait_counted(retention: Retention, name: str, values: int) -> None:
     wait_for(lambda: retention.figures()[f"{name}_bytes_total"] == values * SIZE, f"not {name}")
 
 
@@ -69,13 +65,13 @@ def test_retained_values_outlive_a_flood_until_their_last_release(
     shared, first, second, _ = (put(cluster, names(name)) for name in "sabx")
     retention.apply(envelope(retain("a")), lambda: shared + first)
     retention.apply(envelope(retain("b")), lambda: shared + second)
-    until(retention, "retained", 12)
+    wait_counted(retention, "retained", 12)
     assert flood(cluster) == {*shared, *first, *second}
     retention.arrived("request", envelope(release("a")))
-    until(retention, "released", 4)
+    wait_counted(retention, "released", 4)
     assert flood(cluster) == {*shared, *second}
     retention.arrived("request", envelope(release("b")))
-    until(retention, "released", 12)
+    wait_counted(retention, "released", 12)
     with cluster.client(timeout=60.0) as kv:
         assert all(kv.batch_exists(shared + second))
     assert flood(cluster) == set()
@@ -85,9 +81,9 @@ def test_a_release_leaves_the_pins_of_another_engine(cluster: Cluster, start: St
     engines, keys = [start(), start()], put(cluster, names("a"))
     for engine in engines:
         engine.apply(envelope(retain("a")), lambda: keys)
-        until(engine, "retained", 4)
+        wait_counted(engine, "retained", 4)
     engines[0].apply(envelope(release("a")), list)
-    until(engines[0], "released", 4)
+    wait_counted(engines[0], "released", 4)
     assert flood(cluster) == set(keys)
 
 
@@ -98,9 +94,9 @@ def test_a_value_that_is_saved_after_its_request_is_retained(
     put(cluster, keys[:1])
     retention.arrived("request", envelope(retain("a")))
     retention.finished("request", lambda: keys)
-    until(retention, "retained", 1)
+    wait_counted(retention, "retained", 1)
     put(cluster, keys[1:])
-    until(retention, "retained", 4)
+    wait_counted(retention, "retained", 4)
     assert flood(cluster) == set(keys)
 
 
@@ -109,7 +105,7 @@ def test_an_engine_retains_the_start_of_what_exceeds_its_limit(
 ) -> None:
     retention, keys = start(retain_bytes_max=3 * SIZE), put(cluster, names("a", 8))
     retention.apply(envelope(retain("a")), lambda: keys)
-    until(retention, "retained", 3)
+    wait_counted(retention, "retained", 3)
     assert retention.figures()["retain_refused_values_total"] == 5
     assert flood(cluster) == set(keys[:3])
 
@@ -146,7 +142,7 @@ def test_the_pins_of_a_killed_engine_end_in_time(cluster: Cluster) -> None:
     where = [cluster.name, ",".join(cluster.etcd.endpoints)]
     child = subprocess.run([sys.executable, "-c", KILLED, *where, str(FOREVER_S)], timeout=120)
     assert child.returncode == -9
-    wait_for(lambda: not flood(cluster), "the pin does not end", 60.0)
+    wait_for(lambda: not flood(cluster), "the pin does not end")
 
 
 def test_bad_hints_are_counted_and_logged_once(

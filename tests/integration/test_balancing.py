@@ -3,6 +3,7 @@
 import time
 
 import pytest
+from clusters import Cluster
 
 from p2pkv.config import MiB
 from p2pkv.errors import AuthorityUnavailable
@@ -12,7 +13,6 @@ from p2pkv.placement import load_board
 from p2pkv.placement.authority import clusters
 from p2pkv.placement.balancer import Factor
 from p2pkv.placement.loads import LoadReport
-from p2pkv.testing.cluster import Cluster
 from p2pkv.testing.etcd import enable_auth
 
 ROUND_S = 0.15

@@ -6,13 +6,13 @@ import subprocess
 from collections.abc import Iterator
 
 import pytest
+from clusters import SOON_SLOW, Cluster
 
 from p2pkv.placement.planner import holders
-from p2pkv.testing.cluster import Cluster
 from p2pkv.transport.stream import parse_endpoint
 from p2pkv.types import NodeId
 
-pytestmark = pytest.mark.isolated
+pytestmark = [pytest.mark.timed, pytest.mark.isolated]
 
 
 def nft(commands: str) -> None:
@@ -23,7 +23,7 @@ def nft(commands: str) -> None:
 def cluster() -> Iterator[Cluster]:
     nft("add table ip wall; add chain ip wall input { type filter hook input priority 0; }")
     try:
-        with Cluster(3, replication_factor=2) as cluster:
+        with Cluster(3, replication_factor=2, **SOON_SLOW) as cluster:
             yield cluster
     finally:
         nft("delete table ip wall")

@@ -9,12 +9,13 @@ from typing import Any
 
 import numpy as np
 import pytest
+from clusters import Cluster
 from support import KINDS, Blocking, client_of, embedded_node
 from untimed import FOREVER_S
 
 from p2pkv import BatchError, Conflict, InvalidArgument, Miss, QuotaExceeded, TooLarge
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 
 
 @pytest.fixture(scope="module")
@@ -176,8 +177,7 @@ def test_expire_sets_a_ttl_and_takes_it_back(kv: Any, name: str) -> None:
     kv.expire(name + "goes", 0.1)
     wait_for(taken_back_in_time, "the ttl is taken back before it is over")
     wait_for(lambda: not kv.exists(name + "goes"), "the key expires")
-    until = time.monotonic() + 0.5
-    wait_for(lambda: time.monotonic() > until, "the first ttl is over")
+    time.sleep(0.5)  # The first ttl is over then.
     assert kv.get(name + "stays") == b"x"
 
 

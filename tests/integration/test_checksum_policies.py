@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from clusters import Cluster
 from flipping import PROXY, FlippingProxy, damage, value_of
 from support import KINDS, client_of
 from typer.testing import CliRunner
@@ -18,7 +19,6 @@ from p2pkv.cli import app
 from p2pkv.errors import CorruptValue, InvalidArgument
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol import wire
-from p2pkv.testing.cluster import Cluster
 from p2pkv.types import NodeId
 
 PATHS = ["auto", "tcp", "zmq"]

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from clusters import Cluster
 from support import KINDS, RawPeer, client_of, figure
 from untimed import FOREVER_S
 
@@ -23,7 +24,7 @@ from p2pkv import AsyncClient, Client, ClosedClient, ConfigError, DeadlineExceed
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 
 AT_REST = 2 * 2
 """Sessions of two nodes: each has that of the other node, and that of the asking client."""
@@ -31,6 +32,13 @@ AT_REST = 2 * 2
 
 @pytest.fixture(scope="module")
 def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
+    with Cluster(2, etcd=etcd) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def forgetful(etcd: EtcdCluster) -> Iterator[Cluster]:
+    """Its nodes soon end the session of a silent client."""
     with Cluster(2, etcd=etcd, session_ttl_s=1.0) as cluster:
         yield cluster
 
@@ -205,11 +213,12 @@ def test_no_idle_client_keeps_the_memory_of_a_node_that_has_ended(
         gc.disable()  # nothing sets the collector off in a process that is idle
         stack.callback(gc.enable)
         getattr(cluster["n0"], end)()
-        wait_for(lambda: str(arena) not in maps.read_text(), "the old memory is let go of", 10)
+        wait_for(lambda: str(arena) not in maps.read_text(), "the old memory is let go of")
 
 
-def test_connections_max_bounds_the_sessions_of_a_client(cluster: Cluster) -> None:
-    with Client.from_config(cluster.client_config(connections_max=2)) as kv:
+@pytest.mark.timed
+def test_connections_max_bounds_the_sessions_of_a_client(forgetful: Cluster) -> None:
+    with Client.from_config(forgetful.client_config(connections_max=2)) as kv:
         wait_for(lambda: sessions(kv) <= AT_REST, "the sessions of other tests have ended")
         with ThreadPoolExecutor(8) as pool:
             assert list(pool.map(lambda i: kv.put(f"k{i}", b""), range(200))) == [1] * 200
@@ -224,7 +233,7 @@ def test_a_thread_that_gets_no_connection_in_time_is_told(etcd: EtcdCluster) -> 
     with Cluster(1, etcd=etcd) as cluster:
         config = cluster.client_config(connections_max=1, timeout_s=0.5, path="zmq")
         with Client.from_config(config) as kv:
-            kv.put("a", b"1")
+            kv.put("a", b"1", timeout=FOREVER_S)
             cluster["n0"].pause()
             with ThreadPoolExecutor(2) as pool:
                 calls = [pool.submit(kv.get, "a", timeout=FOREVER_S) for _ in range(2)]
@@ -233,19 +242,20 @@ def test_a_thread_that_gets_no_connection_in_time_is_told(etcd: EtcdCluster) -> 
                     kv.get("a")
                 cluster["n0"].resume()
             assert [call.result() for call in calls] == [b"1", b"1"], "by their own timeouts"
-            assert kv.get("a") == b"1"
+            assert kv.get("a", timeout=FOREVER_S) == b"1"
 
 
 # -- sessions
 
 
+@pytest.mark.timed
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_client_that_was_idle_for_longer_than_its_session_goes_on(
-    cluster: Cluster, kind: str
+    forgetful: Cluster, kind: str
 ) -> None:
-    with cluster.client() as other:
+    with forgetful.client() as other:
         wait_for(lambda: sessions(other) <= AT_REST, "the sessions of other tests have ended")
-        with client_of(kind, cluster, timeout_s=FOREVER_S) as kv:
+        with client_of(kind, forgetful, timeout_s=FOREVER_S) as kv:
             kv.batch_put({f"idle{i}": b"1" for i in range(50)})
             for call in (
                 lambda: kv.get("idle0") == b"1",
@@ -256,9 +266,12 @@ def test_a_client_that_was_idle_for_longer_than_its_session_goes_on(
                 assert call()
 
 
-def test_what_a_session_had_allocated_is_taken_back_when_it_falls_silent(cluster: Cluster) -> None:
-    key = cluster.key_of("n0")
-    with cluster.client() as kv, RawPeer(cluster.endpoint("n0"), cluster.name) as peer:
+@pytest.mark.timed
+def test_what_a_session_had_allocated_is_taken_back_when_it_falls_silent(
+    forgetful: Cluster,
+) -> None:
+    key = forgetful.key_of("n0")
+    with forgetful.client() as kv, RawPeer(forgetful.endpoint("n0"), forgetful.name) as peer:
         body = wire.Alloc([key.encode()], [1 << 20], wire.PutOptions())
         assert peer.ask(Kind.ALLOC, body).body.statuses == b""
         assert figure(kv, "allocations") == 1
@@ -266,9 +279,12 @@ def test_what_a_session_had_allocated_is_taken_back_when_it_falls_silent(cluster
         assert not kv.exists(key)
 
 
-def test_a_token_keeps_a_value_that_is_overwritten_until_its_session_ends(cluster: Cluster) -> None:
-    key = cluster.key_of("n0", prefix="token")
-    with cluster.client() as kv, RawPeer(cluster.endpoint("n0"), cluster.name) as peer:
+@pytest.mark.timed
+def test_a_token_keeps_a_value_that_is_overwritten_until_its_session_ends(
+    forgetful: Cluster,
+) -> None:
+    key = forgetful.key_of("n0", prefix="token")
+    with forgetful.client() as kv, RawPeer(forgetful.endpoint("n0"), forgetful.name) as peer:
         kv.put(key, b"old" * 1000)
         token = peer.ask(Kind.OPEN, wire.Open([key.encode()])).body.tokens[0]
         kv.put(key, b"new" * 1000)

@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from clusters import Cluster
 from support import KINDS, client_of, configured, embedded_node
 
 from p2pkv import Client, ClientConfig, ClusterMismatch
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.host import SHM_DIRECTORY
-from p2pkv.testing.cluster import Cluster
 
 
 @pytest.fixture(scope="module")

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 import pytest
+from clusters import Cluster
 from msgspec.structs import replace
 
 from p2pkv import clock
@@ -17,7 +18,6 @@ from p2pkv.commands.shm_checks import check_of
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol import wire
 from p2pkv.store.arena import Arena
-from p2pkv.testing.cluster import Cluster
 from p2pkv.transport.shared_memory import arena_of, host_facts
 from p2pkv.types import Member, NodeId
 
@@ -27,7 +27,7 @@ MIB = 1 << 20
 READER = """
 import os, signal, sys
 import p2pkv
-from p2pkv.testing.cluster import wait_for
+from p2pkv.testing.waiting import wait_for
 etcd, cluster, node = sys.argv[1:]
 with p2pkv.Client(etcd_endpoints=etcd, cluster=cluster, timeout=60) as kv:
     def by_index():

@@ -6,12 +6,12 @@ import random
 from typing import Any
 
 import pytest
+from clusters import SOON_SLOW, Cluster
 from flipping import damage
 from support import figure
 
 from p2pkv.client import Client
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster
 from p2pkv.testing.namespaces import Namespaces
 from p2pkv.testing.observer import lacking
 
@@ -55,12 +55,13 @@ def objects_of(kv: Client) -> list[float]:
     return [told.figures["objects"] for told in kv.stats().values()]
 
 
+@pytest.mark.timed
 @pytest.mark.isolated
 def test_copies_are_the_same_again_after_a_partition_and_want_of_room() -> None:
     with (
         Namespaces() as network,
         EtcdCluster(1, host=network.etcd_address) as etcd,
-        Cluster(0, etcd=etcd, bucket_count=BUCKETS, **COMPARED) as cluster,
+        Cluster(0, etcd=etcd, bucket_count=BUCKETS, **COMPARED, **SOON_SLOW) as cluster,
     ):
         for name, memory in (("n0", LARGE), ("n1", SMALL)):
             address = network.add(name)

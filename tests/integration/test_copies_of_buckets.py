@@ -11,14 +11,16 @@ from functools import partial
 from typing import Any, Self
 
 import pytest
-from support import RawPeer, Traffic, client_of, figure, new_seed
+from clusters import LONG_S, SOON_EXPIRY, SOON_FENCE, SOON_SLOW, Cluster
+from seeds import new_seed
+from support import RawPeer, Traffic, client_of, figure
 
 from p2pkv import NotEnoughReplicas, P2PKVError, ring
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind
-from p2pkv.testing.cluster import Cluster, wait_for
 from p2pkv.testing.etcd import survives_kills
+from p2pkv.testing.waiting import wait_for
 
 COPIES: dict[str, Any] = {"replication_factor": 2, "rebuild_delay_s": 0.5}
 COUNTS = range(1, 4)
@@ -117,7 +119,7 @@ def test_put_tells_the_number_of_copies_and_both_nodes_have_the_value(etcd: Etcd
 
 def test_reads_go_on_after_a_put_that_was_cancelled(etcd: EtcdCluster) -> None:
     async def cancel(cluster: Cluster, path: str) -> None:
-        async with cluster.async_client(path=path, timeout=3) as kv:
+        async with cluster.async_client(path=path) as kv:
             await kv.put("k", bytes(9000))
             for i in range(12):
                 put = asyncio.create_task(kv.put("k", bytes(9000)))
@@ -164,6 +166,7 @@ def test_what_was_acknowledged_is_there_after_its_primary_was_killed(etcd: EtcdC
             cluster["n1"].kill()
             one.goes_on()
             other.goes_on()
+            cluster["n1"].expire()
             cluster.wait_copied()
         one.check()
         other.check()
@@ -205,7 +208,7 @@ def test_a_value_that_is_there_already_tells_its_copies_by_every_way(etcd: EtcdC
 def test_reads_of_what_is_written_once_never_fail_while_its_primary_is_killed(
     etcd: EtcdCluster,
 ) -> None:
-    with copied(etcd) as cluster, cluster.client(timeout=2.0) as kv:
+    with copied(etcd) as cluster, cluster.client() as kv:
         values = {cluster.key_of("n1", i): b"%d" % i * 100 for i in range(40)}
         assert kv.batch_put(values, write_once=True) == [2] * 40
         wait_for(lambda: figure(kv, "objects") == 80, "the copies are applied")
@@ -263,13 +266,17 @@ def test_all_nodes_are_restarted_one_after_the_other_and_no_request_fails(
 # -- etcd is away
 
 
+@pytest.mark.timed
 @pytest.mark.skipif(not survives_kills(), reason="this etcd loses data when it is killed")
 def test_etcd_is_killed_under_load_and_no_operation_fails() -> None:
     seed = new_seed()
-    with copied(None) as cluster, Traffic(cluster, seed, copies=COUNTS) as traffic:
+    with (
+        copied(None, **SOON_FENCE, **SOON_EXPIRY) as cluster,
+        Traffic(cluster, seed, copies=COUNTS) as traffic,
+    ):
         cluster.etcd.members[0].kill()
-        until = time.monotonic() + 4.0
-        while time.monotonic() < until:
+        end = time.monotonic() + 4.0
+        while time.monotonic() < end:
             traffic.go_on(20)
         cluster.etcd.members[0].restart()
         cluster.wait_settled()
@@ -277,8 +284,9 @@ def test_etcd_is_killed_under_load_and_no_operation_fails() -> None:
         cluster.wait_copied()
 
 
+@pytest.mark.timed
 def test_reads_go_on_when_a_node_dies_without_etcd_and_writes_once_it_is_back() -> None:
-    with copied(None, fence_after_s=10.0, reset_after_s=20.0) as cluster, cluster.client() as kv:
+    with copied(None, **SOON_FENCE | {"fence_after_s": LONG_S}) as cluster, cluster.client() as kv:
         keys = [f"k{i}".encode() for i in range(64)]
         kv.batch_put([(key, key) for key in keys])
         records = cluster.view().buckets
@@ -305,9 +313,10 @@ def test_reads_go_on_when_a_node_dies_without_etcd_and_writes_once_it_is_back() 
 # -- nodes that are paused
 
 
+@pytest.mark.timed
 def test_a_primary_that_was_paused_serves_nothing_stale_when_it_wakes(etcd: EtcdCluster) -> None:
     seed = new_seed()
-    with copied(etcd) as cluster, cluster.client(timeout=30.0) as kv:
+    with copied(etcd, **SOON_SLOW) as cluster, cluster.client(timeout=30.0) as kv:
         other, *keys = [cluster.key_of("n1", i) for i in range(21)]
         kv.put(other, b"stale")
         with Writer(kv, "writer", keys, seed) as writer:
@@ -323,11 +332,11 @@ def test_a_primary_that_was_paused_serves_nothing_stale_when_it_wakes(etcd: Etcd
         writer.check()
 
 
+@pytest.mark.timed
 def test_the_wait_for_copies_counts_nodes_that_were_added_later(etcd: EtcdCluster) -> None:
-    session = {"endpoints": etcd.endpoints, "session_ttl_s": 600}
-    with copied(etcd, 0, bucket_count=8) as cluster:
+    with copied(etcd, 0, bucket_count=8, **SOON_SLOW) as cluster:
         cluster.add_node(wait=False)
-        backup = cluster.add_node(wait=False, etcd=session)
+        backup = cluster.add_node(wait=False)
         cluster.wait_copied()
         backup.pause()
         with cluster.client(timeout=60) as kv:

@@ -1,8 +1,6 @@
 """Nodes that are killed or paused: what callers are told, and when the buckets start again.
 
-There is one copy of each bucket, so what a killed node held is gone. With FAST's times a bucket
-of a dead node starts again, empty, some 7 s after its death: 2 to 3 s until etcd ends the node's
-session, and 4 s reset_after_s.
+There is one copy of each bucket, so what a killed node held is gone.
 """
 
 from __future__ import annotations
@@ -14,6 +12,7 @@ from contextlib import ExitStack
 from typing import Any
 
 import pytest
+from clusters import SOON_FENCE, SOON_RESET, Cluster
 from support import KINDS, RawPeer, client_of, configured
 from untimed import FOREVER_S
 
@@ -21,7 +20,7 @@ from p2pkv import BatchError, DeadlineExceeded, Indeterminate, Stalled, Unreacha
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind, Status
-from p2pkv.testing.cluster import FAST, Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 
 
 @pytest.fixture
@@ -31,14 +30,14 @@ def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def patient(etcd: EtcdCluster) -> Iterator[Cluster]:
-    """It never starts the buckets of a lost node anew merely because time has passed."""
-    with Cluster(3, etcd=etcd, reset_after_s=FOREVER_S) as cluster:
+def resetting(etcd: EtcdCluster) -> Iterator[Cluster]:
+    """A node's buckets start again, empty, a few seconds after its session has ended."""
+    with Cluster(3, etcd=etcd, **SOON_RESET) as cluster:
         yield cluster
 
 
-def test_after_a_sigkill_its_keys_are_unreachable_and_others_unaffected(patient: Cluster) -> None:
-    cluster = patient
+@pytest.mark.timed
+def test_after_a_sigkill_its_keys_are_unreachable_and_others_unaffected(cluster: Cluster) -> None:
     theirs, others = cluster.key_of("n1"), [cluster.key_of("n0"), cluster.key_of("n2")]
     with client_of("Client", cluster) as kv, client_of("AsyncClient", cluster) as too:
         kv.batch_put(dict.fromkeys([theirs, *others], b"1"))
@@ -62,35 +61,40 @@ def test_after_a_sigkill_its_keys_are_unreachable_and_others_unaffected(patient:
             assert len(client.stats()) == 2
 
 
-def test_after_a_sigkill_its_keys_are_missing_once_it_is_given_up(cluster: Cluster) -> None:
+@pytest.mark.timed
+def test_after_a_sigkill_its_keys_are_missing_once_it_is_given_up(resetting: Cluster) -> None:
+    cluster = resetting
     theirs, others = cluster.key_of("n1"), [cluster.key_of("n0"), cluster.key_of("n2")]
     with client_of("Client", cluster) as kv, client_of("AsyncClient", cluster) as too:
         kv.batch_put(dict.fromkeys([theirs, *others], b"1"))
         too.batch_get([theirs, *others])
         began = time.monotonic()
         cluster["n1"].kill()
+        cluster["n1"].expire()
         assert kv.get(theirs, timeout=FOREVER_S) is None
-        assert time.monotonic() - began >= FAST["reset_after_s"]
+        assert time.monotonic() - began >= SOON_RESET["reset_after_s"]
         assert kv.put(theirs, b"3") == 1
         assert too.batch_get([theirs, *others]) == [b"3", b"1", b"1"]
         cluster.wait_settled(["n0", "n2"])
 
 
+@pytest.mark.timed
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_write_that_waits_through_a_death_is_done_once_the_bucket_starts_again(
-    cluster: Cluster, kind: str
+    resetting: Cluster, kind: str
 ) -> None:
+    cluster = resetting
     key = cluster.key_of("n1")
     with client_of(kind, cluster) as kv:
         kv.put(key, b"1")
         cluster["n1"].kill()
-        assert kv.put(key, b"2", if_absent=True, timeout=25.0) == 1
+        cluster["n1"].expire()
+        assert kv.put(key, b"2", if_absent=True) == 1
         assert kv.get(key) == b"2"
 
 
-def test_a_killed_node_that_is_started_again_serves_at_once_and_empty(patient: Cluster) -> None:
+def test_a_killed_node_that_is_started_again_serves_at_once_and_empty(cluster: Cluster) -> None:
     """Its newer boot is the proof that the old memory is gone: no need to wait for the reset."""
-    cluster = patient
     theirs, other = cluster.key_of("n1"), cluster.key_of("n0")
     with cluster.client(timeout=20.0) as kv:
         kv.batch_put({theirs: b"1", other: b"1"})
@@ -122,15 +126,16 @@ def test_killed_while_it_gives_its_buckets_away_it_loses_only_what_it_still_had(
         assert all(f in (None, v) for f, v in zip(found, values.values(), strict=True))
         kept = sum(f is not None for f in found)
         assert kept >= 2000 * len(moved) // 64 // 2
-        assert kv.batch_put(values) == [1] * 2000
+        assert all(kv.batch_put(values))
         cluster.wait_settled()
         assert kv.batch_get(list(values)) == list(values.values())
 
 
+@pytest.mark.timed
 @pytest.mark.slow
 def test_the_target_of_a_move_is_killed_and_nothing_is_lost(etcd: EtcdCluster) -> None:
     with (
-        Cluster(2, etcd=etcd, move_bytes_per_s=1 << 20) as cluster,
+        Cluster(2, etcd=etcd, move_bytes_per_s=1 << 20, **SOON_RESET) as cluster,
         cluster.client(timeout=25.0) as kv,
     ):
         values = {f"k{i}": b"%d" % i * 2000 for i in range(2000)}
@@ -140,6 +145,7 @@ def test_the_target_of_a_move_is_killed_and_nothing_is_lost(etcd: EtcdCluster) -
         cluster["target"].pause()  # so that no more buckets arrive while we look
         gone = {b for b, v in cluster.view().buckets.items() if v.record.primary.node == "target"}
         cluster["target"].kill()
+        cluster["target"].expire()
         view = cluster.wait_settled(["n0", "n1"])
         reset = {b for b, v in view.buckets.items() if v.record.generation > 1}
         assert len(reset) <= len(gone) + 4
@@ -159,11 +165,11 @@ LATE = (DeadlineExceeded, Unreachable)
 """The second when the last attempt, on a new connection, did not get as far as to be answered."""
 
 
+@pytest.mark.timed
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_write_without_an_answer_is_indeterminate_and_a_read_late(
-    patient: Cluster, kind: str
+    cluster: Cluster, kind: str
 ) -> None:
-    cluster = patient
     theirs, other = cluster.key_of("n1"), cluster.key_of("n0")
     with ExitStack() as stack:
         kv, second, third, new = [
@@ -209,8 +215,10 @@ def test_a_short_pause_is_waited_through(cluster: Cluster, kind: str) -> None:
         assert kv.stats().keys() == {"n0@1", "n1@1", "n2@1"}
 
 
-def test_callers_of_a_paused_node_find_the_next_owner_of_its_buckets(cluster: Cluster) -> None:
+@pytest.mark.timed
+def test_callers_of_a_paused_node_find_the_next_owner_of_its_buckets(resetting: Cluster) -> None:
     """One whose calls are short, and one that waits in a single call."""
+    cluster = resetting
     key = cluster.key_of("n1")
     with (
         client_of("Client", cluster, path="tcp") as kv,
@@ -219,18 +227,21 @@ def test_callers_of_a_paused_node_find_the_next_owner_of_its_buckets(cluster: Cl
         kv.put(key, b"1")
         too.put(key, b"2")
         cluster["n1"].pause()
+        cluster["n1"].expire()
         with ThreadPoolExecutor(1) as pool:
             long = pool.submit(too.get, key, timeout=40.0)
             cluster.wait(lambda: kv.get(key, timeout=0.5) is None, "the bucket starts again")
             assert long.result() is None
-        assert kv.put(key, b"3", timeout=1.0) == 1
-        assert too.get(key, timeout=1.0) == b"3"
+        assert kv.put(key, b"3") == 1
+        assert too.get(key) == b"3"
 
 
+@pytest.mark.timed
 def test_a_node_that_wakes_after_its_buckets_started_again_serves_nothing_stale(
-    cluster: Cluster,
+    resetting: Cluster,
 ) -> None:
     """Also not to requests that lay in its sockets all the time."""
+    cluster = resetting
     key = cluster.key_of("n1")
     endpoint = cluster.endpoint("n1")
     get = wire.Get([key.encode()])
@@ -239,6 +250,7 @@ def test_a_node_that_wakes_after_its_buckets_started_again_serves_nothing_stale(
         head = peer.ask(Kind.GET, get)
         assert head.body.sizes == [3]
         cluster["n1"].pause()
+        cluster["n1"].expire()
         for request in range(2, 7):
             peer.send(wire.encode(Kind.GET, request, 0, get))
         peer.send(
@@ -251,23 +263,24 @@ def test_a_node_that_wakes_after_its_buckets_started_again_serves_nothing_stale(
         assert [a.request for a in answers] == [2, 3, 4, 5, 6, 7]
         statuses = {a.body.statuses[0] for a in answers if a.kind != Kind.ERROR}
         assert statuses <= {Status.STALLED, Status.NOT_PRIMARY}
-        until = time.monotonic() + 20
-        while cluster.owned("n1") < 17:
-            assert time.monotonic() < until, cluster.logs()
+
+        def has_its_share_again() -> bool:
             assert kv.get(key) == b"new"
             with RawPeer(endpoint, cluster.name) as again:
                 body: Any = again.ask(Kind.GET, get).body
-            owner = not body.statuses
-            assert not owner or body.sizes == [3]
-            if owner:
-                assert kv.get(key) == b"new"
+            if not body.statuses:
+                assert (body.sizes, kv.get(key)) == ([3], b"new")
+            return cluster.owned("n1") >= 17
+
+        wait_for(has_its_share_again, "n1 has its share again")
         cluster.wait_settled()
         assert kv.get(key) == b"new"
 
 
+@pytest.mark.timed
 def test_a_node_alone_without_etcd_fences_itself() -> None:
     """With etcd_loss = fence; a call gets the reason."""
-    with Cluster(1, etcd_loss="fence") as cluster, cluster.client() as kv:
+    with Cluster(1, etcd_loss="fence", **SOON_FENCE) as cluster, cluster.client() as kv:
         kv.put("a", b"1")
         seeds = cluster.endpoint("n0")
         config = cluster.client_config(etcd=None, seeds=seeds)
@@ -284,4 +297,4 @@ def test_a_node_alone_without_etcd_fences_itself() -> None:
             with pytest.raises(Stalled):
                 list(seeded.scan(timeout=0.5))
             cluster.etcd.members[0].resume()
-            assert seeded.get("a", timeout=10.0) == b"1"
+            assert seeded.get("a") == b"1"

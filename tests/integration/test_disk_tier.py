@@ -2,15 +2,15 @@
 
 import asyncio
 import json
-import random
 import resource
 import select
 import shutil
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
-import dataside
 import pytest
+from clusters import Cluster
+from seeds import new_random
 from support import client_of, figure
 from typer.testing import CliRunner
 from untimed import FOREVER_S
@@ -25,8 +25,8 @@ from p2pkv.node import Node
 from p2pkv.operations.calls import Operations
 from p2pkv.server import disk_requests
 from p2pkv.store import loads
-from p2pkv.testing.cluster import Cluster, wait_for
 from p2pkv.testing.etcd import restore
+from p2pkv.testing.waiting import until, wait_for
 
 KIB, MIB = 1 << 10, 1 << 20
 SMALL = {
@@ -45,7 +45,7 @@ def start(cluster, folder, *names):
 
 def fill(kv, prefix, count=300, size=32 * KIB, **options):
     """No faster than the disks take it."""
-    rng = random.Random()
+    rng = new_random()
     items = [(b"%s/%03d" % (prefix, i), rng.randbytes(size)) for i in range(count)]
     for at in range(0, count, 50):
         kv.batch_put(items[at : at + 50], **options)
@@ -170,7 +170,7 @@ def test_the_blocks_of_a_slow_engine_are_costly(etcd, tmp_path):
                     kv, CacheConfig(compute_bytes_per_s=speed, transfer_timeout_s=30)
                 ) as cache:
                     cache.store([f"{speed}/{n}" for n in range(count)], [bytes(KIB)] * count)
-            wait_for(lambda: figure(kv, "disk_blocks") == 3, "only those are written", 10)
+            wait_for(lambda: figure(kv, "disk_blocks") == 3, "only those are written")
 
 
 @pytest.mark.slow
@@ -289,6 +289,7 @@ def test_a_node_that_dies_while_it_drains_has_not_drained(etcd, tmp_path):
             draining = threads.submit(drain, cluster, etcd, "n0", "--timeout=2", "--limit=60")
             wait_for(lambda: cluster.view().nodes["n0"].draining, "the drain is under way")
             cluster["n0"].kill()
+            cluster["n0"].expire()
             where = f"--cluster={cluster.name}", f"--etcd-endpoints={etcd.endpoints[0]}"
             subprocess.run([*python_command("p2pkv.cli"), "forget", "-y", "n0", *where], check=True)
             assert draining.result() == (1, None)
@@ -338,9 +339,6 @@ async def test_a_backup_that_stops_as_it_takes_over_keeps_the_blocks(etcd, tmp_p
         disk = {"disk_path": [str(tmp_path / name)], "disk_limit": 16 * MIB}
         where = {"cluster": tmp_path.name, "etcd": {"endpoints": etcd.endpoints}, "node_id": name}
         return Node(build(NodeConfig, SMALL | disk | where | {"replication_factor": 2}))
-
-    async def until(condition):
-        await dataside.until(condition, "the buckets have their places", 60)
 
     def count(name, *nodes):
         return sum(one.stats().figures[name] for one in nodes)
@@ -420,7 +418,7 @@ def test_a_failure_that_no_file_records_brings_no_old_value_back(etcd, tmp_path)
 
 @pytest.mark.slow
 def test_a_disk_too_large_to_drain_comes_back_with_its_node(etcd, tmp_path):
-    config = SMALL | {"move_bytes_per_s": 64 * KIB, "drain_timeout_s": 0.5, "reset_after_s": 120}
+    config = SMALL | {"move_bytes_per_s": 64 * KIB, "drain_timeout_s": 0.5}
     with Cluster(0, etcd=etcd, **config) as cluster, cluster.client(timeout=30) as kv:
         start(cluster, tmp_path, "n0", "n1")
         values = fill(kv, b"k")

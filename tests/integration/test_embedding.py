@@ -11,15 +11,16 @@ import tempfile
 from collections.abc import Iterator
 
 import pytest
+from clusters import Cluster
 from support import KINDS
 from untimed import FOREVER_S
 
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster
 
 BEGIN = """
 import asyncio, ctypes, gc, os, random, signal, sys, threading, time
 import p2pkv
+from p2pkv.testing.waiting import wait_for
 etcd, cluster = sys.argv[1:3]
 
 def held():
@@ -28,11 +29,11 @@ def held():
     return len(os.listdir("/proc/self/fd")), len(os.listdir("/proc/self/task")), files
 
 def settles(before):
-    end = time.monotonic() + 20
-    while held() != before and time.monotonic() < end:
+    def settled():
         gc.collect()
-        time.sleep(0.05)
-    assert held() == before, (held(), before)
+        return held() == before
+
+    wait_for(settled, f"it holds {before} again")
 
 def node(port=0):
     config = p2pkv.NodeConfig(node_id="own", cluster="own", memory_limit_bytes=16 << 20,

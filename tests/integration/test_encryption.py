@@ -9,8 +9,10 @@ from itertools import product
 
 import pytest
 import zmq
+from clusters import Cluster
 from keyside import NEW, key_file
-from support import Traffic, new_seed
+from seeds import new_seed
+from support import Traffic
 from tapped import Tap
 from typer.testing import CliRunner
 
@@ -20,7 +22,7 @@ from p2pkv.commands.survey import ask_nodes
 from p2pkv.config import Limits
 from p2pkv.errors import ConfigError, Indeterminate
 from p2pkv.protocol import wire
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 from p2pkv.transport import challenge, stream, tls
 from p2pkv.transport.cluster_key import KeyFile
 from p2pkv.transport.rdma import RdmaUse
@@ -118,6 +120,7 @@ def answer_to_hello(stack, cluster, node, **options):
     return own.id, reply.body
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can keep the nodes from sharing memory")
 async def test_no_link_shows_a_key_or_a_value(required):
     def blocking():
         tenant = str(required.add_tenant("team"))
@@ -125,7 +128,7 @@ async def test_no_link_shows_a_key_or_a_value(required):
             with required.client(timeout=20, encrypt=True, **options) as kv:
                 use(kv, n)
         assert required.figure("a", "buckets_copied_bytes_total") > 0
-        assert required.figure("a", "replicated_by_tcp_bytes_total") > 0 or os.geteuid()
+        assert required.figure("a", "replicated_by_tcp_bytes_total") > 0
         assert [required.figure(n, "data_connections_unencrypted") for n in "ab"] == [0, 0]
 
     await asyncio.to_thread(blocking)

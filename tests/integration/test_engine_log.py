@@ -10,13 +10,14 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from clusters import Cluster
 from vllmside import FINGERPRINT
 
 from p2pkv.adapters import announcing, logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.options import ClusterOptions
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 
 LOG = logs.logger("p2pkv.adapters.test")
 RECORD = announcing.RECORDS + FINGERPRINT.digest()

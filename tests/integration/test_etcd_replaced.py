@@ -10,25 +10,30 @@ from pathlib import Path
 from typing import Self
 
 import pytest
-from support import Traffic, figure, new_seed
+from clusters import SOON_EXPIRY, SOON_FENCE, SOON_RESET, SOON_SLOW, Cluster
+from seeds import new_seed
+from support import Traffic, figure
 from typer.testing import CliRunner
-from untimed import FOREVER_S
 
 from p2pkv import Client, P2PKVError
 from p2pkv.cli import app
 from p2pkv.placement.planner import holders
 from p2pkv.ring import buckets_of
-from p2pkv.testing.cluster import FAST, Cluster, wait_for
 from p2pkv.testing.etcd import empty, restore
+from p2pkv.testing.waiting import wait_for
 from p2pkv.types import BootId, NodeId
 
+pytestmark = pytest.mark.timed
+
+SOON = SOON_SLOW | SOON_FENCE | SOON_EXPIRY
+"""A backup of etcd brings back the sessions of dead nodes, and only their time ends those."""
 KEYS = [f"key {i}" for i in range(200)]
 
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
     """Three nodes on an etcd of their own."""
-    with Cluster(3) as cluster:
+    with Cluster(3, **SOON) as cluster:
         yield cluster
 
 
@@ -145,10 +150,10 @@ def test_etcd_is_restored_twice_to_a_time_before_buckets_moved(
         assert kv.batch_get(KEYS) == [key.encode() for key in KEYS]
 
 
-@pytest.mark.parametrize("replaced", ["emptied", "restored"])
+@pytest.mark.parametrize("replaced", [pytest.param("emptied", marks=pytest.mark.long), "restored"])
 @pytest.mark.slow
 def test_what_was_written_to_two_copies_meanwhile_is_there(replaced: str, tmp_path: Path) -> None:
-    with Cluster(3, replication_factor=2) as cluster, cluster.client() as kv:
+    with Cluster(3, replication_factor=2, **SOON) as cluster, cluster.client() as kv:
         backup = back_up(cluster, tmp_path)
         cluster["n0"].kill()
         cluster.wait(lambda: not holds_copies(cluster, "n0"), "others go on without it")
@@ -176,7 +181,7 @@ def test_a_changed_number_of_copies_outlasts_a_restore(cluster: Cluster, tmp_pat
 
 
 def test_the_only_node_writes_an_emptied_etcd_again() -> None:
-    with Cluster(1) as cluster, cluster.client() as kv:
+    with Cluster(1, **SOON) as cluster, cluster.client() as kv:
         kv.batch_put([(key, b"1") for key in KEYS])
         empty(cluster.etcd)
         in_order(cluster)
@@ -188,7 +193,7 @@ def test_a_node_that_slept_through_the_restore_follows_those_that_took_over(
     tmp_path: Path,
 ) -> None:
     """It wakes in an etcd that names it as the primary still, as of before it slept."""
-    with Cluster(3, replication_factor=2) as cluster, cluster.client() as kv:
+    with Cluster(3, replication_factor=2, **SOON) as cluster, cluster.client() as kv:
         store(kv, b"before")
         backup = back_up(cluster, tmp_path)
         cluster["n0"].pause()
@@ -204,7 +209,7 @@ def test_a_node_that_slept_through_the_restore_follows_those_that_took_over(
 @pytest.mark.slow
 def test_the_buckets_of_a_node_that_dies_with_etcd_start_again_empty() -> None:
     """It may have taken writes alone, under records that nobody else has heard of."""
-    with Cluster(3, replication_factor=2) as cluster, cluster.client() as kv:
+    with Cluster(3, replication_factor=2, **SOON | SOON_RESET) as cluster, cluster.client() as kv:
         store(kv, b"before")
         cluster.wait_settled()
         records = cluster.view().buckets
@@ -220,10 +225,10 @@ def test_the_buckets_of_a_node_that_dies_with_etcd_start_again_empty() -> None:
 
 @pytest.mark.slow
 def test_a_node_that_may_have_slept_through_a_reset_drops_its_values() -> None:
-    with Cluster(1) as cluster, cluster.client() as kv:
+    with Cluster(1, **SOON | SOON_RESET) as cluster, cluster.client() as kv:
         kv.batch_put([(key, b"before") for key in KEYS])
         cluster["n0"].pause()
-        time.sleep(FAST["reset_after_s"])
+        time.sleep(SOON_RESET["reset_after_s"])
         empty(cluster.etcd)
         cluster["n0"].resume()
         in_order(cluster)
@@ -240,7 +245,7 @@ def start_again(cluster: Cluster) -> dict[NodeId, BootId]:
 
 
 def test_no_number_of_a_life_is_given_twice(tmp_path: Path) -> None:
-    with Cluster(3, replication_factor=2) as cluster, cluster.client() as kv:
+    with Cluster(3, replication_factor=2, **SOON | SOON_RESET) as cluster, cluster.client() as kv:
         store(kv, b"1")
         backup = back_up(cluster, tmp_path)
         for _ in range(2):
@@ -262,7 +267,7 @@ def test_no_number_of_a_life_is_given_twice(tmp_path: Path) -> None:
 
 def test_a_cluster_that_was_founded_in_an_emptied_etcd_gives_way_to_the_living() -> None:
     with (
-        Cluster(2, replication_factor=2, reset_after_s=FOREVER_S) as cluster,
+        Cluster(2, replication_factor=2, **SOON) as cluster,
         cluster.client() as kv,
     ):
         store(kv, b"1")

@@ -11,25 +11,27 @@ from signal import Signals
 from typing import Any
 
 import pytest
-from support import Traffic, figure, new_seed
+from clusters import SOON_EXPIRY, SOON_FENCE, Cluster
+from seeds import new_seed
+from support import Traffic, figure
 
 from p2pkv import Client, Unreachable
 from p2pkv.errors import ConfigError
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import FAST, Cluster, wait_for
 from p2pkv.testing.etcd import enable_auth, survives_kills
+from p2pkv.testing.waiting import wait_for
 
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
     """On an etcd of its own."""
-    with Cluster(3) as cluster:
+    with Cluster(3, **SOON_FENCE, **SOON_EXPIRY) as cluster:
         yield cluster
 
 
 def past_the_fence(cluster: Cluster, traffic: Traffic) -> None:
     """Until no node has had contact with etcd for twice the time that it may serve alone."""
-    limit = 2 * FAST["fence_after_s"]
+    limit = 2 * SOON_FENCE["fence_after_s"]
 
     def all_without() -> bool:
         stats = kv.stats().values()
@@ -40,6 +42,7 @@ def past_the_fence(cluster: Cluster, traffic: Traffic) -> None:
         assert all(s.labels["serving"] == "true" for s in kv.stats().values())
 
 
+@pytest.mark.timed
 @pytest.mark.skipif(not survives_kills(), reason="this etcd loses data when it is killed")
 def test_etcd_is_killed_and_started_again_under_traffic(cluster: Cluster) -> None:
     seed = new_seed()
@@ -56,6 +59,7 @@ def test_etcd_is_killed_and_started_again_under_traffic(cluster: Cluster) -> Non
             assert figure(kv, "buckets_taken_away_total") == 0
 
 
+@pytest.mark.timed
 def test_etcd_is_paused_and_goes_on_under_traffic(cluster: Cluster) -> None:
     seed = new_seed()
     with Traffic(cluster, seed) as traffic:
@@ -69,6 +73,7 @@ def test_etcd_is_paused_and_goes_on_under_traffic(cluster: Cluster) -> None:
             assert figure(kv, "buckets_taken_away_total") == 0
 
 
+@pytest.mark.timed
 @pytest.mark.skipif(not survives_kills(), reason="this etcd loses data when it is killed")
 def test_etcd_restarts_while_a_node_joins_under_traffic(cluster: Cluster) -> None:
     """A bucket whose hand-over is being written just then waits for etcd; no call fails for it."""
@@ -81,6 +86,7 @@ def test_etcd_restarts_while_a_node_joins_under_traffic(cluster: Cluster) -> Non
         traffic.go_on()
 
 
+@pytest.mark.timed
 def test_a_new_client_finds_the_cluster_by_seeds_while_etcd_is_away(cluster: Cluster) -> None:
     endpoint = cluster.endpoint("n0")
     with cluster.client() as kv:
@@ -102,7 +108,7 @@ def test_a_new_client_finds_the_cluster_by_seeds_while_etcd_is_away(cluster: Clu
 def test_sigterm_ends_a_node_although_etcd_is_away() -> None:
     with Cluster(1, drain_timeout_s=1.0) as cluster:
         cluster.etcd.members[0].pause()
-        assert cluster["n0"].terminate(timeout_s=20) == 0
+        assert cluster["n0"].terminate() == 0
         assert cluster["n0"].arenas == []
         cluster.etcd.members[0].resume()
 
@@ -131,7 +137,8 @@ def fill(etcd: EtcdCluster) -> Callable[[], object]:
     return free
 
 
-@pytest.mark.parametrize("refuse", [demand_users, fill])
+@pytest.mark.timed
+@pytest.mark.parametrize("refuse", [demand_users, pytest.param(fill, marks=pytest.mark.long)])
 @pytest.mark.slow
 def test_a_refusal_by_etcd_ends_no_node_and_is_told_with_its_end(
     refuse: Callable[[EtcdCluster], Callable[[], object]],
@@ -139,7 +146,7 @@ def test_a_refusal_by_etcd_ends_no_node_and_is_told_with_its_end(
     quota = "--quota-backend-bytes=2000000"
     with (
         EtcdCluster(extra_arguments=[quota]) as etcd,
-        Cluster(2, etcd=etcd) as cluster,
+        Cluster(2, etcd=etcd, **SOON_FENCE, **SOON_EXPIRY) as cluster,
         cluster.client() as kv,
     ):
         keys = [f"k{i}" for i in range(50)]
@@ -147,7 +154,7 @@ def test_a_refusal_by_etcd_ends_no_node_and_is_told_with_its_end(
         allow = refuse(etcd)
         for node in cluster:
             cluster.wait(lambda n=node: n.said("does not serve this node"), "it is told")
-        time.sleep(2 * FAST["fence_after_s"])
+        time.sleep(2 * SOON_FENCE["fence_after_s"])
         assert kv.batch_get(keys) == [b"1"] * 50
         allow()
         for node in cluster:
@@ -198,7 +205,7 @@ def test_a_node_that_leaves_waits_for_those_that_lost_their_session() -> None:
         keys = [f"k{i}" for i in range(100)]
         kv.batch_put([(key, b"1") for key in keys])
         cluster["n1"].pause()
-        cluster.wait(lambda: set(cluster.view().nodes) == {"n0"}, "the session of n1 is lost")
+        cluster["n1"].expire()
         cluster["n0"].send(Signals.SIGTERM)
         cluster.wait(lambda: cluster["n0"].said("waits for n1@1"), "n0 waits")
         assert cluster["n0"].running
@@ -212,7 +219,7 @@ def test_a_node_does_not_wait_for_those_that_left_in_order(etcd: EtcdCluster) ->
     with Cluster(2, etcd=etcd) as cluster:
         cluster["n1"].send(Signals.SIGINT)
         assert cluster["n1"].wait() == 0
-        assert cluster["n0"].terminate(timeout_s=15) == 0
+        assert cluster["n0"].terminate() == 0
 
 
 def test_a_first_start_without_etcd_names_the_endpoint_in_time() -> None:
@@ -222,6 +229,6 @@ def test_a_first_start_without_etcd_names_the_endpoint_in_time() -> None:
         with Cluster(0, etcd=EtcdCluster()) as cluster:
             etcd = {"endpoints": (url,), "total_timeout_s": 1.5}
             node = cluster.add_node(wait=False, etcd=etcd)
-            assert node.wait(20) == 4
+            assert node.wait() == 4
             assert node.said(f"{url}: ")
             assert node.said("Connection refused")

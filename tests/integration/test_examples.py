@@ -12,10 +12,10 @@ from typing import Any
 import msgspec
 import pytest
 import zmq
+from clusters import Cluster
 
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.operations.prefixes import Prefix, PrefixPart
-from p2pkv.testing.cluster import Cluster
 
 EXAMPLES = Path(__file__).parent.parent.parent / "examples"
 

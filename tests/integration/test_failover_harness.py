@@ -9,12 +9,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import forked
 import msgspec
 import pytest
-from support import new_seed
+from clusters import Cluster, NodeProcess
+from seeds import new_seed
 
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster
+from p2pkv.testing.etcd import survives_kills
 from p2pkv.testing.failover import Plan, Report, run
 from p2pkv.testing.faultplan import parse
 from p2pkv.testing.targets import OwnCluster
@@ -22,6 +24,12 @@ from p2pkv.testing.targets import OwnCluster
 SCRIPT = Path(__file__).parents[2] / "scripts" / "failover.py"
 FAULT_S_MAX = 1.5
 """Shorter than what it takes until a bucket of one copy is started anew."""
+
+
+@pytest.fixture(autouse=True)
+def forked_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    forked.prepare()
+    monkeypatch.setattr("p2pkv.testing.cluster.Cluster._node_class", NodeProcess)
 
 
 def hurt(faults: str, *, seconds: float = 4.0, replicas: int = 1, partitions: bool = False,
@@ -40,6 +48,7 @@ def hurt(faults: str, *, seconds: float = 4.0, replicas: int = 1, partitions: bo
     return report
 
 
+@pytest.mark.timed
 def test_without_faults_nothing_is_found_but_too_little_load() -> None:
     report = hurt("", seconds=2.0, operations_per_s_min=100_000)
     assert not report.passed
@@ -49,6 +58,7 @@ def test_without_faults_nothing_is_found_but_too_little_load() -> None:
     assert report.errors == {}
 
 
+@pytest.mark.timed
 def test_a_kill_loses_acknowledged_writes_of_the_only_copy_and_this_is_found() -> None:
     report = hurt("kill=1", registers=500)  # a few might all be overwritten before they are read
     assert not report.passed
@@ -62,15 +72,18 @@ def test_a_kill_loses_acknowledged_writes_of_the_only_copy_and_this_is_found() -
     assert report.repair_s["count"] == 1
 
 
-@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.timed
+@pytest.mark.skipif(not survives_kills(), reason="this etcd loses data when it is killed")
 def test_what_one_copy_survives_is_found_to_be_survived() -> None:
     """A node and etcd that are stopped and go on; etcd that is killed and starts again."""
     report = hurt("stop=1,etcd_stop=1,etcd_kill=1")
-    assert report.faults == {"stop": 1, "etcd_stop": 1, "etcd_kill": 1} or report.skipped
+    assert report.faults == {"stop": 1, "etcd_stop": 1, "etcd_kill": 1}
     assert report.acked_lost == report.stale_reads == report.not_linearizable == 0
     assert report.damaged_values == report.undecided == 0
 
 
+@pytest.mark.timed
 @pytest.mark.slow
 def test_with_two_copies_a_kill_loses_nothing() -> None:
     report = hurt("kill=2", replicas=2, full=True)
@@ -81,6 +94,7 @@ def test_with_two_copies_a_kill_loses_nothing() -> None:
     assert report.first_ack_after_kill_s["count"] > 0
 
 
+@pytest.mark.timed
 @pytest.mark.slow
 def test_with_two_copies_a_kill_while_etcd_is_stopped_loses_nothing() -> None:
     report = hurt("kill_without_etcd=1", replicas=2)
@@ -88,6 +102,8 @@ def test_with_two_copies_a_kill_while_etcd_is_stopped_loses_nothing() -> None:
     assert report.faults == {"kill_without_etcd": 1}
 
 
+@pytest.mark.long
+@pytest.mark.timed
 @pytest.mark.isolated
 def test_a_partition_makes_nothing_stale() -> None:
     report = hurt("partition=2", partitions=True)

@@ -13,13 +13,13 @@ from typing import Any
 
 import numpy as np
 import pytest
+from clusters import Cluster
 from support import KINDS, client_of, configured
 
 from p2pkv import AsyncClient, Client, ClientConfig
 from p2pkv.errors import ConfigError, InvalidArgument, ProtocolError, TooLarge, Unreachable
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.host import local_state
-from p2pkv.testing.cluster import Cluster
 
 MIB = 1 << 20
 LIMITS = {

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from clusters import Cluster
 from support import figure
 
 from p2pkv import Client
@@ -18,7 +19,7 @@ from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Exchange, Request
 from p2pkv.protocol.wire import Kind
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.ucx_library import doctor
 
 KIB, MIB = 1 << 10, 1 << 20
@@ -177,7 +178,11 @@ def test_a_rebuild_pushes_few_blocks_out_of_full_disks_and_a_drain_still_moves_a
             return sum(figure_of(kv, name, "disk_evicted_total") for name in ("n1", "n2"))
 
         before, held = evicted(), figure_of(kv, "n0", "disk_blocks")
-        cluster["n0"].kill() if end == "kill" else kv.drain("n0")
+        if end == "kill":
+            cluster["n0"].kill()
+            cluster["n0"].expire()
+        else:
+            kv.drain("n0")
         cluster.wait(
             lambda: all(
                 {member.node for member in versioned.record.in_sync} == {"n1", "n2"}

@@ -14,6 +14,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import pytest
+from clusters import Cluster
 from every_way import LIMITS, MIB, SHAPES, WAYS, Caller, Way
 from support import client_of
 from untimed import FOREVER_S
@@ -23,7 +24,7 @@ from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.errors import CorruptValue, DeadlineExceeded, Indeterminate, Stalled, Unreachable
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.requests import Request
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.ucx_library import doctor
 
 HAS_UCX = doctor({"TLS": "tcp"}).usable
@@ -37,13 +38,12 @@ Callers = dict[str, Caller]
 
 @pytest.fixture(scope="module")
 def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
-    """Its node keeps its buckets however long it is paused."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("UCX_TLS", "tcp")
         patch.setenv("UCX_NET_DEVICES", "lo")
         options = {"checksums": "always", "ucx": "on" if HAS_UCX else "off", "bucket_count": 4}
         with Cluster(0, etcd=etcd, limits=LIMITS, memory_limit_bytes=MEMORY, **options) as cluster:
-            cluster.add_node(etcd={"endpoints": etcd.endpoints, "session_ttl_s": 600})
+            cluster.add_node()
             yield cluster
 
 
@@ -51,8 +51,7 @@ def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
 def callers(cluster: Cluster) -> Iterator[Callers]:
     """One for each way. Their keys belong to n0, which is a neighbour of the embedded node."""
     with ExitStack() as stack:
-        session = {"endpoints": cluster.etcd.endpoints, "session_ttl_s": 600}
-        node = stack.enter_context(NodeThread(cluster.node_config("embedded", etcd=session)))
+        node = stack.enter_context(NodeThread(cluster.node_config("embedded")))
         cluster.wait_settled(["n0", "embedded"])
         callers = {}
         for number, way in enumerate(USABLE):

@@ -6,6 +6,7 @@ import subprocess
 import threading
 
 import pytest
+from clusters import Cluster
 from typer.testing import CliRunner
 
 from p2pkv import AsyncClient, Client, Unreachable
@@ -15,7 +16,6 @@ from p2pkv.errors import AuthorityUnavailable
 from p2pkv.etcd.client import EtcdClient
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.placement import seeds
-from p2pkv.testing.cluster import Cluster
 
 
 @pytest.fixture

@@ -15,7 +15,9 @@ import msgspec
 import psutil
 import pytest
 import zmq
-from support import RawPeer, Traffic, figure, new_seed
+from clusters import Cluster
+from seeds import new_seed
+from support import RawPeer, Traffic, figure
 from untimed import FOREVER_S
 
 from p2pkv import Client
@@ -24,7 +26,7 @@ from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import PREFIX, VERSION, Fault, Kind, Status
 from p2pkv.server.sessions import OWNER_BYTES
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 from p2pkv.transport import stream
 from p2pkv.types import Member, NodeId
 
@@ -455,7 +457,7 @@ def test_a_data_connection_that_does_not_read_its_answers_holds_up_nobody(
 # -- nothing grows
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_garbage_does_not_make_a_node_grow(cluster: Cluster, endpoint: str, kv: Client) -> None:
     node = psutil.Process(cluster["n0"].pid)
 

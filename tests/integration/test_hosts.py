@@ -15,8 +15,8 @@ import pytest
 from p2pkv.errors import ConfigError
 from p2pkv.host.processes import start_time
 from p2pkv.testing import isolation
-from p2pkv.testing.cluster import wait_for
 from p2pkv.testing.namespaces import Namespaces
+from p2pkv.testing.waiting import wait_for
 
 SCRIPT = Path(__file__).parents[2] / "scripts" / "failover.py"
 SERVE = """
@@ -97,7 +97,7 @@ def test_the_harness_says_that_hosts_need_root() -> None:
 
 
 @needs_root
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_node_that_is_cut_off_gives_way_and_nothing_is_lost() -> None:
     options = "--hosts=5 --rounds=3 --longest=6 --seconds=1 --rate=200 --rate-min=1 --json"
     # A block whose commit its backup has not heard of waits for the failover, however slow that is.

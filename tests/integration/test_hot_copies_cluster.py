@@ -7,6 +7,7 @@ import time
 from contextlib import contextmanager, suppress
 
 import pytest
+from clusters import Cluster
 from keyside import NEW, key_file
 from typer.testing import CliRunner
 
@@ -16,7 +17,6 @@ from p2pkv.errors import P2PKVError
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Exchange, Request
 from p2pkv.protocol.wire import Kind
-from p2pkv.testing.cluster import Cluster
 
 SLOW = {"network_bytes_per_s": 10_000}
 """Any machine overloads such a node."""

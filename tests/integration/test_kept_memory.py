@@ -4,9 +4,8 @@ import random
 from signal import Signals
 
 import pytest
+from clusters import SOON_FENCE, Cluster
 from support import figure
-
-from p2pkv.testing.cluster import Cluster
 
 KIB, MIB = 1 << 10, 1 << 20
 KEEPING = {"on_stop": "keep", "bucket_count": 8, "memory_limit_bytes": 4 * MIB}
@@ -89,10 +88,11 @@ def test_a_returning_copy_is_sent_only_what_it_has_missed():
         assert present(kv, values) == values.keys() - {"k10"}
 
 
+@pytest.mark.timed
 @pytest.mark.parametrize("place", ["memory", "disk"])
 def test_a_late_node_serves_its_write_once_values_unless_they_have_changed(place, tmp_path):
     """A third node joins with it, so that the plan wants some of the buckets elsewhere."""
-    with Cluster(0, **KEEPING, restart_timeout_s=1, reset_after_s=2.5) as cluster:
+    with Cluster(0, **KEEPING, **SOON_FENCE, restart_timeout_s=1, reset_after_s=2.5) as cluster:
 
         def add(name):
             disk = {"disk_path": [str(tmp_path / name)], "disk_limit": 64 * MIB}

@@ -9,6 +9,7 @@ from contextlib import closing, contextmanager, suppress
 import psutil
 import pytest
 import zmq
+from clusters import SOON_GOSSIP, Cluster
 from keyside import NEW, OLD, OTHER, key_file, load
 from onduty import Browser, get, urls
 from typer.testing import CliRunner
@@ -19,7 +20,7 @@ from p2pkv.commands.survey import ask_nodes
 from p2pkv.config import Limits
 from p2pkv.errors import ClusterMismatch, ConfigError
 from p2pkv.protocol import wire
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 from p2pkv.transport import challenge, stream
 from p2pkv.transport.cluster_key import KeyFile, ids
 from p2pkv.transport.zeromq import ClientSession, ZmqLink, new_client_id
@@ -57,7 +58,7 @@ def refusing(cluster, reason, count=1):
     name = f"refused_{reason}_total"
     before = stats(cluster).figures[name]
     yield
-    cluster.wait(lambda: stats(cluster).figures[name] == before + count, name, 10)
+    cluster.wait(lambda: stats(cluster).figures[name] == before + count, name)
 
 
 def answer_to(sock, words):
@@ -73,7 +74,7 @@ def test_every_path_serves_who_has_the_key(keyed, path, connections):
         for value in b"small", bytes(range(256)) * 8192, b"last":
             kv.put(path, value)
             assert kv.get(path) == kv.get(path, zero_copy=True) == value
-        keyed.wait(lambda: stats(keyed).figures["data_connections"] == connections, path, 10)
+        keyed.wait(lambda: stats(keyed).figures["data_connections"] == connections, path)
 
 
 @pytest.mark.parametrize(
@@ -219,10 +220,11 @@ def test_a_key_is_introduced_and_changed_without_a_failed_request(etcd, tmp_path
             assert cluster.view().buckets == buckets, "a copy fell out of sync, or took over"
 
 
+@pytest.mark.timed
 def test_a_node_that_missed_a_change_of_key_is_not_called_dead(etcd, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     file = key_file(tmp_path / "key", OLD)
-    with Cluster(2, etcd=etcd, key_file=file, bucket_count=8) as cluster:
+    with Cluster(2, etcd=etcd, key_file=file, bucket_count=8, **SOON_GOSSIP) as cluster:
         page = urls(cluster)["n0"]
         assert cluster["n1"].terminate() == 0
         cluster["n1"].start(key_file=key_file(tmp_path / "forgotten", OLD))

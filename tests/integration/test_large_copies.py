@@ -11,11 +11,12 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
+from clusters import Cluster
 from support import client_of, figure
 
 from p2pkv import P2PKVError
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 
 MESSAGE = 1 << 20
 LIMITS = {"message_bytes_max": MESSAGE}

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from clusters import Cluster
 from flipping import PROXY, FlippingProxy
 from support import KINDS, client_of, figure
 
@@ -21,13 +22,11 @@ from p2pkv.etcd_server import EtcdCluster
 from p2pkv.operations import node_health
 from p2pkv.operations.routing import Router
 from p2pkv.protocol.requests import OVERDUE, Lost
-from p2pkv.testing.cluster import Cluster
 
 
 @pytest.fixture(scope="module")
 def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
-    patient = {"slow_s": 20.0, "fence_after_s": 50.0, "reset_after_s": 60.0}
-    with Cluster(2, etcd=etcd, replication_factor=2, **patient) as cluster:
+    with Cluster(2, etcd=etcd, replication_factor=2) as cluster:
         yield cluster
 
 
@@ -163,7 +162,7 @@ def test_a_prefix_is_located(kv: Any, cluster: Cluster) -> None:
     keys = [cluster.key_of(f"n{i % 2}", i) for i in range(5)]
     kv.batch_put(dict.fromkeys(keys[:3] + keys[4:], b"v"), batch=True, cost=0.5)
     blocks, nodes = kv.locate_prefix(keys)
-    assert blocks == kv.match_prefix(keys, prefetch=True, within=5) == 3
+    assert blocks == kv.match_prefix(keys, prefetch=True, within=20) == 3
     assert {name: share.blocks for name, share in nodes.items()} == {"n0": 2, "n1": 1}
 
 

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
+from clusters import SOON_GOSSIP, Cluster
 from untimed import FOREVER_S
 
 from p2pkv.commands.survey import ask_nodes
 from p2pkv.protocol.wire import NodeStats
-from p2pkv.testing.cluster import Cluster
 
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
-    with Cluster(nodes=3) as cluster:
+    with Cluster(nodes=3, **SOON_GOSSIP) as cluster:
         yield cluster
 
 
@@ -27,7 +27,7 @@ class Eyes:
 
     def stats(self, name: str) -> NodeStats:
         endpoint = self.endpoints[name]
-        stats = ask_nodes(self.cluster.client_config(timeout_s=5.0), [endpoint])[endpoint].stats
+        stats = ask_nodes(self.cluster.client_config(), [endpoint])[endpoint].stats
         assert stats is not None, name
         return stats
 
@@ -52,6 +52,7 @@ def eyes(cluster: Cluster) -> Eyes:
     return eyes
 
 
+@pytest.mark.timed
 def test_a_killed_process_is_dead_for_all_others(cluster: Cluster, eyes: Eyes) -> None:
     cluster["n2"].kill()
     eyes.wait("n2", "dead", "n0", "n1")
@@ -67,6 +68,7 @@ def test_a_killed_process_is_suspected_by_its_connections_and_not_by_a_timeout()
         eyes.wait("n2", "suspect", "n0", "n1")
 
 
+@pytest.mark.timed
 def test_a_stopped_process_is_back_when_it_goes_on_and_blames_no_one(
     cluster: Cluster, eyes: Eyes
 ) -> None:
@@ -81,6 +83,7 @@ def test_a_stopped_process_is_back_when_it_goes_on_and_blames_no_one(
     assert figures["gossip_refuted_total"] >= 1
 
 
+@pytest.mark.timed
 def test_a_process_that_is_told_to_end_has_left(cluster: Cluster, eyes: Eyes) -> None:
     assert cluster["n2"].terminate() == 0
     eyes.wait("n2", "left", "n0", "n1")
@@ -88,6 +91,7 @@ def test_a_process_that_is_told_to_end_has_left(cluster: Cluster, eyes: Eyes) ->
         assert "n2@1 is dead" not in cluster[name].log(1 << 20)
 
 
+@pytest.mark.timed
 def test_a_process_that_starts_again_is_alive_in_its_next_life(
     cluster: Cluster, eyes: Eyes
 ) -> None:
@@ -98,6 +102,7 @@ def test_a_process_that_starts_again_is_alive_in_its_next_life(
     )
 
 
+@pytest.mark.timed
 def test_nodes_that_are_well_ask_nobody_about_etcd_and_say_little(
     cluster: Cluster, eyes: Eyes
 ) -> None:

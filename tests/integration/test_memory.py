@@ -7,12 +7,13 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from clusters import Cluster
 from support import KINDS, client_of, figure
 
 from p2pkv import BatchError, OutOfMemory, QuotaExceeded, TooLarge
 from p2pkv.config import Limits
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 
 MiB = 1 << 20
 
@@ -43,7 +44,7 @@ def push_out(kv: Any, key: str) -> None:
         fill(kv, 100)
         return not kv.exists(key)
 
-    wait_for(gone, f"{key} is evicted", 10)
+    wait_for(gone, f"{key} is evicted")
 
 
 def test_a_full_node_accepts_every_put(kv: Any) -> None:

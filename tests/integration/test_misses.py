@@ -9,12 +9,14 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from clusters import Cluster
+from seeds import new_seed
 
 from p2pkv import Client
 from p2pkv.clock import monotonic
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster, wait_for
 from p2pkv.testing.linearizability import Kind, Operation, check
+from p2pkv.testing.waiting import wait_for
 
 KEYS = [f"k{i}" for i in range(6)]
 VALUE = "there"
@@ -111,24 +113,22 @@ def answered(kv: Client, name: str) -> float:
     ("path", "figure"), [("auto", "index_misses_total"), ("tcp", "read_misses_total")]
 )
 def test_keys_that_come_and_go(etcd: EtcdCluster, path: str, figure: str) -> None:
-    seed = random.randrange(1 << 32)
-    print("seed", seed)
+    seed = new_seed()
     with Cluster(1, etcd=etcd) as cluster, cluster.client() as kv:
         with Players(cluster, path, seed) as players:
-            wait_for(lambda: answered(kv, figure) > 500, "misses told without asking", 60)
-            wait_for(players.enough, "enough of each key", 60)
+            wait_for(lambda: answered(kv, figure) > 500, "misses told without asking")
+            wait_for(players.enough, "enough of each key")
         players.judge()
 
 
 @pytest.mark.parametrize("copies", [1, 2])
 def test_keys_that_come_and_go_while_their_buckets_move(etcd: EtcdCluster, copies: int) -> None:
-    seed = random.randrange(1 << 32)
-    print("seed", seed)
+    seed = new_seed()
     with Cluster(2, etcd=etcd, replication_factor=copies) as cluster:
         with Players(cluster, "auto", seed) as players:
             cluster.add_node("n2")
             cluster.wait_settled()
-            wait_for(players.enough, "enough of each key", 60)
+            wait_for(players.enough, "enough of each key")
         players.judge()
         with cluster.client() as kv:
             assert answered(kv, "index_misses_total") > 100

@@ -14,6 +14,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 import pytest
+from clusters import SOON_FENCE, Cluster
 from onduty import Browser, get, program, urls
 from prometheus_client.parser import text_string_to_metric_families
 from typer.testing import CliRunner
@@ -23,7 +24,6 @@ from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.cli import app
 from p2pkv.monitoring import catalog, prometheus
 from p2pkv.protocol.wire import Usage
-from p2pkv.testing.cluster import Cluster
 
 pytestmark = pytest.mark.slow
 MANUAL = (Path(__file__).parents[2] / "docs/monitoring.md").read_text()
@@ -249,8 +249,9 @@ def test_a_node_that_drains_is_live_and_not_ready(cluster):
     assert get(url, "/nothing")[0] == 404
 
 
+@pytest.mark.timed
 def test_without_etcd_one_node_tells_of_all():
-    with Cluster(2, bucket_count=8) as cluster, cluster.client() as kv:
+    with Cluster(2, bucket_count=8, **SOON_FENCE) as cluster, cluster.client() as kv:
         kv.put("k", b"v")
         seed = [f"--cluster={cluster.name}", f"--seeds={cluster.endpoint('n1')}"]
         assert run(cluster, "status").exit_code == 0
@@ -303,6 +304,7 @@ def test_the_open_page_tells_of_a_death_and_of_the_healing(etcd, tmp_path):
             tab.press("Tab", 9)
 
         cluster["n2"].kill()
+        cluster["n2"].expire()
         shows("#headline", "n2 (died|does not answer)")
         shows("#events", r"n2 died; its \d+ buckets were served again after [\d.]+ s")
         shows("#events", "healed")

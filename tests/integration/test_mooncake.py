@@ -13,13 +13,14 @@ import random
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from clusters import Cluster
+from seeds import new_seed
 from timeouts import PATIENT_ENVIRON
 
 from p2pkv.adapters.mooncake import (
@@ -35,16 +36,15 @@ from p2pkv.drivers.blocking_driver import BlockingChannel
 from p2pkv.errors import ConfigError
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.buffers import address_of
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 
 INVALID, MISSING = int(ErrorCode.INVALID_PARAMS), int(ErrorCode.OBJECT_NOT_FOUND)
 
 
 @pytest.fixture(scope="module")
 def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
-    options = {"reset_after_s": 60.0, "fence_after_s": 50.0}
     # Without the index, since by that a node is read for a while after it was stopped.
-    with Cluster(2, etcd=etcd, published_index=False, **options) as cluster:
+    with Cluster(2, etcd=etcd, published_index=False) as cluster:
         yield cluster
 
 
@@ -396,8 +396,7 @@ def test_exist_scans_do_not_keep_puts_out(store: MooncakeDistributedStore) -> No
 
 
 def test_concurrent_stress_with_barrier(store: MooncakeDistributedStore) -> None:
-    seed = time.time_ns() & 0xFFFF
-    print(f"seed = {seed}")
+    seed = new_seed()
     barrier, failures = threading.Barrier(8), list[str]()
 
     def work(number: int) -> None:
@@ -878,6 +877,7 @@ def test_memory_cannot_be_given_without_etcd(
 # -- faults
 
 
+@pytest.mark.timed
 def test_stopped_nodes_are_misses_soon_and_their_causes_are_told_once(
     default_timeouts: None,
     store: MooncakeDistributedStore,

@@ -7,12 +7,14 @@ import threading
 from typing import Any
 
 import pytest
-from support import KINDS, Traffic, client_of, configured, embedded_node, figure, new_seed
+from clusters import Cluster
+from seeds import new_seed
+from support import KINDS, Traffic, client_of, configured, embedded_node, figure
 
 from p2pkv import Client
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.store.objects import extent_bytes
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 
 
 def test_a_node_joins_under_traffic(etcd: EtcdCluster) -> None:

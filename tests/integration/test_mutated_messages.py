@@ -1,8 +1,7 @@
 """Thousands of messages that are right in form and senseless in content, on all ways into a node.
 
 Beside them honest clients are at work, whose every call must succeed and be right. Afterwards both
-nodes live, and nothing stays taken. ``P2PKV_MUTATED`` says how many messages there are, and
-``P2PKV_SEED`` of which seed.
+nodes live, and nothing stays taken. ``P2PKV_MUTATED`` says how many messages there are.
 """
 
 from __future__ import annotations
@@ -18,15 +17,17 @@ from typing import Any, Self
 
 import psutil
 import zmq
+from clusters import Cluster
 from mutated import GOSSIP, Mutations
-from support import Traffic, figure, new_seed
+from seeds import new_seed
+from support import Traffic, figure
 
 from p2pkv.errors import ProtocolError
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.placement.records import View
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 from p2pkv.transport import stream
 from p2pkv.transport.zeromq import new_client_id, new_session
 from p2pkv.types import Member, NodeId
@@ -166,7 +167,7 @@ TAKEN = ("allocations", "memory_retiring_bytes", "values_staged")
 
 
 def test_no_message_does_harm(etcd: EtcdCluster) -> None:
-    seed = int(os.environ.get("P2PKV_SEED", "0")) or new_seed()
+    seed = new_seed()
     times: dict[str, Any] = {"session_ttl_s": 3.0, "alloc_deadline_s": 1.0, "read_deadline_s": 1.0}
     with Cluster(2, etcd=etcd, replication_factor=2, rebuild_delay_s=0.5, **times) as cluster:
         with Traffic(cluster, seed, keys=60, copies=(2,)) as traffic:
@@ -179,10 +180,10 @@ def test_no_message_does_harm(etcd: EtcdCluster) -> None:
             traffic.go_on(20)
         with cluster.client() as kv:
             for name in TAKEN:
-                wait_for(lambda name=name: figure(kv, name) == 0, f"{name} is 0 again", 20)  # type: ignore[misc]
+                wait_for(lambda name=name: figure(kv, name) == 0, f"{name} is 0 again")  # type: ignore[misc]
             assert figure(kv, "buckets_lacking_copies") == 0
             assert figure(kv, "buckets_promoted_total") == 0
-            wait_for(lambda: figure(kv, "members_seen") == 4, "each is known to live", 20)
+            wait_for(lambda: figure(kv, "members_seen") == 4, "each is known to live")
         time.sleep(0.2)
         assert process.num_fds() <= before[1] + 8
         assert process.memory_info().rss < before[0] + 64 * MiB
@@ -190,6 +191,6 @@ def test_no_message_does_harm(etcd: EtcdCluster) -> None:
             assert node.serves
             assert "Traceback" not in node.log(1 << 24), node.log(1 << 14)
         cluster["n1"].kill()  # room is kept for a peer as long as it is connected
-        cluster.wait(lambda: "n1" not in cluster.view().nodes, "its session has ended")
+        cluster["n1"].expire()
         with cluster.client() as kv:
-            wait_for(lambda: figure(kv, "memory_rooms_bytes") == 0, "no room is kept", 20)
+            wait_for(lambda: figure(kv, "memory_rooms_bytes") == 0, "no room is kept")

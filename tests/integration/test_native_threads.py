@@ -12,13 +12,14 @@ from typing import Any
 
 import pytest
 import zmq
+from clusters import SOON_RESET, Cluster
 from dataside import Wire
 
 from p2pkv import BatchError, Client, P2PKVError, Unreachable
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind, Status
-from p2pkv.testing.cluster import FAST, Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 from p2pkv.transport import stream
 
 
@@ -199,9 +200,10 @@ def failures(kv: Client, names: list[str], value: bytes) -> set[type]:
     return {type(result) for result in results if isinstance(result, P2PKVError)}
 
 
+@pytest.mark.timed
 def test_a_paused_node_that_wakes_serves_nothing_on_its_own(etcd: EtcdCluster) -> None:
     """Its buckets may have been started anew elsewhere: what it published is worth nothing now."""
-    with Cluster(3, etcd=etcd, **FAST) as cluster, cluster.client(path="tcp") as kv:
+    with Cluster(3, etcd=etcd, **SOON_RESET) as cluster, cluster.client(path="tcp") as kv:
         theirs = cluster.key_of("n1")
         kv.put(theirs, b"old")
         assert kv.get(theirs) == b"old"
@@ -213,7 +215,8 @@ def test_a_paused_node_that_wakes_serves_nothing_on_its_own(etcd: EtcdCluster) -
             wait_for(lambda: stopped(cluster["n1"].pid), "all threads stand still")
             link.send(Kind.GET, 2, wire.Get([theirs.encode()]))  # they wait in the node's socket
             link.send(Kind.PUT, 3, wire.Put([theirs.encode()], [4], wire.PLAIN), b"lost")
-            wait_for(lambda: put_elsewhere(kv, theirs), "its buckets start anew", 60)
+            cluster["n1"].expire()
+            wait_for(lambda: put_elsewhere(kv, theirs), "its buckets start anew")
             cluster["n1"].resume()
             for _ in range(2):
                 assert link.receive()[0].body.statuses[0] in (Status.STALLED, Status.NOT_PRIMARY)

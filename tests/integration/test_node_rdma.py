@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from clusters import Cluster
 from dataside import Wire
 from support import RawPeer, embedded_node
 
@@ -27,7 +28,7 @@ from p2pkv.server import one_sided
 from p2pkv.server.one_sided import Fabric
 from p2pkv.server.worker_rotation import DEPARTURES_MAX
 from p2pkv.store.arena import Arena
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 from p2pkv.transport import rdma, stream, ucx_library
 from p2pkv.ucx_transfer import UcxEngine
 

@@ -6,13 +6,14 @@ import signal
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from clusters import Cluster
 from onduty import get, urls
-from support import KINDS, Traffic, client_of, embedded_node, figure, new_seed
+from seeds import new_seed
+from support import KINDS, Traffic, client_of, embedded_node, figure
 from typer.testing import CliRunner
 
 from p2pkv.cli import app
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster
 
 
 def test_no_call_fails_in_a_rolling_restart_with_two_copies(etcd: EtcdCluster) -> None:

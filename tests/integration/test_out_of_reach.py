@@ -7,12 +7,12 @@ from contextlib import ExitStack
 from typing import Any
 
 import pytest
+from clusters import SOON_SLOW, Cluster
 from support import KINDS, client_of
 
 from p2pkv import Unreachable
 from p2pkv.drivers.blocking_driver import SocketDriver
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster
 from p2pkv.testing.namespaces import Namespaces
 
 
@@ -47,11 +47,14 @@ def test_what_was_written_once_is_read_when_a_node_dies_without_etcd() -> None:
         cluster["n1"].kill()
 
 
+@pytest.mark.timed
 @pytest.mark.isolated
 def test_clients_get_by_a_node_whose_packets_are_dropped() -> None:
     with ExitStack() as stack:
         network = stack.enter_context(Namespaces())
-        cluster = stack.enter_context(Cluster(0, host=network.etcd_address, replication_factor=2))
+        cluster = stack.enter_context(
+            Cluster(0, host=network.etcd_address, replication_factor=2, **SOON_SLOW)
+        )
         for name in "ab":
             address = network.add(name)
             prefix = network.prefix(name)

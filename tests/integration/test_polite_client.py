@@ -19,6 +19,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from clusters import Cluster
 from support import KINDS, client_of
 from untimed import FOREVER_S
 
@@ -27,14 +28,14 @@ from p2pkv.drivers import blocking_driver
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.host import descriptors
 from p2pkv.protocol.wire import Usage
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 
 KEYS = [f"k{n}" for n in range(32)]
 
 
 @pytest.fixture(scope="module")
 def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
-    with Cluster(2, etcd=etcd, slow_s=20.0, fence_after_s=50.0, reset_after_s=60.0) as cluster:
+    with Cluster(2, etcd=etcd) as cluster:
         yield cluster
 
 
@@ -175,7 +176,8 @@ def test_numbers_of_other_types_are_converted(cluster: Cluster, kind: str) -> No
             assert list(kv.scan_keys("number", page=100 * one)) == [(b"number", 1)]
         assert kv.get("number", timeout=Decimal(10)) == b"v"
         assert len(kv.scrub(bytes_per_s=1e9)) == 2
-        assert kind == "AsyncClient" or kv.report_usage(Usage("f", "m", {"lookups": 2.0}))
+        if kind == "Client":  # AsyncClient has no such call.
+            assert kv.report_usage(Usage("f", "m", {"lookups": 2.0}))
         kv.drain("n0", draining=0)
 
 

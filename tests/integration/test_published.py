@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
+from clusters import SOON_RESET, Cluster
 from support import figure
 from untimed import FOREVER_S
 
@@ -22,7 +23,7 @@ from p2pkv import AsyncClient, Client, InvalidArgument, QuotaExceeded
 from p2pkv.errors import DeadlineExceeded, P2PKVError
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.operations.routing import ABSENT, ASK
-from p2pkv.testing.cluster import FAST, Cluster, wait_for
+from p2pkv.testing.waiting import until, wait_for
 
 KIB, MIB = 1 << 10, 1 << 20
 
@@ -55,7 +56,7 @@ def shown(kv: Client, key: str) -> bool:
 def publish(kv: Client, values: dict[str, bytes]) -> None:
     kv.batch_put(values)
     for key in values:
-        wait_for(lambda key=key: shown(kv, key), f"{key} in the index", 10)
+        wait_for(lambda key=key: shown(kv, key), f"{key} in the index")
 
 
 def requests(kv: Client) -> float:
@@ -132,7 +133,7 @@ class TestReading:
     def test_an_expired_key_is_not_read(self, kv: Client) -> None:
         publish(kv, {"k": b"1"})
         kv.expire("k", 0.05)
-        wait_for(lambda: kv.get("k") is None, "k expired", 5)
+        wait_for(lambda: kv.get("k") is None, "k expired")
         assert not kv.exists("k")
 
     def test_what_is_read_by_the_index_is_evicted_last(self, etcd: EtcdCluster) -> None:
@@ -162,10 +163,15 @@ class TestOwnership:
             one["n0"].start()
             assert kv.get("k", timeout=30) is None
 
+    @pytest.mark.timed
     def test_a_stopped_node_is_not_read_when_another_may_own_its_buckets(
         self, etcd: EtcdCluster
     ) -> None:
-        with Cluster(3, etcd=etcd) as three, three.client() as kv, three.client() as late:
+        with (
+            Cluster(3, etcd=etcd, **SOON_RESET) as three,
+            three.client() as kv,
+            three.client() as late,
+        ):
             key = three.key_of("n1")
             missing = f"{{{key}}}missing".encode()  # of the same bucket
             publish(kv, {key: b"old"})
@@ -174,11 +180,10 @@ class TestOwnership:
             three["n1"].pause()
             try:
                 assert late.get(key) == b"old"
-                time.sleep(FAST["fence_after_s"])  # the rule is about this time
+                time.sleep(SOON_RESET["fence_after_s"])  # the rule is about this time
                 assert in_index(late, [key.encode(), missing]) == bytes([ASK, ASK])
-                deadline = time.monotonic() + 60
-                while not _put(kv, key):
-                    assert time.monotonic() < deadline
+                three["n1"].expire()
+                wait_for(lambda: _put(kv, key), "its buckets start again")
                 for _ in range(100):
                     assert late.get(key, timeout=20) == b"new"
             finally:
@@ -238,7 +243,7 @@ class TestViews:
         gc.collect()
         assert figure(kv, "memory_retiring_bytes") >= MIB, "a part is still held"
         part.release()
-        wait_for(lambda: figure(kv, "memory_retiring_bytes") == 0, "memory given back", 10)
+        wait_for(lambda: figure(kv, "memory_retiring_bytes") == 0, "memory given back")
 
     def test_views_over_the_quota_are_refused_and_others_not(self, kv: Client) -> None:
         publish(kv, {f"k{i}": bytes(4 * MIB) for i in range(5)})
@@ -263,8 +268,9 @@ class TestViews:
         with kv.get("stays", zero_copy=True):
             kv.get("goes", zero_copy=True).release()
             kv.delete("goes")
-            wait_for(lambda: figure(kv, "memory_retiring_bytes") == 0, "memory given back", 10)
+            wait_for(lambda: figure(kv, "memory_retiring_bytes") == 0, "memory given back")
 
+    @pytest.mark.timed
     def test_what_a_call_asked_for_that_timed_out_goes_before_other_views(
         self, cluster: Cluster, kv: Client
     ) -> None:
@@ -276,12 +282,13 @@ class TestViews:
                 kv.get("large", zero_copy=True, timeout=1)
         finally:
             cluster["n0"].resume()
-        wait_for(lambda: figure(kv, "requests_open_total") > opened, "the late request", 10)
+        wait_for(lambda: figure(kv, "requests_open_total") > opened, "the late request")
         kv.delete("large")
-        wait_for(lambda: figure(kv, "memory_retiring_bytes") == 0, "memory given back", 10)
+        wait_for(lambda: figure(kv, "memory_retiring_bytes") == 0, "memory given back")
         with small:  # the error's traceback keeps this frame
             assert small == b"s"
 
+    @pytest.mark.timed
     def test_no_thread_waits_for_a_silent_node_once_the_last_view_has_gone(
         self, cluster: Cluster, kv: Client
     ) -> None:
@@ -293,7 +300,7 @@ class TestViews:
                 kv.get("small", zero_copy=True, timeout=0.3)
             wait_for(lambda: set(threading.enumerate()) - before, "a thread waits for the answer")
             small.release()
-            wait_for(lambda: not set(threading.enumerate()) - before, "it has ended", 10)
+            wait_for(lambda: not set(threading.enumerate()) - before, "it has ended")
         finally:
             cluster["n0"].resume()
 
@@ -309,7 +316,7 @@ class TestViews:
             kv.delete("k")
             assert figure(kv, "memory_retiring_bytes") >= MIB
             child.send_signal(signal.SIGKILL)
-            wait_for(lambda: figure(kv, "memory_retiring_bytes") == 0, "views reaped", 10)
+            wait_for(lambda: figure(kv, "memory_retiring_bytes") == 0, "views reaped")
         finally:
             child.kill()
             child.wait(10)
@@ -335,7 +342,7 @@ class TestViews:
         kv.delete("large")
         assert figure(kv, "memory_retiring_bytes") >= MIB
         large.release()
-        wait_for(lambda: figure(kv, "memory_retiring_bytes") == 0, "memory given back", 10)
+        wait_for(lambda: figure(kv, "memory_retiring_bytes") == 0, "memory given back")
         assert small == b"s"
 
     def test_views_outlive_their_client(self, cluster: Cluster, kv: Client) -> None:
@@ -352,7 +359,7 @@ class TestViews:
             kv.put(f"fill{i}", os.urandom(MIB))
         assert view == value
         del view
-        wait_for(lambda: figure(kv, "memory_retiring_bytes") == 0, "memory given back", 10)
+        wait_for(lambda: figure(kv, "memory_retiring_bytes") == 0, "memory given back")
 
     @pytest.mark.parametrize("path", ["tcp", "zmq"])
     def test_without_shared_memory_a_view_is_of_a_copy(
@@ -369,10 +376,12 @@ class TestViews:
 
 async def _shared(kv: AsyncClient, key: str) -> None:
     """Until the client has the memory mapped."""
-    async with asyncio.timeout(10):
-        while 1 not in in_index(kv, [key.encode()]):
-            await kv.exists(key)
-            await asyncio.sleep(0.01)
+
+    async def mapped() -> bool:
+        await kv.exists(key)
+        return 1 in in_index(kv, [key.encode()])
+
+    await until(mapped, "the memory is not mapped")
 
 
 async def _view(kv: AsyncClient, key: str) -> memoryview:
@@ -424,7 +433,7 @@ class TestViewsOfAnEventLoop:
         assert figure(kv, "memory_retiring_bytes") >= MIB
         view.release()
         del view
-        wait_for(lambda: figure(kv, "memory_retiring_bytes") == 0, "memory given back", 10)
+        wait_for(lambda: figure(kv, "memory_retiring_bytes") == 0, "memory given back")
 
     async def test_views_over_the_quota_are_refused(self, cluster: Cluster, kv: Client) -> None:
         kv.batch_put({f"k{i}": bytes(4 * MIB) for i in range(5)})

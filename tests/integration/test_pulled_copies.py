@@ -12,8 +12,10 @@ from contextlib import closing, contextmanager
 from typing import Any
 
 import pytest
+from clusters import Cluster
 from keyside import NEW, key_file
-from support import LoopThread, embedded_node, figure, new_seed
+from seeds import new_seed
+from support import LoopThread, embedded_node, figure
 from test_large_copies import OWN_MEMORY, _why_not
 
 from p2pkv import Client, ConfigError, Node
@@ -21,7 +23,6 @@ from p2pkv.config import KiB, MiB
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.wire import HotLease
 from p2pkv.replicas.hot_leasing import Holder
-from p2pkv.testing.cluster import Cluster
 from p2pkv.transport import ucx_library
 from p2pkv.types import Member
 
@@ -78,8 +79,7 @@ def wait_pulling(cluster: Cluster, kv: Client, streams: int) -> None:
 
 def test_backups_and_learners_pull_the_right_values(etcd: EtcdCluster) -> None:
     chance = random.Random(new_seed())
-    # No pull is to fail on a busy machine, however long that makes it wait.
-    with Cluster(0, etcd=etcd, slow_s=240.0, **SETTINGS) as cluster:
+    with Cluster(0, etcd=etcd, **SETTINGS) as cluster:
         for name in "abc":
             cluster.add_node(name, wait=False, prefix=OWN_MEMORY)
         wait_placed(cluster, *"abc")
@@ -97,6 +97,7 @@ def test_backups_and_learners_pull_the_right_values(etcd: EtcdCluster) -> None:
             values = {key: value for key, value in values.items() if not key.startswith("k1")}
 
             cluster["a"].kill()
+            cluster["a"].expire()
             wait_placed(cluster, *"bc")
             found = dict(zip(values, kv.batch_get(list(values)), strict=True))
             kept = {key: value for key, value in found.items() if value is not None}
@@ -108,7 +109,7 @@ def test_backups_and_learners_pull_the_right_values(etcd: EtcdCluster) -> None:
 
 def test_an_encrypted_cluster_uses_a_trusted_fabric_but_only_for_trusted_tenants(etcd, tmp_path):
     guarded = {"key_file": key_file(tmp_path / "key", NEW), "encrypt": True, "rdma_trusted": True}
-    with Cluster(0, etcd=etcd, slow_s=240.0, **SETTINGS, **guarded) as cluster:
+    with Cluster(0, etcd=etcd, **SETTINGS, **guarded) as cluster:
         for name in "ab":
             cluster.add_node(name, wait=False, prefix=OWN_MEMORY)
         wait_placed(cluster, *"ab")
@@ -163,6 +164,7 @@ async def hot_copy(node: Node, primary: Member, key: str, size: int) -> bytes:
         return bytes(node._store.value(holder.copies[key.encode()]))
 
 
+@pytest.mark.timed
 @pytest.mark.skipif(bool(ucx_library.rdma_devices()), reason="an adapter needs no event loop")
 def test_bytes_are_sent_where_they_cannot_be_pulled(etcd: EtcdCluster) -> None:
     chance = random.Random(new_seed())

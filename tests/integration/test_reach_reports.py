@@ -1,11 +1,12 @@
 """What real nodes make of a client's word that it cannot connect to them."""
 
+from clusters import Cluster
+
 from p2pkv import clock
 from p2pkv.drivers.blocking_driver import SocketDriver
 from p2pkv.operations.routing import Router
 from p2pkv.protocol.requests import Exchange, Request
 from p2pkv.protocol.wire import Kind, Unreached
-from p2pkv.testing.cluster import Cluster
 from p2pkv.types import Member
 
 

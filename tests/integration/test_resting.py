@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+from clusters import SOON_SLOW, Cluster
+
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.node import Node
-from p2pkv.testing.cluster import Cluster
 
 
+@pytest.mark.timed
 async def test_a_resting_node_takes_over_from_one_that_stops(etcd: EtcdCluster) -> None:
-    async with Cluster(0, etcd=etcd, replication_factor=2, swim={"preset": "wan"}) as cluster:
+    async with Cluster(
+        0, etcd=etcd, replication_factor=2, swim={"preset": "wan"}, **SOON_SLOW
+    ) as cluster:
         # Neither gossip nor the end of a session shall be what wakes it.
-        peer = cluster.add_node(
-            wait=False, etcd={"endpoints": etcd.endpoints, "session_ttl_s": 600}
-        )
+        peer = cluster.add_node(wait=False)
         async with Node(cluster.node_config("here")) as node:
             await asyncio.to_thread(cluster.wait_settled, ["n0", "here"])
             await asyncio.to_thread(cluster.wait_copied)

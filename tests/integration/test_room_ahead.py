@@ -9,11 +9,12 @@ import sys
 from collections.abc import Iterator
 
 import pytest
+from clusters import Cluster
 from support import figure
 
 from p2pkv import Client
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 
 KIB, MIB = 1 << 10, 1 << 20
 
@@ -73,7 +74,7 @@ def test_of_a_client_that_is_killed_while_it_fills_its_room_nothing_stays(
 ) -> None:
     assert figure(kv, "memory_rooms_bytes") >= MIB
     writer.send_signal(signal.SIGKILL)
-    wait_for(lambda: not figure(kv, "memory_rooms_bytes"), "the room to be free", 20)
+    wait_for(lambda: not figure(kv, "memory_rooms_bytes"), "the room to be free")
     assert kv.get("mine") is None
     assert kv.get("before") == bytes([3]) * MIB
     kv.delete_range(b"")

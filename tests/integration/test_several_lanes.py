@@ -9,13 +9,14 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from clusters import Cluster
 from support import figure
 
 from p2pkv import BatchError, Client, ClosedClient, InvalidArgument, TooLarge
 from p2pkv.drivers.parallel_reads import Lanes
 from p2pkv.errors import ForkedClient
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 
 MIB = 1 << 20
 LANES = 3
@@ -43,7 +44,7 @@ def test_each_value_is_in_its_buffer_and_came_by_several_connections(kv: Client)
         assert buffers == VALUES
         return figure(kv, "data_connections") >= 2 * LANES
 
-    wait_for(read, "as many connections as lanes to both nodes", 20)
+    wait_for(read, "as many connections as lanes to both nodes")
 
 
 def test_what_is_missing_or_too_large_is_told_in_its_place(kv: Client) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from clusters import Cluster
 from flipping import PROXY, SlowProxy, value_of
 from support import KINDS, client_of, figure
 from untimed import FOREVER_S
@@ -18,11 +19,9 @@ from p2pkv.config import Limits
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.operations import routing
 from p2pkv.replicas.snapshots import ACK_TIMEOUT_NS
-from p2pkv.testing.cluster import Cluster
 from p2pkv.testing.observer import lacking
 
 MIB = 1 << 20
-PATIENT = {"slow_s": 20.0, "fence_after_s": 50.0, "reset_after_s": 60.0}
 NODE_MESSAGE_BYTES = 8 * MIB
 
 
@@ -36,11 +35,10 @@ def add_behind(cluster: Cluster, proxy: SlowProxy, name: str) -> None:
 
 @pytest.fixture(scope="module")
 def slow(etcd: EtcdCluster) -> Iterator[tuple[Cluster, SlowProxy]]:
-    lasting = dict.fromkeys(("session_ttl_s", "alloc_deadline_s", "read_deadline_s"), FOREVER_S)
     limits = {"message_bytes_max": NODE_MESSAGE_BYTES}
     with (
         SlowProxy() as proxy,
-        Cluster(0, etcd=etcd, limits=limits, **PATIENT, **lasting) as cluster,
+        Cluster(0, etcd=etcd, limits=limits) as cluster,
     ):
         add_behind(cluster, proxy, "n0")
         cluster.wait_settled()
@@ -67,6 +65,7 @@ def test_a_put_and_a_get_that_outlast_an_attempt_cross_the_link_once(
     proxy.bytes_per_s = 0
 
 
+@pytest.mark.timed
 @pytest.mark.slow
 @pytest.mark.parametrize("path", ["tcp", "zmq"])
 def test_a_node_keeps_what_a_client_has_while_a_message_outlasts_its_deadlines(
@@ -75,7 +74,7 @@ def test_a_node_keeps_what_a_client_has_while_a_message_outlasts_its_deadlines(
     """The value goes in pieces of 2 MiB, each of which takes longer than any deadline."""
     brief = dict.fromkeys(("session_ttl_s", "alloc_deadline_s"), 2.0)
     value, limits = value_of(8 * MIB + 1), Limits(message_bytes_max=8 * MIB)
-    with SlowProxy() as proxy, Cluster(0, etcd=etcd, **PATIENT, **brief) as cluster:
+    with SlowProxy() as proxy, Cluster(0, etcd=etcd, **brief) as cluster:
         add_behind(cluster, proxy, "n0")
         cluster.wait_settled()
         with cluster.client(path=path, limits=limits, timeout_s=FOREVER_S) as kv:
@@ -120,7 +119,7 @@ def test_a_bucket_is_copied_over_a_link_on_which_one_piece_outlasts_its_timeout(
     etcd: EtcdCluster,
 ) -> None:
     value = value_of(MIB)
-    with SlowProxy() as proxy, Cluster(1, etcd=etcd, replication_factor=2, **PATIENT) as cluster:
+    with SlowProxy() as proxy, Cluster(1, etcd=etcd, replication_factor=2) as cluster:
         with cluster.client() as kv:
             kv.put("k", value)
         proxy.bytes_per_s = len(value) * SECOND_NS // (ACK_TIMEOUT_NS + 2 * SECOND_NS)

@@ -19,7 +19,7 @@ def run(script: str, *arguments: str) -> str:
     return done.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_all_parts_of_the_comparison_run_and_bytes_are_compared(tmp_path: Path) -> None:
     file = tmp_path / "out.json"
     stores = "p2pkv-auto,p2pkv-tcp,p2pkv-zmq,memcpy,socket"
@@ -33,7 +33,7 @@ def test_all_parts_of_the_comparison_run_and_bytes_are_compared(tmp_path: Path) 
     assert "two copies, batch_put" in text
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_what_client_and_node_hold_does_not_grow() -> None:
     counts = [
         "--operations",

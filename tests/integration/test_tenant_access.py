@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 import zmq
+from clusters import Cluster
 from dataside import Wire
 from keyside import NEW, key_file
 from msgspec import inspect
@@ -19,7 +20,7 @@ from p2pkv.errors import ClusterMismatch, PermissionDenied
 from p2pkv.protocol import tenants, wire
 from p2pkv.protocol.permissions import EXPLANATIONS, RULES, Denial
 from p2pkv.protocol.wire import Fault, Kind, Status
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 from p2pkv.transport import stream
 from p2pkv.transport.cluster_key import KeyFile
 from p2pkv.transport.guard import Refusal
@@ -168,7 +169,7 @@ class World:
 @pytest.fixture(scope="module")
 def world(etcd, tmp_path_factory):
     file = key_file(tmp_path_factory.mktemp("keys") / "key", NEW)
-    settings = {"sessions_max": SESSIONS_MAX, "session_ttl_s": 600, "bucket_count": 1}
+    settings = {"sessions_max": SESSIONS_MAX, "bucket_count": 1}
     with (
         Cluster(
             0, etcd=etcd, key_file=file, memory_limit_bytes=MEMORY_BYTES, **settings

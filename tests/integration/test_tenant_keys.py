@@ -7,6 +7,7 @@ from contextlib import closing
 
 import numpy as np
 import pytest
+from clusters import Cluster
 from keyside import NEW, key_file
 from msgspec.structs import replace
 from support import figure
@@ -24,8 +25,8 @@ from p2pkv.monitoring.engines import TENANT_KEPT_MAX
 from p2pkv.operations.removals import RemovalCursor, key_hash
 from p2pkv.protocol.wire import Usage
 from p2pkv.tensors import cuda, gpu_arena, staging
-from p2pkv.testing.cluster import Cluster, wait_for
 from p2pkv.testing.fakecuda import FakeCuda
+from p2pkv.testing.waiting import wait_for
 
 KIB, MIB = 1 << 10, 1 << 20
 LIMITS = {"message_bytes_max": MIB}

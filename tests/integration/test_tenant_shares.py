@@ -6,6 +6,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from clusters import Cluster
 from keyside import NEW, key_file
 from msgspec.structs import replace
 from onduty import Browser, get, urls
@@ -17,7 +18,6 @@ from p2pkv.cli import app
 from p2pkv.errors import OutOfMemory
 from p2pkv.monitoring import catalog
 from p2pkv.protocol import tenants
-from p2pkv.testing.cluster import Cluster
 
 KIB, MIB = 1 << 10, 1 << 20
 QUIET = {f"k{i}": bytes([i]) * 60 * KIB for i in range(50)}

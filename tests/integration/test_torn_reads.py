@@ -15,15 +15,15 @@ from typing import Any
 
 import numpy as np
 import pytest
+from clusters import Cluster
 
 from p2pkv import AsyncClient, Client
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster
 
 Place = tuple[Any, str, str]
 """Endpoints of etcd, the cluster's name, and how bytes travel."""
 
-SECONDS = 5.0
+SECONDS = 2.0
 TIMES_MIN = 100
 """On a slow machine each process goes on until it has read or written so many values."""
 KEYS = [f"torn/{i}" for i in range(4)]

@@ -17,14 +17,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support import KINDS, Traffic, client_of, figure, new_seed
+from clusters import Cluster, NodeProcess
+from seeds import amount, new_seed
+from support import KINDS, Traffic, client_of, figure
 from untimed import FOREVER_S
 
 from p2pkv import ConfigError, DeadlineExceeded, P2PKVError
 from p2pkv._native.library import ffi, lib
 from p2pkv.drivers import direct
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster, NodeProcess, wait_for
+from p2pkv.testing.waiting import wait_for
 from p2pkv.transport import rdma, ucx_library
 from p2pkv.transport.pinned_memory import MemoryPin
 from p2pkv.transport.remote_memory import RemotePut
@@ -224,7 +226,7 @@ def test_nothing_is_held_once_a_call_has_ended(kv: Any) -> None:
     kv.put("held", b"x" * MiB)
     assert kv.get("held") == b"x" * MiB
     kv.delete("held")
-    wait_for(lambda: figure(kv, "memory_retiring_bytes") == 0, "its memory is free", 5)
+    wait_for(lambda: figure(kv, "memory_retiring_bytes") == 0, "its memory is free")
     assert figure(kv, "ucx_quarantine_bytes") == 0
 
 
@@ -452,6 +454,7 @@ def disturb(node: NodeProcess, trouble: str) -> None:
         node.resume()
 
 
+@pytest.mark.timed
 def test_a_write_that_is_given_up_is_quarantined_and_lands_in_nobodys_value(
     etcd: EtcdCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -578,7 +581,7 @@ def test_many_clients_leave_nothing_behind(etcd: EtcdCluster, kind: str) -> None
     with make_cluster(etcd, 1) as cluster, cluster.client() as watcher:
         node = cluster["n0"]
         watcher.put("value", b"v" * (256 * KiB))
-        count = int(os.environ.get("P2PKV_TEST_CONNECTS", "100"))
+        count = int(os.environ.get("P2PKV_TEST_CONNECTS", amount(30, 100)))
 
         def connect_some(times: int) -> None:
             for _ in range(times):

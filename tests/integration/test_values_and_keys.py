@@ -9,11 +9,12 @@ from typing import Any
 
 import numpy as np
 import pytest
-from support import KINDS, client_of, figure, new_seed
+from clusters import Cluster
+from seeds import new_seed
+from support import KINDS, client_of, figure
 
 from p2pkv import AsyncClient, Client, InvalidArgument, Limits, ProtocolError, TooLarge
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster
 
 MiB, GiB = 1 << 20, 1 << 30
 
@@ -147,7 +148,7 @@ def test_a_message_full_of_small_values_comes_back(kv: Any) -> None:
     assert kv.delete_range("{full}") == 16000
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_value_of_one_gibibyte(etcd: EtcdCluster) -> None:
     """The largest that value_bytes_max allows by default; one byte more is refused at once."""
     block = random.Random(3).randbytes(MiB)

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from clusters import Cluster
 from vllmside import FINGERPRINT, Buffer, chain, runs_of
 
 from p2pkv.adapters.cache import Cache, CacheConfig
@@ -21,8 +22,8 @@ from p2pkv.adapters.vllm.working import Working
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.operations.piece_tables import PieceTable
 from p2pkv.tensors import cuda, gpu_arena, staging
-from p2pkv.testing.cluster import Cluster, wait_for
 from p2pkv.testing.fakecuda import FakeCuda
+from p2pkv.testing.waiting import wait_for
 
 COUNT, LAYERS, SHARDS, PIECE = 64, 4, 2, 16 << 10
 ENGINE_STREAM, OWN_STREAM = 7, 8
@@ -89,7 +90,7 @@ def gpu() -> Iterator[FakeCuda]:
 
 @pytest.fixture
 def cache(etcd: EtcdCluster, gpu: FakeCuda) -> Iterator[Cache]:
-    with Cluster(0, etcd=etcd, reset_after_s=60.0, fence_after_s=50.0) as cluster:
+    with Cluster(0, etcd=etcd) as cluster:
         cluster.add_node("near", wait=False)
         cluster.add_node("far", published_index=False)
         with Cache(cluster.client(), CacheConfig(transfer_timeout_s=60.0), owned=True) as cache:

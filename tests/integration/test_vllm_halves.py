@@ -7,6 +7,7 @@ from contextlib import contextmanager
 
 import msgspec
 import pytest
+from clusters import Cluster
 from timeouts import with_timeouts
 from vllmside import FINGERPRINT, Memory, Pool, chain, request, runs_of, scheduling_of
 
@@ -21,7 +22,7 @@ from p2pkv.adapters.vllm.working import Working
 from p2pkv.clock import monotonic
 from p2pkv.errors import ConfigError
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 
 COUNT = 20
 OPTIONS = Options(blocks_per_group=8, staging_bytes=2 * 2 * 3 * Memory.block_bytes)
@@ -34,7 +35,7 @@ VALUES = {block: bytes([block]) * Memory.block_bytes for block in range(COUNT)}
 
 @pytest.fixture(scope="module")
 def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
-    with Cluster(3, etcd=etcd, reset_after_s=60.0, fence_after_s=50.0) as cluster:
+    with Cluster(3, etcd=etcd) as cluster:
         yield cluster
 
 
@@ -100,6 +101,7 @@ def test_a_block_that_vanished_fails_with_all_behind_it(cache: Cache) -> None:
         assert memory.blocks == {block: VALUES[block] for block in range(11)}
 
 
+@pytest.mark.timed
 @with_timeouts(HASTY)
 def test_stopped_nodes_end_lookups_loads_and_saves(cluster: Cluster, cache: Cache) -> None:
     with worker(cache, VALUES) as (half, _):
@@ -150,6 +152,7 @@ def test_records_that_cannot_be_read_are_passed_over(cache: Cache, record: bytes
     assert cache.client.exists(RECORDS + FINGERPRINT.digest())
 
 
+@pytest.mark.timed
 @with_timeouts(HASTY)
 def test_an_engine_starts_without_the_store(cluster: Cluster, cache: Cache) -> None:
     for node in cluster:

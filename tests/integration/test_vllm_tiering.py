@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
+from clusters import Cluster
 from timeouts import with_timeouts
 from vllmside import FINGERPRINT
 
@@ -13,7 +14,7 @@ from p2pkv.adapters.keys import BlockKeys
 from p2pkv.adapters.vllm.tiering import EndedJob, Tiering
 from p2pkv.errors import InvalidArgument
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.waiting import wait_for
 
 ROWS, ROW_BYTES = 16, 4096
 CHUNKS = [bytes([i]) * 36 for i in range(8)]
@@ -22,7 +23,7 @@ HASTY = CacheConfig(lookup_timeout_s=0.3, transfer_timeout_s=0.3, open_first_s=0
 
 @pytest.fixture(scope="module")
 def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
-    with Cluster(2, etcd=etcd, reset_after_s=60.0, fence_after_s=50.0) as cluster:
+    with Cluster(2, etcd=etcd) as cluster:
         yield cluster
 
 
@@ -113,6 +114,7 @@ def test_a_chunk_that_vanished_or_has_another_size_is_not_among_the_good(cache: 
     assert lookup(tiering, CHUNKS[:4]) == [True, False, False, True]
 
 
+@pytest.mark.timed
 @with_timeouts(HASTY)
 def test_jobs_end_even_if_nobody_answers(cluster: Cluster, cache: Cache) -> None:
     tiering, memory = tier(cache)

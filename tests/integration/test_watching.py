@@ -1,11 +1,11 @@
 """An engine learns from real nodes which of its blocks are gone."""
 
+from clusters import Cluster
 from keyside import NEW, key_file
 
 from p2pkv.adapters import ledger
 from p2pkv.adapters.watching import Watcher
 from p2pkv.operations.removals import RemovalCursor, key_hash
-from p2pkv.testing.cluster import Cluster
 
 
 def test_blocks_are_removed_once_and_only_when_no_copy_serves_them(etcd, tmp_path, monkeypatch):

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -20,6 +19,7 @@ from p2pkv.membership.failure_detector import PACKET, FailureDetector
 from p2pkv.membership.members import Alive, Dead, Event, Suspect
 from p2pkv.membership.messages import Digest, MemberStatus
 from p2pkv.membership.swim import Swim
+from p2pkv.testing.waiting import until
 from p2pkv.transport.datagrams import GossipSocket
 from p2pkv.types import Member
 
@@ -58,13 +58,6 @@ class Party:
         self.task.cancel()
         await asyncio.wait({self.task})
         self.gossip.close()
-
-
-async def until(condition: Callable[[], Any], what: str, timeout_s: float = 20) -> None:
-    end = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < end, what
-        await asyncio.sleep(0.005)
 
 
 @pytest.fixture

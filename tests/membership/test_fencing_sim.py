@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from seeds import schedules
 
 from p2pkv.clock import SECOND_NS
 from p2pkv.config import local
@@ -431,10 +432,12 @@ def run_seed(seed: int, **options: Any) -> Counter[str]:
 # -- random schedules ------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("first", range(0, 120, 40))
+@pytest.mark.parametrize(
+    "first", [0, *(pytest.param(n, marks=pytest.mark.long) for n in (40, 80, 120))]
+)
 def test_no_two_owners_in_random_schedules(first: int) -> None:
     counts: Counter[str] = Counter()
-    for seed in range(first, first + 40):
+    for seed in schedules(40, first):
         try:
             counts += run_seed(seed)
         except AssertionError as e:

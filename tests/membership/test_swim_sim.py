@@ -205,6 +205,7 @@ def test_it_stays_quiet_when_all_is_said() -> None:
     assert sum(sim.packets.values()) / 15 / 60 < 2.5
 
 
+@pytest.mark.processes
 def test_the_figures_can_be_had_from_a_shell() -> None:
     module = "p2pkv.testing.swim_sim"
     command = [sys.executable, "-m", module, "--nodes=8", "--seconds=5", "--json"]

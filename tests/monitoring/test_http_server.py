@@ -93,6 +93,7 @@ def test_addresses_that_are_refused(address):
         build(NodeConfig, {"http_address": address})
 
 
+@pytest.mark.processes
 @pytest.mark.isolated  # It listens on all addresses.
 async def test_a_node_on_ipv6_answers_there_when_told_to_listen_everywhere():
     config = build(NodeConfig, {"bind": "::1", "http_address": "0.0.0.0:0", "insecure": True})

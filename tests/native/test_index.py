@@ -157,6 +157,7 @@ def node():
         yield node
 
 
+@pytest.mark.processes
 def test_a_killed_node_is_not_believed_any_more(node):
     path, *sizes = node.stdout.readline().split()
     reader = Reader([mapped(path, *map(int, sizes))])
@@ -167,6 +168,7 @@ def test_a_killed_node_is_not_believed_any_more(node):
     assert [*reader.exists([b"a", b"b"])] == [ASK, ASK]
 
 
+@pytest.mark.processes
 def test_a_stray_write_of_a_reader_does_not_reach_the_index(node):
     _, told = node.communicate("\n")
     assert node.returncode == -signal.SIGSEGV or "AddressSanitizer: SEGV" in told

@@ -28,6 +28,7 @@ from xxhash import xxh3_64_intdigest
 from p2pkv import _native as native
 from p2pkv.clock import monotonic
 from p2pkv.errors import InvalidArgument
+from p2pkv.testing.waiting import wait_for
 
 SECOND = 1_000_000_000
 MIB = 1 << 20
@@ -410,6 +411,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("blocking", [True, False])
 def test_a_peer_killed_in_the_middle_ends_the_receive_at_once(blocking: bool) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -430,6 +432,7 @@ def test_a_peer_killed_in_the_middle_ends_the_receive_at_once(blocking: bool) ->
     assert (got, error) in ((100000, native.CLOSED), (100000, ECONNRESET))
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("blocking", [True, False])
 def test_a_peer_killed_in_the_middle_ends_the_send_at_once(blocking: bool) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -497,9 +500,8 @@ def test_signals_are_handled_in_the_middle_and_change_nothing(
     def send() -> None:
         for n, view in enumerate(cut(source, 20, 7)):
             count = len(handled)
-            until = time.monotonic() + 10
-            while n < 10 and len(handled) == count and time.monotonic() < until:
-                time.sleep(0.001)
+            if n < 10:
+                wait_for(lambda count=count: len(handled) > count, "a signal is handled")
             seen.append(len(handled))
             native.send_all(a.fileno(), [view], within(20))
 

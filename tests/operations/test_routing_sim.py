@@ -9,13 +9,14 @@ from __future__ import annotations
 import contextlib
 import os
 from bisect import bisect_right
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Sequence
 from itertools import pairwise
 from random import Random
 from typing import Any
 
 import pytest
 from msgspec.structs import force_setattr
+from seeds import schedules
 from simcluster import LIMITS, Mishaps, SimCluster
 
 from p2pkv.clock import SECOND_NS
@@ -36,6 +37,7 @@ from p2pkv.protocol.wire import Kind, PutOptions, Status
 pytestmark = pytest.mark.slow
 
 SCHEDULES = int(os.environ.get("P2PKV_SCHEDULES", "400"))
+"""The long run has this many schedules for each test."""
 ENDS = (Unreachable, DeadlineExceeded, Stalled, Indeterminate)
 
 NETWORK = {"refused": 0.05, "lost": 0.05, "answer_lost": 0.05, "late": 0.05, "silence": 0.02,
@@ -44,9 +46,10 @@ RING = {"ring": 0.2, "stall": 0.05}
 EVERYTHING = {**NETWORK, **RING, "crash": 0.03, "forget": 0.02}
 
 
-def seeds() -> Iterator[int]:
+@pytest.fixture(params=[80, pytest.param(SCHEDULES, marks=pytest.mark.long)], ids=["few", "many"])
+def seeds(request: pytest.FixtureRequest) -> Sequence[int]:
     only = os.environ.get("P2PKV_SEED")
-    yield from (int(only),) if only else range(SCHEDULES)
+    return [int(only)] if only else schedules(request.param)
 
 
 class Caller:
@@ -255,38 +258,40 @@ def run_schedule(seed: int, trouble: Mishaps, calls: int, timeout_s: float = 3.0
     return caller
 
 
-def test_what_was_promised_holds_whatever_goes_wrong() -> None:
+def test_what_was_promised_holds_whatever_goes_wrong(seeds: Sequence[int]) -> None:
     endings: set[type] = set()
-    for seed in seeds():
+    for seed in seeds:
         endings |= run_schedule(seed, Mishaps(**EVERYTHING), calls=20).endings
     if not os.environ.get("P2PKV_SEED"):
         assert endings == set(ENDS), "the schedules are too tame"
 
 
-def test_nothing_is_indeterminate_where_no_message_gets_lost() -> None:
-    for seed in seeds():
+def test_nothing_is_indeterminate_where_no_message_gets_lost(seeds: Sequence[int]) -> None:
+    for seed in seeds:
         caller = run_schedule(seed, Mishaps(**RING, refused=0.1, twice=0.1), calls=10)
         assert Indeterminate not in caller.endings
 
 
-def test_all_calls_succeed_while_buckets_move_and_members_leave_in_good_order() -> None:
-    for seed in seeds():
+def test_all_calls_succeed_while_buckets_move_and_members_leave_in_good_order(
+    seeds: Sequence[int],
+) -> None:
+    for seed in seeds:
         caller = run_schedule(seed, Mishaps(ring=0.3), calls=10)
         assert not caller.endings
 
 
-def test_losses_alone_are_invisible() -> None:
-    for seed in seeds():
+def test_losses_alone_are_invisible(seeds: Sequence[int]) -> None:
+    for seed in seeds:
         trouble = Mishaps(refused=0.02, lost=0.02, answer_lost=0.02, late=0.02, twice=0.1)
         caller = run_schedule(seed, trouble, calls=10, timeout_s=60)
         assert not caller.endings
 
 
-def test_a_write_that_was_given_up_undoes_no_later_one() -> None:
+def test_a_write_that_was_given_up_undoes_no_later_one(seeds: Sequence[int]) -> None:
     """Each call's writes to a key take effect before those of the next call to that key, or never,
     whenever they arrive. What a restarted bucket has lost is not looked at."""
     given_up = 0
-    for seed in seeds():
+    for seed in seeds:
         print(f"seed {seed}")
         caller = Caller(seed, Mishaps(**EVERYTHING), timeout_s=0.3)
         cluster, random = caller.cluster, caller.random
@@ -312,8 +317,8 @@ def test_a_write_that_was_given_up_undoes_no_later_one() -> None:
 
 
 @pytest.mark.parametrize("if_absent", [False, True])
-def test_an_acknowledged_put_is_seen_by_the_next_get(if_absent: bool) -> None:
-    for seed in seeds():
+def test_an_acknowledged_put_is_seen_by_the_next_get(seeds: Sequence[int], if_absent: bool) -> None:
+    for seed in seeds:
         print(f"seed {seed}")
         caller = Caller(seed, Mishaps(**NETWORK, ring=0.2))
         model: dict[bytes, bytes] = {}

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 
 import msgspec
@@ -34,7 +33,10 @@ from p2pkv.placement.records import (
     difference,
 )
 from p2pkv.testing.etcd import EtcdCluster, survives_kills
+from p2pkv.testing.waiting import until
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
+
+pytestmark = pytest.mark.processes
 
 needs_sound_etcd = pytest.mark.skipif(
     not survives_kills(), reason="this version of etcd may lose data when it is killed"
@@ -53,8 +55,9 @@ def server() -> Iterator[EtcdCluster]:
 
 
 @pytest.fixture
-def config(server: EtcdCluster) -> EtcdConfig:
-    return server.config(session_ttl_s=2)
+def config(server: EtcdCluster, request: pytest.FixtureRequest) -> EtcdConfig:
+    """Only in timed tests does a session end, or is its loss noticed, as time passes."""
+    return server.config(session_ttl_s=2 if request.node.get_closest_marker("timed") else 600)
 
 
 @pytest.fixture
@@ -73,13 +76,6 @@ async def etcd(config: EtcdConfig) -> AsyncIterator[EtcdClient]:
     """Another user of the same etcd."""
     async with EtcdClient(config) as client:
         yield client
-
-
-async def eventually(condition: Callable[[], bool], timeout_s: float = 15.0) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, "the condition did not come true in time"
-        await asyncio.sleep(0.01)
 
 
 def bucket(epoch: int = 1, node: NodeId = N1) -> BucketRecord:
@@ -111,7 +107,7 @@ class Follower:
 
     async def reaches(self, wanted: View) -> None:
         """Wait for the state of ``wanted``, and compare all of it."""
-        await eventually(lambda: not difference(self.view, wanted))
+        await until(lambda: not difference(self.view, wanted))
 
     async def stop(self) -> None:
         self._task.cancel()
@@ -218,7 +214,7 @@ async def test_discover_reads_once(
     view = await discover(config, cluster)
     assert view.meta == META
     assert view.buckets[BucketId(7)].record == bucket()
-    await eventually(lambda: asyncio.all_tasks() == before)
+    await until(lambda: asyncio.all_tasks() == before)
 
 
 # -- nodes and their sessions
@@ -239,6 +235,7 @@ async def test_each_registration_is_a_new_boot(authority: EtcdAuthority) -> None
     assert view.boots[N1] == 3
 
 
+@pytest.mark.timed
 async def test_a_second_process_with_the_same_node_id_is_refused(
     config: EtcdConfig, authority: EtcdAuthority, cluster: str
 ) -> None:
@@ -252,6 +249,7 @@ async def test_a_second_process_with_the_same_node_id_is_refused(
     assert authority.session_losses == 0
 
 
+@pytest.mark.timed
 async def test_a_crashed_predecessor_is_waited_for(
     config: EtcdConfig, authority: EtcdAuthority, cluster: str
 ) -> None:
@@ -265,6 +263,7 @@ async def _lose_session(authority: EtcdAuthority, etcd: EtcdClient) -> None:
     await etcd.revoke(authority._registration.lease)
 
 
+@pytest.mark.timed
 async def test_a_lost_session_is_registered_again_with_the_same_boot(
     authority: EtcdAuthority, etcd: EtcdClient
 ) -> None:
@@ -272,7 +271,7 @@ async def test_a_lost_session_is_registered_again_with_the_same_boot(
     await authority.update_node(draining=True)
     async with following(authority) as follower:
         await _lose_session(authority, etcd)
-        await eventually(lambda: len(follower.deltas) == 2)
+        await until(lambda: len(follower.deltas) == 2)
         assert follower.deltas[0].nodes == {N1: None}
         record = msgspec.structs.replace(NODE, boot=BootId(1), draining=True)
         assert follower.deltas[1].nodes == {N1: record}
@@ -280,6 +279,7 @@ async def test_a_lost_session_is_registered_again_with_the_same_boot(
     assert not authority.superseded
 
 
+@pytest.mark.timed
 async def test_a_session_outlives_its_ttl(authority: EtcdAuthority) -> None:
     await authority.register(N1, NODE)
     first = authority.last_contact_ns
@@ -291,6 +291,7 @@ async def test_a_session_outlives_its_ttl(authority: EtcdAuthority) -> None:
     assert authority.last_contact_ns - first > 3e9
 
 
+@pytest.mark.timed
 async def test_an_update_is_published_even_if_the_session_was_just_lost(
     authority: EtcdAuthority, etcd: EtcdClient
 ) -> None:
@@ -319,8 +320,8 @@ async def test_forget_supersedes_a_process_that_follows(config: EtcdConfig, clus
         await authority.register(N1, NODE)
         async with following(authority) as follower:
             assert await authority.forget(N1) == 2
-            await eventually(lambda: authority.superseded)
-            await eventually(lambda: follower.view.boots == {N1: 2})
+            await until(lambda: authority.superseded)
+            await until(lambda: follower.view.boots == {N1: 2})
         with pytest.raises(Conflict):
             await authority.update_node(draining=True)
         with pytest.raises(Conflict):
@@ -330,6 +331,7 @@ async def test_forget_supersedes_a_process_that_follows(config: EtcdConfig, clus
             assert await successor.register(N1, NODE) == 3
 
 
+@pytest.mark.timed
 async def test_a_superseded_process_does_not_register_again(
     config: EtcdConfig, cluster: str, etcd: EtcdClient
 ) -> None:
@@ -341,7 +343,7 @@ async def test_a_superseded_process_does_not_register_again(
         await authority.register(N1, NODE)
         await operator.forget(N1)
         await _lose_session(authority, etcd)
-        await eventually(lambda: authority.superseded)
+        await until(lambda: authority.superseded)
         assert told == ["x"]
         assert N1 not in (await operator.load()).nodes
         assert await operator.register(N1, NODE) == 3
@@ -414,7 +416,7 @@ async def test_malformed_records_are_counted_and_passed_over(
         for name, value in garbage.items():
             await etcd.put(root.encode() + name.encode(errors="surrogateescape"), value)
         await authority.update_buckets([change(4, 0, bucket())])
-        await eventually(lambda: BucketId(4) in follower.view.buckets)
+        await until(lambda: BucketId(4) in follower.view.buckets)
         assert follower.view.buckets.keys() == {3, 4}  # the last good record stays in force
         assert authority.malformed_records == len(garbage)
         view = await authority.load()
@@ -439,7 +441,7 @@ async def test_after_compaction_everything_that_differs_is_told(
     await etcd.compact(await etcd.put(b"unrelated", b""))
     new = await authority.load()
     follower = Follower(authority, old)
-    await eventually(lambda: bool(follower.deltas))
+    await until(lambda: bool(follower.deltas))
     assert len(follower.deltas) == 1
     delta = follower.deltas[0]
     assert delta.nodes == {N1: None}
@@ -451,7 +453,7 @@ async def test_after_compaction_everything_that_differs_is_told(
     assert delta.boots == {}
     assert isinstance(delta.meta, msgspec.UnsetType)
     await authority.update_buckets([change(10, 0, bucket())])
-    await eventually(lambda: BucketId(10) in follower.view.buckets)
+    await until(lambda: BucketId(10) in follower.view.buckets)
     await follower.stop()
 
 
@@ -465,7 +467,7 @@ async def test_compaction_without_a_difference_is_silent(
     await etcd.compact(last)
     follower = Follower(authority, old)
     await authority.update_buckets([change(1, 0, bucket())])
-    await eventually(lambda: bool(follower.deltas))
+    await until(lambda: bool(follower.deltas))
     assert [set(delta.buckets) for delta in follower.deltas] == [{1}]
     await follower.stop()
 
@@ -548,6 +550,7 @@ async def test_large_records_are_chunked_by_size(authority: EtcdAuthority) -> No
     assert all(o.won for o in outcomes)
 
 
+@pytest.mark.timed
 @needs_sound_etcd
 async def test_unknown_outcomes_are_settled_by_issuing_the_changes_again(cluster: str) -> None:
     """etcd is killed while 1,024 changes are under way: some are done, and nobody knows which."""
@@ -601,6 +604,7 @@ async def test_one_member_is_planner_until_it_resigns(config: EtcdConfig, cluste
         assert (await planner.load()).planner == other
 
 
+@pytest.mark.timed
 async def test_a_planner_that_loses_its_session_loses_the_office(
     config: EtcdConfig, authority: EtcdAuthority, cluster: str, etcd: EtcdClient
 ) -> None:
@@ -611,7 +615,7 @@ async def test_a_planner_that_loses_its_session_loses_the_office(
         assert not await other.campaign(rival)
         await _lose_session(authority, etcd)
         assert await other.campaign(rival)
-        await eventually(lambda: authority.session_losses == 1)
+        await until(lambda: authority.session_losses == 1)
         assert not await authority.campaign(planner)
 
 
@@ -623,6 +627,7 @@ async def test_nobody_campaigns_without_a_session(authority: EtcdAuthority) -> N
 # -- trouble
 
 
+@pytest.mark.timed
 @needs_sound_etcd
 async def test_following_goes_on_after_etcd_was_killed_and_the_session_is_kept(
     cluster: str,

@@ -38,6 +38,7 @@ def moves_in(world, seconds):
     return world.moves - before
 
 
+@pytest.mark.processes
 def test_the_small_scenarios_meet_their_targets():
     command = [sys.executable, "-m", "p2pkv.testing.load_sim", "--nodes", "8", "--json"]
     results = json.loads(subprocess.check_output(command))["scenarios"]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
@@ -14,7 +13,10 @@ from p2pkv.placement.authority import EtcdAuthority
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.records import BucketChange, BucketRecord, Meta, NodeRecord
 from p2pkv.testing.etcd import EtcdCluster, empty, restore
+from p2pkv.testing.waiting import until
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
+
+pytestmark = [pytest.mark.timed, pytest.mark.processes]
 
 META = Meta(bucket_count=2, hash_scheme="xxh3", fingerprint="f")
 N1, N2 = NodeId("n1"), NodeId("n2")
@@ -53,10 +55,7 @@ class Node:
         self.cluster_view.take_records((o.bucket, o.current) for o in outcomes)
 
     async def declared(self) -> None:
-        end = time.monotonic() + 20
-        while not self.cluster_view.view.history.mark:
-            assert time.monotonic() < end, "no other history was declared"
-            await asyncio.sleep(0.02)
+        await until(lambda: self.cluster_view.view.history.mark, "no other history was declared")
 
 
 @asynccontextmanager
@@ -134,9 +133,8 @@ async def test_a_restored_etcd_gives_no_number_of_a_life_again(
         server.ctl("snapshot", "save", str(tmp_path / "backup"))
         async with living(server, N2) as second:
             assert second.cluster_view.me.boot == 1
-            async with asyncio.timeout(20):  # only what it has heard can it write back
-                while N2 not in first.cluster_view.view.boots:  # noqa: ASYNC110
-                    await asyncio.sleep(0.01)
+            # It can write back only what it has heard.
+            await until(lambda: N2 in first.cluster_view.view.boots, "it hears of the other")
             await second.authority.deregister()
         await asyncio.to_thread(restore, server, tmp_path / "backup")
         await first.declared()

@@ -43,6 +43,7 @@ def pieces(data: bytes, *ends: int) -> list[memoryview]:
 # --- gather and scatter
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("size", [0, 1, 5000, 200 * KIB, 900 * KIB, 3 * MIB + 1])
 def test_a_value_is_gathered_from_parts_and_scattered_into_others(kv: Any, size: int) -> None:
     value = os.urandom(size)
@@ -53,6 +54,7 @@ def test_a_value_is_gathered_from_parts_and_scattered_into_others(kv: Any, size:
     assert b"".join(target) == value + bytes(10)
 
 
+@pytest.mark.processes
 def test_parts_larger_than_what_is_joined_into_one_frame_arrive_as_they_are(kv: Any) -> None:
     values = [os.urandom(n * 100 * KIB) for n in (3, 1, 4, 2)]
     parts = [pieces(v, 290 * KIB if len(v) > 290 * KIB else 7) for v in values]
@@ -61,6 +63,7 @@ def test_parts_larger_than_what_is_joined_into_one_frame_arrive_as_they_are(kv: 
     assert kv.batch_get(keys) == values
 
 
+@pytest.mark.processes
 def test_a_batch_mixes_single_buffers_and_several(kv: Any) -> None:
     values = [b"one", b"twothree", b"", b"four" * 50_000]
     keys = [f"mixed{i}" for i in range(4)]
@@ -70,6 +73,7 @@ def test_a_batch_mixes_single_buffers_and_several(kv: Any) -> None:
     assert [targets[0], b"".join(targets[1]), targets[3][0]] == [b"one", b"twothree\0", values[3]]
 
 
+@pytest.mark.processes
 def test_parts_may_be_any_contiguous_buffers(kv: Any) -> None:
     kv.put_from("kinds", [b"ab", bytearray(b"cd"), memoryview(b"ef"), array("h", [1])])
     assert kv.get("kinds") == b"abcdef\x01\x00"
@@ -78,6 +82,7 @@ def test_parts_may_be_any_contiguous_buffers(kv: Any) -> None:
     assert target.tobytes() == b"abcdef\x01\x00"
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("size", [10, 300 * KIB, 2 * MIB])
 def test_a_value_that_finds_no_room_in_all_parts_leaves_them_alone(kv: Any, size: int) -> None:
     kv.put("wide", os.urandom(size))
@@ -87,6 +92,7 @@ def test_a_value_that_finds_no_room_in_all_parts_leaves_them_alone(kv: Any, size
     assert not any(b"".join(target))
 
 
+@pytest.mark.processes
 def test_the_options_of_a_put_apply_to_parts(kv: Any) -> None:
     kv.delete("options")
     assert kv.put_from("options", [b"a", b"b"], if_absent=True) == 1
@@ -97,6 +103,7 @@ def test_the_options_of_a_put_apply_to_parts(kv: Any) -> None:
     kv.delete("options2")
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("parts", "says"),
     [
@@ -114,6 +121,7 @@ def test_bad_parts_are_refused_by_name(kv: Any, parts: Any, says: str) -> None:
     assert not kv.exists("bad")
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("kind", [object, [("a", "i4"), ("b", "O")]])
 def test_nothing_is_read_into_references(kv: Any, kind: Any) -> None:
     """Else the next look at them ends the process."""
@@ -137,6 +145,7 @@ def test_nothing_is_read_into_references(kv: Any, kind: Any) -> None:
     assert not kv.exists("other")
 
 
+@pytest.mark.processes
 def test_times_are_values_as_others(kv: Any) -> None:
     np = pytest.importorskip("numpy")
     times = np.array(["2026-01-01", "2026-01-02"], "M8[s]")
@@ -146,6 +155,7 @@ def test_times_are_values_as_others(kv: Any) -> None:
     assert (found == times).all()
 
 
+@pytest.mark.processes
 def test_numbers_of_keys_values_and_targets_must_agree(kv: Any) -> None:
     with pytest.raises(InvalidArgument, match="values: 1 for 2 keys"):
         kv.batch_put_from(["a", "b"], [[b"x"]])
@@ -160,6 +170,7 @@ def test_numbers_of_keys_values_and_targets_must_agree(kv: Any) -> None:
 # --- ranges
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("size", [1, 5000, 200 * KIB, 3 * MIB + 1])
 def test_a_range_is_the_bytes_that_stand_there(kv: Any, size: int) -> None:
     value = os.urandom(size)
@@ -173,6 +184,7 @@ def test_a_range_is_the_bytes_that_stand_there(kv: Any, size: int) -> None:
         assert target == wanted + b"\0"
 
 
+@pytest.mark.processes
 def test_a_batch_has_a_range_for_each_key_and_several_of_one(kv: Any) -> None:
     value = os.urandom(256 * KIB)
     kv.batch_put({"s1": value, "s2": b"short"})
@@ -188,6 +200,7 @@ def test_a_batch_has_a_range_for_each_key_and_several_of_one(kv: Any) -> None:
             assert b"".join(target)[: len(expected)] == expected
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("size", [10, 300 * KIB, 2 * MIB])
 def test_a_range_beyond_the_value_is_an_error_that_tells_its_size(kv: Any, size: int) -> None:
     kv.put("short", bytes(size))
@@ -203,6 +216,7 @@ def test_a_range_beyond_the_value_is_an_error_that_tells_its_size(kv: Any, size:
     assert (first, second.size, third) == (bytes(2), size, None)
 
 
+@pytest.mark.processes
 def test_a_range_that_finds_no_room_is_too_large(kv: Any) -> None:
     kv.put("room", bytes(100))
     with pytest.raises(TooLarge, match="buffer of 10"):
@@ -211,6 +225,7 @@ def test_a_range_that_finds_no_room_is_too_large(kv: Any) -> None:
     assert kv.get_into("room", [], offset=100) == 0
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("offset", "length", "says"),
     [
@@ -229,6 +244,7 @@ def test_bad_ranges_are_refused_by_name(kv: Any, offset: Any, length: Any, says:
         kv.batch_get_range(["r"], [1])
 
 
+@pytest.mark.processes
 def test_ranges_see_one_version_of_a_value_that_is_overwritten(kv: Any, node: NodeThread) -> None:
     other = node.client(timeout=20.0)
     for turn in range(50):
@@ -254,6 +270,7 @@ def cuts(draw: Callable[[Any], Any], size: int) -> list[int]:
     return sorted(ends)
 
 
+@pytest.mark.processes
 @settings(
     max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
@@ -301,6 +318,7 @@ def test_any_parts_and_ranges_act_as_the_joined_value_does(kv: Any, data: st.Dat
 # --- memory by address
 
 
+@pytest.mark.processes
 def test_an_address_in_registered_memory_stands_for_a_buffer(kv: Any) -> None:
     pool = bytearray(os.urandom(64 * KIB))
     address = kv.register_buffer(pool)
@@ -321,6 +339,7 @@ def test_an_address_in_registered_memory_stands_for_a_buffer(kv: Any) -> None:
         kv.unregister_buffer(address)
 
 
+@pytest.mark.processes
 def test_an_address_outside_of_registered_memory_is_refused(kv: Any) -> None:
     pool = bytearray(1000)
     with pytest.raises(InvalidArgument, match="not within a registered buffer"):
@@ -337,6 +356,7 @@ def test_an_address_outside_of_registered_memory_is_refused(kv: Any) -> None:
     assert not kv.exists("stray")
 
 
+@pytest.mark.processes
 def test_read_only_memory_can_be_put_from_and_not_written_to(kv: Any) -> None:
     constant = b"constant" * 100
     address = kv.register_buffer(constant)

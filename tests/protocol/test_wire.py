@@ -11,6 +11,7 @@ import msgspec
 import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
+from seeds import amount
 
 from p2pkv._native.library import ffi, lib
 from p2pkv.errors import ProtocolError
@@ -76,7 +77,7 @@ MESSAGE = st.sampled_from(KINDS).flatmap(lambda kind: st.tuples(st.just(kind), B
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda k: k.name)
-@settings(max_examples=30, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=amount(10, 60), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(data=st.data())
 def test_a_message_comes_back_as_it_was(kind: Kind, data: st.DataObject) -> None:
     body = data.draw(BODY[kind])

@@ -12,6 +12,7 @@ from collections import Counter, defaultdict
 from contextlib import nullcontext
 from unittest.mock import patch
 
+import pytest
 from msgspec.structs import replace
 
 from p2pkv import ring
@@ -292,6 +293,8 @@ def test_no_copy_outlives_a_write():
         assert min(total[kind, "STALLED"], total[kind, "OK"]) > 0, kind
 
 
+@pytest.mark.long
+@pytest.mark.processes
 def test_every_mutant_is_found():
     command, env = [sys.executable, __file__, "500", *MUTANTS], os.environ | {"PYTHONHASHSEED": "0"}
     lines = subprocess.check_output(command, env=env, text=True).splitlines()

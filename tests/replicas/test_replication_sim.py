@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from multiprocessing.pool import Pool
 
 import pytest
+from seeds import schedules
 
 from p2pkv.testing.sim.__main__ import main
 from p2pkv.testing.sim.bad_links import BadLinks
@@ -16,11 +17,9 @@ from p2pkv.testing.sim.plan import SLOW_NS
 from p2pkv.testing.sim.running import Order, new_pool, run
 from p2pkv.testing.sim.simulation import ScheduleVerdict
 
-SCHEDULES = 250
-"""The suite runs this many schedules of a kind. CONTRIBUTING.md says when to run thousands."""
+pytestmark = pytest.mark.processes
+
 SEARCHED_MAX = 5000
-CHUNK = 50
-"""Long schedules in one test: a few seconds, far from its time limit under any load."""
 
 FOUND_BY = {
     "long": {"hbonly": 3, "anyprimary": 39, "evictnew": 70},
@@ -69,32 +68,42 @@ def switched() -> Iterator[Pool]:
         yield pool
 
 
-def passed(pool: Pool, kind: str, first: int, count: int) -> list[ScheduleVerdict]:
-    verdicts = pool.map(run, [Order(seed, kind=kind) for seed in range(first, first + count)], 2)
+def passed(pool: Pool, kind: str, seeds: Iterable[int]) -> list[ScheduleVerdict]:
+    verdicts = pool.map(run, [Order(seed, kind=kind) for seed in seeds], 2)
     assert not [v for v in verdicts if v.violation]
     return verdicts
 
 
+def with_seeds(few: int, many: int, tests: int = 1) -> pytest.MarkDecorator:
+    """Gives a test a few schedules in every tier. The long run adds ``tests`` times ``many``."""
+    more = [schedules(many, few + n * many) for n in range(tests)]
+    return pytest.mark.parametrize(
+        "seeds",
+        [pytest.param(schedules(few), marks=pytest.mark.quick, id="few")]
+        + [pytest.param(s, marks=pytest.mark.long, id=f"many{n}") for n, s in enumerate(more)],
+    )
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("first", range(0, SCHEDULES, CHUNK))
-def test_no_schedule_violates_an_invariant(pool: Pool, first: int) -> None:
-    verdicts = passed(pool, "long", first, CHUNK)
-    assert sum(v.acknowledged for v in verdicts) > 50 * CHUNK
-    assert sum(v.promotions for v in verdicts) > CHUNK / 2
-    assert CHUNK / 2 < sum(v.evicted > 0 for v in verdicts) < CHUNK
+@with_seeds(25, 100, tests=4)
+def test_no_schedule_violates_an_invariant(pool: Pool, seeds: range) -> None:
+    verdicts = passed(pool, "long", seeds)
+    assert sum(v.acknowledged for v in verdicts) > 50 * len(seeds)
+    assert sum(v.promotions for v in verdicts) > len(seeds) / 2
+    assert len(seeds) / 2 < sum(v.evicted > 0 for v in verdicts) < len(seeds)
     assert any(v.rests for v in verdicts)
 
 
 @pytest.mark.slow
 def test_a_primary_that_wakes_after_a_restore_takes_no_epoch_of_its_successor(pool: Pool) -> None:
-    assert passed(pool, "lossless", 10445, 1)[0].promotions
+    assert passed(pool, "lossless", [10445])[0].promotions
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [10610, 10964])
 def test_an_eligible_member_counts_until_etcd_says_otherwise(pool: Pool, seed: int) -> None:
     """Its primary had proposed to do without it as etcd lost its data."""
-    assert passed(pool, "lossless", seed, 1)[0].promotions
+    assert passed(pool, "lossless", [seed])[0].promotions
 
 
 @pytest.mark.slow
@@ -103,54 +112,60 @@ def test_no_bucket_goes_on_from_an_older_record_after_a_restore(pool: Pool, seed
     """The newest record is known only to nodes that are away, or that write it back last."""
     kind = "long" if seed == 11243 else "lossless"
     assert pool.apply(run, [Order(seed, "unratified", kind)]).violation
-    passed(pool, kind, seed, 1)
+    passed(pool, kind, [seed])
 
 
 @pytest.mark.slow
-def test_no_orderly_stop_violates_an_invariant(pool: Pool) -> None:
-    assert all(v.committed for v in passed(pool, "rolling", 0, 16))
+@with_seeds(4, 32)
+def test_no_orderly_stop_violates_an_invariant(pool: Pool, seeds: range) -> None:
+    assert all(v.committed for v in passed(pool, "rolling", seeds))
 
 
 @pytest.mark.slow
-def test_no_race_violates_an_invariant(pool: Pool) -> None:
-    assert all(v.committed for v in passed(pool, "races", 0, 100))
+@with_seeds(30, 300)
+def test_no_race_violates_an_invariant(pool: Pool, seeds: range) -> None:
+    assert all(v.committed for v in passed(pool, "races", seeds))
 
 
 @pytest.mark.slow
-def test_no_promise_is_broken(pool: Pool) -> None:
-    assert sum(v.quorum_leased for v in passed(pool, "outages", 0, 20)) > 20
+@with_seeds(5, 40)
+def test_no_promise_is_broken(pool: Pool, seeds: range) -> None:
+    assert sum(v.quorum_leased for v in passed(pool, "outages", seeds)) > len(seeds)
 
 
 @pytest.mark.slow
-def test_no_disk_tells_an_old_value(pool: Pool) -> None:
-    assert any(v.recovered for v in passed(pool, "disks", 0, 15))
+@with_seeds(5, 40)
+def test_no_disk_tells_an_old_value(pool: Pool, seeds: range) -> None:
+    assert any(v.recovered for v in passed(pool, "disks", seeds))
 
 
 @pytest.mark.slow
-def test_no_kept_value_is_an_old_one(pool: Pool) -> None:
-    assert any(v.recovered for v in passed(pool, "kept", 0, 20))
+@with_seeds(6, 40)
+def test_no_kept_value_is_an_old_one(pool: Pool, seeds: range) -> None:
+    assert any(v.recovered for v in passed(pool, "kept", seeds))
 
 
 @pytest.mark.slow
-def test_what_is_promised_for_failing_links_holds(pool: Pool) -> None:
-    assert sum(v.promotions for v in passed(pool, "links", 0, SCHEDULES)) > SCHEDULES / 4
+@with_seeds(25, 300)
+def test_what_is_promised_for_failing_links_holds(pool: Pool, seeds: range) -> None:
+    assert sum(v.promotions for v in passed(pool, "links", seeds)) > len(seeds) / 4
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.timeout(900)  # for the search, when a change has given the seeds another meaning
 @pytest.mark.parametrize("mutant", sorted({*MUTANTS, *SWITCHES} - EQUIVALENT))
 def test_a_mistake_is_found(switched: Pool, mutant: str) -> None:
     [(kind, first)] = ((kind, seeds[mutant]) for kind, seeds in FOUND_BY.items() if mutant in seeds)
     for seed in range(first, first + SEARCHED_MAX):
         if switched.apply(run, [Order(seed, mutant, kind)]).violation:
-            passed(switched, kind, seed, 1)
+            passed(switched, kind, [seed])
             return
     pytest.fail("it survives")
 
 
 def test_no_link_fails_before_the_buckets_have_their_copies() -> None:
     """A node that is cut off with the only copy there ever was has nobody to give way to."""
-    simulation = next(s for s in map(BadLinks, range(SCHEDULES)) if s.plan.min_in_sync == 1)
+    simulation = next(s for s in map(BadLinks, range(250)) if s.plan.min_in_sync == 1)
     simulation.network.calm()
     simulation.nodes[0].boot()
     simulation.world.run_until(SLOW_NS)

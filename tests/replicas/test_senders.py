@@ -11,7 +11,7 @@ from itertools import count
 from typing import Any, NamedTuple
 
 import pytest
-from dataside import DataNode, DataPeer, Wire, until
+from dataside import DataNode, DataPeer, Wire
 from nodeside import KIB, MIB, PLAIN, A, B, S, leaked_bytes
 from rawclient import Greeted
 
@@ -26,6 +26,7 @@ from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.pulling_peers import WATCH_NS, PullingPeers
 from p2pkv.replicas.senders import BATCH_TIMEOUT_NS, BATCHES_MAX, BatchSender
 from p2pkv.store.arena import Arena
+from p2pkv.testing.waiting import until
 from p2pkv.transport.stream import PREFACE, SIZES, message
 
 LONG = 512 * KIB

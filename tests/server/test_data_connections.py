@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Iterator
 import msgspec
 import psutil
 import pytest
-from dataside import DataNode, Wire, until
+from dataside import DataNode, Wire
 from nodeside import KIB, LIMITS, MIB, MS, PLAIN, A, B, C, S, leaked_bytes, owned
 from rawclient import Greeted, Raw
 from xxhash import xxh3_64_intdigest
@@ -36,6 +36,7 @@ from p2pkv.server.events import Transport
 from p2pkv.server.linger import CLIENTS_SEEN, Linger
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import IF_ABSENT, Object
+from p2pkv.testing.waiting import until
 from p2pkv.transport import stream
 from p2pkv.transport.stream import SIZES, message
 from p2pkv.types import BootId, BucketId, Member, NodeId

@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -19,6 +18,7 @@ from p2pkv.store import pages
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import CLIENT_PIN
 from p2pkv.store.pages import STEP_BYTES
+from p2pkv.testing.waiting import wait_for
 
 IF_ABSENT, ONCE = PutOptions(if_absent=True), PutOptions(write_once=True)
 SOFT, HARD = PutOptions(soft_pin=True), PutOptions(hard_pin=True)
@@ -1274,10 +1274,7 @@ def test_memory_that_is_being_taken_is_to_be_asked_for_again() -> None:
         body = wire.Alloc([b"huge"], [140 * MIB], PLAIN)
         said = answered(host.ask(Kind.ALLOC, body), Kind.ERROR)
         assert said.fault == Fault.NOT_READY
-        deadline = time.monotonic() + 30
-        while host.ask(Kind.ALLOC, body)[0] != Kind.ALLOCATED:
-            assert time.monotonic() < deadline
-            time.sleep(0.01)
+        wait_for(lambda: host.ask(Kind.ALLOC, body)[0] == Kind.ALLOCATED, "there is room")
 
 
 def test_room_for_a_remote_writer_is_refused_where_nobody_can_write(host: Host) -> None:

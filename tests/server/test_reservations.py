@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
-from dataside import DataNode, until, wait_until
+from dataside import DataNode
 from nodeside import KIB, LIMITS, MIB, PLAIN, Host, answered
 from rawclient import Greeted
+from seeds import new_seed
 
 from p2pkv.clock import monotonic
 from p2pkv.protocol import wire
@@ -21,6 +21,7 @@ from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.wire import Checksums, Kind, PutOptions, Status
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import RemovalReason, extent_bytes
+from p2pkv.testing.waiting import until, wait_for
 from p2pkv.transport.stream import message
 
 ROOM = ROOM_BYTES = MIB
@@ -307,7 +308,7 @@ def test_a_put_that_its_sessions_return_overtakes_may_be_sent_again(
     put, server = client.filled({b"a": b"1"}), client.served.node.server
     host.session.suspend()
     client.raw.sock.sendall(message(Kind.FILLED, 99, 0, put, 0))
-    wait_until(
+    wait_for(
         lambda: any(tally.passed for tally in server.request_counters()), "it waits for Python"
     )
     host.session.suspend(False)
@@ -338,8 +339,7 @@ def test_a_full_store_has_room_for_batches_like_those_before(client: Client, hos
 @pytest.mark.parametrize("size", [4 * KIB, 64 * KIB])
 def test_a_room_evicts_no_more_than_as_many_bytes(client: Client, host: Host, size: int) -> None:
     """However the oldest objects are scattered."""
-    seed = time.time_ns() & 0xFFFF_FFFF
-    print(f"seed = {seed}")
+    seed = new_seed()
     keys = [b"%d" % i for i in range(host.store.arena.size // size)]
     for key in keys:
         host.put({key: bytes(size)})
@@ -354,8 +354,7 @@ def test_a_room_evicts_no_more_than_as_many_bytes(client: Client, host: Host, si
 
 
 def test_nobody_else_is_given_what_clients_may_be_writing_to(served: Served, host: Host) -> None:
-    seed = time.time_ns() & 0xFFFF_FFFF
-    print(f"seed = {seed}")
+    seed = new_seed()
     chance = random.Random(seed)
     arena = host.store.arena
     clients = [Client(served) for _ in range(4)]

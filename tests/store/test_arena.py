@@ -324,6 +324,7 @@ def child(directory: Path) -> tuple[subprocess.Popen[str], Path]:
     return process, Path(process.stdout.readline().strip())
 
 
+@pytest.mark.processes
 def test_the_file_of_a_killed_process_is_removed_at_the_next_start(tmp_path: Path) -> None:
     process, path = child(tmp_path)
     with process:
@@ -336,6 +337,7 @@ def test_the_file_of_a_killed_process_is_removed_at_the_next_start(tmp_path: Pat
         assert arena.path.exists()
 
 
+@pytest.mark.processes
 def test_the_file_of_a_stopped_process_stays(tmp_path: Path) -> None:
     process, path = child(tmp_path)
     with process:
@@ -351,6 +353,7 @@ def test_a_reused_pid_does_not_protect_a_file(tmp_path: Path) -> None:
     assert remove_stale(tmp_path) == [stale]
 
 
+@pytest.mark.processes
 def test_a_locked_file_stays_although_its_process_cannot_be_seen(tmp_path: Path) -> None:
     """As with containers that share /dev/shm but not their process ids."""
     process, path = child(tmp_path)

@@ -10,9 +10,8 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 from storeside import named
@@ -22,17 +21,11 @@ from p2pkv.store import pages as reserve
 from p2pkv.store.arena import Arena
 from p2pkv.store.pages import STEP_BYTES
 from p2pkv.store.store import Store
+from p2pkv.testing.waiting import wait_for
 
 MIB = 1 << 20
 AHEAD = 4 * STEP_BYTES
 SIZE = 4 * AHEAD
-
-
-def until(condition: Callable[[], Any], timeout_s: float = 20) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, "it did not come about"
-        time.sleep(0.005)
 
 
 class Host:
@@ -67,9 +60,9 @@ def arena(host: Host) -> Iterator[Arena]:
 
 
 def test_pages_are_taken_ahead_of_use_and_no_further(arena: Arena) -> None:
-    until(lambda: arena.reserve.taken == AHEAD)
+    wait_for(lambda: arena.reserve.taken == AHEAD)
     assert arena.reserve.reach(AHEAD)
-    until(lambda: arena.reserve.taken == 2 * AHEAD)
+    wait_for(lambda: arena.reserve.taken == 2 * AHEAD)
     assert arena.path.stat().st_blocks * 512 < 2 * AHEAD + STEP_BYTES
 
 
@@ -80,7 +73,7 @@ def test_who_needs_more_than_is_there_waits_for_it(arena: Arena) -> None:
 
 def test_nobody_stands_still_for_very_much(arena: Arena) -> None:
     assert arena.reserve.awaits(SIZE)
-    until(lambda: not arena.reserve.awaits(SIZE))
+    wait_for(lambda: not arena.reserve.awaits(SIZE))
     assert arena.reserve.reach(SIZE)
     assert not arena.reserve.awaits(2 * SIZE), "there will be no more"
 
@@ -88,7 +81,7 @@ def test_nobody_stands_still_for_very_much(arena: Arena) -> None:
 def test_where_there_is_none_it_is_said_once_and_tried_again(
     arena: Arena, host: Host, caplog: pytest.LogCaptureFixture
 ) -> None:
-    until(lambda: arena.reserve.taken == AHEAD)
+    wait_for(lambda: arena.reserve.taken == AHEAD)
     host.limit = AHEAD + STEP_BYTES
     assert not arena.reserve.reach(SIZE)
     assert arena.reserve.short
@@ -102,14 +95,14 @@ def test_where_there_is_none_it_is_said_once_and_tried_again(
     host.limit = SIZE
     time.sleep(0.06)
     arena.reserve.retry()
-    until(lambda: not arena.reserve.short)
+    wait_for(lambda: not arena.reserve.short)
     assert arena.reserve.reach(SIZE)
     assert caplog.text.count(f"memory_limit_bytes = {SIZE}: only {AHEAD + STEP_BYTES}") == 1
 
 
 def test_a_memory_cgroup_is_not_filled(arena: Arena, monkeypatch: pytest.MonkeyPatch) -> None:
     """The kernel would end the node for it."""
-    until(lambda: arena.reserve.taken == AHEAD)
+    wait_for(lambda: arena.reserve.taken == AHEAD)
     monkeypatch.setattr(reserve, "headroom", lambda: STEP_BYTES - 1)
     assert not arena.reserve.reach(SIZE)
     assert arena.reserve.taken == AHEAD
@@ -135,7 +128,7 @@ def test_without_another_thread_the_node_goes_on(
     def start(thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
-    until(lambda: not arena.reserve._running)
+    wait_for(lambda: not arena.reserve._running)
     monkeypatch.setattr(threading.Thread, "start", start)
     assert not arena.reserve.reach(SIZE)
     monkeypatch.undo()
@@ -186,7 +179,7 @@ HAVE, VALUE_BYTES = AHEAD // MIB, MIB - 64
 @pytest.fixture
 def short(arena, host, make):
     """A store that gets a quarter of what it was promised, and does not know it yet."""
-    until(lambda: arena.reserve.taken == AHEAD)
+    wait_for(lambda: arena.reserve.taken == AHEAD)
     host.limit = AHEAD
     return make(arena)
 
@@ -196,7 +189,7 @@ def test_a_store_goes_on_with_what_there_is_and_takes_what_comes_back(short, hos
     assert (short.stats.objects, short.stats.size_bytes) == (HAVE, AHEAD)
     assert short.stats.hard_pin_quota_bytes == AHEAD // 4
     host.limit = SIZE
-    until(lambda: short.store.reap(1) == 0 and short.stats.size_bytes == SIZE)
+    wait_for(lambda: short.store.reap(1) == 0 and short.stats.size_bytes == SIZE)
     short.fill(named(range(HAVE), "more"), size=VALUE_BYTES)
     assert short.stats.objects == 2 * HAVE
 
@@ -264,6 +257,7 @@ with Arena.create(80 * MIB, "filled", prefault=False, index_bytes=MIB,
 """
 
 
+@pytest.mark.processes
 @pytest.mark.skipif(bool(_why_not()), reason=_why_not() or "none")
 @pytest.mark.parametrize("pages", ["small", "huge"])
 def test_a_full_file_system_ends_nobody(pages: str) -> None:
@@ -276,7 +270,7 @@ def test_a_full_file_system_ends_nobody(pages: str) -> None:
 
 
 def test_a_host_that_is_slow_to_give_memory_holds_a_put_up_once(arena, make, monkeypatch) -> None:
-    until(lambda: not arena.reserve._running)
+    wait_for(lambda: not arena.reserve._running)
     monkeypatch.setattr(reserve, "WAIT_MAX_S", 0.05)
     kv = make(arena)
     goes_on, allocate = threading.Event(), os.posix_fallocate
@@ -290,4 +284,4 @@ def test_a_host_that_is_slow_to_give_memory_holds_a_put_up_once(arena, make, mon
     assert kv.stats.objects == HAVE, "older ones are evicted for them"
     assert not kv.store.awaits(SIZE), "nobody is to come again for it"
     goes_on.set()
-    until(lambda: kv.store.reap(1) == 0 and kv.stats.size_bytes == SIZE)
+    wait_for(lambda: kv.store.reap(1) == 0 and kv.stats.size_bytes == SIZE)

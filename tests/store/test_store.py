@@ -307,6 +307,7 @@ class TestLife:
             kv.store.validate()
         assert kv.delete(b"k") == [OK], "sizes are never taken from there"
 
+    @pytest.mark.processes
     def test_a_forked_process_changes_nothing(self, kv):
         kv.put(b"k")
         if not (child := os.fork()):

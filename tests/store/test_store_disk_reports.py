@@ -21,8 +21,8 @@ from p2pkv.store.miss_ratio_curve import PRESENT
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.store import ALL
 from p2pkv.store.tier import TierOptions
-from p2pkv.testing.cluster import wait_for
 from p2pkv.testing.memory_device import MemoryDevice
+from p2pkv.testing.waiting import wait_for
 from p2pkv.types import Member
 
 FIT = 64

@@ -17,6 +17,8 @@ from p2pkv.tensors import staging
 from p2pkv.tensors.cuda import Run
 from p2pkv.testing.fakecuda import FakeCuda
 
+pytestmark = pytest.mark.processes
+
 SCRIPT = Path(__file__).parents[2] / "scripts" / "check_gpu.py"
 SMALL = ["--fake", "--json", "--largest", "1048576"]
 

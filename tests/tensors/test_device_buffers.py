@@ -20,6 +20,8 @@ from p2pkv.operations.piece_tables import PieceTable
 from p2pkv.tensors import staging
 from p2pkv.testing.fakecuda import FakeArray, FakeCuda
 
+pytestmark = pytest.mark.processes
+
 PAGE = 4 * KIB
 
 

@@ -7,7 +7,6 @@ import logging
 import mmap
 import os
 import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -23,6 +22,7 @@ from p2pkv.operations.routing import ASK
 from p2pkv.tensors import cuda, gpu_arena, staging
 from p2pkv.tensors.cuda import Run
 from p2pkv.testing.fakecuda import FakeCuda
+from p2pkv.testing.waiting import wait_for
 
 LIMITS = Limits(message_bytes_max=4 * MIB, value_bytes_max=16 * MIB)
 
@@ -35,11 +35,15 @@ def node() -> Iterator[NodeThread]:
 
 def near(client: Any) -> Any:
     """The client, once it has the node's memory and may read all buckets there."""
-    end, ops = time.monotonic() + 10, getattr(client, "_client", client)._ops
+    ops = getattr(client, "_client", client)._ops
     keys = [f"any{i}" for i in range(500)]  # of all 16 buckets
-    while ops.memories([b"any"]) == [None] or ASK in ops.router.published.reader.exists(keys):
-        assert time.monotonic() < end, "the node's memory is not shared"
+
+    def is_shared() -> bool:
         client.get("any")
+        mapped = ops.memories([b"any"]) != [None]
+        return mapped and ASK not in ops.router.published.reader.exists(keys)
+
+    wait_for(is_shared, "the node's memory is not shared")
     return client
 
 
@@ -82,6 +86,7 @@ def kinds(gpu: FakeCuda) -> list[str]:
 # --- puts and gets
 
 
+@pytest.mark.processes
 def test_a_put_is_one_copy_that_is_waited_for_before_it_is_committed(
     kv: Any, far: Any, gpu: FakeCuda
 ) -> None:
@@ -94,6 +99,7 @@ def test_a_put_is_one_copy_that_is_waited_for_before_it_is_committed(
     assert np.array_equal(far.get_tensor("put"), data)
 
 
+@pytest.mark.processes
 def test_a_get_is_one_copy_that_has_arrived(kv: Any, far: Any, gpu: FakeCuda) -> None:
     data = numbers(MIB)
     far.put_tensor("get", data)
@@ -105,6 +111,7 @@ def test_a_get_is_one_copy_that_has_arrived(kv: Any, far: Any, gpu: FakeCuda) ->
     assert gpu.log[1:] == [f"to_device {MIB} on 5", "wait for 5"]
 
 
+@pytest.mark.processes
 def test_a_batch_is_waited_for_once(kv: Any, gpu: FakeCuda) -> None:
     pool = numbers(2, 2, 16, 32 * KIB)
     keys = [f"block{i}" for i in range(16)]
@@ -119,6 +126,7 @@ def test_a_batch_is_waited_for_once(kv: Any, gpu: FakeCuda) -> None:
     assert kinds(gpu) == [*["to_device"] * 64, "wait"]
 
 
+@pytest.mark.processes
 def test_each_stream_of_a_batch_is_waited_for(kv: Any, gpu: FakeCuda) -> None:
     data = [numbers(100 * KIB) for _ in range(4)]
     arrays = [gpu.array(np.zeros_like(d), stream=3 + i % 2) for i, d in enumerate(data)]
@@ -133,6 +141,7 @@ def test_each_stream_of_a_batch_is_waited_for(kv: Any, gpu: FakeCuda) -> None:
     assert sorted(gpu.log[-2:]) == ["wait for 5", "wait for 6"]
 
 
+@pytest.mark.processes
 def test_what_is_found_missing_and_mistaken_is_told_as_elsewhere(kv: Any, gpu: FakeCuda) -> None:
     data = numbers(200 * KIB)
     kv.put_tensor("found", data)
@@ -149,6 +158,7 @@ def test_what_is_found_missing_and_mistaken_is_told_as_elsewhere(kv: Any, gpu: F
     assert not outs[3].host.any()
 
 
+@pytest.mark.processes
 def test_host_and_gpu_tensors_mix_in_a_put(kv: Any, gpu: FakeCuda) -> None:
     data = [numbers(300 * KIB) for _ in range(3)]
     assert kv.batch_put_tensor({"a": data[0], "b": gpu.array(data[1]), "c": data[2]}) == [1] * 3
@@ -156,12 +166,14 @@ def test_host_and_gpu_tensors_mix_in_a_put(kv: Any, gpu: FakeCuda) -> None:
     assert kinds(gpu) == ["register", "to_host", "wait"]
 
 
+@pytest.mark.processes
 def test_of_a_key_that_comes_twice_the_last_stays(kv: Any, gpu: FakeCuda) -> None:
     data = [numbers(300 * KIB) for _ in range(2)]
     kv.batch_put_tensor([("twice", gpu.array(data[0])), ("twice", data[1])])
     assert np.array_equal(kv.get_tensor("twice"), data[1])
 
 
+@pytest.mark.processes
 def test_small_and_very_large_tensors_are_put_by_way_of_pinned_memory(
     kv: Any, gpu: FakeCuda
 ) -> None:
@@ -182,6 +194,7 @@ def test_small_and_very_large_tensors_are_put_by_way_of_pinned_memory(
 # --- what happens meanwhile
 
 
+@pytest.mark.processes
 def test_a_value_that_leaves_while_the_gpu_copies_is_asked_for_again(
     kv: Any, far: Any, gpu: FakeCuda
 ) -> None:
@@ -200,6 +213,7 @@ def test_a_value_that_leaves_while_the_gpu_copies_is_asked_for_again(
     assert "pinned" in kinds(gpu)
 
 
+@pytest.mark.processes
 def test_a_key_that_is_deleted_while_the_gpu_copies_is_old_or_missing_never_torn(
     kv: Any, far: Any, gpu: FakeCuda
 ) -> None:
@@ -224,6 +238,7 @@ def allocations(client: Any) -> int:
     return int(node.figures["allocations"])
 
 
+@pytest.mark.processes
 def test_a_put_that_the_driver_refuses_gives_its_room_back(
     kv: Any, far: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -245,14 +260,12 @@ def test_a_put_that_the_driver_refuses_gives_its_room_back(
         kv.batch_put_tensor(arrays)
     assert kinds(gpu) == ["register", "to_host", "wait"]
     assert kv.batch_exists(list(arrays)) == [False] * 3
-    end = time.monotonic() + 10
-    while allocations(far) > before:
-        assert time.monotonic() < end, "the node still keeps room for the put"
-        time.sleep(0.01)
+    wait_for(lambda: allocations(far) <= before, "the node still keeps room for the put")
     assert kv.batch_put_tensor(arrays) == [1] * 3
     kv.batch_delete(list(arrays))
 
 
+@pytest.mark.processes
 def test_a_get_that_the_driver_refuses_waits_for_what_was_begun(
     kv: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -295,6 +308,7 @@ def test_all_streams_are_waited_for_though_one_fails(gpu: FakeCuda) -> None:
 # --- several GPUs
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("registers", [True, False])
 def test_no_other_gpu_than_the_tensors_is_touched(kv: Any, registers: bool) -> None:
     data = numbers(MIB)
@@ -307,6 +321,7 @@ def test_no_other_gpu_than_the_tensors_is_touched(kv: Any, registers: bool) -> N
         assert gpu.contexts == {3}
 
 
+@pytest.mark.processes
 def test_one_registration_serves_all_gpus(kv: Any, gpu: FakeCuda) -> None:
     data = {device: numbers(300 * KIB) for device in (2, 5)}
     kv.batch_put_tensor({f"gpu{n}": gpu.array(each, device=n) for n, each in data.items()})
@@ -315,6 +330,7 @@ def test_one_registration_serves_all_gpus(kv: Any, gpu: FakeCuda) -> None:
     assert (kinds(gpu).count("register"), gpu.contexts) == (1, {2, 5})
 
 
+@pytest.mark.processes
 def test_a_put_for_which_cuda_pins_nothing_is_not_tried_again(
     kv: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -335,6 +351,7 @@ def test_a_put_for_which_cuda_pins_nothing_is_not_tried_again(
 # --- other ways
 
 
+@pytest.mark.processes
 def test_a_put_that_finds_no_way_through_the_memory_is_staged(gpu: FakeCuda) -> None:
     """More than a quarter of the node's memory at once goes over the connection."""
     data = numbers(3 * MIB)
@@ -344,6 +361,7 @@ def test_a_put_that_finds_no_way_through_the_memory_is_staged(gpu: FakeCuda) -> 
         assert np.array_equal(client.get_tensor("large"), data)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("checksums", ["remote", "always"])
 def test_a_put_has_the_checksum_that_the_policy_asks_for(
     node: NodeThread, gpu: FakeCuda, checksums: str
@@ -365,6 +383,7 @@ def test_a_put_has_the_checksum_that_the_policy_asks_for(
 # --- registering
 
 
+@pytest.mark.processes
 def test_memory_that_cannot_be_registered_is_said_once_and_done_without(
     kv: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -382,6 +401,7 @@ def test_memory_that_cannot_be_registered_is_said_once_and_done_without(
         assert kinds(gpu).count("register") == 1
 
 
+@pytest.mark.processes
 def test_a_mapping_is_registered_once_in_a_process(node: NodeThread, gpu: FakeCuda) -> None:
     data = numbers(MIB)
     with a_client(node, "auto") as one, a_client(node, "auto") as two:
@@ -391,6 +411,7 @@ def test_a_mapping_is_registered_once_in_a_process(node: NodeThread, gpu: FakeCu
     assert kinds(gpu).count("register") == 1
 
 
+@pytest.mark.processes
 def test_memory_is_registered_in_chunks_as_it_is_used_and_copies_end_with_them(
     kv: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -444,6 +465,7 @@ def test_threads_that_come_to_a_mapping_at_once_share_its_registrations(gpu: Fak
     assert [each.reach([(0, KIB)], 0) for each in reached] == [True, True]
 
 
+@pytest.mark.processes
 def test_registrations_end_before_the_memory_is_unmapped(gpu: FakeCuda) -> None:
     with a_node(LIMITS, 32 * MIB) as node:
         with a_client(node, "auto") as client:
@@ -455,6 +477,7 @@ def test_registrations_end_before_the_memory_is_unmapped(gpu: FakeCuda) -> None:
         assert gpu.faults == []
 
 
+@pytest.mark.processes
 def test_a_forked_process_leaves_registrations_alone(node: NodeThread, gpu: FakeCuda) -> None:
     with a_client(node, "auto") as client:
         near(client).put_tensor("fork", gpu.array(numbers(MIB)))

@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from clusters import Cluster
 from test_check_gpu import SCRIPT, SMALL
 from test_device_buffers import PAGE, pages
 from test_direct_copies import a_gpu, numbers
@@ -22,8 +23,8 @@ from p2pkv import Client
 from p2pkv.config import ClientConfig
 from p2pkv.errors import BatchError, TensorMismatch, TooLarge
 from p2pkv.tensors import staging
-from p2pkv.testing.cluster import Cluster, wait_for
 from p2pkv.testing.fakecuda import FakeArray, FakeCuda, pin_as_host
+from p2pkv.testing.waiting import wait_for
 from p2pkv.transport import rdma, ucx_library
 from p2pkv.transport.ucx_library import UcxUnavailable
 
@@ -73,6 +74,7 @@ def moved() -> Any:
     return np.array([counts["direct_bytes"], counts["copied_bytes"]])
 
 
+@pytest.mark.processes
 def test_blocks_travel_without_a_copy_and_after_the_work_of_their_streams(
     kv: Any, gpu: FakeCuda
 ) -> None:
@@ -90,6 +92,7 @@ def test_blocks_travel_without_a_copy_and_after_the_work_of_their_streams(
     assert (list(moved() - before), gpu.launches) == ([39 * BLOCK, 0], 0)
 
 
+@pytest.mark.processes
 def test_small_values_ranges_and_short_targets_behave_as_elsewhere(kv: Any, gpu: FakeCuda) -> None:
     data, out = numbers(BLOCK), pinned(kv, gpu.array(np.zeros((3, 10 * KIB), np.uint8)))
     kv.batch_put({"large": data, "small": b"small"})
@@ -105,6 +108,7 @@ def test_small_values_ranges_and_short_targets_behave_as_elsewhere(kv: Any, gpu:
     assert gpu.copied_bytes == 5
 
 
+@pytest.mark.processes
 def test_tensors_in_a_registered_pool_go_by_rdma_and_others_are_staged(
     kv: Any, gpu: FakeCuda
 ) -> None:
@@ -126,6 +130,7 @@ def test_tensors_in_a_registered_pool_go_by_rdma_and_others_are_staged(
         kv.get_tensor("other", out=inside[1])
 
 
+@pytest.mark.processes
 def test_a_value_that_is_replaced_after_it_was_located_is_not_delivered(
     kv: Any, cluster: Cluster, gpu: FakeCuda
 ) -> None:
@@ -138,6 +143,7 @@ def test_a_value_that_is_replaced_after_it_was_located_is_not_delivered(
     assert np.array_equal(out.host, new)
 
 
+@pytest.mark.processes
 def test_a_get_whose_rdma_fails_is_staged(kv: Any, gpu: FakeCuda) -> None:
     data = numbers(BLOCK)
     out = pinned(kv, gpu.array(np.zeros_like(data), stream=3))
@@ -158,6 +164,7 @@ class AlwaysReady:
         pass
 
 
+@pytest.mark.processes
 def test_memory_that_ucx_cannot_pin_is_staged_without_a_slot(
     cluster: Cluster, gpu: FakeCuda
 ) -> None:
@@ -176,6 +183,7 @@ def test_memory_that_ucx_cannot_pin_is_staged_without_a_slot(
     assert np.array_equal(cache.host[:, 0], cache.host[:, 1])
 
 
+@pytest.mark.processes
 def test_values_with_checksums_are_staged(cluster: Cluster, gpu: FakeCuda) -> None:
     cache = gpu.array(numbers(40, 2, PAGE))
     with Client.from_config(config_of(cluster, checksums="remote")) as kv:
@@ -198,6 +206,7 @@ def test_gpus_need_a_recent_ucx_with_cuda() -> None:
         ucx_library.require_gpus("2.0.0", ["rc_mlx5/mlx5_0:1"])
 
 
+@pytest.mark.processes
 def test_the_script_checks_rdma(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
     where = ["--seeds", cluster.endpoint(next(iter(cluster)).name), "--cluster", cluster.name]
     assert runpy.run_path(str(SCRIPT))["main"]([*SMALL, *where]) == 0

@@ -126,6 +126,7 @@ def bits(tensor: Any) -> bytes:
 # --- numpy
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("shape", [(), (0,), (3, 0, 2), (1,), (7, 5), (2, 3, 128, 65)])
 def test_an_array_comes_back_as_it_was(kv: Any, shape: tuple[int, ...]) -> None:
     array = numbers(shape)
@@ -139,6 +140,7 @@ def test_an_array_comes_back_as_it_was(kv: Any, shape: tuple[int, ...]) -> None:
     assert same(out, array)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("size", [5 * KIB, 300 * KIB, 3 * MIB])
 def test_large_arrays_take_the_same_way(kv: Any, size: int) -> None:
     array = numbers((size,), np.uint8)
@@ -149,6 +151,7 @@ def test_large_arrays_take_the_same_way(kv: Any, size: int) -> None:
     assert same(out, array)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("dtype", NUMPY_DTYPES)
 def test_every_dtype_of_numpy_is_kept(one: Any, dtype: str) -> None:
     array = numbers((3, 50), dtype)
@@ -156,6 +159,7 @@ def test_every_dtype_of_numpy_is_kept(one: Any, dtype: str) -> None:
     assert same(one.get_tensor("dtype"), array)
 
 
+@pytest.mark.processes
 @needs_ml_dtypes
 @pytest.mark.parametrize("dtype", SMALL_FLOATS)
 def test_small_floats_are_kept_where_numpy_has_them(one: Any, dtype: str) -> None:
@@ -164,6 +168,7 @@ def test_small_floats_are_kept_where_numpy_has_them(one: Any, dtype: str) -> Non
     assert same(one.get_tensor("small"), array)
 
 
+@pytest.mark.processes
 def test_numpy_without_the_dtype_says_what_to_do(one: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     header = TensorHeader("bfloat16", (2,))
     one.put("b", header.encode() + b"abcd")
@@ -186,6 +191,7 @@ VIEWS = {
 }
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("view", VIEWS)
 @pytest.mark.parametrize("scale", [1, 40])
 def test_a_view_is_stored_without_what_lies_between(kv: Any, view: str, scale: int) -> None:
@@ -197,6 +203,7 @@ def test_a_view_is_stored_without_what_lies_between(kv: Any, view: str, scale: i
     assert same(out, array)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("view", ["transposed", "permuted", "fortran"])
 def test_strides_are_kept_where_nothing_lies_between(one: Any, view: str) -> None:
     array = VIEWS[view](numbers((4, 6, 8)))
@@ -204,6 +211,7 @@ def test_strides_are_kept_where_nothing_lies_between(one: Any, view: str) -> Non
     assert one.get_tensor("strides").strides == array.strides
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("view", [v for v in VIEWS if v not in ("broadcast", "fortran", "windows")])
 @pytest.mark.parametrize("scale", [1, 40])
 def test_out_may_be_a_view_and_what_lies_between_stays(kv: Any, view: str, scale: int) -> None:
@@ -216,6 +224,7 @@ def test_out_may_be_a_view_and_what_lies_between_stays(kv: Any, view: str, scale
     assert same(whole, expected)
 
 
+@pytest.mark.processes
 def test_an_array_and_an_out_with_other_strides_fit_together(kv: Any) -> None:
     array = numbers((64, 100, 33))
     kv.put_tensor("order", array.transpose(1, 2, 0))
@@ -224,6 +233,7 @@ def test_an_array_and_an_out_with_other_strides_fit_together(kv: Any) -> None:
     assert same(out, np.ascontiguousarray(array.transpose(1, 2, 0)))
 
 
+@pytest.mark.processes
 def test_a_miss_is_none(kv: Any) -> None:
     out = np.full(3, 7, np.float32)
     assert kv.get_tensor("none") is None
@@ -231,6 +241,7 @@ def test_a_miss_is_none(kv: Any) -> None:
     assert out.tolist() == [7, 7, 7]
 
 
+@pytest.mark.processes
 def test_a_batch_of_tensors_and_outs(kv: Any) -> None:
     tensors = {f"b{i}": numbers((i, 4096)) for i in range(6)}
     assert kv.batch_put_tensor(tensors) == [1] * 6
@@ -243,6 +254,7 @@ def test_a_batch_of_tensors_and_outs(kv: Any) -> None:
     assert all(same(a, b) for a, b in zip(outs, tensors.values(), strict=True))
 
 
+@pytest.mark.processes
 def test_blocks_of_a_paged_cache_are_gathered_and_scattered(kv: Any) -> None:
     """One block of tokens over all layers and heads, out of a pool that holds many."""
     pool = numbers((8, 2, 16, 4, 512))  # layers, k and v, blocks, heads, elements
@@ -254,6 +266,7 @@ def test_blocks_of_a_paged_cache_are_gathered_and_scattered(kv: Any) -> None:
     assert not other[:, :, 1:5].any()
 
 
+@pytest.mark.processes
 def test_the_options_of_a_put_apply_to_tensors(one: Any) -> None:
     one.delete("once")
     assert one.put_tensor("once", numbers((2,)), if_absent=True) == 1
@@ -264,6 +277,7 @@ def test_the_options_of_a_put_apply_to_tensors(one: Any) -> None:
 # --- what does not fit
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("out", [np.zeros((2, 4), np.float32), np.zeros((2, 3), np.int32),
                                  np.zeros((2, 2), np.float32), np.zeros(6, np.float32),
                                  np.zeros((2, 3), np.float64)[::-1]])  # fmt: skip
@@ -276,6 +290,7 @@ def test_another_dtype_or_shape_is_an_error_that_names_both(kv: Any, out: Any) -
         kv.get_tensor("mismatch", out=out)
 
 
+@pytest.mark.processes
 def test_a_value_that_is_no_tensor_says_so(kv: Any) -> None:
     for value in (b"", b"x", bytes(5000)):
         kv.put("plain", value)
@@ -285,6 +300,7 @@ def test_a_value_that_is_no_tensor_says_so(kv: Any) -> None:
             kv.get_tensor("plain", out=np.zeros(7))
 
 
+@pytest.mark.processes
 def test_each_key_of_a_batch_has_its_own_outcome(kv: Any) -> None:
     kv.put_tensor("good", numbers((2, 3)))
     kv.put("bad", b"no tensor")
@@ -308,6 +324,7 @@ def test_each_key_of_a_batch_has_its_own_outcome(kv: Any) -> None:
     ]
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("tensor", "says"),
     [
@@ -330,6 +347,7 @@ def test_what_cannot_be_stored_is_refused_before_anything_is_sent(
     assert not one.exists("refused")
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("options", "says"),
     [
@@ -350,6 +368,7 @@ def test_bad_wishes_are_refused_by_name(one: Any, options: dict[str, Any], says:
         one.batch_get_tensor(["a", "b"], outs=[np.zeros(1)])
 
 
+@pytest.mark.processes
 def test_a_framework_that_is_missing_says_so(one: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "cupy", None)
     with pytest.raises(ConfigError, match="cupy is not installed"):
@@ -367,6 +386,7 @@ class Shows:
         self.__array_interface__ = {**array.__array_interface__, **changes}
 
 
+@pytest.mark.processes
 def test_an_array_interface_is_enough(one: Any) -> None:
     array = numbers((3, 4, 5))[:, 1:3]
     one.put_tensor("shown", Shows(array, strides=array.strides))
@@ -380,6 +400,7 @@ def test_an_array_interface_is_enough(one: Any) -> None:
         one.put_tensor("shown", Shows(array, typestr=">f4"))
 
 
+@pytest.mark.processes
 def test_an_array_interface_may_show_a_buffer_in_the_place_of_an_address(one: Any) -> None:
     """As images of Pillow do."""
     shown = Shows(np.zeros((2, 3), np.uint8), data=b"-abcdef", offset=1)
@@ -405,6 +426,7 @@ class Capsule:
         return self.array.__dlpack__(**options)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("old", [True, False])
 def test_dlpack_is_enough(one: Any, old: bool) -> None:
     for array in (
@@ -417,6 +439,7 @@ def test_dlpack_is_enough(one: Any, old: bool) -> None:
         assert same(one.get_tensor("capsule"), array)
 
 
+@pytest.mark.processes
 def test_dlpack_is_written_to_only_if_it_says_that_it_may_be(one: Any) -> None:
     out = np.zeros((3,), np.float32)
     array = numbers((3,))
@@ -451,11 +474,13 @@ class Elsewhere(Capsule):
         return (7, 0)
 
 
+@pytest.mark.processes
 def test_a_device_that_is_not_known_is_refused(one: Any) -> None:
     with pytest.raises(InvalidArgument, match="DLPack's kind 7"):
         one.put_tensor("elsewhere", Elsewhere(numbers((1,))))
 
 
+@pytest.mark.processes
 @needs_torch
 @pytest.mark.parametrize("dtype", [d for d in ITEMSIZES if torch and hasattr(torch, d)])
 def test_every_dtype_of_torch_is_kept(one: Any, dtype: str) -> None:
@@ -471,6 +496,7 @@ def test_every_dtype_of_torch_is_kept(one: Any, dtype: str) -> None:
     assert same(out, tensor)
 
 
+@pytest.mark.processes
 @needs_torch
 @pytest.mark.parametrize("shape", [(), (0, 3), (1,), (5, 300, 70)])
 def test_a_tensor_of_torch_comes_back_as_it_was(kv: Any, shape: tuple[int, ...]) -> None:
@@ -488,6 +514,7 @@ def test_a_tensor_of_torch_comes_back_as_it_was(kv: Any, shape: tuple[int, ...])
         assert same(out, view)
 
 
+@pytest.mark.processes
 @needs_torch
 def test_strides_of_torch_are_kept(one: Any) -> None:
     tensor = torch.randn(2, 3, 8, 8).to(memory_format=torch.channels_last)
@@ -495,6 +522,7 @@ def test_strides_of_torch_are_kept(one: Any) -> None:
     assert one.get_tensor("channels", framework="torch").stride() == tensor.stride()
 
 
+@pytest.mark.processes
 @needs_torch
 def test_what_torch_cannot_show_is_refused_with_what_to_do(one: Any) -> None:
     grad = torch.ones(3, requires_grad=True)
@@ -511,6 +539,7 @@ def test_what_torch_cannot_show_is_refused_with_what_to_do(one: Any) -> None:
     assert one.put_tensor("torch", grad.detach()) == 1
 
 
+@pytest.mark.processes
 @needs_torch
 def test_lazy_conjugates_and_negatives_are_stored_as_they_read(one: Any) -> None:
     tensor = torch.randn(5, dtype=torch.complex64)
@@ -522,6 +551,7 @@ def test_lazy_conjugates_and_negatives_are_stored_as_they_read(one: Any) -> None
         one.get_tensor("conj", out=torch.zeros(5, dtype=torch.complex64).conj())
 
 
+@pytest.mark.processes
 @needs_torch
 def test_tensors_of_torch_and_numpy_are_the_same_to_the_store(one: Any) -> None:
     array = numbers((4, 5))
@@ -548,6 +578,7 @@ def test_cupy_arrays_on_a_gpu() -> None:
 # --- GPUs, with one that is not there
 
 
+@pytest.mark.processes
 def test_a_gpus_array_is_read_after_what_is_under_way_on_its_stream(kv: Any, gpu: FakeCuda) -> None:
     data = numbers((64, 1000))
     array = gpu.array(np.zeros((64, 1000), np.float32), stream=77)
@@ -556,6 +587,7 @@ def test_a_gpus_array_is_read_after_what_is_under_way_on_its_stream(kv: Any, gpu
     assert same(kv.get_tensor("gpu"), data)
 
 
+@pytest.mark.processes
 def test_a_gpus_out_has_arrived_when_the_call_returns(kv: Any, gpu: FakeCuda) -> None:
     data = numbers((64, 1000))
     kv.put_tensor("gpu", data)
@@ -565,6 +597,7 @@ def test_a_gpus_out_has_arrived_when_the_call_returns(kv: Any, gpu: FakeCuda) ->
     assert same(out.host, data)
 
 
+@pytest.mark.processes
 def test_blocks_of_a_gpus_cache_are_gathered_and_scattered(kv: Any, gpu: FakeCuda) -> None:
     pool = numbers((8, 2, 16, 4, 64))
     blocks = [gpu.array(pool[:, :, i]) for i in range(16)]
@@ -575,6 +608,7 @@ def test_blocks_of_a_gpus_cache_are_gathered_and_scattered(kv: Any, gpu: FakeCud
     assert same(other[:, :, ::-1].copy(), pool)
 
 
+@pytest.mark.processes
 def test_groups_overlap_and_stages_are_not_reused_too_early(
     far: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -600,6 +634,7 @@ def test_groups_overlap_and_stages_are_not_reused_too_early(
     assert gpu.pinned_bytes == 2 * 100 * KIB
 
 
+@pytest.mark.processes
 def test_a_tensor_larger_than_a_stage_gets_memory_of_its_own(
     far: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -612,6 +647,7 @@ def test_a_tensor_larger_than_a_stage_gets_memory_of_its_own(
     assert all(same(o.host, d) for o, d in zip(outs, data, strict=True))
 
 
+@pytest.mark.processes
 def test_host_and_gpu_tensors_mix_in_a_put_and_not_in_a_get(one: Any, gpu: FakeCuda) -> None:
     data = [numbers((100,)) for _ in range(3)]
     one.batch_put_tensor({"m0": data[0], "m1": gpu.array(data[1]), "m2": data[2]})
@@ -620,6 +656,7 @@ def test_host_and_gpu_tensors_mix_in_a_put_and_not_in_a_get(one: Any, gpu: FakeC
         one.batch_get_tensor(["m0", "m1"], outs=[gpu.array(data[0]), np.zeros(100, np.float32)])
 
 
+@pytest.mark.processes
 def test_outcomes_of_a_gpus_batch_are_per_key(far: Any, gpu: FakeCuda) -> None:
     data = numbers((10,))
     far.put_tensor("good", data)
@@ -638,6 +675,7 @@ def test_outcomes_of_a_gpus_batch_are_per_key(far: Any, gpu: FakeCuda) -> None:
     assert far.get_tensor("none", out=outs[0]) is None
 
 
+@pytest.mark.processes
 def test_what_the_driver_refuses_is_an_error_and_leaves_nothing_behind(
     far: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -654,6 +692,7 @@ def test_what_the_driver_refuses_is_an_error_and_leaves_nothing_behind(
     assert staging._stages == []
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("error", [DeviceError, MemoryError])
 @pytest.mark.parametrize("copy", ["gather", "scatter"])
 def test_no_copy_is_under_way_after_a_call_that_failed_half_way(
@@ -678,6 +717,7 @@ def test_no_copy_is_under_way_after_a_call_that_failed_half_way(
     assert gpu._copying == []
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("call", ["put", "get"])
 def test_a_wait_that_has_failed_is_not_called_again(
     far: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch, call: str
@@ -696,6 +736,7 @@ def test_a_wait_that_has_failed_is_not_called_again(
     assert waits == [1]
 
 
+@pytest.mark.processes
 def test_a_batch_of_large_tensors_is_not_pinned_all_at_once(
     far: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -717,6 +758,7 @@ def test_a_batch_of_large_tensors_is_not_pinned_all_at_once(
     assert max(alive) <= 3
 
 
+@pytest.mark.processes
 def test_without_a_driver_a_gpus_array_is_refused(
     one: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -742,6 +784,7 @@ class GpuCapsule(Capsule):
         return super().__dlpack__(**options)
 
 
+@pytest.mark.processes
 def test_dlpack_on_a_gpu_is_ordered_before_the_stream_that_is_read_on(
     far: Any, gpu: FakeCuda
 ) -> None:
@@ -759,6 +802,7 @@ class Unwilling(Capsule):
         raise BufferError("not now")
 
 
+@pytest.mark.processes
 def test_what_does_not_let_itself_be_read_says_why(one: Any) -> None:
     with pytest.raises(InvalidArgument, match="cannot be read by DLPack: not now"):
         one.put_tensor("unwilling", Unwilling(numbers((1,))))
@@ -859,6 +903,7 @@ def cupy(gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch) -> FakeCupy:
     return fake
 
 
+@pytest.mark.processes
 def test_arrays_are_made_on_the_gpu_with_the_strides_of_what_was_put(
     kv: Any, cupy: FakeCupy
 ) -> None:
@@ -881,6 +926,7 @@ def test_arrays_are_made_on_the_gpu_with_the_strides_of_what_was_put(
         kv.get_tensor("cupy", framework="cupy")
 
 
+@pytest.mark.processes
 def test_arrays_in_many_runs_are_put_together_on_the_gpu(
     far: Any, cupy: FakeCupy, gpu: FakeCuda
 ) -> None:
@@ -896,6 +942,7 @@ def test_arrays_in_many_runs_are_put_together_on_the_gpu(
     assert sum("to_host" in line or "to_device" in line for line in gpu.log) == 2
 
 
+@pytest.mark.processes
 def test_an_out_of_a_gpu_may_have_other_strides(far: Any, cupy: FakeCupy) -> None:
     data = numbers((20, 30))
     far.put_tensor("order", data)
@@ -904,6 +951,7 @@ def test_an_out_of_a_gpu_may_have_other_strides(far: Any, cupy: FakeCupy) -> Non
     assert same(out.host, data)
 
 
+@pytest.mark.processes
 def test_a_get_is_on_the_callers_stream_and_has_arrived(
     kv: Any, cupy: FakeCupy, gpu: FakeCuda
 ) -> None:
@@ -916,6 +964,7 @@ def test_a_get_is_on_the_callers_stream_and_has_arrived(
     assert {line.split()[-1] for line in gpu.log if line.startswith(("to_", "wait"))} == {"4"}
 
 
+@pytest.mark.processes
 def test_cuda_without_a_number_is_cupys_current_gpu(kv: Any, cupy: FakeCupy, gpu: FakeCuda) -> None:
     kv.put_tensor("current", numbers((20, 30)))
     with gpu.on(3):
@@ -940,6 +989,7 @@ def test_cuda_without_a_number_is_torchs_current_gpu(monkeypatch: pytest.MonkeyP
         arrays.place_of("cuda", None, "torch")
 
 
+@pytest.mark.processes
 def test_cupy_works_on_the_gpu_of_the_array_whichever_is_current(
     kv: Any, cupy: FakeCupy, gpu: FakeCuda
 ) -> None:
@@ -952,6 +1002,7 @@ def test_cupy_works_on_the_gpu_of_the_array_whichever_is_current(
     assert not [line for line in gpu.log if line.endswith(f" {STREAM_OF_ANOTHER_GPU}")]
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("size", [0, 100, 3 * KIB])
 def test_a_staged_tensor_touches_no_other_gpu(
     kv: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch, size: int
@@ -966,6 +1017,7 @@ def test_a_staged_tensor_touches_no_other_gpu(
     assert gpu.contexts == {3}
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("size", [100, 300 * KIB, 3 * MIB])
 @pytest.mark.parametrize("call", ["put", "get"])
 def test_a_refusal_of_pinned_memory_is_a_device_error_at_the_first_try(
@@ -1016,6 +1068,7 @@ def test_the_default_stream_of_one_thread_is_not_taken_for_anothers(gpu: FakeCud
     assert arrays.memory_of(array).stream == cuda.LEGACY_STREAM
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("dtype", ["datetime64[s]", "timedelta64[ns]"])
 def test_times_are_refused_with_a_way_out_that_works(one: Any, dtype: str) -> None:
     times = np.arange(3).astype(dtype)
@@ -1040,6 +1093,7 @@ def library(tmp_path_factory: pytest.TempPathFactory) -> str:
     return library
 
 
+@pytest.mark.processes
 def test_the_driver_is_called_with_what_it_expects(library: str) -> None:
     driver = cuda.CudaDriver(library)
     device = (ctypes.c_char * 100)()
@@ -1059,6 +1113,7 @@ def test_the_driver_is_called_with_what_it_expects(library: str) -> None:
     assert ctypes.CDLL(library).left() == 0
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(("stream", "refuses"), [(7, 0), (0, 0), (cuda.LEGACY_STREAM, 0), (7, 1)])
 def test_many_copies_are_one_call_of_a_driver_that_takes_batches(
     library: str, stream: int, refuses: int
@@ -1076,6 +1131,7 @@ def test_many_copies_are_one_call_of_a_driver_that_takes_batches(
     assert (batches.value, loaded.left()) == (0 if refuses else 2, 0)
 
 
+@pytest.mark.processes
 def test_the_driver_takes_a_context_only_on_the_gpu_that_is_named(library: str) -> None:
     driver, take_contexts = cuda.CudaDriver(library), ctypes.CDLL(library).take_contexts
     take_contexts()
@@ -1086,6 +1142,7 @@ def test_the_driver_takes_a_context_only_on_the_gpu_that_is_named(library: str) 
     assert take_contexts() == 1 << 1
 
 
+@pytest.mark.processes
 def test_an_error_of_the_driver_is_raised_in_its_words(library: str) -> None:
     driver = cuda.CudaDriver(library)
     with pytest.raises(
@@ -1099,6 +1156,7 @@ def test_an_error_of_the_driver_is_raised_in_its_words(library: str) -> None:
         cuda.CudaDriver(library + ".not")
 
 
+@pytest.mark.processes
 def test_pinned_memory_may_be_collected_in_the_middle_of_the_drivers_work(
     library: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -1168,6 +1226,7 @@ def test_the_runs_of_a_view_are_its_elements_in_the_stored_order(array: Any) -> 
     assert dense.runs() == ((array.nbytes, [0]) if array.size else (0, []))
 
 
+@pytest.mark.processes
 @settings(
     max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
@@ -1186,6 +1245,7 @@ def test_any_view_comes_back_and_goes_into_any_other(
     assert same(out, array)
 
 
+@pytest.mark.processes
 def test_short_runs_are_counted_and_not_listed(one: Any) -> None:
     """A list takes 40 bytes for each, and seconds for some MiB."""
     array = numbers((512, KIB), "uint8")[:, ::2]
@@ -1252,6 +1312,7 @@ def test_headers_that_make_no_sense_are_named(
         decode(header, 1 << 40, "k")
 
 
+@pytest.mark.processes
 def test_limits_of_shapes_are_kept_when_storing(one: Any) -> None:
     with pytest.raises(InvalidArgument, match="65 dimensions, limit 64"):
         TensorHeader.of("int8", Layout((1,) * 65, (1,) * 65, 1))

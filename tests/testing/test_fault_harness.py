@@ -219,6 +219,7 @@ def operated(**commands: str) -> OperatedCluster:
     return OperatedCluster(EtcdConfig(), "c", {"n1": "host1"}, Commands(**commands))
 
 
+@pytest.mark.processes
 def test_commands_get_the_node_and_its_host(tmp_path: Path) -> None:
     target = operated(kill=f"touch '{tmp_path}/killed {{node}} on {{host}}'", start="true")
     assert target.refuses(FaultKind.KILL) == ""
@@ -226,6 +227,7 @@ def test_commands_get_the_node_and_its_host(tmp_path: Path) -> None:
     assert [p.name for p in tmp_path.iterdir()] == ["killed n1 on host1"]
 
 
+@pytest.mark.processes
 def test_a_command_that_fails_says_so() -> None:
     with pytest.raises(ConfigError, match=r"ls /nowhere/n1: exit code 2: .*No such file"):
         operated(kill="ls /nowhere/{node}").kill("n1")
@@ -252,6 +254,7 @@ def script(*arguments: str) -> subprocess.CompletedProcess[str]:
     )  # fmt: skip
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from seeds import amount
 
 from p2pkv.testing.linearizability import Kind, Operation, TooComplex, _Front, check
 
@@ -205,7 +206,7 @@ def any_operation(draw: st.DrawFn) -> Operation:
 
 
 @pytest.mark.slow
-@settings(max_examples=1500, deadline=None)
+@settings(max_examples=amount(400, 1500), deadline=None)
 @given(st.lists(any_operation(), max_size=6), st.booleans())
 def test_agrees_with_brute_force(history: list[Operation], evictions: bool) -> None:
     assert (check(history, evictions=evictions) is None) == possible(history, evictions)
@@ -266,14 +267,14 @@ def test_a_put_if_absent_of_unknown_outcome_may_have_followed_an_eviction() -> N
 
 
 @pytest.mark.slow
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=amount(50, 300), deadline=None)
 @given(histories, st.booleans())
 def test_a_real_register_s_history_passes(history: list[Operation], evictions: bool) -> None:
     assert check(history, evictions=evictions) is None
 
 
 @pytest.mark.slow
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=amount(50, 300), deadline=None)
 @given(histories, st.randoms(use_true_random=False))
 def test_a_get_of_a_value_overwritten_before_fails(
     history: list[Operation], rng: random.Random
@@ -296,7 +297,7 @@ def mutations(history: list[Operation]) -> Iterator[list[Operation]]:
 
 
 @pytest.mark.slow
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=amount(40, 200), deadline=None)
 @given(st.randoms(use_true_random=False), st.integers(1, 40))
 def test_one_client_s_history_with_any_wrong_result_fails(rng: random.Random, size: int) -> None:
     history = executed(rng, size, 1)

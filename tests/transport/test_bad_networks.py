@@ -7,10 +7,11 @@ import sys
 from collections.abc import AsyncIterator, Iterator
 
 import pytest
-from zmtpside import HEAD, LIMITS, until
+from zmtpside import HEAD, LIMITS
 
 from p2pkv.host import descriptors
 from p2pkv.testing.namespaces import Namespaces
+from p2pkv.testing.waiting import until
 from p2pkv.transport.zmtp import ServerSocket
 
 pytestmark = pytest.mark.isolated
@@ -71,11 +72,11 @@ async def server(heard: set[bytes], network: Namespaces) -> AsyncIterator[Server
         await until(lambda: len(heard) == 8, "all clients")
         yield server
         network.heal()
-        await until(lambda: len(server) <= 8, "the end of all old connections", 30)
+        await until(lambda: len(server) <= 8, "the end of all old connections")
     finally:
         process.kill()
         await process.wait()
-    await until(lambda: len(server) == 0, "the end of all connections", 30)
+    await until(lambda: len(server) == 0, "the end of all connections")
     server.close()
     assert descriptors.free() == before
 
@@ -107,4 +108,4 @@ async def test_a_host_that_is_gone_for_good_keeps_no_descriptors(
     """Nothing is under way on its connections, and nobody closes them."""
     network.cut(network.address("clients"), network.client_address)
     network.cut(network.client_address, network.address("clients"))
-    await until(lambda: len(server) == 0, "the end of its connections", 30)
+    await until(lambda: len(server) == 0, "the end of its connections")

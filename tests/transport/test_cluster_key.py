@@ -111,6 +111,7 @@ def test_the_commands_take_a_file_through_both_steps(tmp_path, monkeypatch):
     assert len(run("new", str(tmp_path / "new/folder/key"))["accepted"]) == 1
 
 
+@pytest.mark.processes
 def test_a_mistyped_path_is_not_taken_for_a_cluster_without_a_key(tmp_path):
     def add(name, *options, stdin):
         command = [sys.executable, "-m", "p2pkv.cli", "keys", "add", tmp_path / name, *options]

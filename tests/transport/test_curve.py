@@ -8,8 +8,9 @@ from contextlib import ExitStack
 import pytest
 import zmq
 from keyside import NEW, OLD, OTHER, key_file
-from zmtpside import LIMITS, Listener, received, until
+from zmtpside import LIMITS, Listener, received
 
+from p2pkv.testing.waiting import until
 from p2pkv.transport import guard, zmtp
 from p2pkv.transport.cluster_key import KeyFile
 from p2pkv.transport.datagrams import GossipSocket

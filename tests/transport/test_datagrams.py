@@ -1,8 +1,7 @@
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -11,6 +10,7 @@ from nodeside import B, C
 
 from p2pkv.config import Limits
 from p2pkv.errors import ConfigError, ProtocolError
+from p2pkv.testing.waiting import until
 from p2pkv.transport import datagrams
 from p2pkv.transport.datagrams import GossipSocket
 from p2pkv.types import Member
@@ -49,20 +49,15 @@ async def parties(context: zmq.Context[Any]) -> Any:
         party.gossip.close()
 
 
-async def until(condition: Callable[[], Any], what: str) -> None:
-    end = time.monotonic() + 10
-    while not condition():
-        assert time.monotonic() < end, what
-        await asyncio.sleep(0.002)
-
-
 async def heard_by(receiver: Party, sender: Party, body: bytes) -> None:
     """Repeated until one arrives: those before the connection are dropped."""
-    end = time.monotonic() + 10
-    while body not in receiver.heard:
-        assert time.monotonic() < end, "no message came"
-        sender.gossip.send_all(KIND, body)
-        await asyncio.sleep(0.005)
+
+    def heard() -> bool:
+        if body not in receiver.heard:
+            sender.gossip.send_all(KIND, body)
+        return body in receiver.heard
+
+    await until(heard, "no message came")
 
 
 async def test_messages_reach_all_peers(parties: list[Party]) -> None:
@@ -123,11 +118,12 @@ async def test_what_is_no_message_of_this_cluster_is_refused_and_counted(
     for frames in bad:
         raw.send_multipart(frames)
     await until(lambda: b.gossip.refused == len(bad), "all refusals")
-    end = time.monotonic() + 10
-    while b.gossip.refused == len(bad):
-        assert time.monotonic() < end
+
+    def refused() -> bool:
         stranger.gossip.send_all(KIND, b"1")
-        await asyncio.sleep(0.005)
+        return b.gossip.refused > len(bad)
+
+    await until(refused, "the stranger is refused")
     assert b.heard == []
     raw.send_multipart([b"cluster", KIND, b"1"])
     await until(lambda: b.heard, "a right one after the wrong ones")

@@ -19,13 +19,16 @@ import pytest
 from p2pkv.clock import MILLISECOND_NS, monotonic
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import address_of
-from p2pkv.testing.cluster import wait_for
+from p2pkv.testing.waiting import wait_for
 from p2pkv.transport import rdma
 from p2pkv.transport.rdma import NEVER, MoveFailed, Rdma
 from p2pkv.transport.ucx_library import doctor
 
 OPTIONS = {"TLS": "tcp", "NET_DEVICES": "lo"}
-pytestmark = pytest.mark.skipif(not doctor(OPTIONS).usable, reason="no UCX here")
+pytestmark = [
+    pytest.mark.processes,
+    pytest.mark.skipif(not doctor(OPTIONS).usable, reason="no UCX here"),
+]
 
 KiB, MiB = 1 << 10, 1 << 20
 SIZE = 12 * MiB

@@ -8,6 +8,7 @@ import socket
 
 import pytest
 from dataside import PEER, get
+from seeds import new_seed
 
 from p2pkv.config import Limits
 from p2pkv.errors import ProtocolError
@@ -134,8 +135,7 @@ def test_what_is_no_endpoint_is_refused(endpoint: str) -> None:
 
 
 def test_advance_leaves_exactly_the_rest() -> None:
-    seed = random.randrange(1 << 32)
-    print(f"seed = {seed}")
+    seed = new_seed()
     chance = random.Random(seed)
     for _ in range(300):
         pieces = [chance.randbytes(chance.randint(0, 5)) for _ in range(chance.randint(0, 6))]

@@ -64,6 +64,7 @@ def test_the_client_offers_only_aes_128_gcm_with_a_key_exchange(ends):
     assert suites.removesuffix(b"\0\xff") == b"\x13\x01"
 
 
+@pytest.mark.processes
 def test_a_certificate_is_no_proof_of_the_key(ends, tmp_path):
     near, far = ends
     make = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=p2pkv -keyout key -out certificate"
@@ -166,6 +167,7 @@ def test_every_cut_of_two_answers_is_noticed():
     assert passed == set(map(tuple, answers))
 
 
+@pytest.mark.processes
 def test_the_declarations_fit_the_headers_of_openssl(tmp_path):
     source = tmp_path / "fit.c"
     source.write_text(

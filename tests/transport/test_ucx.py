@@ -31,6 +31,7 @@ from p2pkv.errors import (
     ProtocolError,
     TooLarge,
 )
+from p2pkv.testing.waiting import until
 from p2pkv.transport.ucx_library import doctor, options_for
 from p2pkv.ucx_transfer import (
     Busy,
@@ -154,15 +155,10 @@ def scattered(rng: random.Random, count: int, size: int) -> list[tuple[int, int,
     return pieces
 
 
-async def until(condition: Callable[[], bool], seconds: float = 10.0) -> None:
-    async with asyncio.timeout(seconds):
-        while not condition():  # noqa: ASYNC110 (nothing announces it)
-            await asyncio.sleep(0.005)
-
-
 # -- moving bytes ---------------------------------------------------------------------------------
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("count", [1, 2, 33, 1024])
 @pytest.mark.parametrize("chunk_bytes", [64 * KiB, 1 << 30])
 async def test_a_batch_of_scattered_pieces_is_written_exactly(
@@ -188,6 +184,7 @@ async def test_a_batch_of_scattered_pieces_is_written_exactly(
     assert (await theirs.ask("sum"))["sum"] == xxhash.xxh3_64_hexdigest(expected)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("count", [1, 2, 33, 1024])
 @pytest.mark.parametrize("chunk_bytes", [64 * KiB, 1 << 30])
 async def test_a_batch_of_scattered_pieces_is_read_exactly(
@@ -212,6 +209,7 @@ async def test_a_batch_of_scattered_pieces_is_read_exactly(
     assert ours.memory == expected
 
 
+@pytest.mark.processes
 async def test_the_holder_pushes_into_memory_that_the_reader_registered(
     start: Start, engines: Callable[..., Ours]
 ) -> None:
@@ -229,6 +227,7 @@ async def test_the_holder_pushes_into_memory_that_the_reader_registered(
         assert ours.memory[at : at + 512 * KiB] == there[at : at + 512 * KiB]
 
 
+@pytest.mark.processes
 async def test_local_and_remote_chunks_of_different_sizes_are_bridged(
     start: Start, engines: Callable[..., Ours]
 ) -> None:
@@ -276,6 +275,7 @@ async def test_pieces_may_be_given_as_one_buffer_of_numbers(engines: Callable[..
     assert theirs.memory == ours.memory
 
 
+@pytest.mark.processes
 async def test_batches_to_many_peers_run_at_once(
     start: Start, engines: Callable[..., Ours]
 ) -> None:
@@ -297,6 +297,7 @@ async def test_batches_to_many_peers_run_at_once(
     assert ours.engine.counts() == {"links": 6, "batches": 0, "regions": 1, "peers": 6}
 
 
+@pytest.mark.processes
 async def test_other_tasks_run_while_a_large_transfer_does(
     start: Start, engines: Callable[..., Ours]
 ) -> None:
@@ -350,6 +351,7 @@ async def big_write(
     return transfer, peer
 
 
+@pytest.mark.processes
 async def test_a_peer_killed_in_the_middle_is_noticed_and_named(
     start: Start, engines: Callable[..., Ours]
 ) -> None:
@@ -364,6 +366,7 @@ async def test_a_peer_killed_in_the_middle_is_noticed_and_named(
     assert not peer.connected
 
 
+@pytest.mark.processes
 async def test_an_idle_peer_that_dies_fails_no_later_than_the_next_batch(
     start: Start, engines: Callable[..., Ours]
 ) -> None:
@@ -378,6 +381,7 @@ async def test_an_idle_peer_that_dies_fails_no_later_than_the_next_batch(
         await ours.engine.write(peer, [ours.whole(remote, 1000)], timeout=FOREVER_S)
 
 
+@pytest.mark.processes
 async def test_a_restarted_peer_is_served_under_its_new_address(
     start: Start, engines: Callable[..., Ours]
 ) -> None:
@@ -396,6 +400,7 @@ async def test_a_restarted_peer_is_served_under_its_new_address(
     await until(lambda: ours.engine.counts()["links"] == 1)
 
 
+@pytest.mark.processes
 async def test_one_peers_death_leaves_the_others_alone(
     start: Start, engines: Callable[..., Ours]
 ) -> None:
@@ -410,6 +415,7 @@ async def test_one_peers_death_leaves_the_others_alone(
     assert peer.connected
 
 
+@pytest.mark.processes
 async def test_a_stopped_peer_costs_the_deadline_and_no_more(
     start: Start, engines: Callable[..., Ours]
 ) -> None:
@@ -426,6 +432,7 @@ async def test_a_stopped_peer_costs_the_deadline_and_no_more(
         assert not caught.value.memory_in_use
 
 
+@pytest.mark.processes
 async def test_after_a_deadline_the_endpoint_is_made_anew(
     start: Start, engines: Callable[..., Ours]
 ) -> None:
@@ -444,6 +451,7 @@ async def test_after_a_deadline_the_endpoint_is_made_anew(
     assert (await theirs.ask("sum"))["sum"] == xxhash.xxh3_64_hexdigest(ours.memory)
 
 
+@pytest.mark.processes
 async def test_memory_is_free_once_a_transfer_has_timed_out(
     start: Start, engines: Callable[..., Ours]
 ) -> None:
@@ -459,6 +467,7 @@ async def test_memory_is_free_once_a_transfer_has_timed_out(
     assert ours.engine.counts()["regions"] == 0
 
 
+@pytest.mark.processes
 async def test_cancelling_waits_until_ucx_has_let_go_of_the_memory(
     start: Start, engines: Callable[..., Ours]
 ) -> None:
@@ -474,6 +483,7 @@ async def test_cancelling_waits_until_ucx_has_let_go_of_the_memory(
     ours.region.close()
 
 
+@pytest.mark.processes
 async def test_closing_a_peer_fails_its_batches(start: Start, engines: Callable[..., Ours]) -> None:
     theirs, ours = await start(), engines()
     transfer, peer = await big_write(ours, theirs, "node-7")
@@ -484,6 +494,7 @@ async def test_closing_a_peer_fails_its_batches(start: Start, engines: Callable[
         ours.engine.write(peer, [(1, 0, 1, 1)])
 
 
+@pytest.mark.processes
 async def test_closing_the_engine_fails_what_is_under_way(start: Start) -> None:
     theirs, ours = await start(), Ours(4 * MiB)
     transfer, _ = await big_write(ours, theirs, "node-7", FOREVER_S)
@@ -500,6 +511,7 @@ async def test_closing_the_engine_fails_what_is_under_way(start: Start) -> None:
 # -- bad input ------------------------------------------------------------------------------------
 
 
+@pytest.mark.processes
 async def test_a_wrong_piece_is_named_and_nothing_is_sent(
     start: Start, engines: Callable[..., Ours]
 ) -> None:
@@ -564,6 +576,7 @@ async def test_memory_that_cannot_be_registered_is_refused(engines: Callable[...
     assert ours.engine.counts()["regions"] == 1
 
 
+@pytest.mark.processes
 async def test_limits_of_the_configuration_hold(start: Start, engines: Callable[..., Ours]) -> None:
     theirs = await start()
     ours = engines(pieces_max=400, batches_max=1, peers_max=2, regions_per_peer_max=1)
@@ -679,6 +692,7 @@ async def test_engines_leave_no_descriptors_or_threads() -> None:
     assert threads_of_ucx() <= threads
 
 
+@pytest.mark.processes
 async def test_an_engine_whose_closing_is_cancelled_leaves_nothing(start: Start) -> None:
     theirs, before = await start(), descriptors()
     ours = Ours(4 * MiB)
@@ -770,6 +784,7 @@ def run_python(code: str, **environment: str) -> subprocess.CompletedProcess[str
     )
 
 
+@pytest.mark.processes
 def test_a_named_library_that_is_not_there_is_reported_and_none_else_taken() -> None:
     code = "from p2pkv.transport.ucx_library import doctor; print(doctor().why_not)"
     said = run_python(code, P2PKV_UCX_LIBRARY="/no/such/libucp.so.0").stdout
@@ -777,6 +792,7 @@ def test_a_named_library_that_is_not_there_is_reported_and_none_else_taken() -> 
     assert "P2PKV_UCX_LIBRARY" in said
 
 
+@pytest.mark.processes
 def test_ucx_keeps_off_standard_output_and_the_environment() -> None:
     code = (
         "import os; before = dict(os.environ)\n"
@@ -804,6 +820,7 @@ ucx_library.describe({"TLS": "tcp"})
 """
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("hooks", [{}, {"UCX_MEM_EVENTS": "yes"}], ids=["ours", "the program's"])
 def test_a_new_context_does_not_try_memory_hooks_out(hooks: dict[str, str]) -> None:
     environ = os.environ | hooks | {"UCX_MEM_LOG_LEVEL": "debug"}

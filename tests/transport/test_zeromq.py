@@ -3,7 +3,6 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
-import time
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
@@ -11,13 +10,14 @@ import pytest
 import zmq
 from nodeside import MIB
 from rawpeer import RawPeer
-from zmtpside import HEAD, LIMITS, Listener, until
+from zmtpside import HEAD, LIMITS, Listener
 
 from p2pkv.errors import ConfigError, ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import OFF_GIL_MIN, copy
 from p2pkv.protocol.requests import Request
 from p2pkv.protocol.wire import Kind
+from p2pkv.testing.waiting import until, wait_for
 from p2pkv.transport.zeromq import ClientSession, Waiter, ZmqLink, new_client_id, send_frames
 
 
@@ -76,20 +76,11 @@ def ping() -> Request:
 
 
 def replies(link: ZmqLink) -> list[Any]:
-    got = link.receive()
-    end = time.monotonic() + 10
-    while not got and time.monotonic() < end:
-        link.socket.poll(10)
-        got = link.receive()
-    return got
+    return wait_for(link.receive, "no reply came")
 
 
 def loss(link: ZmqLink) -> str:
-    end = time.monotonic() + 10
-    while (reason := link.lost()) is None:
-        assert time.monotonic() < end, "the loss was not noticed"
-        link.monitor.poll(10)
-    return reason.reason
+    return wait_for(link.lost, "the loss was not noticed").reason
 
 
 def test_a_link_greets_numbers_its_requests_and_keeps_its_session(
@@ -165,13 +156,9 @@ def test_a_request_that_the_queue_did_not_take_is_not_sent(context: zmq.Context[
         peer.paused.set()
         endpoint = peer.endpoint
         link = link_to(context, endpoint)
-        end = time.monotonic() + 10
-        while not link.connected:
-            assert time.monotonic() < end
-            link.lost()
+        wait_for(lambda: link.lost() is None and link.connected, "it is connected")
         request = Request("", Kind.PUT, wire.Empty(), [bytes(MIB)])
         while link.send(request):
-            assert time.monotonic() < end
             request = Request("", Kind.PUT, wire.Empty(), [bytes(MIB)])
         assert not request.sent
         link.close()

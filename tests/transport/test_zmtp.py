@@ -20,12 +20,13 @@ from typing import Any
 import pytest
 import zmq
 from nodeside import MIB
-from zmtpside import HEAD, LIMITS, Listener, received, until
+from zmtpside import HEAD, LIMITS, Listener, received
 
 from p2pkv.config import Limits
 from p2pkv.errors import ConfigError
 from p2pkv.host import descriptors
 from p2pkv.protocol.buffers import ArenaRun
+from p2pkv.testing.waiting import until
 from p2pkv.transport import accepting, zeromq, zmtp
 from p2pkv.transport.zeromq import endpoint_of
 from p2pkv.transport.zmtp import (

@@ -1,0 +1,49 @@
+"""Waits for a condition, with a deadline that only a hang reaches."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+TIMEOUT_S = 60.0
+POLL_S = 0.02
+"""The longest pause between two looks at a condition."""
+_FIRST_POLL_S = 0.001
+_UNNAMED = "the condition has not come true"
+
+
+def wait_for(
+    condition: Callable[[], Any], what: str = _UNNAMED, timeout_s: float = TIMEOUT_S
+) -> Any:
+    """Polls ``condition``, and returns its first true result.
+
+    Raises TimeoutError, naming ``what``.
+    """
+    pauses = _pauses(time.monotonic() + timeout_s, f"after {timeout_s} s: {what}")
+    while not (result := condition()):
+        time.sleep(next(pauses))
+    return result
+
+
+async def until(
+    condition: Callable[[], Any], what: str = _UNNAMED, timeout_s: float = TIMEOUT_S
+) -> Any:
+    """Works like ``wait_for``, and lets the event loop run. ``condition`` may be asynchronous."""
+    pauses = _pauses(time.monotonic() + timeout_s, f"after {timeout_s} s: {what}")
+    while True:
+        result = condition()
+        if result := await result if inspect.iscoroutine(result) else result:
+            return result
+        await asyncio.sleep(next(pauses))
+
+
+def _pauses(deadline: float, complaint: str) -> Iterator[float]:
+    """Yields growing pauses: most conditions hold at once, and the others are costly to check."""
+    pause_s = _FIRST_POLL_S
+    while time.monotonic() <= deadline:
+        yield pause_s
+        pause_s = min(POLL_S, 1.5 * pause_s)
+    raise TimeoutError(complaint)

@@ -1,0 +1,93 @@
+# What .ci/run and `scripts/test --all` share. Sourced by them, in bash; not run by itself.
+source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+cd "$root"
+
+export P2PKV_TEST_EXTRAS=test,ucx,lint,test-extras
+venv=$(venv_of test)
+bin=$venv/bin
+
+# part COMMAND...: runs it, and says how long it took.
+part() {
+    local began=$SECONDS
+    "$@"
+    say "== $*: $((SECONDS - began)) s"
+}
+
+# if_possible WHAT COMMAND...: runs a command whose exit code 77 means that it cannot run here.
+if_possible() {
+    local status=0
+    "${@:2}" || status=$?
+    ((status == 77)) || return "$status"
+    say "NOT RUN: $1"
+}
+
+# Two runs of apt would fail on each other's lock, so this comes before anything else.
+install_packages() {
+    local python
+    python=$(find_python)
+    need_venv "$python"
+    need_compiler "$python"
+    if can_use_apt && ! type ip nft >/dev/null 2>&1; then
+        (apt_install iproute2 nftables) || true # `suite` tells if it failed
+    fi
+    if can_use_apt && ! { type c++ >/dev/null 2>&1 && [ -e /usr/include/openssl/sha.h ]; }; then
+        apt_install g++ libssl-dev # SGLang compiles its hash at the first use
+    fi
+}
+
+prepare() {
+    # pip builds in the checkout, so it takes turns with that of scripts/test-engines.
+    {
+        flock 9
+        make_venv "$venv" "$P2PKV_TEST_EXTRAS"
+    } 9<setup.py
+    # A few tests of tensors need torch. The engines' version of it is fetched anyway.
+    "$bin/python" -m pip install -qq --disable-pip-version-check --no-input --no-compile \
+        "$(grep '^torch==' tests/engines/constraints-vllm.txt)"
+    find_etcd "$venv"
+}
+
+fetch_helm() {
+    PATH=$bin:$PATH command -v helm >/dev/null && return
+    timeout 60 micromamba create -qy -p "$venv/helm" -c conda-forge kubernetes-helm >/dev/null &&
+        ln -s "$venv/helm/bin/helm" "$bin"
+}
+
+# Fetches what is too large for the README's test command, which skips the tests that need it.
+fetch_tools() {
+    unpack_monitoring_tools "$venv" ||
+        say "NOT RUN: the tests with Prometheus and Chromium, which cannot be had"
+    fetch_helm || say "NOT RUN: the tests of the chart, which need helm or micromamba"
+    scripts/test-rdma --fetch >/dev/null 2>&1 || true # the tests tell if it failed
+}
+
+lint() {
+    "$bin/ruff" check .
+    "$bin/ruff" format --check .
+    "$bin/mypy"
+}
+
+suite() {
+    local why
+    why=$("$bin/python" -m p2pkv.testing.isolation true 2>&1) ||
+        say "NOT RUN: the tests with several hosts: $why"
+    timeout -s INT -k 30 25m scripts/test # interrupted, pytest still tells what failed
+}
+
+sanitizers() { P2PKV_PYTHON=$bin/python scripts/test-sanitizers; }
+
+upgrade() { if_possible "the tests with the previous release" scripts/test-upgrade -q "$@"; }
+
+rdma() { if_possible "the tests over Soft-RoCE, whose guest cannot be had" scripts/test-rdma "$@"; }
+
+# vLLM's environment has torch and transformers too, which spares installing them again.
+transformers() {
+    scripts/test-engines --install vllm
+    env -u PYTHONDONTWRITEBYTECODE "$(venv_of engines)/vllm/bin/python" \
+        -m pytest -q -m transformers tests/engines/test_transformers.py
+}
+
+fit() {
+    part scripts/test-engines oldest -q
+    part scripts/test-engines pinned-newest -q
+}

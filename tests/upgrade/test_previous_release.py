@@ -1,0 +1,100 @@
+"""Nodes and clients of this version share a cluster with those of the previous release."""
+
+import os
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from clusters import Cluster
+from keyside import NEW, key_file
+from seeds import new_seed
+
+from p2pkv import __version__
+
+PREVIOUS = os.environ.get("P2PKV_TEST_PREVIOUS", "")
+"""This directory has the previous release's package, with its native library."""
+IN_PREVIOUS = ("env", "-C", PREVIOUS)
+MIB = 1 << 20
+
+pytestmark = [
+    pytest.mark.upgrade,
+    pytest.mark.skipif(not PREVIOUS, reason="scripts/test-upgrade brings the previous release"),
+]
+
+
+class Programs:
+    """One program of each version, which make calls all the time (see ``traffic.py``)."""
+
+    def __init__(self, stack, cluster, lossy):
+        where = cluster.etcd.endpoints[0], cluster.name, cluster.client_config().key_file
+        self.processes = []
+        for name, other, path in ("old", "new", PREVIOUS), ("new", "old", ""):
+            program = [sys.executable, Path(__file__).with_name("traffic.py"), name, other]
+            process = subprocess.Popen(
+                [*program, str(new_seed()), str(int(lossy)), *where],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                text=True,
+                env=os.environ | {"PYTHONPATH": path},
+            )
+            self.processes.append(stack.enter_context(process))
+            stack.callback(process.kill)
+        self.versions = self._answers()
+
+    def check(self):
+        for process in self.processes:
+            print(file=process.stdin, flush=True)
+        assert self._answers() == self.versions, "a program has ended: see what it printed"
+
+    def _answers(self):
+        return [process.stdout.readline().strip() for process in self.processes]
+
+
+@pytest.mark.parametrize(
+    ("on_stop", "full"), [("keep", False), ("drain", False), ("keep", True)], ids=str
+)
+def test_a_cluster_is_upgraded_and_taken_back_while_both_versions_use_it(on_stop, full, tmp_path):
+    """A full cluster also has disks and encryption, and may lose values to eviction."""
+    config = {"replication_factor": 2, "bucket_count": 16, "on_stop": on_stop, "encrypt": full}
+    config |= {"memory_limit_bytes": (4 if full else 64) * MIB}
+    with Cluster(0, key_file=key_file(tmp_path / "key", NEW), **config) as cluster:
+
+        def versions():
+            with cluster.client() as kv:
+                return [stats.labels["version"] for _, stats in sorted(kv.stats().items())]
+
+        def settle():
+            cluster.wait_settled()
+            cluster.wait_copied()
+            programs.check()
+
+        def replace(name, prefix):
+            assert cluster[name].terminate() == 0
+            cluster[name].start_as(prefix)
+            settle()
+
+        for name in "abc":
+            disk = {"disk_path": [str(tmp_path / name)], "disk_limit": 16 * MIB} if full else {}
+            cluster.add_node(name, wait=False, prefix=IN_PREVIOUS, **disk)
+        cluster.wait_settled()
+        cluster.wait_copied()
+        with ExitStack() as stack:
+            programs = Programs(stack, cluster, lossy=full)
+            old, new = programs.versions
+            assert "" != old != new == __version__
+            assert versions() == [old] * 3
+            replace("a", ())
+            assert versions() == [new, old, old]
+            for name in "ab":  # Each version takes over from the other.
+                cluster[name].kill()
+                programs.check()
+                cluster[name].start()
+                settle()
+            for name in "bc":
+                replace(name, ())
+            assert versions() == [new] * 3
+            replace("a", IN_PREVIOUS)
+            assert versions() == [old, new, new]
+        assert not [node.name for node in cluster if node.said("Traceback")]
