@@ -250,6 +250,7 @@ def test_memory_may_vary_by_two_megabytes_and_not_more() -> None:
 # -- plots
 
 
+@pytest.mark.processes
 def test_plots_are_drawn_of_a_run(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     import plot

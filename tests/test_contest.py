@@ -109,6 +109,7 @@ def test_arguments_choose_arms_and_rounds_and_refuse_unknown_ones(capsys):
     assert "'redis' is not one of none, p2pkv" in capsys.readouterr().err
 
 
+@pytest.mark.processes
 def test_the_plot_has_the_arms_that_ran(tmp_path):
     pytest.importorskip("matplotlib")
     import plot

@@ -87,11 +87,13 @@ def manifests(request):
     return plain if request.param == "plain" else request.getfixturevalue("other")
 
 
+@pytest.mark.processes
 def test_the_plain_manifests_are_those_of_the_chart():
     path = f"{os.path.dirname(program('helm'))}:{os.defpath}"
     assert run(DEPLOY / "kubernetes/render", env={"PATH": path}) == text("kubernetes/p2pkv.yaml")
 
 
+@pytest.mark.processes
 def test_manifests_fit_the_schema(manifests):
     validate = pytest.importorskip("kubernetes_validate").validate
     for manifest in manifests:
@@ -127,6 +129,7 @@ def test_the_charts_choices_arrive(other):
     assert {"p2pkv.json": text("monitoring/dashboard.json")} in [m.get("data") for m in other]
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("values", [{"sharedMemory": "pod"}, {"config": {"on_stop": "drain"}}])
 def test_a_pod_drains_if_its_values_would_end_with_it_or_if_it_is_told_to(values):
     manifests = chart({"etcd": {"endpoints": "http://etcd:2379"}} | values)
@@ -142,6 +145,7 @@ def test_memory_is_freed_where_and_as_whom_the_nodes_keep_it():
     assert pod["initContainers"][0]["volumeMounts"] == node["containers"][0]["volumeMounts"][:1]
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("values", "named"),
     [
@@ -180,6 +184,7 @@ def casual():
     return chart(yaml.safe_load(AS_PEOPLE_WRITE))
 
 
+@pytest.mark.processes
 def test_the_chart_takes_values_as_people_write_them(casual):
     pod = node_pod(casual)
     assert pod["securityContext"]["runAsNonRoot"] is True
@@ -198,6 +203,7 @@ def test_the_chart_takes_values_as_people_write_them(casual):
     assert dashboard["metadata"]["labels"]["grafana_dashboard"] == "1"
 
 
+@pytest.mark.processes
 def test_each_host_gets_its_zone(casual, tmp_path):
     pod = node_pod(casual)
     (volume,) = (volume for volume in pod["volumes"] if "configMap" in volume)
@@ -211,10 +217,12 @@ def test_each_host_gets_its_zone(casual, tmp_path):
         assert load(NodeConfig, {}, environ=environ).zone == zone
 
 
+@pytest.mark.processes
 def test_values_as_people_write_them_fit_the_schema(casual):
     test_manifests_fit_the_schema(casual)
 
 
+@pytest.mark.processes
 def test_a_chart_that_is_switched_off_makes_nothing():
     assert chart(OTHER_CHOICES | {"enabled": False}) == []
 
@@ -295,6 +303,7 @@ def test_the_slurm_script_parses_and_names_only_fields():
     assert set() < set(re.findall(r"P2PKV_\w+", text("slurm/p2pkv.sbatch"))) <= KNOWN
 
 
+@pytest.mark.processes
 def test_promtool_accepts_the_configuration_and_the_dashboards_queries(tmp_path):
     run(
         program("promtool"),
@@ -312,6 +321,7 @@ def test_promtool_accepts_the_configuration_and_the_dashboards_queries(tmp_path)
     run(program("promtool"), "check", "rules", tmp_path / "rules")
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(("lookups", "shown"), [(60, 0.25), (0, 1)])
 def test_the_dashboards_hit_rate_is_that_of_engines_while_they_look_up(tmp_path, lookups, shown):
     (panel,) = (panel for panel in DASHBOARD["panels"] if panel["title"] == "Hit rate")
@@ -333,6 +343,7 @@ def test_the_dashboards_hit_rate_is_that_of_engines_while_they_look_up(tmp_path,
     run(program("promtool"), "test", "rules", tmp_path / "test")
 
 
+@pytest.mark.processes
 def test_each_alert_fires_when_it_should_and_is_in_the_manual():
     cases = DEPLOY.parent / "tests/deploy/alerts_test.yml"
     run(program("promtool"), "test", "rules", cases)

@@ -386,10 +386,11 @@ def test_hints_reach_the_nodes(kv: Any, a: Owner) -> None:
     ]
 
 
+@pytest.mark.timed
 def test_a_node_of_the_first_version_is_refused_with_the_way_to_upgrade(a: Owner) -> None:
     a.table, a.abilities = table_of(a.endpoint), {}
     with Client(seeds=a.endpoint) as kv, pytest.raises(errors.P2PKVError, match=r"to 0\.2 first"):
-        kv.get("k", timeout=60)
+        kv.get("k", timeout=1)
 
 
 def test_the_first_put_of_a_batch_client_says_so(a: Owner) -> None:

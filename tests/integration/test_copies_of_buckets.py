@@ -321,6 +321,7 @@ def test_a_primary_that_was_paused_serves_nothing_stale_when_it_wakes(etcd: Etcd
         kv.put(other, b"stale")
         with Writer(kv, "writer", keys, seed) as writer:
             cluster["n1"].pause()
+            cluster["n1"].expire()  # Until then the writer waits for its answer.
             writer.goes_on()
             # Its own clients, with connections from before, go on asking it.
             with cluster.client(timeout=30.0) as late:
