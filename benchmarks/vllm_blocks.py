@@ -35,11 +35,11 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.keys import Fingerprint
+from p2pkv.adapters.vllm.metadata import Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.pages import TorchPages, TorchStaging, pages_by_head
-from p2pkv.adapters.vllm.plans import Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.working import Working
+from p2pkv.adapters.vllm.worker.pages import TorchPages, TorchStaging, pages_by_head
+from p2pkv.adapters.vllm.worker.worker import Working
 from p2pkv.testing.cluster import Cluster
 from p2pkv.transport import ucx_library
 from p2pkv.transport.rdma import rdma_of

@@ -37,7 +37,7 @@ from typing import Any, Protocol
 import numpy as np
 
 import p2pkv
-from p2pkv.adapters.vllm.pages import TorchPages
+from p2pkv.adapters.vllm.worker.pages import TorchPages
 from p2pkv.config import ClientConfig, Limits
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.host import SHM_DIRECTORY

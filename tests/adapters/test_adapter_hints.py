@@ -14,8 +14,8 @@ from vllmside import BLOCK, FINGERPRINT, FULL, chain
 from p2pkv.adapters import hints
 from p2pkv.adapters.hints import PendingRetains, PinLeases, parse
 from p2pkv.adapters.vllm import hinted
+from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
-from p2pkv.adapters.vllm.sequence_keys import SequenceKeys
 from p2pkv.clock import SECOND_NS
 
 SIZE = 10

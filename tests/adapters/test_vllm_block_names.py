@@ -9,9 +9,9 @@ import pytest
 from safetensorside import write_safetensors
 from vllmside import BLOCK, chain, request
 
-from p2pkv.adapters.vllm.block_names import BlockNames, ByContent
-from p2pkv.adapters.vllm.loras import Loras
-from p2pkv.adapters.vllm.tier_requests import TierRequest
+from p2pkv.adapters.vllm.identity.block_names import BlockNames, ByContent
+from p2pkv.adapters.vllm.identity.loras import Loras
+from p2pkv.adapters.vllm.tier.requests import TierRequest
 
 HASH = "0123456789abcdef" * 4
 

@@ -10,15 +10,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 from vllmside import BLOCK, FINGERPRINT, Memory, Pool, Request, Store, chain, request, scheduling_of
 
-from p2pkv.adapters.vllm import fingerprints, shards
+from p2pkv.adapters.vllm.identity import fingerprints
+from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
-from p2pkv.adapters.vllm.lookups import Lookups
+from p2pkv.adapters.vllm.metadata import Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.plans import Run, StepPlan, Transfer
-from p2pkv.adapters.vllm.scheduling import BLOCKS_PARAM
-from p2pkv.adapters.vllm.sequence_keys import SequenceKeys
+from p2pkv.adapters.vllm.scheduler.lookups import Lookups
+from p2pkv.adapters.vllm.scheduler.scheduler import BLOCKS_PARAM
 from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.working import GroupMemory, Working
+from p2pkv.adapters.vllm.worker import shards
+from p2pkv.adapters.vllm.worker.worker import GroupMemory, Working
 
 OPTIONS = Options(blocks_per_group=2)
 NULL = Pool.null_block.block_id

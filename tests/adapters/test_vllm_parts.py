@@ -23,15 +23,15 @@ from vllmside import (
 
 from p2pkv.adapters.announcing import check_same, others_of_model
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
-from p2pkv.adapters.vllm import fingerprints
-from p2pkv.adapters.vllm.block_names import BlockNames
+from p2pkv.adapters.vllm.identity import fingerprints
+from p2pkv.adapters.vllm.identity.block_names import BlockNames
 from p2pkv.adapters.vllm.layer_groups import LayerGroups
-from p2pkv.adapters.vllm.lookups import Lookups
+from p2pkv.adapters.vllm.metadata import SavesDone, StepPlan, Transfer, WorkerFacts
 from p2pkv.adapters.vllm.options import Options, read
-from p2pkv.adapters.vllm.plans import SavesDone, StepPlan, Transfer, WorkerFacts
-from p2pkv.adapters.vllm.scheduling import BLOCKS_PARAM, FINGERPRINT_PARAM
+from p2pkv.adapters.vllm.scheduler.lookups import Lookups
+from p2pkv.adapters.vllm.scheduler.scheduler import BLOCKS_PARAM, FINGERPRINT_PARAM
 from p2pkv.adapters.vllm.tally import COUNTS, Tally
-from p2pkv.adapters.vllm.working import Working
+from p2pkv.adapters.vllm.worker.worker import Working
 from p2pkv.clock import SECOND_NS
 from p2pkv.errors import ConfigError
 from p2pkv.transport.rdma import metrics_of

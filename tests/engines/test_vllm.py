@@ -490,7 +490,7 @@ PAGE = 2 * 8 * 16 * 4
 
 @pytest.mark.parametrize("parts", [1, 2])
 def test_blocks_of_tensors_are_gathered_and_scattered_whole(parts: int) -> None:
-    from p2pkv.adapters.vllm.pages import pages_of
+    from p2pkv.adapters.vllm.worker.pages import pages_of
 
     source, target = layers(6, parts), layers(6, parts)
     kept = target["a"].clone()
@@ -508,7 +508,7 @@ def test_blocks_of_tensors_are_gathered_and_scattered_whole(parts: int) -> None:
 
 
 def test_layers_that_share_their_memory_count_once() -> None:
-    from p2pkv.adapters.vllm.pages import pages_of
+    from p2pkv.adapters.vllm.worker.pages import pages_of
 
     caches = layers(6, 1)
     caches["c"] = caches["a"]
@@ -516,7 +516,7 @@ def test_layers_that_share_their_memory_count_once() -> None:
 
 
 def test_memory_in_which_blocks_do_not_lie_whole_is_refused() -> None:
-    from p2pkv.adapters.vllm.pages import pages_of
+    from p2pkv.adapters.vllm.worker.pages import pages_of
     from p2pkv.errors import ConfigError
 
     caches = {"a": layers(6, 1)["a"].transpose(0, 1).contiguous().transpose(0, 1)}

@@ -12,7 +12,7 @@ from vllm_forks import Engine, Failed, clear_own_caches, connector, core_of, rep
 from vllm_models import NEMOTRON, SLIDING
 from vllm_traffic import differences, first_turns, next_turns, serve
 
-from p2pkv.adapters.vllm.sequence_keys import SHARDS_MAX
+from p2pkv.adapters.vllm.identity.sequence_keys import SHARDS_MAX
 
 pytestmark = pytest.mark.timeout(900)
 

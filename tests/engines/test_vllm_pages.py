@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from p2pkv.adapters.vllm import pages
+from p2pkv.adapters.vllm.worker import pages
 from p2pkv.errors import ConfigError
 
 OWN = 3
@@ -160,7 +160,7 @@ def memory_of(layers: dict[str, tuple[int, int, dict[str, Any]]], **engine: Any)
     import torch
 
     from p2pkv.adapters.vllm.options import Options
-    from p2pkv.adapters.vllm.worker_memory import WorkerMemory
+    from p2pkv.adapters.vllm.worker.memory import WorkerMemory
 
     caches, specs = {}, {}
     for name, (heads, size, fields) in layers.items():

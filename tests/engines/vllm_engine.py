@@ -47,7 +47,7 @@ def engine(options: dict[str, Any]) -> Any:
 
 def delete_before_loading() -> None:
     """From now on every block is deleted between its lookup and its load."""
-    from p2pkv.adapters.vllm.working import Working
+    from p2pkv.adapters.vllm.worker.worker import Working
 
     start = Working.start_loads
 

@@ -11,14 +11,14 @@ from typing import Any
 from p2pkv.adapters.cache import CacheConfig
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.usage import Reporter
-from p2pkv.adapters.vllm.block_names import BlockNames
+from p2pkv.adapters.vllm.identity.block_names import BlockNames
+from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
-from p2pkv.adapters.vllm.lookups import Lookups
+from p2pkv.adapters.vllm.metadata import Run
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.pins import BlockPins
-from p2pkv.adapters.vllm.plans import Run
-from p2pkv.adapters.vllm.scheduling import Scheduling
-from p2pkv.adapters.vllm.sequence_keys import SequenceKeys
+from p2pkv.adapters.vllm.scheduler.lookups import Lookups
+from p2pkv.adapters.vllm.scheduler.pins import BlockPins
+from p2pkv.adapters.vllm.scheduler.scheduler import Scheduling
 from p2pkv.errors import Unreachable
 from p2pkv.operations.piece_tables import PieceTable
 from p2pkv.operations.registered_memory import RegisteredMemory

@@ -14,11 +14,11 @@ from vllmside import FINGERPRINT, Buffer, chain, runs_of
 
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.keys import BlockKeys
+from p2pkv.adapters.vllm.metadata import StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.pages import Extent
-from p2pkv.adapters.vllm.plans import StepPlan, Transfer
 from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.working import Working
+from p2pkv.adapters.vllm.worker.pages import Extent
+from p2pkv.adapters.vllm.worker.worker import Working
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.operations.piece_tables import PieceTable
 from p2pkv.tensors import cuda, gpu_arena, staging

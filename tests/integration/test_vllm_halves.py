@@ -14,11 +14,11 @@ from vllmside import FINGERPRINT, Memory, Pool, chain, request, runs_of, schedul
 from p2pkv.adapters.announcing import RECORDS
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.keys import BlockKeys
-from p2pkv.adapters.vllm.lookups import Lookups
+from p2pkv.adapters.vllm.metadata import StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.plans import StepPlan, Transfer
+from p2pkv.adapters.vllm.scheduler.lookups import Lookups
 from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.working import Working
+from p2pkv.adapters.vllm.worker.worker import Working
 from p2pkv.clock import monotonic
 from p2pkv.errors import ConfigError
 from p2pkv.etcd_server import EtcdCluster

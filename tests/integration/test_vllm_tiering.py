@@ -11,7 +11,7 @@ from vllmside import FINGERPRINT
 
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.keys import BlockKeys
-from p2pkv.adapters.vllm.tiering import EndedJob, Tiering
+from p2pkv.adapters.vllm.tier.tiering import EndedJob, Tiering
 from p2pkv.errors import InvalidArgument
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for

@@ -5,10 +5,12 @@
     --kv-transfer-config '{"kv_connector": "P2PKVConnector", "kv_role": "kv_both",
                            "kv_load_failure_policy": "recompute"}'
 
-It stands on two halves that know nothing of vLLM's classes: ``scheduling`` decides which blocks
-are loaded and saved, ``working`` moves them. ``P2PKVTier`` is a tier below vLLM's own offload to
-host memory, on ``tiering``. Both take the names of their blocks from ``identity``. vLLM itself is
-imported with these two classes only.
+It has a ``scheduler``, which decides which blocks are loaded and saved, and a ``worker`` for each
+rank, which moves them. The two exchange the messages in ``metadata``. ``P2PKVTier``, in ``tier``,
+lies below vLLM's own offload to host memory instead. Both take the names of their blocks from
+``identity``. vLLM itself is imported with these two classes only.
+
+docs/design.md follows one block through these modules.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from p2pkv.engine_versions import importing
 
 _FOUND_IN = {
     "P2PKVConnector": "p2pkv.adapters.vllm.connector",
-    "P2PKVTier": "p2pkv.adapters.vllm.tier",
+    "P2PKVTier": "p2pkv.adapters.vllm.tier.manager",
 }
 
 

@@ -27,21 +27,22 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.pace import Pace
 from p2pkv.adapters.retention import Retention
-from p2pkv.adapters.vllm import fingerprints, register
+from p2pkv.adapters.vllm import register
 from p2pkv.adapters.vllm.cacheable import check_cacheable, is_plain, layer_groups
 from p2pkv.adapters.vllm.core import EngineCoreAccess
-from p2pkv.adapters.vllm.events import Events
-from p2pkv.adapters.vllm.identity import EngineIdentity
-from p2pkv.adapters.vllm.lookups import Lookups
+from p2pkv.adapters.vllm.identity import fingerprints
+from p2pkv.adapters.vllm.identity.engine import EngineIdentity
+from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
+from p2pkv.adapters.vllm.metadata import LOG, SavesDone, StepPlan, WorkerFacts
 from p2pkv.adapters.vllm.metrics import PromMetrics, Stats
 from p2pkv.adapters.vllm.options import Options, read
-from p2pkv.adapters.vllm.pins import BlockPins
-from p2pkv.adapters.vllm.plans import LOG, SavesDone, StepPlan, WorkerFacts
-from p2pkv.adapters.vllm.scheduling import Scheduling
-from p2pkv.adapters.vllm.sequence_keys import SequenceKeys
+from p2pkv.adapters.vllm.scheduler.events import Events
+from p2pkv.adapters.vllm.scheduler.lookups import Lookups
+from p2pkv.adapters.vllm.scheduler.pins import BlockPins
+from p2pkv.adapters.vllm.scheduler.scheduler import Scheduling
 from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.worker_memory import WorkerMemory
-from p2pkv.adapters.vllm.working import Working
+from p2pkv.adapters.vllm.worker.memory import WorkerMemory
+from p2pkv.adapters.vllm.worker.worker import Working
 from p2pkv.adapters.watching import Watcher
 from p2pkv.errors import P2PKVError
 

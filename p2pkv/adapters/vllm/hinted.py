@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 
+from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroups
-from p2pkv.adapters.vllm.sequence_keys import SequenceKeys
 
 EVENT_HASH_BYTES = 8
 """KV events, and so routers, name a block by the end of its hash."""

@@ -13,7 +13,7 @@ from typing import Any
 
 from p2pkv.adapters.keys import BlockKeys, Fingerprint, side_by_side
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, Needed, Presence
-from p2pkv.adapters.vllm.plans import Run
+from p2pkv.adapters.vllm.metadata import Run
 
 SHARDS_MAX = 1024
 

@@ -17,7 +17,7 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import BlockKeys
 from p2pkv.adapters.notices import Notices
-from p2pkv.adapters.vllm.plans import LOG
+from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.errors import InvalidArgument
 
 

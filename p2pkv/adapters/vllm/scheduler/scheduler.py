@@ -17,16 +17,16 @@ from typing import Any, NamedTuple
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.pace import Pace
 from p2pkv.adapters.vllm import hinted
-from p2pkv.adapters.vllm.block_names import BlockNames
+from p2pkv.adapters.vllm.identity.block_names import BlockNames
+from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroups
-from p2pkv.adapters.vllm.lookups import Found, Lookups, Question
+from p2pkv.adapters.vllm.metadata import Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.pins import BlockPins
-from p2pkv.adapters.vllm.plans import Run, StepPlan, Transfer
-from p2pkv.adapters.vllm.save_planning import SavePlanner, TablesOf
-from p2pkv.adapters.vllm.saving import Saving
-from p2pkv.adapters.vllm.sequence_keys import SequenceKeys
-from p2pkv.adapters.vllm.tracking import State, Tables, Tracked, VllmRequest, held
+from p2pkv.adapters.vllm.scheduler.lookups import Found, Lookups, Question
+from p2pkv.adapters.vllm.scheduler.pins import BlockPins
+from p2pkv.adapters.vllm.scheduler.save_planning import SavePlanner, TablesOf
+from p2pkv.adapters.vllm.scheduler.saving import Saving
+from p2pkv.adapters.vllm.scheduler.tracking import State, Tables, Tracked, VllmRequest, held
 from p2pkv.clock import SECOND_NS
 
 HANDOVER_FIRST_NS = 5_000_000

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from p2pkv.adapters.vllm.block_names import BlockNames, Origin
 from p2pkv.adapters.vllm.hinted import named_hashes
+from p2pkv.adapters.vllm.identity.block_names import BlockNames, Origin
 
 GROUP_BYTES = 4
 """vLLM's key of a chunk is the hash of its last block, and then the number of its layers' group."""

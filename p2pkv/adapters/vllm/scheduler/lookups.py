@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroups, Presence
-from p2pkv.adapters.vllm.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.errors import P2PKVError
 

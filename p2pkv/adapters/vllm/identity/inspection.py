@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 from p2pkv.adapters import checkpoints, logs
 from p2pkv.adapters.checkpoints import Checkpoint, UnknownWeights
 from p2pkv.adapters.settings import flatten, rope_depends_on_length
-from p2pkv.adapters.vllm.harmless import HARMLESS, MAXIMUM_LENGTH
-from p2pkv.adapters.vllm.plans import LOG
+from p2pkv.adapters.vllm.identity.harmless import HARMLESS, MAXIMUM_LENGTH
+from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.adapters.weights import Weights, unique
 
 log = logs.logger(LOG)

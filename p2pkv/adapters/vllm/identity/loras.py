@@ -18,7 +18,7 @@ import msgspec
 from p2pkv.adapters import checkpoints, logs
 from p2pkv.adapters.checkpoints import UnknownWeights
 from p2pkv.adapters.settings import digest_of, flatten
-from p2pkv.adapters.vllm.plans import LOG
+from p2pkv.adapters.vllm.metadata import LOG
 
 log = logs.logger(LOG)
 

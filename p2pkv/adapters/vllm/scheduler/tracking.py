@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, Protocol
 
-from p2pkv.adapters.vllm.block_names import Origin
+from p2pkv.adapters.vllm.identity.block_names import Origin
 from p2pkv.adapters.vllm.layer_groups import Needed, Presence
 
 

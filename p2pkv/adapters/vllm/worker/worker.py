@@ -24,11 +24,11 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache, backlog_limits
 from p2pkv.adapters.keys import BlockKeys, Fingerprint, of_run
 from p2pkv.adapters.notices import Notices
+from p2pkv.adapters.vllm.metadata import LOG, Run, SavesDone, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.pages import ROWS_MAX, Pages, StagingBuffer
-from p2pkv.adapters.vllm.plans import LOG, Run, SavesDone, StepPlan, Transfer
-from p2pkv.adapters.vllm.registered_pages import RegisteredPages
 from p2pkv.adapters.vllm.tally import Tally
+from p2pkv.adapters.vllm.worker.pages import ROWS_MAX, Pages, StagingBuffer
+from p2pkv.adapters.vllm.worker.registered_pages import RegisteredPages
 from p2pkv.adapters.workers import Job, Workers
 from p2pkv.errors import P2PKVError
 

@@ -9,8 +9,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import count
 from typing import Generic, TypeVar
 
-from p2pkv.adapters.vllm.pins import BlockPins
-from p2pkv.adapters.vllm.plans import Transfer
+from p2pkv.adapters.vllm.metadata import Transfer
+from p2pkv.adapters.vllm.scheduler.pins import BlockPins
 
 Note = TypeVar("Note")
 

@@ -9,12 +9,13 @@ from typing import Any
 import torch
 
 from p2pkv.adapters.settings import digest_of
-from p2pkv.adapters.vllm import shards, versions
+from p2pkv.adapters.vllm import versions
+from p2pkv.adapters.vllm.metadata import WorkerFacts
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.pages import TorchPages, pages_by_head, pages_of
-from p2pkv.adapters.vllm.plans import WorkerFacts
-from p2pkv.adapters.vllm.shards import HeldShards
-from p2pkv.adapters.vllm.working import GroupMemory
+from p2pkv.adapters.vllm.worker import shards
+from p2pkv.adapters.vllm.worker.pages import TorchPages, pages_by_head, pages_of
+from p2pkv.adapters.vllm.worker.shards import HeldShards
+from p2pkv.adapters.vllm.worker.worker import GroupMemory
 
 BACKENDS_BY_HEAD = ("CPU_ATTN", "FLASH_ATTN", "FLASHINFER", "TRITON_ATTN")
 """These keep all that belongs to a KV head under that head's index in the cache's tensor."""

@@ -16,13 +16,13 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.settings import digest_of, flatten
-from p2pkv.adapters.vllm import fingerprints, inspection
-from p2pkv.adapters.vllm.block_names import BlockNames, ByContent
 from p2pkv.adapters.vllm.core import EngineCoreAccess
-from p2pkv.adapters.vllm.harmless import HARMLESS
-from p2pkv.adapters.vllm.loras import Loras
+from p2pkv.adapters.vllm.identity import fingerprints, inspection
+from p2pkv.adapters.vllm.identity.block_names import BlockNames, ByContent
+from p2pkv.adapters.vllm.identity.harmless import HARMLESS
+from p2pkv.adapters.vllm.identity.loras import Loras
+from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.plans import LOG
 from p2pkv.adapters.weights import unique
 
 log = logs.logger(LOG)

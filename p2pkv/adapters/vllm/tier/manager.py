@@ -21,13 +21,14 @@ from vllm.v1.metrics.cache_hit_source import CacheHitSource
 from p2pkv.adapters import logs
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.adapters.retention import Retention
-from p2pkv.adapters.vllm import fingerprints, versions
+from p2pkv.adapters.vllm import versions
 from p2pkv.adapters.vllm.core import EngineCoreAccess
-from p2pkv.adapters.vllm.identity import EngineIdentity
+from p2pkv.adapters.vllm.identity import fingerprints
+from p2pkv.adapters.vllm.identity.engine import EngineIdentity
+from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.adapters.vllm.options import Options, read
-from p2pkv.adapters.vllm.plans import LOG
-from p2pkv.adapters.vllm.tier_requests import TierRequest
-from p2pkv.adapters.vllm.tiering import Tiering
+from p2pkv.adapters.vllm.tier.requests import TierRequest
+from p2pkv.adapters.vllm.tier.tiering import Tiering
 from p2pkv.adapters.weights import unique
 from p2pkv.errors import P2PKVError
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from p2pkv.adapters import logs
-from p2pkv.adapters.vllm.pages import Pages, joined
-from p2pkv.adapters.vllm.plans import LOG
+from p2pkv.adapters.vllm.metadata import LOG
+from p2pkv.adapters.vllm.worker.pages import Pages, joined
 from p2pkv.client import Client
 from p2pkv.errors import P2PKVError
 from p2pkv.operations.piece_tables import PieceTable

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from p2pkv.adapters.pace import Pace
-from p2pkv.adapters.vllm.block_names import BlockNames
+from p2pkv.adapters.vllm.identity.block_names import BlockNames
+from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind, Needed
+from p2pkv.adapters.vllm.metadata import Run, Transfer
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.plans import Run, Transfer
-from p2pkv.adapters.vllm.saving import Saving
-from p2pkv.adapters.vllm.sequence_keys import SequenceKeys
-from p2pkv.adapters.vllm.tracking import State, Tables, Tracked, VllmRequest, held
+from p2pkv.adapters.vllm.scheduler.saving import Saving
+from p2pkv.adapters.vllm.scheduler.tracking import State, Tables, Tracked, VllmRequest, held
 
 TablesOf = Callable[[str], Tables | None]
 """Gives the tables of a request. vLLM copies them for that, so they are asked for only at need."""

@@ -14,7 +14,7 @@ from vllm.v1.core import kv_cache_utils as hashing
 
 from p2pkv.adapters.vllm import versions
 from p2pkv.adapters.vllm.layer_groups import LayerGroups, LayerKind
-from p2pkv.adapters.vllm.scheduling import Stored
+from p2pkv.adapters.vllm.scheduler.scheduler import Stored
 from p2pkv.adapters.watching import Watcher
 from p2pkv.errors import ConfigError
 

@@ -19,8 +19,8 @@ from p2pkv.adapters.announcing import SETTINGS, WEIGHTS
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.settings import digest_of
 from p2pkv.adapters.vllm.layer_groups import LayerGroups
+from p2pkv.adapters.vllm.metadata import LOG, WorkerFacts
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.plans import LOG, WorkerFacts
 from p2pkv.errors import ConfigError
 
 log = logs.logger(LOG)

@@ -1,0 +1,1 @@
+"""The fingerprint of an engine and the names of its blocks, of which keys are made."""
