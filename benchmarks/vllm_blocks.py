@@ -39,7 +39,7 @@ from p2pkv.adapters.vllm.metadata import Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.pages import TorchPages, TorchStaging, pages_by_head
-from p2pkv.adapters.vllm.worker.worker import Working
+from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.testing.cluster import Cluster
 from p2pkv.transport import ucx_library
 from p2pkv.transport.rdma import rdma_of
@@ -50,7 +50,7 @@ TOKEN_BYTES = 512
 DIRECT_COPIES_MAX, STAGED_KERNELS_MAX, BATCH_CALLS_MAX = 1, 20, 30
 PATIENT = CacheConfig(transfer_timeout_s=60.0)
 FINGERPRINT = Fingerprint(model="m", dtype="bfloat16", block_tokens=TOKENS, layout="vllm")
-BATCHES = (Working._load_directly.__code__, Working._load_staged.__code__)
+BATCHES = (ConnectorWorker._load_directly.__code__, ConnectorWorker._load_staged.__code__)
 
 
 class Engine:
@@ -83,7 +83,7 @@ class Engine:
         ]
         return Transfer(1, "request", runs, within_s=60.0)
 
-    def save(self, worker: Working) -> float:
+    def save(self, worker: ConnectorWorker) -> float:
         """Saves all blocks into an empty store, and returns the seconds."""
         worker._cache.client.delete_range("")
         self._saved_sums = self.memory.sum((3, 4))
@@ -95,7 +95,7 @@ class Engine:
         assert not saved.failed
         return seconds
 
-    def load(self, worker: Working) -> float:
+    def load(self, worker: ConnectorWorker) -> float:
         """Loads all blocks into other places, checks them, and returns the seconds."""
         self.memory.zero_()
         began = time.perf_counter()
@@ -124,8 +124,8 @@ class Operators(TorchDispatchMode):
 
 
 @contextmanager
-def worker_of(cache: Cache, pages: TorchPages, options: Options) -> Iterator[Working]:
-    worker = Working(cache, pages, 0, options, Tally())
+def worker_of(cache: Cache, pages: TorchPages, options: Options) -> Iterator[ConnectorWorker]:
+    worker = ConnectorWorker(cache, pages, 0, options, Tally())
     try:
         yield worker
     finally:
@@ -176,7 +176,7 @@ def count_calls(cache: Cache, engine: Engine, way: str) -> dict[str, float]:
     def counted_load(*arguments: Any) -> int:
         sys.setprofile(count)
         try:
-            return Working._load(worker, *arguments)
+            return ConnectorWorker._load(worker, *arguments)
         finally:
             sys.setprofile(None)
 

@@ -19,7 +19,7 @@ from p2pkv.adapters.vllm.scheduler.lookups import Lookups
 from p2pkv.adapters.vllm.scheduler.scheduler import BLOCKS_PARAM
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker import shards
-from p2pkv.adapters.vllm.worker.worker import GroupMemory, Working
+from p2pkv.adapters.vllm.worker.worker import ConnectorWorker, GroupMemory
 
 OPTIONS = Options(blocks_per_group=2)
 NULL = Pool.null_block.block_id
@@ -254,7 +254,9 @@ def test_layers_with_different_or_unknown_heads_are_not_cut() -> None:
 
 def moved(store: Store, groups: list[GroupMemory], plan: StepPlan) -> dict[str, Any]:
     first, *more = groups
-    half = Working(store, first.pages, first.first_shard, OPTIONS, Tally(), more_groups=more)  # type: ignore[arg-type]
+    half = ConnectorWorker(
+        store, first.pages, first.first_shard, OPTIONS, Tally(), more_groups=more
+    )  # type: ignore[arg-type]
     half.start_loads(plan)
     half.start_saves(plan)
     assert half.settle(10)

@@ -31,7 +31,7 @@ from p2pkv.adapters.vllm.options import Options, read
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
 from p2pkv.adapters.vllm.scheduler.scheduler import BLOCKS_PARAM, FINGERPRINT_PARAM
 from p2pkv.adapters.vllm.tally import COUNTS, Tally
-from p2pkv.adapters.vllm.worker.worker import Working
+from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.clock import SECOND_NS
 from p2pkv.errors import ConfigError
 from p2pkv.transport.rdma import metrics_of
@@ -554,7 +554,7 @@ class Worker:
         self.memory = Memory(dict(blocks))
         self.tally = Tally()
         settings = Options(blocks_per_group=2, staging_bytes=4 * 2 * Memory.block_bytes)
-        self.half = Working(store, self.memory, 0, settings, self.tally, **options)  # type: ignore[arg-type]
+        self.half = ConnectorWorker(store, self.memory, 0, settings, self.tally, **options)  # type: ignore[arg-type]
 
     def save(self) -> None:
         self.half.start_saves(StepPlan(FINGERPRINT, [], [PLANNED]))

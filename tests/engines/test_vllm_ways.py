@@ -18,7 +18,7 @@ from p2pkv.adapters.vllm.metadata import StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.pages import TorchPages, TorchStaging, joined, pages_by_head
-from p2pkv.adapters.vllm.worker.worker import Working
+from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.drivers import direct
 from p2pkv.errors import InvalidArgument
 from p2pkv.etcd_server import EtcdCluster
@@ -83,7 +83,7 @@ def shuffled(layers: list[Any]) -> list[Any]:
 
 
 @contextmanager
-def worker_of(cache: Cache, layers: list[Any], way: str, **more: Any) -> Iterator[Working]:
+def worker_of(cache: Cache, layers: list[Any], way: str, **more: Any) -> Iterator[ConnectorWorker]:
     """Gives a worker whose staging buffers hold two blocks, and have a copy as on a GPU."""
     pages: Any = TorchPages(layers)
     pages.staged = 0
@@ -94,7 +94,7 @@ def worker_of(cache: Cache, layers: list[Any], way: str, **more: Any) -> Iterato
 
     pages.staging = staging
     options = Options(staging_bytes=8 * pages.block_bytes, direct_piece_bytes_min=WAYS[way])
-    worker = Working(cache, pages, 0, options, Tally(), **more)
+    worker = ConnectorWorker(cache, pages, 0, options, Tally(), **more)
     try:
         yield worker
     finally:
@@ -110,12 +110,12 @@ def transfer(blocks: list[int]) -> Transfer:
     return Transfer(1, "r", runs_of(CHAIN, blocks, 0, len(blocks), 64))
 
 
-def save(worker: Working) -> None:
+def save(worker: ConnectorWorker) -> None:
     worker.start_saves(StepPlan(FINGERPRINT, [], [transfer(SAVED)]))
     assert worker.flush(60)
 
 
-def load(worker: Working) -> list[int]:
+def load(worker: ConnectorWorker) -> list[int]:
     """Returns the blocks that failed."""
     worker.start_loads(StepPlan(FINGERPRINT, [transfer(LOADED)], []))
     assert worker.settle(60)

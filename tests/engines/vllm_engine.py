@@ -47,9 +47,9 @@ def engine(options: dict[str, Any]) -> Any:
 
 def delete_before_loading() -> None:
     """From now on every block is deleted between its lookup and its load."""
-    from p2pkv.adapters.vllm.worker.worker import Working
+    from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 
-    start = Working.start_loads
+    start = ConnectorWorker.start_loads
 
     def deleted(self: Any, plan: Any) -> None:
         if plan.loads:
@@ -59,7 +59,7 @@ def delete_before_loading() -> None:
             assert all(self._cache.client.batch_delete(names))
         start(self, plan)
 
-    Working.start_loads = deleted
+    ConnectorWorker.start_loads = deleted
 
 
 def generate(llm: Any, order: dict[str, Any]) -> dict[str, Any]:

@@ -18,7 +18,7 @@ from p2pkv.adapters.vllm.metadata import Run
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
 from p2pkv.adapters.vllm.scheduler.pins import BlockPins
-from p2pkv.adapters.vllm.scheduler.scheduler import Scheduling
+from p2pkv.adapters.vllm.scheduler.scheduler import ConnectorScheduler
 from p2pkv.errors import Unreachable
 from p2pkv.operations.piece_tables import PieceTable
 from p2pkv.operations.registered_memory import RegisteredMemory
@@ -152,13 +152,13 @@ class Pool:
 def scheduling_of(
     lookups: Lookups, options: Options, pool: Pool, layers: LayerGroups = PLAIN, ranks: int = 1,
     names: BlockNames | None = None, **roles: Any,
-) -> Scheduling:  # fmt: skip
+) -> ConnectorScheduler:  # fmt: skip
     def keys(fingerprint: Fingerprint) -> SequenceKeys:
         shards = [range(ranks)] * len(layers.groups)
         return SequenceKeys(fingerprint, layers, shards, options.blocks_per_group)
 
     pins, names = BlockPins(pool, ranks, 0.5), names or BlockNames(layers.hash_tokens)
-    return Scheduling(lookups, options, layers, keys, FINGERPRINT, pins, names, **roles)
+    return ConnectorScheduler(lookups, options, layers, keys, FINGERPRINT, pins, names, **roles)
 
 
 class Buffer:

@@ -18,7 +18,7 @@ from p2pkv.adapters.vllm.metadata import StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.pages import Extent
-from p2pkv.adapters.vllm.worker.worker import Working
+from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.operations.piece_tables import PieceTable
 from p2pkv.tensors import cuda, gpu_arena, staging
@@ -103,7 +103,7 @@ def test_blocks_go_directly_where_all_their_shards_can_and_after_the_engines_ker
     caplog.set_level(logging.INFO)
     pages, client = GpuPages(gpu), cache.client
     options = Options(blocks_per_group=1, staging_bytes=8 * pages.block_bytes)
-    worker = Working(cache, pages, 0, options, Tally())  # type: ignore[arg-type]
+    worker = ConnectorWorker(cache, pages, 0, options, Tally())  # type: ignore[arg-type]
     keys = [BlockKeys(FINGERPRINT, shard, 1).of(CHAIN) for shard in range(SHARDS)]
     client.batch_exists(keys[0])
     near = [[str(place.member.node) == "near" for place in client.locate(k)] for k in keys]

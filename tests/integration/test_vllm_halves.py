@@ -18,7 +18,7 @@ from p2pkv.adapters.vllm.metadata import StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
 from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.worker.worker import Working
+from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.clock import monotonic
 from p2pkv.errors import ConfigError
 from p2pkv.etcd_server import EtcdCluster
@@ -49,20 +49,20 @@ def cache(cluster: Cluster, cache_config: CacheConfig) -> Iterator[Cache]:
 
 
 @contextmanager
-def worker(cache: Cache, blocks: dict[int, bytes]) -> Iterator[tuple[Working, Memory]]:
+def worker(cache: Cache, blocks: dict[int, bytes]) -> Iterator[tuple[ConnectorWorker, Memory]]:
     memory = Memory(dict(blocks))
-    half = Working(cache, memory, 0, OPTIONS, Tally())  # type: ignore[arg-type]
+    half = ConnectorWorker(cache, memory, 0, OPTIONS, Tally())  # type: ignore[arg-type]
     yield half, memory
     half.close(10.0)
 
 
-def load(half: Working) -> set[int]:
+def load(half: ConnectorWorker) -> set[int]:
     """The blocks that failed, once the engine has been told."""
     half.start_loads(StepPlan(FINGERPRINT, [TRANSFER], []))
     return set(wait_for(half.take_finished, "the load has not ended")["r"])
 
 
-def save(half: Working) -> None:
+def save(half: ConnectorWorker) -> None:
     half.start_saves(StepPlan(FINGERPRINT, [], [TRANSFER]))
     wait_for(half.take_saved, "the save has not ended")
 

@@ -1,7 +1,7 @@
-"""Defines ``P2PKVConnector``, vLLM's interface to the scheduler and worker halves. Needs vLLM.
+"""Defines ``P2PKVConnector``, which passes vLLM's calls to its scheduler or worker. Needs vLLM.
 
 vLLM makes one object in the scheduler's process and one in each worker's. Only the workers
-know how the engine's memory looks, and keys depend on it, so the scheduler's half asks them at the
+know how the engine's memory looks, and keys depend on it, so the scheduler asks them at the
 start. It does so through the core and not by vLLM's handshake, of which a MultiConnector has only
 one for all its members before vLLM 0.35.
 """
@@ -39,10 +39,10 @@ from p2pkv.adapters.vllm.options import Options, read
 from p2pkv.adapters.vllm.scheduler.events import Events
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
 from p2pkv.adapters.vllm.scheduler.pins import BlockPins
-from p2pkv.adapters.vllm.scheduler.scheduler import Scheduling
+from p2pkv.adapters.vllm.scheduler.scheduler import ConnectorScheduler
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.memory import WorkerMemory
-from p2pkv.adapters.vllm.worker.worker import Working
+from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.adapters.watching import Watcher
 from p2pkv.errors import P2PKVError
 
@@ -78,9 +78,9 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._events: Events | None = None
         self._tally = Tally()
         self._notices = Notices(log)
-        self._working: Working | None = None
+        self._worker: ConnectorWorker | None = None
         self._failed_blocks: set[int] = set()
-        self._scheduling: Scheduling | None = None
+        self._scheduler: ConnectorScheduler | None = None
         self._facts: WorkerFacts | None = None
         self._core = EngineCoreAccess.of_caller() if role == KVConnectorRole.SCHEDULER else None
         self._identity: EngineIdentity | None = None
@@ -96,7 +96,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         """Returns False, since a dropped save is only a miss later."""
         return False
 
-    # -- the scheduler's half
+    # -- in the scheduler
 
     def bind_kv_cache_manager(self, kv_cache_manager: Any) -> None:
         super().bind_kv_cache_manager(kv_cache_manager)
@@ -120,7 +120,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             log.warning(
                 'kv_load_failure_policy is not "recompute": a failed load fails its request'
             )
-        self._scheduling = Scheduling(
+        self._scheduler = ConnectorScheduler(
             Lookups(self._cache, options.lookup_wait_s, self._tally),
             options,
             layers,
@@ -142,32 +142,32 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             self._events = Events(watcher, pool, layers, medium)
 
     def _follow_weights(self) -> None:
-        if self._identity is not None and self._scheduling and self._identity.refresh():
-            self._scheduling.move_to(self._identity.fingerprint)
+        if self._identity is not None and self._scheduler and self._identity.refresh():
+            self._scheduler.move_to(self._identity.fingerprint)
             self._just_updated = True
             if self._events is not None:
                 self._events.forget_all()
 
     def on_new_request(self, request: Any) -> None:
-        if self._scheduling is not None:
+        if self._scheduler is not None:
             fetches = self._retention.arrived(request.request_id, request.kv_hints)
-            self._scheduling.queued(request, fetches)
+            self._scheduler.queued(request, fetches)
 
     def get_num_new_matched_tokens(
         self, request: Any, num_computed_tokens: int
     ) -> tuple[int | None, bool]:
-        if self._scheduling is None:
+        if self._scheduler is None:
             return 0, False
         self._follow_weights()
-        tokens = self._scheduling.matched(request, num_computed_tokens, clock.monotonic())
+        tokens = self._scheduler.matched(request, num_computed_tokens, clock.monotonic())
         return tokens, bool(tokens)
 
     def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
-        if self._scheduling is not None:
-            self._scheduling.allocated(request, blocks.get_block_ids(), num_external_tokens)
+        if self._scheduler is not None:
+            self._scheduler.allocated(request, blocks.get_block_ids(), num_external_tokens)
 
     def build_connector_meta(self, scheduler_output: Any) -> PlanMetadata:
-        if self._scheduling is None:
+        if self._scheduler is None:
             return PlanMetadata(StepPlan(None, [], []))
         scheduled = scheduler_output.num_scheduled_tokens
         if scheduled:
@@ -175,24 +175,24 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             self._just_updated = False
         if self._events is not None:
             self._events.begin_step()
-        self._scheduling.time_prefills(scheduled, clock.monotonic())
+        self._scheduler.time_prefills(scheduled, clock.monotonic())
         state = scheduler_output.kv_connector_block_state
         states = state.boundary_state_offloads
-        return PlanMetadata(self._scheduling.plan(scheduled, state.get_block_ids, states))
+        return PlanMetadata(self._scheduler.plan(scheduled, state.get_block_ids, states))
 
     def update_connector_output(self, connector_output: Any) -> None:
-        if self._scheduling is None:
+        if self._scheduler is None:
             return
         saved = connector_output.kv_connector_worker_meta
         done = saved if isinstance(saved, SavesDone) else SavesDone({})
-        self._scheduling.arrived(connector_output.invalid_block_ids or (), done.counts, done.failed)
+        self._scheduler.arrived(connector_output.invalid_block_ids or (), done.counts, done.failed)
         for load in done.loads:
-            self._scheduling.pace.loaded(*load, clock.monotonic())
+            self._scheduler.pace.loaded(*load, clock.monotonic())
 
     def take_events(self) -> list[Any]:
-        if self._events is None or self._scheduling is None:
+        if self._events is None or self._scheduler is None:
             return []
-        return self._events.take(self._scheduling.take_stored())
+        return self._events.take(self._scheduler.take_stored())
 
     def request_finished(
         self, request: Any, block_ids: list[int]
@@ -202,20 +202,20 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     def request_finished_all_groups(
         self, request: Any, block_ids: tuple[list[int], ...]
     ) -> tuple[bool, dict[str, Any] | None]:
-        if (scheduling := self._scheduling) is None:
+        if (scheduler := self._scheduler) is None:
             return False, None
-        self._retention.finished(request.request_id, lambda: scheduling.keys_to_retain(request))
-        return False, scheduling.finished(request)
+        self._retention.finished(request.request_id, lambda: scheduler.keys_to_retain(request))
+        return False, scheduler.finished(request)
 
     def has_pending_push_work(self) -> bool:
         """Returns True while saves hold blocks, so that the engine goes on stepping."""
-        return self._scheduling is not None and self._scheduling.busy
+        return self._scheduler is not None and self._scheduler.busy
 
     def has_pending_block_frees(self) -> bool:
         """Returns True while saves are about to give blocks back, so that vLLM preempts
         no request.
         """
-        return self._scheduling is not None and self._scheduling.frees_blocks_soon
+        return self._scheduler is not None and self._scheduler.frees_blocks_soon
 
     # -- resets
 
@@ -226,10 +226,10 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         between two calls of ``generate``.
         """
         assert self._core is not None
-        assert self._scheduling is not None
+        assert self._scheduler is not None
         can_succeed = self._core.idle or arguments.get("reset_running_requests")
-        if can_succeed and self._scheduling.busy and all(self._core.ask_workers(_end_saves)):
-            self._scheduling.release_blocks()
+        if can_succeed and self._scheduler.busy and all(self._core.ask_workers(_end_saves)):
+            self._scheduler.release_blocks()
         return call()
 
     def _reset_for_pause(self, call: Callable[[], Any], arguments: dict[str, Any]) -> Any:
@@ -245,7 +245,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         A pause, a sleep and the reset that belongs to an update of the weights delete nothing:
         other engines still use those blocks, and they can never be found for other weights.
         """
-        if self._pausing or self._identity is None or self._core is None or not self._scheduling:
+        if self._pausing or self._identity is None or self._core is None or not self._scheduler:
             return True
         if not self._core.paused:
             self._follow_weights()
@@ -253,15 +253,15 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             self._just_updated = False
             log.info("the store is not cleared after an update: its keys follow the weights")
             return True
-        self._scheduling.forget_stored()
+        self._scheduler.forget_stored()
         try:
-            self._cache.client.delete_range(self._scheduling.prefix)
+            self._cache.client.delete_range(self._scheduler.prefix)
         except P2PKVError as e:
             log.warning("the cache was not reset: %s", e)
             return False
         return True
 
-    # -- the worker's half
+    # -- in a worker
 
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
         memory = WorkerMemory(kv_caches, self._kv_cache_config, self._vllm_config, self._options)
@@ -272,23 +272,23 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         )
         if sleeps_unannounced:
             log.info("blocks are staged, since this vLLM tells no connector when it sleeps")
-        self._working = Working(
+        self._worker = ConnectorWorker(
             self._cache, first.pages, first.first_shard, self._options, self._tally,
             writer=first.writer, more_groups=more, registers=not sleeps_unannounced,
         )  # fmt: skip
 
     def unregister_kv_caches(self) -> None:
         """Lets go of the engine's memory, before the engine sleeps (vLLM 0.33)."""
-        if self._working is not None and not self._working.release_memory(SETTLE_TIMEOUT_S):
+        if self._worker is not None and not self._worker.release_memory(SETTLE_TIMEOUT_S):
             log.warning("transfers are under way %s s after vLLM went to sleep", SETTLE_TIMEOUT_S)
 
     def restore_kv_caches(self) -> None:
-        if self._working is not None:
-            self._working.register_memory()
+        if self._worker is not None:
+            self._worker.register_memory()
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
-        if self._working is not None:
-            self._working.start_loads(self._get_connector_metadata().step)
+        if self._worker is not None:
+            self._worker.start_loads(self._get_connector_metadata().step)
 
     def wait_for_layer_load(self, layer_name: str) -> None:
         """Does nothing, since requests are scheduled only when they are loaded."""
@@ -299,8 +299,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         """Does nothing, since whole blocks are saved after the step."""
 
     def wait_for_save(self) -> None:
-        if self._working is not None:
-            self._working.start_saves(self._get_connector_metadata().step)
+        if self._worker is not None:
+            self._worker.start_saves(self._get_connector_metadata().step)
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:
         """Returns the loads that have ended, and those that have failed as a whole.
@@ -308,7 +308,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         vLLM can keep the start of a failed load only for one group of full attention. A window or a
         state that belongs to the load's end says nothing of an earlier place.
         """
-        loads = self._working.take_finished() if self._working is not None else {}
+        loads = self._worker.take_finished() if self._worker is not None else {}
         results = KVConnectorTransferResults(finished_recving=set(loads))
         if loads and is_plain(self._kv_cache_config):
             self._failed_blocks.update(*loads.values())
@@ -324,20 +324,20 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         return failed
 
     def build_connector_worker_meta(self) -> SavesDone | None:
-        return self._working.take_saved() if self._working is not None else None
+        return self._worker.take_saved() if self._worker is not None else None
 
     # -- both
 
     def get_kv_connector_stats(self) -> Stats | None:
-        scheduling = self._scheduling
-        if scheduling and (dropped := scheduling.take_dropped()):
+        scheduler = self._scheduler
+        if scheduler and (dropped := scheduler.take_dropped()):
             self._notices.tell_dropped("save", "saves hold all that saving_share_max allows")
             self._tally.add(save_failed_blocks=dropped)
             self._cache.usage.add("dropped", dropped, dropped)
-        if scheduling and (declined := scheduling.take_declined()):
+        if scheduler and (declined := scheduler.take_declined()):
             self._notices.tell_declined()
             self._tally.add(declined_blocks=declined)
-        if self._working is not None:  # A scheduler in the same process would count them again.
+        if self._worker is not None:  # A scheduler in the same process would count them again.
             self._tally.follow_rdma(self._cache.client.rdma_metrics())
         counts = self._tally.take()
         return Stats(data=counts) if counts else None
@@ -360,8 +360,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         """Gives the saves under way ``shutdown_timeout_s`` to end, and disconnects."""
         if self._events is not None:
             self._events.close()
-        if self._working is not None:
-            self._working.close(self._options.shutdown_timeout_s)
+        if self._worker is not None:
+            self._worker.close(self._options.shutdown_timeout_s)
         self._retention.close()
         try:
             self._cache.close()
@@ -369,25 +369,25 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             log.warning("shutdown: %s", e)
 
 
-def _workers_halves(connector: Any) -> Iterator[P2PKVConnector]:
+def _our_connectors(connector: Any) -> Iterator[P2PKVConnector]:
     """Yields the connector itself if it is ours, and those of its members that are."""
     if isinstance(connector, P2PKVConnector):
         yield connector
     for member in getattr(connector, "sub_connectors", ()):
-        yield from _workers_halves(member)
+        yield from _our_connectors(member)
 
 
 def _facts_of(worker: Any) -> WorkerFacts:
     """Runs in a worker."""
-    facts = next(_workers_halves(get_kv_transfer_group()))._facts
+    facts = next(_our_connectors(get_kv_transfer_group()))._facts
     assert facts is not None, "vLLM gives the workers their caches before it makes the scheduler"
     return facts
 
 
 def _end_saves(worker: Any) -> bool:
     """Runs in a worker. Returns True once no save reads the engine's memory any more."""
-    halves = _workers_halves(get_kv_transfer_group())
-    return all(half._working is None or half._working.flush(SETTLE_TIMEOUT_S) for half in halves)
+    connectors = _our_connectors(get_kv_transfer_group())
+    return all(c._worker is None or c._worker.flush(SETTLE_TIMEOUT_S) for c in connectors)
 
 
 def _refused(request: str, digest: str) -> None:

@@ -1,4 +1,4 @@
-"""The half in the scheduler: which blocks of which request are loaded, and which are saved. Pure.
+"""The connector's scheduler, which decides which blocks are loaded and which are saved. Pure.
 
 Of a request there are, in this order: blocks that the engine has itself; blocks that are found in
 the store, and loaded; the rest, which is computed, and saved when it is full. A request waits
@@ -66,7 +66,7 @@ class Handover:
         self.next_at = now + self.pause
 
 
-class Scheduling:
+class ConnectorScheduler:
     """``now`` is monotonic nanoseconds. Called by one thread."""
 
     def __init__(
@@ -86,7 +86,7 @@ class Scheduling:
         pace: Pace | None = None,
         recomputes: bool = False,
     ) -> None:
-        """Sets up the scheduler's half.
+        """Sets up the connector's scheduler.
 
         ``hands_over`` says that another engine goes on with the requests of this one, and ``alone``
         that the engine has no other connector. ``refused`` is told of requests whose producer has

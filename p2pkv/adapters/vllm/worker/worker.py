@@ -1,4 +1,4 @@
-"""The half in each worker: moves blocks between the engine's memory and the store.
+"""The connector's worker, which moves blocks between the engine's memory and the store.
 
 Loads and saves have threads of their own, and move their blocks in batches. A direct batch names
 the engine's pages to the client. A staged one goes through a buffer, and a GPU copies one buffer
@@ -119,7 +119,7 @@ class Buffers:
         self._free.put(buffer)
 
 
-class Working:
+class ConnectorWorker:
     """Any thread may ask it; plans come from one."""
 
     def __init__(
@@ -134,7 +134,7 @@ class Working:
         more_groups: Sequence[GroupMemory] = (),
         registers: bool = True,
     ) -> None:
-        """Sets up the worker's half.
+        """Sets up the connector's worker.
 
         ``pages``, ``first_shard`` and ``writer`` are the GroupMemory of vLLM's first group of
         layers, which for many models is the only one. Without ``registers``, all blocks are staged.
