@@ -73,6 +73,25 @@ def test_imports_point_one_way(graph):
     assert not wrong, "\n".join(sorted(wrong))
 
 
+def test_imports_point_one_way_within_the_vllm_adapter(graph):
+    order = """
+        internals | options | metadata | layer_groups | tally < cacheable | identity | metrics
+        < hinted < scheduler | worker | tier < connector
+    """
+    level = {
+        name.strip(): n for n, names in enumerate(order.split("<")) for name in names.split("|")
+    }
+    part = {m: m.split(".")[2] for m in graph if m.startswith("adapters.vllm.")}
+    assert set(part.values()) == set(level)
+    wrong = [
+        f"{module} imports {other}"
+        for module in part
+        for other in graph[module] & part.keys()
+        if part[other] != part[module] and level[part[other]] >= level[part[module]]
+    ]
+    assert wrong == []
+
+
 def test_no_modules_import_each_other_in_a_circle(graph):
     graphlib.TopologicalSorter(graph).prepare()  # its CycleError names them
 

@@ -3,6 +3,8 @@
 The worker never runs the model, so neither a GPU nor a build for CPUs is needed.
 """
 
+import re
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -203,6 +205,17 @@ def test_a_fetch_is_sent_to_the_store_when_its_request_arrives(cluster, engine):
     hashes, _ = engine.do(queue, as_json(envelope()))
     _, keys = engine.do(queue, as_json(envelope(fetch(hashes))))
     assert keys == stored(cluster) != set()
+
+
+def test_the_manual_lists_the_methods_of_the_core_that_are_wrapped(adapter, engine):
+    def wrapped(llm):
+        core = core_of(llm)
+        return {name for name in vars(core) if callable(getattr(type(core), name, None))}
+
+    page = (Path(__file__).parents[2] / "docs/engines.md").read_text()
+    section = page.partition("### What the adapter wraps in vLLM")[2].partition("\n#")[0]
+    listed = set(re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE))
+    assert engine.do(wrapped) == (listed if adapter is connector else listed - {"_reset_caches"})
 
 
 def test_a_sleep_deletes_nothing(cluster, engine):

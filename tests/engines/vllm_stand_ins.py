@@ -23,7 +23,7 @@ from vllm.v1.kv_offload.tiering import spec as tiering
 from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 from vllm.v1.worker.cpu_worker import CPUWorker
 
-from p2pkv.adapters.vllm.core import EngineCoreAccess
+from p2pkv.adapters.vllm.internals import EngineCoreAccess
 
 # vLLM collects garbage seven times in an engine's life, which takes a third of its start.
 gc.collect = lambda generation=2: 0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from p2pkv.adapters.vllm import versions
+from p2pkv.adapters.vllm import internals
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.errors import ConfigError
 
@@ -27,7 +27,7 @@ def check_cacheable(caches: Any, engine: Any) -> None:
     groups = caches.kv_cache_groups
     if not groups:
         raise ConfigError("the model has no KV cache: start vLLM without the connector")
-    names = [versions.kind_names(group) for group in groups]
+    names = [internals.kind_names(group) for group in groups]
     if unknown := sorted(set[str]().union(*names) - KINDS.keys()):
         draft = "leave out the draft model if it has them, or " if engine.speculative_config else ""
         raise ConfigError(
@@ -48,7 +48,7 @@ def check_cacheable(caches: Any, engine: Any) -> None:
 
 def is_plain(caches: Any) -> bool:
     """Returns what ``LayerGroups.plain`` is, for a worker."""
-    return [versions.kind_names(group) for group in caches.kv_cache_groups] == [{"FullAttention"}]
+    return [internals.kind_names(group) for group in caches.kv_cache_groups] == [{"FullAttention"}]
 
 
 def layer_groups(caches: Any, manager: Any, hash_tokens: int) -> LayerGroups:
@@ -56,14 +56,14 @@ def layer_groups(caches: Any, manager: Any, hash_tokens: int) -> LayerGroups:
 
     Raises ConfigError if vLLM's own names for its blocks cannot be trusted.
     """
-    managers, groups = manager.coordinator.single_type_managers, []
-    if any(map(versions.misnames_states, managers)):
+    managers, groups = internals.group_managers(manager), []
+    if any(map(internals.misnames_states, managers)):
         raise ConfigError(
             f"with hashes of {hash_tokens} tokens, which are finer than its blocks, this vLLM can "
             "take one state of this model's Mamba layers for another: leave out "
             "--prefix-match-unit, or use vLLM 0.35 or later"
         )
     for number, (group, own) in enumerate(zip(caches.kv_cache_groups, managers, strict=True)):
-        (kind,) = {KINDS[name] for name in versions.kind_names(group)}
+        (kind,) = {KINDS[name] for name in internals.kind_names(group)}
         groups.append(LayerGroup(number, kind, own.block_size, own.get_num_skipped_tokens))
     return LayerGroups(groups, hash_tokens, managers[0].cache_hit_alignment_tokens)

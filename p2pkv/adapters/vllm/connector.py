@@ -8,7 +8,7 @@ one for all its members before vLLM 0.35.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 from vllm.distributed.kv_transfer import get_kv_transfer_group
@@ -29,10 +29,10 @@ from p2pkv.adapters.pace import Pace
 from p2pkv.adapters.retention import Retention
 from p2pkv.adapters.vllm import register
 from p2pkv.adapters.vllm.cacheable import check_cacheable, is_plain, layer_groups
-from p2pkv.adapters.vllm.core import EngineCoreAccess
 from p2pkv.adapters.vllm.identity import fingerprints
 from p2pkv.adapters.vllm.identity.engine import EngineIdentity
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
+from p2pkv.adapters.vllm.internals import Call, EngineCoreAccess, PrefixCacheReset, announces_sleep
 from p2pkv.adapters.vllm.metadata import LOG, SavesDone, StepPlan, WorkerFacts
 from p2pkv.adapters.vllm.metrics import PromMetrics, Stats
 from p2pkv.adapters.vllm.options import Options, read
@@ -135,8 +135,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             pace=Pace(self._cache.config.compute_bytes_per_s),
             recomputes=recomputes,
         )
-        core.around("reset_prefix_cache", self._reset_prefix_cache)
-        core.around("_reset_caches", self._reset_for_pause)
+        core.wrap_reset_prefix_cache(self._reset_prefix_cache)
+        core.wrap_reset_caches(self._reset_for_pause)
         if medium := options.events_medium:
             watcher = Watcher(self._cache.client, options.events_blocks_max)
             self._events = Events(watcher, pool, layers, medium)
@@ -219,7 +219,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
 
     # -- resets
 
-    def _reset_prefix_cache(self, call: Callable[[], Any], arguments: dict[str, Any]) -> Any:
+    def _reset_prefix_cache(self, call: Call, reset: PrefixCacheReset) -> Any:
         """Ends the saves under way, and then resets the cache, which vLLM refuses while they last.
 
         Their end is otherwise reported by a step, and an engine in its caller's process makes none
@@ -227,12 +227,12 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         """
         assert self._core is not None
         assert self._scheduler is not None
-        can_succeed = self._core.idle or arguments.get("reset_running_requests")
+        can_succeed = self._core.idle or reset.running_requests
         if can_succeed and self._scheduler.busy and all(self._core.ask_workers(_end_saves)):
             self._scheduler.release_blocks()
         return call()
 
-    def _reset_for_pause(self, call: Callable[[], Any], arguments: dict[str, Any]) -> Any:
+    def _reset_for_pause(self, call: Call) -> Any:
         self._pausing = True
         try:
             return call()
@@ -267,8 +267,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         memory = WorkerMemory(kv_caches, self._kv_cache_config, self._vllm_config, self._options)
         self._facts = memory.facts
         first, *more = memory.groups
-        sleeps_unannounced = self._vllm_config.model_config.enable_sleep_mode and not hasattr(
-            KVConnectorBase_V1, "unregister_kv_caches"
+        sleeps_unannounced = (
+            self._vllm_config.model_config.enable_sleep_mode and not announces_sleep()
         )
         if sleeps_unannounced:
             log.info("blocks are staged, since this vLLM tells no connector when it sleeps")

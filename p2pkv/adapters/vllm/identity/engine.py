@@ -9,30 +9,23 @@ from __future__ import annotations
 
 import enum
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.settings import digest_of, flatten
-from p2pkv.adapters.vllm.core import EngineCoreAccess
 from p2pkv.adapters.vllm.identity import fingerprints, inspection
 from p2pkv.adapters.vllm.identity.block_names import BlockNames, ByContent
 from p2pkv.adapters.vllm.identity.harmless import HARMLESS
 from p2pkv.adapters.vllm.identity.loras import Loras
+from p2pkv.adapters.vllm.internals import Call, EngineCoreAccess, PrefixCacheReset, started_ns
 from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.weights import unique
 
 log = logs.logger(LOG)
-
-READ_ONLY_CALLS = ("has_incomplete_weight_update", "compute_weight_checksums", "synchronize_device")
-"""These methods of a worker change no weights. Health checks call the first one all the time."""
-UPDATE_CALLS = ("reload_weights", "update_weights", "finish_weight_update")
-"""vLLM updates the weights itself by these methods of a worker."""
-
-Call = Callable[[], Any]
 
 
 class Doubt(enum.IntEnum):
@@ -69,7 +62,7 @@ class EngineIdentity:
     ) -> None:
         self._core, self._cache, self._offloads = core, cache, offloads
         config = core.config
-        reports = core.ask_workers(inspection.report, _started_ns(config))
+        reports = core.ask_workers(inspection.report, started_ns(config))
         settings = _merged([report.settings for report in reports])
         self._weights = self._first_weights = _combined([report.weights for report in reports])
         architecture = str(config.model_config.architecture)
@@ -91,11 +84,11 @@ class EngineIdentity:
         )
         cache.usage.model = by_name.model
         cache.announce(self.fingerprint, settings=settings if by_content else None)
-        core.around("add_request", self._add_request)
-        core.around("collective_rpc", self._call_workers)
-        core.around("reset_prefix_cache", self._reset_cache)
-        core.around("add_lora", self._add_lora)
-        core.around("remove_lora", self._remove_lora)
+        core.wrap_add_request(self._add_request)
+        core.wrap_collective_rpc(self._call_workers)
+        core.wrap_reset_prefix_cache(self._reset_cache)
+        core.wrap_add_lora(self._add_lora)
+        core.wrap_remove_lora(self._remove_lora)
 
     def refresh(self) -> bool:
         """Brings the fingerprint up to date, and returns True if it has changed. Costs nothing
@@ -132,45 +125,34 @@ class EngineIdentity:
 
     # -- what the core is asked to do
 
-    def _add_request(self, call: Call, arguments: dict[str, Any]) -> Any:
+    def _add_request(self, call: Call, request: Any) -> Any:
         if self._core.idle:
             self._doubt = max(self._doubt, Doubt.WAS_IDLE)
         return call()
 
-    def _call_workers(self, call: Call, arguments: dict[str, Any]) -> Any:
-        if arguments["method"] in READ_ONLY_CALLS:
-            return call()
+    def _call_workers(self, call: Call, by_engine: bool) -> Any:
         self._doubt = Doubt.WORKERS_CALLED
         result = call()
-        self._core.ask_workers(inspection.update_ended, arguments["method"] in UPDATE_CALLS)
+        self._core.ask_workers(inspection.update_ended, by_engine)
         return result
 
-    def _reset_cache(self, call: Call, arguments: dict[str, Any]) -> Any:
+    def _reset_cache(self, call: Call, reset: PrefixCacheReset) -> Any:
         self._doubt = max(self._doubt, Doubt.CACHE_RESET)
         cleared = call()
-        if cleared and (arguments.get("reset_connector") or not self._offloads):
+        if cleared and (reset.connector or not self._offloads):
             self.names.cache_cleared()
         return cleared
 
-    def _add_lora(self, call: Call, arguments: dict[str, Any]) -> Any:
+    def _add_lora(self, call: Call, lora: Any) -> Any:
         began_ns = time.time_ns()
         added = call()
-        self._loras.loaded(arguments["lora_request"], began_ns)
+        self._loras.loaded(lora, began_ns)
         return added
 
-    def _remove_lora(self, call: Call, arguments: dict[str, Any]) -> Any:
+    def _remove_lora(self, call: Call, lora_id: int) -> Any:
         removed = call()
-        self._loras.removed(arguments["lora_id"])
+        self._loras.removed(lora_id)
         return removed
-
-
-def _started_ns(config: Any) -> int | None:
-    """Returns the time of day at which the engine's configuration was made, or None.
-
-    vLLM names an engine by that time, and appends the rank of data parallelism.
-    """
-    digits = config.instance_id.partition("_")[0]
-    return int(digits) if digits.isdecimal() else None
 
 
 def _hashes_media(config: Any) -> bool:

@@ -1,4 +1,4 @@
-"""What a worker of vLLM has loaded. These functions run in the worker's process, by ``core``.
+"""What a worker of vLLM has loaded. The core runs these functions in the worker's process.
 
 None of them raises: a worker that cannot tell its weights gives a digest that nobody else has.
 """
@@ -16,6 +16,7 @@ from p2pkv.adapters import checkpoints, logs
 from p2pkv.adapters.checkpoints import Checkpoint, UnknownWeights
 from p2pkv.adapters.settings import flatten, rope_depends_on_length
 from p2pkv.adapters.vllm.identity.harmless import HARMLESS, MAXIMUM_LENGTH
+from p2pkv.adapters.vllm.internals import model_layers
 from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.adapters.weights import Weights, unique
 
@@ -160,7 +161,7 @@ def _kernels(config: Any) -> dict[str, Any]:
     import torch
     from vllm.platforms import current_platform
 
-    layers = config.compilation_config.static_forward_context.values()
+    layers = model_layers(config).values()
     attention = [layer for layer in layers if hasattr(layer, "get_attn_backend")]
     backends = {f"{a.get_attn_backend().get_name()}/{getattr(a, 'isa', '')}" for a in attention}
     dtypes = {
@@ -200,7 +201,7 @@ def _not_reusable(config: Any) -> str:
     The flag itself does not tell them from those in which a user has turned it off.
     """
     model = config.model_config
-    layers = config.compilation_config.static_forward_context.values()
+    layers = model_layers(config).values()
     classes = [base.__name__ for layer in layers for base in type(layer).__mro__]
     classes.append(str(config.scheduler_config.scheduler_cls))
     reads_both_ways = config.attention_config.use_non_causal or any(

@@ -12,7 +12,7 @@ from typing import Any
 from vllm.distributed.kv_events import AllBlocksCleared, BlockRemoved, BlockStored
 from vllm.v1.core import kv_cache_utils as hashing
 
-from p2pkv.adapters.vllm import versions
+from p2pkv.adapters.vllm import internals
 from p2pkv.adapters.vllm.layer_groups import LayerGroups, LayerKind
 from p2pkv.adapters.vllm.scheduler.scheduler import Stored
 from p2pkv.adapters.watching import Watcher
@@ -41,14 +41,16 @@ class Events:
         self._block = layers.block_tokens
         self._medium = medium
         # Nobody else would take back what an engine told under this name before a restart.
-        pool.kv_event_queue.append(AllBlocksCleared())
+        internals.queued_events(pool).append(AllBlocksCleared())
         watcher.start()
 
     def begin_step(self) -> None:
         """Forgets all announced blocks if vLLM has cleared its cache, since routers then
         do so too.
         """
-        if any(isinstance(event, AllBlocksCleared) for event in self._pool.kv_event_queue):
+        if any(
+            isinstance(event, AllBlocksCleared) for event in internals.queued_events(self._pool)
+        ):
             self.forget_all()
 
     def forget_all(self) -> None:
@@ -80,7 +82,7 @@ class Events:
             lora_name=lora and lora.name,
             extra_keys=self._extra_keys(request, run),
             group_idx=self._group,
-            **versions.event_fields(self._pool, request, ends),
+            **internals.event_fields(self._pool, request, ends),
         )
 
     def _extra_keys(self, request: Any, run: range) -> Any:
@@ -88,7 +90,7 @@ class Events:
         extras, image = [], 0
         for i in run:
             tokens = i * self._block, (i + 1) * self._block
-            extra, image = versions.extra_hash_keys(self._pool, request, *tokens, image)
+            extra, image = internals.extra_hash_keys(self._pool, request, *tokens, image)
             extras.append(extra)
         return hashing.to_event_extra_keys(extras)
 

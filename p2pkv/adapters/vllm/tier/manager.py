@@ -10,7 +10,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Any
 
 from vllm.platforms import current_platform
@@ -21,10 +21,10 @@ from vllm.v1.metrics.cache_hit_source import CacheHitSource
 from p2pkv.adapters import logs
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.adapters.retention import Retention
-from p2pkv.adapters.vllm import versions
-from p2pkv.adapters.vllm.core import EngineCoreAccess
+from p2pkv.adapters.vllm import internals
 from p2pkv.adapters.vllm.identity import fingerprints
 from p2pkv.adapters.vllm.identity.engine import EngineIdentity
+from p2pkv.adapters.vllm.internals import Call, EngineCoreAccess
 from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.adapters.vllm.options import Options, read
 from p2pkv.adapters.vllm.tier.requests import TierRequest
@@ -55,7 +55,7 @@ class P2PKVTier(SecondaryTierManager):
         locality: str | None = None,
         **options: Any,
     ) -> None:
-        theirs = versions.tier_arguments(options)
+        theirs = internals.tier_arguments(options)
         super().__init__(
             offloading_spec, primary_kv_view, tier_type, backpressure_detector, **theirs
         )
@@ -81,7 +81,7 @@ class P2PKVTier(SecondaryTierManager):
             self._identity = EngineIdentity(
                 self._core, self._cache, chosen, by_name, hash_tokens, offloads=True
             )
-            self._core.around("add_request", self._add_request)
+            self._core.wrap_add_request(self._add_request)
             made = self._identity.fingerprint
         self._tiering = Tiering(self._cache, primary_kv_view, BlockKeys(made, 0, 1), chosen.ttl_s)
         self._loads: dict[int, dict[bytes, bytes]] = {}
@@ -101,8 +101,8 @@ class P2PKVTier(SecondaryTierManager):
 
     # -- requests
 
-    def _add_request(self, call: Callable[[], Any], arguments: dict[str, Any]) -> Any:
-        self._arriving = arguments["request"]
+    def _add_request(self, call: Call, request: Any) -> Any:
+        self._arriving = request
         try:
             return call()
         finally:
@@ -116,7 +116,7 @@ class P2PKVTier(SecondaryTierManager):
             self._update(name)
             if fetches := self._retention.arrived(name, req_context.kv_hints):
                 self._cache.submit_prefetch(self._keys(known.chunks(self._groups, fetches), name))
-        return versions.tier_request_context()
+        return internals.tier_request_context()
 
     def on_request_finished(self, req_context: Any) -> None:
         self._retention.finished(req_context.req_id, lambda: self._keys_to_retain(req_context))

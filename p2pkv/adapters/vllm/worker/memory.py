@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from p2pkv.adapters.settings import digest_of
-from p2pkv.adapters.vllm import versions
+from p2pkv.adapters.vllm import internals
 from p2pkv.adapters.vllm.metadata import WorkerFacts
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.worker import shards
@@ -60,7 +60,7 @@ class WorkerMemory:
         self.facts = WorkerFacts(ranges, layout, layout_by_head)
 
     def _whole_pages(self, group: Any) -> TorchPages:
-        sizes = {name: spec.page_size_bytes for name, spec in versions.layer_specs(group).items()}
+        sizes = {name: spec.page_size_bytes for name, spec in internals.layer_specs(group).items()}
         return pages_of(self._caches, group.layer_names, self._config.num_blocks, sizes)
 
     # -- by KV head
@@ -70,7 +70,7 @@ class WorkerMemory:
         ranks = parallel.tensor_parallel_size
         if parallel.world_size != ranks or parallel.decode_context_parallel_size > 1:
             return None
-        heads = [self._total_heads(*layer) for layer in versions.layer_specs(group).items()]
+        heads = [self._total_heads(*layer) for layer in internals.layer_specs(group).items()]
         return shards.by_head(heads, shards_max, self._rank, ranks)
 
     def _total_heads(self, name: str, spec: Any) -> int | None:
@@ -102,7 +102,7 @@ class WorkerMemory:
         )
 
     def _pages_by_head(self, group: Any, held: HeldShards, whole: TorchPages) -> TorchPages:
-        specs = versions.layer_specs(group).values()
+        specs = internals.layer_specs(group).values()
         if any(getattr(spec, "max_tp_shards", None) == 1 for spec in specs):
             return whole
         return pages_by_head(self._caches, group.layer_names, self._config.num_blocks, held.number)
@@ -140,6 +140,6 @@ class WorkerMemory:
         return ",".join(facts)
 
     def _backend(self, name: str) -> str:
-        layer = self._engine.compilation_config.static_forward_context.get(name)
+        layer = internals.model_layers(self._engine).get(name)
         backend = layer.get_attn_backend().get_name() if layer is not None else ""
         return f"{backend}/{getattr(layer, 'isa', '')}"

@@ -1,0 +1,248 @@
+"""The adapter's access to vLLM's insides, and all that differs between its supported versions.
+
+The interface of a connector does not show the model, does not tell of updated weights or LoRA
+adapters, and calls ``reset_cache`` for a sleep just as for a user's wish to clear the cache. vLLM's
+EngineCore knows all this. It makes the scheduler, and with it the connector or the tier, so it is
+found among their callers. Six methods of that one instance are wrapped.
+
+docs/engines.md lists them, and tests/engines/test_fit_vllm.py compares that list with a real core.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from functools import wraps
+from types import FrameType
+from typing import Any, NamedTuple, TypeVar
+
+T = TypeVar("T")
+
+Call = Callable[[], Any]
+"""Runs a wrapped method with the arguments of its caller, and returns its result."""
+
+READ_ONLY_CALLS = ("has_incomplete_weight_update", "compute_weight_checksums", "synchronize_device")
+"""These methods of a worker change no weights. Health checks call the first one all the time."""
+UPDATE_CALLS = ("reload_weights", "update_weights", "finish_weight_update")
+"""vLLM updates the weights itself by these methods of a worker."""
+FULL_ATTENTION = ("FullAttentionSpec", "FullAttentionManager")
+"""The base class that stands for full attention: up to 0.34 a layer's spec tells its kind, and
+since 0.35 the manager of its group does."""
+
+
+class PrefixCacheReset(NamedTuple):
+    """What a call of ``reset_prefix_cache`` asks for beside the reset of vLLM's own cache."""
+
+    running_requests: bool
+    """True if running requests are preempted, which would otherwise make the reset fail."""
+    connector: bool
+    """True if the connector's cache is reset too."""
+
+
+class EngineCoreAccess:
+    """vLLM's EngineCore. All calls come from the thread that runs the scheduler."""
+
+    def __init__(self, core: Any) -> None:
+        self._core = core
+        self.config = core.vllm_config
+
+    @classmethod
+    def of_caller(cls) -> EngineCoreAccess | None:
+        """Returns the core that is constructing the caller, or None if there is none."""
+        frame: FrameType | None = sys._getframe()
+        while frame is not None:
+            caller = frame.f_locals.get("self")
+            if any(base.__name__ == "EngineCore" for base in type(caller).__mro__):
+                return cls(caller)
+            frame = frame.f_back
+        return None
+
+    def ask_workers(self, function: Callable[..., T], *arguments: Any) -> list[T]:
+        """Returns ``function(worker, *arguments)`` of each worker, which runs it between steps."""
+        return list(self._core.model_executor.collective_rpc(function, args=arguments))
+
+    @property
+    def paused(self) -> bool:
+        """Returns True while the weights may be half updated, or their memory given away."""
+        return bool(self._core.is_sleeping())
+
+    @property
+    def idle(self) -> bool:
+        return not self._core.scheduler.get_num_unfinished_requests()
+
+    def hash_blocks(self, request: Any) -> list[bytes]:
+        """Returns the hashes of a request's full blocks beyond those that it has."""
+        return list(self._core.request_block_hasher(request))
+
+    # -- The six wrapped methods. A hook makes its ``call`` and returns the result. If a method has
+    # several hooks, the one that was added last runs first.
+
+    def wrap_add_request(self, hook: Callable[[Call, Any], Any]) -> None:
+        """Gives ``hook`` each new request, before the scheduler has it.
+
+        A trainer may have written to the weights while the engine was idle. Also, vLLM shows a tier
+        neither the LoRA nor the media of a request.
+        """
+        self._wrap("add_request", lambda call, given: hook(call, given["request"]))
+
+    def wrap_collective_rpc(self, hook: Callable[[Call, bool], Any]) -> None:
+        """Gives ``hook`` each call to the workers that may change their weights.
+
+        Its second argument is True if the call is one of vLLM's own ways to update them.
+        """
+
+        def unless_read_only(call: Call, given: dict[str, Any]) -> Any:
+            method = given["method"]
+            return call() if method in READ_ONLY_CALLS else hook(call, method in UPDATE_CALLS)
+
+        self._wrap("collective_rpc", unless_read_only)
+
+    def wrap_reset_prefix_cache(self, hook: Callable[[Call, PrefixCacheReset], Any]) -> None:
+        """Gives ``hook`` each reset of vLLM's own cache, which usually follows an update.
+
+        vLLM tells a connector only of some resets, and refuses one while saves hold blocks.
+        """
+
+        def with_request(call: Call, given: dict[str, Any]) -> Any:
+            running, connector = given.get("reset_running_requests"), given.get("reset_connector")
+            return hook(call, PrefixCacheReset(bool(running), bool(connector)))
+
+        self._wrap("reset_prefix_cache", with_request)
+
+    def wrap_reset_caches(self, hook: Callable[[Call], Any]) -> None:
+        """Gives ``hook`` the reset that belongs to a pause or a sleep.
+
+        To a connector it looks like a user's wish to delete the stored blocks.
+        """
+        self._wrap("_reset_caches", lambda call, given: hook(call))
+
+    def wrap_add_lora(self, hook: Callable[[Call, Any], Any]) -> None:
+        """Gives ``hook`` each LoRARequest whose files the workers are about to read."""
+        self._wrap("add_lora", lambda call, given: hook(call, given["lora_request"]))
+
+    def wrap_remove_lora(self, hook: Callable[[Call, int], Any]) -> None:
+        """Gives ``hook`` the id of each LoRA that is unloaded, whose files may then change."""
+        self._wrap("remove_lora", lambda call, given: hook(call, given["lora_id"]))
+
+    def _wrap(self, name: str, hook: Callable[[Call, dict[str, Any]], Any]) -> None:
+        """Replaces a method of the core by ``hook``, which gets the given arguments by name."""
+        method = getattr(self._core, name)
+        signature = inspect.signature(method)
+
+        @wraps(method)  # vLLM converts the arguments of a remote call by their annotations
+        def hooked(*positional: Any, **keywords: Any) -> Any:
+            arguments = signature.bind(*positional, **keywords).arguments
+            return hook(lambda: method(*positional, **keywords), arguments)
+
+        setattr(self._core, name, hooked)
+
+
+# -- Other objects that are no part of a connector's interface.
+
+
+def started_ns(config: Any) -> int | None:
+    """Returns the time of day at which a VllmConfig was made, or None.
+
+    vLLM names an engine by that time, and appends the rank of data parallelism.
+    """
+    digits = config.instance_id.partition("_")[0]
+    return int(digits) if digits.isdecimal() else None
+
+
+def model_layers(config: Any) -> Mapping[str, Any]:
+    """Returns by name the layers that a worker's model has registered, such as all of attention."""
+    layers: Mapping[str, Any] = config.compilation_config.static_forward_context
+    return layers
+
+
+def group_managers(manager: Any) -> Sequence[Any]:
+    """Returns the manager of each group of layers in a KVCacheManager."""
+    managers: Sequence[Any] = manager.coordinator.single_type_managers
+    return managers
+
+
+def queued_events(pool: Any) -> list[Any]:
+    """Returns the list in which a block pool keeps the KV events that vLLM has yet to publish."""
+    events: list[Any] = pool.kv_event_queue
+    return events
+
+
+# -- What differs between versions. Each function looks at vLLM's objects and not at a version
+# number, so a build between two releases is served too.
+
+
+def announces_sleep() -> bool:
+    """Returns True if vLLM tells a connector before it gives the cache's memory away (0.33)."""
+    from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
+
+    return hasattr(KVConnectorBase_V1, "unregister_kv_caches")
+
+
+def layer_specs(group: Any) -> dict[str, Any]:
+    """Returns the KVCacheSpec of each layer in a group."""
+    if hasattr(group, "kv_cache_specs"):  # since 0.35
+        return dict(group.kv_cache_specs)
+    by_layer = getattr(group.kv_cache_spec, "kv_cache_specs", {})
+    return {name: by_layer.get(name, group.kv_cache_spec) for name in group.layer_names}
+
+
+def kind_names(group: Any) -> set[str]:
+    """Returns vLLM's names for the kinds of layers in a group. All full attention has one name."""
+    manager = getattr(group, "manager_cls", None)
+    if manager:
+        kinds = {manager}
+    else:  # not by its layers, of which a pipeline stage may have none
+        whole = group.kv_cache_spec
+        kinds = set(map(type, getattr(whole, "kv_cache_specs", {"": whole}).values()))
+    return {
+        "FullAttention"
+        if any(base.__name__ in FULL_ATTENTION for base in kind.__mro__)
+        else kind.__name__.removesuffix("Spec").removesuffix("Manager")
+        for kind in kinds
+    }
+
+
+def misnames_states(manager: Any) -> bool:
+    """Returns True if a group's manager can give a recurrent state the hash of a later token.
+
+    Before 0.35 it does when a step begins at a hit within a block, and keeps a state on its way.
+    """
+    return bool(
+        getattr(manager, "has_prefill_checkpoint_blocks", False)
+        and manager.cache_hit_alignment_tokens < manager.block_size
+        and not hasattr(manager, "_record_mid_block_states")
+    )
+
+
+def event_fields(pool: Any, request: Any, ends: range) -> dict[str, Any]:
+    """Returns the fields that a BlockStored event has since 0.33, for blocks that end at these
+    tokens. With EAGLE or MTP the tokens behind a block are then part of its hash."""
+    if not getattr(pool, "num_hash_lookahead_tokens", 0):
+        return {}
+    return {"lookahead_token_ids": [pool.get_lookahead_token_ids(request, end) for end in ends]}
+
+
+def extra_hash_keys(pool: Any, request: Any, start: int, end: int, medium: int) -> tuple[Any, int]:
+    """Returns what a block's hash has beside its tokens, and the index of the next medium."""
+    from vllm.v1.core.kv_cache_utils import generate_block_hash_extra_keys
+
+    generate = getattr(pool, "generate_event_extra_keys", generate_block_hash_extra_keys)
+    keys, medium = generate(request, start, end, medium)
+    return keys, medium
+
+
+def tier_request_context() -> Any:
+    """Returns what a tier answers to a new request: that it has no wishes."""
+    from vllm.v1.kv_offload import base
+    from vllm.v1.kv_offload.tiering import base as tiering
+
+    return getattr(tiering, "SecondaryTierRequestContext", base.RequestOffloadingContext)()
+
+
+def tier_arguments(options: dict[str, Any]) -> dict[str, Any]:
+    """Takes out of a tier's options those that are meant for its base class since 0.35."""
+    from vllm.v1.kv_offload.tiering.base import SecondaryTierManager
+
+    known = hasattr(SecondaryTierManager, "access_mode") and "access_mode" in options
+    return {"access_mode": options.pop("access_mode")} if known else {}
