@@ -25,6 +25,7 @@ from p2pkv.adapters.announcing import check_same, others_of_model
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.adapters.vllm.identity import fingerprints
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
+from p2pkv.adapters.vllm.identity.naming import BlockNaming
 from p2pkv.adapters.vllm.layer_groups import LayerGroups
 from p2pkv.adapters.vllm.metadata import SavesDone, StepPlan, Transfer, WorkerFacts
 from p2pkv.adapters.vllm.options import Options, read
@@ -441,7 +442,7 @@ def made(options: Options = OPTIONS, seed: str = "s", facts: Any = FACTS, tokens
     layers = LayerGroups([FULL._replace(block_tokens=tokens)], tokens)
     by_name = fingerprints.of_connector(engine(**changes), layers, facts, seed, options)
     shape = fingerprints.across_ranks(by_name, facts)
-    return fingerprints.chosen(options, by_name, "Llama", weights, settings or {}, shape)
+    return BlockNaming(options).fingerprint(by_name, "Llama", weights, settings or {}, shape)
 
 
 @pytest.mark.parametrize(

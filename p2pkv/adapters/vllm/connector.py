@@ -31,6 +31,7 @@ from p2pkv.adapters.vllm import register
 from p2pkv.adapters.vllm.cacheable import check_cacheable, is_plain, layer_groups
 from p2pkv.adapters.vllm.identity import fingerprints
 from p2pkv.adapters.vllm.identity.engine import EngineIdentity
+from p2pkv.adapters.vllm.identity.naming import BlockNaming
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.internals import Call, EngineCoreAccess, PrefixCacheReset, announces_sleep
 from p2pkv.adapters.vllm.metadata import LOG, SavesDone, StepPlan, WorkerFacts
@@ -109,7 +110,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         facts = core.ask_workers(_facts_of)
         by_name = fingerprints.of_connector(config, layers, facts, DEFAULT_NONE_HASH_SEED, options)
         shape = fingerprints.across_ranks(by_name, facts)
-        identity = EngineIdentity(core, self._cache, options, by_name, hash_tokens, shape=shape)
+        naming = BlockNaming(options)
+        identity = EngineIdentity(core, self._cache, naming, by_name, hash_tokens, shape=shape)
         self._identity = identity
         shards = [set[int]().union(*of) for of in zip(*(f.shards for f in facts), strict=True)]
         pool, transfer = kv_cache_manager.block_pool, config.kv_transfer_config

@@ -20,9 +20,9 @@ from p2pkv.adapters.vllm.identity import fingerprints, inspection
 from p2pkv.adapters.vllm.identity.block_names import BlockNames, ByContent
 from p2pkv.adapters.vllm.identity.harmless import HARMLESS
 from p2pkv.adapters.vllm.identity.loras import Loras
+from p2pkv.adapters.vllm.identity.naming import BlockNaming
 from p2pkv.adapters.vllm.internals import Call, EngineCoreAccess, PrefixCacheReset, started_ns
 from p2pkv.adapters.vllm.metadata import LOG
-from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.weights import unique
 
 log = logs.logger(LOG)
@@ -46,14 +46,14 @@ class EngineIdentity:
 
     ``by_name``: the engine's fingerprint as far as it does not depend on the workers' reports.
     ``offloads``: the engine keeps blocks in a connector, which a plain reset does not clear.
-    ``shape``: see ``fingerprints.chosen``.
+    ``shape``: see ``BlockNaming.fingerprint``.
     """
 
     def __init__(
         self,
         core: EngineCoreAccess,
         cache: Cache,
-        options: Options,
+        naming: BlockNaming,
         by_name: Fingerprint,
         hash_tokens: int,
         *,
@@ -66,24 +66,24 @@ class EngineIdentity:
         settings = _merged([report.settings for report in reports])
         self._weights = self._first_weights = _combined([report.weights for report in reports])
         architecture = str(config.model_config.architecture)
-        self._first = self.fingerprint = fingerprints.chosen(
-            options, by_name, architecture, self._weights, settings, shape
+        self._first = self.fingerprint = naming.fingerprint(
+            by_name, architecture, self._weights, settings, shape
         )
         self._doubt = Doubt.NONE
         self._loras = Loras(flatten({"lora": config.lora_config}, HARMLESS))
         not_reusable = max(report.not_reusable for report in reports)
         if not_reusable:
             log.warning("nothing is loaded or saved: %s", not_reusable)
-        by_content = options.naming == "content"
+        loras = ByContent(self._loras.digest, core.hash_blocks) if naming.digests_loras else None
         self.names = BlockNames(
             hash_tokens,
             reusable=not not_reusable,
             media_hashed=_hashes_media(config),
-            loras=ByContent(self._loras.digest, core.hash_blocks) if by_content else None,
+            loras=loras,
             warn=lambda text: log.warning("%s", text),
         )
         cache.usage.model = by_name.model
-        cache.announce(self.fingerprint, settings=settings if by_content else None)
+        cache.announce(self.fingerprint, settings=naming.counted_settings(settings))
         core.wrap_add_request(self._add_request)
         core.wrap_collective_rpc(self._call_workers)
         core.wrap_reset_prefix_cache(self._reset_cache)

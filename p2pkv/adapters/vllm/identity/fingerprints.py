@@ -3,21 +3,20 @@
 It is made in two steps. The fingerprint *by name* has the model's name and the shape of a block.
 It was the whole fingerprint in p2pkv 0.2.0, so it must stay as it is: users have pinned it, and
 ``naming = "legacy"`` finds the blocks that were stored under it. The fingerprint *by content*
-replaces the name with the digests of the weights and the settings.
+replaces the name with the digests of the weights and the settings. ``naming`` chooses between them.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from msgspec.structs import replace
 
 from p2pkv.adapters import logs
-from p2pkv.adapters.announcing import SETTINGS, WEIGHTS
+from p2pkv.adapters.announcing import WEIGHTS
 from p2pkv.adapters.keys import Fingerprint
-from p2pkv.adapters.settings import digest_of
 from p2pkv.adapters.vllm.layer_groups import LayerGroups
 from p2pkv.adapters.vllm.metadata import LOG, WorkerFacts
 from p2pkv.adapters.vllm.options import Options
@@ -104,31 +103,6 @@ def of_tier(config: Any, chunk_bytes: int, device: str, options: Options) -> Fin
             ("groups", str(groups)),
         ),
     )
-
-
-def chosen(
-    options: Options,
-    by_name: Fingerprint,
-    architecture: str,
-    weights: str,
-    settings: Mapping[str, str],
-    shape: Fingerprint | None = None,
-) -> Fingerprint:
-    """Returns the fingerprint that the options ask for. Raises ConfigError if they demand another.
-
-    A pinned fingerprint by name is accepted too, so that an upgrade stops no engine. ``shape`` is
-    what the fingerprint by content is made from, if not the one by name.
-    """
-    made = by_name
-    if options.naming == "content":
-        shape = shape or by_name
-        extra = (*shape.extra, (WEIGHTS, weights), (SETTINGS, digest_of(settings)))
-        made = replace(shape, model=(options.model or architecture)[:512], extra=extra)
-    if options.fingerprint not in ("", made.digest(), by_name.digest()):
-        raise ConfigError(
-            f"fingerprint = {options.fingerprint!r}: this engine has {made.digest()}: {made}"
-        )
-    return made
 
 
 def with_weights(fingerprint: Fingerprint, weights: str) -> Fingerprint:

@@ -19,17 +19,17 @@ from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager
 from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from p2pkv.adapters import logs
-from p2pkv.adapters.keys import BlockKeys, Fingerprint
+from p2pkv.adapters.keys import BlockKeys
 from p2pkv.adapters.retention import Retention
 from p2pkv.adapters.vllm import internals
 from p2pkv.adapters.vllm.identity import fingerprints
 from p2pkv.adapters.vllm.identity.engine import EngineIdentity
+from p2pkv.adapters.vllm.identity.naming import BlockNaming
 from p2pkv.adapters.vllm.internals import Call, EngineCoreAccess
 from p2pkv.adapters.vllm.metadata import LOG
-from p2pkv.adapters.vllm.options import Options, read
+from p2pkv.adapters.vllm.options import read
 from p2pkv.adapters.vllm.tier.requests import TierRequest
 from p2pkv.adapters.vllm.tier.tiering import Tiering
-from p2pkv.adapters.weights import unique
 from p2pkv.errors import P2PKVError
 
 log = logs.logger(LOG)
@@ -74,30 +74,20 @@ class P2PKVTier(SecondaryTierManager):
         """The requests that were brought up to date in this step."""
         self._arriving: Any = None
         """The request that the core is adding."""
+        naming = BlockNaming(chosen)
         if self._core is None:
-            made = self._without_engine(chosen, by_name)
+            made = naming.fingerprint_without_engine(by_name)
+            self._cache.announce(made)
         else:
             hash_tokens = config.cache.tokens_per_hash
             self._identity = EngineIdentity(
-                self._core, self._cache, chosen, by_name, hash_tokens, offloads=True
+                self._core, self._cache, naming, by_name, hash_tokens, offloads=True
             )
             self._core.wrap_add_request(self._add_request)
             made = self._identity.fingerprint
         self._tiering = Tiering(self._cache, primary_kv_view, BlockKeys(made, 0, 1), chosen.ttl_s)
         self._loads: dict[int, dict[bytes, bytes]] = {}
         """By load, vLLM's keys of its chunks by their names."""
-
-    def _without_engine(self, options: Options, by_name: Fingerprint) -> Fingerprint:
-        """Returns the fingerprint of a tier that a program has made by itself. No weights can be
-        seen then, so only a name that the program gives can stand for them."""
-        weights = options.model or unique()
-        if options.naming == "content" and not options.model:
-            log.warning(
-                "there is no EngineCore to ask for the weights: set `model` to share blocks"
-            )
-        made = fingerprints.chosen(options, by_name, by_name.model, weights, {})
-        self._cache.announce(made)
-        return made
 
     # -- requests
 

@@ -10,6 +10,7 @@ import torch
 
 from p2pkv.adapters.settings import digest_of
 from p2pkv.adapters.vllm import internals
+from p2pkv.adapters.vllm.identity.naming import BlockNaming
 from p2pkv.adapters.vllm.metadata import WorkerFacts
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.worker import shards
@@ -46,7 +47,7 @@ class WorkerMemory:
         layout = "+".join(map(self._layout_of_rank, groups, whole))
         cut = [self._by_head(group, options.shards_per_block) for group in groups]
         held = [shard for shard in cut if shard is not None]
-        if len(held) == len(groups) and options.naming == "content":
+        if len(held) == len(groups) and BlockNaming(options).cuts_by_head:
             pages = list(map(self._pages_by_head, groups, held, whole))
             layout_by_head = "+".join(map(self._layout_of_shard, groups, pages))
         else:

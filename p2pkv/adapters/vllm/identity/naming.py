@@ -1,0 +1,81 @@
+"""Decides all that the option ``naming`` changes in the keys and values of blocks.
+
+Under ``content``, blocks are named by what the engine has loaded. Under ``legacy``, they are named
+and cut as in p2pkv 0.2.0, which knew a model and a LoRA only by name and stored each rank's blocks
+whole. ``fingerprints`` explains the two kinds of fingerprint.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from p2pkv.adapters import logs
+from p2pkv.adapters.announcing import SETTINGS, WEIGHTS
+from p2pkv.adapters.keys import Fingerprint
+from p2pkv.adapters.settings import digest_of
+from p2pkv.adapters.vllm.metadata import LOG
+from p2pkv.adapters.vllm.options import Options
+from p2pkv.adapters.weights import unique
+from p2pkv.errors import ConfigError
+
+log = logs.logger(LOG)
+
+
+class BlockNaming:
+    """The naming that an engine's options ask for."""
+
+    def __init__(self, options: Options) -> None:
+        self._options = options
+        self._by_content = options.naming == "content"
+
+    @property
+    def cuts_by_head(self) -> bool:
+        """Returns True if a block is stored as one value for each shard of KV heads, where the
+        model allows that."""
+        return self._by_content
+
+    @property
+    def digests_loras(self) -> bool:
+        """Returns True if a LoRA's blocks are named by its files, and not by vLLM's hashes."""
+        return self._by_content
+
+    def counted_settings(self, settings: Mapping[str, str]) -> Mapping[str, str]:
+        """Returns those of an engine's settings that are part of its fingerprint."""
+        return settings if self._by_content else {}
+
+    def fingerprint(
+        self,
+        by_name: Fingerprint,
+        architecture: str,
+        weights: str,
+        settings: Mapping[str, str],
+        shape: Fingerprint | None = None,
+    ) -> Fingerprint:
+        """Returns the engine's fingerprint. Raises ConfigError if the options demand another.
+
+        A pinned fingerprint by name is accepted too, so that an upgrade stops no engine. ``shape``
+        is what the fingerprint by content is made from, if not the one by name.
+        """
+        options, made = self._options, by_name
+        if self._by_content:
+            shape = shape or by_name
+            extra = (*shape.extra, (WEIGHTS, weights), (SETTINGS, digest_of(settings)))
+            made = replace(shape, model=(options.model or architecture)[:512], extra=extra)
+        if options.fingerprint not in ("", made.digest(), by_name.digest()):
+            raise ConfigError(
+                f"fingerprint = {options.fingerprint!r}: this engine has {made.digest()}: {made}"
+            )
+        return made
+
+    def fingerprint_without_engine(self, by_name: Fingerprint) -> Fingerprint:
+        """Returns the fingerprint of a tier that a program has made by itself.
+
+        No weights can be seen then, so only a name that the program gives can stand for them.
+        """
+        if self._by_content and not self._options.model:
+            log.warning(
+                "there is no EngineCore to ask for the weights: set `model` to share blocks"
+            )
+        return self.fingerprint(by_name, by_name.model, self._options.model or unique(), {})
