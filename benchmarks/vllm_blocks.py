@@ -130,7 +130,6 @@ def worker_of(cache: Cache, pages: TorchPages, options: Options) -> Iterator[Con
         yield worker
     finally:
         worker.release_memory(60)
-        worker.close(60)
 
 
 def bytes_through_slots(cache: Cache) -> int:

@@ -84,7 +84,7 @@ def _policy(config: CacheConfig) -> BreakerPolicy:
     )
 
 
-def backlog_limits(config: CacheConfig) -> BacklogLimits:
+def _backlog_limits(config: CacheConfig) -> BacklogLimits:
     """Returns the limits on the work that may wait in a queue."""
     return BacklogLimits(config.jobs_max, config.jobs_bytes_max, _ns(config.job_age_max_s))
 
@@ -122,13 +122,15 @@ class Cache:
         self._hits = HitCounter(config.requests_max)
         self._pace = Pace(config.compute_bytes_per_s)
         self._measures = measures
-        self._stores = Workers("p2pkv-stores", config.threads, backlog_limits(config))
-        self._loads = Workers("p2pkv-loads", config.threads, backlog_limits(config))
-        self._lookups = Workers("p2pkv-lookups", config.threads, backlog_limits(config))
+        self.store_pool = Workers("p2pkv-stores", config.threads, _backlog_limits(config))
+        """The threads of ``submit_store``. An adapter may give them jobs of its own."""
+        self.load_pool = Workers("p2pkv-loads", config.threads, _backlog_limits(config))
+        """The threads of ``submit_load``. An adapter may give them jobs of its own."""
+        self._lookups = Workers("p2pkv-lookups", config.threads, _backlog_limits(config))
         """Lookups have their own threads, so that a short answer never waits behind gigabytes."""
-        self._prefetches = Workers("p2pkv-prefetches", config.threads, backlog_limits(config))
+        self._prefetches = Workers("p2pkv-prefetches", config.threads, _backlog_limits(config))
         """Prefetches have their own threads, so that a due lookup never waits behind them."""
-        workers = self._stores, self._loads, self._lookups, self._prefetches
+        workers = self.store_pool, self.load_pool, self._lookups, self._prefetches
         self._parts = (*workers, self._guard, self._announcer, self.usage)
         end = partial(_close, self._parts, client if owned else None, CLOSE_TIMEOUT_S)
         self._watch = watch(self, partial(aside, end))
@@ -370,7 +372,7 @@ class Cache:
             if done is not None:
                 done([NotAsked(f"the put was dropped: {why}")] * len(keys))
 
-        taken = self._stores.submit(Job(run, drop), sum(map(size_of, values)))
+        taken = self.store_pool.submit(Job(run, drop), sum(map(size_of, values)))
         if not taken:
             self._dropped(keys, "too many puts were waiting")
         return taken
@@ -385,7 +387,7 @@ class Cache:
         keys, targets = list(keys), list(targets)
         size = sum(map(size_of, targets))
         load = partial(self.load, keys, targets, **options)
-        return self._submit(self._loads, keys, size, load, done)
+        return self._submit(self.load_pool, keys, size, load, done)
 
     def submit_exists(
         self,
@@ -525,8 +527,8 @@ class Cache:
             "misses_unavailable_total": hits.unavailable_total,
             **self._guard.figures(),
             **self.client.rdma_metrics(),
-            **{f"stores_{name}": n for name, n in self._stores.figures().items()},
-            **{f"loads_{name}": n for name, n in self._loads.figures().items()},
+            **{f"stores_{name}": n for name, n in self.store_pool.figures().items()},
+            **{f"loads_{name}": n for name, n in self.load_pool.figures().items()},
             **{f"lookups_{name}": n for name, n in self._lookups.figures().items()},
             **{f"prefetches_{name}": n for name, n in self._prefetches.figures().items()},
         }
@@ -535,7 +537,7 @@ class Cache:
 
     def flush(self, timeout_s: float) -> bool:
         """Waits until all queued stores are done. Returns False if the time ran out first."""
-        return self._stores.idle(timeout_s)
+        return self.store_pool.idle(timeout_s)
 
     def close(self, timeout_s: float = CLOSE_TIMEOUT_S) -> None:
         """Drops the queued work and stops the threads. Raises DeadlineExceeded if one goes on."""

@@ -260,7 +260,6 @@ def moved(store: Store, groups: list[GroupMemory], plan: StepPlan) -> dict[str, 
     half.start_loads(plan)
     half.start_saves(plan)
     assert half.settle(10)
-    half.close(10)
     return half.take_finished()
 
 

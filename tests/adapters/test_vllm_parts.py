@@ -564,7 +564,7 @@ class Worker:
     def load(self) -> set[int]:
         """The blocks that failed."""
         self.half.start_loads(StepPlan(FINGERPRINT, [PLANNED], []))
-        assert self.half._loads.idle(10)
+        assert self.half.settle(10)
         ((name, failed),) = self.half.take_finished().items()
         assert name == "r"
         return set(failed)
@@ -656,12 +656,16 @@ def test_an_engine_that_sleeps_waits_for_loads_and_saves() -> None:
         assert worker.half.settle(10)
 
 
-def test_a_worker_that_is_closed_ends_what_comes_at_once() -> None:
-    worker = Worker(Store(), VALUES)
-    worker.half.close(10)
+def test_a_worker_whose_cache_is_closed_ends_what_comes_at_once() -> None:
+    store = Store()
+    worker = Worker(store, VALUES)
+    worker.save()
+    worker.half.take_saved()
+    store.load_pool.close(10)
+    store.store_pool.close(10)
     assert worker.load() == set(PLANNED.blocks)
     worker.save()
-    assert worker.half.take_saved() is not None
+    assert SavesDone({}).aggregate(worker.half.take_saved()).failed == {7}
 
 
 def test_the_package_is_there_without_vllm_and_the_connector_only_with_it() -> None:

@@ -99,7 +99,6 @@ def worker_of(cache: Cache, layers: list[Any], way: str, **more: Any) -> Iterato
         yield worker
     finally:
         assert worker.release_memory(60)
-        worker.close(60)
 
 
 def has_staged(worker: Any) -> bool:

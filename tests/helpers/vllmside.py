@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any
 
+from p2pkv.adapters.backlog import BacklogLimits
 from p2pkv.adapters.cache import CacheConfig
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.usage import Reporter
@@ -19,6 +20,8 @@ from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
 from p2pkv.adapters.vllm.scheduler.pins import BlockPins
 from p2pkv.adapters.vllm.scheduler.scheduler import ConnectorScheduler
+from p2pkv.adapters.workers import Workers
+from p2pkv.clock import SECOND_NS
 from p2pkv.errors import Unreachable
 from p2pkv.operations.piece_tables import PieceTable
 from p2pkv.operations.registered_memory import RegisteredMemory
@@ -73,6 +76,8 @@ class Store:
         self.usage.close(0)  # there is no cluster to tell
         self.values: dict[bytes, bytes] = dict.fromkeys(keys, b"")
         self.config = CacheConfig(threads=1)
+        limits = BacklogLimits(self.config.jobs_max, self.config.jobs_bytes_max, 600 * SECOND_NS)
+        self.load_pool, self.store_pool = Workers("loads", 1, limits), Workers("stores", 1, limits)
         self.client = SimpleNamespace(register_buffer=RegisteredMemory().register)
         self.asked = 0
         self.down = False

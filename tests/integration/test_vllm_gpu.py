@@ -127,7 +127,6 @@ def test_blocks_go_directly_where_all_their_shards_can_and_after_the_engines_ker
     pages.cache.write_later(0)
     worker.start_loads(StepPlan(FINGERPRINT, transfer(COUNT), []))
     assert worker.release_memory(60)
-    worker.close(60)
     assert worker.take_finished() == {"r": []}
     pages.now()()
     assert (pages.cache.host[:, COUNT:] == computed[:, :COUNT]).all()

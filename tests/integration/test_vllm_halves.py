@@ -53,7 +53,7 @@ def worker(cache: Cache, blocks: dict[int, bytes]) -> Iterator[tuple[ConnectorWo
     memory = Memory(dict(blocks))
     half = ConnectorWorker(cache, memory, 0, OPTIONS, Tally())  # type: ignore[arg-type]
     yield half, memory
-    half.close(10.0)
+    assert half.settle(30.0)
 
 
 def load(half: ConnectorWorker) -> set[int]:
@@ -89,6 +89,14 @@ def test_blocks_come_as_they_were_saved_and_once_written_they_stay(cache: Cache)
     with worker(cache, {}) as (reader, memory):
         assert load(reader) == set()
         assert memory.blocks == VALUES
+
+
+def test_a_worker_loads_and_saves_on_the_threads_of_its_cache(cache: Cache) -> None:
+    with worker(cache, VALUES) as (half, _):
+        save(half)
+        load(half)
+    figures = cache.figures()
+    assert (figures["stores_done_total"], figures["loads_done_total"]) == (1, 1)
 
 
 def test_a_block_that_vanished_fails_with_all_behind_it(cache: Cache) -> None:

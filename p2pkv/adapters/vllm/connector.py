@@ -24,6 +24,7 @@ from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from p2pkv import clock
 from p2pkv.adapters import logs
+from p2pkv.adapters.cache import CLOSE_TIMEOUT_S
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.pace import Pace
 from p2pkv.adapters.retention import Retention
@@ -362,11 +363,10 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         """Gives the saves under way ``shutdown_timeout_s`` to end, and disconnects."""
         if self._events is not None:
             self._events.close()
-        if self._worker is not None:
-            self._worker.close(self._options.shutdown_timeout_s)
+        saved = self._worker is None or self._worker.flush(self._options.shutdown_timeout_s)
         self._retention.close()
         try:
-            self._cache.close()
+            self._cache.close(CLOSE_TIMEOUT_S if saved else 0.0)  # The saves have had their time.
         except P2PKVError as e:
             log.warning("shutdown: %s", e)
 

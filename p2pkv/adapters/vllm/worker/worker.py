@@ -1,6 +1,6 @@
 """The connector's worker, which moves blocks between the engine's memory and the store.
 
-Loads and saves have threads of their own, and move their blocks in batches. A direct batch names
+Loads and saves run on the cache's threads, and move their blocks in batches. A direct batch names
 the engine's pages to the client. A staged one goes through a buffer, and a GPU copies one buffer
 while the client is busy with the next.
 
@@ -21,7 +21,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple
 
 from p2pkv.adapters import logs
-from p2pkv.adapters.cache import Cache, backlog_limits
+from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import BlockKeys, Fingerprint, of_run
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.vllm.metadata import LOG, Run, SavesDone, StepPlan, Transfer
@@ -29,7 +29,7 @@ from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.pages import ROWS_MAX, Pages, StagingBuffer
 from p2pkv.adapters.vllm.worker.registered_pages import RegisteredPages
-from p2pkv.adapters.workers import Job, Workers
+from p2pkv.adapters.workers import Job
 from p2pkv.errors import P2PKVError
 
 log = logs.logger(LOG)
@@ -39,6 +39,8 @@ DIRECT_LOAD_BYTES = 64 << 20
 DIRECT_SAVE_BYTES = 16 << 20
 """A direct save's batches fit a reservation of a node on this host, which the native call needs.
 Beyond that call, the client makes a Python object for each piece."""
+JOB_BYTES = 0
+"""A job counts for no bytes in its queue, since the engine's memory bounds what can wait."""
 
 
 class GroupMemory(NamedTuple):
@@ -149,17 +151,12 @@ class ConnectorWorker:
         self._lock = threading.Lock()
         self._finished: dict[str, Sequence[int]] = {}
         self._saved = SavesDone({})
-        threads = cache.config.threads
-        # Engine memory bounds what waits, so jobs are given no size.
-        limits = backlog_limits(cache.config)
-        self._loads = Workers("p2pkv-vllm-loads", threads, limits)
-        self._saves = Workers("p2pkv-vllm-saves", threads, limits)
         self._registered = RegisteredPages(
             cache.client, [group.pages for group in self._groups], options.direct_piece_bytes_min
         )
         self._registers = registers
         self.register_memory()
-        count = max(2, threads)
+        count = max(2, cache.config.threads)
         rows = max(1, options.staging_bytes // (2 * count) // self._largest.block_bytes)
         self._buffer_bytes = rows * self._largest.block_bytes
         writes = any(group.writer for group in self._groups)
@@ -236,7 +233,7 @@ class ConnectorWorker:
             self._notices.tell_dropped("load", why)
             self._load_ended(load.request, blocks)
 
-        if not self._loads.submit(Job(run, drop), 0):
+        if not self._cache.load_pool.submit(Job(run, drop), JOB_BYTES):
             drop("too many were waiting")
 
     def _load(self, keys: WorkerKeys, load: Transfer, now: Any) -> int:
@@ -331,7 +328,7 @@ class ConnectorWorker:
             self._cache.usage.count(names, dropped=len(names))
             self._save_ended(save.job, blocks)
 
-        if not self._saves.submit(Job(run, drop), 0):
+        if not self._cache.store_pool.submit(Job(run, drop), JOB_BYTES):
             drop("too many were waiting")
 
     def _save(self, keys: WorkerKeys, save: Transfer, now: Any) -> int:
@@ -411,7 +408,7 @@ class ConnectorWorker:
 
     def flush(self, timeout_s: float) -> bool:
         """Waits until no save is under way. Returns False if the time ran out first."""
-        return self._saves.idle(timeout_s)
+        return self._cache.store_pool.idle(timeout_s)
 
     def settle(self, timeout_s: float) -> bool:
         """Waits until nothing touches the engine's memory.
@@ -419,7 +416,9 @@ class ConnectorWorker:
         Returns False if the time ran out first.
         """
         end = time.monotonic() + timeout_s
-        return self._loads.idle(timeout_s) and self._saves.idle(max(0.0, end - time.monotonic()))
+        return self._cache.load_pool.idle(timeout_s) and self.flush(
+            max(0.0, end - time.monotonic())
+        )
 
     def register_memory(self) -> None:
         """Lets blocks take the direct way, at the start and after ``release_memory``."""
@@ -435,10 +434,3 @@ class ConnectorWorker:
         settled = self.settle(timeout_s)
         self._registered.release()
         return settled
-
-    def close(self, timeout_s: float) -> None:
-        """Gives the saves ``timeout_s`` to end, and drops what is left."""
-        end = time.monotonic() + timeout_s
-        self.flush(timeout_s)
-        for workers in (self._loads, self._saves):
-            workers.close(max(0.0, end - time.monotonic()))
