@@ -120,7 +120,11 @@ class Cache:
         self._late = KeyHistory(config.history_keys_max)
         """The keys that their last lookup may have missed for lack of time."""
         self._hits = HitCounter(config.requests_max)
-        self._pace = Pace(config.compute_bytes_per_s)
+        self.pace = Pace(config.compute_bytes_per_s)
+        """Decides whether a hit is loaded. ``exists``, ``load`` and ``store`` use it under a lock.
+
+        An adapter that calls none of them may instead time its engine and decide on one thread.
+        """
         self._measures = measures
         self.store_pool = Workers("p2pkv-stores", config.threads, _backlog_limits(config))
         """The threads of ``submit_store``. An adapter may give them jobs of its own."""
@@ -188,7 +192,7 @@ class Cache:
         self, keys: Sequence[Key], request: Hashable, within: float | None = None
     ) -> list[Any]:
         with self._lock:
-            within = within or self._pace.budget_s(len(keys))
+            within = within or self.pace.budget_s(len(keys))
         outcomes, now = self._look_up(keys, within), clock.monotonic()
         self.count(outcomes, request=request, keys=keys)
         found, missed = (
@@ -197,10 +201,10 @@ class Cache:
         )
         with self._lock:
             if self._measures:
-                self._pace.missed(missed, now)
+                self.pace.missed(missed, now)
             if within:
                 self._late.note(map(_name, missed), KeyNote(KeyOutcome.NOT_IN_TIME, now))
-            if self._pace.pays(len(found), now):
+            if self.pace.pays(len(found), now):
                 self._late.forget(map(_name, found))
                 return outcomes
             self._late.note(map(_name, found), KeyNote(KeyOutcome.DECLINED, now))
@@ -292,7 +296,7 @@ class Cache:
 
         outcomes, now = self._load(keys, call), clock.monotonic()
         with self._lock:
-            self._pace.loaded(len(keys), size, (now - began) / clock.SECOND_NS, now)
+            self.pace.loaded(len(keys), size, (now - began) / clock.SECOND_NS, now)
         return outcomes
 
     def _load(self, keys: Sequence[Key], call: Callable[[Sequence[int]], Any]) -> list[Any]:
@@ -314,8 +318,8 @@ class Cache:
         _check_pairs("values", values, keys)
         size = sum(map(size_of, values))
         with self._lock:
-            self._pace.stored(keys, clock.monotonic())
-            if keys and not options.get("cost") and (cost := self._pace.cost_s(size / len(keys))):
+            self.pace.stored(keys, clock.monotonic())
+            if keys and not options.get("cost") and (cost := self.pace.cost_s(size / len(keys))):
                 options["cost"] = min(cost, COST_US_MAX / 1e6)
         if skip_present:
             return self._store_missing(keys, values, ttl, options)
@@ -403,10 +407,21 @@ class Cache:
             self._lookups, keys, 0, partial(self._exists, keys, request, within), done
         )
 
-    def submit_presence(self, keys: Sequence[Key], done: Done) -> bool:
-        """Works like ``submit_exists``, but counts nothing, marks no use and reads no disk."""
+    def submit_presence(
+        self,
+        keys: Sequence[Key],
+        done: Done,
+        *,
+        prefetch: bool = False,
+        within: float | None = None,
+    ) -> bool:
+        """Works like ``submit_exists``, but counts nothing and declines no hit.
+
+        Only with ``prefetch`` does it mark the keys as used and have them loaded from disk.
+        """
         keys = list(keys)
-        return self._submit(self._lookups, keys, 0, partial(self._present, keys), done)
+        ask = partial(self._present, keys, prefetch=prefetch, within=within)
+        return self._submit(self._lookups, keys, 0, ask, done)
 
     def submit_prefetch(self, keys: Sequence[Key]) -> bool:
         """Queues marking the keys as used and loading them from disk.

@@ -11,6 +11,7 @@ from typing import Any
 from p2pkv.adapters.backlog import BacklogLimits
 from p2pkv.adapters.cache import CacheConfig
 from p2pkv.adapters.keys import Fingerprint
+from p2pkv.adapters.pace import Pace
 from p2pkv.adapters.usage import Reporter
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
@@ -86,8 +87,8 @@ class Store:
         self.slow = threading.Lock()
         """Transfers wait for whoever holds it."""
 
-    def submit_exists(
-        self, keys: list[bytes], done: Callable[[list[Any]], None], *, request: str, within: Any
+    def submit_presence(
+        self, keys: list[bytes], done: Callable[[list[Any]], None], *, prefetch: bool, within: Any
     ) -> bool:
         self.asked += 1
 
@@ -96,9 +97,6 @@ class Store:
 
         answer() if self.late is None else self.late.append(answer)
         return True
-
-    def submit_presence(self, keys: list[bytes], done: Callable[[list[Any]], None]) -> bool:
-        return self.submit_exists(keys, done, request="", within=None)
 
     def count(self, outcomes: list[Any], *, request: str, keys: list[bytes]) -> None:
         self.counted = outcomes
@@ -156,14 +154,17 @@ class Pool:
 
 def scheduling_of(
     lookups: Lookups, options: Options, pool: Pool, layers: LayerGroups = PLAIN, ranks: int = 1,
-    names: BlockNames | None = None, **roles: Any,
+    names: BlockNames | None = None, pace: Pace | None = None, **roles: Any,
 ) -> ConnectorScheduler:  # fmt: skip
     def keys(fingerprint: Fingerprint) -> SequenceKeys:
         shards = [range(ranks)] * len(layers.groups)
         return SequenceKeys(fingerprint, layers, shards, options.blocks_per_group)
 
     pins, names = BlockPins(pool, ranks, 0.5), names or BlockNames(layers.hash_tokens)
-    return ConnectorScheduler(lookups, options, layers, keys, FINGERPRINT, pins, names, **roles)
+    pace = pace or Pace()
+    return ConnectorScheduler(
+        lookups, options, layers, keys, FINGERPRINT, pins, names, pace, **roles
+    )
 
 
 class Buffer:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 import msgspec
 import pytest
@@ -19,7 +20,7 @@ from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
-from p2pkv.clock import monotonic
+from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.errors import ConfigError
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for
@@ -67,11 +68,11 @@ def save(half: ConnectorWorker) -> None:
     wait_for(half.take_saved, "the save has not ended")
 
 
-def matched(cache: Cache) -> int:
+def matched(cache: Cache, **changes: Any) -> int:
     """Blocks that a scheduler finds."""
     lookups = Lookups(cache, 0.002, Tally())
-    scheduling = scheduling_of(lookups, OPTIONS, Pool(1))
-    r = request(4 * COUNT + 1)
+    scheduling = scheduling_of(lookups, OPTIONS, Pool(1), pace=cache.pace)
+    r = request(4 * COUNT + 1, **changes)
 
     def found() -> list[int]:
         tokens = scheduling.matched(r, 0, monotonic())
@@ -97,6 +98,17 @@ def test_a_worker_loads_and_saves_on_the_threads_of_its_cache(cache: Cache) -> N
         load(half)
     figures = cache.figures()
     assert (figures["stores_done_total"], figures["loads_done_total"]) == (1, 1)
+
+
+def test_only_the_scheduler_decides_that_a_hit_is_computed(cache: Cache) -> None:
+    cache.client.batch_put(dict.fromkeys(KEYS, b"v"))
+    assert matched(cache) == COUNT
+    never_forgotten = monotonic() + 3600 * SECOND_NS
+    for _ in range(3):
+        cache.pace.computed(COUNT, 1.0)
+        cache.pace.loaded(COUNT, COUNT, 100.0, never_forgotten)
+    assert matched(cache) == 0
+    assert matched(cache, kv_transfer_params={"p2pkv_blocks": COUNT}) == COUNT
 
 
 def test_a_block_that_vanished_fails_with_all_behind_it(cache: Cache) -> None:

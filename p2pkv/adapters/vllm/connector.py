@@ -26,7 +26,6 @@ from p2pkv import clock
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import CLOSE_TIMEOUT_S
 from p2pkv.adapters.notices import Notices
-from p2pkv.adapters.pace import Pace
 from p2pkv.adapters.retention import Retention
 from p2pkv.adapters.vllm import register
 from p2pkv.adapters.vllm.cacheable import check_cacheable, is_plain, layer_groups
@@ -131,11 +130,11 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             identity.fingerprint,
             BlockPins(pool, len(facts), options.saving_share_max),
             identity.names,
+            self._cache.pace,
             writes=transfer.is_kv_producer,
             hands_over=transfer.is_kv_producer and not transfer.is_kv_consumer,
             alone=outermost.kv_connector == type(self).__name__,
             refused=_refused,
-            pace=Pace(self._cache.config.compute_bytes_per_s),
             recomputes=recomputes,
         )
         core.wrap_reset_prefix_cache(self._reset_prefix_cache)

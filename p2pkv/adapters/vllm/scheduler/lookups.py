@@ -93,14 +93,11 @@ class Lookups:
         def done(outcomes: list[Any]) -> None:
             self._answer(question, keys, found, outcomes, begin)
 
-        if question.layers.plain:
-            asked = self._cache.submit_exists(
-                keys, done, request=question.request, within=question.within_s
-            )
-        else:
-            # A hit needs few of these keys. The others are not to count as used, nor to be read.
-            asked = self._cache.submit_presence(keys, done)
-        if not asked:
+        # A hit of a hybrid model needs few of these keys. The others are not to count as used,
+        # nor to be read from disk.
+        plain = question.layers.plain
+        within = question.within_s if plain else None
+        if not self._cache.submit_presence(keys, done, prefetch=plain, within=within):
             done([])
 
     def _answer(
@@ -114,7 +111,9 @@ class Lookups:
         errors = [outcome for outcome in outcomes if isinstance(outcome, P2PKVError)]
         found.complete = bool(outcomes) and not errors
         tokens = found.full_prefix if layers.plain else found.tokens
-        if outcomes and not layers.plain:
+        if outcomes and layers.plain:
+            self._cache.count(outcomes, request=question.request, keys=keys)
+        elif outcomes:
             self._count(question, keys, tokens, errors)
         found.ready.set()
         asked = len(question.hashes) * layers.hash_tokens if outcomes else 0

@@ -78,12 +78,12 @@ class ConnectorScheduler:
         fingerprint: Fingerprint,
         pins: BlockPins,
         names: BlockNames,
+        pace: Pace,
         *,
         writes: bool = True,
         hands_over: bool = False,
         alone: bool = True,
         refused: Callable[[str, str], None] = lambda request, digest: None,
-        pace: Pace | None = None,
         recomputes: bool = False,
     ) -> None:
         """Sets up the connector's scheduler.
@@ -93,7 +93,7 @@ class ConnectorScheduler:
         another fingerprint. ``recomputes`` says that a failed load does not fail its request, so
         that a slow one may be given up.
         """
-        self.pace = pace or Pace()
+        self.pace = pace
         self._recomputes = recomputes
         self._prefills: dict[str, tuple[VllmRequest, int, float, int]] = {}
         """Requests that have yet to give a token: their tokens, blocks to compute, since when."""
