@@ -227,18 +227,24 @@ class Cache:
 
     def count(
         self, outcomes: Sequence[Any], *, request: Hashable = None, keys: Sequence[Key] = ()
-    ) -> None:
-        """Adds a lookup that was made by ``ask`` to the metrics and the log. True is a hit."""
+    ) -> tuple[int, int]:
+        """Adds a lookup that was made by ``ask`` to the metrics and the log. True is a hit.
+
+        There is an outcome for each block, and each block has equally many of the ``keys``. Returns
+        the hits and misses that were counted, which are those that are new for this ``request``.
+        """
         hits = _prefix(outcomes)
         unavailable = sum(isinstance(outcome, TROUBLE) for outcome in outcomes[hits:])
         with self._lock:
             found, missed = self._hits.resolved(request, hits, len(outcomes) - hits, unavailable)
             report = self._hits.report(clock.monotonic())
-        self.usage.count(keys, found=found, missed=missed)
+        each = max(1, len(keys) // max(1, len(outcomes)))
+        self.usage.count(keys, found=found * each, missed=missed * each)
         if unavailable:
             self._notices.tell_outcomes("lookup", [o for o in outcomes if type(o) is not NotAsked])
         if report:
             log.info("%s", report)
+        return found, missed
 
     def finished(self, request: Hashable) -> None:
         """Forgets a request that will not ask again."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle
 from collections.abc import Callable
 from typing import Any
+from unittest import mock
 
 import pytest
 from vllmside import (
@@ -34,7 +35,7 @@ from p2pkv.adapters.vllm.scheduler.scheduler import BLOCKS_PARAM, FINGERPRINT_PA
 from p2pkv.adapters.vllm.tally import COUNTS, Tally
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.clock import SECOND_NS
-from p2pkv.errors import ConfigError
+from p2pkv.errors import ConfigError, Unreachable
 from p2pkv.transport.rdma import metrics_of
 
 OPTIONS = Options(blocks_per_group=2, saving_share_max=0.5)
@@ -390,6 +391,28 @@ def test_a_consumer_does_not_wait_for_ever() -> None:
     assert bench.now == round(OPTIONS.handover_timeout_s * SECOND_NS)
     assert bench.store.asked < asked / 4  # with growing pauses
     assert bench.matched(r) == 4
+
+
+@pytest.mark.parametrize("saved", [2, 3])
+def test_only_the_last_lookup_of_a_consumer_is_counted(saved: int) -> None:
+    bench = Bench(stored=1)
+    bench.store.count = mock.Mock(wraps=bench.store.count)  # type: ignore[method-assign]
+    r = request(20, kv_transfer_params=handed_over(3))
+    assert bench.matched(r) is None
+    bench.store.values |= dict.fromkeys(BlockKeys(FINGERPRINT, 0, 2).of(chain(saved)), b"")
+    while bench.matched(r) is None:
+        bench.now += SECOND_NS // 10
+    assert bench.matched(r) == saved * BLOCK
+    assert bench.store.count.call_count == 1
+    assert bench.store.counted == [True] * saved + [False] * (5 - saved)
+
+
+def test_a_miss_counts_as_unanswered_only_if_a_node_of_that_block_is_silent() -> None:
+    bench, silent = Bench(ranks=2), Unreachable()
+    outcomes = [True, True, True, False, False, silent, True, True]
+    bench.store.submit_presence = lambda keys, done, **_: done(outcomes) or True  # type: ignore[method-assign]
+    assert bench.matched(request(17)) == BLOCK
+    assert bench.store.counted == [True, False, silent, False]
 
 
 def test_a_consumer_does_not_wait_for_a_store_that_is_down() -> None:

@@ -98,8 +98,9 @@ class Store:
         answer() if self.late is None else self.late.append(answer)
         return True
 
-    def count(self, outcomes: list[Any], *, request: str, keys: list[bytes]) -> None:
+    def count(self, outcomes: list[Any], *, request: str, keys: list[bytes]) -> tuple[int, int]:
         self.counted = outcomes
+        return outcomes.count(True), len(outcomes) - outcomes.count(True)
 
     def submit_prefetch(self, keys: list[bytes]) -> None:
         self.prefetched = keys

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -109,6 +110,30 @@ def test_only_the_scheduler_decides_that_a_hit_is_computed(cache: Cache) -> None
         cache.pace.loaded(COUNT, COUNT, 100.0, never_forgotten)
     assert matched(cache) == 0
     assert matched(cache, kv_transfer_params={"p2pkv_blocks": COUNT}) == COUNT
+
+
+def test_the_log_the_cluster_and_vllm_count_the_same_hits(
+    cache: Cache, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reported: Counter[str] = Counter()
+    monkeypatch.setattr(
+        cache.client, "report_usage", lambda usage, timeout: reported.update(usage.counts) or True
+    )
+    cache.usage.count_as(FINGERPRINT)
+    for shard in (0, 1):
+        cache.client.batch_put(dict.fromkeys(BlockKeys(FINGERPRINT, shard, 8).of(CHAIN[:3]), b"v"))
+    tally, r = Tally(), request(4 * 5 + 1)
+    lookups = Lookups(cache, 60.0, tally)
+    scheduler = scheduling_of(lookups, OPTIONS, Pool(1), ranks=2)
+    with caplog.at_level("INFO"):
+        for _ in range(2):  # A request is looked up again after a preemption.
+            assert scheduler.matched(r, 0, monotonic()) == 4 * 3
+            lookups.forget(r.request_id)
+    assert cache.usage.close(60.0)
+    counts = tally.take()
+    assert (counts["hit_blocks"], counts["missed_blocks"]) == (3, 2)
+    assert "p2pkv: found 3 of 5 blocks" in caplog.messages
+    assert reported == {"found_tokens": 12, "missed_tokens": 8, "found_keys": 6, "missed_keys": 4}
 
 
 def test_a_block_that_vanished_fails_with_all_behind_it(cache: Cache) -> None:

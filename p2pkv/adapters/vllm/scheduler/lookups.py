@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from p2pkv.adapters.cache import Cache
@@ -25,12 +26,14 @@ class Question(NamedTuple):
     """No hit may be longer."""
     within_s: float | None = None
     """Blocks that would take longer to come up from disk are misses."""
+    promised: int = 0
+    """A producer has said that it is saving so many blocks of the request."""
 
 
 class Found:
     """What a lookup found, once ``ready``."""
 
-    __slots__ = ("complete", "full_prefix", "ready", "there", "tokens")
+    __slots__ = ("complete", "count", "early", "full_prefix", "ready", "there", "tokens")
 
     def __init__(self) -> None:
         self.ready = threading.Event()
@@ -41,6 +44,10 @@ class Found:
         self.there: Presence = ()
         self.complete = False
         """True if the blocks that were not found are known to be absent."""
+        self.early = False
+        """True if the producer has yet to save some of the promised blocks."""
+        self.count: Callable[[Found], None] | None = None
+        """Counts an early answer. That waits for ``accept``, since a later one may replace it."""
 
 
 class Lookups:
@@ -67,6 +74,13 @@ class Lookups:
             self._ask(question._replace(hashes=list(question.hashes)), found)
             found.ready.wait(self._wait_s)
         return found if found.ready.is_set() else None
+
+    @staticmethod
+    def accept(found: Found) -> None:
+        """Takes an early answer as the last one, and counts it."""
+        count, found.count = found.count, None
+        if count is not None:
+            count(found)
 
     def prefetch(self, keys: list[bytes]) -> None:
         self._cache.submit_prefetch(keys)
@@ -104,32 +118,45 @@ class Lookups:
         self, question: Question, keys: list[bytes], found: Found, outcomes: list[Any], begin: float
     ) -> None:
         layers = question.layers
+        found.complete = bool(outcomes) and _first_error(outcomes) is None
         if outcomes:
             found.there = question.keys.presence(len(question.hashes), outcomes)
             found.tokens = layers.longest_hit(found.there, question.tokens_max)
             found.full_prefix = layers.full_prefix(found.there)
-        errors = [outcome for outcome in outcomes if isinstance(outcome, P2PKVError)]
-        found.complete = bool(outcomes) and not errors
-        tokens = found.full_prefix if layers.plain else found.tokens
-        if outcomes and layers.plain:
-            self._cache.count(outcomes, request=question.request, keys=keys)
-        elif outcomes:
-            self._count(question, keys, tokens, errors)
+            count = partial(self._count, question, keys, outcomes)
+            if found.complete and found.tokens // layers.block_tokens < question.promised:
+                found.early, found.count = True, count
+            else:
+                count(found)
         found.ready.set()
-        asked = len(question.hashes) * layers.hash_tokens if outcomes else 0
         self._tally.add(
             lookups=1,
             lookups_unavailable=int(not found.complete),
             lookup_seconds=time.perf_counter() - begin,
-            hit_blocks=tokens // layers.block_tokens,
-            missed_blocks=asked // layers.block_tokens - tokens // layers.block_tokens,
         )
 
-    def _count(self, question: Question, keys: list[bytes], tokens: int, errors: list[Any]) -> None:
-        """Counts a lookup of several groups by the blocks of the first one."""
+    def _count(
+        self, question: Question, keys: list[bytes], outcomes: list[Any], found: Found
+    ) -> None:
+        """Counts an answer in blocks of the sequence, for the log, the cluster and vLLM alike."""
         layers, first = question.layers, question.layers.groups[0]
-        blocks = len(question.hashes) * layers.hash_tokens // first.block_tokens
-        hits = tokens // first.block_tokens
-        outcomes = [True] * hits + [errors[0] if errors else False] * (blocks - hits)
-        step = question.keys.shards(first) * first.block_tokens // layers.name_tokens(first)
-        self._cache.count(outcomes, request=question.request, keys=keys[: blocks * step : step])
+        blocks = len(question.hashes) * layers.hash_tokens // layers.block_tokens
+        hits = (found.full_prefix if layers.plain else found.tokens) // layers.block_tokens
+        # The first group's keys come first, and each block of the sequence has ``width`` of them.
+        shards, name_tokens = question.keys.shards(first), layers.name_tokens(first)
+        width = shards * layers.block_tokens // name_tokens
+        misses: list[Any] = [False] * (blocks - hits)
+        if not found.complete:
+            of_others = _first_error(outcomes[blocks * width :]) or False
+            starts = range(hits * width, blocks * width, width)
+            misses = [_first_error(outcomes[at : at + width]) or of_others for at in starts]
+        step = shards * first.block_tokens // name_tokens
+        counted = [key for shard in range(shards) for key in keys[shard : blocks * width : step]]
+        hit_blocks, missed_blocks = self._cache.count(
+            [True] * hits + misses, request=question.request, keys=counted
+        )
+        self._tally.add(hit_blocks=hit_blocks, missed_blocks=missed_blocks)
+
+
+def _first_error(outcomes: list[Any]) -> P2PKVError | None:
+    return next((outcome for outcome in outcomes if isinstance(outcome, P2PKVError)), None)

@@ -180,9 +180,10 @@ class ConnectorScheduler:
         if not self._may_load(request) or computed_tokens >= usable:
             return 0
         budget = self._budget_s(request, self._blocks(usable - computed_tokens))
-        found = self._lookups.found(Question(name, self._layers, self._keys, chain, usable, budget))
         promised = min(self._promised(request), usable // self._block)
-        if found is None or self._waits(request, found, promised, now):
+        question = Question(name, self._layers, self._keys, chain, usable, budget, promised)
+        found = self._lookups.found(question)
+        if found is None or self._waits(request, found, now):
             return None
         self._ask_for_shared_state(request, found, computed_tokens, usable)
         more = min(found.tokens, usable) - computed_tokens
@@ -233,14 +234,15 @@ class ConnectorScheduler:
         blocks = (request.kv_transfer_params or {}).get(BLOCKS_PARAM, 0)
         return blocks if isinstance(blocks, int) else 0
 
-    def _waits(self, request: VllmRequest, found: Found, promised: int, now: int) -> bool:
+    def _waits(self, request: VllmRequest, found: Found, now: int) -> bool:
         """Returns True if the lookup is to be repeated later, since the producer is not done."""
         name = request.request_id
-        if found.tokens // self._block >= promised or not found.complete:
+        if not found.early:
             return False
         timeout_ns = round(self._options.handover_timeout_s * SECOND_NS)
         handover = self._handovers.setdefault(name, Handover(now, timeout_ns))
         if now >= handover.deadline:
+            self._lookups.accept(found)
             return False
         if now >= handover.next_at:
             handover.again(now)
