@@ -4,6 +4,7 @@ The worker never runs the model, so neither a GPU nor a build for CPUs is needed
 """
 
 import re
+import threading
 from pathlib import Path
 from unittest import mock
 
@@ -12,6 +13,7 @@ import vllm_forks
 import vllm_models
 from clusters import Cluster
 from envelopes import MEMORY_BYTES, action, as_json, envelope, fetch, flood, release, retain
+from untimed import FOREVER_S
 from vllm_forks import (
     BLOCK,
     WHOLE,
@@ -216,6 +218,23 @@ def test_the_manual_lists_the_methods_of_the_core_that_are_wrapped(adapter, engi
     section = page.partition("### What the adapter wraps in vLLM")[2].partition("\n#")[0]
     listed = set(re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE))
     assert engine.do(wrapped) == (listed if adapter is connector else listed - {"_reset_caches"})
+
+
+def test_a_save_that_does_not_end_delays_a_shutdown_only_by_its_timeout(old, cluster):
+    def shut_down(llm):
+        from vllm.distributed.kv_transfer import get_kv_transfer_group
+
+        ours, running, ended = get_kv_transfer_group(), threading.Event(), threading.Event()
+        ours._cache.store = lambda *_, **__: (running.set(), ended.wait())
+        generate(llm, [prompt()])
+        running.wait()
+        with mock.patch("p2pkv.adapters.vllm.connector.CLOSE_TIMEOUT_S", FOREVER_S):
+            ours.shutdown()
+        ended.set()
+
+    with start(old, connector(cluster, shutdown_timeout_s=0.1)) as engine:
+        engine.do(shut_down)
+        assert "shutdown: a thread of the cache did not end" in engine.log()
 
 
 def test_a_sleep_deletes_nothing(cluster, engine):
