@@ -14,7 +14,8 @@ import pytest
 from p2pkv.testing import isolation
 
 pytest_plugins = ["tiers", "seeds"]
-collect_ignore = ["rdma"]  # scripts/test-rdma runs these in a guest.
+collect_ignore = ["rdma", "engines", "upgrade"]
+"""Scripts of their own run these. They name the files, which pytest then collects all the same."""
 
 
 def pytest_configure(config: pytest.Config) -> None:

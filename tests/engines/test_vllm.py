@@ -311,6 +311,7 @@ def test_two_copies_outlive_a_node_that_dies_under_an_engine(
         assert answers["tokens"] == [c["tokens"][0] for c in computed]
 
         # Once the others have taken over, all is there.
+        cluster["n0"].expire()
         cluster.wait_settled()
         wait_for(
             lambda: all(ask(engine, prompt(n))["cached"] == [whole()] for n in numbers),

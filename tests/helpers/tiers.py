@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Generator
+from pathlib import Path
 
 import pytest
 
@@ -61,6 +62,14 @@ def pytest_configure(config: pytest.Config) -> None:
     for name, meaning in MARKS.items():
         config.addinivalue_line("markers", f"{name}: {meaning}")
     sys.addaudithook(_audit)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Spares the small tiers the import of files that cannot have their tests."""
+    tier = config.getoption("tier")
+    if tier in ("timed", "long") and collection_path.match("test_*.py"):
+        return f"mark.{tier}" not in collection_path.read_text() or None
+    return None
 
 
 @pytest.hookimpl(wrapper=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import threading
+import time
 import traceback
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
@@ -12,6 +13,7 @@ from typing import Any, Self
 
 import zmq
 from clusters import Cluster
+from seeds import amount
 
 from p2pkv import AsyncClient, Client, ClientConfig, Node
 from p2pkv.protocol import wire
@@ -107,6 +109,9 @@ async def _started(cluster: Cluster, name: str, changes: dict[str, Any]) -> Node
 
 # -- traffic
 
+PAUSE_S = 0.001 * amount(10, 0)
+"""Callers pause between calls, or they would take the processors from the nodes that they await."""
+
 
 class Caller(threading.Thread):
     """Puts, gets and deletes keys of its own, and checks each answer against what it did.
@@ -130,6 +135,8 @@ class Caller(threading.Thread):
         """What a put may answer."""
         self.model: dict[str, bytes] = {}
         self.operations = 0
+        self.goal = 0
+        """Somebody waits for this many operations, so the caller makes no pause until then."""
         self.failure = ""
         self._random = random.Random(f"{name}/{seed}")
         self._keys = [f"{name}/{i}" for i in range(keys)]
@@ -144,6 +151,8 @@ class Caller(threading.Thread):
             while not self._stopped.is_set():
                 self._random.choices(acts, weights)[0]()
                 self.operations += 1
+                if self.operations >= self.goal:
+                    time.sleep(PAUSE_S)
         except Exception:
             self.failure = traceback.format_exc()
 
@@ -238,6 +247,8 @@ class Traffic:
     def go_on(self, operations: int = 100, timeout_s: float = 2 * TIMEOUT_S) -> None:
         """Wait until each caller has done so many more."""
         goals = {c: c.operations + operations for c in self.callers}
+        for caller, goal in goals.items():
+            caller.goal = goal
         wait_for(
             lambda: (
                 any(c.failure for c in goals) or all(c.operations >= n for c, n in goals.items())

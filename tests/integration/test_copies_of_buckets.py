@@ -13,7 +13,7 @@ from typing import Any, Self
 import pytest
 from clusters import LONG_S, SOON_EXPIRY, SOON_FENCE, SOON_SLOW, Cluster
 from seeds import new_seed
-from support import RawPeer, Traffic, client_of, figure
+from support import PAUSE_S, RawPeer, Traffic, client_of, figure
 
 from p2pkv import NotEnoughReplicas, P2PKVError, ring
 from p2pkv.etcd_server import EtcdCluster
@@ -55,6 +55,7 @@ class Writer(threading.Thread):
             while not self._stopped.is_set():
                 self._write(self._random.choice(self._keys))
                 self._read(self._random.choice(self._keys))
+                time.sleep(PAUSE_S)
         except Exception:
             self.failure = traceback.format_exc()
 

@@ -12,7 +12,7 @@ from typing import Self
 import pytest
 from clusters import SOON_EXPIRY, SOON_FENCE, SOON_RESET, SOON_SLOW, Cluster
 from seeds import new_seed
-from support import Traffic, figure
+from support import PAUSE_S, Traffic, figure
 from typer.testing import CliRunner
 
 from p2pkv import Client, P2PKVError
@@ -57,6 +57,7 @@ class Writer(threading.Thread):
                     kv.put(key, b"%d" % number)
                     self.written[key] = b"%d" % number
                     assert kv.get(key) == b"%d" % number
+                    time.sleep(PAUSE_S / 4)
                 except (P2PKVError, AssertionError) as e:
                     self.failure = e
                     return

@@ -705,7 +705,7 @@ def test_tensors_in_registered_memory(store: MooncakeDistributedStore) -> None:
     pool = Pool(store, 4096)
     over = store.get_tensor_into("t", pool.ptr, 4096)
     np.testing.assert_array_equal(over, tensor)
-    assert pool.ptr <= over.ctypes.data < pool.ptr + 4096
+    assert pool.ptr <= np.asarray(over).ctypes.data < pool.ptr + 4096
     over[0, 0] = 7
     assert store.put_tensor_from("copy", pool.ptr, size) == 0
     assert store.get_tensor("copy")[0, 0] == 7

@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 import pytest
 from clusters import Cluster
+from seeds import amount
 
 from p2pkv import AsyncClient, Client
 from p2pkv.etcd_server import EtcdCluster
@@ -23,7 +24,7 @@ from p2pkv.etcd_server import EtcdCluster
 Place = tuple[Any, str, str]
 """Endpoints of etcd, the cluster's name, and how bytes travel."""
 
-SECONDS = 2.0
+SECONDS = amount(1, 5)
 TIMES_MIN = 100
 """On a slow machine each process goes on until it has read or written so many values."""
 KEYS = [f"torn/{i}" for i in range(4)]

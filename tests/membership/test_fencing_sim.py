@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from seeds import schedules
+from seeds import amount, schedules
 
 from p2pkv.clock import SECOND_NS
 from p2pkv.config import local
@@ -447,7 +447,7 @@ def test_no_two_owners_in_random_schedules(first: int) -> None:
     assert counts["fenced"] > 0, "too little happened"
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=amount(30, 200), deadline=None)
 @given(data=st.data())
 def test_no_two_owners_in_searched_schedules(data: st.DataObject) -> None:
     end = st.sampled_from(ENDS)

@@ -35,7 +35,7 @@ def dead(sim: GossipSimulation) -> set[str]:
     return {event.member.node for _, _, event in sim.events(Dead)}
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.long)])
 def test_no_healthy_node_dies_of_lost_packets_and_a_slow_node(seed: int) -> None:
     sim = healthy_run(64, 60, loss=0.1, slow=1, seed=seed, config=LAN)
     found = figures(sim, 60, 1)
@@ -61,14 +61,14 @@ def test_packets_per_node_do_not_grow_with_the_cluster() -> None:
     assert max(rates) < 2.5
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
 def test_a_killed_process_is_suspected_at_once_and_dead_when_its_time_is_over(seed: int) -> None:
     found = detection(64, notice=True, seed=seed, config=LAN)
     assert found["suspect_everywhere_s"] < 0.001
     assert found["dead_everywhere_s"] < SUSPICION_64_S
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
 def test_a_host_that_is_gone_without_a_word_is_known_everywhere_in_a_few_probes(seed: int) -> None:
     found = detection(64, notice=False, seed=seed, config=LAN)
     assert found["suspect_everywhere_s"] < 4

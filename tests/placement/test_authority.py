@@ -314,6 +314,7 @@ async def test_a_bad_update_changes_nothing(
     assert (await authority.load()).nodes[N1] == msgspec.structs.replace(NODE, boot=BootId(1))
 
 
+@pytest.mark.timed
 async def test_forget_supersedes_a_process_that_follows(config: EtcdConfig, cluster: str) -> None:
     told: list[str] = []
     async with EtcdAuthority(config, cluster, on_superseded=lambda: told.append("x")) as authority:

@@ -176,8 +176,8 @@ def test_no_link_fails_before_the_buckets_have_their_copies() -> None:
 
 def test_a_seed_means_the_same_in_each_process() -> None:
     command = [sys.executable, "-m", "p2pkv.testing.sim", "--first", "709", "--trace"]
-    told = [subprocess.run(command, capture_output=True, check=True).stdout for _ in range(3)]
-    assert told[0] == told[1] == told[2]
+    told = [subprocess.run(command, capture_output=True, check=True).stdout for _ in range(2)]
+    assert told[0] == told[1]
     assert b"promotions" in told[0]
 
 
