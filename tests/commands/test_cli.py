@@ -805,15 +805,15 @@ def test_sigterm_hands_the_buckets_over_before_the_node_ends(etcd: EtcdCluster) 
     second = node(etcd, name, "b", *buckets)
     assert second.line()["member"] == "b@1"
     wait_for(lambda: both_own(etcd, name))
-    where = ["--cluster", name, "--etcd-endpoints", *etcd.endpoints]
-    for number in range(40):
-        assert invoke("put", f"key-{number}", str(number), *where).exit_code == 0
+    values = {f"key-{number}": b"%d" % number for number in range(40)}
+    with Client(etcd.endpoints, cluster=name, timeout=TIMEOUT_S) as kv:
+        kv.batch_put(values)
     assert first.process.poll() is None
     first.process.send_signal(signal.SIGTERM)
     assert first.line() == {"event": "stopped", "drained": True}
     assert first.end() == 0
-    for number in range(40):
-        assert invoke("get", f"key-{number}", *where).stdout == str(number)
+    with Client(etcd.endpoints, cluster=name, timeout=TIMEOUT_S) as kv:
+        assert kv.batch_get(list(values)) == list(values.values())
     assert second.end(signal.SIGINT) == 0
 
 

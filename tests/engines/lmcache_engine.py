@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import sys
-import time
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -16,6 +16,7 @@ from lmcache.utils import mock_up_broadcast_fn, mock_up_broadcast_object_fn
 from lmcache.v1.memory_management import MemoryFormat
 
 from p2pkv.adapters.lmcache.versions import in_process
+from p2pkv.testing.waiting import wait_for
 
 LMCacheEngineBuilder = in_process("cache_engine", "LMCacheEngineBuilder")
 LMCacheEngineConfig = in_process("config", "LMCacheEngineConfig")
@@ -89,10 +90,9 @@ def engine_of(kv: torch.Tensor, extra: dict[str, Any], **changes: Any) -> Any:
 
 def wait_stored(engine: Any, tokens: list[int]) -> int:
     """How many tokens are found, once it is all of them, or the time is over."""
-    deadline = time.monotonic() + STORED_TIMEOUT_S
-    while (found := engine.lookup(tokens)) < len(tokens) and time.monotonic() < deadline:
-        time.sleep(0.05)
-    return int(found)
+    with suppress(TimeoutError):
+        wait_for(lambda: engine.lookup(tokens) == len(tokens), timeout_s=STORED_TIMEOUT_S)
+    return int(engine.lookup(tokens))
 
 
 def main(mode: str, extra: dict[str, Any], changes: dict[str, Any]) -> dict[str, Any]:

@@ -7,6 +7,7 @@ import random
 import threading
 import time
 import traceback
+from collections.abc import Iterator
 from functools import partial
 from typing import Any, Self
 
@@ -107,8 +108,22 @@ class Writer(threading.Thread):
 # -- copies
 
 
-def test_put_tells_the_number_of_copies_and_both_nodes_have_the_value(etcd: EtcdCluster) -> None:
-    with copied(etcd) as cluster, cluster.client() as kv:
+@pytest.fixture(scope="module")
+def shared(etcd: EtcdCluster) -> Iterator[Cluster]:
+    with copied(etcd) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def cluster(shared: Cluster) -> Cluster:
+    """An empty cluster, for the tests that leave its nodes alone."""
+    with shared.client() as kv:
+        kv.delete_range("")
+    return shared
+
+
+def test_put_tells_the_number_of_copies_and_both_nodes_have_the_value(cluster: Cluster) -> None:
+    with cluster.client() as kv:
         assert kv.put("a", b"1") == 2
         assert kv.put("large", bytes(3 << 20)) == 2
         assert kv.batch_put({f"k{i}": b"%d" % i for i in range(100)}) == [2] * 100
@@ -118,8 +133,8 @@ def test_put_tells_the_number_of_copies_and_both_nodes_have_the_value(etcd: Etcd
         wait_for(lambda: figure(kv, "objects") == 2 * 101, "deletes are applied, too")
 
 
-def test_reads_go_on_after_a_put_that_was_cancelled(etcd: EtcdCluster) -> None:
-    async def cancel(cluster: Cluster, path: str) -> None:
+def test_reads_go_on_after_a_put_that_was_cancelled(cluster: Cluster) -> None:
+    async def cancel(path: str) -> None:
         async with cluster.async_client(path=path) as kv:
             await kv.put("k", bytes(9000))
             for i in range(12):
@@ -129,13 +144,12 @@ def test_reads_go_on_after_a_put_that_was_cancelled(etcd: EtcdCluster) -> None:
                 put.cancel()
                 assert await kv.batch_get(["k"]) == [bytes(9000)]
 
-    with copied(etcd, 2) as cluster:
-        for path in ("zmq", "tcp"):
-            asyncio.run(cancel(cluster, path))
+    for path in ("zmq", "tcp"):
+        asyncio.run(cancel(path))
 
 
-def test_more_copies_than_there_are_cannot_be_had(etcd: EtcdCluster) -> None:
-    with copied(etcd) as cluster, cluster.client() as kv:
+def test_more_copies_than_there_are_cannot_be_had(cluster: Cluster) -> None:
+    with cluster.client() as kv:
         with pytest.raises(NotEnoughReplicas):
             kv.put("a", b"1", min_replicas=3)
         assert kv.get("a") is None
@@ -194,16 +208,15 @@ def test_a_backup_that_is_killed_stops_writes_until_the_set_has_shrunk(etcd: Etc
         assert kv.get(keys[0], timeout=30.0) == b"both"
 
 
-def test_a_value_that_is_there_already_tells_its_copies_by_every_way(etcd: EtcdCluster) -> None:
+def test_a_value_that_is_there_already_tells_its_copies_by_every_way(cluster: Cluster) -> None:
     small_messages = {"message_bytes_max": 1 << 20}
-    with copied(etcd) as cluster:
-        for limits in ({}, small_messages):
-            with cluster.client(limits=limits) as kv:
-                for size in (10, 100 << 10, 8 << 20):
-                    put = partial(kv.put, f"once/{size}", bytes(size), write_once=True)
-                    assert [put(), put(), put()] == [2, 2, 2]
-                    with pytest.raises(NotEnoughReplicas):
-                        put(min_replicas=3)
+    for limits in ({}, small_messages):
+        with cluster.client(limits=limits) as kv:
+            for size in (10, 100 << 10, 8 << 20):
+                put = partial(kv.put, f"once/{size}", bytes(size), write_once=True)
+                assert [put(), put(), put()] == [2, 2, 2]
+                with pytest.raises(NotEnoughReplicas):
+                    put(min_replicas=3)
 
 
 def test_reads_of_what_is_written_once_never_fail_while_its_primary_is_killed(

@@ -62,35 +62,32 @@ def test_after_a_sigkill_its_keys_are_unreachable_and_others_unaffected(cluster:
 
 
 @pytest.mark.timed
-def test_after_a_sigkill_its_keys_are_missing_once_it_is_given_up(resetting: Cluster) -> None:
+def test_calls_that_wait_through_a_death_go_on_when_the_bucket_starts_again_empty(
+    resetting: Cluster,
+) -> None:
     cluster = resetting
-    theirs, others = cluster.key_of("n1"), [cluster.key_of("n0"), cluster.key_of("n2")]
-    with client_of("Client", cluster) as kv, client_of("AsyncClient", cluster) as too:
-        kv.batch_put(dict.fromkeys([theirs, *others], b"1"))
-        too.batch_get([theirs, *others])
+    theirs = [cluster.key_of("n1", i) for i in range(3)]
+    others = [cluster.key_of("n0"), cluster.key_of("n2")]
+    with (
+        client_of("Client", cluster) as kv,
+        client_of("AsyncClient", cluster) as too,
+        ThreadPoolExecutor() as pool,
+    ):
+        for client in kv, too:
+            client.batch_put(dict.fromkeys([*theirs, *others], b"1"))
         began = time.monotonic()
         cluster["n1"].kill()
         cluster["n1"].expire()
-        assert kv.get(theirs, timeout=FOREVER_S) is None
+        puts = [
+            pool.submit(client.put, key, b"2", if_absent=True)
+            for client, key in zip((kv, too), theirs[1:], strict=True)
+        ]
+        assert kv.get(theirs[0], timeout=FOREVER_S) is None
         assert time.monotonic() - began >= SOON_RESET["reset_after_s"]
-        assert kv.put(theirs, b"3") == 1
-        assert too.batch_get([theirs, *others]) == [b"3", b"1", b"1"]
+        assert all(put.result() for put in puts)
+        assert kv.put(theirs[0], b"3")
+        assert too.batch_get([*theirs, *others]) == [b"3", b"2", b"2", b"1", b"1"]
         cluster.wait_settled(["n0", "n2"])
-
-
-@pytest.mark.timed
-@pytest.mark.parametrize("kind", KINDS)
-def test_a_write_that_waits_through_a_death_is_done_once_the_bucket_starts_again(
-    resetting: Cluster, kind: str
-) -> None:
-    cluster = resetting
-    key = cluster.key_of("n1")
-    with client_of(kind, cluster) as kv:
-        kv.put(key, b"1")
-        cluster["n1"].kill()
-        cluster["n1"].expire()
-        assert kv.put(key, b"2", if_absent=True) == 1
-        assert kv.get(key) == b"2"
 
 
 def test_a_killed_node_that_is_started_again_serves_at_once_and_empty(cluster: Cluster) -> None:

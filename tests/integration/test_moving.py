@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import signal
 import threading
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
 from clusters import Cluster
 from seeds import new_seed
-from support import KINDS, Traffic, client_of, configured, embedded_node, figure
+from support import KINDS, Traffic, client_of, embedded_node, figure
 
 from p2pkv import Client
 from p2pkv.etcd_server import EtcdCluster
@@ -17,38 +18,15 @@ from p2pkv.store.objects import extent_bytes
 from p2pkv.testing.waiting import wait_for
 
 
-def test_a_node_joins_under_traffic(etcd: EtcdCluster) -> None:
-    seed = new_seed()
-    with Cluster(2, etcd=etcd) as cluster, Traffic(cluster, seed) as traffic:
-        cluster.add_node()
-        traffic.go_on()
-        assert cluster.owned("n2") >= 17
-        with cluster.client() as kv:
-            assert figure(kv, "buckets_copied_total") >= 17
-
-
-def test_a_node_leaves_on_sigterm_under_traffic(etcd: EtcdCluster) -> None:
-    seed = new_seed()
-    with Cluster(3, etcd=etcd) as cluster, Traffic(cluster, seed) as traffic:
+def test_who_was_idle_while_a_node_left_writes_to_the_new_owners(etcd: EtcdCluster) -> None:
+    ways = [("Client", "auto"), ("Client", "tcp"), ("Client", "zmq"), ("AsyncClient", "auto")]
+    with Cluster(2, etcd=etcd) as cluster, ExitStack() as stack:
+        clients = [stack.enter_context(client_of(kind, cluster, path=path)) for kind, path in ways]
+        keys = [cluster.key_of("n1", i) for i in range(3)]
+        for kv in clients:
+            assert [kv.put(key, b"1" * 3000) for key in keys] == [1] * 3
         assert cluster["n1"].terminate() == 0
-        assert cluster["n1"].drained
-        assert cluster["n1"].arenas == []
-        traffic.go_on()
-        cluster.wait_settled(["n0", "n2"])
-
-
-@pytest.mark.parametrize("way", ["auto", "tcp", "zmq", "asyncio"])
-def test_who_was_idle_while_a_node_left_writes_to_the_new_owners(
-    etcd: EtcdCluster, way: str
-) -> None:
-    with Cluster(2, etcd=etcd) as cluster:
-        path = "auto" if way == "asyncio" else way
-        kind = "AsyncClient" if way == "asyncio" else "Client"
-        with configured(kind, cluster.client_config(path=path)) as kv:
-            keys = [cluster.key_of("n1", i) for i in range(3)]
-            for key in keys:
-                assert kv.put(key, b"1" * 3000) == 1
-            assert cluster["n1"].terminate() == 0
+        for kv in clients:
             assert kv.put(keys[0], b"2" * 3000) == 1
             assert kv.batch_put(dict.fromkeys(keys, b"3")) == [1] * 3
 
@@ -58,8 +36,13 @@ def test_nodes_come_and_go_under_traffic(etcd: EtcdCluster) -> None:
     seed = new_seed()
     with Cluster(2, etcd=etcd) as cluster, Traffic(cluster, seed) as traffic:
         for name in ("n0", "n1"):
-            cluster.add_node()
+            new = cluster.add_node()
+            traffic.go_on(30)
+            assert cluster.owned(new.name) >= 17
+            with cluster.client() as kv:
+                assert figure(kv, "buckets_copied_total") >= 17
             assert cluster[name].terminate() == 0
+            assert (cluster[name].drained, cluster[name].arenas) == (True, [])
             traffic.go_on(30)
         for name in ("n0", "n1"):
             cluster[name].start()
