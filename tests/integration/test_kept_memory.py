@@ -49,7 +49,11 @@ def test_a_full_node_keeps_its_values_and_its_clients_their_views():
             assert is_whole
         del view
         cluster.wait(lambda: figure(kv, "memory_lent_bytes") == 0, "the lent memory is used again")
-        assert figure(kv, "index_hits_total") > 0
+        # The node opens its index to readers in a periodic chore, and answers by itself until then.
+        cluster.wait(
+            lambda: present(kv, newer) and figure(kv, "index_hits_total"),
+            "the client reads the index of the new process",
+        )
 
         assert node.terminate() == 0
         node.start()
