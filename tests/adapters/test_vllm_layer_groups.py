@@ -165,11 +165,13 @@ def test_after_a_failed_load_all_groups_are_saved_again() -> None:
     assert bench.step(asking, 13) == [30, 31, 32, 10, 11, 12]
 
 
-def test_all_groups_stop_at_the_same_place_when_there_is_no_room_to_save() -> None:
+def test_all_groups_wait_when_there_is_no_room_to_save() -> None:
     bench, asking = Bench(WINDOWED), request(13)
     bench.admit(asking)
-    bench.scheduling._pins.take(99, [1] * 27, whole=False)  # of the 32 that may be held
-    assert bench.step(asking, 13) == [30, 31, 10, 11]
+    bench.scheduling._pins.take(99, list(range(32, 64)), whole=False)  # This is the whole share.
+    assert bench.step(asking, 8) == []
+    bench.scheduling.arrived((), {99: 1})
+    assert bench.step(asking, 5) == [30, 31, 32, 10, 11, 12]
 
 
 def test_a_state_is_held_at_once_and_saved_with_the_next_step() -> None:

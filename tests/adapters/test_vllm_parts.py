@@ -298,14 +298,38 @@ def test_a_block_that_is_being_saved_is_not_saved_for_another_request() -> None:
     assert hashes(bench.compute(second, 14)) == chain(3)[2:]
 
 
-def test_saves_that_find_no_room_are_dropped_and_counted() -> None:
-    bench = Bench(pool=20)  # of which 10 may be held
-    r = request(60)
-    bench.admit(r)
+def crowded(**roles: Any) -> tuple[Bench, Request, Transfer]:
+    """Returns a request whose first 12 blocks are being saved, where the share is 10 blocks."""
+    bench, r = Bench(pool=20, **roles), request(60)
     bench.table = lambda _: list(range(15))  # type: ignore[method-assign]
-    (save,) = bench.compute(r, 60)
-    assert save.blocks == list(range(10))
-    assert bench.scheduling.take_dropped() == 5
+    bench.admit(r)
+    (save,) = bench.compute(r, 48)
+    assert save.blocks == list(range(12))
+    return bench, r, save
+
+
+def test_blocks_that_their_request_still_holds_do_not_count_against_the_share() -> None:
+    bench, r, _ = crowded()
+    bench.pool.touch(bench.pool.blocks[:15])
+    assert hashes(bench.compute(r, 12)) == chain(15)[12:]
+    bench.scheduling.finished(r)
+    assert bench.scheduling.take_dropped() == 0
+
+
+def test_a_save_that_finds_no_room_waits_for_a_later_step() -> None:
+    bench, r, save = crowded()
+    assert bench.compute(r, 8) == []
+    bench.scheduling.arrived((), {save.job: 1})
+    assert hashes(bench.compute(r, 4)) == chain(15)[12:]
+    bench.scheduling.finished(r)
+    assert bench.scheduling.take_dropped() == 0
+
+
+def test_a_save_that_waits_until_its_request_ends_is_dropped_and_counted() -> None:
+    bench, r, _ = crowded()
+    assert bench.compute(r, 12) == []
+    bench.scheduling.finished(r)
+    assert bench.scheduling.take_dropped() == 3
     assert bench.scheduling.take_dropped() == 0
 
 
@@ -355,15 +379,10 @@ def test_a_producer_tells_what_its_consumer_will_find() -> None:
     assert Bench().scheduling.finished(request(10)) is None
 
 
-def test_a_producer_promises_nothing_behind_a_block_that_it_had_no_room_to_save() -> None:
-    bench = Bench(pool=20, hands_over=True)  # of which 10 may be held
-    r = request(60)
-    bench.admit(r)
-    bench.table = lambda _: list(range(15))  # type: ignore[method-assign]
-    (save,) = bench.compute(r, 48)
-    bench.scheduling.arrived((), {save.job: 1})
-    assert hashes(bench.compute(r, 12)) == chain(15)[12:]
-    assert bench.scheduling.finished(r) == handed_over(10)
+def test_a_producer_promises_no_block_that_it_had_no_room_to_save() -> None:
+    bench, r, _ = crowded(hands_over=True)
+    bench.compute(r, 12)
+    assert bench.scheduling.finished(r) == handed_over(12)
 
 
 def handed_over(blocks: Any, digest: str = "") -> dict[str, Any]:

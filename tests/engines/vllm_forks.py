@@ -138,7 +138,7 @@ def connector(cluster, **options):
     return {
         "kv_connector": "P2PKVConnector", "kv_role": "kv_both",
         "kv_load_failure_policy": "recompute",
-        "kv_connector_extra_config": _options(cluster, {"saving_share_max": 0.9} | options),
+        "kv_connector_extra_config": _options(cluster, options),
     }  # fmt: skip
 
 

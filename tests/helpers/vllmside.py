@@ -141,16 +141,19 @@ class Pool:
     null_block = SimpleNamespace(block_id=-1)
 
     def __init__(self, size: int) -> None:
-        self.blocks = list(range(size))
-        self.held = [0] * size
+        self.blocks = [SimpleNamespace(ref_cnt=0) for _ in range(size)]
 
-    def touch(self, blocks: Iterable[int]) -> None:
+    @property
+    def held(self) -> list[int]:
+        return [block.ref_cnt for block in self.blocks]
+
+    def touch(self, blocks: Iterable[Any]) -> None:
         for block in blocks:
-            self.held[block] += 1
+            block.ref_cnt += 1
 
-    def free_blocks(self, ordered_blocks: Iterable[int]) -> None:
+    def free_blocks(self, ordered_blocks: Iterable[Any]) -> None:
         for block in ordered_blocks:
-            self.held[block] -= 1
+            block.ref_cnt -= 1
 
 
 def scheduling_of(

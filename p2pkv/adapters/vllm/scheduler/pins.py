@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import islice
 from typing import Any, Protocol
 
 
@@ -18,13 +19,17 @@ class BlockPool(Protocol):
 
 
 class BlockPins:
-    """By job, until all ``workers`` are done with it. At most ``share_max`` of the pool is held:
-    a store that is slow must not take the engine's memory."""
+    """Holds the blocks of each job until all ``workers`` are done with it.
+
+    A slow store must not take the engine's memory. Holding a block costs nothing while its request
+    has it too, so only the blocks that nobody else holds count against ``share_max`` of the pool.
+    """
 
     def __init__(self, pool: BlockPool, workers: int, share_max: float) -> None:
         self._pool = pool
         self._workers = workers
-        self._room = int(len(pool.blocks) * share_max)
+        self._alone_max = max(1, int(len(pool.blocks) * share_max))
+        self._count = 0
         self._held: dict[int, tuple[list[int], int]] = {}
         """The blocks of a job, and how many workers are not done with it."""
         self._whole: dict[int, int] = {}
@@ -35,9 +40,11 @@ class BlockPins:
         return bool(self._held)
 
     @property
-    def room(self) -> int:
-        """Returns how many more blocks may be held."""
-        return self._room
+    def have_room(self) -> bool:
+        """Returns True if another save may begin."""
+        if self._count < self._alone_max:
+            return True
+        return next(islice(self._held_alone(), self._alone_max - 1, None), None) is None
 
     def __contains__(self, block: int) -> bool:
         """Returns True if the block is being saved as a full block."""
@@ -48,8 +55,11 @@ class BlockPins:
         """Returns True if some block is held by nobody else, so that the end of its save will free
         it.
         """
-        held = (block for blocks, _ in self._held.values() for block in blocks)
-        return any(self._pool.blocks[block].ref_cnt == 1 for block in held)
+        return next(self._held_alone(), None) is not None
+
+    def _held_alone(self) -> Iterator[int]:
+        pool = self._pool.blocks
+        return (b for blocks, _ in self._held.values() for b in blocks if pool[b].ref_cnt == 1)
 
     def release_all(self) -> None:
         """Releases all blocks, since no worker reads them any more. Later reports are ignored."""
@@ -60,7 +70,7 @@ class BlockPins:
         self.done(job, self._workers)
 
     def take(self, job: int, blocks: list[int], *, whole: bool = True) -> None:
-        """Holds blocks for a job. The caller keeps within ``room``.
+        """Holds blocks for a job. The caller has asked ``have_room``.
 
         ``whole`` says that they are saved as full blocks, which no other job may then do.
         """
@@ -68,7 +78,7 @@ class BlockPins:
         self._held[job] = (blocks, self._workers)
         if whole:
             self._whole.update(dict.fromkeys(blocks, job))
-        self._room -= len(blocks)
+        self._count += len(blocks)
 
     def done(self, job: int, workers: int = 1) -> bool:
         """Notes that ``workers`` more workers have ended a job.
@@ -85,7 +95,7 @@ class BlockPins:
         for block in blocks:
             if self._whole.get(block) == job:
                 del self._whole[block]
-        self._room += len(blocks)
+        self._count -= len(blocks)
         # The end of a sequence first: what is freed first is evicted first.
         self._pool.free_blocks([self._pool.blocks[block] for block in reversed(blocks)])
         return True

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from p2pkv.adapters.pace import Pace
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
@@ -38,6 +38,21 @@ class SavePlanner:
         self._pins = saving.pins
         self._pace = pace
         self._dropped = 0
+        self._has_room: bool | None = None
+
+    def begin_step(self) -> None:
+        self._saving.begin_step()
+        self._has_room = None
+
+    def _may_save(self) -> bool:
+        """Asks the pins once in a step, since they may have to look at every block."""
+        if self._has_room is None:
+            self._has_room = self._pins.have_room
+        return self._has_room
+
+    def finished(self, tracked: Tracked) -> None:
+        """Drops the blocks of a request that were still waiting for room."""
+        self._dropped += max(0, tracked.postponed - tracked.saved)
 
     def take_dropped(self) -> int:
         """Returns how many blocks were not saved for want of room, since the last call."""
@@ -64,7 +79,10 @@ class SavePlanner:
         return [pair for pair in blocks if pair[0].name >= len(there) or not there[pair[0].name]]
 
     def save_blocks(self, tracked: Tracked, tokens: int, tables_of: TablesOf) -> None:
-        """Saves the blocks of attention that are full after this step and were not before."""
+        """Saves the unsaved blocks of attention that are full after this step.
+
+        Without room they wait for a later step of the request, which holds them anyway.
+        """
         name = tracked.request.request_id
         start, full = tracked.saved, (tracked.request.num_computed_tokens + tokens) // self._block
         if full <= start:
@@ -73,8 +91,11 @@ class SavePlanner:
         full = min(full, savable // self._block)
         if full <= start or not tables:
             return
+        if not self._may_save():
+            tracked.postponed = full
+            return
         tracked.saved = full
-        wanted = {}
+        runs: list[Run] = []
         for group in self._layers.groups:
             if group.kind is not LayerKind.RECURRENT:
                 useful = self._layers.useful(group, start * self._block, full * self._block)
@@ -82,31 +103,11 @@ class SavePlanner:
                     tracked, group, held(useful, tables[group.number], self._pins.null_block)
                 )
                 # A block that is held is being saved for another request that begins alike.
-                wanted[group] = [pair for pair in blocks if pair[1] not in self._pins]
-        stop = self._room_for(wanted, full)
-        self._dropped += full - stop
-        if stop < full and tracked.gap is None:
-            tracked.gap = stop
-        runs: list[Run] = []
-        for group, blocks in wanted.items():
-            end = stop * self._block // group.block_tokens
-            runs += self.keys.runs(group, chain, [b for b in blocks if b[0].position < end])
+                wanted = [pair for pair in blocks if pair[1] not in self._pins]
+                runs += self.keys.runs(group, chain, wanted)
         if runs:
             save = Transfer(self._saving.job(), name, runs, cost_s=self._pace.cost_s(0))
-            self._saving.add(save, (tracked.request, start, stop))
-
-    def _room_for(
-        self, wanted: Mapping[LayerGroup, Sequence[tuple[Needed, int]]], full: int
-    ) -> int:
-        """Returns up to which block of the sequence the wanted blocks may be held."""
-        if sum(map(len, wanted.values())) <= self._pins.room:
-            return full
-        places = sorted(
-            block.position * group.block_tokens // self._block
-            for group, blocks in wanted.items()
-            for block, _ in blocks
-        )
-        return places[self._pins.room]
+            self._saving.add(save, (tracked.request, start, full))
 
     def save_states(
         self, tracked: Tracked, states: Sequence[State], step_tokens: int, tables_of: TablesOf
@@ -132,11 +133,11 @@ class SavePlanner:
                 else:
                     continue
                 runs += self.keys.runs(group, chain, self._unsaved(tracked, group, blocks))
-            save = Transfer(self._saving.job(), name, runs, cost_s=self._pace.cost_s(0))
-            if len(save.blocks) > self._pins.room:
+            if runs and not self._may_save():
                 self._dropped += 1
                 continue
             if runs:
+                save = Transfer(self._saving.job(), name, runs, cost_s=self._pace.cost_s(0))
                 self._saving.add_after_step(save)
             tracked.last_state = max(tracked.last_state, end)
 

@@ -269,7 +269,7 @@ class ConnectorScheduler:
         self._admitted.append((tracked, own, start + external_tokens))
         # vLLM does not tell of a hit in its own cache that is shorter than a block.
         reuses = own > 0 or self._layers.hit_tokens < self._block
-        tracked.origin, tracked.gap = self._names.admit(request, reuses=reuses), None
+        tracked.origin = self._names.admit(request, reuses=reuses)
         tracked.there, tracked.last_state = (found.there, found.tokens) if found else ((), 0)
         # The engine may have blocks that the store has not, or has no more: they are saved then.
         tracked.saved = found.tokens // self._block if found and found.complete else own
@@ -328,7 +328,7 @@ class ConnectorScheduler:
         """
         loads, self._loads = self._loads, []
         self._distrust_foreign_blocks()
-        self._saving.begin_step()
+        self._planner.begin_step()
         if self._writes:
             for name, offered in (states or {}).items():
                 if tracked := self._tracked.get(name):
@@ -427,9 +427,12 @@ class ConnectorScheduler:
         self._declined.pop(name, None)
         self._lookups.finished(name)
         self._names.finished(name)
-        if not self._hands_over or tracked is None:
+        if tracked is None:
             return None
-        blocks = tracked.saved if tracked.gap is None else tracked.gap
+        self._planner.finished(tracked)
+        if not self._hands_over:
+            return None
+        blocks = tracked.saved
         if self._layers.recurrent:
             last = tracked.last_state // self._block
             blocks = last if last <= blocks else 0

@@ -34,8 +34,8 @@ class Tracked:
     """What is known of a request that was scheduled."""
 
     __slots__ = (
-        "gap", "last_state", "load_blocks", "load_start", "loaded_at", "origin", "request", "saved",
-        "there",
+        "last_state", "load_blocks", "load_start", "loaded_at", "origin", "postponed", "request",
+        "saved", "there",
     )  # fmt: skip
 
     def __init__(self, request: VllmRequest) -> None:
@@ -43,9 +43,9 @@ class Tracked:
         self.origin: Origin | None = None
         """What began to compute it; None: its blocks must not be saved."""
         self.saved = 0
-        """Blocks from the start that are in the store, on their way to it, or dropped."""
-        self.gap: int | None = None
-        """The first that was dropped: a consumer would wait for it in vain."""
+        """Blocks from the start that are in the store, or on their way to it."""
+        self.postponed = 0
+        """The blocks that were full when a save last had to wait for room."""
         self.there: Presence = ()
         """What its lookup has found, which need not be saved."""
         self.last_state = 0
