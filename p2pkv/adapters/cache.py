@@ -42,6 +42,7 @@ from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.pace import Pace
 from p2pkv.adapters.probing import TROUBLE, NotAsked, PeerGuard
+from p2pkv.adapters.savings import Savings
 from p2pkv.adapters.usage import Reporter
 from p2pkv.adapters.workers import Job, Workers
 from p2pkv.client import Client
@@ -110,6 +111,10 @@ class Cache:
         self.client = client
         self.config = config = config or CacheConfig()
         self.usage = Reporter(client)
+        self.savings = Savings(self.usage)
+        self.counts_savings = True
+        """An adapter that knows better what its loads have spared the engine turns this off, and
+        tells ``savings`` itself."""
         self._owned = owned
         self._notices = Notices(log)
         self._announcer = Announcer(client)
@@ -193,7 +198,10 @@ class Cache:
     ) -> list[Any]:
         with self._lock:
             within = within or self.pace.budget_s(len(keys))
+        began = clock.monotonic()
         outcomes, now = self._look_up(keys, within), clock.monotonic()
+        if self.counts_savings and self.usage.counts_tokens:
+            self.savings.spent((now - began) / clock.SECOND_NS)
         self.count(outcomes, request=request, keys=keys)
         found, missed = (
             [key for key, there in zip(keys, outcomes, strict=True) if there is wanted]
@@ -306,9 +314,15 @@ class Cache:
         return outcomes
 
     def _load(self, keys: Sequence[Key], call: Callable[[Sequence[int]], Any]) -> list[Any]:
-        outcomes = self.ask(keys, call)
-        failed = sum(map(isinstance, outcomes, repeat((NoneType, P2PKVError))))
-        self.usage.count(keys, loaded=len(keys) - failed)
+        began, outcomes, now = clock.monotonic(), self.ask(keys, call), clock.monotonic()
+        loaded = len(keys) - sum(map(isinstance, outcomes, repeat((NoneType, P2PKVError))))
+        self.usage.add("loaded", loaded, 0)
+        if self.counts_savings and (tokens := self.usage.tokens(keys)):
+            with self._lock:
+                key_s = self.pace.measured_s
+            self.savings.spent((now - began) / clock.SECOND_NS)
+            token_s = key_s and key_s * len(keys) / tokens
+            self.savings.loaded(tokens * loaded // len(keys), token_s, now)
         return outcomes
 
     def store(
@@ -546,6 +560,7 @@ class Cache:
             "hits_total": hits.hits_total,
             "misses_total": hits.misses_total,
             "misses_unavailable_total": hits.unavailable_total,
+            **self.savings.figures(),
             **self._guard.figures(),
             **self.client.rdma_metrics(),
             **{f"stores_{name}": n for name, n in self.store_pool.figures().items()},

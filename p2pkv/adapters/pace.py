@@ -44,6 +44,11 @@ class Pace:
         """
         if self._given:
             return size / self._given or None
+        return self.measured_s
+
+    @property
+    def measured_s(self) -> float | None:
+        """Returns the seconds that a block has been seen to take, or None if unknown."""
         return median(self._computed) or None if len(self._computed) >= SAMPLES_MIN else None
 
     def budget_s(self, blocks: int) -> float | None:

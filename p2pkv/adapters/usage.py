@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from random import SystemRandom
 
@@ -46,23 +46,37 @@ class Reporter:
         self._block_tokens = fingerprint.block_tokens if tokens else 0
 
     def count(self, keys: Sequence[Key], **outcomes: int) -> None:
-        """Counts how many of the keys were ``found``, ``missed``, ``loaded``, ``saved``,
-        ``dropped``.
+        """Counts how many of the keys were ``found``, ``missed``, ``saved`` or ``dropped``.
 
         A block has a key for each rank; its tokens count with that of the first.
         """
-        first, blocks = self._first_rank, 0
-        if self._block_tokens and any(outcomes.values()):
-            blocks = sum([type(key) is bytes and key.startswith(first) for key in keys])
+        blocks = self._blocks(keys) if any(outcomes.values()) else 0
         for outcome, number in outcomes.items():
             self.add(outcome, number, blocks and blocks * number // len(keys))
 
+    @property
+    def counts_tokens(self) -> bool:
+        return bool(self._block_tokens)
+
+    def tokens(self, keys: Sequence[Key]) -> int:
+        """Returns the tokens that count with these keys."""
+        return self._blocks(keys) * self._block_tokens
+
+    def _blocks(self, keys: Sequence[Key]) -> int:
+        first = self._first_rank
+        if not self._block_tokens:
+            return 0
+        return sum([type(key) is bytes and key.startswith(first) for key in keys])
+
     def add(self, outcome: str, keys: int, blocks: int) -> None:
-        if not keys:
-            return
+        if keys:
+            tokens = blocks * self._block_tokens
+            self.add_counts({f"{outcome}_keys": keys, f"{outcome}_tokens": tokens})
+
+    def add_counts(self, counts: Mapping[str, int]) -> None:
+        """Adds to the counters that ``wire.USAGE`` names."""
         with self._lock:
-            self._counts[f"{outcome}_keys"] += keys
-            self._counts[f"{outcome}_tokens"] += blocks * self._block_tokens
+            self._counts.update(counts)
             if self._thread is None and not self._closed.is_set():
                 self._thread = threading.Thread(target=self._run, name="p2pkv-usage", daemon=True)
                 self._thread.start()

@@ -64,6 +64,8 @@ def _findings(shown: Overview) -> Iterator[Text]:
 def _totals(shown: Overview) -> Iterator[str]:
     rates, totals = shown["rates"], shown["totals"]
     yield f"hits     {_hits(shown)}"
+    if shown["savings"]:
+        yield f"engines  {shown['savings']}"
     yield f"gets     {rates['hits'] + rates['misses']:,.0f}/s, {size(rates['get_bytes'])}/s"
     yield f"puts     {rates['puts']:,.0f}/s, {size(rates['put_bytes'])}/s"
     yield (

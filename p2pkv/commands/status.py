@@ -32,8 +32,8 @@ def status(config: ClientConfig, *, as_json: Json = False) -> None:
     With --json: {"cluster", "health", "findings": [{"level", "topic", "message", "remedy"}],
     "advice", "planner", "replication_factor", "nodes", "gone", "restarting": {member: {"left_s"}},
     "buckets": {"total", "without_owner", "moving", "lost_owner", "short_of_copies", "reset",
-    "restarting"}, "moves", "balance", "totals", "rates", "engines", "events", "sizing": what advise
-    prints}.
+    "restarting"}, "moves", "balance", "totals", "rates", "engines", "savings", "events", "sizing":
+    what advise prints}.
 
     A node has "member", "endpoint", "http", "state", "reachable", "reason", "serving", "draining",
     "host", "zone", "version", "keys", "encrypt", "rates", "buckets_owned", "buckets_backed_up",
@@ -151,6 +151,8 @@ def _print_status(report: dict[str, Any]) -> None:
         print(
             f"encryption: on {encrypting} of {len(report['nodes'])} nodes, required on {requiring}"
         )
+    if report["savings"]:
+        print(f"engines: {report['savings']}")
     if report["balance"]:
         print(report["balance"])
     if report["moves"]["left_s"]:

@@ -89,6 +89,14 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "The hit rate is found / (found + missed). The LMCache and Mooncake adapters report "
            "no tokens.",
            labels=("fingerprint", "model", "outcome")),
+        _M("engine_avoided_seconds_total",
+           "The time that engines would have needed to compute the tokens that they loaded, as "
+           "they estimate it.",
+           labels=("fingerprint", "model")),
+        _M("engine_overhead_seconds_total",
+           "The time of engines' lookups and loads. Subtract it from "
+           "`engine_avoided_seconds_total` to get the time that the store has saved.",
+           labels=("fingerprint", "model")),
     ],
     "Values in memory": [
         _M("objects", "Values in this node's memory, including those that it holds as a backup."),

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
 from p2pkv.clock import SECOND_NS
+from p2pkv.monitoring.formatting import savings_in_words
 from p2pkv.monitoring.reports import EngineUsage
 from p2pkv.protocol.wire import USAGE, Usage
 
@@ -61,6 +62,12 @@ def merged(engines: Iterable[EngineUsage]) -> list[EngineUsage]:
     for engine in engines:
         _add(sums, engine)
     return sorted(sums.values(), key=lambda engine: -_keys(engine.counts))[:SHOWN_MAX]
+
+
+def savings(engines: Sequence[EngineUsage]) -> str:
+    """Says what all engines have saved by their loads, or returns "" if they report none."""
+    totals = {name: sum(engine.counts[name] for engine in engines) for name in USAGE}
+    return savings_in_words(totals) if totals["loaded_tokens"] else ""
 
 
 def _add(sums: dict[str, EngineUsage], more: EngineUsage | Usage) -> None:

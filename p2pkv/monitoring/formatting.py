@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 LISTED_MAX = 6
 OTHER_KEY = "runs, but has another key"
@@ -23,6 +23,17 @@ def duration(seconds: float) -> str:
         if seconds >= 2 * length:
             return f"{seconds / length:.0f} {unit}"
     return f"{round(seconds, 1 if seconds < 10 else 0):g} s"
+
+
+def savings_in_words(counts: Mapping[str, int]) -> str:
+    """Says what loads have saved, by the counts that engines report."""
+    tokens = f"{counts['loaded_tokens']:,} prompt tokens were loaded instead of computed"
+    avoided, overhead = counts["avoided_microseconds"], counts["overhead_microseconds"]
+    if not avoided:
+        return f"{tokens}; no computed prompt shows yet how much time that saved"
+    net = (avoided - overhead) / 1e6
+    time = duration(abs(net)) if abs(net) >= 1 else f"{abs(net):.2g} s"
+    return f"{tokens}, which {'saved' if net >= 0 else 'cost'} about {time} after lookups and loads"
 
 
 def listed(things: Iterable[object]) -> str:

@@ -7,6 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from p2pkv.monitoring.engines import savings
 from p2pkv.monitoring.findings import NOTE, findings
 from p2pkv.monitoring.formatting import OTHER_KEY, counted, duration, size
 from p2pkv.monitoring.observation import Observation, node_of, unsettled
@@ -54,6 +55,7 @@ def overview(seen: Observation) -> Overview:
         "totals": totals,
         "rates": {name: sum(said.report.rates.get(name, 0) for said in answers) for name in RATES},
         "engines": seen.engines,
+        "savings": savings(seen.engines),
         "sizing": sizing(seen),
         "events": _events(seen),
         **({"tenants": tenants} if tenants else {}),

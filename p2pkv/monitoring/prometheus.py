@@ -161,4 +161,7 @@ def _engines(out: _Families, scrape: Scrape) -> None:
         labels = {"fingerprint": engine.fingerprint, "model": engine.model}
         for name, count in engine.counts.items():
             outcome, _, unit = name.partition("_")
-            out.add(f"engine_{unit}_total", count, outcome=outcome, **labels)
+            if unit == "microseconds":
+                out.add(f"engine_{outcome}_seconds_total", count / 1e6, **labels)
+            else:
+                out.add(f"engine_{unit}_total", count, outcome=outcome, **labels)

@@ -144,6 +144,22 @@ def test_one_lookup_finds_the_hit_and_only_the_last_window_is_loaded() -> None:
     assert bench.store.counted == [True] * 5 + [False]
 
 
+@pytest.mark.parametrize(("tokens", "waits"), [(26, True), (14, False)])
+def test_a_request_waits_only_for_a_window_that_it_can_use(tokens: int, waits: bool) -> None:
+    bench = Bench(WINDOWED)
+    bench.fill(chain(6), 12, 20)
+    assert bench.admit(request(26))
+    other = request(tokens, request_id="other")
+    assert (bench.scheduling.matched(other, 0, 0) is None) == waits
+
+
+def test_hits_end_where_vllm_lets_them_although_a_scratch_group_is_left_out() -> None:
+    bench = Bench(LayerGroups([full(0)], BLOCK, 3 * BLOCK, has_scratch=True))
+    bench.fill(chain(6), 20)
+    assert not bench.layers.plain
+    assert [load.blocks for load in bench.admit(request(26))] == [[10, 11, 12]]
+
+
 def test_only_what_the_longest_hit_would_need_is_prefetched() -> None:
     bench = Bench(WINDOWED)
     bench.scheduling.queued(request(24))

@@ -24,6 +24,7 @@ from vllmside import (
 
 from p2pkv.adapters.announcing import check_same, others_of_model
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
+from p2pkv.adapters.vllm.cacheable import check_launcher
 from p2pkv.adapters.vllm.identity import fingerprints
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
 from p2pkv.adapters.vllm.identity.naming import BlockNaming
@@ -68,6 +69,11 @@ class Bench:
         self.scheduling.allocated(request, [self.table(request)], tokens)
         request.num_computed_tokens = own_blocks * BLOCK + tokens
         return self.scheduling.plan({}, self.blocks_of(request))
+
+    def run(self, request: Request) -> None:
+        """Does what vLLM does when a request's load has ended and the request gets its turn."""
+        self.scheduling.loads_ended([request.request_id])
+        self.scheduling.allocated(request, [self.table(request)], 0)
 
     def compute(self, request: Request, tokens: int) -> list[Transfer]:
         """What is saved in a step that computes so many tokens."""
@@ -197,6 +203,84 @@ def test_a_load_is_tried_once_and_again_after_a_preemption() -> None:
     assert bench.matched(r) == 12
 
 
+def together(bench: Bench) -> tuple[Request, Request, Request]:
+    """Returns three requests with one prompt, of which the first is being loaded."""
+    first, second, third = (request(20, request_id=name) for name in "abc")
+    assert bench.admit(first).loads
+    return first, second, third
+
+
+def test_a_request_waits_while_another_loads_its_blocks() -> None:
+    bench = Bench(stored=3)
+    first, second, _ = together(bench)
+    assert bench.matched(second) is None
+    bench.scheduling.loads_ended(["a"])
+    assert bench.matched(second) is None, "vLLM shares the blocks only when their request runs"
+    bench.run(first)
+    assert bench.matched(second, own_blocks=3) == 0
+
+
+def test_a_request_does_not_wait_for_other_blocks_or_without_the_prefix_cache() -> None:
+    bench = Bench(stored=3)
+    _, second, _ = together(bench)
+    assert bench.matched(second, own_blocks=1) == 2 * BLOCK
+    bench = Bench(stored=3, caches_prefixes=False)
+    assert bench.matched(together(bench)[1]) == 3 * BLOCK
+
+
+@pytest.mark.parametrize("end", ["failed", "aborted"])
+def test_requests_that_waited_in_vain_load_side_by_side(end: str) -> None:
+    bench = Bench(stored=3)
+    first, second, third = together(bench)
+    assert [bench.matched(second), bench.matched(third)] == [None, None]
+    if end == "failed":
+        assert bench.matched(first) == 0
+    else:
+        bench.scheduling.finished(first)
+    assert bench.admit(second).loads
+    assert bench.admit(third).loads
+
+
+def test_a_cancelled_load_touches_no_block_and_is_tried_again() -> None:
+    bench, r = Bench(stored=3), request(20)
+    bench.scheduling.allocated(r, [bench.table(r)], bench.matched(r))
+    assert bench.scheduling.cancel_loads() == [r]
+    assert not bench.scheduling.holds_blocks
+    assert [load.blocks for load in bench.scheduling.plan({}, bench.blocks_of(r)).loads] == [[]]
+    assert bench.matched(r) == 3 * BLOCK
+
+
+def test_an_aborted_request_holds_blocks_until_its_load_is_reported() -> None:
+    bench, r = Bench(stored=3), request(20)
+    bench.admit(r)
+    bench.scheduling.finished(r)
+    assert bench.scheduling.holds_blocks
+    bench.scheduling.loads_ended(["r"])
+    assert not bench.scheduling.holds_blocks
+
+
+@pytest.mark.parametrize(("valid", "counted"), [(12, 8), (8, 4), (4, 0)])
+def test_only_tokens_that_the_engine_keeps_count_as_loaded(valid: int, counted: int) -> None:
+    bench, r = Bench(stored=3, ranks=2), request(20)
+    bench.admit(r, own_blocks=1)
+    assert bench.scheduling.take_loaded() == 0
+    r.num_computed_tokens = valid
+    bench.run(r)
+    assert bench.scheduling.take_loaded() == counted
+
+
+def test_prefills_that_run_together_share_the_engines_time() -> None:
+    bench, both = Bench(), [request(10, request_id="a"), request(30, request_id="b")]
+    assert bench.scheduling.prefills.token_s is None
+    for each in both:
+        bench.admit(each)
+    bench.scheduling.time_prefills("ab", SECOND_NS)
+    for each in both:
+        each.num_tokens += 1
+    bench.scheduling.time_prefills((), 3 * SECOND_NS)
+    assert bench.scheduling.prefills.token_s == pytest.approx(2 / 40)
+
+
 # -- saves
 
 
@@ -223,7 +307,7 @@ def test_blocks_that_were_loaded_are_not_saved() -> None:
     bench = Bench(stored=3)
     r = request(20)
     bench.admit(r)
-    bench.scheduling.allocated(r, [bench.table(r)], 0)  # as vLLM does after the load
+    bench.run(r)
     assert hashes(bench.compute(r, 8)) == chain(5)[3:]
 
 
@@ -248,7 +332,7 @@ def test_blocks_whose_load_failed_are_saved_when_they_are_computed() -> None:
     bench.admit(r)
     bench.scheduling.arrived({11, 12}, {})
     r.num_computed_tokens = BLOCK
-    bench.scheduling.allocated(r, [bench.table(r)], 0)
+    bench.run(r)
     assert hashes(bench.compute(r, 16)) == chain(5)[1:]
 
 
@@ -337,6 +421,7 @@ def test_after_an_update_answers_are_forgotten_and_running_requests_save_no_more
     bench = Bench(stored=1)
     running, waiting = request(10, request_id="running"), request(10, request_id="waiting")
     bench.admit(running)
+    bench.run(running)
     (save,) = bench.compute(running, 6)
     assert bench.matched(waiting) == BLOCK
     bench.names.weights_changed()
@@ -562,6 +647,17 @@ def test_a_digest_that_another_engine_has_is_refused() -> None:
 
 
 # -- options
+
+
+def test_several_schedulers_of_one_replica_are_refused() -> None:
+    def engine(backend: str, ranks: int, replicas: int) -> Any:
+        sizes = {"world_size": ranks * replicas, "data_parallel_size": replicas}
+        return mock.Mock(parallel_config=mock.Mock(distributed_executor_backend=backend, **sizes))
+
+    check_launcher(engine("mp", 2, 1))
+    check_launcher(engine("external_launcher", 1, 2))
+    with pytest.raises(ConfigError, match="external_launcher each of the 2 ranks"):
+        check_launcher(engine("external_launcher", 2, 3))
 
 
 def test_options_are_checked_by_name() -> None:

@@ -12,6 +12,7 @@ from p2pkv.adapters.backlog import BacklogLimits
 from p2pkv.adapters.cache import CacheConfig
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.pace import Pace
+from p2pkv.adapters.savings import Savings
 from p2pkv.adapters.usage import Reporter
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
@@ -75,6 +76,7 @@ class Store:
     def __init__(self, keys: Iterable[bytes] = ()) -> None:
         self.usage = Reporter(None)  # type: ignore[arg-type]
         self.usage.close(0)  # there is no cluster to tell
+        self.savings = Savings(self.usage)
         self.values: dict[bytes, bytes] = dict.fromkeys(keys, b"")
         self.config = CacheConfig(threads=1)
         limits = BacklogLimits(self.config.jobs_max, self.config.jobs_bytes_max, 600 * SECOND_NS)

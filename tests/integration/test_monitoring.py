@@ -144,6 +144,17 @@ def test_an_engines_tokens_count_once_however_many_ranks_it_has(cluster):
     assert "hits     60.0% of engines' lookups" in shown
 
 
+def test_what_loads_have_saved_is_in_the_metrics_and_the_status(etcd):
+    counts = {"loaded_tokens": 1920, "avoided_microseconds": 4_500_000}
+    with Cluster(1, etcd=etcd) as cluster, cluster.client() as kv:
+        assert kv.report_usage(Usage("f", "m", counts | {"overhead_microseconds": 500_000}))
+        total = scrape(cluster)
+        assert total("engine_avoided_seconds_total", fingerprint="f") == 4.5
+        assert total("engine_overhead_seconds_total", fingerprint="f") == 0.5
+        words = "1,920 prompt tokens were loaded instead of computed, which saved about 4 s"
+        assert words in run(cluster, "status").stdout
+
+
 def test_prometheus_finds_all_nodes_and_all_that_the_manual_names(cluster, tmp_path):
     url = urls(cluster)["n0"]
     with cluster.client() as kv:
@@ -281,13 +292,16 @@ def test_the_open_page_tells_of_a_death_and_of_the_healing(etcd, tmp_path):
 
         with cluster.client() as kv:
             kv.put("k", b"v")
+            loads = {"loaded_tokens": 250_000, "avoided_microseconds": 7_000_000}
+            loads["overhead_microseconds"] = 1_000_000
             for name in "abcdefghij":  # Each fingerprint has its own node, so n2 counts some.
-                kv.report_usage(Usage(name, ODD_NAME, {"loaded_tokens": 250_000}))
+                kv.report_usage(Usage(name, ODD_NAME, loads))
         pages = urls(cluster)
         tab.call("Page.navigate", url=pages["n0"])
         shows("#buckets", r"(?s)16 with 2 copies.*nothing to move")
         shows("#headline", "All is well")
         shows("#tiles", "2.5M")
+        shows("#engines", "2,500,000 prompt tokens were loaded .* saved about 60 s")
         shows("#nodes", r"\d% busy")
         shows("#sizing", "too little traffic")
         with cluster.client() as kv:

@@ -1,4 +1,4 @@
-"""Which models the connector serves, and what kind each group of their layers is."""
+"""Which engines and models the connector serves, and what kind each group of their layers is."""
 
 from __future__ import annotations
 
@@ -19,6 +19,20 @@ KINDS = {
 WITHOUT = "start vLLM without the connector (docs/engines.md lists the models that it serves)"
 
 
+def check_launcher(engine: Any) -> None:
+    """Raises ConfigError if several schedulers must decide alike. ``engine``: the VllmConfig."""
+    parallel = engine.parallel_config
+    if parallel.distributed_executor_backend != "external_launcher":
+        return
+    ranks = parallel.world_size // parallel.data_parallel_size
+    if ranks > 1:
+        raise ConfigError(
+            f"under external_launcher each of the {ranks} ranks has a scheduler of its own, and "
+            "the store's answers would make them take different steps: choose another "
+            "--distributed-executor-backend, or start vLLM without p2pkv"
+        )
+
+
 def check_cacheable(caches: Any, engine: Any) -> None:
     """Raises ConfigError, with advice that works for this model.
 
@@ -27,19 +41,28 @@ def check_cacheable(caches: Any, engine: Any) -> None:
     groups = caches.kv_cache_groups
     if not groups:
         raise ConfigError("the model has no KV cache: start vLLM without the connector")
-    names = [internals.kind_names(group) for group in groups]
-    if unknown := sorted(set[str]().union(*names) - KINDS.keys()):
+    names = {
+        number: internals.kind_names(group)
+        for number, group in enumerate(groups)
+        if not internals.is_scratch(group)
+    }
+    if not names:
+        raise ConfigError(f"vLLM leaves all of the model's layers out of its cache: {WITHOUT}")
+    if getattr(caches, "hisparse_host_num_blocks", None) is not None:
+        raise ConfigError(f"P2PKVConnector does not reach the blocks of HiSparse: {WITHOUT}")
+    if unknown := sorted(set[str]().union(*names.values()) - KINDS.keys()):
         draft = "leave out the draft model if it has them, or " if engine.speculative_config else ""
         raise ConfigError(
             f"the model has layers of kind {', '.join(unknown)}, which P2PKVConnector does not "
             f"know: {draft}{WITHOUT}"
         )
-    if left_out := sorted(set(range(len(groups))) - set(caches.prefix_cacheable_group_ids)):
+    if left_out := sorted(names.keys() - set(caches.prefix_cacheable_group_ids)):
         kinds = sorted(set[str]().union(*(names[number] for number in left_out)))
         raise ConfigError(
             f"vLLM lets no store keep this model's layers of kind {', '.join(kinds)}: {WITHOUT}"
         )
-    if any("Mamba" in kinds for kinds in names) and not engine.cache_config.enable_prefix_caching:
+    is_recurrent = any("Mamba" in kinds for kinds in names.values())
+    if is_recurrent and not engine.cache_config.enable_prefix_caching:
         raise ConfigError(
             "the model has layers of kind Mamba, whose states vLLM keeps only for its prefix "
             "cache: start vLLM with --enable-prefix-caching"
@@ -64,6 +87,8 @@ def layer_groups(caches: Any, manager: Any, hash_tokens: int) -> LayerGroups:
             "--prefix-match-unit, or use vLLM 0.35 or later"
         )
     for number, (group, own) in enumerate(zip(caches.kv_cache_groups, managers, strict=True)):
-        (kind,) = {KINDS[name] for name in internals.kind_names(group)}
-        groups.append(LayerGroup(number, kind, own.block_size, own.get_num_skipped_tokens))
-    return LayerGroups(groups, hash_tokens, managers[0].cache_hit_alignment_tokens)
+        if not internals.is_scratch(group):
+            (kind,) = {KINDS[name] for name in internals.kind_names(group)}
+            groups.append(LayerGroup(number, kind, own.block_size, own.get_num_skipped_tokens))
+    hit_tokens = managers[groups[0].number].cache_hit_alignment_tokens
+    return LayerGroups(groups, hash_tokens, hit_tokens, has_scratch=len(groups) < len(managers))

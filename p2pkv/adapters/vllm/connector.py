@@ -28,7 +28,7 @@ from p2pkv.adapters.cache import CLOSE_TIMEOUT_S
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.retention import Retention
 from p2pkv.adapters.vllm import register
-from p2pkv.adapters.vllm.cacheable import check_cacheable, is_plain, layer_groups
+from p2pkv.adapters.vllm.cacheable import check_cacheable, check_launcher, is_plain, layer_groups
 from p2pkv.adapters.vllm.identity import fingerprints
 from p2pkv.adapters.vllm.identity.engine import EngineIdentity
 from p2pkv.adapters.vllm.identity.naming import BlockNaming
@@ -74,6 +74,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         super().__init__(vllm_config, role, kv_cache_config)
         transfer = vllm_config.kv_transfer_config
         self._options: Options = read(transfer.kv_connector_extra_config)
+        check_launcher(vllm_config)
         check_cacheable(kv_cache_config, vllm_config)
         self._options.check_events(vllm_config.kv_events_config)
         self._events: Events | None = None
@@ -89,6 +90,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         """The weights have changed, and no request has been computed with the new ones yet."""
         self._pausing = False
         self._cache = self._options.open(log)
+        self._cache.counts_savings = False  # A worker sees shards, and not what becomes of a load.
+        self._workers = 1
         self._retention = Retention(self._cache, self._tally.add)
         self._cache.usage.model = fingerprints.model_name(vllm_config.model_config, self._options)
 
@@ -108,6 +111,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         _, hash_tokens = resolve_kv_cache_block_sizes(self._kv_cache_config, config)
         layers = layer_groups(self._kv_cache_config, kv_cache_manager, hash_tokens)
         facts = core.ask_workers(_facts_of)
+        self._workers = len(facts)
         by_name = fingerprints.of_connector(config, layers, facts, DEFAULT_NONE_HASH_SEED, options)
         shape = fingerprints.across_ranks(by_name, facts)
         naming = BlockNaming(options)
@@ -136,6 +140,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             alone=outermost.kv_connector == type(self).__name__,
             refused=_refused,
             recomputes=recomputes,
+            caches_prefixes=config.cache_config.enable_prefix_caching,
         )
         core.wrap_reset_prefix_cache(self._reset_prefix_cache)
         core.wrap_reset_caches(self._reset_for_pause)
@@ -177,7 +182,10 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             self._just_updated = False
         if self._events is not None:
             self._events.begin_step()
-        self._scheduler.time_prefills(scheduled, clock.monotonic())
+        now = clock.monotonic()
+        self._scheduler.time_prefills(scheduled, now)
+        if tokens := self._scheduler.take_loaded():
+            self._cache.savings.loaded(tokens, self._scheduler.prefills.token_s, now)
         state = scheduler_output.kv_connector_block_state
         states = state.boundary_state_offloads
         return PlanMetadata(self._scheduler.plan(scheduled, state.get_block_ids, states))
@@ -188,8 +196,10 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         saved = connector_output.kv_connector_worker_meta
         done = saved if isinstance(saved, SavesDone) else SavesDone({})
         self._scheduler.arrived(connector_output.invalid_block_ids or (), done.counts, done.failed)
-        for load in done.loads:
-            self._scheduler.pace.loaded(*load, clock.monotonic())
+        self._scheduler.loads_ended(connector_output.finished_recving or ())
+        for blocks, size, seconds in done.loads:
+            self._scheduler.pace.loaded(blocks, size, seconds, clock.monotonic())
+            self._cache.savings.spent(seconds / self._workers)  # They load side by side.
 
     def take_events(self) -> list[Any]:
         if self._events is None or self._scheduler is None:
@@ -206,6 +216,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     ) -> tuple[bool, dict[str, Any] | None]:
         if (scheduler := self._scheduler) is None:
             return False, None
+        scheduler.time_prefills((), clock.monotonic())  # The next step may be long in coming.
         self._retention.finished(request.request_id, lambda: scheduler.keys_to_retain(request))
         return False, scheduler.finished(request)
 
@@ -222,17 +233,23 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     # -- resets
 
     def _reset_prefix_cache(self, call: Call, reset: PrefixCacheReset) -> Any:
-        """Ends the saves under way, and then resets the cache, which vLLM refuses while they last.
+        """Frees the blocks of saves and loads, which would make vLLM refuse the reset.
 
-        Their end is otherwise reported by a step, and an engine in its caller's process makes none
-        between two calls of ``generate``.
+        Their end is otherwise reported by a step, and a paused engine makes none. vLLM preempts
+        only running requests, so those that wait with a load are made to begin anew here.
         """
-        assert self._core is not None
-        assert self._scheduler is not None
-        can_succeed = self._core.idle or reset.running_requests
-        if can_succeed and self._scheduler.busy and all(self._core.ask_workers(_end_saves)):
-            self._scheduler.release_blocks()
-        return call()
+        core, scheduler = self._core, self._scheduler
+        assert core is not None
+        assert scheduler is not None
+        if not (core.idle or reset.running_requests):
+            return call()
+        scheduler.prefills.forget_running()
+        if scheduler.holds_blocks and all(core.ask_workers(_end_transfers)):
+            scheduler.release_blocks()
+            for request in scheduler.cancel_loads():
+                core.undo_load(request)
+        with core.freeing_at_once():
+            return call()
 
     def _reset_for_pause(self, call: Call) -> Any:
         self._pausing = True
@@ -339,6 +356,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         if scheduler and (declined := scheduler.take_declined()):
             self._notices.tell_declined()
             self._tally.add(declined_blocks=declined)
+        if scheduler:
+            self._tally.follow_savings(self._cache.savings.figures())
         if self._worker is not None:  # A scheduler in the same process would count them again.
             self._tally.follow_rdma(self._cache.client.rdma_metrics())
         counts = self._tally.take()
@@ -385,10 +404,14 @@ def _facts_of(worker: Any) -> WorkerFacts:
     return facts
 
 
-def _end_saves(worker: Any) -> bool:
-    """Runs in a worker. Returns True once no save reads the engine's memory any more."""
-    connectors = _our_connectors(get_kv_transfer_group())
-    return all(c._worker is None or c._worker.flush(SETTLE_TIMEOUT_S) for c in connectors)
+def _end_transfers(worker: Any) -> bool:
+    """Runs in a worker. Returns True once no load or save touches the engine's memory any more."""
+    workers = [c._worker for c in _our_connectors(get_kv_transfer_group()) if c._worker is not None]
+    if not all(each.settle(SETTLE_TIMEOUT_S) for each in workers):
+        return False
+    for each in workers:
+        each.forget_failed_blocks()
+    return True
 
 
 def _refused(request: str, digest: str) -> None:

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import wraps
 from types import FrameType
 from typing import Any, NamedTuple, TypeVar
@@ -74,6 +75,37 @@ class EngineCoreAccess:
     def hash_blocks(self, request: Any) -> list[bytes]:
         """Returns the hashes of a request's full blocks beyond those that it has."""
         return list(self._core.request_block_hasher(request))
+
+    def undo_load(self, request: Any) -> None:
+        """Frees the blocks of a request that waits with a load which no worker runs any more.
+
+        The request begins anew as after a load that has failed whole, once that is reported.
+        """
+        scheduler = self._core.scheduler
+        scheduler.kv_cache_manager.free(request)
+        request.num_computed_tokens = 0
+        if request.status.name == "WAITING_FOR_REMOTE_KVS":
+            scheduler.failed_recving_kv_req_ids.add(request.request_id)
+
+    @contextmanager
+    def freeing_at_once(self) -> Iterator[None]:
+        """Waits for the steps under way, so that blocks can be freed without delay meanwhile.
+
+        With a connector and overlapping steps, vLLM frees a request's blocks only when it has heard
+        of the request's last step. A forced reset would fail for that.
+        """
+        scheduler = self._core.scheduler
+        defers = scheduler.defer_block_free
+        if defers:
+            self._core.model_executor.collective_rpc("synchronize_device")
+            while scheduler.deferred_frees:
+                _, blocks = scheduler.deferred_frees.popleft()
+                scheduler.kv_cache_manager.block_pool.free_blocks(reversed(blocks))
+        scheduler.defer_block_free = False
+        try:
+            yield
+        finally:
+            scheduler.defer_block_free = defers
 
     # -- The six wrapped methods. A hook makes its ``call`` and returns the result. If a method has
     # several hooks, the one that was added last runs first.
@@ -185,6 +217,12 @@ def layer_specs(group: Any) -> dict[str, Any]:
         return dict(group.kv_cache_specs)
     by_layer = getattr(group.kv_cache_spec, "kv_cache_specs", {})
     return {name: by_layer.get(name, group.kv_cache_spec) for name in group.layer_names}
+
+
+def is_scratch(group: Any) -> bool:
+    """Returns True if vLLM leaves a group out of its prefix cache, so that no hit needs it."""
+    owner = group if hasattr(group, "prefix_cacheable") else group.kv_cache_spec  # since 0.35
+    return not owner.prefix_cacheable
 
 
 def kind_names(group: Any) -> set[str]:

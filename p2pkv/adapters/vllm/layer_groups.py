@@ -51,20 +51,22 @@ class LayerGroups:
     """The groups of a model's layers, and the rule for where a hit can end.
 
     Each of vLLM's hashes adds ``hash_tokens`` tokens. Hits end at multiples of ``hit_tokens``, by
-    default where a block of every group ends.
+    default where a block of every group ends. ``has_scratch`` says that the model has further
+    groups, which vLLM leaves out of its prefix cache and which no hit needs.
     """
 
     def __init__(
-        self, groups: Sequence[LayerGroup], hash_tokens: int, hit_tokens: int | None = None
-    ) -> None:
+        self, groups: Sequence[LayerGroup], hash_tokens: int, hit_tokens: int | None = None,
+        *, has_scratch: bool = False,
+    ) -> None:  # fmt: skip
         self.groups = sorted(groups, key=lambda group: group.kind is not LayerKind.FULL)
         """The groups, with those of full attention first."""
         self.hash_tokens = hash_tokens
-        self.block_tokens = math.lcm(*(group.block_tokens for group in groups))
+        self.block_tokens = math.lcm(hit_tokens or 1, *(group.block_tokens for group in groups))
         """A *block of the sequence* has so many tokens: whole blocks of every group."""
         self.hit_tokens = hit_tokens or self.block_tokens
         self.recurrent = any(group.kind is LayerKind.RECURRENT for group in groups)
-        self.plain = len(groups) == 1 and groups[0].kind is LayerKind.FULL
+        self.plain = len(groups) == 1 and groups[0].kind is LayerKind.FULL and not has_scratch
         """True if a prefix of a hit is a hit too, and vLLM can keep the start of a failed load."""
 
     def describe(self) -> str:

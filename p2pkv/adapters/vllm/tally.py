@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
-from p2pkv.adapters import retention
+from p2pkv.adapters import retention, savings
 
 RDMA_COUNTS = {
     "rdma_direct_bytes": "Bytes that workers moved by RDMA straight to or from their memory",
@@ -24,6 +24,9 @@ COUNTS = {
     "loaded_bytes": "Bytes of the blocks that were loaded",
     "load_seconds": "Time spent loading blocks",
     "load_failed_blocks": "Blocks that were found but could not be loaded, and were recomputed",
+    "loaded_tokens": "Tokens of prompts that were loaded instead of computed",
+    "avoided_seconds": "The estimated time that computing the loaded tokens would have taken",
+    "overhead_seconds": "The time of lookups and loads, which stands against avoided_seconds",
     "saved_blocks": "Blocks that were saved, counted once for each worker",
     "saved_bytes": "Bytes of the blocks that were saved",
     "save_seconds": "Time spent saving blocks",
@@ -38,14 +41,27 @@ class Tally:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._counts: Counter[str] = Counter()
-        self._rdma_totals: Counter[str] = Counter()
+        self._followed: Counter[str] = Counter()
 
     def follow_rdma(self, metrics: Mapping[str, int]) -> None:
         """Adds what the counters in a client's ``rdma_metrics`` have gained since the last call."""
-        totals = Counter({name: metrics[f"{name}_total"] for name in RDMA_COUNTS})
+        self.add(**self._gains(metrics, RDMA_COUNTS))
+
+    def follow_savings(self, figures: Mapping[str, int]) -> None:
+        """Adds what the ``figures`` of Savings have gained since the last call."""
+        gains = self._gains(figures, savings.FIGURES)
+        self.add(
+            loaded_tokens=gains["loaded_tokens"],
+            avoided_seconds=gains["avoided_microseconds"] / 1e6,
+            overhead_seconds=gains["overhead_microseconds"] / 1e6,
+        )
+
+    def _gains(self, metrics: Mapping[str, int], names: Iterable[str]) -> Counter[str]:
+        totals = Counter({name: metrics[f"{name}_total"] for name in names})
         with self._lock:
-            self._counts.update(totals - self._rdma_totals)
-            self._rdma_totals |= totals
+            gains = totals - self._followed
+            self._followed |= totals
+        return gains
 
     def add(self, **counts: float) -> None:
         """Names are those of COUNTS."""

@@ -37,10 +37,14 @@ class Document(Body, frozen=True):
     content: bytes
 
 
-USAGE = tuple(
-    f"{outcome}_{unit}"
-    for unit in ("keys", "tokens")
-    for outcome in ("found", "missed", "loaded", "saved", "dropped")
+USAGE = (
+    *(
+        f"{outcome}_{unit}"
+        for unit in ("keys", "tokens")
+        for outcome in ("found", "missed", "loaded", "saved", "dropped")
+    ),
+    "avoided_microseconds",
+    "overhead_microseconds",
 )
 
 

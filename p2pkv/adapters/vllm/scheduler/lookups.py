@@ -129,11 +129,9 @@ class Lookups:
             else:
                 count(found)
         found.ready.set()
-        self._tally.add(
-            lookups=1,
-            lookups_unavailable=int(not found.complete),
-            lookup_seconds=time.perf_counter() - begin,
-        )
+        seconds, unavailable = time.perf_counter() - begin, int(not found.complete)
+        self._cache.savings.spent(seconds)
+        self._tally.add(lookups=1, lookups_unavailable=unavailable, lookup_seconds=seconds)
 
     def _count(
         self, question: Question, keys: list[bytes], outcomes: list[Any], found: Found

@@ -22,8 +22,10 @@ from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroups
 from p2pkv.adapters.vllm.metadata import Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
+from p2pkv.adapters.vllm.scheduler.loads import Loads
 from p2pkv.adapters.vllm.scheduler.lookups import Found, Lookups, Question
 from p2pkv.adapters.vllm.scheduler.pins import BlockPins
+from p2pkv.adapters.vllm.scheduler.prefills import PrefillTimes
 from p2pkv.adapters.vllm.scheduler.save_planning import SavePlanner, TablesOf
 from p2pkv.adapters.vllm.scheduler.saving import Saving
 from p2pkv.adapters.vllm.scheduler.tracking import State, Tables, Tracked, VllmRequest, held
@@ -85,18 +87,18 @@ class ConnectorScheduler:
         alone: bool = True,
         refused: Callable[[str, str], None] = lambda request, digest: None,
         recomputes: bool = False,
+        caches_prefixes: bool = True,
     ) -> None:
         """Sets up the connector's scheduler.
 
         ``hands_over`` says that another engine goes on with the requests of this one, and ``alone``
         that the engine has no other connector. ``refused`` is told of requests whose producer has
         another fingerprint. ``recomputes`` says that a failed load does not fail its request, so
-        that a slow one may be given up.
+        that a slow one may be given up. ``caches_prefixes`` says that vLLM's prefix cache is on.
         """
         self.pace = pace
         self._recomputes = recomputes
-        self._prefills: dict[str, tuple[VllmRequest, int, float, int]] = {}
-        """Requests that have yet to give a token: their tokens, blocks to compute, since when."""
+        self.prefills = PrefillTimes(pace, layers.block_tokens)
         self._declined: dict[str, int] = {}
         self._declined_blocks = 0
         self._lookups = lookups
@@ -119,7 +121,10 @@ class ConnectorScheduler:
         """The requests that were allocated since the last plan, with the blocks that the engine
         had of each, and the tokens that it has together with our load."""
         self._handovers: dict[str, Handover] = {}
-        self._loads: list[Transfer] = []
+        self._loads = Loads(layers, shared=caches_prefixes)
+        self._unsent: list[Transfer] = []
+        """These loads go to the workers with the next plan."""
+        self._loaded_tokens = 0
         self._in_store: list[tuple[VllmRequest, int, int]] = []
         self._planner = SavePlanner(options, layers, self._keys, names, self._saving, self.pace)
         self._refused = refused
@@ -141,6 +146,23 @@ class ConnectorScheduler:
         """
         self._saving.forget()
         self._pins.release_all()
+
+    def cancel_loads(self) -> list[VllmRequest]:
+        """Gives up the loads of all waiting requests, once the workers have ended what they began.
+
+        Returns those requests, which the caller makes begin anew. Each load is still reported.
+        """
+        self._unsent = [load._replace(runs=[]) for load in self._unsent]
+        requests = [load.request for load in self._loads.take_all()]
+        for request in requests:
+            if tracked := self._tracked.get(request.request_id):
+                tracked.loaded_at, tracked.load_blocks = -1, []
+        return requests
+
+    @property
+    def holds_blocks(self) -> bool:
+        """Returns True while saves hold blocks, or requests that wait with a load."""
+        return self.busy or bool(self._loads)
 
     @property
     def frees_blocks_soon(self) -> bool:
@@ -176,6 +198,7 @@ class ConnectorScheduler:
         """Tokens that can be loaded beyond those that the engine has; None: ask again later."""
         name, chain = request.request_id, self._names.of(request)
         usable = self._usable(request, chain)
+        self._loads.take(name)  # If it had a load, that has failed as a whole.
         self._own[name] = computed_tokens // self._block
         if not self._may_load(request) or computed_tokens >= usable:
             return 0
@@ -189,6 +212,8 @@ class ConnectorScheduler:
         more = min(found.tokens, usable) - computed_tokens
         if more <= 0 or self._blocks(more) < self._options.load_blocks_min:
             return 0
+        if self._loads.should_wait(request, computed_tokens, computed_tokens + more):
+            return None
         pays = budget is None or self.pace.pays(self._blocks(more), now)
         self._declined[name] = 0 if pays else self._blocks(more)
         return more if pays else 0
@@ -257,6 +282,9 @@ class ConnectorScheduler:
         tracked = self._tracked.get(name)
         if tracked is None:
             tracked = self._tracked[name] = Tracked(request)
+        if load := self._loads.take(name):
+            # vLLM has taken back the tokens that have failed, and those that it replays.
+            self._loaded_tokens += max(0, min(load.end, request.num_computed_tokens) - load.start)
         self._handovers.pop(name, None)
         self._declined_blocks += self._declined.pop(name, 0)
         own, found = self._own.pop(name, None), self._lookups.known(name)
@@ -295,25 +323,15 @@ class ConnectorScheduler:
         within_s = budget and max(budget, LOAD_MIN_S)
         load = Transfer(self._saving.job(), request.request_id, runs, within_s, length=length)
         tracked.load_start, tracked.load_blocks = start // self._block, load.blocks
-        self._loads.append(load)
+        self._unsent.append(load)
+        self._loads.add(request, start, end)
 
     # -- a step
 
     def time_prefills(self, scheduled: Iterable[str], now: int) -> None:
-        """Times each prompt from its first step to its first token.
-
-        Steps overlap, so their own times would make the engine seem faster than it is.
-        """
-        for name, (request, tokens, blocks, since) in list(self._prefills.items()):
-            if request.num_tokens > tokens:
-                self.pace.computed(blocks, (now - since) / SECOND_NS)
-            if request.num_tokens > tokens or name not in self._tracked:
-                del self._prefills[name]
-        for name in self._tracked.keys() & scheduled:
-            request = self._tracked[name].request
-            blocks = (request.num_tokens - request.num_computed_tokens) / self._block
-            if blocks > 1:
-                self._prefills.setdefault(name, (request, request.num_tokens, blocks, now))
+        """Notes that the next step computes these requests, and times the prefills."""
+        requests = (self._tracked[name].request for name in self._tracked.keys() & scheduled)
+        self.prefills.step(requests, self._tracked, now)
 
     def plan(
         self,
@@ -326,7 +344,7 @@ class ConnectorScheduler:
         The step computes the ``scheduled`` tokens of each request, and vLLM has the recurrent
         ``states`` at its end.
         """
-        loads, self._loads = self._loads, []
+        loads, self._unsent = self._unsent, []
         self._distrust_foreign_blocks()
         self._planner.begin_step()
         if self._writes:
@@ -361,6 +379,11 @@ class ConnectorScheduler:
         declined, self._declined_blocks = self._declined_blocks, 0
         return declined
 
+    def take_loaded(self) -> int:
+        """Returns the loaded tokens of the requests that have begun to run since the last call."""
+        loaded, self._loaded_tokens = self._loaded_tokens, 0
+        return loaded
+
     def take_dropped(self) -> int:
         return self._planner.take_dropped()
 
@@ -376,6 +399,10 @@ class ConnectorScheduler:
         if failed:
             for tracked in self._tracked.values():
                 self._load_failed(tracked, failed)
+
+    def loads_ended(self, requests: Iterable[str]) -> None:
+        """Notes that all workers have ended the loads of these requests."""
+        self._loads.reported(requests)
 
     @staticmethod
     def _load_failed(tracked: Tracked, failed: set[int]) -> None:
@@ -425,6 +452,7 @@ class ConnectorScheduler:
         self._own.pop(name, None)
         self._handovers.pop(name, None)
         self._declined.pop(name, None)
+        self._loads.finished(name)
         self._lookups.finished(name)
         self._names.finished(name)
         if tracked is None:

@@ -42,7 +42,9 @@ class WorkerMemory:
         self._caches, self._config, self._engine = caches, config, engine
         parallel = engine.parallel_config
         self._rank = parallel.rank % parallel.world_size
-        groups = config.kv_cache_groups
+        every = config.kv_cache_groups
+        kept = [number for number, group in enumerate(every) if not internals.is_scratch(group)]
+        groups = [every[number] for number in kept]
         whole = [self._whole_pages(group) for group in groups]
         layout = "+".join(map(self._layout_of_rank, groups, whole))
         cut = [self._by_head(group, options.shards_per_block) for group in groups]
@@ -56,7 +58,10 @@ class WorkerMemory:
             replicas = 1 if staged else int(getattr(config, "kv_tp_replicas", 1))
             own = shards.by_rank(self._rank, replicas)
             held, pages, layout_by_head = [own] * len(groups), whole, ""
-        self.groups = [GroupMemory(p, h.first, h.writes) for p, h in zip(pages, held, strict=True)]
+        # A scratch group has no pages here, so nothing can touch its blocks.
+        self.groups = [GroupMemory(TorchPages([]), 0, writer=False)] * len(every)
+        for number, own_pages, shard in zip(kept, pages, held, strict=True):
+            self.groups[number] = GroupMemory(own_pages, shard.first, shard.writes)
         ranges = [range(g.first_shard, g.first_shard + g.pages.shards) for g in self.groups]
         self.facts = WorkerFacts(ranges, layout, layout_by_head)
 

@@ -183,7 +183,8 @@ class ConnectorWorker:
         if self._keys is None or plan.fingerprint != self._keys.fingerprint:
             assert plan.fingerprint is not None
             self._keys = WorkerKeys(plan.fingerprint, self._options.blocks_per_group)
-            self._cache.usage.count_as(plan.fingerprint, tokens=self._groups[0].writer)
+            first = next((group for group in self._groups if group.pages.shards), self._groups[0])
+            self._cache.usage.count_as(plan.fingerprint, tokens=first.writer)
         return self._keys
 
     def _batches(
@@ -397,6 +398,11 @@ class ConnectorWorker:
         with self._lock:
             finished, self._finished = self._finished, {}
         return finished
+
+    def forget_failed_blocks(self) -> None:
+        """Names no blocks in the reports of the loads so far, since those get other owners."""
+        with self._lock:
+            self._finished = dict.fromkeys(self._finished, ())
 
     def take_saved(self) -> SavesDone | None:
         """Saves that are done with."""

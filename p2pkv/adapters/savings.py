@@ -1,0 +1,60 @@
+"""Estimates what the store is worth to an engine, for its log and metrics and the cluster's.
+
+Loaded tokens are valued at the time that the engine has lately needed for a token of a prompt. The
+time of lookups and loads stands against that, also of those that have found nothing.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+
+from p2pkv.adapters import logs
+from p2pkv.adapters.hits import REPORT_NS
+from p2pkv.adapters.usage import Reporter
+from p2pkv.monitoring.formatting import savings_in_words
+
+log = logs.logger(__name__)
+
+FIGURES = "loaded_tokens", "avoided_microseconds", "overhead_microseconds"
+
+
+class Savings:
+    """Any thread may use it."""
+
+    def __init__(self, usage: Reporter) -> None:
+        self._usage = usage
+        self._lock = threading.Lock()
+        self._totals: Counter[str] = Counter()
+        self._unvalued = 0
+        """These tokens were loaded before the engine's speed was known."""
+        self._log_at = 0
+
+    def spent(self, seconds: float) -> None:
+        """Counts the time of a lookup or a load."""
+        with self._lock:
+            self._add(overhead_microseconds=round(seconds * 1e6))
+
+    def loaded(self, tokens: int, token_s: float | None, now: int) -> None:
+        """Counts tokens that were loaded. Computing one takes ``token_s``, if that is known."""
+        if not tokens:
+            return
+        with self._lock:
+            self._unvalued += tokens
+            avoided_s = self._unvalued * (token_s or 0.0)
+            if token_s:
+                self._unvalued = 0
+            self._add(loaded_tokens=tokens, avoided_microseconds=round(avoided_s * 1e6))
+            if now < self._log_at:
+                return
+            self._log_at, text = now + REPORT_NS, savings_in_words(self._totals)
+        log.info("since the start, %s", text)
+
+    def _add(self, **counts: int) -> None:
+        self._totals.update(counts)
+        self._usage.add_counts(counts)
+
+    def figures(self) -> dict[str, int]:
+        """Returns the totals by the names of their metrics."""
+        with self._lock:
+            return {f"{name}_total": self._totals[name] for name in FIGURES}

@@ -1,0 +1,110 @@
+"""The loads that the scheduler has planned, for as long as their requests wait with them. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from p2pkv.adapters.vllm.layer_groups import LayerGroups, LayerKind
+from p2pkv.adapters.vllm.scheduler.tracking import VllmRequest
+
+
+class Load(NamedTuple):
+    """A request whose blocks between two of its tokens are loaded."""
+
+    request: VllmRequest
+    start: int
+    end: int
+    first: bytes
+    """vLLM's first hash behind ``start``."""
+
+
+class Loads:
+    """Keeps a load until its request runs or begins anew, or has ended and the load too.
+
+    ``shared`` says that vLLM's prefix cache is on, which gives loaded blocks to other requests.
+    """
+
+    def __init__(self, layers: LayerGroups, *, shared: bool) -> None:
+        self._layers = layers
+        self._shared = shared
+        self._loads: dict[str, Load] = {}
+        self._by_first: dict[bytes, dict[str, Load]] = {}
+        self._unreported: set[str] = set()
+        self._aborted: set[str] = set()
+        """These requests have ended, and vLLM keeps their blocks until their loads are reported."""
+        self._awaited: dict[str, Load] = {}
+        """The load of another request for which each request has last waited."""
+
+    def add(self, request: VllmRequest, start: int, end: int) -> None:
+        name = request.request_id
+        load = self._loads[name] = Load(request, start, end, self._hash_behind(request, start))
+        self._by_first.setdefault(load.first, {})[name] = load
+        self._unreported.add(name)
+
+    def _hash_behind(self, request: VllmRequest, tokens: int) -> bytes:
+        at = tokens // self._layers.hash_tokens
+        return b"".join(request.block_hashes[at : at + 1])  # A streaming request may take it back.
+
+    def take(self, name: str) -> Load | None:
+        """Forgets the load of a request, and returns it if there was one."""
+        self._unreported.discard(name)
+        self._aborted.discard(name)
+        load = self._loads.pop(name, None)
+        if load is not None:
+            alike = self._by_first[load.first]
+            del alike[name]
+            if not alike:
+                del self._by_first[load.first]
+        return load
+
+    def take_all(self) -> list[Load]:
+        return [load for name in list(self._loads) if (load := self.take(name))]
+
+    def __bool__(self) -> bool:
+        return bool(self._loads)
+
+    def reported(self, names: Iterable[str]) -> None:
+        """Notes that all workers have ended the loads of these requests."""
+        for name in names:
+            self._unreported.discard(name)
+            if name in self._aborted:
+                self.take(name)
+
+    def finished(self, name: str) -> None:
+        """Notes that a request has ended."""
+        self._awaited.pop(name, None)
+        if name in self._unreported:
+            self._aborted.add(name)
+        else:
+            self.take(name)
+
+    def should_wait(self, request: VllmRequest, start: int, end: int) -> bool:
+        """Returns True if another request is loading the start of what this one would load.
+
+        vLLM shares a loaded block only when the load has ended. A request waits for one load at
+        each place, since otherwise loads that fail would be tried one after the other.
+        """
+        if not (self._shared and self._loads):
+            return False
+        awaited = self._awaited.get(request.request_id)
+        if awaited is not None and awaited.start == start:
+            return self._is_running(awaited)
+        for load in self._by_first.get(self._hash_behind(request, start), {}).values():
+            if self._is_running(load) and self._serves(load, request, end):
+                self._awaited[request.request_id] = load
+                return True
+        return False
+
+    def _is_running(self, load: Load) -> bool:
+        name = load.request.request_id
+        return self._loads.get(name) is load and name not in self._aborted
+
+    def _serves(self, load: Load, request: VllmRequest, end: int) -> bool:
+        """A window or a recurrent state helps only a request that has all tokens before it."""
+        if all(group.kind is LayerKind.FULL for group in self._layers.groups):
+            return True
+        last = load.end - 1
+        return load.end <= end and (
+            self._hash_behind(request, last) == self._hash_behind(load.request, last)
+        )

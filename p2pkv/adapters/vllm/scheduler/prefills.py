@@ -1,0 +1,67 @@
+"""Times the engine's prefills, each from its first step to its first token. Pure.
+
+Steps overlap, so their own times would make the engine seem faster than it is.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Container, Iterable
+from dataclasses import dataclass
+
+from p2pkv.adapters.pace import Pace
+from p2pkv.adapters.vllm.scheduler.tracking import VllmRequest
+from p2pkv.clock import SECOND_NS
+
+SAMPLES_MAX = 64
+
+
+@dataclass(slots=True)
+class Prefill:
+    request: VllmRequest
+    length: int
+    """The request's tokens when the prefill began. One more shows that it has ended."""
+    tokens: int
+    """So many of them are computed."""
+    since: int
+    own_ns: float = 0.0
+    """Its share of the time so far, which prefills that run together divide by their tokens."""
+
+
+class PrefillTimes:
+    """Tells ``pace`` how long a request waits for its prefill, and estimates what a token costs the
+    engine."""
+
+    def __init__(self, pace: Pace, block_tokens: int) -> None:
+        self._pace = pace
+        self._block = block_tokens
+        self._running: dict[str, Prefill] = {}
+        self._samples: deque[tuple[int, float]] = deque(maxlen=SAMPLES_MAX)
+        self._last = 0
+
+    @property
+    def token_s(self) -> float | None:
+        """Returns the engine's time for a token of the last prefills, or None if there was none."""
+        tokens = sum(tokens for tokens, _ in self._samples)
+        return sum(ns for _, ns in self._samples) / SECOND_NS / tokens if tokens else None
+
+    def step(self, scheduled: Iterable[VllmRequest], alive: Container[str], now: int) -> None:
+        """Notes the requests that the next step computes. ``alive`` has those that go on."""
+        tokens = sum(prefill.tokens for prefill in self._running.values())
+        for name, prefill in list(self._running.items()):
+            prefill.own_ns += (now - self._last) * prefill.tokens / tokens
+            has_ended = prefill.request.num_tokens > prefill.length
+            if has_ended:
+                self._pace.computed(prefill.tokens / self._block, (now - prefill.since) / SECOND_NS)
+                self._samples.append((prefill.tokens, prefill.own_ns))
+            if has_ended or name not in alive:
+                del self._running[name]
+        self._last = now
+        for request in scheduled:
+            left = request.num_tokens - request.num_computed_tokens
+            if left > self._block and request.request_id not in self._running:
+                self._running[request.request_id] = Prefill(request, request.num_tokens, left, now)
+
+    def forget_running(self) -> None:
+        """Forgets the prefills under way, whose times would include a pause."""
+        self._running.clear()

@@ -1,0 +1,161 @@
+"""The connector under vLLM's own schedulers, of any supported version, with its default options.
+
+As in test_fit_vllm.py, the worker never runs the model.
+"""
+
+import pytest
+import seeds
+import vllm_forks
+import vllm_late_steps
+import vllm_models
+from clusters import Cluster
+from vllm_forks import BLOCK, WHOLE, clear_own_caches, connector, core_of, end_saves, greedy, prompt
+
+from p2pkv.engine_versions import version_of
+
+pytestmark = pytest.mark.timeout(900)
+
+BLOCKS = 64
+
+
+def start(model, transfer, **arguments):
+    usual = {
+        "worker_cls": "vllm_stand_ins.WorkerWithoutKernels", "async_scheduling": False,
+        "num_gpu_blocks_override": BLOCKS, "max_num_seqs": 8,
+    }  # fmt: skip
+    return vllm_forks.Engine(model, transfer, **usual | arguments)
+
+
+@pytest.fixture(scope="module")
+def cluster(etcd):
+    with Cluster(1, etcd=etcd, memory_limit_bytes=256 << 20) as cluster:
+        yield cluster
+
+
+@pytest.fixture(autouse=True)
+def _empty_store(cluster):
+    with cluster.client() as kv:
+        kv.delete_range("kv:")
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory):
+    return vllm_models.tiny(tmp_path_factory.mktemp("model"))
+
+
+@pytest.fixture(scope="module")
+def engine(model, cluster):
+    with start(model, connector(cluster)) as engine:
+        yield engine
+
+
+def held_blocks(llm):
+    pool = core_of(llm).scheduler.kv_cache_manager.block_pool
+    return pool.num_gpu_blocks - 1 - pool.get_num_free_blocks()
+
+
+def test_a_prompt_of_half_the_cache_is_saved_whole(engine):
+    right = engine.ask(prompt(tokens=1000)).tokens
+    assert engine.ask(prompt(tokens=1000)) == (right, 1000 // BLOCK * BLOCK)
+
+
+def test_samples_of_one_prompt_share_its_loaded_blocks(engine):
+    def most_blocks(llm):
+        from vllm import SamplingParams
+
+        wanted = SamplingParams(n=8, max_tokens=4, ignore_eos=True, detokenize=False)
+        llm.llm_engine.add_request("samples", prompt(), wanted)
+        most = cached = 0
+        while llm.llm_engine.has_unfinished_requests():
+            cached = max([cached, *(out.num_cached_tokens for out in llm.llm_engine.step())])
+            most = max(most, held_blocks(llm))
+        return most, cached
+
+    engine.ask(prompt())
+    assert engine.do(clear_own_caches)
+    most, cached = engine.do(most_blocks)
+    assert cached == WHOLE
+    assert most <= WHOLE // BLOCK + 8
+
+
+INTERRUPTIONS = {
+    "a sleep that keeps": lambda llm: (llm.sleep(level=1, mode="keep"), llm.wake_up()),
+    "a sleep that aborts": lambda llm: (llm.sleep(level=1, mode="abort"), llm.wake_up()),
+    "a forced reset": lambda llm: llm.reset_prefix_cache(reset_running_requests=True),
+}
+
+
+@pytest.mark.parametrize("reported", [False, True], ids=["loading", "loaded"])
+@pytest.mark.parametrize("name", INTERRUPTIONS)
+def test_the_cache_is_cleared_while_requests_wait_with_hits(engine, name, reported):
+    def interrupted(llm, interrupt):
+        scheduler, tokens = core_of(llm).scheduler, {}
+        names = [llm.llm_engine.add_request(str(n), prompt(n), greedy(8)) for n in range(3)]
+        while not (scheduler.finished_recving_kv_req_ids if reported else held_blocks(llm)):
+            llm.llm_engine.step()
+        interrupt(llm)
+        assert held_blocks(llm) == 0
+        if "aborts" in name:
+            llm.llm_engine.abort_request(names, internal=True)
+        while llm.llm_engine.has_unfinished_requests():
+            for out in llm.llm_engine.step():
+                tokens[out.request_id] = list(out.outputs[0].token_ids), out.num_cached_tokens
+        end_saves(llm)
+        return [tokens[key] for key in sorted(tokens)], held_blocks(llm), len(scheduler.requests)
+
+    right = [(engine.ask(prompt(n)).tokens, WHOLE) for n in range(3)]
+    assert engine.do(clear_own_caches)
+    answers = engine.do(interrupted, INTERRUPTIONS[name])
+    assert answers == ([] if "aborts" in name else right, 0, 0)
+
+
+@pytest.mark.parametrize("scratch", ["ring", "replayed"])
+def test_scratch_groups_are_left_alone_and_cost_no_hit(model, cluster, scratch):
+    def watch(llm):
+        """Notes the blocks of every plan, and those that are scratch at that time."""
+        scheduler, llm.planned, llm.touched = core_of(llm).scheduler, set(), set()
+        build, config = scheduler.connector.build_connector_meta, scheduler.kv_cache_config
+        (number,) = set(range(2)) - set(config.prefix_cacheable_group_ids)
+        tables = scheduler.kv_cache_manager.coordinator.single_type_managers[number].req_to_blocks
+
+        def watched(step):
+            plan = build(step)
+            blocks = {b for each in (*plan.step.loads, *plan.step.saves) for b in each.blocks}
+            llm.planned |= blocks
+            llm.touched |= blocks & {block.block_id for some in tables.values() for block in some}
+            return plan
+
+        scheduler.connector.build_connector_meta = watched
+
+    layout = {"worker_cls": "vllm_layouts.WorkerWithScratch", "variables": {"SCRATCH": scratch}}
+    with start(model, connector(cluster), max_model_len=512, **layout) as engine:
+        engine.do(watch)
+        computed, own = engine.ask(prompt()), engine.ask(prompt(), forget=False)
+        assert (computed.cached, own.cached) == (0, WHOLE)
+        assert engine.ask(prompt()) == own == (computed.tokens, WHOLE)
+        assert len(vllm_forks.stored_blocks(cluster)) == WHOLE // BLOCK
+        planned, touched = engine.do(lambda llm: (llm.planned, llm.touched))
+        assert planned
+        assert not touched
+        vllm_forks.replace_values(cluster, lambda v: v[:-8], [min(vllm_forks.stored(cluster))])
+        assert engine.ask(prompt()).tokens == computed.tokens
+
+
+@pytest.mark.parametrize("lookahead", [False, True], ids=["drafts", "lookahead of MTP"])
+def test_asynchronous_scheduling_changes_no_answer(model, cluster, lookahead):
+    if lookahead and version_of("vllm") < (0, 33):
+        pytest.skip("vLLM's hashes look ahead since 0.33")
+    arguments = {
+        "scheduler_cls": "vllm.v1.core.sched.async_scheduler.AsyncScheduler",
+        "num_gpu_blocks_override": 28, "max_model_len": 512, "max_num_batched_tokens": 96,
+    }  # fmt: skip
+    if lookahead:
+        arguments["worker_cls"] = "vllm_layouts.WorkerWithLookahead"
+    with start(model, connector(cluster), **arguments) as engine:
+        for drafts in (0, 3):
+            seen = engine.do(vllm_late_steps.serve, 30, seeds.RUN_SEED + drafts, drafts)
+            assert (seen["answers"], seen["wrong"], seen["leaked"]) == (30, 0, 0), seen
+            assert seen["loads"] >= 5, seen
+            assert seen["resets"], seen
+        careless = engine.do(vllm_late_steps.serve, 30, 1, 1, False)
+        assert careless["wrong"], "a connector that does not wait for the GPU must be noticed"

@@ -1,0 +1,206 @@
+"""Traffic for vLLM's asynchronous scheduler, with two steps under way. Runs in an engine's process.
+
+A stand-in for the GPU runs each step late, on its own thread, and the connector's markers stand
+behind it. It accepts some of the drafts. The next token is a checksum of all that the cache holds
+for the request, so one wrong number changes it.
+"""
+
+import random
+import time
+import zlib
+from collections import Counter, deque
+from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple
+from unittest import mock
+
+from vllm_forks import BLOCK, core_of, greedy
+
+TOKEN, FOLLOWER = 0, 1
+"""A position of the cache holds its token, and the next one as a layer of MTP would."""
+REJECTED = 1
+
+
+def following(tokens):
+    return 2 + zlib.crc32(repr(tokens).encode()) % 500
+
+
+class Work(NamedTuple):
+    """What a step computes of one request."""
+
+    name: str
+    count: int
+    drafts: int
+    table: list[int]
+    beginning: tuple[list[int], int] | None
+    """The tokens of a request that begins or resumes, and how many of them are computed."""
+
+
+class LateGpu:
+    """Runs steps in their order, and knows the tokens before the scheduler does."""
+
+    def __init__(self, caches, chance, lookahead):
+        self.stream = ThreadPoolExecutor(1)
+        self._caches, self._chance, self._lookahead = caches, chance, lookahead
+        self._requests = {}
+
+    def step(self, work):
+        time.sleep(self._chance.random() * 0.004)
+        return list(map(self._compute, work))
+
+    def _compute(self, work):
+        tokens, start = work.beginning or self._requests[work.name]
+        end, new = start + work.count - work.drafts, []
+        self._write(work.table, TOKEN, start, tokens[start:end])
+        self._write(work.table, FOLLOWER, start, tokens[start + 1 : end + 1])
+        if end == len(tokens):
+            accepted = self._chance.randint(0, work.drafts)
+            for _ in range(accepted):
+                new.append(self._sample(work.table, end))
+                self._write(work.table, TOKEN, end, new[-1:])
+                end += 1
+            new.append(self._sample(work.table, end))
+            self._write(work.table, TOKEN, end, [REJECTED] * (work.drafts - accepted))
+        self._requests[work.name] = tokens + new, end
+        return new
+
+    def _write(self, table, what, start, tokens):
+        for cache in self._caches:
+            for at, token in enumerate(tokens, start):
+                cache[table[at // BLOCK], :, at % BLOCK, what] = token
+
+    def _read(self, table, what, end):
+        heads = (cache[table, head] for cache in self._caches for head in range(cache.shape[1]))
+        return [head[:, :, what].reshape(-1)[:end].astype(int).tolist() for head in heads]
+
+    def _sample(self, table, end):
+        tokens, *others = self._read(table, TOKEN, end)
+        is_whole = all(other == tokens for other in others)
+        if self._lookahead:
+            is_whole &= all(seen == tokens[1:] for seen in self._read(table, FOLLOWER, end - 1))
+        token = following(tokens) if is_whole else 0
+        self._write(table, FOLLOWER, end - 1, [token])
+        return token
+
+
+class Traffic:
+    """Sends requests that share prefixes, aborts some, fails loads, and forces resets."""
+
+    def __init__(self, llm, seed, drafts, waits_for_markers):
+        from vllm.distributed.kv_transfer import get_kv_transfer_group
+
+        self._llm, self._chance, self.seen = llm, random.Random(seed), Counter()
+        self._scheduler, self._connector = core_of(llm).scheduler, get_kv_transfer_group()
+        self._scheduler.num_spec_tokens, self._scheduler.defer_block_free = drafts, True
+        self._scheduler.make_spec_decoding_stats = lambda *_, **__: None
+        config = llm.llm_engine.vllm_config
+        layers = config.compilation_config.static_forward_context.values()
+        lookahead = getattr(config, "num_hash_lookahead_tokens", 0)
+        self._gpu = LateGpu(
+            [one.kv_cache.numpy() for one in layers], random.Random(seed), lookahead
+        )
+        (group,) = self._connector._worker._groups
+        group.pages.now = lambda: self._gpu.stream.submit(int)
+        group.pages.wait_for = lambda marker: waits_for_markers and marker and marker.result()
+        worker = core_of(llm).model_executor.driver_worker.worker
+        worker.synchronize_device = lambda: group.pages.now().result()
+        self._prompts = [self._tokens(150) for _ in range(6)]
+        self._requests, self._under_way = {}, deque()
+
+    def _tokens(self, number):
+        return self._chance.choices(range(2, 500), k=number)
+
+    def run(self, requests):
+        scheduler, cache = self._scheduler, self._connector._cache
+        load, chance = cache.load, random.Random(requests)
+
+        def load_or_fail(keys, targets, **options):
+            outcomes = load(keys, targets, **options)
+            self.seen["loads"] += 1
+            if self.seen["loads"] % 5 == 0:
+                outcomes[chance.randrange(len(keys))] = None
+            return outcomes
+
+        with mock.patch.object(cache, "load", load_or_fail):
+            while self.seen["sent"] < requests or scheduler.has_requests() or self._under_way:
+                if self.seen["sent"] < requests and len(scheduler.requests) < 5:
+                    self._send()
+                self._disturb()
+                self._begin_step()
+                while len(self._under_way) > scheduler.has_requests():
+                    self._end_step()
+                self._check_answers()
+        pool = scheduler.kv_cache_manager.block_pool
+        self.seen["leaked"] = len(pool.blocks) - 1 - pool.get_num_free_blocks()
+        return self.seen
+
+    def _send(self):
+        # Prompts that part just behind a block differ in what a lookahead has written into it.
+        shared = self._chance.choice(self._prompts)[: self._chance.choice((128, 160, 300))]
+        asked = {"prompt_token_ids": shared + self._tokens(self._chance.randint(1, 9))}
+        name, wanted = f"r{time.monotonic_ns()}", greedy(self._chance.randint(1, 60))
+        self._llm.llm_engine.add_request(name, asked, wanted)
+        self._requests |= {n: r for n, r in self._scheduler.requests.items() if not r.is_finished()}
+        self.seen["sent"] += 1
+
+    def _disturb(self):
+        from vllm.v1.request import RequestStatus
+
+        requests, draw = self._scheduler.requests, self._chance.random()
+        is_loading = any("REMOTE_KVS" in r.status.name for r in requests.values())
+        if requests and draw < 0.01:
+            name = self._chance.choice(list(requests))
+            self._scheduler.finish_requests(name, RequestStatus.FINISHED_ABORTED)
+        elif is_loading and draw > 0.85:
+            assert core_of(self._llm).reset_prefix_cache(reset_running_requests=True)
+            self.seen["resets"] += 1
+
+    def _begin_step(self):
+        from vllm.v1.outputs import KVConnectorOutput
+
+        step, connector = self._scheduler.schedule(), self._connector
+        work = [self._work(step, name, count) for name, count in step.num_scheduled_tokens.items()]
+        connector.bind_connector_metadata(step.kv_connector_metadata)
+        sampled = self._gpu.stream.submit(self._gpu.step, work)
+        connector.start_load_kv(None)
+        connector.wait_for_save()
+        told = KVConnectorOutput(
+            finished_recving=connector.get_transfer_results(step.finished_req_ids).finished_recving,
+            invalid_block_ids=connector.get_block_ids_with_load_errors(),
+            kv_connector_worker_meta=connector.build_connector_worker_meta(),
+        )
+        self._under_way.append((step, sampled, told))
+
+    def _work(self, step, name, count):
+        request, beginning = self._requests[name], None
+        resumed = getattr(step.scheduled_cached_reqs, "resumed_req_ids", ())
+        if name in resumed or any(new.req_id == name for new in step.scheduled_new_reqs):
+            beginning = list(request.all_token_ids), request.num_computed_tokens - count
+        drafts = len(step.scheduled_spec_decode_tokens.get(name, ()))
+        table = list(self._scheduler.kv_cache_manager.get_block_ids(name)[0])
+        return Work(name, count, drafts, table, beginning)
+
+    def _end_step(self):
+        from vllm.v1.outputs import ModelRunnerOutput
+
+        step, sampled, told = self._under_way.popleft()
+        names = list(step.num_scheduled_tokens)
+        output = {"req_ids": names, "sampled_token_ids": sampled.result()}
+        if "req_id_to_index" in ModelRunnerOutput.__dataclass_fields__:
+            output["req_id_to_index"] = {name: index for index, name in enumerate(names)}
+        self._scheduler.update_from_output(
+            step, ModelRunnerOutput(**output, kv_connector_output=told)
+        )
+
+    def _check_answers(self):
+        for name in [name for name, request in self._requests.items() if request.is_finished()]:
+            request = self._requests.pop(name)
+            tokens = list(request.all_token_ids)
+            places = range(request.num_prompt_tokens, len(tokens))
+            is_wrong = any(following(tokens[:at]) != tokens[at] for at in places)
+            self.seen.update(answers=1, wrong=is_wrong, preempted=request.num_preemptions)
+            self._prompts.append(tokens)
+
+
+def serve(llm, requests, seed, drafts, waits_for_markers=True):
+    """Returns the counts of what has happened."""
+    return Traffic(llm, seed, drafts, waits_for_markers).run(requests)

@@ -1,0 +1,74 @@
+"""Workers without kernels that give a plain model the cache layout of newer ones.
+
+vLLM's own planning, scheduler and cache manager then treat it as they treat those models.
+"""
+
+import dataclasses
+import os
+from unittest import mock
+
+import torch
+import vllm_stand_ins
+from vllm.v1 import kv_cache_interface as specs
+from vllm.v1.core import single_type_kv_cache_manager as managers
+from vllm_stand_ins import WorkerWithoutKernels
+
+WINDOW = 64
+
+
+def _fields(spec):
+    return {
+        field.name: getattr(spec, field.name) for field in dataclasses.fields(specs.AttentionSpec)
+    }
+
+
+def _ring(layer):
+    """One block for each request, as the indexers of GLM-5.3-Flash and Qwen3.8-Flash-Next have."""
+    if hasattr(layer, "spec"):  # since 0.35
+        return managers.CircularBufferManager.layer_config(layer.spec)
+    return specs.CircularBufferSpec(**_fields(layer))
+
+
+def _replayed(layer):
+    """A window that is computed again after a hit, as that of DeepSeek V4.1 is."""
+    window = {"sliding_window": WINDOW, "bounded_replay": True}
+    if hasattr(layer, "spec"):
+        return managers.SlidingWindowManager.layer_config(layer.spec, **window)
+    latent = {"head_size": 2 * layer.head_size, "head_size_v": 0}  # The page keeps its size.
+    return specs.SlidingWindowMLASpec(**_fields(layer) | latent | window)
+
+
+class WorkerWithScratch(WorkerWithoutKernels):
+    """Makes scratch of the first layer, of the kind that the variable SCRATCH names."""
+
+    def load_model(self, **options):
+        super().load_model(**options)
+        layer = next(iter(self.vllm_config.compilation_config.static_forward_context.values()))
+        name = (
+            "get_kv_cache_config" if hasattr(layer, "get_kv_cache_config") else "get_kv_cache_spec"
+        )
+        change, usual = (
+            {"ring": _ring, "replayed": _replayed}[os.environ["SCRATCH"]],
+            getattr(layer, name),
+        )
+        setattr(layer, name, lambda config: change(usual(config)))
+
+    def _next_token(self, name, new_tokens):
+        attend = vllm_stand_ins._attend
+
+        def or_scribble(cache, manager, table, numbers, end):
+            if type(manager) is managers.FullAttentionManager:
+                return attend(cache, manager, table, numbers, end)
+            cache[[block for block in table if block]] = float("nan")
+            return torch.zeros(0)
+
+        with mock.patch.object(vllm_stand_ins, "_attend", or_scribble):
+            return super()._next_token(name, new_tokens)
+
+
+class WorkerWithLookahead(WorkerWithoutKernels):
+    """Has the hash of a block cover the token behind it, as MTP and EAGLE do since 0.33."""
+
+    def load_model(self, **options):
+        super().load_model(**options)
+        self.vllm_config.num_hash_lookahead_tokens = 1
