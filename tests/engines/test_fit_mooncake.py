@@ -38,6 +38,15 @@ OPTIONAL = {"set_request_context", "clear_request_context"}
 """SGLang calls these only if the store has them. They label the log of Mooncake's master."""
 
 
+def nodes_about_mooncake(tree: ast.Module, module: str) -> Iterator[ast.AST]:
+    """Leaves out the classes that have another kind of store, in a module that serves several."""
+    serves_several = "mooncake" not in module
+    for part in tree.body:
+        is_class = isinstance(part, ast.ClassDef)
+        if not (serves_several and is_class) or "mooncake" in ast.unparse(part).lower():
+            yield from ast.walk(part)
+
+
 def modules_for_mooncake(engine: str) -> Iterator[tuple[str, ast.Module]]:
     folder = folder_of(engine)
     assert folder is not None
@@ -69,7 +78,7 @@ def complaint_of(call: ast.Call, method: str) -> str:
 def test_the_shim_has_all_that_an_engine_imports_and_calls(engine: str) -> None:
     complaints: dict[tuple[str, str], list[str]] = {}
     for module, tree in modules_for_mooncake(engine):
-        for node in ast.walk(tree):
+        for node in nodes_about_mooncake(tree, module):
             match node:
                 case ast.ImportFrom(module="mooncake.store", names=aliases):
                     for name in (alias.name for alias in aliases):

@@ -25,6 +25,7 @@ from timeouts import PATIENT_ENVIRON
 
 from p2pkv.adapters.mooncake import (
     ErrorCode,
+    ExistOptions,
     MooncakeDistributedStore,
     MooncakeHostMemAllocator,
     ReplicaStatus,
@@ -136,6 +137,8 @@ def test_setup_by_place_and_by_name() -> None:
     assert store.put("zero buffer", b"is enough") == 0
     assert store.remove_all() == 1
     assert store.close() == 0
+    assert store.setup(**config(), enable_embedded_master=True) == 0
+    assert store.close() == 0
     assert store.setup(config=config()) == 0
     assert store.close() == 0
 
@@ -143,7 +146,7 @@ def test_setup_by_place_and_by_name() -> None:
 @pytest.mark.parametrize(
     ("args", "more"),
     [
-        (("localhost", "x"), {}), ((), {"nonsense": 1}), (("a",) * 14, {}),
+        (("localhost", "x"), {}), ((), {"nonsense": 1}), (("a",) * 15, {}),
         (("a",) * 7, {"protocol": "tcp"}),
     ],
 )  # fmt: skip
@@ -270,6 +273,11 @@ def test_basic_put_get_exist_operations(store: MooncakeDistributedStore) -> None
     assert store.get("key") == data
     assert store.is_exist("key") == 1
     assert store.batch_probe_key(["key", "none"]) == [1, 0]
+    assert store.batch_probe_key(["key", "none"], "LastHitOnly", candidate_size=2) == [1, 0]
+    assert (store.probe_key("key"), store.probe_key("none")) == (1, 0)
+    options = ExistOptions()
+    options.prefetch_to_memory = True
+    assert [store.is_exist("key", options), *store.batch_is_exist(["none"], options)] == [1, 0]
     assert store.put("key", b"other") == 0
     assert store.get("key") == data
     assert store.upsert("key", b"other") == 0
@@ -438,8 +446,10 @@ def test_replicate_config_creation_and_properties() -> None:
     config.preferred_segment = ""
     config.with_soft_pin = False
     assert (config.preferred_segments, config.with_soft_pin) == ([], False)
+    assert (config.session_ids, config.residency_affinity_ids) == (None, None)
+    assert (config.preferred_hca_names, config.per_key_preferred_hca_names) == (None, None)
     with pytest.raises(AttributeError):
-        config.session_ids = ["s"]  # type: ignore[attr-defined]  # callers probe for it
+        config.next_field = ["s"]  # type: ignore[attr-defined]  # callers probe for it
 
 
 def test_put_with_config_parameter(
@@ -578,6 +588,9 @@ def test_get_into_ranges_operations(store: MooncakeDistributedStore) -> None:
     ) == [[[4, 3], [5]], [[6], [4]]]
     assert a[0:24] == b"1234____cdefg_______HIJ_"
     assert b[0:20] == b"____abcdef______ABCD"
+    snapshot = store.prepare_get_into_ranges_snapshot(["two"])
+    ranges = [b.ptr], [["two"]], [[[0]]], [[[17]]], [[[3]]]
+    assert (store.get_into_ranges_from_snapshot(snapshot, *ranges), b[0:4]) == ([[[3]]], b"rst_")
     assert store.get_into_ranges([a.ptr], [["one", "two"]], [[[0], []]], [[[0, 1], []]],
                                  [[[4, 4], []]]) == [[[INVALID, INVALID], []]]  # fmt: skip
     assert store.get_into_ranges([a.ptr], [["one"]], [[[0]]], [[[19]]], [[[4]]]) == [[[INVALID]]]

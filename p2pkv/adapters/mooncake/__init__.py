@@ -1,6 +1,6 @@
 """The interface of Mooncake Store, for programs that were written for it.
 
-``MooncakeDistributedStore`` has the signatures and return codes of ``mooncake.store`` 0.3.13 that
+``MooncakeDistributedStore`` has the signatures and return codes of ``mooncake.store`` 0.3.14 that
 engines and their users rely on, over a p2pkv cluster. ``p2pkv mooncake-shim -- command`` lets
 ``from mooncake.store import MooncakeDistributedStore`` mean this class.
 """
@@ -11,9 +11,11 @@ from p2pkv.adapters.mooncake.store import MooncakeDistributedStore, bind_to_numa
 from p2pkv.adapters.mooncake.types import (
     BufferDescriptor,
     DiskDescriptor,
+    ExistOptions,
     MemoryDescriptor,
     ObjectDataType,
     QueryTaskResponse,
+    RangedReadSnapshot,
     ReplicaDescriptor,
     ReplicaStatus,
     ReplicateConfig,
@@ -27,11 +29,13 @@ __all__ = [
     "BufferHandle",
     "DiskDescriptor",
     "ErrorCode",
+    "ExistOptions",
     "MemoryDescriptor",
     "MooncakeDistributedStore",
     "MooncakeHostMemAllocator",
     "ObjectDataType",
     "QueryTaskResponse",
+    "RangedReadSnapshot",
     "ReplicaDescriptor",
     "ReplicaStatus",
     "ReplicateConfig",

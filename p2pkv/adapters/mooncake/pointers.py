@@ -9,7 +9,7 @@ from numbers import Integral
 from typing import Any
 
 from p2pkv.adapters.mooncake.codes import codes, put_codes, sizes
-from p2pkv.adapters.mooncake.types import ReplicateConfig
+from p2pkv.adapters.mooncake.types import RangedReadSnapshot, ReplicateConfig
 from p2pkv.adapters.mooncake.values import ValueCalls
 from p2pkv.errors import ConfigError, InvalidArgument, P2PKVError
 from p2pkv.operations.registered_memory import check_mapped
@@ -213,6 +213,24 @@ class PointerCalls(ValueCalls):
         for (buffer, key, i, *_), outcome in zip(ranges, outcomes, strict=True):
             results[buffer][key][i] = outcome
         return results
+
+    def prepare_get_into_ranges_snapshot(self, keys: Sequence[str]) -> RangedReadSnapshot:
+        """Returns what ``get_into_ranges_from_snapshot`` takes. It asks no node."""
+        return RangedReadSnapshot()
+
+    def get_into_ranges_from_snapshot(
+        self,
+        snapshot: RangedReadSnapshot,
+        buffer_ptrs: Addresses,
+        all_keys: Sequence[Sequence[str]],
+        all_dst_offsets: Sequence[Sequence[Sequence[int]]],
+        all_src_offsets: Sequence[Sequence[Sequence[int]]],
+        all_sizes: Sequence[Sequence[Sequence[int]]],
+    ) -> list[list[list[int]]]:
+        """Works like ``get_into_ranges``, and so reads the values as they are now."""
+        return self.get_into_ranges(
+            buffer_ptrs, all_keys, all_dst_offsets, all_src_offsets, all_sizes
+        )
 
     def _read_ranges(
         self,

@@ -32,7 +32,7 @@ SETUP_TIMEOUT_S = 20.0
 class MooncakeDistributedStore(ReplicaCalls):
     """Mooncake's store, over a p2pkv cluster. Any thread may use it.
 
-    Signatures and codes are those of ``mooncake.store`` 0.3.13; docs/engines.md says where it
+    Signatures and codes are those of ``mooncake.store`` 0.3.14; docs/engines.md says where it
     behaves otherwise. After ``setup`` no call takes longer than its deadline (``CacheConfig``,
     whose fields the environment can set as ``P2PKV_LOOKUP_TIMEOUT_S`` and so on), and nodes that do
     not answer are misses.
@@ -58,7 +58,8 @@ class MooncakeDistributedStore(ReplicaCalls):
         Takes ``local_hostname, metadata_server, global_segment_size, local_buffer_size, protocol,
         rdma_devices, master_server_addr, engine=None, enable_ssd_offload=False,
         ssd_offload_path='', tenant_id='default', enable_client_http_server=False,
-        client_http_port=9300``, or a dictionary with these names; sizes may be texts (``16MB``).
+        client_http_port=9300, enable_embedded_master=False``, or a dictionary with these names.
+        Sizes may be texts (``16MB``).
         With ``global_segment_size`` over 0 a node with so much memory runs in this process until
         ``close``. A second ``setup`` needs a ``close`` before it, also if the first one failed.
         Raises TypeError for arguments that ``setup`` does not have.

@@ -56,8 +56,9 @@ class ReplicateConfig:
 
     __slots__ = (
         "data_type", "dfs_replica_num", "group_ids", "nof_replica_num",
-        "prefer_alloc_in_same_node", "preferred_nof_segments", "preferred_segments",
-        "replica_num", "soft_pin_action", "soft_pin_ttl_ms", "with_hard_pin",
+        "per_key_preferred_hca_names", "prefer_alloc_in_same_node", "preferred_hca_names",
+        "preferred_nof_segments", "preferred_segments", "replica_num", "residency_affinity_ids",
+        "session_ids", "soft_pin_action", "soft_pin_ttl_ms", "with_hard_pin",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -72,6 +73,10 @@ class ReplicateConfig:
         self.prefer_alloc_in_same_node = False
         self.data_type = ObjectDataType.UNKNOWN
         self.group_ids: list[str] | None = None
+        self.session_ids: list[str] | None = None
+        self.residency_affinity_ids: list[str] | None = None
+        self.preferred_hca_names: list[str] | None = None
+        self.per_key_preferred_hca_names: list[list[str]] | None = None
 
     @property
     def preferred_segment(self) -> str:
@@ -98,6 +103,20 @@ class ReplicateConfig:
 
 def _shown(value: Any) -> Any:
     return value.name if isinstance(value, enum.Enum) else value
+
+
+class ExistOptions:
+    """What a lookup does beside answering. Here every lookup has its hits loaded from disk."""
+
+    __slots__ = ("prefetch_to_memory",)
+
+    def __init__(self) -> None:
+        self.prefetch_to_memory = False
+
+
+class RangedReadSnapshot:
+    """Stands for the places of values, which Mooncake asks its master for. It is empty, since a
+    client of p2pkv computes them."""
 
 
 class BufferDescriptor(NamedTuple):

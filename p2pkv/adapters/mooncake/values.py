@@ -10,7 +10,7 @@ from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.mooncake.base import NOTHING, Base
 from p2pkv.adapters.mooncake.codes import ErrorCode, NotSetUp, code_of, codes, put_codes, sizes
 from p2pkv.adapters.mooncake.memory import BufferHandle
-from p2pkv.adapters.mooncake.types import ReplicateConfig
+from p2pkv.adapters.mooncake.types import ExistOptions, ReplicateConfig
 from p2pkv.errors import InvalidArgument, Miss, P2PKVError
 
 REMOVE_TIMEOUT_S = 10.0
@@ -112,22 +112,28 @@ class ValueCalls(Base):
     def _get(self, what: str, keys: Sequence[str]) -> list[Any]:
         return self._batch(what, keys, NOTHING, None, lambda cache, names, _: cache.get(names))
 
-    def is_exist(self, key: str) -> int:
+    def is_exist(self, key: str, options: ExistOptions | None = None) -> int:
         """Returns 1 if the key is there and 0 if not, or -1 before ``setup`` and for a bad key.
 
         A node that does not answer makes it 0: some callers take everything but 0 for a hit.
         """
-        return self.batch_is_exist([key])[0]
+        return self.batch_is_exist([key], options)[0]
 
-    def batch_is_exist(self, keys: Sequence[str]) -> list[int]:
+    def batch_is_exist(self, keys: Sequence[str], options: ExistOptions | None = None) -> list[int]:
         """Runs ``is_exist`` for many keys."""
         outcomes = self._batch(
             "is_exist", keys, NOTHING, None, lambda cache, names, _: cache.exists(names)
         )
         return [-1 if isinstance(o, P2PKVError) else int(o) for o in outcomes]
 
-    def batch_probe_key(self, keys: Sequence[str]) -> list[int]:
-        """Works like ``batch_is_exist``, since no lookup takes a lease here."""
+    def probe_key(self, key: str) -> int:
+        """Works like ``is_exist``, since no lookup takes a lease here."""
+        return self.is_exist(key)
+
+    def batch_probe_key(
+        self, keys: Sequence[str], policy: str = "none", candidate_size: int = 1
+    ) -> list[int]:
+        """Works like ``batch_is_exist``. The other arguments only choose the keys to lease."""
         return self.batch_is_exist(keys)
 
     def get_size(self, key: str) -> int:
