@@ -8,6 +8,7 @@ fingerprint, and says in its log in what those of the same model differ.
 from __future__ import annotations
 
 import itertools
+import logging
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -20,9 +21,9 @@ import msgspec
 from p2pkv.adapters import logs
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.notices import REMIND_NS, Notices
-from p2pkv.adapters.settings import differences
+from p2pkv.adapters.settings import differences, shown
 from p2pkv.client import Client
-from p2pkv.errors import ConfigError, P2PKVError
+from p2pkv.errors import ConfigError, P2PKVError, PermissionDenied
 
 log = logs.logger(__name__)
 
@@ -31,13 +32,17 @@ T = TypeVar("T")
 RECORDS = "kv-engines/"
 """The prefix of the keys that hold fingerprints. The digest follows it."""
 SETTINGS_RECORDS = "kv-settings/"
-"""The prefix of the keys that spell settings out. Their digest follows it."""
+"""The prefix of the keys that list settings. Their digest follows it."""
+SHOWN = "/shown"
+"""The key of settings that have passed ``shown`` ends in this. Version 0.3 stores its texts without
+the suffix, and would take every digest that it read there for a difference."""
 WEIGHTS, SETTINGS = "weights", "settings"
 """The names of these two digests in a fingerprint's ``extra``."""
 UPDATE_TTL_S = 600.0
 """The record of updated weights ends after this time unless its engine still has them. A trainer
 makes a new fingerprint in each step."""
 DIFFERENCES_SHOWN_MAX = 8
+ADVICE = "If a setting changes no block, name it in the option harmless_settings of both engines."
 RECORDS_MAX = 256
 """An engine compares its fingerprint with at most this many others."""
 RECORD_BYTES_MAX = 1 << 20
@@ -57,6 +62,9 @@ class Announcer:
         self._settings: Mapping[str, str] = {}
         self._updated = False
         self._compared = False
+        self._may_write = True
+        self._told: set[str] = set()
+        """The lines of the last comparison."""
         self._due = threading.Event()
         self._thread: threading.Thread | None = None
         self._closed = False
@@ -64,7 +72,8 @@ class Announcer:
     def announce(self, mine: Fingerprint, settings: Mapping[str, str]) -> None:
         """See ``Cache.announce``."""
         log.info("fingerprint %s: %s", mine.digest(), mine)
-        self._mine, self._settings, self._compared = mine, settings, False
+        self._mine, self._settings, self._compared = mine, shown(settings), False
+        self._told = set()
         self._renew()
         if self._thread is None:
             self._thread = threading.Thread(target=self._keep, name="p2pkv-record", daemon=True)
@@ -96,7 +105,8 @@ class Announcer:
         """Writes this engine's record, and then compares it with the others. Raises ConfigError.
 
         Since it writes first, of two engines that start together one sees the other. Reading asks
-        every node, so it is done only after a change.
+        every node, so it is done only after a change. An engine with a read-only key is seen by
+        nobody, so it goes on comparing until an engine that may write has its fingerprint.
         """
         mine = self._mine
         try:
@@ -110,31 +120,58 @@ class Announcer:
             return
         self._compared = True
         check_same(mine, records.get(mine.digest()))
-        log.info("fingerprint %s is on record, one of %d", mine.digest(), len(records))
-        for line in others_of_model(mine, records, settings):
-            log.warning("%s", line)
+        lines = dict.fromkeys(others_of_model(mine, records, settings), logging.WARNING)
+        self._tell({self._standing(mine, records): logging.INFO} | lines)
+
+    def _standing(self, mine: Fingerprint, records: Mapping[str, Fingerprint]) -> str:
+        if self._may_write or mine.digest() in records:
+            return f"fingerprint {mine.digest()} is on record, one of {len(records)}"
+        return (
+            f"fingerprint {mine.digest()} is not on record: this engine's key is read-only, and no "
+            "engine that saves blocks has this fingerprint yet"
+        )
+
+    def _tell(self, lines: Mapping[str, int]) -> None:
+        """Logs each line at its level. An engine that compares again and again logs only news."""
+        for line, level in lines.items():
+            if self._may_write or line not in self._told:
+                log.log(level, "%s", line)
+        self._told = set(lines)
 
     def _write(self, mine: Fingerprint) -> bool:
-        """Writes the record, and returns True if it was missing.
+        """Writes the record if the key allows that, and returns True if it was missing.
 
         With a soft pin the record outlives the blocks, and needs no quota.
         """
         put = partial(self._client.put, if_absent=True, soft_pin=True, timeout=TIMEOUT_S)
-        if self._settings:
-            put(SETTINGS_RECORDS + _extra(mine, SETTINGS), msgspec.json.encode(self._settings))
-        ttl = UPDATE_TTL_S if self._updated else None
-        return put(RECORDS + mine.digest(), msgspec.json.encode(mine), ttl=ttl) > 0
+        key, ttl = RECORDS + mine.digest(), UPDATE_TTL_S if self._updated else None
+        try:
+            if self._settings:
+                settings_key = SETTINGS_RECORDS + _extra(mine, SETTINGS) + SHOWN
+                put(settings_key, msgspec.json.encode(self._settings))
+            was_missing = put(key, msgspec.json.encode(mine), ttl=ttl) > 0
+        except PermissionDenied:
+            self._may_write = False
+            return not self._client.exists(key, timeout=TIMEOUT_S)
+        self._may_write = True
+        return was_missing
 
     def _read(self) -> dict[str, Fingerprint]:
         return self._records(RECORDS, Fingerprint, lambda digest: True)
 
     def _read_settings(self, others: Iterable[Fingerprint]) -> dict[str, Mapping[str, str]]:
-        """Returns this engine's settings and those of the others, by their digests."""
+        """Returns what may be shown of this engine's settings and the others', by their digests."""
         mine = _extra(self._mine, SETTINGS)
         wanted = {_extra(other, SETTINGS) for other in others} - {mine}
         if not wanted:
             return {}
-        theirs = self._records(SETTINGS_RECORDS, dict[str, str], wanted.__contains__)
+        records = self._records(
+            SETTINGS_RECORDS, dict[str, str], lambda name: name.removesuffix(SHOWN) in wanted
+        )
+        theirs = {
+            name.removesuffix(SHOWN): settings if name.endswith(SHOWN) else shown(settings)
+            for name, settings in records.items()
+        }
         return {**theirs, mine: self._settings}
 
     def _records(self, prefix: str, kind: type[T], wanted: Callable[[str], bool]) -> dict[str, T]:
@@ -181,18 +218,18 @@ def others_of_model(
 ) -> list[str]:
     """Returns lines for the log that say why blocks of engines with the same weights are not found.
 
-    ``settings``: those that are known, by their digests.
+    ``settings``: those that are known, by their digests, as they may be shown.
     """
     known, lines = settings or {}, []
     for digest, other in sorted(_with_same_weights(mine, records).items()):
         ours, theirs = (known.get(_extra(each, SETTINGS)) for each in (mine, other))
         found = mine.differences(other)
-        if ours and theirs:
-            found = _without_settings(mine).differences(_without_settings(other))
-            found += differences(ours, theirs)
+        named = differences(ours, theirs) if ours and theirs else []
+        if named:
+            found = _without_settings(mine).differences(_without_settings(other)) + named
         more = ["and more"] if len(found) > DIFFERENCES_SHOWN_MAX else []
         text = "; ".join([*found[:DIFFERENCES_SHOWN_MAX], *more])
-        line = f"blocks of {digest} are not shared: {text}"
+        line = f"blocks of {digest} are not shared: {text}" + (f". {ADVICE}" if named else "")
         lines.append(line if line.isprintable() else ascii(line))
     return lines
 

@@ -17,10 +17,29 @@ from typing import Any
 import msgspec
 import xxhash
 
+# Texts that are longer than this or match this count by their digests. Both are part of every
+# fingerprint, so they must stay as they are; ``shown`` decides what others may see.
 SHOWN_CHARACTERS_MAX = 60
 SECRET = re.compile(r"key|token|secret|passw|credential|auth|://", re.IGNORECASE)
 ROPE_TYPE = re.compile(r"\.rope_type$|\.rope_\w+\.type$")
 ADDRESS = re.compile(r" at 0x[0-9a-f]+")
+
+FREE_FORM_ENTRY = re.compile(
+    r"(.*?\.)??(environment|additional_config|\w*extra_config|\w*_kwargs|\w*_args)(\.[^.]*|$)"
+)
+"""Matches the start of a name, up to the entry of a table that a user may fill with anything."""
+SWITCH = re.compile(r"None|'?(True|False|true|false|\d)'?")
+"""Matches the values that are too few to be a secret, wherever they stand."""
+NUMBERS = re.compile(r"(None|True|False|not set|-?\d[\d.]*+(e[+-]\d+)?|[\[\], |])++")
+"""Matches numbers, their lists, and those of several workers side by side. A quote is no match."""
+CHOICE = re.compile(
+    r"(^|[._])(dtype|type|types|backend|format|layout|mode|method|algo|impl|act|version|float8"
+    r"|quantization|architectures)$|^kernels\."
+)
+"""Matches the names of the settings whose value is one of the engine's or the model's own words."""
+WORDS = re.compile(r"[\w.+/'\[\], |-]+")
+HIDDEN = "#"
+"""A digest that stands for a value begins with this."""
 
 HARMLESS_IN_HF_CONFIG = ("*_name_or_path", "*transformers_version", "*_commit_hash", "*use_cache")
 """These fields of a model's configuration say where it came from, and not what it computes."""
@@ -49,7 +68,7 @@ def flatten(roots: Mapping[str, Any], harmless: Iterable[str]) -> dict[str, str]
     """Returns every value below the roots by its dotted name, such as ``cache.block_size``.
 
     ``harmless``: shell patterns of the names to leave out, each with all that lies below it.
-    The result is stored and logged, so texts that may be secret are replaced by their digests.
+    The result may hold secrets, so store and log only what ``shown`` makes of it.
     """
     patterns = "|".join(map(translate, harmless))
     left_out = re.compile(patterns or "(?!)").match
@@ -125,10 +144,45 @@ def digest_of(settings: Mapping[str, str]) -> str:
     return xxhash.xxh3_128_hexdigest(ascii(sorted(settings.items())).encode())
 
 
+def shown(settings: Mapping[str, str]) -> dict[str, str]:
+    """Returns settings as they may be stored and logged. Settings that differ still do.
+
+    No name tells whether a text is a password, so a value is replaced by a digest unless it is
+    known to be none. An entry of a free-form table gets one digest for all that lies below it,
+    since the keys there are a user's texts too.
+    """
+    visible: dict[str, str] = {}
+    hidden: dict[str, dict[str, str]] = {}
+    for name, text in settings.items():
+        entry = FREE_FORM_ENTRY.match(name)
+        if entry:
+            is_visible = entry[0] == name and SWITCH.fullmatch(text)
+        else:
+            is_visible = NUMBERS.fullmatch(text) or (CHOICE.search(name) and WORDS.fullmatch(text))
+        if is_visible:
+            visible[name] = text
+        else:
+            hidden.setdefault(entry[0] if entry else name, {})[name] = text
+    return visible | {name: HIDDEN + digest_of(below)[:16] for name, below in hidden.items()}
+
+
 def differences(mine: Mapping[str, str], theirs: Mapping[str, str]) -> list[str]:
     """Returns a line for each name whose values differ."""
     return [
-        f"{name}: {mine.get(name, 'not set')}, not {theirs.get(name, 'not set')}"
+        f"{name}: {_difference(mine.get(name), theirs.get(name))}"
         for name in sorted({*mine, *theirs})
         if mine.get(name) != theirs.get(name)
     ]
+
+
+def _difference(mine: str | None, theirs: str | None) -> str:
+    """Leaves out digests, which would tell a reader nothing."""
+    here, there = (
+        "not set" if text is None else "set" if text.startswith(HIDDEN) else text
+        for text in (mine, theirs)
+    )
+    if mine is None or theirs is None:
+        return f"{here} here, {there} there"
+    if mine.startswith(HIDDEN) or theirs.startswith(HIDDEN):
+        return "set to different values"
+    return f"{here}, not {there}"

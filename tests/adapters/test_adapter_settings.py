@@ -2,6 +2,7 @@
 
 import enum
 import functools
+import re
 from dataclasses import dataclass, field
 from types import SimpleNamespace as Some
 
@@ -11,7 +12,7 @@ import pytest
 
 from p2pkv.adapters.announcing import SETTINGS, WEIGHTS, others_of_model
 from p2pkv.adapters.keys import Fingerprint
-from p2pkv.adapters.settings import digest_of, flatten, rope_depends_on_length
+from p2pkv.adapters.settings import differences, digest_of, flatten, rope_depends_on_length, shown
 
 
 class Backend(enum.Enum):
@@ -70,6 +71,60 @@ def test_secrets_count_but_are_not_shown():
     assert not set(flat("hunter2").values()) & set(flat("hunter3").values())
 
 
+def test_the_digest_of_settings_is_that_of_version_0_3():
+    roots = {
+        "c": Config(), "additional_config": {"audit": {"pwd": "hunter2", "pin": 4711}},
+        "environment": {"API_KEY": "hunter2", "LONG": "x" * 61, "SHORT": "x" * 58},
+    }  # fmt: skip
+    assert digest_of(flatten(roots, [])) == "6e104e04a3b631efd7a777bca846ecea"
+
+
+@pytest.mark.parametrize("secret", ["hunter2", "4711"])
+@pytest.mark.parametrize(
+    "roots",
+    [
+        lambda s: {"additional_config": {"audit": {"dsn": f"svc:{s}@db", "headers": [s]}}},
+        lambda s: {"additional_config": {"users": {s: True}}},
+        lambda s: {"additional_config": {"backend": s, "pin": int(s) if s.isdigit() else s}},
+        lambda s: {"load_config": {"model_loader_extra_config": {"login": {s: None}}}},
+        lambda s: {"model_config": {"mm_processor_kwargs": {"type": s}}},
+        lambda s: {"environment": {"SGLANG_ADMIN_PWD": s, "SGLANG_NEW_MODE": s}},
+        lambda s: {"model.next_months_field": s},
+        lambda s: {"model.hf_config": {"owners": ["x", s]}},
+        lambda s: {"memory.backend": f"user:{s}@host"},
+    ],
+)
+def test_a_free_form_setting_is_compared_without_being_shown(roots, secret):
+    one, same, other = (shown(flatten(roots(s), [])) for s in (secret, secret, secret + "0"))
+    texts = [text for text in one.values() if not re.fullmatch("#[0-9a-f]{16}", text)]
+    assert secret not in repr([*one, *texts, *differences(one, other), *differences(one, {})])
+    assert one == same
+    assert differences(one, other)
+
+
+def test_numbers_switches_and_the_engines_own_words_are_shown():
+    settings = flatten(
+        {
+            "model": {"eps": 1e-5, "sections": [16, -24], "window": None, "rope_type": "yarn"},
+            "cache": {"cache_dtype": "fp8_e4m3", "backend": Backend.FAST},
+            "vllm_version": "0.36.0+cpu",
+            "environment": {"VLLM_USE_X": "1"},
+            "additional_config": {"fused": True},
+        },
+        [],
+    ) | {"of_workers": "32 | not set"}
+    assert shown(settings) == settings
+
+
+def test_a_difference_reads_well_if_a_setting_is_missing_or_hidden():
+    mine = shown(flatten({"a": 1, "b": "text", "c": None, "d": 1}, []))
+    theirs = shown(flatten({"c": "text", "d": 2, "e": 3}, []))
+    assert differences(mine, theirs) == [
+        "a: 1 here, not set there", "b: set here, not set there", "c: set to different values",
+        "d: 1, not 2", "e: not set here, 3 there",
+    ]  # fmt: skip
+
+
 @pytest.mark.parametrize(
     ("model", "rope", "depends"),
     [
@@ -93,5 +148,6 @@ def test_the_log_names_the_settings_of_engines_with_the_same_weights():
     records = {each.digest(): each for each in (mine, other, stranger)}
     (line,) = others_of_model(mine, records, {digest_of(s): s for s in (ours, theirs)})
     assert f"blocks of {other.digest()} are not shared: rope: 1, not 2\\x1b[2J" in line
+    assert "harmless_settings" in line
     (line,) = others_of_model(mine, records)
     assert digest_of(theirs) in line

@@ -121,7 +121,7 @@ YARN = {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 
     ("arguments", "named"),
     [
         ({"hf_overrides": {"rope_parameters": YARN | {"rope_theta": 1e4}}}, "factor: 4.0"),
-        ({"additional_config": {"next_months_field": 1}}, "next_months_field: 1, not not set"),
+        ({"additional_config": {"next_months_field": 1}}, "next_months_field: 1 here, not set"),
         ({"variables": {"VLLM_FLOAT32_MATMUL_PRECISION": "high"}}, "VLLM_FLOAT32_MATMUL_PRECISION"),
     ],
     ids=["overrides", "unknown", "variable"],
