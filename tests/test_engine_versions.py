@@ -7,12 +7,19 @@ import json
 import os
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+from untimed import FOREVER_S
 
+from p2pkv import engine_versions
+from p2pkv.commands import engine_checks
+from p2pkv.commands.checks import DoctorCheck
 from p2pkv.config import ClientConfig, load
+from p2pkv.engine_fit import RELIED_ON
+from p2pkv.engine_fit.rules import Uses
 from p2pkv.engine_versions import SUPPORTED, UNTESTED_VARIABLE, importing, version_of
 from p2pkv.errors import ConfigError
 
@@ -54,8 +61,8 @@ def load_adapter(engine: str, module: str = "") -> None:
     [
         ("vllm", "0.31.9", False),
         ("vllm", "0.32.0+cpu", True),
-        ("vllm", "0.35.12", True),
-        ("vllm", "0.36.0rc1.dev7+g12ab", False),
+        ("vllm", "0.36.12", True),
+        ("vllm", "0.37.0rc1.dev7+g12ab", False),
         ("vllm", "0.4.0", False),
         ("sglang", "0.5.22", False),
         ("sglang", "0.5.23", True),
@@ -66,7 +73,7 @@ def load_adapter(engine: str, module: str = "") -> None:
         ("lmcache", "0.5.8", False),
     ],
 )
-def test_an_engine_outside_its_range_is_refused_before_it_is_imported(
+def test_an_empty_engine_outside_its_range_is_refused_before_it_is_imported(
     install: Install, engine: str, version: str, fits: bool
 ) -> None:
     install(engine, version)
@@ -78,14 +85,78 @@ def test_an_engine_outside_its_range_is_refused_before_it_is_imported(
     assert (engine in sys.modules) == fits
 
 
-def test_the_refusal_is_one_sentence_with_version_range_and_way_out(install: Install) -> None:
-    install("vllm", "0.36.1")
-    with pytest.raises(ConfigError) as refusal:
-        load_adapter("vllm")
-    assert str(refusal.value) == (
-        "vLLM 0.36.1 is installed, and p2pkv supports vLLM 0.32 to 0.35.x: upgrade p2pkv, "
-        "install a supported version, or set P2PKV_UNTESTED_ENGINES=1 to try this one"
+@pytest.fixture
+def next_vllm(install: Install, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
+    """Installs a new release with a given source, of which each adapter relies on one name."""
+    rules = {
+        "P2PKVConnector": [Uses("vllm", "load(request)")],
+        "P2PKVTier": [Uses("vllm", "store(job)")],
+    }
+    monkeypatch.setitem(RELIED_ON, "vllm", rules)
+    engine_versions._warn_once.cache_clear()
+    return (install("vllm", "0.99.1") / "vllm" / "__init__.py").write_text
+
+
+NEWER = f"vLLM 0.99.1 is newer than the tested {SUPPORTED['vllm']}"
+
+
+def doctors_check() -> DoctorCheck:
+    return next(check for check in engine_checks.engines() if check.check == "vllm")
+
+
+def test_a_newer_release_that_passes_the_check_starts_with_one_line(
+    next_vllm: Callable[[str], None], caplog: pytest.LogCaptureFixture
+) -> None:
+    next_vllm("def load(request, new=1): ...\ndef store(job): ...")
+    passed = f"{NEWER}, but has all that the adapter relies on"
+    assert doctors_check() == DoctorCheck("vllm", "ok", passed)
+    assert "vllm" not in sys.modules
+    for adapter in ("P2PKVConnector", "P2PKVConnector", "P2PKVTier"):
+        with importing("vllm", adapter):
+            pass
+    assert caplog.messages == [f"p2pkv: {passed}: this untested version is used"]
+
+
+def test_a_refusal_names_what_has_changed_and_spares_the_other_adapter(
+    next_vllm: Callable[[str], None],
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    next_vllm("def load(request): ...\ndef store(job, rows): ...")
+    changed = f"{NEWER}, and has changed what P2PKVTier relies on (vllm.store needs rows)"
+    remedy = (
+        f"upgrade p2pkv, install a supported version, or set {UNTESTED_VARIABLE}=1 to try this one"
     )
+    with pytest.raises(ConfigError) as refusal:
+        importlib.import_module("p2pkv.adapters.vllm").P2PKVTier  # noqa: B018
+    assert str(refusal.value) == f"{changed}: {remedy}"
+    assert doctors_check() == DoctorCheck("vllm", "note", changed, remedy)
+    with importing("vllm", "P2PKVConnector"):
+        monkeypatch.setenv(UNTESTED_VARIABLE, "1")
+    with importing("vllm", "P2PKVTier"):
+        assert changed in caplog.messages[-1]
+
+
+def test_a_release_that_is_too_old_is_refused_whatever_it_has(
+    install: Install, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(RELIED_ON, "vllm", {"P2PKVConnector": []})
+    install("vllm", "0.31.0")
+    with pytest.raises(ConfigError, match=r"0\.31\.0 does not fit: .*: install a supported"):
+        load_adapter("vllm")
+
+
+def test_doctor_does_not_wait_for_files_that_do_not_come(
+    install: Install, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    install("vllm", "0.99.0")
+    ended = threading.Event()
+    monkeypatch.setattr(engine_checks, "READ_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(engine_checks, "verdict", lambda engine: ended.wait(FOREVER_S))
+    try:
+        assert doctors_check().found == "the files of vLLM were not read in 0.01 s"
+    finally:
+        ended.set()
 
 
 def test_the_version_is_that_of_the_copy_that_import_finds(install: Install) -> None:

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
+from queue import Empty, SimpleQueue
 
 from p2pkv.commands.checks import DoctorCheck
-from p2pkv.engine_versions import SUPPORTED, described, folder_of, version_of, way_out
+from p2pkv.engine_versions import SUPPORTED, EngineVerdict, folder_of, verdict, version_of, way_out
+
+READ_TIMEOUT_S = 30.0
 
 
 def engines() -> Iterator[DoctorCheck]:
@@ -22,12 +26,15 @@ def engines() -> Iterator[DoctorCheck]:
 
 
 def _engine(engine: str) -> DoctorCheck:
-    supported, version = SUPPORTED[engine], version_of(engine)
-    if version is None:
-        return DoctorCheck(
-            engine, "note", f"{described(engine)} may not fit: p2pkv supports {supported}"
-        )
-    if supported.includes(version):
-        return DoctorCheck(engine, "ok", f"{described(engine)} fits")
-    found = f"{described(engine)} does not fit: p2pkv supports {supported}"
-    return DoctorCheck(engine, "note", found, way_out(engine))
+    """Gives the verdict that the engine gets at its start. It reads files and imports nothing."""
+    answer: SimpleQueue[EngineVerdict] = SimpleQueue()
+    # The engine may lie on a file system that hangs, and only a daemon lets the command end then.
+    threading.Thread(target=lambda: answer.put(verdict(engine)), daemon=True).start()
+    try:
+        found = answer.get(timeout=READ_TIMEOUT_S)
+    except Empty:
+        late = f"the files of {SUPPORTED[engine].title} were not read in {READ_TIMEOUT_S:g} s"
+        return DoctorCheck(engine, "note", late, "check the file system on which it is installed")
+    if found.is_refused:
+        return DoctorCheck(engine, "note", found.text, way_out(engine))
+    return DoctorCheck(engine, "ok" if version_of(engine) else "note", found.text)

@@ -1,15 +1,13 @@
 """Whether the adapter fits the installed SGLang, without a model or a GPU.
 
 SGLang's own radix cache, cache controller and host pool run here on a real node. The test plays the
-scheduler's part. What the adapter uses of the scheduler is compared with SGLang's source.
+scheduler's part. test_interfaces.py checks what the adapter uses of the scheduler.
 """
 
 from __future__ import annotations
 
-import inspect
 import json
 import pkgutil
-import re
 from array import array
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -250,74 +248,11 @@ def test_a_request_that_is_aborted_during_its_load_leaves_nothing_behind(
     assert reader.load().equal(computed)
 
 
-# -- what the adapter uses beyond the storage interface
-
-MEMBERS = {
-    "managers.scheduler:Scheduler": """tp_worker draft_worker tree_cache weight_updater forward_ct
-        decode_offload_manager init_request_dispatcher _request_dispatcher _add_request_to_queue
-        _prefetch_kvcache _record_kv_event_lora_name""",
-    "managers.scheduler:Req": """extra_key lora_id input_embeds positional_embed_overrides
-        multimodal_inputs origin_input_ids""",
-    "managers.scheduler:SchedulerWeightUpdaterManager": "_session offload_tags",
-    "managers.tp_worker:TpModelWorker": "model_runner weight_update_runners",
-    "speculative.base_spec_worker:BaseSpecWorker": "weight_update_runners",
-    "model_executor.model_runner:ModelRunner": """model model_config load_config kv_cache_dtype
-        lora_manager""",
-    "configs.model_config:ModelConfig": """model_path revision hf_config hf_text_config context_len
-        embedding_model_spec""",
-    "configs.embedding_model_spec:EmbeddingModelSpec": "bidirectional_attention",
-    "configs.load_config:LoadConfig": "load_format download_dir",
-    "disaggregation.decode_kvcache_offload_manager:DecodeKVCacheOffloadManager": "ongoing_backup",
-    "lora.lora_manager:LoRAManager": "loras",
-    "lora.lora:LoRAAdapter": "config layers embedding_layers added_tokens_embeddings",
-    "lora.lora:LoRALayer": "weights",
-    "lora.lora_config:LoRAConfig": "hf_config added_tokens_config",
-    "managers.mm_schedule": "embedding_cache",
-    "mem_cache.multimodal_cache:MultiModalStaticCache": "clear",
-}
+# -- what the adapter relies on, and only an imported SGLang can tell
 
 
 def of_sglang(name: str) -> Any:
     return pkgutil.resolve_name(f"sglang.srt.{name}")
-
-
-@pytest.mark.parametrize("owner", MEMBERS)
-def test_the_members_that_the_adapter_uses_exist(owner: str) -> None:
-    found = of_sglang(owner)
-    known = {*dir(found), *getattr(found, "__annotations__", ())}
-    known.update(re.findall(r"self\.(\w+)", inspect.getsource(found)))
-    assert set(MEMBERS[owner].split()) - known == set()
-
-
-def test_the_scheduler_calls_what_the_adapter_wraps_by_its_name() -> None:
-    scheduler = of_sglang("managers.scheduler:Scheduler")
-    assert scheduler.__module__ == internals.SCHEDULER_MODULE
-    source = inspect.getsource(scheduler)
-    for call in ("_request_dispatcher(", "_add_request_to_queue(", "_prefetch_kvcache("):
-        assert f"self.{call}" in source
-    assert "self.tree_cache.reset()" in inspect.getsource(scheduler.flush_cache)
-    start = inspect.getsource(scheduler.__init__)
-    order = [
-        "init_model_worker(",
-        "build_kv_cache(",
-        "init_weight_updater(",
-        "init_request_dispatcher(",
-    ]
-    assert sorted(order, key=start.index) == order
-    assert of_sglang("constants:GPU_MEMORY_TYPE_WEIGHTS") == "weights"
-    assert of_sglang(f"managers.io_struct:{internals.SWITCHES_ROLE}")
-
-
-def test_every_request_that_reaches_the_weight_updater_is_taken_for_an_update() -> None:
-    source = inspect.getsource(of_sglang("managers.scheduler:Scheduler").init_request_dispatcher)
-    routes = dict(re.findall(r"(\w+),\s+self\.weight_updater\.(\w+)", source))
-    assert all(map(internals.TOUCHES_WEIGHTS, routes))
-    writers = {routes[kind] for kind in routes if internals.WRITES_WEIGHTS(kind)}
-    assert set(routes.values()) - writers == {
-        "init_weights_update_group", "destroy_weights_update_group", "end_weight_update",
-        "get_weights_by_name", "check_weights", "release_memory_occupation",
-        "resume_memory_occupation",
-    }  # fmt: skip
 
 
 def test_the_arguments_that_the_adapter_reads_exist() -> None:

@@ -29,6 +29,7 @@ from vllm_forks import (
     update,
 )
 
+from p2pkv.engine_versions import version_of
 from p2pkv.testing.waiting import wait_for
 
 pytestmark = pytest.mark.timeout(900)
@@ -237,6 +238,72 @@ def test_a_save_that_does_not_end_delays_a_shutdown_only_by_its_timeout(old, clu
         assert "shutdown: a thread of the cache did not end" in engine.log()
 
 
+def only_since(*version):
+    return pytest.mark.skipif((version_of("vllm") or ()) < version, reason="this vLLM is older")
+
+
+def test_a_request_that_needs_the_output_of_every_token_is_not_looked_up(engine):
+    def skipping(llm):
+        from vllm import SamplingParams
+
+        from p2pkv.adapters.vllm.internals import skips_loads
+
+        for skips in (True, False):
+            asked = SamplingParams(max_tokens=1, detokenize=False, skip_reading_prefix_cache=skips)
+            llm.llm_engine.add_request(str(skips), prompt(), asked)
+        answers = list(map(skips_loads, core_of(llm).scheduler.requests.values()))
+        while llm.llm_engine.has_unfinished_requests():
+            llm.llm_engine.step()
+        vllm_forks.end_saves(llm)
+        return answers
+
+    assert engine.do(skipping) == [True, False]
+
+
+@only_since(0, 35)
+def test_a_load_begins_while_the_batch_is_full_and_ends_without_a_step(old, cluster):
+    def load_behind(llm):
+        """Returns True if a poll finds the end of the load of the request that has no slot."""
+        from vllm.distributed.kv_transfer import get_kv_transfer_group
+
+        engine, worker = llm.llm_engine, get_kv_transfer_group()
+        engine.add_request("runs", prompt(1), vllm_forks.greedy(200))
+        engine.add_request("waits", prompt(), vllm_forks.greedy(8))
+        running, waiting = core_of(llm).scheduler.requests.values()
+        with mock.patch.object(worker._worker, "take_finished", dict):  # No step sees the end.
+            while waiting.status.name == "WAITING":
+                engine.step()
+                adapter_of(llm)._cache._lookups.idle(FOREVER_S)
+        assert not running.is_finished()
+        assert worker.supports_transfer_polling
+        polled = wait_for(lambda: worker.get_transfer_results(set()).finished_recving, "no end")
+        return polled == {waiting.request_id}
+
+    def access(llm):
+        return core_of(llm).vllm_config.kv_transfer_config.kv_cache_access().name
+
+    with start(old, connector(cluster), max_num_seqs=1, max_num_inflight_kv_loads=2) as engine:
+        assert engine.do(access) == "REGISTERS"
+        engine.ask(prompt())
+        assert engine.do(vllm_forks.clear_own_caches)
+        assert engine.do(load_behind)
+
+
+@only_since(0, 36)
+def test_a_load_of_the_tier_for_which_vllm_has_no_memory_is_computed(adapter, engine):
+    def without_memory(llm):
+        from vllm.v1.kv_offload.tiering.manager import TieringTransferJob
+
+        with mock.patch.object(TieringTransferJob, "materialize", return_value=False):
+            (answer,) = generate(llm, [prompt()])
+        vllm_forks.end_saves(llm)
+        return answer
+
+    right = engine.ask(prompt()).tokens
+    assert engine.do(vllm_forks.clear_own_caches)
+    assert engine.do(without_memory) == (right, WHOLE if adapter is connector else 0)
+
+
 def test_a_sleep_deletes_nothing(cluster, engine):
     engine.ask(prompt())
     before = stored(cluster)
@@ -266,6 +333,12 @@ def neighbour(**options):
     }  # fmt: skip
 
 
+def takes_places_of_early_loads(llm):
+    everybody = core_of(llm).scheduler.connector.sub_connectors
+    (ours,) = (member for member in everybody if type(member).__name__ == "P2PKVConnector")
+    return ours.may_load_async(None)
+
+
 def neighbour_is_greeted(llm):
     everybody = core_of(llm).scheduler.connector.sub_connectors
     return any(getattr(member, "greeted", False) for member in everybody)
@@ -278,6 +351,7 @@ def test_the_connector_works_in_a_multi_connector_in_either_order(old, cluster, 
         with start(old, members(*order)) as engine:
             assert engine.ask(prompt()) == (right, cached)
             assert engine.do(neighbour_is_greeted)
+            assert not engine.do(takes_places_of_early_loads)
             assert "a failed load fails its request" not in engine.log()
 
 
@@ -334,6 +408,13 @@ def test_each_group_of_layers_loads_what_it_needs(tmp_path, cluster, kind, field
         assert engine.ask(prompt()).tokens != right.tokens
         replace_values(cluster, lambda value: value[:-8], stored(cluster))
         assert engine.ask(prompt()).tokens == right.tokens
+
+
+@only_since(0, 35)
+def test_hashes_that_are_finer_than_the_blocks_of_states_are_served(tmp_path, cluster):
+    model = vllm_models.tiny(tmp_path, "NemotronH", **vllm_models.NEMOTRON)
+    with start(model, connector(cluster), num_gpu_blocks_override=64, prefix_match_unit=16):
+        pass
 
 
 def test_a_kind_of_layer_that_is_not_known_is_refused_by_name():

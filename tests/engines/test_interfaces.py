@@ -1,4 +1,4 @@
-"""The signatures of the adapters' methods against those of the installed engine's base classes.
+"""What the adapters rely on, as ``p2pkv.engine_fit`` lists it, against the installed engine.
 
 The fit tests reach only the methods that a save and a load go through. An engine calls others
 rarely, such as at a reset, and a change of their arguments would otherwise first show at a user's.
@@ -6,80 +6,110 @@ rarely, such as at a reset, and a change of their arguments would otherwise firs
 
 from __future__ import annotations
 
-import importlib
-import inspect
-from collections.abc import Callable, Iterator
-from inspect import Parameter
-from typing import Any
+import pkgutil
+from pathlib import Path
 
 import pytest
 
+import p2pkv
+from p2pkv.engine_fit import RELIED_ON, Sources
+from p2pkv.engine_fit.rules import Implements
+from p2pkv.engine_versions import changes_in, folder_of
+
 pytestmark = pytest.mark.filterwarnings("default")
 
-ADAPTERS = {
-    "vllm": ["P2PKVConnector", "P2PKVTier"],
-    "sglang": ["P2PKVStorage"],
-    "lmcache": ["P2PKVL2Adapter", "P2PKVConnector", "P2PKVConnectorAdapter"],
-}
-POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
-
-
-@pytest.mark.parametrize(
-    ("engine", "name"),
+EACH_ADAPTER = pytest.mark.parametrize(
+    ("engine", "adapter"),
     [
-        pytest.param(engine, name, marks=getattr(pytest.mark, engine))
-        for engine, names in ADAPTERS.items()
-        for name in names
+        pytest.param(engine, adapter, marks=getattr(pytest.mark, engine))
+        for engine, adapters in RELIED_ON.items()
+        for adapter in adapters
     ],
 )
+
+
+def sources_of(engine: str) -> Sources:
+    return Sources({engine: folder_of(engine), "p2pkv": Path(p2pkv.__file__).parent})
+
+
+@EACH_ADAPTER
+def test_the_engine_has_all_that_an_adapter_relies_on(engine: str, adapter: str) -> None:
+    assert changes_in(engine, adapter) == ()
+
+
+@EACH_ADAPTER
 @pytest.mark.usefixtures("importable")
-def test_an_adapter_takes_all_that_its_engine_passes(engine: str, name: str) -> None:
-    adapter = getattr(importlib.import_module(f"p2pkv.adapters.{engine}"), name)
-    assert not getattr(adapter, "__abstractmethods__", None)
-    pairs = [
-        (method, theirs, ours)
-        for base in adapter.__mro__
-        if base.__module__.startswith(f"{engine}.")
-        for method, theirs in inspect.getmembers(base, inspect.isroutine)
-        if not method.startswith("__")
-        and (ours := getattr(adapter, method)).__module__.startswith("p2pkv.")
-    ]
-    assert pairs
-    assert [f"{method} {d}" for method, *both in pairs for d in differences(*both)] == []
+def test_the_sources_show_the_hooks_that_an_import_gives(engine: str, adapter: str) -> None:
+    """The check would pass in vain if it overlooked a base class, or some of its methods."""
+    sources = sources_of(engine)
+    rules = [rule for rule in RELIED_ON[engine][adapter] if isinstance(rule, Implements)]
+    for name in {rule.by for rule in rules}:
+        ours = pkgutil.resolve_name(name)
+        assert not getattr(ours, "__abstractmethods__", None)
+        bases = [base for base in ours.__mro__ if base.__module__.startswith(f"{engine}.")]
+        imported = {hook for base in bases for hook in vars(base) if not hook.startswith("_")}
+        read = {hook for rule in rules if rule.by == name for hook in rule.hooks(sources)[0]}
+        assert imported
+        assert imported - read == set()
 
 
-def differences(theirs: Callable[..., Any], ours: Callable[..., Any]) -> Iterator[str]:
-    """Yields the reasons for which a call that suits ``theirs`` may not suit ``ours``."""
-    if inspect.iscoroutinefunction(theirs) != inspect.iscoroutinefunction(ours):
-        yield "is async on one side only"
-    passed = inspect.signature(theirs).parameters.values()
-    taken = inspect.signature(ours)
-    in_order = [p.name for p in passed if p.kind in POSITIONAL]
-    by_name = [p.name for p in passed if p.kind in (p.KEYWORD_ONLY, p.VAR_KEYWORD)]
-    required = [p.name for p in passed if p.kind in POSITIONAL and p.default is p.empty]
-    for args, keywords in (in_order, by_name), (required, by_name), ([], in_order + by_name):
-        try:
-            taken.bind(*args, **dict.fromkeys(keywords))
-        except TypeError as e:
-            yield f"does not take {[*args, *keywords]}: {e}"
-            return
-    for name, ours_there in zip(in_order, taken.parameters.values(), strict=False):
-        if ours_there.kind in POSITIONAL and ours_there.name != name:
-            yield f"has {ours_there.name} in the place of {name}"
+# -- vLLM's hooks. Each is overridden by the adapter, or is named here with the reason why not.
+
+LEFT_BY_THE_CONNECTOR = {
+    "vLLM keeps the step's plan and the role, and the connector reads them from there": """role
+        bind_connector_metadata clear_connector_metadata has_connector_metadata""",
+    "bind_kv_cache_manager gives the block pool too": "bind_gpu_block_pool",
+    "the scheduler asks the workers through the core": """get_handshake_metadata
+        set_xfer_handshake_metadata set_xfer_handshake_metadata_pp_aware""",
+    "keys are made of vLLM's hashes, whatever those cover": "supports_lookahead_block_hashes",
+    "the cache is unregistered before a sleep, or else never registered": "supports_sleep_mode",
+    "connections and registered memory do not outlive a checkpoint of the process, which the "
+    "default refuses": "supports_checkpoint checkpoint_prepare checkpoint_restore",
+    "a load waits for the work on the engine's stream, so the default is at worst too cautious": """
+        has_unordered_loads""",
+    "a load that fails may leave a block half written": "only_restores_canonical_kv",
+    "a hit restores every group of vLLM's prefix cache, from where its own hit ends": """
+        get_loaded_kv_cache_group_ids get_loaded_kv_cache_group_ids_for_prefix
+        supports_divergent_local_hybrid_hits requests_sliding_window_replay""",
+    "a load is not shared with another connector, whose weights are unknown": """
+        supports_load_range load_range_alignment update_state_after_alloc_for_range
+        get_loadable_window_group_ids""",
+    "every hit comes from the one source that _cache_hit_source names": """
+        get_external_cache_hit_sources""",
+    "a save holds its blocks, so neither a preemption nor a request's end frees them": """
+        handle_preemptions""",
+    "only the states that vLLM offers within a step are saved": "register_finished_partial_tail",
+    "nothing runs within a forward pass or a CUDA graph": """finish_forward reset_capture_state
+        requires_piecewise_for_cudagraph""",
+    "vLLM's own memory is used in any layout, and copied by the worker's own kernels": """
+        get_mem_pool_context get_required_kvcache_layout set_host_xfer_buffer_ops""",
+    "register_kv_caches registers the cache, and nothing else is prepared before the first "
+    "request": "on_kv_cache_ready",
+    "events come from the scheduler": "get_kv_connector_kv_cache_events",
+    "every worker reports the end of every load": "get_finished_count",
+}
+LEFT_BY_THE_TIER = {
+    "vLLM's base class keeps these for its own use": "access_mode block_size_bytes bp_detector",
+    "the tier announces no events": "medium take_events",
+    "the tier is ready once it is made": "allows_deferred_primary start_background_init is_ready",
+    "all calls must come from the scheduler's thread": "tolerates_off_thread_polling",
+    "other engines ask the store, and not this engine": "serve_external_requests report_demand",
+    "vLLM's metrics of jobs and the cluster's own are enough": """build_metric_definitions get_stats
+        config_info_keys config_info""",
+}
 
 
+@pytest.mark.vllm
 @pytest.mark.parametrize(
-    ("theirs", "ours", "fits"),
-    [
-        (lambda a, b=1: 0, lambda a, b=2, c=3: 0, True),
-        (lambda a: 0, lambda *args, **kwargs: 0, True),
-        (lambda a: 0, lambda b: 0, False),
-        (lambda a, b: 0, lambda b, a: 0, False),
-        (lambda a=1: 0, lambda a: 0, False),
-        (lambda: 0, lambda a: 0, False),
-        (lambda *, a: 0, lambda: 0, False),
-        (lambda **keywords: 0, lambda: 0, False),
-    ],
+    ("adapter", "reasons"),
+    [("P2PKVConnector", LEFT_BY_THE_CONNECTOR), ("P2PKVTier", LEFT_BY_THE_TIER)],
+    ids=["connector", "tier"],
 )
-def test_the_comparison_itself(theirs: Any, ours: Any, fits: bool) -> None:
-    assert (list(differences(theirs, ours)) == []) == fits
+def test_each_hook_of_vllm_is_overridden_or_left_on_purpose(
+    adapter: str, reasons: dict[str, str]
+) -> None:
+    (rule,) = (r for r in RELIED_ON["vllm"][adapter] if getattr(r, "by", "").endswith(adapter))
+    hooks, overridden = rule.hooks(sources_of("vllm"))
+    left = set(" ".join(reasons.values()).split())
+    assert left & overridden.keys() == set()
+    assert hooks.keys() - overridden.keys() - left == set(), "read what vLLM does with these"

@@ -172,6 +172,9 @@ class HostCopies(OffloadingWorker):
     def wait(self, job_ids):
         """Copies end before they return."""
 
+    def make_compute_wait(self, job_ids):
+        """Copies end before they return."""
+
     def shutdown(self):
         self._rows.clear()
         self._region.cleanup()

@@ -20,7 +20,7 @@ from p2pkv.adapters.notices import Notices
 from p2pkv.engine_versions import importing
 from p2pkv.errors import P2PKVError
 
-with importing("lmcache"):
+with importing("lmcache", "P2PKVConnector"):
     RemoteMetadata: Any = in_process("protocol", "RemoteMetadata")
     ConnectorAdapter: Any = in_process("storage_backend.connector", "ConnectorAdapter")
     RemoteConnector: Any = in_process("storage_backend.connector.base_connector", "RemoteConnector")

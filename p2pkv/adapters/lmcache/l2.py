@@ -27,7 +27,7 @@ from p2pkv.adapters.notices import Notices
 from p2pkv.engine_versions import importing
 from p2pkv.errors import P2PKVError
 
-with importing("lmcache"):
+with importing("lmcache", "P2PKVL2Adapter"):
     from lmcache.lmcache_native import Bitmap
     from lmcache.v1.distributed.internal_api import L2StoreResult
     from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface

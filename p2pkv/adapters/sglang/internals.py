@@ -3,7 +3,7 @@
 A storage backend is told page hashes and a served name. It is not told which weights are loaded,
 when they change, or which request a page belongs to. But it is made in the scheduler's process and
 on its stack, so it finds the scheduler there and wraps a few methods of that one instance.
-tests/engines/test_fit_sglang.py checks every name that is used here against SGLang.
+Every name that is used here is listed in ``p2pkv.engine_fit.of_sglang``, which is checked.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ _FOUND_IN = {
 def __getattr__(name: str) -> Any:
     if name not in _FOUND_IN:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    with importing("vllm"):
+    with importing("vllm", name):
         return getattr(import_module(_FOUND_IN[name]), name)
 
 

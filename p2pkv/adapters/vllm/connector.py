@@ -27,7 +27,7 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.cache import CLOSE_TIMEOUT_S
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.retention import Retention
-from p2pkv.adapters.vllm import register
+from p2pkv.adapters.vllm import internals, register
 from p2pkv.adapters.vllm.cacheable import check_cacheable, check_launcher, is_plain, layer_groups
 from p2pkv.adapters.vllm.identity import fingerprints
 from p2pkv.adapters.vllm.identity.engine import EngineIdentity
@@ -100,6 +100,19 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         """Returns False, since a dropped save is only a miss later."""
         return False
 
+    @property
+    def supports_transfer_polling(self) -> bool:
+        """Returns True, since the ends of transfers are only taken from a list, at any time."""
+        return True
+
+    @classmethod
+    def kv_cache_access(cls, kv_transfer_config: Any) -> Any:
+        """Returns that workers register the cache, so that vLLM gives each layer one allocation.
+
+        UCX can register no range of a GPU's memory that spans several allocations.
+        """
+        return type(super().kv_cache_access(kv_transfer_config)).REGISTERS
+
     # -- in the scheduler
 
     def bind_kv_cache_manager(self, kv_cache_manager: Any) -> None:
@@ -159,6 +172,16 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         if self._scheduler is not None:
             fetches = self._retention.arrived(request.request_id, request.kv_hints)
             self._scheduler.queued(request, fetches)
+
+    def may_load_async(self, request: Any) -> bool:
+        """Returns True if vLLM may start the request's load while its batch is full.
+
+        A miss holds up the loads behind it until the batch has room. That loses nothing if they are
+        all ours, but it would delay the certain loads of another connector.
+        """
+        if self._core is None or self._scheduler is None or internals.skips_loads(request):
+            return False
+        return bool(self._core.config.kv_transfer_config.kv_connector == type(self).__name__)
 
     def get_num_new_matched_tokens(
         self, request: Any, num_computed_tokens: int

@@ -6,12 +6,14 @@ EngineCore knows all this. It makes the scheduler, and with it the connector or 
 found among their callers. Six methods of that one instance are wrapped.
 
 docs/engines.md lists them, and tests/engines/test_fit_vllm.py compares that list with a real core.
+Every name that is used here is listed in ``p2pkv.engine_fit.of_vllm``, which is checked.
 """
 
 from __future__ import annotations
 
 import inspect
 import sys
+import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import wraps
@@ -211,6 +213,12 @@ def announces_sleep() -> bool:
     return hasattr(KVConnectorBase_V1, "unregister_kv_caches")
 
 
+def skips_loads(request: Any) -> bool:
+    """Returns True if a request must take nothing from a connector. The name is new in 0.34."""
+    before = getattr(request, "skip_reading_prefix_cache", False)
+    return bool(getattr(request, "skip_reading_external_kv", before))
+
+
 def layer_specs(group: Any) -> dict[str, Any]:
     """Returns the KVCacheSpec of each layer in a group."""
     if hasattr(group, "kv_cache_specs"):  # since 0.35
@@ -249,16 +257,16 @@ def misnames_states(manager: Any) -> bool:
     return bool(
         getattr(manager, "has_prefill_checkpoint_blocks", False)
         and manager.cache_hit_alignment_tokens < manager.block_size
-        and not hasattr(manager, "_record_mid_block_states")
+        and not hasattr(manager, "_mid_block_states")
     )
 
 
 def event_fields(pool: Any, request: Any, ends: range) -> dict[str, Any]:
     """Returns the fields that a BlockStored event has since 0.33, for blocks that end at these
     tokens. With EAGLE or MTP the tokens behind a block are then part of its hash."""
-    if not getattr(pool, "num_hash_lookahead_tokens", 0):
+    if not (ahead := getattr(pool, "num_hash_lookahead_tokens", 0)):
         return {}
-    return {"lookahead_token_ids": [pool.get_lookahead_token_ids(request, end) for end in ends]}
+    return {"lookahead_token_ids": [request.all_token_ids[end : end + ahead] for end in ends]}
 
 
 def extra_hash_keys(pool: Any, request: Any, start: int, end: int, medium: int) -> tuple[Any, int]:
@@ -276,6 +284,20 @@ def tier_request_context() -> Any:
     from vllm.v1.kv_offload.tiering import base as tiering
 
     return getattr(tiering, "SecondaryTierRequestContext", base.RequestOffloadingContext)()
+
+
+def tier_parent(memory: memoryview | None) -> Any:
+    """Returns what a tier's base class takes for vLLM's host memory: a ParentContext since 0.36."""
+    from vllm.v1.kv_offload.tiering import base as tiering
+
+    if not hasattr(tiering, "ParentContext"):
+        return memory
+    return tiering.ParentContext(lock=threading.Lock(), kv_view=memory)
+
+
+def claim_rows(load: Any) -> bool:
+    """Returns True if a tier's load has its rows of host memory, which it must claim since 0.36."""
+    return not hasattr(load, "materialize") or bool(load.materialize())
 
 
 def tier_arguments(options: dict[str, Any]) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.pace import Pace
-from p2pkv.adapters.vllm import hinted
+from p2pkv.adapters.vllm import hinted, internals
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroups
@@ -242,7 +242,7 @@ class ConnectorScheduler:
         return None if self._promised(request) else self.pace.budget_s(blocks)
 
     def _may_load(self, request: VllmRequest) -> bool:
-        if getattr(request, "skip_reading_prefix_cache", False):
+        if internals.skips_loads(request):
             return False  # prompt_logprobs and pooling need each token's output, which no block has
         tracked = self._tracked.get(request.request_id)
         if tracked is not None and tracked.loaded_at == request.num_preemptions:

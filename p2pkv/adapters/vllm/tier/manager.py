@@ -42,23 +42,27 @@ OF_THE_CONNECTOR = (
 
 
 class P2PKVTier(SecondaryTierManager):
-    """Options are those of the connector (docs/engines.md), but for ``OF_THE_CONNECTOR``."""
+    """Options are those of the connector (docs/engines.md), but for ``OF_THE_CONNECTOR``.
+
+    vLLM gives its host memory as ``primary_kv_view``, and since 0.36 within ``parent_ctx``.
+    """
 
     cache_hit_source = CacheHitSource.P2P
 
     def __init__(
         self,
         offloading_spec: Any,
-        primary_kv_view: memoryview,
-        tier_type: str,
+        primary_kv_view: memoryview | None = None,
+        tier_type: str = "P2PKVTier",
         backpressure_detector: Any = None,
         locality: str | None = None,
+        *,
+        parent_ctx: Any = None,
         **options: Any,
     ) -> None:
         theirs = internals.tier_arguments(options)
-        super().__init__(
-            offloading_spec, primary_kv_view, tier_type, backpressure_detector, **theirs
-        )
+        parent = parent_ctx or internals.tier_parent(primary_kv_view)
+        super().__init__(offloading_spec, parent, tier_type, backpressure_detector, **theirs)
         chosen, config = read(options), offloading_spec.config
         chosen.warn_unused(OF_THE_CONNECTOR, "in P2PKVTier")
         by_name = fingerprints.of_tier(
@@ -85,7 +89,8 @@ class P2PKVTier(SecondaryTierManager):
             )
             self._core.wrap_add_request(self._add_request)
             made = self._identity.fingerprint
-        self._tiering = Tiering(self._cache, primary_kv_view, BlockKeys(made, 0, 1), chosen.ttl_s)
+        memory = self._primary_kv_view
+        self._tiering = Tiering(self._cache, memory, BlockKeys(made, 0, 1), chosen.ttl_s)
         self._loads: dict[int, dict[bytes, bytes]] = {}
         """By load, vLLM's keys of its chunks by their names."""
 
@@ -161,6 +166,9 @@ class P2PKVTier(SecondaryTierManager):
         self._tiering.store(job_metadata.job_id, list(rows), list(rows.values()))
 
     def submit_load(self, job_metadata: Any) -> None:
+        if not internals.claim_rows(job_metadata):  # vLLM expects such a job to succeed.
+            self._tiering.load(job_metadata.job_id, [], [])
+            return
         keys = list(job_metadata.keys)
         names = self._names(keys, job_metadata.req_context.req_id, saving=False)
         rows = _rows(names, job_metadata)

@@ -1,0 +1,218 @@
+"""What the adapters for vLLM rely on. A new use of one of vLLM's objects gets a name here."""
+
+from __future__ import annotations
+
+from p2pkv.engine_fit.rules import FitRule, Implements, Uses
+
+_TRANSFER = "vllm.distributed.kv_transfer"
+_CONNECTORS = f"{_TRANSFER}.kv_connector.v1"
+_CORE = "vllm.v1.core"
+_OFFLOAD = "vllm.v1.kv_offload"
+_TIERS = f"{_OFFLOAD}.tiering.base"
+
+# Both adapters follow the engine's weights and name its blocks in the same way.
+_IDENTITY: list[FitRule] = [
+    Uses(
+        "vllm.v1.engine.core:EngineCore",
+        """vllm_config model_executor scheduler request_block_hasher is_sleeping()
+        add_request(request=, ...) collective_rpc(method=, ...) _reset_caches
+        reset_prefix_cache(reset_running_requests=, reset_connector=, ...)
+        add_lora(lora_request=, ...) remove_lora(lora_id=, ...)""",
+    ),
+    Uses("vllm.v1.executor.abstract:Executor", "collective_rpc(method, args=)"),
+    Uses(f"{_CORE}.sched.scheduler:Scheduler", "get_num_unfinished_requests()"),
+    Uses(
+        "vllm.v1.worker.gpu_worker:Worker",
+        "vllm_config get_model() reload_weights update_weights finish_weight_update",
+    ),
+    Uses("vllm.v1.request:Request", "request_id block_hashes lora_request mm_features kv_hints"),
+    Uses("vllm.lora.request:LoRARequest", "lora_name lora_int_id lora_path load_inplace"),
+    Uses("vllm.multimodal.inputs:MultiModalFeatureSpec", "identifier mm_position"),
+    Uses("vllm.multimodal.inputs:PlaceholderRange", "offset"),
+    Uses("vllm.envs", "compile_factors()"),
+    Uses("vllm.platforms.interface:Platform", "device_type fp8_dtype()"),
+    Uses("vllm.v1.metrics.cache_hit_source:CacheHitSource", "P2P"),
+    Uses(
+        "vllm.config:VllmConfig",
+        """instance_id model_config cache_config parallel_config scheduler_config device_config
+        load_config offload_config attention_config lora_config speculative_config
+        compilation_config kv_transfer_config kv_events_config""",
+    ),
+    Uses(
+        "vllm.config:ModelConfig",
+        """model model_weights revision architecture dtype quantization trust_remote_code
+        max_model_len hf_config hf_text_config multimodal_config model_arch_config
+        is_prefix_caching_supported get_total_num_kv_heads()""",
+    ),
+    Uses("vllm.config.model_arch:ModelArchitectureConfig", "rswa_window"),
+    Uses("vllm.config:MultiModalConfig", "mm_processor_cache_gb"),
+    Uses("vllm.config:CacheConfig", "cache_dtype enable_prefix_caching prefix_caching_hash_algo"),
+    Uses("vllm.config:ParallelConfig", "enable_eplb"),
+    Uses("vllm.config:LoadConfig", "load_format download_dir"),
+    Uses("vllm.config:SchedulerConfig", "scheduler_cls"),
+    Uses("vllm.config:AttentionConfig", "use_non_causal"),
+    Uses("vllm.config:CompilationConfig", "static_forward_context"),
+    Uses(
+        "vllm.config:SpeculativeConfig",
+        "method draft_model_config target_model_config draft_load_config kv_cache_dtype",
+    ),
+]
+
+_SCHEDULER: list[FitRule] = [
+    Uses(
+        "vllm.v1.request:Request",
+        """num_tokens num_prompt_tokens num_computed_tokens num_preemptions all_token_ids
+        kv_transfer_params shared_prefix_boundary""",
+    ),
+    Uses("vllm.v1.request:Request", "skip_reading_prefix_cache", before=(0, 34)),
+    Uses("vllm.v1.request:Request", "skip_reading_external_kv", since=(0, 34)),
+    Uses(f"{_CORE}.sched.output:SchedulerOutput", "num_scheduled_tokens kv_connector_block_state"),
+    Uses(f"{_CORE}.sched.output:KVConnectorBlockState", "get_block_ids boundary_state_offloads"),
+    Uses("vllm.v1.outputs:KVConnectorOutput", "invalid_block_ids kv_connector_worker_meta"),
+    Uses(f"{_CORE}.kv_cache_manager:KVCacheManager", "block_pool coordinator"),
+    Uses(f"{_CORE}.kv_cache_manager:KVCacheBlocks", "get_block_ids()"),
+    Uses(f"{_CORE}.kv_cache_coordinator:KVCacheCoordinator", "single_type_managers"),
+    Uses(
+        f"{_CORE}.single_type_kv_cache_manager:FullAttentionManager",
+        "block_size cache_hit_alignment_tokens get_num_skipped_tokens(num_computed_tokens)",
+    ),
+    Uses(
+        f"{_CORE}.block_pool:BlockPool",
+        "blocks null_block kv_event_queue touch(blocks) free_blocks(ordered_blocks)",
+    ),
+    Uses(f"{_CORE}.block_pool:BlockPool", "num_hash_lookahead_tokens", since=(0, 33)),
+    Uses(
+        f"{_CORE}.block_pool:BlockPool",
+        "generate_event_extra_keys(request, start, end, start_mm_idx)",
+        since=(0, 34),
+    ),
+    Uses(f"{_CORE}.single_type_kv_cache_manager:MambaManager", "_mid_block_states", since=(0, 35)),
+    Uses(f"{_CORE}.kv_cache_utils:KVCacheBlock", "block_id ref_cnt"),
+    Uses(
+        f"{_CORE}.kv_cache_utils",
+        """DEFAULT_NONE_HASH_SEED resolve_kv_cache_block_sizes(kv_cache_config, vllm_config)
+        maybe_convert_block_hash(hash_bytes) to_event_extra_keys(extra_keys)
+        generate_block_hash_extra_keys(request, start_token_idx, end_token_idx, start_mm_idx)""",
+    ),
+    Uses(
+        "vllm.distributed.kv_events",
+        """AllBlocksCleared() BlockRemoved(block_hashes, medium, group_idx=)
+        BlockStored(block_hashes=, parent_block_hash=, token_ids=, block_size=, lora_id=, medium=,
+            lora_name=, extra_keys=, group_idx=)""",
+    ),
+]
+
+_WORKER: list[FitRule] = [
+    Uses(_TRANSFER, "get_kv_transfer_group()"),
+    Uses(
+        "vllm.v1.kv_cache_interface:KVCacheConfig",
+        "num_blocks kv_cache_groups prefix_cacheable_group_ids kv_cache_layout kv_tp_replicas",
+    ),
+    Uses(
+        "vllm.v1.kv_cache_interface:KVCacheGroupSpec", "layer_names kv_cache_spec", before=(0, 35)
+    ),
+    Uses(
+        "vllm.v1.kv_cache_interface:KVCacheGroup",
+        "layer_names kv_cache_specs manager_cls",
+        since=(0, 35),
+    ),
+    Uses(
+        "vllm.v1.kv_cache_interface:AttentionSpec",
+        """page_size_bytes unpadded_page_size_bytes num_kv_heads num_head_slots kv_quant_mode
+        max_tp_shards""",
+    ),
+    Uses(
+        "vllm.config:ParallelConfig",
+        """rank world_size tensor_parallel_size pipeline_parallel_size decode_context_parallel_size
+        prefill_context_parallel_size""",
+    ),
+    Uses("vllm.config:ModelConfig", "enable_sleep_mode"),
+]
+
+_CONNECTOR: list[FitRule] = [
+    Implements(
+        f"{_CONNECTORS}.base:KVConnectorBase_V1",
+        also=(f"{_CONNECTORS}.base:SupportsHMA",),
+        by="p2pkv.adapters.vllm.connector:P2PKVConnector",
+        hooks_since={
+            "unregister_kv_caches": (0, 33),
+            "restore_kv_caches": (0, 33),
+            "kv_cache_access": (0, 34),
+            "may_load_async": (0, 34),
+            "supports_transfer_polling": (0, 35),
+        },
+    ),
+    Uses(
+        f"{_CONNECTORS}.base:KVConnectorBase_V1",
+        """__init__(vllm_config, role, kv_cache_config) _vllm_config _kv_cache_config
+        _get_connector_metadata()""",
+    ),
+    Uses(
+        f"{_CONNECTORS}.base",
+        "SupportsHMA KVConnectorMetadata KVConnectorTransferResults(finished_recving=)",
+    ),
+    Uses(f"{_CONNECTORS}.base:KVConnectorRole", "SCHEDULER"),
+    Uses(f"{_CONNECTORS}.base:KVConnectorTransferResults", "failed_recving"),
+    Uses(f"{_CONNECTORS}.base:KVCacheAccess", "REGISTERS", since=(0, 34)),
+    Uses(f"{_CONNECTORS}.multi_connector:MultiConnector", "sub_connectors"),
+    Implements(f"{_CONNECTORS}.metrics:KVConnectorStats", by="p2pkv.adapters.vllm.metrics:Stats"),
+    Implements(
+        f"{_CONNECTORS}.metrics:KVConnectorPromMetrics",
+        by="p2pkv.adapters.vllm.metrics:PromMetrics",
+    ),
+    Uses(
+        f"{_CONNECTORS}.metrics:KVConnectorPromMetrics",
+        """__init__(vllm_config, metric_types, labelnames, per_engine_labelvalues)
+        per_engine_labelvalues""",
+    ),
+    Uses(
+        f"{_TRANSFER}.kv_connector.factory:KVConnectorFactory",
+        "register_connector(name, module_path, class_name)",
+    ),
+    Uses(
+        "vllm.config:KVTransferConfig",
+        """kv_connector kv_connector_extra_config kv_load_failure_policy is_kv_producer
+        is_kv_consumer""",
+    ),
+]
+
+_TIER: list[FitRule] = [
+    Implements(f"{_TIERS}:SecondaryTierManager", by="p2pkv.adapters.vllm.tier.manager:P2PKVTier"),
+    Uses(f"{_TIERS}:SecondaryTierManager", "_primary_kv_view _block_size_bytes"),
+    Uses(
+        f"{_TIERS}:SecondaryTierManager",
+        "__init__(offloading_spec=, primary_kv_view=, tier_type=, backpressure_detector=)",
+        before=(0, 36),
+    ),
+    Uses(
+        f"{_TIERS}:SecondaryTierManager",
+        "__init__(offloading_spec=, parent_ctx=, tier_type=, backpressure_detector=, access_mode=)",
+        since=(0, 36),
+    ),
+    Uses(_TIERS, "JobResult(job_id, success, successful_keys, transfer_time, transfer_bytes)"),
+    Uses(_TIERS, "SecondaryTierRequestContext()", since=(0, 35)),
+    Uses(_TIERS, "ParentContext(lock=, kv_view=)", since=(0, 36)),
+    Uses(f"{_TIERS}:TransferJob", "job_id req_context keys chunk_ids"),
+    Uses(f"{_TIERS}:TransferJob", "materialize()", since=(0, 36)),
+    Uses(f"{_OFFLOAD}.base", "RequestOffloadingContext"),
+    Uses(f"{_OFFLOAD}.base:LookupResult", "HIT MISS RETRY"),
+    Uses(f"{_OFFLOAD}.base:ReqContext", "req_id kv_hints get_offload_key_position(key)"),
+    Uses(f"{_OFFLOAD}.base:OffloadingSpec", "config"),
+    Uses(
+        f"{_OFFLOAD}.config:OffloadingConfig",
+        "groups model cache parallel replicated_layout canonical_layout kv_cache_layout",
+    ),
+    Uses(f"{_OFFLOAD}.config:OffloadingGroupConfig", "group_id tokens_per_block layer_names"),
+    Uses(f"{_OFFLOAD}.config:OffloadingModelConfig", "name dtype"),
+    Uses(f"{_OFFLOAD}.config:OffloadingCacheConfig", "tokens_per_hash blocks_per_chunk"),
+    Uses(
+        f"{_OFFLOAD}.config:OffloadingParallelConfig",
+        "is_parallelism_agnostic tp_size pp_size dcp_size pcp_size",
+    ),
+    Uses("vllm.platforms", "current_platform"),
+]
+
+RELIED_ON = {
+    "P2PKVConnector": [*_CONNECTOR, *_SCHEDULER, *_WORKER, *_IDENTITY],
+    "P2PKVTier": [*_TIER, *_IDENTITY],
+}

@@ -1,0 +1,164 @@
+"""The kinds of things that an adapter relies on in its engine.
+
+Each rule has an ``owner``, which is a path such as ``vllm.v1.request:Request``. It holds for the
+versions from ``since`` on, and for those before ``before``. What an adapter merely looks for, to
+serve older versions too, is therefore listed with the version that brought it: if a later one
+drops it, the adapter must not silently go back to its old way.
+"""
+
+from __future__ import annotations
+
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Mapping
+from dataclasses import KW_ONLY, dataclass, field
+
+from p2pkv.engine_fit.sources import Definition, Sources
+
+Version = tuple[int, ...]
+
+USE = re.compile(r"(\w+)(?:\((.*?)\))?", re.DOTALL)
+
+
+@dataclass(frozen=True)
+class FitRule(ABC):
+    owner: str
+    _: KW_ONLY
+    since: Version = ()
+    before: Version | None = None
+
+    def changes(self, sources: Sources, version: Version) -> list[str]:
+        """Returns a phrase for each way in which the sources break this rule."""
+        if version < self.since or (self.before is not None and version >= self.before):
+            return []
+        try:
+            owner = sources.find(self.owner)
+            if owner is None:
+                return [f"{self.owner.replace(':', '.')} is gone"]
+            return list(self._changes(owner, sources, version))
+        except Exception as e:  # Nobody knows what the source of a future release holds.
+            return [f"the source of {self._title} cannot be read ({e!r})"]
+
+    @property
+    def _title(self) -> str:
+        return self.owner.rpartition(":")[2]
+
+    @abstractmethod
+    def _changes(self, owner: Definition, sources: Sources, version: Version) -> Iterator[str]: ...
+
+
+@dataclass(frozen=True)
+class Uses(FitRule):
+    """The adapter uses these ``names`` of a module or a class, which have spaces between them.
+
+    ``free(request, now=)`` is a call with one argument by its place and one by its name.
+    ``add(request=, ...)`` only asks for a parameter of that name, as a wrapper does.
+    """
+
+    names: str = ""
+
+    def _changes(self, owner: Definition, sources: Sources, version: Version) -> Iterator[str]:
+        for use in USE.finditer(self.names):
+            name, call = use.groups()
+            member = sources.member(owner, name)
+            if member is None:
+                yield f"{self._title}.{name} is gone"
+            elif call is not None and (refusal := _refusal(member, call, sources)):
+                yield f"{self._title}.{name} {refusal}"
+
+
+def _refusal(called: Definition, call: str, sources: Sources) -> str:
+    """Returns why something cannot be called in this way, or ""."""
+    if called.kind == "a coroutine":
+        return "has become a coroutine"
+    if called.is_property:
+        return "has become a property"
+    taken, arguments = sources.parameters(called), call.replace(",", " ").split()
+    by_name = [each.removesuffix("=") for each in arguments if each.endswith("=")]
+    if taken is None:
+        return ""
+    if "..." in arguments:
+        missing = [name for name in by_name if name not in taken.names]
+        return f"does not take {', '.join(missing)}" if missing else ""
+    return taken.refusal([each for each in arguments if not each.endswith("=")], by_name)
+
+
+@dataclass(frozen=True)
+class Implements(FitRule):
+    """The engine calls the adapter's class ``by`` as it would call its own base class, the owner.
+
+    Each public member of that class is a hook, apart from those in ``own``. The base must still
+    have it, in a form that the adapter's takes, and must require no other. A new hook that has a
+    default breaks no rule.
+    """
+
+    by: str
+    own: str = ""
+    hooks_since: Mapping[str, Version] = field(default_factory=dict)
+    """The versions that brought those hooks which the oldest supported one lacks."""
+    also: tuple[str, ...] = ()
+    """The paths of further base classes."""
+
+    def hooks(self, sources: Sources) -> tuple[dict[str, Definition], dict[str, Definition]]:
+        """Returns the engine's hooks and the adapter's, by their names."""
+
+        def public(*paths: str) -> dict[str, Definition]:
+            classes = filter(None, map(sources.find, paths))
+            members = (pair for each in classes for pair in sources.members(each).items())
+            return {name: member for name, member in members if not name.startswith("_")}
+
+        return public(*self.also, self.owner), public(self.by)
+
+    def _changes(self, owner: Definition, sources: Sources, version: Version) -> Iterator[str]:
+        theirs, ours = self.hooks(sources)
+        for name, hook in theirs.items():
+            if name not in ours:
+                if hook.is_abstract:
+                    yield f"{self._title} requires the new hook {name}"
+            elif hook.kind != ours[name].kind:
+                yield f"the hook {self._title}.{name} has become {hook.kind}"
+            elif refusal := _refusal_as_hook(ours[name], hook, sources):
+                yield f"the hook {self._title}.{name} has changed: the adapter's {refusal}"
+        for name in ours:
+            is_expected = name not in self.own.split() and version >= self.hooks_since.get(name, ())
+            if is_expected and name not in theirs:
+                yield f"the hook {self._title}.{name} is gone"
+
+
+def _refusal_as_hook(ours: Definition, theirs: Definition, sources: Sources) -> str:
+    taken, passed = sources.parameters(ours), sources.parameters(theirs)
+    return taken.refusal_in_place_of(passed) if taken and passed else ""
+
+
+@dataclass(frozen=True)
+class Contains(FitRule):
+    """The owner's source has these ``texts``, in this order.
+
+    A wrapper around a method is worth nothing unless the engine still calls the method by its name.
+    """
+
+    texts: tuple[str, ...]
+
+    def _changes(self, owner: Definition, sources: Sources, version: Version) -> Iterator[str]:
+        places = list(map(owner.text.find, self.texts))
+        for text, place in zip(self.texts, places, strict=True):
+            if place < 0:
+                yield f"{self._title} no longer has `{text}`"
+        if min(places) >= 0 and places != sorted(places):
+            yield f"{self._title} has changed the order of {', '.join(self.texts)}"
+
+
+@dataclass(frozen=True)
+class ContainsOnly(FitRule):
+    """A ``pattern`` finds some of the ``known`` names in the owner's source, and no others."""
+
+    pattern: str
+    known: str
+
+    def _changes(self, owner: Definition, sources: Sources, version: Version) -> Iterator[str]:
+        found, known = re.findall(self.pattern, owner.text), self.known.split()
+        if not found:
+            yield f"{self._title} no longer has {known[0]} or its like"
+        for name in found:
+            if name not in known:
+                yield f"{self._title} has {name}, which the adapter does not know"
