@@ -69,12 +69,15 @@ class Announcer:
         self._thread: threading.Thread | None = None
         self._closed = False
 
-    def announce(self, mine: Fingerprint, settings: Mapping[str, str]) -> None:
+    def announce(self, mine: Fingerprint, settings: Mapping[str, str], wait: bool = True) -> None:
         """See ``Cache.announce``."""
         log.info("fingerprint %s: %s", mine.digest(), mine)
         self._mine, self._settings, self._compared = mine, shown(settings), False
         self._told = set()
-        self._renew()
+        if wait:
+            self._renew()
+        else:
+            self.renew_soon()
         if self._thread is None:
             self._thread = threading.Thread(target=self._keep, name="p2pkv-record", daemon=True)
             self._thread.start()

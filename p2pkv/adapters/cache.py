@@ -159,16 +159,21 @@ class Cache:
             raise
 
     def announce(
-        self, fingerprint: Fingerprint, *, settings: Mapping[str, str] | None = None
+        self,
+        fingerprint: Fingerprint,
+        *,
+        settings: Mapping[str, str] | None = None,
+        wait: bool = True,
     ) -> None:
         """Records this engine's fingerprint in the cluster, and logs how others of its model
         differ.
 
         ``settings`` are those whose digest is in the fingerprint, so that the log can name them.
-        Raises ConfigError if the digest already stands for another fingerprint.
+        Raises ConfigError if the digest already stands for another fingerprint. Without ``wait``,
+        which is for an engine that serves already, that is logged instead.
         """
         self.usage.count_as(fingerprint)
-        self._announcer.announce(fingerprint, settings or {})
+        self._announcer.announce(fingerprint, settings or {}, wait)
 
     def announce_update(self, fingerprint: Fingerprint) -> None:
         """Records the new fingerprint of an engine whose weights have changed. It does not wait."""
