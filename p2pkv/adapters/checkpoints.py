@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 import struct
+import threading
 import zipfile
-from collections.abc import Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Annotated, NamedTuple
+from typing import Annotated, BinaryIO, NamedTuple
 
 import msgspec
 import xxhash
@@ -17,8 +19,9 @@ from p2pkv.adapters import sampling
 from p2pkv.adapters.settings import digest_of
 
 BUDGET_BYTES = 512 << 20
-"""At most this much of a checkpoint is read. A smaller one is read whole."""
-READ_BYTES_MAX = 8 << 20
+"""The sample of a checkpoint has at most this many bytes. A smaller checkpoint is read whole."""
+READ_BYTES_MAX = 4 << 20
+"""A thread waits for the GIL twice for each read, so smaller reads are slow in a busy engine."""
 THREADS = 8
 """Reads of a network file system mostly wait."""
 HEADER_BYTES_MAX = 100 << 20
@@ -45,13 +48,13 @@ class Checkpoint(NamedTuple):
         return digest_of(self.tensors)
 
 
-class _Place(NamedTuple):
+class TensorPlace(NamedTuple):
     """Where the bytes of a tensor lie."""
 
     name: str
     dtype: str
     shape: tuple[int, ...]
-    file: Path
+    stream: BinaryIO
     offset: int
     size: int
     whole: bool = False
@@ -77,34 +80,54 @@ def read(
     unchanged_since_ns: int | None = None,
     budget: int = BUDGET_BYTES,
 ) -> Checkpoint:
-    """Returns the checkpoint in a folder or a file. Raises UnknownWeights.
+    """Returns the checkpoint in a folder or a file, from at most ``budget`` of its bytes.
+    Raises UnknownWeights. ``loaded_files`` reads all bytes of a large one, in the background.
 
     ``formats``: patterns of file names; the first one that matches any file counts.
     ``unchanged_since_ns``: a time of day before the engine began to load. Files that were replaced
     after it may not be the ones that it has read.
     """
-    try:
+    with reading(path), ExitStack() as streams:
         files = weight_files(Path(path), formats)
-        places = [place for file in files for place in _places(file)]
-        quota = sampling.quota((place.size for place in places), budget)
-        with ThreadPoolExecutor(THREADS, "p2pkv-weights") as threads:
-            parts = threads.map(
-                lambda first: _digests(places[first::THREADS], quota), range(THREADS)
-            )
-            digests = {place: digest for part in parts for place, digest in part.items()}
-        tensors = {place.name: digests[place] for place in places}
-        if len(tensors) < len(places):  # the names of the files and the index decide between them
-            tensors = {f"{place.file.name}/{place.name}": digests[place] for place in places}
-            tensors |= {index.name: file_digest(index) for index in _indexes(Path(path))}
+        places = [
+            (file.name, place)
+            for file in files
+            for place in places_in(streams.enter_context(file.open("rb")), file.name)
+        ]
+        quota = sampling.quota((place.size for _, place in places), budget)
+        digests = digests_of([place for _, place in places], quota)
+        found = [(file, p.name, digest) for (file, p), digest in zip(places, digests, strict=True)]
+        tensors = by_name(found, index_digests(Path(path)))
         if unchanged_since_ns is not None:
-            _check_unchanged([Path(path), *files], unchanged_since_ns)
-    except (OSError, ValueError, struct.error, msgspec.DecodeError, zipfile.BadZipFile) as error:
-        raise UnknownWeights(f"the weights in {str(path)!r} cannot be read: {error}") from None
+            check_unchanged([Path(path), *files], unchanged_since_ns)
     return Checkpoint(tensors, quota)
 
 
+@contextmanager
+def reading(path: str | Path) -> Iterator[None]:
+    """Turns the errors of missing and damaged files into UnknownWeights."""
+    try:
+        yield
+    except (OSError, ValueError, struct.error, msgspec.DecodeError, zipfile.BadZipFile) as error:
+        raise UnknownWeights(f"the weights in {str(path)!r} cannot be read: {error}") from None
+
+
+def by_name(found: Sequence[tuple[str, str, str]], indexes: Mapping[str, str]) -> dict[str, str]:
+    """Returns the digests of a checkpoint's tensors, given each one's file, name and digest.
+
+    If two tensors have one name, the names of the files and the indexes decide between them.
+    """
+    tensors = {name: digest for _, name, digest in found}
+    if len(tensors) == len(found):
+        return tensors
+    return {f"{file}/{name}": digest for file, name, digest in found} | dict(indexes)
+
+
 def weight_files(path: Path, formats: Iterable[str] = FORMATS) -> list[Path]:
-    """Returns the files that hold weights. Raises UnknownWeights if there are none, and OSError."""
+    """Returns all files from which an engine may take weights, also those that no index names.
+
+    Raises UnknownWeights if there are none, and OSError.
+    """
     if path.is_file():
         return [path]
     for pattern in formats:
@@ -122,38 +145,43 @@ def _indexes(path: Path) -> list[Path]:
     return sorted(path.glob("*.index.json"))
 
 
-def _places(file: Path) -> Iterator[_Place]:
-    if file.suffix == ".safetensors":
-        yield from _in_safetensors(file)
-    elif file.suffix != ".gguf" and zipfile.is_zipfile(file):
-        yield from _in_torch_archive(file)
-    else:
-        yield _Place(file.name, "", (), file, 0, file.stat().st_size, whole=True)
+def index_digests(folder: Path) -> dict[str, str]:
+    """Returns the digest of each index in a folder, by its name. Raises OSError."""
+    return {index.name: file_digest(index) for index in _indexes(folder)}
 
 
-def _in_safetensors(file: Path) -> Iterator[_Place]:
-    with file.open("rb") as stream:
-        (header_bytes,) = struct.unpack("<Q", stream.read(8))
-        if header_bytes > HEADER_BYTES_MAX:
-            raise ValueError(f"{file.name} claims a header of {header_bytes} bytes")
-        header = msgspec.json.decode(stream.read(header_bytes), type=dict[str, msgspec.Raw])
+def places_in(stream: BinaryIO, name: str) -> list[TensorPlace]:
+    """Returns the tensors of an open file with this name. See ``reading`` for its errors."""
+    size = os.fstat(stream.fileno()).st_size
+    if name.endswith(".safetensors"):
+        return list(_in_safetensors(stream, name, size))
+    if not name.endswith(".gguf") and zipfile.is_zipfile(stream):
+        return list(_in_torch_archive(stream, name))
+    return [TensorPlace(name, "", (), stream, 0, size, whole=True)]
+
+
+def _in_safetensors(stream: BinaryIO, file: str, size: int) -> Iterator[TensorPlace]:
+    (header_bytes,) = struct.unpack("<Q", stream.read(8))
+    if header_bytes > HEADER_BYTES_MAX:
+        raise ValueError(f"{file} claims a header of {header_bytes} bytes")
+    header = msgspec.json.decode(stream.read(header_bytes), type=dict[str, msgspec.Raw])
     header.pop("__metadata__", None)
-    begin, end = 8 + header_bytes, file.stat().st_size
+    begin = 8 + header_bytes
     for name, text in header.items():
         entry = msgspec.json.decode(text, type=_Entry)
         low, high = entry.data_offsets
-        if not low <= high <= end - begin:
-            raise ValueError(f"tensor {name!r} does not lie within {file.name}")
-        yield _Place(name, entry.dtype, entry.shape, file, begin + low, high - low)
+        if not low <= high <= size - begin:
+            raise ValueError(f"tensor {name!r} does not lie within {file}")
+        yield TensorPlace(name, entry.dtype, entry.shape, stream, begin + low, high - low)
 
 
-def _in_torch_archive(file: Path) -> Iterator[_Place]:
+def _in_torch_archive(stream: BinaryIO, file: str) -> Iterator[TensorPlace]:
     """Yields the place of each tensor in an archive of ``torch.save``.
 
     That is a ZIP archive with an uncompressed member for each tensor. The member with their names
     is a pickle, which is hashed and never loaded.
     """
-    with zipfile.ZipFile(file) as archive, file.open("rb") as stream:
+    with zipfile.ZipFile(stream) as archive:
         for member in archive.infolist():
             name = member.filename.partition("/")[2]
             if name == "data.pkl" or name.startswith("data/"):
@@ -161,28 +189,64 @@ def _in_torch_archive(file: Path) -> Iterator[_Place]:
                 name_bytes, extra_bytes = struct.unpack("<HH", stream.read(4))
                 offset = stream.tell() + name_bytes + extra_bytes
                 kind, size = f"crc {member.CRC}", member.compress_size
-                yield _Place(f"{file.name}/{name}", kind, (), file, offset, size)
+                yield TensorPlace(f"{file}/{name}", kind, (), stream, offset, size)
 
 
-def _digests(places: Iterable[_Place], quota: int) -> dict[_Place, str]:
-    return {p: sampling.tensor_digest(p.dtype, p.shape, _sample(p, quota)) for p in places}
+def digests_of(
+    places: Sequence[TensorPlace], quota: int, progress: Callable[[], None] = lambda: None
+) -> list[str]:
+    """Returns the digest of each tensor, and calls ``progress`` after each read, on any thread.
+
+    The threads are daemons, unlike those of an executor, so that an engine can end amid a read.
+    """
+    digests, errors = [""] * len(places), list[Exception]()
+    waiting = deque(sorted(enumerate(places), key=lambda pair: pair[1].size, reverse=True))
+    buffer_bytes = min(READ_BYTES_MAX, max((place.size for place in places), default=0))
+
+    def work() -> None:
+        try:
+            buffer = memoryview(bytearray(buffer_bytes))
+            with suppress(IndexError):  # No tensor is left.
+                while not errors:
+                    number, place = waiting.popleft()
+                    pieces = _pieces(place, quota, buffer, progress)
+                    digests[number] = sampling.tensor_digest(place.dtype, place.shape, pieces)
+        except Exception as error:
+            errors.append(error)
+
+    threads = [
+        threading.Thread(target=work, name="p2pkv-weights", daemon=True) for _ in places[:THREADS]
+    ]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    if errors:
+        raise errors[0]
+    return digests
 
 
-def _sample(place: _Place, quota: int) -> Iterator[bytes]:
+def _pieces(
+    place: TensorPlace, quota: int, buffer: memoryview, progress: Callable[[], None]
+) -> Iterator[memoryview]:
+    """Yields the bytes that count of a tensor. Each piece is valid until the next is asked for.
+
+    A mapping would spare the copy, but a file that is cut meanwhile would kill the engine.
+    """
     number, size, step = sampling.pieces(place.size, place.size if place.whole else quota)
-    with place.file.open("rb", buffering=0) as stream:
-        for piece in range(number):
-            at = place.offset + piece * step
-            end = at + size
-            while at < end:
-                data = os.pread(stream.fileno(), min(end - at, READ_BYTES_MAX), at)
-                if not data:
-                    raise ValueError(f"{place.file.name} ends within tensor {place.name!r}")
-                at += len(data)
-                yield data
+    for piece in range(number):
+        at = place.offset + piece * step
+        end = at + size
+        while at < end:
+            count = os.preadv(place.stream.fileno(), [buffer[: end - at]], at)
+            if not count:
+                raise ValueError(f"a file ends within tensor {place.name!r}")
+            at += count
+            progress()
+            yield buffer[:count]
 
 
-def _check_unchanged(paths: list[Path], since_ns: int) -> None:
+def check_unchanged(paths: list[Path], since_ns: int) -> None:
     """Raises UnknownWeights if a file, or a link on the way to it, has changed since then.
 
     A rollout overwrites files, renames a directory, or turns a symbolic link. Each of these sets a

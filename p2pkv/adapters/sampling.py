@@ -1,8 +1,9 @@
 """Which bytes of a tensor go into its digest. Pure.
 
-Reading all weights of a large model a second time would take minutes. So each tensor has a quota of
-bytes. A tensor within its quota is read whole; of a larger one, evenly spread pieces are read.
-The rule is the same for a tensor in a file and for one in memory, so both have the same digest.
+Each tensor has a quota of bytes. A tensor within its quota is read whole; of a larger one, evenly
+spread pieces are read. The quota is normally ``WHOLE``, since a sample misses a trained token or an
+edited neuron. Smaller ones serve spot checks, and the fingerprints of p2pkv 0.3, for whose sake
+these rules must stay as they are. They are the same for a tensor in a file and for one in memory.
 """
 
 from __future__ import annotations
@@ -12,6 +13,8 @@ from typing import NamedTuple
 
 import xxhash
 
+WHOLE = 1 << 62
+"""With this budget or quota, every byte is read."""
 PIECES_MAX = 16
 """More pieces would mean more seeks on a drive that does not have the file in its cache."""
 PIECE_BYTES_MIN = 4096
@@ -41,8 +44,8 @@ def quota(sizes: Iterable[int], budget: int) -> int:
 
 
 def pieces(size: int, quota: int) -> StridedPieces:
-    """Returns the pieces to read of a tensor. They reach to its end, where rows of added tokens
-    lie, but for fewer than ``PIECES_MAX`` bytes."""
+    """Returns the pieces to read of a tensor. They reach to its end, but for fewer than
+    ``PIECES_MAX`` bytes."""
     if size <= quota:
         return StridedPieces(1, size, 0)
     number = max(2, min(PIECES_MAX, quota // PIECE_BYTES_MIN))

@@ -54,6 +54,13 @@ def test_one_bit_counts_within_the_budget_and_one_tensor_beyond_it(folder, tmp_p
         assert digest(file.parent, budget=SMALL_BUDGET) != digest(folder, budget=SMALL_BUDGET)
 
 
+def test_the_digests_of_samples_are_those_of_version_0_3(folder):
+    assert digest(folder, budget=SMALL_BUDGET) == "d460c09990487bebd9da5d14fd91d168"
+    write_safetensors(folder / "twin.safetensors", {"layer.1": b"again"})
+    (folder / "model.safetensors.index.json").write_text('{"weight_map": {}}')
+    assert digest(folder, budget=SMALL_BUDGET) == "590bf3081c95ada6a69eb896d67f97e0"
+
+
 def test_tensors_that_swap_their_names_count(tmp_path):
     one = write_safetensors(tmp_path / "1" / "m.safetensors", {"k": b"1", "v": b"2"})
     two = write_safetensors(tmp_path / "2" / "m.safetensors", {"k": b"2", "v": b"1"})
@@ -74,8 +81,8 @@ def test_the_index_counts_where_it_chooses_between_two_files(tmp_path):
 
 def test_no_more_is_read_than_the_budget_allows(tmp_path, monkeypatch):
     write_safetensors(tmp_path / "m.safetensors", {str(n): bytes(50_000) for n in range(1000)})
-    sizes, pread = [], os.pread
-    monkeypatch.setattr(os, "pread", lambda fd, size, at: sizes.append(size) or pread(fd, size, at))
+    sizes, read = [], os.preadv
+    monkeypatch.setattr(os, "preadv", lambda *a: sizes.append(len(a[1][0])) or read(*a))
     assert len(checkpoints.read(tmp_path, budget=10_000_000).tensors) == 1000
     assert 9_000_000 < sum(sizes) <= 10_000_000
 

@@ -1,0 +1,150 @@
+"""Learns from an engine's loader which files a model takes its weights from.
+
+An engine makes an adapter only after it has loaded the model. So a plugin wraps the loader: the
+digest is then made beside the loading, from the same pages of the kernel's cache, and covers just
+the files that the loader has chosen. Without the plugin, all files that it may have chosen count.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from functools import wraps
+from pathlib import Path
+from typing import Any, Literal, NamedTuple
+from weakref import WeakKeyDictionary
+
+from p2pkv.adapters import checkpoints, logs
+from p2pkv.adapters.checkpoints import Checkpoint
+from p2pkv.adapters.loaded_files import LoadedFiles
+
+log = logs.logger(__name__)
+
+NamingOption = Literal["content", "sampled", "legacy"]
+"""The values of the option ``naming``. Only ``content`` reads every byte of the weights."""
+LOADS, CHOOSES = "load_model", "_prepare_weights"
+"""A loader of vLLM or SGLang makes a model by the first method, and lists files by the second."""
+WRAPPED = "p2pkv_wrapped"
+"""Our wrappers have an attribute of this name."""
+
+
+class WeightsSource(NamedTuple):
+    """Where an engine's settings say that its weights are. See ``checkpoints.read``."""
+
+    path: Path
+    formats: Iterable[str]
+    unchanged_since_ns: int | None
+
+
+@dataclass
+class _Load:
+    reads: bool
+    """True if the files are read as soon as they are chosen."""
+    files: LoadedFiles = field(default_factory=LoadedFiles)
+    is_complete: bool = True
+    """False if the loader has chosen files that could not be added, such as those of a bucket."""
+
+
+_load: ContextVar[_Load | None] = ContextVar("p2pkv_load", default=None)
+_files_of: WeakKeyDictionary[Any, LoadedFiles] = WeakKeyDictionary()
+
+
+def watch(loader: type, naming_of: Callable[..., str | None]) -> None:
+    """Wraps a class of loaders, once. The wrappers return what the engine's methods return.
+
+    ``naming_of`` gets the arguments of ``load_model``. It returns the engine's option ``naming``,
+    or None for an engine without p2pkv, whose loads are left alone.
+    """
+    owner = next(base for base in loader.__mro__ if LOADS in vars(base))
+    load_model = getattr(owner, LOADS)
+    watch_choice(loader, CHOOSES)
+    if hasattr(load_model, WRAPPED):
+        return
+
+    @wraps(load_model)
+    def load_and_note(self: Any, *arguments: Any, **keywords: Any) -> Any:
+        try:
+            naming = None if _load.get() else naming_of(*arguments, **keywords)
+        except Exception:  # The adapter reports wrong options when it is made.
+            naming = None
+        if naming is None:
+            return load_model(self, *arguments, **keywords)
+        load = _Load(reads=naming == "content")
+        token = _load.set(load)
+        try:
+            model = load_model(self, *arguments, **keywords)
+        finally:
+            _load.reset(token)
+        # A subclass, or a model that patches the loader, may have chosen files in its own way.
+        is_watched = hasattr(getattr(self, CHOOSES, None), WRAPPED)
+        if is_watched and load.is_complete and load.files.paths:
+            with suppress(TypeError):  # The model cannot be a key.
+                _files_of[model] = load.files
+        return model
+
+    setattr(load_and_note, WRAPPED, True)
+    setattr(owner, LOADS, load_and_note)
+
+
+def watch_choice(owner: Any, name: str) -> None:
+    """Wraps a function that returns a list of files, alone or in a tuple with their folder."""
+    choose = getattr(owner, name)
+    if hasattr(choose, WRAPPED):
+        return
+
+    @wraps(choose)
+    def choose_and_note(*arguments: Any, **keywords: Any) -> Any:
+        result = choose(*arguments, **keywords)
+        if load := _load.get():
+            try:
+                _note(load, result if isinstance(result, tuple) else (result,))
+            except Exception as error:  # The engine's load must not fail here.
+                log.debug("the loader's files are not known: %r", error)
+                load.is_complete = False
+        return result
+
+    setattr(choose_and_note, WRAPPED, True)
+    setattr(owner, name, choose_and_note)
+
+
+def _note(load: _Load, result: tuple[Any, ...]) -> None:
+    (files,) = (part for part in result if isinstance(part, list))
+    load.files.add(files, Path(result[0]) if isinstance(result[0], str) else None)
+    if load.reads:
+        load.files.start()
+
+
+def was_watched(model: Any) -> bool:
+    """Returns True if the loader has told the files of this model."""
+    return model is not None and model in _files_of
+
+
+def files_of(model: Any, source: Callable[[], WeightsSource]) -> LoadedFiles:
+    """Returns the files that a model has loaded, which are being read. Raises UnknownWeights.
+
+    ``source`` is asked only if the loader has not told them.
+    """
+    if was_watched(model):
+        files = _files_of[model]
+        files.check_unchanged()
+    else:
+        path, formats, since_ns = source()
+        files = LoadedFiles()
+        with checkpoints.reading(path):
+            files.add(checkpoints.weight_files(path, formats), path if path.is_dir() else None)
+            if since_ns is not None:
+                checkpoints.check_unchanged([path, *files.paths], since_ns)
+    files.start()
+    files.wait_if_nearly_read()
+    return files
+
+
+def sample_of(model: Any, source: WeightsSource) -> Checkpoint:
+    """Returns the checkpoint of a model as p2pkv 0.3 has read it. Raises UnknownWeights."""
+    path, formats, since_ns = source
+    if was_watched(model):
+        _files_of[model].check_unchanged()
+        since_ns = None
+    return checkpoints.read(path, formats=formats, unchanged_since_ns=since_ns)
