@@ -124,6 +124,8 @@ class Announcer:
         self._compared = True
         check_same(mine, records.get(mine.digest()))
         lines = dict.fromkeys(others_of_model(mine, records, settings), logging.WARNING)
+        if others := with_other_weights(mine, records):
+            lines[f"engines that differ only in their weights: {', '.join(others)}"] = logging.INFO
         self._tell({self._standing(mine, records): logging.INFO} | lines)
 
     def _standing(self, mine: Fingerprint, records: Mapping[str, Fingerprint]) -> str:
@@ -235,6 +237,17 @@ def others_of_model(
         line = f"blocks of {digest} are not shared: {text}" + (f". {ADVICE}" if named else "")
         lines.append(line if line.isprintable() else ascii(line))
     return lines
+
+
+def with_other_weights(mine: Fingerprint, records: Mapping[str, Fingerprint]) -> list[str]:
+    """Returns the digests of some fingerprints that differ from this one only in the weights."""
+
+    def rest(fingerprint: Fingerprint) -> Fingerprint:
+        extra = tuple(sorted(pair for pair in fingerprint.extra if pair[0] != WEIGHTS))
+        return msgspec.structs.replace(fingerprint, extra=extra)
+
+    alike = {digest for digest, other in records.items() if rest(other) == rest(mine)}
+    return sorted(alike - {mine.digest()})[:DIFFERENCES_SHOWN_MAX]
 
 
 def _with_same_weights(

@@ -3,39 +3,42 @@
 Two things are known of them. The *tensors* that were loaded have the same digests in every engine,
 whatever its devices and parallelism: at the start they come from the checkpoint's files, and later
 from what passes the model's ``load_weights``. The *memory* of the parameters is sharded and packed
-for the device, but it shows changes that were made in any other way.
+for the device, but it shows changes that were made in any other way. Every byte of both counts.
 
 While the memory is as the last complete load has left it, the tensors alone name the weights. So an
 engine that has loaded a new checkpoint shares blocks with one that was started from it. Otherwise
-both go into the digest, and the engine shares with those that were changed in the same way.
+both go into the digest, and the engine shares with those that were changed in the same way. If some
+of the memory is *hidden*, a change that has not passed ``load_weights`` cannot be read whole, and
+the engine shares with nobody.
 """
 
 from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any
+from contextlib import suppress
+from typing import Any, NamedTuple
 
 from p2pkv.adapters import logs, sampling
-from p2pkv.adapters.checkpoints import Checkpoint
+from p2pkv.adapters.checkpoints import Checkpoint, UnknownWeights
+from p2pkv.adapters.loaded_files import LoadedFiles
 from p2pkv.adapters.settings import digest_of
+from p2pkv.adapters.tensor_digests import (
+    UNREADABLE,
+    is_patch,
+    loaded_digest,
+    memory_digests,
+    patch_digest,
+)
 
 log = logs.logger(__name__)
 
-MEMORY_BUDGET_BYTES = 64 << 20
-"""At most this much of a model's memory is read to learn whether it has changed."""
+SAMPLED_MEMORY_BYTES = 64 << 20
+"""The sample of a model's memory has at most this many bytes."""
+SAMPLED_TENSOR_BYTES = 256 << 10
+"""The sample of a loaded tensor has at most this many bytes, if no checkpoint gives a quota."""
 SPOT_CHECK_TENSORS, SPOT_CHECK_BYTES = 8, 4096
 """A spot check reads so many parameters, and so much of each."""
-PATCH_CHECK_NUMBERS = 4096
-"""This many numbers of a loaded tensor are checked to learn whether it is a sparse update."""
-UNREADABLE = "unreadable"
-NO_CHECKPOINT = Checkpoint({}, 256 << 10)
-
-SAFETENSORS_DTYPES = {
-    "float64": "F64", "float32": "F32", "float16": "F16", "bfloat16": "BF16",
-    "float8_e4m3fn": "F8_E4M3", "float8_e5m2": "F8_E5M2", "float8_e8m0fnu": "F8_E8M0",
-    "int64": "I64", "int32": "I32", "int16": "I16", "int8": "I8", "uint8": "U8", "bool": "BOOL",
-}  # fmt: skip
 
 
 def unique() -> str:
@@ -43,64 +46,118 @@ def unique() -> str:
     return f"unknown-{secrets.token_hex(8)}"
 
 
+def warn_of_memory(why: UnknownWeights) -> None:
+    """Tells the user what follows if the files do not identify the weights."""
+    log.warning(
+        "%s, so the weights in memory name the blocks: they are shared at most with engines that "
+        "have the same devices and parallelism", why,
+    )  # fmt: skip
+
+
+class _Loaded(NamedTuple):
+    """A tensor that has passed ``load_weights``."""
+
+    name: str
+    digest: str
+    is_patch: bool
+
+
 class Weights:
     """Follows the weights of a ``torch.nn.Module``. Call it from the thread that runs the model,
     and not while the engine has given the memory of the weights away.
 
-    ``checkpoint``: what the model has loaded, or None if only its memory tells.
+    ``checkpoint``: what the model has loaded, or None if only its memory tells. The digest is None
+    while its files are being read.
     ``moves``: tells by its name whether the engine rearranges a parameter as it serves.
+    ``sampled``: only samples count, which gives the digests of p2pkv 0.3.
+    ``in_part``: other ranks hold the rest of the model, and their digests are not joined to this.
+    ``follows_loads``: ``load_weights`` is wrapped, which a single digest does not need.
     """
 
     def __init__(
         self,
         model: Any,
-        checkpoint: Checkpoint | None,
+        checkpoint: Checkpoint | LoadedFiles | None,
         *,
         moves: Callable[[str], bool] = lambda name: False,
+        sampled: bool = False,
+        in_part: bool = False,
+        follows_loads: bool = True,
     ) -> None:
+        self.changes = 0
+        """Rises when a digest finds that the weights may have changed, also if it returns None."""
         self._model = model
         self._moves = moves
-        known = checkpoint or NO_CHECKPOINT
-        self._quota = known.quota
-        self._tensors = dict(known.tensors)
-        self._all_names = frozenset(known.tensors)
+        self._memory_budget = SAMPLED_MEMORY_BYTES if sampled else sampling.WHOLE
+        self._quota = SAMPLED_TENSOR_BYTES if sampled else sampling.WHOLE
+        self._tensors: dict[str, str] = {}
+        self._all_names: frozenset[str] = frozenset()
+        self._loaded: list[_Loaded] = []
+        """The loads that ``_tensors`` does not have yet, since they may build on unread files."""
         self._loaded_names: set[str] = set()
         """The tensors that have passed ``load_weights`` since the last digest."""
-        self._hidden = self._hides_weights()
-        self._doubt = unique() if checkpoint is None and self._hidden else ""
+        self._hidden = in_part or self._hides_weights()
+        self._doubt = ""
         """A random token while neither tensors nor memory tell what the model holds, and ""
         otherwise.
         """
-        self._complete_load = self._state() if checkpoint is not None else None
+        self._first_memory = self._memory = self._read_memory()
+        self._memory_of_loads = self._memory
+        """The digest of the memory as the last load has left it."""
+        self._bypass_token = unique()
+        """Part of the digest while a model with hidden memory differs from ``_memory_of_loads``."""
+        self._complete_load: tuple[str, str] | None = None
         """The digests of tensors and memory after the last complete load."""
         self._just_loaded = False
         """True from a complete load until the end of the update that has made it."""
-        self._spots: list[str] = []
-        self._spots_digest = self._digest = ""
-        self.digest()
-        self._follow_loads()
+        self._has_loaded = self._has_loaded_in_part = self._expects_load = False
+        """What has happened since the last digest."""
+        self._digest: str | None = None
+        self._files = checkpoint if isinstance(checkpoint, LoadedFiles) else None
+        """The files of the checkpoint, until they are read."""
+        if not isinstance(checkpoint, LoadedFiles):
+            self._start_from(checkpoint)
+        self._choose_spots()
+        if follows_loads:
+            self._follow_loads()
 
-    def digest(self) -> str:
-        """Returns the digest of the weights. Reads a sample of every parameter."""
-        self._just_loaded = False
+    def digest(self) -> str | None:
+        """Returns the digest of the weights. Reads every parameter."""
+        memory = self._read_memory()
+        if self._expects_load and not self._has_loaded and self._hidden:
+            self._distrust("it has not passed load_weights")
+        if self._has_loaded_in_part and self._memory == self._memory_of_loads:
+            self._memory_of_loads = memory
+        self.changes += self._has_loaded or self._expects_load or memory != self._memory
+        self._memory, self._digest = memory, None
+        self._just_loaded = self._has_loaded = self._has_loaded_in_part = self._expects_load = False
         self._loaded_names.clear()
-        tensors, memory = state = self._state()
-        if self._doubt or state != self._complete_load:
-            tensors = digest_of({"tensors": tensors, "memory": memory, "doubt": self._doubt})
-        self._digest = tensors
-        large = [name for name, p in self._parameters().items() if p.dim() > 1 and p.numel()]
-        self._spots = large[:: -(-len(large) // SPOT_CHECK_TENSORS) or 1]
-        self._spots_digest = self._read_spots()
-        return self._digest
+        self._choose_spots()
+        return self.last_digest()
 
-    def spot_check(self) -> str:
+    def spot_check(self) -> str | None:
         """Returns the digest too, but trusts the last one if a few parameters are unchanged.
 
         That notices a trainer that writes to the model's memory without telling the engine.
         """
-        if self._read_spots() != self._spots_digest:
+        if self._has_loaded or self._expects_load or self._read_spots() != self._spots_digest:
             return self.digest()
+        return self.last_digest()
+
+    def last_digest(self) -> str | None:
+        """Returns the digest of the weights as they were last read, and touches no parameter."""
+        if self._digest is None and self._has_read_files():
+            tensors, doubt = self._tensors_digest(), self._doubt
+            if self._hidden and self._memory != self._memory_of_loads:
+                doubt = doubt or self._bypass_token
+            if doubt or (tensors, self._memory) != self._complete_load:
+                tensors = digest_of({"tensors": tensors, "memory": self._memory, "doubt": doubt})
+            self._digest = tensors
         return self._digest
+
+    def expect_load(self) -> None:
+        """Notes that the engine was told to update the weights, in whatever way it does that."""
+        self._expects_load = True
 
     def update_ended(self, *, by_engine: bool = True) -> bool:
         """Returns True if the update has loaded all tensors anew. May be called at any time.
@@ -110,26 +167,49 @@ class Weights:
         """
         complete, self._just_loaded = self._just_loaded, False
         if complete and by_engine:
-            self._complete_load = self._state()
+            self._note_complete_load()
         return complete
 
-    def _note_if_complete(self) -> None:
-        if self._all_names and self._all_names <= self._loaded_names:
-            self._tensors = {name: self._tensors[name] for name in self._loaded_names}
-            self._loaded_names.clear()
-            self._doubt, self._just_loaded = "", True
-            self._complete_load = self._state()
+    # -- the checkpoint
 
-    def _state(self) -> tuple[str, str]:
+    def _has_read_files(self) -> bool:
+        if self._files is not None:
+            try:
+                if (checkpoint := self._files.checkpoint()) is None:
+                    return False
+            except UnknownWeights as why:
+                warn_of_memory(why)
+                checkpoint = None
+            self._files = None
+            self._start_from(checkpoint)
+        return True
+
+    def _start_from(self, checkpoint: Checkpoint | None) -> None:
+        if checkpoint is not None:
+            self._quota, self._tensors = checkpoint.quota, dict(checkpoint.tensors)
+            self._all_names = frozenset(checkpoint.tensors)
+            self._complete_load = checkpoint.digest(), self._first_memory
+        elif self._hidden:
+            self._doubt = unique()
+
+    # -- the memory
+
+    def _read_memory(self) -> str:
         parameters = self._parameters()
-        quota = sampling.quota((p.nbytes for p in parameters.values()), MEMORY_BUDGET_BYTES)
-        memory = {name: _memory_digest(p, quota) for name, p in parameters.items()}
-        return digest_of(self._tensors), digest_of(memory)
+        quota = sampling.quota((p.nbytes for p in parameters.values()), self._memory_budget)
+        digests = memory_digests(parameters, quota)
+        self._hidden |= UNREADABLE in digests.values()
+        return digest_of(digests)
+
+    def _choose_spots(self) -> None:
+        large = [name for name, p in self._parameters().items() if p.dim() > 1 and p.numel()]
+        self._spots = large[:: -(-len(large) // SPOT_CHECK_TENSORS) or 1]
+        self._spots_digest = self._read_spots()
 
     def _read_spots(self) -> str:
         find = self._model.get_parameter  # an update may put another object in a parameter's place
         try:
-            return digest_of({n: _memory_digest(find(n), SPOT_CHECK_BYTES) for n in self._spots})
+            return digest_of(memory_digests({n: find(n) for n in self._spots}, SPOT_CHECK_BYTES))
         except AttributeError:
             return unique()
 
@@ -139,12 +219,10 @@ class Weights:
 
     def _hides_weights(self) -> bool:
         """Kernels for CPUs take weights into memory of their own, and leave an empty parameter."""
-        return any(
-            self._moves(name)
-            or (p.is_cpu and not p.numel())
-            or _memory_digest(p, SPOT_CHECK_BYTES) == UNREADABLE
-            for name, p in self._model.named_parameters()
-        )
+        named = self._model.named_parameters()
+        return any(self._moves(name) or (p.is_cpu and not p.numel()) for name, p in named)
+
+    # -- the loads
 
     def _follow_loads(self) -> None:
         load = getattr(self._model, "load_weights", None)
@@ -152,28 +230,32 @@ class Weights:
             return
 
         def load_weights(weights: Iterable[Any], *arguments: Any, **keywords: Any) -> Any:
-            self._just_loaded, self._spots_digest = False, ""
+            self._begin_load()
             passing = self._passing(weights)
             try:
                 # A caller that gives a list may count on the model going through it twice.
                 given = passing if isinstance(weights, Iterator) else list(passing)
                 result = load(given, *arguments, **keywords)
             except BaseException:
-                self._distrust()
+                self._distrust("it has failed")
                 raise
             self._note_if_complete()
             return result
 
         self._model.load_weights = load_weights
 
+    def _begin_load(self) -> None:
+        if self._files is not None and not self._all_names:
+            with suppress(UnknownWeights):  # No load counts as complete then.
+                self._all_names = self._files.tensor_names()
+        self._just_loaded, self._has_loaded, self._has_loaded_in_part = False, True, True
+
     def _passing(self, weights: Iterable[Any]) -> Iterator[Any]:
         for item in weights:
             try:
                 self._note(*item)
             except Exception as error:  # whatever a trainer sends, its update must not fail here
-                if not self._doubt:
-                    log.warning("an update cannot be read, so no blocks are shared: %r", error)
-                self._distrust()
+                self._distrust(repr(error))
             yield item
 
     def _note(self, name: str, tensor: Any) -> None:
@@ -183,53 +265,38 @@ class Weights:
             # An engine may record what the model does to such a tensor, to plan later updates, so
             # it must not be touched. Only the memory will show what is loaded in this way.
             if self._hidden:
-                self._distrust()
-        elif _is_patch(tensor):
-            changes = {"before": self._tensors.get(name, ""), "patch": _patch_digest(tensor)}
-            self._tensors[name] = digest_of(changes)
+                self._distrust(f"its tensors are of the type {type(tensor).__name__}")
+        elif is_patch(tensor):
+            self._loaded.append(_Loaded(name, patch_digest(tensor), is_patch=True))
         else:
-            self._tensors[name] = loaded_digest(tensor, self._quota)
+            self._loaded.append(_Loaded(name, loaded_digest(tensor, self._quota), is_patch=False))
             self._loaded_names.add(name)
 
-    def _distrust(self) -> None:
+    def _note_if_complete(self) -> None:
+        if self._all_names and self._all_names <= self._loaded_names:
+            self._files = None
+            self._apply_loads()
+            self._tensors = {name: self._tensors[name] for name in self._loaded_names}
+            self._loaded_names.clear()
+            self._doubt, self._just_loaded, self._has_loaded_in_part = "", True, False
+            self._note_complete_load()
+
+    def _note_complete_load(self) -> None:
+        self._memory = self._memory_of_loads = self._read_memory()
+        self._complete_load, self._digest = (self._tensors_digest(), self._memory), None
+
+    def _tensors_digest(self) -> str:
+        self._apply_loads()
+        return digest_of(self._tensors)
+
+    def _apply_loads(self) -> None:
+        for name, digest, patches in self._loaded:
+            change = {"before": self._tensors.get(name, ""), "patch": digest}
+            self._tensors[name] = digest_of(change) if patches else digest
+        self._loaded.clear()
+
+    def _distrust(self, why: str) -> None:
+        if not self._doubt:
+            log.warning("an update cannot be read whole, so no blocks are shared: %s", why)
         self._doubt = unique()
         self._loaded_names.clear()
-
-
-def loaded_digest(tensor: Any, quota: int) -> str:
-    """Returns the digest that the tensor has in a safetensors file."""
-    import torch
-
-    dtype = str(tensor.dtype).removeprefix("torch.")
-    flat = tensor.detach().contiguous().reshape(-1).view(torch.uint8)
-    number, size, step = sampling.pieces(flat.numel(), quota)
-    # On a CPU nothing is copied: torch would start its threads for each tensor.
-    pieces = flat.as_strided((number, size), (step, 1)).cpu().numpy()
-    sample = (piece.data for piece in pieces)
-    return sampling.tensor_digest(SAFETENSORS_DTYPES.get(dtype, dtype), tensor.shape, sample)
-
-
-def _is_patch(tensor: Any) -> bool:
-    """Returns True for a sparse update, which vLLM sends as whole tensors with NaN for
-    "unchanged".
-    """
-    flat = tensor.detach().reshape(-1)
-    some = flat[:: flat.numel() // PATCH_CHECK_NUMBERS | 1]
-    return bool(tensor.is_floating_point() and some.float().isnan().any())
-
-
-def _patch_digest(tensor: Any) -> str:
-    """Reads every number that the patch changes, since a sample could miss them all."""
-    flat = tensor.detach().reshape(-1)
-    places = (~flat.isnan()).nonzero().reshape(-1)
-    parts = {"places": places, "values": flat[places]}
-    return digest_of({name: loaded_digest(part, part.nbytes) for name, part in parts.items()})
-
-
-def _memory_digest(parameter: Any, quota: int) -> str:
-    """Reads in the order of memory, since a transposed parameter would be copied whole."""
-    try:
-        order = sorted(range(parameter.dim()), key=parameter.stride, reverse=True)
-        return loaded_digest(parameter.data.permute(order), quota)
-    except (RuntimeError, TypeError):  # it has no bytes yet, or keeps them in a format of its own
-        return UNREADABLE

@@ -3,15 +3,18 @@ from __future__ import annotations
 import hashlib
 import random
 from dataclasses import dataclass
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from safetensorside import write_safetensors
 from seeds import new_seed
 
 from p2pkv import ConfigError, ring
-from p2pkv.adapters.sglang import hits
+from p2pkv.adapters.sglang import configuration, hits
 from p2pkv.adapters.sglang.identity import (
     Content,
     Naming,
@@ -21,6 +24,7 @@ from p2pkv.adapters.sglang.identity import (
     page_hash,
     page_keys,
     tensor_rank,
+    too_small,
 )
 from p2pkv.adapters.sglang.options import read
 from p2pkv.adapters.sglang.pages import buffers
@@ -283,3 +287,41 @@ def test_a_draft_model_whose_pages_only_one_rank_writes_is_told() -> None:
     assert not never_loaded(Config(is_mla_model=True), draft)
     assert not never_loaded(Config(tp_size=2), draft)
     assert not never_loaded(Config(tp_size=2, dcp_size=2, is_mla_model=True), draft)
+
+
+def test_tiny_pages_are_told_with_the_option_that_helps() -> None:
+    assert "--page-size 64" in too_small(FACTS._replace(page_tokens=15))
+    assert too_small(FACTS._replace(page_tokens=16)) == ""
+    assert too_small(FACTS._replace(name="mamba", page_tokens=1)) == ""
+
+
+def settings_with(**more: Any) -> dict[str, str]:
+    arguments = {"model.load_format": more.pop("loader", "auto"), "other.pod": more.pop("pod", "")}
+    facts = {configuration.TARGET: {"config": SimpleNamespace(context_len=512)}}
+    return configuration.settings_of(arguments, facts, **more)
+
+
+@pytest.mark.parametrize(
+    "variable", ["SGL_ROUTER_SERVICE_HOST", "SGL_ROUTER_PORT_80_TCP_PROTO", "SGLANG_POD_NAME"]
+)
+def test_the_place_of_a_pod_counts_only_as_in_version_0_3(
+    monkeypatch: pytest.MonkeyPatch, variable: str
+) -> None:
+    plain, sampled = settings_with(), settings_with(sampled=True)
+    monkeypatch.setenv(variable, "1")
+    assert settings_with() == plain
+    assert settings_with(sampled=True) != sampled
+
+
+def test_loaders_of_the_same_files_and_the_users_harmless_settings_do_not_count() -> None:
+    assert settings_with(loader="safetensors") == settings_with() != settings_with(loader="pt")
+    assert settings_with(loader="safetensors", sampled=True) != settings_with(sampled=True)
+    harmless = {"also_harmless": ["other.p*"]}
+    assert settings_with(pod="a") != settings_with(pod="b")
+    assert settings_with(pod="a", **harmless) == settings_with(pod="b", **harmless)
+
+
+def test_a_folder_with_weights_that_an_argument_names_is_found(tmp_path: Path) -> None:
+    experts = write_safetensors(tmp_path / "experts" / "m.safetensors", {"w": b"1"})
+    arguments = {"a_path": str(experts), "b_path": str(tmp_path), "harmless_path": str(experts)}
+    assert configuration.further_weights(arguments, {"a_path": "", "b_path": ""}) == [experts]

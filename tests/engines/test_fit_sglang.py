@@ -263,7 +263,8 @@ def test_the_arguments_that_the_adapter_reads_exist() -> None:
     assert {name.rpartition(".")[0] for name in arguments} >= set(configuration.HARMLESS_ARGUMENTS)
     assert set(arguments) >= {
         "parallel.pp_size", "parallel.ep_size", "model.trust_remote_code",
-        "model.weight_cache_mode", "exec.moe.enable_eplb",
+        "model.weight_cache_mode", "exec.moe.enable_eplb", "parallel.tp_size",
+        "model.load_format", "memory.hicache_storage_backend_extra_config",
     }  # fmt: skip
     assert set(internals.FILES_OF_LOADERS) <= set(of_sglang("configs.load_config:LoadFormat"))
     assert internals.version()

@@ -481,7 +481,7 @@ def test_a_variable_counts_unless_it_is_harmless(
     settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plain = settings()
-    for name in ("SGLANG_HOST_IP", "SGLANG_RUN_ID", "SGLANG_ROUTER_SERVICE_HOST", "SGLANG_LOG_MS"):
+    for name in ("SGLANG_HOST_IP", "SGLANG_RUN_ID", "SGL_ROUTER_SERVICE_HOST", "SGLANG_LOG_MS"):
         monkeypatch.setenv(name, "1")
     assert settings() == plain
     monkeypatch.setenv("SGLANG_OF_NEXT_YEAR", "1")

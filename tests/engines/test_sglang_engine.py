@@ -21,6 +21,7 @@ import tiny_model
 from clusters import Cluster
 from sglang_engine import HICACHE, Answer, Engine, with_p2pkv
 from sglang_pages import PAGE, with_stand_ins
+from weight_locks import being_read
 
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.etcd_server import EtcdCluster
@@ -173,6 +174,26 @@ def test_one_other_tensor_under_the_same_served_name_shares_nothing(
     assert not shares(old, new)
 
 
+def test_an_engine_shares_once_it_has_read_the_files_that_it_has_loaded(
+    start: Start, folders: Folders, cluster: Cluster, old: Engine, tmp_path: Path
+) -> None:
+    from safetensors.torch import load_file
+
+    full = shutil.copytree(folders.old, tmp_path / "full")
+    names = load_file(full / "model.safetensors")
+    index = {"weight_map": dict.fromkeys(names, "model.safetensors")}
+    (full / "model.safetensors.index.json").write_text(json.dumps(index))
+    (full / "original.safetensors").write_bytes(b"not loaded")
+    with being_read(full / "model.safetensors"):
+        engine = start(full, **with_p2pkv(cluster))
+        engine.serve(PROMPT)
+        assert not stored(cluster)
+        assert not shares(old, engine)
+    wait_for(lambda: shares(old, engine), "the engine finds no pages", 120.0)
+    assert shares(engine, old)
+    assert "the weights have changed" not in engine.log
+
+
 @pytest.mark.parametrize("zero_copy", [False, True])
 def test_the_answer_comes_from_the_stored_pages(
     start: Start, folders: Folders, cluster: Cluster, old: Engine, zero_copy: bool
@@ -190,7 +211,7 @@ def test_the_answer_comes_from_the_stored_pages(
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        ({"load_format": "dummy"}, "named by a sample of this rank's memory"),
+        ({"load_format": "dummy"}, "the weights in memory name the blocks"),
         ({"json_model_override_args": '{"rms_norm_eps": 0.5}'}, "rms_norm_eps: 0.5, not 1e-06"),
     ],
     ids=["dummy", "override"],

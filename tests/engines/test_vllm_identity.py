@@ -3,6 +3,8 @@
 "Right" is the answer of an engine that has computed everything itself.
 """
 
+import itertools
+import json
 import re
 import shutil
 
@@ -27,8 +29,10 @@ from vllm_forks import (
     tier,
     update,
 )
+from weight_locks import being_read
 
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
+from p2pkv.testing.waiting import wait_for
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -92,9 +96,17 @@ def test_equal_engines_share_whatever_their_paths_names_and_sizes(
         "served_model_name": "chat", "max_model_len": 2048, "max_num_seqs": 2, "seed": 7,
         "kv_cache_memory_bytes": 32 << 20, "max_num_batched_tokens": 256,
         "enable_prefix_caching": False, "distributed_executor_backend": "mp",
-        "variables": {"VLLM_NIXL_SIDE_CHANNEL_PORT": "5601", "VLLM_LOGGING_COLOR": "0"},
+        "load_format": "safetensors", "additional_config": {"pod": {"name": "b"}},
+        "model_loader_extra_config": {"enable_multithread_load": True, "num_threads": 2},
+        "variables": {
+            "VLLM_NIXL_SIDE_CHANNEL_PORT": "5601", "VLLM_LOGGING_COLOR": "0",
+            "VLLM_P2P_SIDE_CHANNEL_HOST": "127.0.0.3", "VLLM_MAX_N_SEQUENCES": "9",
+            "MOONCAKE_REQUESTER_LOCAL_HOSTNAME": "127.0.0.3",
+        },
     }  # fmt: skip
-    consumer = connector(cluster) | {"kv_role": "kv_consumer"}
+    consumer = connector(cluster, harmless_settings=["additional_config.pod"]) | {
+        "kv_role": "kv_consumer"
+    }
     assert once(elsewhere, consumer, prompt(), **harmless) == (of_old, WHOLE)
 
 
@@ -105,6 +117,51 @@ def test_a_checkpoint_with_one_other_number_under_the_same_path_shares_nothing(c
     tensors["model.layers.0.self_attn.v_proj.weight"][17, 5] += 1
     vllm_models.write_tensors(folder, tensors)
     assert once(folder, connector(cluster), prompt()).cached == 0
+
+
+@both_adapters
+def test_files_that_the_loader_leaves_out_do_not_count(old, of_old, cluster, adapter, tmp_path):
+    once(old, adapter(cluster), prompt())
+    full = shutil.copytree(old, tmp_path / "full")
+    index = {"weight_map": dict.fromkeys(vllm_models.tensors_of(old), "model.safetensors")}
+    (full / "model.safetensors.index.json").write_text(json.dumps(index))
+    (full / "original.safetensors").write_bytes(b"not loaded")
+    assert once(full, adapter(cluster), prompt()) == (of_old, WHOLE)
+
+
+@both_adapters
+def test_an_engine_serves_without_the_store_until_its_weights_are_read(
+    old, of_old, cluster, adapter, tmp_path
+):
+    once(old, adapter(cluster), prompt())
+    before, copy = stored(cluster), shutil.copytree(old, tmp_path / "copy")
+    with being_read(copy / "model.safetensors") as end, Engine(copy, adapter(cluster)) as engine:
+        assert engine.ask(prompt()) == (of_old, 0)
+        early = engine.ask(prompt(1))
+        assert stored(cluster) == before
+        end()
+
+        seeds = itertools.count(2)
+
+        def saves_what_it_has_computed_before():
+            more = prompt(next(seeds), BLOCK)["prompt_token_ids"]
+            longer = {"prompt_token_ids": prompt(1)["prompt_token_ids"] + more}
+            assert engine.ask(longer, forget=False, tokens=1).cached == WHOLE
+            return stored(cluster) > before
+
+        wait_for(saves_what_it_has_computed_before, "the engine saves nothing", 120.0)
+        assert engine.ask(prompt()) == (of_old, WHOLE)
+        # vLLM offers a tier each chunk only once.
+        assert engine.ask(prompt(1)) == (early.tokens, WHOLE if adapter is connector else 0)
+
+
+def test_a_draft_model_is_named_by_its_content(old, new, cluster, tmp_path):
+    def with_draft(folder):
+        draft = {"method": "draft_model", "model": str(folder), "num_speculative_tokens": 2}
+        with Engine(old, connector(cluster), speculative_config=draft) as engine:
+            return fingerprint_of(engine)
+
+    assert with_draft(new) == with_draft(shutil.copytree(new, tmp_path / "copy")) != with_draft(old)
 
 
 def test_dummy_weights_spoil_no_real_engine(old, of_old, cluster, peer):
@@ -162,6 +219,14 @@ def test_the_names_and_the_pin_of_the_last_release_still_work(old, of_old, clust
     pinned = {"fingerprint": released.digest()}
     assert once(old, connector(cluster, **pinned), prompt()) == (of_old, 0)
     assert once(old, connector(cluster, naming="legacy", **pinned), prompt()) == (of_old, WHOLE)
+
+
+def test_a_pin_of_version_0_3_lets_the_engine_start(old, of_old, cluster):
+    pod = {"variables": {"VLLM_P2P_SIDE_CHANNEL_HOST": "127.0.0.3"}}
+    with Engine(old, connector(cluster, naming="sampled"), **pod) as sampled:
+        sampled.ask(prompt())
+        pinned = connector(cluster, fingerprint=fingerprint_of(sampled))
+    assert once(old, pinned, prompt(), **pod) == (of_old, 0)
 
 
 def test_a_pinned_fingerprint_keeps_other_weights_from_starting(old, new, cluster, peer):

@@ -2,8 +2,11 @@
 
 import pytest
 
-from p2pkv.adapters import checkpoints
+from p2pkv.adapters import checkpoints, digest_cache, tensor_digests
+from p2pkv.adapters import weights as weights_module
+from p2pkv.adapters.loaded_files import LoadedFiles
 from p2pkv.adapters.weights import Weights
+from p2pkv.testing.waiting import wait_for
 
 torch = pytest.importorskip("torch")
 
@@ -31,14 +34,36 @@ def tensors(seed):
 
 
 @pytest.fixture
-def started(tmp_path):
-    """Returns the model and the weights of an engine that starts from a checkpoint."""
+def starting(tmp_path_factory, monkeypatch):
+    """Returns the model, the weights and the unread files of an engine that starts."""
     from safetensors.torch import save_file
 
+    cache = tmp_path_factory.mktemp("cache") / "digests"
+    monkeypatch.setattr(digest_cache, "folders", lambda: [cache])
+
     def start(seed, **more):
-        save_file(tensors(seed), tmp_path / "model.safetensors")
+        file, files = tmp_path_factory.mktemp("model") / "model.safetensors", LoadedFiles()
+        save_file(tensors(seed), file)
+        files.add([file])
         model = Model(tensors(seed))
-        return model, Weights(model, checkpoints.read(tmp_path, budget=10_000), **more)
+        return model, Weights(model, files, **more), files
+
+    return start
+
+
+def once_read(weights, files):
+    files.start()
+    return wait_for(weights.spot_check, "the files are not read", 60.0)
+
+
+@pytest.fixture
+def started(starting):
+    """Returns the model and the weights of an engine that has read its checkpoint."""
+
+    def start(seed, **more):
+        model, weights, files = starting(seed, **more)
+        once_read(weights, files)
+        return model, weights
 
     return start
 
@@ -135,3 +160,140 @@ def test_without_a_checkpoint_the_memory_tells_unless_some_of_it_is_hidden():
     assert digest(0) == digest(0) != digest(1)
     for hidden in (torch.empty(0), torch.empty(2, 2, device="meta")):
         assert digest(0, packed=hidden) != digest(0, packed=hidden)
+
+
+# -- every byte
+
+
+def test_one_number_of_a_loaded_tensor_counts(started, monkeypatch):
+    monkeypatch.setattr(tensor_digests, "COPY_BYTES_MAX", 1000)
+    digests = set()
+    for row in range(0, 301, 50):
+        (model, weights), update = started(0, moves=lambda name: True), tensors(1)
+        update["large"][row, 33] += 1
+        model.load_weights(update.items())
+        digests.add(weights.digest())
+    model.load_weights(tensors(1).items())
+    assert weights.digest() == started(1)[1].digest()
+    assert len({*digests, weights.digest()}) == 8
+
+
+def test_one_number_that_is_written_to_the_memory_counts(monkeypatch):
+    monkeypatch.setattr(weights_module, "SAMPLED_MEMORY_BYTES", 10_000)
+    model = Model(tensors(0))
+    whole, sampled = Weights(model, None), Weights(model, None, sampled=True)
+    before = whole.digest(), sampled.digest()
+    model.large[33, 150] += 1
+    assert (whole.digest() == before[0], sampled.digest() == before[1]) == (False, True)
+
+
+def test_a_sparse_update_that_keeps_one_number_builds_on_it(started):
+    def patched(seed):
+        (model, weights), update = started(seed), tensors(2)
+        update["large"][0, 1] = torch.nan
+        model.load_weights(update.items())
+        return weights.digest()
+
+    assert patched(0) != patched(1)
+
+
+def test_the_checksums_of_a_device_see_every_bit_and_its_place(monkeypatch):
+    monkeypatch.setattr(tensor_digests, "PART_NUMBERS", 4)
+    checksums = tensor_digests.DeviceChecksums()
+    data = torch.arange(40, dtype=torch.uint8)[1:]
+    variants = [data, data.flip(0), torch.cat([data[4:8], data[:4], data[8:]]), data[:0]]
+    for at in range(len(data)):
+        for bit in (1, 128):
+            variants.append(data.clone())
+            variants[-1][at] ^= bit
+    assert len({tuple(checksums.of(each).tolist()) for each in variants}) == len(variants)
+    assert checksums.of(data).equal(tensor_digests.DeviceChecksums().of(data.clone()))
+
+
+def test_samples_give_the_digests_of_version_0_3(tmp_path):
+    from safetensors.torch import save_file
+
+    first = {"w": torch.arange(30_000.0).reshape(300, 100), "b": torch.ones(3)}
+    save_file(first, tmp_path / "model.safetensors")
+    model = Model(first)
+    weights = Weights(model, checkpoints.read(tmp_path, budget=10_000), sampled=True)
+    model.load_weights([("w", -first["w"])])
+    assert weights.digest() == "fad54294c205aaeb62f6228686ffa99d"
+
+
+# -- updates that cannot be read whole
+
+HIDDEN = [{"moves": lambda name: name == "float8"}, {"in_part": True}]
+
+
+@pytest.mark.parametrize("hidden", HIDDEN, ids=["moved", "on other ranks"])
+def test_a_write_to_a_model_with_hidden_weights_is_shared_with_nobody(started, hidden):
+    def written(**more):
+        model, weights = started(0, **more)
+        model.large.neg_()
+        assert weights.digest() == weights.digest()
+        model.load_weights([("scale", torch.ones(()))])
+        return weights.digest()
+
+    assert written() == written()
+    assert written(**hidden) != written(**hidden)
+
+
+@pytest.mark.parametrize("hidden", HIDDEN, ids=["moved", "on other ranks"])
+def test_an_update_of_which_nothing_is_seen_is_shared_with_nobody(started, hidden):
+    def updated(update, **more):
+        model, weights = started(0, **more)
+        weights.expect_load()
+        if update:
+            model.load_weights(update)
+        return weights.spot_check()
+
+    assert updated([]) == started(0)[1].digest()
+    assert len({updated([], **hidden), updated([], **hidden), updated([])}) == 3
+    partial = [("large", tensors(1)["large"])]
+    assert updated(partial, **hidden) == updated(partial, **hidden)
+
+
+# -- while the files are being read
+
+
+def test_it_is_no_change_that_the_digest_becomes_known(starting, started):
+    _, weights, files = starting(0)
+    assert weights.digest() is weights.spot_check() is None
+    assert once_read(weights, files) == started(0)[1].digest()
+    assert weights.changes == 0
+
+
+def test_a_complete_update_needs_no_digest_of_the_files(starting, started):
+    model, weights, _ = starting(0)
+    model.load_weights(tensors(1).items())
+    assert weights.spot_check() == started(1)[1].digest()
+
+
+def patch(model):
+    sparse = torch.full((301, 70), torch.nan)
+    sparse[5, 5] = 1
+    model.load_weights([("large", sparse)])
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        patch,
+        lambda model: model.large.neg_(),
+        lambda m: m.load_weights([("scale", torch.ones(()))]),
+    ],
+    ids=["sparse", "written", "partial"],
+)
+def test_an_early_change_gives_the_digest_of_a_late_one(starting, started, change):
+    (early, weights, files), (late, others) = starting(0), started(0)
+    before = others.digest()
+    change(early), change(late)
+    assert (weights.digest(), weights.changes) == (None, 1)
+    assert before != once_read(weights, files) == others.digest()
+
+
+def test_files_that_go_before_they_are_read_leave_the_memory_to_tell(starting):
+    _, weights, files = starting(0)
+    files.paths[0].unlink()
+    assert once_read(weights, files) == Weights(Model(tensors(0)), None).digest()

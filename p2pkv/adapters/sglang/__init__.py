@@ -8,7 +8,8 @@
 
 It stands on ``identity``, which names pages, on ``pages``, which finds their bytes, and on
 ``engine``, which follows the weights. ``internals`` holds what they know of SGLang beyond its
-storage interface. SGLang itself is imported with the class only.
+storage interface. ``loading`` is the plugin that SGLang calls before it loads a model. SGLang
+itself is not imported with this package.
 """
 
 from __future__ import annotations

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from p2pkv.adapters import checkpoints
+from p2pkv.adapters import checkpoints, harmless
 from p2pkv.adapters.settings import HARMLESS_IN_HF_CONFIG, flatten, rope_depends_on_length
 
 HARMLESS_ARGUMENTS = {
@@ -78,25 +78,61 @@ HARMLESS = (
     *(f"*.config.{name}" for name in HARMLESS_IN_MODEL_CONFIG.split()),
     *HARMLESS_IN_HF_CONFIG,
 )
+"""The list of p2pkv 0.3. It must stay as it is, so that ``naming = "sampled"`` finds its pages."""
+
+VARIABLES_OF_PODS = """*_HOST *_HOSTNAME *_IP *_ADDR *_PORT *_PORT_* *_SERVICE_* *_POD_* *_NODE_NAME
+    *_NAMESPACE"""
+"""Shell patterns of what follows ``SGL`` in variables that tell a pod's place and its services."""
+ALSO_HARMLESS = tuple(f"environment.SGL{name}" for name in VARIABLES_OF_PODS.split())
+LOADER = "model.load_format"
+PLAIN_LOADERS = ("auto", "safetensors", "fastsafetensors", "instanttensor", "runai_streamer")
+"""These loaders make the same model of a folder."""
 NAMES_A_FILE = ("_path", "_file", "_config", "_map")
 """An argument whose name ends so counts by the content of the file that it names, if any."""
 TARGET = "target"
 
 
-def settings_of(arguments: Mapping[str, Any], facts: Mapping[str, Any]) -> dict[str, str]:
+def settings_of(
+    arguments: Mapping[str, Any],
+    facts: Mapping[str, Any],
+    *,
+    sampled: bool = False,
+    also_harmless: Iterable[str] = (),
+) -> dict[str, str]:
     """Returns the settings that count.
 
     ``arguments``: those of the server. ``facts``: the version, and what is known of each model.
+    ``sampled``: they count as in p2pkv 0.3. ``also_harmless``: the user's patterns.
     """
     variables = {name: text for name, text in os.environ.items() if name.startswith("SGL")}
     settings = flatten({**arguments, **facts, "environment": variables}, HARMLESS)
-    for name, value in arguments.items():
-        if name in settings and name.endswith(NAMES_A_FILE) and isinstance(value, str) and value:
-            with suppress(OSError, ValueError, checkpoints.UnknownWeights):  # It is no path then.
-                settings[name] = _content(Path(value))
+    for name, path in _named_paths(arguments, settings).items():
+        with suppress(OSError, ValueError, checkpoints.UnknownWeights):  # It is no path then.
+            settings[name] = _content(path)
     if rope_depends_on_length(settings):
         settings["context_length"] = str(facts[TARGET]["config"].context_len)
-    return settings
+    if not sampled and arguments.get(LOADER) in PLAIN_LOADERS:
+        settings[LOADER] = "plain"
+    return harmless.without(settings, (*(() if sampled else ALSO_HARMLESS), *also_harmless))
+
+
+def further_weights(arguments: Mapping[str, Any], settings: Mapping[str, str]) -> list[Path]:
+    """Returns the folders with weights that the counted arguments name, such as those of experts
+    that run on the processor. The settings have only a sample of them."""
+    folders = []
+    for _, path in sorted(_named_paths(arguments, settings).items()):
+        with suppress(OSError, ValueError, checkpoints.UnknownWeights):
+            if path.is_dir() and checkpoints.weight_files(path):
+                folders.append(path)
+    return folders
+
+
+def _named_paths(arguments: Mapping[str, Any], settings: Mapping[str, str]) -> dict[str, Path]:
+    return {
+        name: Path(value)
+        for name, value in arguments.items()
+        if name in settings and name.endswith(NAMES_A_FILE) and isinstance(value, str) and value
+    }
 
 
 def _content(path: Path) -> str:

@@ -6,20 +6,27 @@ old weights cannot be told from a page of new ones, and two rules keep them apar
 * While weights change, nothing is loaded or saved, and a load that was under way fails.
 * If SGLang's cache holds any page when they have changed, nothing is saved until it is flushed.
   SGLang flushes only when no request runs, and empties its queues then. Loads go on meanwhile.
+
+Nothing is loaded or saved either while the model's files are still being read, after the start.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, NamedTuple
 
-from p2pkv.adapters import checkpoints, logs
+from p2pkv.adapters import checkpoints, loaders, logs
+from p2pkv.adapters.checkpoints import Checkpoint, UnknownWeights
+from p2pkv.adapters.loaded_files import LoadedFiles
+from p2pkv.adapters.loaders import WeightsSource
 from p2pkv.adapters.settings import digest_of
 from p2pkv.adapters.sglang import configuration, internals
 from p2pkv.adapters.sglang.identity import Content
+from p2pkv.adapters.sglang.options import Options
 from p2pkv.adapters.sglang.requests import RequestKeys
-from p2pkv.adapters.weights import Weights, unique
+from p2pkv.adapters.weights import Weights, unique, warn_of_memory
 
 log = logs.logger("p2pkv.adapters.sglang")
 
@@ -29,6 +36,8 @@ class EngineState(NamedTuple):
     """The digests of weights and settings, or None if pages are named by the model's name."""
     loads: bool
     saves: bool
+    is_known: bool = True
+    """False while the weights are being read. ``content`` is then one that nobody else has."""
 
 
 OUTSIDE_AN_ENGINE = EngineState(None, loads=True, saves=True)
@@ -38,17 +47,22 @@ class Engine:
     """Follows one scheduler, for all its backends and for as long as it lives.
 
     Only the scheduler's thread calls it, apart from ``note_load``. No method raises: after a
-    failure nothing is loaded or saved any more.
+    failure nothing is loaded or saved any more. The ``options`` of its first backend say how
+    weights and settings count.
     """
 
-    def __init__(self, scheduler: Any) -> None:
+    def __init__(self, scheduler: Any, options: Options) -> None:
+        self._sampled, self._harmless = options.naming != "content", options.harmless_settings
         self._scheduler = internals.Scheduler(scheduler)
         self.settings: Mapping[str, str] = {}
         self._content = self._first_content = Content("unknown", unique(), "")
+        self._is_known = True
         self._weights: list[Weights] = []
+        self._further_files: list[LoadedFiles] = []
+        """The weights that the engine holds outside of its models."""
         self._listeners: dict[Callable[[EngineState], None], bool] = {}
         """Each backend's callback, and whether it has asked for the legacy naming."""
-        self._request_keys = RequestKeys()
+        self._request_keys = RequestKeys(sampled=self._sampled)
         self._completes_keys = False
         self._is_off = False
         self._update_began_at: int | None = None
@@ -71,16 +85,16 @@ class Engine:
             self._scheduler.observe(self, self._failed)
 
     @classmethod
-    def of_caller(cls) -> Engine | None:
+    def of_caller(cls, options: Options) -> Engine | None:
         """Returns the engine that is making a backend, or None outside an engine."""
         try:
             scheduler = internals.scheduler_on_stack()
         except LookupError:
-            return cls(None)
+            return cls(None, options)
         if scheduler is None:
             return None
         if not hasattr(scheduler, "p2pkv_engine"):
-            scheduler.p2pkv_engine = cls(scheduler)
+            scheduler.p2pkv_engine = cls(scheduler, options)
         engine: Engine = scheduler.p2pkv_engine
         return engine
 
@@ -91,47 +105,83 @@ class Engine:
         for number, model in enumerate(models):
             name = f"draft{number}" if number else configuration.TARGET
             facts[name] = model.facts
-            with suppress(OSError, checkpoints.UnknownWeights):
+            with suppress(OSError, UnknownWeights):
                 code = arguments["model.trust_remote_code"]
                 facts[name]["files"] = checkpoints.companions(model.folder(), code=code)
             self._weights.append(self._weights_of(model, arguments))
-        self.settings = configuration.settings_of(arguments, facts)
+        self.settings = configuration.settings_of(
+            arguments, facts, sampled=self._sampled, also_harmless=self._harmless
+        )
+        if not self._sampled:
+            for folder in configuration.further_weights(arguments, self.settings):
+                source = partial(WeightsSource, folder, checkpoints.FORMATS, None)
+                self._further_files.append(loaders.files_of(None, source))
         config = facts[configuration.TARGET]["config"]
         architecture = (config.hf_config.architectures or ["unknown"])[0]
-        weights = self._digest(Weights.spot_check)
-        self._content = self._first_content = Content(
-            architecture, weights, digest_of(self.settings)
-        )
+        self._content = Content(architecture, unique(), digest_of(self.settings))
+        self._read_weights(Weights.last_digest)
+        self._first_content = self._content
+        if not self._is_known:
+            log.info("the weights are being read: nothing is loaded or saved until that is done")
         if why := configuration.why_no_prefix_is_reusable(config):
             self._turn_off(why)
         self._holds_unseen_pages = self._scheduler.steps > 0
 
     def _weights_of(self, model: internals.Model, arguments: Mapping[str, Any]) -> Weights:
         try:
-            if self._scheduler.is_serving:
-                if self._scheduler.is_amid_update:
-                    raise RuntimeError("the backend is attached while the weights are away")
-                raise checkpoints.UnknownWeights("the backend is attached to a running engine")
-            if arguments["model.weight_cache_mode"] != "off":
-                raise checkpoints.UnknownWeights("the weights come from SGLang's weight cache")
-            checkpoint = model.checkpoint()
-        except checkpoints.UnknownWeights as why:
+            checkpoint = self._checkpoint_of(model, arguments)
+        except UnknownWeights as why:
             checkpoint = None
-            log.warning("%s, so the weights are named by a sample of this rank's memory", why)
+            warn_of_memory(why)
             if self._is_partly_seen:
                 self._unseen_change = unique()
         experts_move = bool(arguments["exec.moe.enable_eplb"])
-        return Weights(model.module, checkpoint, moves=lambda n: experts_move and "experts" in n)
+        # Each rank makes its own fingerprint, but its pages depend on the weights of all ranks.
+        has_peers = self._is_partly_seen or arguments["parallel.tp_size"] > 1
+        return Weights(
+            model.module,
+            checkpoint,
+            moves=lambda name: experts_move and "experts" in name,
+            sampled=self._sampled,
+            in_part=has_peers and not self._sampled,
+        )
 
-    def _digest(self, read: Callable[[Weights], str]) -> str:
-        target, *others = filter(None, (*map(read, self._weights), self._unseen_change))
+    def _checkpoint_of(
+        self, model: internals.Model, arguments: Mapping[str, Any]
+    ) -> Checkpoint | LoadedFiles:
+        """Raises UnknownWeights."""
+        if self._scheduler.is_serving:
+            if self._scheduler.is_amid_update:
+                raise RuntimeError("the backend is attached while the weights are away")
+            raise UnknownWeights("the backend is attached to a running engine")
+        if arguments["model.weight_cache_mode"] != "off":
+            raise UnknownWeights("the weights come from SGLang's weight cache")
+        model.file_formats()  # Other loaders may list files and still take the weights elsewhere.
+        if self._sampled:
+            return loaders.sample_of(model.module, model.source())
+        return loaders.files_of(model.module, model.source)
+
+    def _digest(self, read: Callable[[Weights], str | None]) -> str | None:
+        """Returns None while files are being read. Raises UnknownWeights."""
+        digests = [read(weights) for weights in self._weights]
+        further = (files.checkpoint() for files in self._further_files)
+        digests += [None if checkpoint is None else checkpoint.digest() for checkpoint in further]
+        if None in digests:
+            return None
+        target, *others = filter(None, (*digests, self._unseen_change))
         return digest_of({"target": target, "others": str(others)}) if others else target
 
     # -- for the backends
 
-    def attach(self, listener: Callable[[EngineState], None], *, legacy: bool) -> None:
+    def attach(self, listener: Callable[[EngineState], None], options: Options) -> None:
         """Tells the listener the state, now and whenever it changes."""
-        self._listeners[listener] = legacy
+        legacy = self._listeners[listener] = options.naming == "legacy"
+        asked = options.naming != "content", options.harmless_settings
+        if not legacy and asked != (self._sampled, self._harmless):
+            log.warning(
+                "the options naming and harmless_settings have no effect: weights and settings "
+                "count as the first backend of this engine has asked, until it is restarted"
+            )
         if self._holds_unseen_pages and not legacy:
             self._note_old_pages()
         self._publish()
@@ -148,12 +198,13 @@ class Engine:
         return self._scheduler.switches_role
 
     def _publish(self) -> None:
-        loads = not self._is_off and self._update_began_at is None
+        loads = self._is_known and not self._is_off and self._update_began_at is None
+        saves = loads and not self._holds_old_pages
         for listener, legacy in list(self._listeners.items()):
             by_name = legacy and self._content == self._first_content
             self._completes_keys |= not by_name
             content = None if by_name else self._content
-            listener(EngineState(content, loads, saves=loads and not self._holds_old_pages))
+            listener(EngineState(content, loads, saves, self._is_known))
 
     # -- for the scheduler
 
@@ -164,6 +215,7 @@ class Engine:
                 self._publish()
             if writes and not self._is_off:
                 self._note_complete_loads()
+                self._weights[0].expect_load()
                 if self._is_partly_seen:
                     self._unseen_change = unique()
 
@@ -193,7 +245,7 @@ class Engine:
                 return
             self._scheduler.forget_encoded_media()
             self._flushed_at, self._has_loaded = self._scheduler.steps, False
-            changed = self._update_began_at is None and self._read_weights(Weights.spot_check)
+            changed = self._update_began_at is None and self._read_weights(Weights.digest)
             if not self._scheduler.has_offloads_queued:
                 self._holds_old_pages = self._holds_unseen_pages = False
             elif changed:
@@ -201,6 +253,10 @@ class Engine:
             self._publish()
 
     def admits(self, request: internals.SGLangRequest) -> None:
+        if not self._is_known and not self._is_off and self._update_began_at is None:
+            with self._guarded():
+                self._read_weights(Weights.last_digest)
+                self._publish()
         if self._completes_keys:  # Also when it is off, since all ranks must have the same keys.
             with self._guarded():
                 self._request_keys.complete(request)
@@ -210,11 +266,17 @@ class Engine:
         target, *_ = [weights.update_ended() for weights in self._weights]
         return target
 
-    def _read_weights(self, read: Callable[[Weights], str]) -> bool:
-        """Returns True if they have changed."""
-        before = self._content
-        self._content = before._replace(weights=self._digest(read))
-        return self._content != before
+    def _read_weights(self, read: Callable[[Weights], str | None]) -> bool:
+        """Returns True if they have changed. It is no change that their digest becomes known."""
+        before, was_known, changes = self._content, self._is_known, self._changes()
+        digest = self._digest(read)
+        self._is_known = digest is not None
+        if digest is not None:
+            self._content = before._replace(weights=digest)
+        return self._content != before if was_known else self._changes() != changes
+
+    def _changes(self) -> int:
+        return sum(weights.changes for weights in self._weights)
 
     def _note_old_pages(self) -> None:
         if not self._holds_old_pages:

@@ -15,6 +15,8 @@ KV = "kv"
 """SGLang's name of the pool that all models have."""
 SHARDED_ALWAYS = "mamba"
 """A pool that is split among ranks even where the others are the same on all of them."""
+PAGE_TOKENS_MIN = 16
+"""With smaller pages, the work for each key outweighs that for its bytes."""
 
 
 class Naming(NamedTuple):
@@ -128,6 +130,16 @@ def never_loaded(config: Any, facts: PoolFacts) -> str:
     )
 
 
+def too_small(facts: PoolFacts) -> str:
+    """Returns why this pool's pages are slow to load and what to do, or ""."""
+    if facts.name != KV or facts.page_tokens >= PAGE_TOKENS_MIN:
+        return ""
+    return (
+        f"the page size is {facts.page_tokens}, so a long prompt has very many keys and is slow to "
+        "look up and load: start SGLang with --page-size 64"
+    )
+
+
 def page_hash(page: str) -> bytes:
     """Returns a page's name as bytes. SGLang's own names are hexadecimal digits."""
     try:
@@ -151,5 +163,5 @@ def names(keys: Sequence[BlockKeys], pages: Sequence[str], before: Sequence[str]
 
 __all__ = [
     "KV", "Content", "Naming", "PoolFacts", "model_name", "names", "never_loaded", "page_hash",
-    "page_keys", "tensor_rank",
+    "page_keys", "tensor_rank", "too_small",
 ]  # fmt: skip

@@ -18,6 +18,7 @@ from types import FrameType
 from typing import Any, NamedTuple, Protocol
 
 from p2pkv.adapters import checkpoints
+from p2pkv.adapters.loaders import WeightsSource
 from p2pkv.adapters.sglang import hits
 
 SCHEDULER_MODULE = "sglang.srt.managers.scheduler"
@@ -115,21 +116,25 @@ class Model(NamedTuple):
         downloads = self.runner.load_config.download_dir
         return checkpoints.hub_snapshot(config.model_path, revision, downloads)
 
-    def checkpoint(self) -> checkpoints.Checkpoint:
-        """Returns what the model has loaded at the start. Raises UnknownWeights."""
+    def file_formats(self) -> tuple[str, ...]:
+        """Returns the patterns of the files that its loader reads. Raises UnknownWeights."""
         loader = self.runner.load_config.load_format
         loader = getattr(loader, "value", loader)
         if loader not in FILES_OF_LOADERS:
             raise checkpoints.UnknownWeights(
                 f"the loader {loader!r} reads no files that p2pkv knows"
             )
+        return FILES_OF_LOADERS[loader]
+
+    def source(self) -> WeightsSource:
+        """Returns where the model has loaded from at the start. Raises UnknownWeights."""
         if getattr(self.module, "secondary_weights", None):
             raise checkpoints.UnknownWeights("the model loads a second checkpoint")
-        formats = getattr(self.module, "allow_patterns_overrides", None) or FILES_OF_LOADERS[loader]
+        formats = getattr(self.module, "allow_patterns_overrides", None) or self.file_formats()
         # A snapshot of the hub never changes, and may be downloaded after the process has begun.
         is_local = Path(self.runner.model_config.model_path).exists()
         began_ns = int(import_module("psutil").Process().create_time() * 1e9) if is_local else None
-        return checkpoints.read(self.folder(), formats=formats, unchanged_since_ns=began_ns)
+        return WeightsSource(self.folder(), formats, began_ns)
 
 
 class SchedulerObserver(Protocol):

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any
 
 from msgspec import Meta as Limit
 
+from p2pkv.adapters.harmless import Patterns
+from p2pkv.adapters.loaders import NamingOption
 from p2pkv.adapters.options import ClusterOptions
 from p2pkv.config import Positive
 from p2pkv.errors import ConfigError
@@ -21,9 +23,11 @@ class Options(ClusterOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
 
     model: str = ""
     """A name for the model in the fingerprint. Engines with different ones share nothing."""
-    naming: Literal["content", "legacy"] = "content"
-    """With "legacy", the model's name stands for its weights and settings, as in version 0.2,
-    until the weights change."""
+    naming: NamingOption = "content"
+    """With "sampled", only a sample of large weights counts, as in version 0.3. With "legacy", the
+    model's name stands for its weights and settings, as in 0.2, until the weights change."""
+    harmless_settings: Patterns = ()
+    """Shell patterns of further settings that change no page, named as the log names them."""
     namespace: str = ""
     """Engines with different ones share nothing."""
     blocks_per_group: Annotated[int, Limit(ge=1, le=BATCH_PAGES)] = 1

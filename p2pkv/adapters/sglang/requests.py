@@ -8,7 +8,7 @@ from weakref import WeakKeyDictionary
 from p2pkv.adapters import checkpoints, sampling
 from p2pkv.adapters.settings import HARMLESS_IN_HF_CONFIG, digest_of, flatten
 from p2pkv.adapters.sglang import internals
-from p2pkv.adapters.weights import loaded_digest
+from p2pkv.adapters.tensor_digests import loaded_digest
 
 MARK = "|p2pkv:"
 """Begins each part that is added to a key. A caller's own marks are escaped, so it forges none."""
@@ -19,9 +19,13 @@ HARMLESS_IN_LORA_CONFIG = (
 
 
 class RequestKeys:
-    """Use it from the scheduler's thread. Every rank gives a request the same key."""
+    """Use it from the scheduler's thread. Every rank gives a request the same key.
 
-    def __init__(self) -> None:
+    ``sampled``: only a sample of a large LoRA counts.
+    """
+
+    def __init__(self, *, sampled: bool = False) -> None:
+        self._budget = checkpoints.BUDGET_BYTES if sampled else sampling.WHOLE
         self._loras: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
         """The digest of each loaded LoRA. One that is loaded anew is another object."""
 
@@ -40,7 +44,7 @@ class RequestKeys:
     def _digest(self, lora: Any) -> str:
         if lora not in self._loras:
             tensors = dict(internals.lora_tensors(lora))
-            quota = sampling.quota((t.nbytes for t in tensors.values()), checkpoints.BUDGET_BYTES)
+            quota = sampling.quota((t.nbytes for t in tensors.values()), self._budget)
             digests = {name: loaded_digest(tensor, quota) for name, tensor in tensors.items()}
             settings = flatten(internals.lora_settings(lora), HARMLESS_IN_LORA_CONFIG)
             self._loras[lora] = digest_of(digests | settings)

@@ -20,7 +20,15 @@ from p2pkv.adapters.retention import Retention
 from p2pkv.adapters.sglang import hits, internals
 from p2pkv.adapters.sglang.counters import SGLangCounters
 from p2pkv.adapters.sglang.engine import OUTSIDE_AN_ENGINE, Engine, EngineState
-from p2pkv.adapters.sglang.identity import KV, Naming, model_name, names, never_loaded, page_keys
+from p2pkv.adapters.sglang.identity import (
+    KV,
+    Naming,
+    model_name,
+    names,
+    never_loaded,
+    page_keys,
+    too_small,
+)
 from p2pkv.adapters.sglang.options import read
 from p2pkv.adapters.sglang.pages import Pages, as_buffer, buffers, pages_of
 from p2pkv.errors import ConfigError, P2PKVError
@@ -85,9 +93,9 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         self._cache: Cache = options.open(log)
         self._cache.usage.model = name
         self._retention = Retention(self._cache)
-        self._engine = Engine.of_caller()
+        self._engine = Engine.of_caller(options)
         if self._engine is not None:
-            self._engine.attach(self._follow, legacy=legacy)
+            self._engine.attach(self._follow, options)
 
     # -- the pools
 
@@ -117,13 +125,19 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         pools, state = self._view
         keys = self._keys(pages, state)
         self._view = PoolView({**pools, name: KeyedPool(pages, keys)}, state)
-        log.info("pool %s: keys begin with %s; %s", name, keys[0].prefix, pages.facts)
+        if state.is_known:
+            log.info("pool %s: keys begin with %s; %s", name, keys[0].prefix, pages.facts)
+        if (why := too_small(pages.facts)) and self._config.tp_rank == 0:
+            log.warning("%s", why)
         why = never_loaded(self._config, pages.facts)
         if why and not internals.every_rank_saves_drafts(HiCacheStorage):
             log.error("%s", why)
-        if name == KV:
-            settings = self._engine.settings if self._engine and state.content else None
-            self._announce(partial(self._cache.announce, settings=settings))
+        if name == KV and state.is_known:
+            self._announce_first(wait=True)
+
+    def _announce_first(self, *, wait: bool) -> None:
+        settings = self._engine.settings if self._engine and self._view.state.content else None
+        self._announce(partial(self._cache.announce, settings=settings, wait=wait))
 
     def _keys(self, pages: Pages, state: EngineState) -> Sequence[BlockKeys]:
         return page_keys(self._config, pages.facts, self._naming, pages.pieces, state.content)
@@ -142,8 +156,11 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             }
         if state != before:
             self._view = PoolView(pools, state)
-        if state.content != before.content and KV in pools:
-            self._announce(self._cache.announce_update)
+        if state.content != before.content and KV in pools and state.is_known:
+            if before.is_known:
+                self._announce(self._cache.announce_update)
+            else:
+                self._announce_first(wait=False)
 
     # -- hints
 

@@ -37,10 +37,14 @@ def __getattr__(name: str) -> Any:
 def register() -> None:
     """Makes the connector known to vLLM by its name. vLLM calls this as a plugin, in every process.
 
-    The connector is imported only when an engine asks for it.
+    The connector is imported only when an engine asks for it. That is after the model is loaded,
+    so the loaders are wrapped here.
     """
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 
+    from p2pkv.adapters.vllm.identity.loading import watch_loaders
+
+    watch_loaders()
     with suppress(ValueError):  # it is registered already
         KVConnectorFactory.register_connector("P2PKVConnector", __name__, "P2PKVConnector")
 

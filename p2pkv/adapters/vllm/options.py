@@ -7,6 +7,8 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta as Limit
 
+from p2pkv.adapters.harmless import Patterns
+from p2pkv.adapters.loaders import NamingOption
 from p2pkv.adapters.options import ClusterOptions
 from p2pkv.adapters.watching import BLOCKS_MAX
 from p2pkv.config import Duration, Positive
@@ -20,9 +22,12 @@ class Options(ClusterOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
 
     model: str = ""
     """A name for the model in logs and metrics. Engines with different ones share nothing."""
-    naming: Literal["content", "legacy"] = "content"
-    """What stands for the model in keys: its weights and settings, or, as in p2pkv 0.2.0, only its
-    path and revision or the option ``model``."""
+    naming: NamingOption = "content"
+    """What stands for the model in keys: its weights and settings; or, as in p2pkv 0.3, a sample of
+    its weights and its settings; or, as in 0.2, only its path and revision or the option ``model``.
+    """
+    harmless_settings: Patterns = ()
+    """Shell patterns of further settings that change no block, named as the log names them."""
     namespace: str = ""
     """Engines with different ones share nothing."""
     fingerprint: str = ""

@@ -69,6 +69,9 @@ class BlockNames:
         loras: ByContent | None = None,
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
+        self.weights_are_known = True
+        """False while the digest of the weights is being made. No block has a name then, but what
+        the engine computes meanwhile can be saved later, unless the weights change."""
         self._hash_tokens = hash_tokens
         self._reusable = reusable
         self._media_hashed = media_hashed
@@ -86,7 +89,7 @@ class BlockNames:
     def of(self, request: Any) -> Sequence[bytes]:
         """Returns the names of the request's full blocks, up to the first that has none."""
         lora = self.origin(request).lora
-        if not self._reusable or lora is None:
+        if not self._reusable or not self.weights_are_known or lora is None:
             return ()
         names = request.block_hashes if lora == NO_LORA else self._with_lora(request, lora)
         unnamed = [m.mm_position.offset for m in request.mm_features or () if not self._named(m)]

@@ -3,6 +3,9 @@
 Anything that a user has the core do may have changed the weights, so the workers are asked for
 their digest before the next block is looked up or saved. The core's thread waits for the answer:
 no block is ever named by weights that are gone. An update deletes nothing and needs no store.
+
+At the start the workers may still be reading the model's files. The engine then serves without the
+store, and the workers are asked now and then whether they are done.
 """
 
 from __future__ import annotations
@@ -10,8 +13,10 @@ from __future__ import annotations
 import enum
 import time
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
+from p2pkv import clock
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import Fingerprint
@@ -19,13 +24,22 @@ from p2pkv.adapters.settings import digest_of, flatten
 from p2pkv.adapters.vllm.identity import fingerprints, inspection
 from p2pkv.adapters.vllm.identity.block_names import BlockNames, ByContent
 from p2pkv.adapters.vllm.identity.harmless import HARMLESS
+from p2pkv.adapters.vllm.identity.inspection import WeightsReport, WorkerReport
 from p2pkv.adapters.vllm.identity.loras import Loras
 from p2pkv.adapters.vllm.identity.naming import BlockNaming
 from p2pkv.adapters.vllm.internals import Call, EngineCoreAccess, PrefixCacheReset, started_ns
 from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.adapters.weights import unique
+from p2pkv.errors import ConfigError
 
 log = logs.logger(LOG)
+
+ASK_EVERY_NS = clock.SECOND_NS
+"""While the workers read the model's files, a busy engine asks them at this interval."""
+PIN_TIMEOUT_S = 240.0
+"""A start with a pinned fingerprint waits this long for the digest. vLLM gives a start 600 s."""
+PIN_POLL_S = 0.1
+"""Such a start asks the workers at this interval."""
 
 
 class Doubt(enum.IntEnum):
@@ -46,7 +60,7 @@ class EngineIdentity:
 
     ``by_name``: the engine's fingerprint as far as it does not depend on the workers' reports.
     ``offloads``: the engine keeps blocks in a connector, which a plain reset does not clear.
-    ``shape``: see ``BlockNaming.fingerprint``.
+    ``shape``: see ``BlockNaming.unchecked_fingerprint``.
     """
 
     def __init__(
@@ -61,16 +75,22 @@ class EngineIdentity:
         shape: Fingerprint | None = None,
     ) -> None:
         self._core, self._cache, self._offloads = core, cache, offloads
-        config = core.config
-        reports = core.ask_workers(inspection.report, started_ns(config))
-        settings = _merged([report.settings for report in reports])
-        self._weights = self._first_weights = _combined([report.weights for report in reports])
-        architecture = str(config.model_config.architecture)
-        self._first = self.fingerprint = naming.fingerprint(
-            by_name, architecture, self._weights, settings, shape
-        )
+        self._naming, config = naming, core.config
+        reports = core.ask_workers(inspection.report, started_ns(config), naming.samples)
+        self._weights, self._settings = _joined(reports)
+        self._identifiers = by_name, str(config.model_config.architecture), shape
+        self._first_weights: str | None = None
+        """The first digest that was known."""
+        self._first = self.fingerprint = self._fingerprint_of(naming, self._weights, self._settings)
+        """Until the weights are known, the fingerprint is one that no other engine has."""
+        self._awaits_pin = not self._is_pinned_as_before()
+        """True if the first fingerprint has yet to be compared with the pinned one."""
+        self._is_refused = False
         self._doubt = Doubt.NONE
-        self._loras = Loras(flatten({"lora": config.lora_config}, HARMLESS))
+        self._was_updated = False
+        self._next_question_ns = 0
+        lora_settings = flatten({"lora": config.lora_config}, HARMLESS)
+        self._loras = Loras(naming.counted_settings(lora_settings), sampled=naming.samples)
         not_reusable = max(report.not_reusable for report in reports)
         if not_reusable:
             log.warning("nothing is loaded or saved: %s", not_reusable)
@@ -83,31 +103,77 @@ class EngineIdentity:
             warn=lambda text: log.warning("%s", text),
         )
         cache.usage.model = by_name.model
-        cache.announce(self.fingerprint, settings=naming.counted_settings(settings))
+        self._start()
         core.wrap_add_request(self._add_request)
         core.wrap_collective_rpc(self._call_workers)
         core.wrap_reset_prefix_cache(self._reset_cache)
         core.wrap_add_lora(self._add_lora)
         core.wrap_remove_lora(self._remove_lora)
 
+    # -- the start
+
+    def _fingerprint_of(
+        self, naming: BlockNaming, weights: WeightsReport, settings: dict[str, str]
+    ) -> Fingerprint:
+        by_name, architecture, shape = self._identifiers
+        digest = weights.digest or unique()
+        return naming.unchecked_fingerprint(
+            by_name, architecture, digest, settings | weights.settings, shape
+        )
+
+    def _is_pinned_as_before(self) -> bool:
+        """Returns True if the options pin no fingerprint, or one that the engine is known to have
+        now or to have had under an earlier release."""
+        naming, by_name = self._naming, self._identifiers[0]
+        if naming.accepts(self.fingerprint) or naming.accepts(by_name):
+            return True
+        ask = partial(self._core.ask_workers, inspection.report, started_ns(self._core.config))
+        weights, settings = _joined(ask(True, True))
+        before = self._fingerprint_of(BlockNaming.of_version_0_3(naming), weights, settings)
+        return naming.accepts(before)
+
+    def _start(self) -> None:
+        """Raises ConfigError. Only a pinned fingerprint is a reason to wait for the digest."""
+        deadline = clock.monotonic() + PIN_TIMEOUT_S * clock.SECOND_NS
+        while self._awaits_pin and self._weights.digest is None and clock.monotonic() < deadline:
+            time.sleep(PIN_POLL_S)
+            self._weights = self._ask(thorough=False)
+        self.names.weights_are_known = False
+        if self._weights.digest is None:
+            log.info("the weights are being read: nothing is loaded or saved until that is done")
+        else:
+            self._begin_to_share(is_serving=False)
+
+    def _begin_to_share(self, *, is_serving: bool) -> None:
+        """Raises ConfigError."""
+        made = self._fingerprint_of(self._naming, self._weights, self._settings)
+        if self._awaits_pin:
+            self._naming.check(made)
+        self._first = self.fingerprint = made
+        self._first_weights = self._weights.digest
+        self.names.weights_are_known = True
+        settings = self._naming.counted_settings(self._settings | self._weights.settings)
+        self._cache.announce(made, settings=settings, wait=not is_serving)
+
+    # -- the weights
+
     def refresh(self) -> bool:
         """Brings the fingerprint up to date, and returns True if it has changed. Costs nothing
-        unless something has put the weights in doubt.
+        unless something has put the weights in doubt, or they are not known yet.
 
         A paused engine may have given their memory away, so call this only if it is not paused, or
         computes all the same.
         """
-        if not self._doubt:
+        is_due = self._first_weights is None and clock.monotonic() >= self._next_question_ns
+        if self._is_refused or not (self._doubt or is_due):
             return False
         thorough, self._doubt = self._doubt > Doubt.WAS_IDLE, Doubt.NONE
-        try:
-            weights = _combined(self._core.ask_workers(inspection.weights_digest, thorough))
-        except Exception:  # if a worker has died, the engine learns of it in its own way
-            log.exception("the workers do not tell their weights, so no blocks are shared")
-            weights = unique()
-        if weights == self._weights:
+        before, self._weights = self._weights, self._ask(thorough=thorough)
+        if self._first_weights is None:
+            return self._follow_reading(was_changed=self._weights.changes != before.changes)
+        if self._weights.digest == before.digest is not None:
             return False
-        self._weights = weights
+        weights = self._weights.digest or unique()
         unchanged = weights == self._first_weights
         self.fingerprint = (
             self._first if unchanged else fingerprints.with_weights(self._first, weights)
@@ -115,6 +181,38 @@ class EngineIdentity:
         self.names.weights_changed()
         self._cache.announce_update(self.fingerprint)
         return True
+
+    def _ask(self, *, thorough: bool) -> WeightsReport:
+        try:
+            return _combined(self._core.ask_workers(inspection.weights_now, thorough))
+        except Exception:  # if a worker has died, the engine learns of it in its own way
+            log.exception("the workers do not tell their weights, so no blocks are shared")
+            return WeightsReport.unknown()
+
+    def _follow_reading(self, *, was_changed: bool) -> bool:
+        """Returns True if the engine has got its first fingerprint."""
+        self._next_question_ns = clock.monotonic() + ASK_EVERY_NS
+        if was_changed:
+            self.names.weights_changed()
+            self._awaits_pin = False  # A pin holds for the weights of the start only.
+        if self._weights.digest is None:
+            return False
+        try:
+            self._begin_to_share(is_serving=True)
+        except ConfigError as error:
+            log.error("nothing is loaded or saved: %s", error)
+            self._is_refused = True
+        return not self._is_refused
+
+    @property
+    def was_updated(self) -> bool:
+        """Returns True from one of vLLM's calls for an update until ``computed``, even if the
+        weights have stayed the same."""
+        return self._was_updated
+
+    def computed(self) -> None:
+        """Notes that the engine has scheduled a step."""
+        self._was_updated = False
 
     @property
     def may_be_updated(self) -> bool:
@@ -132,6 +230,7 @@ class EngineIdentity:
 
     def _call_workers(self, call: Call, by_engine: bool) -> Any:
         self._doubt = Doubt.WORKERS_CALLED
+        self._was_updated |= by_engine
         result = call()
         self._core.ask_workers(inspection.update_ended, by_engine)
         return result
@@ -162,11 +261,20 @@ def _hashes_media(config: Any) -> bool:
     )
 
 
-def _combined(digests: Sequence[str]) -> str:
+def _joined(reports: Sequence[WorkerReport]) -> tuple[WeightsReport, dict[str, str]]:
+    """Returns the weights and the settings of the whole engine."""
+    return _combined([each.weights for each in reports]), _merged([r.settings for r in reports])
+
+
+def _combined(reports: Sequence[WeightsReport]) -> WeightsReport:
     """Workers that agree give one digest, so that it does not depend on their number."""
-    if len(set(digests)) == 1:
-        return digests[0]
-    return digest_of({str(rank): digest for rank, digest in enumerate(digests)})
+    digests = [report.digest for report in reports if report.digest is not None]
+    changes = sum(report.changes for report in reports)
+    if len(digests) < len(reports):
+        return WeightsReport(None, changes, {})
+    by_rank = digest_of({str(rank): digest for rank, digest in enumerate(digests)})
+    settings = _merged([report.settings for report in reports])
+    return WeightsReport(digests[0] if len(set(digests)) == 1 else by_rank, changes, settings)
 
 
 def _merged(of_workers: Sequence[dict[str, str]]) -> dict[str, str]:

@@ -1,6 +1,8 @@
 """The settings of vLLM that are known to change no block, beyond the rounding of its numbers.
 
 Every other setting is part of the fingerprint. Names are shell patterns, below the VllmConfig.
+``HARMLESS`` is the list of p2pkv 0.3. It must stay as it is, since users have pinned fingerprints
+that were made with it, and ``naming = "sampled"`` finds their blocks. Add to ``ALSO_HARMLESS``.
 """
 
 from __future__ import annotations
@@ -90,6 +92,39 @@ HARMLESS = (
     *_below("device_config", "device"),
     *_below("environment", _VARIABLES),
     *_below("lora", "max_loras max_cpu_loras max_lora_rank default_mm_loras"),
+)
+
+# These differ between the pods of one Deployment, or between images of one release.
+_VARIABLES_OF_PODS = """
+    VLLM_*_HOST VLLM_*_HOSTNAME VLLM_*_IP MOONCAKE_* VLLM_P2P_* VLLM_GPU_NIC_PCIE_MAPPING
+    VLLM_NIC_SELECTION_VARS VLLM_BUILD_PIPELINE VLLM_BUILD_URL VLLM_IMAGE_TAG VLLM_CUDART_SO_PATH
+    VLLM_NCCL_INCLUDE_PATH NVCC_THREADS
+"""
+# These choose how bytes travel between devices and processes, and how much is set aside for that.
+_VARIABLES_OF_TRANSPORT = """
+    VLLM_DEEPEP_LOW_LATENCY_USE_MNNVL VLLM_DEEPEP_HIGH_THROUGHPUT_FORCE_INTRA_NODE
+    VLLM_DEEPEP_BUFFER_SIZE_MB VLLM_SKIP_P2P_CHECK VLLM_MQ_MAX_CHUNK_BYTES_MB
+    VLLM_MSGPACK_ZERO_COPY_THRESHOLD VLLM_FLASHINFER_WORKSPACE_BUFFER_SIZE VLLM_KV_OFFLOAD_*
+    VLLM_FASTSAFETENSORS_QUEUE_SIZE
+"""
+# These belong to the server's interface, to sampling and to diagnosis.
+_VARIABLES_OF_SERVING = """
+    VLLM_USE_FLASHINFER_SAMPLER VLLM_ENABLE_RESPONSES_API_STORE VLLM_ENABLE_COHERE_API
+    VLLM_MAX_N_SEQUENCES VLLM_MAX_COMPLETION_PROMPTS VLLM_MAX_*BAD_WORDS* VLLM_MAX_STOP_*
+    VLLM_ENFORCE_STRICT_TOOL_CALLING VLLM_TOOL_JSON_* VLLM_GPT_OSS_HARMONY_SYSTEM_INSTRUCTIONS
+    VLLM_GPT_OSS_SYSTEM_TOOL_MCP_LABELS VLLM_SYSTEM_START_DATE VLLM_XGRAMMAR_CACHE_MB
+    VLLM_V1_USE_OUTLINES_CACHE VLLM_DISABLE_REQUEST_ID_RANDOMIZATION VLLM_LOG_*
+    VLLM_DISABLE_LOG_LOGO VLLM_*_SCOPES_FOR_PROFILING VLLM_GC_DEBUG VLLM_DEBUG_MFU_METRICS
+    VLLM_TRACE_FUNCTION
+"""
+_LOADER_SPEED = """
+    num_threads enable_multithread_load enable_weights_track concurrency memory_limit distributed
+"""
+
+ALSO_HARMLESS = (
+    *_below("environment", _VARIABLES_OF_PODS + _VARIABLES_OF_TRANSPORT + _VARIABLES_OF_SERVING),
+    *_below("load_config.model_loader_extra_config", _LOADER_SPEED),
+    "load_config.load_format",  # ``inspection`` puts in its place what matters of it.
 )
 MAXIMUM_LENGTH = "model_config.max_model_len"
 """This setting is harmless for some models only (see ``settings.rope_depends_on_length``)."""

@@ -7,18 +7,20 @@ from __future__ import annotations
 
 import os
 import platform
-from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from p2pkv.adapters import checkpoints, logs
+from p2pkv.adapters import checkpoints, loaders, logs
 from p2pkv.adapters.checkpoints import Checkpoint, UnknownWeights
+from p2pkv.adapters.loaded_files import LoadedFiles
+from p2pkv.adapters.loaders import WeightsSource
 from p2pkv.adapters.settings import flatten, rope_depends_on_length
 from p2pkv.adapters.vllm.identity.harmless import HARMLESS, MAXIMUM_LENGTH
 from p2pkv.adapters.vllm.internals import model_layers
 from p2pkv.adapters.vllm.metadata import LOG
-from p2pkv.adapters.weights import Weights, unique
+from p2pkv.adapters.weights import Weights, unique, warn_of_memory
 
 log = logs.logger(LOG)
 
@@ -27,85 +29,167 @@ FILE_LOADERS = (
     "runai_streamer", "runai_streamer_sharded", "safetensors", "sharded_state",
 )  # fmt: skip
 """These loaders read the weights from the model's folder. Others may take them from anywhere."""
-WEIGHTS_ATTRIBUTE = "_p2pkv_weights"
-"""The model holds its ``Weights`` under this name, so both end together."""
+PLAIN_LOADERS = ("auto", "fastsafetensors", "hf", "instanttensor", "runai_streamer", "safetensors")
+"""These loaders make the same model of the same files."""
+INSPECTION_ATTRIBUTE = "_p2pkv_inspection"
+"""The model holds its ``_Inspection`` under this name, so both end together."""
+
+
+class WeightsReport(NamedTuple):
+    """The weights that a worker or an engine holds now."""
+
+    digest: str | None
+    """None while their files are being read."""
+    changes: int
+    """See ``Weights.changes``."""
+    settings: dict[str, str]
+    """The settings that are known only together with the digest."""
+
+    @classmethod
+    def unknown(cls) -> WeightsReport:
+        """Returns weights that nobody else has, and that count as changed."""
+        return cls(unique(), 1 << 32, {})
 
 
 class WorkerReport(NamedTuple):
     """What one worker has loaded."""
 
-    weights: str
+    weights: WeightsReport
     settings: dict[str, str]
     not_reusable: str
     """Why no block of this model may serve another request; empty if blocks may."""
 
 
-def report(worker: Any, started_ns: int | None) -> WorkerReport:
-    """Describes what a worker has loaded. ``started_ns`` is when its engine began to start."""
+class _Inspection:
+    """The weights of a worker's model, and the files of its draft model."""
+
+    def __init__(
+        self,
+        worker: Any,
+        checkpoint: Checkpoint | LoadedFiles | None,
+        *,
+        sampled: bool = False,
+        follows_loads: bool = True,
+    ) -> None:
+        model, config = worker.get_model(), worker.vllm_config
+        self._settings: dict[str, str] = {}
+        self._draft: LoadedFiles | None = None
+        if not sampled:
+            self._settings["loader"] = _kind_of_loader(model, config.load_config, checkpoint)
+            self._draft = _draft_files(worker)
+        balances_experts = config.parallel_config.enable_eplb
+        swaps_layers = config.offload_config.prefetch.offload_group_size > 0
+        self.weights = Weights(
+            model,
+            checkpoint,
+            moves=lambda name: (
+                (balances_experts and "experts" in name) or (swaps_layers and "layers" in name)
+            ),
+            sampled=sampled,
+            follows_loads=follows_loads,
+        )
+
+    def report(self, digest: str | None) -> WeightsReport:
+        if self._draft is not None:
+            with suppress(UnknownWeights):  # See ``_draft``.
+                if (checkpoint := self._draft.checkpoint()) is None:
+                    return WeightsReport(None, self.weights.changes, {})
+                self._settings["draft.weights"] = checkpoint.digest()
+            self._draft = None
+        return WeightsReport(digest, self.weights.changes, self._settings)
+
+
+def report(worker: Any, started_ns: int | None, sampled: bool, once: bool = False) -> WorkerReport:
+    """Describes what a worker has loaded. ``started_ns`` is when its engine began to start.
+
+    ``sampled``: as p2pkv 0.3 did. ``once``: later calls of ``weights_now`` do not follow from it.
+    """
     try:
-        config = worker.vllm_config
-        digest = _weights(worker, lambda: _checkpoint_or_none(worker, started_ns)).digest()
-        return WorkerReport(digest, _settings(config), _not_reusable(config))
+        config, attributes = worker.vllm_config, vars(worker.get_model())
+        inspection = None if once else attributes.get(INSPECTION_ATTRIBUTE)
+        if inspection is None:
+            checkpoint = _checkpoint_or_none(worker, started_ns, sampled)
+            inspection = _Inspection(worker, checkpoint, sampled=sampled, follows_loads=not once)
+        if not once:
+            attributes[INSPECTION_ATTRIBUTE] = inspection
+        weights = inspection.report(inspection.weights.last_digest())
+        return WorkerReport(weights, _settings(config, sampled), _not_reusable(config))
     except Exception as error:
         log.exception("the model cannot be inspected")
-        return WorkerReport(unique(), {}, f"the model cannot be inspected ({error!r})")
+        why = f"the model cannot be inspected ({error!r})"
+        return WorkerReport(WeightsReport.unknown(), {}, why)
 
 
-def weights_digest(worker: Any, thorough: bool) -> str:
-    """Returns the digest of the weights as they are now."""
+def weights_now(worker: Any, thorough: bool) -> WeightsReport:
+    """Reads every parameter if ``thorough``, and otherwise makes a spot check."""
     try:
-        weights = _weights(worker, lambda: None)
-        return weights.digest() if thorough else weights.spot_check()
+        attributes = vars(worker.get_model())
+        if INSPECTION_ATTRIBUTE not in attributes:  # Somebody has put another model in its place.
+            attributes[INSPECTION_ATTRIBUTE] = _Inspection(worker, None)
+        inspection: _Inspection = attributes[INSPECTION_ATTRIBUTE]
+        weights = inspection.weights
+        return inspection.report(weights.digest() if thorough else weights.spot_check())
     except Exception:
         log.exception("the weights cannot be read, so no blocks are shared")
-        return unique()
+        return WeightsReport.unknown()
 
 
 def update_ended(worker: Any, by_engine: bool) -> None:
     """See ``Weights.update_ended``. If this fails, so does the next digest, which is logged."""
     with suppress(Exception):
-        vars(worker.get_model())[WEIGHTS_ATTRIBUTE].update_ended(by_engine=by_engine)
+        weights: Weights = vars(worker.get_model())[INSPECTION_ATTRIBUTE].weights
+        if by_engine:
+            weights.expect_load()
+        weights.update_ended(by_engine=by_engine)
 
 
-def _weights(worker: Any, checkpoint: Callable[[], Checkpoint | None]) -> Weights:
-    model, config = worker.get_model(), worker.vllm_config
-    if WEIGHTS_ATTRIBUTE not in vars(model):
-        balances_experts = config.parallel_config.enable_eplb
-        swaps_layers = config.offload_config.prefetch.offload_group_size > 0
-        vars(model)[WEIGHTS_ATTRIBUTE] = Weights(
-            model,
-            checkpoint(),
-            moves=lambda name: (
-                (balances_experts and "experts" in name) or (swaps_layers and "layers" in name)
-            ),
-        )
-    weights: Weights = vars(model)[WEIGHTS_ATTRIBUTE]
-    return weights
+def _checkpoint_or_none(
+    worker: Any, started_ns: int | None, sampled: bool
+) -> Checkpoint | LoadedFiles | None:
+    module, config = worker.get_model(), worker.vllm_config
 
-
-def _checkpoint_or_none(worker: Any, started_ns: int | None) -> Checkpoint | None:
-    config = worker.vllm_config
-    try:
-        if getattr(worker.get_model(), "secondary_weights", None):
+    def source() -> WeightsSource:
+        if getattr(module, "secondary_weights", None):
             raise UnknownWeights("the model takes weights from several places")
-        return _checkpoint(config.model_config, config.load_config, started_ns)
+        usual = _source(config.model_config, config.load_config, started_ns)
+        own_formats = not sampled and getattr(module, "allow_patterns_overrides", None)
+        return usual._replace(formats=own_formats or usual.formats)
+
+    try:
+        _check_loader(config.load_config)
+        return loaders.sample_of(module, source()) if sampled else loaders.files_of(module, source)
     except UnknownWeights as why:
-        log.warning(
-            "%s, so a sample of the weights in memory names the blocks: they are shared at most "
-            "with engines that have the same devices and parallelism", why,
-        )  # fmt: skip
+        warn_of_memory(why)
         return None
 
 
-def _checkpoint(model: Any, load: Any, started_ns: int | None) -> Checkpoint:
+def _check_loader(load: Any) -> None:
     """Raises UnknownWeights."""
-    loader = str(load.load_format).lower()
-    if loader not in FILE_LOADERS:
-        raise UnknownWeights(f"the loader {loader!r} does not read the model's folder")
+    if _loader(load) not in FILE_LOADERS:
+        raise UnknownWeights(f"the loader {_loader(load)!r} does not read the model's folder")
+
+
+def _loader(load: Any) -> str:
+    return str(load.load_format).lower()
+
+
+def _kind_of_loader(module: Any, load: Any, files: Checkpoint | LoadedFiles | None) -> str:
+    """Returns one name for all plain loaders, unless they would choose different ones of the files.
+
+    Only ``auto`` prefers Mistral's files to the others of a folder.
+    """
+    if not isinstance(files, LoadedFiles) or _loader(load) not in PLAIN_LOADERS:
+        return _loader(load)
+    has_mistrals = any(path.match("consolidated*") for path in files.paths)
+    return _loader(load) if has_mistrals and not loaders.was_watched(module) else "plain"
+
+
+def _source(model: Any, load: Any, started_ns: int | None) -> WeightsSource:
+    """Raises UnknownWeights."""
     source = model.model_weights or model.model
-    return checkpoints.read(
+    return WeightsSource(
         _folder(source, model, load),
-        formats=("*.pt",) if loader == "pt" else checkpoints.FORMATS,
+        formats=("*.pt",) if _loader(load) == "pt" else checkpoints.FORMATS,
         # A snapshot of the hub never changes, but it may have been downloaded during the start.
         unchanged_since_ns=started_ns if os.path.exists(source) else None,
     )
@@ -119,7 +203,7 @@ def _folder(source: str, model: Any, load: Any) -> Path:
     return checkpoints.hub_snapshot(source, commit, load.download_dir)
 
 
-def _settings(config: Any) -> dict[str, str]:
+def _settings(config: Any, sampled: bool) -> dict[str, str]:
     import vllm
 
     roots = {
@@ -128,7 +212,7 @@ def _settings(config: Any) -> dict[str, str]:
         "environment": _variables(),
         "files": _companion_files(config),
         "kernels": _kernels(config),
-        "draft": _draft(config),
+        "draft": _draft(config, sampled),
     }
     settings = flatten(roots, HARMLESS)
     if not rope_depends_on_length(settings):
@@ -176,23 +260,45 @@ def _kernels(config: Any) -> dict[str, Any]:
     }
 
 
-def _draft(config: Any) -> dict[str, Any] | None:
+def _draft(config: Any, sampled: bool) -> dict[str, Any] | None:
     """Returns what the layers of a draft model depend on, since they lie in the same blocks.
 
     A wrong guess of a draft changes no answer, so weights that cannot be read keep nobody apart.
     """
-    speculation = config.speculative_config
-    draft = speculation and speculation.draft_model_config
-    if draft is None or draft is speculation.target_model_config:
+    speculation, weights = config.speculative_config, None
+    if not _has_draft_model(config):
         return None
-    weights = None
-    with suppress(UnknownWeights):
-        load = speculation.draft_load_config or config.load_config
-        weights = _checkpoint(draft, load, None).digest()
+    if sampled:
+        with suppress(UnknownWeights):
+            weights = loaders.sample_of(None, _draft_source(config)).digest()
+    draft = speculation.draft_model_config
     return {
         "method": speculation.method, "hf_config": draft.hf_config, "weights": weights,
         "quantization": draft.quantization, "kv_cache_dtype": speculation.kv_cache_dtype,
     }  # fmt: skip
+
+
+def _has_draft_model(config: Any) -> bool:
+    speculation = config.speculative_config
+    draft = speculation and speculation.draft_model_config
+    return draft is not None and draft is not speculation.target_model_config
+
+
+def _draft_source(config: Any) -> WeightsSource:
+    """Raises UnknownWeights."""
+    speculation = config.speculative_config
+    load = speculation.draft_load_config or config.load_config
+    _check_loader(load)
+    return _source(speculation.draft_model_config, load, None)
+
+
+def _draft_files(worker: Any) -> LoadedFiles | None:
+    config = worker.vllm_config
+    if _has_draft_model(config):
+        module = worker.get_draft_model() if hasattr(worker, "get_draft_model") else None
+        with suppress(UnknownWeights):
+            return loaders.files_of(module, partial(_draft_source, config))
+    return None
 
 
 def _not_reusable(config: Any) -> str:

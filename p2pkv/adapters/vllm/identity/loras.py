@@ -15,15 +15,15 @@ from typing import Any
 
 import msgspec
 
-from p2pkv.adapters import checkpoints, logs
+from p2pkv.adapters import checkpoints, logs, sampling
 from p2pkv.adapters.checkpoints import UnknownWeights
 from p2pkv.adapters.settings import digest_of, flatten
 from p2pkv.adapters.vllm.metadata import LOG
 
 log = logs.logger(LOG)
 
-BUDGET_BYTES = 128 << 20
-"""At most this much of an adapter is read, while the scheduler waits. Most are read whole."""
+SAMPLE_BYTES = 128 << 20
+"""The sample of an adapter has at most this many bytes."""
 WEIGHT_FILES = ("adapter_model.safetensors", "adapter_model.bin", "adapter_model.pt")
 CONFIG_FILE = "adapter_config.json"
 HARMLESS = (
@@ -43,9 +43,13 @@ class _Held:
 
 
 class Loras:
-    """Keeps the digest of each adapter. ``settings`` are those of the engine that count for all."""
+    """Keeps the digest of each adapter. ``settings`` are those of the engine that count for all.
 
-    def __init__(self, settings: Mapping[str, str]) -> None:
+    The scheduler waits while an adapter is read: all of it, or only a sample if ``sampled``.
+    """
+
+    def __init__(self, settings: Mapping[str, str], *, sampled: bool = False) -> None:
+        self._budget = SAMPLE_BYTES if sampled else sampling.WHOLE
         self._settings = settings
         self._held: dict[int, _Held] = {}
 
@@ -90,7 +94,7 @@ class Loras:
 
     def _read(self, lora: Any, folder: Path) -> str:
         """Raises UnknownWeights."""
-        weights = checkpoints.read(folder, formats=WEIGHT_FILES, budget=BUDGET_BYTES)
+        weights = checkpoints.read(folder, formats=WEIGHT_FILES, budget=self._budget)
         try:
             config = msgspec.json.decode((folder / CONFIG_FILE).read_bytes(), type=dict[str, Any])
         except (OSError, msgspec.DecodeError) as error:

@@ -1,8 +1,9 @@
 """Decides all that the option ``naming`` changes in the keys and values of blocks.
 
-Under ``content``, blocks are named by what the engine has loaded. Under ``legacy``, they are named
-and cut as in p2pkv 0.2.0, which knew a model and a LoRA only by name and stored each rank's blocks
-whole. ``fingerprints`` explains the two kinds of fingerprint.
+Under ``content``, blocks are named by what the engine has loaded. Under ``sampled``, they are named
+as in p2pkv 0.3, which read only a sample of large weights and knew fewer settings to be harmless.
+Under ``legacy``, they are named and cut as in 0.2.0, which knew a model and a LoRA only by name and
+stored each rank's blocks whole. ``fingerprints`` explains the two kinds of fingerprint.
 """
 
 from __future__ import annotations
@@ -11,10 +12,11 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from p2pkv.adapters import logs
+from p2pkv.adapters import harmless, logs
 from p2pkv.adapters.announcing import SETTINGS, WEIGHTS
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.settings import digest_of
+from p2pkv.adapters.vllm.identity.harmless import ALSO_HARMLESS
 from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.weights import unique
@@ -28,7 +30,17 @@ class BlockNaming:
 
     def __init__(self, options: Options) -> None:
         self._options = options
-        self._by_content = options.naming == "content"
+        self._by_content = options.naming != "legacy"
+
+    @classmethod
+    def of_version_0_3(cls, naming: BlockNaming) -> BlockNaming:
+        """Returns the naming that the same engine had under p2pkv 0.3."""
+        return cls(replace(naming._options, naming="sampled", harmless_settings=()))
+
+    @property
+    def samples(self) -> bool:
+        """Returns True if only samples of large weights are read."""
+        return self._options.naming != "content"
 
     @property
     def cuts_by_head(self) -> bool:
@@ -43,7 +55,10 @@ class BlockNaming:
 
     def counted_settings(self, settings: Mapping[str, str]) -> Mapping[str, str]:
         """Returns those of an engine's settings that are part of its fingerprint."""
-        return settings if self._by_content else {}
+        if not self._by_content:
+            return {}
+        known = () if self.samples else ALSO_HARMLESS
+        return harmless.without(settings, (*known, *self._options.harmless_settings))
 
     def fingerprint(
         self,
@@ -53,21 +68,40 @@ class BlockNaming:
         settings: Mapping[str, str],
         shape: Fingerprint | None = None,
     ) -> Fingerprint:
-        """Returns the engine's fingerprint. Raises ConfigError if the options demand another.
-
-        A pinned fingerprint by name is accepted too, so that an upgrade stops no engine. ``shape``
-        is what the fingerprint by content is made from, if not the one by name.
-        """
-        options, made = self._options, by_name
-        if self._by_content:
-            shape = shape or by_name
-            extra = (*shape.extra, (WEIGHTS, weights), (SETTINGS, digest_of(settings)))
-            made = replace(shape, model=(options.model or architecture)[:512], extra=extra)
-        if options.fingerprint not in ("", made.digest(), by_name.digest()):
-            raise ConfigError(
-                f"fingerprint = {options.fingerprint!r}: this engine has {made.digest()}: {made}"
-            )
+        """Returns the engine's fingerprint. Raises ConfigError if the options demand another."""
+        made = self.unchecked_fingerprint(by_name, architecture, weights, settings, shape)
+        if not self.accepts(by_name):
+            self.check(made)
         return made
+
+    def unchecked_fingerprint(
+        self,
+        by_name: Fingerprint,
+        architecture: str,
+        weights: str,
+        settings: Mapping[str, str],
+        shape: Fingerprint | None = None,
+    ) -> Fingerprint:
+        """``shape`` is what the fingerprint by content is made from, if not the one by name."""
+        if not self._by_content:
+            return by_name
+        shape, counted = shape or by_name, digest_of(self.counted_settings(settings))
+        extra = (*shape.extra, (WEIGHTS, weights), (SETTINGS, counted))
+        return replace(shape, model=(self._options.model or architecture)[:512], extra=extra)
+
+    def accepts(self, fingerprint: Fingerprint) -> bool:
+        """Returns True if the options pin this fingerprint or none.
+
+        Callers also try the engine's fingerprints of earlier releases, so that an upgrade stops no
+        engine.
+        """
+        return self._options.fingerprint in ("", fingerprint.digest())
+
+    def check(self, made: Fingerprint) -> None:
+        """Raises ConfigError if the options pin another fingerprint."""
+        if not self.accepts(made):
+            pinned = self._options.fingerprint
+            raise ConfigError(f"fingerprint = {pinned!r}: this engine has {made.digest()}: {made}")
 
     def fingerprint_without_engine(self, by_name: Fingerprint) -> Fingerprint:
         """Returns the fingerprint of a tier that a program has made by itself.

@@ -1,0 +1,27 @@
+"""Takes settings that change no block out of an engine's fingerprint. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from fnmatch import fnmatchcase
+from typing import Annotated
+
+from msgspec import Meta as Limit
+
+Patterns = Annotated[
+    tuple[Annotated[str, Limit(max_length=256, pattern=r"[A-Za-z]")], ...], Limit(max_length=256)
+]
+"""The option ``harmless_settings``. A pattern needs a letter, since ``*`` would match all."""
+
+
+def without(settings: Mapping[str, str], patterns: Iterable[str]) -> dict[str, str]:
+    """Returns the settings that no shell pattern names, neither itself nor by a section above it.
+
+    It works on flat settings, so that what is derived from one of them does not change.
+    """
+    harmless = [each for pattern in patterns for each in (pattern, f"{pattern}.*")]
+    return {
+        name: text
+        for name, text in settings.items()
+        if not any(fnmatchcase(name, pattern) for pattern in harmless)
+    }
