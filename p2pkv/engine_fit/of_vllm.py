@@ -25,6 +25,7 @@ _IDENTITY: list[FitRule] = [
         "vllm.v1.worker.gpu_worker:Worker",
         "vllm_config get_model() reload_weights update_weights finish_weight_update",
     ),
+    Uses("vllm.model_executor.model_loader:DefaultModelLoader", "load_model _prepare_weights"),
     Uses("vllm.v1.request:Request", "request_id block_hashes lora_request mm_features kv_hints"),
     Uses("vllm.lora.request:LoRARequest", "lora_name lora_int_id lora_path load_inplace"),
     Uses("vllm.multimodal.inputs:MultiModalFeatureSpec", "identifier mm_position"),
@@ -47,7 +48,10 @@ _IDENTITY: list[FitRule] = [
     Uses("vllm.config.model_arch:ModelArchitectureConfig", "rswa_window"),
     Uses("vllm.config:MultiModalConfig", "mm_processor_cache_gb"),
     Uses("vllm.config:CacheConfig", "cache_dtype enable_prefix_caching prefix_caching_hash_algo"),
-    Uses("vllm.config:ParallelConfig", "enable_eplb"),
+    Uses(
+        "vllm.config:ParallelConfig",
+        "enable_eplb distributed_executor_backend world_size data_parallel_size",
+    ),
     Uses("vllm.config:LoadConfig", "load_format download_dir"),
     Uses("vllm.config:SchedulerConfig", "scheduler_cls"),
     Uses("vllm.config:AttentionConfig", "use_non_causal"),
@@ -62,14 +66,23 @@ _SCHEDULER: list[FitRule] = [
     Uses(
         "vllm.v1.request:Request",
         """num_tokens num_prompt_tokens num_computed_tokens num_preemptions all_token_ids
-        kv_transfer_params shared_prefix_boundary""",
+        kv_transfer_params shared_prefix_boundary status""",
     ),
     Uses("vllm.v1.request:Request", "skip_reading_prefix_cache", before=(0, 34)),
     Uses("vllm.v1.request:Request", "skip_reading_external_kv", since=(0, 34)),
     Uses(f"{_CORE}.sched.output:SchedulerOutput", "num_scheduled_tokens kv_connector_block_state"),
     Uses(f"{_CORE}.sched.output:KVConnectorBlockState", "get_block_ids boundary_state_offloads"),
-    Uses("vllm.v1.outputs:KVConnectorOutput", "invalid_block_ids kv_connector_worker_meta"),
-    Uses(f"{_CORE}.kv_cache_manager:KVCacheManager", "block_pool coordinator"),
+    Uses(
+        "vllm.v1.outputs:KVConnectorOutput",
+        "invalid_block_ids finished_recving kv_connector_worker_meta",
+    ),
+    Uses(
+        f"{_CORE}.sched.scheduler:Scheduler",
+        "kv_cache_manager failed_recving_kv_req_ids defer_block_free deferred_frees",
+    ),
+    Uses("vllm.v1.request:RequestStatus", "WAITING_FOR_REMOTE_KVS"),
+    Uses("vllm.v1.worker.gpu_worker:Worker", "synchronize_device()"),
+    Uses(f"{_CORE}.kv_cache_manager:KVCacheManager", "block_pool coordinator free(request)"),
     Uses(f"{_CORE}.kv_cache_manager:KVCacheBlocks", "get_block_ids()"),
     Uses(f"{_CORE}.kv_cache_coordinator:KVCacheCoordinator", "single_type_managers"),
     Uses(
@@ -111,9 +124,10 @@ _WORKER: list[FitRule] = [
     Uses(
         "vllm.v1.kv_cache_interface:KVCacheGroupSpec", "layer_names kv_cache_spec", before=(0, 35)
     ),
+    Uses("vllm.v1.kv_cache_interface:KVCacheSpec", "prefix_cacheable", before=(0, 35)),
     Uses(
         "vllm.v1.kv_cache_interface:KVCacheGroup",
-        "layer_names kv_cache_specs manager_cls",
+        "layer_names kv_cache_specs manager_cls prefix_cacheable",
         since=(0, 35),
     ),
     Uses(

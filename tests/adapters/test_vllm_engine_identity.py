@@ -99,7 +99,7 @@ def test_an_update_is_remembered_until_the_next_step_even_if_it_changes_nothing(
     assert not started.identity.was_updated
     started.call_workers()
     assert (started.identity.refresh(), started.identity.was_updated) == (False, True)
-    started.identity.computed()
+    started.identity.end_update()
     assert not started.identity.was_updated
 
 

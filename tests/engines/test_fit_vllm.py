@@ -326,6 +326,23 @@ def test_an_updated_engine_moves_to_the_blocks_of_its_new_weights(
     assert engine.ask(prompt()) == (of_old, WHOLE)
 
 
+def test_the_reset_after_an_update_to_equal_weights_deletes_nothing(old, cluster):
+    def reset(llm):
+        return llm.reset_prefix_cache(reset_connector=True)
+
+    with start(old, connector(cluster)) as engine:
+        engine.ask(prompt())
+        before = stored(cluster)
+        assert before
+        engine.do(
+            lambda llm: llm.collective_rpc("reload_weights", kwargs={"weights_path": str(old)})
+        )
+        assert engine.do(reset)
+        assert stored(cluster) == before
+        assert engine.do(reset)
+        assert not stored(cluster)
+
+
 def neighbour(**options):
     return {
         "kv_connector": "Neighbour", "kv_connector_module_path": "vllm_stand_ins",

@@ -128,7 +128,13 @@ class HostOffloadingSpec(tiering.TieringOffloadingSpec):
     """vLLM's tiering offload, whose copies between device and host are plain copies here."""
 
     def get_worker(self, kv_caches):
-        with mock.patch.object(tiering, "CPUOffloadingWorker", HostCopies):
+        replaced = {"CPUOffloadingWorker": HostCopies}
+        if hasattr(tiering, "LocalCPUEndpoint"):  # Since 0.36 the worker is made in two steps.
+            replaced = {
+                "LocalCPUEndpoint": HostCopies,
+                "CPUOffloadingWorker": lambda endpoint: endpoint,
+            }
+        with mock.patch.multiple(tiering, **replaced):
             return self.create_worker(kv_caches)
 
 

@@ -86,8 +86,6 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._facts: WorkerFacts | None = None
         self._core = EngineCoreAccess.of_caller() if role == KVConnectorRole.SCHEDULER else None
         self._identity: EngineIdentity | None = None
-        self._just_updated = False
-        """The weights have changed, and no request has been computed with the new ones yet."""
         self._pausing = False
         self._cache = self._options.open(log)
         self._cache.counts_savings = False  # A worker sees shards, and not what becomes of a load.
@@ -164,7 +162,6 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     def _follow_weights(self) -> None:
         if self._identity is not None and self._scheduler and self._identity.refresh():
             self._scheduler.move_to(self._identity.fingerprint)
-            self._just_updated = True
             if self._events is not None:
                 self._events.forget_all()
 
@@ -197,12 +194,12 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             self._scheduler.allocated(request, blocks.get_block_ids(), num_external_tokens)
 
     def build_connector_meta(self, scheduler_output: Any) -> PlanMetadata:
-        if self._scheduler is None:
+        if self._scheduler is None or self._identity is None:
             return PlanMetadata(StepPlan(None, [], []))
         scheduled = scheduler_output.num_scheduled_tokens
         if scheduled:
             self._follow_weights()
-            self._just_updated = False
+            self._identity.end_update()
         if self._events is not None:
             self._events.begin_step()
         now = clock.monotonic()
@@ -291,8 +288,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             return True
         if not self._core.paused:
             self._follow_weights()
-        if self._just_updated or self._identity.may_be_updated:
-            self._just_updated = False
+        if self._identity.was_updated or self._identity.may_be_updated:
+            self._identity.end_update()
             log.info("the store is not cleared after an update: its keys follow the weights")
             return True
         self._scheduler.forget_stored()

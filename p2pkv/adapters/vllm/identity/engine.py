@@ -173,6 +173,7 @@ class EngineIdentity:
             return self._follow_reading(was_changed=self._weights.changes != before.changes)
         if self._weights.digest == before.digest is not None:
             return False
+        self._was_updated = True
         weights = self._weights.digest or unique()
         unchanged = weights == self._first_weights
         self.fingerprint = (
@@ -205,21 +206,23 @@ class EngineIdentity:
         return not self._is_refused
 
     @property
-    def was_updated(self) -> bool:
-        """Returns True from one of vLLM's calls for an update until ``computed``, even if the
-        weights have stayed the same."""
-        return self._was_updated
-
-    def computed(self) -> None:
-        """Notes that the engine has scheduled a step."""
-        self._was_updated = False
-
-    @property
     def may_be_updated(self) -> bool:
         """Returns True if the workers have run something whose effect ``refresh`` has yet
         to see.
         """
         return self._doubt is Doubt.WORKERS_CALLED
+
+    @property
+    def was_updated(self) -> bool:
+        """Returns True from an update until ``end_update``.
+
+        One of vLLM's own calls for an update counts even if the weights have stayed the same.
+        """
+        return self._was_updated
+
+    def end_update(self) -> None:
+        """Notes that a step or a reset has followed the update."""
+        self._was_updated = False
 
     # -- what the core is asked to do
 

@@ -22,6 +22,7 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.keys import BlockKeys
 from p2pkv.adapters.retention import Retention
 from p2pkv.adapters.vllm import internals
+from p2pkv.adapters.vllm.cacheable import check_launcher
 from p2pkv.adapters.vllm.identity import fingerprints
 from p2pkv.adapters.vllm.identity.engine import EngineIdentity
 from p2pkv.adapters.vllm.identity.naming import BlockNaming
@@ -65,13 +66,15 @@ class P2PKVTier(SecondaryTierManager):
         super().__init__(offloading_spec, parent, tier_type, backpressure_detector, **theirs)
         chosen, config = read(options), offloading_spec.config
         chosen.warn_unused(OF_THE_CONNECTOR, "in P2PKVTier")
+        self._core = EngineCoreAccess.of_caller()
+        if self._core is not None:
+            check_launcher(self._core.config)
         by_name = fingerprints.of_tier(
             config, self._block_size_bytes, current_platform.device_type, chosen
         )
         self._cache = chosen.open(log)
         self._retention = Retention(self._cache)
         self._groups = [group.group_id for group in config.groups]
-        self._core = EngineCoreAccess.of_caller()
         self._identity: EngineIdentity | None = None
         self._requests: dict[str, TierRequest] = {}
         self._looked_up: set[str] = set()
