@@ -101,6 +101,7 @@ def test_manifests_fit_the_schema(manifests):
             validate(manifest, "1.30", strict=True)
 
 
+@pytest.mark.processes
 def test_a_pod_has_what_its_settings_need(manifests):
     pod = node_pod(manifests)
     (container,) = pod["containers"]
