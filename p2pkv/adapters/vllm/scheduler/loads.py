@@ -9,7 +9,7 @@ from p2pkv.adapters.vllm.layer_groups import LayerGroups, LayerKind
 from p2pkv.adapters.vllm.scheduler.tracking import VllmRequest
 
 
-class Load(NamedTuple):
+class RequestLoad(NamedTuple):
     """A request whose blocks between two of its tokens are loaded."""
 
     request: VllmRequest
@@ -19,7 +19,7 @@ class Load(NamedTuple):
     """vLLM's first hash behind ``start``."""
 
 
-class Loads:
+class LoadsUnderWay:
     """Keeps a load until its request runs or begins anew, or has ended and the load too.
 
     ``shared`` says that vLLM's prefix cache is on, which gives loaded blocks to other requests.
@@ -28,17 +28,19 @@ class Loads:
     def __init__(self, layers: LayerGroups, *, shared: bool) -> None:
         self._layers = layers
         self._shared = shared
-        self._loads: dict[str, Load] = {}
-        self._by_first: dict[bytes, dict[str, Load]] = {}
+        self._loads: dict[str, RequestLoad] = {}
+        self._by_first: dict[bytes, dict[str, RequestLoad]] = {}
         self._unreported: set[str] = set()
         self._aborted: set[str] = set()
         """These requests have ended, and vLLM keeps their blocks until their loads are reported."""
-        self._awaited: dict[str, Load] = {}
+        self._awaited: dict[str, RequestLoad] = {}
         """The load of another request for which each request has last waited."""
 
     def add(self, request: VllmRequest, start: int, end: int) -> None:
         name = request.request_id
-        load = self._loads[name] = Load(request, start, end, self._hash_behind(request, start))
+        load = self._loads[name] = RequestLoad(
+            request, start, end, self._hash_behind(request, start)
+        )
         self._by_first.setdefault(load.first, {})[name] = load
         self._unreported.add(name)
 
@@ -46,7 +48,7 @@ class Loads:
         at = tokens // self._layers.hash_tokens
         return b"".join(request.block_hashes[at : at + 1])  # A streaming request may take it back.
 
-    def take(self, name: str) -> Load | None:
+    def take(self, name: str) -> RequestLoad | None:
         """Forgets the load of a request, and returns it if there was one."""
         self._unreported.discard(name)
         self._aborted.discard(name)
@@ -58,7 +60,7 @@ class Loads:
                 del self._by_first[load.first]
         return load
 
-    def take_all(self) -> list[Load]:
+    def take_all(self) -> list[RequestLoad]:
         return [load for name in list(self._loads) if (load := self.take(name))]
 
     def __bool__(self) -> bool:
@@ -96,11 +98,11 @@ class Loads:
                 return True
         return False
 
-    def _is_running(self, load: Load) -> bool:
+    def _is_running(self, load: RequestLoad) -> bool:
         name = load.request.request_id
         return self._loads.get(name) is load and name not in self._aborted
 
-    def _serves(self, load: Load, request: VllmRequest, end: int) -> bool:
+    def _serves(self, load: RequestLoad, request: VllmRequest, end: int) -> bool:
         """A window or a recurrent state helps only a request that has all tokens before it."""
         if all(group.kind is LayerKind.FULL for group in self._layers.groups):
             return True

@@ -22,7 +22,7 @@ from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroups
 from p2pkv.adapters.vllm.metadata import Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.scheduler.loads import Loads
+from p2pkv.adapters.vllm.scheduler.loads import LoadsUnderWay
 from p2pkv.adapters.vllm.scheduler.lookups import Found, Lookups, Question
 from p2pkv.adapters.vllm.scheduler.pins import BlockPins
 from p2pkv.adapters.vllm.scheduler.prefills import PrefillTimes
@@ -121,7 +121,7 @@ class ConnectorScheduler:
         """The requests that were allocated since the last plan, with the blocks that the engine
         had of each, and the tokens that it has together with our load."""
         self._handovers: dict[str, Handover] = {}
-        self._loads = Loads(layers, shared=caches_prefixes)
+        self._loads = LoadsUnderWay(layers, shared=caches_prefixes)
         self._unsent: list[Transfer] = []
         """These loads go to the workers with the next plan."""
         self._loaded_tokens = 0
