@@ -125,6 +125,7 @@ class Operators(TorchDispatchMode):
 
 @contextmanager
 def worker_of(cache: Cache, pages: TorchPages, options: Options) -> Iterator[ConnectorWorker]:
+    cache.counts_savings = False  # As in the connector, whose scheduler counts them.
     worker = ConnectorWorker(cache, pages, 0, options, Tally())
     try:
         yield worker

@@ -440,7 +440,7 @@ def test_a_kind_of_layer_that_is_not_known_is_refused_by_name():
     from p2pkv.adapters.vllm.cacheable import check_cacheable
     from p2pkv.errors import ConfigError
 
-    group = SimpleNamespace(manager_cls=type("NewKindManager", (), {}))
+    group = SimpleNamespace(manager_cls=type("NewKindManager", (), {}), prefix_cacheable=True)
     engine = SimpleNamespace(speculative_config=None)
     with pytest.raises(ConfigError, match=r"layers of kind NewKind, .* without the connector"):
         check_cacheable(SimpleNamespace(kv_cache_groups=[group]), engine)

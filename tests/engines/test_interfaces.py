@@ -90,6 +90,7 @@ LEFT_BY_THE_CONNECTOR = {
 }
 LEFT_BY_THE_TIER = {
     "vLLM's base class keeps these for its own use": "access_mode block_size_bytes bp_detector",
+    "the store marks the chunks that are looked up or loaded as used": "touch",
     "the tier announces no events": "medium take_events",
     "the tier is ready once it is made": "allows_deferred_primary start_background_init is_ready",
     "all calls must come from the scheduler's thread": "tolerates_off_thread_polling",

@@ -172,7 +172,7 @@ def memory_of(layers: dict[str, tuple[int, int, dict[str, Any]]], **engine: Any)
             "kv_quant_mode": Fields(name="NONE"),
         }
         specs[name] = Fields(page_size_bytes=page, unpadded_page_size_bytes=page, **usual | fields)
-    group = Fields(layer_names=list(layers), kv_cache_specs=specs)
+    group = Fields(prefix_cacheable=True, layer_names=list(layers), kv_cache_specs=specs)
     backend = Fields(get_name=lambda: engine.get("backend", "FLASH_ATTN"))
     config = Fields(
         parallel_config=Fields(

@@ -28,8 +28,12 @@ def first_tokens_s(llm):
 
 
 def metrics(llm):
-    ours = (m for m in llm.get_metrics() if m.name.startswith("vllm:p2pkv_"))
-    return {m.name.removeprefix("vllm:p2pkv_"): m.value for m in ours}
+    """Reads vLLM's registry, since ``get_metrics`` cuts the seconds to whole numbers."""
+    from prometheus_client import REGISTRY
+
+    samples = (sample for family in REGISTRY.collect() for sample in family.samples)
+    ours = (sample for sample in samples if sample.name.startswith("vllm:p2pkv_"))
+    return {s.name.removeprefix("vllm:p2pkv_").removesuffix("_total"): s.value for s in ours}
 
 
 def status(cluster):
