@@ -134,7 +134,7 @@ def report_checks(memory: bytearray, tensors: int, rounds: int) -> None:
     import torch
 
     rows = torch.frombuffer(memory, dtype=torch.bfloat16).view(tensors, 128, -1)
-    weights = Weights(torch.nn.ParameterList(rows), None)
+    weights = Weights(torch.nn.ParameterList(rows.unbind()), None)
     report_time("check at the start, and after a reset or an update", weights.digest, rounds)
     report_time("check before an idle engine's next request", weights.spot_check, rounds)
 

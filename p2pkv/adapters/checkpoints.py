@@ -200,7 +200,7 @@ def digests_of(
     The threads are daemons, unlike those of an executor, so that an engine can end amid a read.
     """
     digests, errors = [""] * len(places), list[Exception]()
-    waiting = deque(sorted(enumerate(places), key=lambda pair: pair[1].size, reverse=True))
+    waiting = deque(_stretches(places))
     buffer_bytes = min(READ_BYTES_MAX, max((place.size for place in places), default=0))
 
     def work() -> None:
@@ -208,9 +208,10 @@ def digests_of(
             buffer = memoryview(bytearray(buffer_bytes))
             with suppress(IndexError):  # No tensor is left.
                 while not errors:
-                    number, place = waiting.popleft()
-                    pieces = _pieces(place, quota, buffer, progress)
-                    digests[number] = sampling.tensor_digest(place.dtype, place.shape, pieces)
+                    for number in waiting.popleft():
+                        place = places[number]
+                        pieces = _pieces(place, quota, buffer, progress)
+                        digests[number] = sampling.tensor_digest(place.dtype, place.shape, pieces)
         except Exception as error:
             errors.append(error)
 
@@ -224,6 +225,22 @@ def digests_of(
     if errors:
         raise errors[0]
     return digests
+
+
+def _stretches(places: Sequence[TensorPlace]) -> list[list[int]]:
+    """Divides the numbers of the tensors among the threads, so that each reads adjacent ones.
+
+    Threads that take turns with the tensors of a file defeat the kernel's reading ahead.
+    """
+    share = sum(place.size for place in places) // THREADS + 1
+    stretches: list[list[int]] = [[] for _ in range(THREADS)]
+    before = 0
+    for number in sorted(
+        range(len(places)), key=lambda n: (places[n].stream.fileno(), places[n].offset)
+    ):
+        stretches[before // share].append(number)
+        before += places[number].size
+    return stretches
 
 
 def _pieces(
