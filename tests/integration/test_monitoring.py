@@ -147,6 +147,7 @@ def test_an_engines_tokens_count_once_however_many_ranks_it_has(cluster):
 def test_what_loads_have_saved_is_in_the_metrics_and_the_status(etcd):
     counts = {"loaded_tokens": 1920, "avoided_microseconds": 4_500_000}
     with Cluster(1, etcd=etcd) as cluster, cluster.client() as kv:
+        kv.exists("k")  # A client reports only once it knows the ring.
         assert kv.report_usage(Usage("f", "m", counts | {"overhead_microseconds": 500_000}))
         total = scrape(cluster)
         assert total("engine_avoided_seconds_total", fingerprint="f") == 4.5

@@ -133,6 +133,7 @@ def test_the_log_the_cluster_and_vllm_count_the_same_hits(
     counts = tally.take()
     assert (counts["hit_blocks"], counts["missed_blocks"]) == (3, 2)
     assert "p2pkv: found 3 of 5 blocks" in caplog.messages
+    del reported["overhead_microseconds"]
     assert reported == {"found_tokens": 12, "missed_tokens": 8, "found_keys": 6, "missed_keys": 4}
 
 
