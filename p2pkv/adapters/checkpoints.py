@@ -6,9 +6,8 @@ import os
 import struct
 import threading
 import zipfile
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Annotated, BinaryIO, NamedTuple
 
@@ -200,23 +199,24 @@ def digests_of(
     The threads are daemons, unlike those of an executor, so that an engine can end amid a read.
     """
     digests, errors = [""] * len(places), list[Exception]()
-    waiting = deque(_stretches(places))
     buffer_bytes = min(READ_BYTES_MAX, max((place.size for place in places), default=0))
 
-    def work() -> None:
+    def work(stretch: list[int]) -> None:
         try:
             buffer = memoryview(bytearray(buffer_bytes))
-            with suppress(IndexError):  # No tensor is left.
-                while not errors:
-                    for number in waiting.popleft():
-                        place = places[number]
-                        pieces = _pieces(place, quota, buffer, progress)
-                        digests[number] = sampling.tensor_digest(place.dtype, place.shape, pieces)
+            for number in stretch:
+                if errors:
+                    return
+                place = places[number]
+                pieces = _pieces(place, quota, buffer, progress)
+                digests[number] = sampling.tensor_digest(place.dtype, place.shape, pieces)
         except Exception as error:
             errors.append(error)
 
     threads = [
-        threading.Thread(target=work, name="p2pkv-weights", daemon=True) for _ in places[:THREADS]
+        threading.Thread(target=work, args=(stretch,), name="p2pkv-weights", daemon=True)
+        for stretch in _stretches(places)
+        if stretch
     ]
     for thread in threads:
         thread.start()
