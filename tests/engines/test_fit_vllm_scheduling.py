@@ -152,10 +152,10 @@ def test_asynchronous_scheduling_changes_no_answer(model, cluster, lookahead):
     if lookahead:
         arguments["worker_cls"] = "vllm_layouts.WorkerWithLookahead"
     with start(model, connector(cluster), **arguments) as engine:
+        wanted = {"sent": 30, "loads": 5, "resets": 2}
         for drafts in (0, 3):
-            seen = engine.do(vllm_late_steps.serve, 30, seeds.RUN_SEED + drafts, drafts)
-            assert (seen["answers"], seen["wrong"], seen["leaked"]) == (30, 0, 0), seen
-            assert seen["loads"] >= 5, seen
-            assert seen["resets"], seen
-        careless = engine.do(vllm_late_steps.serve, 30, 1, 1, False)
+            seen = engine.do(vllm_late_steps.serve, wanted, seeds.RUN_SEED + drafts, drafts)
+            assert (seen["answers"], seen["wrong"], seen["leaked"]) == (seen["sent"], 0, 0), seen
+            assert all(seen[name] >= count for name, count in wanted.items()), seen
+        careless = engine.do(vllm_late_steps.serve, {"wrong": 1}, 1, 1, False)
         assert careless["wrong"], "a connector that does not wait for the GPU must be noticed"

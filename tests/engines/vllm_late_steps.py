@@ -18,6 +18,7 @@ from vllm_forks import BLOCK, core_of, greedy
 TOKEN, FOLLOWER = 0, 1
 """A position of the cache holds its token, and the next one as a layer of MTP would."""
 REJECTED = 1
+REQUESTS_MAX = 600
 
 
 def following(tokens):
@@ -109,9 +110,12 @@ class Traffic:
     def _tokens(self, number):
         return self._chance.choices(range(2, 500), k=number)
 
-    def run(self, requests):
+    def run(self, wanted):
         scheduler, cache = self._scheduler, self._connector._cache
-        load, chance = cache.load, random.Random(requests)
+        load, chance = cache.load, random.Random(0)
+
+        def wants_more():
+            return Counter(wanted) - self.seen and self.seen["sent"] < REQUESTS_MAX
 
         def load_or_fail(keys, targets, **options):
             outcomes = load(keys, targets, **options)
@@ -121,8 +125,8 @@ class Traffic:
             return outcomes
 
         with mock.patch.object(cache, "load", load_or_fail):
-            while self.seen["sent"] < requests or scheduler.has_requests() or self._under_way:
-                if self.seen["sent"] < requests and len(scheduler.requests) < 5:
+            while wants_more() or scheduler.has_requests() or self._under_way:
+                if wants_more() and len(scheduler.requests) < 5:
                     self._send()
                 self._disturb()
                 self._begin_step()
@@ -201,6 +205,10 @@ class Traffic:
             self._prompts.append(tokens)
 
 
-def serve(llm, requests, seed, drafts, waits_for_markers=True):
-    """Returns the counts of what has happened."""
-    return Traffic(llm, seed, drafts, waits_for_markers).run(requests)
+def serve(llm, wanted, seed, drafts, waits_for_markers=True):
+    """Sends requests until each count is as high as ``wanted``, and returns the counts.
+
+    The seed does not fix what a number of requests brings about, since the connector's threads
+    decide in which step a lookup or a load ends.
+    """
+    return Traffic(llm, seed, drafts, waits_for_markers).run(wanted)
