@@ -32,8 +32,9 @@ def status(config: ClientConfig, *, as_json: Json = False) -> None:
     With --json: {"cluster", "health", "findings": [{"level", "topic", "message", "remedy"}],
     "advice", "planner", "replication_factor", "nodes", "gone", "restarting": {member: {"left_s"}},
     "buckets": {"total", "without_owner", "moving", "lost_owner", "short_of_copies", "reset",
-    "restarting"}, "moves", "balance", "totals", "rates", "engines", "savings", "events", "sizing":
-    what advise prints}.
+    "restarting"}, "moves", "balance", "totals", "rates", "engines", "savings", "local_share",
+    "events", "sizing": what advise prints}. "local_share" is the part of the engines' loaded bytes
+    that came from their own host, from 0 to 1, or null if they have reported none.
 
     A node has "member", "endpoint", "http", "state", "reachable", "reason", "serving", "draining",
     "host", "zone", "version", "keys", "encrypt", "rates", "buckets_owned", "buckets_backed_up",
@@ -120,6 +121,7 @@ _OPTIONAL = ("etcd contact", "misses", "hits", "endpoint", "seen as", "objects",
 
 
 def _print_status(report: dict[str, Any]) -> None:
+    from p2pkv.monitoring.formatting import local_share_in_words
     from p2pkv.monitoring.overview import disk_in_words
 
     buckets = report["buckets"]
@@ -153,6 +155,8 @@ def _print_status(report: dict[str, Any]) -> None:
         )
     if report["savings"]:
         print(f"engines: {report['savings']}")
+    if report["local_share"] is not None:
+        print(f"local: {local_share_in_words(report['local_share'])}")
     if report["balance"]:
         print(report["balance"])
     if report["moves"]["left_s"]:

@@ -89,6 +89,11 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "The hit rate is found / (found + missed). The LMCache and Mooncake adapters report "
            "no tokens.",
            labels=("fingerprint", "model", "outcome")),
+        _M("engine_loaded_bytes_total", "Bytes that engines have loaded.",
+           labels=("fingerprint", "model")),
+        _M("engine_local_bytes_total",
+           "The part of `engine_loaded_bytes_total` that came from a node on the engine's host.",
+           labels=("fingerprint", "model")),
         _M("engine_avoided_seconds_total",
            "The time that engines would have needed to compute the tokens that they loaded, as "
            "they estimate it.",

@@ -70,6 +70,16 @@ def savings(engines: Sequence[EngineUsage]) -> str:
     return savings_in_words(totals) if totals["loaded_tokens"] else ""
 
 
+def local_share(engines: Sequence[EngineUsage]) -> float | None:
+    """Returns the share of the loaded bytes that came from a node on the loading engine's host.
+
+    Returns None if no engine has reported loaded bytes, which older versions do not count.
+    """
+    loaded = sum(engine.counts["loaded_bytes"] for engine in engines)
+    local = sum(engine.counts["local_bytes"] for engine in engines)
+    return min(local / loaded, 1.0) if loaded else None
+
+
 def _add(sums: dict[str, EngineUsage], more: EngineUsage | Usage) -> None:
     before = sums[more.fingerprint].counts if more.fingerprint in sums else {}
     counts = {name: before.get(name, 0) + more.counts.get(name, 0) for name in USAGE}

@@ -36,6 +36,10 @@ def savings_in_words(counts: Mapping[str, int]) -> str:
     return f"{tokens}, which {'saved' if net >= 0 else 'cost'} about {time} after lookups and loads"
 
 
+def local_share_in_words(share: float) -> str:
+    return f"{share:.1%} of the bytes that engines loaded came from their own host"
+
+
 def listed(things: Iterable[object]) -> str:
     """Formats a sorted list, such as ``a, b and c``. Items beyond LISTED_MAX are only counted."""
     names = sorted(map(str, things))

@@ -163,5 +163,7 @@ def _engines(out: _Families, scrape: Scrape) -> None:
             outcome, _, unit = name.partition("_")
             if unit == "microseconds":
                 out.add(f"engine_{outcome}_seconds_total", count / 1e6, **labels)
+            elif unit == "bytes":
+                out.add(f"engine_{name}_total", count, **labels)
             else:
                 out.add(f"engine_{unit}_total", count, outcome=outcome, **labels)

@@ -156,6 +156,20 @@ def test_what_loads_have_saved_is_in_the_metrics_and_the_status(etcd):
         assert words in run(cluster, "status").stdout
 
 
+def test_the_local_share_is_in_the_metrics_the_status_and_top(etcd):
+    with Cluster(1, etcd=etcd) as cluster, cluster.client() as kv:
+        kv.exists("k")  # A client reports only once it knows the ring.
+        assert kv.report_usage(Usage("older", "m", {"loaded_keys": 5}))
+        assert "own host" not in run(cluster, "status").stdout
+        assert kv.report_usage(Usage("f", "m", {"loaded_bytes": 800, "local_bytes": 600}))
+        total = scrape(cluster)
+        assert total("engine_loaded_bytes_total", fingerprint="f") == 800
+        assert total("engine_local_bytes_total", fingerprint="f") == 600
+        assert json.loads(run(cluster, "status", "--json").stdout)["local_share"] == 0.75
+        for command in ("status", "top"):
+            assert "75.0% of the bytes that engines loaded" in run(cluster, command).stdout
+
+
 def test_prometheus_finds_all_nodes_and_all_that_the_manual_names(cluster, tmp_path):
     url = urls(cluster)["n0"]
     with cluster.client() as kv:
@@ -295,6 +309,7 @@ def test_the_open_page_tells_of_a_death_and_of_the_healing(etcd, tmp_path):
             kv.put("k", b"v")
             loads = {"loaded_tokens": 250_000, "avoided_microseconds": 7_000_000}
             loads["overhead_microseconds"] = 1_000_000
+            loads |= {"loaded_bytes": 800, "local_bytes": 600}
             for name in "abcdefghij":  # Each fingerprint has its own node, so n2 counts some.
                 kv.report_usage(Usage(name, ODD_NAME, loads))
         pages = urls(cluster)
@@ -302,6 +317,8 @@ def test_the_open_page_tells_of_a_death_and_of_the_healing(etcd, tmp_path):
         shows("#buckets", r"(?s)16 with 2 copies.*nothing to move")
         shows("#headline", "All is well")
         shows("#tiles", "2.5M")
+        shows("#tiles", r"Local loads\s+75")
+        shows("#engines", r"75(\.0)?%")
         shows("#engines", "2,500,000 prompt tokens were loaded .* saved about 60 s")
         shows("#nodes", r"\d% busy")
         shows("#sizing", "too little traffic")

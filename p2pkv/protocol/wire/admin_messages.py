@@ -45,6 +45,8 @@ USAGE = (
     ),
     "avoided_microseconds",
     "overhead_microseconds",
+    "loaded_bytes",
+    "local_bytes",
 )
 
 
