@@ -281,9 +281,10 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
 
     replication_factor: Copies = default_copies(nodes=1)
     """How many copies of each value the cluster keeps, on different hosts if there are enough.
-    **Set it to 2 before you start the first node:** with 1, a node that dies takes its values with
-    it. (``p2pkv up`` uses 2 for two or more nodes.) Later nodes cannot change it, but ``p2pkv
-    replicas`` can."""
+    With 1, a node that dies takes its values with it, so **set it to 2 for data that cannot be
+    recomputed**, and for adapters that place blocks by hash. That halves what the memory holds.
+    (``p2pkv up`` uses 2 for two or more nodes.) The first node sets it. Later nodes cannot change
+    it, but ``p2pkv replicas`` can."""
     min_in_sync: Copies = 1
     """A bucket refuses writes while fewer than this many of its copies are in sync, which means
     that they receive every write. With 1, writes go on as long as any copy lives. It can never be

@@ -13,10 +13,12 @@ from p2pkv.config import ClientConfig
 def advise(config: ClientConfig, *, as_json: Json = False) -> None:
     """Estimate the hit rate that the cluster would have with more or less memory.
 
-    The estimate is based on the gets and puts of the last hours. Exits with code 4 if no node
-    answers.
+    The estimate is based on the gets and puts of the last hours. With several nodes, it also says
+    what a second copy of each value costs. Exits with code 4 if no node answers.
 
-    With --json: {"message", "curve": [{"factor", "memory_bytes", "hit_rate"}], "enough_bytes"}.
+    With --json: {"message", "curve": [{"factor", "memory_bytes", "hit_rate"}], "enough_bytes",
+    "copies": the words about a second copy}.
+
     "enough_bytes" is the least memory whose hit rate is within one percentage point of what four
     times the present memory would give. If there is no estimate, for example because of too little
     traffic, it is null and the curve is empty.
@@ -36,5 +38,7 @@ def advise(config: ClientConfig, *, as_json: Json = False) -> None:
                 (f"{p.factor:g}", size(p.memory_bytes), f"{p.hit_rate:.1%}") for p in estimate.curve
             ]
             print_table("", ("times>", "memory of all nodes>", "found>"), rows)
+        if estimate.copies:
+            print(estimate.copies)
     if not seen.answering:
         raise typer.Exit(UNREACHABLE)

@@ -291,7 +291,10 @@ def _copies(seen: Observation) -> Findings:
         message += ", or from what a restarted node had kept"
         yield Finding(NOTE, "buckets", message)
     if factor == 1 < len(seen.alive):
-        remedy = "run `p2pkv replicas 2` so that values survive the loss of a node"
+        remedy = (
+            "if values must survive the loss of a node, run `p2pkv replicas 2`; "
+            "`p2pkv advise` says what that costs"
+        )
         yield Finding(NOTE, "copies", "there is one copy of each value", remedy)
 
 

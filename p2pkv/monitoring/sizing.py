@@ -30,13 +30,15 @@ class Sizing(msgspec.Struct, frozen=True):
     """The hit rate at each size of memory. It is empty if there is no estimate."""
     enough_bytes: int | None = None
     """The least memory whose hit rate is within LITTLE of what four times the memory would give."""
+    copies: str = ""
+    """Says what a second copy costs and when it is worth it. It is empty for a single node."""
 
 
 def sizing(seen: Observation) -> Sizing:
     curves = {who: said.report.curve for who, said in seen.nodes.items() if said.report.curve}
     nodes, curve = [seen.nodes[who] for who in curves], MissRatioCurve.together([*curves.values()])
     if reason := _why_no_estimate(nodes, curve):
-        return Sizing(reason)
+        return Sizing(reason, copies=_copies(seen, []))
     memory = sum(n.metric("memory_limit_bytes") - n.metric("memory_missing_bytes") for n in nodes)
     points = [
         Point(step / PRESENT, int(memory * step / PRESENT), found / curve.asked)
@@ -52,7 +54,29 @@ def sizing(seen: Observation) -> Sizing:
     if left_out := seen.nodes.keys() - curves.keys():
         sentences.append(f"This leaves out {listed(left_out)}: no answer, or an older version.")
     shown = [point for point in points if point.factor in SHOWN]
-    return Sizing(" ".join(sentences), shown, _least_like(points, STEPS).memory_bytes)
+    enough = _least_like(points, STEPS).memory_bytes
+    return Sizing(" ".join(sentences), shown, enough, _copies(seen, points))
+
+
+def _copies(seen: Observation, points: list[Point]) -> str:
+    """Compares one copy with several. A change of their number acts like one of the memory."""
+    if seen.view is None or len(seen.nodes) < 2:
+        return ""
+    copies = min(seen.view.replication_factor, len(seen.nodes))
+    if copies == 1:
+        step = PRESENT // 2
+        cost = "A second copy (`p2pkv replicas 2`) would halve what the memory holds"
+    else:
+        step = PRESENT * copies
+        cost = f"With one copy instead of {copies}, the memory would hold {copies} times as much"
+    if step < len(points):
+        then, now = points[step].hit_rate, points[PRESENT].hit_rate
+        cost += f", and about {then:.0%} instead of {now:.0%} would have been found in it"
+    return (
+        f"{cost}. A second copy also sends every put over the network. It is worth that for data "
+        "that cannot be recomputed, and for adapters that place blocks by hash (LMCache, the "
+        "Mooncake shim and vLLM's tier), where one dead host breaks nearly every long prompt."
+    )
 
 
 def _why_no_estimate(nodes: Collection[NodeAnswer], curve: MissRatioCurve) -> str:

@@ -5,6 +5,7 @@ import pytest
 from p2pkv.monitoring.observation import Observation
 from p2pkv.monitoring.reports import NodeAnswer, NodeReport
 from p2pkv.monitoring.sizing import sizing
+from p2pkv.placement.records import View
 from p2pkv.protocol.wire import NodeStats
 from p2pkv.store.miss_ratio_curve import PRESENT, STEPS, MissRatioCurve
 from p2pkv.types import Member
@@ -53,3 +54,18 @@ def test_nodes_count_by_their_traffic_and_the_silent_are_named():
     assert "(64.0 GiB) 60% instead of 30%" in result.message
     assert "leaves out c" in result.message
     assert result.enough_bytes == 64 << 30
+
+
+@pytest.mark.parametrize(
+    ("copies", "asked", "words"),
+    [
+        (1, 5000, "would halve what the memory holds, and about 20% instead of 40%"),
+        (2, 5000, "2 times as much, and about 80% instead of 40%"),
+        (2, 0, "2 times as much. "),
+        (5, 5000, "5 times as much. "),
+    ],
+)
+def test_the_cost_of_a_second_copy(copies, asked, words):
+    nodes = {name: node(rising, asked, name) for name in "abcde"}
+    assert words in sizing(Observation("x", View(copies=copies), nodes)).copies
+    assert not sizing(Observation("x", View(copies=copies), {"a": nodes["a"]})).copies
