@@ -5,6 +5,7 @@
 #   docker compose exec node-1 p2pkv keys token   the password of http://localhost:7405
 #   docker compose restart node-2                 a restart, which keeps the node's values
 #   docker compose exec node-1 p2pkv drain node-3 comes before node-3 is removed for good
+#   docker compose exec node-1 p2pkv replicas 2   two copies, so that a killed node loses nothing
 name: p2pkv
 
 x-node: &node
@@ -15,7 +16,6 @@ x-node: &node
   environment:
     P2PKV_CLUSTER: trial
     P2PKV_ETCD__ENDPOINTS: http://etcd:2379
-    P2PKV_REPLICATION_FACTOR: "2"
     P2PKV_MEMORY_LIMIT_BYTES: 512MiB
     P2PKV_ON_STOP: keep
   ipc: service:memory

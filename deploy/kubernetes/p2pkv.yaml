@@ -42,7 +42,6 @@ data:
   P2PKV_HTTP_ADDRESS: "0.0.0.0:7405"
   P2PKV_MEMORY_LIMIT_BYTES: "64GiB"
   P2PKV_ON_STOP: "keep"
-  P2PKV_REPLICATION_FACTOR: "2"
   P2PKV_REPLICATION_PORT: "7404"
 ---
 apiVersion: apps/v1
@@ -68,7 +67,7 @@ spec:
         app.kubernetes.io/instance: p2pkv
         app.kubernetes.io/name: p2pkv
       annotations:
-        checksum/config: 438993698f808682c2542417a3301f0e88581f2215b41741e6ab698f77b8c3cf
+        checksum/config: 3fa3c334f6a4a3e2826725f83d031d028129532c89b2aa76bfa01875812f13d1
     spec:
       # This is longer than drain_timeout_s, which limits what a node does after SIGTERM.
       terminationGracePeriodSeconds: 346

@@ -19,7 +19,8 @@ on_each_host=(srun --overlap --nodes="$hosts" --ntasks="$hosts" --ntasks-per-nod
 export P2PKV_CLUSTER=job-$SLURM_JOB_ID
 export P2PKV_KEY_FILE=$private/key
 export P2PKV_MEMORY_LIMIT_BYTES=${P2PKV_MEMORY_LIMIT_BYTES:-64GiB}
-export P2PKV_REPLICATION_FACTOR=${P2PKV_REPLICATION_FACTOR:-$((hosts > 1 ? 2 : 1))}
+# docs/sizing.md says when a second copy is worth its memory.
+export P2PKV_REPLICATION_FACTOR=${P2PKV_REPLICATION_FACTOR:-${P2PKV_MIN_IN_SYNC:-1}}
 # No node comes back after the job, so none may leave its memory to the host's next job.
 export P2PKV_ON_STOP=drain
 # Below Slurm's KillWait, since a killed node leaves its memory in /dev/shm.

@@ -28,6 +28,8 @@ from onduty import program
 from p2pkv import __version__
 from p2pkv.config import NodeConfig, load, parse_size
 from p2pkv.host import local_state
+from p2pkv.placement import joining
+from p2pkv.placement.records import View
 from p2pkv.settings.config_sources import fields
 
 KNOWN = {f"P2PKV_{name.replace('.', '__').upper()}" for name in fields(NodeConfig)}
@@ -66,7 +68,9 @@ def node_config(environ, kill_after_s, **flags):
     assert environ.keys() - {"XDG_STATE_HOME"} <= KNOWN
     config = load(NodeConfig, flags, environ=environ)
     assert config.needs_key
-    assert (config.replication_factor, config.on_stop) == (2, "keep")
+    assert (config.replication_factor, config.on_stop) == (1, "keep")
+    for copies in (1, 2):  # The cluster may exist already.
+        assert not [w for w in joining.warnings(config, View(copies=copies)) if "no effect" in w]
     full_drain_s = (config.memory_limit_bytes + config.disk_limit) / config.move_bytes_per_s
     assert 2 * full_drain_s <= config.drain_timeout_s <= kill_after_s - 30
     return config
@@ -135,6 +139,21 @@ def test_the_charts_choices_arrive(other):
 def test_a_pod_drains_if_its_values_would_end_with_it_or_if_it_is_told_to(values):
     manifests = chart({"etcd": {"endpoints": "http://etcd:2379"}} | values)
     assert environment(node_pod(manifests), manifests)["P2PKV_ON_STOP"] == "drain"
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("config", "copies"),
+    [
+        ({"replication_factor": 2}, 2),
+        ({"min_in_sync": 2}, 2),
+        ({"min_in_sync": "2", "replication_factor": 3}, 3),
+    ],
+)
+def test_the_chart_keeps_the_copies_that_are_asked_for_or_needed(config, copies):
+    manifests = chart({"etcd": {"endpoints": "http://etcd:2379"}, "config": config})
+    environ = environment(node_pod(manifests), manifests)
+    assert load(NodeConfig, {}, environ=environ).replication_factor == copies
 
 
 def test_memory_is_freed_where_and_as_whom_the_nodes_keep_it():
@@ -280,8 +299,9 @@ def test_composes_nodes_have_what_their_settings_need_and_are_scraped():
 
 
 def test_the_environment_file_fits_the_unit():
-    kill_after_s = re.search(r"TimeoutStopSec=(\d+)", text("systemd/p2pkv.service"))[1]
     environ = variables("systemd/p2pkv.env")
+    del environ["P2PKV_REPLICATION_FACTOR"]  # It is commented out.
+    kill_after_s = re.search(r"TimeoutStopSec=(\d+)", text("systemd/p2pkv.service"))[1]
     environ["P2PKV_ETCD__ENDPOINTS"] = environ["P2PKV_ETCD__ENDPOINTS"].replace("http", "https")
     node_config(environ, int(kill_after_s))
 

@@ -106,7 +106,11 @@ def not_exported(metrics):
 
 @pytest.mark.processes
 @pytest.mark.isolated  # for the fixed ports; and all processes end with the test
-def test_a_units_node_is_replaced_by_a_pod_which_exports_all_that_is_watched(tmp_path, capfd):
+@pytest.mark.parametrize("copies", [1, 2])
+def test_a_units_node_is_replaced_by_a_pod_which_exports_all_that_is_watched(
+    tmp_path, capfd, copies
+):
+    """A cluster that was created with two copies keeps them under the files as they are."""
     secret, key, new_key = tmp_path / "secret", Key.new(), Key.new()
     publish(secret, key)
     unit = dict(re.findall(r"^(\w+)=(.*)", text("systemd/p2pkv.env"), re.MULTILINE))
@@ -122,7 +126,7 @@ def test_a_units_node_is_replaced_by_a_pod_which_exports_all_that_is_watched(tmp
             return process, url
 
         unit |= {"P2PKV_BIND": "127.0.0.2", "P2PKV_NODE_ID": "unit"}
-        old, _ = node(["node"], unit)
+        old, _ = node(["node"], unit | ({"P2PKV_REPLICATION_FACTOR": "2"} if copies == 2 else {}))
         engine = environment(CLIENT["spec"]) | here
         config = load(ClientConfig, {"key_file": str(secret / "key")}, environ=engine)
         with Client.from_config(config) as kv:
@@ -144,12 +148,14 @@ def test_a_units_node_is_replaced_by_a_pod_which_exports_all_that_is_watched(tmp
         assert get(url, "/metrics", **bearer)[0] == 401
         publish(secret, new_key, key)
         wait_for(lambda: get(url, "/metrics", **bearer)[0] == 200, "the new key is taken")
-        assert not not_exported(get(url, "/metrics", **bearer)[1])
+        metrics = get(url, "/metrics", **bearer)[1]
+        assert not not_exported(metrics)
+        assert f"\np2pkv_replication_factor {copies}" in metrics
         assert stop(new) == 0
     assert [file.name for file in Path("/dev/shm").glob("p2pkv-*")] == ["p2pkv-gpu-1@prod.kept"]
     assert start(node_pod([FREE_MEMORY])["initContainers"][0]["args"], {}, secret).wait() == 0
     assert not list(Path("/dev/shm").glob("p2pkv-*"))
-    assert "chmod" not in capfd.readouterr().err
+    assert not re.search("chmod|has no effect", capfd.readouterr().err)
 
 
 @pytest.mark.isolated if ROOTS else pytest.mark.skip("needs P2PKV_TEST_ROOTS")

@@ -45,8 +45,9 @@ ports: {control: 7400, data: 7401, gossip: 7403, replication: 7404, http: 7405}
 # Without hostNetwork set `network_bytes_per_s`: a pod's link passes for 10 Gbit/s.
 # The chart chooses `on_stop` unless it is set here. Raise `restart_timeout_s` if hosts boot slowly.
 # Tables do as well, such as `etcd: {session_ttl_s: 8}`. `etcd.password` is put into a Secret.
-config:
-  replication_factor: 2
+# Without `replication_factor`, a new cluster keeps one copy of each value, or `min_in_sync` copies,
+# and an existing one keeps what it has. docs/sizing.md says when a second copy is worth its memory.
+config: {}
 
 # Of the disruption budget: your hosts less one; 0: none. A DaemonSet's cannot say maxUnavailable.
 minAvailable: 2

@@ -90,8 +90,8 @@ groups:
         annotations:
           summary: "Buckets of {{ $labels.job }} have started again empty"
           description: >-
-            The cache refills by itself; if hosts failed together, set `zone` or raise `p2pkv
-            replicas`.
+            The cache refills by itself, and with one copy any lost host causes this; with more
+            copies, set `zone` or raise `p2pkv replicas`.
 
       - alert: P2pkvMemoryMissing
         expr: p2pkv_memory_missing_bytes > 0

@@ -30,6 +30,10 @@
 {{- if gt (len (compact (list $config.zone $zones.byHost $zones.fromPodLabel))) 1 }}
 {{- fail "config.zone, zone.byHost and zone.fromPodLabel: give only one of them" }}
 {{- end }}
+{{- /* A node does not start if its min_in_sync is above its replication_factor. */}}
+{{- if gt (int $config.min_in_sync) 1 }}
+{{- $_ := set $node "replication_factor" $config.min_in_sync }}
+{{- end }}
 {{- /* An emptyDir ends with its pod, so without a disk only a drain saves its values. */}}
 {{- $lasting := or (eq .Values.sharedMemory "host") (not (empty .Values.disk.paths)) }}
 {{- $_ := set $node "on_stop" (ternary "keep" "drain" $lasting) }}
