@@ -24,6 +24,10 @@ from p2pkv import Prefix
 
 OWN, SHARED = "GPU", "CPU"
 """The media of an engine's own cache, and of p2pkv (``events_medium``)."""
+REMOTE = "STORAGE"
+"""Under ``"by_host"``, blocks on other hosts have this medium, and SHARED is the engine's host."""
+LOCAL_COST = 0.02
+"""The cost of loading a block that is known to be on the engine's host."""
 LOAD_COST = 0.1
 """Of loading a block, where computing it costs 1."""
 REPLAY_TIMEOUT_MS = 2000
@@ -104,10 +108,10 @@ class Feed:
         self.has.clear()
         self._prefix_of.clear()
 
-    def matches(self, chain: Sequence[int], medium: str) -> int:
-        """How many blocks from the start it has there."""
-        held = self.has[medium]
-        return next((i for i, prefix in enumerate(chain) if prefix not in held), len(chain))
+    def matches(self, chain: Sequence[int], *media: str) -> int:
+        """Returns how many blocks from the start it has in any of these media."""
+        held = (any(prefix in self.has[medium] for medium in media) for prefix in chain)
+        return next((i for i, there in enumerate(held) if not there), len(chain))
 
 
 def work(blocks: int, own: int, shared: int, cost: float = LOAD_COST) -> float:
@@ -134,17 +138,24 @@ def choose(
     queued: Sequence[float],
     stored: Prefix | None = None,
     nodes: Sequence[str] = (),
+    *,
+    by_host: bool = False,
 ) -> int:
     """The engine with most of the prefix that is not overloaded. ``queued``: its waiting work.
 
     It is overloaded if it would answer later than the idlest engine. What any engine has in p2pkv
     is credited to all, so a shared prefix is worth only a short wait, unless its nodes are busy.
     ``stored``: what ``locate_prefix`` says. ``nodes``: the one on each engine's host.
+    Set ``by_host`` if that is the engines' ``events_medium``, so that local blocks cost less.
     """
     own = [feed.matches(chain, OWN) for feed in feeds]
-    shared = stored.blocks if stored else max(feed.matches(chain, SHARED) for feed in feeds)
+    shared = stored.blocks if stored else max(f.matches(chain, SHARED, REMOTE) for f in feeds)
     engines = range(len(feeds))
     costs = [load_cost(stored, nodes[i] if nodes else None) for i in engines]
     done = [queued[i] + work(len(chain), own[i], shared, costs[i]) for i in engines]
+    if by_host:
+        for i, feed in enumerate(feeds):
+            local = sum(prefix in feed.has[SHARED] for prefix in chain[own[i] : shared])
+            done[i] -= local * (costs[i] - LOCAL_COST)
     limit = done[min(engines, key=queued.__getitem__)]
     return max((i for i in engines if done[i] <= limit), key=lambda i: (own[i], -done[i]))

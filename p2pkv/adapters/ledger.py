@@ -4,6 +4,9 @@ Routers count stores against removals, so each block is announced once when it c
 it goes. A node's report of a removal, or a gap in those reports, only makes a block unverified: it
 goes when its primary says that it is not there. So copies, moves and late reports need no rules of
 their own.
+
+Routers count each medium by itself. A block has the keys and the medium with which it was seen
+last, so one that is seen under another medium comes there, and goes under the old one.
 """
 
 from __future__ import annotations
@@ -35,8 +38,9 @@ class Ledger:
         self._blocks_max = blocks_max
         self._keys: OrderedDict[bytes, Keys] = OrderedDict()
         self._by_hash: dict[int, bytes] = {}
-        self._gone: set[bytes] = set()
-        """The removed blocks that routers have not been told of yet."""
+        self._media: dict[bytes, str] = {}
+        self._gone: set[tuple[bytes, str]] = set()
+        """The removals that routers have not been told of yet, each as a block and its medium."""
         self._unverified: OrderedDict[bytes, None] = OrderedDict()
         self._asked: set[bytes] = set()
         self._silent_since: dict[bytes, int] = {}
@@ -45,29 +49,34 @@ class Ledger:
 
     # -- what routers are told
 
-    def add(self, blocks: Sequence[bytes], keys: Sequence[Keys]) -> list[bool]:
+    def add(
+        self, blocks: Sequence[bytes], keys: Sequence[Keys], media: Sequence[str]
+    ) -> list[bool]:
         """Adds blocks of a chain that were just seen in the store.
 
-        Returns for each whether it is new.
+        Returns for each whether it is new under its medium.
         """
-        news = [block not in self._keys and block not in self._gone for block in blocks]
+        seen = list(zip(blocks, keys, media, strict=True))
         # Tails are added first, so that they go first.
-        for block, of_block in zip(reversed(blocks), reversed(keys), strict=True):
-            self._add(block, of_block)
+        news = [self._add(*each) for each in reversed(seen)][::-1]
         while len(self._keys) > self._blocks_max:
             self._remove(next(iter(self._keys)))
         return news
 
-    def _add(self, block: bytes, keys: Keys) -> None:
-        if block in self._keys and block not in self._asked:
-            self._keys.move_to_end(block)
-            return
-        self._keys[block] = keys
+    def _add(self, block: bytes, keys: Keys, medium: str) -> bool:
+        if block in self._keys:
+            same = self._keys[block] == keys and self._media[block] == medium
+            if same and block not in self._asked:
+                self._keys.move_to_end(block)
+                return False
+            self._remove(block)  # This also drops a pending answer, which may predate the save.
+        new = (block, medium) not in self._gone
+        self._keys[block], self._media[block] = keys, medium
         for key in keys:
             self._by_hash[key_hash(self._prefix + key)] = block
-        self._gone.discard(block)
-        self._asked.discard(block)  # A pending answer may predate this save.
+        self._gone.discard((block, medium))
         self._unverified[block] = None  # Its removal may have been reported already.
+        return new
 
     def _remove(self, block: bytes) -> None:
         for key in self._keys.pop(block):
@@ -75,15 +84,20 @@ class Ledger:
         self._unverified.pop(block, None)
         self._asked.discard(block)
         self._silent_since.pop(block, None)
-        self._gone.add(block)
+        self._gone.add((block, self._media.pop(block)))
 
     def remove_all(self) -> None:
-        self._gone.update(self._keys)
+        self._gone.update(self._media.items())
+        self._media.clear()
         for part in (self._keys, self._by_hash, self._unverified, self._asked, self._silent_since):
             part.clear()
 
-    def take_gone(self) -> set[bytes]:
-        gone, self._gone = self._gone, set()
+    def take_gone(self) -> dict[str, set[bytes]]:
+        """Returns the blocks that have gone, by the medium under which they were announced."""
+        gone: dict[str, set[bytes]] = {}
+        for block, medium in self._gone:
+            gone.setdefault(medium, set()).add(block)
+        self._gone.clear()
         return gone
 
     # -- what the store is asked

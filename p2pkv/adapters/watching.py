@@ -37,15 +37,22 @@ class Watcher:
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="p2pkv-watcher", daemon=True)
 
-    def stored(self, blocks: Sequence[bytes], keys: Sequence[Keys], start: int = 0) -> list[range]:
+    def stored(
+        self,
+        blocks: Sequence[bytes],
+        keys: Sequence[Keys],
+        start: int = 0,
+        media: Sequence[str] = (),
+    ) -> list[range]:
         """Notes blocks that were saved or found, from ``start`` of a chain on.
 
-        Returns the new runs.
+        Returns the new runs. If ``media`` names the medium of each block, no run mixes two media.
         """
+        media = media or [""] * len(blocks)
         with self._lock:
-            news = self._ledger.add(blocks, keys)
+            news = self._ledger.add(blocks, keys, media)
         runs = []
-        for new, alike in groupby(news):
+        for (new, _), alike in groupby(zip(news, media, strict=True)):
             stop = start + len(list(alike))
             if new:
                 runs.append(range(start, stop))
@@ -54,6 +61,10 @@ class Watcher:
 
     def take_removed(self) -> set[bytes]:
         """Returns the blocks that were announced as stored and have gone since the last call."""
+        return set().union(*self.take_removed_by_medium().values())
+
+    def take_removed_by_medium(self) -> dict[str, set[bytes]]:
+        """Does what ``take_removed`` does, for a caller that names media."""
         with self._lock:
             return self._ledger.take_gone()
 

@@ -13,13 +13,19 @@ from p2pkv.types import Member
 
 
 def add(ledger, *blocks):
-    return ledger.add(blocks, [(block + b"0", block + b"1") for block in blocks])
+    return ledger.add(
+        blocks, [(block + b"0", block + b"1") for block in blocks], ["CPU"] * len(blocks)
+    )
+
+
+def gone(ledger):
+    return ledger.take_gone().get("CPU", set())
 
 
 def check(ledger, outcome, now=0):
     ledger.sweep(100, now)
     ledger.answered({key: outcome for keys in ledger.ask(100).values() for key in keys}, now)
-    return ledger.take_gone()
+    return gone(ledger)
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -45,10 +51,41 @@ def test_routers_hear_each_change_once_and_end_up_right(seed):
             keys = [key for keys in ledger.ask(100).values() for key in keys]
             answer = {key: key.endswith(b"0") or key[:-1] in there for key in keys}
         else:
-            believed.subtract(ledger.take_gone())
+            believed.subtract(gone(ledger))
         assert set(believed.values()) <= {0, 1}
         assert there <= set(+believed)
     assert set(+believed) == there
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_routers_know_a_block_only_under_its_last_medium(seed):
+    random, ledger, believed, last = Random(seed), Ledger(9), Counter(), {}
+    for _ in range(200):
+        block, medium = random.choice([b"a", b"b"]), random.choice(["CPU", "STORAGE"])
+        last[block] = medium
+        keys = [block + random.choice([b"here", b"there"])]
+        believed[block, medium] += ledger.add([block], [keys], [medium])[0]
+        if random.random() < 0.1:
+            ledger.remove_all()
+            last.clear()
+        if random.random() < 0.4:
+            for medium, blocks in ledger.take_gone().items():
+                believed.subtract((block, medium) for block in blocks)
+            assert believed == Counter(last.items())
+
+
+@pytest.mark.parametrize("asked", [0, 1])
+def test_a_block_that_comes_back_with_other_keys_is_watched_under_those(asked):
+    ledger = Ledger(9)
+    ledger.add([b"a"], [[b"old"]], ["CPU"])
+    ledger.ask(asked)
+    assert ledger.add([b"a"], [[b"new"]], ["CPU"]) == [False]
+    ledger.answered({b"old": False}, 0)
+    assert not check(ledger, True)
+    ledger.mark_unverified(RemovedKeys([key_hash(b"old")], False))
+    assert not ledger.unverified
+    ledger.mark_unverified(RemovedKeys([key_hash(b"new")], False))
+    assert check(ledger, False) == {b"a"}
 
 
 def test_silence_removes_a_block_only_if_it_lasts():
@@ -71,9 +108,9 @@ def test_a_full_ledger_takes_back_the_tail_of_the_least_recent_chain():
     ledger = Ledger(4)
     for chain in ((b"a", b"b"), (b"c", b"d"), (b"a", b"b", b"e")):
         add(ledger, *chain)
-    assert ledger.take_gone() == {b"d"}
+    assert gone(ledger) == {b"d"}
     ledger.remove_all()
-    assert ledger.take_gone() == {b"a", b"b", b"c", b"e"}
+    assert gone(ledger) == {b"a", b"b", b"c", b"e"}
     assert add(ledger, b"a") == [True]
 
 

@@ -78,6 +78,17 @@ def test_the_router_waits_for_a_prefix_only_if_the_store_has_lost_it(
     assert [example.choose(chain, feeds, [0, wait]) for wait in (5, 9)] == [1, 0]
 
 
+def test_the_router_prefers_the_host_that_has_the_blocks(example: Any) -> None:
+    context, chain = zmq.Context(), example.prefixes(range(10), 1)
+    far, near = feeds = [example.Feed(context, "inproc://events") for _ in range(2)]
+    context.destroy(linger=0)
+    far.has["STORAGE"].update(chain[:2])
+    near.has["STORAGE"].update(chain[:2])
+    near.has["CPU"].update(chain[2:])
+    assert [example.choose(chain, feeds, [0, wait], by_host=True) for wait in (0.5, 5)] == [1, 0]
+    assert example.choose(chain, feeds, [0, 0.5]) == 0
+
+
 def test_the_router_forgets_an_engine_after_a_gap_or_a_restart(example: Any) -> None:
     context, known = zmq.Context(), []
     publisher = context.socket(zmq.XPUB)

@@ -24,7 +24,8 @@ class Events:
 
     ``pool`` is vLLM's block pool, which queues the events of its own cache. Events describe the
     first group of full attention. Raises ConfigError if there is none whose blocks are those of the
-    hashes.
+    hashes. With the ``medium`` "by_host", blocks on the engine's host are announced as CPU, and the
+    others as STORAGE.
     """
 
     def __init__(self, watcher: Watcher, pool: Any, layers: LayerGroups, medium: str) -> None:
@@ -58,17 +59,32 @@ class Events:
         self._watcher.remove_all()
 
     def take(self, stored: Iterable[Stored]) -> list[Any]:
-        """Removals come first: a block that is found after a clearing must be told anew."""
-        events = []
-        if removed := self._watcher.take_removed():
-            hashes = list(map(hashing.maybe_convert_block_hash, removed))
-            events.append(BlockRemoved(hashes, self._medium, group_idx=self._group))
-        for request, start, keys in stored:
-            blocks = request.block_hashes[start : start + len(keys)]
-            events += [self._stored(request, r) for r in self._watcher.stored(blocks, keys, start)]
-        return events
+        """Returns the events of a step.
 
-    def _stored(self, request: Any, run: range) -> Any:
+        Removals come first, since a block that is found after a clearing must be told anew. Those
+        that the stores cause come last: of blocks that have changed their medium, or are too many.
+        """
+        events = self._removed()
+        for each in stored:
+            request, start, media = each.request, each.start, self._media(each)
+            blocks = request.block_hashes[start : start + len(each.keys)]
+            for run in self._watcher.stored(blocks, each.keys, start, media):
+                events.append(self._stored(request, run, media[run.start - start]))
+        return events + self._removed()
+
+    def _media(self, stored: Stored) -> list[str]:
+        if self._medium == "by_host":
+            return ["CPU" if local else "STORAGE" for local in stored.local]
+        return [self._medium] * len(stored.keys)
+
+    def _removed(self) -> list[Any]:
+        convert = hashing.maybe_convert_block_hash
+        return [
+            BlockRemoved(list(map(convert, blocks)), medium, group_idx=self._group)
+            for medium, blocks in self._watcher.take_removed_by_medium().items()
+        ]
+
+    def _stored(self, request: Any, run: range, medium: str) -> Any:
         chain, lora = request.block_hashes, request.lora_request
         convert = hashing.maybe_convert_block_hash
         ends = range((run.start + 1) * self._block, (run.stop + 1) * self._block, self._block)
@@ -78,7 +94,7 @@ class Events:
             token_ids=request.all_token_ids[run.start * self._block : run.stop * self._block],
             block_size=self._block,
             lora_id=lora and lora.adapter_id,
-            medium=self._medium,
+            medium=medium,
             lora_name=lora and lora.name,
             extra_keys=self._extra_keys(request, run),
             group_idx=self._group,
