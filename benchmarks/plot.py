@@ -1,4 +1,4 @@
-"""Pictures of a run of ``peers.py`` or ``engines.py``, for people.
+"""Pictures of a run of ``peers.py``, ``engines.py`` or ``fleet.py``, for people.
 
     pip install '.[bench]'
     python benchmarks/plot.py out.json            # writes PNG files to docs/images
@@ -145,15 +145,41 @@ def first_tokens(rows: Sequence[Row]) -> Any:
     return figure
 
 
+def placements(rows: Sequence[Row]) -> Any:
+    arms = {"host": "writer's host, one copy", "hash": "by hash, one copy",
+            "hash-2": "by hash, two copies", "alone": "no sharing"}  # fmt: skip
+    routers = {"sticky": ("sessions stay", "#b3261e"), "moving": ("a tenth move", "#e8a00a"),
+               "any": ("any host", "#9aa0a6")}  # fmt: skip
+    titles = {"found": "tokens not computed", "network": "bytes on the network, of the prompts'",
+              "after_kill": "still loadable after a node is killed"}  # fmt: skip
+    figure, panels = pyplot.subplots(1, len(titles), figsize=(12, 3.4), sharey=True)
+    for (name, text), axes in zip(titles.items(), panels, strict=True):
+        for offset, (router, (label, color)) in enumerate(routers.items(), -1):
+            own = [row for row in rows if row["router"] == router]
+            places = [list(arms).index(row["arm"]) + 0.27 * offset for row in own]
+            shares = [100 * row[f"{name}_share"] for row in own]
+            bars = axes.barh(places, shares, 0.25, color=color, label=label)
+            axes.bar_label(bars, fmt="%.0f %%", padding=3, fontsize=8)
+        axes.set_title(text, loc="left", fontsize=11)
+        axes.set_xticks([])
+        axes.spines[["top", "right", "bottom"]].set_visible(False)
+    panels[0].set_yticks(range(len(arms)), list(arms.values()))
+    panels[0].invert_yaxis()
+    panels[1].legend(frameon=False, ncols=3, loc="upper center", bbox_to_anchor=(0.5, 0))
+    return figure
+
+
 PLOTS = {"peers-bandwidth": bandwidth, "peers-latency": latency, "peers-ratios": ratios}
 ENGINE_PLOTS = {"engines-first-token": first_tokens}
+FLEET_PLOTS = {"fleet-placement": placements}
 
 
 def write(rows: Sequence[Row], directory: Path) -> list[Path]:
     """One PNG file for each plot."""
     directory.mkdir(parents=True, exist_ok=True)
     files = []
-    for name, plot in (ENGINE_PLOTS if "arm" in rows[0] else PLOTS).items():
+    plots = FLEET_PLOTS if "router" in rows[0] else ENGINE_PLOTS if "arm" in rows[0] else PLOTS
+    for name, plot in plots.items():
         figure = plot(rows)
         files.append(directory / f"{name}.png")
         figure.savefig(files[-1], dpi=130, bbox_inches="tight")
@@ -164,7 +190,9 @@ def write(rows: Sequence[Row], directory: Path) -> list[Path]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument(
-        "json", metavar="FILE", help="of peers.py --json, or the last line of engines.py"
+        "json",
+        metavar="FILE",
+        help="of peers.py --json, or the last line of engines.py or fleet.py",
     )
     parser.add_argument("--to", type=Path, default=IMAGES, help="directory (default: docs/images)")
     options = parser.parse_args()

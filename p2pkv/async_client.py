@@ -433,9 +433,11 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         """See ``Client.unpin``."""
         return await self._driver.run(self._ops.unpin(keys, timeout))
 
-    async def stats(self, *, timeout: float | None = None) -> dict[str, wire.NodeStats]:
+    async def stats(
+        self, *, timeout: float | None = None, nodes: Iterable[str] = ()
+    ) -> dict[str, wire.NodeStats]:
         """See ``Client.stats``."""
-        return await self._driver.run(self._ops.stats(timeout))
+        return await self._driver.run(self._ops.stats(timeout, nodes))
 
     async def drain(
         self, node: str, *, draining: bool = True, timeout: float | None = None

@@ -177,6 +177,12 @@ class BaseClient:
         """
         return self._ops.router.tenant
 
+    @property
+    def router(self) -> Router:
+        """What this client knows of the ring and the nodes. It is meant for p2pkv's adapters, and
+        may change in any release."""
+        return self._ops.router
+
     def locate(self, keys: Iterable[Key]) -> list[Location | None]:
         """Return the node that owns each key, as far as this client knows. No node is asked.
 
@@ -664,9 +670,14 @@ class Client(BaseClient, TensorCalls):
         """Remove the keys' pins, also those set by ``put``. Returns whether each key exists."""
         return self._driver.run(self._ops.unpin(keys, timeout))
 
-    def stats(self, *, timeout: float | None = None) -> dict[str, wire.NodeStats]:
-        """Return each node's labels and metrics, keyed by ``node@boot``."""
-        return self._driver.run(self._ops.stats(timeout))
+    def stats(
+        self, *, timeout: float | None = None, nodes: Iterable[str] = ()
+    ) -> dict[str, wire.NodeStats]:
+        """Return the labels and metrics of each node that answers, keyed by ``node@boot``.
+
+        If ``nodes`` has any ids, only those nodes are asked.
+        """
+        return self._driver.run(self._ops.stats(timeout, nodes))
 
     def report_usage(self, usage: wire.Usage, *, timeout: float | None = None) -> bool:
         """Add an adapter's usage to the cluster's engine metrics. Returns False if no node has

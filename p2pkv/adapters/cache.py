@@ -17,9 +17,9 @@ import time
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import repeat
+from itertools import compress, repeat
 from operator import index
-from types import NoneType, TracebackType
+from types import TracebackType
 from typing import Any, Self
 
 from p2pkv import clock
@@ -41,7 +41,9 @@ from p2pkv.adapters.hits import HitCounter
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.pace import Pace
-from p2pkv.adapters.probing import TROUBLE, NotAsked, PeerGuard
+from p2pkv.adapters.placement.hosts import ThisHost
+from p2pkv.adapters.placement.survey import NodeSurvey
+from p2pkv.adapters.probing import TROUBLE, NotAsked, Peer, PeerGuard
 from p2pkv.adapters.savings import Savings
 from p2pkv.adapters.usage import Reporter
 from p2pkv.adapters.workers import Job, Workers
@@ -98,6 +100,7 @@ class Cache:
     a closed client ClosedClient. ``close`` closes the client too, if it is ``owned``.
 
     ``measures``: an engine computes what lookups miss and then stores it, which tells its speed.
+    ``host`` is the label of the nodes that count as this host's, if not those on its kernel.
     """
 
     def __init__(
@@ -107,9 +110,12 @@ class Cache:
         *,
         owned: bool = False,
         measures: bool = False,
+        host: str = "",
     ) -> None:
         self.client = client
         self.config = config = config or CacheConfig()
+        self.host = ThisHost(client, host)
+        self.survey = NodeSurvey(client, self.host, config.probe_timeout_s)
         self.usage = Reporter(client)
         self.savings = Savings(self.usage)
         self.counts_savings = True
@@ -139,7 +145,8 @@ class Cache:
         """Lookups have their own threads, so that a short answer never waits behind gigabytes."""
         self._prefetches = Workers("p2pkv-prefetches", config.threads, _backlog_limits(config))
         """Prefetches have their own threads, so that a due lookup never waits behind them."""
-        workers = self.store_pool, self.load_pool, self._lookups, self._prefetches
+        self._surveys = Workers("p2pkv-survey", 1, _backlog_limits(config))
+        workers = self.store_pool, self.load_pool, self._lookups, self._prefetches, self._surveys
         self._parts = (*workers, self._guard, self._announcer, self.usage)
         end = partial(_close, self._parts, client if owned else None, CLOSE_TIMEOUT_S)
         self._watch = watch(self, partial(aside, end))
@@ -152,11 +159,23 @@ class Cache:
         After a failure the cluster is probed for, and the log says when it answers.
         """
         try:
-            if not self.client.stats(timeout=timeout_s):
+            if not (stats := self.client.stats(timeout=timeout_s)):
                 raise Unreachable("no node of the cluster answers")
         except TROUBLE as e:
             self._guard.await_cluster(e)
             raise
+        self.survey.take(stats)
+
+    def survey_soon(self) -> None:
+        """Has the nodes asked how full they are, if that is due."""
+        survey = self.survey
+        if survey.claim() and not self._surveys.submit(Job(survey.ask, survey.give_up), 0):
+            survey.give_up()
+
+    @property
+    def failing_nodes(self) -> list[Peer]:
+        """Returns the nodes that are not asked for now."""
+        return self._guard.failing if self._guard else []
 
     def announce(
         self,
@@ -201,10 +220,21 @@ class Cache:
     def _exists(
         self, keys: Sequence[Key], request: Hashable, within: float | None = None
     ) -> list[Any]:
+        return self.exists_by(lambda s: (keys, self._look_up(keys, s)), len(keys), request, within)
+
+    def exists_by(
+        self, look_up: Callable[[float | None], tuple[Sequence[Key], list[Any]]], number: int,
+        request: Hashable = None, within: float | None = None,
+    ) -> list[Any]:  # fmt: skip
+        """Works like ``exists`` for a ``number`` of values whose keys only their lookup tells.
+
+        ``look_up`` gets the seconds that a load may take, and returns the keys and their outcomes.
+        This returns the outcomes, of which True is a hit.
+        """
         with self._lock:
-            within = within or self.pace.budget_s(len(keys))
+            within = within or self.pace.budget_s(number)
         began = clock.monotonic()
-        outcomes, now = self._look_up(keys, within), clock.monotonic()
+        (keys, outcomes), now = look_up(within), clock.monotonic()
         if self.counts_savings and self.usage.counts_tokens:
             self.savings.spent((now - began) / clock.SECOND_NS)
         self.count(outcomes, request=request, keys=keys)
@@ -224,10 +254,20 @@ class Cache:
         self._notices.tell_declined()
         return [False] * len(keys)
 
-    def _look_up(self, keys: Sequence[Key], within: float | None = None) -> list[Any]:
-        return self._present(keys, prefetch=True, within=within)
+    def note_computed(self, keys: Sequence[Key]) -> float:
+        """Notes that missed values have been computed, which may be stored under other keys.
 
-    def _present(self, keys: Sequence[Key], **hints: Any) -> list[Any]:
+        Returns the seconds that a byte takes to compute, or 0 if that is unknown.
+        """
+        with self._lock:
+            self.pace.stored(keys, clock.monotonic())
+            return self.pace.byte_cost_s
+
+    def _look_up(self, keys: Sequence[Key], within: float | None = None) -> list[Any]:
+        return self.present(keys, prefetch=True, within=within)
+
+    def present(self, keys: Sequence[Key], **hints: Any) -> list[Any]:
+        """Returns the outcomes of ``Client.batch_exists``, and counts nothing."""
         exists, timeout = self.client.batch_exists, self.config.lookup_timeout_s
 
         def ask(part: Sequence[Key]) -> list[Any]:
@@ -238,21 +278,39 @@ class Cache:
             outcomes += ask(keys[done : done + LOOKUP_KEYS_MAX])
         return outcomes
 
+    def peek(self, keys: Sequence[Key]) -> list[Any]:
+        """Returns small values that a lookup can do without, or None for those that come late.
+
+        A late value looks like a miss, so the breakers learn nothing from this call.
+        """
+        refused = self._guard.refused(keys) if self._guard else {}
+        asked = [key for i, key in enumerate(keys) if i not in refused] if refused else keys
+        timeout, values = self.config.lookup_timeout_s, list[Any]()
+        get = partial(self.client.batch_get, within=timeout, timeout=timeout)
+        for start in range(0, len(asked), LOOKUP_KEYS_MAX):
+            values += _outcomes(get, asked[start : start + LOOKUP_KEYS_MAX])
+        if not refused:
+            return values
+        answers = iter(values)
+        return [refused.get(i) or next(answers) for i in range(len(keys))]
+
     def count(
-        self, outcomes: Sequence[Any], *, request: Hashable = None, keys: Sequence[Key] = ()
-    ) -> tuple[int, int]:
+        self, outcomes: Sequence[Any], *, request: Hashable = None, keys: Sequence[Key] = (),
+        keys_of_one: Sequence[Key] = (),
+    ) -> tuple[int, int]:  # fmt: skip
         """Adds a lookup that was made by ``ask`` to the metrics and the log. True is a hit.
 
-        There is an outcome for each block, and each block has equally many of the ``keys``. Returns
-        the hits and misses that were counted, which are those that are new for this ``request``.
+        There is an outcome for each block. Each block has equally many of the ``keys``, or keys
+        like the ``keys_of_one``. Returns the hits and misses that were counted, which are those
+        that are new for this ``request``.
         """
         hits = _prefix(outcomes)
-        unavailable = sum(isinstance(outcome, TROUBLE) for outcome in outcomes[hits:])
+        unavailable = sum([isinstance(o, TROUBLE) for o in outcomes[hits:] if o is not False])
         with self._lock:
             found, missed = self._hits.resolved(request, hits, len(outcomes) - hits, unavailable)
             report = self._hits.report(clock.monotonic())
-        each = max(1, len(keys) // max(1, len(outcomes)))
-        self.usage.count(keys, found=found * each, missed=missed * each)
+        each = len(keys_of_one) or max(1, len(keys) // max(1, len(outcomes)))
+        self.usage.count(keys_of_one or keys, found=found * each, missed=missed * each)
         if unavailable:
             self._notices.tell_outcomes("lookup", [o for o in outcomes if type(o) is not NotAsked])
         if report:
@@ -294,17 +352,21 @@ class Cache:
         within: float | None = None,
         size: int | None = None,
         stream: Any = None,
+        origins: Sequence[Key] = (),
+        began: int | None = None,
     ) -> list[Any]:
         """Copies values into targets like ``Client.batch_get_into``. Returns each size, or None.
 
         ``size`` is the bytes of all targets, if the caller knows them. The targets are written
-        only during this call. That of a value which did not come may hold anything.
+        only during this call. That of a value which did not come may hold anything. If the values
+        are copies, ``origins`` has the keys by which they count as local or not, and ``began`` is
+        the monotonic time at which the copying began.
         """
         _check_pairs("targets", targets, keys)
         if ranges is not None:
             _check_pairs("ranges", ranges, keys)
         size = sum(map(size_of, targets)) if size is None else size
-        timeout, began = self.patience(size), clock.monotonic()
+        timeout, began = self.patience(size), began or clock.monotonic()
         get = partial(self.client.batch_get_into, within=within, timeout=timeout, stream=stream)
 
         def call(items: Sequence[int]) -> list[Any]:
@@ -313,16 +375,25 @@ class Cache:
             some = None if ranges is None else _of(ranges, items)
             return get(_of(keys, items), _of(targets, items), ranges=some)
 
-        outcomes, now = self._load(keys, call), clock.monotonic()
+        outcomes, now = self._load(keys, call, origins, began), clock.monotonic()
         with self._lock:
             self.pace.loaded(len(keys), size, (now - began) / clock.SECOND_NS, now)
         return outcomes
 
-    def _load(self, keys: Sequence[Key], call: Callable[[Sequence[int]], Any]) -> list[Any]:
-        began, outcomes, now = clock.monotonic(), self.ask(keys, call), clock.monotonic()
-        loaded = len(keys) - sum(map(isinstance, outcomes, repeat((NoneType, P2PKVError))))
-        self.usage.add("loaded", loaded, 0)
-        if self.counts_savings and (tokens := self.usage.tokens(keys)):
+    def _load(
+        self, keys: Sequence[Key], call: Callable[[Sequence[int]], Any],
+        origins: Sequence[Key] = (), began: int | None = None,
+    ) -> list[Any]:  # fmt: skip
+        began, outcomes, now = began or clock.monotonic(), self.ask(keys, call), clock.monotonic()
+        sizes, loaded = outcomes, len(keys)
+        if set(map(type, outcomes)) != {int}:
+            sizes = [len(o) if type(o) is bytes else o if type(o) is int else 0 for o in outcomes]
+            loaded = sum(map(isinstance, outcomes, repeat((bytes, int))))
+        if loaded:
+            local = sum(compress(sizes, self.host.has(origins or keys)))
+            counts = {"loaded_keys": loaded, "loaded_bytes": sum(sizes), "local_bytes": local}
+            self.usage.add_counts(counts)
+        if self.counts_savings and (tokens := self.usage.tokens(origins or keys)):
             with self._lock:
                 key_s = self.pace.measured_s
             self.savings.spent((now - began) / clock.SECOND_NS)
@@ -363,7 +434,7 @@ class Cache:
     def _store_missing(
         self, keys: Sequence[Key], values: Sequence[Any], ttl: float | None, options: dict[str, Any]
     ) -> list[Any]:
-        missing = [i for i, there in enumerate(self._present(keys)) if there is not True]
+        missing = [i for i, there in enumerate(self.present(keys)) if there is not True]
         outcomes: list[Any] = [0] * len(keys)
         if missing:
             stored = self.store(_of(keys, missing), _of(values, missing), ttl=ttl, **options)
@@ -432,21 +503,23 @@ class Cache:
             self._lookups, keys, 0, partial(self._exists, keys, request, within), done
         )
 
-    def submit_presence(
-        self,
-        keys: Sequence[Key],
-        done: Done,
-        *,
-        prefetch: bool = False,
-        within: float | None = None,
-    ) -> bool:
-        """Works like ``submit_exists``, but counts nothing and declines no hit.
-
-        Only with ``prefetch`` does it mark the keys as used and have them loaded from disk.
-        """
+    def submit_presence(self, keys: Sequence[Key], done: Done) -> bool:
+        """Works like ``submit_exists``, but counts nothing, marks nothing and declines no hit."""
         keys = list(keys)
-        ask = partial(self._present, keys, prefetch=prefetch, within=within)
-        return self._submit(self._lookups, keys, 0, ask, done)
+        return self._submit(self._lookups, keys, 0, partial(self.present, keys), done)
+
+    def submit_lookup(self, job: Job, *, ahead: bool = False) -> None:
+        """Queues an adapter's own lookup, among the prefetches if nobody waits for it yet.
+
+        The job is dropped at once if the queue is full.
+        """
+
+        def drop(why: str) -> None:
+            self._notices.tell_dropped("read", why)
+            job.drop(why)
+
+        if not (self._prefetches if ahead else self._lookups).submit(Job(job.run, drop), 0):
+            drop("too many were waiting")
 
     def submit_prefetch(self, keys: Sequence[Key]) -> bool:
         """Queues marking the keys as used and loading them from disk.
@@ -614,7 +687,7 @@ def attempt(keys: Sequence[Key], call: Callable[[], list[Any]]) -> list[Any]:
         return [e] * len(keys)
 
 
-def _outcomes(call: Callable[[Sequence[int]], Sequence[Any]], items: Sequence[int]) -> list[Any]:
+def _outcomes(call: Callable[[Sequence[Any]], Sequence[Any]], items: Sequence[Any]) -> list[Any]:
     try:
         return list(call(items))
     except BatchError as e:

@@ -15,6 +15,12 @@ its place (see ``ring.route``).
 A prefix of 128 blocks has two runs of 64, hence two owners; different runs, and the ranks of one
 run, spread over the cluster. All blocks of a run stand at multiples of ``blocks_per_group`` from
 the start of the sequence, so everybody who knows the prefix finds the same tags.
+
+That is a block's *hashed* place. A writer that chooses the node (``adapters.placement``) gives all
+ranks one tag, with a number that makes it fall on that node::
+
+    kv:{5f1d0c9a3b7e2d64.91ab03f2c4d5e687.7@host}0.4c0e…
+                                          home   rank
 """
 
 from __future__ import annotations
@@ -38,6 +44,12 @@ That is enough to spread the runs, and each block's whole hash is in its key any
 HASH_BYTES_MAX = 128
 FORMAT = 1
 """The version of the keys' format. It rises whenever the same blocks get other keys."""
+ENTRY_PREFIX = "kv-directory:"
+HASHED = 0
+"""This stands for the home of a block in its hashed place."""
+HOME_MAX = 0xFFFE
+PLACED = b"@host"
+"""A tag ends in this if its writer has chosen the node. ``_native/store/objects.c`` knows it."""
 
 Text = Annotated[str, Limit(min_length=1, max_length=512)]
 Count = Annotated[int, Limit(ge=1, le=1 << 20)]
@@ -120,8 +132,20 @@ class BlockKeys:
         """Returns the keys of blocks of one run, given the hash of the run's ``first`` block."""
         return of_run([self], first, blocks)
 
+    def stem(self, first: bytes) -> bytes:
+        """Returns what the tags of a run have in common in all homes."""
+        return f"{self.digest}.{_checked(first)[:TAG_HASH_BYTES].hex()}".encode()
+
+    def entry_head(self, first: bytes) -> bytes:
+        """Returns how the keys of a run's entries in the directory begin."""
+        return ENTRY_PREFIX.encode() + self._head_of(first)[len(PREFIX) :]
+
     def _head_of(self, first: bytes) -> bytes:
         return f"{self._tagged}{_checked(first)[:TAG_HASH_BYTES].hex()}}}".encode()
+
+
+def placed_tag(stem: bytes, home: int) -> bytes:
+    return b"%s.%d%s" % (stem, home, PLACED)
 
 
 def side_by_side(
@@ -138,11 +162,17 @@ def side_by_side(
     return keys
 
 
-def of_run(ranks: Sequence[BlockKeys], first: bytes, blocks: Sequence[bytes]) -> list[bytes]:
+def of_run(
+    ranks: Sequence[BlockKeys], first: bytes, blocks: Sequence[bytes], home: int = HASHED
+) -> list[bytes]:
     """Returns for each block its keys of all ranks. Otherwise as ``BlockKeys.of_group``."""
-    if len(blocks) > (length := ranks[0].blocks_per_group):
+    if home != HASHED:
+        tagged = b"%s{%s}" % (PREFIX.encode(), placed_tag(ranks[0].stem(first), home))
+        heads = [b"%s%d." % (tagged, rank.rank) for rank in ranks]
+    elif len(blocks) > (length := ranks[0].blocks_per_group):
         raise InvalidArgument(f"blocks: {len(blocks)}, limit blocks_per_group = {length}")
-    heads = [rank._head_of(first) for rank in ranks]
+    else:
+        heads = [rank._head_of(first) for rank in ranks]
     if set(map(type, blocks)) != {bytes} or not all(blocks) or _longest(blocks) > HASH_BYTES_MAX:
         blocks = list(map(_checked, blocks))
     return [head + digits for digits in map(hexlify, blocks) for head in heads]

@@ -34,6 +34,9 @@ class ClusterOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """The file with the cluster's key or a tenant's, if the cluster has a key."""
     path: str | None = None
     """The path by which values travel; see ``ClientConfig.path``."""
+    host: str = ""
+    """The nodes whose setting ``host`` has this label count as those of the engine's host. If it is
+    left out, those count that run on the engine's kernel."""
     connect_timeout_s: Duration = 5.0
     """The engine's start waits this long for the cluster, and then goes on without it."""
     cache: dict[str, Any] = {}
@@ -89,7 +92,7 @@ class ClusterOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     def open(self, log: logging.Logger) -> Cache:
         """Returns a cache, and warns if the cluster does not answer. Raises ConfigError."""
         where, config = self.client_config(), self.cache_config()
-        cache = Cache(Client.from_config(where), config, owned=True, measures=True)
+        cache = Cache(Client.from_config(where), config, owned=True, measures=True, host=self.host)
         try:
             cache.connect(max(self.connect_timeout_s, CONNECT_MIN_S))
         except P2PKVError as e:

@@ -47,6 +47,12 @@ class Pace:
         return self.measured_s
 
     @property
+    def byte_cost_s(self) -> float:
+        """Returns the seconds that a byte takes to compute, or 0 if unknown."""
+        size = self._block_bytes
+        return size and (self.cost_s(size) or 0.0) / size
+
+    @property
     def measured_s(self) -> float | None:
         """Returns the seconds that a block has been seen to take, or None if unknown."""
         return median(self._computed) or None if len(self._computed) >= SAMPLES_MIN else None

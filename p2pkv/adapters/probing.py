@@ -75,6 +75,12 @@ class PeerGuard:
         """Returns True if any peer has failed lately. Otherwise no key needs a check."""
         return bool(self._breakers.failing)
 
+    @property
+    def failing(self) -> list[Peer]:
+        """Returns the peers whose breakers are open."""
+        with self._changed:
+            return list(filter(self._breakers.refuses, self._breakers.failing))
+
     def refused(self, keys: Sequence[Any]) -> dict[int, NotAsked]:
         """Returns, by index, the error for each key whose primary is not to be asked."""
         places = self._client.locate(keys)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import threading
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from random import SystemRandom
 
-from p2pkv.adapters.keys import BlockKeys, Fingerprint
+from p2pkv.adapters.keys import PLACED, BlockKeys, Fingerprint
 from p2pkv.client import Client
 from p2pkv.errors import P2PKVError
 from p2pkv.operations.arguments import Key
@@ -29,7 +30,7 @@ class Reporter:
         self.model = ""
         """The name under which metrics show the model, if not that in its fingerprint."""
         self._names = "none", ""
-        self._first_rank = b""
+        self._of_first_rank = re.compile(b"").match
         self._block_tokens = 0
         self._lock = threading.Lock()
         self._counts: Counter[str] = Counter()
@@ -42,7 +43,8 @@ class Reporter:
         Set ``tokens`` to False where another process of the engine counts the very same keys.
         """
         self._names = fingerprint.digest(), (self.model or fingerprint.model)[-256:]
-        self._first_rank = f"{BlockKeys(fingerprint).prefix}0.".encode()
+        prefix = re.escape(BlockKeys(fingerprint).prefix.encode())
+        self._of_first_rank = re.compile(rb"%s([^@]*%s})?0\." % (prefix, PLACED)).match
         self._block_tokens = fingerprint.block_tokens if tokens else 0
 
     def count(self, keys: Sequence[Key], **outcomes: int) -> None:
@@ -63,10 +65,10 @@ class Reporter:
         return self._blocks(keys) * self._block_tokens
 
     def _blocks(self, keys: Sequence[Key]) -> int:
-        first = self._first_rank
+        first = self._of_first_rank
         if not self._block_tokens:
             return 0
-        return sum([type(key) is bytes and key.startswith(first) for key in keys])
+        return sum([type(key) is bytes and first(key) is not None for key in keys])
 
     def add(self, outcome: str, keys: int, blocks: int) -> None:
         if keys:

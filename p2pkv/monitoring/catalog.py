@@ -110,6 +110,8 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "Values that left memory because they were `evicted`, `expired`, `deleted`, "
            "`overwritten`, `dropped` with their bucket, or `corrupt`.",
            labels=("reason",)),
+        _M("evicted_bytes_total",
+           "Bytes of the values that were evicted from memory. Engines choose nodes by it."),
         _M("objects_removed_bytes_total",
            "Bytes of the values that `objects_removed_total` counts.",
            labels=("reason",)),
@@ -402,6 +404,8 @@ TOPICS: dict[str, list[MetricDescription]] = {
         _M("tenant_misses_total", "Keys that the tenant's gets did not find.", labels=("tenant",)),
         _M("tenant_evictions_total",
            "Values of the tenant that were evicted from memory.", labels=("tenant",)),
+        _M("tenant_evicted_bytes_total",
+           "Bytes of the values that `tenant_evictions_total` counts.", labels=("tenant",)),
         _M("tenant_refusals_total",
            "Values and requests of the tenant that the node refused. A value is refused for lack "
            "of `memory` in the tenant's share, or for its `quota` of hard pins. Any other reason "

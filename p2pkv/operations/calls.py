@@ -683,10 +683,12 @@ class Operations:
         self._reports_failed += 1
         return isinstance(answer, Lost) and request.sent and not answer.unconnected
 
-    def stats(self, timeout: float | None = None) -> Operation[dict[str, wire.NodeStats]]:
+    def stats(
+        self, timeout: float | None = None, nodes: Iterable[str] = ()
+    ) -> Operation[dict[str, wire.NodeStats]]:
         """Returns the statistics of each node that answers, by ``node@boot``."""
-        ctx = self.context(timeout)
-        members = yield from self._chosen(ctx, ())
+        ctx, wanted = self.context(timeout), {nodes} if isinstance(nodes, str) else set(nodes)
+        members = [m for m in (yield from self._chosen(ctx, ())) if not wanted or m.node in wanted]
         answers = yield from ctx.exchange([Request(m, Kind.STATS, wire.Empty()) for m in members])
         return {
             str(m): a.body

@@ -27,6 +27,9 @@ TRAFFIC_ROUNDS, MEMORY_ROUNDS = 4, 12
 """The rates of traffic and of memory are averages over about this many rounds."""
 DISTURBED = 0.05
 """The weight of a speed sample taken while buckets are copied, which also busies the threads."""
+PLACED_MAX = 0.5
+"""A node offers no bucket if the writers of over this share of its values have chosen it. They
+would choose its remaining buckets, and a move would only take their blocks off their host."""
 
 Amount = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 
@@ -123,6 +126,7 @@ class Meter:
         self._network = network_bytes_per_s
         self._buckets: dict[int, _Bucket] = {}
         self._speed, self._noise, self._hot, self._age = (_Average() for _ in range(4))
+        self._placed = _Average()
         self._capacity_bytes = 0
         self._disk_bytes: Mapping[int, int] = {}
         self._unevicted_s = self._surprise = 0.0
@@ -146,6 +150,8 @@ class Meter:
         # noise.
         before, self._surprise = self._surprise, self._take_buckets(sample)
         self._noise.add(abs(self._surprise - before) * seconds / 2, seconds, kept)
+        placed = sum([row.placed_bytes for row in rows])
+        self._placed.add(placed, received, math.exp(-received / max(1, sample.capacity_bytes)))
         self._hot.add(sample.hot_bytes, seconds, kept)
         self._age.add(sample.evicted_ages_s, sample.evicted, kept)
         self._unevicted_s = 0 if sample.evicted else self._unevicted_s + seconds
@@ -198,6 +204,8 @@ class Meter:
 
     def _offers(self, *, traffic: bool, memory: bool) -> tuple[MoveCandidate, ...]:
         """Returns the buckets that carry most per byte, without favouring nearly empty ones."""
+        if self._placed.value > PLACED_MAX:
+            return ()
         buckets = self._buckets.items()
         size = {n: b.size for n, b in buckets}
         size |= {n: on_disk for n, on_disk in self._disk_bytes.items() if on_disk > size.get(n, 0)}

@@ -350,6 +350,7 @@ class Metrics:
             "misses_total": counters.misses,
             "puts_total": counters.puts,
             "put_bytes_total": counters.put_bytes,
+            "evicted_bytes_total": counters.lost_bytes[RemovalReason.EVICTED],
             "refused_memory_total": counters.refused_memory,
             "refused_quota_total": counters.refused_quota,
             "refused_size_total": counters.refused_size,

@@ -154,6 +154,8 @@ class Carried(msgspec.Struct, array_like=True, frozen=True, gc=False):
     put_bytes: int = 0
     evicted_bytes: int = 0
     """Eviction has reduced ``size`` by this many bytes."""
+    placed_bytes: int = 0
+    """The writers of this part of ``put_bytes`` have chosen the bucket for its node."""
 
 
 class Loss(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -216,6 +218,7 @@ class Account(msgspec.Struct, array_like=True, frozen=True, gc=False):
     hits_total: int
     misses_total: int
     evictions_total: int
+    evicted_bytes_total: int
     refused_memory_total: int
     refused_quota_total: int
 

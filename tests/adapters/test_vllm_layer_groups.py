@@ -8,7 +8,19 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from vllmside import BLOCK, FINGERPRINT, Memory, Pool, Request, Store, chain, request, scheduling_of
+from vllmside import (
+    BLOCK,
+    FINGERPRINT,
+    Memory,
+    Pool,
+    Request,
+    Store,
+    blocks_in,
+    chain,
+    keys_of_hit,
+    request,
+    scheduling_of,
+)
 
 from p2pkv.adapters.vllm.identity import fingerprints
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
@@ -60,12 +72,12 @@ def test_a_hit_is_the_longest_prefix_whose_keys_are_all_there(
 ) -> None:
     hashes = chain(tokens // layers.hash_tokens)
     keys = SequenceKeys(FINGERPRINT, layers, [range(2)] * len(layers.groups), 2)
-    asked = keys.of_all(hashes)
+    asked = [key for group in layers.groups for key in keys.of(group, hashes)]
     assert len(set(asked)) == len(asked)
     lost = set(chance.sample(asked, min(len(asked), chance.randrange(4))))
     ends = range(layers.hit_tokens, min(limit, tokens) + 1, layers.hit_tokens)
-    right = max((end for end in ends if lost.isdisjoint(keys.of_hit(hashes, end))), default=0)
-    there = keys.presence(len(hashes), [key not in lost for key in asked])
+    right = max((end for end in ends if lost.isdisjoint(keys_of_hit(keys, hashes, end))), default=0)
+    there = blocks_in(Store(set(asked) - lost), keys).find(hashes, prefetch=False, within=None)
     assert layers.longest_hit(there, limit) == right
 
 
@@ -128,7 +140,7 @@ class Bench:
 
     def fill(self, hashes: list[bytes], *ends: int) -> None:
         for end in ends:
-            self.store.values |= dict.fromkeys(self.keys.of_hit(hashes, end), b"")
+            self.store.values |= dict.fromkeys(keys_of_hit(self.keys, hashes, end), b"")
 
 
 WINDOWED = LayerGroups([window(0, 9), full(1)], BLOCK)
@@ -162,8 +174,9 @@ def test_hits_end_where_vllm_lets_them_although_a_scratch_group_is_left_out() ->
 
 def test_only_what_the_longest_hit_would_need_is_prefetched() -> None:
     bench = Bench(WINDOWED)
+    bench.fill(chain(6), 8, 20)
     bench.scheduling.queued(request(24))
-    assert bench.store.prefetched == bench.keys.of_hit(chain(6), 20)
+    assert bench.store.prefetched == keys_of_hit(bench.keys, chain(6), 20)
 
 
 def test_a_group_saves_only_the_blocks_that_the_store_lacks() -> None:

@@ -359,9 +359,9 @@ def test_routers_hear_of_what_is_found_and_of_what_all_ranks_have_saved() -> Non
     bench.admit(r)
     (good,), (bad,) = bench.compute(r, 4), bench.compute(r, 4)
     bench.scheduling.arrived((), {good.job: 1, bad.job: 1}, [bad.job])
-    assert bench.scheduling.take_stored() == [(r, 0, keys[:1])]
+    assert bench.scheduling.take_stored() == [(r, 0, keys[:1], [False])]
     bench.scheduling.arrived((), {good.job: 1, bad.job: 1})
-    assert bench.scheduling.take_stored() == [(r, 1, keys[1:2])]
+    assert bench.scheduling.take_stored() == [(r, 1, keys[1:2], [False])]
 
 
 def test_events_are_off_unless_asked_for_and_need_those_of_vllm() -> None:
@@ -514,7 +514,7 @@ def test_only_the_last_lookup_of_a_consumer_is_counted(saved: int) -> None:
 def test_a_miss_counts_as_unanswered_only_if_a_node_of_that_block_is_silent() -> None:
     bench, silent = Bench(ranks=2), Unreachable()
     outcomes = [True, True, True, False, False, silent, True, True]
-    bench.store.submit_presence = lambda keys, done, **_: done(outcomes) or True  # type: ignore[method-assign]
+    bench.store.present = lambda keys, **_: outcomes  # type: ignore[method-assign]
     assert bench.matched(request(17)) == BLOCK
     assert bench.store.counted == [True, False, silent, False]
 

@@ -171,7 +171,7 @@ def stored(cluster):
 
 def stored_blocks(cluster):
     """Returns the hashes of all blocks, each of which may be stored as several values."""
-    return {key.rpartition(b"}")[2] for key in stored(cluster)}
+    return {key.rpartition(b"}")[2].rpartition(b".")[2] for key in stored(cluster)}
 
 
 def replace_values(cluster, change, keys):

@@ -12,6 +12,7 @@ from p2pkv.adapters.backlog import BacklogLimits
 from p2pkv.adapters.cache import CacheConfig
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.pace import Pace
+from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.savings import Savings
 from p2pkv.adapters.usage import Reporter
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
@@ -19,10 +20,11 @@ from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.adapters.vllm.metadata import Run
 from p2pkv.adapters.vllm.options import Options
+from p2pkv.adapters.vllm.request_blocks import RequestBlocks
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
 from p2pkv.adapters.vllm.scheduler.pins import BlockPins
 from p2pkv.adapters.vllm.scheduler.scheduler import ConnectorScheduler
-from p2pkv.adapters.workers import Workers
+from p2pkv.adapters.workers import Job, Workers
 from p2pkv.clock import SECOND_NS
 from p2pkv.errors import Unreachable
 from p2pkv.operations.piece_tables import PieceTable
@@ -67,7 +69,16 @@ def runs_of(
     """Returns the runs of a model with full attention, for blocks ``start`` to ``stop``."""
     needed = PLAIN.needed(FULL, start * BLOCK, stop * BLOCK)
     keys = SequenceKeys(FINGERPRINT, PLAIN, [[0]], length)
-    return keys.runs(FULL, hashes, [(block, blocks[block.position]) for block in needed])
+    placed = blocks_in(None, keys)
+    return placed.runs(FULL, hashes, [(block, blocks[block.position]) for block in needed])
+
+
+def blocks_in(store: Any, keys: SequenceKeys) -> RequestBlocks:
+    return RequestBlocks(Placer(store, by_host=False), keys)
+
+
+def keys_of_hit(keys: SequenceKeys, hashes: Sequence[bytes], tokens: int) -> list[bytes]:
+    return blocks_in(None, keys).keys_of_hit(hashes, tokens)
 
 
 class Store:
@@ -82,6 +93,7 @@ class Store:
         limits = BacklogLimits(self.config.jobs_max, self.config.jobs_bytes_max, 600 * SECOND_NS)
         self.load_pool, self.store_pool = Workers("loads", 1, limits), Workers("stores", 1, limits)
         self.client = SimpleNamespace(register_buffer=RegisteredMemory().register)
+        self.host = SimpleNamespace(has=lambda keys: [False] * len(keys))
         self.asked = 0
         self.down = False
         self.late: list[Callable[[], None]] | None = None
@@ -89,18 +101,16 @@ class Store:
         self.slow = threading.Lock()
         """Transfers wait for whoever holds it."""
 
-    def submit_presence(
-        self, keys: list[bytes], done: Callable[[list[Any]], None], *, prefetch: bool, within: Any
-    ) -> bool:
+    def submit_lookup(self, job: Job, *, ahead: bool) -> None:
         self.asked += 1
+        job.run() if self.late is None else self.late.append(job.run)
 
-        def answer() -> None:
-            done([Unreachable() if self.down else key in self.values for key in keys])
+    def present(self, keys: list[bytes], *, prefetch: bool, within: Any) -> list[Any]:
+        if prefetch:
+            self.prefetched = keys
+        return [Unreachable() if self.down else key in self.values for key in keys]
 
-        answer() if self.late is None else self.late.append(answer)
-        return True
-
-    def count(self, outcomes: list[Any], *, request: str, keys: list[bytes]) -> tuple[int, int]:
+    def count(self, outcomes: list[Any], *, request: str, keys_of_one: Any) -> tuple[int, int]:
         self.counted = outcomes
         return outcomes.count(True), len(outcomes) - outcomes.count(True)
 
@@ -109,9 +119,7 @@ class Store:
 
     def finished(self, request: str) -> None: ...
 
-    def load(
-        self, keys: Sequence[bytes], rows: Sequence[memoryview], within: Any, size: int, stream: Any
-    ) -> list[Any]:
+    def load(self, keys: Sequence[bytes], rows: Sequence[memoryview], **options: Any) -> list[Any]:
         outcomes: list[Any] = []
         self._wait()
         for key, row in zip(keys, rows, strict=True):

@@ -183,3 +183,12 @@ def test_bytes_on_disk_count_as_the_cost_of_a_move():
     for _ in range(2):
         meter.take(replace(sample, disk_bytes={0: 50, 1: 9000}))
     assert [(offer.bucket, offer.size) for offer in meter.report().offers] == [(0, 100), (1, 9000)]
+
+
+def test_a_node_that_writers_choose_offers_no_bucket_until_other_values_replace_theirs():
+    meter, offers = Meter(5, 1000), []
+    for put, placed in ((100, 90), (100, 90), (0, 0), (300, 0)):
+        row = Carried(size=100, read_bytes=1000, put_bytes=put, placed_bytes=placed)
+        meter.take(Sample(seconds=1, carried={0: row}, led={0: 1}, busy_s=0, capacity_bytes=100))
+        offers.append(len(meter.report().offers))
+    assert offers == [0, 0, 0, 1]

@@ -4,6 +4,7 @@ from collections import Counter
 
 from storeside import PAGE, named
 
+from p2pkv.adapters.keys import placed_tag
 from p2pkv.store.objects import Carried
 
 
@@ -14,6 +15,11 @@ def test_a_bucket_tells_once_what_it_has_carried(kv):
     size = kv.stats.value_bytes
     assert kv.store.take_carried() == {0: Carried(size, 1, PAGE, 20, 20 * PAGE, 20 * PAGE - size)}
     assert kv.store.take_carried() == {0: Carried(size)}
+
+
+def test_the_bytes_of_writers_that_have_chosen_the_node_are_told_apart(kv):
+    kv.fill([b"{%s}a" % placed_tag(b"run", 7), b"}", b"{tag}@host}", b"me@host"])
+    assert kv.store.take_carried()[0].placed_bytes == PAGE
 
 
 def test_early_and_late_reads_are_sampled_alike(kv):

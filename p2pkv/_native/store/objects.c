@@ -139,6 +139,14 @@ uint32_t object_discard(Store *store, uint32_t id) {
     return retire(store, id);
 }
 
+/* Returns true if the key's writer has chosen its node. See PLACED in adapters/keys.py. */
+static bool is_placed(const struct p2pkv_key *key) {
+    static const char mark[] = "@host";
+    const size_t length = sizeof mark - 1;
+    const uint8_t *end = memchr(key->bytes, '}', key->length);
+    return end && (size_t)(end - key->bytes) >= length && !memcmp(end - length, mark, length);
+}
+
 static void remember_departure(Store *store, const struct p2pkv_key *key, enum p2pkv_reason reason,
                                uint32_t written) {
     *departure_of(store, key) = (struct departure){p2pkv_chain_hash(key), written,
@@ -153,6 +161,7 @@ static void note_departure(Store *store, uint32_t id, const struct p2pkv_key *ke
     if (reason == P2PKV_EVICTED) {
         bucket_of(store, id)->carried.evicted_bytes += store->entries[id].size;
         account_of(store, id)->counters.evictions++;
+        account_of(store, id)->counters.evicted_bytes += store->entries[id].size;
     }
     store->lost.objects[reason]++;
     store->lost.bytes[reason] += store->entries[id].size;
@@ -416,6 +425,8 @@ void object_show(Store *store, uint32_t id, const struct p2pkv_key *key, uint32_
         p2pkv_add_tombstone(store, key);
     bucket_of(store, id)->carried.puts++;
     bucket_of(store, id)->carried.put_bytes += entry->size;
+    if (is_placed(key))
+        bucket_of(store, id)->carried.placed_bytes += entry->size;
     store->counters.puts++;
     store->counters.put_bytes += entry->size;
 }

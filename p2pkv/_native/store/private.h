@@ -68,7 +68,7 @@ struct pool {
 
 /* This counts a bucket's load. objects.Carried explains the fields. */
 struct carried {
-    uint64_t reads, read_bytes, puts, put_bytes, evicted_bytes;
+    uint64_t reads, read_bytes, puts, put_bytes, evicted_bytes, placed_bytes;
 };
 
 /* The sample of reads has at most this many objects. */
@@ -211,7 +211,7 @@ struct account {
     /* This is the average cost of a byte, over the recent puts that gave a cost. */
     double usual_cost;
     struct account_counters {
-        uint64_t hits, misses, evictions, refused_memory, refused_quota;
+        uint64_t hits, misses, evictions, evicted_bytes, refused_memory, refused_quota;
     } counters;
     struct p2pkv_tenant_shares shares;
 };

@@ -16,6 +16,8 @@ enum {
     /* Eviction copies a value under the lock only up to this size. The writer also ends a chunk
      * after this many bytes. */
     COPIED_MAX = 1 << 20,
+    /* A batch job's value that lives for at most this many seconds is not worth the drive's wear. */
+    FLEETING_S = 5,
     /* These flags are stored with a block. Pins concern only the memory. */
     KEPT = P2PKV_WRITE_ONCE | P2PKV_BATCH
 };
@@ -106,9 +108,15 @@ static bool is_admitted(const Store *store, uint32_t id, const struct p2pkv_key 
     return *ghost == name;
 }
 
+static bool is_fleeting(const Store *store, uint32_t id) {
+    return store->records[id].flags & P2PKV_BATCH &&
+           has_expired(store, id, store->now + (uint64_t)FLEETING_S * SECOND);
+}
+
 void tier_admit(Store *store, uint32_t id) {
     struct tier *tier = &store->tier;
-    if (!tier->disk || ring_of(store, id) == HOT_RING || store->records[id].flags & DORMANT)
+    if (!tier->disk || ring_of(store, id) == HOT_RING || store->records[id].flags & DORMANT ||
+        is_fleeting(store, id))
         return;
     store->records[id].flags |= ADMITTED;
     if (tier->counts.queued - tier->counts.taken < QUEUE_MAX)
@@ -181,6 +189,8 @@ bool tier_keeps(Store *store, uint32_t id) {
     struct p2pkv_block block;
     if (tier_find(store, &key, &block, store->now))
         return true;
+    if (is_fleeting(store, id))
+        return false;
     if (!is_admitted(store, id, &key)) {
         uint16_t name, *ghost = ghost_of(store, &key, &name);
         *ghost = name;

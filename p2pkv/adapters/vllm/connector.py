@@ -26,6 +26,7 @@ from p2pkv import clock
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import CLOSE_TIMEOUT_S
 from p2pkv.adapters.notices import Notices
+from p2pkv.adapters.placement.placer import Placer, places_by_host
 from p2pkv.adapters.retention import Retention
 from p2pkv.adapters.vllm import internals, register
 from p2pkv.adapters.vllm.cacheable import check_cacheable, check_launcher, is_plain, layer_groups
@@ -89,7 +90,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._pausing = False
         self._cache = self._options.open(log)
         self._cache.counts_savings = False  # A worker sees shards, and not what becomes of a load.
-        self._workers = 1
+        self._hosts: list[str] = []
+        """The host of each worker."""
         self._retention = Retention(self._cache, self._tally.add)
         self._cache.usage.model = fingerprints.model_name(vllm_config.model_config, self._options)
 
@@ -122,7 +124,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         _, hash_tokens = resolve_kv_cache_block_sizes(self._kv_cache_config, config)
         layers = layer_groups(self._kv_cache_config, kv_cache_manager, hash_tokens)
         facts = core.ask_workers(_facts_of)
-        self._workers = len(facts)
+        self._hosts = [worker.host for worker in sorted(facts, key=lambda worker: worker.rank)]
         by_name = fingerprints.of_connector(config, layers, facts, DEFAULT_NONE_HASH_SEED, options)
         shape = fingerprints.across_ranks(by_name, facts)
         naming = BlockNaming(options)
@@ -137,8 +139,10 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             log.warning(
                 'kv_load_failure_policy is not "recompute": a failed load fails its request'
             )
+        by_host = places_by_host(options.placement, options.naming)
+        placer = Placer(self._cache, by_host=by_host, ttl_s=options.ttl_s)
         self._scheduler = ConnectorScheduler(
-            Lookups(self._cache, options.lookup_wait_s, self._tally),
+            Lookups(self._cache, options.lookup_wait_s, self._tally, placer),
             options,
             layers,
             lambda fingerprint: SequenceKeys(fingerprint, layers, shards, options.blocks_per_group),
@@ -168,7 +172,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     def on_new_request(self, request: Any) -> None:
         if self._scheduler is not None:
             fetches = self._retention.arrived(request.request_id, request.kv_hints)
-            self._scheduler.queued(request, fetches)
+            self._scheduler.queued(request, fetches, clock.monotonic())
 
     def may_load_async(self, request: Any) -> bool:
         """Returns True if vLLM may start the request's load while its batch is full.
@@ -208,7 +212,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             self._cache.savings.loaded(tokens, self._scheduler.prefills.token_s, now)
         state = scheduler_output.kv_connector_block_state
         states = state.boundary_state_offloads
-        return PlanMetadata(self._scheduler.plan(scheduled, state.get_block_ids, states))
+        plan = self._scheduler.plan(scheduled, state.get_block_ids, states)
+        return PlanMetadata(plan._replace(hosts=self._hosts) if plan.loads else plan)
 
     def update_connector_output(self, connector_output: Any) -> None:
         if self._scheduler is None:
@@ -219,7 +224,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._scheduler.loads_ended(connector_output.finished_recving or ())
         for blocks, size, seconds in done.loads:
             self._scheduler.pace.loaded(blocks, size, seconds, clock.monotonic())
-            self._cache.savings.spent(seconds / self._workers)  # They load side by side.
+            self._cache.savings.spent(seconds / len(self._hosts))  # They load side by side.
 
     def take_events(self) -> list[Any]:
         if self._events is None or self._scheduler is None:
@@ -314,6 +319,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._worker = ConnectorWorker(
             self._cache, first.pages, first.first_shard, self._options, self._tally,
             writer=first.writer, more_groups=more, registers=not sleeps_unannounced,
+            rank=memory.facts.rank, replicas=first.replicas,
         )  # fmt: skip
 
     def unregister_kv_caches(self) -> None:
@@ -401,7 +407,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         """Gives the saves under way ``shutdown_timeout_s`` to end, and disconnects."""
         if self._events is not None:
             self._events.close()
-        saved = self._worker is None or self._worker.flush(self._options.shutdown_timeout_s)
+        saved = self._cache.flush(self._options.shutdown_timeout_s)
         self._retention.close()
         try:
             self._cache.close(CLOSE_TIMEOUT_S if saved else 0.0)  # The saves have had their time.

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 
-from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroups
+from p2pkv.adapters.vllm.request_blocks import RequestBlocks
 
 EVENT_HASH_BYTES = 8
 """KV events, and so routers, name a block by the end of its hash."""
@@ -24,13 +24,13 @@ def named_hashes(hashes: Sequence[bytes], fetches: Collection[int]) -> int:
 
 
 def keys_of_hits(
-    keys: SequenceKeys, layers: LayerGroups, chain: Sequence[bytes], ends: Iterable[int]
+    blocks: RequestBlocks, layers: LayerGroups, chain: Sequence[bytes], ends: Iterable[int]
 ) -> list[bytes]:
     """Returns the keys that the last hit up to each of these numbers of tokens needs."""
     named = len(chain) * layers.hash_tokens
     hits = {min(end, named) // layers.hit_tokens * layers.hit_tokens for end in ends}
     wanted = [max(hits)] if layers.plain else sorted(hits)
-    lists = [keys.of_hit(chain, end) for end in wanted if end]
+    lists = [blocks.keys_of_hit(chain, end) for end in wanted if end]
     return lists[0] if len(lists) == 1 else list({key: None for some in lists for key in some})
 
 

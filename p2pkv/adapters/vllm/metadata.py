@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from p2pkv.adapters.keys import Fingerprint
+from p2pkv.adapters.keys import HASHED, Fingerprint
 
 LOG = "vllm.p2pkv"
 """Name of the logger: below vLLM's own, so that it goes where that goes."""
@@ -24,6 +24,7 @@ class Run(NamedTuple):
     """The number of their group of layers."""
     first_shard: int = 0
     """Keys count the shards of that group from this number (see ``sequence_keys``)."""
+    home: int = HASHED
 
 
 class Transfer(NamedTuple):
@@ -52,6 +53,8 @@ class StepPlan(NamedTuple):
     """The fingerprint of the keys, or None until the workers have described their memory."""
     loads: list[Transfer]
     saves: list[Transfer]
+    hosts: Sequence[str] = ()
+    """The host of each rank, if there are loads."""
 
 
 class WorkerFacts(NamedTuple):
@@ -63,6 +66,9 @@ class WorkerFacts(NamedTuple):
     """All that the order of bytes in the worker's own blocks depends on."""
     layout_by_head: str = ""
     """The layout of a shard of KV heads, whatever the parallelism, or "" if blocks are not cut."""
+    rank: int = 0
+    host: str = ""
+    """A name that all workers of one host share."""
 
 
 class SavesDone:

@@ -10,6 +10,7 @@ from msgspec import Meta as Limit
 from p2pkv.adapters.harmless import Patterns
 from p2pkv.adapters.loaders import NamingOption
 from p2pkv.adapters.options import ClusterOptions
+from p2pkv.adapters.placement.placer import PlacementOption
 from p2pkv.adapters.watching import BLOCKS_MAX
 from p2pkv.config import Duration, Positive
 from p2pkv.errors import ConfigError
@@ -32,6 +33,12 @@ class Options(ClusterOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
     """Engines with different ones share nothing."""
     fingerprint: str = ""
     """If given: the engine does not start with another one. The log tells it."""
+    placement: PlacementOption = None
+    """Where blocks are saved: on the engine's "host", or spread by "hash". The default is "host",
+    unless ``naming`` is that of an earlier release."""
+    relay_wait_s: Duration = 0.1
+    """Ranks of one host that load the same bytes wait this long for each other's parts of a remote
+    hit. With 0, each fetches all of it."""
     blocks_per_group: Count = 64
     """Consecutive blocks that lie on one node."""
     shards_per_block: Annotated[int, Limit(ge=1, le=256)] = 8
@@ -58,8 +65,9 @@ class Options(ClusterOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
     this many bytes on average. Otherwise they are staged."""
     shutdown_timeout_s: Duration = 5.0
     """Saves that are under way when the engine ends get this much time."""
-    events_medium: Literal["CPU", "STORAGE"] | None = None
-    """The medium under which the store's blocks appear among vLLM's KV events, or None for none."""
+    events_medium: Literal["CPU", "STORAGE", "by_host"] | None = None
+    """The medium under which the store's blocks appear among vLLM's KV events, or None for none.
+    With "by_host", it is CPU for those on the engine's host and STORAGE for the others."""
     events_blocks_max: Annotated[int, Limit(ge=1)] = BLOCKS_MAX
     """Routers credit at most this many of the store's blocks to this engine."""
 

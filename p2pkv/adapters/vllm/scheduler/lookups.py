@@ -4,15 +4,23 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
 from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.placement.placer import Placer
+from p2pkv.adapters.vllm import hinted
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroups, Presence
+from p2pkv.adapters.vllm.request_blocks import RequestBlocks
 from p2pkv.adapters.vllm.tally import Tally
+from p2pkv.adapters.workers import Job
+from p2pkv.clock import MILLISECOND_NS
 from p2pkv.errors import P2PKVError
+
+FRESH_NS = 250 * MILLISECOND_NS
+"""A request that has been queued for longer than this is looked up again at its turn."""
 
 
 class Question(NamedTuple):
@@ -28,14 +36,17 @@ class Question(NamedTuple):
     """Blocks that would take longer to come up from disk are misses."""
     promised: int = 0
     """A producer has said that it is saving so many blocks of the request."""
+    hinted_tokens: int = 0
+    """A hint asks to fetch what a hit of so many tokens needs."""
 
 
 class Found:
     """What a lookup found, once ``ready``."""
 
-    __slots__ = ("complete", "count", "early", "full_prefix", "ready", "there", "tokens")
-
-    def __init__(self) -> None:
+    def __init__(self, question: Question, blocks: RequestBlocks, now: int) -> None:
+        self.question = question
+        self.blocks = blocks
+        self.asked_at = now
         self.ready = threading.Event()
         self.tokens = 0
         """The length of the hit."""
@@ -46,115 +57,136 @@ class Found:
         """True if the blocks that were not found are known to be absent."""
         self.early = False
         """True if the producer has yet to save some of the promised blocks."""
-        self.count: Callable[[Found], None] | None = None
-        """Counts an early answer. That waits for ``accept``, since a later one may replace it."""
+        self.uncounted: list[Any] | None = None
+        """The outcome for each block of the sequence, until the scheduler accepts this answer."""
 
 
 class Lookups:
-    """The lookups of requests, by the requests' ids.
+    """The lookups of requests, by the requests' ids. One thread calls it.
 
     The first question of a request waits for its answer for up to ``wait_s``, which most answers
     need less than; later ones do not wait at all.
     """
 
-    def __init__(self, cache: Cache, wait_s: float, tally: Tally) -> None:
+    def __init__(
+        self, cache: Cache, wait_s: float, tally: Tally, placer: Placer | None = None
+    ) -> None:
         self._cache = cache
         self._wait_s = wait_s
         self._tally = tally
+        self._placer = placer or Placer(cache, by_host=False)
+        self._ahead: dict[str, Found] = {}
         self._found: dict[str, Found] = {}
+        self._blocks: dict[str, RequestBlocks] = {}
 
-    def found(self, question: Question) -> Found | None:
-        """Starts the request's lookup if it is new.
+    def queued(self, question: Question, now: int) -> None:
+        """Looks a request up ahead of its turn, which marks its blocks and brings them up from
+        disk."""
+        self._ahead[question.request] = self._ask(question, now, ahead=True)
+
+    def found(self, question: Question, now: int) -> Found | None:
+        """Starts the request's lookup unless it has a fresh one.
 
         Returns its answer, or None if that has not come.
         """
-        found = self._found.get(question.request)
+        name = question.request
+        found = self._found.get(name)
         if found is None:
-            found = self._found[question.request] = Found()
-            self._ask(question._replace(hashes=list(question.hashes)), found)
+            found = self._ahead.pop(name, None)
+            if found is None or not _answers(found, question, now):
+                found = self._ask(question, now, ahead=False)
+            self._found[name] = found
             found.ready.wait(self._wait_s)
-        return found if found.ready.is_set() else None
+        if not found.ready.is_set():
+            return None
+        if not found.early:
+            self.accept(found)
+        return found
 
-    @staticmethod
-    def accept(found: Found) -> None:
-        """Takes an early answer as the last one, and counts it."""
-        count, found.count = found.count, None
-        if count is not None:
-            count(found)
-
-    def prefetch(self, keys: list[bytes]) -> None:
-        self._cache.submit_prefetch(keys)
+    def accept(self, found: Found) -> None:
+        """Takes an answer as the last one, and counts it for the log, the cluster and vLLM."""
+        outcomes, found.uncounted = found.uncounted, None
+        if outcomes is None:
+            return
+        request, layers, keys, hashes = found.question[:4]
+        first = layers.groups[0]
+        # The keys of any one block tell how many keys and tokens each block counts for.
+        sample = keys.of(first, hashes, 0, 1) * (layers.block_tokens // first.block_tokens)
+        hits, misses = self._cache.count(outcomes, request=request, keys_of_one=sample)
+        self._tally.add(hit_blocks=hits, missed_blocks=misses)
 
     def known(self, request: str) -> Found | None:
         """Returns the answer to the request's lookup if there is one, and asks nothing."""
         found = self._found.get(request)
         return found if found is not None and found.ready.is_set() else None
 
+    def blocks(self, request: str, keys: SequenceKeys) -> RequestBlocks:
+        """Returns where the request's blocks lie, as far as its last lookup and its saves tell."""
+        if request not in self._blocks:
+            self._blocks[request] = RequestBlocks(self._placer, keys)
+        return self._blocks[request]
+
     def forget(self, request: str) -> None:
         """Forgets the request's answer, so that its next question is asked anew."""
+        self._ahead.pop(request, None)
         self._found.pop(request, None)
 
     def forget_all(self) -> None:
-        self._found.clear()
+        for known in (self._ahead, self._found, self._blocks):
+            known.clear()
 
     def finished(self, request: str) -> None:
         self.forget(request)
+        self._blocks.pop(request, None)
         self._cache.finished(request)
 
-    def _ask(self, question: Question, found: Found) -> None:
-        begin, keys = time.perf_counter(), question.keys.of_all(question.hashes)
+    def _ask(self, question: Question, now: int, *, ahead: bool) -> Found:
+        blocks = self._blocks[question.request] = RequestBlocks(self._placer, question.keys)
+        found = Found(question._replace(hashes=list(question.hashes)), blocks, now)
+        end = partial(self._end, found, time.perf_counter())
 
-        def done(outcomes: list[Any]) -> None:
-            self._answer(question, keys, found, outcomes, begin)
+        def run() -> None:
+            try:
+                self._look_up(found)
+            except P2PKVError:
+                found.complete = False
+            finally:
+                end()
 
-        # A hit of a hybrid model needs few of these keys. The others are not to count as used,
+        self._cache.submit_lookup(Job(run, lambda why: end()), ahead=ahead)
+        return found
+
+    # -- on the threads of the cache
+
+    def _look_up(self, found: Found) -> None:
+        question, blocks, layers = found.question, found.blocks, found.question.layers
+        # A hit of a hybrid model needs few of these blocks. The others are not to count as used,
         # nor to be read from disk.
-        plain = question.layers.plain
-        within = question.within_s if plain else None
-        if not self._cache.submit_presence(keys, done, prefetch=plain, within=within):
-            done([])
+        within = question.within_s if layers.plain else None
+        found.there = blocks.find(question.hashes, prefetch=layers.plain, within=within)
+        found.tokens = layers.longest_hit(found.there, question.tokens_max)
+        found.full_prefix = layers.full_prefix(found.there)
+        errors = blocks.errors()
+        found.complete = not errors
+        found.early = found.complete and found.tokens // layers.block_tokens < question.promised
+        length = len(question.hashes) * layers.hash_tokens // layers.block_tokens
+        hits = (found.full_prefix if layers.plain else found.tokens) // layers.block_tokens
+        found.uncounted = [True] * hits + [errors.get(at, False) for at in range(hits, length)]
+        if not layers.plain:
+            ends = found.tokens, question.hinted_tokens
+            if keys := hinted.keys_of_hits(blocks, layers, question.hashes, ends):
+                self._cache.submit_prefetch(keys)
 
-    def _answer(
-        self, question: Question, keys: list[bytes], found: Found, outcomes: list[Any], begin: float
-    ) -> None:
-        layers = question.layers
-        found.complete = bool(outcomes) and _first_error(outcomes) is None
-        if outcomes:
-            found.there = question.keys.presence(len(question.hashes), outcomes)
-            found.tokens = layers.longest_hit(found.there, question.tokens_max)
-            found.full_prefix = layers.full_prefix(found.there)
-            count = partial(self._count, question, keys, outcomes)
-            if found.complete and found.tokens // layers.block_tokens < question.promised:
-                found.early, found.count = True, count
-            else:
-                count(found)
-        found.ready.set()
+    def _end(self, found: Found, begin: float) -> None:
         seconds, unavailable = time.perf_counter() - begin, int(not found.complete)
         self._cache.savings.spent(seconds)
         self._tally.add(lookups=1, lookups_unavailable=unavailable, lookup_seconds=seconds)
-
-    def _count(
-        self, question: Question, keys: list[bytes], outcomes: list[Any], found: Found
-    ) -> None:
-        """Counts an answer in blocks of the sequence, for the log, the cluster and vLLM alike."""
-        layers, first = question.layers, question.layers.groups[0]
-        blocks = len(question.hashes) * layers.hash_tokens // layers.block_tokens
-        hits = (found.full_prefix if layers.plain else found.tokens) // layers.block_tokens
-        # The first group's keys come first, and each block of the sequence has ``width`` of them.
-        shards, name_tokens = question.keys.shards(first), layers.name_tokens(first)
-        width = shards * layers.block_tokens // name_tokens
-        misses: list[Any] = [False] * (blocks - hits)
-        if not found.complete:
-            of_others = _first_error(outcomes[blocks * width :]) or False
-            starts = range(hits * width, blocks * width, width)
-            misses = [_first_error(outcomes[at : at + width]) or of_others for at in starts]
-        step = shards * first.block_tokens // name_tokens
-        counted = [key for shard in range(shards) for key in keys[shard : blocks * width : step]]
-        hit_blocks, missed_blocks = self._cache.count(
-            [True] * hits + misses, request=question.request, keys=counted
-        )
-        self._tally.add(hit_blocks=hit_blocks, missed_blocks=missed_blocks)
+        found.ready.set()
 
 
-def _first_error(outcomes: list[Any]) -> P2PKVError | None:
-    return next((outcome for outcome in outcomes if isinstance(outcome, P2PKVError)), None)
+def _answers(ahead: Found, question: Question, now: int) -> bool:
+    """Returns True if a lookup that was begun ahead of a request's turn can serve at its turn."""
+    asked = ahead.question
+    is_same = asked.tokens_max == question.tokens_max and asked.hashes[-1] == question.hashes[-1]
+    was_dropped = ahead.ready.is_set() and not ahead.there
+    return is_same and not was_dropped and now - ahead.asked_at < FRESH_NS

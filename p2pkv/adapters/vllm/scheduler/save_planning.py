@@ -6,15 +6,17 @@ from collections.abc import Callable, Iterable, Sequence
 
 from p2pkv.adapters.pace import Pace
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
-from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind, Needed
-from p2pkv.adapters.vllm.metadata import Run, Transfer
+from p2pkv.adapters.vllm.metadata import Transfer
 from p2pkv.adapters.vllm.options import Options
+from p2pkv.adapters.vllm.request_blocks import Held, RequestBlocks
 from p2pkv.adapters.vllm.scheduler.saving import Saving
 from p2pkv.adapters.vllm.scheduler.tracking import State, Tables, Tracked, VllmRequest, held
 
 TablesOf = Callable[[str], Tables | None]
 """Gives the tables of a request. vLLM copies them for that, so they are asked for only at need."""
+InStore = tuple[VllmRequest, RequestBlocks, int, int]
+"""Says that a request's blocks from one to another are in the store, and where."""
 
 
 class SavePlanner:
@@ -24,12 +26,12 @@ class SavePlanner:
         self,
         options: Options,
         layers: LayerGroups,
-        keys: SequenceKeys,
+        blocks_of: Callable[[str], RequestBlocks],
         names: BlockNames,
-        saving: Saving[tuple[VllmRequest, int, int]],
+        saving: Saving[InStore],
         pace: Pace,
     ) -> None:
-        self.keys = keys
+        self._blocks_of = blocks_of
         self._options = options
         self._layers = layers
         self._block = layers.block_tokens
@@ -95,7 +97,7 @@ class SavePlanner:
             tracked.postponed = full
             return
         tracked.saved = full
-        runs: list[Run] = []
+        wanted: list[tuple[LayerGroup, Held]] = []
         for group in self._layers.groups:
             if group.kind is not LayerKind.RECURRENT:
                 useful = self._layers.useful(group, start * self._block, full * self._block)
@@ -103,11 +105,18 @@ class SavePlanner:
                     tracked, group, held(useful, tables[group.number], self._pins.null_block)
                 )
                 # A block that is held is being saved for another request that begins alike.
-                wanted = [pair for pair in blocks if pair[1] not in self._pins]
-                runs += self.keys.runs(group, chain, wanted)
-        if runs:
-            save = Transfer(self._saving.job(), name, runs, cost_s=self._pace.cost_s(0))
-            self._saving.add(save, (tracked.request, start, full))
+                if own := [pair for pair in blocks if pair[1] not in self._pins]:
+                    wanted.append((group, own))
+        if wanted:
+            note = tracked.request, self._blocks_of(name), start, full
+            self._saving.add(self._transfer(name, chain, wanted), note)
+
+    def _transfer(
+        self, name: str, chain: Sequence[bytes], wanted: Iterable[tuple[LayerGroup, Held]]
+    ) -> Transfer:
+        place, byte_cost_s = self._blocks_of(name).place, self._pace.byte_cost_s
+        runs = [run for group, blocks in wanted for run in place(group, chain, blocks, byte_cost_s)]
+        return Transfer(self._saving.job(), name, runs, cost_s=self._pace.cost_s(0))
 
     def save_states(
         self, tracked: Tracked, states: Sequence[State], step_tokens: int, tables_of: TablesOf
@@ -123,7 +132,7 @@ class SavePlanner:
             sizes = (group.block_tokens for group in layers.groups if group.number in offered)
             if not all(_is_certain(tracked.request, step_tokens, end, size) for size in sizes):
                 continue
-            runs: list[Run] = []
+            wanted: list[tuple[LayerGroup, Held]] = []
             for group in layers.groups:
                 if group.kind is not LayerKind.RECURRENT:
                     begun = layers.needed(group, end - end % self._block, end)
@@ -132,13 +141,13 @@ class SavePlanner:
                     blocks = [(layers.needed(group, 0, end)[-1], offered[group.number])]
                 else:
                     continue
-                runs += self.keys.runs(group, chain, self._unsaved(tracked, group, blocks))
-            if runs and not self._may_save():
+                if unsaved := self._unsaved(tracked, group, blocks):
+                    wanted.append((group, unsaved))
+            if wanted and not self._may_save():
                 self._dropped += 1
                 continue
-            if runs:
-                save = Transfer(self._saving.job(), name, runs, cost_s=self._pace.cost_s(0))
-                self._saving.add_after_step(save)
+            if wanted:
+                self._saving.add_after_step(self._transfer(name, chain, wanted))
             tracked.last_state = max(tracked.last_state, end)
 
 

@@ -22,11 +22,12 @@ from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroups
 from p2pkv.adapters.vllm.metadata import Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
+from p2pkv.adapters.vllm.request_blocks import RequestBlocks
 from p2pkv.adapters.vllm.scheduler.loads import LoadsUnderWay
 from p2pkv.adapters.vllm.scheduler.lookups import Found, Lookups, Question
 from p2pkv.adapters.vllm.scheduler.pins import BlockPins
 from p2pkv.adapters.vllm.scheduler.prefills import PrefillTimes
-from p2pkv.adapters.vllm.scheduler.save_planning import SavePlanner, TablesOf
+from p2pkv.adapters.vllm.scheduler.save_planning import InStore, SavePlanner, TablesOf
 from p2pkv.adapters.vllm.scheduler.saving import Saving
 from p2pkv.adapters.vllm.scheduler.tracking import State, Tables, Tracked, VllmRequest, held
 from p2pkv.clock import SECOND_NS
@@ -51,6 +52,8 @@ class Stored(NamedTuple):
     start: int
     keys: list[tuple[bytes, ...]]
     """Each entry holds the keys of all shards of one block in the first group of layers."""
+    local: list[bool]
+    """Says for each block whether all of these keys lie on the engine's host."""
 
 
 class Handover:
@@ -112,8 +115,7 @@ class ConnectorScheduler:
         self._keys = keys(fingerprint)
         self._names = names
         self._pins = pins
-        self._saving: Saving[tuple[VllmRequest, int, int]] = Saving(pins)
-        """Each save has its request, and from which block to which."""
+        self._saving: Saving[InStore] = Saving(pins)
         self._tracked: dict[str, Tracked] = {}
         self._own: dict[str, int] = {}
         """Blocks that the engine has of requests that are not allocated yet."""
@@ -125,14 +127,17 @@ class ConnectorScheduler:
         self._unsent: list[Transfer] = []
         """These loads go to the workers with the next plan."""
         self._loaded_tokens = 0
-        self._in_store: list[tuple[VllmRequest, int, int]] = []
-        self._planner = SavePlanner(options, layers, self._keys, names, self._saving, self.pace)
+        self._in_store: list[InStore] = []
+        self._planner = SavePlanner(options, layers, self._blocks_of, names, self._saving, pace)
         self._refused = refused
 
     def move_to(self, fingerprint: Fingerprint) -> None:
         """Uses this fingerprint from now on, and forgets what was known of the former keys."""
-        self._keys = self._planner.keys = self._keys_of(fingerprint)
+        self._keys = self._keys_of(fingerprint)
         self.forget_stored()
+
+    def _blocks_of(self, name: str) -> RequestBlocks:
+        return self._lookups.blocks(name, self._keys)
 
     def forget_stored(self) -> None:
         """Forgets what was found or saved so far, since it is no longer in the store."""
@@ -180,19 +185,21 @@ class ConnectorScheduler:
 
     # -- what can be loaded
 
-    def queued(self, request: VllmRequest, fetches: Collection[int] = ()) -> None:
-        """Has a waiting request's blocks loaded from disk, and marks those that the engine has.
+    def queued(self, request: VllmRequest, fetches: Collection[int] = (), now: int = 0) -> None:
+        """Begins the lookup of a waiting request, which also marks the blocks that the engine has.
 
         The ``fetches`` of its hints tell where a hit ends, and so which window it needs.
         """
-        chain = self._names.of(request)
-        tokens = len(chain) * self._layers.hash_tokens
-        if not self._layers.plain:
-            tokens = self._usable(request, chain)
-        named = hinted.named_hashes(request.block_hashes, fetches) if fetches else 0
-        ends = tokens, named * self._layers.hash_tokens
-        if keys := hinted.keys_of_hits(self._keys, self._layers, chain, ends):
-            self._lookups.prefetch(keys)
+        if chain := self._names.of(request):
+            named = hinted.named_hashes(request.block_hashes, fetches) if fetches else 0
+            question, tokens = self._question(request, chain, 0), named * self._layers.hash_tokens
+            self._lookups.queued(question._replace(hinted_tokens=tokens), now)
+
+    def _question(self, request: VllmRequest, chain: Sequence[bytes], own_tokens: int) -> Question:
+        name, usable = request.request_id, self._usable(request, chain)
+        budget = self._budget_s(request, self._blocks(usable - own_tokens))
+        promised = min(self._promised(request), usable // self._block)
+        return Question(name, self._layers, self._keys, chain, usable, budget, promised)
 
     def matched(self, request: VllmRequest, computed_tokens: int, now: int) -> int | None:
         """Tokens that can be loaded beyond those that the engine has; None: ask again later."""
@@ -202,10 +209,8 @@ class ConnectorScheduler:
         self._own[name] = computed_tokens // self._block
         if not self._may_load(request) or computed_tokens >= usable:
             return 0
-        budget = self._budget_s(request, self._blocks(usable - computed_tokens))
-        promised = min(self._promised(request), usable // self._block)
-        question = Question(name, self._layers, self._keys, chain, usable, budget, promised)
-        found = self._lookups.found(question)
+        question = self._question(request, chain, computed_tokens)
+        found = self._lookups.found(question, now)
         if found is None or self._waits(request, found, now):
             return None
         self._ask_for_shared_state(request, found, computed_tokens, usable)
@@ -214,7 +219,7 @@ class ConnectorScheduler:
             return 0
         if self._loads.should_wait(request, computed_tokens, computed_tokens + more):
             return None
-        pays = budget is None or self.pace.pays(self._blocks(more), now)
+        pays = question.within_s is None or self.pace.pays(self._blocks(more), now)
         self._declined[name] = 0 if pays else self._blocks(more)
         return more if pays else 0
 
@@ -290,7 +295,7 @@ class ConnectorScheduler:
         own, found = self._own.pop(name, None), self._lookups.known(name)
         self._lookups.forget(name)
         if found is not None:
-            self._note_stored(request, 0, found.full_prefix // self._block)
+            self._note_stored((request, found.blocks, 0, found.full_prefix // self._block))
         if own is None:
             return
         start = own * self._block
@@ -315,7 +320,7 @@ class ConnectorScheduler:
         runs: list[Run] = []
         for group in layers.groups:
             every = layers.needed(group._replace(skipped=lambda tokens: 0), start, end)
-            runs += self._keys.runs(
+            runs += self._blocks_of(request.request_id).runs(
                 group, chain, held(every, tables[group.number], self._pins.null_block)
             )
         length = self._blocks(end - start)
@@ -394,7 +399,7 @@ class ConnectorScheduler:
     ) -> None:
         """Blocks that could not be loaded; how many workers ended each save; saves that failed."""
         for note in self._saving.ended(saves, unsaved):
-            self._note_stored(*note)
+            self._note_stored(note)
         failed = set(failed)
         if failed:
             for tracked in self._tracked.values():
@@ -416,21 +421,23 @@ class ConnectorScheduler:
                 tracked.saved, tracked.there = min(tracked.saved, tracked.load_start + i), ()
                 return
 
-    def _note_stored(self, request: VllmRequest, start: int, stop: int) -> None:
+    def _note_stored(self, note: InStore) -> None:
         if self._options.events_medium:
-            self._in_store.append((request, start, stop))
+            self._in_store.append(note)
 
     def take_stored(self) -> list[Stored]:
         """Returns, for routers, what was found or saved by all ranks since the last call."""
         noted, self._in_store = self._in_store, []
         stored, first = [], self._layers.groups[0]
-        for request, start, stop in noted:
+        for request, blocks, start, stop in noted:
             chain = self._names.of(request)
             if request.request_id not in self._tracked:
                 self._names.finished(request.request_id)
             if start < stop <= len(chain):
-                keys = [iter(self._keys.of(first, chain, start, stop))] * self._keys.shards(first)
-                stored.append(Stored(request, start, list(zip(*keys, strict=True))))
+                keys = blocks.keys(first, chain, range(start, stop))
+                shards = self._keys.shards(first)
+                local = list(map(all, _by_block(blocks.are_local(keys), shards)))
+                stored.append(Stored(request, start, _by_block(keys, shards), local))
         return stored
 
     def keys_to_retain(self, request: VllmRequest) -> list[bytes]:
@@ -440,7 +447,8 @@ class ConnectorScheduler:
         ends = hinted.ends_of_turn(
             self._layers, request.num_prompt_tokens, saved, tracked.last_state
         )
-        return hinted.keys_of_hits(self._keys, self._layers, self._names.of(request), ends)
+        blocks = self._blocks_of(request.request_id)
+        return hinted.keys_of_hits(blocks, self._layers, self._names.of(request), ends)
 
     def finished(self, request: VllmRequest) -> dict[str, Any] | None:
         """Forgets a request that has ended.
@@ -465,3 +473,7 @@ class ConnectorScheduler:
             last = tracked.last_state // self._block
             blocks = last if last <= blocks else 0
         return {FINGERPRINT_PARAM: self._keys.digest, BLOCKS_PARAM: blocks}
+
+
+def _by_block(of_shards: Iterable[Any], shards: int) -> list[tuple[Any, ...]]:
+    return list(zip(*[iter(of_shards)] * shards, strict=True))

@@ -17,6 +17,8 @@ from p2pkv.adapters.vllm.worker import shards
 from p2pkv.adapters.vllm.worker.pages import TorchPages, pages_by_head, pages_of
 from p2pkv.adapters.vllm.worker.shards import HeldShards
 from p2pkv.adapters.vllm.worker.worker import GroupMemory
+from p2pkv.protocol.wire import HOST
+from p2pkv.transport.shared_memory import host_facts
 
 BACKENDS_BY_HEAD = ("CPU_ATTN", "FLASH_ATTN", "FLASHINFER", "TRITON_ATTN")
 """These keep all that belongs to a KV head under that head's index in the cache's tensor."""
@@ -61,9 +63,10 @@ class WorkerMemory:
         # A scratch group has no pages here, so nothing can touch its blocks.
         self.groups = [GroupMemory(TorchPages([]), 0, writer=False)] * len(every)
         for number, own_pages, shard in zip(kept, pages, held, strict=True):
-            self.groups[number] = GroupMemory(own_pages, shard.first, shard.writes)
+            self.groups[number] = GroupMemory(own_pages, shard.first, shard.writes, shard.replicas)
         ranges = [range(g.first_shard, g.first_shard + g.pages.shards) for g in self.groups]
-        self.facts = WorkerFacts(ranges, layout, layout_by_head)
+        host = str(host_facts().get(HOST) or platform.node())
+        self.facts = WorkerFacts(ranges, layout, layout_by_head, self._rank, host)
 
     def _whole_pages(self, group: Any) -> TorchPages:
         sizes = {name: spec.page_size_bytes for name, spec in internals.layer_specs(group).items()}

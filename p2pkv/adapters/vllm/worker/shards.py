@@ -9,8 +9,10 @@ MLA has one latent head, of which every rank has a copy, so it is stored once.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
+
+from p2pkv.adapters.placement.relay import SameRanks
 
 
 class HeldShards(NamedTuple):
@@ -20,6 +22,8 @@ class HeldShards(NamedTuple):
     number: int
     writes: bool
     """False if another worker has the same bytes, and saves them."""
+    replicas: int = 1
+    """So many consecutive ranks hold the same bytes."""
 
 
 def total_heads(own: int, of_model: int, ranks: int, *, all_alike: bool) -> int | None:
@@ -52,4 +56,11 @@ def by_head(
 
 def by_rank(rank: int, replicas: int) -> HeldShards:
     """Returns the one shard of a rank, where so many consecutive ranks hold the same bytes."""
-    return HeldShards(rank // replicas, 1, rank % replicas == 0)
+    return HeldShards(rank // replicas, 1, rank % replicas == 0, replicas)
+
+
+def same_ranks(rank: int, replicas: int, hosts: Sequence[str]) -> SameRanks:
+    """Returns a rank's place among the replicas on its host. ``hosts`` has that of each rank."""
+    first = rank - rank % replicas
+    same = [other for other in range(first, first + replicas) if hosts[other] == hosts[rank]]
+    return SameRanks(same.index(rank), len(same))

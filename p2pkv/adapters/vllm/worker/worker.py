@@ -24,11 +24,13 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import BlockKeys, Fingerprint, of_run
 from p2pkv.adapters.notices import Notices
+from p2pkv.adapters.placement.relay import RankRelay
 from p2pkv.adapters.vllm.metadata import LOG, Run, SavesDone, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.pages import ROWS_MAX, Pages, StagingBuffer
 from p2pkv.adapters.vllm.worker.registered_pages import RegisteredPages
+from p2pkv.adapters.vllm.worker.shards import same_ranks
 from p2pkv.adapters.workers import Job
 from p2pkv.errors import P2PKVError
 
@@ -50,6 +52,8 @@ class GroupMemory(NamedTuple):
     first_shard: int
     writer: bool = True
     """False if another worker has the same bytes, and saves them."""
+    replicas: int = 1
+    """So many consecutive ranks hold the same bytes."""
 
 
 class BlockBatch(NamedTuple):
@@ -61,6 +65,8 @@ class BlockBatch(NamedTuple):
     """The keys of each block's shards, side by side."""
     places: list[Any] | None
     """The engine's memory for each key, or None if the batch is staged."""
+    origins: Sequence[bytes] = ()
+    """The blocks' own keys, if ``keys`` may name copies that a relay has made."""
 
     def rows(self, buffer: StagingBuffer) -> list[memoryview]:
         """Returns the memory for each key in a staging buffer."""
@@ -80,7 +86,8 @@ class WorkerKeys:
         """Returns the keys of this worker's shards of a run, those of a block side by side."""
         first = run.first_shard + memory.first_shard
         shards = range(first, first + memory.pages.shards)
-        return of_run(list(map(self._keys, shards)), run.first, run.hashes) if shards else []
+        ranks = list(map(self._keys, shards))
+        return of_run(ranks, run.first, run.hashes, run.home) if ranks else []
 
     def _keys(self, shard: int) -> BlockKeys:
         if shard not in self._of_shard:
@@ -135,15 +142,20 @@ class ConnectorWorker:
         writer: bool = True,
         more_groups: Sequence[GroupMemory] = (),
         registers: bool = True,
+        rank: int = 0,
+        replicas: int = 1,
     ) -> None:
         """Sets up the connector's worker.
 
-        ``pages``, ``first_shard`` and ``writer`` are the GroupMemory of vLLM's first group of
-        layers, which for many models is the only one. Without ``registers``, all blocks are staged.
+        ``pages``, ``first_shard``, ``writer`` and ``replicas`` are the GroupMemory of vLLM's first
+        group of layers, which for many models is the only one. Without ``registers``, all blocks
+        are staged.
         """
         self._cache = cache
         self._notices = Notices(log)
-        self._groups = [GroupMemory(pages, first_shard, writer), *more_groups]
+        self._groups = [GroupMemory(pages, first_shard, writer, replicas), *more_groups]
+        self._rank = rank
+        self._hosts: Sequence[str] = ()
         self._largest = max((group.pages for group in self._groups), key=lambda p: p.block_bytes)
         self._options = options
         self._tally = tally
@@ -168,6 +180,7 @@ class ConnectorWorker:
     def start_loads(self, plan: StepPlan) -> None:
         """Starts the planned loads on other threads."""
         if plan.loads:
+            self._hosts = plan.hosts
             keys, now = self._keys_for(plan), self._largest.now()
             for load in plan.loads:
                 self._start_load(keys, load, now)
@@ -187,22 +200,21 @@ class ConnectorWorker:
             self._cache.usage.count_as(plan.fingerprint, tokens=first.writer)
         return self._keys
 
-    def _batches(
-        self, keys: WorkerKeys, runs: Sequence[Run], direct_bytes: int
-    ) -> list[BlockBatch]:
-        """Returns the blocks of these runs in batches, in their order."""
-        batches: list[BlockBatch] = []
+    def _by_group(
+        self, keys: WorkerKeys, runs: Sequence[Run]
+    ) -> Iterator[tuple[int, list[int], list[bytes]]]:
+        """Yields the number of each group, with its blocks in these runs and their keys."""
         for number, of_group in groupby(runs, attrgetter("group")):
             memory, own = self._groups[number], list(of_group)
             if memory.pages.shards:
                 blocks = [block for run in own for block in run.blocks]
-                names = [key for run in own for key in keys.of(run, memory)]
-                batches += self._batches_of_group(number, blocks, names, direct_bytes)
-        return batches
+                yield number, blocks, [key for run in own for key in keys.of(run, memory)]
 
-    def _batches_of_group(
-        self, number: int, blocks: list[int], keys: list[bytes], direct_bytes: int
-    ) -> Iterator[BlockBatch]:
+    def _batches(
+        self, number: int, blocks: list[int], keys: list[bytes], direct_bytes: int,
+        origins: Sequence[bytes] = (),
+    ) -> Iterator[BlockBatch]:  # fmt: skip
+        """Yields blocks of one group in batches, in their order."""
         pages, end = self._groups[number].pages, 0
         for direct, alike in groupby(self._registered.are_direct(number, keys)):
             start, end = end, end + len(list(alike))
@@ -210,9 +222,9 @@ class ConnectorWorker:
             rows = min(max(1, size // pages.block_bytes), ROWS_MAX)
             for low in range(start, end, rows):
                 high = min(low + rows, end)
-                some, names = blocks[low:high], keys[low * pages.shards : high * pages.shards]
+                some, values = blocks[low:high], slice(low * pages.shards, high * pages.shards)
                 places = list(product(some, self._registered.tables[number])) if direct else None
-                yield BlockBatch(pages, some, names, places)
+                yield BlockBatch(pages, some, keys[values], places, origins[values])
 
     def _blocks(self, runs: Sequence[Run]) -> list[int]:
         """Returns those of which this worker holds something."""
@@ -241,7 +253,7 @@ class ConnectorWorker:
         """Runs one load, and returns how many blocks came without a gap."""
         begin, done, size = time.perf_counter(), 0, 0
         with ExitStack() as uploads:
-            for batch in self._batches(keys, load.runs, DIRECT_LOAD_BYTES):
+            for batch in self._load_batches(keys, load):
                 left = load.within_s and max(0.001, begin + load.within_s - time.perf_counter())
                 if batch.places is None:
                     came = self._load_staged(batch, left, now, uploads)
@@ -256,6 +268,26 @@ class ConnectorWorker:
         with self._lock:
             self._saved.loads.append((load.length, asked, seconds))
         return done
+
+    def _load_batches(self, keys: WorkerKeys, load: Transfer) -> Iterator[BlockBatch]:
+        """Yields the batches of a load. A relay brings each to this host when it is asked for."""
+        for number, blocks, names in self._by_group(keys, load.runs):
+            pages, relay = self._groups[number].pages, self._relay(number, load)
+            if relay is None:
+                yield from self._batches(number, blocks, names, DIRECT_LOAD_BYTES)
+                continue
+            rows = max(self._groups[number].replicas, DIRECT_LOAD_BYTES // pages.block_bytes)
+            for low in range(0, len(blocks), rows):
+                some, own = blocks[low : low + rows], names[low : low + rows]  # It has one shard.
+                sources = relay.sources(own, pages.block_bytes, load.within_s)
+                yield from self._batches(number, some, sources, DIRECT_LOAD_BYTES, own)
+
+    def _relay(self, number: int, load: Transfer) -> RankRelay | None:
+        replicas, wait_s = self._groups[number].replicas, self._options.relay_wait_s
+        if replicas == 1 or not (wait_s and self._hosts):
+            return None
+        ranks, name = same_ranks(self._rank, replicas, self._hosts), f"{load.job}/{load.request}"
+        return RankRelay(self._cache, name, ranks, wait_s) if ranks.number > 1 else None
 
     def _load_directly(
         self, batch: BlockBatch, places: list[Any], within: float | None, now: Any
@@ -294,10 +326,13 @@ class ConnectorWorker:
         size = batch.pages.block_bytes // batch.pages.shards
         sizes = [size] * len(targets)
         outcomes = self._cache.load(
-            batch.keys, targets, within=within, size=size * len(targets), stream=batch.pages.stream
-        )
+            batch.keys, targets, within=within, size=size * len(targets), stream=batch.pages.stream,
+            origins=batch.origins,
+        )  # fmt: skip
         if outcomes == sizes:
             return len(batch.blocks)
+        if batch.origins and batch.origins != batch.keys:  # A copy was evicted, or has expired.
+            return self._fetch(batch._replace(keys=list(batch.origins)), targets, within)
         self._notices.tell_loads(outcomes, sizes)
         whole = next(i for i, outcome in enumerate(outcomes) if outcome != size)
         return whole // batch.pages.shards
@@ -335,9 +370,10 @@ class ConnectorWorker:
     def _save(self, keys: WorkerKeys, save: Transfer, now: Any) -> int:
         """Runs one save, and returns how many blocks were not stored."""
         begin, saved, size, failed = time.perf_counter(), 0, 0, 0
-        batches = self._batches(keys, save.runs, DIRECT_SAVE_BYTES)
+        groups = self._by_group(keys, save.runs)
+        batches = [batch for group in groups for batch in self._batches(*group, DIRECT_SAVE_BYTES)]
         with closing(self._with_values(batches, now)) as ready:
-            for (pages, blocks, names, _), values in ready:
+            for (pages, blocks, names, *_), values in ready:
                 outcomes = self._cache.store(
                     names, values, ttl=self._options.ttl_s, write_once=True,
                     cost=save.cost_s and save.cost_s / pages.shards, stream=pages.stream,

@@ -1,0 +1,265 @@
+"""Where blocks should live: a trace on eight hosts, under each placement and each kind of router.
+
+    python benchmarks/fleet.py --trace TRACE.jsonl[.xz] [--quick] [--json]
+    python benchmarks/fleet.py --trace TRACE.jsonl[.xz] --engines 1 --arms host,hash
+
+Each host has a real node, and an engine without a model (modelless.py) whose own cache holds a
+third of what its node does. All arms have the same memory. The fleet gets two copies of the trace,
+with different blocks and shifted in time, and the first quarter only fills the caches. The format
+of traces is told in advice.py. Shares are from 0 to 1:
+
+    found_share       the prompts' blocks that were not computed
+    local_share       the loaded bytes whose node is on the engine's host
+    network_share     the bytes of blocks between hosts, over those of the prompts
+    after_kill_share  what can be loaded of the last prompts after SIGKILL of a node, over what
+                      could before
+
+The killed node is that of median harm. With one copy, `after_kill_mean` and `after_kill_worst` are
+calculated for all eight from the blocks' places. `late_moves` counts the buckets that the balancer
+has moved in the trace's last quarter.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import lzma
+import os
+import random
+from collections import Counter, OrderedDict
+from collections.abc import Container, Iterator, Sequence
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import ExitStack, closing
+from functools import partial
+from itertools import product, takewhile
+from multiprocessing import get_context
+from pathlib import Path
+from statistics import mean
+from typing import Any, NamedTuple
+
+from advice import TRACE_BLOCK_TOKENS, read_rows
+from modelless import BLOCK_TOKENS, ArrayPages, ModellessEngine
+from xxhash import xxh3_128_digest
+
+from p2pkv.etcd_server import EtcdCluster
+from p2pkv.store.objects import extent_bytes
+from p2pkv.testing.cluster import Cluster
+
+HOSTS = [f"n{number}" for number in range(8)]
+ARMS = {"host": 1, "hash": 1, "hash-2": 2, "alone": 1}
+"""Each has its number of copies."""
+ROUTERS = {"sticky": 1.0, "moving": 0.9, "any": 0.0}
+"""Each has the chance that a turn is sent to the host of the one before it, and not to any."""
+COPIES = 2
+BLOCK_BYTES = 8192
+RUN_BLOCKS = 4
+QUICK_REQUESTS = 4700
+LAST_PROMPTS = 400
+NODES = {
+    "bucket_count": 256,
+    "balance_every_s": 1.0,
+    "ucx": "off",
+    # No node is given up because eight of them share a few cores.
+    "beacon_s": 1.0,
+    "lease_s": 4.0,
+    "heartbeat_s": 1.0,
+    "peer_contact_s": 30.0,
+    "slow_s": 60.0,
+    "fence_after_s": 60.0,
+    "reset_after_s": 120.0,
+    "swim": {"preset": "lan"},
+}
+
+Trace = list[tuple[float, list[int]]]
+"""The time and the whole blocks of each request."""
+
+
+class Turn(NamedTuple):
+    at: float
+    host: int
+    names: list[bytes]
+
+
+def read(path: Path) -> Trace:
+    step = BLOCK_TOKENS // TRACE_BLOCK_TOKENS
+    rows = [
+        (row.timestamp, row.hash_ids[step - 1 : row.input_length // TRACE_BLOCK_TOKENS : step])
+        for row in read_rows(path)
+    ]
+    if not any(blocks for _, blocks in rows):
+        raise ValueError(f"no request has a whole block of {BLOCK_TOKENS} tokens")
+    return sorted((row for row in rows if row[1]), key=lambda row: row[0])
+
+
+def prefix(blocks: Sequence[Any], known: Container[Any]) -> int:
+    return len(list(takewhile(known.__contains__, blocks)))
+
+
+def routed(trace: Trace, copy: int, hosts: int, stay: float) -> Iterator[Turn]:
+    """A request continues the last one that shares half of it or more."""
+    chance, host_of, span = random.Random(copy), {}, trace[-1][0] - trace[0][0] + 1
+    names = {b: xxh3_128_digest(b"%d/%d" % (copy, b)) for b in distinct(trace)}
+    for at, blocks in trace:
+        shared = prefix(blocks, host_of)
+        stays = shared >= len(blocks) / 2 and chance.random() < stay
+        host = host_of[blocks[shared - 1]] if stays else chance.randrange(hosts)
+        host_of.update(dict.fromkeys(blocks, host))
+        shifted = (at - trace[0][0] + span * copy / COPIES) % span
+        yield Turn(shifted / span, host, [names[block] for block in blocks])
+
+
+def distinct(trace: Trace) -> set[int]:
+    return {block for _, blocks in trace for block in blocks}
+
+
+class Fleet:
+    """The nodes and engines of one arm. Under ``alone``, each node is a cluster of its own."""
+
+    def __init__(self, stack: ExitStack, arm: str, node_blocks: int, longest: int) -> None:
+        self.copies, self._own_max = ARMS[arm], node_blocks // 3
+        etcd = stack.enter_context(EtcdCluster(1))
+        memory = max(node_blocks * extent_bytes(BLOCK_BYTES), 1 << 20)
+        config = NODES | {"memory_limit_bytes": memory, "replication_factor": self.copies}
+        number = len(HOSTS) if arm == "alone" else 1
+        self._clusters = [
+            stack.enter_context(Cluster(0, etcd=etcd, **config)) for _ in range(number)
+        ]
+        self._cluster_of = {host: self._clusters[i % number] for i, host in enumerate(HOSTS)}
+        session = {"endpoints": etcd.endpoints, "session_ttl_s": 5}
+        for host, cluster in self._cluster_of.items():
+            cluster.add_node(host, wait=False, host=host, etcd=session)
+        for cluster in self._clusters:
+            cluster.wait_settled()
+            cluster.wait_copied()
+        # Over shared memory, the clients' reservations would take much of such small nodes.
+        start = partial(
+            ModellessEngine, ArrayPages(longest + 1, BLOCK_BYTES), etcd_endpoints=etcd.endpoints,
+            path="tcp", blocks_per_group=RUN_BLOCKS, placement="host" if arm == "host" else "hash",
+        )  # fmt: skip
+        self.engines = [
+            stack.enter_context(closing(start(cluster=cluster.name, host=host)))
+            for host, cluster in self._cluster_of.items()
+        ]
+        self._own: list[OrderedDict[bytes, None]] = [OrderedDict() for _ in HOSTS]
+        self.wrong = 0
+
+    def play(self, turns: Sequence[Turn]) -> Counter[str]:
+        counts: Counter[str] = Counter()
+        for _, host, names in turns:
+            engine, cached = self.engines[host], self._own[host]
+            own = prefix(names, cached)
+            loaded, saved, wrong = engine.serve(names, own)
+            local, kept = (sum(engine.cache.host.has(keys)) for keys in (loaded, saved))
+            sent = len(loaded) - local + self.copies * len(saved) - kept
+            counts.update(asked=len(names), own=own, loaded=len(loaded), local=local, sent=sent)
+            self.wrong += wrong
+            for name in reversed(names):
+                cached[name] = None
+                cached.move_to_end(name)
+            while len(cached) > self._own_max:
+                cached.popitem(last=False)
+        return counts
+
+    def loadable(self, turns: Sequence[Turn]) -> list[list[str]]:
+        """Loads each prompt as far as it is stored, and returns the nodes of those blocks."""
+        nodes = []
+        for _, host, names in turns:
+            served = self.engines[host].serve(names, saves=False)
+            self.wrong += served.wrong
+            nodes.append(self.engines[host].nodes(served.loaded))
+        return nodes
+
+    def moves(self) -> int:
+        stats = self.engines[0].cache.client.stats().values()
+        return int(sum(node.figures["buckets_balanced_total"] for node in stats))
+
+    def replace(self, host: str) -> None:
+        """Kills a node, and starts an empty one in its place, which ends the wait for it."""
+        cluster = self._cluster_of[host]
+        cluster[host].kill()
+        cluster[host].start()
+        cluster.wait(lambda: cluster[host].serves, "the node is back")
+        cluster.wait_settled()
+
+
+def after_kill(fleet: Fleet, turns: Sequence[Turn]) -> dict[str, float]:
+    before = fleet.loadable(turns)
+    stored = max(1, sum(map(len, before)))
+    left = {h: sum(prefix(nodes, set(HOSTS) - {h}) for nodes in before) / stored for h in HOSTS}
+    fleet.replace(sorted(HOSTS, key=left.__getitem__)[(len(HOSTS) - 1) // 2])
+    shares = {"after_kill_share": sum(map(len, fleet.loadable(turns))) / stored}
+    if fleet.copies == 1:
+        shares |= {"after_kill_mean": mean(left.values()), "after_kill_worst": min(left.values())}
+    return shares
+
+
+def measure(trace: Trace, args: argparse.Namespace, case: tuple[str, str]) -> dict[str, Any]:
+    arm, router = case
+    copies = (routed(trace, copy, args.engines, ROUTERS[router]) for copy in range(COPIES))
+    turns = sorted((turn for copy in copies for turn in copy), key=lambda turn: turn.at)
+    node_blocks = int(COPIES * len(distinct(trace)) * args.memory / 100 / len(HOSTS))
+    with ExitStack() as stack:
+        fleet = Fleet(stack, arm, node_blocks, max(len(blocks) for _, blocks in trace))
+        fleet.play([turn for turn in turns if turn.at < 0.25])
+        counts = fleet.play([turn for turn in turns if 0.25 <= turn.at < 0.75])
+        moves = fleet.moves()
+        counts += fleet.play([turn for turn in turns if turn.at >= 0.75])
+        figures = {
+            "found_share": (counts["own"] + counts["loaded"]) / max(1, counts["asked"]),
+            "local_share": counts["local"] / max(1, counts["loaded"]),
+            "network_share": counts["sent"] / max(1, counts["asked"]),
+            "late_moves": fleet.moves() - moves,
+            **after_kill(fleet, turns[-LAST_PROMPTS:]),
+        }
+    rounded = {name: round(value, 4) for name, value in figures.items()}
+    return {"arm": arm, "router": router, **rounded, "wrong": fleet.wrong}
+
+
+def take_core(cores: Any) -> None:
+    """A row's processes work in turn, and wake each other much faster on one core."""
+    os.sched_setaffinity(0, {cores.get()})
+
+
+def some_of(known: Sequence[str], text: str) -> list[str]:
+    if not set(text.split(",")) <= set(known):
+        raise argparse.ArgumentTypeError(f"{text!r}: must be some of {','.join(known)}")
+    return text.split(",")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add = parser.add_argument
+    add("--trace", type=Path, required=True)
+    add("--arms", type=partial(some_of, ARMS), default=list(ARMS))
+    add("--routers", type=partial(some_of, ROUTERS), default=list(ROUTERS))
+    add("--memory", type=float, default=20, help="in percent of all distinct blocks")
+    add("--engines", type=int, default=8, choices=range(1, 9), help="the hosts that have one")
+    add("--quick", action="store_true", help=f"only the first {QUICK_REQUESTS} requests")
+    add("--jobs", type=int, default=4, help="the most rows that are measured at once")
+    add("--json", action="store_true")
+    args = parser.parse_args()
+    try:
+        trace = read(args.trace)[: QUICK_REQUESTS if args.quick else None]
+    except (OSError, ValueError, lzma.LZMAError) as e:
+        parser.error(f"--trace {args.trace}: {e}")
+    shares, rows = ("found", "local", "network", "after_kill"), []
+    print(f"{'arm':8}{'router':8}", *(f"{name:>11}" for name in (*shares, "wrong")))
+    context, cores = get_context("spawn"), sorted(os.sched_getaffinity(0))[: max(1, args.jobs)]
+    free = context.SimpleQueue()
+    for core in cores:
+        free.put(core)
+    with ProcessPoolExecutor(len(cores), context, take_core, (free,)) as pool:
+        for row in pool.map(partial(measure, trace, args), product(args.arms, args.routers)):
+            cells = (f"{row[f'{name}_share']:11.1%}" for name in shares)
+            print(f"{row['arm']:8}{row['router']:8}", *cells, f"{row['wrong']:11}", flush=True)
+            rows.append(row)
+    if args.json:
+        print(json.dumps({"trace": args.trace.name, "engines": args.engines, "rows": rows}))
+    if any(row["wrong"] for row in rows):
+        raise SystemExit("a loaded block was wrong")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,168 @@
+"""An engine without a model: the real scheduler and worker of vLLM's connector, one request at a
+time. A block's bytes follow from its name, so every loaded block can be verified.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import count
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from p2pkv import clock
+from p2pkv.adapters.keys import BlockKeys, Fingerprint, of_run
+from p2pkv.adapters.placement.placer import Placer, places_by_host
+from p2pkv.adapters.vllm.identity.block_names import BlockNames
+from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
+from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
+from p2pkv.adapters.vllm.metadata import StepPlan, Transfer
+from p2pkv.adapters.vllm.options import Options
+from p2pkv.adapters.vllm.scheduler.lookups import Lookups
+from p2pkv.adapters.vllm.scheduler.pins import BlockPins
+from p2pkv.adapters.vllm.scheduler.scheduler import ConnectorScheduler
+from p2pkv.adapters.vllm.tally import Tally
+from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
+
+BLOCK_TOKENS = 1024
+FINGERPRINT = Fingerprint(model="none", dtype="none", block_tokens=BLOCK_TOKENS, layout="none")
+LAYERS = LayerGroups([LayerGroup(0, LayerKind.FULL, BLOCK_TOKENS)], BLOCK_TOKENS)
+TIMEOUT_S = 60.0
+PATIENT = {
+    **dict.fromkeys(("lookup_timeout_s", "transfer_timeout_s", "probe_timeout_s"), TIMEOUT_S),
+    "compute_bytes_per_s": 0,
+}
+"""With these settings of the cache, no result depends on how busy the machine is."""
+
+
+@dataclass
+class Request:
+    request_id: str
+    block_hashes: Sequence[bytes]
+    num_tokens: int
+    num_prompt_tokens: int
+    num_computed_tokens: int = 0
+    num_preemptions: int = 0
+    skip_reading_prefix_cache: bool = False
+    kv_transfer_params: Any = None
+    lora_request: Any = None
+    mm_features: Any = ()
+
+
+class Served(NamedTuple):
+    """The key of the first shard of each block that was loaded, and of each that was saved."""
+
+    loaded: list[bytes]
+    saved: list[bytes]
+    wrong: int
+
+
+class ArrayPages:
+    """The engine's memory, in which a request's blocks are the first rows."""
+
+    on_gpu, stream = False, None
+
+    def __init__(self, blocks: int, block_bytes: int, shards: int = 1) -> None:
+        self.block_bytes, self.shards = block_bytes, shards
+        self.rows = np.zeros((blocks, block_bytes // 8), np.uint64)
+
+    def now(self) -> None: ...
+
+    def piece_tables(self) -> list[Any]:
+        return []
+
+    def staging(self, rows: int) -> Any:
+        array = np.zeros((rows, self.block_bytes // 8), np.uint64)
+        return SimpleNamespace(rows=array, view=memoryview(array).cast("B"), wait=lambda: None)
+
+    def gather(self, blocks: Sequence[int], into: Any, after: Any) -> None:
+        into.rows[: len(blocks)] = self.rows[blocks]
+
+    def scatter(self, source: Any, blocks: Sequence[int], after: Any) -> None:
+        self.rows[blocks] = source.rows[: len(blocks)]
+
+    def content(self, names: Sequence[bytes]) -> Any:
+        seeds = np.frombuffer(b"".join([name[:8] for name in names]), np.uint64)
+        return seeds[:, None] + np.arange(self.rows.shape[1], dtype=np.uint64)
+
+
+class ModellessEngine:
+    """``options`` are those of the connector. A name of a block has at least 8 bytes."""
+
+    def __init__(self, pages: ArrayPages, **options: Any) -> None:
+        given = {"cache": PATIENT, "connect_timeout_s": TIMEOUT_S, "staging_bytes": 16 << 20}
+        self.options = read = Options.read(given | options)
+        self.cache = cache = read.open(logging.getLogger("modelless"))
+        self.pages, self._numbers = pages, count()
+        self._first_shard = [BlockKeys(FINGERPRINT, 0, read.blocks_per_group)]
+        keys = SequenceKeys(FINGERPRINT, LAYERS, [range(pages.shards)], read.blocks_per_group)
+        placer = Placer(cache, by_host=places_by_host(read.placement, read.naming))
+        pool = SimpleNamespace(
+            blocks=pages.rows, null_block=SimpleNamespace(block_id=-1), touch=len, free_blocks=len
+        )
+        self._scheduler = ConnectorScheduler(
+            Lookups(cache, TIMEOUT_S, Tally(), placer), read, LAYERS, lambda _: keys, FINGERPRINT,
+            BlockPins(pool, 1, 1.0), BlockNames(BLOCK_TOKENS), cache.pace,
+        )  # fmt: skip
+        self._worker = ConnectorWorker(cache, pages, 0, read, Tally())
+
+    def admit(self, names: Sequence[bytes], own: int = 0) -> tuple[Request, StepPlan]:
+        """Looks a prompt up, of which the engine has ``own`` blocks, and plans its load."""
+        tokens, scheduler, now = len(names) * BLOCK_TOKENS + 1, self._scheduler, clock.monotonic()
+        request = Request(f"r{next(self._numbers)}", names, tokens, tokens)
+        scheduler.queued(request, (), now)
+        more = scheduler.matched(request, own * BLOCK_TOKENS, now)
+        if more is None:
+            raise TimeoutError("a lookup has not ended")
+        scheduler.allocated(request, [range(len(names) + 1)], more)
+        return request, scheduler.plan({}, lambda _: None)
+
+    def serve(self, names: Sequence[bytes], own: int = 0, *, saves: bool = True) -> Served:
+        """Loads what the store has of a prompt, and saves the rest."""
+        request, plan = self.admit(names, own)
+        loaded = self._load(plan) if plan.loads else []
+        came = slice(own, own + len(loaded))
+        wrong = (self.pages.rows[came] != self.pages.content(names[came])).any(axis=1).sum()
+        request.num_computed_tokens = came.stop * BLOCK_TOKENS
+        saved = self._save(request) if saves else []
+        self._scheduler.finished(request)
+        return Served(loaded, saved, int(wrong))
+
+    def _load(self, plan: StepPlan) -> list[bytes]:
+        (load,) = plan.loads
+        self.pages.rows[load.blocks, 0] = 0
+        self._worker.start_loads(plan)
+        self._settle()
+        failed, keys = self._worker.take_finished()[load.request], self._keys(load)
+        self._scheduler.arrived(failed, {})
+        self._scheduler.loads_ended([load.request])
+        return keys[: len(keys) - len(failed)]
+
+    def _save(self, request: Request) -> list[bytes]:
+        names, left = request.block_hashes, request.num_tokens - request.num_computed_tokens
+        plan = self._scheduler.plan({request.request_id: left}, lambda _: [range(len(names) + 1)])
+        for save in plan.saves:
+            self.pages.rows[save.blocks] = self.pages.content([names[b] for b in save.blocks])
+        self._worker.start_saves(plan)
+        self._settle()
+        if done := self._worker.take_saved():
+            self._scheduler.arrived((), done.counts, done.failed)
+        return [key for save in plan.saves for key in self._keys(save)]
+
+    def _settle(self) -> None:
+        if not self._worker.settle(2 * TIMEOUT_S):
+            raise TimeoutError("a load or a save has not ended")
+
+    def _keys(self, transfer: Transfer) -> list[bytes]:
+        shard = self._first_shard
+        return [k for run in transfer.runs for k in of_run(shard, run.first, run.hashes, run.home)]
+
+    def nodes(self, keys: Sequence[bytes]) -> list[str]:
+        """Returns the primary of each key."""
+        return [place.member.node if place else "" for place in self.cache.client.locate(keys)]
+
+    def close(self) -> None:
+        self.cache.close()

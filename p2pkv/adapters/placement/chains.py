@@ -1,0 +1,74 @@
+"""The blocks of one sequence, and what is known of their homes. Pure."""
+
+from __future__ import annotations
+
+from binascii import hexlify
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from p2pkv.adapters.keys import HASHED, BlockKeys, of_run, side_by_side
+from p2pkv.adapters.placement.directory import NOWHERE, cut_at_runs
+from p2pkv.errors import P2PKVError
+
+ENTRY_NAME_BYTES = 12
+"""An entry's key has this many bytes of its block's name. A collision would only be a miss."""
+
+
+class Chain(NamedTuple):
+    """The blocks of a sequence in one group of layers. All shards of a block have one home."""
+
+    shards: Sequence[BlockKeys]
+    names: Sequence[bytes]
+    """The name of each block from the sequence's first on."""
+    run: int
+    """A run has this many blocks."""
+
+    def first(self, position: int) -> bytes:
+        """Returns the name of the first block in the run of this one."""
+        return self.names[position - position % self.run]
+
+    def stem(self, position: int) -> bytes:
+        return self.shards[0].stem(self.first(position))
+
+    def keys(self, start: int, stop: int, home: int) -> list[bytes]:
+        """Returns the keys of blocks of one run, those of a block's shards side by side."""
+        if home == HASHED:
+            return side_by_side(self.shards, self.names, start, stop)
+        return of_run(self.shards, self.first(start), self.names[start:stop], home)
+
+    def entry_keys(self, blocks: range) -> list[bytes]:
+        keys: list[bytes] = []
+        for part in cut_at_runs(blocks, self.run):
+            head = self.shards[0].entry_head(self.first(part.start))
+            names = self.names[part.start : part.stop]
+            keys += [head + hexlify(name[:ENTRY_NAME_BYTES]) for name in names]
+        return keys
+
+
+class Whereabouts:
+    """The homes of a chain's blocks, by their positions.
+
+    A lookup's thread may fill in what it finds while another thread notes saves.
+    """
+
+    __slots__ = ("entries", "errors", "found", "newest_ns", "saved", "writing")
+
+    def __init__(self) -> None:
+        self.found: dict[int, int] = {}
+        self.errors: dict[int, P2PKVError] = {}
+        """These blocks were not found, and a node that might have them has not answered."""
+        self.entries: set[int] = set()
+        """These blocks have an entry in the directory, which may be damaged."""
+        self.newest_ns = 0
+        """The latest time in any of these entries."""
+        self.saved: dict[int, int] = {}
+        self.writing: tuple[bytes, int, int] | None = None
+        """The first name of the run that was saved to last, its entry's position, and its home."""
+
+    def there(self, blocks: range) -> list[bool]:
+        return list(map(self.found.__contains__, blocks))
+
+    def homes(self, blocks: Sequence[int]) -> list[int]:
+        """Returns the home of each block, or NOWHERE."""
+        found = map(self.found.get, blocks, [NOWHERE] * len(blocks))
+        return list(map(self.saved.get, blocks, found))

@@ -1,0 +1,109 @@
+"""The entries by which an engine finds the blocks that another host has saved. Pure.
+
+An *entry* is a small value whose key follows from a block's name alone. A writer leaves one at the
+first block that it saves of each run. Since a name stands for its whole prefix, prompts that part
+within a run, and runs that another host finishes, get entries of their own. An entry says:
+
+* where its writer has seen or saved the blocks up to this one, so that a later entry makes up for
+  a lost one;
+* that the rest of the run may have the same home as this block.
+
+Entries only tell where to ask. A block's key has its whole name and fingerprint, so no entry can
+cause more than a miss.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import groupby
+from typing import NamedTuple
+
+from p2pkv.adapters.keys import HOME_MAX
+
+NOWHERE = HOME_MAX + 1
+"""This stands for the home of a block that is not known to be stored."""
+RUNS_BACK = 8
+"""An entry describes this many runs, so a prompt's entries grow only as fast as the prompt."""
+SPANS_MAX = 48
+"""An entry has at most this many spans."""
+HOMES_MAX = 4
+"""A block is looked for in at most this many homes that entries name."""
+FORMAT = 1
+
+_HEAD = struct.Struct("<BQ")
+_SPAN = struct.Struct("<IH")
+
+
+class DirectoryEntry(NamedTuple):
+    """docs/formats.md has the bytes."""
+
+    written_ns: int
+    """The writer's time of day, but later than in all entries that it has read."""
+    spans: Sequence[tuple[int, int]]
+    """The number of blocks and their home, from the entry's own block backwards."""
+
+    @classmethod
+    def of(cls, homes: Sequence[int], now_ns: int) -> DirectoryEntry:
+        """Returns the entry for the last of the blocks that have these homes."""
+        spans = [(len(list(alike)), home) for home, alike in groupby(reversed(homes))]
+        return cls(min(now_ns, (1 << 64) - 1), spans[:SPANS_MAX])
+
+    def encode(self) -> bytes:
+        return _HEAD.pack(FORMAT, self.written_ns) + b"".join(_SPAN.pack(*s) for s in self.spans)
+
+    @classmethod
+    def decode(cls, value: bytes) -> DirectoryEntry | None:
+        """Returns None for a value that is no entry."""
+        spans, rest = divmod(len(value) - _HEAD.size, _SPAN.size)
+        if rest or not 0 < spans <= SPANS_MAX or value[0] != FORMAT:
+            return None
+        return cls(_HEAD.unpack_from(value)[1], list(_SPAN.iter_unpack(value[_HEAD.size :])))
+
+
+class Lead(NamedTuple):
+    """Consecutive blocks of one run, and the homes in which entries expect them."""
+
+    start: int
+    stop: int
+    homes: tuple[int, ...]
+    is_certain: bool
+    """True if a writer has seen these very blocks in one of the homes."""
+
+
+def leads(entries: Mapping[int, DirectoryEntry], blocks: range, run: int) -> Iterator[Lead]:
+    """Yields leads that cover the blocks. ``entries`` are given by the positions of their blocks.
+
+    The newest entry that has seen a block overrules all older ones.
+    """
+    seen = [NOWHERE] * blocks.stop
+    possible: list[tuple[int, ...]] = [()] * blocks.stop
+    for at in sorted(entries, key=lambda at: (entries[at].written_ns, at)):
+        spans = entries[at].spans
+        for start, stop, home in _positions(spans, at, max(blocks.start, at - RUNS_BACK * run)):
+            seen[start:stop], possible[start:stop] = [home] * (stop - start), [()] * (stop - start)
+        if (home := spans[0][1]) != NOWHERE:
+            rest = slice(at + 1, at - at % run + run)
+            possible[rest] = [(home, *homes[: HOMES_MAX - 2]) for homes in possible[rest]]
+    for part in cut_at_runs(blocks, run):
+        stop, some = part.start, slice(part.start, part.stop)
+        for (home, more), alike in groupby(zip(seen[some], possible[some], strict=True)):
+            start, stop = stop, stop + len(list(alike))
+            homes = tuple(h for h in dict.fromkeys((*more, home)) if h != NOWHERE)
+            yield Lead(start, stop, homes, home != NOWHERE)
+
+
+def _positions(
+    spans: Iterable[tuple[int, int]], at: int, lowest: int
+) -> Iterator[tuple[int, int, int]]:
+    """Yields the start, stop and home of each span that has a home, down to ``lowest``."""
+    start = at + 1
+    for length, home in spans:
+        start, stop = max(lowest, start - length), start
+        if start < stop and home != NOWHERE:
+            yield start, stop, home
+
+
+def cut_at_runs(blocks: range, run: int) -> Iterator[range]:
+    for first in range(blocks.start - blocks.start % run, blocks.stop, run) if blocks else ():
+        yield range(max(first, blocks.start), min(first + run, blocks.stop))

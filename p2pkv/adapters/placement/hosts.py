@@ -1,0 +1,62 @@
+"""Tells which nodes are on the engine's host."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Sequence
+
+from p2pkv import ring
+from p2pkv.client import Client
+from p2pkv.operations.arguments import Key
+from p2pkv.protocol.wire import NodeStats
+from p2pkv.transport.shared_memory import is_on_this_host
+from p2pkv.types import Member
+
+
+class ThisHost:
+    """Any thread may use it, and none of its calls asks a node.
+
+    With a ``label``, the nodes whose setting ``host`` has that label count. Otherwise those count
+    that run on the same kernel, and of them only those whose memory this process sees, if any.
+    """
+
+    def __init__(self, client: Client, label: str = "") -> None:
+        self._router = client.router
+        self.label = label
+        self._labelled: frozenset[str] = frozenset()
+        self._known: tuple[object, frozenset[Member], frozenset[int]] = (), frozenset(), frozenset()
+
+    def learn(self, stats: Iterable[NodeStats]) -> None:
+        labels = {node.member.node: node.labels.get("host") for node in stats}
+        ours = {node for node, label in labels.items() if label == self.label}
+        self._labelled = self._labelled.difference(labels) | ours
+
+    def _look(self) -> tuple[frozenset[Member], frozenset[int]]:
+        """Returns this host's nodes, and the buckets of which they are primaries."""
+        table, welcomes, labelled = self._router.table, self._router.welcomes.of, self._labelled
+        since, nodes, buckets = self._known
+        if table is None or since == (table, welcomes, labelled):
+            return nodes, buckets
+        if self.label:
+            nodes = frozenset(member for member in table.members if member.node in labelled)
+        else:
+            here = [w for m, w in welcomes.items() if m in table.endpoints and is_on_this_host(w)]
+            seen = [w for w in here if w.arena and os.path.exists(w.arena[0])]
+            nodes = frozenset(welcome.member for welcome in seen or here)
+        ours = {index for index, member in enumerate(table.members) if member in nodes}
+        buckets = frozenset(bucket for bucket, owner in enumerate(table.owners) if owner in ours)
+        self._known = (table, welcomes, labelled), nodes, buckets
+        return nodes, buckets
+
+    @property
+    def nodes(self) -> frozenset[Member]:
+        return self._look()[0]
+
+    def has(self, keys: Sequence[Key]) -> list[bool]:
+        """Returns for each key whether its primary is on this host."""
+        table, buckets = self._router.table, self._look()[1]
+        if table is None or len(buckets) in (0, table.bucket_count):
+            return [bool(buckets)] * len(keys)
+        tenant = self._router.tenant
+        stored = [tenant + (key.encode() if isinstance(key, str) else key) for key in keys]
+        return list(map(buckets.__contains__, ring.buckets_of(stored, table.bucket_count)))

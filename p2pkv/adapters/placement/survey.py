@@ -1,0 +1,103 @@
+"""Asks the nodes how full they are, for as long as an engine looks blocks up and saves them."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+
+from p2pkv import clock
+from p2pkv.adapters.placement.homes import MemoryUse, NodeChoice, Turnovers
+from p2pkv.adapters.placement.hosts import ThisHost
+from p2pkv.client import Client
+from p2pkv.errors import P2PKVError
+from p2pkv.operations.routing import RoutingTable
+from p2pkv.protocol.wire import NodeStats
+from p2pkv.types import Member
+
+PAUSE_MIN_NS, PAUSE_MAX_NS = clock.seconds(0.05), clock.seconds(5)
+FILLED = 0.1
+"""The pause between two rounds is such that a node fills about this share of its memory."""
+OTHERS_MAX = 16
+"""Beside new nodes and those that the engine writes to, a round asks this many in turn. So a node
+answers equally often in a cluster of any size."""
+
+
+class NodeSurvey:
+    """Any thread may use it. Only ``ask`` waits."""
+
+    def __init__(self, client: Client, host: ThisHost, timeout_s: float) -> None:
+        self._client = client
+        self._host = host
+        self._timeout_s = timeout_s
+        self._lock = threading.Lock()
+        self._turnovers = Turnovers()
+        self._asked_at: dict[Member, int] = {}
+        self._silent: frozenset[Member] = frozenset()
+        self._primaries: tuple[RoutingTable | None, frozenset[Member]] = None, frozenset()
+        self._last_ns = self._due_ns = 0
+        self._pause_ns = PAUSE_MIN_NS
+        self._is_claimed = False
+        self.written: set[Member] = set()
+        """Writers add the nodes that they have chosen."""
+        self.choice = NodeChoice()
+
+    def usable(self, table: RoutingTable) -> frozenset[Member]:
+        """Returns the nodes that have a bucket, and did not fail to answer when last asked."""
+        known, primaries = self._primaries
+        if known is not table:
+            primaries = frozenset(table.members[i] for i in set(table.owners) if i >= 0)
+            self._primaries, self._due_ns = (table, primaries), self._last_ns + PAUSE_MIN_NS
+        return primaries - self._silent
+
+    def claim(self) -> bool:
+        """Returns True if a round is due. The caller then calls ``ask`` or ``give_up``."""
+        with self._lock:
+            if self._is_claimed or clock.monotonic() < self._due_ns:
+                return False
+            self._is_claimed = True
+            return True
+
+    def give_up(self, why: str = "") -> None:
+        self._is_claimed = False
+
+    def ask(self) -> None:
+        try:
+            asked, stats = self._next_round(), {}
+            with suppress(P2PKVError):
+                stats = self._client.stats(nodes=[m.node for m in asked], timeout=self._timeout_s)
+            self.take(stats, asked if stats else ())
+        finally:
+            self.give_up()
+
+    def _next_round(self) -> set[Member]:
+        table, asked_at = self._client.router.table, self._asked_at
+        written, self.written = self.written, set()
+        members = sorted(table.reachable() if table else (), key=lambda m: asked_at.get(m, 0))
+        wanted = self._host.nodes | written
+        return {m for m in members if m in wanted or m not in asked_at}.union(members[:OTHERS_MAX])
+
+    def take(self, stats: Mapping[str, NodeStats], asked: Collection[Member] = ()) -> None:
+        """Takes the answers of the nodes that were ``asked``, and maybe of others."""
+        table, now = self._client.router.table, clock.monotonic()
+        reports = {node.member: _memory(node.figures) for node in stats.values()}
+        members = table.endpoints if table else {}
+        with self._lock:
+            self._host.learn(stats.values())
+            asked_at = self._asked_at | dict.fromkeys([*asked, *reports], now)
+            self._asked_at = {member: at for member, at in asked_at.items() if member in members}
+            self._silent = self._silent.union(asked).difference(reports).intersection(members)
+            filled = self._turnovers.take(reports, self.usable(table) if table else ())
+            self.choice = self._turnovers.choice()
+            fitting = int((now - self._last_ns) * FILLED / filled) if filled > 0 else PAUSE_MAX_NS
+            self._pause_ns = max(PAUSE_MIN_NS, min(fitting, 2 * self._pause_ns, PAUSE_MAX_NS))
+            is_whole = not table or self._asked_at.keys() >= set(table.reachable()) or not stats
+            self._last_ns, self._due_ns = now, now + (self._pause_ns if is_whole else PAUSE_MIN_NS)
+
+
+def _memory(figures: Mapping[str, float]) -> MemoryUse:
+    """Reads the figures of a tenant or of a whole node. One of version 0.3 tells only its puts."""
+    size = figures.get("memory_max_bytes") or figures.get("memory_limit_bytes") or 1
+    used = figures.get("memory_bytes", figures.get("memory_used_bytes", 0))
+    evicted = figures.get("evicted_bytes_total", max(0, figures.get("put_bytes_total", 0) - used))
+    return MemoryUse(size, used, evicted)

@@ -1,0 +1,78 @@
+"""Where the blocks of one request lie in the store, for each group of layers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import islice
+from typing import Any
+
+from p2pkv.adapters.placement.chains import Whereabouts
+from p2pkv.adapters.placement.placer import Placer, Search
+from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
+from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerKind, Needed, Presence
+from p2pkv.adapters.vllm.metadata import Run
+from p2pkv.errors import P2PKVError
+
+Held = Sequence[tuple[Needed, int]]
+"""Blocks of one group in their order, each with the engine's id for it."""
+
+
+class RequestBlocks:
+    """Only ``find`` waits. Each call takes the request's ``hashes``, since those grow."""
+
+    def __init__(self, placer: Placer, keys: SequenceKeys) -> None:
+        self._placer = placer
+        self._keys = keys
+        self._layers = keys.layers
+        self._known = {group.number: Whereabouts() for group in keys.layers.groups}
+
+    def find(self, hashes: Sequence[bytes], **hints: Any) -> Presence:
+        """Asks the store for every block that a hit can need. A block needs all its shards."""
+        groups = self._layers.groups
+        chains = {group.number: self._keys.chain(group, hashes) for group in groups}
+        searches = [Search(c, range(len(c.names)), self._known[n]) for n, c in chains.items()]
+        self._placer.find(searches, from_start=groups[0].kind is LayerKind.FULL, **hints)
+        return [search.into.there(search.blocks) for search in searches]
+
+    def errors(self) -> dict[int, P2PKVError]:
+        """Returns why ``find`` got no answer, by the block of the sequence."""
+        layers = self._layers
+        return {
+            name * layers.name_tokens(group) // layers.block_tokens: error
+            for group in layers.groups
+            for name, error in self._known[group.number].errors.items()
+        }
+
+    def keys(self, group: LayerGroup, hashes: Sequence[bytes], names: Sequence[int]) -> list[bytes]:
+        """Returns the keys of these names of a group, those of a block's shards side by side."""
+        return self._placer.keys(self._keys.chain(group, hashes), self._known[group.number], names)
+
+    def keys_of_hit(self, hashes: Sequence[bytes], tokens: int) -> list[bytes]:
+        """Returns the keys that a hit of so many tokens needs."""
+        keys: list[bytes] = []
+        for group in self._layers.groups:
+            keys += self.keys(group, hashes, [n for n, _ in self._layers.needed(group, 0, tokens)])
+        return keys
+
+    def are_local(self, keys: Sequence[bytes]) -> list[bool]:
+        return self._placer.are_local(keys)
+
+    def runs(self, group: LayerGroup, hashes: Sequence[bytes], blocks: Held) -> list[Run]:
+        """Returns a plan's runs for blocks that lie where they were found or saved."""
+        chain, known = self._keys.chain(group, hashes), self._known[group.number]
+        names, ids = [needed.name for needed, _ in blocks], iter([block for _, block in blocks])
+        return [
+            Run(
+                chain.first(part[0]), [chain.names[name] for name in part],
+                list(islice(ids, len(part))), group.number, self._keys.first_shard(group), home,
+            )
+            for part, home in self._placer.spans(chain, known, names)
+        ]  # fmt: skip
+
+    def place(
+        self, group: LayerGroup, hashes: Sequence[bytes], blocks: Held, byte_cost_s: float
+    ) -> list[Run]:
+        """Chooses where blocks are saved, and returns a plan's runs for them."""
+        chain, names = self._keys.chain(group, hashes), [needed.name for needed, _ in blocks]
+        self._placer.place(chain, self._known[group.number], names, byte_cost_s)
+        return self.runs(group, hashes, blocks)

@@ -1,0 +1,276 @@
+"""Engines on several hosts, with real nodes. A host is a label here."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from contextlib import ExitStack, closing
+from pathlib import Path
+from unittest import mock
+
+import pytest
+from clusters import Cluster
+from keyside import NEW, key_file
+from untimed import FOREVER_S
+from xxhash import xxh3_128_digest
+
+from p2pkv.adapters.keys import ENTRY_PREFIX, BlockKeys
+from p2pkv.adapters.placement import relay
+from p2pkv.adapters.placement.directory import DirectoryEntry
+from p2pkv.adapters.vllm.tally import Tally
+from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
+from p2pkv.testing.waiting import wait_for
+
+BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
+sys.path.insert(0, str(BENCHMARKS))
+from modelless import FINGERPRINT, ArrayPages, ModellessEngine  # noqa: E402
+
+RUN, BLOCK_BYTES = 4, 32 << 10
+
+
+def prompt(blocks, name="p", after=()):
+    return [*after, *(xxh3_128_digest(f"{name}/{i}".encode()) for i in range(blocks))]
+
+
+def on_hosts(cluster, of_host=lambda host: {}):
+    for host in "abc":
+        cluster.add_node(host, host=host, wait=False, **of_host(host))
+    cluster.wait_settled()
+    cluster.wait_copied()
+    return cluster
+
+
+@pytest.fixture(scope="module")
+def shared(etcd):
+    with Cluster(0, etcd=etcd) as cluster:
+        yield on_hosts(cluster)
+
+
+@pytest.fixture
+def cluster(shared):
+    with shared.client() as kv:
+        kv.delete_range("")
+    return shared
+
+
+@pytest.fixture
+def stack():
+    with ExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
+def engine(stack):
+    def start(cluster, host, shards=2, **options):
+        made = ModellessEngine(
+            ArrayPages(65, BLOCK_BYTES, shards), cluster=cluster.name, host=host,
+            seeds=[cluster.endpoint(node) for node in "abc"], blocks_per_group=RUN, **options,
+        )  # fmt: skip
+        return stack.enter_context(closing(made))
+
+    return start
+
+
+def loads(engine, names):
+    """Returns the node of each block that the engine can load, as a text."""
+    served = engine.serve(names, saves=False)
+    assert not served.wrong
+    return "".join(engine.nodes(served.loaded))
+
+
+def entries(engine):
+    return [key for key, _ in engine.cache.client.scan_keys(ENTRY_PREFIX)]
+
+
+def test_blocks_lie_on_their_writers_host_and_two_calls_find_them(cluster, engine):
+    a, b = engine(cluster, "a"), engine(cluster, "b")
+    a.serve(prompt(50))
+    assert set(a.nodes([key for key, _ in a.cache.client.scan_keys("kv:")])) == {"a"}
+    with mock.patch.object(b.cache, "client", wraps=b.cache.client) as client:
+        client.router = a.cache.client.router
+        _, plan = b.admit(prompt(64))
+    assert [call[0] for call in client.method_calls] == ["batch_get", "batch_exists"]
+    assert len(plan.loads[0].blocks) == 50
+
+
+def test_prompts_may_part_and_change_hosts_within_a_run(cluster, engine):
+    a, b, c = (engine(cluster, host) for host in "abc")
+    one, other = prompt(4, "one", prompt(5)), prompt(2, "other", prompt(5))
+    a.serve(prompt(6))
+    b.serve(one)
+    c.serve(other)
+    a.serve(prompt(1, "more", other))
+    for reader in (a, b, c):
+        assert loads(reader, prompt(6)) == "aaaaaa"
+        assert loads(reader, one) == "aaaaabbbb"
+        assert loads(reader, prompt(1, "more", other)) == "aaaaacca"
+
+
+def test_two_hosts_may_save_prompts_that_begin_alike_at_once(cluster, engine):
+    a, b, c = (engine(cluster, host) for host in "abc")
+    one, other = prompt(2, "one", prompt(1)), prompt(2, "other", prompt(1))
+    (first, _), (second, _) = a.admit(one), b.admit(other)
+    a._save(first), b._save(second)
+    assert (loads(c, one), loads(c, other)) == ("aaa", "bbb")
+
+
+def test_hashed_blocks_are_found_and_continued(cluster, engine):
+    hashed, a = engine(cluster, "c", placement="hash"), engine(cluster, "a")
+    assert hashed.serve(prompt(42)).saved == BlockKeys(FINGERPRINT, 0, RUN).of(prompt(42))
+    assert not entries(hashed)
+    assert a.nodes(a.serve(prompt(45)).saved) == ["a"] * 3
+    assert loads(engine(cluster, "b"), prompt(45)) == loads(hashed, prompt(45)) + "aaa"
+
+
+def test_no_single_entry_is_needed_and_the_writers_host_needs_none(cluster, engine):
+    a, b = engine(cluster, "a"), engine(cluster, "b")
+    a.serve(prompt(18))
+    kv = a.cache.client
+    for key, value in list(kv.scan(ENTRY_PREFIX)):
+        kv.delete(key)
+        assert loads(b, prompt(18)) == "a" * 18
+        kv.put(key, value)
+    assert kv.delete_range(ENTRY_PREFIX) == 6
+    assert (loads(a, prompt(18)), loads(b, prompt(18))) == ("a" * 18, "")
+
+
+@pytest.mark.parametrize(
+    "value", [b"", b"\xff" * 15, b"\1" * 100_000, DirectoryEntry(1 << 63, [(99, 9999)]).encode()],
+    ids=["empty", "other format", "huge", "wrong and from the future"],
+)  # fmt: skip
+def test_a_bad_entry_is_a_miss_until_the_blocks_are_saved_again(cluster, engine, value):
+    a, b, c = (engine(cluster, host) for host in "abc")
+    a.serve(prompt(7))
+    keys = entries(a)
+    a.cache.client.batch_delete(keys)
+    a.cache.client.batch_put(dict.fromkeys(keys, value), write_once=True)
+    assert not b.serve(prompt(10)).loaded
+    assert loads(c, prompt(10)) == "b" * 10
+
+
+def test_a_hole_is_filled_on_the_host_that_computes_it(cluster, engine):
+    a, b, c = (engine(cluster, host) for host in "abc")
+    a.cache.client.batch_delete(a.serve(prompt(10)).saved[3:5])
+    assert len(b.serve(prompt(10)).saved) == 2
+    assert loads(c, prompt(10)) == "aaabbaaaaa"
+
+
+def test_an_engine_uses_all_nodes_of_its_host_or_one_of_another(cluster, engine):
+    with_all, without = engine(cluster, ""), engine(cluster, "elsewhere")
+    assert len(set(without.nodes(without.serve(prompt(3)).saved))) == 1
+    assert set(with_all.nodes(with_all.serve(prompt(64)).saved)) == set("abc")
+    assert len(loads(without, prompt(64))) == 64
+
+
+def test_the_cluster_is_told_how_many_loaded_bytes_were_local(cluster, engine):
+    a, b = engine(cluster, "a"), engine(cluster, "b")
+    a.serve(prompt(3))
+    with mock.patch.object(b.cache.client, "report_usage", return_value=False) as report:
+        b.serve(prompt(4), own=3)
+        assert loads(b, prompt(4)) == "aaab"
+        assert b.cache.usage.close(FOREVER_S)
+    counts = report.call_args.args[0].counts
+    assert (counts["loaded_bytes"], counts["local_bytes"]) == (4 * BLOCK_BYTES, BLOCK_BYTES)
+    assert counts["saved_tokens"] == FINGERPRINT.block_tokens
+
+
+# -- ranks that hold the same bytes
+
+
+def load_on_ranks(cluster, engine, running, **options):
+    """Loads a remote hit on some of eight ranks. Returns how often its node has served it."""
+    engine(cluster, "a", 1).serve(prompt(64))
+    ranks = [engine(cluster, "b", 1, path="tcp", **options) for _ in running]
+    _, plan = ranks[0].admit(prompt(64))
+
+    def hits():
+        (stats,) = ranks[0].cache.client.stats(nodes="a").values()
+        return stats.figures["hits_total"]
+
+    before = hits()
+    workers = [
+        ConnectorWorker(one.cache, one.pages, 0, one.options, Tally(), rank=rank, replicas=8)
+        for rank, one in zip(running, ranks, strict=True)
+    ]
+    for worker in workers:
+        worker.start_loads(plan._replace(hosts="b" * 8))
+    for worker, one in zip(workers, ranks, strict=True):
+        assert list(wait_for(worker.take_finished, "the load ends").values()) == [[]]
+        assert (one.pages.rows[:64] == one.pages.content(prompt(64))).all()
+    return (hits() - before) / 64
+
+
+def test_eight_ranks_fetch_a_remote_hit_once(cluster, engine, monkeypatch):
+    monkeypatch.setattr(relay, "TTL_S", FOREVER_S)
+    assert load_on_ranks(cluster, engine, range(8), relay_wait_s=FOREVER_S) == 1
+
+
+def test_ranks_do_without_those_that_are_stopped(cluster, engine):
+    assert 1 < load_on_ranks(cluster, engine, [0, 5]) <= 3
+
+
+def test_a_copy_that_is_gone_is_read_from_where_it_came(cluster, engine, monkeypatch):
+    gone = lambda self, keys, *_: [b"gone" + key for key in keys]  # noqa: E731
+    monkeypatch.setattr(relay.RankRelay, "sources", gone)
+    assert load_on_ranks(cluster, engine, [0]) == 1
+
+
+# -- with other features
+
+
+def test_blocks_outlive_a_death_with_two_copies_and_a_drain(etcd, stack, engine):
+    cluster = on_hosts(stack.enter_context(Cluster(0, etcd=etcd, replication_factor=2)))
+    a, b = engine(cluster, "a"), engine(cluster, "b")
+    a.serve(prompt(30))
+    cluster["a"].kill()
+    cluster["a"].expire()
+    assert len(loads(b, prompt(30))) == 30
+    cluster.wait(lambda: not cluster.owned("a"), "the backups take over")
+    assert len(a.serve(prompt(40)).saved) == 10
+    cluster["b"].terminate()
+    cluster.wait(lambda: loads(b, prompt(40)) == "c" * 40, "the last node has all blocks")
+
+
+def test_a_tenants_full_node_overflows_and_its_disk_keeps_blocks_and_entries(
+    etcd, stack, engine, tmp_path
+):
+    key = key_file(tmp_path / "key", NEW)
+    cluster = Cluster(0, etcd=etcd, key_file=key, memory_limit_bytes=8 << 20, on_stop="keep")
+    disk = {"disk_limit": 256 << 20}
+    on_hosts(stack.enter_context(cluster), lambda host: disk | {"disk_path": str(tmp_path / host)})
+    tenant = str(cluster.add_tenant("team"))
+    a, b = (engine(cluster, host, key_file=tenant) for host in "ab")
+    nodes = []
+    for number in range(80):
+        a.cache.survey.ask()
+        nodes += a.nodes(a.serve(prompt(16, str(number))).saved)
+    assert set(nodes[:200]) == {"a"}
+    assert min(map(nodes.count, "abc")) > len(nodes) / 5
+    cluster["a"].terminate()
+    cluster["a"].start()
+    cluster.wait(lambda: len(loads(b, prompt(16, "0"))) == 16, "the first prompt is loaded")
+
+
+def test_the_copies_of_a_relay_are_not_written_to_disk(etcd, tmp_path):
+    disk = {"disk_limit": 256 << 20, "disk_path": str(tmp_path)}
+    with Cluster(1, etcd=etcd, **disk) as cluster, cluster.client() as kv:
+        kv.put("copy", b"v", write_once=True, batch=True, ttl=relay.TTL_S)
+        kv.put("block", b"vv", write_once=True, batch=True, ttl=FOREVER_S)
+        on_disk = lambda: kv.stats().popitem()[1].figures["disk_value_bytes"]  # noqa: E731
+        assert cluster.wait(on_disk, "the block is written") == 2
+
+
+@pytest.mark.long
+def test_the_fleet_compares_placements(tmp_path):
+    turns = [(turn, session) for turn in range(1, 9) for session in range(40)]
+    rows = [
+        {"timestamp": at, "input_length": 4096 * turn, "hash_ids": [*range(s * 99, s * 99 + 64)]}
+        for at, (turn, s) in enumerate(turns)
+    ]
+    (trace := tmp_path / "trace.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    arguments = "--trace", trace, "--routers", "any", "--memory", "300", "--json"
+    out = subprocess.check_output([sys.executable, BENCHMARKS / "fleet.py", *arguments])
+    arms = {row["arm"]: row for row in json.loads(out.splitlines()[-1])["rows"]}
+    assert arms["host"]["found_share"] == arms["hash"]["found_share"] > arms["alone"]["found_share"]
+    assert arms["hash-2"]["after_kill_share"] == 1 > arms["host"]["after_kill_share"]
