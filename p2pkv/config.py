@@ -634,6 +634,9 @@ class CacheConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_field
     """A store or load that has been queued for longer than this is dropped."""
     threads: Annotated[int, Limit(ge=1, le=64)] = 2
     """The number of threads for stores. Loads, lookups and prefetches each get as many."""
+    load_batches: Annotated[int, Limit(ge=1, le=64)] = 4
+    """The batches that one load of vLLM's connector keeps under way, each on its own thread and
+    connections. Raise it if loads fill neither the network nor the cores."""
     history_keys_max: Annotated[int, Limit(ge=0)] = 32768
     """The number of recent keys whose history is kept, so that ``why_miss`` can explain a miss."""
     requests_max: Annotated[int, Limit(ge=1)] = 8192

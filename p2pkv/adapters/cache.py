@@ -141,13 +141,16 @@ class Cache:
         """The threads of ``submit_store``. An adapter may give them jobs of its own."""
         self.load_pool = Workers("p2pkv-loads", config.threads, _backlog_limits(config))
         """The threads of ``submit_load``. An adapter may give them jobs of its own."""
+        helpers = max(1, config.load_batches - 1)
+        self.fetch_pool = Workers("p2pkv-fetches", helpers, _backlog_limits(config))
+        """These threads help an adapter's loads with their batches."""
         self._lookups = Workers("p2pkv-lookups", config.threads, _backlog_limits(config))
         """Lookups have their own threads, so that a short answer never waits behind gigabytes."""
         self._prefetches = Workers("p2pkv-prefetches", config.threads, _backlog_limits(config))
         """Prefetches have their own threads, so that a due lookup never waits behind them."""
         self._surveys = Workers("p2pkv-survey", 1, _backlog_limits(config))
         workers = self.store_pool, self.load_pool, self._lookups, self._prefetches, self._surveys
-        self._parts = (*workers, self._guard, self._announcer, self.usage)
+        self._parts = (*workers, self.fetch_pool, self._guard, self._announcer, self.usage)
         end = partial(_close, self._parts, client if owned else None, CLOSE_TIMEOUT_S)
         self._watch = watch(self, partial(aside, end))
 

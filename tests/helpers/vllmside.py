@@ -89,10 +89,13 @@ class Store:
         self.usage.close(0)  # there is no cluster to tell
         self.savings = Savings(self.usage)
         self.values: dict[bytes, bytes] = dict.fromkeys(keys, b"")
-        self.config = CacheConfig(threads=1)
+        self.config = CacheConfig(threads=1, load_batches=1)
         limits = BacklogLimits(self.config.jobs_max, self.config.jobs_bytes_max, 600 * SECOND_NS)
         self.load_pool, self.store_pool = Workers("loads", 1, limits), Workers("stores", 1, limits)
-        self.client = SimpleNamespace(register_buffer=RegisteredMemory().register)
+        self.fetch_pool = Workers("fetches", 1, limits)
+        self.client = SimpleNamespace(
+            register_buffer=RegisteredMemory().register, locate=lambda keys: [None] * len(keys)
+        )
         self.host = SimpleNamespace(has=lambda keys: [False] * len(keys))
         self.asked = 0
         self.down = False

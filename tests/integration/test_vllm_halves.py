@@ -27,7 +27,7 @@ from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for
 
 COUNT = 20
-OPTIONS = Options(blocks_per_group=8, staging_bytes=2 * 2 * 3 * Memory.block_bytes)
+OPTIONS = Options(blocks_per_group=8, staging_bytes=2 * 4 * 3 * Memory.block_bytes)
 HASTY = CacheConfig(lookup_timeout_s=0.3, transfer_timeout_s=0.3, open_first_s=0.2, open_last_s=0.5)
 CHAIN = chain(COUNT)
 KEYS = BlockKeys(FINGERPRINT, 0, 8).of(CHAIN)
@@ -144,7 +144,7 @@ def test_a_block_that_vanished_fails_with_all_behind_it(cache: Cache) -> None:
     assert matched(cache) == 11
     with worker(cache, {}) as (reader, memory):
         assert load(reader) == set(range(11, COUNT))
-        assert memory.blocks == {block: VALUES[block] for block in range(11)}
+        assert all(memory.blocks[block] == VALUES[block] for block in range(11))
 
 
 @pytest.mark.timed

@@ -28,6 +28,7 @@ from p2pkv.adapters.placement.relay import RankRelay
 from p2pkv.adapters.vllm.metadata import LOG, Run, SavesDone, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.tally import Tally
+from p2pkv.adapters.vllm.worker.fetching import fetch_all
 from p2pkv.adapters.vllm.worker.pages import ROWS_MAX, Pages, StagingBuffer
 from p2pkv.adapters.vllm.worker.registered_pages import RegisteredPages
 from p2pkv.adapters.vllm.worker.shards import same_ranks
@@ -36,8 +37,11 @@ from p2pkv.errors import P2PKVError
 
 log = logs.logger(LOG)
 
-DIRECT_LOAD_BYTES = 64 << 20
-"""A direct load's batches fit one message of the default size, and so the client's native call."""
+DIRECT_LOAD_BYTES = 16 << 20
+"""A direct load's batches fit one message of the default size, and so the client's native call.
+They are small enough to keep all threads of a load busy until its end."""
+RELAYED_BYTES = 64 << 20
+"""Ranks with the same bytes bring this much of a remote hit to their host at a time."""
 DIRECT_SAVE_BYTES = 16 << 20
 """A direct save's batches fit a reservation of a node on this host, which the native call needs.
 Beyond that call, the client makes a Python object for each piece."""
@@ -168,7 +172,7 @@ class ConnectorWorker:
         )
         self._registers = registers
         self.register_memory()
-        count = max(2, cache.config.threads)
+        count = max(2, cache.config.threads, cache.config.load_batches)
         rows = max(1, options.staging_bytes // (2 * count) // self._largest.block_bytes)
         self._buffer_bytes = rows * self._largest.block_bytes
         writes = any(group.writer for group in self._groups)
@@ -253,12 +257,7 @@ class ConnectorWorker:
         """Runs one load, and returns how many blocks came without a gap."""
         begin, done, size = time.perf_counter(), 0, 0
         with ExitStack() as uploads:
-            for batch in self._load_batches(keys, load):
-                left = load.within_s and max(0.001, begin + load.within_s - time.perf_counter())
-                if batch.places is None:
-                    came = self._load_staged(batch, left, now, uploads)
-                else:
-                    came = self._load_directly(batch, batch.places, left, now)
+            for batch, came in self._load_all(keys, load, begin, now, uploads):
                 done, size = done + came, size + came * batch.pages.block_bytes
                 if came < len(batch.blocks):
                     break
@@ -269,18 +268,43 @@ class ConnectorWorker:
             self._saved.loads.append((load.length, asked, seconds))
         return done
 
-    def _load_batches(self, keys: WorkerKeys, load: Transfer) -> Iterator[BlockBatch]:
-        """Yields the batches of a load. A relay brings each to this host when it is asked for."""
+    def _load_all(
+        self, keys: WorkerKeys, load: Transfer, begin: float, now: Any, uploads: ExitStack
+    ) -> Iterator[tuple[BlockBatch, int]]:
+        """Yields each batch in order, with how many of its blocks came without a gap."""
+
+        def fetch(number: int) -> bool:
+            batch = batches[number]
+            left = load.within_s and max(0.001, begin + load.within_s - time.perf_counter())
+            if batch.places is None:
+                came[number] = self._load_staged(batch, left, now, uploads)
+            else:
+                came[number] = self._load_directly(batch, batch.places, left, now)
+            return came[number] == len(batch.blocks)
+
+        cache = self._cache
+        batches: list[BlockBatch]
+        came: list[int]
+        for batches in self._load_batches(keys, load):
+            came = [0] * len(batches)
+            places = cache.client.locate([batch.keys[len(batch.keys) // 2] for batch in batches])
+            nodes = [place and place.member for place in places]
+            fetch_all(fetch, nodes, cache.fetch_pool, cache.config.load_batches)
+            yield from zip(batches, came, strict=True)
+
+    def _load_batches(self, keys: WorkerKeys, load: Transfer) -> Iterator[list[BlockBatch]]:
+        """Yields the batches that may be fetched side by side. A relay brings them to this host
+        when they are asked for."""
         for number, blocks, names in self._by_group(keys, load.runs):
             pages, relay = self._groups[number].pages, self._relay(number, load)
-            if relay is None:
-                yield from self._batches(number, blocks, names, DIRECT_LOAD_BYTES)
+            if relay is None or all(self._cache.host.has(names)):
+                yield list(self._batches(number, blocks, names, DIRECT_LOAD_BYTES))
                 continue
-            rows = max(self._groups[number].replicas, DIRECT_LOAD_BYTES // pages.block_bytes)
+            rows = max(self._groups[number].replicas, RELAYED_BYTES // pages.block_bytes)
             for low in range(0, len(blocks), rows):
                 some, own = blocks[low : low + rows], names[low : low + rows]  # It has one shard.
                 sources = relay.sources(own, pages.block_bytes, load.within_s)
-                yield from self._batches(number, some, sources, DIRECT_LOAD_BYTES, own)
+                yield list(self._batches(number, some, sources, DIRECT_LOAD_BYTES, own))
 
     def _relay(self, number: int, load: Transfer) -> RankRelay | None:
         replicas, wait_s = self._groups[number].replicas, self._options.relay_wait_s

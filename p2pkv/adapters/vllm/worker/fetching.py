@@ -1,0 +1,71 @@
+"""Keeps several batches of a load under way, so that it fills the links of all its nodes.
+
+Each thread has its own connections, so one batch is checked and copied while others travel.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter, deque
+from collections.abc import Callable, Hashable, Sequence
+
+from p2pkv.adapters.workers import Job, Workers
+
+
+class BatchOrder:
+    """Decides which batch begins next: the earliest of a node with the fewest under way."""
+
+    def __init__(self, nodes: Sequence[Hashable]) -> None:
+        self._nodes = nodes
+        self._waiting: dict[Hashable, deque[int]] = {}
+        for batch, node in enumerate(nodes):
+            self._waiting.setdefault(node, deque()).append(batch)
+        self.under_way: Counter[Hashable] = Counter()
+        self.gap = len(nodes)
+        """This is the first batch that has not come whole. Those behind it are of no use."""
+
+    def begin(self) -> int | None:
+        firsts = [own[0] for own in self._waiting.values() if own and own[0] < self.gap]
+        if not firsts:
+            return None
+        _, batch = min([(self.under_way[self._nodes[first]], first) for first in firsts])
+        self.under_way[self._nodes[batch]] += 1
+        return self._waiting[self._nodes[batch]].popleft()
+
+    def end(self, batch: int, *, is_whole: bool) -> None:
+        self.under_way[self._nodes[batch]] -= 1
+        if not is_whole:
+            self.gap = min(self.gap, batch)
+
+
+def fetch_all(
+    fetch: Callable[[int], bool], nodes: Sequence[Hashable], pool: Workers, at_once: int
+) -> None:
+    """Calls ``fetch`` with the number of each batch, up to the first for which it returns False.
+
+    ``nodes`` has the node of each batch. The calling thread fetches too, so a busy ``pool`` only
+    makes a load slower. No call of ``fetch`` is under way or begins after this has ended.
+    """
+    order, changed = BatchOrder(nodes), threading.Condition()
+
+    def work() -> None:
+        while True:
+            with changed:
+                batch, is_whole = order.begin(), False
+            if batch is None:
+                return
+            try:
+                is_whole = fetch(batch)
+            finally:
+                with changed:
+                    order.end(batch, is_whole=is_whole)
+                    changed.notify()
+
+    for _ in range(min(at_once, len(nodes)) - 1):
+        pool.submit(Job(work, lambda why: None), 0)
+    try:
+        work()
+    finally:
+        with changed:
+            order.gap = 0
+            changed.wait_for(lambda: not order.under_way.total())  # Each fetch has a deadline.
