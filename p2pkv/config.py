@@ -302,9 +302,11 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     """The fraction of ``memory_limit_bytes`` that hard-pinned values, which are never evicted, may
     take."""
     huge_pages: bool = False
-    """Asks the kernel to back the node's memory with huge pages. This works only after ``advise``
-    has been written to /sys/kernel/mm/transparent_hugepage/shmem_enabled. Otherwise the node logs a
-    warning and uses ordinary pages."""
+    """Asks for huge pages even without ``tune_memory``, and logs a warning if there are none. They
+    need ``mount -o remount,huge=advise /dev/shm``."""
+    tune_memory: bool = True
+    """Spreads the node's memory over the sockets of its cores, and takes huge pages where /dev/shm
+    gives them. A memory policy from ``numactl`` or systemd is left as it is."""
     prefault: bool = False
     """Takes all of ``memory_limit_bytes`` at the start instead of gradually. Set it to claim the
     memory before other processes can; the node then takes longer to start."""
@@ -330,9 +332,11 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     GiB."""
 
     read_threads: Annotated[int, Limit(ge=0, le=64)] = 1
-    """The number of native threads that answer reads and writes on data connections. Raise it if
-    the node is saturated while its network is not. With 0, the node's event loop answers
-    everything."""
+    """The fewest native threads that answer reads and writes on data connections. With 0 there are
+    none, and the node's event loop answers everything."""
+    read_threads_max: Annotated[int, Limit(ge=1, le=64)] = 8
+    """Up to this number, the node starts such a thread for all but one of the cores that its
+    affinity and its cgroups allow. Raise it if the node is saturated while its network is not."""
 
     # -- Disk
     disk_path: tuple[str, ...] = ()
@@ -576,7 +580,7 @@ class ClientConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fiel
     lanes: Annotated[int, Limit(ge=1, le=16)] = 1
     """The number of parallel streams over which a Client receives one ``batch_get_into`` from
     another host. Each stream carries at least 4 MiB, and counts towards ``connections_max``. Raise
-    it if one connection does not fill the network, and give the nodes as many ``read_threads``."""
+    it if one connection does not fill the network."""
     batch: bool = False
     """Marks the client as an offline job. Its values are limited to a tenth of a node's memory
     while other clients need the rest. Set it so that a bulk job does not evict interactive traffic.

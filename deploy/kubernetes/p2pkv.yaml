@@ -113,7 +113,7 @@ spec:
           # Values, index and process. All of /dev/shm that the node takes is charged here. What it
           # adopts stays charged to the pod before, but still needs the request.
           resources:
-            requests: {memory: 75776Mi, cpu: "2"}
+            requests: {memory: 75776Mi, cpu: "4"}
             limits: {memory: 75776Mi}
           startupProbe:
             httpGet: {path: /live, port: http}

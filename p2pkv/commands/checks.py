@@ -164,11 +164,11 @@ def _limit(number: int) -> str:
 
 
 def _huge_pages() -> DoctorCheck:
-    from p2pkv.store.arena import THP_SWITCH, huge_pages_enabled
+    from p2pkv.store.arena import FOR_HUGE_PAGES, gives_huge_pages
 
-    if huge_pages_enabled():
+    if gives_huge_pages():
         return DoctorCheck("huge pages", "ok", "available to shared memory")
-    remedy = f"to use huge_pages = true: `echo advise > {THP_SWITCH}`"
+    remedy = f"nodes take them after {FOR_HUGE_PAGES}"
     return DoctorCheck("huge pages", "note", "off for shared memory", remedy)
 
 

@@ -7,9 +7,10 @@ other memory. When a limit is reached, the kernel kills a process instead of ref
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
+
+from p2pkv.host.cgroups import groups_of
 
 KEPT_SHARE: Final = 16
 """One part in this many of each limit is left free for the processes' other needs."""
@@ -26,29 +27,9 @@ def headroom(proc: str | Path = "/proc", cgroups: str | Path = "/sys/fs/cgroup")
 
     A limit that cannot be read is ignored.
     """
-    left = [_left_of_group(group, *names) for group, names in _groups(Path(proc), Path(cgroups))]
+    groups = groups_of("memory", Path(proc), Path(cgroups))
+    left = [_left_of_group(group, *(_V1 if version == 1 else _V2)) for group, version in groups]
     return min([_left_of_host(Path(proc)), *left])
-
-
-def _groups(proc: Path, root: Path) -> Iterator[tuple[Path, tuple[str, str, str]]]:
-    """Yields the memory cgroups of this process, from its own up to the root that it can see."""
-    try:
-        lines = (proc / "self/cgroup").read_text().splitlines()
-    except OSError:
-        return
-    for line in lines:
-        _, controllers, path = line.split(":", 2)
-        if "memory" in controllers.split(","):
-            top, names = root / "memory", _V1
-        elif not controllers:
-            top, names = root, _V2
-        else:
-            continue
-        group = top / path.lstrip("/")
-        yield group, names
-        while group != top:
-            group = group.parent
-            yield group, names
 
 
 def _left_of_group(group: Path, limit_file: str, used_file: str, prefix: str) -> float:

@@ -141,7 +141,7 @@ def _load(seen: Observation) -> Findings:
     loads = {n: min(s.metric("load_ratio"), s.metric("load_mean_ratio")) for n, s in _each(seen)}
     if busy := [node for node, load in loads.items() if load >= NEARLY_FULL]:
         message = f"network or threads are saturated on {listed(busy)}"
-        remedy = "add nodes or `read_threads`, or correct `network_bytes_per_s`"
+        remedy = "add nodes or `read_threads_max`, or correct `network_bytes_per_s`"
         yield Finding(WARNING, "load", message, remedy)
     if nodes := [node for node, said in _each(seen) if said.metric("load_unreported")]:
         message = f"buckets do not follow the load of {listed(nodes)}, as etcd took no report"

@@ -73,6 +73,7 @@ class Keeping:
                 size,
                 config.node_id,
                 huge_pages=config.huge_pages,
+                tuned=config.tune_memory,
                 prefault=config.prefault,
                 index_bytes=config.index_bytes,
                 may_grow=config.on_stop == "keep",

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from p2pkv import clock
 from p2pkv.config import NodeConfig
 from p2pkv.errors import ConfigError
+from p2pkv.host.cores import usable_cores
 from p2pkv.host.forks import leave_ports
 from p2pkv.placement.records import NodeRecord
 from p2pkv.protocol.wire import Encryption
@@ -25,6 +26,11 @@ from p2pkv.types import BootId, Member
 
 Heard = tuple[Mapping[bytes, Callable[[bytes], None]], Callable[[Member], object]]
 """The handler of each kind of message, and the callback for a peer whose connection broke."""
+
+
+def thread_count(config: NodeConfig, cores: int) -> int:
+    """Returns the number of threads for data connections. One core is left to the event loop."""
+    return config.read_threads and max(config.read_threads, min(cores - 1, config.read_threads_max))
 
 
 class Listeners:
@@ -60,7 +66,7 @@ class Listeners:
             port_name="replication",
         )
         self.data = DataServer(
-            config.read_threads,
+            thread_count(config, usable_cores()),
             stall_ns,
             2 * config.sessions_max,
             guard,

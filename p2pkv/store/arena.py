@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 
 from p2pkv.errors import ConfigError
 from p2pkv.host import SHM_DIRECTORY
+from p2pkv.host.cores import interleave, sockets_to_use
 from p2pkv.host.processes import start_time
 from p2pkv.protocol.arena_layout import PROOF_BYTES, TAKEN
 from p2pkv.protocol.buffers import address_of
@@ -30,6 +31,7 @@ from p2pkv.store.pages import PageReserve, allocate
 log = logging.getLogger(__name__)
 
 THP_SWITCH = "/sys/kernel/mm/transparent_hugepage/shmem_enabled"
+FOR_HUGE_PAGES = f"`mount -o remount,huge=advise {SHM_DIRECTORY}`"
 BULK_BYTES: Final = 256 << 10
 """Writes of this size or more release the GIL. For smaller ones that would cost more than the
 copy."""
@@ -92,6 +94,7 @@ class Arena:
         name_hint: str = "",
         *,
         huge_pages: bool = False,
+        tuned: bool = False,
         prefault: bool = False,
         directory: str | Path = SHM_DIRECTORY,
         index_bytes: int = 0,
@@ -107,7 +110,7 @@ class Arena:
         The pages of the index and of the start of the memory are allocated at once. ``reserve``
         allocates the rest ahead of use, unless ``prefault`` asks for all of them now. If huge pages
         are asked for and the kernel has them off, a warning says what to do, and small pages are
-        used.
+        used. ``tuned`` is the setting ``tune_memory``.
 
         Raises ConfigError if the file system or a memory cgroup has no space for those pages, or
         could never hold the whole arena; if the size is not positive; or if the hint is not up to
@@ -123,7 +126,7 @@ class Arena:
         offset = _index_offset(max(size_bytes, found, _host_bytes() if may_grow else 0))
         try:
             _check(size_bytes, name_hint)
-            huge_pages = huge_pages and _huge_pages_given()
+            huge_pages = _huge_pages_given(root) if huge_pages else tuned and gives_huge_pages(root)
             remove_stale(root)
             fits = _check_space(size_bytes, index_bytes, root, prefault, taken)
             if path is None:
@@ -135,6 +138,8 @@ class Arena:
             if huge_pages:
                 mapping.madvise(mmap.MADV_HUGEPAGE)
             arena = cls(mapping, path, fd, (offset, index_bytes), prefault, huge_pages, taken)
+            if tuned:
+                arena._spread()
             arena._begin(warned=not fits)
             if earlier:
                 arena.path = path.rename(_new_path(root, name_hint))
@@ -146,6 +151,18 @@ class Arena:
             if isinstance(e, OSError) and path is not None:
                 raise _no_space(size_bytes, index_bytes, root, f"{e}: {WAY_OUT}") from e
             raise
+
+    def _spread(self) -> None:
+        """Otherwise one socket would give all the memory, and its bus would limit every GPU."""
+        try:
+            if len(sockets := sockets_to_use()) > 1:
+                interleave(self.address, self.size, sockets)
+        except OSError as e:
+            log.warning(
+                "the node cannot spread its memory over the host's sockets (%s); give it "
+                "CAP_SYS_NICE, or let the host do it by `mount -o remount,mpol=interleave %s`",
+                e.strerror, SHM_DIRECTORY,
+            )  # fmt: skip
 
     def _begin(self, warned: bool) -> None:
         """Allocates the pages that are needed from the start. Raises OSError if that fails."""
@@ -231,13 +248,21 @@ def remove_stale(directory: str | Path = SHM_DIRECTORY) -> list[Path]:
     return removed
 
 
-def huge_pages_enabled(switch: str | Path = THP_SWITCH) -> bool:
-    """Returns True if the kernel gives huge pages to shared memory on request."""
+def gives_huge_pages(
+    directory: str | Path = SHM_DIRECTORY, switch: str | Path = THP_SWITCH,
+    mounts: str | Path = "/proc/self/mountinfo",
+) -> bool:  # fmt: skip
+    """Returns True if files in the directory get huge pages on request.
+
+    An option of its mount decides that. The kernel's switch can only force or deny it.
+    """
     try:
-        chosen = re.search(r"\[(\w+)\]", Path(switch).read_text())
+        chosen, device = Path(switch).read_text(), os.stat(directory).st_dev
+        listed = Path(mounts).read_bytes()
     except OSError:
         return False
-    return chosen is not None and chosen[1] in {"always", "within_size", "advise", "force"}
+    ours = rb"(?m)^\d+ \d+ %d:%d .*,huge=(?!never)" % (os.major(device), os.minor(device))
+    return "[force]" in chosen or ("[deny]" not in chosen and bool(re.search(ours, listed)))
 
 
 def _index_offset(size: int) -> int:
@@ -250,14 +275,14 @@ def _host_bytes() -> int:
     return os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE
 
 
-def _huge_pages_given() -> bool:
+def _huge_pages_given(directory: Path) -> bool:
     """Returns True if shared memory can get huge pages, and logs a warning otherwise."""
-    given = huge_pages_enabled()
+    given = gives_huge_pages(directory)
     if not given:
         log.warning(
             "huge_pages: the kernel gives none to shared memory, so small pages are taken; for "
-            "huge ones write 'advise' to %s (as root) and start again",
-            THP_SWITCH,
+            "huge ones run %s (as root) and start again",
+            FOR_HUGE_PAGES,
         )
     return given
 

@@ -119,7 +119,7 @@ class SharedArena:
             if not ours or len(proof) < PROOF_BYTES_MIN or os.pread(fd, len(proof), size) != proof:
                 return None
             file = (cls, status.st_dev, status.st_ino, proof)
-            arena = _mapped.get(file) or cls(mmap.mmap(fd, size), fd, path)
+            arena = _mapped.get(file) or cls(_map_whole(fd, size), fd, path)
             return _mapped.setdefault(file, arena)
         except (OSError, ValueError, OverflowError) as e:
             raise_if_interrupt(e)
@@ -240,6 +240,15 @@ def _copy(targets: Any, sources: Any, sizes: Sequence[int], summed: bool) -> lis
         return _native.copy_checksums(targets, sources, sizes)
     _native.copy(targets, sources)
     return []
+
+
+def _map_whole(fd: int, size: int) -> mmap.mmap:
+    mapping = mmap.mmap(fd, size)
+    try:
+        mapping.madvise(mmap.MADV_HUGEPAGE)  # The node's huge pages then need one entry each.
+    except OSError as e:  # The kernel has none.
+        raise_if_interrupt(e)
+    return mapping
 
 
 def host_facts() -> dict[str, int]:

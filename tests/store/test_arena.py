@@ -21,7 +21,7 @@ from untimed import releases_the_gil
 
 from p2pkv.errors import ConfigError
 from p2pkv.host.processes import start_time
-from p2pkv.store.arena import BULK_BYTES, PROOF_BYTES, Arena, huge_pages_enabled, remove_stale
+from p2pkv.store.arena import BULK_BYTES, PROOF_BYTES, Arena, gives_huge_pages, remove_stale
 from p2pkv.store.pages import AHEAD_SHARE, STEP_BYTES, populate
 
 MIB = 1 << 20
@@ -272,8 +272,8 @@ def test_without_huge_pages_small_ones_are_taken_and_the_switch_is_named(
     with Arena.create(4 * MIB, huge_pages=True) as arena:
         arena.write(0, b"x")
         assert arena.view[0] == ord("x")
-    warned = "write 'advise' to /sys/kernel/mm/transparent_hugepage/shmem_enabled" in caplog.text
-    assert warned != huge_pages_enabled()
+    warned = "remount,huge=advise" in caplog.text
+    assert warned != gives_huge_pages()
 
 
 def test_other_threads_run_while_memory_is_prefaulted(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -291,20 +291,19 @@ def test_other_threads_run_while_memory_is_prefaulted(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize(
-    ("text", "enabled"),
-    [
-        ("always within_size [advise] never deny force", True),
-        ("[always] within_size advise never deny force", True),
-        ("always within_size advise [never] deny force", False),
-        ("always within_size advise never [deny] force", False),
-        ("", False),
-    ],
-)
-def test_the_switch_for_huge_pages_is_read(tmp_path: Path, text: str, enabled: bool) -> None:
-    switch = tmp_path / "shmem_enabled"
-    switch.write_text(text)
-    assert huge_pages_enabled(switch) is enabled
-    assert huge_pages_enabled(tmp_path / "missing") is False
+    ("chosen", "option", "given"),
+    [("never", ",huge=advise", True), ("advise", "", False), ("force", "", True),
+     ("deny", ",huge=always", False)],
+)  # fmt: skip
+def test_the_mount_decides_on_huge_pages(tmp_path, chosen, option, given) -> None:
+    switch, mounts, device = tmp_path / "switch", tmp_path / "mounts", tmp_path.stat().st_dev
+    switch.write_text(f"always [{chosen}] within_size")
+    mounts.write_text(
+        "7 1 4095:1 / /other rw - tmpfs tmpfs rw,huge=always\n"
+        f"8 1 {os.major(device)}:{os.minor(device)} / /dev/shm rw - tmpfs tmpfs rw{option}\n"
+    )
+    assert gives_huge_pages(tmp_path, switch, mounts) is given
+    assert not gives_huge_pages(tmp_path, tmp_path / "missing", mounts)
 
 
 CHILD = """

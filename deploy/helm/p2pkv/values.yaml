@@ -26,7 +26,7 @@ zone:
   # Such as {gpu-1: rack-a, gpu-2: rack-b}. On a host that is missing here the node does not start.
   byHost: {}
 # Requested. There is no limit: a throttled node misses heartbeats and loses its buckets.
-cpu: 2
+cpu: 4
 # 0: a minute, and twice what a full node needs at the default move_bytes_per_s.
 drainSeconds: 0
 

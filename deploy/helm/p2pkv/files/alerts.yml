@@ -171,7 +171,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no network or threads to spare"
           description: >-
-            Add nodes or `read_threads`, or correct `network_bytes_per_s`.
+            Add nodes or `read_threads_max`, or correct `network_bytes_per_s`.
 
       - alert: P2pkvNotBalanced
         expr: p2pkv_load_unreported == 1 unless p2pkv_etcd_contact_age_seconds > 5
