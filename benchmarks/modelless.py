@@ -63,7 +63,7 @@ class Served(NamedTuple):
 class ArrayPages:
     """The engine's memory, in which a request's blocks are the first rows."""
 
-    on_gpu, stream = False, None
+    on_gpu, load_stream, save_stream = False, None, None
 
     def __init__(self, blocks: int, block_bytes: int, shards: int = 1) -> None:
         self.block_bytes, self.shards = block_bytes, shards
@@ -78,10 +78,10 @@ class ArrayPages:
         array = np.zeros((rows, self.block_bytes // 8), np.uint64)
         return SimpleNamespace(rows=array, view=memoryview(array).cast("B"), wait=lambda: None)
 
-    def gather(self, blocks: Sequence[int], into: Any, after: Any) -> None:
+    def gather(self, blocks: Sequence[int], into: Any) -> None:
         into.rows[: len(blocks)] = self.rows[blocks]
 
-    def scatter(self, source: Any, blocks: Sequence[int], after: Any) -> None:
+    def scatter(self, source: Any, blocks: Sequence[int]) -> None:
         self.rows[blocks] = source.rows[: len(blocks)]
 
     def content(self, names: Sequence[bytes]) -> Any:
@@ -107,7 +107,8 @@ class ModellessEngine:
             Lookups(cache, TIMEOUT_S, Tally(), placer), read, LAYERS, lambda _: keys, FINGERPRINT,
             BlockPins(pool, 1, 1.0), BlockNames(BLOCK_TOKENS), cache.pace,
         )  # fmt: skip
-        self._worker = ConnectorWorker(cache, pages, 0, read, Tally())
+        self.tally = Tally()
+        self._worker = ConnectorWorker(cache, pages, 0, read, self.tally)
 
     def admit(self, names: Sequence[bytes], own: int = 0) -> tuple[Request, StepPlan]:
         """Looks a prompt up, of which the engine has ``own`` blocks, and plans its load."""
@@ -128,8 +129,12 @@ class ModellessEngine:
         wrong = (self.pages.rows[came] != self.pages.content(names[came])).any(axis=1).sum()
         request.num_computed_tokens = came.stop * BLOCK_TOKENS
         saved = self._save(request) if saves else []
-        self._scheduler.finished(request)
+        self.finish(request)
         return Served(loaded, saved, int(wrong))
+
+    def finish(self, request: Request) -> None:
+        self._scheduler.loads_ended([request.request_id])
+        self._scheduler.finished(request)
 
     def _load(self, plan: StepPlan) -> list[bytes]:
         (load,) = plan.loads
@@ -138,7 +143,6 @@ class ModellessEngine:
         self._settle()
         failed, keys = self._worker.take_finished()[load.request], self._keys(load)
         self._scheduler.arrived(failed, {})
-        self._scheduler.loads_ended([load.request])
         return keys[: len(keys) - len(failed)]
 
     def _save(self, request: Request) -> list[bytes]:

@@ -95,12 +95,12 @@ def test_a_hit_is_the_longest_prefix_whose_keys_are_all_there(
 def test_each_kind_of_layer_needs_its_own_blocks(
     group: LayerGroup, end: int, positions: list[int]
 ) -> None:
-    assert [b.position for b in LayerGroups([group], BLOCK).needed(group, 0, end)] == positions
+    assert list(LayerGroups([group], BLOCK).needed(group, 0, end).positions) == positions
 
 
 def test_blocks_that_no_hit_can_need_are_not_saved() -> None:
     layers = MODELS[3]
-    assert [block.position for block in layers.useful(layers.groups[1], 0, 16)] == [2, 3, 6, 7]
+    assert layers.useful(layers.groups[1], 0, 16).positions == [2, 3, 6, 7]
 
 
 # -- the scheduler's half
@@ -176,6 +176,7 @@ def test_only_what_the_longest_hit_would_need_is_prefetched() -> None:
     bench = Bench(WINDOWED)
     bench.fill(chain(6), 8, 20)
     bench.scheduling.queued(request(24))
+    bench.scheduling.plan({}, lambda _: None)
     assert bench.store.prefetched == keys_of_hit(bench.keys, chain(6), 20)
 
 

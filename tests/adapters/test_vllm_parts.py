@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cProfile
 import pickle
 from collections.abc import Callable
 from typing import Any
@@ -824,7 +825,46 @@ def test_the_package_is_there_without_vllm_and_the_connector_only_with_it() -> N
 def test_a_request_is_prefetched_when_it_is_queued() -> None:
     bench = Bench(stored=3)
     bench.scheduling.queued(request(3 * BLOCK))
+    bench.scheduling.plan({}, lambda _: None)
     assert bench.store.prefetched == list(bench.store.values)
+
+
+@pytest.mark.parametrize(("waited_s", "lookups"), [(0, 1), (1, 2)])
+def test_the_prefetch_serves_as_the_lookup_while_it_is_fresh(waited_s: int, lookups: int) -> None:
+    bench, r = Bench(stored=3), request(20)
+    bench.scheduling.queued(r)
+    bench.scheduling.plan({}, lambda _: None)
+    bench.now = waited_s * SECOND_NS
+    assert (bench.matched(r), bench.store.asked) == (3 * BLOCK, lookups)
+
+
+def test_the_schedulers_thread_makes_no_call_for_each_block_of_a_hit() -> None:
+    def calls(blocks: int) -> int:
+        bench, r = Bench(options=Options(blocks_per_group=256)), request(blocks * BLOCK + 1)
+        bench.store.values = dict.fromkeys(BlockKeys(FINGERPRINT, 0, 256).of(chain(blocks)), b"")
+        bench.store.late, profile = [], cProfile.Profile()
+        profile.runcall(lambda: bench.scheduling.queued(r) or bench.matched(r))
+        bench.store.late.pop()()
+        assert len(profile.runcall(bench.admit, r).loads[0].blocks) == blocks
+        return sum(entry.callcount for entry in profile.getstats())
+
+    assert calls(250) - calls(10) < 100
+
+
+def test_many_blocks_that_the_engine_has_are_asked_for_only_now_and_then() -> None:
+    bench, ranks = Bench(stored=200, ranks=32), 32
+
+    def asked(own: int, seconds: int) -> int:
+        r = request(200 * BLOCK + 1)
+        with mock.patch("p2pkv.adapters.placement.placer.clock") as clock:
+            clock.monotonic.return_value = seconds * SECOND_NS
+            assert bench.matched(r, own) == (200 - own) * BLOCK
+        bench.scheduling.finished(r)
+        return len(bench.store.prefetched) // ranks
+
+    assert [asked(190, 0), asked(190, 20), asked(190, 40), asked(0, 41)] == [200, 10, 200, 200]
+    bench.scheduling.forget_stored()
+    assert asked(190, 42) == 200
 
 
 def test_a_save_tells_what_computing_was_seen_to_take() -> None:

@@ -70,7 +70,7 @@ def runs_of(
     needed = PLAIN.needed(FULL, start * BLOCK, stop * BLOCK)
     keys = SequenceKeys(FINGERPRINT, PLAIN, [[0]], length)
     placed = blocks_in(None, keys)
-    return placed.runs(FULL, hashes, [(block, blocks[block.position]) for block in needed])
+    return placed.runs(FULL, hashes, {at: blocks[at] for at in needed.names})
 
 
 def blocks_in(store: Any, keys: SequenceKeys) -> RequestBlocks:
@@ -204,7 +204,7 @@ class Memory:
 
     block_bytes = 8
     on_gpu = True
-    stream = None
+    load_stream = save_stream = None
 
     def __init__(self, blocks: dict[int, bytes], shards: int = 1) -> None:
         self.blocks = blocks
@@ -221,13 +221,13 @@ class Memory:
         self.buffers.append(Buffer(rows * self.block_bytes))
         return self.buffers[-1]
 
-    def gather(self, blocks: Sequence[int], into: Buffer, after: Any) -> None:
+    def gather(self, blocks: Sequence[int], into: Buffer) -> None:
         def copy() -> None:
             into.view[: len(blocks) * self.block_bytes] = b"".join(map(self.blocks.get, blocks))
 
         self._start(into, copy)
 
-    def scatter(self, source: Buffer, blocks: Sequence[int], after: Any) -> None:
+    def scatter(self, source: Buffer, blocks: Sequence[int]) -> None:
         def copy() -> None:
             for row, block in enumerate(blocks):
                 start = row * self.block_bytes

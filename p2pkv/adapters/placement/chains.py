@@ -71,4 +71,4 @@ class Whereabouts:
     def homes(self, blocks: Sequence[int]) -> list[int]:
         """Returns the home of each block, or NOWHERE."""
         found = map(self.found.get, blocks, [NOWHERE] * len(blocks))
-        return list(map(self.saved.get, blocks, found))
+        return list(map(self.saved.get, blocks, found) if self.saved else found)

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import threading
 import time
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import compress, groupby
 from typing import Any, Literal, NamedTuple
 
+from p2pkv import clock
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import HASHED
 from p2pkv.adapters.placement.chains import Chain, Whereabouts
 from p2pkv.adapters.placement.directory import NOWHERE, RUNS_BACK, DirectoryEntry, leads
 from p2pkv.adapters.placement.homes import home_on
+from p2pkv.adapters.placement.recent import RecentRuns
 from p2pkv.adapters.workers import Job
 from p2pkv.errors import P2PKVError
 from p2pkv.protocol.wire import COST_US_MAX
@@ -40,6 +44,8 @@ class Search(NamedTuple):
     chain: Chain
     blocks: range
     into: Whereabouts
+    own: int | None = None
+    """If ``blocks`` are the whole chain, this may say how many of them the engine has itself."""
 
 
 class _Probe(NamedTuple):
@@ -62,6 +68,8 @@ class Placer:
         self._cache = cache
         self.by_host = by_host
         self._ttl_s = ttl_s
+        self._recent = RecentRuns()
+        self._lock = threading.Lock()
 
     # -- finding
 
@@ -72,6 +80,7 @@ class Placer:
         says that a hit has no gap, so that a miss at the first such blocks spares asking for the
         others. ``hints`` are those of ``Client.batch_exists``.
         """
+        searches = list(map(self._without_recent, searches))
         now: list[_Probe] = []
         later: list[_Probe] = []
         for search, entries in zip(searches, self._read_entries(searches), strict=True):
@@ -82,13 +91,29 @@ class Placer:
                 (later if probe.is_guess and len(guessed) > GUESSED_RUNS else now).append(probe)
         if self._ask(now, hints) and later:
             self._ask(later, hints)
+        with self._lock:
+            for chain, blocks, into, own in searches:
+                if own is not None:
+                    self._recent.note(chain, blocks, into, clock.monotonic())
+
+    def _without_recent(self, search: Search) -> Search:
+        if not search.own:
+            return search
+        with self._lock:
+            homes = self._recent.homes(search.chain, search.own, clock.monotonic())
+        search.into.found.update(enumerate(homes))
+        return search._replace(blocks=range(len(homes), search.blocks.stop))
+
+    def forget(self) -> None:
+        """Forgets what lookups have found, since it was deleted."""
+        self._recent = RecentRuns()
 
     def _read_entries(self, searches: Sequence[Search]) -> Iterator[dict[int, DirectoryEntry]]:
         values: list[Any] = []
         if self.by_host:
             self._cache.survey_soon()
             values = self._cache.peek([k for s in searches for k in s.chain.entry_keys(s.blocks)])
-        for _, blocks, into in searches:
+        for _, blocks, into, _ in searches:
             own, values = zip(blocks, values, strict=False), values[len(blocks) :]
             read = {at: DirectoryEntry.decode(v) for at, v in own if type(v) is bytes}
             into.entries.update(read)
@@ -129,11 +154,12 @@ class Placer:
     ) -> Iterator[tuple[list[int], int]]:
         """Cuts ascending positions where the run or the home changes. Yields each part with its
         home, which is the usual one if none is known."""
-        runs, end = [position // chain.run for position in positions], 0
-        for (_, home), alike in groupby(zip(runs, known.homes(positions), strict=True)):
-            start, end = end, end + len(list(alike))
-            part = list(positions[start:end])
-            yield part, self.usual_home(chain, part[0]) if home == NOWHERE else home
+        for of_run in _by_run(positions, chain.run):
+            end = 0
+            for home, alike in groupby(known.homes(of_run)):
+                start, end = end, end + len(list(alike))
+                part = of_run[start:end]
+                yield part, self.usual_home(chain, part[0]) if home == NOWHERE else home
 
     def keys(self, chain: Chain, known: Whereabouts, positions: Sequence[int]) -> list[bytes]:
         """Returns the keys of blocks, those of a block's shards side by side."""
@@ -161,8 +187,7 @@ class Placer:
             return
         self._cache.survey_soon()
         marked = set()
-        for _, of_run in groupby(positions, lambda position: position // chain.run):
-            part = list(of_run)
+        for part in _by_run(positions, chain.run):
             first, entry, home = known.writing or (b"", 0, HASHED)
             if first != chain.first(part[0]) or part[0] <= entry:
                 home = self._choose(chain, known, part[0])
@@ -221,10 +246,17 @@ class Placer:
             cache.ask(names, put)
 
 
+def _by_run(positions: Sequence[int], run: int) -> Iterator[list[int]]:
+    end = 0
+    while end < len(positions):
+        start, end = end, bisect_left(positions, (positions[end] // run + 1) * run, end)
+        yield list(positions[start:end])
+
+
 def _note(probe: _Probe, outcomes: list[Any]) -> bool:
     """Notes the blocks that have all their shards, unless they were found already. Returns True
     if there is one."""
-    (chain, _, into), blocks = probe.search, range(probe.start, probe.stop)
+    (chain, _, into, _), blocks = probe.search, range(probe.start, probe.stop)
     hits, shards = outcomes.count(True), len(chain.shards)
     whole: Iterable[int] = blocks if hits else ()
     if 0 < hits < len(outcomes):

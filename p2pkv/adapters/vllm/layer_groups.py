@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -35,12 +35,12 @@ class LayerGroup(NamedTuple):
 
 
 class Needed(NamedTuple):
-    """One block of a group."""
+    """Blocks of a group. A long prompt has thousands, so none is an object of its own."""
 
-    name: int
-    """Its place among the group's names (see ``LayerGroups.names``)."""
-    position: int
-    """Its place in the group's block table."""
+    names: Sequence[int]
+    """Their places among the group's names (see ``LayerGroups.names``)."""
+    positions: Sequence[int]
+    """Their places in the group's block table."""
 
 
 Presence = Sequence[Sequence[bool]]
@@ -83,18 +83,21 @@ class LayerGroups:
         step = self.name_tokens(group) // self.hash_tokens
         return hashes if step == 1 else hashes[step - 1 :: step]
 
-    def needed(self, group: LayerGroup, start: int, end: int) -> list[Needed]:
+    def needed(self, group: LayerGroup, start: int, end: int) -> Needed:
         """Returns the blocks that continue a sequence at ``end`` tokens, apart from those that lie
         before ``start``, which must be the end of a block."""
         size, step = group.block_tokens, self.name_tokens(group)
         positions = range(max(start, group.skipped(end)) // size, -(-end // size))
-        return [Needed(min((i + 1) * size, end) // step - 1, i) for i in positions]
+        each = size // step
+        whole = range((positions.start + 1) * each - 1, (positions.stop - 1) * each, each)
+        return Needed([*whole, end // step - 1] if positions else [], positions)
 
-    def useful(self, group: LayerGroup, start: int, end: int) -> Iterator[Needed]:
-        """Yields the blocks between two ends of blocks of the sequence that some hit can need."""
+    def useful(self, group: LayerGroup, start: int, end: int) -> Needed:
+        """Returns the blocks between two ends of blocks of the sequence that some hit can need."""
         step = end - start if group.kind is LayerKind.FULL else self.block_tokens
-        for low in range(start, end, step or 1):
-            yield from self.needed(group, low, low + step)
+        parts = [self.needed(group, low, low + step) for low in range(start, end, step or 1)]
+        names = [name for part in parts for name in part.names]
+        return Needed(names, [position for part in parts for position in part.positions])
 
     def full_prefix(self, there: Presence) -> int:
         """Returns how far all groups of full attention have their blocks without a gap, in tokens

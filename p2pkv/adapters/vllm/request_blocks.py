@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import islice
 from typing import Any
 
 from p2pkv.adapters.placement.chains import Whereabouts
 from p2pkv.adapters.placement.placer import Placer, Search
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
-from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerKind, Needed, Presence
+from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerKind, Presence
 from p2pkv.adapters.vllm.metadata import Run
 from p2pkv.errors import P2PKVError
 
-Held = Sequence[tuple[Needed, int]]
-"""Blocks of one group in their order, each with the engine's id for it."""
+Held = Mapping[int, int]
+"""The engine's id of each block of one group, by the block's place among the names, in order."""
 
 
 class RequestBlocks:
@@ -26,11 +26,13 @@ class RequestBlocks:
         self._layers = keys.layers
         self._known = {group.number: Whereabouts() for group in keys.layers.groups}
 
-    def find(self, hashes: Sequence[bytes], **hints: Any) -> Presence:
+    def find(self, hashes: Sequence[bytes], own_tokens: int = 0, **hints: Any) -> Presence:
         """Asks the store for every block that a hit can need. A block needs all its shards."""
-        groups = self._layers.groups
-        chains = {group.number: self._keys.chain(group, hashes) for group in groups}
-        searches = [Search(c, range(len(c.names)), self._known[n]) for n, c in chains.items()]
+        groups, searches = self._layers.groups, []
+        for group in groups:
+            chain, known = self._keys.chain(group, hashes), self._known[group.number]
+            own = own_tokens // self._layers.name_tokens(group)
+            searches.append(Search(chain, range(len(chain.names)), known, own))
         self._placer.find(searches, from_start=groups[0].kind is LayerKind.FULL, **hints)
         return [search.into.there(search.blocks) for search in searches]
 
@@ -51,7 +53,7 @@ class RequestBlocks:
         """Returns the keys that a hit of so many tokens needs."""
         keys: list[bytes] = []
         for group in self._layers.groups:
-            keys += self.keys(group, hashes, [n for n, _ in self._layers.needed(group, 0, tokens)])
+            keys += self.keys(group, hashes, self._layers.needed(group, 0, tokens).names)
         return keys
 
     def are_local(self, keys: Sequence[bytes]) -> list[bool]:
@@ -60,10 +62,10 @@ class RequestBlocks:
     def runs(self, group: LayerGroup, hashes: Sequence[bytes], blocks: Held) -> list[Run]:
         """Returns a plan's runs for blocks that lie where they were found or saved."""
         chain, known = self._keys.chain(group, hashes), self._known[group.number]
-        names, ids = [needed.name for needed, _ in blocks], iter([block for _, block in blocks])
+        names, ids = list(blocks), iter(blocks.values())
         return [
             Run(
-                chain.first(part[0]), [chain.names[name] for name in part],
+                chain.first(part[0]), list(map(chain.names.__getitem__, part)),
                 list(islice(ids, len(part))), group.number, self._keys.first_shard(group), home,
             )
             for part, home in self._placer.spans(chain, known, names)
@@ -73,6 +75,6 @@ class RequestBlocks:
         self, group: LayerGroup, hashes: Sequence[bytes], blocks: Held, byte_cost_s: float
     ) -> list[Run]:
         """Chooses where blocks are saved, and returns a plan's runs for them."""
-        chain, names = self._keys.chain(group, hashes), [needed.name for needed, _ in blocks]
+        chain, names = self._keys.chain(group, hashes), list(blocks)
         self._placer.place(chain, self._known[group.number], names, byte_cost_s)
         return self.runs(group, hashes, blocks)

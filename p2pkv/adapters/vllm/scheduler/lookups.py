@@ -36,6 +36,8 @@ class Question(NamedTuple):
     """Blocks that would take longer to come up from disk are misses."""
     promised: int = 0
     """A producer has said that it is saving so many blocks of the request."""
+    own_tokens: int = 0
+    """The engine has so many tokens itself."""
     hinted_tokens: int = 0
     """A hint asks to fetch what a hit of so many tokens needs."""
 
@@ -134,6 +136,7 @@ class Lookups:
     def forget_all(self) -> None:
         for known in (self._ahead, self._found, self._blocks):
             known.clear()
+        self._placer.forget()
 
     def finished(self, request: str) -> None:
         self.forget(request)
@@ -163,7 +166,9 @@ class Lookups:
         # A hit of a hybrid model needs few of these blocks. The others are not to count as used,
         # nor to be read from disk.
         within = question.within_s if layers.plain else None
-        found.there = blocks.find(question.hashes, prefetch=layers.plain, within=within)
+        found.there = blocks.find(
+            question.hashes, question.own_tokens, prefetch=layers.plain, within=within
+        )
         found.tokens = layers.longest_hit(found.there, question.tokens_max)
         found.full_prefix = layers.full_prefix(found.there)
         errors = blocks.errors()

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from p2pkv.adapters.pace import Pace
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
-from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind, Needed
+from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.adapters.vllm.metadata import Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.request_blocks import Held, RequestBlocks
@@ -73,12 +73,10 @@ class SavePlanner:
             tokens = min(tokens, request.num_prompt_tokens)
         return chain, tokens
 
-    def _unsaved(
-        self, tracked: Tracked, group: LayerGroup, blocks: Iterable[tuple[Needed, int]]
-    ) -> list[tuple[Needed, int]]:
+    def _unsaved(self, tracked: Tracked, group: LayerGroup, blocks: Held) -> Held:
         """Leaves out the blocks that the request's lookup has found."""
         there = tracked.there[self._layers.groups.index(group)] if tracked.there else ()
-        return [pair for pair in blocks if pair[0].name >= len(there) or not there[pair[0].name]]
+        return {name: b for name, b in blocks.items() if name >= len(there) or not there[name]}
 
     def save_blocks(self, tracked: Tracked, tokens: int, tables_of: TablesOf) -> None:
         """Saves the unsaved blocks of attention that are full after this step.
@@ -105,7 +103,7 @@ class SavePlanner:
                     tracked, group, held(useful, tables[group.number], self._pins.null_block)
                 )
                 # A block that is held is being saved for another request that begins alike.
-                if own := [pair for pair in blocks if pair[1] not in self._pins]:
+                if own := {at: block for at, block in blocks.items() if block not in self._pins}:
                     wanted.append((group, own))
         if wanted:
             note = tracked.request, self._blocks_of(name), start, full
@@ -138,7 +136,7 @@ class SavePlanner:
                     begun = layers.needed(group, end - end % self._block, end)
                     blocks = held(begun, tables[group.number], self._pins.null_block)
                 elif group.number in offered:
-                    blocks = [(layers.needed(group, 0, end)[-1], offered[group.number])]
+                    blocks = {layers.needed(group, 0, end).names[-1]: offered[group.number]}
                 else:
                     continue
                 if unsaved := self._unsaved(tracked, group, blocks):

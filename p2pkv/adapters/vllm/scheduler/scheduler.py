@@ -117,6 +117,8 @@ class ConnectorScheduler:
         self._pins = pins
         self._saving: Saving[InStore] = Saving(pins)
         self._tracked: dict[str, Tracked] = {}
+        self._queued: dict[str, tuple[VllmRequest, int, int]] = {}
+        """The requests that came since the last plan, with their hinted tokens and the time."""
         self._own: dict[str, int] = {}
         """Blocks that the engine has of requests that are not allocated yet."""
         self._admitted: list[tuple[Tracked, int, int]] = []
@@ -186,20 +188,31 @@ class ConnectorScheduler:
     # -- what can be loaded
 
     def queued(self, request: VllmRequest, fetches: Collection[int] = (), now: int = 0) -> None:
-        """Begins the lookup of a waiting request, which also marks the blocks that the engine has.
+        """Has a new request looked up in the next step, whether or not that gives it its turn.
 
-        The ``fetches`` of its hints tell where a hit ends, and so which window it needs.
+        That step may tell which blocks the engine has. The ``fetches`` of the request's hints tell
+        where a hit ends, and so which window it needs.
         """
-        if chain := self._names.of(request):
-            named = hinted.named_hashes(request.block_hashes, fetches) if fetches else 0
-            question, tokens = self._question(request, chain, 0), named * self._layers.hash_tokens
-            self._lookups.queued(question._replace(hinted_tokens=tokens), now)
+        named = hinted.named_hashes(request.block_hashes, fetches) if fetches else 0
+        self._queued[request.request_id] = request, named * self._layers.hash_tokens, now
+
+    def _look_ahead(self, name: str, own_tokens: int = 0) -> None:
+        """Begins a lookup that nobody waits for, which marks blocks and brings them from disk."""
+        if name in self._queued:
+            request, _, now = self._queued[name]
+            question = self._question(request, self._names.of(request), own_tokens)
+            if question.hashes:
+                self._lookups.queued(question, now)
 
     def _question(self, request: VllmRequest, chain: Sequence[bytes], own_tokens: int) -> Question:
         name, usable = request.request_id, self._usable(request, chain)
-        budget = self._budget_s(request, self._blocks(usable - own_tokens))
+        budget = self._budget_s(request, self._blocks(max(0, usable - own_tokens)))
         promised = min(self._promised(request), usable // self._block)
-        return Question(name, self._layers, self._keys, chain, usable, budget, promised)
+        _, hinted_tokens, _ = self._queued.pop(name, (request, 0, 0))
+        return Question(
+            name, self._layers, self._keys, chain, usable, budget, promised, own_tokens,
+            hinted_tokens,
+        )  # fmt: skip
 
     def matched(self, request: VllmRequest, computed_tokens: int, now: int) -> int | None:
         """Tokens that can be loaded beyond those that the engine has; None: ask again later."""
@@ -208,6 +221,7 @@ class ConnectorScheduler:
         self._loads.take(name)  # If it had a load, that has failed as a whole.
         self._own[name] = computed_tokens // self._block
         if not self._may_load(request) or computed_tokens >= usable:
+            self._look_ahead(name, computed_tokens)
             return 0
         question = self._question(request, chain, computed_tokens)
         found = self._lookups.found(question, now)
@@ -350,6 +364,8 @@ class ConnectorScheduler:
         ``states`` at its end.
         """
         loads, self._unsent = self._unsent, []
+        for name in list(self._queued):
+            self._look_ahead(name)
         self._distrust_foreign_blocks()
         self._planner.begin_step()
         if self._writes:
@@ -457,6 +473,7 @@ class ConnectorScheduler:
         """
         name = request.request_id
         tracked = self._tracked.pop(name, None)
+        self._queued.pop(name, None)
         self._own.pop(name, None)
         self._handovers.pop(name, None)
         self._declined.pop(name, None)

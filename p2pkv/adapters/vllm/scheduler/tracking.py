@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from bisect import bisect_left
+from collections.abc import Sequence
 from typing import Any, Protocol
 
 from p2pkv.adapters.vllm.identity.block_names import Origin
 from p2pkv.adapters.vllm.layer_groups import Needed, Presence
+from p2pkv.adapters.vllm.request_blocks import Held
 
 
 class VllmRequest(Protocol):
@@ -56,7 +58,8 @@ class Tracked:
         self.load_blocks: list[int] = []
 
 
-def held(blocks: Iterable[Needed], table: Sequence[int], null: int) -> list[tuple[Needed, int]]:
-    """Returns those of the blocks that the engine has in a table, each with its id."""
-    ids = ((block, table[block.position]) for block in blocks if block.position < len(table))
-    return [pair for pair in ids if pair[1] != null]
+def held(blocks: Needed, table: Sequence[int], null: int) -> Held:
+    """Returns those of the blocks that the engine has in a table."""
+    within = blocks.positions[: bisect_left(blocks.positions, len(table))]
+    ids = dict(zip(blocks.names, map(table.__getitem__, within), strict=False))
+    return {name: block for name, block in ids.items() if block != null} if null in table else ids
