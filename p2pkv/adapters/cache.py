@@ -149,9 +149,11 @@ class Cache:
         self._prefetches = Workers("p2pkv-prefetches", config.threads, _backlog_limits(config))
         """Prefetches have their own threads, so that a due lookup never waits behind them."""
         self._surveys = Workers("p2pkv-survey", 1, _backlog_limits(config))
-        workers = self.store_pool, self.load_pool, self._lookups, self._prefetches, self._surveys
+        workers = self.store_pool, self.load_pool, self._lookups, self._prefetches
         self._parts = (*workers, self.fetch_pool, self._guard, self._announcer, self.usage)
-        end = partial(_close, self._parts, client if owned else None, CLOSE_TIMEOUT_S)
+        end = partial(
+            _close, self._parts, self._surveys, client if owned else None, CLOSE_TIMEOUT_S
+        )
         self._watch = watch(self, partial(aside, end))
 
     def connect(self, timeout_s: float) -> None:
@@ -659,7 +661,7 @@ class Cache:
     def close(self, timeout_s: float = CLOSE_TIMEOUT_S) -> None:
         """Drops the queued work and stops the threads. Raises DeadlineExceeded if one goes on."""
         self._watch.detach()
-        _close(self._parts, self.client if self._owned else None, timeout_s)
+        _close(self._parts, self._surveys, self.client if self._owned else None, timeout_s)
 
     def __enter__(self) -> Self:
         return self
@@ -671,11 +673,13 @@ class Cache:
 
 def _close(
     parts: Iterable[Workers | PeerGuard | Announcer | Reporter],
+    surveys: Workers,
     client: Client | None,
     timeout_s: float,
 ) -> None:
     end = time.monotonic() + timeout_s
     ended = [part.close(max(0.0, end - time.monotonic())) for part in parts]
+    surveys.close(min(timeout_s, 1.0))  # One that waits for a dead node may end by itself later.
     if client is not None:
         client.close()
     if not all(ended):

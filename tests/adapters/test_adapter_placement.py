@@ -103,6 +103,14 @@ def test_a_host_keeps_its_blocks_again_once_it_is_less_busy():
     assert all(a == b for a, b in written([12] + [10] * 7, turnovers=turnovers, filled=filled))
 
 
+@pytest.mark.parametrize("kept", [0, 200])
+def test_the_restart_of_a_node_makes_no_other_overflow(kept):
+    turnovers, again = Turnovers(), Member("n0", 2)
+    written([10] * 8, turnovers=turnovers)
+    turnovers.take({again: MemoryUse(200, kept, 0)}, [again, *NODES[1:]])
+    assert not turnovers.choice().overflowing
+
+
 def test_a_prompt_that_has_left_its_host_stays_on_one_usable_node():
     turnovers = Turnovers()
     turnovers.take(dict.fromkeys(NODES, MemoryUse(100, 50, 0)), NODES)

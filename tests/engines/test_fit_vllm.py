@@ -188,26 +188,28 @@ def test_bad_hints_change_no_answer(cluster, engine, plain):
 
 
 def test_a_fetch_is_sent_to_the_store_when_its_request_arrives(cluster, engine):
-    def queue(llm, hints):
-        """Returns the hashes of the prompt in KV events, and the keys that were prefetched."""
+    def queue(llm, hints, wanted):
+        """Returns the hashes of the prompt in KV events, once these keys were prefetched."""
         import msgspec
         from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash
         from vllm.v1.kv_hints import KvHintsEnvelope
 
         cache, given = adapter_of(llm)._cache, msgspec.convert(hints, KvHintsEnvelope)
-        with mock.patch.object(cache, "submit_prefetch", wraps=cache.submit_prefetch) as spy:
+        with mock.patch.object(cache, "present", wraps=cache.present) as spy:
             llm.llm_engine.add_request("waits", prompt(), vllm_forks.greedy(1), kv_hints=given)
-        (request,) = core_of(llm).scheduler.requests.values()
-        while llm.llm_engine.has_unfinished_requests():
-            llm.llm_engine.step()
+            (request,) = core_of(llm).scheduler.requests.values()
+            while llm.llm_engine.has_unfinished_requests():
+                llm.llm_engine.step()
+            marking = lambda: [c.args[0] for c in spy.mock_calls if c.kwargs.get("prefetch")]  # noqa: E731
+            wait_for(lambda: wanted <= set().union(*marking()), "the keys are prefetched")
         vllm_forks.end_saves(llm)
-        keys = {key for call in spy.call_args_list for key in call.args[0]}
-        return list(map(maybe_convert_block_hash, request.block_hashes)), keys
+        return list(map(maybe_convert_block_hash, request.block_hashes))
 
     assert engine.do(vllm_forks.clear_own_caches)
-    hashes, _ = engine.do(queue, as_json(envelope()))
-    _, keys = engine.do(queue, as_json(envelope(fetch(hashes))))
-    assert keys == stored(cluster) != set()
+    hashes = engine.do(queue, as_json(envelope()), set())
+    assert stored(cluster)
+    # The engine has all blocks now, so it needs no lookup.
+    engine.do(queue, as_json(envelope(fetch(hashes))), stored(cluster))
 
 
 def test_the_manual_lists_the_methods_of_the_core_that_are_wrapped(adapter, engine):

@@ -33,6 +33,9 @@ A prefix ends at its first evicted block, so the blocks that stay must live as l
 """
 CALM = 1.0
 """It stops once it has stayed below LEVEL while the cache was replaced this many times."""
+EMPTY = 1.2 * IDLE
+"""An empty node joins with this share of the cluster's turnover. Its own host thus has some time to
+fill it, before all others overflow to it."""
 HORIZON = 3.0
 """Turnovers are averages over the time in which the cache is replaced this many times."""
 FULL = 0.9
@@ -69,8 +72,11 @@ class Turnovers:
         used = sum(memory.used for memory in self._memory.values())
         replaced = max(0.0, sum(came.values())) / max(1.0, used)
         kept = math.exp(-replaced / HORIZON)
+        usual = sum(self._recent.values()) / max(1.0, sum(m.size for m in before.values()))
         self._recent = {
-            node: max(0.0, self._recent.get(node, memory.used) * kept + came.get(node, 0))
+            node: max(0.0, self._recent[node] * kept + came.get(node, 0))
+            if node in before
+            else max(memory.used, usual * max(memory.used, EMPTY * memory.size))
             for node, memory in self._memory.items()
         }
         self._note_overflow(replaced)
