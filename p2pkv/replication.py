@@ -916,7 +916,9 @@ class Replica:
         applied = self.log.applied
         confirmed = (m for m, f in self.followers.items() if f.confirmed)
         ready = [m for m in confirmed if self.log.progress(m).acked >= applied]
-        waits = self.missing() is not None
+        # A learner is a follower before its copy is complete. A hand-over at that time would drop
+        # both the learner and the member that it replaces.
+        waits = any(m != self.me and m not in ready for m in self.wanted())
         stays = not etcd_answers or now < self.stays_until_ns
         stays |= waits and not self._restarts(self.me)
         target = None if stays else self._successor(record, ready, now)

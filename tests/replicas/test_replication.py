@@ -347,6 +347,32 @@ def test_a_hand_over_waits_for_what_is_not_committed(pair: Cluster) -> None:
     assert a.proposal().record.primary == pair["b"].me
 
 
+@pytest.mark.parametrize("arrives", [True, False])
+def test_a_hand_over_waits_for_the_last_piece_of_a_new_backup(arrives: bool) -> None:
+    """The successor would otherwise have the only copy, and nobody could take over from it."""
+    cluster = Cluster("abc")
+    a, b, c = cluster.start("a", "b"), cluster["b"], cluster["c"]
+    cluster.set_record(assigned=("b", "c"))
+    for node in cluster:
+        node.learns_record()
+    cluster.tick()
+    copy = a.copy()
+    base = cluster.begin_copy(copy, a, c)
+    cluster.tick()
+    assert not a.replicas.proposals
+    assert a.serves
+    if arrives:
+        assert c.replicas.learned(BUCKET, copy.session, base, cluster.now)
+        a.replicas.copy_done(BUCKET, copy.session, cluster.now)
+        cluster.tick()
+        cluster.decide(a)
+    else:
+        a.replicas.copy_failed(BUCKET, copy.session, cluster.now)
+        cluster.make_copy(a, c)
+    assert cluster.etcd is not None
+    assert (cluster.etcd.record.primary, cluster.etcd.record.in_sync) == (b.me, (b.me, c.me))
+
+
 def test_a_hand_over_that_somebody_was_faster_than_is_called_off(pair: Cluster) -> None:
     a = pair["a"]
     pair.set_record(assigned=("b", "a"))
