@@ -82,6 +82,15 @@ _WRAPPED: list[FitRule] = [
         pattern=r"(\w+),\s+self\.weight_updater\.",
         known=f"{REQUESTS_THAT_WRITE} {REQUESTS_THAT_DO_NOT_WRITE}",
     ),
+    Uses(
+        f"{_SRT}.mem_cache.unified_radix_cache:UnifiedRadixCache",
+        "hicache_storage_pass_prefix_keys tree_core get_prefix_hash_values(node_id)",
+    ),
+    Uses(
+        f"{_SRT}.mem_cache.unified_cache.unified_tree_core:UnifiedTreeCore",
+        "get_hash_values(node_id)",
+    ),
+    Contains(f"{_SCHEDULER}:Scheduler", ("tree_cache.get_prefix_hash_values(",)),
     Uses(f"{_SRT}.managers.io_struct", "PdRoleSwitchReqInput"),
     Contains(f"{_SRT}.constants:GPU_MEMORY_TYPE_WEIGHTS", ('"weights"',)),
 ]

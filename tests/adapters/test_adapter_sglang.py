@@ -23,6 +23,7 @@ from p2pkv.adapters.sglang.identity import (
     never_loaded,
     page_hash,
     page_keys,
+    same_ranks,
     tensor_rank,
     too_small,
 )
@@ -148,6 +149,14 @@ def test_ranks_of_an_mla_model_with_split_layers_have_keys_of_their_own() -> Non
     assert len(set(map(first_key, ranks))) == 2
 
 
+def test_only_ranks_of_one_host_with_the_same_pages_share_the_fetching() -> None:
+    mla = Config(tp_rank=11, tp_size=16, is_mla_model=True)
+    assert [same_ranks(mla, FACTS, n) for n in (8, 32, 6)] == [(3, 8), (11, 16), (0, 1)]
+    assert same_ranks(mla, FACTS._replace(name="mamba"), 8) == (0, 1)
+    assert same_ranks(Config(tp_size=8), FACTS, 8) == (0, 1)
+    assert same_ranks(Config(tp_size=8, dcp_size=2, is_mla_model=True), FACTS, 8) == (0, 1)
+
+
 def test_a_model_without_a_name_is_refused() -> None:
     with pytest.raises(ConfigError, match="model"):
         page_keys(Config(model_name=None), FACTS, Naming())
@@ -198,6 +207,7 @@ def test_options_stand_in_a_section_of_their_own() -> None:
         ({"p2pkv": {"blocks_per_group": 0}}, "blocks_per_group"),
         ({"interface_v1": 1, "p2pkv": {"blocks_per_group": 3}}, "128"),
         ({"p2pkv": {"blocks_per_group": 2}}, "interface_v1"),
+        ({"p2pkv": {"placement": "host"}}, "interface_v1"),
         ({"p2pkv": {"ttl_s": -1}}, "ttl_s"),
     ],
 )

@@ -67,6 +67,7 @@ class Tree:
         )  # fmt: skip
         self.cache = create_unified_radix_cache(without_host_memory)
         self.cache.init_hicache(server_args, parameters)
+        internals.complete_prefixes(self.cache)
         self.controller = self.cache.cache_controller
 
     def until(self, condition: Callable[[], Any], what: str) -> None:
@@ -102,12 +103,15 @@ class Tree:
 
         return self.cache.match_prefix(MatchPrefixParams(key=RadixKey(PROMPT)))
 
-    def queue(self, name: str, **hints: Any) -> Any:
+    def queue(self, name: str, pages: int = PAGES, **hints: Any) -> Any:
         """Begins the prefetch of a request with the prompt. Returns the request's handle."""
         from sglang.srt.mem_cache.base_prefix_cache import CacheRequestHandle
 
         handle = CacheRequestHandle(rid=name, attempt_id=0)
-        self.cache.prefetch_from_storage(handle, self.match().last_host_node, PROMPT, **hints)
+        cache, matched = self.cache, self.match()
+        node, tokens = matched.last_host_node, PROMPT[matched.host_hit_length : pages * PAGE]
+        last, prefix = cache.get_last_hash_value(node), cache.get_prefix_hash_values(node)
+        cache.prefetch_from_storage(handle, node, tokens, last, prefix, **hints)
         assert self.cache.has_ongoing_prefetch(handle)
         return handle
 
@@ -154,6 +158,8 @@ def trees(cluster: Cluster, zero_copy: bool) -> Iterator[tuple[Tree, Tree]]:
 
     with cluster.client(timeout=60.0) as kv:
         kv.delete_range("kv:")
+        kv.delete_range("kv-directory:")
+    hashes(1)  # SGLang compiles its hash function at the first use, which may outlast a wait.
     extra = backend(cluster, zero_copy) | {"prefetch_threshold": PAGE}
     arguments = get_context().override_server_args(
         device="cpu", page_size=PAGE, served_model_name="tiny", enable_hierarchical_cache=True,
@@ -185,6 +191,17 @@ def test_a_miss_a_save_and_a_hit(trees: tuple[Tree, Tree], cluster: Cluster) -> 
     computed = writer.compute()
     assert len(keys(cluster)) == PAGES
     assert reader.fetch("second") == len(PROMPT)
+    assert reader.load().equal(computed)
+
+
+def test_placed_pages_are_found_behind_those_that_the_engine_has(
+    trees: tuple[Tree, Tree], cluster: Cluster
+) -> None:
+    writer, reader = trees
+    computed = writer.compute()
+    assert all(b"@host}" in key for key in keys(cluster))
+    for pages in (2, 4, PAGES):
+        assert reader.fetch(f"of {pages}", pages=pages) == pages * PAGE
     assert reader.load().equal(computed)
 
 
@@ -264,7 +281,7 @@ def test_the_arguments_that_the_adapter_reads_exist() -> None:
     assert set(arguments) >= {
         "parallel.pp_size", "parallel.ep_size", "model.trust_remote_code",
         "model.weight_cache_mode", "exec.moe.enable_eplb", "parallel.tp_size",
-        "model.load_format", "memory.hicache_storage_backend_extra_config",
+        "parallel.nnodes", "model.load_format", "memory.hicache_storage_backend_extra_config",
     }  # fmt: skip
     assert set(internals.FILES_OF_LOADERS) <= set(of_sglang("configs.load_config:LoadFormat"))
     assert internals.version()

@@ -137,7 +137,7 @@ def test_existence_ends_at_the_first_gap_and_a_load_tells_of_each_page(ranks: An
 def test_pages_of_one_run_lie_on_one_node_if_asked_for(ranks: Any, cluster: Cluster) -> None:
     from p2pkv import ring
 
-    rank, pages = ranks(blocks_per_group=8), hashes()
+    rank, pages = ranks(blocks_per_group=8, placement="hash"), hashes()
     mine = rank.fill(4)
     assert rank.storage.batch_set_v1(pages[:5], mine[: 5 * PAGE], after([])) == [True] * 5
     rest = rank.storage.batch_set_v1(pages[5:], mine[5 * PAGE :], after(pages[:5]))

@@ -90,6 +90,7 @@ def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
 def _emptied(cluster: Cluster) -> None:
     with cluster.client(timeout=60.0) as kv:
         kv.delete_range("kv:")
+        kv.delete_range("kv-directory:")
 
 
 def stored(cluster: Cluster) -> dict[bytes, int]:
@@ -158,6 +159,15 @@ def shares(writer: Engine, reader: Engine) -> bool:
 
 
 # -- what an engine has loaded
+
+
+def test_placed_pages_are_found_behind_those_that_the_engine_has(
+    old: Engine, cluster: Cluster
+) -> None:
+    right = old.serve(LONGER).tokens
+    assert all(b"@host}" in key for key in stored(cluster))
+    assert old.ask(PROMPT).loaded == WHOLE
+    assert old.serve(LONGER) == (right, 4 * PAGE)
 
 
 def test_equal_weights_share_whatever_their_folder_name_and_harmless_settings(

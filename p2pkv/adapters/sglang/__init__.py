@@ -4,12 +4,13 @@
 
     --hicache-storage-backend dynamic
     --hicache-storage-backend-extra-config '{"backend_name": "p2pkv", "interface_v1": 1,
-        "module_path": "p2pkv.adapters.sglang", "class_name": "P2PKVStorage"}'
+        "module_path": "p2pkv.adapters.sglang", "class_name": "P2PKVStorage",
+        "hicache_storage_pass_prefix_keys": true}'
 
 It stands on ``identity``, which names pages, on ``pages``, which finds their bytes, and on
 ``engine``, which follows the weights. ``internals`` holds what they know of SGLang beyond its
 storage interface. ``loading`` is the plugin that SGLang calls before it loads a model. SGLang
-itself is not imported with this package.
+itself is not imported with this package. ``locator`` knows on which hosts pages are.
 """
 
 from __future__ import annotations

@@ -46,15 +46,16 @@ OUTSIDE_AN_ENGINE = EngineState(None, loads=True, saves=True)
 class Engine:
     """Follows one scheduler, for all its backends and for as long as it lives.
 
-    Only the scheduler's thread calls it, apart from ``note_load``. No method raises: after a
-    failure nothing is loaded or saved any more. The ``options`` of its first backend say how
-    weights and settings count.
+    Only the scheduler's thread calls it, apart from ``note_load`` and ``passes_prefixes``. No
+    method raises: after a failure nothing is loaded or saved any more. The ``options`` of its first
+    backend say how weights and settings count.
     """
 
     def __init__(self, scheduler: Any, options: Options) -> None:
         self._sampled, self._harmless = options.naming != "content", options.harmless_settings
         self._scheduler = internals.Scheduler(scheduler)
         self.settings: Mapping[str, str] = {}
+        self.ranks_per_host = 1
         self._content = self._first_content = Content("unknown", unique(), "")
         self._is_known = True
         self._weights: list[Weights] = []
@@ -101,6 +102,7 @@ class Engine:
     def _inspect(self) -> None:
         arguments, models = internals.server_arguments(), self._scheduler.models()
         self._is_partly_seen = max(arguments["parallel.pp_size"], arguments["parallel.ep_size"]) > 1
+        self.ranks_per_host = internals.ranks_per_host(arguments)
         facts: dict[str, Any] = {"version": internals.version()}
         for number, model in enumerate(models):
             name = f"draft{number}" if number else configuration.TARGET
@@ -196,6 +198,10 @@ class Engine:
     @property
     def switches_role(self) -> bool:
         return self._scheduler.switches_role
+
+    @property
+    def passes_prefixes(self) -> bool:
+        return self._scheduler.passes_prefixes
 
     def _publish(self) -> None:
         loads = self._is_known and not self._is_off and self._update_began_at is None

@@ -106,6 +106,16 @@ def tensor_rank(config: Any, facts: PoolFacts) -> tuple[int, int]:
     return config.tp_size, config.tp_rank
 
 
+def same_ranks(config: Any, facts: PoolFacts, ranks_per_host: int) -> tuple[int, int]:
+    """Returns this rank's place among those of its host that load the same pages, and their number.
+
+    A rank counts as alone where the others are not certain.
+    """
+    number, larger = sorted((config.tp_size, ranks_per_host))
+    has_own_pages = tensor_rank(config, facts)[0] * config.attn_cp_size * config.dcp_size > 1
+    return (0, 1) if has_own_pages or larger % number else (config.tp_rank % number, number)
+
+
 def _sharded(facts: PoolFacts) -> bool:
     """Returns True if this pool's pages differ by rank, although the model's own do not."""
     draft = facts.name.startswith("draft") and "indexer" not in facts.name
@@ -163,5 +173,5 @@ def names(keys: Sequence[BlockKeys], pages: Sequence[str], before: Sequence[str]
 
 __all__ = [
     "KV", "Content", "Naming", "PoolFacts", "model_name", "names", "never_loaded", "page_hash",
-    "page_keys", "tensor_rank", "too_small",
+    "page_keys", "same_ranks", "tensor_rank", "too_small",
 ]  # fmt: skip

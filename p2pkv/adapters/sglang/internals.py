@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 import sys
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
 from types import FrameType
@@ -72,6 +72,38 @@ def wanted(transfer: Any) -> hits.WantedPool:
     return hits.WantedPool(str(transfer.name), policy, len(transfer.keys or ()), block)
 
 
+def prefix_of(pages: Sequence[str], extra_info: Any, transfer: Any = None) -> Sequence[str] | None:
+    """Returns the pages ahead of those that a call moves, or None if SGLang does not tell them.
+
+    A decode engine's offloads have no prefix. A pool with a page for each block of several pages
+    gets one that does not fit, and a window that reaches back over it gets one that is too long.
+    """
+    prefix: Sequence[str] | None = getattr(extra_info, "prefix_keys", None)
+    if prefix is None or transfer is None or not pages:
+        return prefix
+    if wanted(transfer).policy not in (hits.ALL_PAGES, hits.TRAILING_PAGES):
+        return None
+    tail = prefix[-2 * len(pages) :]
+    return prefix[: tail.index(pages[0]) - len(tail)] if pages[0] in tail else prefix
+
+
+def complete_prefixes(tree_cache: Any) -> None:
+    """Makes the prefix of a lookup reach up to its first page.
+
+    SGLang passes only the ancestors of the last node that a request has matched in its own cache,
+    without that node's pages. The prefix of a save is whole.
+    """
+    if not hasattr(tree_cache, "get_prefix_hash_values"):  # This cache makes no lookups.
+        return
+    of_ancestors = tree_cache.get_prefix_hash_values
+
+    def whole(node: Any) -> list[str]:
+        prefix, own = list(of_ancestors(node)), list(tree_cache.tree_core.get_hash_values(node))
+        return prefix if prefix[-1:] == own[-1:] else prefix + own
+
+    tree_cache.get_prefix_hash_values = whole
+
+
 def every_rank_saves_drafts(storage_base: type) -> bool:
     """Returns True if a backend may ask for the draft pages of every rank, as it may since 1.0."""
     return hasattr(storage_base, "rank_keyed_mha_drafts")
@@ -87,6 +119,12 @@ def server_arguments() -> dict[str, Any]:
     groups = namespace_of(type(context.server_args))
     resolved = context.resolved_server_args_dict()
     return {f"{groups.get(name, 'other')}.{name}": value for name, value in resolved.items()}
+
+
+def ranks_per_host(arguments: Mapping[str, Any]) -> int:
+    """Returns how many consecutive tensor-parallel ranks SGLang starts on each host."""
+    hosts_of_stage = max(1, arguments["parallel.nnodes"] // arguments["parallel.pp_size"])
+    return max(1, int(arguments["parallel.tp_size"] // hosts_of_stage))
 
 
 def version() -> str:
@@ -176,6 +214,12 @@ class Scheduler:
         offloads = self._scheduler.decode_offload_manager
         return offloads is not None and bool(offloads.ongoing_backup)
 
+    @property
+    def passes_prefixes(self) -> bool:
+        """Returns SGLang's option, which it removes from what a backend is given."""
+        tree_cache = getattr(self._scheduler, "tree_cache", None)
+        return bool(getattr(tree_cache, "hicache_storage_pass_prefix_keys", False))
+
     def models(self) -> list[Model]:
         """Returns the target model, and then the drafts."""
         workers = filter(None, (self._scheduler.tp_worker, self._scheduler.draft_worker))
@@ -224,6 +268,7 @@ class Scheduler:
 
         scheduler._request_dispatcher = dispatch_and_tell
         _follow(scheduler.tree_cache, "reset", observer.flushed)
+        complete_prefixes(scheduler.tree_cache)
         _precede(scheduler, "_add_request_to_queue", admit)
         _precede(scheduler, "_prefetch_kvcache", admit)
 

@@ -10,7 +10,8 @@ from msgspec import Meta as Limit
 from p2pkv.adapters.harmless import Patterns
 from p2pkv.adapters.loaders import NamingOption
 from p2pkv.adapters.options import ClusterOptions
-from p2pkv.config import Positive
+from p2pkv.adapters.placement.placer import PlacementOption
+from p2pkv.config import Duration, Positive
 from p2pkv.errors import ConfigError
 
 ZERO_COPY = "interface_v1"
@@ -30,8 +31,15 @@ class Options(ClusterOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
     """Shell patterns of further settings that change no page, named as the log names them."""
     namespace: str = ""
     """Engines with different ones share nothing."""
+    placement: PlacementOption = None
+    """Where pages are saved: on the engine's "host", or spread by "hash". The default is "host",
+    unless ``naming`` is that of an earlier release. It needs SGLang's own options ``interface_v1``
+    and ``hicache_storage_pass_prefix_keys``."""
+    relay_wait_s: Duration = 0.1
+    """Ranks of one host that load the same bytes wait this long for each other's parts of a remote
+    hit. With 0, each fetches all of it."""
     blocks_per_group: Annotated[int, Limit(ge=1, le=BATCH_PAGES)] = 1
-    """Consecutive pages that lie on one node. Over 1, SGLang's own option
+    """Consecutive hashed pages that lie on one node. Over 1, SGLang's own option
     ``hicache_storage_pass_prefix_keys`` must be true, and this must divide 128."""
     ttl_s: Positive | None = None
     """After which pages expire; None: never."""
@@ -49,6 +57,11 @@ def read(extra: Mapping[str, Any]) -> tuple[Options, bool]:
         raise ConfigError(
             f"blocks_per_group = {options.blocks_per_group}: must be 1 without {ZERO_COPY} = 1, "
             "since the other interface does not say where in a sequence a page stands"
+        )
+    if options.placement == "host" and not zero_copy:
+        raise ConfigError(
+            f'placement = "host": needs {ZERO_COPY} = 1, since the other interface does not say '
+            "where in a sequence a page stands"
         )
     return options, zero_copy
 

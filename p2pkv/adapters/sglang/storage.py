@@ -11,11 +11,13 @@ from functools import partial
 from itertools import compress
 from typing import Any, NamedTuple, TypeVar
 
-from p2pkv import engine_versions
+from p2pkv import clock, engine_versions
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache, size_of
-from p2pkv.adapters.keys import BlockKeys, Fingerprint
+from p2pkv.adapters.keys import ENTRY_PREFIX, PREFIX, BlockKeys, Fingerprint
 from p2pkv.adapters.notices import Notices
+from p2pkv.adapters.placement.placer import places_by_host
+from p2pkv.adapters.placement.relay import RankRelay, SameRanks
 from p2pkv.adapters.retention import Retention
 from p2pkv.adapters.sglang import hits, internals
 from p2pkv.adapters.sglang.counters import SGLangCounters
@@ -27,10 +29,13 @@ from p2pkv.adapters.sglang.identity import (
     names,
     never_loaded,
     page_keys,
+    same_ranks,
     too_small,
 )
+from p2pkv.adapters.sglang.locator import PageLocator, PageSpan
 from p2pkv.adapters.sglang.options import read
-from p2pkv.adapters.sglang.pages import Pages, as_buffer, buffers, pages_of
+from p2pkv.adapters.sglang.pages import Pages, as_buffer, buffers, page_tokens, pages_of
+from p2pkv.adapters.workers import Job
 from p2pkv.errors import ConfigError, P2PKVError
 
 with engine_versions.importing("sglang"):
@@ -54,6 +59,19 @@ class KeyedPool(NamedTuple):
 
     def names(self, pages: Sequence[str], before: Sequence[str]) -> list[bytes]:
         return names(self.keys, pages, before)
+
+    def span(self, pages: Sequence[str], before: Sequence[str] | None) -> PageSpan:
+        return PageSpan(self.keys, pages, before or (), before is not None)
+
+
+class PoolJob(NamedTuple):
+    """The pages of one pool that a call loads or saves."""
+
+    name: str
+    pages: Sequence[str]
+    indices: Any
+    ahead: Sequence[str] | None
+    """The pages before them, or None if SGLang does not tell them."""
 
 
 class PoolView(NamedTuple):
@@ -93,9 +111,21 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         self._cache: Cache = options.open(log)
         self._cache.usage.model = name
         self._retention = Retention(self._cache)
+        self._locator = PageLocator(self._cache, options.ttl_s)
+        self._may_place = self._direct and places_by_host(options.placement, options.naming)
         self._engine = Engine.of_caller(options)
+        self._ranks_per_host = self._engine.ranks_per_host if self._engine else 1
         if self._engine is not None:
             self._engine.attach(self._follow, options)
+
+    def _by_host(self) -> bool:
+        """Returns True if pages are placed by host. A read without a prefix is then at the start of
+        its sequence. SGLang sets its option only after it has made the backend."""
+        if self._may_place and self._engine is not None and not self._engine.passes_prefixes:
+            self._may_place = False
+            tell = log.warning if self._options.placement else log.info
+            tell("pages are placed by hash, since SGLang's hicache_storage_pass_prefix_keys is off")
+        return self._may_place
 
     # -- the pools
 
@@ -111,6 +141,8 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
 
     def _register(self, name: str, pool: Any) -> None:
         """Raises ConfigError."""
+        if name == KV:
+            self._locator.page_tokens = page_tokens(pool)
         memory = buffers(pool)
         if not memory:
             self._counts_only |= name == KV
@@ -180,7 +212,8 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         def keys() -> list[bytes]:
             pools, state = self._view
             chain = [*before(extra_info), *pages] if state.loads else []
-            return [key for pool in pools.values() for key in pool.names(chain, ())]
+            keys_of = self._locator.keys_to_retain if self._by_host() else PageSpan.hashed_keys
+            return [key for pool in pools.values() for key in keys_of(pool.span(chain, ()))]
 
         self._quietly("kv_hints", lambda: self._retention.apply(envelope, keys), None)
 
@@ -190,7 +223,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         return self.batch_exists([key]) == 1
 
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
-        """Returns how many pages from the start are there without a gap, in one round trip."""
+        """Returns how many pages from the start are there without a gap."""
         self._follow_hints(keys, extra_info)
         return self._quietly("batch_exists", lambda: self._match(keys, before(extra_info)), 0)
 
@@ -201,15 +234,32 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         pool = pools.get(KV)
         if pool is None or not pages:
             return len(pages) if self._counts_only else 0
-        found = self._cache.match(pool.names(pages, ahead)) // len(pool.keys)
+        found = hits.leading(self._exists([pool.span(pages, ahead)], from_start=True))
+        found //= len(pool.keys)
         if ahead and found < len(pages):  # its last question; SGLang asks for no page that it has
-            self._cache.submit_prefetch(pool.names(ahead, ()))
+            self._touch_soon(pool.span(ahead, ()))
         return found
+
+    def _exists(self, spans: Sequence[PageSpan], *, from_start: bool) -> list[bool]:
+        if not self._by_host():
+            return self._cache.exists([key for span in spans for key in span.hashed_keys()])
+        look_up = partial(self._locator.look_up, spans, from_start=from_start)
+        number = sum(len(span.pages) * len(span.pieces) for span in spans)
+        return [outcome is True for outcome in self._cache.exists_by(look_up, number)]
+
+    def _touch_soon(self, span: PageSpan) -> None:
+        def touch() -> None:
+            self._quietly("prefetch", partial(self._locator.touch, span), None)
+
+        if self._by_host():
+            self._cache.submit_lookup(Job(touch, lambda why: None), ahead=True)
+        else:
+            self._cache.submit_prefetch(span.hashed_keys())
 
     def batch_exists_v2(
         self, keys: list[str], pool_transfers: Any = None, extra_info: Any = None
     ) -> Any:
-        """Works like ``batch_exists`` for several pools at once, also in one round trip."""
+        """Works like ``batch_exists`` for several pools at once, in as many round trips."""
         self._follow_hints(keys, extra_info)
         wanted = list(pool_transfers or ())
         found = self._quietly(
@@ -231,13 +281,12 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             return hits.NOTHING
         wanted = list(map(internals.wanted, transfers))
         asked = [KV] * (KV in pools) + [w.name for w in wanted if w.name in pools]
-        columns = [pools[name].names(pages, ahead) for name in asked]
-        there = self._cache.exists([name for column in columns for name in column])
-        rows, begin = {}, 0
-        for name, column in zip(asked, columns, strict=True):
-            flags = there[begin : begin + len(column)]
-            rows[name] = hits.whole(flags, len(pools[name].keys))
-            begin += len(column)
+        spans = [pools[name].span(pages, ahead) for name in asked]
+        there = self._exists(spans, from_start=all(w.policy == hits.ALL_PAGES for w in wanted))
+        rows, end = {}, 0
+        for name, span in zip(asked, spans, strict=True):
+            begin, end = end, end + len(pages) * len(span.pieces)
+            rows[name] = hits.whole(there[begin:end], len(span.pieces))
         return hits.fold(rows.get(KV, [self._counts_only] * len(pages)), rows, wanted)
 
     # -- bytes, by index into the host pools
@@ -247,20 +296,16 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
     ) -> list[bool]:
         """Loads pages into the host pool, and returns for each whether it has come."""
         missed = [False] * len(keys)
-        jobs = [(KV, keys, host_indices)]
-        return self._quietly(
-            "batch_get_v1", lambda: self._load(jobs, before(extra_info))[0], missed
-        )
+        jobs = [PoolJob(KV, keys, host_indices, internals.prefix_of(keys, extra_info))]
+        return self._quietly("batch_get_v1", lambda: self._load(jobs)[0], missed)
 
     def batch_set_v1(
         self, keys: list[str], host_indices: Any, extra_info: Any = None
     ) -> list[bool]:
         """Saves pages, and returns for each whether it is now stored, by this engine or another."""
         failed = [False] * len(keys)
-        jobs = [(KV, keys, host_indices)]
-        return self._quietly(
-            "batch_set_v1", lambda: self._store(jobs, before(extra_info))[0], failed
-        )
+        jobs = [PoolJob(KV, keys, host_indices, internals.prefix_of(keys, extra_info))]
+        return self._quietly("batch_set_v1", lambda: self._store(jobs)[0], failed)
 
     def batch_get_v2(self, transfers: list[Any], extra_info: Any = None) -> dict[Any, list[bool]]:
         """Pages of several pools in one batch."""
@@ -271,77 +316,118 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
 
     def _each(
         self, what: str, transfers: Sequence[Any], extra_info: Any,
-        act: Callable[[Any, Sequence[str]], list[list[bool]]],
+        act: Callable[[Sequence[PoolJob]], list[list[bool]]],
     ) -> dict[Any, list[bool]]:  # fmt: skip
-        jobs = [(str(t.name), t.keys or [], t.host_indices) for t in transfers]
-        failed = [[False] * len(keys) for _, keys, _ in jobs]
-        done = self._quietly(what, lambda: act(jobs, before(extra_info)), failed)
+        def job(transfer: Any) -> PoolJob:
+            pages = transfer.keys or []
+            ahead = internals.prefix_of(pages, extra_info, transfer)
+            return PoolJob(str(transfer.name), pages, transfer.host_indices, ahead)
+
+        failed = [[False] * len(t.keys or ()) for t in transfers]
+        done = self._quietly(what, lambda: act(list(map(job, transfers))), failed)
         return {t.name: flags for t, flags in zip(transfers, done, strict=True)}
 
-    def _load(self, jobs: Sequence[Any], ahead: Sequence[str]) -> list[list[bool]]:
+    def _load(self, jobs: Sequence[PoolJob]) -> list[list[bool]]:
         view = self._view
-        pools = [view.pools.get(name) for name, _, _ in jobs]
-        keys: list[bytes] = []
+        pools = [view.pools.get(job.name) for job in jobs]
+        is_placed = view.state.loads and self._by_host()
+        keys_of = self._locator.keys_to_load if is_placed else PageSpan.hashed_keys
+        wanted: list[tuple[KeyedPool, list[bytes]]] = []
         targets: list[Any] = []
         kept = []
-        for pool, (_, pages, indices) in zip(pools, jobs, strict=True):
+        for pool, (_, pages, indices, ahead) in zip(pools, jobs, strict=True):
             places, keep = pool.pages.targets(indices, len(pages)) if pool else ([], ())
-            keys += pool.names(pages, ahead) if pool else ()
+            wanted += [(pool, keys_of(pool.span(pages, ahead)))] if pool else ()
             targets += places
             kept.append(keep)
         with self._counters.reading() as count:
-            whole = self._get(view, keys, targets)
+            whole = self._get(view, wanted, targets)
             results = self._by_page(pools, jobs, whole)
-            for pool, (_, _, indices), keep, there in zip(pools, jobs, kept, results, strict=True):
+            for pool, job, keep, there in zip(pools, jobs, kept, results, strict=True):
                 if pool:
-                    pool.pages.loaded(indices, keep, there)
+                    pool.pages.loaded(job.indices, keep, there)
             count(sum(map(sum, results)), sum(map(size_of, compress(targets, whole))))
         return results
 
-    def _get(self, view: PoolView, keys: Sequence[bytes], targets: Sequence[Any]) -> list[bool]:
+    def _sources(self, pool: KeyedPool, keys: list[bytes]) -> list[bytes]:
+        """Returns the keys to read, which name copies on this host if its ranks share the fetching.
+
+        The ranks agree on a hit and load it in equal batches, so the first key names the load.
+        """
+        facts, wait_s = pool.pages.facts, self._options.relay_wait_s
+        ranks = SameRanks(*same_ranks(self._config, facts, self._ranks_per_host))
+        if ranks.number == 1 or not (keys and wait_s and self._by_host()):
+            return keys
+        relay = RankRelay(self._cache, keys[0].decode(), ranks, wait_s)
+        return relay.sources(keys, sum(facts.page_bytes), None)
+
+    def _get(
+        self, view: PoolView, wanted: Sequence[tuple[KeyedPool, list[bytes]]],
+        targets: Sequence[Any],
+    ) -> list[bool]:  # fmt: skip
         """Returns for each value whether it has come whole, and is of the present weights."""
+        keys = [key for _, some in wanted for key in some]
         if not keys or not view.state.loads:
             return [False] * len(keys)
         if self._engine is not None:
             self._engine.note_load()
-        outcomes, sizes = self._cache.load(keys, targets), list(map(size_of, targets))
+        sizes, began = list(map(size_of, targets)), clock.monotonic()
+        sources = [source for pool, some in wanted for source in self._sources(pool, some)]
+        outcomes = self._cache.load(sources, targets, origins=keys, began=began)
+        # A copy may expire or be evicted before it is read.
+        if lost := [i for i, o in enumerate(outcomes) if o != sizes[i] and sources[i] != keys[i]]:
+            again = self._cache.load([keys[i] for i in lost], [targets[i] for i in lost])
+            for i, outcome in zip(lost, again, strict=True):
+                outcomes[i] = outcome
         self._notices.tell_loads(outcomes, sizes)
         is_current = self._view.state is view.state
         return [is_current and o == size for o, size in zip(outcomes, sizes, strict=True)]
 
-    def _store(self, jobs: Sequence[Any], ahead: Sequence[str]) -> list[list[bool]]:
+    def _store(self, jobs: Sequence[PoolJob]) -> list[list[bool]]:
         view = self._view
         if not view.state.saves:
-            return [[DECLINED] * len(pages) for _, pages, _ in jobs]
-        pools = [view.pools.get(name) for name, _, _ in jobs]
-        keys: list[bytes] = []
+            return [[DECLINED] * len(job.pages) for job in jobs]
+        pools = [view.pools.get(job.name) for job in jobs]
+        spans: list[PageSpan] = []
         values: list[Any] = []
-        for pool, (_, pages, indices) in zip(pools, jobs, strict=True):
+        for pool, (_, pages, indices, ahead) in zip(pools, jobs, strict=True):
             if pool:
-                keys += pool.names(pages, ahead)
+                spans.append(pool.span(pages, ahead))
                 values += pool.pages.values(indices, len(pages))
         with self._counters.writing() as count:
-            stored = self._put_missing(keys, values)
+            stored = self._put_missing(spans, values)
             results = self._by_page(pools, jobs, stored)
             count(sum(map(sum, results)), sum(map(size_of, values)))
         return results
 
-    def _put_missing(self, keys: Sequence[bytes], values: Sequence[Any]) -> list[bool]:
+    def _put_missing(self, spans: Sequence[PageSpan], values: Sequence[Any]) -> list[bool]:
         """Stores the values that are missing, and returns for each whether it is there now."""
+        if not self._by_host():
+            keys = [key for span in spans for key in span.hashed_keys()]
+            return self._put(keys, values, skip_present=True)
+        placed = list(map(self._locator.keys_to_save, spans))
+        keys = [key for some, _ in placed for key in some]
+        missing = [not is_there for _, there in placed for is_there in there]
+        stored = iter(self._put(list(compress(keys, missing)), list(compress(values, missing))))
+        return [next(stored) if is_missing else True for is_missing in missing]
+
+    def _put(
+        self, keys: Sequence[bytes], values: Sequence[Any], *, skip_present: bool = False
+    ) -> list[bool]:
         if not keys:
             return []
         outcomes = self._cache.store(
-            keys, values, ttl=self._options.ttl_s, write_once=True, skip_present=True
+            keys, values, ttl=self._options.ttl_s, write_once=True, skip_present=skip_present
         )
         self._notices.tell_outcomes("store", outcomes)
         return [not isinstance(outcome, P2PKVError) for outcome in outcomes]
 
     def _by_page(
-        self, pools: Sequence[KeyedPool | None], jobs: Sequence[Any], values: Sequence[bool]
+        self, pools: Sequence[KeyedPool | None], jobs: Sequence[PoolJob], values: Sequence[bool]
     ) -> list[list[bool]]:
         """Returns, for each page of each job, whether all its values succeeded."""
         results, begin = [], 0
-        for pool, (name, pages, _) in zip(pools, jobs, strict=True):
+        for pool, (name, pages, _, _) in zip(pools, jobs, strict=True):
             if pool is None:
                 results.append([self._counts_only and name == KV] * len(pages))
                 continue
@@ -367,7 +453,8 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         view = self._view
         fresh = self.mem_pool_host.get_dummy_flat_data_page
         tensors = [fresh() if tensor is None else tensor for tensor in tensors]
-        whole = self._get(view, view.pools[KV].names(pages, ()), list(map(as_buffer, tensors)))
+        pool = view.pools[KV]
+        whole = self._get(view, [(pool, pool.names(pages, ()))], list(map(as_buffer, tensors)))
         return [tensor if came else None for came, tensor in zip(whole, tensors, strict=True)]
 
     def set(
@@ -386,7 +473,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         pools, state = self._view
         if not state.saves:
             return DECLINED
-        return all(self._put_missing(pools[KV].names(pages, ()), list(map(as_buffer, tensors))))
+        return all(self._put_missing([pools[KV].span(pages, None)], list(map(as_buffer, tensors))))
 
     # -- looking, ending
 
@@ -400,7 +487,8 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
 
         def act() -> bool:
             for prefix in {k.prefix for pool in self._view.pools.values() for k in pool.keys}:
-                self._cache.client.delete_range(prefix, timeout=CLEAR_TIMEOUT_S)
+                for each in (prefix, ENTRY_PREFIX + prefix.removeprefix(PREFIX)):
+                    self._cache.client.delete_range(each, timeout=CLEAR_TIMEOUT_S)
             return True
 
         return self._quietly("clear", act, False)
@@ -419,7 +507,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
 
     def why_miss(self, key: str) -> Any:
         """Returns why a page is not there, for somebody who looks for the cause by hand."""
-        return self._cache.why_miss(self._view.pools[KV].names([key], ())[0])
+        return self._cache.why_miss(self._locator.last_key(self._view.pools[KV].span([key], ())))
 
     def close(self) -> None:
         if self._engine is not None:

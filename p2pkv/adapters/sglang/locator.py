@@ -1,0 +1,180 @@
+"""Finds pages on the hosts that have saved them, and chooses where new ones are saved.
+
+SGLang's ranks never talk to each other about a page. So each piece of a page belongs to a chain of
+its own, with its own entries, which a rank of any tensor parallelism can read.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections import OrderedDict
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple, TypeVar
+
+from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.keys import BlockKeys
+from p2pkv.adapters.placement.chains import Chain, Whereabouts
+from p2pkv.adapters.placement.placer import Placer, Search
+from p2pkv.adapters.sglang.identity import names, page_hash
+
+T = TypeVar("T")
+
+RUN_TOKENS = 1024
+"""A run has about this many tokens. The keys of placed pages depend on it."""
+REMEMBERED_MAX = 1 << 15
+"""The keys of this many values are remembered. The load of any other needs a lookup."""
+
+PieceName = tuple[str, int, str]
+"""The fingerprint's digest, the rank and the page."""
+
+
+class PageSpan(NamedTuple):
+    """Consecutive pages of one pool."""
+
+    pieces: Sequence[BlockKeys]
+    pages: Sequence[str]
+    ahead: Sequence[str]
+    """The pages before them, from the start of the sequence."""
+    is_anchored: bool = True
+    """False if ``ahead`` does not tell where the pages stand. They are then saved by hash."""
+
+    def hashed_keys(self) -> list[bytes]:
+        return names(self.pieces, self.pages, self.ahead)
+
+    def piece_names(self) -> list[PieceName]:
+        return [(piece.digest, piece.rank, page) for page in self.pages for piece in self.pieces]
+
+
+class _LastSeen(NamedTuple):
+    key: bytes
+    is_there: bool
+    is_retained: bool = False
+    """True if a hint waits for the value to appear in this host's usual home."""
+
+
+class _PlacerWithoutOverflow(Placer):
+    def _choose(self, chain: Chain, known: Whereabouts, position: int) -> int:
+        return self.usual_home(chain, position)
+
+
+class _SpanSearch:
+    """The searches for a span's pieces. Their chains begin shortly before the span, so that a call
+    takes no longer at the end of a long prompt than at its start."""
+
+    def __init__(self, span: PageSpan, run: int, runs_back: int) -> None:
+        start = max(0, len(span.ahead) // run - runs_back) * run
+        cut = start - start % math.lcm(run, span.pieces[0].blocks_per_group)
+        hashes = [page_hash(page) for page in (*span.ahead[cut:], *span.pages)]
+        blocks = range(start - cut, len(hashes))
+        self.positions = range(len(span.ahead) - cut, len(hashes))
+        self.searches = [
+            Search(Chain([piece], hashes, run), blocks, Whereabouts()) for piece in span.pieces
+        ]
+
+    def keys(self, placer: Placer) -> list[bytes]:
+        return _side_by_side(placer.keys(s.chain, s.into, self.positions) for s in self.searches)
+
+    def outcomes(self) -> list[Any]:
+        return _side_by_side(
+            [at in s.into.found or s.into.errors.get(at, False) for at in self.positions]
+            for s in self.searches
+        )
+
+
+class PageLocator:
+    """Any thread may use it. Its lists have the pieces of each page side by side."""
+
+    def __init__(self, cache: Cache, ttl_s: float | None) -> None:
+        self._cache = cache
+        self._placer = Placer(cache, by_host=True, ttl_s=ttl_s)
+        self._placer_of_retained = _PlacerWithoutOverflow(cache, by_host=True, ttl_s=ttl_s)
+        self.page_tokens = 1
+        """The tokens that the name of a page stands for, in all pools."""
+        self._lock = threading.Lock()
+        self._seen: OrderedDict[PieceName, _LastSeen] = OrderedDict()
+
+    def _find(
+        self, spans: Sequence[PageSpan], runs_back: int = 0, *, from_start: bool = False,
+        **hints: Any,
+    ) -> list[_SpanSearch]:  # fmt: skip
+        run = max(1, RUN_TOKENS // self.page_tokens)
+        found = [_SpanSearch(span, run, runs_back) for span in spans]
+        self._placer.find([s for f in found for s in f.searches], from_start=from_start, **hints)
+        return found
+
+    def look_up(
+        self, spans: Sequence[PageSpan], within: float | None = None, *, from_start: bool = False
+    ) -> tuple[list[bytes], list[Any]]:
+        """Returns the keys and their outcomes. A missing value keeps the key that it had last."""
+        found = self._find(spans, from_start=from_start, prefetch=True, within=within)
+        pieces = [name for span in spans for name in span.piece_names()]
+        keys = [key for each in found for key in each.keys(self._placer)]
+        outcomes = [outcome for each in found for outcome in each.outcomes()]
+        seen = [
+            last._replace(is_there=False) if last and o is not True else _LastSeen(key, o is True)
+            for key, o, last in zip(keys, outcomes, self._recall(pieces), strict=True)
+        ]
+        self._remember(pieces, seen)
+        return [each.key for each in seen], outcomes
+
+    def touch(self, span: PageSpan) -> None:
+        """Marks pages and their entries as used."""
+        self._find([span], prefetch=True)
+
+    def keys_to_load(self, span: PageSpan) -> list[bytes]:
+        """Prefers what a lookup has found. SGLang may leave out the first pages of a hit without
+        adding them to the prefix, and it may load without a lookup."""
+        seen = self._recall(span.piece_names())
+        known = [last.key if last and last.is_there else b"" for last in seen]
+        if all(known):
+            return known
+        return [old or new for old, new in zip(known, self.look_up([span])[0], strict=True)]
+
+    def keys_to_retain(self, span: PageSpan) -> list[bytes]:
+        """Returns the keys that the pages have, or will have when this engine has saved them."""
+        (found,) = self._find([span])
+        keys, there = found.keys(self._placer), [o is True for o in found.outcomes()]
+        seen = [_LastSeen(key, hit, not hit) for key, hit in zip(keys, there, strict=True)]
+        self._remember(span.piece_names(), seen)
+        return keys
+
+    def keys_to_save(self, span: PageSpan) -> tuple[list[bytes], list[bool]]:
+        """Returns the keys, and for each whether its value is stored already."""
+        pieces = span.piece_names()
+        seen = [last for last in self._recall(pieces) if last]
+        byte_cost_s = self._cache.note_computed([last.key for last in seen])
+        if span.is_anchored:
+            is_retained = any(last.is_retained for last in seen)
+            placer = self._placer_of_retained if is_retained else self._placer
+            (found,) = self._find([span], runs_back=1)  # New entries also tell of the run before.
+            for search in found.searches:
+                missing = [at for at in found.positions if at not in search.into.found]
+                placer.place(search.chain, search.into, missing, byte_cost_s)
+            keys, outcomes = found.keys(placer), found.outcomes()
+        else:
+            keys = span.hashed_keys()
+            outcomes = self._cache.present(keys)
+        self._remember(pieces, [_LastSeen(key, True) for key in keys])
+        return keys, [outcome is True for outcome in outcomes]
+
+    def last_key(self, span: PageSpan) -> bytes:
+        """Returns the key that the first value had last, or else its hashed one."""
+        last = self._recall(span.piece_names())[0]
+        return last.key if last else span.hashed_keys()[0]
+
+    def _recall(self, pieces: Sequence[PieceName]) -> list[_LastSeen | None]:
+        with self._lock:
+            return list(map(self._seen.get, pieces))
+
+    def _remember(self, pieces: Sequence[PieceName], seen: Sequence[_LastSeen]) -> None:
+        with self._lock:
+            for name, last in zip(pieces, seen, strict=True):
+                self._seen[name] = last
+                self._seen.move_to_end(name)
+            while len(self._seen) > REMEMBERED_MAX:
+                self._seen.popitem(last=False)
+
+
+def _side_by_side(columns: Iterable[Sequence[T]]) -> list[T]:
+    return [item for row in zip(*columns, strict=True) for item in row]

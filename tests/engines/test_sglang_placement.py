@@ -1,0 +1,163 @@
+"""SGLang's pages on the host that saved them. Two labelled nodes stand for two hosts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from typing import Any
+from unittest import mock
+
+import pytest
+from clusters import Cluster
+from envelopes import envelope, retain
+from sglang_pages import HEADS, PAGE, PAGES, hashes, host_pool
+from test_sglang import Rank, after, equal, transfer
+from untimed import FOREVER_S
+
+from p2pkv.adapters.cache import Reason
+from p2pkv.adapters.sglang import locator
+from p2pkv.etcd_server import EtcdCluster
+from p2pkv.testing.waiting import wait_for
+
+pytestmark = [pytest.mark.usefixtures("importable"), pytest.mark.filterwarnings("default")]
+
+RUN = locator.RUN_TOKENS // PAGE
+ALL = [True] * PAGES
+
+
+@pytest.fixture(scope="module")
+def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
+    with Cluster(0, etcd=etcd, replication_factor=1) as cluster:
+        for name in "ab":
+            cluster.add_node(name, host=name)
+        yield cluster
+
+
+@pytest.fixture
+def ranks(cluster: Cluster) -> Iterator[Any]:
+    with cluster.client() as kv:
+        kv.delete_range("")
+    with ExitStack() as stack:
+        yield lambda *args, **more: stack.enter_context(closing(Rank(cluster, *args, **more)))
+
+
+@pytest.fixture
+def chain() -> tuple[list[str], list[str]]:
+    """A prefix, and pages behind it that lie in two runs."""
+    whole = hashes(3 * RUN - 5 + PAGES)
+    return whole[:-PAGES], whole[-PAGES:]
+
+
+def hosts(cluster: Cluster, prefix: str = "kv:") -> list[str]:
+    with cluster.client() as kv:
+        return [place.member.node for place in kv.locate([k for k, _ in kv.scan_keys(prefix)])]
+
+
+def save(rank: Rank, ahead: list[str], pages: list[str]) -> list[Any]:
+    mine = rank.fill(1)
+    assert rank.storage.batch_set_v1(pages, mine, after(ahead)) == ALL
+    assert rank.storage._cache.flush(FOREVER_S)
+    return rank.contents(mine)
+
+
+def load(rank: Rank, ahead: list[str], pages: list[str]) -> list[Any]:
+    here = rank.pool.alloc(len(pages) * PAGE)
+    assert all(rank.storage.batch_get_v1(pages, here, after(ahead)))
+    return rank.contents(here)
+
+
+def test_pages_stay_with_their_first_writer(ranks: Any, cluster: Cluster, chain: Any) -> None:
+    saved = save(ranks(host="a"), *chain)
+    assert equal(load(ranks(host="b"), *chain), saved) == ALL
+    save(other := ranks(host="b"), *chain)
+    assert hosts(cluster) == ["a"] * PAGES
+    assert other.storage.clear()
+    assert hosts(cluster, "kv-directory:") == hosts(cluster) == []
+
+
+def test_a_load_follows_its_lookup_whatever_its_prefix(ranks: Any, chain: Any) -> None:
+    saved, reader, (ahead, pages) = save(ranks(host="a"), *chain), ranks(host="b"), chain
+    assert reader.storage.batch_exists(pages[2:], after(ahead + pages[:2])) == PAGES - 2
+    assert reader.storage.figures()["hits_total"] == PAGES - 2
+    with mock.patch.object(locator.Placer, "find", side_effect=AssertionError):
+        assert all(equal(load(reader, ahead, pages[7:]), saved[7:]))
+
+
+@pytest.mark.parametrize("group", [1, 8, 128])
+def test_hashed_pages_are_found(ranks: Any, chain: Any, group: int) -> None:
+    saved = save(ranks(placement="hash", blocks_per_group=group), *chain)
+    assert equal(load(ranks(host="b", blocks_per_group=group), *chain), saved) == ALL
+
+
+def test_another_tensor_parallelism_finds_its_pieces(ranks: Any, chain: Any) -> None:
+    split = {"tp_lcm_size": 2, "should_split_heads": True}
+    save(ranks(host_pool("page_head"), config=split, host="a"), *chain)
+    for rank in range(2):
+        config = {"tp_size": 2, "tp_rank": rank, "tp_lcm_size": 2}
+        load(ranks(host_pool("page_head", heads=HEADS // 2), config=config, host="b"), *chain)
+
+
+@pytest.mark.parametrize("overlap", [0, 3])
+def test_a_window_is_placed(ranks: Any, cluster: Cluster, chain: Any, overlap: int) -> None:
+    writer, reader, (ahead, pages) = ranks(host="a"), ranks(host="b"), chain
+    for rank in (writer, reader):
+        rank.storage.register_mem_host_pool_v2(rank.pool, "swa")
+    window = [transfer("swa", pages[3:7], writer.pool.alloc(4 * PAGE), "trailing_pages")]
+    writer.storage.batch_set_v2(window, after(ahead + pages[: 3 + overlap]))
+    save(writer, ahead, pages)
+    assert hosts(cluster) == ["a"] * (PAGES + 4)
+    assert reader.storage.batch_exists_v2(pages, window, after(ahead)).kv_hit_pages == 7
+
+
+def test_a_call_reads_only_the_end_of_a_long_prefix(ranks: Any) -> None:
+    whole = hashes(100_000 // PAGE)
+    with mock.patch.object(locator, "page_hash", wraps=locator.page_hash) as page_hash:
+        save(ranks(host="a"), whole[:-PAGES], whole[-PAGES:])
+    assert page_hash.call_count <= 2 * RUN + PAGES
+
+
+def test_why_miss_knows_a_placed_page(ranks: Any, cluster: Cluster) -> None:
+    save(rank := ranks(host="without a node"), [], hashes())
+    with cluster.client() as kv:
+        kv.delete_range("kv:")
+    assert rank.storage.batch_exists(hashes()) == 0
+    assert rank.storage.why_miss(hashes()[3]).reason is Reason.EVICTED
+
+
+@pytest.mark.parametrize("host", ["a", "without a node"])
+def test_pages_are_saved_where_a_hint_awaits_them(ranks: Any, host: str) -> None:
+    rank, hinted = ranks(host=host), after([])
+    hinted.extra_info = {"kv_hints": envelope(retain("session"))}
+    assert rank.storage.batch_exists(hashes(), hinted) == 0
+    size = sum(page.nbytes for page in save(rank, [], hashes()))
+    wait_for(lambda: rank.storage.figures()["retained_bytes_total"] == size, "not retained")
+
+
+def mla_rank(ranks: Any, rank: int, **options: Any) -> Any:
+    made = ranks(config={"is_mla_model": True, "tp_size": 4, "tp_rank": rank}, **options)
+    made.storage._ranks_per_host = 4
+    return made
+
+
+def test_ranks_with_the_same_pages_fetch_each_once(ranks: Any, chain: Any) -> None:
+    saved = save(mla_rank(ranks, 0, host="a"), *chain)
+    readers = [mla_rank(ranks, rank, host="b", relay_wait_s=600) for rank in range(4)]
+    client = type(readers[0].storage._cache.client)
+    spy = {"autospec": True, "side_effect": client.batch_get_into}
+    with (
+        mock.patch("p2pkv.adapters.placement.relay.TTL_S", 600),
+        mock.patch.object(client, "batch_get_into", **spy) as gets,
+        ThreadPoolExecutor(4) as threads,
+    ):
+        for loaded in threads.map(lambda reader: load(reader, *chain), readers):
+            assert equal(loaded, saved) == ALL
+    assert sum(key.startswith(b"kv:") for c in gets.call_args_list for key in c.args[1]) == PAGES
+
+
+def test_a_rank_does_without_the_others_and_without_lost_copies(ranks: Any, chain: Any) -> None:
+    saved = save(mla_rank(ranks, 0, host="a"), *chain)
+    assert equal(load(mla_rank(ranks, 1, host="b"), *chain), saved) == ALL
+    lost = [b"lost %d" % page for page in range(PAGES)]
+    with mock.patch("p2pkv.adapters.placement.relay.RankRelay.sources", return_value=lost):
+        assert equal(load(mla_rank(ranks, 2, host="b"), *chain), saved) == ALL
