@@ -12,6 +12,7 @@ several threads. With --seeds it puts, gets and deletes up to 500 MiB in that cl
 
 A ratio compares a rate with one plain DMA of as many bytes between the GPU and pinned memory. The
 goal is 0.9 for large pages on the direct way, and by RDMA if the network is as fast as that DMA.
+With torch, each way of vLLM's connector is timed too. The goal of its mirrored way is 0.8.
 Exits with 1 if any byte is wrong, if values did not take their way, or if another GPU was touched.
 """
 
@@ -32,12 +33,19 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
+from importlib.util import find_spec
 from typing import Any, Protocol
 
 import numpy as np
 
 import p2pkv
+from p2pkv.adapters.cache import Cache, CacheConfig
+from p2pkv.adapters.keys import BlockKeys, Fingerprint
+from p2pkv.adapters.vllm.metadata import Run, StepPlan, Transfer
+from p2pkv.adapters.vllm.options import Options
+from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.pages import TorchPages
+from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.config import ClientConfig, Limits
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.host import SHM_DIRECTORY
@@ -57,6 +65,12 @@ PREFIX = f"check-gpu-{os.urandom(8).hex()}/"
 """Keys begin with this in a cluster that others use too."""
 WAYS = [("direct", "auto"), ("staged", "tcp")]
 """Straight from and to the node's memory, or by pinned memory and a connection; and their paths."""
+CONNECTOR_WAYS = {
+    "mirrored": Options(),
+    "direct": Options(gpu_piece_bytes_min=1),
+    "staged": Options(),
+}
+FINGERPRINT = Fingerprint(model="check-gpu", dtype="uint8", block_tokens=16, layout="vllm")
 THREADS_PER_GPU = 2
 FAKE_GPUS = 3
 BUDGET_S = 10.0
@@ -109,7 +123,7 @@ class Gpu(Protocol):
 
     def synchronize(self) -> None: ...
 
-    def plain_memory(self) -> AbstractContextManager[None]:
+    def plain_memory(self, view: memoryview) -> AbstractContextManager[None]:
         """Copies from and to memory that is not pinned are made meanwhile."""
         return nullcontext()
 
@@ -146,6 +160,12 @@ class TorchGpu(Gpu):
 
     def same(self, a: Any, b: Any) -> bool:
         return bool(self.torch.equal(a, b))
+
+    @contextmanager
+    def layers(self, blocks: int) -> Iterator[tuple[list[Any], list[Any]]]:
+        """Gives random layers that each have a storage, as vLLM's do, and their contents."""
+        layers = list(map(self.torch.from_dlpack, self.random((LAYERS, blocks, PAGES[0]))))
+        yield layers, layers
 
     @contextmanager
     def later(self) -> Iterator[None]:
@@ -249,6 +269,14 @@ class FakeGpu(Gpu):
     def random(self, shape: tuple[int, ...]) -> Any:
         return self._array(self.chance.integers(0, 256, shape, np.uint8))
 
+    @contextmanager
+    def layers(self, blocks: int) -> Iterator[tuple[list[Any], list[Any]]]:
+        from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
+
+        with FakeTorchGpu(self.fake, self.count - 1, readable=True).installed() as shim:
+            layers = shim.layers(LAYERS, blocks, PAGES[0])
+            yield layers, [layer.random_() for layer in shim.contents(layers)]
+
     def upload(self, array: Any) -> Any:
         return self._array(array)
 
@@ -274,8 +302,8 @@ class FakeGpu(Gpu):
         for stream in (1, self.side):
             self.fake.mark(self.fake.thread.device, stream)()
 
-    def plain_memory(self) -> AbstractContextManager[None]:
-        return self.fake.plain_memory()
+    def plain_memory(self, view: memoryview) -> AbstractContextManager[None]:
+        return self.fake.plain_memory(view)
 
 
 class Report:
@@ -343,8 +371,8 @@ def check_copies(gpu: Gpu, size: int, report: Report) -> tuple[float, float]:
     device, both = gpu.place(tensor)[0], partial(copy_rates, gpu, tensor)
     limits = both(driver.pinned(size, device))
     report.add("copy, pinned memory", size, to_host=limits[0], to_device=limits[1])
-    with gpu.plain_memory():
-        to_host, to_device = both(memoryview(bytearray(size)))
+    with gpu.plain_memory(plain := memoryview(bytearray(size))):
+        to_host, to_device = both(plain)
     report.add("copy, plain memory", size, to_host=to_host, to_device=to_device)
     with mmap.mmap(-1, size) as shared, memoryview(shared) as view:
         end = driver.register_host(view, device)
@@ -432,7 +460,7 @@ def check_caches(kv: Any, gpu: Gpu, largest: int, way: str, report: Report) -> N
             check_cache(kv, gpu, page_bytes, blocks, way, report)
 
 
-def is_direct(kv: Any, keys: list[str]) -> bool:
+def is_direct(kv: Any, keys: list[Any]) -> bool:
     """Waits until no value of these keys would be staged. Returns False if that does not happen."""
     end = time.monotonic() + BUDGET_S
     while not all(kv.reaches_directly(keys)):
@@ -476,26 +504,56 @@ def check_awaited(config: ClientConfig, gpu: Any, way: str, report: Report) -> N
     report.add(f"asyncio order, {way}", shape[0] * 8 * KIB, rounds=ROUNDS, right=right)
 
 
-def check_pages(gpu: Any, report: Report) -> None:
-    """vLLM's connector: blocks of all layers to pinned rows, and from there to other blocks.
-
-    As in the connector, the copies are made by a thread that has chosen no GPU.
-    """
-    if not hasattr(gpu, "torch"):
+def check_connector(kv: Any, gpu: Any, largest: int, report: Report) -> None:
+    """Times each way of vLLM's connector against one plain DMA, for Llama-3-70B at TP 8."""
+    if not (hasattr(gpu, "torch") or (isinstance(gpu, FakeGpu) and find_spec("torch"))):
         return
-    layers = [gpu.random((32, 64 * KIB)) for _ in range(32)]
-    pages, even, odd = TorchPages(layers), list(range(0, 32, 2)), list(range(1, 32, 2))
-    rows, size = pages.staging(len(even)), len(even) * pages.block_bytes
-    to_host = rate(
-        size, lambda: on_new_thread(pages.gather, even, rows, pages.now()), gpu.synchronize
+    blocks = max(1, largest // (LAYERS * PAGES[0]))
+    size = blocks * LAYERS * PAGES[0]
+    plain = gpu.zeros((size,))
+    limits = copy_rates(gpu, plain, cuda.driver().pinned(size, gpu.count - 1))
+    with Cache(kv, CacheConfig(transfer_timeout_s=60.0)) as cache:
+        cache.connect(60.0)
+        for way in CONNECTOR_WAYS:
+            with gpu.layers(2 * blocks) as (layers, contents):
+                check_connectors_way(cache, gpu, way, layers, contents, limits, report)
+    gpu_arena.forget()
+
+
+def check_connectors_way(
+    cache: Cache, gpu: Gpu, way: str, layers: list[Any], contents: list[Any],
+    limits: tuple[float, float], report: Report,
+) -> None:  # fmt: skip
+    """Saves the even blocks, and loads them into the odd ones. Its threads have chosen no GPU."""
+    pages, tally, count = TorchPages(layers), Tally(), len(layers[0]) // 2
+    worker = ConnectorWorker(cache, pages, 0, CONNECTOR_WAYS[way], tally, registers=way != "staged")
+    hashes = [os.urandom(32) for _ in range(count)]
+    keys, size = BlockKeys(FINGERPRINT, 0, count).of(hashes), count * pages.block_bytes
+    even, odd = (
+        [Transfer(1, "r", [Run(hashes[0], hashes, list(range(first, 2 * count, 2)))])]
+        for first in (0, 1)
     )
-    if rows.on_device is not rows.tensor:
-        rows.on_device.zero_()
-    to_device = rate(
-        size, lambda: on_new_thread(pages.scatter, rows, odd, pages.now()), gpu.synchronize
-    )
-    right = all(gpu.same(layer[even], layer[odd]) for layer in layers)
-    report.add("vLLM's pages", size, to_host=to_host, to_device=to_device, right=right)
+
+    def save() -> None:
+        cache.client.batch_delete(keys)
+        worker.start_saves(StepPlan(FINGERPRINT, [], even))
+        worker.settle(600)
+
+    def load() -> None:
+        worker.start_loads(StepPlan(FINGERPRINT, odd, []))
+        worker.settle(600)
+
+    reached = way == "staged" or is_direct(cache.client, keys)
+    put, get = rate(size, save, gpu.synchronize), rate(size, load, gpu.synchronize)
+    counts, kernels = tally.take(), len(pages._stacks)
+    right = all(layer[::2].equal(layer[1::2]) for layer in contents) and kernels == 1
+    report.add(
+        f"vLLM's blocks, {way}", size, save=put, load=get, save_ratio=put / limits[0],
+        load_ratio=get / limits[1], kernels=0 if way == "direct" else kernels,
+        right=right and reached and ("staged_bytes" in counts) == (way == "staged"),
+    )  # fmt: skip
+    worker.release_memory(60)
+    cache.client.batch_delete(keys)
 
 
 def on_new_thread(call: Callable[..., Any], *arguments: Any) -> Any:
@@ -596,6 +654,7 @@ def run(gpu: Gpu, largest: int, report: Report) -> None:
                 node_id="check-gpu",
                 bucket_count=16,
                 memory_limit_bytes=memory,
+                prefault=True,
                 limits=limits,
                 etcd=p2pkv.EtcdConfig(endpoints=etcd.endpoints),
             )
@@ -619,7 +678,7 @@ def run(gpu: Gpu, largest: int, report: Report) -> None:
             check_current_device(kv, gpu, way, report)
         for way, path in WAYS:
             check_awaited(ClientConfig(seeds=seeds, limits=limits, path=path), gpu, way, report)
-        check_pages(gpu, report)
+        check_connector(ways["direct"], gpu, min(memory // 5, largest), report)
         check_contexts(gpu, report)
         for way, kv in ways.items():
             check_all_gpus(kv, gpu, way, report)
@@ -639,8 +698,9 @@ def run_remotely(gpu: Gpu, seeds: str, cluster: str | None, largest: int, report
         direct, copied = (
             counts()[name] - before[name] for name in ("direct_bytes", "copied_bytes")
         )
-    least = 4 * sum(row["bytes"] for row in report.rows[first:])  # Two puts and two gets.
-    report.add("moved by RDMA", direct, copied=copied, right=direct >= least and not copied)
+        least = 4 * sum(row["bytes"] for row in report.rows[first:])  # Two puts and two gets.
+        report.add("moved by RDMA", direct, copied=copied, right=direct >= least and not copied)
+        check_connector(kv, gpu, min(largest, 500 * MIB), report)
     check_contexts(gpu, report)
     staging.forget_stages()
 

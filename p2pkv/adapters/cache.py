@@ -359,20 +359,22 @@ class Cache:
         stream: Any = None,
         origins: Sequence[Key] = (),
         began: int | None = None,
+        get: Callable[..., list[Any]] | None = None,
     ) -> list[Any]:
         """Copies values into targets like ``Client.batch_get_into``. Returns each size, or None.
 
         ``size`` is the bytes of all targets, if the caller knows them. The targets are written
         only during this call. That of a value which did not come may hold anything. If the values
         are copies, ``origins`` has the keys by which they count as local or not, and ``began`` is
-        the monotonic time at which the copying began.
+        the monotonic time at which the copying began. ``get`` replaces the client's call.
         """
         _check_pairs("targets", targets, keys)
         if ranges is not None:
             _check_pairs("ranges", ranges, keys)
         size = sum(map(size_of, targets)) if size is None else size
         timeout, began = self.patience(size), began or clock.monotonic()
-        get = partial(self.client.batch_get_into, within=within, timeout=timeout, stream=stream)
+        get = get or self.client.batch_get_into
+        get = partial(get, within=within, timeout=timeout, stream=stream)
 
         def call(items: Sequence[int]) -> list[Any]:
             if len(items) == len(keys):

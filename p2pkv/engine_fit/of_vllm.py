@@ -119,8 +119,10 @@ _WORKER: list[FitRule] = [
     Uses(_TRANSFER, "get_kv_transfer_group()"),
     Uses(
         "vllm.v1.kv_cache_interface:KVCacheConfig",
-        "num_blocks kv_cache_groups prefix_cacheable_group_ids kv_cache_layout kv_tp_replicas",
+        """num_blocks kv_cache_groups prefix_cacheable_group_ids kv_cache_layout kv_tp_replicas
+        needs_kv_cache_zeroing""",
     ),
+    Uses("vllm.v1.worker.worker_base:WorkerWrapperBase", "init_device() vllm_config worker"),
     Uses(
         "vllm.v1.kv_cache_interface:KVCacheGroupSpec", "layer_names kv_cache_spec", before=(0, 35)
     ),

@@ -71,6 +71,9 @@ class DevicePool(NamedTuple):
 class PinnedPool(Protocol):
     """Memory that RDMA adapters may reach, once it is ``ready`` and until it is closed."""
 
+    error: str
+    """The reason why the adapters have not taken the memory, or ""."""
+
     @property
     def ready(self) -> bool: ...
 

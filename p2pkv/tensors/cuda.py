@@ -88,11 +88,14 @@ class GpuDriver(Protocol):
 
 
 class CudaDriver:
-    """Calls this machine's NVIDIA driver. Making it raises ConfigError if there is none."""
+    """Calls this machine's NVIDIA driver. Making it raises ConfigError if there is none.
 
-    def __init__(self, library: str = "libcuda.so.1") -> None:
+    ``library`` is the name of the driver's library, or a library that is loaded already.
+    """
+
+    def __init__(self, library: Any = "libcuda.so.1") -> None:
         try:
-            self._cuda = ctypes.CDLL(library)
+            self._cuda = ctypes.CDLL(library) if isinstance(library, str) else library
         except OSError as e:
             raise ConfigError(f"a tensor on a GPU needs NVIDIA's driver: {e}") from None
         self._contexts: dict[int, int] = {}

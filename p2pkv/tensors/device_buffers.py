@@ -205,6 +205,7 @@ def _pool_at(address: int, length: Any) -> DevicePool:
 
 
 def _pool_of_tensor(tensor: Any, length: Any) -> DevicePool:
+    cuda.driver()  # torch calls the GPUs of AMD "cuda" too.
     memory = arrays.memory_of(tensor)
     size = memory.layout.nbytes
     if not size:

@@ -19,6 +19,7 @@ from p2pkv.operations.batches import NOT_LOCATED
 from p2pkv.operations.calls import Operations
 from p2pkv.operations.routing import ValuePlace
 from p2pkv.protocol.wire import Get, PutOptions
+from p2pkv.tensors import gpu_arena
 from p2pkv.tensors.device_buffers import DeviceBuffers
 from p2pkv.tensors.direct_copies import DeviceValues, Wanted, direct_puts, fetch, is_usable
 from p2pkv.tensors.staging import BufferDownloads, Uploads
@@ -108,6 +109,18 @@ def reaches_directly(ops: Operations, keys: list[bytes]) -> list[bool]:
     memories = _memories(ops, keys, [pinned] * len(keys))
     usable = set(filter(is_usable, set(memories) - {None}))
     return list(map(usable.__contains__, memories))
+
+
+def reads_directly(ops: Operations, keys: list[bytes]) -> list[bool]:
+    """Works like ``reaches_directly`` for gets, which need only their own part of a node's memory
+    to be registered."""
+    reached = reaches_directly(ops, keys)
+    if all(reached):
+        return reached
+    places = ops.places(keys)
+    ends = {memory: gpu_arena.of(memory).reachable for memory in {p.memory for p in places if p}}
+    rows = zip(places, reached, strict=True)
+    return [p.offset + p.size <= ends[p.memory] if p else is_reached for p, is_reached in rows]
 
 
 def _pinned(ops: Operations, buffers: DeviceBuffers) -> list[bool]:

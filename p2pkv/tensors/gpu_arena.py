@@ -5,6 +5,8 @@ page tables, as GH200 does. So a mapping is registered in chunks, each when the 
 it, once in a process for all its GPUs, and only as far as the node has taken the pages: others
 would be taken by this process, and be charged to it. Where CUDA refuses (some containers and
 hypervisors let nobody pin shared memory) everything goes through ``staging``.
+
+In an engine, ``registrar`` registers the start of each mapping ahead instead, and no copy does.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ import os
 import threading
 import weakref
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from tempfile import TemporaryFile
 from typing import Protocol
@@ -59,6 +61,8 @@ class GpuArena:
         self.address = address_of(view)
         self.refused = ""
         """The reason why CUDA does not register the memory, or ""."""
+        self.covered = 0
+        """So many leading bytes have been registered by ``extend``."""
         self._view = view
         self._taken = taken
         self._pid = os.getpid()
@@ -69,21 +73,46 @@ class GpuArena:
         """By start offset, the function that ends each registration."""
         self._starts: list[int] = []
 
+    @property
+    def reachable(self) -> int:
+        """The number of leading bytes that copies may use."""
+        return 0 if self.refused else self.covered if _only_ahead else len(self._view)
+
+    def extend(self, bytes_max: int, device: int) -> bool:
+        """Registers up to ``bytes_max`` of the next chunk, as far as the node has taken its pages.
+
+        Returns False if there was nothing to register, or if CUDA refuses.
+        """
+        with self._lock:
+            chunk = self.covered // CHUNK_BYTES
+            allowed = self.covered + bytes_max // mmap.PAGESIZE * mmap.PAGESIZE
+            end = min((chunk + 1) * CHUNK_BYTES, len(self._view), allowed, self._taken())
+            if self.refused or end <= self.covered:
+                return False
+            if self._register(chunk, end, device, end):
+                self.covered = end
+            return not self.refused
+
     def reach(self, places: Iterable[tuple[int, int]], device: int) -> bool:
-        """Registers the (offset, size) places through this GPU. Returns False if CUDA refuses."""
+        """Registers the (offset, size) places through this GPU, unless that is only done ahead.
+
+        Returns True if all of them are registered.
+        """
+        if _only_ahead:
+            return max(map(sum, places), default=0) <= self.reachable
         wanted: dict[int, int] = {}
         for offset, size in places:
             for chunk in range(offset // CHUNK_BYTES, -(-(offset + size) // CHUNK_BYTES)):
                 wanted[chunk] = max(wanted.get(chunk, 0), offset + size)
         with self._lock:
             for chunk, end in sorted(wanted.items()):
-                if self.refused or not self._register(chunk, end, device):
+                if self.refused or not self._register(chunk, end, device, len(self._view)):
                     return False
         return not self.refused
 
-    def _register(self, chunk: int, needed: int, device: int) -> bool:
-        """Registers a chunk up to ``needed``, and further as far as it has pages."""
-        limit = min((chunk + 1) * CHUNK_BYTES, len(self._view))
+    def _register(self, chunk: int, needed: int, device: int, limit: int) -> bool:
+        """Registers a chunk up to ``needed``, and on to ``limit`` as far as it has pages."""
+        limit = min((chunk + 1) * CHUNK_BYTES, limit)
         start = self._ends.get(chunk, chunk * CHUNK_BYTES)
         if start >= min(needed, limit):
             return True
@@ -112,6 +141,16 @@ class GpuArena:
         pieces = [piece for run in runs[crossing].tolist() for piece in self._pieces(*run)]
         return np.concatenate((runs[~crosses], pieces)) if pieces else runs
 
+    def whole_runs(self, offsets: Sequence[int], targets: Sequence[tuple[int, int]]) -> list[Run]:
+        """Returns the copies from ``offsets`` to (address, size) targets, cut as by ``cut``."""
+        starts, runs = self._starts, []
+        for at, (address, size) in zip(offsets, targets, strict=True):
+            if bisect_right(starts, at) == bisect_right(starts, at + size - 1):
+                runs.append((self.address + at, address, size))
+            else:
+                runs += self._pieces(self.address + at, address, size)
+        return runs
+
     def _pieces(self, host: int, device: int, size: int) -> Iterator[Run]:
         while size:
             at = host - self.address
@@ -135,6 +174,19 @@ class GpuArena:
 
 
 _known: weakref.WeakKeyDictionary[Mapped, GpuArena] = weakref.WeakKeyDictionary()
+_only_ahead = False
+
+
+def register_only_ahead() -> None:
+    """Keeps the copies of this process to the memory that ``GpuArena.extend`` has registered."""
+    global _only_ahead
+    _only_ahead = True
+
+
+def covered_bytes() -> int:
+    """Returns how much of all mappings has been registered ahead."""
+    mappings = [reference() for reference in _known.keyrefs()]  # Other threads may add some.
+    return sum(arena.covered for each in mappings if each and (arena := _known.get(each)))
 
 
 def of(mapping: Mapped) -> GpuArena:
@@ -169,6 +221,8 @@ def trial() -> None:
 
 def forget() -> None:
     """Ends all registrations. Memory that is used again is registered again."""
+    global _only_ahead
+    _only_ahead = False
     for known in list(_known.values()):
         known.end()
     _known.clear()

@@ -66,6 +66,11 @@ def _drop(stages: Sequence[memoryview]) -> None:
                 pin.close()
 
 
+def prepare_stages(device: int, pinner: Pinner | None) -> None:
+    """Pins the stages that the process keeps, so that its first calls do not have to."""
+    _give_back([_take_stage(device, pinner) for _ in range(STAGES_KEPT)])
+
+
 def forget_stages() -> None:
     """Frees the pinned memory of the unused stages."""
     _give_back((), kept=0)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import ctypes
 import logging
 import os
 import threading
 from collections.abc import Callable
+from typing import Any
 
 from p2pkv.errors import Conflict, P2PKVError
 from p2pkv.transport import ucx_library
@@ -15,6 +17,39 @@ log = logging.getLogger("p2pkv.client")
 
 Place = tuple[int, int, str]
 """The address, length and device of some memory."""
+
+PEER_MEMORY_FILES = (
+    "/sys/kernel/mm/memory_peers/nv_mem/version",
+    "/sys/module/nvidia_peermem/version",
+    "/sys/module/nv_peer_mem/version",
+)
+"""One of these exists if a module of the kernel lets adapters reach the memory of GPUs."""
+_DMA_BUF_SUPPORTED = 124
+
+
+def require_gpudirect(libcuda: Any = None) -> None:
+    """Raises UcxUnavailable if no adapter can take the memory of a GPU.
+
+    UCX would report such memory as registered, and copy each piece through buffers of its own.
+    """
+    if not ucx_library.rdma_devices():
+        raise ucx_library.UcxUnavailable("this host has no RDMA adapter to take a GPU's memory")
+    if not (any(map(os.path.exists, PEER_MEMORY_FILES)) or _has_dma_buf(libcuda)):
+        raise ucx_library.UcxUnavailable(
+            "no adapter can take a GPU's memory: load the module nvidia-peermem, or use NVIDIA's "
+            "open kernel modules, which have dma-buf"
+        )
+
+
+def _has_dma_buf(libcuda: Any) -> bool:
+    """Returns True if the first GPU exports memory by dma-buf. Asking makes no context there."""
+    try:
+        libcuda = libcuda or ctypes.CDLL("libcuda.so.1")
+    except OSError:
+        return False
+    value = ctypes.c_int()
+    error = libcuda.cuDeviceGetAttribute(ctypes.byref(value), _DMA_BUF_SUPPORTED, 0)
+    return not error and bool(value.value)
 
 
 class MemoryPin:
@@ -47,6 +82,7 @@ class MemoryPin:
             try:
                 if self.place[2] != "host":
                     ucx_library.require_gpus(ucx_library.load().version, context.transports)
+                    require_gpudirect()
                 self._regions[context] = context.regions.register_locally(self.place, self.writable)
             except P2PKVError as e:
                 self.error = str(e)

@@ -28,7 +28,7 @@ def start(model, transfer, **arguments):
 
 @pytest.fixture(scope="module")
 def cluster(etcd):
-    with Cluster(1, etcd=etcd, memory_limit_bytes=256 << 20) as cluster:
+    with Cluster(1, etcd=etcd, memory_limit_bytes=256 << 20, prefault=True) as cluster:
         yield cluster
 
 
@@ -152,10 +152,14 @@ def test_asynchronous_scheduling_changes_no_answer(model, cluster, lookahead):
     if lookahead:
         arguments["worker_cls"] = "vllm_layouts.WorkerWithLookahead"
     with start(model, connector(cluster), **arguments) as engine:
-        wanted = {"sent": 30, "loads": 5, "resets": 2}
-        for drafts in (0, 3):
-            seen = engine.do(vllm_late_steps.serve, wanted, seeds.RUN_SEED + drafts, drafts)
+        wanted = {"sent": 30, "loads": 5, "mirrored": 3, "resets": 2}
+        for drafts, defers_frees in ((0, False), (3, True)):
+            seen = engine.do(
+                vllm_late_steps.serve, wanted, seeds.RUN_SEED + drafts, drafts, defers_frees
+            )
             assert (seen["answers"], seen["wrong"], seen["leaked"]) == (seen["sent"], 0, 0), seen
             assert all(seen[name] >= count for name, count in wanted.items()), seen
-        careless = engine.do(vllm_late_steps.serve, {"wrong": 1}, 1, 1, False)
+        assert engine.do(vllm_late_steps.steps_before_a_load, "deferred", True) == []
+        assert engine.do(vllm_late_steps.steps_before_a_load, "at once", False) == ["earlier"]
+        careless = engine.do(vllm_late_steps.serve_without_waits)
         assert careless["wrong"], "a connector that does not wait for the GPU must be noticed"

@@ -57,7 +57,7 @@ def test_the_sources_show_the_hooks_that_an_import_gives(engine: str, adapter: s
 
 LEFT_BY_THE_CONNECTOR = {
     "vLLM keeps the step's plan and the role, and the connector reads them from there": """role
-        bind_connector_metadata clear_connector_metadata has_connector_metadata""",
+        clear_connector_metadata has_connector_metadata""",
     "bind_kv_cache_manager gives the block pool too": "bind_gpu_block_pool",
     "the scheduler asks the workers through the core": """get_handshake_metadata
         set_xfer_handshake_metadata set_xfer_handshake_metadata_pp_aware""",
@@ -65,7 +65,7 @@ LEFT_BY_THE_CONNECTOR = {
     "the cache is unregistered before a sleep, or else never registered": "supports_sleep_mode",
     "connections and registered memory do not outlive a checkpoint of the process, which the "
     "default refuses": "supports_checkpoint checkpoint_prepare checkpoint_restore",
-    "a load waits for the work on the engine's stream, so the default is at worst too cautious": """
+    "a load waits for the earlier steps wherever vLLM does not defer the reuse of blocks": """
         has_unordered_loads""",
     "a load that fails may leave a block half written": "only_restores_canonical_kv",
     "a hit restores every group of vLLM's prefix cache, from where its own hit ends": """

@@ -221,10 +221,10 @@ def test_rows_cross_between_host_and_device_in_one_contiguous_copy() -> None:
             return call(*args, **(kwargs or {}))
 
     with Watching():
-        pages.gather([5, 1, 2], staging, None)
+        pages.gather([5, 1, 2], staging)
         assert crossings == [True] * 2, "the index goes up, and the rows come down"
         staging.on_device.zero_()
-        pages.scatter(staging, [0, 7, 3], None)
+        pages.scatter(staging, [0, 7, 3])
     assert crossings == [True] * 3
     assert all(layer[[0, 7, 3]].equal(layer[[5, 1, 2]]) for layer in caches.values())
 

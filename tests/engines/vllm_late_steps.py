@@ -1,19 +1,19 @@
 """Traffic for vLLM's asynchronous scheduler, with two steps under way. Runs in an engine's process.
 
-A stand-in for the GPU runs each step late, on its own thread, and the connector's markers stand
-behind it. It accepts some of the drafts. The next token is a checksum of all that the cache holds
-for the request, so one wrong number changes it.
+Each step is a kernel on the engine's stream of the stand-in for a GPU, which runs it late. It
+accepts some of the drafts. The next token is a checksum of all that the cache holds for the
+request, so one wrong number changes it.
 """
 
 import random
 import time
 import zlib
 from collections import Counter, deque
-from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 from unittest import mock
 
 from vllm_forks import BLOCK, core_of, greedy
+from vllm_on_fake_gpu import on_fake_gpu
 
 TOKEN, FOLLOWER = 0, 1
 """A position of the cache holds its token, and the next one as a layer of MTP would."""
@@ -36,16 +36,14 @@ class Work(NamedTuple):
     """The tokens of a request that begins or resumes, and how many of them are computed."""
 
 
-class LateGpu:
+class ChecksumModel:
     """Runs steps in their order, and knows the tokens before the scheduler does."""
 
     def __init__(self, caches, chance, lookahead):
-        self.stream = ThreadPoolExecutor(1)
         self._caches, self._chance, self._lookahead = caches, chance, lookahead
         self._requests = {}
 
     def step(self, work):
-        time.sleep(self._chance.random() * 0.004)
         return list(map(self._compute, work))
 
     def _compute(self, work):
@@ -86,24 +84,20 @@ class LateGpu:
 class Traffic:
     """Sends requests that share prefixes, aborts some, fails loads, and forces resets."""
 
-    def __init__(self, llm, seed, drafts, waits_for_markers):
+    def __init__(self, llm, on_gpu, seed, drafts, defers_frees):
         from vllm.distributed.kv_transfer import get_kv_transfer_group
 
         self._llm, self._chance, self.seen = llm, random.Random(seed), Counter()
         self._scheduler, self._connector = core_of(llm).scheduler, get_kv_transfer_group()
-        self._scheduler.num_spec_tokens, self._scheduler.defer_block_free = drafts, True
+        self._scheduler.num_spec_tokens, self._scheduler.defer_block_free = drafts, defers_frees
         self._scheduler.make_spec_decoding_stats = lambda *_, **__: None
         config = llm.llm_engine.vllm_config
-        layers = config.compilation_config.static_forward_context.values()
         lookahead = getattr(config, "num_hash_lookahead_tokens", 0)
-        self._gpu = LateGpu(
-            [one.kv_cache.numpy() for one in layers], random.Random(seed), lookahead
-        )
-        (group,) = self._connector._worker._groups
-        group.pages.now = lambda: self._gpu.stream.submit(int)
-        group.pages.wait_for = lambda marker: waits_for_markers and marker and marker.result()
+        gpu, self._hooks, caches = on_gpu
+        self._stream = gpu.library.stream(0)
+        self._model = ChecksumModel(caches, random.Random(seed), lookahead)
         worker = core_of(llm).model_executor.driver_worker.worker
-        worker.synchronize_device = lambda: group.pages.now().result()
+        worker.synchronize_device = gpu.drain
         self._prompts = [self._tokens(150) for _ in range(6)]
         self._requests, self._under_way = {}, deque()
 
@@ -120,6 +114,7 @@ class Traffic:
         def load_or_fail(keys, targets, **options):
             outcomes = load(keys, targets, **options)
             self.seen["loads"] += 1
+            self.seen["mirrored"] += isinstance(targets[0], tuple)
             if self.seen["loads"] % 5 == 0:
                 outcomes[chance.randrange(len(keys))] = None
             return outcomes
@@ -128,7 +123,8 @@ class Traffic:
             while wants_more() or scheduler.has_requests() or self._under_way:
                 if wants_more() and len(scheduler.requests) < 5:
                     self._send()
-                self._disturb()
+                if wanted:
+                    self._disturb()
                 self._begin_step()
                 while len(self._under_way) > scheduler.has_requests():
                     self._end_step()
@@ -137,12 +133,31 @@ class Traffic:
         self.seen["leaked"] = len(pool.blocks) - 1 - pool.get_num_free_blocks()
         return self.seen
 
+    def steps_before_a_load(self):
+        """Returns which of two steps a load has waited for: the one before, and its own."""
+        scheduler, worker, ran = self._scheduler, self._connector._worker, []
+        asked = {"prompt_token_ids": self._tokens(150)}
+        self._add(asked, greedy(1))
+        self.run({})
+        assert core_of(self._llm).reset_prefix_cache()
+        self._add(asked, greedy(1))
+        self._stream.put(lambda: ran.append("earlier"))
+        while not any("REMOTE_KVS" in r.status.name for r in scheduler.requests.values()):
+            assert not scheduler.running, "the prompt was not found"
+            self._begin_step()
+        assert worker.settle(60)
+        waited = ran + ["own"] * self._stream.is_idle
+        self.run({})
+        return waited
+
     def _send(self):
         # Prompts that part just behind a block differ in what a lookahead has written into it.
         shared = self._chance.choice(self._prompts)[: self._chance.choice((128, 160, 300))]
         asked = {"prompt_token_ids": shared + self._tokens(self._chance.randint(1, 9))}
-        name, wanted = f"r{time.monotonic_ns()}", greedy(self._chance.randint(1, 60))
-        self._llm.llm_engine.add_request(name, asked, wanted)
+        self._add(asked, greedy(self._chance.randint(1, 60)))
+
+    def _add(self, asked, wanted):
+        self._llm.llm_engine.add_request(f"r{time.monotonic_ns()}", asked, wanted)
         self._requests |= {n: r for n, r in self._scheduler.requests.items() if not r.is_finished()}
         self.seen["sent"] += 1
 
@@ -159,20 +174,13 @@ class Traffic:
             self.seen["resets"] += 1
 
     def _begin_step(self):
-        from vllm.v1.outputs import KVConnectorOutput
-
-        step, connector = self._scheduler.schedule(), self._connector
+        step, hooks, sampled = self._scheduler.schedule(), self._hooks, []
         work = [self._work(step, name, count) for name, count in step.num_scheduled_tokens.items()]
-        connector.bind_connector_metadata(step.kv_connector_metadata)
-        sampled = self._gpu.stream.submit(self._gpu.step, work)
-        connector.start_load_kv(None)
-        connector.wait_for_save()
-        told = KVConnectorOutput(
-            finished_recving=connector.get_transfer_results(step.finished_req_ids).finished_recving,
-            invalid_block_ids=connector.get_block_ids_with_load_errors(),
-            kv_connector_worker_meta=connector.build_connector_worker_meta(),
-        )
-        self._under_way.append((step, sampled, told))
+        hooks.pre_forward(step)
+        self._stream.put(lambda: sampled.extend(self._model.step(work)))
+        take = getattr(hooks, "transfer_results_taker", lambda: None)()  # It is new in 0.35.
+        told = hooks.post_forward(step.finished_req_ids)
+        self._under_way.append((step, self._stream.mark(), sampled, told, take))
 
     def _work(self, step, name, count):
         request, beginning = self._requests[name], None
@@ -186,14 +194,16 @@ class Traffic:
     def _end_step(self):
         from vllm.v1.outputs import ModelRunnerOutput
 
-        step, sampled, told = self._under_way.popleft()
+        step, wait, sampled, told, take = self._under_way.popleft()
+        wait()
         names = list(step.num_scheduled_tokens)
-        output = {"req_ids": names, "sampled_token_ids": sampled.result()}
+        output = {"req_ids": names, "sampled_token_ids": sampled}
         if "req_id_to_index" in ModelRunnerOutput.__dataclass_fields__:
             output["req_id_to_index"] = {name: index for index, name in enumerate(names)}
-        self._scheduler.update_from_output(
-            step, ModelRunnerOutput(**output, kv_connector_output=told)
-        )
+        output = ModelRunnerOutput(**output, kv_connector_output=told)
+        if take is not None:
+            take(output)
+        self._scheduler.update_from_output(step, output)
 
     def _check_answers(self):
         for name in [name for name, request in self._requests.items() if request.is_finished()]:
@@ -205,10 +215,31 @@ class Traffic:
             self._prompts.append(tokens)
 
 
-def serve(llm, wanted, seed, drafts, waits_for_markers=True):
+def serve(llm, wanted, seed, drafts, defers_frees):
     """Sends requests until each count is as high as ``wanted``, and returns the counts.
 
     The seed does not fix what a number of requests brings about, since the connector's threads
     decide in which step a lookup or a load ends.
     """
-    return Traffic(llm, seed, drafts, waits_for_markers).run(wanted)
+    with on_fake_gpu(llm, seed) as on_gpu:
+        assert core_of(llm).reset_prefix_cache()
+        return Traffic(llm, on_gpu, seed, drafts, defers_frees).run(wanted)
+
+
+def steps_before_a_load(llm, seed, defers_frees):
+    with on_fake_gpu(llm, None) as on_gpu:
+        return Traffic(llm, on_gpu, seed, 0, defers_frees).steps_before_a_load()
+
+
+def serve_without_waits(llm):
+    """Returns the counts of a connector that does not wait for the engine.
+
+    Each transfer ends before the step that has started it runs, so every save is of stale bytes.
+    """
+    with on_fake_gpu(llm, None) as on_gpu:
+        traffic = Traffic(llm, on_gpu, "careless", 0, True)
+        worker = traffic._connector._worker
+        start_saves, worker._largest.wait_for = worker.start_saves, lambda marker: None
+        worker.start_saves = lambda plan: (start_saves(plan), worker.settle(60))
+        traffic.steps_before_a_load()
+        return traffic.seen

@@ -1,136 +1,248 @@
-"""A vLLM worker with the stand-in for a GPU, which can reach one of two nodes directly."""
+"""A vLLM worker with torch's tensors on the stand-in for a GPU, and with real nodes."""
 
 from __future__ import annotations
 
-import logging
-import os
-from collections.abc import Iterator, Sequence
+import runpy
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
-import numpy as np
 import pytest
+
+pytest.importorskip("torch")
+
+import seeds
 from clusters import Cluster
-from vllmside import FINGERPRINT, Buffer, chain, runs_of
+from gpuside import (
+    BATCHES,
+    BLOCK_BYTES,
+    BLOCKS,
+    ENGINE_STREAM,
+    LAYERS,
+    LOADED,
+    SHARDS,
+    WAYS,
+    a_rank,
+    await_index,
+)
 
 from p2pkv.adapters.cache import Cache, CacheConfig
-from p2pkv.adapters.keys import BlockKeys
-from p2pkv.adapters.vllm.metadata import StepPlan, Transfer
-from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.worker.pages import Extent
-from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
+from p2pkv.adapters.vllm.worker import reserve, worker
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.operations.piece_tables import PieceTable
-from p2pkv.tensors import cuda, gpu_arena, staging
-from p2pkv.testing.fakecuda import FakeCuda
+from p2pkv.tensors import cuda, gpu_arena, registrar, staging
+from p2pkv.testing.fakecuda import FakeCuda, pin_as_host
+from p2pkv.testing.fakecuda.costs import GpuCosts
+from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
 from p2pkv.testing.waiting import wait_for
+from p2pkv.transport import ucx_library
 
-COUNT, LAYERS, SHARDS, PIECE = 64, 4, 2, 16 << 10
-ENGINE_STREAM, OWN_STREAM = 7, 8
-CHAIN = chain(COUNT)
-
-
-class GpuExtent(Extent):
-    def memory(self) -> Any:
-        return self.tensor
+MEMORY, PROMPT_BYTES = 64 << 20, BLOCKS * BLOCK_BYTES
 
 
-class GpuPages:
-    """A cache of (layers, blocks, shards, piece) at addresses that the processor cannot touch."""
-
-    block_bytes, shards, on_gpu, stream = LAYERS * SHARDS * PIECE, SHARDS, True, OWN_STREAM
-
-    def __init__(self, gpu: FakeCuda) -> None:
-        self.gpu = gpu
-        empty = np.zeros((LAYERS, 2 * COUNT, SHARDS, PIECE), np.uint8)
-        self.cache = gpu.protected(empty, stream=ENGINE_STREAM)
-        self.staged: list[int] = []
-
-    def now(self) -> Any:
-        return self.gpu.mark(0, ENGINE_STREAM)
-
-    def wait_for(self, marker: Any) -> None:
-        marker()
-
-    def extents(self) -> list[Extent]:
-        return [GpuExtent(self.cache.address, 0, self.cache.nbytes, self.cache)]
-
-    def piece_tables(self) -> list[PieceTable]:
-        layer, block, shard, _ = self.cache.host.strides
-        starts = [self.cache.address + i * shard for i in range(SHARDS)]
-        return [
-            PieceTable.of((start + i * layer, block, PIECE) for i in range(LAYERS))
-            for start in starts
-        ]
-
-    def staging(self, rows: int) -> Buffer:
-        return Buffer(rows * self.block_bytes)
-
-    def gather(self, blocks: Sequence[int], into: Buffer, after: Any) -> None:
-        self._rows(into, blocks, after)[:] = self.cache.host[:, blocks]
-
-    def scatter(self, source: Buffer, blocks: Sequence[int], after: Any) -> None:
-        rows = self._rows(source, blocks, after)
-        self.cache.host[:, blocks] = rows
-
-    def _rows(self, buffer: Buffer, blocks: Sequence[int], after: Any) -> Any:
-        after()
-        self.staged += blocks
-        rows = np.frombuffer(buffer.view, np.uint8).reshape(-1, SHARDS, LAYERS, PIECE)
-        return rows[: len(blocks)].transpose(2, 0, 1, 3)
+def cache_of(cluster: Cluster, **fields: Any) -> Cache:
+    cache = Cache(cluster.client(**fields), CacheConfig(transfer_timeout_s=60.0), owned=True)
+    cache.connect(60)
+    return cache
 
 
-@pytest.fixture
-def gpu() -> Iterator[FakeCuda]:
-    with cuda.using(fake := FakeCuda()):
-        yield fake
-    staging.forget_stages()
-    gpu_arena.forget()
+@pytest.fixture(scope="module")
+def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
+    with Cluster(1, etcd=etcd, memory_limit_bytes=MEMORY, prefault=True) as cluster:
+        yield cluster
 
 
-@pytest.fixture
-def cache(etcd: EtcdCluster, gpu: FakeCuda) -> Iterator[Cache]:
-    with Cluster(0, etcd=etcd) as cluster:
-        cluster.add_node("near", wait=False)
-        cluster.add_node("far", published_index=False)
-        with Cache(cluster.client(), CacheConfig(transfer_timeout_s=60.0), owned=True) as cache:
-            yield cache
+@pytest.fixture(scope="module")
+def cache(cluster: Cluster) -> Iterator[Cache]:
+    with cache_of(cluster) as cache:
+        await_index(cache)
+        yield cache
 
 
-def test_blocks_go_directly_where_all_their_shards_can_and_after_the_engines_kernels(
-    cache: Cache, gpu: FakeCuda, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("runs_alone", [False, True], ids=["late", "seeded"])
+@pytest.mark.parametrize("way", WAYS)
+def test_each_way_moves_the_right_bytes_and_takes_no_memory_within_a_request(
+    cache: Cache, way: str, runs_alone: bool
 ) -> None:
-    caplog.set_level(logging.INFO)
-    pages, client = GpuPages(gpu), cache.client
-    options = Options(blocks_per_group=1, staging_bytes=8 * pages.block_bytes)
-    worker = ConnectorWorker(cache, pages, 0, options, Tally())  # type: ignore[arg-type]
-    keys = [BlockKeys(FINGERPRINT, shard, 1).of(CHAIN) for shard in range(SHARDS)]
-    client.batch_exists(keys[0])
-    near = [[str(place.member.node) == "near" for place in client.locate(k)] for k in keys]
+    gpu = FakeCuda(seed=seeds.RUN_SEED if runs_alone else None)
+    with a_rank(cache, gpu, **WAYS[way]) as rank:
+        before = gpu.library.costs.registered_bytes, rank.shim.allocated_bytes
+        rank.save()
+        rank.step(LOADED, [1] * LAYERS)
+        rank.worker.order_loads()
+        rank.check_load()
+        assert (gpu.library.costs.registered_bytes, rank.shim.allocated_bytes) == before
+        assert rank.staged_bytes() == (2 * PROMPT_BYTES if way == "staged" else 0)
+    assert cache.get(rank.keys[1][:1]) == [rank.computed[:, 0, 1].numpy().tobytes()]
 
-    def knows_the_ways() -> bool:
-        client.batch_get(keys[0])
-        return list(map(client.reaches_directly, keys)) == near
 
-    wait_for(knows_the_ways, "the client maps the memory of the near node")
-    far = [i for i, shards in enumerate(zip(*near, strict=True)) if not all(shards)]
-    assert 0 < len(far) < COUNT
-    computed = np.frombuffer(os.urandom(pages.cache.nbytes), np.uint8)
-    computed = computed.reshape(pages.cache.host.shape)
+def test_a_value_may_lie_in_two_registrations(
+    cache: Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(gpu_arena, "CHUNK_BYTES", 256 << 10)
+    with a_rank(cache) as rank:
+        rank.save()
+        rank.check_load()
+        assert rank.staged_bytes() == 0
 
-    def transfer(first: int) -> list[Transfer]:
-        return [Transfer(1, "r", runs_of(CHAIN, range(first, first + COUNT), 0, COUNT, 1))]
 
-    pages.cache.write_later(computed)
-    worker.start_saves(StepPlan(FINGERPRINT, [], transfer(0)))
-    assert worker.flush(60)
-    pages.cache.write_later(0)
-    worker.start_loads(StepPlan(FINGERPRINT, transfer(COUNT), []))
-    assert worker.release_memory(60)
-    assert worker.take_finished() == {"r": []}
-    pages.now()()
-    assert (pages.cache.host[:, COUNT:] == computed[:, :COUNT]).all()
-    assert pages.staged == far + [COUNT + block for block in far]
-    assert gpu.copied_bytes == 2 * (COUNT - len(far)) * pages.block_bytes
-    assert {line.split()[-1] for line in gpu.log if line.startswith("to_")} == {str(OWN_STREAM)}
-    assert sum("blocks are staged" in line for line in caplog.messages) == 1
+@pytest.mark.parametrize("size", [0, 100, BLOCK_BYTES], ids=["missing", "short", "long"])
+@pytest.mark.parametrize("way", WAYS)
+def test_a_load_ends_before_a_value_that_is(cache: Cache, way: str, size: int) -> None:
+    with a_rank(cache, **WAYS[way]) as rank:
+        rank.save()
+        cache.client.delete(rank.keys[1][5])
+        if size:
+            cache.client.put(rank.keys[1][5], b"x" * size)
+        rank.gpu.library.costs = costs = GpuCosts()
+        assert rank.load() == LOADED[5:]
+        assert rank.holds(LOADED[:5]).equal(rank.computed[:, :5])
+        assert not rank.holds(LOADED[5:6]).any()
+        assert costs.registered_bytes == 0
+
+
+def test_a_load_on_a_lost_gpu_is_reported_as_failed(cache: Cache) -> None:
+    with a_rank(cache) as rank:
+        rank.save()
+        rank.gpu.library.lost.add(rank.pages.device.index)
+        assert rank.load() == LOADED
+        rank.gpu.library.lost.clear()
+        rank.check_load()
+
+
+@pytest.mark.parametrize(("way", "values"), [("mirrored", BLOCKS * SHARDS), ("staged", 0)])
+def test_a_batch_takes_one_kernel_and_no_copy_of_a_piece(
+    cache: Cache, way: str, values: int
+) -> None:
+    with a_rank(cache, **WAYS[way]) as rank:
+        rank.save()
+        rank.gpu.library.costs = costs = GpuCosts()
+        rank.check_load()
+    assert (costs.kernels, costs.copies) == (BATCHES, BATCHES + values)
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_load_waits_neither_for_the_engine_nor_for_saves(cache: Cache, way: str) -> None:
+    with a_rank(cache, **WAYS[way]) as rank:
+        rank.save()
+        ran = list[bool]()
+        for stream in (ENGINE_STREAM, rank.pages.save_stream.cuda_stream):
+            rank.gpu.put_on(stream, lambda: ran.append(True))
+        assert (rank.load(), ran) == ([], [])
+
+
+def test_a_load_that_must_wait_for_a_step_is_not_charged_with_it(
+    cache: Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    steps, limits, load = list[float](), set[float](), cache.load
+    clock = SimpleNamespace(perf_counter=lambda: sum(steps), monotonic=lambda: 0.0)
+    monkeypatch.setattr(worker, "time", clock)
+    monkeypatch.setattr(cache, "load", lambda *a, **k: limits.add(k["within"]) or load(*a, **k))
+    with a_rank(cache) as rank:
+        rank.save()
+        rank.gpu.put_on(ENGINE_STREAM, lambda: steps.append(100.0))
+        rank.worker.order_loads()
+        assert (rank.load(), steps, limits) == ([], [100.0], {60.0})
+        assert rank.worker.take_saved().loads == [(1, PROMPT_BYTES, 0.0)]
+
+
+def test_a_new_client_registers_its_hosts_node_without_a_request(cluster: Cluster) -> None:
+    with cache_of(cluster) as cache, a_rank(cache) as rank:
+        wait_for(lambda: rank.gpu.registered_bytes >= MEMORY, "the node's memory is registered")
+
+
+@pytest.mark.parametrize("way", ["mirrored", "direct"])
+def test_only_values_beyond_the_budget_are_staged(cache: Cache, way: str) -> None:
+    with a_rank(cache) as first:
+        first.save()
+    places = cache.client._ops.places([key for keys in first.keys for key in keys])
+    budget = (max(place.offset + place.size for place in places) - 1) // 4096 * 4096
+    with a_rank(cache, gpu_registered_bytes_max=budget, **WAYS[way]) as rank:
+        rank._chain, rank.computed = first._chain, first.computed
+        rank.check_load()
+        assert rank.gpu.registered_bytes == budget
+        assert rank.staged_bytes() == (BLOCK_BYTES if way == "direct" else PROMPT_BYTES // BATCHES)
+
+
+def test_pages_that_a_node_takes_later_are_registered_outside_of_requests(
+    cache: Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gpu, taken, threads = FakeCuda(), [0], set[str]()
+    (memory,), register = cache.client._ops.memories([b"any"]), gpu.register_host
+    monkeypatch.setattr(type(memory), "taken", lambda _: taken[0])
+    monkeypatch.setattr(registrar, "POLL_S", 0.01)
+    monkeypatch.setattr(
+        gpu,
+        "register_host",
+        lambda *a: threads.add(threading.current_thread().name) or register(*a),
+    )
+    with a_rank(cache, gpu) as rank:
+        rank.save()
+        rank.check_load()
+        assert rank.staged_bytes() == 2 * PROMPT_BYTES
+        for taken[0] in (1 << 20, memory.size):
+            wait_for(lambda: gpu_arena.covered_bytes() == taken[0], "the new pages are registered")
+        rank.check_load()
+        assert (rank.staged_bytes(), threads) == (0, {"p2pkv-registrar"})
+
+
+@pytest.mark.parametrize("lacks", ["NVIDIA's driver", "registration", "shared memory"])
+@pytest.mark.parametrize("way", ["mirrored", "direct"])
+def test_blocks_are_staged_through_torch_without(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, way: str, lacks: str
+) -> None:
+    if lacks == "NVIDIA's driver":
+        monkeypatch.setattr(cuda, "driver", lambda: cuda.CudaDriver("libcuda.so.not"))
+    with (
+        cache_of(cluster, path="tcp" if lacks == "shared memory" else "auto") as cache,
+        a_rank(cache, FakeCuda(registers=lacks != "registration"), **WAYS[way]) as rank,
+    ):
+        rank.save()
+        rank.check_load()
+        assert rank.staged_bytes() == 2 * PROMPT_BYTES
+
+
+def test_the_reserve_has_the_mirrors_and_page_tables_of_our_connectors_only() -> None:
+    ours, other = {"kv_connector": "P2PKVConnector"}, {"kv_connector": "NixlConnector"}
+    with FakeTorchGpu(FakeCuda()).installed() as shim:
+        reserve.take(other, shim.device)
+        assert not shim.allocated_bytes
+        reserve.take({"kv_connector_extra_config": {"connectors": [other, ours]}}, shim.device)
+        assert shim.allocated_bytes == 256 << 20
+        reserve.release()
+
+
+def test_rdma_reaches_the_mirrors_or_the_log_and_the_metrics_say_that_it_does_not(
+    etcd: EtcdCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    if not (facts := ucx_library.doctor({"TLS": "tcp"})).usable:
+        pytest.skip(f"no UCX here: {facts.why_not}")
+    monkeypatch.setenv("UCX_TLS", "tcp")
+    monkeypatch.setenv("UCX_NET_DEVICES", "lo")
+    monkeypatch.setattr(staging, "STAGE_BYTES", 1 << 20)
+    monkeypatch.setattr(ucx_library, "require_gpus", lambda *_: None)
+    monkeypatch.setattr(ucx_library, "rdma_devices", list)
+    with Cluster(1, etcd=etcd, ucx="on") as cluster, cache_of(cluster, path="ucx") as cache:
+        client, keys = cache.client, [b"any"]
+        wait_for(lambda: client.batch_exists(keys) and all(client._ops.routes(keys)), "RDMA is up")
+        with a_rank(cache) as rank:
+            rank.save()
+            rank.check_load()
+            rank.worker.count_rdma()
+            counts = rank.tally.take()
+        assert (counts["rdma_refused_buffers"], counts["staged_bytes"]) == (8, 2 * PROMPT_BYTES)
+        assert "no RDMA adapter to take a GPU's memory" in caplog.text
+        pin_as_host(client)
+        with a_rank(cache, readable=True) as rank:
+            before = client.rdma_metrics()["rdma_direct_bytes_total"]
+            rank.save()
+            rank.check_load()
+            assert rank.staged_bytes() == 0
+            assert client.rdma_metrics()["rdma_direct_bytes_total"] > before
+
+
+@pytest.mark.long
+def test_long_prompts_load_at_most_of_one_large_dma_by_the_stand_ins_costs() -> None:
+    script = Path(__file__).parents[2] / "benchmarks" / "gpu_estimates.py"
+    assert not runpy.run_path(str(script))["main"](["--ways", "mirrored", "--rounds", "1"])

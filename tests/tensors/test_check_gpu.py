@@ -8,6 +8,7 @@ import runpy
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,9 @@ from p2pkv.testing.fakecuda import FakeCuda
 pytestmark = pytest.mark.processes
 
 SCRIPT = Path(__file__).parents[2] / "scripts" / "check_gpu.py"
+OF_VLLM = [
+    f"vLLM's blocks, {way}" for way in ("mirrored", "direct", "staged") if find_spec("torch")
+]
 SMALL = ["--fake", "--json", "--largest", "1048576"]
 
 
@@ -56,6 +60,7 @@ def test_every_check_is_in_the_report(
         "KV blocks of 4 KiB, staged", "cache of 8 KiB pages, staged",
         "stream order, staged", "new thread, staged",
         "asyncio order, direct", "asyncio order, staged",
+        *OF_VLLM,
         "contexts on other GPUs", "all GPUs at once, direct", "all GPUs at once, staged",
     ]  # fmt: skip
     assert report["rows"][0]["refused"] == "no"
@@ -65,9 +70,10 @@ def test_every_check_is_in_the_report(
 
 
 class Forgetful(FakeCuda):
-    """Its marks are reached at once, whatever is still on the stream."""
+    """Its marks are reached at once, and what is still on the streams never happens."""
 
     def mark(self, device: int, stream: int) -> Callable[[], None]:
+        self.library.streams.clear()
         return lambda: None
 
 

@@ -99,7 +99,10 @@ def test_blocks_go_from_one_cache_to_another_in_the_order_of_their_streams(
     assert sizes == [8 * PAGE] * 19 + [None]
     assert np.array_equal(target.host[:, :0:-1], data[:, 1:])
     assert (target.host[:, 0] == 1).all()
-    assert (gpu.launches, gpu.copied_bytes) == (6 if way == "tcp" else 2, 39 * 8 * PAGE)
+    assert (gpu.library.costs.launches, gpu.library.costs.copied_bytes) == (
+        6 if way == "tcp" else 2,
+        39 * 8 * PAGE,
+    )
     assert gpu.contexts == {2}
 
 
@@ -158,7 +161,9 @@ def test_a_value_that_changes_during_the_copy_is_read_again(
     array = pool(one, gpu, np.zeros_like(old))
     with a_client(node, "tcp") as far:
         far.put("changes", old)
-        gpu.before_copies = lambda: [far.put(k, new) for k in ("changes", "a", "b", "c")] and None
+        gpu.library.before_copies = lambda: (
+            [far.put(k, new) for k in ("changes", "a", "b", "c")] and None
+        )
         assert one.get_into("changes", (array.address, old.nbytes)) == old.nbytes
     assert np.array_equal(array.host, new)
 

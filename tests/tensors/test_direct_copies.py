@@ -207,7 +207,7 @@ def test_a_value_that_leaves_while_the_gpu_copies_is_asked_for_again(
         for i in range(8):  # whatever the old value's memory is used for next
             far.put_tensor(f"filler{i}", numbers(MIB))
 
-    gpu.before_copies = overwrite
+    gpu.library.before_copies = overwrite
     assert kv.get_tensor("torn", out=out) is out
     assert np.array_equal(out.host, new)
     assert "pinned" in kinds(gpu)
@@ -227,7 +227,7 @@ def test_a_key_that_is_deleted_while_the_gpu_copies_is_old_or_missing_never_torn
             for i in range(round):
                 far.put_tensor(f"filler{i}", numbers(512 * KIB))
 
-        gpu.before_copies = delete
+        gpu.library.before_copies = delete
         if kv.get_tensor("gone", out=out) is not None:
             assert np.array_equal(out.host, old)
 

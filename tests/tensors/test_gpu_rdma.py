@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import pytest
 from clusters import Cluster
-from test_check_gpu import SCRIPT, SMALL
+from test_check_gpu import OF_VLLM, SCRIPT, SMALL
 from test_device_buffers import PAGE, pages
 from test_direct_copies import a_gpu, numbers
 from ways import KIB, MIB, Blocking
@@ -89,7 +89,7 @@ def test_blocks_travel_without_a_copy_and_after_the_work_of_their_streams(
     gpu.mark(0, 4)()
     assert np.array_equal(target.host[:, :0:-1], data[:, 1:])
     assert (target.host[:, 0] == 1).all()
-    assert (list(moved() - before), gpu.launches) == ([39 * BLOCK, 0], 0)
+    assert (list(moved() - before), gpu.library.costs.launches) == ([39 * BLOCK, 0], 0)
 
 
 @pytest.mark.processes
@@ -105,7 +105,7 @@ def test_small_values_ranges_and_short_targets_behave_as_elsewhere(kv: Any, gpu:
     assert isinstance(e.value.results[2], TooLarge)
     rows = [row.tobytes() for row in out.host]
     assert rows == [v.ljust(10 * KIB, b"\0") for v in (data[7:9007].tobytes(), b"small", b"")]
-    assert gpu.copied_bytes == 5
+    assert gpu.library.costs.copied_bytes == 5
 
 
 @pytest.mark.processes
@@ -119,12 +119,12 @@ def test_tensors_in_a_registered_pool_go_by_rdma_and_others_are_staged(
     assert kv.put_tensor("inside", inside[0]) == 1
     assert kv.get_tensor("inside", out=inside[1]) is inside[1]
     assert np.array_equal(inside[0].host, inside[1].host)
-    assert (list(moved() - before), gpu.launches) == ([512 * KIB, 2 * 64], 0)
+    assert (list(moved() - before), gpu.library.costs.launches) == ([512 * KIB, 2 * 64], 0)
     kv.batch_put_tensor({"inside": inside[2], "outside": outside})
     kv.batch_get_tensor(["outside", "inside"], outs=[inside[0], outside])
     assert np.array_equal(outside.host, inside[2].host)
     assert np.array_equal(inside[0].host, kv.get_tensor("outside"))
-    assert gpu.copied_bytes == 512 * KIB
+    assert gpu.library.costs.copied_bytes == 512 * KIB
     kv.put_tensor("other", inside[0].host.view(np.int8))
     with pytest.raises(TensorMismatch):
         kv.get_tensor("other", out=inside[1])
@@ -152,7 +152,7 @@ def test_a_get_whose_rdma_fails_is_staged(kv: Any, gpu: FakeCuda) -> None:
     getattr(kv, "_client", kv)._ops.memory.pins[out.address] = AlwaysReady()
     assert kv.get_into("fails", (out.address, BLOCK)) == BLOCK
     assert np.array_equal(out.host, data)
-    assert gpu.copied_bytes == BLOCK
+    assert gpu.library.costs.copied_bytes == BLOCK
 
 
 class AlwaysReady:
@@ -195,7 +195,7 @@ def test_values_with_checksums_are_staged(cluster: Cluster, gpu: FakeCuda) -> No
         kv.put_from("summed", pages(cache, [0])[0])
         kv.get_into("summed", pages(cache, [1])[0])
     assert np.array_equal(cache.host[:, 0], cache.host[:, 1])
-    assert gpu.copied_bytes == 2 * BLOCK
+    assert gpu.library.costs.copied_bytes == 2 * BLOCK
 
 
 def test_gpus_need_a_recent_ucx_with_cuda() -> None:
@@ -211,4 +211,9 @@ def test_the_script_checks_rdma(cluster: Cluster, capsys: pytest.CaptureFixture[
     where = ["--seeds", cluster.endpoint(next(iter(cluster)).name), "--cluster", cluster.name]
     assert runpy.run_path(str(SCRIPT))["main"]([*SMALL, *where]) == 0
     checks = [row["check"] for row in json.loads(capsys.readouterr().out)["rows"]]
-    assert checks == ["cache of 8 KiB pages, rdma", "moved by RDMA", "contexts on other GPUs"]
+    assert checks == [
+        "cache of 8 KiB pages, rdma",
+        "moved by RDMA",
+        *OF_VLLM,
+        "contexts on other GPUs",
+    ]

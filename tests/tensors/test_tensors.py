@@ -6,8 +6,6 @@ import asyncio
 import contextlib
 import ctypes
 import os
-import shutil
-import subprocess
 import sys
 import threading
 import tracemalloc
@@ -15,7 +13,6 @@ import types
 import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -714,7 +711,7 @@ def test_no_copy_is_under_way_after_a_call_that_failed_half_way(
     }[copy]
     with pytest.raises((error, BatchError)):
         call()
-    assert gpu._copying == []
+    assert not gpu.library.copying
 
 
 @pytest.mark.processes
@@ -1025,7 +1022,7 @@ def test_a_refusal_of_pinned_memory_is_a_device_error_at_the_first_try(
 ) -> None:
     """A get has its stage, so a larger value is refused while the node's answer is being read."""
     monkeypatch.setattr(staging, "STAGE_BYTES", 64)
-    gpu.registers = False
+    gpu.library.registers = False
     array, pinned, refused = gpu.array(np.ones(size, np.uint8)), gpu.pinned, list[int]()
     kv.put_tensor("unpinned", array.host)
 
@@ -1076,102 +1073,6 @@ def test_times_are_refused_with_a_way_out_that_works(one: Any, dtype: str) -> No
         one.put_tensor("times", times)
     one.put_tensor("times", times.view("int64"))
     assert np.array_equal(one.get_tensor("times").view(dtype), times)
-
-
-# --- the driver's calls, to a library that does them with the host's memory
-
-DRIVER = Path(__file__).parents[1] / "native" / "fake_libcuda.c"
-
-
-@pytest.fixture(scope="module")
-def library(tmp_path_factory: pytest.TempPathFactory) -> str:
-    compiler = shutil.which("cc") or shutil.which("gcc")
-    if compiler is None:
-        pytest.skip("there is no C compiler")
-    library = str(tmp_path_factory.mktemp("driver") / "libcuda-fake.so")
-    subprocess.run([compiler, "-Wall", "-shared", "-fPIC", "-o", library, str(DRIVER)], check=True)
-    return library
-
-
-@pytest.mark.processes
-def test_the_driver_is_called_with_what_it_expects(library: str) -> None:
-    driver = cuda.CudaDriver(library)
-    device = (ctypes.c_char * 100)()
-    address = ctypes.addressof(device)
-    pinned = driver.pinned(100, 0)
-    pinned[:] = bytes(range(100))
-    place = address_of(pinned)
-    driver.scatter(1, [(place, address, 60), (place + 60, address + 60, 40)], 7)
-    back = memoryview(bytearray(50))
-    driver.gather(0, [(address_of(back), address + 50, 50)], 7)
-    assert bytes(back) == bytes(range(50, 100))
-    assert driver.device_of((1 << 60) + address) == 1
-    driver.mark(0, 7)()
-    end = driver.register_host(pinned, 0)
-    end()
-    del pinned
-    assert ctypes.CDLL(library).left() == 0
-
-
-@pytest.mark.processes
-@pytest.mark.parametrize(("stream", "refuses"), [(7, 0), (0, 0), (cuda.LEGACY_STREAM, 0), (7, 1)])
-def test_many_copies_are_one_call_of_a_driver_that_takes_batches(
-    library: str, stream: int, refuses: int
-) -> None:
-    driver, loaded = cuda.CudaDriver(library), ctypes.CDLL(library)
-    batches, refusing = (ctypes.c_int.in_dll(loaded, n) for n in ("batches", "refuses_batches"))
-    batches.value, refusing.value = 0, refuses
-    source, device, back = numbers((10, 8), "u1"), np.zeros((10, 8), "u1"), np.zeros((10, 8), "u1")
-    rows = np.arange(10) * 8
-    for copy, host, order in ((driver.scatter, source, -1), (driver.gather, back, 1)):
-        columns = host.ctypes.data + rows, device.ctypes.data + rows[::order], np.full(10, 8)
-        copy(0, np.array(columns).T, stream)
-    refusing.value = 0
-    assert same(back, source[::-1])
-    assert (batches.value, loaded.left()) == (0 if refuses else 2, 0)
-
-
-@pytest.mark.processes
-def test_the_driver_takes_a_context_only_on_the_gpu_that_is_named(library: str) -> None:
-    driver, take_contexts = cuda.CudaDriver(library), ctypes.CDLL(library).take_contexts
-    take_contexts()
-    pinned = driver.pinned(100, 1)
-    driver.register_host(pinned, 1)()
-    driver.mark(1, 7)()
-    del pinned
-    assert take_contexts() == 1 << 1
-
-
-@pytest.mark.processes
-def test_an_error_of_the_driver_is_raised_in_its_words(library: str) -> None:
-    driver = cuda.CudaDriver(library)
-    with pytest.raises(
-        DeviceError, match=r"cuMemcpyDtoHAsync_v2: invalid handle \(CUDA error 400\)"
-    ):
-        driver.gather(0, [(1, 1, 1)], 8)
-    with pytest.raises(DeviceError, match=r"cuDeviceGet: unknown error \(CUDA error 101\)"):
-        driver.mark(2, 7)
-    assert ctypes.CDLL(library).left() == 0
-    with pytest.raises(ConfigError, match="needs NVIDIA's driver"):
-        cuda.CudaDriver(library + ".not")
-
-
-@pytest.mark.processes
-def test_pinned_memory_may_be_collected_in_the_middle_of_the_drivers_work(
-    library: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    driver = cuda.CudaDriver(library)
-    garbage, call = [driver.pinned(100, 0)], driver._call
-
-    def collecting(*arguments: Any) -> None:
-        garbage.clear()
-        call(*arguments)
-
-    monkeypatch.setattr(driver, "_call", collecting)
-    thread = threading.Thread(target=lambda: driver.mark(1, 7)(), daemon=True)
-    thread.start()
-    thread.join(10)
-    assert not thread.is_alive()
 
 
 def test_the_fake_gpu_shows_what_a_program_without_waiting_would_see(gpu: FakeCuda) -> None:

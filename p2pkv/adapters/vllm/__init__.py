@@ -38,13 +38,15 @@ def register() -> None:
     """Makes the connector known to vLLM by its name. vLLM calls this as a plugin, in every process.
 
     The connector is imported only when an engine asks for it. That is after the model is loaded,
-    so the loaders are wrapped here.
+    so the loaders and the workers are wrapped here.
     """
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 
     from p2pkv.adapters.vllm.identity.loading import watch_loaders
+    from p2pkv.adapters.vllm.worker.reserve import watch_workers
 
     watch_loaders()
+    watch_workers()
     with suppress(ValueError):  # it is registered already
         KVConnectorFactory.register_connector("P2PKVConnector", __name__, "P2PKVConnector")
 

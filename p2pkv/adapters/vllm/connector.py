@@ -43,6 +43,7 @@ from p2pkv.adapters.vllm.scheduler.lookups import Lookups
 from p2pkv.adapters.vllm.scheduler.pins import BlockPins
 from p2pkv.adapters.vllm.scheduler.scheduler import ConnectorScheduler
 from p2pkv.adapters.vllm.tally import Tally
+from p2pkv.adapters.vllm.worker import reserve
 from p2pkv.adapters.vllm.worker.memory import WorkerMemory
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.adapters.watching import Watcher
@@ -58,8 +59,10 @@ SETTLE_TIMEOUT_S = 30.0
 class PlanMetadata(KVConnectorMetadata):
     """A step's plan on its way to the workers."""
 
-    def __init__(self, step: StepPlan) -> None:
+    def __init__(self, step: StepPlan, *, orders_loads: bool = False) -> None:
         self.step = step
+        self.orders_loads = orders_loads
+        """True if the plan's loads must wait for the earlier steps."""
 
 
 class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
@@ -213,7 +216,25 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         state = scheduler_output.kv_connector_block_state
         states = state.boundary_state_offloads
         plan = self._scheduler.plan(scheduled, state.get_block_ids, states)
-        return PlanMetadata(plan._replace(hosts=self._hosts) if plan.loads else plan)
+        if not plan.loads:
+            return PlanMetadata(plan)
+        return PlanMetadata(plan._replace(hosts=self._hosts), orders_loads=self._must_order_loads())
+
+    def _must_order_loads(self) -> bool:
+        """Returns False only if no earlier step can still touch the blocks that a load is given.
+
+        vLLM sees to that for the blocks of requests that end or are preempted. Windows and states
+        give up blocks on other occasions, and before 0.36 a drafter may outlast its step's output.
+        """
+        config, layers = self._vllm_config, self._kv_cache_config
+        return not (
+            self._core is not None
+            and self._core.defers_frees
+            and is_plain(layers)
+            and not layers.needs_kv_cache_zeroing
+            and config.parallel_config.pipeline_parallel_size == 1
+            and (config.speculative_config is None or getattr(self, "has_unordered_loads", False))
+        )
 
     def update_connector_output(self, connector_output: Any) -> None:
         if self._scheduler is None:
@@ -308,6 +329,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     # -- in a worker
 
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
+        reserve.release()
         memory = WorkerMemory(kv_caches, self._kv_cache_config, self._vllm_config, self._options)
         self._facts = memory.facts
         first, *more = memory.groups
@@ -330,6 +352,12 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     def restore_kv_caches(self) -> None:
         if self._worker is not None:
             self._worker.register_memory()
+
+    def bind_connector_metadata(self, connector_metadata: Any) -> None:
+        """Takes the loads' marker, since vLLM starts them only behind the step's forward pass."""
+        super().bind_connector_metadata(connector_metadata)
+        if self._worker is not None and connector_metadata.orders_loads:
+            self._worker.order_loads()
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
         if self._worker is not None:
@@ -385,7 +413,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         if scheduler:
             self._tally.follow_savings(self._cache.savings.figures())
         if self._worker is not None:  # A scheduler in the same process would count them again.
-            self._tally.follow_rdma(self._cache.client.rdma_metrics())
+            self._worker.count_rdma()
         counts = self._tally.take()
         return Stats(data=counts) if counts else None
 
@@ -408,6 +436,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         if self._events is not None:
             self._events.close()
         saved = self._cache.flush(self._options.shutdown_timeout_s)
+        if self._worker is not None:
+            self._worker.close()
         self._retention.close()
         try:
             self._cache.close(CLOSE_TIMEOUT_S if saved else 0.0)  # The saves have had their time.

@@ -78,6 +78,11 @@ class EngineCoreAccess:
         """Returns the hashes of a request's full blocks beyond those that it has."""
         return list(self._core.request_block_hasher(request))
 
+    @property
+    def defers_frees(self) -> bool:
+        """Returns True if a request's blocks get no new owner while one of its steps may run."""
+        return bool(self._core.scheduler.defer_block_free)
+
     def undo_load(self, request: Any) -> None:
         """Frees the blocks of a request that waits with a load which no worker runs any more.
 

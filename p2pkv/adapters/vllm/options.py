@@ -63,6 +63,12 @@ class Options(ClusterOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
     direct_piece_bytes_min: Annotated[int, Limit(ge=1)] = 4096
     """Blocks go straight between the store and the engine's cache if their contiguous pieces have
     this many bytes on average. Otherwise they are staged."""
+    gpu_piece_bytes_min: Annotated[int, Limit(ge=1)] = 256 << 10
+    """On a GPU, pieces also need this many bytes to cross the bus one by one. Otherwise whole
+    values cross it, and a kernel scatters them."""
+    gpu_registered_bytes_max: Annotated[int, Limit(ge=0)] = 64 << 30
+    """Each worker registers at most this much memory of its host's nodes with CUDA, which takes
+    1/512 of it on the GPU. Values beyond it are staged."""
     shutdown_timeout_s: Duration = 5.0
     """Saves that are under way when the engine ends get this much time."""
     events_medium: Literal["CPU", "STORAGE", "by_host"] | None = None

@@ -31,7 +31,9 @@ COUNTS = {
     "saved_bytes": "Bytes of the blocks that were saved",
     "save_seconds": "Time spent saving blocks",
     "save_failed_blocks": "Blocks that the store refused, or that were dropped before saving",
+    "staged_bytes": "Bytes of loads and saves that went through a worker's buffers in host memory",
     **RDMA_COUNTS,
+    "rdma_refused_buffers": "Buffers on GPUs that no RDMA adapter has taken, so GPUDirect is off",
     **retention.COUNTS,
 }
 """Each with what it counts."""
@@ -46,6 +48,10 @@ class Tally:
     def follow_rdma(self, metrics: Mapping[str, int]) -> None:
         """Adds what the counters in a client's ``rdma_metrics`` have gained since the last call."""
         self.add(**self._gains(metrics, RDMA_COUNTS))
+
+    def follow_refusals(self, buffers: int) -> None:
+        """Adds the buffers that RDMA adapters have refused since the last call."""
+        self.add(**self._gains({"rdma_refused_buffers_total": buffers}, ["rdma_refused_buffers"]))
 
     def follow_savings(self, figures: Mapping[str, int]) -> None:
         """Adds what the ``figures`` of Savings have gained since the last call."""

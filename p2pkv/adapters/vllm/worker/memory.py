@@ -14,9 +14,9 @@ from p2pkv.adapters.vllm.identity.naming import BlockNaming
 from p2pkv.adapters.vllm.metadata import WorkerFacts
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.worker import shards
+from p2pkv.adapters.vllm.worker.batches import GroupMemory
 from p2pkv.adapters.vllm.worker.pages import TorchPages, pages_by_head, pages_of
 from p2pkv.adapters.vllm.worker.shards import HeldShards
-from p2pkv.adapters.vllm.worker.worker import GroupMemory
 from p2pkv.protocol.wire import HOST
 from p2pkv.transport.shared_memory import host_facts
 

@@ -4,7 +4,8 @@ A block has a page in the memory of each layer of its group. A value in the stor
 those pages (see ``shards``), one layer after the other. On the direct way, the client reads and
 writes the pages themselves, which a ``PieceTable`` describes to it. On the staged way, blocks are
 gathered into rows of a staging buffer, each row with its values side by side, and are scattered
-from there. That takes one kernel for each ``LayerStack``, which usually has all layers.
+from there. That takes one kernel for each ``LayerStack``, which usually has all layers. On a
+GPU those rows lie in the buffer's mirror, which on the mirrored way the client reads and writes.
 
 Between host and GPU only whole rows travel. One layer's columns are not contiguous, and torch would
 copy them through pageable memory and wait for each (``aten/src/ATen/native/cuda/Copy.cu``).
@@ -25,12 +26,19 @@ DEVICES = ("cpu", "cuda")
 ROWS_MAX = 512
 """One ``gather`` or ``scatter`` takes at most this many blocks."""
 INDEX_BYTES = 8 * ROWS_MAX
+STEPS_MAX = 4096
+"""Layers of several allocations share a kernel if they lie within this many even steps."""
 
 
 class StagingBuffer(Protocol):
     """Host memory with room for some blocks, of whichever group of layers."""
 
     view: memoryview
+    on_device: Any
+    """The mirror, which is a tensor of the same size on the engine's GPU."""
+    skips_host: bool
+    """While this is set, ``gather`` leaves the rows in the mirror, and ``scatter`` finds them
+    there."""
 
     def wait(self) -> None:
         """Waits until the last ``gather`` or ``scatter`` of this buffer has ended."""
@@ -60,8 +68,11 @@ class Pages(Protocol):
     shards: int
     """A block is so many values of equal size; 0 if this worker has no layer of the group."""
     on_gpu: bool
-    stream: Any
-    """The stream on which a GPU's copies run beside the engine's kernels, or None on a CPU."""
+    device: Any
+    load_stream: Any
+    """The stream on which a GPU's loads run beside the engine's kernels, or None on a CPU."""
+    save_stream: Any
+    """Saves have a stream of their own, so that no load waits behind them."""
 
     def now(self) -> Any:
         """Returns a marker on the device's stream, by which all earlier work is done."""
@@ -80,11 +91,11 @@ class Pages(Protocol):
 
     def staging(self, rows: int) -> StagingBuffer: ...
 
-    def gather(self, blocks: Sequence[int], into: Any, after: Any) -> None:
-        """Starts to copy blocks into the first rows of a buffer, behind the marker ``after``."""
+    def gather(self, blocks: Sequence[int], into: Any) -> None:
+        """Starts to copy blocks into the first rows of a buffer that has been waited for."""
 
-    def scatter(self, source: Any, blocks: Sequence[int], after: Any) -> None:
-        """Starts to copy the first rows of a buffer into blocks, behind the marker ``after``."""
+    def scatter(self, source: Any, blocks: Sequence[int]) -> None:
+        """Starts to copy the first rows of a buffer that has been waited for into blocks."""
 
 
 class TorchStaging:
@@ -100,13 +111,18 @@ class TorchStaging:
         self._host = torch.zeros(
             INDEX_BYTES + size, dtype=torch.uint8, device="cpu", pin_memory=device.type == "cuda"
         )
-        self._mirror = self._host.to(device, copy=mirrored)
+        self._mirror = (
+            torch.empty(len(self._host), dtype=torch.uint8, device=device)
+            if mirrored
+            else self._host
+        )
         """A copy on the engine's device if ``mirrored``, and otherwise the same tensor."""
         self._numbers = self._host[:INDEX_BYTES].view(torch.int64).numpy()
         self._index = self._mirror[:INDEX_BYTES].view(torch.int64).unsqueeze(1)
         self.tensor = self._host[INDEX_BYTES:]
         self.on_device = self.tensor if self._mirror is self._host else self._mirror[INDEX_BYTES:]
         self.view = memoryview(self.tensor.numpy())
+        self.skips_host = False
         self.copied: Any = None
         """The marker behind the last copy that was started on a GPU."""
 
@@ -114,13 +130,13 @@ class TorchStaging:
         """Starts to copy the index and ``size`` bytes of rows to the device. Returns the index."""
         self._numbers[: len(blocks)] = blocks
         if self._mirror is not self._host:
-            end = INDEX_BYTES + size
+            end = INDEX_BYTES + (0 if self.skips_host else size)
             self._mirror[:end].copy_(self._host[:end], non_blocking=True)
         return self._index[: len(blocks)]
 
     def download(self, size: int) -> None:
         """Starts to copy ``size`` bytes of rows from the device."""
-        if self._mirror is not self._host:
+        if self._mirror is not self._host and not self.skips_host:
             self.tensor[:size].copy_(self.on_device[:size], non_blocking=True)
 
     def wait(self) -> None:
@@ -175,8 +191,10 @@ class TorchPages:
         self.on_gpu = self.device.type == "cuda"
         self.shards = int(self._layers[0].shape[1]) if layers else 0
         self.block_bytes = sum(int(layer[0].numel()) for layer in layers)
-        self._stacks = _stacks(_in_wide_numbers(self._layers))
-        self.stream = torch.cuda.Stream(self.device) if self.on_gpu else None
+        self._stacks = _stacks(_in_wide_numbers(_in_one_storage(self._layers)))
+        # A request waits for a load's kernels, so they go ahead of the engine's.
+        self.load_stream = torch.cuda.Stream(self.device, priority=-1) if self.on_gpu else None
+        self.save_stream = torch.cuda.Stream(self.device) if self.on_gpu else None
 
     def now(self) -> Any:
         import torch
@@ -202,12 +220,12 @@ class TorchPages:
         import torch
 
         try:
-            with self._on_stream(None):
+            with self._on_stream(self.load_stream):
                 index = torch.tensor(blocks, dtype=torch.int64, device=self.device).unsqueeze(1)
                 for stack in self._stacks:
                     stack.pages[index, stack.layers] = 0
         finally:
-            self.wait_for(_marker(self.stream))
+            self.wait_for(_marker(self.load_stream))
 
     # -- the staged way
 
@@ -217,18 +235,18 @@ class TorchPages:
         with torch.cuda.device(self.device) if self.on_gpu else nullcontext():
             return TorchStaging(rows * self.block_bytes, self.device, mirrored=self.on_gpu)
 
-    def gather(self, blocks: Sequence[int], into: TorchStaging, after: Any) -> None:
+    def gather(self, blocks: Sequence[int], into: TorchStaging) -> None:
         import torch
 
-        with self._copying(into, after):
+        with self._copying(into, self.save_stream):
             index, rows = into.upload(blocks, 0), self._rows(into, len(blocks))
             for stack in self._stacks:
                 columns = stack.columns(rows)
                 torch.ops.aten.index.Tensor_out(stack.pages, [index, stack.layers], out=columns)
             into.download(len(blocks) * self.block_bytes)
 
-    def scatter(self, source: TorchStaging, blocks: Sequence[int], after: Any) -> None:
-        with self._copying(source, after):
+    def scatter(self, source: TorchStaging, blocks: Sequence[int]) -> None:
+        with self._copying(source, self.load_stream):
             index = source.upload(blocks, len(blocks) * self.block_bytes)
             rows = self._rows(source, len(blocks))
             for stack in self._stacks:
@@ -240,32 +258,29 @@ class TorchPages:
         return rows.view(self._stacks[0].pages.dtype).view(blocks, self.shards, -1)
 
     @contextmanager
-    def _copying(self, buffer: TorchStaging, after: Any) -> Iterator[None]:
+    def _copying(self, buffer: TorchStaging, stream: Any) -> Iterator[None]:
         """Leaves a marker with the buffer behind all copies that were started, whatever happens."""
-        buffer.wait()  # An earlier transfer may still read the index.
-        with self._on_stream(after):
+        with self._on_stream(stream):
             try:
                 yield
             finally:
-                buffer.copied = _marker(self.stream)
+                buffer.copied = _marker(stream)
 
     @contextmanager
-    def _on_stream(self, after: Any) -> Iterator[None]:
-        """Puts the thread's work on our stream, behind the marker ``after``.
+    def _on_stream(self, stream: Any) -> Iterator[None]:
+        """Puts the thread's work on one of our streams.
 
         The thread stays on our GPU. A new thread is on GPU 0, and to leave a stream is to choose
         the former GPU again, which would make a context in the memory of another rank.
         """
         import torch
 
-        if self.stream is None:
+        if stream is None:
             with torch.inference_mode():
                 yield
             return
         torch.cuda.set_device(self.device)
-        with torch.inference_mode(), torch.cuda.stream(self.stream):
-            if after is not None:
-                self.stream.wait_event(after)
+        with torch.inference_mode(), torch.cuda.stream(stream):
             yield
 
 
@@ -286,6 +301,31 @@ def _sleep_until(marker: Any, device: Any) -> None:
 
         torch.cuda.set_device(device)  # See ``TorchPages._on_stream``.
         marker.synchronize()
+
+
+def _in_one_storage(layers: Sequence[Any]) -> Sequence[Any]:
+    """Returns a GPU's layers as views of one storage, if they lie evenly in a range of addresses.
+
+    vLLM's extensible cache gives each layer a storage of its own. The new storage owns nothing, and
+    has no memory between the layers. An indexing kernel touches only the pages that it is given,
+    but torch's deterministic one would copy the whole range.
+    """
+    import torch
+
+    storage_at = getattr(torch._C, "_construct_storage_from_data_pointer", None)
+    starts = set(map(_allocation, layers))
+    if len(starts) < 2 or not layers[0].is_cuda or torch.are_deterministic_algorithms_enabled():
+        return layers
+    low, firsts = min(starts), [layer.data_ptr() for layer in layers]
+    step = math.gcd(*[first - firsts[0] for first in firsts])
+    if storage_at is None or max(firsts) - min(firsts) > STEPS_MAX * step:
+        return layers
+    size = max(layer.data_ptr() + _extent(layer) for layer in layers) - low
+    storage = storage_at(low, layers[0].untyped_storage().device, size)
+    whole = torch.empty(0, dtype=torch.uint8, device=layers[0].device).set_(
+        storage, 0, (size,), (1,)
+    )
+    return [whole.as_strided(each.shape, each.stride(), each.data_ptr() - low) for each in layers]
 
 
 def _stacks(layers: Sequence[Any]) -> list[LayerStack]:

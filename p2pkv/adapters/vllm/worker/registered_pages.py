@@ -1,75 +1,144 @@
-"""Registers the engine's cache with the client, and decides which blocks need no staging."""
+"""Registers a worker's memory with the client, and decides which way each block takes."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
 
 from p2pkv.adapters import logs
+from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.keys import placed_tag
+from p2pkv.adapters.placement.homes import home_on
 from p2pkv.adapters.vllm.metadata import LOG
-from p2pkv.adapters.vllm.worker.pages import Pages, joined
-from p2pkv.client import Client
+from p2pkv.adapters.vllm.options import Options
+from p2pkv.adapters.vllm.worker.pages import Pages, StagingBuffer, joined
 from p2pkv.errors import P2PKVError
 from p2pkv.operations.piece_tables import PieceTable
+from p2pkv.tensors.registrar import ArenaRegistrar
 
 log = logs.logger(LOG)
 
+MIRRORED_VALUE_BYTES_MIN = 32 << 10
+"""A DMA of a smaller value is slower than the processor's copy into a staging buffer."""
+MAPPING_TRIES = 20
+"""The start asks this host's nodes at most so often until the client has mapped their memory."""
+MAPPING_PAUSE_S = 0.01
+
 
 class RegisteredPages:
-    """The pages of a worker's groups of layers. Any thread may ask, but one registers and releases.
+    """The pages of a worker's groups of layers, and the mirrors of its staging ``buffers``.
 
-    A group whose pieces have fewer than ``piece_bytes_min`` bytes on average is always staged.
+    Any thread may ask, but one registers and releases.
     """
 
-    def __init__(self, client: Client, groups: Sequence[Pages], piece_bytes_min: int) -> None:
-        self._client = client
-        self._groups = groups
+    def __init__(
+        self, cache: Cache, groups: Sequence[Pages], buffers: Sequence[StagingBuffer],
+        options: Options,
+    ) -> None:  # fmt: skip
+        self._cache, self._client, self._options = cache, cache.client, options
+        self._groups, self._buffers = groups, buffers
         self._addresses: list[int] = []
+        self._registrar: ArenaRegistrar | None = None
         self._has_told_of_staging = False
         self.tables: dict[int, list[PieceTable]] = {}
         """The table of each shard, by the number of each group whose pieces are large enough."""
+        self._mirrored: list[Pages] = []
+        """The groups whose values cross a GPU's bus whole."""
         small = []
         for number, pages in enumerate(groups):
             if tables := pages.piece_tables():
                 piece_bytes = pages.block_bytes // sum(table.pieces for table in tables)
-                if piece_bytes >= piece_bytes_min:
+                fills_bus = not pages.on_gpu or piece_bytes >= options.gpu_piece_bytes_min
+                if piece_bytes >= options.direct_piece_bytes_min and fills_bus:
                     self.tables[number] = tables
-                else:
+                elif not pages.on_gpu:
                     small.append(piece_bytes)
+                elif pages.block_bytes // pages.shards >= MIRRORED_VALUE_BYTES_MIN:
+                    self._mirrored.append(pages)
         if small:
             log.info(
                 "blocks are staged where their pieces have %d bytes, since direct_piece_bytes_min "
                 "is %d; VLLM_KV_CACHE_LAYOUT=LBHNC keeps each KV head in one piece",
-                min(small), piece_bytes_min,
+                min(small), options.direct_piece_bytes_min,
             )  # fmt: skip
 
     def register(self) -> None:
-        """Registers the pages. If the client refuses any, all blocks are staged from then on."""
+        """Registers the memory. If the client refuses any, all blocks are staged from then on."""
         if self._addresses:
             return
         extents = [extent for number in self.tables for extent in self._groups[number].extents()]
+        mirrors = [buffer.on_device for buffer in self._buffers if self._mirrored]
         try:
-            for extent in joined(extents):
-                self._addresses.append(self._client.register_buffer(extent.memory()))
+            for memory in [extent.memory() for extent in joined(extents)] + mirrors:
+                self._addresses.append(self._client.register_buffer(memory))
+            if self._addresses and (gpus := [p.device.index for p in self._groups if p.on_gpu]):
+                budget = self._options.gpu_registered_bytes_max
+                self._registrar = ArenaRegistrar(self._client, gpus[0], budget)
+                with suppress(P2PKVError):  # The registrar's thread finds a node that comes later.
+                    self._map_nodes(self._registrar)
+                self._registrar.start()
         except P2PKVError as e:
             log.warning("blocks are staged, since the engine's cache was not registered: %s", e)
             self.release()
-            self.tables = {}
+            self.tables, self._mirrored = {}, []
+
+    def _map_nodes(self, registrar: ArenaRegistrar) -> None:
+        """Asks each node of this host for a key, since the client maps only the nodes it uses."""
+        table, nodes, stem = self._client.router.table, self._cache.host.nodes, b"0" * 16
+        if table is None:
+            return
+        keys = [b"kv-probe:{%s}" % placed_tag(stem, home_on(node, stem, table)) for node in nodes]
+        for _ in range(MAPPING_TRIES):
+            if len(registrar.mappings()) >= len(nodes):
+                return
+            self._client.batch_exists(keys, timeout=self._cache.config.transfer_timeout_s)
+            time.sleep(MAPPING_PAUSE_S)
 
     def release(self) -> None:
-        """Unregisters the pages, which no transfer may be using. Blocks are staged meanwhile."""
+        """Unregisters the memory, which no transfer may be using. Blocks are staged meanwhile."""
+        self.stop_registrar()
         addresses, self._addresses = self._addresses, []
         for address in addresses:
             self._client.unregister_buffer(address)
 
-    def are_direct(self, group: int, keys: Sequence[bytes]) -> list[bool]:
+    def stop_registrar(self) -> None:
+        registrar, self._registrar = self._registrar, None
+        if registrar is not None:
+            registrar.stop()
+
+    def refused_buffers(self) -> int:
+        """Returns how many buffers on the GPU the RDMA adapters have not taken."""
+        return self._registrar.refused_buffers() if self._registrar else 0
+
+    def are_direct(self, group: int, keys: Sequence[bytes], *, loads: bool) -> list[bool]:
         """Returns for each block whether it takes the direct way. ``keys`` has all their shards."""
         pages = self._groups[group]
         registered = bool(self._addresses) and group in self.tables
         if not (registered and pages.on_gpu):
             return [registered] * (len(keys) // pages.shards)
-        reached = iter(self._client.reaches_directly(keys))
-        blocks = list(map(all, zip(*[reached] * pages.shards, strict=True)))
-        if not (all(blocks) or self._has_told_of_staging):
+        reached = iter(self._reached(keys, loads))
+        return list(map(all, zip(*[reached] * pages.shards, strict=True)))
+
+    def is_mirrored(self, pages: Pages, keys: Sequence[bytes], *, loads: bool) -> bool:
+        """Returns True if all values of a batch can go between their nodes and a mirror."""
+        return pages in self._mirrored and all(self._reached(keys, loads))
+
+    def get_into_mirror(
+        self, keys: Sequence[bytes], rows: Sequence[tuple[int, int]], **options: Any
+    ) -> list[Any]:
+        """Works like the client's ``batch_get_into``, which is left all but the usual batch."""
+        registrar = self._registrar
+        if registrar and registrar.read_whole(keys, rows, options["stream"].cuda_stream):
+            return [size for _, size in rows]
+        return self._client.batch_get_into(keys, rows, **options)
+
+    def _reached(self, keys: Sequence[bytes], loads: bool) -> list[bool]:
+        if (registrar := self._registrar) is None:
+            return [False] * len(keys)
+        reached = registrar.reads_directly(keys) if loads else self._client.reaches_directly(keys)
+        if not (all(reached) or self._has_told_of_staging):
             self._has_told_of_staging = True
             log.info("blocks are staged if one of their nodes has no direct way to the GPU yet")
-        return blocks
+        return reached

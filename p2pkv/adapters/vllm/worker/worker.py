@@ -1,8 +1,9 @@
 """The connector's worker, which moves blocks between the engine's memory and the store.
 
 Loads and saves run on the cache's threads, and move their blocks in batches. A direct batch names
-the engine's pages to the client. A staged one goes through a buffer, and a GPU copies one buffer
-while the client is busy with the next.
+the engine's pages to the client. Any other goes through a buffer, and a GPU copies one buffer
+while the client is busy with the next. The client is given the buffer's mirror on the GPU where it
+reaches that directly, and otherwise its host memory.
 
 Every load that was planned is reported as finished, and every save as done, whatever comes between:
 the engine holds memory until then. No copy of theirs is under way after that report.
@@ -17,17 +18,17 @@ from collections.abc import Generator, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from itertools import groupby, product, zip_longest
 from operator import attrgetter
-from queue import Empty, SimpleQueue
-from typing import Any, NamedTuple
+from queue import Empty
+from typing import Any
 
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
-from p2pkv.adapters.keys import BlockKeys, Fingerprint, of_run
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.placement.relay import RankRelay
 from p2pkv.adapters.vllm.metadata import LOG, Run, SavesDone, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.tally import Tally
+from p2pkv.adapters.vllm.worker.batches import BlockBatch, Buffers, GroupMemory, WorkerKeys
 from p2pkv.adapters.vllm.worker.fetching import fetch_all
 from p2pkv.adapters.vllm.worker.pages import ROWS_MAX, Pages, StagingBuffer
 from p2pkv.adapters.vllm.worker.registered_pages import RegisteredPages
@@ -47,89 +48,6 @@ DIRECT_SAVE_BYTES = 16 << 20
 Beyond that call, the client makes a Python object for each piece."""
 JOB_BYTES = 0
 """A job counts for no bytes in its queue, since the engine's memory bounds what can wait."""
-
-
-class GroupMemory(NamedTuple):
-    """What a worker holds of one group of layers."""
-
-    pages: Pages
-    first_shard: int
-    writer: bool = True
-    """False if another worker has the same bytes, and saves them."""
-    replicas: int = 1
-    """So many consecutive ranks hold the same bytes."""
-
-
-class BlockBatch(NamedTuple):
-    """The blocks of one group that one call of the client moves."""
-
-    pages: Pages
-    blocks: list[int]
-    keys: list[bytes]
-    """The keys of each block's shards, side by side."""
-    places: list[Any] | None
-    """The engine's memory for each key, or None if the batch is staged."""
-    origins: Sequence[bytes] = ()
-    """The blocks' own keys, if ``keys`` may name copies that a relay has made."""
-
-    def rows(self, buffer: StagingBuffer) -> list[memoryview]:
-        """Returns the memory for each key in a staging buffer."""
-        size = self.pages.block_bytes // self.pages.shards
-        return [buffer.view[i * size : (i + 1) * size] for i in range(len(self.keys))]
-
-
-class WorkerKeys:
-    """The keys of one fingerprint. Any thread may ask."""
-
-    def __init__(self, fingerprint: Fingerprint, blocks_per_run: int) -> None:
-        self.fingerprint = fingerprint
-        self._blocks_per_run = blocks_per_run
-        self._of_shard: dict[int, BlockKeys] = {}
-
-    def of(self, run: Run, memory: GroupMemory) -> list[bytes]:
-        """Returns the keys of this worker's shards of a run, those of a block side by side."""
-        first = run.first_shard + memory.first_shard
-        shards = range(first, first + memory.pages.shards)
-        ranks = list(map(self._keys, shards))
-        return of_run(ranks, run.first, run.hashes, run.home) if ranks else []
-
-    def _keys(self, shard: int) -> BlockKeys:
-        if shard not in self._of_shard:
-            self._of_shard[shard] = BlockKeys(self.fingerprint, shard, self._blocks_per_run)
-        return self._of_shard[shard]
-
-
-class Buffers:
-    """Registered staging buffers, which are taken in turn.
-
-    A thread that holds one never waits for another, so they are enough for any number of threads.
-    Those of a GPU are allocated at once, because later the engine may have left no free memory.
-    Others are allocated when they are first taken, since a CPU usually stages nothing.
-    """
-
-    def __init__(self, cache: Cache, pages: Pages, count: int, rows: int) -> None:
-        self._client, self._pages, self._rows = cache.client, pages, rows
-        self._free: SimpleQueue[StagingBuffer | None] = SimpleQueue()
-        for _ in range(count):
-            self._free.put(self._allocate() if pages.on_gpu else None)
-
-    def _allocate(self) -> StagingBuffer:
-        buffer = self._pages.staging(self._rows)
-        self._client.register_buffer(buffer.view)
-        return buffer
-
-    def take(self, *, wait: bool = True) -> StagingBuffer:
-        """Returns a buffer, whose last copy may still be under way. Raises Empty if none is free
-        and ``wait`` is False."""
-        buffer = self._free.get(wait)
-        try:
-            return buffer or self._allocate()
-        except BaseException:
-            self._free.put(None)
-            raise
-
-    def give_back(self, buffer: StagingBuffer) -> None:
-        self._free.put(buffer)
 
 
 class ConnectorWorker:
@@ -167,27 +85,32 @@ class ConnectorWorker:
         self._lock = threading.Lock()
         self._finished: dict[str, Sequence[int]] = {}
         self._saved = SavesDone({})
-        self._registered = RegisteredPages(
-            cache.client, [group.pages for group in self._groups], options.direct_piece_bytes_min
-        )
-        self._registers = registers
-        self.register_memory()
         count = max(2, cache.config.threads, cache.config.load_batches)
         rows = max(1, options.staging_bytes // (2 * count) // self._largest.block_bytes)
         self._buffer_bytes = rows * self._largest.block_bytes
         writes = any(group.writer for group in self._groups)
         self._load_buffers = Buffers(cache, self._largest, count, rows)
         self._save_buffers = Buffers(cache, self._largest, count if writes else 0, rows)
+        buffers = self._load_buffers.on_gpu + self._save_buffers.on_gpu
+        self._registered = RegisteredPages(cache, [g.pages for g in self._groups], buffers, options)
+        self._registers = registers
+        self._before_loads: Any = None
+        """Loads begin behind this marker."""
+        self.register_memory()
 
     # -- a step
+
+    def order_loads(self) -> None:
+        """Makes the loads that start from now on wait for the work that the engine has queued."""
+        self._before_loads = self._largest.now()
 
     def start_loads(self, plan: StepPlan) -> None:
         """Starts the planned loads on other threads."""
         if plan.loads:
             self._hosts = plan.hosts
-            keys, now = self._keys_for(plan), self._largest.now()
+            keys = self._keys_for(plan)
             for load in plan.loads:
-                self._start_load(keys, load, now)
+                self._start_load(keys, load, self._before_loads)
 
     def start_saves(self, plan: StepPlan) -> None:
         """Starts the planned saves, whose blocks are complete."""
@@ -215,12 +138,13 @@ class ConnectorWorker:
                 yield number, blocks, [key for run in own for key in keys.of(run, memory)]
 
     def _batches(
-        self, number: int, blocks: list[int], keys: list[bytes], direct_bytes: int,
-        origins: Sequence[bytes] = (),
+        self, number: int, blocks: list[int], keys: list[bytes], origins: Sequence[bytes] = (),
+        *, loads: bool,
     ) -> Iterator[BlockBatch]:  # fmt: skip
         """Yields blocks of one group in batches, in their order."""
         pages, end = self._groups[number].pages, 0
-        for direct, alike in groupby(self._registered.are_direct(number, keys)):
+        direct_bytes = DIRECT_LOAD_BYTES if loads else DIRECT_SAVE_BYTES
+        for direct, alike in groupby(self._registered.are_direct(number, keys, loads=loads)):
             start, end = end, end + len(list(alike))
             size = direct_bytes if direct else self._buffer_bytes
             rows = min(max(1, size // pages.block_bytes), ROWS_MAX)
@@ -229,6 +153,11 @@ class ConnectorWorker:
                 some, values = blocks[low:high], slice(low * pages.shards, high * pages.shards)
                 places = list(product(some, self._registered.tables[number])) if direct else None
                 yield BlockBatch(pages, some, keys[values], places, origins[values])
+
+    def _choose_way(self, batch: BlockBatch, buffer: StagingBuffer, *, loads: bool) -> None:
+        buffer.skips_host = self._registered.is_mirrored(batch.pages, batch.keys, loads=loads)
+        if not buffer.skips_host:
+            self._tally.add(staged_bytes=len(batch.blocks) * batch.pages.block_bytes)
 
     def _blocks(self, runs: Sequence[Run]) -> list[int]:
         """Returns those of which this worker holds something."""
@@ -255,9 +184,11 @@ class ConnectorWorker:
 
     def _load(self, keys: WorkerKeys, load: Transfer, now: Any) -> int:
         """Runs one load, and returns how many blocks came without a gap."""
+        if now is not None:  # This wait is the engine's time, and not the load's.
+            self._largest.wait_for(now)
         begin, done, size = time.perf_counter(), 0, 0
         with ExitStack() as uploads:
-            for batch, came in self._load_all(keys, load, begin, now, uploads):
+            for batch, came in self._load_all(keys, load, begin, uploads):
                 done, size = done + came, size + came * batch.pages.block_bytes
                 if came < len(batch.blocks):
                     break
@@ -269,7 +200,7 @@ class ConnectorWorker:
         return done
 
     def _load_all(
-        self, keys: WorkerKeys, load: Transfer, begin: float, now: Any, uploads: ExitStack
+        self, keys: WorkerKeys, load: Transfer, begin: float, uploads: ExitStack
     ) -> Iterator[tuple[BlockBatch, int]]:
         """Yields each batch in order, with how many of its blocks came without a gap."""
 
@@ -277,9 +208,9 @@ class ConnectorWorker:
             batch = batches[number]
             left = load.within_s and max(0.001, begin + load.within_s - time.perf_counter())
             if batch.places is None:
-                came[number] = self._load_staged(batch, left, now, uploads)
+                came[number] = self._load_staged(batch, left, uploads)
             else:
-                came[number] = self._load_directly(batch, batch.places, left, now)
+                came[number] = self._load_directly(batch, batch.places, left)
             return came[number] == len(batch.blocks)
 
         cache = self._cache
@@ -298,13 +229,13 @@ class ConnectorWorker:
         for number, blocks, names in self._by_group(keys, load.runs):
             pages, relay = self._groups[number].pages, self._relay(number, load)
             if relay is None or all(self._cache.host.has(names)):
-                yield list(self._batches(number, blocks, names, DIRECT_LOAD_BYTES))
+                yield list(self._batches(number, blocks, names, loads=True))
                 continue
             rows = max(self._groups[number].replicas, RELAYED_BYTES // pages.block_bytes)
             for low in range(0, len(blocks), rows):
                 some, own = blocks[low : low + rows], names[low : low + rows]  # It has one shard.
                 sources = relay.sources(own, pages.block_bytes, load.within_s)
-                yield list(self._batches(number, some, sources, DIRECT_LOAD_BYTES, own))
+                yield list(self._batches(number, some, sources, own, loads=True))
 
     def _relay(self, number: int, load: Transfer) -> RankRelay | None:
         replicas, wait_s = self._groups[number].replicas, self._options.relay_wait_s
@@ -313,17 +244,13 @@ class ConnectorWorker:
         ranks, name = same_ranks(self._rank, replicas, self._hosts), f"{load.job}/{load.request}"
         return RankRelay(self._cache, name, ranks, wait_s) if ranks.number > 1 else None
 
-    def _load_directly(
-        self, batch: BlockBatch, places: list[Any], within: float | None, now: Any
-    ) -> int:
+    def _load_directly(self, batch: BlockBatch, places: list[Any], within: float | None) -> int:
         """Loads a batch into its pages, and returns how many blocks came without a gap.
 
         The other blocks are cleared. A value that was evicted while it was read leaves arbitrary
         bytes, and a NaN behind a sequence's last token spoils the result of some kernels.
         """
         came = 0
-        if now is not None:
-            batch.pages.wait_for(now)
         try:
             came = self._fetch(batch, places, within)
         finally:
@@ -331,27 +258,28 @@ class ConnectorWorker:
                 batch.pages.clear(batch.blocks[came:])
         return came
 
-    def _load_staged(
-        self, batch: BlockBatch, within: float | None, now: Any, uploads: ExitStack
-    ) -> int:
+    def _load_staged(self, batch: BlockBatch, within: float | None, uploads: ExitStack) -> int:
         """Works like ``_load_directly``, but the blocks are there only when ``uploads`` ends."""
         buffer = self._load_buffers.take()
         try:
-            buffer.wait()
-            if came := self._fetch(batch, batch.rows(buffer), within):
+            self._choose_way(batch, buffer, loads=True)
+            get = self._registered.get_into_mirror if buffer.skips_host else None
+            if came := self._fetch(batch, batch.rows(buffer), within, get):
                 uploads.callback(buffer.wait)
-                batch.pages.scatter(buffer, batch.blocks[:came], now)
+                batch.pages.scatter(buffer, batch.blocks[:came])
             return came
         finally:
             self._load_buffers.give_back(buffer)
 
-    def _fetch(self, batch: BlockBatch, targets: list[Any], within: float | None) -> int:
+    def _fetch(
+        self, batch: BlockBatch, targets: list[Any], within: float | None, get: Any = None
+    ) -> int:
         """Returns how many blocks came whole before the first that did not."""
         size = batch.pages.block_bytes // batch.pages.shards
         sizes = [size] * len(targets)
         outcomes = self._cache.load(
-            batch.keys, targets, within=within, size=size * len(targets), stream=batch.pages.stream,
-            origins=batch.origins,
+            batch.keys, targets, within=within, size=size * len(targets),
+            stream=batch.pages.load_stream, origins=batch.origins, get=get,
         )  # fmt: skip
         if outcomes == sizes:
             return len(batch.blocks)
@@ -393,14 +321,16 @@ class ConnectorWorker:
 
     def _save(self, keys: WorkerKeys, save: Transfer, now: Any) -> int:
         """Runs one save, and returns how many blocks were not stored."""
+        if now is not None:
+            self._largest.wait_for(now)
         begin, saved, size, failed = time.perf_counter(), 0, 0, 0
         groups = self._by_group(keys, save.runs)
-        batches = [batch for group in groups for batch in self._batches(*group, DIRECT_SAVE_BYTES)]
-        with closing(self._with_values(batches, now)) as ready:
+        batches = [batch for group in groups for batch in self._batches(*group, loads=False)]
+        with closing(self._with_values(batches)) as ready:
             for (pages, blocks, names, *_), values in ready:
                 outcomes = self._cache.store(
                     names, values, ttl=self._options.ttl_s, write_once=True,
-                    cost=save.cost_s and save.cost_s / pages.shards, stream=pages.stream,
+                    cost=save.cost_s and save.cost_s / pages.shards, stream=pages.save_stream,
                 )  # fmt: skip
                 self._notices.tell_outcomes("save", outcomes)
                 bad = (i for i, o in enumerate(outcomes) if isinstance(o, P2PKVError) or not o)
@@ -413,7 +343,7 @@ class ConnectorWorker:
         return failed
 
     def _with_values(
-        self, batches: Sequence[BlockBatch], now: Any
+        self, batches: Sequence[BlockBatch]
     ) -> Generator[tuple[BlockBatch, list[Any]]]:
         """Yields each batch with its values, which stay valid until the next one is asked for.
 
@@ -421,7 +351,6 @@ class ConnectorWorker:
         """
         for batch in batches:
             if batch.places is not None:
-                batch.pages.wait_for(now)
                 yield batch, batch.places
         buffers, staged = self._save_buffers, [batch for batch in batches if batch.places is None]
         held: deque[StagingBuffer] = deque()
@@ -429,11 +358,11 @@ class ConnectorWorker:
             for batch, following in zip_longest(staged, staged[1:]):
                 if not held:
                     held.append(buffers.take())
-                    batch.pages.gather(batch.blocks, held[0], now)
+                    self._gather(batch, held[0])
                 if following and following.pages.on_gpu:
                     with suppress(Empty):
                         held.append(buffers.take(wait=False))
-                        following.pages.gather(following.blocks, held[1], now)
+                        self._gather(following, held[1])
                 held[0].wait()
                 yield batch, batch.rows(held[0])
                 buffers.give_back(held.popleft())
@@ -442,6 +371,10 @@ class ConnectorWorker:
                 buffers.give_back(buffer)
             for buffer in held:
                 buffer.wait()
+
+    def _gather(self, batch: BlockBatch, buffer: StagingBuffer) -> None:
+        self._choose_way(batch, buffer, loads=False)
+        batch.pages.gather(batch.blocks, buffer)
 
     def _save_ended(self, job: int, failed: int) -> None:
         self._tally.add(save_failed_blocks=failed)
@@ -470,6 +403,12 @@ class ConnectorWorker:
             saved, self._saved = self._saved, SavesDone({})
         return saved if saved.counts or saved.loads else None
 
+    def count_rdma(self) -> None:
+        """Brings the tally's counts of RDMA up to date."""
+        self._tally.follow_rdma(self._cache.client.rdma_metrics())
+        if refused := self._registered.refused_buffers():
+            self._tally.follow_refusals(refused)
+
     # -- life
 
     def flush(self, timeout_s: float) -> bool:
@@ -488,6 +427,7 @@ class ConnectorWorker:
 
     def register_memory(self) -> None:
         """Lets blocks take the direct way, at the start and after ``release_memory``."""
+        self.order_loads()  # The engine may still be filling new memory with zeros.
         if self._registers:
             self._registered.register()
 
@@ -500,3 +440,7 @@ class ConnectorWorker:
         settled = self.settle(timeout_s)
         self._registered.release()
         return settled
+
+    def close(self) -> None:
+        """Ends the worker's own thread. Those of loads and saves end with the cache."""
+        self._registered.stop_registrar()

@@ -1,0 +1,101 @@
+"""The batches in which a worker moves blocks, with their keys and their staging buffers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from queue import SimpleQueue
+from typing import Any, NamedTuple
+
+from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.keys import BlockKeys, Fingerprint, of_run
+from p2pkv.adapters.vllm.metadata import Run
+from p2pkv.adapters.vllm.worker.pages import Pages, StagingBuffer
+
+
+class GroupMemory(NamedTuple):
+    """What a worker holds of one group of layers."""
+
+    pages: Pages
+    first_shard: int
+    writer: bool = True
+    """False if another worker has the same bytes, and saves them."""
+    replicas: int = 1
+    """So many consecutive ranks hold the same bytes."""
+
+
+class BlockBatch(NamedTuple):
+    """The blocks of one group that one call of the client moves."""
+
+    pages: Pages
+    blocks: list[int]
+    keys: list[bytes]
+    """The keys of each block's shards, side by side."""
+    places: list[Any] | None
+    """The engine's memory for each key, or None if the batch is staged."""
+    origins: Sequence[bytes] = ()
+    """The blocks' own keys, if ``keys`` may name copies that a relay has made."""
+
+    def rows(self, buffer: StagingBuffer) -> list[Any]:
+        """Returns the memory for each key in a staging buffer, or in its mirror."""
+        size = self.pages.block_bytes // self.pages.shards
+        if buffer.skips_host:
+            start = buffer.on_device.data_ptr()
+            return [(start + i * size, size) for i in range(len(self.keys))]
+        return [buffer.view[i * size : (i + 1) * size] for i in range(len(self.keys))]
+
+
+class WorkerKeys:
+    """The keys of one fingerprint. Any thread may ask."""
+
+    def __init__(self, fingerprint: Fingerprint, blocks_per_run: int) -> None:
+        self.fingerprint = fingerprint
+        self._blocks_per_run = blocks_per_run
+        self._of_shard: dict[int, BlockKeys] = {}
+
+    def of(self, run: Run, memory: GroupMemory) -> list[bytes]:
+        """Returns the keys of this worker's shards of a run, those of a block side by side."""
+        first = run.first_shard + memory.first_shard
+        shards = range(first, first + memory.pages.shards)
+        ranks = list(map(self._keys, shards))
+        return of_run(ranks, run.first, run.hashes, run.home) if ranks else []
+
+    def _keys(self, shard: int) -> BlockKeys:
+        if shard not in self._of_shard:
+            self._of_shard[shard] = BlockKeys(self.fingerprint, shard, self._blocks_per_run)
+        return self._of_shard[shard]
+
+
+class Buffers:
+    """Registered staging buffers, which are taken in turn.
+
+    A thread that holds one never waits for another, so they are enough for any number of threads.
+    Those of a GPU are allocated at once, because later the engine may have left no free memory.
+    Others are allocated when they are first taken, since a CPU usually stages nothing.
+    """
+
+    def __init__(self, cache: Cache, pages: Pages, count: int, rows: int) -> None:
+        self._client, self._pages, self._rows = cache.client, pages, rows
+        self._free: SimpleQueue[StagingBuffer | None] = SimpleQueue()
+        self.on_gpu = [self._allocate() for _ in range(count) if pages.on_gpu]
+        for number in range(count):
+            self._free.put(self.on_gpu[number] if self.on_gpu else None)
+
+    def _allocate(self) -> StagingBuffer:
+        buffer = self._pages.staging(self._rows)
+        self._client.register_buffer(buffer.view)
+        return buffer
+
+    def take(self, *, wait: bool = True) -> StagingBuffer:
+        """Returns a buffer whose last copy has ended. Raises Empty if none is free and ``wait``
+        is False."""
+        buffer = self._free.get(wait)
+        try:
+            buffer = buffer or self._allocate()
+            buffer.wait()
+        except BaseException:
+            self._free.put(buffer)
+            raise
+        return buffer
+
+    def give_back(self, buffer: StagingBuffer) -> None:
+        self._free.put(buffer)

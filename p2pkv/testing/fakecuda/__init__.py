@@ -1,0 +1,10 @@
+"""A strict stand-in for NVIDIA's GPUs, which lies below the real ``CudaDriver``.
+
+``library`` has the driver's C functions, and refuses what CUDA would refuse or do by a detour.
+``streams`` runs their work late, ``memory`` knows what each address is, and ``costs`` adds up what
+an H100 would take. ``driver`` is what tests hold, and ``torch_shim`` puts torch on top of it.
+"""
+
+from p2pkv.testing.fakecuda.driver import FakeArray, FakeCuda, pin_as_host, synchronize
+
+__all__ = ["FakeArray", "FakeCuda", "pin_as_host", "synchronize"]

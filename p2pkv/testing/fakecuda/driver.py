@@ -1,0 +1,121 @@
+"""The real driver's class on the stand-in's library, with arrays for tests."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+
+from p2pkv.protocol.buffers import address_of
+from p2pkv.tensors.cuda import CudaDriver
+from p2pkv.testing.fakecuda.library import FakeLibcuda
+from p2pkv.testing.fakecuda.memory import AddressRange, unreadable, zeros
+
+
+class FakeCuda(CudaDriver):
+    """It overrides no call of ``CudaDriver``. ``log`` has what the library was asked for, in order.
+
+    Without ``registers`` no host memory can be registered. With a ``seed``, each stream runs by
+    itself, and otherwise only when it is waited for.
+    """
+
+    def __init__(self, registers: bool = True, seed: int | None = None) -> None:
+        self.library = library = FakeLibcuda(seed)
+        library.registers = registers
+        self.log, self.faults = library.log, library.faults
+        self.contexts, self.thread = library.contexts, library.thread
+        self._kept: list[Any] = []
+        super().__init__(library.functions)
+
+    def array(self, data: Any, device: int = 0, stream: int | None = None) -> FakeArray:
+        """Returns an array on the GPU at the address of ``data``, which emulated RDMA can reach."""
+        array = FakeArray(self, np.asarray(data), stream)
+        self.has(array, device)
+        return array
+
+    def protected(self, data: Any, device: int = 0, stream: int | None = None) -> FakeArray:
+        """Works like ``array``, but at an address at which the processor faults, as on a GPU."""
+        array = FakeArray(self, np.asarray(data), stream)
+        reserved, address = unreadable(array.nbytes)
+        array.shift, array.address = address - array.address, address
+        self._kept.append((array, reserved))
+        self.has(array, device)
+        return array
+
+    def allocate(self, size: int, device: int, *, readable: bool = False) -> int:
+        """Returns the address of new zeros on a GPU, which are never freed."""
+        self._kept.append(data := np.frombuffer(zeros(size), np.uint8))
+        return (self.array if readable else self.protected)(data, device).address
+
+    def has(self, array: FakeArray, device: int = 0) -> None:
+        """Declares the memory of an array to be an allocation of a GPU."""
+        end = array.address + array.nbytes
+        self.library.allocations.add(AddressRange(array.address, end, device, array.shift))
+
+    @property
+    def registered_bytes(self) -> int:
+        return self.library.registered_bytes
+
+    @property
+    def pinned_bytes(self) -> int:
+        """The pinned memory that has not been freed."""
+        return sum(each.end - each.begin for each in self.library.pinned.all)
+
+    @contextmanager
+    def plain_memory(self, view: memoryview) -> Iterator[None]:
+        """Allows copies from and to memory that is not pinned, which CUDA makes by a detour."""
+        self.library.pinned.add(own := AddressRange(address_of(view), address_of(view) + len(view)))
+        try:
+            yield
+        finally:
+            self.library.pinned.remove(own)
+
+    def put_on(self, stream: int, work: Callable[[], object]) -> None:
+        """Queues work on a stream, after what is on it already."""
+        self.library.stream(stream).put(work)
+
+    def drain(self) -> None:
+        """Waits for all streams."""
+        for stream in list(self.library.streams.values()):
+            stream.mark()()
+
+
+class FakeArray:
+    """What ``__cuda_array_interface__`` shows of a numpy array."""
+
+    def __init__(self, cuda: FakeCuda, host: Any, stream: int | None) -> None:
+        self.cuda = cuda
+        self.host = host
+        self.stream = stream
+        base = host
+        while isinstance(base.base, np.ndarray):
+            base = base.base
+        self.address = int(base.__array_interface__["data"][0])
+        self.nbytes = max(1, base.nbytes)
+        self.shift = 0
+        """The distance from the host's array to the address that is shown."""
+
+    @property
+    def __cuda_array_interface__(self) -> dict[str, Any]:
+        shown = dict(self.host.__array_interface__)
+        shown |= {"strides": self.host.strides, "version": 3, "stream": self.stream}
+        return shown | {"data": (shown["data"][0] + self.shift, shown["data"][1])}
+
+    def write_later(self, data: Any) -> None:
+        """Queues a write on the array's stream, as a kernel would."""
+        self.cuda.put_on(self.stream or 1, lambda: np.copyto(self.host, data))
+
+
+def synchronize(arrays: Sequence[FakeArray]) -> None:
+    """Waits for the streams of these arrays."""
+    for array in arrays:
+        array.cuda.mark(0, array.stream or 1)()
+
+
+def pin_as_host(client: Any) -> None:
+    """Makes a client pin the stand-in's memory for RDMA as what it is: memory of the host."""
+    memory = client._ops.memory
+    pin = memory.pinner
+    memory.pinner = lambda address, length, _, writable: pin(address, length, "host", writable)

@@ -1,0 +1,324 @@
+"""The functions of ``libcuda`` that p2pkv calls.
+
+They are C functions to their caller, so an argument of the wrong width arrives as wrong as it would
+in the driver.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import threading
+from collections.abc import Callable, Sequence
+from ctypes import c_int, c_uint64
+from itertools import count
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+
+from p2pkv.protocol.buffers import address_of
+from p2pkv.testing.fakecuda.costs import GpuCosts
+from p2pkv.testing.fakecuda.memory import AddressRange, AddressRanges, is_mapped, zeros
+from p2pkv.testing.fakecuda.streams import FakeStream
+
+DEVICES = 8
+INVALID_VALUE, OUT_OF_MEMORY, INVALID_DEVICE, INVALID_CONTEXT = 1, 2, 101, 201
+INVALID_HANDLE, ILLEGAL_ADDRESS, ALREADY_REGISTERED, NOT_SUPPORTED = 400, 700, 712, 801
+UNKNOWN = 999
+LEGACY = 1
+_FIRST_HANDLE = 1 << 40
+"""Handles do not fit 32 bits, so that one which is passed as an ``int`` is refused."""
+_DEVICE_ORDINAL, _DMA_BUF_SUPPORTED = 9, 124
+
+
+class _Refusal(Exception):
+    """Its arguments are CUDA's number of the error, and the reason."""
+
+
+def _require(condition: object, error: int, reason: str) -> None:
+    if not condition:
+        raise _Refusal(error, reason)
+
+
+def _numbers(address: int, number: int = 1, kind: Any = c_uint64) -> Any:
+    return (kind * number).from_address(address)
+
+
+class _Thread(threading.local):
+    def __init__(self) -> None:
+        self.device = 0
+        """The current GPU, which is the first on a new thread."""
+        self.pushed: list[int] = []
+        self.reason = ctypes.create_string_buffer(256)
+
+
+class FakeLibcuda:
+    """``functions`` is what a ``CudaDriver`` takes. With a ``seed``, streams run by themselves."""
+
+    def __init__(self, seed: int | None = None) -> None:
+        self.log: list[str] = []
+        self.faults: list[str] = []
+        """The mistakes that CUDA would not have reported to their caller."""
+        self.contexts: set[int] = set()
+        self.costs = GpuCosts()
+        self.thread = _Thread()
+        self.registers = self.takes_batches = self.has_dma_buf = True
+        self.registered_bytes_max = 1 << 62
+        self.moves_bytes = True
+        """Without this, copies and kernels are only checked and counted."""
+        self.lost: set[int] = set()
+        """The GPUs on which a kernel has failed. Every call in their contexts fails."""
+        self.before_copies: Callable[[], None] | None = None
+        """This is called once, before the next copy is carried out."""
+        self.allocations, self.pinned = AddressRanges(), AddressRanges()
+        self.registered = AddressRanges()
+        self.copying: dict[int, list[tuple[int, int]]] = {}
+        """The host addresses and sizes of each call whose copies are under way."""
+        self.events: dict[int, tuple[int, Callable[[], None]]] = {}
+        self.streams: dict[int, FakeStream] = {}
+        self._seed, self._order = seed, Random(seed or 0)
+        self._handles = count(_FIRST_HANDLE + DEVICES)
+        self._as_legacy = {0, LEGACY}
+        self._host_memory: dict[int, mmap.mmap] = {}
+        self._lock = threading.RLock()
+        self.functions = SimpleNamespace(
+            cuInit=self._export("i", lambda flags: _require(not flags, INVALID_VALUE, "flags")),
+            cuGetErrorString=self._export("iq", self._error_string),
+            cuDeviceGet=self._export("qi", self._device_get),
+            cuDeviceGetAttribute=self._export("qii", self._device_attribute),
+            cuDevicePrimaryCtxRetain=self._export("qi", self._retain),
+            cuCtxPushCurrent_v2=self._export("q", self._push),
+            cuCtxPopCurrent_v2=self._export("q", self._pop),
+            cuPointerGetAttribute=self._export("qiq", self._pointer_attribute),
+            cuMemHostAlloc=self._export("qqi", self._host_alloc),
+            cuMemFreeHost=self._export("q", self._free_host),
+            cuMemHostRegister_v2=self._export("qqi", self._register),
+            cuMemHostUnregister=self._export("q", self._unregister),
+            cuMemcpyHtoDAsync_v2=self._export("qqqq", self._to_device),
+            cuMemcpyDtoHAsync_v2=self._export("qqqq", self._to_host),
+            cuMemcpyBatchAsync=self._export("q" * 9, self._batch),
+            cuStreamCreate=self._export("qi", self._stream_create),
+            cuEventCreate=self._export("qi", self._event_create),
+            cuEventRecord=self._export("qq", self._event_record),
+            cuEventSynchronize=self._export("q", self._event_synchronize),
+            cuEventDestroy_v2=self._export("q", self._event_destroy),
+        )
+
+    def _export(self, widths: str, function: Callable[..., None]) -> Any:
+        """Returns a C function without a prototype, as a loaded library has them."""
+
+        def call(*arguments: int) -> int:
+            try:
+                function(*arguments)
+            except _Refusal as refusal:
+                self.thread.reason.value = refusal.args[1].encode()
+                return int(refusal.args[0])
+            except Exception as error:  # ctypes would only print it.
+                self.faults.append(f"{function.__name__} has raised {error!r}")
+                return UNKNOWN
+            return 0
+
+        kinds = [c_int if width == "i" else c_uint64 for width in widths]
+        return ctypes.cast(ctypes.CFUNCTYPE(c_int, *kinds)(call), ctypes.CFUNCTYPE(c_int))
+
+    def _error_string(self, error: int, text: int) -> None:
+        _numbers(text)[0] = ctypes.addressof(self.thread.reason)
+
+    # -- devices and contexts
+
+    def _device_get(self, device: int, ordinal: int) -> None:
+        _require(0 <= ordinal < DEVICES, INVALID_DEVICE, "invalid device ordinal")
+        _numbers(device, kind=c_int)[0] = ordinal
+
+    def _device_attribute(self, value: int, attribute: int, device: int) -> None:
+        _require(attribute == _DMA_BUF_SUPPORTED, INVALID_VALUE, "unknown attribute")
+        _numbers(value, kind=c_int)[0] = self.has_dma_buf
+
+    def _retain(self, context: int, device: int) -> None:
+        self.contexts.add(device)
+        _numbers(context)[0] = _FIRST_HANDLE + device
+
+    def _push(self, context: int) -> None:
+        _require(0 <= context - _FIRST_HANDLE < DEVICES, INVALID_CONTEXT, "invalid context")
+        self.thread.pushed.append(self.thread.device)
+        self.thread.device = context - _FIRST_HANDLE
+        self.contexts.add(self.thread.device)
+
+    def _pop(self, context: int) -> None:
+        self.thread.device = self.thread.pushed.pop()
+
+    def _current(self) -> int:
+        """Returns the GPU of the thread's context, without which most calls are refused."""
+        _require(self.thread.pushed, INVALID_CONTEXT, "invalid context")
+        _require(self.thread.device not in self.lost, ILLEGAL_ADDRESS, "an illegal address")
+        return self.thread.device
+
+    # -- memory
+
+    def _allocation(self, address: int, size: int = 1) -> AddressRange:
+        if found := self.allocations.holding(address, size):
+            return found
+        raise _Refusal(INVALID_VALUE, f"{address:#x} is not on a GPU, or overruns its allocation")
+
+    def _pointer_attribute(self, value: int, attribute: int, address: int) -> None:
+        _require(attribute == _DEVICE_ORDINAL, INVALID_VALUE, "unknown attribute")
+        _numbers(value, kind=c_int)[0] = self._allocation(address).device
+
+    def _host_alloc(self, place: int, size: int, flags: int) -> None:
+        self._current()
+        _require(flags == 1, INVALID_VALUE, "the memory must be portable")
+        memory = zeros(size)
+        begin = _numbers(place)[0] = address_of(memoryview(memory))
+        self._host_memory[begin] = memory  # It stays mapped, so nothing else ever lies there.
+        self.log.append(f"pinned {size}")
+        self._reach(self.pinned, begin, size)
+
+    def _free_host(self, begin: int) -> None:
+        self._leave(self.pinned, begin)
+        self._host_memory[begin].madvise(mmap.MADV_DONTNEED)
+
+    @property
+    def registered_bytes(self) -> int:
+        return sum(each.end - each.begin for each in self.registered.all)
+
+    def _register(self, begin: int, size: int, flags: int) -> None:
+        self._current()
+        self.log.append(f"register {size}")
+        _require(flags == 3, INVALID_VALUE, "the memory must be portable and mapped")
+        _require(self.registers, NOT_SUPPORTED, "operation not supported")
+        fits = self.registered_bytes + size <= self.registered_bytes_max
+        _require(fits, OUT_OF_MEMORY, "out of memory")
+        is_new = all(begin >= old.end or old.begin >= begin + size for old in self.registered.all)
+        _require(is_new, ALREADY_REGISTERED, "part of it is registered")
+        self._reach(self.registered, begin, size)
+
+    def _unregister(self, begin: int) -> None:
+        size = self._leave(self.registered, begin)
+        self.log.append(f"unregister {size}")
+        if not is_mapped(begin, size):
+            self.faults.append("memory was unmapped before its registration ended")
+
+    def _reach(self, ranges: AddressRanges, begin: int, size: int) -> None:
+        ranges.add(AddressRange(begin, begin + size))
+        with self._lock:
+            self.costs.add_registration(size)
+
+    def _leave(self, ranges: AddressRanges, begin: int) -> int:
+        """Takes host memory away from the GPUs, and returns its size."""
+        self._current()
+        found = ranges.holding(begin, 0)
+        if found is None or found.begin != begin:
+            raise _Refusal(INVALID_VALUE, "no such memory")
+        ranges.remove(found)
+        if any(begin <= at < found.end for some in list(self.copying.values()) for at, _ in some):
+            self.faults.append("host memory was given up while it was copied")
+        return found.end - begin
+
+    # -- copies and kernels
+
+    def _to_device(self, target: int, source: int, size: int, stream: int) -> None:
+        self._copy(True, [source], [target], [size], stream)
+
+    def _to_host(self, target: int, source: int, size: int, stream: int) -> None:
+        self._copy(False, [target], [source], [size], stream)
+
+    def _batch(self, *arguments: int) -> None:
+        *columns, number, attributes, firsts, attribute_count, _, stream = arguments
+        _require(self.takes_batches, NOT_SUPPORTED, "operation not supported")
+        _require(stream > LEGACY, INVALID_VALUE, "the legacy stream takes no batch")
+        given = attribute_count, _numbers(firsts)[0], _numbers(attributes, 6, c_int)[:]
+        _require(given == (1, 0, [1, 0, 0, 0, 0, 0]), INVALID_VALUE, "not in the stream's order")
+        targets, sources, sizes = (_numbers(column, number)[:] for column in columns)
+        if self._reaches(targets[0], 1):
+            self._copy(False, targets, sources, sizes, stream)
+        else:
+            self._copy(True, sources, targets, sizes, stream)
+
+    def _reaches(self, host: int, size: int) -> bool:
+        return bool(self.registered.holding(host, size) or self.pinned.holding(host, size))
+
+    def _copy(
+        self, up: bool, hosts: Sequence[int], addresses: Sequence[int], sizes: Sequence[int],
+        stream: int,
+    ) -> None:  # fmt: skip
+        device, number, moves = self._current(), self._own_stream(stream), []
+        for host, address, size in zip(hosts, addresses, sizes, strict=True):
+            allocation = self._allocation(address, size)
+            _require(allocation.device == device, INVALID_VALUE, "the memory is another GPU's")
+            _require(self._reaches(host, size), INVALID_VALUE, "neither pinned nor registered")
+            real = address - allocation.shift
+            moves.append((real, host, size) if up else (host, real, size))
+        with self._lock:
+            self.costs.add_copies(sizes)
+        if not self.moves_bytes:
+            return
+        self.log.extend([f"{'to_device' if up else 'to_host'} {n} on {number}" for n in sizes])
+        self._order.shuffle(moves)
+        self.copying[call := next(self._handles)] = list(zip(hosts, sizes, strict=True))
+
+        def move() -> None:
+            happens, self.before_copies = self.before_copies, None
+            if happens is not None:
+                happens()
+            for each in moves:
+                ctypes.memmove(*each)
+            del self.copying[call]
+
+        self.stream(number).put(move)
+
+    def launch(self, stream: int, size: int, kernel: Callable[[], object]) -> None:
+        """Queues a kernel that moves ``size`` bytes within a GPU."""
+        with self._lock:
+            self.costs.add_kernel(size)
+        if self.moves_bytes:
+            self.log.append(f"kernel {size} on {stream}")
+            self.stream(stream).put(kernel)
+
+    # -- streams and events
+
+    def stream(self, number: int) -> FakeStream:
+        """Returns a stream. A test may use any small number without making it first."""
+        number = LEGACY if number in self._as_legacy else number
+        if number not in self.streams:
+            delays = None if self._seed is None else Random(f"{self._seed} {len(self.streams)}")
+            self.streams.setdefault(number, FakeStream(delays, self.faults))
+        return self.streams[number]
+
+    def new_stream(self, device: int) -> int:
+        """Makes a stream that is not ordered with the legacy one, and returns its number."""
+        self.stream(number := next(self._handles)).device = device
+        return number
+
+    def _own_stream(self, number: int) -> int:
+        is_own = self.stream(number).device in (None, self._current())
+        _require(is_own, INVALID_HANDLE, "invalid handle")
+        return LEGACY if number in self._as_legacy else number
+
+    def _stream_create(self, stream: int, flags: int) -> None:
+        number = _numbers(stream)[0] = self.new_stream(self._current())
+        if not flags:
+            self._as_legacy.add(number)
+
+    def _event_create(self, event: int, flags: int) -> None:
+        self._current()
+        _require(flags == 3, INVALID_VALUE, "an event must let its thread sleep, and take no time")
+        handle = _numbers(event)[0] = next(self._handles)
+        self.events[handle] = 0, lambda: None
+
+    def _event(self, event: int) -> tuple[int, Callable[[], None]]:
+        self._current()
+        _require(event in self.events, INVALID_HANDLE, "invalid handle")
+        return self.events[event]
+
+    def _event_record(self, event: int, stream: int) -> None:
+        self._event(event)
+        self.events[event] = self._own_stream(stream), self.stream(stream).mark()
+
+    def _event_synchronize(self, event: int) -> None:
+        stream, wait = self._event(event)
+        self.log.append(f"wait for {stream}")
+        wait()
+
+    def _event_destroy(self, event: int) -> None:
+        self._event(event)
+        del self.events[event]

@@ -1,0 +1,193 @@
+"""Lets a torch for CPUs use one of the stand-in's GPUs, as far as vLLM's connector needs it.
+
+A tensor of that GPU is a real tensor at addresses that the processor cannot touch. torch makes its
+views as ever. Its copies go through the driver, its kernels are queued on the current stream, and
+any other operator is refused.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+from unittest import mock
+
+import torch
+
+from p2pkv.errors import DeviceError
+from p2pkv.tensors import cuda, gpu_arena, staging
+from p2pkv.testing.fakecuda.driver import FakeCuda
+
+_VIEWS = frozenset({
+    "__get__", "__getitem__", "__len__", "as_strided", "data_ptr", "dim", "element_size", "is_conj",
+    "is_contiguous", "is_neg", "numel", "permute", "set_", "size", "storage_offset", "stride",
+    "transpose", "unbind", "unflatten", "unsqueeze", "untyped_storage", "view",
+})  # fmt: skip
+_KERNELS = frozenset({"__setitem__", "index.Tensor_out", "index_put_", "zero_"})
+
+
+def _bytes_at(address: int, size: int) -> Any:
+    return torch.frombuffer((ctypes.c_char * size).from_address(address), dtype=torch.uint8)
+
+
+class _Stream:
+    def __init__(self, number: int) -> None:
+        self.cuda_stream = number
+
+
+class _Current(threading.local):
+    stream = _Stream(0)
+
+
+class _Event:
+    def __init__(self, gpu: FakeCuda, blocking: bool = False) -> None:
+        self._gpu = gpu
+        self._wait: Callable[[], None] = lambda: None
+        if not blocking:
+            gpu.faults.append("a thread would spin while it waits for an event")
+
+    def record(self, stream: _Stream) -> None:
+        self._wait = self._gpu.library.stream(stream.cuda_stream).mark()
+
+    def synchronize(self) -> None:
+        self._gpu.contexts.add(self._gpu.thread.device)
+        self._wait()
+
+
+class FakeTorchGpu:
+    """The GPU with this ``number``. Only emulated RDMA needs its memory to be ``readable``."""
+
+    def __init__(self, gpu: FakeCuda, number: int = 0, *, readable: bool = False) -> None:
+        self.gpu, self.device = gpu, torch.device("cuda", number)
+        self.allocated_bytes = 0
+        self._number, self._readable, self._current = number, readable, _Current()
+        self._tensor_class: Any = type("GpuTensor", (torch.Tensor,), {
+            "device": self.device, "is_cuda": True,
+            "__repr__": lambda tensor: f"<tensor {tuple(tensor.shape)} on {tensor.device}>",
+            "__torch_function__": classmethod(lambda _, *a, **k: self.dispatch(*a, **k)),
+        })  # fmt: skip
+
+    @contextmanager
+    def installed(self) -> Iterator[FakeTorchGpu]:
+        """Makes this the GPU of torch and of p2pkv's clients for a while."""
+        of_cuda: dict[str, Any] = {
+            "Stream": lambda device, priority=0: _Stream(self.gpu.library.new_stream(device.index)),
+            "Event": partial(_Event, self.gpu),
+            "current_stream": lambda device=None: self._current.stream,
+            "set_device": lambda device: self._choose(device.index),
+            "device": lambda device: self.gpu.on(device.index),
+            "stream": self._on_stream,
+        }
+        makers: dict[str, Any] = {
+            name: partial(self._make, getattr(torch, name)) for name in ("empty", "zeros", "tensor")
+        }
+        staging.forget_stages()
+        with (
+            mock.patch.multiple(torch.cuda, **of_cuda),
+            mock.patch.multiple(torch, **makers),
+            cuda.using(self.gpu),
+        ):
+            try:
+                yield self
+            finally:
+                self.gpu.drain()
+                staging.forget_stages()
+                gpu_arena.forget()
+
+    def _choose(self, number: int) -> None:
+        """Since CUDA 12, to choose a GPU makes a context there."""
+        self.gpu.thread.device = number
+        self.gpu.contexts.add(number)
+
+    @contextmanager
+    def _on_stream(self, stream: _Stream) -> Iterator[None]:
+        device, before, self._current.stream = self.gpu.thread.device, self._current.stream, stream
+        self._choose(self._number)
+        try:
+            yield
+        finally:
+            self._current.stream = before
+            self._choose(device)
+
+    # -- tensors
+
+    def tensor_at(self, address: int, size: int) -> Any:
+        """Returns bytes of the GPU as a tensor with a storage of its own."""
+        return _bytes_at(address, size).as_subclass(self._tensor_class)
+
+    def layers(self, count: int, *shape: int) -> list[Any]:
+        """Returns bytes as in vLLM's extensible cache: a storage for each layer, with gaps."""
+        size = torch.Size(shape).numel()
+        start = self.gpu.allocate(2 * count * size, self._number, readable=self._readable)
+        return [self.tensor_at(start + 2 * i * size, size).view(shape) for i in range(count)]
+
+    def contents(self, value: Any) -> Any:
+        """Returns views of what the GPU's tensors in a value hold now, without any wait."""
+        if isinstance(value, list | tuple):
+            return type(value)(map(self.contents, value))
+        if not isinstance(value, self._tensor_class):
+            return value
+        steps = zip(value.shape, value.stride(), strict=True)
+        size = (1 + sum((n - 1) * step for n, step in steps)) * value.element_size()
+        if not (allocation := self.gpu.library.allocations.holding(value.data_ptr(), size)):
+            raise DeviceError("a tensor overruns its allocation")
+        flat = _bytes_at(value.data_ptr() - allocation.shift, size).view(value.dtype)
+        return flat.as_strided(value.shape, value.stride())
+
+    def _make(self, make: Any, *arguments: Any, **options: Any) -> Any:
+        pins = options.pop("pin_memory", False)
+        if not pins and options.get("device") != self.device:
+            return make(*arguments, **options)
+        has_data = make.__name__ == "tensor"
+        model = make(*arguments, **options | {"device": "cpu" if has_data else "meta"})
+        size = model.nbytes
+        if pins:
+            flat = torch.frombuffer(
+                self.gpu.pinned(size, self.gpu.thread.device), dtype=torch.uint8
+            )
+        else:
+            self.allocated_bytes += size
+            address = self.gpu.allocate(size, self._number, readable=self._readable)
+            flat = self.tensor_at(address, max(1, size))[:size]
+        made = flat.view(model.dtype).view(model.shape)
+        if has_data:
+            self.contents(made).copy_(model)
+        return made
+
+    # -- operators
+
+    def dispatch(self, call: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Does what torch would do on a GPU for one of its functions."""
+        name, kwargs = call.__name__, kwargs or {}
+        if name in _VIEWS:
+            usual = vars(torch.Tensor)["__torch_function__"].__func__
+            return usual(self._tensor_class, call, types, args, kwargs)
+        if name == "copy_":
+            self._copy(*args, **kwargs)
+        elif name in _KERNELS:
+            self._launch(
+                call, self.contents(args), {k: self.contents(v) for k, v in kwargs.items()}
+            )
+        else:
+            raise DeviceError(f"the stand-in for a GPU has no operator {name}")
+        return kwargs.get("out", args[0])
+
+    def _launch(self, call: Any, args: Any, kwargs: dict[str, Any]) -> None:
+        def kernel() -> None:
+            with torch.inference_mode():
+                call(*args, **kwargs)
+
+        size = getattr(kwargs.get("out", args[-1]), "nbytes", 0)
+        self.gpu.library.launch(self._current.stream.cuda_stream, size, kernel)
+
+    def _copy(self, target: Any, source: Any, non_blocking: bool = False) -> None:
+        is_whole = target.is_contiguous() and source.is_contiguous()
+        if not (non_blocking and is_whole and target.nbytes == source.nbytes):
+            raise DeviceError("torch would make this copy by a detour, or wait for it")
+        host, own = (source, target) if target.is_cuda else (target, source)
+        start = self.gpu.scatter if target.is_cuda else self.gpu.gather
+        run = host.data_ptr(), own.data_ptr(), own.nbytes
+        start(self._number, [run], self._current.stream.cuda_stream)

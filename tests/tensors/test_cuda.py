@@ -1,0 +1,128 @@
+"""The calls of CUDA's driver, and how strict the stand-in below them is."""
+
+from __future__ import annotations
+
+import mmap
+import threading
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from p2pkv.errors import ConfigError, DeviceError, InvalidArgument
+from p2pkv.operations.registered_memory import check_mapped
+from p2pkv.protocol.buffers import address_of
+from p2pkv.tensors import cuda
+from p2pkv.testing.fakecuda import FakeCuda
+from p2pkv.testing.fakecuda.costs import GpuCosts
+from p2pkv.transport import pinned_memory, ucx_library
+
+
+@pytest.mark.parametrize(("stream", "batches"), [(7, True), (0, True), (1, True), (7, False)])
+def test_many_copies_are_one_call_of_a_driver_that_takes_batches(
+    stream: int, batches: bool
+) -> None:
+    gpu, rows = FakeCuda(), np.arange(10)
+    gpu.library.takes_batches = batches
+    source, device, back = gpu.pinned(10, 1), gpu.allocate(10, 1), gpu.pinned(10, 1)
+    source[:] = bytes(range(10))
+    for copy, host, order in ((gpu.scatter, source, -1), (gpu.gather, back, 1)):
+        copy(1, np.array((address_of(host) + rows, device + rows[::order], [1] * 10)).T, stream)
+    gpu.mark(1, stream)()
+    assert bytes(back) == bytes(source)[::-1]
+    assert gpu.library.costs.launches == (2 if batches else 20)
+    del source, back, host
+    assert (gpu.pinned_bytes, gpu.library.events, gpu.thread.pushed, gpu.faults) == (0, {}, [], [])
+    assert gpu.contexts == {gpu.device_of(device)} == {1}
+
+
+def test_what_cuda_refuses_is_raised_in_its_words() -> None:
+    gpu = FakeCuda()
+    pinned, device, foreign = gpu.pinned(16, 0), gpu.allocate(8, 0), gpu.library.new_stream(1)
+    host, gpu.library.registered_bytes_max = address_of(pinned), 4096
+    gpu.library.lost.add(2)
+    for says, call in {
+        r"cuDeviceGet: invalid device ordinal \(CUDA error 101\)": lambda: gpu.mark(8, 7),
+        "cuMemcpyDtoHAsync_v2: invalid handle": lambda: gpu.gather(0, [(host, device, 8)], foreign),
+        "overruns its allocation": lambda: gpu.scatter(0, [(host, device, 9)], 7),
+        "another GPU's": lambda: gpu.scatter(1, [(host, device, 8)], 7),
+        "neither pinned nor registered": lambda: gpu.scatter(0, [(host + 9, device, 8)], 7),
+        "out of memory": lambda: gpu.register_host(memoryview(mmap.mmap(-1, 8192)), 0),
+        "illegal address": lambda: gpu.mark(2, 7),
+    }.items():
+        with pytest.raises(DeviceError, match=says):
+            call()
+    assert gpu.thread.pushed == []
+    with pytest.raises(ConfigError, match="needs NVIDIA's driver"):
+        cuda.CudaDriver("libcuda.so.not")
+
+
+def test_pinned_memory_may_be_collected_in_the_middle_of_the_drivers_work(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    gpu = FakeCuda()
+    garbage, call = [gpu.pinned(100, 0)], gpu._call
+
+    def collecting(*arguments: Any) -> None:
+        garbage.clear()
+        call(*arguments)
+
+    monkeypatch.setattr(gpu, "_call", collecting)
+    gpu.mark(1, 7)()
+    assert gpu.pinned_bytes == 0
+
+
+def test_the_processor_cannot_read_the_stand_ins_memory() -> None:
+    gpu = FakeCuda()
+    with pytest.raises(InvalidArgument, match="memory of a GPU"):
+        check_mapped(gpu.allocate(8, 0), 8)
+
+
+def test_a_batch_keeps_no_order() -> None:
+    gpu = FakeCuda()
+    source, target = gpu.pinned(100, 0), gpu.protected(np.zeros(1, np.uint8))
+    source[:] = bytes(range(100))
+    gpu.scatter(0, [(address_of(source) + i, target.address, 1) for i in range(100)], 7)
+    gpu.drain()
+    assert 0 < target.host[0] < 99
+
+
+def test_with_a_seed_each_stream_runs_by_itself() -> None:
+    gpu, all_three = FakeCuda(seed=1), threading.Barrier(3, timeout=60)
+    gpu.put_on(7, all_three.wait)
+    gpu.put_on(8, all_three.wait)
+    all_three.wait()
+
+
+def test_host_memory_must_outlive_its_copies() -> None:
+    gpu = FakeCuda()
+    pinned = gpu.pinned(8, 0)
+    gpu.scatter(0, [(address_of(pinned), gpu.allocate(8, 0), 8)], 7)
+    del pinned
+    assert gpu.faults == ["host memory was given up while it was copied"]
+
+
+@pytest.mark.parametrize(("kib", "rate"), [(8, 6.8), (16, 7.1), (28, 27.5), (64, 38.8)])
+def test_the_costs_of_copies_are_the_published_ones(kib: int, rate: float) -> None:
+    costs = GpuCosts()
+    costs.add_copies([kib << 10] * 10_000)
+    assert costs.copied_bytes / costs.seconds / 1e9 == pytest.approx(rate, rel=0.05)
+
+
+def test_gpudirect_needs_an_adapter_and_a_way_through_the_kernel(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    library, adapters, module = FakeCuda().library, list[str](), tmp_path / "version"
+    monkeypatch.setattr(ucx_library, "rdma_devices", lambda: adapters)
+    monkeypatch.setattr(pinned_memory, "PEER_MEMORY_FILES", [module])
+    with pytest.raises(ucx_library.UcxUnavailable, match="no RDMA adapter"):
+        pinned_memory.require_gpudirect(library.functions)
+    adapters.append("mlx5_0")
+    pinned_memory.require_gpudirect(library.functions)
+    library.has_dma_buf = False
+    with pytest.raises(ucx_library.UcxUnavailable, match="nvidia-peermem"):
+        pinned_memory.require_gpudirect(library.functions)
+    module.touch()
+    pinned_memory.require_gpudirect(library.functions)
+    assert not library.contexts
