@@ -78,7 +78,8 @@ class Reporter:
     def add_counts(self, counts: Mapping[str, int]) -> None:
         """Adds to the counters that ``wire.USAGE`` names."""
         with self._lock:
-            self._counts.update(counts)
+            for name, count in counts.items():
+                self._counts[name] = self._counts.get(name, 0) + count
             if self._thread is None and not self._closed.is_set():
                 self._thread = threading.Thread(target=self._run, name="p2pkv-usage", daemon=True)
                 self._thread.start()

@@ -244,4 +244,5 @@ def test_100_blocks_of_80_layers_take_one_copy_or_few_kernels(
             break
     assert not vllm_blocks.missed(counts)
     assert counts["staged"]["transfers"] == counts["staged"]["kernels"] > 0
-    assert counts["direct"]["other_calls"] < vllm_blocks.BLOCKS
+    # A load takes about 120 calls whatever its length, so one more for each block would show.
+    assert counts["direct"]["other_calls"] < 2 * vllm_blocks.BLOCKS
