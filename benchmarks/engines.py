@@ -3,8 +3,9 @@
     scripts/test-engines --install contest
     .venv-engines/layers/contest/bin/python benchmarks/engines.py --quick
 
-A CPU computes a prompt far more slowly than a GPU, and loads it no more slowly. So every hit looks
-better here than it would on a GPU. README.md, beside this file, has the method.
+A CPU computes a prompt far more slowly than a GPU, and loads it no more slowly. So a hit looks
+better here than it would on a GPU, except in the round large_hit, whose model has next to nothing
+to compute. README.md, beside this file, has the method.
 """
 
 from __future__ import annotations
@@ -19,11 +20,10 @@ from collections.abc import Callable, Collection, Sequence
 from importlib import metadata
 from pathlib import Path
 
-from contest import report
+from contest import models, report
 from contest.arms import ARMS, USUAL_ARMS
 from contest.rounds import FULL, QUICK, ROUNDS
 from contest.running import Contest
-from contest.serving import MODEL, fetch_model
 
 from p2pkv.testing import isolation
 
@@ -45,15 +45,18 @@ def arguments(words: Sequence[str]) -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("--quick", action="store_true", help="fewer requests: under 15 minutes on two cores")
+    add("--quick", action="store_true", help="a smaller model: under 15 minutes on two cores")
     add("--json", action="store_true", help="print the rows as JSON in the last line")
     add("--arms", type=some_of(ARMS), default=list(USUAL_ARMS), metavar="A,B",
         help=f"of {', '.join(ARMS)} (default: {','.join(USUAL_ARMS)})")  # fmt: skip
     add("--rounds", type=some_of(ROUNDS), default=list(ROUNDS), metavar="A,B",
         help=f"of {', '.join(ROUNDS)} (default: all)")  # fmt: skip
+    add("--requests", type=int, metavar="N", help="more conversations or large hits than usual")
     add("--seed", type=int, default=0, help="another seed gives other prompts")
     add("--logs", type=Path, metavar="FOLDER", help="keep the servers' logs in this new folder")
     options = parser.parse_args(words)
+    if options.requests is not None and options.requests < 4:
+        parser.error(f"--requests {options.requests}: must be 4 or more")
     if options.logs and options.logs.exists():
         parser.error(f"--logs: {options.logs} exists already; name a new folder")
     return options
@@ -79,14 +82,24 @@ def main() -> None:
         say("Mooncake's transfer ports listen on all interfaces; see benchmarks/README.md")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the servers are ended
     scale = QUICK if options.quick else FULL
-    contest = Contest(*fetch_model(), scale, options.seed, say)
+    if options.requests:
+        scale = scale._replace(conversations=options.requests, large_hits=options.requests)
+    source, tokenize = models.fetch()
     with tempfile.TemporaryDirectory(prefix="p2pkv-contest-") as scratch:
+        chat = models.chat_model(source, Path(scratch, "chat"), scale.layers)
+        large = models.large_model(source, Path(scratch, "large"))
+        contest = Contest(chat, large, tokenize, scale, options.seed, say)
         folder = (options.logs or Path(scratch)).absolute()
         rows = list(contest.run(options.arms, options.rounds, folder))
     print(report.table(rows))
-    print("\nA CPU makes every hit look better than a GPU would.")
+    print("\nOutside large_hit, a CPU makes every hit look better than a GPU would.")
     if options.json:
-        facts = {"model": MODEL, "versions": versions, "scale": scale._asdict()}
+        facts = {
+            "model": models.MODEL,
+            "dtype": chat.dtype,
+            "versions": versions,
+            "scale": scale._asdict(),
+        }
         print(json.dumps({**facts, "seconds": round(time.monotonic() - began), "rows": rows}))
 
 

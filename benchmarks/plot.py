@@ -125,8 +125,7 @@ def ratios(rows: Sequence[Row]) -> Any:
 def first_tokens(rows: Sequence[Row]) -> Any:
     """Draws a panel for each round, with a line for each arm through its requests."""
     rounds = list(dict.fromkeys(row["round"] for row in rows))
-    figure, (panels,) = pyplot.subplots(1, len(rounds), figsize=(12, 3.6), sharey=True,
-                                        squeeze=False)  # fmt: skip
+    figure, (panels,) = pyplot.subplots(1, len(rounds), figsize=(14, 3.6), squeeze=False)
     for name, axes in zip(rounds, panels, strict=True):
         for row in [row for row in rows if row["round"] == name and row["ttfts_s"]]:
             color, marker = ARMS[row["arm"]]
@@ -135,11 +134,11 @@ def first_tokens(rows: Sequence[Row]) -> Any:
                       label=row["arm"], zorder=3 if is_ours(row["arm"]) else 2)  # fmt: skip
         axes.set_title(name.replace("_", " "))
         axes.set_xlabel("request")
+        axes.set_ylim(bottom=0)
         axes.locator_params(axis="x", integer=True)
         axes.grid(True, axis="y", alpha=0.25)
         for side in ("top", "right"):
             axes.spines[side].set_visible(False)
-    panels[0].set_ylim(bottom=0)
     panels[0].set_ylabel("seconds to the first token, on a CPU")
     panels[0].legend(frameon=False, fontsize=9)
     return figure

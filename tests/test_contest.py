@@ -1,6 +1,7 @@
 """The parts of ``benchmarks/engines.py`` that need no engine: prompts, rounds, rows, arguments."""
 
 import sys
+from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -11,9 +12,9 @@ sys.path.insert(0, str(Path(__file__).parent.parent / "benchmarks"))
 import engines
 from contest import arms, report, rounds
 from contest.conversations import BLOCK_TOKENS, Conversations
+from contest.models import OWN_CACHE_TOKENS, Model
 from contest.report import Answer
 from contest.running import Contest
-from contest.serving import OWN_CACHE_TOKENS
 
 
 def tokenize(messages):
@@ -69,6 +70,13 @@ def test_a_round_after_the_kill_gets_new_stores():
     assert rounds.sittings(["killed", "healthy"]) == [["killed"], ["healthy"]]
 
 
+def test_large_hits_have_engines_of_their_own_and_never_repeat_the_last_prompt():
+    assert len(rounds.sittings(["healthy", "large_hit", "killed"])) == 3
+    prompts = [request.prompt for request in requests_of(*steps_of("large_hit"))]
+    assert len(set(prompts)) == rounds.LARGE_PROMPTS
+    assert all(one[0] != other[0] for one, other in pairwise(prompts))
+
+
 def test_a_row_counts_failed_and_unequal_answers_apart():
     plain = [Answer(text, 4.0, 5.0, 100) for text in "abcd"]
     ours = [Answer("a", 1.0, 2.0, 100, 80), Answer("x", 2.0, 3.0, 100, 80), Answer(None),
@@ -76,7 +84,8 @@ def test_a_row_counts_failed_and_unequal_answers_apart():
     row = report.row("p2pkv", "killed", ours, 320, plain)
     wanted = {
         "arm": "p2pkv", "round": "killed", "found_share": 0.5, "ttft_median_s": 2.0,
-        "ttft_p99_s": 3.0, "failed": 1, "unequal": 1, "tokens_per_s": 30.0, "ttft_ratio": 0.5,
+        "ttft_p99_s": None, "ttft_max_s": 3.0, "ttft_beyond_s": -2.0,
+        "failed": 1, "unequal": 1, "tokens_per_s": 30.0, "ttft_ratio": 0.5,
     }  # fmt: skip
     assert {name: row[name] for name in wanted} == wanted
     assert "| killed | p2pkv | 50.0 % | 2,000 |" in report.table([row])
@@ -91,7 +100,7 @@ def test_a_row_of_an_arm_whose_requests_all_failed_has_no_times():
 
 def test_an_arm_that_cannot_run_has_a_row_with_the_reason(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "mooncake", None)
-    contest = Contest("no model", tokenize, rounds.QUICK, 0, print)
+    contest = Contest(*[Model("none", "float32", 1)] * 2, tokenize, rounds.QUICK, 0, print)
     rows = list(contest.run(["mooncake"], list(rounds.ROUNDS), tmp_path))
     assert [row["round"] for row in rows] == list(rounds.ROUNDS)
     assert rows[0].keys() == report.row("none", "healthy", [], 0, None).keys()

@@ -61,8 +61,9 @@ class NoStore:
 
 
 class P2PKV:
-    """Nodes and connector as they are shipped in ``deploy/``, with two exceptions.
+    """Nodes and connector as they are shipped in ``deploy/``, with three exceptions.
 
+    Blocks have two copies, since each prompt lies on several nodes of the one host.
     The nodes take their memory at the start, as a cache has after its first minutes. Generated
     tokens are not saved, since the other connectors do not save them, and they are rounded unlike
     those of a prompt.

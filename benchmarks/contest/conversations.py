@@ -95,11 +95,13 @@ class Conversations:
     def go_on(self, turns: int) -> list[Request]:
         """Returns so many turns of each conversation. All others have a turn between two of the
         same, so an engine's own cache has lost it by then."""
-        return [
-            self._request(next(control_message))
-            for _ in range(turns)
-            for control_message in self._open
-        ]
+        return [self._request(next(talk)) for _ in range(turns) for talk in self._open]
+
+    def random(self, tokens: int) -> Prompt:
+        """Returns a new prompt of random tokens."""
+        chance = Random(f"{self._seed}/{len(self._sent)}")
+        self._sent.append(tuple(chance.choices(range(100, 40_000), k=tokens)))
+        return self._sent[-1]
 
     def _request(self, prompt: Prompt) -> Request:
         ends = range(BLOCK_TOKENS, len(prompt), BLOCK_TOKENS)  # The last token is always computed.

@@ -13,9 +13,11 @@ BASELINE = "none"
 FIGURES = (
     "requests", "found_share", "ttft_median_s", "ttft_p99_s", "failed", "unequal", "ttft_p25_s",
     "ttft_p75_s", "tokens_per_s", "ttft_ratio", "ttft_ratio_error", "tokens_per_s_ratio",
-    "tokens_per_s_ratio_error", "ttfts_s",
+    "tokens_per_s_ratio_error", "ttfts_s", "ttft_max_s", "ttft_beyond_s", "memcpy_s", "sockets_s",
 )  # fmt: skip
 """Every row has these fields, which are None where there is nothing to tell."""
+P99_REQUESTS_MIN = 100
+"""With fewer requests, a p99 would be the slowest."""
 
 
 class Answer(NamedTuple):
@@ -49,19 +51,23 @@ def row(
         made["found_share"] = sum(answer.found_tokens for answer in good) / reusable_tokens
     if good:
         times = sorted(answer.ttft_s for answer in good)
-        made |= {f"ttft_p{p}_s": percentile(times, p) for p in (25, 75, 99)}
+        made |= {f"ttft_p{p}_s": percentile(times, p) for p in (25, 75)}
+        made["ttft_p99_s"] = percentile(times, 99) if len(times) >= P99_REQUESTS_MIN else None
+        made["ttft_max_s"] = times[-1]
         made["ttft_median_s"] = statistics.median(times)
         made["tokens_per_s"] = sum(a.tokens for a in good) / sum(a.latency_s for a in good)
     if baseline is not None:
         pairs = [p for p in zip(answers, baseline, strict=True) if None not in (a.text for a in p)]
         made["unequal"] = sum(ours.text != plain.text for ours, plain in pairs)
+        if pairs:
+            made["ttft_beyond_s"] = statistics.median(a.ttft_s - b.ttft_s for a, b in pairs)
         made |= _ratio("ttft_ratio", [ours.ttft_s / plain.ttft_s for ours, plain in pairs])
         made |= _ratio("tokens_per_s_ratio", [b.latency_s / a.latency_s for a, b in pairs])
     return made
 
 
 def percentile(ordered: Sequence[float], percent: int) -> float:
-    """Takes the nearest rank, so the p99 of up to 99 values is the largest."""
+    """Takes the nearest rank."""
     return ordered[math.ceil(len(ordered) * percent / 100) - 1]
 
 
@@ -76,7 +82,17 @@ def _ratio(name: str, ratios: Sequence[float]) -> Row:
 def _change(row: Row, name: str) -> str:
     if row[name] is None or row["arm"] == BASELINE:
         return ""
-    return f"{100 * (row[name] - 1):+.1f} ± {100 * row[f'{name}_error']:.1f} %"
+    change, error = 100 * (row[name] - 1), 100 * row[f"{name}_error"]
+    return f"{change:+.1f} ± {error:.1f} %{'' if abs(change) > error else ', within the noise'}"
+
+
+def _against_floors(row: Row) -> str:
+    beyond, memcpy, sockets = (1e3 * row[f"{n}_s"] for n in ("ttft_beyond", "memcpy", "sockets"))
+    return (
+        f"\n{row['arm']} takes {beyond:.0f} ms beyond a hit in the engine's own cache: "
+        f"{beyond / memcpy:.1f} times a memcpy ({memcpy:.0f} ms), and {beyond / sockets:.2f} times "
+        f"a pair of sockets ({sockets:.0f} ms)."
+    )
 
 
 def _cells(row: Row) -> list[str]:
@@ -87,7 +103,7 @@ def _cells(row: Row) -> list[str]:
         row["round"], row["arm"], shown("found_share", "{:.1f} %", 100),
         shown("ttft_median_s", "{:,.0f}", 1000),
         shown("ttft_p25_s", "{:,.0f} to ", 1000) + shown("ttft_p75_s", "{:,.0f}", 1000),
-        shown("ttft_p99_s", "{:,.0f}", 1000), _change(row, "ttft_ratio"),
+        shown("ttft_max_s", "{:,.0f}", 1000), _change(row, "ttft_ratio"),
         shown("tokens_per_s", "{:,.0f}"), _change(row, "tokens_per_s_ratio"),
         f"{row['failed']} of {row['requests']}", shown("unequal", "{}"),
     ]  # fmt: skip
@@ -95,10 +111,11 @@ def _cells(row: Row) -> list[str]:
 
 def table(rows: Sequence[Row]) -> str:
     """Returns Markdown, followed by the reason of each arm that could not run."""
-    head = ["round", "arm", "found", "first token, median ms", "quartiles", "p99", "against none",
-            "tokens/s", "against none", "failed", "unequal"]  # fmt: skip
+    head = ["round", "arm", "found", "first token, median ms", "quartiles", "slowest",
+            "against none", "tokens/s", "against none", "failed", "unequal"]  # fmt: skip
     cells = [head, *(_cells(row) for row in rows if not row["reason"])]
     lines = [f"| {' | '.join(line)} |" for line in cells]
     lines.insert(1, "|---" * len(head) + "|")
+    lines += [_against_floors(row) for row in rows if row["memcpy_s"] and row["ttft_beyond_s"]]
     reasons = (f"\n{row['arm']} could not run: {row['reason']}" for row in rows if row["reason"])
     return "\n".join([*lines, *dict.fromkeys(reasons)])

@@ -22,12 +22,16 @@ class Scale(NamedTuple):
     conversations: int
     turns: int
     """In a round, the reader serves so many turns of each conversation."""
-    memory_bytes: int
-    """Each store has so much in all, its copies included."""
+    layers: int
+    """The chat model is cut to so many of its 30 layers."""
+    engines: int
+    """With 1, an arm's filler is its reader too, which saves the time of starting another."""
+    large_hits: int
 
 
-QUICK = Scale(conversations=6, turns=1, memory_bytes=3 << 29)
-FULL = Scale(conversations=24, turns=2, memory_bytes=9 << 29)
+QUICK = Scale(conversations=12, turns=1, layers=3, engines=1, large_hits=40)
+FULL = Scale(conversations=24, turns=2, layers=30, engines=2, large_hits=200)
+LARGE_PROMPTS, LARGE_TOKENS = 2, 2048
 
 
 class Step(NamedTuple):
@@ -72,10 +76,20 @@ def restarted(talks: Conversations, scale: Scale) -> Iterator[Step]:
         yield Step(READER, [request], restart)
 
 
+def large_hit(talks: Conversations, scale: Scale) -> Iterator[Step]:
+    """Prompts take turns, and only the engine without a store has the cache for all of them."""
+    prompts = [Request(talks.random(LARGE_TOKENS + 1), LARGE_TOKENS) for _ in range(LARGE_PROMPTS)]
+    yield Step(FILLER, prompts, measured=False)
+    yield Step(READER, prompts, measured=False)
+    yield from (Step(READER, [prompts[n % LARGE_PROMPTS]]) for n in range(scale.large_hits))
+
+
 class Round(NamedTuple):
     steps: Callable[[Conversations, Scale], Iterator[Step]]
     damages: bool = False
     """True if stores and engines must be started anew for another round."""
+    is_large: bool = False
+    """True if the round needs the model with the large cache."""
 
 
 ROUNDS = {
@@ -83,6 +97,7 @@ ROUNDS = {
     "healthy": Round(healthy),
     "killed": Round(killed, damages=True),
     "restarted": Round(restarted, damages=True),
+    "large_hit": Round(large_hit, damages=True, is_large=True),
 }
 
 
@@ -90,6 +105,8 @@ def sittings(names: Sequence[str]) -> list[list[str]]:
     """Groups the rounds, in their order, into those that can share their stores and engines."""
     groups: list[list[str]] = [[]]
     for name in names:
+        if ROUNDS[name].is_large:
+            groups.append([])
         groups[-1].append(name)
         if ROUNDS[name].damages:
             groups.append([])

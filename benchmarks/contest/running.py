@@ -4,6 +4,7 @@ slows all of them alike."""
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
@@ -16,14 +17,18 @@ from p2pkv.errors import P2PKVError
 from . import report
 from .arms import ARMS, Store
 from .conversations import BLOCK_TOKENS, Conversations, Prompt, Request, Tokenize, conversation
+from .floors import Floors
+from .models import Model
 from .report import BASELINE, Answer, Row
-from .rounds import FILLER, READER, ROUNDS, Scale, Step, sittings
+from .rounds import FILLER, LARGE_PROMPTS, LARGE_TOKENS, READER, ROUNDS, Scale, Step, sittings
 from .serving import Engine
 
 Say = Callable[[str], None]
+ROOM = 3
+"""Each store has the memory for this many copies of all prompts."""
 TIMEOUT_S = 300.0
 """A request that takes longer has failed."""
-DISTURBED_TIMEOUT_MIN_S = 30.0
+DISTURBED_TIMEOUT_MIN_S = 15.0
 DISTURBED_TIMEOUT_PROMPTS = 4
 """While a store is disturbed, a request has only the time of computing so many whole prompts, and
 at least the time above. An engine that is stuck would otherwise take most of the run."""
@@ -32,11 +37,12 @@ at least the time above. An engine that is stuck would otherwise take most of th
 class Arm(NamedTuple):
     store: Store
     engines: dict[str, Engine]
-    """Without a store, one engine has both roles."""
+    """One engine may have both roles."""
 
 
 class Contest(NamedTuple):
-    model: str
+    chat: Model
+    large: Model
     tokenize: Tokenize
     scale: Scale
     seed: int
@@ -44,7 +50,8 @@ class Contest(NamedTuple):
 
     def run(self, arms: Sequence[str], rounds: Sequence[str], folder: Path) -> Iterator[Row]:
         for sitting in sittings(rounds):
-            with self._started(arms, folder / sitting[0]) as (running, reasons):
+            is_large = ROUNDS[sitting[0]].is_large
+            with self._started(arms, folder / sitting[0], is_large) as (running, reasons):
                 self._play(self._warm_up(), running)
                 talks = Conversations(self.seed, self.tokenize)
                 for name in sitting:
@@ -54,9 +61,12 @@ class Contest(NamedTuple):
 
     @contextmanager
     def _started(
-        self, names: Sequence[str], folder: Path
+        self, names: Sequence[str], folder: Path, is_large: bool
     ) -> Iterator[tuple[dict[str, Arm], dict[str, str]]]:
         """Gives the arms that run, and the reason of each other one."""
+        model = self.large if is_large else self.chat
+        prompts = LARGE_PROMPTS if is_large else self.scale.conversations
+        memory_bytes = max(1 << 30, ROOM * prompts * model.cache_tokens * model.token_bytes)
         arms: dict[str, Arm] = {}
         reasons: dict[str, str] = {}
 
@@ -77,11 +87,11 @@ class Contest(NamedTuple):
                 self.say(f"starting {name}")
                 (folder / name).mkdir(parents=True)
                 with or_left_out(name):
-                    stores[name] = ARMS[name](stacks[name], folder / name, self.scale.memory_bytes)
+                    stores[name] = ARMS[name](stacks[name], folder / name, memory_bytes)
             for name, store in stores.items():
                 arms[name] = Arm(store, {})
-                for role in (FILLER,) if name == BASELINE else (FILLER, READER):
-                    engine = Engine(self.model, store.connection(), folder / name / role)
+                for role in (FILLER, READER)[: 1 if name == BASELINE else self.scale.engines]:
+                    engine = Engine(model, store.connection(), folder / name / role)
                     arms[name].engines[role] = stacks[name].enter_context(closing(engine))
                 arms[name].engines.setdefault(READER, engine)
             for name in stores:
@@ -98,21 +108,34 @@ class Contest(NamedTuple):
 
     def _round(self, name: str, talks: Conversations, arms: dict[str, Arm]) -> list[Row]:
         steps = list(ROUNDS[name].steps(talks, self.scale))
-        answers = self._play(steps, arms)
+        if ROUNDS[name].is_large and arms:
+            with closing(Floors(LARGE_TOKENS * self.large.token_bytes)) as floors:
+                answers, more = self._play(steps, arms, floors), floors.medians()
+        else:
+            answers, more = self._play(steps, arms), {}
         reusable = sum(r.reusable_tokens for step in steps if step.measured for r in step.requests)
         baseline = answers.get(BASELINE)
-        return [report.row(arm, name, answers[arm], reusable, baseline) for arm in arms]
+        return [report.row(arm, name, answers[arm], reusable, baseline) | more for arm in arms]
 
-    def _play(self, steps: Sequence[Step], arms: dict[str, Arm]) -> dict[str, list[Answer]]:
-        """Returns each arm's measured answers. Another arm goes first in each step."""
+    def _play(
+        self, steps: Sequence[Step], arms: dict[str, Arm], floors: Floors | None = None
+    ) -> dict[str, list[Answer]]:
+        """Returns each arm's measured answers. Another arm goes first in each step.
+
+        With ``floors``, those take their turns too, and the arm without a store fills its cache.
+        """
         answers: dict[str, list[Answer]] = {name: [] for name in arms}
         order = list(arms)
         for step in steps:
-            for name in order:
-                if step.measured:
+            if step.measured:
+                for name in order:
                     answers[name] += self._send(step, name, arms[name])
-                elif name != BASELINE:
-                    self._send(step, name, arms[name])
+            else:
+                names = [name for name in order if floors or name != BASELINE]
+                with ThreadPoolExecutor() as threads:
+                    list(threads.map(partial(self._send, step), names, map(arms.get, names)))
+            if floors:
+                floors.measure()
             order = order[1:] + order[:1]
         return answers
 

@@ -17,7 +17,7 @@ import urllib.request
 import warnings
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, redirect_stdout, suppress
+from contextlib import ExitStack, contextmanager, redirect_stdout, suppress
 from pathlib import Path
 
 from compare.processes import StoreFailed, free_port
@@ -25,15 +25,10 @@ from compare.processes import StoreFailed, free_port
 from p2pkv.testing.vllm_cpu import named_vllm
 
 from .arms import Connection
-from .conversations import BLOCK_TOKENS, Prompt, Tokenize
+from .conversations import BLOCK_TOKENS, Prompt
+from .models import MODEL, Model
 from .report import Answer
 
-MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-TOKEN_BYTES = 23_040
-"""The model's KV cache takes so much for each token, in bfloat16."""
-OWN_CACHE_TOKENS = 3072
-"""An engine's own cache holds so many tokens, which is less than two prompts."""
-ANSWER_TOKENS = 16
 START_TIMEOUT_S = 600.0
 METRICS_TIMEOUT_S = 30.0
 ENVIRONMENT = {
@@ -49,14 +44,27 @@ ENVIRONMENT = {
 DIRECTLY = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
-def fetch_model() -> tuple[str, Tokenize]:
-    """Returns the model's folder and its tokenizer. The first call downloads 270 MB."""
-    from huggingface_hub import snapshot_download
-    from transformers import AutoTokenizer
+class _Quiet:
+    """Hides output and warnings for as long as any thread is within it."""
 
-    folder = snapshot_download(MODEL, allow_patterns=["*.json", "*.safetensors", "merges.txt"])
-    template = AutoTokenizer.from_pretrained(folder).apply_chat_template
-    return folder, lambda chat: template(chat, add_generation_prompt=True, return_dict=False)
+    def __init__(self) -> None:
+        self._lock, self._threads, self._hiding = threading.Lock(), 0, ExitStack()
+
+    def __enter__(self) -> None:
+        with self._lock:
+            self._threads += 1
+            if self._threads == 1:
+                self._hiding.enter_context(redirect_stdout(io.StringIO()))
+                self._hiding.enter_context(warnings.catch_warnings(action="ignore"))
+
+    def __exit__(self, *error: object) -> None:
+        with self._lock:
+            self._threads -= 1
+            if not self._threads:
+                self._hiding.close()
+
+
+_quiet = _Quiet()
 
 
 class Engine:
@@ -66,20 +74,22 @@ class Engine:
     shape with and without a hit, and rounding cannot make answers differ.
     """
 
-    def __init__(self, model: str, connection: Connection, folder: Path) -> None:
+    def __init__(self, model: Model, connection: Connection, folder: Path) -> None:
         folder.mkdir()
+        self._answer_tokens = model.answer_tokens
+        cache_tokens = model.cache_tokens if connection.connector else model.baseline_cache_tokens
         self.slowest_s = 0.0
         """The longest that a request has taken until its last token."""
         port = free_port()
         self._url, self._log = f"http://127.0.0.1:{port}", folder / "vllm.log"
         self._deadline = time.monotonic() + START_TIMEOUT_S
         command = [
-            sys.executable, "-m", "vllm.entrypoints.cli.main", "serve", model,
+            sys.executable, "-m", "vllm.entrypoints.cli.main", "serve", model.folder,
             f"--served-model-name={MODEL}", "--host=127.0.0.1", f"--port={port}",
-            "--dtype=bfloat16", "--enforce-eager", "--distributed-executor-backend=uni",
+            f"--dtype={model.dtype}", "--enforce-eager", "--distributed-executor-backend=uni",
             f"--block-size={BLOCK_TOKENS}", f"--max-num-batched-tokens={BLOCK_TOKENS}",
-            "--max-num-seqs=1", f"--max-model-len={OWN_CACHE_TOKENS - 2 * BLOCK_TOKENS}",
-            f"--kv-cache-memory-bytes={OWN_CACHE_TOKENS * TOKEN_BYTES}",
+            "--max-num-seqs=1", f"--max-model-len={model.cache_tokens - BLOCK_TOKENS}",
+            f"--kv-cache-memory-bytes={cache_tokens * model.token_bytes}",
         ]  # fmt: skip
         if connection.connector:
             transfer = {
@@ -90,7 +100,7 @@ class Engine:
             command.append(f"--kv-transfer-config={json.dumps(transfer)}")
         variables = os.environ | ENVIRONMENT | (connection.environment or {})
         variables.pop("VLLM_CPU_KVCACHE_SPACE", None)
-        path = [named_vllm(folder, *connection.stand_ins), os.getenv("PYTHONPATH", "")]
+        path = [named_vllm(folder, *connection.stand_ins), variables.get("PYTHONPATH", "")]
         variables["PYTHONPATH"] = os.pathsep.join(filter(None, path))
         with self._log.open("w") as out:
             self._process = subprocess.Popen(
@@ -123,14 +133,14 @@ class Engine:
             cached = self._cached_tokens() - before
         except OSError:  # The engine is dead or stuck: TimeoutError is an OSError too.
             return Answer(None)
-        if result["failed"] or result["output_lens"] != [ANSWER_TOKENS]:
+        if result["failed"] or result["output_lens"] != [self._answer_tokens]:
             return Answer(None)
         self.slowest_s = max(self.slowest_s, result["latencies"][0])
         # vLLM counts a hit before it is loaded, and tells of a failed load only in its log.
         lost = sum(map(int, re.findall(r"\((\d+) tokens affected\)", self._log_since(logged))))
         return Answer(
             result["generated_texts"][0], result["ttfts"][0], result["latencies"][0],
-            len(prompt) + ANSWER_TOKENS, max(0, cached - lost),
+            len(prompt) + self._answer_tokens, max(0, cached - lost),
         )  # fmt: skip
 
     async def _bench(self, prompt: Prompt) -> dict:
@@ -141,11 +151,11 @@ class Engine:
 
         # A request that is given up leaves its HTTP session open, which asyncio would report.
         logging.getLogger("asyncio").setLevel(logging.CRITICAL)
-        with redirect_stdout(io.StringIO()), warnings.catch_warnings(action="ignore"):
+        with _quiet:
             return await benchmark(
                 task_type=TaskType.GENERATION, endpoint_type="vllm", base_url=self._url,
                 api_url=f"{self._url}/v1/completions", model_id=MODEL, model_name=MODEL,
-                input_requests=[SampleRequest(list(prompt), len(prompt), ANSWER_TOKENS)],
+                input_requests=[SampleRequest(list(prompt), len(prompt), self._answer_tokens)],
                 extra_body={"temperature": 0}, ignore_eos=True, max_concurrency=1,
                 request_rate=float("inf"), burstiness=1.0, num_warmups=0, ready_check_timeout_sec=0,
                 tokenizer=None, logprobs=None, lora_modules=None, extra_headers=None, profile=False,
