@@ -99,7 +99,7 @@ class ModellessEngine:
         self.pages, self._numbers = pages, count()
         self._first_shard = [BlockKeys(FINGERPRINT, 0, read.blocks_per_group)]
         keys = SequenceKeys(FINGERPRINT, LAYERS, [range(pages.shards)], read.blocks_per_group)
-        placer = Placer(cache, by_host=places_by_host(read.placement, read.naming))
+        placer = Placer(cache, by_host=places_by_host(read.placement, read.naming), repairs=True)
         pool = SimpleNamespace(
             blocks=pages.rows, null_block=SimpleNamespace(block_id=-1), touch=len, free_blocks=len
         )
@@ -129,6 +129,7 @@ class ModellessEngine:
         wrong = (self.pages.rows[came] != self.pages.content(names[came])).any(axis=1).sum()
         request.num_computed_tokens = came.stop * BLOCK_TOKENS
         saved = self._save(request) if saves else []
+        self._settle()
         self.finish(request)
         return Served(loaded, saved, int(wrong))
 

@@ -18,7 +18,7 @@ from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import compress, repeat
-from operator import index
+from operator import index, is_
 from types import TracebackType
 from typing import Any, Self
 
@@ -716,7 +716,7 @@ def _of(values: Sequence[Any], items: Sequence[int]) -> list[Any]:
 
 def _prefix(outcomes: Sequence[Any]) -> int:
     """Returns how many outcomes from the start are True."""
-    return next((i for i, o in enumerate(outcomes) if o is not True), len(outcomes))
+    return [*map(is_, outcomes, repeat(True)), False].index(False)
 
 
 def size_of(value: Any) -> int:

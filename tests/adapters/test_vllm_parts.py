@@ -211,6 +211,16 @@ def together(bench: Bench) -> tuple[Request, Request, Request]:
     return first, second, third
 
 
+def test_an_engine_is_idle_only_while_all_its_requests_are_loading() -> None:
+    bench = Bench(stored=3)
+    assert not bench.scheduling.only_loads
+    first, second, _ = together(bench)
+    assert bench.scheduling.only_loads
+    assert bench.admit(second, own_blocks=1).loads
+    bench.run(first)
+    assert not bench.scheduling.only_loads
+
+
 def test_a_request_waits_while_another_loads_its_blocks() -> None:
     bench = Bench(stored=3)
     first, second, _ = together(bench)
@@ -865,6 +875,14 @@ def test_many_blocks_that_the_engine_has_are_asked_for_only_now_and_then() -> No
     assert [asked(190, 0), asked(190, 20), asked(190, 40), asked(0, 41)] == [200, 10, 200, 200]
     bench.scheduling.forget_stored()
     assert asked(190, 42) == 200
+    bench.store.client.router.table = mock.Mock(revision=2)
+    assert asked(190, 43) == 200
+
+
+def test_a_request_is_looked_up_once_more_if_the_engine_evicts_its_blocks() -> None:
+    bench, r = Bench(stored=4), request(20)
+    assert [bench.matched(r, own) // BLOCK for own in (3, 2, 1)] == [1, 2, 3]
+    assert bench.store.asked == 2
 
 
 def test_a_save_tells_what_computing_was_seen_to_take() -> None:

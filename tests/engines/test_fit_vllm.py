@@ -56,6 +56,7 @@ def cluster(etcd):
 def _empty_store(cluster):
     with cluster.client(timeout=60.0) as kv:
         kv.delete_range("kv:")
+        kv.delete_range("kv-directory:")
 
 
 @pytest.fixture(scope="module")
@@ -163,13 +164,13 @@ def until_pinned(engine, size):
 
 def stored_bytes(cluster):
     with cluster.client(timeout=60.0) as kv:
-        return sum(size for _, size in kv.scan_keys("kv:"))
+        return sum(size for of in ("kv:", "kv-directory:") for _, size in kv.scan_keys(of))
 
 
 def test_a_retained_session_outlives_a_flood_until_its_release(cluster, adapter, engine):
     tokens = hinted(engine, prompt(), retain("session"), tokens=BLOCK)
     session = stored(cluster)
-    until_pinned(engine, stored_bytes(cluster))
+    wait_for(lambda: engine.do(pinned_bytes) == stored_bytes(cluster), "the session is pinned")
     engine.ask(prompt(1))
     assert flood(cluster) == session
     next_turn = {"prompt_token_ids": [*prompt()["prompt_token_ids"], *tokens, 2, 3]}

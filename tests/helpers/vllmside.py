@@ -96,7 +96,8 @@ class Store:
         self.client = SimpleNamespace(
             register_buffer=RegisteredMemory().register, locate=lambda keys: [None] * len(keys)
         )
-        self.host = SimpleNamespace(has=lambda keys: [False] * len(keys))
+        self.client.router = SimpleNamespace(table=None)
+        self.host = SimpleNamespace(label="", has=lambda keys: [False] * len(keys))
         self.asked = 0
         self.down = False
         self.late: list[Callable[[], None]] | None = None

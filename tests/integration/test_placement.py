@@ -123,7 +123,7 @@ def test_hashed_blocks_are_found_and_continued(cluster, engine):
     assert loads(engine(cluster, "b"), prompt(45)) == loads(hashed, prompt(45)) + "aaa"
 
 
-def test_no_single_entry_is_needed_and_the_writers_host_needs_none(cluster, engine):
+def test_no_single_entry_is_needed_and_the_writers_host_restores_all(cluster, engine):
     a, b = engine(cluster, "a"), engine(cluster, "b")
     a.serve(prompt(18))
     kv = a.cache.client
@@ -132,7 +132,7 @@ def test_no_single_entry_is_needed_and_the_writers_host_needs_none(cluster, engi
         assert loads(b, prompt(18)) == "a" * 18
         kv.put(key, value)
     assert kv.delete_range(ENTRY_PREFIX) == 6
-    assert (loads(a, prompt(18)), loads(b, prompt(18))) == ("a" * 18, "")
+    assert [loads(one, prompt(18)) for one in (b, a, b)] == ["", "a" * 18, "a" * 18]
 
 
 @pytest.mark.parametrize(
@@ -241,7 +241,7 @@ def test_a_tenants_full_node_overflows_and_its_disk_keeps_blocks_and_entries(
     on_hosts(stack.enter_context(cluster), lambda host: disk | {"disk_path": str(tmp_path / host)})
     tenant = str(cluster.add_tenant("team"))
     a, b = (engine(cluster, host, key_file=tenant) for host in "ab")
-    nodes = []
+    nodes, a.cache.survey_soon = [], lambda: None
     for number in range(80):
         a.cache.survey.ask()
         nodes += a.nodes(a.serve(prompt(16, str(number))).saved)

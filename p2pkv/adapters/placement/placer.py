@@ -61,14 +61,22 @@ class _Probe(NamedTuple):
 class Placer:
     """Any thread may use it. Only ``find`` waits.
 
-    Without ``by_host``, every block has its hashed place, and there is no directory.
+    Without ``by_host``, every block has its hashed place, and there is no directory. Without
+    ``overflows``, every block gets its usual home. With ``repairs``, a lookup writes the entries
+    of blocks that it has found on this host without one.
     """
 
-    def __init__(self, cache: Cache, *, by_host: bool, ttl_s: float | None = None) -> None:
+    def __init__(
+        self, cache: Cache, *, by_host: bool, ttl_s: float | None = None, overflows: bool = True,
+        repairs: bool = False,
+    ) -> None:  # fmt: skip
         self._cache = cache
         self.by_host = by_host
         self._ttl_s = ttl_s
+        self._overflows = overflows
+        self._repairs = repairs
         self._recent = RecentRuns()
+        self._revision = 0
         self._lock = threading.Lock()
 
     # -- finding
@@ -80,6 +88,10 @@ class Placer:
         says that a hit has no gap, so that a miss at the first such blocks spares asking for the
         others. ``hints`` are those of ``Client.batch_exists``.
         """
+        table = self._cache.client.router.table
+        if table is not None and table.revision != self._revision:  # A node may have died.
+            self._revision = table.revision
+            self.forget()
         searches = list(map(self._without_recent, searches))
         now: list[_Probe] = []
         later: list[_Probe] = []
@@ -100,12 +112,11 @@ class Placer:
         if not search.own:
             return search
         with self._lock:
-            homes = self._recent.homes(search.chain, search.own, clock.monotonic())
-        search.into.found.update(enumerate(homes))
-        return search._replace(blocks=range(len(homes), search.blocks.stop))
+            known = self._recent.recall(search.chain, search.own, search.into, clock.monotonic())
+        return search._replace(blocks=range(known, search.blocks.stop))
 
     def forget(self) -> None:
-        """Forgets what lookups have found, since it was deleted."""
+        """Forgets what lookups have found, since it may be gone."""
         self._recent = RecentRuns()
 
     def _read_entries(self, searches: Sequence[Search]) -> Iterator[dict[int, DirectoryEntry]]:
@@ -114,9 +125,10 @@ class Placer:
             self._cache.survey_soon()
             values = self._cache.peek([k for s in searches for k in s.chain.entry_keys(s.blocks)])
         for _, blocks, into, _ in searches:
-            own, values = zip(blocks, values, strict=False), values[len(blocks) :]
+            own, values = list(zip(blocks, values, strict=False)), values[len(blocks) :]
             read = {at: DirectoryEntry.decode(v) for at, v in own if type(v) is bytes}
             into.entries.update(read)
+            into.errors.update({at: v for at, v in own if v and type(v) is not bytes})
             entries = {at: entry for at, entry in read.items() if entry is not None}
             into.newest_ns = max([into.newest_ns, *[e.written_ns for e in entries.values()]])
             yield entries
@@ -138,7 +150,11 @@ class Placer:
         outcomes, end, has_guessed = self._cache.present(keys, **hints) if keys else [], 0, False
         for probe in probes:
             begin, end = end, end + (probe.stop - probe.start) * len(probe.search.chain.shards)
-            has_guessed |= _note(probe, outcomes[begin:end]) and probe.is_guess
+            new = _note(probe, outcomes[begin:end])
+            if new and probe.is_guess:
+                has_guessed = True
+                if self._repairs and probe.home != HASHED:
+                    self._publish(probe.search.chain, probe.search.into, {new[0], new[-1]})
         return has_guessed
 
     def usual_home(self, chain: Chain, position: int) -> int:
@@ -194,20 +210,27 @@ class Placer:
                 known.writing = chain.first(part[0]), part[0], home
                 marked.add(part[0])
             known.saved.update(dict.fromkeys(part, home))
-        # Another host may be saving a prompt that begins alike, and get the run's first entry.
         if len(positions) > 1:
+            # Another host may be saving a prompt that begins alike, and get the run's first entry.
+            # So the last block gets one too, and so does the next, which may be generated.
             marked.add(positions[-1])
+            known.writing = None
         if marked:
-            stale = marked & known.entries
-            known.entries |= marked
-            keys = {at: chain.entry_keys(range(at, at + 1))[0] for at in marked}
-            write = partial(self._write, keys, stale, known, chain.run, byte_cost_s)
-            self._cache.store_pool.submit(Job(write, lambda why: None), 0)
+            self._publish(chain, known, marked, byte_cost_s)
+
+    def _publish(
+        self, chain: Chain, known: Whereabouts, blocks: set[int], byte_cost_s: float = 0
+    ) -> None:
+        stale = blocks & known.entries
+        known.entries.update(blocks)
+        keys = {at: chain.entry_keys(range(at, at + 1))[0] for at in blocks}
+        write = partial(self._write, keys, stale, known, chain.run, byte_cost_s)
+        self._cache.store_pool.submit(Job(write, lambda why: None), 0)
 
     def _choose(self, chain: Chain, known: Whereabouts, position: int) -> int:
         cache, table = self._cache, self._cache.client.router.table
-        if table is None:
-            return HASHED
+        if table is None or not self._overflows:
+            return self.usual_home(chain, position)
         usable = cache.survey.usable(table).difference(cache.failing_nodes)
         last = self._node_of(chain, known, position - 1)
         node = cache.survey.choice.node_for(chain.first(position), cache.host.nodes, usable, last)
@@ -253,9 +276,8 @@ def _by_run(positions: Sequence[int], run: int) -> Iterator[list[int]]:
         yield list(positions[start:end])
 
 
-def _note(probe: _Probe, outcomes: list[Any]) -> bool:
-    """Notes the blocks that have all their shards, unless they were found already. Returns True
-    if there is one."""
+def _note(probe: _Probe, outcomes: list[Any]) -> list[int]:
+    """Notes and returns the blocks that have all their shards, unless they were found already."""
     (chain, _, into, _), blocks = probe.search, range(probe.start, probe.stop)
     hits, shards = outcomes.count(True), len(chain.shards)
     whole: Iterable[int] = blocks if hits else ()
@@ -269,4 +291,4 @@ def _note(probe: _Probe, outcomes: list[Any]) -> bool:
         into.errors.update({at: error for at, error in failed.items() if at not in into.found})
     for at in new if into.errors else ():
         into.errors.pop(at, None)
-    return bool(new)
+    return new

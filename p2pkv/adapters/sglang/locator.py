@@ -53,11 +53,6 @@ class _LastSeen(NamedTuple):
     """True if a hint waits for the value to appear in this host's usual home."""
 
 
-class _PlacerWithoutOverflow(Placer):
-    def _choose(self, chain: Chain, known: Whereabouts, position: int) -> int:
-        return self.usual_home(chain, position)
-
-
 class _SpanSearch:
     """The searches for a span's pieces. Their chains begin shortly before the span, so that a call
     takes no longer at the end of a long prompt than at its start."""
@@ -88,7 +83,7 @@ class PageLocator:
     def __init__(self, cache: Cache, ttl_s: float | None) -> None:
         self._cache = cache
         self._placer = Placer(cache, by_host=True, ttl_s=ttl_s)
-        self._placer_of_retained = _PlacerWithoutOverflow(cache, by_host=True, ttl_s=ttl_s)
+        self._placer_of_retained = Placer(cache, by_host=True, ttl_s=ttl_s, overflows=False)
         self.page_tokens = 1
         """The tokens that the name of a page stands for, in all pools."""
         self._lock = threading.Lock()

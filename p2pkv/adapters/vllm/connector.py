@@ -54,15 +54,22 @@ register()  # a MultiConnector looks its members up by name, also where plugins 
 
 SETTLE_TIMEOUT_S = 30.0
 """Every transfer has a shorter deadline of its own."""
+IDLE_WAIT_S = 0.01
+"""An idle engine's step waits this long for its loads to end. vLLM would otherwise make an empty
+step every millisecond, which takes a core and the interpreter's lock from those loads."""
 
 
 class PlanMetadata(KVConnectorMetadata):
     """A step's plan on its way to the workers."""
 
-    def __init__(self, step: StepPlan, *, orders_loads: bool = False) -> None:
+    def __init__(
+        self, step: StepPlan, *, orders_loads: bool = False, is_idle: bool = False
+    ) -> None:
         self.step = step
         self.orders_loads = orders_loads
         """True if the plan's loads must wait for the earlier steps."""
+        self.is_idle = is_idle
+        """True if the engine has nothing to do until a load ends."""
 
 
 class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
@@ -143,7 +150,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
                 'kv_load_failure_policy is not "recompute": a failed load fails its request'
             )
         by_host = places_by_host(options.placement, options.naming)
-        placer = Placer(self._cache, by_host=by_host, ttl_s=options.ttl_s)
+        writes = transfer.is_kv_producer
+        placer = Placer(self._cache, by_host=by_host, ttl_s=options.ttl_s, repairs=writes)
         self._scheduler = ConnectorScheduler(
             Lookups(self._cache, options.lookup_wait_s, self._tally, placer),
             options,
@@ -153,7 +161,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             BlockPins(pool, len(facts), options.saving_share_max),
             identity.names,
             self._cache.pace,
-            writes=transfer.is_kv_producer,
+            writes=writes,
             hands_over=transfer.is_kv_producer and not transfer.is_kv_consumer,
             alone=outermost.kv_connector == type(self).__name__,
             refused=_refused,
@@ -217,7 +225,9 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         states = state.boundary_state_offloads
         plan = self._scheduler.plan(scheduled, state.get_block_ids, states)
         if not plan.loads:
-            return PlanMetadata(plan)
+            # The replicas of data parallelism may step together, so none must wait.
+            is_alone = self._vllm_config.parallel_config.data_parallel_size == 1
+            return PlanMetadata(plan, is_idle=is_alone and self._scheduler.only_loads)
         return PlanMetadata(plan._replace(hosts=self._hosts), orders_loads=self._must_order_loads())
 
     def _must_order_loads(self) -> bool:
@@ -361,7 +371,10 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
         if self._worker is not None:
-            self._worker.start_loads(self._get_connector_metadata().step)
+            metadata = self._get_connector_metadata()
+            self._worker.start_loads(metadata.step)
+            if metadata.is_idle:
+                self._cache.load_pool.idle(IDLE_WAIT_S)
 
     def wait_for_layer_load(self, layer_name: str) -> None:
         """Does nothing, since requests are scheduled only when they are loaded."""

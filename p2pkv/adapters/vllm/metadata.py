@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
 from typing import NamedTuple
 
 from p2pkv.adapters.keys import HASHED, Fingerprint
@@ -43,7 +44,7 @@ class Transfer(NamedTuple):
 
     @property
     def blocks(self) -> list[int]:
-        return [block for run in self.runs for block in run.blocks]
+        return list(chain.from_iterable([run.blocks for run in self.runs]))
 
 
 class StepPlan(NamedTuple):

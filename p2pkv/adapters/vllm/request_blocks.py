@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from itertools import islice
-from typing import Any
+from typing import Any, TypeVar
 
 from p2pkv.adapters.placement.chains import Whereabouts
 from p2pkv.adapters.placement.placer import Placer, Search
@@ -13,8 +13,16 @@ from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerKind, Presence
 from p2pkv.adapters.vllm.metadata import Run
 from p2pkv.errors import P2PKVError
 
+T = TypeVar("T")
 Held = Mapping[int, int]
 """The engine's id of each block of one group, by the block's place among the names, in order."""
+
+
+def picked(items: Sequence[T], positions: Sequence[int]) -> list[T]:
+    """Returns the items at ascending positions, which usually have no gap."""
+    if positions and positions[-1] - positions[0] < len(positions):
+        return list(items[positions[0] : positions[-1] + 1])
+    return [items[position] for position in positions]
 
 
 class RequestBlocks:
@@ -56,6 +64,15 @@ class RequestBlocks:
             keys += self.keys(group, hashes, self._layers.needed(group, 0, tokens).names)
         return keys
 
+    def entry_keys(self, hashes: Sequence[bytes]) -> list[bytes]:
+        """Returns the keys of the entries by which other hosts find these blocks."""
+        keys: list[bytes] = []
+        for group in self._layers.groups:
+            chain = self._keys.chain(group, hashes)
+            for at in sorted(self._known[group.number].entries):
+                keys += chain.entry_keys(range(at, min(at + 1, len(chain.names))))
+        return keys
+
     def are_local(self, keys: Sequence[bytes]) -> list[bool]:
         return self._placer.are_local(keys)
 
@@ -65,11 +82,15 @@ class RequestBlocks:
         names, ids = list(blocks), iter(blocks.values())
         return [
             Run(
-                chain.first(part[0]), list(map(chain.names.__getitem__, part)),
+                chain.first(part[0]), picked(chain.names, part),
                 list(islice(ids, len(part))), group.number, self._keys.first_shard(group), home,
             )
             for part, home in self._placer.spans(chain, known, names)
         ]  # fmt: skip
+
+    def note_saved(self, group: LayerGroup, homes: Mapping[int, int]) -> None:
+        """Notes where these names of a group are being saved for another request."""
+        self._known[group.number].saved.update(homes)
 
     def place(
         self, group: LayerGroup, hashes: Sequence[bytes], blocks: Held, byte_cost_s: float

@@ -66,6 +66,10 @@ class LoadsUnderWay:
     def __bool__(self) -> bool:
         return bool(self._loads)
 
+    def are_unreported(self, names: Iterable[str]) -> bool:
+        """Returns True if some load is under way, and one of each of these requests."""
+        return bool(self._unreported) and all(name in self._unreported for name in names)
+
     def reported(self, names: Iterable[str]) -> None:
         """Notes that all workers have ended the loads of these requests."""
         for name in names:

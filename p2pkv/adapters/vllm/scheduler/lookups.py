@@ -93,6 +93,9 @@ class Lookups:
         """
         name = question.request
         found = self._found.get(name)
+        if found is not None and question.own_tokens < found.question.own_tokens:
+            # The engine has evicted blocks for which the lookup may not have asked.
+            found, question = None, question._replace(own_tokens=0)
         if found is None:
             found = self._ahead.pop(name, None)
             if found is None or not _answers(found, question, now):
@@ -193,5 +196,6 @@ def _answers(ahead: Found, question: Question, now: int) -> bool:
     """Returns True if a lookup that was begun ahead of a request's turn can serve at its turn."""
     asked = ahead.question
     is_same = asked.tokens_max == question.tokens_max and asked.hashes[-1] == question.hashes[-1]
-    was_dropped = ahead.ready.is_set() and not ahead.there
-    return is_same and not was_dropped and now - ahead.asked_at < FRESH_NS
+    has_failed = ahead.ready.is_set() and not ahead.complete
+    is_enough = asked.own_tokens <= question.own_tokens
+    return is_same and is_enough and not has_failed and now - ahead.asked_at < FRESH_NS

@@ -39,6 +39,8 @@ class SavePlanner:
         self._saving = saving
         self._pins = saving.pins
         self._pace = pace
+        self._homes: dict[int, int] = {}
+        """Where each of the engine's blocks was last saved as a full block."""
         self._dropped = 0
         self._has_room: bool | None = None
 
@@ -103,11 +105,14 @@ class SavePlanner:
                     tracked, group, held(useful, tables[group.number], self._pins.null_block)
                 )
                 # A block that is held is being saved for another request that begins alike.
-                if own := {at: block for at, block in blocks.items() if block not in self._pins}:
+                shared = {at: self._homes[b] for at, b in blocks.items() if b in self._pins}
+                self._blocks_of(name).note_saved(group, shared)
+                if own := {at: block for at, block in blocks.items() if at not in shared}:
                     wanted.append((group, own))
         if wanted:
             note = tracked.request, self._blocks_of(name), start, full
-            self._saving.add(self._transfer(name, chain, wanted), note)
+            self._saving.add(save := self._transfer(name, chain, wanted), note)
+            self._homes.update({block: run.home for run in save.runs for block in run.blocks})
 
     def _transfer(
         self, name: str, chain: Sequence[bytes], wanted: Iterable[tuple[LayerGroup, Held]]

@@ -172,6 +172,11 @@ class ConnectorScheduler:
         return self.busy or bool(self._loads)
 
     @property
+    def only_loads(self) -> bool:
+        """Returns True if every request that has had its turn waits for its load."""
+        return not self._own and self._loads.are_unreported(self._tracked)
+
+    @property
     def frees_blocks_soon(self) -> bool:
         return self._pins.hold_alone
 
@@ -209,6 +214,8 @@ class ConnectorScheduler:
         budget = self._budget_s(request, self._blocks(max(0, usable - own_tokens)))
         promised = min(self._promised(request), usable // self._block)
         _, hinted_tokens, _ = self._queued.pop(name, (request, 0, 0))
+        if self._hands_over:  # The consumer is promised these blocks too, so they are asked for.
+            own_tokens = 0
         return Question(
             name, self._layers, self._keys, chain, usable, budget, promised, own_tokens,
             hinted_tokens,
@@ -463,8 +470,8 @@ class ConnectorScheduler:
         ends = hinted.ends_of_turn(
             self._layers, request.num_prompt_tokens, saved, tracked.last_state
         )
-        blocks = self._blocks_of(request.request_id)
-        return hinted.keys_of_hits(blocks, self._layers, self._names.of(request), ends)
+        blocks, chain = self._blocks_of(request.request_id), self._names.of(request)
+        return blocks.entry_keys(chain) + hinted.keys_of_hits(blocks, self._layers, chain, ends)
 
     def finished(self, request: VllmRequest) -> dict[str, Any] | None:
         """Forgets a request that has ended.

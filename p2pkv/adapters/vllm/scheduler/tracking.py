@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 from p2pkv.adapters.vllm.identity.block_names import Origin
 from p2pkv.adapters.vllm.layer_groups import Needed, Presence
-from p2pkv.adapters.vllm.request_blocks import Held
+from p2pkv.adapters.vllm.request_blocks import Held, picked
 
 
 class VllmRequest(Protocol):
@@ -61,5 +61,9 @@ class Tracked:
 def held(blocks: Needed, table: Sequence[int], null: int) -> Held:
     """Returns those of the blocks that the engine has in a table."""
     within = blocks.positions[: bisect_left(blocks.positions, len(table))]
-    ids = dict(zip(blocks.names, map(table.__getitem__, within), strict=False))
-    return {name: block for name, block in ids.items() if block != null} if null in table else ids
+    ids = dict(zip(blocks.names, picked(table, within), strict=False))
+    return (
+        {name: block for name, block in ids.items() if block != null}
+        if null in ids.values()
+        else ids
+    )

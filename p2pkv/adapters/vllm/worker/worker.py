@@ -107,6 +107,8 @@ class ConnectorWorker:
     def start_loads(self, plan: StepPlan) -> None:
         """Starts the planned loads on other threads."""
         if plan.loads:
+            if self._cache.host.label:  # Only its stats tell the label of a new node.
+                self._cache.survey_soon()
             self._hosts = plan.hosts
             keys = self._keys_for(plan)
             for load in plan.loads:
