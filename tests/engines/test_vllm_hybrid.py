@@ -8,7 +8,16 @@ from typing import NamedTuple
 import pytest
 import vllm_models
 from clusters import Cluster
-from vllm_forks import Engine, Failed, clear_own_caches, connector, core_of, replace_values, stored
+from vllm_forks import (
+    Engine,
+    Failed,
+    clear_own_caches,
+    connector,
+    core_of,
+    replace_values,
+    shard_of,
+    stored,
+)
 from vllm_models import NEMOTRON, SLIDING
 from vllm_traffic import differences, first_turns, next_turns, serve
 
@@ -95,7 +104,7 @@ def one_by_one(engine, prompts):
 def spoil(cluster, change):
     """Changes the values of every group of layers but the first, or of the only one."""
     keys = stored(cluster)
-    later = {key for key in keys if int(key.split(b".")[1]) >= SHARDS_MAX}
+    later = {key for key in keys if shard_of(key) >= SHARDS_MAX}
     replace_values(cluster, change, later or keys)
 
 

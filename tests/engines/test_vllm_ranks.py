@@ -3,7 +3,16 @@
 import pytest
 import vllm_models
 from clusters import Cluster
-from vllm_forks import WHOLE, Engine, clear_own_caches, connector, prompt, replace_values, stored
+from vllm_forks import (
+    WHOLE,
+    Engine,
+    clear_own_caches,
+    connector,
+    prompt,
+    replace_values,
+    shard_of,
+    stored,
+)
 from vllm_traffic import differences, serve
 
 pytestmark = pytest.mark.timeout(900)
@@ -41,6 +50,6 @@ def test_one_rank_loads_what_two_have_saved_and_the_other_way_round(
             computed, loaded = answer(writer, seed), answer(reader, seed)
             assert [computed[0].cached, loaded[0].cached] == [0, WHOLE]
             assert differences(loaded, computed, tolerance) == []
-        assert len({key.split(b".")[1] for key in stored(cluster)}) == shards
+        assert len(set(map(shard_of, stored(cluster)))) == shards
         replace_values(cluster, lambda value: bytes(len(value)), stored(cluster))
         assert differences(answer(two, seed), computed, tolerance)

@@ -174,6 +174,11 @@ def stored_blocks(cluster):
     return {key.rpartition(b"}")[2].rpartition(b".")[2] for key in stored(cluster)}
 
 
+def shard_of(key):
+    """Returns the shard in the key of a block that its writer has placed."""
+    return int(key.partition(b"}")[2].partition(b".")[0])
+
+
 def replace_values(cluster, change, keys):
     with cluster.client(timeout=60.0) as kv:
         values = {key: change(kv[key]) for key in keys}
