@@ -49,12 +49,14 @@ def arguments(words: Sequence[str]) -> argparse.Namespace:
     add("--json", action="store_true", help="print the rows as JSON in the last line")
     add("--arms", type=some_of(ARMS), default=list(USUAL_ARMS), metavar="A,B",
         help=f"of {', '.join(ARMS)} (default: {','.join(USUAL_ARMS)})")  # fmt: skip
-    add("--rounds", type=some_of(ROUNDS), default=list(ROUNDS), metavar="A,B",
-        help=f"of {', '.join(ROUNDS)} (default: all)")  # fmt: skip
+    add("--rounds", type=some_of(ROUNDS), metavar="A,B",
+        help=f"of {', '.join(ROUNDS)} (default: all; with --quick, all but restarted)")  # fmt: skip
     add("--requests", type=int, metavar="N", help="more conversations or large hits than usual")
     add("--seed", type=int, default=0, help="another seed gives other prompts")
     add("--logs", type=Path, metavar="FOLDER", help="keep the servers' logs in this new folder")
     options = parser.parse_args(words)
+    usual = [name for name in ROUNDS if name != "restarted" or not options.quick]
+    options.rounds = options.rounds or usual
     if options.requests is not None and options.requests < 4:
         parser.error(f"--requests {options.requests}: must be 4 or more")
     if options.logs and options.logs.exists():

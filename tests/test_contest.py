@@ -110,7 +110,8 @@ def test_an_arm_that_cannot_run_has_a_row_with_the_reason(tmp_path, monkeypatch)
 def test_arguments_choose_arms_and_rounds_and_refuse_unknown_ones(capsys):
     usual = engines.arguments(["--quick", "--json"])
     assert usual.arms == ["none", "p2pkv", "lmcache", "mooncake"]
-    assert usual.rounds == list(rounds.ROUNDS)
+    assert usual.rounds == ["nothing_to_reuse", "healthy", "killed", "large_hit"]
+    assert engines.arguments([]).rounds == list(rounds.ROUNDS)
     chosen = engines.arguments(["--arms=p2pkv,none,p2pkv", "--rounds=killed"])
     assert (chosen.arms, chosen.rounds) == (["p2pkv", "none"], ["killed"])
     with pytest.raises(SystemExit):
