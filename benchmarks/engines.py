@@ -45,7 +45,7 @@ def arguments(words: Sequence[str]) -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("--quick", action="store_true", help="a smaller model: under 15 minutes on two cores")
+    add("--quick", action="store_true", help="a smaller model, and fewer requests")
     add("--json", action="store_true", help="print the rows as JSON in the last line")
     add("--arms", type=some_of(ARMS), default=list(USUAL_ARMS), metavar="A,B",
         help=f"of {', '.join(ARMS)} (default: {','.join(USUAL_ARMS)})")  # fmt: skip
