@@ -1,10 +1,15 @@
-# A node and the commands, without etcd and UCX. From the top of the checkout:
+# A node, the commands and the etcd of the Helm chart, without UCX. From the top of the checkout:
 #
 #   docker build -f deploy/Dockerfile -t p2pkv:0.4.0 .
 FROM debian:trixie-slim AS base
 RUN apt-get update \
  && apt-get install -y --no-install-recommends python3 \
  && rm -rf /var/lib/apt/lists/*
+
+# This is Debian's etcd. `--build-context etcd=docker-image://IMAGE` takes that of its makers' image.
+FROM base AS etcd
+RUN apt-get update && cd /tmp && apt-get download etcd-server && dpkg -x etcd-server_*.deb . \
+ && mv usr/bin/etcd /usr/local/bin/
 
 FROM base AS build
 RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev python3-pip
@@ -18,6 +23,7 @@ FROM base
 RUN groupadd --gid 10001 p2pkv \
  && useradd --uid 10001 --gid 10001 --create-home --shell /usr/sbin/nologin p2pkv \
  && install -d -o p2pkv -g p2pkv /etc/p2pkv
+COPY --from=etcd /usr/local/bin/etcd /usr/local/bin/
 COPY --from=build /opt/p2pkv /opt/p2pkv/
 ENV PATH=/opt/p2pkv/bin:$PATH
 ENV P2PKV_CONTROL_PORT=7400 P2PKV_DATA_PORT=7401 P2PKV_GOSSIP_PORT=7403 P2PKV_REPLICATION_PORT=7404 \

@@ -8,11 +8,17 @@ spec:
   enableServiceLinks: false
   nodeSelector: {nvidia.com/gpu.present: "true"}
   tolerations: [{key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}]
-  securityContext: {runAsUser: 10001, runAsGroup: 10001, fsGroup: 10001}  # as the node
+  securityContext:  # as the node
+    runAsUser: 10001
+    runAsGroup: 10001
+    fsGroup: 10001
+    runAsNonRoot: true
+    seccompProfile: {type: RuntimeDefault}
   containers:
     - name: doctor
       image: p2pkv:0.4.0
       args: [doctor]
+      securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
       envFrom:
         - configMapRef: {name: p2pkv-client}
       # With the chart's etcd.tlsSecret, also mount that on /etc/p2pkv-etcd; with etcd.userSecret,

@@ -15,7 +15,12 @@ spec:
       enableServiceLinks: false
       tolerations: [{key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}]
       # Only the node's user can open the node's shared memory.
-      securityContext: {runAsUser: 10001, runAsGroup: 10001, fsGroup: 10001}
+      securityContext:
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        runAsNonRoot: true
+        seccompProfile: {type: RuntimeDefault}
       containers:
         - name: vllm
           image: vllm-with-p2pkv  # your vLLM image, after `pip install` of p2pkv
@@ -34,6 +39,7 @@ spec:
             httpGet: {path: /health, port: http}
           resources:
             limits: {nvidia.com/gpu: 1}
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           volumeMounts:
             - {name: shm, mountPath: /dev/shm}
             - {name: key, mountPath: /etc/p2pkv, readOnly: true}

@@ -56,7 +56,7 @@ spec:
     matchLabels:
       app.kubernetes.io/name: p2pkv
       app.kubernetes.io/instance: "p2pkv"
-  minReadySeconds: 30
+  minReadySeconds: 0
   updateStrategy:
     type: RollingUpdate
     # No surge: two nodes cannot have one id.
@@ -71,6 +71,8 @@ spec:
     spec:
       # This is longer than drain_timeout_s, which limits what a node does after SIGTERM.
       terminationGracePeriodSeconds: 346
+      # As process 1, the node would miss a SIGTERM that comes before it has installed its handler.
+      shareProcessNamespace: true
       # A Service named p2pkv-data would set P2PKV_DATA_PORT.
       enableServiceLinks: false
       automountServiceAccountToken: false
@@ -120,17 +122,22 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 60
-          # Patient, since a node that is killed loses its memory. It does not depend on etcd.
+            terminationGracePeriodSeconds: 10
+          # A node that is silent for 30 s is killed 10 s later, since it cannot drain anyway.
+          # This does not depend on etcd.
           livenessProbe:
             httpGet: {path: /live, port: http}
-            periodSeconds: 10
+            periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 6
+            terminationGracePeriodSeconds: 10
+          # A node that was ready once stays so until it ends. An upgrade replaces all unready pods
+          # at once, so trouble with etcd, a peer or the key would otherwise stop them together.
           readinessProbe:
             httpGet: {path: /ready, port: http}
             periodSeconds: 5
             timeoutSeconds: 5
-            failureThreshold: 3
+            failureThreshold: 2147483647
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             allowPrivilegeEscalation: false

@@ -121,6 +121,18 @@ def test_a_pod_has_what_its_settings_need(manifests):
     assert spec_of("PodDisruptionBudget", manifests)["selector"]["matchLabels"] == labels
 
 
+def test_a_node_that_was_ready_counts_as_available_until_it_ends():
+    probe = node_pod()["containers"][0]["readinessProbe"]
+    assert probe["periodSeconds"] * probe["failureThreshold"] > 10 * 365 * 86400
+    assert spec_of("DaemonSet", MANIFESTS)["minReadySeconds"] == 0
+
+
+def test_a_hung_node_is_killed_within_a_minute_however_long_a_drain_may_take(other):
+    probe = node_pod(other)["containers"][0]["livenessProbe"]
+    verdict_s = probe["periodSeconds"] * probe["failureThreshold"] + probe["timeoutSeconds"]
+    assert verdict_s + probe["terminationGracePeriodSeconds"] < 60
+
+
 def test_the_charts_choices_arrive(other):
     pod = node_pod(other)
     config = load(NodeConfig, {}, environ=environment(pod, other))

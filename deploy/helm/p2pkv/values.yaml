@@ -52,7 +52,8 @@ config: {}
 # Of the disruption budget: your hosts less one; 0: none. A DaemonSet's cannot say maxUnavailable.
 minAvailable: 2
 # In an upgrade, from one node being ready until the next is stopped.
-minReadySeconds: 30
+# A node is ready only when it has its copies again, so it needs no such pause.
+minReadySeconds: 0
 
 nodeSelector:
   nvidia.com/gpu.present: "true"  # Helm merges maps: null removes this
