@@ -1,0 +1,62 @@
+# What the scenarios for Kubernetes share.
+source tests/deploy/scenario.sh
+
+nodes=app.kubernetes.io/name=p2pkv
+pod_on() { kubectl get pods -l $nodes --field-selector "spec.nodeName=$1" -o name; }
+no_pod_on() { [[ -z $(pod_on "$1") ]]; }
+restarts_on() { kubectl get "$(pod_on "$1")" -o jsonpath='{.status.containerStatuses[0].restartCount}'; }
+all_ready() { [[ $(kubectl get pods -l $nodes --no-headers | grep -c '1/1 *Running') = "$LAB_HOSTS" ]]; }
+in_client() { kubectl exec -i "${client:-client}" -- "$@"; }
+upgrade() { helm upgrade p2pkv deploy/helm/p2pkv --reuse-values "$@" >/dev/null; }
+rolled_out() { kubectl rollout status daemonset/p2pkv --timeout="${1:-600}s" >/dev/null; }
+
+show_state() {
+    kubectl get pods -o wide
+    kubectl get events --field-selector type=Warning | tail -n 15
+    kubectl logs -l $nodes --prefix --tail=20
+}
+
+create_key() {
+    kubectl run -q keys --image "p2pkv:$LAB_VERSION" --restart=Never --command -- sleep 600 >/dev/null
+    kubectl wait --for=condition=Ready pod/keys --timeout=300s >/dev/null
+    kubectl exec keys -- sh -c 'p2pkv keys new /tmp/k >/dev/null 2>&1; cat /tmp/k' >"$LAB/key"
+    kubectl create secret generic p2pkv-key --from-file=key="$LAB/key" \
+        --from-literal=token="$(kubectl exec keys -- p2pkv keys token /tmp/k)" >/dev/null
+    kubectl delete pod keys --grace-period=1 --wait=false >/dev/null
+}
+
+install_chart() {  # HELM-ARGUMENTS...: as docs/kubernetes.md says, but small.
+    helm install p2pkv "${chart:-deploy/helm/p2pkv}" --set memoryGiB=1 --set cpu=100m "$@" >/dev/null
+    within 600 all_ready
+}
+
+install() {  # HELM-ARGUMENTS...: with the lab's etcd, and with two copies if there are several hosts.
+    create_key
+    install_chart --set 'etcd.endpoints={http://etcd:2379}' --set minAvailable=$((LAB_HOSTS - 1)) \
+        --set config.replication_factor=$((LAB_HOSTS > 1 ? 2 : 1)) "$@"
+}
+
+load_previous_image() {  # Puts p2pkv:previous on the hosts.
+    local host
+    for host in $(seq -f host%g "$LAB_HOSTS"); do
+        on-host "$host" ctr --namespace k8s.io images import - <"$LAB_PREVIOUS/image.tar" >/dev/null
+    done
+}
+
+start_client() {  # NAME HOST: deploy/kubernetes/client.yaml, kept running.
+    sed -e "s/name: p2pkv-doctor/name: $1/" -e 's/args: \[doctor\]/command: [sleep, "3600"]/' \
+        -e "s/^  restartPolicy.*/&\n  nodeName: $2\n  terminationGracePeriodSeconds: 1/" \
+        deploy/kubernetes/client.yaml | kubectl apply -f - >/dev/null
+    kubectl wait --for=condition=Ready "pod/$1" --timeout=300s >/dev/null
+}
+
+restart_pod_on() {
+    kubectl delete "$(pod_on "$1")" >/dev/null
+    within 600 all_ready
+}
+
+free_memory() {
+    kubectl apply -f deploy/kubernetes/free-memory.yaml
+    kubectl rollout status daemonset/p2pkv-free-memory --timeout=300s
+    kubectl delete -f deploy/kubernetes/free-memory.yaml
+} >/dev/null

@@ -1,0 +1,82 @@
+# Builds the container images. No registry is asked: Debian's packages stand in for its images.
+
+build() {
+    unshare --mount buildah --root "$LAB_CACHE/layers/root" --runroot "$LAB_CACHE/layers/run" \
+        --storage-driver "${STORAGE_DRIVER:-overlay}" "$@"
+}
+
+make_base() { mmdebstrap --quiet --variant=minbase --format=tar trixie "$1"; }
+
+make_pause() {  # The image that holds a pod's namespaces.
+    local built
+    built=$(build from scratch)
+    echo 'int pause(void); int main(void) { for (;;) pause(); }' | cc -static -x c -o "$1" -
+    build add -q "$built" "$1" /pause
+    rm "$1"
+    build config --entrypoint '["/pause"]' --user 65535:65535 "$built"
+    build commit -q --rm "$built" "docker-archive:$1:pause:lab"
+}
+
+make_etcd() {  # Like etcd's own image, this has the three programs and no shell.
+    local built
+    mmdebstrap --quiet --variant=extract --include=etcd-server,etcd-client trixie "$1"
+    built=$(build from scratch)
+    build add -q "$built" "$1"/usr/bin/etcd{,ctl,utl} /usr/local/bin/
+    build add -q "$built" "$1"/usr/lib/x86_64-linux-gnu/lib{c.so.6,resolv.so.2} /lib/x86_64-linux-gnu/
+    build add -q "$built" "$1/usr/lib/x86_64-linux-gnu/ld-linux-x86-64.so.2" /lib64/
+    rm -rf --one-file-system "$1"
+    build config --cmd /usr/local/bin/etcd --env PATH=/usr/local/bin --workingdir /var/lib/etcd "$built"
+    build commit -q --rm "$built" "docker-archive:$1:etcd:lab"
+}
+
+make_compiled() {  # ARCHIVE [CHECKOUT [TAG]]: runs deploy/Dockerfile.
+    local checkout=${2:-.} name=p2pkv:${3:-lab} trust=() built
+    if ! build inspect --type image debian:trixie-slim >/dev/null 2>&1; then
+        built=$(build from scratch)
+        build add -q "$built" "$LAB_CACHE/base.tar" /
+        build commit -q --rm "$built" debian:trixie-slim
+    fi
+    if [[ ${PIP_CERT:-} ]]; then  # The build's pip trusts what the caller's does.
+        printf '[global]\ncert = /run/pip.crt\n' >"$LAB_CACHE/pip.conf"
+        trust=(-v "$PIP_CERT:/run/pip.crt:ro" -v "$LAB_CACHE/pip.conf:/etc/pip.conf:ro")
+    fi
+    build build -q --layers --isolation chroot --pull-never "${trust[@]}" \
+        -f "$checkout/deploy/Dockerfile" -t "$name" "$checkout"
+    build push -q "$name" "docker-archive:$1:$name"
+}
+
+make_image() {  # Replaces the modules in the compiled image, which takes seconds instead of minutes.
+    local built
+    built=$(build from -q "docker-archive:$LAB_CACHE/$compiled")
+    build run --isolation chroot --user 0 -v "$PWD/p2pkv:/mnt:ro" "$built" sh -ec '
+        cd /opt/p2pkv/lib/python3*/site-packages/p2pkv
+        find . -name "*.py" -delete -o -name "*.pyc" -delete
+        (cd /mnt; find . -name "*.py" -exec cp --parents -t "$OLDPWD" {} +)
+        python -P -m compileall -q "$PWD"'
+    build commit -q --rm "$built" "docker-archive:$1:p2pkv:lab"
+}
+
+prepare_image() {
+    need buildah
+    local inputs=(p2pkv deploy/Dockerfile pyproject.toml 'setup.*') compiled
+    compiled=compiled-$(checksum "${inputs[@]}" ':!p2pkv/*.py')-$(checksum '*/_build.py' '*/_version.py').tar
+    LAB_IMAGE=image-$(checksum "${inputs[@]}").tar
+    export LAB_IMAGE
+    once base.tar make_base
+    once "$compiled" make_compiled
+    once "$LAB_IMAGE" make_image
+}
+
+make_previous() {  # The checkout of the previous release, with its image in image.tar.
+    mkdir "$1"
+    git archive "$release" | tar -xC "$1"
+    make_compiled "$1/image.tar" "$1" previous
+}
+
+prepare_previous() {
+    local release
+    release=$(sed -n 's/^release=//p' scripts/test-upgrade)
+    git cat-file -e "$release^{commit}" || fail "commit $release is needed: git fetch --unshallow"
+    export LAB_PREVIOUS=$LAB_CACHE/release-$release
+    once "release-$release" make_previous
+}
