@@ -41,20 +41,39 @@ _loading: Final = threading.Lock()
 
 @cache
 def _load(files: Sequence[str]) -> str:
-    reasons = []
+    reasons, refusing = [], ""
     for file in files:
-        if not (why := lib.p2pkv_tls_load(file.encode())):
+        if why := lib.p2pkv_tls_load(file.encode()):
+            reasons.append(ffi.string(why).decode(errors="replace"))
+        elif _refuses_handshakes():
+            refusing = file
+        else:
             return ""
-        reasons.append(ffi.string(why).decode(errors="replace"))
-    return "; ".join(reasons)
+    if refusing:
+        return (
+            f"this host's {refusing} refuses TLS 1.3 with a pre-shared key and AES-128-GCM; allow "
+            "that in openssl.cnf (see MaxProtocol), or set OPENSSL_CONF to a file that does"
+        )
+    way_out = "install OpenSSL 3 or 4 (Debian: libssl3, Red Hat: openssl-libs)"
+    return f"this host has no usable libssl; {way_out}: {'; '.join(reasons)}"
+
+
+def _refuses_handshakes() -> bool:
+    """Tries a handshake in this process, since only that shows what the host's policy allows."""
+    try:
+        near, far = socket.socketpair()
+        with near, far:
+            client, node = Handshake(b"", b""), Handshake(b"", b"", accepts=True)
+            errors = [end.step(sock) for end, sock in 3 * [(client, near), (node, far)]]
+    except OSError:  # A lack of descriptors says nothing about libssl, and the answer is cached.
+        return False
+    return any(errors[-2:])
 
 
 def lack() -> str:
-    """Loads libssl. Returns "", or the end of a message that says that it is missing."""
+    """Loads libssl. Returns "", or the end of a message that says why it is unusable."""
     with _loading:
-        why = _load(LIBRARIES)
-    way_out = "install OpenSSL 3 or 4 (Debian: libssl3, Red Hat: openssl-libs)"
-    return why and f"this host has no usable libssl; {way_out}: {why}"
+        return _load(LIBRARIES)
 
 
 def check(encrypt: bool | str) -> None:
@@ -173,7 +192,7 @@ class Handshake:
         call it again when the socket is readable.
         """
         assert isinstance(sock, TlsSocket)
-        while error := self._step(sock):
+        while error := self.step(sock):
             if error == errno.EBADMSG:
                 raise PermissionError("the peer has not proved the cluster's key by TLS")
             if error == _native.CLOSED:
@@ -184,7 +203,8 @@ class Handshake:
         sock.tls = self._tls
         return b""
 
-    def _step(self, sock: socket.socket) -> int:
+    def step(self, sock: socket.socket) -> int:
+        """Answers what has arrived. Returns 0 once the handshake is done, and else an errno."""
         error: int = lib.p2pkv_tls_handshake(self._tls, sock.fileno())
         output = self._output()
         # A handshake's few bytes always fit into the buffer of a new connection.

@@ -5,6 +5,7 @@ import select
 import socket
 import ssl
 import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import compress, product
@@ -211,3 +212,12 @@ def test_a_client_that_requires_encryption_uses_rdma_only_on_a_trusted_fabric():
     fields = {"encrypt": True, "key_file": "k", "seeds": ["tcp://127.0.0.1:1"]}
     ways = [build(ClientConfig, fields | {"rdma_trusted": t}).ucx for t in (False, True)]
     assert ways == ["off", "auto"]
+
+
+@pytest.mark.processes
+def test_a_host_whose_policy_forbids_tls_1_3_is_told(tmp_path, monkeypatch):
+    sections = "[a]", "ssl_conf = b", "[b]", "system_default = c", "[c]", "MaxProtocol = TLSv1.2"
+    (tmp_path / "openssl.cnf").write_text("\n".join(["openssl_conf = a", *sections, ""]))
+    monkeypatch.setenv("OPENSSL_CONF", str(tmp_path / "openssl.cnf"))
+    program = "from p2pkv.transport import tls; print(tls.lack())"
+    assert "refuses TLS 1.3" in subprocess.check_output([sys.executable, "-c", program], text=True)
