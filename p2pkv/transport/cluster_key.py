@@ -210,6 +210,7 @@ class KeyFile:
     def __init__(self, path: str = "", *, exposed: bool = False) -> None:
         self.path = path and os.path.abspath(os.path.expanduser(path))
         self._exposed = exposed
+        self._has_tenants = False
         self._complaint = ""
         self.keys, tenant = self._read() if path else (KEYLESS, None)
         self.tenant = tenant
@@ -228,6 +229,21 @@ class KeyFile:
         if self.tenant is not None:
             why = f"is the key of the tenant {self.tenant.tenant!r}, and this needs the cluster's"
             raise ConfigError(f"{self}: {why}", "key_file")
+
+    def set_has_tenants(self, has_tenants: bool) -> None:
+        """Admits no peer without a key while the cluster has tenants, whatever the file says.
+
+        Raises ConfigError if there is no key, so that the node must not run.
+        """
+        self._has_tenants = has_tenants
+        if has_tenants:
+            if not self.path:
+                raise ConfigError(
+                    "key_file is not set, but the cluster has tenants, whose values anybody could "
+                    "then read: set it to the cluster's key (P2PKV_KEY_FILE)",
+                    "key_file",
+                )
+            self.keys = tuple(filter(None, self.keys))
 
     def reload(self) -> Keys:
         """Reads the file again, and returns the keys.
@@ -259,9 +275,10 @@ class KeyFile:
         except (OSError, ValueError) as e:
             why = getattr(e, "strerror", None) or str(e)
         else:
-            if not (self._exposed and None in keys):
+            if None not in keys or not (self._exposed or self._has_tenants):
                 return keys, tenant
-            why = "still admits peers without a key: run `p2pkv keys require`, or set insecure"
+            why = "still admits peers without a key: run `p2pkv keys require`, "
+            why += "as the cluster has tenants" if self._has_tenants else "or set insecure"
         raise ConfigError(f"{self}: {why}", "key_file")
 
     def _content(self) -> bytes:

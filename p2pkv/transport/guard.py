@@ -71,7 +71,11 @@ class AccessGuard:
         return self._file.keys
 
     def set_tenants(self, tenants: Tenants) -> None:
-        """Derives the keys of the tenants. Call it again when the cluster's keys have changed."""
+        """Derives the keys of the tenants. Call it again when the cluster's keys have changed.
+
+        Raises ConfigError if there are tenants, and the node has no key.
+        """
+        self._file.set_has_tenants(bool(tenants.present))
         self.tenants = tenants
         self._by_prefix = {tenant.prefix: tenant for tenant in tenants.present}
         self.tenant_keys = {

@@ -421,6 +421,9 @@ class _GuardedPeer(_Peer):
             if e.reason is Refusal.CROWDED:  # The peer must not take this for a wrong key.
                 self._unauthenticated.refuse(e.reason)
                 raise
+            if self._curve and not self._server.started:
+                # The peer may be a tenant, and a starting node has yet to learn of those.
+                raise ConnectionAbortedError("the node is starting") from None
             self._refuse(e.reason)
 
     def _admit(self, key: Key | None, said: bytes) -> None:

@@ -3,19 +3,21 @@
 import asyncio
 import os
 import socket
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 import zmq
 from keyside import NEW, OLD, OTHER, key_file
 from zmtpside import LIMITS, Listener, received
 
+from p2pkv.errors import ConfigError
+from p2pkv.protocol import tenants
 from p2pkv.testing.waiting import until
 from p2pkv.transport import guard, zmtp
 from p2pkv.transport.cluster_key import KeyFile
 from p2pkv.transport.datagrams import GossipSocket
 from p2pkv.transport.guard import AccessGuard
-from p2pkv.transport.zeromq import use_key
+from p2pkv.transport.zeromq import refusal_in, use_key
 from p2pkv.types import Member
 
 
@@ -191,3 +193,41 @@ async def test_gossip_sees_no_breach_while_the_key_changes(context, tmp_path, or
     finally:
         for gossip in both:
             gossip.close()
+
+
+TEAM = tenants.added(tenants.Tenants(), "team", bytes(5))
+
+
+async def test_a_tenant_is_refused_only_once_the_node_has_started(context, tmp_path):
+    server = zmtp.ServerSocket(LIMITS, guard=AccessGuard(KeyFile(key_file(tmp_path / "key", NEW))))
+    port = server.bind("127.0.0.1")
+
+    async def verdict():
+        events = zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_DISCONNECTED
+        with context.socket(zmq.DEALER) as dealer, dealer.get_monitor_socket(events) as monitor:
+            use_key(dealer, NEW.for_tenant(TEAM.present[0].prefix, 0, False))
+            dealer.reconnect_ivl = -1
+            dealer.connect(f"tcp://127.0.0.1:{port}")
+            event, _ = await received(monitor)
+            dealer.disable_monitor()
+            return refusal_in(event)
+
+    with closing(server):
+        assert not await verdict()
+        assert not server.guard.refused(guard.Refusal.WRONG_KEY)
+        server.start(lambda *_: None)
+        assert await verdict()
+
+
+def test_no_file_admits_peers_without_a_key_while_there_are_tenants(tmp_path, caplog):
+    file = KeyFile(key_file(tmp_path / "key", NEW, None))
+    access = AccessGuard(file)
+    access.set_tenants(TEAM)
+    assert (access.accepts(None), access.admits_token("")) == (False, False)
+    key_file(tmp_path / "key", OLD, None)
+    assert file.reload() == (NEW,)
+    assert "as the cluster has tenants" in caplog.text
+    access.set_tenants(tenants.without(TEAM, "team"))
+    assert file.reload() == (OLD, None)
+    with pytest.raises(ConfigError, match="the cluster has tenants"):
+        AccessGuard(KeyFile()).set_tenants(TEAM)
