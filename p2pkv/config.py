@@ -52,6 +52,7 @@ PORTS = ("control_port", "data_port", "gossip_port", "replication_port")
 TRIAL_MEMORY = "256MiB"
 """The memory of a node that is started only to try things out."""
 BY_DEFAULT = "the default"
+TENANT_FILE = "the tenant's key_file"
 RUNS_HERE = "the cluster that `p2pkv up` runs here"
 """The source that is reported for etcd's address when it was taken from a local ``p2pkv up``."""
 
@@ -770,11 +771,10 @@ def _from_tenant_file(merged: Source, environ: Mapping[str, str]) -> Source:
     file = key_syntax.tenant_file_at(path) if isinstance(path, str | Path) else None
     if file is None:
         return {}
-    origin = "the tenant's key_file"
-    found = {"cluster": GivenValue(file.cluster, origin)}
+    found = {"cluster": GivenValue(file.cluster, TENANT_FILE)}
     located = any(name.partition(".")[0] in ("etcd", "seeds") for name in merged)
     if file.seeds and not located and not local_state.endpoints(file.cluster, environ):
-        found["seeds"] = GivenValue(file.seeds, origin)
+        found["seeds"] = GivenValue(file.seeds, TENANT_FILE)
     return found
 
 

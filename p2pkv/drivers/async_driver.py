@@ -209,7 +209,8 @@ class AsyncDriver:
     async def _search(self, deadline_ns: int) -> Found:
         left = discovery.seconds_until(deadline_ns)
         if self._finding is None or self._finding.done():  # One search serves all calls.
-            self._finding = asyncio.create_task(discovery.find(self._config, deadline_ns))
+            config = self._shared.search_config()
+            self._finding = asyncio.create_task(discovery.find(config, deadline_ns))
         finding = self._finding
         done, _ = await asyncio.wait({finding}, timeout=left)
         if done and not finding.cancelled():

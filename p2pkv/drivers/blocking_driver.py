@@ -273,7 +273,7 @@ class SocketDriver:
         try:
             if not self._searching.acquire(timeout=discovery.seconds_until(deadline_ns)):
                 return discovery.too_late(self._config)
-            return discovery.find_blocking(self._config, deadline_ns)
+            return discovery.find_blocking(self._shared.search_config(), deadline_ns)
         finally:  # After an interrupt, only the lock knows whether it was taken.
             try:  # noqa: SIM105 (``suppress`` could be interrupted)
                 self._searching.release()

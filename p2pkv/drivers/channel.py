@@ -10,12 +10,13 @@ import os
 from asyncio import AbstractEventLoop
 from collections.abc import Collection, Iterable, Sequence
 from concurrent.futures import Executor
+from contextlib import suppress
 from typing import Any
 
 import zmq
 
 from p2pkv.clock import monotonic
-from p2pkv.config import ClientConfig
+from p2pkv.config import TENANT_FILE, ClientConfig, replace
 from p2pkv.drivers.calls import LATE, Call, Timeouts
 from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.drivers.direct import GET, NativeRoutes, Outcome, native_call
@@ -30,6 +31,8 @@ from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import WRITING
 from p2pkv.protocol.requests import OVERDUE, Hedge, Lost, Peer
+from p2pkv.settings.config_sources import origins
+from p2pkv.settings.key_syntax import tenant_file_at
 from p2pkv.transport import tls
 from p2pkv.transport.rdma import RdmaUse
 from p2pkv.transport.zeromq import (
@@ -76,6 +79,17 @@ class Shared:
         self.abandoned = Abandoned(router)
         self.id = new_client_id(NODE if member else self.key_file.session_mark or CLIENT)
         self.pid = os.getpid()
+
+    def search_config(self) -> ClientConfig:
+        """Returns the settings for a search for nodes. Seeds of a tenant's file are read again."""
+        first, config = self.key_file.tenant, self.config
+        # A configuration that came from another process does not know where its seeds are from.
+        if first and (config.seeds == first.seeds or origins(config).get("seeds") == TENANT_FILE):
+            now = tenant_file_at(self.key_file.path)
+            if now and config.seeds and now.prefix == first.prefix and now.seeds != config.seeds:
+                with suppress(ConfigError):
+                    return replace(config, seeds=now.seeds)
+        return config
 
     def check_process(self, kind: str) -> None:
         if os.getpid() != self.pid:
