@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import os
-import shutil
 import sys
-import tempfile
 from pathlib import Path
 from typing import Annotated
 
@@ -13,6 +11,7 @@ import typer
 
 from p2pkv.commands.output import USAGE, Failure, print_json, say
 from p2pkv.commands.parameters import File, Json
+from p2pkv.commands.secret_files import check_kind, write_secret
 from p2pkv.config import ClientConfig, load
 from p2pkv.transport.cluster_key import KEYLESS, Key, KeyFile, Keys, ids, render
 
@@ -28,6 +27,7 @@ _HAND_OUT = "Give the file to all nodes and clients as their key_file"
 def new(place: KeyPath = None, *, file: File = None, as_json: Json = False) -> None:
     """Create the key file of a new cluster. For a running cluster, use `p2pkv keys add`."""
     path = _path(place, file)
+    check_kind(path)
     if os.path.exists(path):
         raise Failure(f"{path} exists; `p2pkv keys add` changes its key", USAGE)
     try:
@@ -54,6 +54,7 @@ def add(
     missing --first only causes a warning.
     """
     path = _path(place, file)
+    check_kind(path)
     if not first and not os.path.exists(path):
         missing = f"{path} does not exist: correct the path, or pass --first for a first key"
         if sys.stdin.isatty():
@@ -111,28 +112,6 @@ def _keys_in(path: str) -> Keys:
     file = KeyFile(path)
     file.require_cluster_key()
     return file.keys
-
-
-def write_secret(path: str, content: str) -> None:
-    """Replaces a key file atomically.
-
-    Only its owner can read a new file. An existing file keeps its owner, group and mode.
-    """
-    target = Path(os.path.realpath(path))
-    try:
-        with tempfile.TemporaryDirectory(dir=target.parent) as private:
-            fresh = Path(private, target.name)
-            fresh.touch(0o600)
-            with fresh.open("w") as out:
-                out.write(content)
-                out.flush()
-                os.fsync(out)
-            if target.exists():
-                os.chown(fresh, target.stat().st_uid, target.stat().st_gid)
-                shutil.copymode(target, fresh)
-            fresh.replace(target)
-    except OSError as e:
-        raise Failure(f"cannot write {path}: {e.strerror}") from None
 
 
 def _report(path: str, as_json: bool, advice: str = "") -> None:

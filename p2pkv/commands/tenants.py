@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import secrets
 import sys
 import time
@@ -13,20 +12,15 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
-from p2pkv.commands.keys import write_secret
-from p2pkv.commands.output import UNREACHABLE, USAGE, Failure, print_json, print_table, say
+from p2pkv.commands.output import FAILED, USAGE, Failure, print_json, print_table, say
 from p2pkv.commands.parameters import Json, with_connection
-from p2pkv.config import ClientConfig, check_addresses
+from p2pkv.commands.tenant_files import TenantFiles, cluster_keys
+from p2pkv.config import ClientConfig
 from p2pkv.placement.records import View
 from p2pkv.protocol import tenants
 from p2pkv.protocol.tenants import Tenant, Tenants
-from p2pkv.settings.key_syntax import tenant_file_at
-from p2pkv.transport.cluster_key import NONE, KeyFile, Keys, render_for_tenant
 
 group = typer.Typer(no_args_is_help=True, help="Let several teams share the cluster.")
-
-POLL_S = 0.05
-SEEDS_MAX = 16
 
 
 def _share(flag: str, text: str) -> Any:
@@ -62,7 +56,7 @@ ClientSeeds = Annotated[
         "--client-seeds",
         metavar="TCP,...",
         help="The control endpoints that the key file gives its clients. Default: those of the "
-        "file that is replaced, else those of the present nodes.",
+        "file that is replaced while they answer, else those of the present nodes.",
     ),
 ]
 
@@ -90,6 +84,8 @@ def add(
     With --json, add, set, key, rotate and remove print {"tenant", "files", "pending"}. "pending"
     lists the nodes that have not confirmed the change.
     """
+    from p2pkv.commands import tenant_nodes
+
     fields = _fields(
         trusted,
         memory_min=memory_min,
@@ -97,9 +93,9 @@ def add(
         disk_min=disk_min or memory_min,
         disk_max=disk_max or memory_max,
     )
-    files = _KeyFiles(config, name, out, read_only_out, client_seeds)
+    files = TenantFiles(config, name, out, read_only_out, client_seeds)
     serial = secrets.token_bytes(tenants.SERIAL_BYTES)
-    _check_nodes(config, _view(config))
+    tenant_nodes.check_fit(config, _view(config))
     record = _change(config, lambda old: tenants.added(old, name, serial, **fields))
     _finish(config, record, record.named(name), files, as_json, "is added")
 
@@ -116,7 +112,8 @@ def show(config: ClientConfig, *, as_json: Json = False) -> None:
     elif not present:
         print("The cluster has no tenants; `p2pkv tenants add` adds one.")
     else:
-        columns = "tenant", "memory min>", "memory max>", "disk min>", "disk max>", "trusted", "key"
+        shares = "memory min>", "memory max>", "disk min>", "disk max>"
+        columns = "tenant", *shares, "trusted", "key", "rotated"
         print_table("", columns, map(_row, present))
 
 
@@ -132,13 +129,16 @@ def change(
     trusted: Trusted = None,
     as_json: Json = False,
 ) -> None:
-    """Change a tenant's shares, or whether it is trusted. Its key files stay valid."""
+    """Change a tenant's shares, or whether it is trusted. Its key files stay valid.
+
+    A share of the disk that is the same as that of the memory changes with it.
+    """
     fields = _fields(
         trusted, memory_min=memory_min, memory_max=memory_max, disk_min=disk_min, disk_max=disk_max
     )
     if not fields:
         raise Failure("name a share, --trusted or --no-trusted", USAGE)
-    record = _change(config, lambda old: tenants.changed(old, name, **fields))
+    record = _change(config, lambda old: tenants.with_shares(old, name, **fields))
     _finish(config, record, record.named(name), None, as_json, "is changed")
 
 
@@ -153,10 +153,12 @@ def key(
     as_json: Json = False,
 ) -> None:
     """Write a tenant's key file again. Every tenant needs that when the cluster's key changes."""
-    files = _KeyFiles(config, name, out, read_only_out, client_seeds)
+    from p2pkv.commands import tenant_nodes
+
+    files = TenantFiles(config, name, out, read_only_out, client_seeds)
     view = _view(config)
     tenant = view.tenants.named(name)
-    _check_key(config, view)
+    tenant_nodes.check_key(config, view)
     _finish(config, view.tenants, tenant, files, as_json, "is unchanged")
 
 
@@ -183,13 +185,12 @@ def rotate(
     if retire:
         if out or read_only_out:
             raise Failure("--retire writes no file; `p2pkv tenants key` does", USAGE)
-        files, fields, done = None, {"oldest_generation": tenant.generation}, "has only its new key"
+        files, fields, done = None, tenants.accepting(tenant.generation), "has only its new key"
     elif len(tenant.generations) > 1:
         raise Failure(f"{name} is in the middle of a rotation, which --retire ends", USAGE)
     else:
-        files = _KeyFiles(config, name, out, read_only_out, client_seeds)
-        _check_key(config, view)
-        fields = {"generation": tenant.generation + 1}
+        files = TenantFiles(config, name, out, read_only_out, client_seeds)
+        fields = tenants.accepting(_new_generation(config, view, tenant), tenant.generation)
         done = f"has a new key; the old one works until `p2pkv tenants rotate {name} --retire`"
 
     def rotated(old: Tenants) -> Tenants:
@@ -218,6 +219,23 @@ def remove(
     _finish(config, record, tenant, None, as_json, "is removed")
 
 
+@with_connection
+def check(config: ClientConfig, *, as_json: Json = False) -> None:
+    """Check that every node has applied all changes, and has erased the removed tenants.
+
+    The exit code is 1 if one has not. With --json: {"pending"}.
+    """
+    cluster_keys(config)
+    record = _view(config).tenants
+    pending = _pending(config, record, erasure=bool(record.removed))
+    if as_json:
+        print_json({"pending": pending})
+    elif not pending:
+        print("All changes of the tenants are complete.")
+    if pending:
+        raise typer.Exit(FAILED)
+
+
 COMMANDS: dict[str, Callable[..., None]] = {
     "add": add,
     "list": show,
@@ -225,6 +243,7 @@ COMMANDS: dict[str, Callable[..., None]] = {
     "key": key,
     "rotate": rotate,
     "remove": remove,
+    "check": check,
 }
 
 
@@ -240,20 +259,9 @@ def _fraction(name: str, text: str) -> float:
     except ValueError:
         percent = math.nan
     if not 0 <= percent <= 100:
-        raise Failure(f"--{name.replace('_', '-')} {text}: must be from 0% to 100%", USAGE)
+        sign = "" if text.endswith("%") else ", and the percent sign is missing"
+        raise Failure(f"--{name.replace('_', '-')} {text}: must be from 0% to 100%{sign}", USAGE)
     return percent / 100
-
-
-def _cluster_keys(config: ClientConfig) -> Keys:
-    file = KeyFile(config.key_file)
-    file.require_cluster_key()
-    if None in file.keys:
-        raise Failure(
-            "tenants need a cluster that requires its key, and that key as key_file: see "
-            "`p2pkv keys --help`",
-            USAGE,
-        )
-    return file.keys
 
 
 def _view(config: ClientConfig) -> View:
@@ -265,137 +273,64 @@ def _view(config: ClientConfig) -> View:
 def _change(config: ClientConfig, how: tenants.Change) -> Tenants:
     from p2pkv.commands import survey
 
-    _cluster_keys(config)
+    cluster_keys(config)
     _view(config)
     return survey.change(config, lambda authority: authority.change_tenants(how))
 
 
-def _labels(config: ClientConfig, view: View) -> dict[str, dict[str, str] | str]:
-    """Returns the labels of each registered node, or why it gives none."""
-    from p2pkv.commands import survey
+def _new_generation(config: ClientConfig, view: View, tenant: Tenant) -> int:
+    from p2pkv.commands import tenant_nodes
 
-    places = {node: record.control[0] for node, record in view.nodes.items() if record.control}
-    answers = survey.ask_nodes(config, list(places.values()))
-    said = {node: answers[place] for node, place in places.items()}
-    return {node: a.stats.labels if a.stats else a.reason for node, a in said.items()}
-
-
-def _check_key(config: ClientConfig, view: View) -> dict[str, dict[str, str] | str]:
-    """Raises Failure unless a node accepts the key, as files made from another are useless."""
-    labels = _labels(config, view)
-    if all(isinstance(said, str) for said in labels.values()):
-        why = next(iter(labels.values()), "no node is up")
-        raise Failure(f"nothing was changed: {why}", UNREACHABLE)
-    return labels
-
-
-def _check_nodes(config: ClientConfig, view: View) -> None:
-    """Raises Failure unless all nodes know tenants, and require the cluster's key.
-
-    Nodes that know no tenants cannot join a cluster that has some, so only the first tenant has to
-    wait for nodes that are away.
-    """
-    labels, is_first = _check_key(config, view), not view.tenants.present
-    holders = {m.node for v in view.buckets.values() for m in (v.record.primary, *v.record.in_sync)}
-    away = sorted((holders | view.restarting.keys()) - view.nodes.keys())
-    labels |= {str(node): "it is away" for node in away}
-    for node, said in labels.items():
-        if isinstance(said, str):
-            if is_first:
-                why = f"{node} cannot be asked whether it knows tenants: {said}"
-                raise Failure(f"nothing was changed: {why}", UNREACHABLE)
-        elif "tenants_version" not in said:
-            raise Failure(f"nothing was changed: {node} knows no tenants; upgrade it", USAGE)
-        elif NONE in said["keys"].split(","):
-            why = f"{node} admits peers without a key; finish with `p2pkv keys require`"
-            raise Failure(f"nothing was changed: {why}", USAGE)
-
-
-class _KeyFiles:
-    """The key files that a command is to write. Raises Failure for an unsuitable path."""
-
-    def __init__(
-        self,
-        config: ClientConfig,
-        name: str,
-        out: str | None,
-        read_only_out: str | None,
-        seeds: str | None,
-    ) -> None:
-        self._cluster, self._keys = config.cluster, _cluster_keys(config)
-        given = {False: out, True: read_only_out}
-        self.paths = {only: os.path.expanduser(path) for only, path in given.items() if path}
-        if not self.paths:
-            raise Failure("name the key file with --out or --read-only-out", USAGE)
-        if len(set(map(os.path.realpath, self.paths.values()))) < len(self.paths):
-            raise Failure("--out and --read-only-out must be different files", USAGE)
-        wanted = tuple(seeds.split(",")) if seeds else ()
-        if wanted:
-            check_addresses("--client-seeds", wanted, ("tcp",))
-        kept = {only: self._seeds_in(path, name, only) for only, path in self.paths.items()}
-        self._seeds = {only: wanted or old for only, old in kept.items()}
-
-    def _seeds_in(self, path: str, name: str, read_only: bool) -> tuple[str, ...]:
-        """Returns the seeds of the file that is replaced. Only the same kind of key may be."""
-        if not os.access(os.path.dirname(os.path.realpath(path)), os.W_OK):
-            raise Failure(f"cannot write {path}: its directory is missing or closed", USAGE)
-        if not os.path.exists(path) or not os.path.getsize(path):
-            return ()
-        old = tenant_file_at(path)
-        if not old or (old.cluster, old.tenant, old.read_only) != (self._cluster, name, read_only):
-            raise Failure(f"{path} exists, and is not such a key of {name}: name another", USAGE)
-        return old.seeds
-
-    def write(self, tenant: Tenant, view: View) -> None:
-        present = sorted(record.control[0] for record in view.nodes.values() if record.control)
-        for read_only, path in self.paths.items():
-            seeds = self._seeds[read_only] or present[:SEEDS_MAX]
-            write_secret(
-                path, render_for_tenant(self._keys, self._cluster, tenant, read_only, seeds)
-            )
-
-
-def _pending(config: ClientConfig, view: View, version: int) -> list[str]:
-    """Waits for the nodes to apply a version of the record, and returns those that have not."""
-    deadline = time.monotonic() + config.timeout_s
-    while True:
-        labels = _labels(config, view)
-        known = {n: s.get("tenants_version") for n, s in labels.items() if isinstance(s, dict)}
-        behind = [node for node, said in known.items() if int(said or -1) < version]
-        if not behind or time.monotonic() > deadline:
-            return sorted({*behind, *(labels.keys() - known.keys())})
-        time.sleep(POLL_S)
+    older = tenant_nodes.of_older_release(tenant_nodes.check_key(config, view))
+    if not older:
+        return tenants.next_generation(tenant, time.time(), secrets.SystemRandom())
+    say(
+        f"p2pkv: warning: version 0.3 runs on {', '.join(older)}, so the new key may be an earlier "
+        "one if etcd was ever restored from a backup; in that case, rotate again after the upgrade"
+    )
+    return tenant.generation + 1
 
 
 def _finish(
     config: ClientConfig,
     record: Tenants,
     tenant: Tenant,
-    files: _KeyFiles | None,
+    files: TenantFiles | None,
     as_json: bool,
     done: str,
 ) -> None:
     """Waits for the nodes, writes the key files, and prints the outcome."""
-    view = _view(config)
-    pending, paths = (
-        _pending(config, view, record.version),
-        [*files.paths.values()] if files else [],
-    )
+    pending = _pending(config, record, erasure=tenant.prefix in record.removed)
+    paths = [*files.paths.values()] if files else []
     if files:
-        files.write(tenant, view)
-    if pending:
-        say(f"p2pkv: warning: not confirmed by {', '.join(pending)}; see `p2pkv status`")
+        files.write(tenant, _view(config))
     if as_json:
         print_json({"tenant": _described(tenant), "files": paths, "pending": pending})
         return
-    print(f"The tenant {tenant.name} {done}.")
+    if pending and not files:
+        print(
+            f"The change of the tenant {tenant.name} is recorded, but not complete on "
+            f"{', '.join(pending)}. `p2pkv tenants check` tells when it is."
+        )
+    else:
+        print(f"The tenant {tenant.name} {done}.")
     for path in paths:
         print(f"Give {path} to its clients as their key_file.")
 
 
+def _pending(config: ClientConfig, record: Tenants, *, erasure: bool) -> list[str]:
+    """Waits for the nodes, and warns of each that has not applied the record."""
+    from p2pkv.commands import tenant_nodes
+
+    pending = tenant_nodes.pending(config, record.version, erasure=erasure)
+    for node, why in pending.items():
+        say(f"p2pkv: warning: not confirmed by {node}: {why}")
+    return list(pending)
+
+
 def _described(tenant: Tenant) -> dict[str, Any]:
     fields = msgspec.structs.asdict(tenant)
-    del fields["oldest_generation"]
+    del fields["oldest_generation"], fields["previous_generation"]
     return fields | {"prefix": tenant.prefix.hex(), "rotating": len(tenant.generations) > 1}
 
 
@@ -403,4 +338,11 @@ def _row(tenant: Tenant) -> tuple[str, ...]:
     shares = tenant.memory_min, tenant.memory_max, tenant.disk_min, tenant.disk_max
     state = "old and new accepted" if len(tenant.generations) > 1 else "one accepted"
     percents = (f"{100 * share:g}%" for share in shares)
-    return tenant.name, *percents, "yes" if tenant.trusted else "no", state
+    return tenant.name, *percents, "yes" if tenant.trusted else "no", state, _rotated(tenant)
+
+
+def _rotated(tenant: Tenant) -> str:
+    """Says when the key was rotated last, or how often if version 0.3 has counted that."""
+    if unix_time := tenant.generation // tenants.GENERATIONS_PER_S:
+        return time.strftime("%Y-%m-%d %H:%M", time.localtime(unix_time))
+    return {0: "never", 1: "once"}.get(tenant.generation, f"{tenant.generation} times")

@@ -8,9 +8,12 @@ Under ``/p2pkv/<cluster>:disk/<id>/``::
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from p2pkv.disk.folders import Testimony
 from p2pkv.etcd.client import EtcdClient, get
-from p2pkv.placement.etcd_view import ROOT
+from p2pkv.placement.etcd_view import ROOT, Keys
+from p2pkv.types import NodeId
 
 
 class DiskBoard:
@@ -19,6 +22,7 @@ class DiskBoard:
     def __init__(self, client: EtcdClient, cluster: str) -> None:
         self._client = client
         self._prefix = ROOT + cluster.encode() + b":disk"
+        self._keys = Keys(cluster)
 
     def _key(self, node: str, name: bytes) -> bytes:
         return b"/".join((self._prefix, node.encode(), name))
@@ -32,6 +36,19 @@ class DiskBoard:
         return Testimony(
             receipts[0].mod_revision if receipts else 0, failed[0].value if failed else b""
         )
+
+    async def keepers(self, nodes: Iterable[NodeId]) -> list[NodeId]:
+        """Returns those of the nodes whose last boot may have left values in memory or on disk.
+
+        Such a boot has taken a receipt. A node that is forgotten gets a newer boot, which has none.
+        """
+        found = []
+        for node in nodes:
+            testimony = await self.testimony(node)
+            boot = await self._client.get(self._keys.boot(node))
+            if testimony and boot and testimony.receipt > boot.mod_revision:
+                found.append(node)
+        return found
 
     async def new_receipt(self, node: str) -> int:
         return await self._client.put(self._key(node, b"receipt"), b"")

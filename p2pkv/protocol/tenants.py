@@ -12,7 +12,10 @@ them is the brace of a tag.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from random import Random
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -29,6 +32,9 @@ TENANTS_MAX: Final = 127
 
 ROUNDING: Final = 1e-9
 """Shares that are meant to add up to 1 may exceed it by this much."""
+
+GENERATIONS_PER_S: Final = 1 << 20
+"""A new generation is the Unix time in this unit, which readers of JSON still hold exactly."""
 
 Count = Annotated[int, Limit(ge=0, lt=1 << 62)]
 Prefix = Annotated[bytes, Limit(min_length=PREFIX_BYTES, max_length=PREFIX_BYTES)]
@@ -90,22 +96,34 @@ class Tenant(msgspec.Struct, frozen=True, kw_only=True):
     trusted: bool = False
     """True if the tenant may use shared memory and RDMA, which open a node's whole memory."""
     generation: Count = 0
-    """The number of times that the tenant's key was rotated. Its secrets are derived from this."""
+    """The number from which the secrets of the newest key are derived. See ``next_generation``."""
     oldest_generation: Count = 0
-    """The oldest generation that is accepted. It is one behind during a rotation."""
+    """The oldest generation that nodes of 0.3 accept. They demand that it is at most one behind."""
+    previous_generation: Count | None = None
+    """The old generation during a rotation, if it is further behind. Version 0.3 ignores and drops
+    this field, which can only retire the old key early."""
 
     def __post_init__(self) -> None:
         if not is_prefix(self.prefix):
             raise ValueError("the prefix is not that of a tenant")
-        if self.memory_min > self.memory_max or self.disk_min > self.disk_max:
-            raise ValueError("a guaranteed share must not exceed the greatest share")
-        if self.generation - self.oldest_generation not in (0, 1):
+        for kind in ("memory", "disk"):
+            if (least := getattr(self, f"{kind}_min")) > (most := getattr(self, f"{kind}_max")):
+                raise ValueError(
+                    f"--{kind}-min would be {100 * least:g}% and --{kind}-max {100 * most:g}%, but "
+                    "a guaranteed share must not exceed the greatest share: give both"
+                )
+        behind, previous = self.generation - self.oldest_generation, self.previous_generation
+        if behind not in (0, 1) or (
+            previous is not None and (behind or previous >= self.generation)
+        ):
             raise ValueError("one or two generations of the key must be accepted")
 
     @property
-    def generations(self) -> range:
+    def generations(self) -> tuple[int, ...]:
         """The generations of the key that are accepted, newest first."""
-        return range(self.generation, self.oldest_generation - 1, -1)
+        if self.previous_generation is not None:
+            return self.generation, self.previous_generation
+        return tuple(range(self.generation, self.oldest_generation - 1, -1))
 
     @property
     def slot(self) -> int:
@@ -133,7 +151,7 @@ class Tenants(msgspec.Struct, frozen=True, kw_only=True):
             if (total := sum(getattr(t, f"{kind}_min") for t in present)) > 1 + ROUNDING:
                 raise ValueError(
                     f"the guaranteed shares of the {kind} would add up to {100 * total:g}%, "
-                    "and must not exceed 100%"
+                    f"and must not exceed 100%: lower --{kind}-min, of this tenant or another"
                 )
 
     def named(self, name: str) -> Tenant:
@@ -153,6 +171,8 @@ def added(tenants: Tenants, name: str, serial: bytes, **fields: Any) -> Tenants:
     The tenant gets the slot that has been free the longest, since nodes may still be erasing the
     values of the slot's last owner. Repeating the change with the same ``serial`` does nothing.
     """
+    if not re.fullmatch(types.NAME, name):
+        raise InvalidArgument(f"the tenant's name {name!r} must be {types.NAME_IN_WORDS}")
     for tenant in tenants.present:
         if tenant.name == name:
             if tenant.prefix == prefix_of(tenant.slot, serial):
@@ -172,6 +192,42 @@ def changed(tenants: Tenants, name: str, **fields: Any) -> Tenants:
     old = tenants.named(name)
     new = msgspec.structs.asdict(old) | fields
     return _next(tenants, [new if t is old else t for t in tenants.present], tenants.removed)
+
+
+def with_shares(tenants: Tenants, name: str, **fields: Any) -> Tenants:
+    """Does what ``changed`` does, and lets each share of the disk that was the memory's follow it.
+
+    A share that is given does not follow, and none does if the result would be invalid.
+    """
+    old = tenants.named(name)
+    following = {
+        disk: fields[memory]
+        for memory, disk in (("memory_min", "disk_min"), ("memory_max", "disk_max"))
+        if memory in fields and getattr(old, disk) == getattr(old, memory)
+    }
+    with suppress(InvalidArgument):
+        return changed(tenants, name, **following | fields)
+    return changed(tenants, name, **fields)
+
+
+def next_generation(tenant: Tenant, unix_time: float, chance: Random) -> int:
+    """Returns a generation that the tenant has never had, even if etcd has lost some rotations.
+
+    A counter would repeat itself after a restore, and so hand out a retired key. The time also puts
+    the new generation above the lost ones, as ``merged`` needs. Chance covers a wrong clock.
+    """
+    least = max(tenant.generation + GENERATIONS_PER_S, int(unix_time * GENERATIONS_PER_S))
+    return least + chance.randrange(GENERATIONS_PER_S)
+
+
+def accepting(newest: int, previous: int | None = None) -> dict[str, int | None]:
+    """Returns the fields of a tenant of whose key these generations are accepted."""
+    is_adjacent = previous == newest - 1
+    return {
+        "generation": newest,
+        "oldest_generation": previous if is_adjacent else newest,
+        "previous_generation": None if is_adjacent else previous,
+    }
 
 
 def without(tenants: Tenants, name: str) -> Tenants:
@@ -197,19 +253,21 @@ def merged(known: Tenants, found: Tenants) -> Tenants:
     removed returns, and no key that either has retired.
     """
     newer, older = (known, found) if known.version > found.version else (found, known)
-    removed = tuple(dict.fromkeys((*newer.removed, *older.removed)))
-    others, gone = {t.prefix: t for t in older.present}, set(removed)
-    present = tuple(
-        _with_newest_keys(t, others.get(t.prefix, t)) for t in newer.present if t.prefix not in gone
-    )
-    if (present, removed) == (newer.present, newer.removed):
-        return newer
-    return Tenants(version=newer.version + 1, present=present, removed=removed)
+    return with_revocations(newer, older)
+
+
+def with_revocations(tenants: Tenants, other: Tenants) -> Tenants:
+    """Returns the record with the removals and the rotations of another one."""
+    removed = tuple(dict.fromkeys((*tenants.removed, *other.removed)))
+    others, gone = {t.prefix: t for t in other.present}, set(removed)
+    staying = (t for t in tenants.present if t.prefix not in gone)
+    present = tuple(_with_newest_keys(t, others.get(t.prefix, t)) for t in staying)
+    if (present, removed) == (tenants.present, tenants.removed):
+        return tenants
+    return Tenants(version=tenants.version + 1, present=present, removed=removed)
 
 
 def _with_newest_keys(tenant: Tenant, other: Tenant) -> Tenant:
-    return msgspec.structs.replace(
-        tenant,
-        generation=max(tenant.generation, other.generation),
-        oldest_generation=max(tenant.oldest_generation, other.oldest_generation),
-    )
+    oldest = max(tenant.generations[-1], other.generations[-1])
+    valid = {g for g in (*tenant.generations, *other.generations) if g >= oldest}
+    return msgspec.structs.replace(tenant, **accepting(*sorted(valid, reverse=True)[:2]))

@@ -11,9 +11,11 @@ from p2pkv.config import ClientConfig, NodeConfig, build
 from p2pkv.drivers.blocking_driver import SocketDriver
 from p2pkv.errors import ConfigError
 from p2pkv.operations.routing import Router
-from p2pkv.placement.records import View
+from p2pkv.placement.authority import Authority
+from p2pkv.placement.records import FORMAT_WITH_TENANTS, Meta, View
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Answer, Exchange, Operation, Reply, Request
+from p2pkv.server import revocations
 from p2pkv.server.listeners import Listeners
 from p2pkv.server.sessions import Sessions
 from p2pkv.transport.cluster_key import KeyFile, ids
@@ -22,6 +24,19 @@ log = logging.getLogger("p2pkv.node")
 
 RELOAD_S = 0.5
 ASKED_MAX = 3
+
+
+async def prepare(config: NodeConfig, file: KeyFile, authority: Authority, meta: Meta) -> None:
+    """Settles which keys count, before a node touches its kept memory or binds a port.
+
+    Raises ConfigError if the node must not join with its key, or without one.
+    """
+    file.set_has_tenants(meta.format_version == FORMAT_WITH_TENANTS)
+    if file.path:
+        view = await authority.load()
+        await asyncio.to_thread(check_fit, config, view)
+        copies = await asyncio.to_thread(revocations.saved, config.cluster, meta.fingerprint)
+        await revocations.write_back(authority, copies, view.tenants)
 
 
 def check_fit(config: NodeConfig, view: View) -> None:

@@ -164,7 +164,7 @@ class Metrics:
         return wire.NodeStats(self.cluster_view.me, shown, of_node | self.of_tenant(tenant))
 
     def _labels(self, now: int) -> dict[str, str]:
-        fabric, entries = self.fabric, self.detector.entries()
+        fabric, entries, tier = self.fabric, self.detector.entries(), self.store.tier
         return {
             "version": __version__,
             "endpoint": self.listeners.control_endpoint,
@@ -174,6 +174,7 @@ class Metrics:
             "ucx": (Ability.NONE if fabric is None else fabric.ability).name.lower(),
             "keys": ",".join(ids(self.listeners.guard.keys)),
             "tenants_version": str(self.listeners.guard.tenants.version),
+            "tenants_erasing": str(self.store.erasing or bool(tier and tier.erasing)).lower(),
             "encrypt": str(self.config.encrypt).lower(),
             "planner": str(self.cluster_view.view.planner == self.cluster_view.me).lower(),
             "serving": str(self.may_serve(now)).lower(),

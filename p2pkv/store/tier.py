@@ -112,6 +112,12 @@ class Tier:
                     disk.invalidate_range(bucket, prefix)
         self._erased, self._slots = set(tenants.removed), list(present)
 
+    @property
+    def erasing(self) -> bool:
+        """True while the disk has valid blocks of removed tenants."""
+        slots = set(map(slot_of, self._erased)).difference(self._slots)
+        return any(map(self.disk.tenant_bytes, slots))
+
     def tenant_bytes(self) -> dict[int, int]:
         """Returns by slot what each tenant's blocks count against its shares."""
         return {slot: self.disk.tenant_bytes(slot) for slot in self._slots}

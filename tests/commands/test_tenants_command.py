@@ -2,20 +2,28 @@
 
 import asyncio
 import json
+import os
 import stat
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 from clusters import Cluster
 from keyside import NEW, OLD, OTHER, key_file, load
 from typer.testing import CliRunner
+from ways import Blocking
 
 from p2pkv import Client, Node
 from p2pkv.cli import app
+from p2pkv.commands import survey
+from p2pkv.config import ClientConfig
+from p2pkv.config import load as load_config
 from p2pkv.errors import ClusterMismatch, ConfigError
-from p2pkv.placement.records import FORMAT_VERSION, FORMAT_WITH_TENANTS
+from p2pkv.placement.authority import EtcdAuthority
+from p2pkv.placement.records import FORMAT_VERSION, FORMAT_WITH_TENANTS, NodeRecord
 from p2pkv.protocol import tenants
 from p2pkv.testing.etcd import restore
+from p2pkv.testing.waiting import TIMEOUT_S
 from p2pkv.transport.cluster_key import KeyFile, ids
 
 pytestmark = pytest.mark.processes
@@ -30,6 +38,7 @@ def cluster(tmp_path_factory):
 
 def invoke(cluster, *words, key=None):
     where = [f"--cluster={cluster.name}", f"--etcd-endpoints={cluster.etcd.endpoints[0]}"]
+    where.append(f"--timeout={TIMEOUT_S}")
     key = cluster["n0"].config.key_file if key is None else key
     return CliRunner().invoke(app, ["tenants", *map(str, words), *where, f"--key-file={key}"])
 
@@ -64,7 +73,7 @@ def test_a_tenant_is_added_changed_and_removed(cluster, tmp_path):
     run(cluster, "set", "a", "--memory-min=12.5%", "--trusted")
     (listed,) = run(cluster, "list")["tenants"]
     names = "memory_min", "memory_max", "disk_min", "disk_max", "trusted"
-    assert [listed[name] for name in names] == [0.125, 0.6, 0.25, 0.8, True]
+    assert [listed[name] for name in names] == [0.125, 0.6, 0.125, 0.8, True]
     assert "12.5%" in invoke(cluster, "list").stdout
     run(cluster, "remove", "a")
     assert run(cluster, "list") == {"tenants": []}
@@ -85,7 +94,12 @@ async def test_what_is_refused_changes_nothing(cluster, tmp_path):
         before = cluster.view().tenants
         assert "add up to 110%" in refused("add", "c", "--memory-min=40%", *new)
         assert "must not exceed the greatest" in refused("set", "b", "--memory-max=60%")
-        assert "from 0% to 100%" in refused("set", "b", "--memory-min=0.5")
+        assert "percent sign is missing" in refused("set", "b", "--memory-min=0.5")
+        assert "--disk-min" in refused("add", "c", "--memory-min=30%", "--disk-max=0%", *new)
+        assert "must be 1 to 64 of" in refused("add", "c d", *new)
+        os.mkfifo(pipe := tmp_path / "pipe")
+        assert "regular file" in refused("add", "c", *new, "--read-only-out", pipe)
+        assert "cannot write" in refused("rotate", "b", "--out", tmp_path / "none" / "b.key")
         assert "exists already" in refused("add", "b", *new)
         assert "no tenant 'c'" in refused("remove", "c")
         assert "--out" in refused("add", "c")
@@ -94,15 +108,15 @@ async def test_what_is_refused_changes_nothing(cluster, tmp_path):
         assert "needs the cluster's" in refused("set", "b", "--trusted", key=file)
         assert "requires its key" in refused("add", "c", *new, key="")
         assert "has another" in refused("add", "c", *new, key=key_file(tmp_path / "other", OTHER))
-        accept(cluster, OLD, None)
-        strict = key_file(tmp_path / "strict", OLD)
-        assert "n0 admits peers without a key" in refused("add", "c", *new, key=strict)
-        accept(cluster, OLD)
         for command in "add", "require", "token":
             assert CliRunner().invoke(app, ["keys", command, str(file)]).exit_code == 2
         assert cluster.view().tenants == before
         assert not (tmp_path / "new.key").exists()
         run(cluster, "remove", "b")
+        accept(cluster, OLD, None)
+        strict = key_file(tmp_path / "strict", OLD)
+        assert "n0 admits peers without a key" in refused("add", "c", *new, key=strict)
+        accept(cluster, OLD)
 
     await asyncio.to_thread(try_all)
     with pytest.raises(ConfigError, match="needs the cluster's"):
@@ -156,3 +170,57 @@ def test_a_restore_of_etcd_brings_back_no_tenant_and_no_key(cluster, tmp_path):
         kv.get("k")
     with cluster.client(key_file=str(late), timeout=30) as kv:
         assert kv.get("k") is None
+
+
+@pytest.fixture
+def keeping(tmp_path, monkeypatch):
+    """Returns the settings of nodes that keep their memory, and have a state of their own."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    return {"key_file": key_file(tmp_path / "key", OLD), "bucket_count": 4, "on_stop": "keep"}
+
+
+def start(cluster, name, **changes):
+    cluster[name].start(**changes)
+    cluster.wait(lambda: cluster[name].serves, f"{name} serves")
+
+
+def test_a_change_is_not_complete_while_a_node_is_away(keeping):
+    with Cluster(2, **keeping) as cluster:
+        cluster.add_tenant("team", generation=1)
+        cluster["n1"].terminate()
+        assert run(cluster, "rotate", "team", "--retire")["pending"] == ["n1"]
+        assert "not complete on n1" in invoke(cluster, "remove", "team").stdout
+        assert invoke(cluster, "check").exit_code == 1
+        start(cluster, "n1")
+        assert run(cluster, "check") == {"pending": []}
+
+
+def test_a_node_without_buckets_may_have_values_until_it_is_forgotten(keeping):
+    with Cluster(1, **keeping) as cluster:
+        cluster.add_tenant("team")
+
+        async def stop_long_ago():
+            async with EtcdAuthority(cluster.etcd_config(), cluster.name) as authority:
+                await authority.register("old", NodeRecord(boot=0, control=(), weight=0))
+                await authority.disks.new_receipt("old")
+                await authority.deregister()
+
+        asyncio.run(stop_long_ago())
+        assert run(cluster, "remove", "team")["pending"] == ["old"]
+        survey.change(cluster.client_config(), lambda authority: authority.forget("old"))
+        assert run(cluster, "check") == {"pending": []}
+
+
+def test_files_and_running_clients_follow_the_nodes_to_other_addresses(keeping, tmp_path):
+    file = str(tmp_path / "team.key")
+    with Cluster(1, **keeping) as cluster:
+        run(cluster, "add", "team", "--out", file)
+        config = load_config(ClientConfig, {"key_file": file, "timeout_s": TIMEOUT_S}, environ={})
+        with Client.from_config(config) as kv, closing(Blocking(config)) as other:
+            kv.put("k", b"v")
+            assert other.get("k") == b"v"
+            cluster["n0"].terminate()
+            start(cluster, "n0", bind="127.0.0.2")
+            assert "no node answers at" in invoke(cluster, "key", "team", "--out", file).stderr
+            assert KeyFile(file).tenant.seeds == cluster.view().nodes["n0"].control
+            assert kv.get("k") == other.get("k") == b"v"

@@ -1,5 +1,7 @@
 """The record of the tenants, their key files, and the division of what a node has."""
 
+from random import Random
+
 import msgspec
 import pytest
 from hypothesis import given
@@ -70,6 +72,51 @@ def test_a_change_to_a_restored_record_undoes_no_removal_and_no_rotation():
     assert list(merged.named("b").generations) == [2]
     assert merged.version > found.version
     assert tenants.merged(known, merged) == tenants.merged(found, merged) == merged
+
+
+def rotated(record, unix_time, seed=0):
+    tenant = record.named("a")
+    new = tenants.next_generation(tenant, unix_time, Random(seed))
+    return tenants.changed(record, "a", **tenants.accepting(new, tenant.generation))
+
+
+def retired(record):
+    return tenants.changed(record, "a", **tenants.accepting(record.named("a").generation))
+
+
+@pytest.mark.parametrize("later", [2e9 + 60, 2e9, 0])
+def test_a_rotation_after_a_restore_makes_a_new_key_whatever_the_clock_says(later):
+    leaked = retired(rotated(TWO, 2e9))
+    known, again = retired(rotated(leaked, 2e9)), rotated(TWO, later, seed=1)
+    assert leaked.named("a").generation not in again.named("a").generations
+    for merged in tenants.merged(known, again), tenants.merged(again, known):
+        accepted = merged.named("a").generations
+        assert accepted[-1] == known.named("a").generation
+        assert (again.named("a").generation in accepted) == (later > 2e9)
+
+
+def test_the_previous_release_finds_only_the_new_key_in_a_rotation():
+    record = rotated(TWO, 2e9)
+    assert record.named("a").generations[1:] == (0,)
+    assert tenants.merged(TWO, record) == record
+    fields = msgspec.to_builtins(record)
+    del fields["present"][0]["previous_generation"]
+    assert msgspec.convert(fields, Tenants).present == retired(record).present
+
+
+@pytest.mark.parametrize(
+    ("before", "change", "disk"),
+    [
+        ({}, {"memory_min": 0.2, "memory_max": 0.6}, (0.2, 0.6)),
+        ({"memory_min": 0.9, "disk_min": 0.9}, {"memory_min": 0.1}, (0.1, 1)),
+        ({"disk_min": 0.3}, {"memory_min": 0.1}, (0.3, 1)),
+        ({}, {"memory_min": 0.2, "disk_min": 0}, (0, 1)),
+        ({"disk_max": 0}, {"memory_min": 0.2}, (0, 0)),
+    ],
+)
+def test_shares_of_the_disk_follow_the_memorys_unless_they_are_their_own(before, change, disk):
+    tenant = tenants.with_shares(add(Tenants(), "a", **before), "a", **change).named("a")
+    assert (tenant.disk_min, tenant.disk_max) == disk
 
 
 @given(EDITS)

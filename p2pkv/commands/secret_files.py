@@ -1,0 +1,65 @@
+"""Writes key files, and finds out beforehand whether that will work."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from p2pkv.commands.output import FAILED, USAGE, Failure
+
+
+def check_kind(path: str) -> None:
+    """Raises Failure unless the path names a regular file, or nothing yet. Links are followed."""
+    try:
+        is_regular = stat.S_ISREG(os.stat(path).st_mode)
+    except FileNotFoundError:
+        is_regular = path != "-" and not path.endswith("/")
+    except OSError as e:
+        raise Failure(f"cannot write {path}: {e.strerror}", USAGE) from None
+    if not is_regular:
+        raise Failure(
+            f"cannot write {path}: a key goes only into a regular file, and never to a device, a "
+            "pipe or the output; name a file",
+            USAGE,
+        )
+
+
+def check_writable(path: str) -> None:
+    """Takes every step of ``write_secret`` but the last, and raises Failure if one fails."""
+    with _replacement(path, "This takes a block, which a full drive refuses.", USAGE):
+        pass
+
+
+def write_secret(path: str, content: str) -> None:
+    """Replaces a key file atomically. Raises Failure.
+
+    Only its owner can read a new file. An existing file keeps its owner, group and mode.
+    """
+    with _replacement(path, content, FAILED) as (fresh, target):
+        fresh.replace(target)
+
+
+@contextmanager
+def _replacement(path: str, content: str, exit_code: int) -> Iterator[tuple[Path, Path]]:
+    """Yields a temporary file with the content, and the file that it is ready to replace."""
+    check_kind(path)
+    target = Path(os.path.realpath(path))
+    try:
+        with tempfile.TemporaryDirectory(dir=target.parent) as private:
+            fresh = Path(private, target.name)
+            fresh.touch(0o600)
+            with fresh.open("w") as out:
+                out.write(content)
+                out.flush()
+                os.fsync(out)
+            if target.exists():
+                os.chown(fresh, target.stat().st_uid, target.stat().st_gid)
+                shutil.copymode(target, fresh)
+            yield fresh, target
+    except OSError as e:
+        raise Failure(f"cannot write {path}: {e.strerror}", exit_code) from None

@@ -1,0 +1,97 @@
+"""Asks the nodes whether they are fit for a change of the tenants, and have made it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Mapping
+
+from p2pkv.commands import survey
+from p2pkv.commands.output import UNREACHABLE, USAGE, Failure
+from p2pkv.config import ClientConfig
+from p2pkv.placement.planner import holders
+from p2pkv.placement.records import View
+from p2pkv.transport.cluster_key import NONE
+
+POLL_S = 0.1
+AWAY = "it is away"
+BEHIND = "it has not heard of the change from etcd"
+ERASING = "it is still erasing"
+
+Labels = Mapping[str, Mapping[str, str] | str]
+"""The labels of each node, or why it gives none."""
+
+
+def _labels(config: ClientConfig, view: View) -> Labels:
+    """Asks the registered nodes. Those that have buckets or are awaited back count as away."""
+    places = {node: record.control[0] for node, record in view.nodes.items() if record.control}
+    answers = survey.ask_nodes(config, list(places.values()))
+    said = {str(node): answers[place] for node, place in places.items()}
+    expected = {member.node for member in holders(view)} | view.restarting.keys()
+    away = {str(node): AWAY for node in sorted(expected - view.nodes.keys())}
+    return {node: a.stats.labels if a.stats else a.reason for node, a in said.items()} | away
+
+
+def check_key(config: ClientConfig, view: View) -> Labels:
+    """Raises Failure unless a node accepts the key, as files made from another are useless."""
+    labels = _labels(config, view)
+    if all(isinstance(said, str) for said in labels.values()):
+        why = next((said for said in labels.values() if said != AWAY), "no node is up")
+        raise Failure(f"nothing was changed: {why}", UNREACHABLE)
+    return labels
+
+
+def check_fit(config: ClientConfig, view: View) -> None:
+    """Raises Failure unless all nodes know tenants, and require the cluster's key.
+
+    Nodes that know no tenants cannot join a cluster that has some, so only the first tenant has to
+    wait for nodes that are away.
+    """
+    for node, said in check_key(config, view).items():
+        if isinstance(said, str):
+            if not view.tenants.present:
+                why = f"{node} cannot be asked whether it knows tenants: {said}"
+                raise Failure(f"nothing was changed: {why}", UNREACHABLE)
+        elif "tenants_version" not in said:
+            raise Failure(f"nothing was changed: {node} knows no tenants; upgrade it", USAGE)
+        elif NONE in said["keys"].split(","):
+            why = f"{node} admits peers without a key; finish with `p2pkv keys require`"
+            raise Failure(f"nothing was changed: {why}", USAGE)
+
+
+def of_older_release(labels: Labels) -> list[str]:
+    """Returns the nodes of 0.3, which accept two generations of a key only if they are adjacent."""
+    return [n for n, s in labels.items() if not isinstance(s, str) and "tenants_erasing" not in s]
+
+
+def unconfirmed(labels: Labels, versions: Collection[int], erasure: bool) -> dict[str, str]:
+    """Returns the nodes that have applied none of these versions of the record, with the reason.
+
+    With ``erasure``, a node also has to have erased the values of removed tenants.
+    """
+    reasons = {}
+    for node, said in labels.items():
+        if isinstance(said, str):
+            reasons[node] = said
+        elif int(said.get("tenants_version", -1)) not in versions:
+            reasons[node] = BEHIND
+        elif erasure and said.get("tenants_erasing") == "true":
+            reasons[node] = ERASING
+    return reasons
+
+
+def pending(config: ClientConfig, version: int, *, erasure: bool) -> dict[str, str]:
+    """Waits for the nodes to apply a version of the record, and returns the ``unconfirmed``."""
+    deadline = time.monotonic() + config.timeout_s
+    while True:
+        view = survey.read_view(config)
+        # A version above etcd's is from before a restore, and says nothing of this change.
+        versions = range(version, view.tenants.version + 1)
+        reasons = unconfirmed(_labels(config, view), versions, erasure)
+        if {BEHIND, ERASING}.isdisjoint(reasons.values()) or time.monotonic() > deadline:
+            break
+        time.sleep(POLL_S)
+    if erasure:  # A node whose buckets have moved on may still have their values.
+        absent = view.boots.keys() - view.nodes.keys()
+        keepers = survey.change(config, lambda authority: authority.disks.keepers(absent))
+        reasons |= dict.fromkeys(keepers, AWAY)
+    return dict(sorted(reasons.items()))

@@ -1,0 +1,97 @@
+"""Remembers removed tenants and retired keys outside etcd, so that no backup brings them back.
+
+Running nodes write the tenants' record back by themselves (``placement/write_back.py``). For a
+restore while none runs, each node has a copy of the record in a file on its host.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import tempfile
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import reduce
+from glob import glob
+from pathlib import Path
+
+import msgspec
+
+from p2pkv.config import NodeConfig
+from p2pkv.errors import ConfigError
+from p2pkv.host import SHM_DIRECTORY, local_state
+from p2pkv.placement.authority import Authority
+from p2pkv.protocol.tenants import Tenants, with_revocations
+
+log = logging.getLogger("p2pkv.node")
+
+
+def save(config: NodeConfig, fingerprint: str, tenants: Tenants) -> None:
+    """Replaces the node's copy of the record, if that revokes anything. A failure is logged.
+
+    The file is not synced, because the event loop must not wait for a drive.
+    """
+    if not (tenants.removed or any(tenant.generation for tenant in tenants.present)):
+        return
+    failures = []
+    for folder in _folders(config.cluster):
+        try:
+            _replace(folder / _file_name(fingerprint, config.node_id), msgspec.json.encode(tenants))
+        except OSError as e:
+            failures.append(f"{folder}: {e.strerror}")
+        else:
+            return
+    log.warning(
+        "this node cannot note which keys were retired (%s); set XDG_STATE_HOME to a writable "
+        "directory",
+        "; ".join(failures),
+    )
+
+
+def saved(cluster: str, fingerprint: str) -> list[Tenants]:
+    """Returns the copies of all nodes of this host, since a node may return under another id."""
+    records = []
+    for folder in _folders(cluster):
+        for name in glob(_file_name(fingerprint, "*"), root_dir=folder):
+            path = folder / name
+            try:
+                # Anybody may write to shared memory, and must not remove a tenant that way.
+                if path.lstat().st_uid == os.geteuid():
+                    records.append(msgspec.json.decode(path.read_bytes(), type=Tenants))
+            except (OSError, ValueError, msgspec.DecodeError) as e:
+                log.warning("%s cannot be read, and is passed over: %s", path, e)
+    return records
+
+
+async def write_back(authority: Authority, copies: list[Tenants], found: Tenants) -> None:
+    """Repeats in etcd what the copies revoke and the ``found`` record does not.
+
+    Nothing else is taken from a copy, which may be much older than the record.
+    """
+
+    def revoke(record: Tenants) -> Tenants:
+        return reduce(with_revocations, copies, record)
+
+    if revoke(found) != found:
+        log.warning("etcd has lost removals of tenants or rotations of keys, which are repeated")
+        await authority.change_tenants(revoke)
+
+
+def _folders(cluster: str) -> Iterator[Path]:
+    """Yields the places for a copy, best first. A container may be able to write only the last."""
+    with suppress(ConfigError):
+        yield local_state.directory(cluster)
+    yield Path(SHM_DIRECTORY)
+
+
+def _file_name(fingerprint: str, node: str) -> str:
+    return f".p2pkv.{fingerprint}.{node}.tenants"
+
+
+def _replace(path: Path, content: bytes) -> None:
+    path.parent.mkdir(0o700, parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=path.parent) as private:
+        fresh = Path(private, path.name)
+        fresh.touch(0o600)
+        fresh.write_bytes(content)
+        fresh.replace(path)
