@@ -15,7 +15,8 @@ ORDER = """
     < protocol < ring | disk < store | operations | transport | etcd < ucx_transfer < membership
     < placement < replication
     < drivers < replicas < server | tensors < client < async_client | embedded_clients
-    < monitoring < node < node_thread < hosted | etcd_server < commands < cli | adapters | testing
+    < monitoring < node < node_thread < hosted | etcd_server < commands | etcd_member
+    < cli | adapters | testing
 """
 """A module imports from its own package and from what stands before a ``<``."""
 LEVEL = {name.strip(): n for n, names in enumerate(ORDER.split("<")) for name in names.split("|")}

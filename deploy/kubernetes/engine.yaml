@@ -1,4 +1,4 @@
-# vLLM engines that use the cluster of p2pkv.yaml, in the same namespace. Put in your image and model.
+# vLLM engines that use the release named p2pkv, in the same namespace. Put in your image and model.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -29,7 +29,7 @@ spec:
             - --kv-transfer-config
             - '{"kv_connector": "P2PKVConnector", "kv_role": "kv_both", "kv_load_failure_policy": "recompute"}'
           envFrom:
-            - configMapRef: {name: p2pkv-client}  # the cluster's name, etcd and the key's path
+            - configMapRef: {name: p2pkv-client}  # the cluster's name and address, and the key's path
           env:
             # The image has no account for this user, but vLLM and torch need a name and a home.
             - {name: USER, value: vllm}

@@ -71,11 +71,17 @@ spec:
     spec:
       # This is longer than drain_timeout_s, which limits what a node does after SIGTERM.
       terminationGracePeriodSeconds: 346
-      # As process 1, the node would miss a SIGTERM that comes before it has installed its handler.
+      # Process 1 would miss a SIGTERM that comes before it has installed its handler.
       shareProcessNamespace: true
       # A Service named p2pkv-data would set P2PKV_DATA_PORT.
       enableServiceLinks: false
       automountServiceAccountToken: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
       nodeSelector:
         nvidia.com/gpu.present: "true"
       tolerations:
@@ -89,15 +95,14 @@ spec:
           requiredDuringSchedulingIgnoredDuringExecution:
             nodeSelectorTerms:
               - matchExpressions: [{key: p2pkv/drain, operator: DoesNotExist}]
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        seccompProfile: {type: RuntimeDefault}
       containers:
         - name: node
           image: p2pkv:0.4.0
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
           args: [node, --log-format=json]
           envFrom:
             - configMapRef: {name: p2pkv-client}
@@ -138,11 +143,6 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 2147483647
-          terminationMessagePolicy: FallbackToLogsOnError
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           # No subPath, with which a changed key would not arrive.
           volumeMounts:
             - {name: shm, mountPath: /dev/shm}

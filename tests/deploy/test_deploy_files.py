@@ -26,11 +26,14 @@ from deployed import (
 from onduty import program
 
 from p2pkv import __version__
-from p2pkv.config import NodeConfig, load, parse_size
+from p2pkv.config import ClientConfig, NodeConfig, load, parse_size
+from p2pkv.etcd_member.addresses import Address
+from p2pkv.etcd_member.admin import NODES_USER
 from p2pkv.host import local_state
 from p2pkv.placement import joining
 from p2pkv.placement.records import View
 from p2pkv.settings.config_sources import fields
+from p2pkv.transport import cluster_key
 
 KNOWN = {f"P2PKV_{name.replace('.', '__').upper()}" for name in fields(NodeConfig)}
 ENGINE = yaml.safe_load(text("kubernetes/engine.yaml"))
@@ -181,7 +184,7 @@ def test_memory_is_freed_where_and_as_whom_the_nodes_keep_it():
 @pytest.mark.parametrize(
     ("values", "named"),
     [
-        ({"etcd": {}}, "endpoints"),
+        ({"etcd": {"userSecret": "user"}}, "set etcd.endpoints"),
         ({"memoryGB": 8}, "memoryGB"),
         ({"config": {"memory_limit_bytes": "1TiB"}}, "config.memory_limit_bytes"),
         ({"config": {"etcd": {"endpoints": "http://a:1"}}}, "config.etcd.endpoints"),
@@ -196,6 +199,57 @@ def test_the_chart_refuses(values, named, capfd):
     with pytest.raises(AssertionError):
         chart(OTHER_CHOICES | values)
     assert named in capfd.readouterr().err
+
+
+@pytest.fixture(scope="module")
+def defaults():
+    return chart({})
+
+
+def secrets_of(manifests):
+    return {m["metadata"]["name"]: m["stringData"] for m in manifests if m["kind"] == "Secret"}
+
+
+@pytest.mark.processes
+def test_only_the_nodes_get_access_to_the_charts_etcd(defaults):
+    test_manifests_fit_the_schema(defaults)
+    environ = environment(node_pod(defaults), defaults)
+    etcd = load(NodeConfig, {}, environ=environ).etcd
+    members = spec_of("StatefulSet", defaults)["template"]
+    hosts = members["spec"]["containers"][0]["args"][-3:]
+    assert etcd.endpoints == tuple(Address(host).client_url for host in hosts)
+    assert (etcd.user, etcd.password) == (NODES_USER, "password")
+    assert load(ClientConfig, {}, environ=environ).etcd == etcd
+
+    (shared,) = (m["data"] for m in defaults if m["metadata"]["name"] == "p2pkv-other-client")
+    engine = load(ClientConfig, {}, environ=shared)
+    assert (engine.etcd, engine.seeds) == (None, ("tcp://p2pkv-other-nodes.default.svc:7400",))
+    pods = members, spec_of("DaemonSet", defaults)["template"]
+    assert [rule["from"] for rule in spec_of("NetworkPolicy", defaults)["ingress"]] == [
+        [{"podSelector": {"matchLabels": pod["metadata"]["labels"]}}] for pod in pods
+    ]
+
+
+@pytest.mark.processes
+def test_the_chart_makes_a_random_key_with_its_token(defaults):
+    own, other = secrets_of(defaults), secrets_of(chart(OTHER_CHOICES | {"generateSecrets": True}))
+    assert (own.keys(), other.keys()) == ({"p2pkv-key", "p2pkv-other-etcd"}, {"p2pkv-key"})
+    assert own["p2pkv-key"] != other["p2pkv-key"]
+    for secret in own["p2pkv-key"], other["p2pkv-key"]:
+        (key,) = cluster_key.parse(secret["key"].encode())
+        assert secret["token"] == key.token
+
+
+@pytest.mark.processes
+def test_the_charts_etcd_takes_volumes_and_secrets_that_it_is_given():
+    values = {"etcd": {"storageClass": "fast"}, "generateSecrets": False, "hostNetwork": True}
+    manifests = chart(values)
+    test_manifests_fit_the_schema(manifests)
+    assert not secrets_of(manifests)
+    members = spec_of("StatefulSet", manifests)
+    assert members["volumeClaimTemplates"][0]["spec"]["storageClassName"] == "fast"
+    assert "volumes" not in members["template"]["spec"]
+    assert {"ports": [{"port": 2379}]} in spec_of("NetworkPolicy", manifests)["ingress"]
 
 
 AS_PEOPLE_WRITE = """

@@ -8,8 +8,17 @@ image:
 
 cluster: prod
 keySecret: p2pkv-key  # has `key`; for Prometheus also `token`
+# Whether the chart makes the Secrets that are missing. null: only if it also runs etcd.
+# Set false with `helm template` or Argo CD, which see no Secrets and would make new ones each time.
+generateSecrets: null
 etcd:
-  endpoints: []       # required. Not the etcd of Kubernetes itself
+  # Without endpoints, the chart runs an etcd of three members with these values.
+  storageClass: ""    # "": a member's data end with its pod. It cannot be changed later
+  resources: {requests: {cpu: 100m, memory: 256Mi}}
+  nodeSelector: {}
+  tolerations: []     # default: those of the nodes
+  # For an etcd of your own, which must not be that of Kubernetes itself.
+  endpoints: []
   tlsSecret: ""       # has ca.crt, tls.crt and tls.key, as cert-manager makes it
   clientCertificate: true  # false: tlsSecret has only ca.crt
   userSecret: ""      # has username and password

@@ -2,6 +2,17 @@
 {{ if not (contains "p2pkv" .Release.Name) }}p2pkv-{{ end }}{{ .Release.Name }}
 {{- end }}
 
+{{/* Begins the names of Services and of the StatefulSet, for which Kubernetes has stricter rules. */}}
+{{- define "p2pkv.shortName" -}}
+{{- $name := include "p2pkv.name" . -}}
+{{ regexMatch "^[a-z][a-z0-9-]{0,46}$" $name | ternary $name (print "p2pkv-" (sha256sum $name | trunc 10)) }}
+{{- end }}
+
+{{/* Prints the nodes' control port. Without a value, they take that of the image. */}}
+{{- define "p2pkv.controlPort" -}}
+{{ .Values.ports.control | default 7400 }}
+{{- end }}
+
 {{- define "p2pkv.labels" -}}
 app.kubernetes.io/name: p2pkv
 app.kubernetes.io/instance: {{ quote .Release.Name }}

@@ -28,3 +28,15 @@ available. It refuses the upgrade if several nodes run without being ready.
 {{- end }}
 {{- $seconds }}
 {{- end }}
+
+{{/* Refuses to change between the chart's etcd and another, as a forgotten value would do. */}}
+{{- define "p2pkv.refuseOtherEtcd" }}
+{{- if .Release.IsUpgrade }}
+{{- with lookup "v1" "ConfigMap" .Release.Namespace (print (include "p2pkv.name" .) "-client") }}
+{{- $before := get .data "P2PKV_ETCD__ENDPOINTS" }}
+{{- if ne (empty $before) (empty $.Values.etcd.endpoints) }}
+{{- fail (printf "etcd.endpoints = %q: it was %q, and nodes that use different etcds would form two clusters. Keep the value, or uninstall the release first" (join "," $.Values.etcd.endpoints) $before) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}

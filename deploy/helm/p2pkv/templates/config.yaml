@@ -1,6 +1,6 @@
 {{- if include "p2pkv.enabled" . }}
 {{- $config := include "p2pkv.config" . | fromJson }}
-{{- $client := dict "cluster" .Values.cluster "key_file" "/etc/p2pkv/key" "etcd.endpoints" (join "," .Values.etcd.endpoints) }}
+{{- $client := dict "cluster" .Values.cluster "key_file" "/etc/p2pkv/key" }}
 {{- if .Values.etcd.tlsSecret }}
 {{- $files := dict "ca" "ca.crt" }}
 {{- if ne (toString .Values.etcd.clientCertificate) "false" }}
@@ -11,6 +11,21 @@
 {{- end }}
 {{- end }}
 {{- $node := dict "memory_limit_bytes" (print .Values.memoryGiB "GiB") "drain_timeout_s" (include "p2pkv.drainSeconds" .) }}
+{{- if include "p2pkv.ownEtcd" . }}
+{{- if or .Values.etcd.tlsSecret .Values.etcd.userSecret (hasKey $config "etcd.password") }}
+{{- fail "etcd.tlsSecret, etcd.userSecret and config.etcd.password are for an etcd of your own: set etcd.endpoints, or remove them" }}
+{{- end }}
+{{- $_ := set $client "seeds" (printf "tcp://%s-nodes.%s.svc:%s" (include "p2pkv.shortName" .) .Release.Namespace (include "p2pkv.controlPort" .)) }}
+{{- $urls := list }}
+{{- range include "p2pkv.etcdHosts" . | fromJsonArray }}{{ $urls = append $urls (printf "http://%s:2379" .) }}{{ end }}
+{{- $_ := set $node "etcd.endpoints" (join "," $urls) }}
+{{- $_ := set $node "etcd.user" "p2pkv" }}
+{{- /* Commands such as `drain` need etcd, and run in a node's pod. */}}
+{{- $_ := set $node "seeds" "" }}
+{{- else }}
+{{- $_ := set $client "etcd.endpoints" (join "," .Values.etcd.endpoints) }}
+{{- end }}
+{{- include "p2pkv.refuseOtherEtcd" . }}
 {{- if or .Values.disk.paths .Values.disk.limitGiB }}
 {{- $_ := set $node "disk_path" (join "," .Values.disk.paths) }}
 {{- $_ := set $node "disk_limit" (print (int64 .Values.disk.limitGiB) "GiB") }}

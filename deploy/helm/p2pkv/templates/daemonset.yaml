@@ -5,7 +5,6 @@
 {{- /* A MiB of index for each GiB of blocks of 64 KiB, and buffers for each drive. */}}
 {{- $memoryMiB = add $memoryMiB .Values.disk.limitGiB (mul 256 (len .Values.disk.paths)) }}
 {{- $zones := .Values.zone | default dict }}
-{{- $tag := kindIs "invalid" .Values.image.tag | ternary "" (include "p2pkv.text" .Values.image.tag) }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -28,20 +27,10 @@ spec:
     spec:
       # This is longer than drain_timeout_s, which limits what a node does after SIGTERM.
       terminationGracePeriodSeconds: {{ add (include "p2pkv.drainSeconds" .) 30 }}
-      # As process 1, the node would miss a SIGTERM that comes before it has installed its handler.
-      shareProcessNamespace: true
-      # A Service named p2pkv-data would set P2PKV_DATA_PORT.
-      enableServiceLinks: false
-      automountServiceAccountToken: false
+      {{- include "p2pkv.pod" . | nindent 6 }}
       {{- if .Values.hostNetwork }}
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
-      {{- end }}
-      {{- with .Values.priorityClassName }}
-      priorityClassName: {{ quote . }}
-      {{- end }}
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets: {{- toYaml . | nindent 8 }}
       {{- end }}
       nodeSelector: {{- include "p2pkv.strings" .Values.nodeSelector | nindent 8 }}
       tolerations: {{- toYaml .Values.tolerations | nindent 8 }}
@@ -52,23 +41,9 @@ spec:
           requiredDuringSchedulingIgnoredDuringExecution:
             nodeSelectorTerms:
               - matchExpressions: [{key: p2pkv/drain, operator: DoesNotExist}]
-      securityContext:
-        {{- if kindIs "invalid" .Values.user }}
-        runAsNonRoot: true
-        {{- else }}
-        {{- $user := int .Values.user }}
-        runAsNonRoot: {{ ne $user 0 }}
-        runAsUser: {{ $user }}
-        runAsGroup: {{ $user }}
-        fsGroup: {{ $user }}
-        {{- end }}
-        seccompProfile: {type: RuntimeDefault}
       containers:
         - name: node
-          image: {{ .Values.image.repository }}:{{ $tag | default .Chart.AppVersion }}
-          {{- with .Values.image.pullPolicy }}
-          imagePullPolicy: {{ . }}
-          {{- end }}
+          {{- include "p2pkv.container" . | nindent 10 }}
           args: [node, --log-format=json]
           envFrom:
             - configMapRef: {name: {{ include "p2pkv.name" . }}-client}
@@ -88,6 +63,9 @@ spec:
             {{- end }}
             {{- if .Values.disk.statePath }}
             - {name: XDG_STATE_HOME, value: /var/lib}
+            {{- end }}
+            {{- if include "p2pkv.ownEtcd" . }}
+            - {name: P2PKV_ETCD__PASSWORD, valueFrom: {secretKeyRef: {name: {{ include "p2pkv.etcdName" . }}, key: password}}}
             {{- end }}
             {{- with .Values.etcd.userSecret }}
             - {name: P2PKV_ETCD__USER, valueFrom: {secretKeyRef: {name: {{ quote . }}, key: username}}}
@@ -123,11 +101,6 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 2147483647
-          terminationMessagePolicy: FallbackToLogsOnError
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           # No subPath, with which a changed key would not arrive.
           volumeMounts:
             - {name: shm, mountPath: /dev/shm}
