@@ -1,0 +1,70 @@
+# With --guest, kube-lab's only host is an emulated machine with Debian's kernel, systemd and cgroup v2.
+# The control plane stays outside of it, since emulation is slow.
+
+make_guest_root() {
+    mmdebstrap --quiet --variant=apt trixie "$1" \
+        --include=linux-image-cloud-amd64,systemd,systemd-sysv,dbus,udev,kmod,openssh-server \
+        --include=mount,iproute2,procps,curl,containerd,runc,containernetworking-plugins,iptables
+}
+
+make_guest_disk() {
+    local root=$LAB_CACHE/guest-root
+    echo host1 >"$root/etc/hostname"
+    echo "/dev/vdb /lab ext4 ro,x-systemd.device-timeout=0" >"$root/etc/fstab"
+    echo "AuthorizedKeysFile /lab/shared/ssh-key.pub" >"$root/etc/ssh/sshd_config.d/lab.conf"
+    cat >"$root/etc/systemd/system/lab.service" <<END
+[Unit]
+Requires=sys-subsystem-net-devices-eth0.device
+After=sys-subsystem-net-devices-eth0.device
+[Service]
+EnvironmentFile=/lab/environment
+ExecStartPre=ip address add 10.77.0.11/24 dev eth0
+ExecStartPre=ip link set eth0 up
+ExecStart=bash /lab/shared/boot 1
+Delegate=yes
+[Install]
+WantedBy=multi-user.target
+END
+    chroot "$root" systemctl -q enable lab
+    chroot "$root" systemctl -q mask containerd apt-daily{,-upgrade}.timer serial-getty@ttyS0
+    mke2fs -q -t ext4 -d "$root" "$1" 6G
+}
+
+prepare_guest() {
+    need qemu-system-x86_64 mke2fs ssh
+    ((LAB_HOSTS == 1)) || fail "--guest has only one host"
+    once guest-root make_guest_root
+    once guest.ext4 make_guest_disk
+}
+
+power_on_guest() {
+    local home=$LAB/host1 boot=$LAB_CACHE/guest-root/boot
+    mkdir -p "$home/lab/cache"
+    ssh-keygen -q -t ed25519 -N '' -C lab -f "$LAB/shared/ssh-key"
+    cp -r "$LAB/shared" "$home/lab"
+    (cd "$LAB_CACHE" && cp --parents kube/bin/kubelet "$LAB_IMAGE" {pause,etcd}.tar "$home/lab/cache")
+    printf '%s\n' "LAB_IMAGE=$LAB_IMAGE" "LAB_VERSION=$LAB_VERSION" >"$home/lab/environment"
+    mke2fs -q -t ext4 -d "$home/lab" "$home/lab.ext4" 2G >/dev/null
+    ip tuntap add host1 mode tap
+    ip link set host1 master lab up
+    local options=(root=/dev/vda rw console=ttyS0 quiet net.ifnames=0 systemd.ssh_auto=no
+        mitigations=off cryptomgr.notests no_timer_check tsc=reliable)
+    # It is always emulated, since a /dev/kvm that opens may still not run Debian's kernel.
+    TMPDIR=$home qemu-system-x86_64 -nodefaults -display none -m 4096 -accel tcg -cpu Westmere \
+        -kernel "$boot"/vmlinuz-* -initrd "$boot"/initrd.img-* -append "${options[*]}" -serial stdio \
+        -drive "file=$LAB_CACHE/guest.ext4,format=raw,if=virtio,snapshot=on" \
+        -drive "file=$home/lab.ext4,format=raw,if=virtio,readonly=on" \
+        -netdev tap,id=lab,ifname=host1,script=no,downscript=no \
+        -device virtio-net-pci,netdev=lab,romfile= -device virtio-rng-pci \
+        >"$LAB/logs/host1.log" 2>&1 </dev/null &
+    echo $! >"$home/pid"
+    await_host host1 on-host host1 true
+    on-host host1 journalctl --follow --lines=all >"$LAB/logs/journal.log" 2>&1 </dev/null &
+    await_host host1 on-host host1 test -e /var/lib/images-are-there
+}
+
+on_guest() {
+    exec ssh -F /dev/null -i "$LAB/shared/ssh-key" -o BatchMode=yes -o ConnectTimeout=60 -o LogLevel=ERROR \
+        -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -o ControlMaster=auto \
+        -o ControlPath="$LAB/ssh" -o ControlPersist=yes root@10.77.0.11 "${*@Q}"
+}
