@@ -43,10 +43,10 @@ load_previous_image() {  # Puts p2pkv:previous on the hosts.
     done
 }
 
-start_client() {  # NAME HOST: deploy/kubernetes/client.yaml, kept running.
+start_client() {  # NAME HOST [SED-SCRIPT]: deploy/kubernetes/client.yaml, kept running.
     sed -e "s/name: p2pkv-doctor/name: $1/" -e 's/args: \[doctor\]/command: [sleep, "3600"]/' \
         -e "s/^  restartPolicy.*/&\n  nodeName: $2\n  terminationGracePeriodSeconds: 1/" \
-        deploy/kubernetes/client.yaml | kubectl apply -f - >/dev/null
+        -e "${3:-}" deploy/kubernetes/client.yaml | kubectl apply -f - >/dev/null
     kubectl wait --for=condition=Ready "pod/$1" --timeout=300s >/dev/null
 }
 
