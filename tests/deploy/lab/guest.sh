@@ -8,7 +8,7 @@ make_guest_root() {
 }
 
 make_guest_disk() {
-    local root=$LAB_CACHE/guest-root
+    local root=$LAB_CACHE/guest-root unit
     echo host1 >"$root/etc/hostname"
     echo "/dev/vdb /lab ext4 ro,x-systemd.device-timeout=0" >"$root/etc/fstab"
     echo "AuthorizedKeysFile /lab/shared/ssh-key.pub" >"$root/etc/ssh/sshd_config.d/lab.conf"
@@ -22,11 +22,11 @@ ExecStartPre=ip address add 10.77.0.11/24 dev eth0
 ExecStartPre=ip link set eth0 up
 ExecStart=bash /lab/shared/boot 1
 Delegate=yes
-[Install]
-WantedBy=multi-user.target
 END
-    chroot "$root" systemctl -q enable lab
-    chroot "$root" systemctl -q mask containerd apt-daily{,-upgrade}.timer serial-getty@ttyS0
+    ln -sf ../lab.service "$root/etc/systemd/system/multi-user.target.wants"
+    for unit in {containerd,serial-getty@ttyS0}.service apt-daily{,-upgrade}.timer; do
+        ln -sf /dev/null "$root/etc/systemd/system/$unit"
+    done
     mke2fs -q -t ext4 -d "$root" "$1" 6G
 }
 
@@ -42,7 +42,7 @@ power_on_guest() {
     mkdir -p "$home/lab/cache"
     ssh-keygen -q -t ed25519 -N '' -C lab -f "$LAB/shared/ssh-key"
     cp -r "$LAB/shared" "$home/lab"
-    (cd "$LAB_CACHE" && cp --parents kube/bin/kubelet "$LAB_IMAGE" {pause,etcd}.tar "$home/lab/cache")
+    (cd "$LAB_CACHE" && cp --parents kube/bin/kubelet "$LAB_IMAGE" pause.tar "$home/lab/cache")
     printf '%s\n' "LAB_IMAGE=$LAB_IMAGE" "LAB_VERSION=$LAB_VERSION" >"$home/lab/environment"
     mke2fs -q -t ext4 -d "$home/lab" "$home/lab.ext4" 2G >/dev/null
     ip tuntap add host1 mode tap

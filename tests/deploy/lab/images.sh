@@ -17,18 +17,6 @@ make_pause() {  # The image that holds a pod's namespaces.
     build commit -q --rm "$built" "docker-archive:$1:pause:lab"
 }
 
-make_etcd() {  # Like etcd's own image, this has the three programs and no shell.
-    local built
-    mmdebstrap --quiet --variant=extract --include=etcd-server,etcd-client trixie "$1"
-    built=$(build from scratch)
-    build add -q "$built" "$1"/usr/bin/etcd{,ctl,utl} /usr/local/bin/
-    build add -q "$built" "$1"/usr/lib/x86_64-linux-gnu/lib{c.so.6,resolv.so.2} /lib/x86_64-linux-gnu/
-    build add -q "$built" "$1/usr/lib/x86_64-linux-gnu/ld-linux-x86-64.so.2" /lib64/
-    rm -rf --one-file-system "$1"
-    build config --cmd /usr/local/bin/etcd --env PATH=/usr/local/bin --workingdir /var/lib/etcd "$built"
-    build commit -q --rm "$built" "docker-archive:$1:etcd:lab"
-}
-
 make_compiled() {  # ARCHIVE [CHECKOUT [TAG]]: runs deploy/Dockerfile.
     local checkout=${2:-.} name=p2pkv:${3:-lab} trust=() built
     if ! build inspect --type image debian:trixie-slim >/dev/null 2>&1; then
