@@ -468,6 +468,10 @@ class EtcdClient:
                 answer = await attempt(self._channel(index), max(timeout_s, 0.001), metadata)
             except _FAILURES as e:
                 tried[index] = self._judge(e)
+                if _timed_out(e) and len(tried) == len(self._targets):
+                    # An etcd that has lost data does not refuse an earlier token. It waits until
+                    # its log is as long as it was when that token was given out.
+                    self._token = None
             else:
                 self._outage.answered(call)
                 if counts:
@@ -635,6 +639,11 @@ class EtcdClient:
 _FAILURES = (Broken, grpc.aio.AioRpcError, asyncio.InvalidStateError, asyncio.CancelledError)
 _WATCH = "Watch"
 _AUTHENTICATION_OFF = "etcdserver: authentication is not enabled"
+
+
+def _timed_out(error: BaseException) -> bool:
+    late = grpc.StatusCode.DEADLINE_EXCEEDED
+    return isinstance(error, grpc.aio.AioRpcError) and error.code() is late
 
 
 def _wants_token(details: str) -> bool:

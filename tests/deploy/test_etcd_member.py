@@ -129,11 +129,6 @@ class TestRealMembers:
     @pytest.mark.long
     @pytest.mark.parametrize("lost", [ALL, (0, 1), (1, 2)], ids=["all", "first", "last"])
     def test_a_majority_loses_its_data_and_a_client_logs_in_again(self, members, lost):
-        # etcd leaves a token unanswered until its log is as long as when it gave out that token.
-        for _ in range(100):
-            members.put()
-        members.client._token = None
-        members.put()
         members.wipe(*lost)
         assert not members.has_value()
 

@@ -474,6 +474,17 @@ async def test_a_call_renews_a_forgotten_token(guarded: EtcdCluster) -> None:
 
 
 @pytest.mark.processes
+async def test_a_call_renews_a_token_from_before_a_loss_of_data(guarded: EtcdCluster) -> None:
+    former = "abcdefghabcdefgh.999999"  # The number is a place in etcd's log.
+    config = guarded.config(user="store", password=PASSWORD, total_timeout_s=1)
+    async with EtcdClient(config) as client:
+        client._token = former
+        with suppress(AuthorityUnavailable):
+            await client.get(b"/p2pkv/t")
+        assert client._token != former
+
+
+@pytest.mark.processes
 async def test_a_watch_renews_a_forgotten_token(guarded: EtcdCluster) -> None:
     async with EtcdClient(_user(guarded, "store", PASSWORD)) as client:
         first = await client.put(b"/p2pkv/t", b"1")
