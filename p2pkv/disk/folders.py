@@ -13,8 +13,8 @@ import shutil
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence, Set
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Iterator, Mapping, Sequence, Set
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Annotated, Any, Final, NamedTuple
 
@@ -122,6 +122,7 @@ def open_disk(
     testimony: Testimony | None = None,
     index_limit_bytes: int = 0,
     wipe: bool = False,
+    guarantees: Mapping[int, float] | None = None,
 ) -> Disk:
     """Opens a node's disk, and logs what was found. Blocks survive a new limit or added
     directories.
@@ -129,8 +130,10 @@ def open_disk(
     ``cluster`` is the fingerprint. ``bytes_per_s`` is for all directories together. Raises
     ConfigError if a directory is in use, is another node's, has a later format, or cannot be
     written. Unless ``wipe`` is set, it also does so if existing blocks cannot be kept with these
-    arguments.
+    arguments. ``guarantees`` has by slot the fraction of a lowered limit that a tenant keeps.
     """
+    per_day = min(math.ceil(writes_per_day * limit_bytes), 1 << 63)
+    index_bytes = index_limit_bytes or max(limit_bytes // INDEX_SHARE, INDEX_MIN)
     shape = shape_for(limit_bytes, len(paths), buckets)
     identity = DiskIdentity(FIRST_FORMAT, cluster, node_id, secrets.token_hex(8), shape)
     with _locked(paths, create=True) as (folders, held):
@@ -158,6 +161,7 @@ def open_disk(
             _create(identity, folders)
             opening = f"has dropped all its blocks: {why}" if why else "is new"
         else:
+            _move_guaranteed(*whole, guarantees or {}, limit_bytes, index_bytes, per_day)
             folders = whole[1] + [folder for folder in folders if folder not in whole[1]]
             identity, opening = _reshape(whole[0], folders, limit_bytes), ""
         disk = _open(
@@ -165,9 +169,9 @@ def open_disk(
             folders,
             held,
             bytes_per_s=bytes_per_s,
-            bytes_per_day=min(math.ceil(writes_per_day * limit_bytes), 1 << 63),
+            bytes_per_day=per_day,
             uring=uring,
-            index_bytes_max=index_limit_bytes or max(limit_bytes // INDEX_SHARE, INDEX_MIN),
+            index_bytes_max=index_bytes,
         )
     lossy = bool(why) if opening else any(astuple(disk.losses()))
     level = logging.WARNING if lossy else logging.INFO
@@ -347,6 +351,34 @@ def _why_outdated(whole: tuple[DiskIdentity, list[Path]], testimony: Testimony) 
     if max(map(_receipt_in, whole[1])) > testimony.receipt:
         return "etcd has gone back behind what it knows, as after a restore"
     return ""
+
+
+def _move_guaranteed(
+    old: DiskIdentity,
+    folders: list[Path],
+    guarantees: Mapping[int, float],
+    limit_bytes: int,
+    index_bytes: int,
+    bytes_per_day: int,
+) -> None:
+    """Writes again the guaranteed blocks of the segments that a lower limit is about to drop."""
+    segments = limit_bytes // old.shape.segment_bytes
+    if segments >= old.shape.segments or not any(guarantees.values()):
+        return
+    options = {
+        "threads": False,
+        "bytes_per_day": bytes_per_day,
+        "next_segments": segments,
+        "next_index_bytes_max": index_bytes,
+    }
+    with ExitStack() as held, closing(_open(old, folders, held, **options)) as disk:
+        message = "the disk tier in %s %s; it copies the guaranteed ones before it shrinks"
+        log.info(message, disk.name, in_words(disk))
+        for bucket in range(old.shape.buckets):
+            disk.hold(bucket, True)
+        for slot, guarantee in guarantees.items():
+            disk.set_share(slot, guarantee, 1)
+        disk.work(clock.monotonic())
 
 
 def _reshape(old: DiskIdentity, folders: list[Path], limit_bytes: int) -> DiskIdentity:

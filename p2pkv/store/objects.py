@@ -230,7 +230,7 @@ class TierCounts(msgspec.Struct, frozen=True):
     taken: int
     """This many of the queued values have left the write queue."""
     over_budget: int
-    """This is 1 if the next value waits for the write budget, and 0 otherwise."""
+    """This is 1 if all queued values wait for a write budget, and 0 otherwise."""
     skipped: int
     """This many values were evicted before the disk could take them."""
     loaded: int

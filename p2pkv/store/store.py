@@ -7,6 +7,7 @@ read it.
 
 from __future__ import annotations
 
+import logging
 import os
 from array import array
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -46,6 +47,8 @@ from p2pkv.store.objects import (
 )
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.tier import Tier, TierOptions
+
+log = logging.getLogger("p2pkv.node")
 
 ALL: Final = 1 << 62
 """This limit is so high that it means "no limit"."""
@@ -103,12 +106,19 @@ def _disown_all() -> None:
 os.register_at_fork(after_in_child=_disown_all)
 
 
+def _shares_of(tenants: Tenants) -> list[tuple[bytes, int, int]]:
+    return [
+        (t.prefix, round(t.memory_min * 1e6), round(t.memory_max * 1e6)) for t in tenants.present
+    ]
+
+
 class Store:
     """Keeps objects in an arena. Raises ConfigError if the limits cannot hold a single object.
 
     Each object is charged METADATA_BYTES and its key against ``metadata_limit_bytes``. The index
     allocates ``index_bytes`` of that at once. ``hard_pin_quota`` is a fraction of the arena.
     Only a store with a ``lineage`` can have dormant values in memory, and adopt ``earlier`` ones.
+    If those do not all fit, the shares of ``tenants`` decide which stay.
     """
 
     address = 0
@@ -135,6 +145,7 @@ class Store:
         tier: TierOptions | None = None,
         lineage: Callable[[], Lineage] | None = None,
         earlier: Earlier | None = None,
+        tenants: Tenants | None = None,
     ) -> None:
         if metadata_limit_bytes < METADATA_BYTES + key_bytes_max:
             raise ConfigError(
@@ -156,7 +167,12 @@ class Store:
         if lineage:
             self.dormant = DormantValues(self._call, lineage, bucket_count)
         if self.dormant and earlier:
-            self._call("extend", arena.reserve.taken, 0)
+            pages = arena.reserve
+            # The values that clients still view need pages to be copied to.
+            if lent_bytes := sum(length for _, length in earlier.lent):
+                pages.reach(min(pages.size, pages.taken + lent_bytes))
+            self._extend(pages.taken)
+            self._call("set_tenants", _shares_of(tenants or Tenants()), b"")
             self.dormant.adopt(earlier)
         self.take_pages()
         if tier:
@@ -222,7 +238,12 @@ class Store:
             taken = pages.taken
             if taken > self._backed:
                 self.arena.tell_taken(taken)
-            self._backed = self._call("extend", taken, int(taken < self._size and not pages.short))
+            self._backed = self._extend(taken)
+
+    def _extend(self, taken: int) -> int:
+        """Lets the store use the first ``taken`` bytes, and returns how many it uses."""
+        growing = taken < self._size and not self.arena.reserve.short
+        return int(self._call("extend", taken, int(growing)))
 
     def awaits(self, more_bytes: int) -> bool:
         """Returns True if the pages for ``more_bytes`` are being allocated, and so many are missing
@@ -256,11 +277,13 @@ class Store:
 
     def set_tenants(self, tenants: Tenants) -> None:
         """Tells the store the tenants' shares, and whose values it must refuse and erase."""
-        shares = [
-            (t.prefix, round(t.memory_min * 1e6), round(t.memory_max * 1e6))
-            for t in tenants.present
-        ]
-        self._call("set_tenants", shares, b"".join(tenants.removed))
+        self._call("set_tenants", _shares_of(tenants), b"".join(tenants.removed))
+        if softened := self._call("soften_pins"):
+            log.warning(
+                "%d pinned values can be evicted from now on, because the tenants' new shares "
+                "leave them no quota; raise their owner's --memory-min, and pin them again",
+                softened,
+            )
         self.tenants = tenants
         if self.tier:
             self.tier.set_tenants(tenants)

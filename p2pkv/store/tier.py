@@ -23,8 +23,20 @@ GUARANTEED_MAX: Final = 0.75
 again in each round of the ring, so this bounds the writes at four times what is put."""
 
 
+def guarantees_of(tenants: Tenants) -> dict[int, float]:
+    """Returns by slot the fraction of a disk that each tenant is guaranteed."""
+    guaranteed = sum(tenant.disk_min for tenant in tenants.present)
+    scale = GUARANTEED_MAX / max(guaranteed, GUARANTEED_MAX)
+    return {tenant.slot: tenant.disk_min * scale for tenant in tenants.present}
+
+
 def disk_of(
-    config: NodeConfig, fingerprint: str, buckets: int, testimony: Testimony | None, wipe: bool
+    config: NodeConfig,
+    fingerprint: str,
+    buckets: int,
+    testimony: Testimony | None,
+    wipe: bool,
+    tenants: Tenants | None = None,
 ) -> Disk | None:
     """Opens the configured disk, or returns None if there is none. It blocks, and may raise
     ConfigError."""
@@ -41,6 +53,7 @@ def disk_of(
         testimony=testimony,
         index_limit_bytes=config.disk_index_limit_bytes,
         wipe=wipe,
+        guarantees=guarantees_of(tenants or Tenants()),
     )
 
 
@@ -100,10 +113,8 @@ class Tier:
     def set_tenants(self, tenants: Tenants) -> None:
         """Gives the tenants their shares of the disk, and erases the blocks of removed ones."""
         disk, present = self.disk, {tenant.slot: tenant for tenant in tenants.present}
-        guaranteed = sum(tenant.disk_min for tenant in tenants.present)
-        scale = GUARANTEED_MAX / max(guaranteed, GUARANTEED_MAX)
-        for slot, tenant in present.items():
-            disk.set_share(slot, tenant.disk_min * scale, tenant.disk_max)
+        for slot, guarantee in guarantees_of(tenants).items():
+            disk.set_share(slot, guarantee, present[slot].disk_max)
         for prefix in set(tenants.removed) - self._erased:
             if (slot := slot_of(prefix)) not in present:
                 disk.set_share(slot, 0, 0)

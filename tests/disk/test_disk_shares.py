@@ -6,6 +6,7 @@ from itertools import count
 from random import Random
 
 import pytest
+from storeside import Keyed
 from xxhash import xxh3_64_intdigest
 
 from p2pkv import clock
@@ -160,6 +161,69 @@ def test_no_crash_while_blocks_are_written_again_brings_a_deleted_one_back(rig, 
     assert not set(rig.kept(ours)) & set(deleted)
 
 
+# -- the budgets
+
+BUDGET = 100 * 3200
+PERIODS = {"bytes_per_s": clock.SECOND_NS, "bytes_per_day": 86_400 * clock.SECOND_NS}
+
+
+def spend(rig, prefix, now=0):
+    """Writes blocks until a budget refuses one. Returns their number, of about 100 in BUDGET."""
+    written = 0
+    while True:
+        block = Block(b"%s%d" % (prefix, next(rig.numbers)), 0, 1, 3000)
+        while (outcome := rig.disk.write(block, bytes(3000), now)) is WriteOutcome.BUSY:
+            rig.disk.work(now)
+        if outcome is not WriteOutcome.BEGUN:
+            return written
+        written += 1
+
+
+@pytest.mark.parametrize("budget", PERIODS)
+@pytest.mark.parametrize("flooder", [B, b""])
+def test_a_flood_leaves_a_tenant_its_part_of_each_budget(budget, flooder):
+    with closing(Rig(**{budget: BUDGET})) as rig:
+        rig.disk.set_share(1, 0.6, 1)
+        rig.disk.set_share(2, 0.1, 1)
+        assert spend(rig, flooder) == pytest.approx(40 if flooder else 30, abs=3)
+        assert spend(rig, A) == pytest.approx(60, abs=3)
+        later = PERIODS[budget] // 2
+        assert spend(rig, flooder, later) == pytest.approx(20, abs=3)
+        assert spend(rig, A, later) >= 25  # The padding of all earlier blocks is charged now.
+
+
+@pytest.mark.parametrize("budget", PERIODS)
+def test_others_get_the_whole_rate_while_a_tenant_is_idle(budget):
+    with closing(Rig(**{budget: BUDGET})) as rig:
+        rig.disk.set_share(1, 0.6, 1)
+        spend(rig, B)
+        assert spend(rig, B, PERIODS[budget] // 4) == pytest.approx(25, abs=3)
+
+
+def test_a_restart_neither_refills_a_reserve_nor_stops_the_others():
+    with closing(Rig(bytes_per_day=BUDGET)) as rig:
+        rig.disk.set_share(1, 0.6, 1)
+        spend(rig, A)
+        rig.close()
+        rig.open()
+        rig.disk.set_share(1, 0.6, 1)
+        assert spend(rig, A) == 0
+        assert spend(rig, B, PERIODS["bytes_per_day"] // 2) == pytest.approx(20, abs=5)
+
+
+def test_no_value_waits_behind_those_of_a_tenant_without_budget():
+    with closing(Rig(bytes_per_day=BUDGET)) as rig:
+        tier = TierOptions(rig.disk, lambda: Lineage("", 0), threaded=False)
+        with Keyed(MIB, tier=tier) as kv:
+            kv.store.set_tenants(Tenants(present=(Tenant(name="a", prefix=A, disk_min=0.6),)))
+            ours = [A + b"%d" % number for number in range(50)]
+            kv.fill([B + b"%d" % number for number in range(150)] + ours, size=3000)
+            while kv.store.tier.write(kv.now):
+                rig.disk.work(kv.now)
+            assert all(rig.disk.find(0, key, kv.now) for key in ours)
+            assert kv.store.tier.counts().over_budget
+
+
 # -- on real files
 
 
@@ -168,8 +232,28 @@ def write(disk, key, value, bucket=0):
     wait_for(lambda: disk.write(block, value, clock.monotonic()) is not WriteOutcome.BUSY)
 
 
-def disk_in(folder):
-    return closing(open_disk([str(folder)], 4 * MIB, cluster="c", node_id="n", buckets=1))
+def disk_in(folder, limit=4 * MIB, **more):
+    return closing(open_disk([str(folder)], limit, cluster="c", node_id="n", buckets=1, **more))
+
+
+@pytest.mark.parametrize("flood", [280, 600])
+def test_a_lower_limit_drops_no_guaranteed_block(tmp_path, flood):
+    deleted, *ours = [A + b"%d" % number for number in range(80)]
+    with disk_in(tmp_path) as disk:
+        disk.hold(0, True)
+        disk.set_share(1, 0.5, 1)
+        for key in (deleted, *ours):
+            write(disk, key, value_of(key, 8000))
+        for number in range(flood):
+            write(disk, B + b"%d" % number, bytes(10_000))
+        disk.invalidate(0, deleted)
+    with disk_in(tmp_path, 2 * MIB, guarantees={1: 0.5}) as disk:
+        blocks, values = [disk.find(0, key, 0) for key in ours], [bytearray(8000) for _ in ours]
+        assert None not in blocks
+        disk.read(blocks, values)
+        assert values == [value_of(key, 8000) for key in ours]
+        assert (disk.find(0, deleted, 0), disk.find(0, B + b"0", 0)) == (None, None)
+        assert disk.find(0, B + b"%d" % (flood - 1), 0)
 
 
 def test_threads_keep_a_guarantee_under_a_flood(tmp_path):

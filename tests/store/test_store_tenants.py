@@ -188,3 +188,46 @@ def test_erasing_many_values_takes_several_calls(make):
     while kv.store.erase():
         pass
     assert kv.stats.objects == 0
+
+
+@pytest.mark.parametrize("pinner", [A, b""])
+@pytest.mark.parametrize("pin", ["hard", "client's", "unfinished"])
+def test_earlier_pins_give_way_to_a_new_guarantee(make, caplog, pinner, pin):
+    kv = make(memory=256 * KIB)
+    share(kv, (A, 0, 1))
+    made = kv.allocate(*keys(pinner, 16), flags=0 if pin == "client's" else HARD_PIN)
+    if pin != "unfinished":
+        assert set(kv.commit(made)) == {OK}
+    if pin == "client's":
+        assert {kv.store.repin(item, add=CLIENT_PIN) for item in made} == {OK}
+    share(kv, (A, 0, 1), (C, 0, 1))
+    assert (kv.stats.hard_pinned, caplog.text) == (16, "")
+    share(kv, (A, 0, 1), (B, 0.875, 1))
+    assert kv.stats.hard_pinned == 2
+    assert "14 pinned values can be evicted" in caplog.text
+    if pin == "unfinished":
+        assert set(kv.commit(made)) == {OK}
+    assert kv.missing(keys(pinner, 16)) == []
+    kv.fill(keys(B, 14), flags=HARD_PIN)
+    kv.fill(keys(B, 42, 14))
+    assert kv.missing(keys(B, 56)) == []
+
+
+def test_earlier_pins_give_way_to_a_guarantee_of_metadata(make):
+    kv = make(metadata_limit_bytes=16 * KIB)
+    kv.fill(keys(b"", 80), size=1, flags=HARD_PIN)
+    share(kv, (B, 0.9, 1))
+    kv.fill(keys(B, 80), size=1)
+    assert kv.missing(keys(B, 80)) == []
+
+
+def test_only_a_refusal_within_a_guarantee_counts_against_the_node(kv):
+    share(kv, (A, 0.125, 0.125))
+    assert kv.put(A + b"large", size=16 * KIB) == [NO_MEMORY]
+    assert kv.put(A + b"pinned", flags=HARD_PIN) == [Status.QUOTA]
+    assert (account(kv, 1).refused_memory_total, account(kv, 1).refused_quota_total) == (1, 1)
+    assert (kv.stats.counters.refused_memory, kv.stats.counters.refused_quota) == (0, 0)
+    kv.fill(keys(b"", 16))
+    kv.find(*keys(b"", 16), hold=True)
+    assert kv.put(A + b"small") == [NO_MEMORY]
+    assert kv.stats.counters.refused_memory == 1

@@ -70,6 +70,9 @@ struct p2pkv_disk_options {
     const uint32_t *places;
     /* If the index grows beyond this, the oldest segments are evicted. 0 sets no limit. */
     uint64_t index_bytes_max;
+    /* If these are set, the disk is about to shrink to so many segments and such an index. The
+     * tenants' shares refer to that, so guaranteed blocks leave the segments that will be dropped. */
+    uint64_t next_segments, next_index_bytes_max;
 };
 
 /* Opens the disk, and waits until its index is loaded. Returns NULL if the shape is impossible or

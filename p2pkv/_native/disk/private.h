@@ -130,15 +130,20 @@ struct bucket {
     bool held;      /* The node holds the bucket, so its blocks are worth writing again. */
 };
 
+enum budget_kind { PER_SECOND, PER_DAY, BUDGETS };
+
 struct account {
     struct p2pkv_disk_share share;
     uint64_t bytes;
     uint64_t trimmed; /* The tenant has no block that counts before this position. */
+    uint64_t spent_until[BUDGETS]; /* These times stand for the tenant's reserves; see budgets.c. */
 };
 
 struct shares {
     uint64_t examined;    /* The blocks before this position count for nobody. */
     uint64_t admitted_in; /* This was `next` when a new block was last admitted. */
+    uint32_t slots;       /* No account from this slot on has been given a share. */
+    bool has_new_guarantees; /* A guarantee has risen since the last write. */
     bool must_erase;
     bool erasing_oldest; /* A segment is being erased whose place a new one would take. */
     struct account accounts[P2PKV_TENANT_SLOTS];
@@ -383,6 +388,12 @@ bool disk_share_some(Disk *disk);
 
 /* This keeps the lock. */
 void disk_start(Disk *disk, void *(*run)(void *), const char *name, uint64_t count);
+
+/* -- budgets.c. A block that was `moved` here with its bucket is exempt from the daily budget. */
+
+/* Returns true if the budgets allow a write of the tenant in this slot now. */
+bool disk_has_budget(Disk *disk, uint32_t slot, bool moved);
+void disk_charge(Disk *disk, uint32_t slot, uint64_t bytes, bool moved);
 
 /* -- writes.c */
 

@@ -23,8 +23,17 @@ enum {
 
 /* -- accounts */
 
+static uint64_t segments_max(const Disk *disk) {
+    return disk->options.next_segments ? disk->options.next_segments : disk->shape.segments;
+}
+
+static uint64_t index_max(const Disk *disk) {
+    const struct p2pkv_disk_options *options = &disk->options;
+    return options->next_segments ? options->next_index_bytes_max : options->index_bytes_max;
+}
+
 static uint64_t ring_segments(const Disk *disk) {
-    return disk->drive_segments ? disk->drive_segments : disk->shape.segments;
+    return disk->drive_segments ? disk->drive_segments : segments_max(disk);
 }
 
 static uint64_t share_bytes(const Disk *disk, uint64_t ppm) {
@@ -34,9 +43,9 @@ static uint64_t share_bytes(const Disk *disk, uint64_t ppm) {
 /* Returns what a block costs its tenant: the part of a segment that it takes with its padding, or
  * the part of the index if that is more. So tiny values cannot displace others either. */
 static uint64_t cost_of(const Disk *disk, const struct entry *entry) {
-    uint64_t segment = disk->shape.segment_bytes, index = disk->options.index_bytes_max;
+    uint64_t segment = disk->shape.segment_bytes, index = index_max(disk);
     uint64_t in_segment = segment / block_bytes(LINE, entry->size);
-    uint64_t in_index = index ? disk->shape.segments * segment * INDEX_BYTES_EACH / index : 0;
+    uint64_t in_index = index ? segments_max(disk) * segment * INDEX_BYTES_EACH / index : 0;
     return max(segment / min(max(in_segment, 1), disk->shape.segment_blocks), in_index);
 }
 
@@ -63,7 +72,7 @@ static bool is_due(const Disk *disk, uint64_t spare) {
         entries -= segment_of(disk, serial)->count;
     uint64_t index_bytes = (entries + spare * disk->shape.segment_blocks) * INDEX_BYTES_EACH;
     return disk->next - first + spare > ring_segments(disk) ||
-           (disk->options.index_bytes_max && index_bytes > disk->options.index_bytes_max);
+           (index_max(disk) && index_bytes > index_max(disk));
 }
 
 enum p2pkv_disk_answer disk_admit(Disk *disk, const struct p2pkv_block *block) {
@@ -265,6 +274,8 @@ void p2pkv_disk_set_share(Disk *disk, uint32_t slot, struct p2pkv_disk_share sha
     if (slot && slot < P2PKV_TENANT_SLOTS && (disk->shares != NULL || begin_sharing(disk))) {
         struct account *account = &disk->shares->accounts[slot];
         disk->shares->must_erase |= account->share.max_ppm && !share.max_ppm;
+        disk->shares->has_new_guarantees |= share.min_ppm > account->share.min_ppm;
+        disk->shares->slots = max(disk->shares->slots, slot + 1);
         account->share = share;
         pthread_cond_signal(&disk->to_share);
     }

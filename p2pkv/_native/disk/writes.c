@@ -7,24 +7,6 @@ enum { WRITE_BYTES = 4 << 20 };
 /* The writer waits this long for more blocks before it writes fewer bytes. */
 #define GATHER (50 * MILLISECOND)
 
-/* -- budgets. Each byte moves a time forward, which may lead the clock by at most one period. */
-
-static bool has_budget(const Disk *disk, bool moved) {
-    return disk->paced_until < disk->now + SECOND &&
-           (moved || disk->header.worn_until < disk->now + disk->wall_offset + DAY);
-}
-
-static void spend(uint64_t *until, uint64_t now, uint64_t bytes, uint64_t budget, uint64_t period) {
-    double ahead = budget ? (double)bytes * period / budget : 0;
-    *until = max(*until, now) + (uint64_t)(ahead < 1e18 ? ahead : 1e18);
-}
-
-static void charge(Disk *disk, uint64_t bytes, bool moved) {
-    spend(&disk->paced_until, disk->now, bytes, disk->options.bytes_per_s, SECOND);
-    spend(&disk->header.worn_until, disk->now + disk->wall_offset, moved ? 0 : bytes,
-          disk->options.bytes_per_day, DAY);
-}
-
 /* -- gathering */
 
 static bool open_segment(Disk *disk) {
@@ -115,14 +97,15 @@ static enum p2pkv_disk_answer begin(Disk *disk, struct p2pkv_block *block) {
         return P2PKV_DISK_PRESENT;
     if (block->key_length > P2PKV_KEY_MAX || !fits(disk, bytes, 8 + described))
         return P2PKV_DISK_TOO_LARGE;
-    if (!has_budget(disk, block->moved))
+    uint32_t slot = p2pkv_tenant_slot(block->key, block->key_length);
+    if (!disk_has_budget(disk, slot, block->moved))
         return same ? P2PKV_DISK_PRESENT : P2PKV_DISK_OVER_BUDGET;
     enum p2pkv_disk_answer admitted = disk_admit(disk, block);
     if (admitted != P2PKV_DISK_BEGUN)
         return same ? P2PKV_DISK_PRESENT : admitted;
     if (!find_space(disk, bytes, described))
         return same ? P2PKV_DISK_PRESENT : P2PKV_DISK_BUSY;
-    charge(disk, bytes + described, block->moved);
+    disk_charge(disk, slot, bytes + described, block->moved);
     append(disk, block);
     disk->metrics.rewritten += same != 0;
     return P2PKV_DISK_BEGUN;
@@ -134,7 +117,8 @@ bool disk_append_again(Disk *disk, struct p2pkv_block *block) {
     uint64_t bytes = block_bytes(block->key_length, block->size);
     if (!find_space(disk, bytes, described))
         return false;
-    charge(disk, bytes + described, false);
+    /* Others have caused this write, so it is not taken from the reserve of its tenant. */
+    disk_charge(disk, 0, bytes + described, false);
     append(disk, block);
     disk->metrics.rewritten++;
     return true;
@@ -236,7 +220,7 @@ static bool write_blocks(Disk *disk, struct segment *segment, struct buffer *buf
     uint64_t serial = segment->serial;
     uint32_t count = segment->count, end = round_up(buffer->used, PAGE);
     memset(buffer->bytes + buffer->used, 0, end - buffer->used);
-    charge(disk, end - buffer->used, false);
+    disk_charge(disk, 0, end - buffer->used, false);
     buffer->used = end;
     for (uint32_t i = segment->written; i < count; i++)
         if (!disk_await_fill(disk, first_position(serial) + i))

@@ -75,8 +75,8 @@ static void clear(struct p2pkv_value_header *header) {
     atomic_thread_fence(memory_order_release);
 }
 
-/* Lists this ring of all accounts, a part of each in turn. A store with less memory gives up the
- * first rows, and so the same fraction of each tenant's values. */
+/* Lists this ring of all accounts, a part of each in turn. A store with less memory that knows no
+ * shares gives up the first rows, and so the same fraction of each tenant's values. */
 static void list_rings(Store *store, enum ring ring, uint64_t now, struct p2pkv_items *rows) {
     uint32_t next[P2PKV_TENANT_SLOTS];
     for (uint32_t slot = 0; slot < store->slots; slot++)
@@ -115,6 +115,7 @@ struct row {
     struct facts facts;
     struct p2pkv_value_header *header; /* This is NULL if the value is not adopted. */
     uint32_t id;
+    struct row *next; /* The same account gives up this row next. */
 };
 
 /* Makes an extent at a given place, and returns it, or 0 if that place is not free. The search
@@ -183,22 +184,99 @@ static void give_up(struct row *row) {
     row->header = NULL;
 }
 
-/* Gives up the values that the store's limits do not allow, from the first to be evicted on. */
-static void choose(const Store *store, struct row *rows, size_t count) {
-    uint64_t bytes = store->metrics.free_bytes;
-    uint64_t metadata = store->options.metadata_bytes - store->metrics.metadata_bytes;
+static struct claim claim_of_row(Store *store, const struct row *row) {
+    return (struct claim){account_in(store, p2pkv_tenant_slot(row->key.bytes, row->key.length)),
+                          {p2pkv_extent_bytes(row->facts.size), P2PKV_METADATA + row->key.length}};
+}
+
+static bool is_allowed(const Store *store, const struct row *row) {
+    return row->facts.bucket < store->options.buckets && row->key.length &&
+           row->key.length <= store->options.key_bytes_max &&
+           row->facts.size <= store->options.value_bytes_max;
+}
+
+/* Charges a row to its account and to `total` if `sign` is 1, and undoes that if it is -1. */
+static void charge_row(Store *store, const struct row *row, uint64_t total[RESOURCES], int sign) {
+    struct claim claim = claim_of_row(store, row);
+    for (enum resource resource = 0; resource < RESOURCES; resource++) {
+        total[resource] += sign * claim.bytes[resource];
+        claim.account->used[resource] += sign * claim.bytes[resource];
+        if (row->facts.flags & P2PKV_HARD_PIN)
+            claim.account->pinned[resource] += sign * claim.bytes[resource];
+    }
+}
+
+/* Gives up values of the largest borrowers, as eviction would, until the rest fits into `space`.
+ * The rows are charged to their accounts meanwhile, so that shares.c can decide. */
+static void give_up_borrowed(Store *store, struct row *rows, size_t count,
+                             const uint64_t space[RESOURCES]) {
+    struct row *first[P2PKV_TENANT_SLOTS] = {0};
+    uint64_t total[RESOURCES] = {0};
     for (struct row *row = rows + count; row-- > rows;) {
         if (row->header == NULL)
             continue;
-        uint64_t length = p2pkv_extent_bytes(row->facts.size);
-        if (row->facts.bucket >= store->options.buckets || !row->key.length ||
-            row->key.length > store->options.key_bytes_max ||
-            row->facts.size > store->options.value_bytes_max || length > bytes ||
-            P2PKV_METADATA + row->key.length > metadata)
+        struct claim claim = claim_of_row(store, row);
+        if (row->facts.flags & P2PKV_HARD_PIN && !pin_fits_shares(store, &claim, false))
+            row->facts.flags = (row->facts.flags & ~P2PKV_HARD_PIN) | P2PKV_SOFT_PIN;
+        charge_row(store, row, total, 1);
+        struct row **list = &first[claim.account - store->accounts];
+        if (!(row->facts.flags & P2PKV_HARD_PIN))
+            row->next = *list, *list = row;
+    }
+    const struct claim nothing = {store->accounts};
+    Slots passed = 0;
+    for (enum resource resource = 0; resource < RESOURCES; resource++)
+        for (struct account *donor; total[resource] > space[resource] &&
+                                    (donor = share_donor(store, &nothing, resource, passed));) {
+            struct row *row = first[donor - store->accounts];
+            if (row == NULL) {
+                passed |= slot_bit(store, donor);
+                continue;
+            }
+            first[donor - store->accounts] = row->next;
+            charge_row(store, row, total, -1);
+            give_up(row);
+        }
+    for (struct row *row = rows; row < rows + count; row++)
+        if (row->header != NULL)
+            charge_row(store, row, total, -1);
+}
+
+/* Gives up the values that the store's limits do not allow, from the first to be evicted on. */
+static void choose(Store *store, struct row *rows, size_t count) {
+    uint64_t space[] = {store->metrics.free_bytes,
+                        store->options.metadata_bytes - store->metrics.metadata_bytes};
+    for (struct row *row = rows; row < rows + count; row++)
+        if (row->header != NULL && !is_allowed(store, row))
+            give_up(row);
+    if (store->has_tenants)
+        give_up_borrowed(store, rows, count, space);
+    for (struct row *row = rows + count; row-- > rows;) {
+        if (row->header == NULL)
+            continue;
+        struct claim claim = claim_of_row(store, row);
+        if (claim.bytes[MEMORY] > space[MEMORY] || claim.bytes[METADATA] > space[METADATA])
             give_up(row);
         else
-            bytes -= length, metadata -= P2PKV_METADATA + row->key.length;
+            space[MEMORY] -= claim.bytes[MEMORY], space[METADATA] -= claim.bytes[METADATA];
     }
+}
+
+/* Copies the value that lies across the end of the memory out of it, since others may be moved onto
+ * its first bytes. Returns the copy, which the caller frees, or NULL. */
+static void *copy_out_last(const Store *store, struct row *rows, size_t count) {
+    for (struct row *row = rows; row < rows + count; row++) {
+        if (row->header == NULL || row->facts.offset > store->usable ||
+            row->facts.offset + row->facts.size <= store->usable)
+            continue;
+        void *copy = aligned_alloc(P2PKV_VALUE_HEADER, p2pkv_extent_bytes(row->facts.size));
+        if (copy != NULL)
+            memcpy(copy, row->header, P2PKV_VALUE_HEADER + row->facts.size);
+        give_up(row);
+        row->facts.offset = store->usable + P2PKV_VALUE_HEADER;
+        return row->header = copy;
+    }
+    return NULL;
 }
 
 static int by_offset(const void *one, const void *other) {
@@ -248,12 +326,14 @@ static void move_in(Store *store, struct row *row, uint32_t hole) {
     }
 }
 
-/* Makes a hole for a value that fits into none. Only a pinned one may evict others for it. */
+/* Makes a hole for a value that fits into none. Only one that is pinned or guaranteed may evict
+ * others for it. */
 static uint32_t make_hole_for(Store *store, const struct row *row, uint64_t now) {
     uint64_t length = p2pkv_extent_bytes(row->facts.size);
-    struct account *account = account_in(store, p2pkv_tenant_slot(row->key.bytes, row->key.length));
-    if (row->facts.flags & (P2PKV_HARD_PIN | P2PKV_SOFT_PIN))
-        return make_hole(store, &(struct claim){account, {length}}, now);
+    struct claim claim = claim_of_row(store, row);
+    if (row->facts.flags & (P2PKV_HARD_PIN | P2PKV_SOFT_PIN) ||
+        (store->has_tenants && is_within_guarantee(&claim)))
+        return make_hole(store, &claim, now);
     uint32_t hole = hole_for(store, length, 0);
     return hole ? hole : holes_join(store, length, move_budget(length, DEAR));
 }
@@ -287,6 +367,7 @@ bool p2pkv_adopt_values(Store *store, const struct p2pkv_earlier *earlier, struc
         rows[taken++] = row;
     store->version = earlier->version;
     choose(store, rows, taken);
+    void *copy = copy_out_last(store, rows, taken);
     bool placed = place_all(store, rows, taken);
     for (struct row *row = rows + taken; placed && row-- > rows;)
         if (row->header != NULL && !row->id)
@@ -301,6 +382,7 @@ bool p2pkv_adopt_values(Store *store, const struct p2pkv_earlier *earlier, struc
         move_in(store, row, make_hole_for(store, row, earlier->listed_at));
         row->id ? adopt_row(store, row, earlier->listed_at) : give_up(row);
     }
+    free(copy);
     free(rows);
     return placed;
 }

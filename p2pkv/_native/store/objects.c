@@ -481,6 +481,39 @@ enum p2pkv_status p2pkv_repin(Store *store, p2pkv_ref ref, uint32_t set, uint32_
     return P2PKV_OK;
 }
 
+static bool has_excess_pins(const Store *store, struct account *account, bool granted) {
+    return account->pinned[MEMORY] && !pin_fits_shares(store, &(struct claim){account}, granted);
+}
+
+static void soften(Store *store, uint32_t id) {
+    struct record *record = &store->records[id];
+    /* A client's pin leaves no soft pin, since nobody would end that. */
+    uint32_t soft = record->flags & P2PKV_HARD_PIN ? P2PKV_SOFT_PIN : 0;
+    if (record->state == COMMITTED) {
+        p2pkv_repin(store, ref_of(store, id), soft, HARD);
+        return;
+    }
+    count_share(store, id, -1);
+    record->flags = (record->flags & ~HARD) | soft;
+    count_share(store, id, 1);
+}
+
+uint64_t objects_soften_pins(Store *store) {
+    bool any = false;
+    for (uint32_t slot = 0; slot < store->slots; slot++)
+        any |= has_excess_pins(store, &store->accounts[slot], false);
+    uint64_t count = 0;
+    for (uint32_t id = any ? store->numbers.used : 0; id-- > 1;) {
+        const struct record *record = &store->records[id];
+        if (record->state >= ALLOCATED && record->state <= COMMITTED && record->flags & HARD &&
+            has_excess_pins(store, account_of(store, id), !(record->flags & DORMANT)))
+            soften(store, id), count++;
+        if (id % (16 * STEPS_PER_YIELD) == 0)
+            p2pkv_yield(store);
+    }
+    return count;
+}
+
 /* -- reading */
 
 p2pkv_ref p2pkv_find(const Store *store, const struct p2pkv_key *key, uint64_t now) {

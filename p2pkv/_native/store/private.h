@@ -165,6 +165,13 @@ struct curve {
     struct stack stack;
 };
 
+/* These objects wait to be written to the disk. The queue holds no reference to them. */
+struct write_queue {
+    p2pkv_ref *refs; /* This ring is allocated for the first object. */
+    uint32_t first, count;
+    bool over_budget; /* The first object waits for a write budget. */
+};
+
 struct tier {
     struct p2pkv_disk *disk; /* This is NULL if the store has no disk. */
     struct p2pkv_tier_options options;
@@ -173,9 +180,11 @@ struct tier {
         uint64_t queued, taken, over_budget, skipped, loaded, loaded_bytes;
         uint64_t moves_queued, moves_taken;
     } counts;
-    p2pkv_ref *queue; /* These objects wait to be written. The queue holds no reference to them. */
+    /* Each account has its own queue, so that none waits behind another's flood. */
+    struct write_queue queues[P2PKV_TENANT_SLOTS];
+    uint32_t last_slot; /* The last chunk was taken from this account's queue. */
     /* This is the queue of values that came with their bucket. They are written first. */
-    p2pkv_ref *moves;
+    struct write_queue moves;
     uint16_t *ghosts;
     uint32_t swept;
     uint64_t refcount; /* Writes and loads hold this many references, which end in a moment. */
@@ -500,6 +509,8 @@ static inline void curve_leave(Store *store, uint32_t id, enum p2pkv_reason reas
 
 /* Computes all shares in bytes. Call it when the shares or the memory have changed. */
 void shares_update(Store *store);
+/* Returns true if the claim's account borrows nothing, even with the claim. */
+bool is_within_guarantee(const struct claim *claim);
 /* Returns what the claim may take from this account. That is all but the hard pins of its own
  * account, and what any other has borrowed. */
 uint64_t share_to_give(const Store *store, const struct claim *claim, const struct account *account,
@@ -515,6 +526,8 @@ uint64_t shares_obtainable(const Store *store, const struct claim *claim);
  * A pin that was `granted` earlier, here or by a primary, does not compete with dormant pins, since
  * those may be outdated. They are checked in their turn when they wake. */
 bool quota_allows(Store *store, const struct claim *claim, bool granted);
+/* Checks only the tenants' quotas, and counts nothing. */
+bool pin_fits_shares(const Store *store, const struct claim *claim, bool granted);
 
 static inline struct claim claim_of(Store *store, uint32_t id) {
     return (struct claim){account_of(store, id),
@@ -561,6 +574,9 @@ uint32_t object_remove(Store *store, uint32_t id, enum p2pkv_reason reason);
 /* Removes the object like `object_remove`, and records the loss for the other copies. No loss is
  * recorded for an evicted value that stays on disk. */
 uint32_t object_lose(Store *store, uint32_t id, enum p2pkv_reason reason);
+/* Makes hard pins soft, and ends pins of clients, until all accounts are within their quotas.
+ * Returns the number of these objects. It yields the lock. */
+uint64_t objects_soften_pins(Store *store);
 
 /* -- dormant.c */
 

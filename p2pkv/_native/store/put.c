@@ -208,8 +208,12 @@ struct p2pkv_allocation p2pkv_allocate(Store *store, const struct p2pkv_put *put
     uint32_t id = from ? allocate_reserved(store, put, &claim, from, &status, now)
                        : allocate_anywhere(store, put, &claim, &status, now);
     if (!id) {
-        bool refused = status == P2PKV_OUT_OF_MEMORY && !put->tentative;
-        store->counters.refused_memory += refused, account->counters.refused_memory += refused;
+        if (status == P2PKV_OUT_OF_MEMORY && !put->tentative) {
+            account->counters.refused_memory++;
+            /* A tenant that cannot borrow has met its own limit, and not the node's. */
+            store->counters.refused_memory +=
+                account == store->accounts || is_within_guarantee(&claim);
+        }
         return (struct p2pkv_allocation){.status = status};
     }
     object_begin(store, id, put);

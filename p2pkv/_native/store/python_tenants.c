@@ -24,6 +24,10 @@ METHOD(set_tenants) {
     c->out.failed = !p2pkv_set_removed(store, removed, length / P2PKV_TENANT_PREFIX_BYTES);
 }
 
+METHOD(soften_pins) {
+    give(c, objects_soften_pins(store));
+}
+
 METHOD(erase) {
     give(c, p2pkv_erase(store));
 }

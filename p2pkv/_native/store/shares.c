@@ -11,7 +11,8 @@
  *
  * A hard pin cannot be given back, so it must not lie in memory that another tenant is guaranteed.
  * Each account has the hard-pin quota's fraction of its guarantee. A tenant's further pins come out
- * of the quota of slot 0, whose guarantee shrinks by what they borrow.
+ * of the quota of slot 0, whose guarantee shrinks by what they borrow. Pins that new shares put
+ * beyond these quotas become soft.
  */
 
 #include "private.h"
@@ -71,6 +72,12 @@ static uint64_t guarantee(const Store *store, const struct claim *claim,
     for (const struct account *a = account + 1; a < store->accounts + store->slots; a++)
         least = beyond(least, beyond(a->pinned[resource], a->least[resource]));
     return least;
+}
+
+bool is_within_guarantee(const struct claim *claim) {
+    const struct account *account = claim->account;
+    return account->used[MEMORY] + claim->bytes[MEMORY] <= account->least[MEMORY] &&
+           account->used[METADATA] + claim->bytes[METADATA] <= account->least[METADATA];
 }
 
 uint64_t share_to_give(const Store *store, const struct claim *claim, const struct account *account,
@@ -137,14 +144,19 @@ static bool pin_fits_share(const Store *store, const struct claim *claim, enum r
     return common <= part_of(store->accounts[0].least[resource], ppm);
 }
 
+bool pin_fits_shares(const Store *store, const struct claim *claim, bool granted) {
+    return !store->has_tenants || (pin_fits_share(store, claim, MEMORY, granted) &&
+                                   pin_fits_share(store, claim, METADATA, granted));
+}
+
 bool quota_allows(Store *store, const struct claim *claim, bool granted) {
     uint64_t pinned = claim->bytes[MEMORY];
     for (uint32_t slot = 0; slot < store->slots; slot++)
         pinned += pins_of(&store->accounts[slot], MEMORY, granted);
-    bool allows = pinned <= hard_pin_quota(store) &&
-                  (!store->has_tenants || (pin_fits_share(store, claim, MEMORY, granted) &&
-                                           pin_fits_share(store, claim, METADATA, granted)));
-    store->counters.refused_quota += !allows;
+    bool fits_shares = pin_fits_shares(store, claim, granted);
+    bool allows = fits_shares && pinned <= hard_pin_quota(store);
+    /* A tenant that has met its own limit says nothing about the node. */
+    store->counters.refused_quota += !allows && (fits_shares || claim->account == store->accounts);
     claim->account->counters.refused_quota += !allows;
     return allows;
 }

@@ -47,7 +47,9 @@ Store *p2pkv_store_open(const struct p2pkv_store_options *options, void *arena, 
 
 void p2pkv_store_close(Store *store) {
     writer_stop(store);
-    free(store->tier.queue), free(store->tier.moves), free(store->tier.ghosts);
+    for (uint32_t slot = 0; slot < P2PKV_TENANT_SLOTS; slot++)
+        free(store->tier.queues[slot].refs);
+    free(store->tier.moves.refs), free(store->tier.ghosts);
     for (uint64_t i = 0; i < store->options.buckets; i++)
         free(store->buckets[i].changes.packed.bytes), free(store->buckets[i].tombstones.bits);
     free(store->losses.packed.bytes);

@@ -25,10 +25,8 @@ enum {
 bool p2pkv_tier_open(Store *store, const struct p2pkv_tier_options *options) {
     struct tier *tier = &store->tier;
     tier->options = *options;
-    tier->queue = calloc(QUEUE_MAX, sizeof *tier->queue);
-    tier->moves = calloc(QUEUE_MAX, sizeof *tier->moves);
     tier->ghosts = calloc(options->ghosts + 1, sizeof *tier->ghosts);
-    if (tier->queue == NULL || tier->moves == NULL || tier->ghosts == NULL)
+    if (tier->ghosts == NULL)
         return false;
     tier->disk = (void *)(uintptr_t)options->disk;
     /* With entry 0 expired, readers trust no miss. See index.h. */
@@ -113,21 +111,33 @@ static bool is_fleeting(const Store *store, uint32_t id) {
            has_expired(store, id, store->now + (uint64_t)FLEETING_S * SECOND);
 }
 
+/* Returns false if the queue is full, or gets no memory. */
+static bool enqueue(struct write_queue *queue, p2pkv_ref ref) {
+    if (queue->refs == NULL)
+        queue->refs = malloc(QUEUE_MAX * sizeof *queue->refs);
+    if (queue->refs == NULL || queue->count == QUEUE_MAX)
+        return false;
+    /* An empty queue begins at the start again, so that only a backlog takes pages. */
+    if (!queue->count)
+        queue->first = 0, queue->over_budget = false;
+    queue->refs[(queue->first + queue->count++) % QUEUE_MAX] = ref;
+    return true;
+}
+
 void tier_admit(Store *store, uint32_t id) {
     struct tier *tier = &store->tier;
     if (!tier->disk || ring_of(store, id) == HOT_RING || store->records[id].flags & DORMANT ||
         is_fleeting(store, id))
         return;
     store->records[id].flags |= ADMITTED;
-    if (tier->counts.queued - tier->counts.taken < QUEUE_MAX)
-        tier->queue[tier->counts.queued++ % QUEUE_MAX] = ref_of(store, id);
+    tier->counts.queued += enqueue(&tier->queues[slot_of(store, id)], ref_of(store, id));
     writer_wake(store);
 }
 
 void p2pkv_tier_take_move(Store *store, p2pkv_ref ref) {
     struct tier *tier = &store->tier;
-    if (tier->disk && ref && tier->counts.moves_queued - tier->counts.moves_taken < QUEUE_MAX)
-        tier->moves[tier->counts.moves_queued++ % QUEUE_MAX] = ref;
+    if (tier->disk && ref)
+        tier->counts.moves_queued += enqueue(&tier->moves, ref);
     writer_wake(store);
 }
 
@@ -212,20 +222,20 @@ struct write {
 
 /* Begins the writes of one chunk of queued values, and returns how many were begun. A value that
  * the disk cannot take yet stays first in its queue. */
-static size_t begin_queued(Store *store, struct write writes[STEPS_PER_YIELD], uint64_t now) {
+static size_t begin_chunk(Store *store, struct write_queue *queue,
+                          struct write writes[STEPS_PER_YIELD], uint64_t now) {
     struct tier_counts *counts = &store->tier.counts;
-    bool moved = counts->moves_taken < counts->moves_queued;
-    const p2pkv_ref *queue = moved ? store->tier.moves : store->tier.queue;
+    bool moved = queue == &store->tier.moves;
     uint64_t *taken = moved ? &counts->moves_taken : &counts->taken, count = 0, bytes = 0;
-    uint64_t end = min(moved ? counts->moves_queued : counts->queued, *taken + STEPS_PER_YIELD);
-    for (; *taken < end && bytes < COPIED_MAX; ++*taken) {
+    uint64_t end = *taken + min(queue->count, STEPS_PER_YIELD);
+    for (; *taken < end && bytes < COPIED_MAX; ++*taken, queue->first++, queue->count--) {
         struct write *write = &writes[count];
-        write->ref = queue[*taken % QUEUE_MAX];
+        write->ref = queue->refs[queue->first % QUEUE_MAX];
         uint32_t id = id_of(store, write->ref, COMMITTED, COMMITTED);
         if (!id || has_expired(store, id, now) || store->records[id].flags & DORMANT)
             continue;
         enum p2pkv_disk_answer answer = begin(store, id, &write->block, moved, now);
-        counts->over_budget = moved ? counts->over_budget : answer == P2PKV_DISK_OVER_BUDGET;
+        queue->over_budget = answer == P2PKV_DISK_OVER_BUDGET;
         if (answer == P2PKV_DISK_OVER_BUDGET || answer == P2PKV_DISK_BUSY)
             break;
         if (answer == P2PKV_DISK_BEGUN) {
@@ -234,6 +244,29 @@ static size_t begin_queued(Store *store, struct write writes[STEPS_PER_YIELD], u
             bytes += write->block.size, count++;
         }
     }
+    return count;
+}
+
+/* Returns true if values are queued, and all of them wait for a budget. */
+static bool is_over_budget(const Store *store) {
+    const struct tier *tier = &store->tier;
+    for (uint32_t slot = 0; slot < store->slots; slot++)
+        if (tier->queues[slot].count && !tier->queues[slot].over_budget)
+            return false;
+    return tier->counts.taken < tier->counts.queued;
+}
+
+/* Begins a chunk of the moves, or else of the next account whose queue can advance. */
+static size_t begin_queued(Store *store, struct write writes[STEPS_PER_YIELD], uint64_t now) {
+    struct tier *tier = &store->tier;
+    if (tier->moves.count)
+        return begin_chunk(store, &tier->moves, writes, now);
+    uint64_t before = tier->counts.taken, count = 0;
+    for (uint32_t tried = 0; tried < store->slots && tier->counts.taken == before; tried++) {
+        tier->last_slot = (tier->last_slot + 1) % store->slots;
+        count = begin_chunk(store, &tier->queues[tier->last_slot], writes, now);
+    }
+    tier->counts.over_budget = is_over_budget(store);
     return count;
 }
 

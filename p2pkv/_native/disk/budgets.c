@@ -1,0 +1,92 @@
+/*
+ * Limits the bytes that are written in a second and in a day.
+ *
+ * Each budget is a token bucket that is kept as a time. Each byte moves the time forward, which may
+ * lead the clock by at most one period. What is left of a budget is therefore a duration.
+ *
+ * A tenant with a guarantee has a *reserve* in each budget: a second bucket, with that fraction of
+ * the size and of the rate. A write that its tenant's reserve does not cover must leave all reserves
+ * in the budget. A full reserve takes no more, so others get the whole rate while its tenant is idle.
+ */
+
+#include "private.h"
+
+struct budget {
+    enum budget_kind kind;
+    uint64_t *until;
+    uint64_t now, bytes, period; /* A budget of 0 bytes has no limit. */
+};
+
+static struct budget budget_of(Disk *disk, enum budget_kind kind) {
+    if (kind == PER_SECOND)
+        return (struct budget){kind, &disk->paced_until, disk->now, disk->options.bytes_per_s, SECOND};
+    return (struct budget){kind, &disk->header.worn_until, disk->now + disk->wall_offset,
+                           disk->options.bytes_per_day, DAY};
+}
+
+static uint64_t left_of(const struct budget *budget, uint64_t until) {
+    return budget->period - min(max(until, budget->now) - budget->now, budget->period);
+}
+
+static void spend(const struct budget *budget, uint64_t *until, double bytes) {
+    double ahead = budget->bytes ? bytes * budget->period / budget->bytes : 0;
+    *until = max(*until, budget->now) + (uint64_t)(ahead < 1e18 ? ahead : 1e18);
+}
+
+/* -- reserves */
+
+static double fraction_of(const struct account *account) {
+    return account->share.min_ppm * 1e-6;
+}
+
+static double reserve_of(const struct budget *budget, const struct account *account) {
+    return fraction_of(account) * left_of(budget, account->spent_until[budget->kind]);
+}
+
+static double all_reserves(const struct budget *budget, const struct shares *shares) {
+    double sum = 0;
+    for (uint32_t slot = 1; slot < shares->slots; slot++)
+        sum += reserve_of(budget, &shares->accounts[slot]);
+    return sum;
+}
+
+/* Scales the reserves down to what is left of the budget. They begin full, for a new tenant and
+ * after a restart, and would keep all others from writing until the budget had caught up. */
+static void fit_reserves(struct budget budget, struct shares *shares) {
+    double left = left_of(&budget, *budget.until), reserved = all_reserves(&budget, shares);
+    for (uint32_t slot = 1; reserved > left && slot < shares->slots; slot++) {
+        uint64_t *until = &shares->accounts[slot].spent_until[budget.kind];
+        *until = budget.now + budget.period - (uint64_t)(left_of(&budget, *until) * left / reserved);
+    }
+}
+
+/* -- writes */
+
+static bool allows(struct budget budget, const struct shares *shares, uint32_t slot) {
+    uint64_t left = left_of(&budget, *budget.until);
+    if (!left || shares == NULL || !budget.bytes)
+        return left;
+    return reserve_of(&budget, &shares->accounts[slot]) > 0 || left > all_reserves(&budget, shares);
+}
+
+bool disk_has_budget(Disk *disk, uint32_t slot, bool moved) {
+    struct shares *shares = disk->shares;
+    if (shares != NULL && shares->has_new_guarantees) {
+        shares->has_new_guarantees = false;
+        fit_reserves(budget_of(disk, PER_DAY), shares);
+    }
+    return allows(budget_of(disk, PER_SECOND), shares, slot) &&
+           (moved || allows(budget_of(disk, PER_DAY), shares, slot));
+}
+
+static void charge(struct budget budget, struct account *account, uint64_t bytes) {
+    spend(&budget, budget.until, bytes);
+    if (account != NULL && reserve_of(&budget, account) > 0)
+        spend(&budget, &account->spent_until[budget.kind], bytes / fraction_of(account));
+}
+
+void disk_charge(Disk *disk, uint32_t slot, uint64_t bytes, bool moved) {
+    struct account *account = disk->shares != NULL ? &disk->shares->accounts[slot] : NULL;
+    charge(budget_of(disk, PER_SECOND), account, bytes);
+    charge(budget_of(disk, PER_DAY), account, moved ? 0 : bytes);
+}
