@@ -372,10 +372,10 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     committed for this long."""
     read_deadline_s: Positive = 30.0
     """The node cancels a read that a client has opened but has not continued for this long, so that
-    the value can be evicted again."""
+    the value can be evicted again. A tenant's slow transfers may exceed its share for this long."""
     sessions_max: Annotated[int, Limit(ge=1)] = 4096
     """The most sessions that the node accepts at the same time. A client needs one for each of its
-    threads that call at the same time."""
+    threads that call at the same time. A tenant gets its equal part even beyond this limit."""
 
     view_quota_bytes: Bytes = 0
     """The most bytes that one connection may hold as ``zero_copy`` views. A client has one

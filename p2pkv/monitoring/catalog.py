@@ -73,7 +73,8 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "of `memory`, for the hard-pin `quota` or for its `size`. A message is refused as an "
            "invalid `request` or as `undecodable`. A connection is refused with `no_key`, "
            "`wrong_key`, `no_session`, `malformed` or `not_encrypted`, or because its "
-           "authentication was `too_slow` or too many were authenticating (`crowded`).",
+           "authentication was `too_slow` or too many were authenticating (`crowded`). Values "
+           "that exceed their tenant's own share count only for that tenant.",
            labels=("reason",)),
         _M("answers_dropped_total",
            "Answers that the node dropped because the peer was gone or its queue was full."),

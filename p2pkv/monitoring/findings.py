@@ -20,6 +20,7 @@ from p2pkv.placement.links import Links
 from p2pkv.placement.planner import copies
 from p2pkv.placement.provisional import provisional_base
 from p2pkv.placement.records import View
+from p2pkv.protocol import tenant_figures
 
 LEVELS = ERROR, WARNING, NOTE = "error", "warning", "note"
 """An error means that requests fail. A warning means that they are at risk, or slower than they
@@ -344,6 +345,21 @@ def _memory(seen: Observation) -> Findings:
         if said.report.rates.get("refused_puts"):
             remedy = "pin less, or raise `memory_limit_bytes` or `hard_pin_quota`"
             yield Finding(WARNING, "memory", f"{node} refuses puts for lack of free memory", remedy)
+    yield from _shares(seen)
+
+
+def _shares(seen: Observation) -> Findings:
+    """Names the tenants that meet their own limits, which is no fault of a node."""
+    refusing: dict[tuple[str, str], list[str]] = defaultdict(list)
+    for node, said in _each(seen):
+        for name, rate in said.report.rates.items():
+            if rate and (figure := tenant_figures.split(name)):
+                refusing[figure].append(node)
+    for (tenant, reason), nodes in sorted(refusing.items()):
+        what = "hard pins" if reason == "refused_quota" else "puts"
+        message = f"{what} of the tenant {tenant} do not fit into its share on {listed(nodes)}"
+        remedy = f"raise its `--memory-max` or `--memory-min` with `p2pkv tenants set {tenant}`"
+        yield Finding(NOTE, "memory", message, remedy)
 
 
 def _shared_memory(seen: Observation) -> Findings:

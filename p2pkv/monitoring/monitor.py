@@ -29,6 +29,7 @@ from p2pkv.placement.planner import copies, registered
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
 from p2pkv.protocol.responses import Response
+from p2pkv.protocol.tenant_figures import figure_name
 from p2pkv.protocol.tenants import Tenant
 from p2pkv.protocol.wire import Kind
 from p2pkv.server.answers import Frames, Handler
@@ -169,12 +170,21 @@ class Monitor:
             "refused_puts": counters.refused_memory + counters.refused_quota,
             "refused_peers": guard.refused(Refusal.NO_KEY) + guard.refused(Refusal.WRONG_KEY),
             "wrong_keys": guard.refused(Refusal.WRONG_KEY),
+            **self._refusals_of_tenants(),
         }
+
+    def _refusals_of_tenants(self) -> dict[str, int]:
+        store, counts = self._parts.store, {}
+        tenants = store.tenants.present
+        for tenant, account in zip(tenants, store.accounts([t.slot for t in tenants]), strict=True):
+            counts[figure_name(tenant.name, "refused_memory")] = account.refused_memory_total
+            counts[figure_name(tenant.name, "refused_quota")] = account.refused_quota_total
+        return {name: count for name, count in counts.items() if count}
 
     def _rates(self) -> dict[str, float]:
         (began, first), (ended, last) = self._samples[0], self._samples[-1]
         seconds = max(1.0, (ended - began) / clock.SECOND_NS)
-        return {name: max(0, last[name] - first[name]) / seconds for name in last}
+        return {name: max(0, last[name] - first.get(name, 0)) / seconds for name in last}
 
     def stats(self) -> wire.NodeStats:
         now, counts = clock.monotonic(), self._event_log.counts

@@ -18,6 +18,7 @@ from p2pkv.protocol.arena_layout import HEADER_BYTES
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.requests import VIEWS_MAX, Peer, Reply, Request, Source
 from p2pkv.protocol.scatter_gather import Copy, Parts, cut, fill, flat, sizes_of
+from p2pkv.protocol.tenants import slot_of
 from p2pkv.protocol.wire import Checksums, Kind, PutOptions, Status
 from p2pkv.types import Member
 
@@ -364,6 +365,8 @@ class ViewBatch(GetBatch):
                 if self._views_held >= VIEWS_MAX
                 else "this client's views are over its node's view_quota_bytes"
             )
+            if slot_of(self.keys[item]) and self._views_held < VIEWS_MAX:
+                limit += ", or over what this tenant may hold with its --memory-min"
             self.results[item] = QuotaExceeded(f"{name_of(self.keys[item])}: {limit}: release some")
         else:
             super().settle(item, status)

@@ -11,7 +11,7 @@ from typing import Any
 
 from p2pkv import errors
 from p2pkv.errors import P2PKVError, ProtocolError
-from p2pkv.protocol.tenants import without_prefix
+from p2pkv.protocol.tenants import slot_of, without_prefix
 from p2pkv.protocol.wire import Error, Fault, Status
 from p2pkv.settings.config_sources import variable_of
 
@@ -39,6 +39,17 @@ _FINAL: dict[int, tuple[type[P2PKVError], str]] = {
     Status.INDETERMINATE: (errors.Indeterminate, "may or may not have been changed"),
 }
 
+_FOR_TENANTS: dict[int, str] = {
+    Status.OUT_OF_MEMORY: (
+        "does not fit into this tenant's share of its node: release hard pins or views, or ask for "
+        "a higher --memory-min or --memory-max"
+    ),
+    Status.QUOTA: (
+        "is over this tenant's share of hard_pin_quota: unpin values, or ask for a higher "
+        "--memory-min"
+    ),
+}
+
 _REFUSALS: dict[int, type[P2PKVError]] = {
     Fault.CLUSTER: errors.ClusterMismatch,
     Fault.DENIED: errors.PermissionDenied,
@@ -63,6 +74,8 @@ def over_own_limit(name: str, limit: int) -> str:
 def error_of(status: int, key: bytes) -> P2PKVError:
     """Returns the error for a status that is neither success nor a reason to ask again."""
     kind, text = _FINAL.get(status, (ProtocolError, f"got the unexpected status {status}"))
+    if slot_of(key):
+        text = _FOR_TENANTS.get(status, text)
     return kind(f"{name_of(key)} {text}")
 
 

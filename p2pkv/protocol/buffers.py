@@ -96,11 +96,13 @@ class ArenaRun:
     """A view of the arena that is being sent. ``done`` releases the references to its objects, and
     any thread may call it."""
 
-    __slots__ = ("done", "view")
+    __slots__ = ("done", "other_bytes", "view")
 
-    def __init__(self, view: memoryview, done: Callable[[], None]) -> None:
+    def __init__(self, view: memoryview, done: Callable[[], None], other_bytes: int = 0) -> None:
         self.view = view
         self.done = done
+        self.other_bytes = other_bytes
+        """The objects have this many bytes outside of the view."""
 
 
 class _PyBuffer(ctypes.Structure):

@@ -13,12 +13,20 @@ from collections.abc import Iterable, Mapping
 from p2pkv.protocol.tenants import Tenants, slot_of_session
 
 
-def _room(guaranteed: Mapping[int, float], total: int, used: Mapping[int, int], slot: int) -> float:
+def _limit(
+    guaranteed: Mapping[int, float], total: int, used: Mapping[int, int], slot: int
+) -> float:
+    """Returns the slot's own part, and what the others have left of the common half."""
     common = total * max(0.0, 1 - sum(guaranteed.values())) / 2
     equal = common / (len(guaranteed) + 1)
-    left = {s: total * fraction + equal - used.get(s, 0) for s, fraction in guaranteed.items()}
-    borrowed = -sum(min(0.0, rest) for rest in left.values())
-    return max(0.0, left.get(slot, 0.0)) + max(0.0, common - borrowed)
+    own = {0: equal} | {s: total * fraction + equal for s, fraction in guaranteed.items()}
+    borrowed = sum(max(0.0, used.get(s, 0) - part) for s, part in own.items() if s != slot)
+    return own.get(slot, 0.0) + max(0.0, common - borrowed)
+
+
+def places_promised(tenants: Tenants, total: int) -> int:
+    """Returns how many of ``total`` places each tenant and the cluster's key can always have."""
+    return total // 2 // (len(tenants.present) + 1)
 
 
 def has_place(tenants: Tenants, total: int, ids: Iterable[bytes], id: bytes) -> bool:
@@ -27,9 +35,15 @@ def has_place(tenants: Tenants, total: int, ids: Iterable[bytes], id: bytes) -> 
     ``ids`` has the session of each place that is taken.
     """
     slots = dict.fromkeys((tenant.slot for tenant in tenants.present), 0.0)
-    return _room(slots, total, Counter(map(slot_of_session, ids)), slot_of_session(id)) >= 1
+    used, slot = Counter(map(slot_of_session, ids)), slot_of_session(id)
+    return used[slot] + 1 <= _limit(slots, total, used, slot)
+
+
+def bytes_allowed(tenants: Tenants, total: int, held: Mapping[int, int], slot: int) -> int:
+    """Returns how many of ``total`` bytes a tenant may hold in all. ``held`` is by slot."""
+    return int(_limit({t.slot: t.memory_min for t in tenants.present}, total, held, slot))
 
 
 def bytes_left(tenants: Tenants, total: int, held: Mapping[int, int], slot: int) -> int:
-    """Returns how many more of ``total`` bytes a tenant may hold. ``held`` is by slot."""
-    return int(_room({t.slot: t.memory_min for t in tenants.present}, total, held, slot))
+    """Returns how many more bytes a tenant may hold."""
+    return max(0, bytes_allowed(tenants, total, held, slot) - held.get(slot, 0))

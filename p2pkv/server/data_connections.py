@@ -33,6 +33,7 @@ from p2pkv.server import events
 from p2pkv.server.challenger import Challenger
 from p2pkv.server.events import Ending, RequestCounters, Transport
 from p2pkv.server.handlers import Handlers
+from p2pkv.server.holdings import Held, weight_of
 from p2pkv.server.linger import Linger
 from p2pkv.server.pulls import Pulls
 from p2pkv.server.sessions import Session, Shared
@@ -74,10 +75,12 @@ _flush: Final = builtin("p2pkv_py_server_flush")
 _stream_state: Final = builtin("p2pkv_py_server_stream_state")
 _sweep: Final = builtin("p2pkv_py_server_sweep")
 _transfers: Final = builtin("p2pkv_py_server_transfers")
+_held: Final = builtin("p2pkv_py_server_held")
 _request_counters: Final = builtin("p2pkv_py_server_counters")
 _busy_ns: Final = builtin("p2pkv_py_server_busy_ns")
 _EVENTS: Final = Decoder(list[events.Event])
 _TRANSFERS: Final = Decoder(list[tuple[bytes, int]])
+_HELD: Final = Decoder(list[tuple[int, int, int, int, int]])
 _COUNTERS: Final = Decoder(list[RequestCounters])
 
 
@@ -186,7 +189,8 @@ class DataServer:
         if session is None or session.tenant is None:
             return False
         guard, taken = self._handlers.sessions.guard, self._of_tenants.values()
-        ids = (connection.session for connection in taken)
+        ids = [connection.session for connection in taken]
+        ids += [NODE] * (len(self._peers) + len(self._streams) - len(ids))  # The cluster key's.
         if tenant_limits.has_place(guard.tenants, self._options[1], ids, session.id):
             return True
         guard.deny(session.tenant, Denial.CONNECTIONS)
@@ -272,8 +276,23 @@ class DataServer:
             self._guard.count("data", Refusal.MALFORMED, "altered bytes")
 
     def drop_stalled(self, now: int) -> None:
-        """Ends the connections that have stalled in the middle of a request or an answer."""
+        """Ends the connections that have stalled in the middle of a request or an answer, and
+        the slow transfers of tenants that hold too much memory."""
         _sweep(self._server, now)
+        self._handlers.sessions.holdings.enforce(self._held_by_tenants(), now)
+
+    def _held_by_tenants(self) -> list[Held]:
+        rows = _HELD.decode(_held(self._server)) if self._of_tenants else []
+        return [
+            Held(
+                slot_of_session(self._of_tenants[id].session),
+                weight_of(size + self._peers[id].bytes_beside_ranges(), values),
+                since,
+                None if shares else partial(_drop_unless_sharing, self._server, id),
+            )
+            for id, size, values, since, shares in rows
+            if id in self._of_tenants
+        ]
 
     def transfers(self) -> list[tuple[bytes, int]]:
         """Returns the sessions that are in the middle of a message, and when bytes last moved."""
@@ -471,6 +490,11 @@ class _Peer:
             self._borrowed.append(payload)
         views = [piece.view if isinstance(piece, ArenaRun) else piece for piece in payload]
         _answer(self._server, self._id, kind, request, encode(body), views)
+
+    def bytes_beside_ranges(self) -> int:
+        """Returns the other bytes of the values of which only a range waits to be sent."""
+        pieces = (piece for payload in self._borrowed for piece in payload)
+        return sum(piece.other_bytes for piece in pieces if isinstance(piece, ArenaRun))
 
     def sent(self) -> None:
         _give_back(self._borrowed.popleft())

@@ -151,7 +151,10 @@ class Frontend:
         session = self._sessions.begin(session_id, body.member, now, body.used, bool(tenant))
         if session is None and tenant is not None:
             guard.deny(tenant, Denial.CONNECTIONS)
-            why = f"this tenant has its share of sessions_max = {self._config.sessions_max}"
+            why = (
+                f"this tenant has its share of sessions_max = {self._config.sessions_max}: close "
+                "some of its clients, or ask for a higher sessions_max"
+            )
             return self._handlers.refuse(Fault.SESSIONS_MAX, why)
         if session is None:
             return self._handlers.refuse(

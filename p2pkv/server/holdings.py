@@ -1,9 +1,15 @@
-"""Counts the memory that tenants keep from eviction by allocations, tokens and views."""
+"""Limits the memory that tenants keep from eviction.
+
+Allocations, tokens and views are refused at the limit. Puts and answers that cross a connection are
+not, since they mostly end in a moment. A tenant that stays above its limit, by those or because the
+shares have changed, loses what it has held for longest.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple
 
 from p2pkv.errors import Stalled
 from p2pkv.protocol import tenant_limits
@@ -13,6 +19,18 @@ from p2pkv.transport.guard import AccessGuard
 
 OVERHEAD_BYTES = 1024
 """Each value that is held counts this much more, so that tiny ones are limited too."""
+SLOW_PARTS = 16
+"""What has been held for the deadline divided by this counts as slow. Nothing else is ended."""
+
+
+class Held(NamedTuple):
+    """Describes the memory that one allocation, token, view or connection keeps from eviction."""
+
+    slot: int
+    weight: int
+    since: int
+    end: Callable[[], object] | None
+    """This call frees the memory. It is None if the client may be accessing that by itself."""
 
 
 class HoldsTooMuch(Stalled):
@@ -20,13 +38,22 @@ class HoldsTooMuch(Stalled):
 
 
 class Holdings:
-    """Limits what each tenant holds of ``total_bytes``. The cluster's key has no limit."""
+    """Limits what each tenant holds of ``total_bytes``. The cluster's key has no limit.
 
-    def __init__(self, guard: AccessGuard, total_bytes: int) -> None:
+    A tenant may be above its limit for ``deadline_ns``.
+    """
+
+    def __init__(self, guard: AccessGuard, total_bytes: int, deadline_ns: int) -> None:
         self._guard = guard
         self._total_bytes = total_bytes
         self._by_slot: Counter[int] = Counter()
-        self._by_id: dict[int, tuple[int, int]] = {}
+        self._by_id: dict[int, Held] = {}
+        self._shared: set[int] = set()
+        self._deadline_ns = deadline_ns
+        self._above_ns: dict[int, int] = {}
+        """For each slot, this time rises while the tenant is above its limit and falls while it is
+        not, so that a short pause earns no new deadline."""
+        self._enforced_at: int | None = None
 
     def bytes_left(self, tenant: Tenant) -> int:
         """Returns how many more bytes the tenant may hold."""
@@ -40,24 +67,86 @@ class Holdings:
         """
         if tenant is None or (len(sizes) <= 1 and not self._by_slot[tenant.slot]):
             return
-        if _weight(sizes) > self.bytes_left(tenant):
+        if weight_of(sum(sizes), len(sizes)) > self.bytes_left(tenant):
             self._guard.deny(tenant, Denial.HELD_MEMORY)
             raise HoldsTooMuch(
                 "this tenant has too many values open or half written on the node: finish some, "
                 "or ask for a higher --memory-min"
             )
 
-    def add(self, tenant: Tenant | None, id: int, sizes: Sequence[int]) -> None:
+    def add(
+        self,
+        tenant: Tenant | None,
+        id: int,
+        sizes: Sequence[int],
+        now: int,
+        end: Callable[[], object] | None = None,
+    ) -> None:
         """Counts the values of the allocation, token or view ``id``."""
         if tenant is not None:
-            self._by_id[id] = tenant.slot, _weight(sizes)
-            self._by_slot[tenant.slot] += _weight(sizes)
+            held = self._by_id[id] = Held(tenant.slot, weight_of(sum(sizes), len(sizes)), now, end)
+            self._by_slot[tenant.slot] += held.weight
 
     def remove(self, ids: Iterable[int]) -> None:
         for id in ids if self._by_id else ():
-            slot, weight = self._by_id.pop(id, (0, 0))
-            self._by_slot[slot] -= weight
+            if id not in self._shared and (held := self._by_id.pop(id, None)):
+                self._by_slot[held.slot] -= held.weight
+
+    def share(self, ids: Iterable[int]) -> None:
+        """Counts allocations that their client fills by itself until ``unshare``, since their
+        memory outlasts their deadline and their session."""
+        for id in ids if self._by_id else ():
+            if held := self._by_id.get(id):
+                self._by_id[id] = held._replace(end=None)
+                self._shared.add(id)
+
+    def unshare(self, ids: set[int]) -> None:
+        self._shared -= ids
+        self.remove(ids)
+
+    def enforce(self, transfers: Sequence[Held], now: int) -> None:
+        """Ends what is slow of the tenants that have been above their limit for too long."""
+        overdue = self._overdue(self._by_slot + _summed(transfers), now)
+        if not overdue:
+            return
+        before = now - self._deadline_ns // SLOW_PARTS
+        slow = [held for held in (*self._by_id.values(), *transfers) if held.since <= before]
+        slow.sort(key=lambda held: held.since)
+        sums = _summed(slow)
+        # The largest borrower gives first, which may bring the others within their limits.
+        for tenant in sorted(overdue, key=lambda t: self._allowed(t, Counter()) - sums[t.slot]):
+            allowed = self._allowed(tenant, sums)
+            for held in slow:
+                if held.slot == tenant.slot and held.end and sums[held.slot] > allowed:
+                    held.end()
+                    sums[held.slot] -= held.weight
+                    self._guard.deny(tenant, Denial.HELD_MEMORY)
+
+    def _allowed(self, tenant: Tenant, sums: Counter[int]) -> int:
+        tenants = self._guard.tenants
+        return tenant_limits.bytes_allowed(tenants, self._total_bytes, sums, tenant.slot)
+
+    def _overdue(self, sums: Counter[int], now: int) -> list[Tenant]:
+        """Advances each tenant's time above its limit, and returns those that have used it up."""
+        passed = 0 if self._enforced_at is None else max(0, now - self._enforced_at)
+        self._enforced_at = now
+        overdue = []
+        for tenant in self._guard.tenants.present:
+            above = sums[tenant.slot] > 0 and sums[tenant.slot] > self._allowed(tenant, sums)
+            spent = self._above_ns.get(tenant.slot, 0) + (passed if above else -passed)
+            self._above_ns[tenant.slot] = min(max(spent, 0), self._deadline_ns)
+            if spent >= self._deadline_ns:
+                overdue.append(tenant)
+        return overdue
 
 
-def _weight(sizes: Sequence[int]) -> int:
-    return sum(sizes) + OVERHEAD_BYTES * len(sizes)
+def weight_of(size: int, values: int) -> int:
+    """Returns what so many values, of ``size`` bytes together, count against the limit."""
+    return size + OVERHEAD_BYTES * values
+
+
+def _summed(all_held: Iterable[Held]) -> Counter[int]:
+    sums: Counter[int] = Counter()
+    for held in all_held:
+        sums[held.slot] += held.weight
+    return sums

@@ -287,7 +287,7 @@ class Sessions:
         guard: AccessGuard | None = None,
     ) -> None:
         self.guard = guard or AccessGuard(KeyFile())
-        self.holdings = Holdings(self.guard, store.arena.size)
+        self.holdings = Holdings(self.guard, store.arena.size, read_ns)
         self._store = store
         self._table = _Table(store)
         self.address = self._table.address
@@ -360,11 +360,14 @@ class Sessions:
         return session
 
     def _has_place(self, id: bytes, of_tenant: bool) -> bool:
-        if of_tenant and not tenant_limits.has_place(
-            self.guard.tenants, self._max, self._by_id, id
-        ):
-            return False
-        return len(self._by_id) < self._max
+        tenants = self.guard.tenants
+        if len(self._by_id) < self._max:
+            return not of_tenant or tenant_limits.has_place(tenants, self._max, self._by_id, id)
+        # The cluster's key, or tenants that came earlier, may have taken places that are promised.
+        # No session can be taken back, so the promise is kept beyond the limit.
+        slot = slot_of_session(id)
+        taken = sum(slot_of_session(other) == slot for other in self._by_id)
+        return taken < tenant_limits.places_promised(tenants, self._max)
 
     def cancel(self, id: bytes, requests: Sequence[int], now: int) -> None:
         """Cancels those of the writes that have not begun, even if the session is unknown."""
@@ -415,7 +418,9 @@ class Sessions:
             allocation.connection = session.connection
             session.allocations[self._next_id] = allocation
             ids.append(self._next_id)
-            self.holdings.add(session.tenant, self._next_id, (item.size,))
+            if session.tenant is not None:
+                abort = partial(self.abort, session, (self._next_id,))
+                self.holdings.add(session.tenant, self._next_id, (item.size,), now, abort)
         return ids
 
     def take_allocations(self, session: Session, ids: Sequence[int]) -> list[Allocation | None]:
@@ -441,9 +446,13 @@ class Sessions:
     def open(self, session: Session, items: Sequence[Object], now: int) -> list[int]:
         """Returns a token for each object, which keeps it readable whatever happens to its key."""
         self.holdings.check(session.tenant, [item.size for item in items])
-        ids = [self._hold(session, (item,), now) for item in items]
-        for id in ids:
+        ids = []
+        for item in items:
+            ids.append(id := self._hold(session, (item,), now))
             session.tokens[id].connection = session.connection
+            if session.tenant is not None:
+                release = partial(self.release, session, (id,))
+                self.holdings.add(session.tenant, id, (item.size,), now, release)
         return ids
 
     def hold(self, session: Session, items: Sequence[Object], now: int) -> int:
@@ -451,8 +460,12 @@ class Sessions:
 
         Raises ProtocolError if the session has too many tokens or objects, and HoldsTooMuch.
         """
-        self.holdings.check(session.tenant, [item.size for item in items])
-        return self._hold(session, items, now)
+        sizes = [item.size for item in items]
+        self.holdings.check(session.tenant, sizes)
+        id = self._hold(session, items, now)
+        # The client relies on ``hold_ns``, so this token cannot be ended early.
+        self.holdings.add(session.tenant, id, sizes, now)
+        return id
 
     def _hold(self, session: Session, items: Sequence[Object], now: int) -> int:
         if len(session.tokens) >= TOKENS_MAX or session.held + len(items) > HELD_MAX:
@@ -461,7 +474,6 @@ class Sessions:
         session.held += len(items)
         self._next_id += 1
         session.tokens[self._next_id] = Token(items, now + self._read_ns)
-        self.holdings.add(session.tenant, self._next_id, [item.size for item in items])
         return self._next_id
 
     @property

@@ -46,6 +46,7 @@ class Sharing:
     def share(self, shared: Shared, items: dict[int, Object]) -> None:
         """Keeps a reference to each extent for as long as the client may write to it."""
         self._store.acquire_batch(list(items.values()))
+        self._sessions.holdings.share(items)
         shared.update(items)
 
     def unshare(self, shared: Shared, ids: Iterable[int]) -> None:
@@ -53,7 +54,7 @@ class Sharing:
         ids = {id for id in ids if id in shared}
         self.quarantine.remote.difference_update(ids)
         if ids:
-            self._sessions.holdings.remove(id for id in ids if _is_view(shared[id]))
+            self._sessions.holdings.unshare(ids)
             items = [shared.pop(id) for id in ids]
             self.views -= sum(map(_is_view, items))
             self._store.release_batch(items)
@@ -63,6 +64,7 @@ class Sharing:
         late = {id for id in ids if id in shared and id in self.quarantine.remote}
         self.quarantine.remote.difference_update(late)
         if late:
+            self._sessions.holdings.unshare(late)
             self.quarantine.add([shared.pop(id) for id in late], proven)
 
     def unshare_all(self, shared: Shared, proven: bool = True) -> None:
@@ -111,7 +113,7 @@ class Sharing:
             for (i, item), id in zip(viewed, self._sessions.numbers(len(viewed)), strict=True):
                 shared[id] = item
                 self.views += _is_view(item)
-                holdings.add(session.tenant, id, (item.size,))
+                holdings.add(session.tenant, id, (item.size,), now)
                 tokens[i], sizes[i], offsets[i] = id, item.size, item.offset
             return statuses
 

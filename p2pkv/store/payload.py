@@ -40,7 +40,10 @@ def payload_of(store: Store, spans: Sequence[Span], join_max: int) -> list[bytes
     for borrowed, group in groupby(spans, lambda span: span.size >= join_max):
         views = [(item, store.value(item)[at : at + size]) for item, at, size in group if size]
         if borrowed:
-            frames += [ArenaRun(view, partial(store.release_batch, [item])) for item, view in views]
+            frames += [
+                ArenaRun(view, partial(store.release_batch, [item]), item.size - len(view))
+                for item, view in views
+            ]
         else:
             frames += _joined([view for _, view in views])
     return frames

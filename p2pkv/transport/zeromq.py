@@ -220,6 +220,8 @@ class ZmqLink:
         self._trailers: bool | None = None
         """True if payloads end with a trailer. It is None until the first WELCOME."""
         self._unreported: Lost | None = None
+        self._why_no_session = ""
+        """The peer has refused the last HELLO for this reason."""
         self.credit = limits.inflight_max
         """The number of requests that may be under way."""
         self.open()
@@ -369,14 +371,23 @@ class ZmqLink:
             if head.kind == Kind.WELCOME:
                 self._take_welcome(head.body)
             self.connected = True
-            replies.append((head.request, Reply(head.kind, head.body, frames[1:], head.revision)))
+            body = self._explained(head.body) if head.kind == Kind.ERROR else head.body
+            replies.append((head.request, Reply(head.kind, body, frames[1:], head.revision)))
         return replies
+
+    def _explained(self, error: wire.Error) -> wire.Error:
+        """Gives a request that has found no session the reason for which HELLO was refused."""
+        if error.fault == wire.Fault.SESSIONS_MAX:
+            self._why_no_session = error.message
+        elif error.fault == wire.Fault.NO_SESSION and self._why_no_session:
+            return wire.Error(error.fault, self._why_no_session)
+        return error
 
     def _take_welcome(self, welcome: wire.Welcome) -> None:
         if not welcome.limits.get(wire.HINTS):
             raise ProtocolError(wire.version_refusal(f"the node at {self.endpoint}").message)
         own = self._limits
-        self.welcome, self._unreported = welcome, None
+        self.welcome, self._unreported, self._why_no_session = welcome, None, ""
         self._trailers = self._knows_tls and tls.is_offered(welcome)
         self.credit = min(own.inflight_max, limit_of(welcome, "inflight_max", own))
         self._welcomed(welcome)

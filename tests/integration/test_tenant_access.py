@@ -425,6 +425,11 @@ def test_a_tenant_cannot_use_up_the_sessions_or_connections(world):
         faults = [fault_of(caller.greeting().body) for caller in callers]
         assert SESSIONS_MAX // 2 <= faults.count(None) < SESSIONS_MAX * 3 // 4
         assert set(faults) == {None, Fault.SESSIONS_MAX}
+        refused = callers[faults.index(Fault.SESSIONS_MAX)].link
+        refused.socket.send(wire.encode(Kind.PING, 1, 0, wire.Empty()))
+        [(_, reply)] = wait_for(refused.receive, "an answer")
+        assert reply.body.fault == Fault.NO_SESSION
+        assert "this tenant has its share of sessions_max" in reply.body.message
         first = callers[faults.index(None)]
         with suppress(ConnectionError):
             for _ in range(2 * SESSIONS_MAX):

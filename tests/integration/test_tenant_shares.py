@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 
 from p2pkv import Client
 from p2pkv.cli import app
-from p2pkv.errors import OutOfMemory
+from p2pkv.errors import OutOfMemory, QuotaExceeded
 from p2pkv.monitoring import catalog
 from p2pkv.protocol import tenants
 
@@ -75,6 +75,18 @@ def test_a_reservation_counts_against_the_tenant_of_its_client(cluster):
 def test_a_put_beyond_the_greatest_share_says_what_to_raise(cluster):
     with client_of(cluster, "quiet") as quiet, pytest.raises(OutOfMemory, match="--memory-max"):
         quiet.put("large", bytes(5 * MIB))
+
+
+def test_a_pin_beyond_the_share_is_blamed_on_the_tenant_and_not_on_a_node(cluster):
+    def notes():
+        with pytest.raises(QuotaExceeded, match="this tenant's share"):
+            quiet.put("pinned", bytes(3 * MIB // 2), hard_pin=True)
+        text = get(urls(cluster)["n0"], "/status", Authorization=f"Bearer {NEW.token}")[1]
+        return "hard pins of the tenant quiet" in text
+
+    with client_of(cluster, "quiet") as quiet:
+        cluster.wait(notes, "a note about the tenant")
+    assert figures(cluster, "refused_quota_total") == [0, 0]
 
 
 def test_the_metrics_show_each_tenant_as_the_catalog_says(cluster):

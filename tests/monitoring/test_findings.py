@@ -108,6 +108,8 @@ EFFECTS = ["error 1 bucket has no primary", "warning 2 buckets have fewer than 2
             ["warning a evicts because of"],
         ),
         (seen(a={"rates": {"refused_puts": 1}}), ["warning a refuses puts"]),
+        (seen(a={"rates": {"tenant/t/refused_memory": 1}}), ["note puts of the tenant t do not"]),
+        (seen(a={"rates": {"tenant/t/refused_quota": 1}}), ["note hard pins of the tenant t"]),
         (seen(a={"copies_missing": 2}), ["note 2 values lack a copy"]),
         (seen(a=LACKING | {"objects": 8}), ["note 2 values lack a copy"]),
         (seen(a=LACKING | {"objects": 7}), ["warning 2 values lack a copy"]),

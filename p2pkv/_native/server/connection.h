@@ -97,6 +97,7 @@ struct p2pkv_connection {
     struct p2pkv_output {
         struct p2pkv_answer *first, *last;
         uint64_t bytes;
+        uint64_t held_bytes, held_values; /* The answers keep these values from eviction. */
     } out;
 
     struct p2pkv_partner partner;
@@ -177,5 +178,12 @@ bool p2pkv_queue(struct p2pkv_connection *c, uint8_t kind, uint64_t number, stru
 size_t p2pkv_output_next(const struct p2pkv_connection *c, struct iovec *pieces, size_t most);
 /* Records that `bytes` have been sent, or never will be. */
 void p2pkv_output_sent(struct p2pkv_connection *c, uint64_t bytes);
+
+/* Describes the values that a connection's put and answers keep from eviction. */
+struct p2pkv_held {
+    uint64_t bytes, values;
+    uint64_t since; /* The oldest of their requests began at this time. */
+};
+struct p2pkv_held p2pkv_held_by(const struct p2pkv_connection *c);
 
 #endif

@@ -12,6 +12,7 @@ struct p2pkv_answer {
     struct p2pkv_answer *next;
     size_t at, count;
     uint64_t weight; /* This counts the bytes of the payload and of this struct. */
+    struct p2pkv_held held;
     bool borrowed;
     /* The first piece has the frame and the body, which are stored behind this array. */
     struct piece pieces[];
@@ -38,6 +39,11 @@ static struct p2pkv_answer *begin(struct p2pkv_connection *c, struct p2pkv_frame
     return c->out.last = answer;
 }
 
+static void count_held(struct p2pkv_connection *c, struct p2pkv_answer *answer, uint64_t bytes) {
+    answer->held = (struct p2pkv_held){bytes, answer->count - 1, c->began};
+    c->out.held_bytes += bytes, c->out.held_values += answer->held.values;
+}
+
 bool p2pkv_queue_values(struct p2pkv_connection *c, uint8_t kind) {
     struct p2pkv_store *store = c->service->store;
     struct p2pkv_frame frame = {
@@ -46,13 +52,17 @@ bool p2pkv_queue_values(struct p2pkv_connection *c, uint8_t kind) {
     struct p2pkv_answer *answer = c->body.failed ? NULL : begin(c, frame, body, c->request.count);
     if (answer == NULL)
         return false;
+    uint64_t held = 0;
     P2PKV_EACH(item, &c->request) {
         if (item->ref && !item->located && item->size > 0) {
             uint8_t *value = p2pkv_arena(store) + item->offset + item->start;
             answer->pieces[answer->count++] = (struct piece){{value, item->size}, item->ref};
             p2pkv_acquire(store, item->ref);
+            /* A range keeps its whole value in place. */
+            held += c->request.ranges ? p2pkv_object_of(store, item->ref).size : item->size;
         }
     }
+    count_held(c, answer, held);
     return true;
 }
 
@@ -69,6 +79,7 @@ bool p2pkv_queue(struct p2pkv_connection *c, uint8_t kind, uint64_t number, stru
     /* A replication stream needs no event, since it keeps its values referenced until their
      * answer. */
     answer->borrowed = count > 0 && !c->stream;
+    count_held(c, answer, frame.payload_bytes);
     return true;
 }
 
@@ -92,6 +103,7 @@ static void finish_first(struct p2pkv_connection *c) {
     }
     c->out.first = answer->next;
     c->out.bytes -= answer->weight;
+    c->out.held_bytes -= answer->held.bytes, c->out.held_values -= answer->held.values;
     free(answer);
 }
 
@@ -106,4 +118,12 @@ void p2pkv_output_sent(struct p2pkv_connection *c, uint64_t bytes) {
         if (++answer->at == answer->count)
             finish_first(c);
     }
+}
+
+struct p2pkv_held p2pkv_held_by(const struct p2pkv_connection *c) {
+    struct p2pkv_held held = {c->out.held_bytes, c->out.held_values,
+                              c->out.first ? c->out.first->held.since : c->began};
+    if (c->state == P2PKV_AT_VALUES && !c->arrival)
+        held.bytes += c->request.bytes, held.values += c->request.count;
+    return held;
 }

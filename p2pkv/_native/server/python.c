@@ -307,6 +307,12 @@ METHOD(server_transfers) {
     return packed(&out);
 }
 
+METHOD(server_held) {
+    struct p2pkv_packer out = {0};
+    MAY_AWAIT_DISK(p2pkv_server_held(server, &out));
+    return packed(&out);
+}
+
 METHOD(server_counters) {
     struct p2pkv_packer out = {0};
     p2pkv_server_counters(server, &out);

@@ -94,6 +94,10 @@ struct p2pkv_survey p2pkv_server_sweep(struct p2pkv_server *server, uint64_t now
  * time when its bytes last moved. */
 void p2pkv_server_transfers(struct p2pkv_server *server, struct p2pkv_packer *out);
 
+/* Appends an array with a row for each connection that keeps values from eviction. A row has its
+ * id, its `struct p2pkv_held`, and 1 if its client may be using memory of the arena. */
+void p2pkv_server_held(struct p2pkv_server *server, struct p2pkv_packer *out);
+
 /* Returns how long a thread has worked, on average. Waiting for a core or a lock counts as work,
  * and polling does not. */
 uint64_t p2pkv_server_busy_ns(const struct p2pkv_server *server);

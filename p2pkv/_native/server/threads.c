@@ -299,6 +299,24 @@ void p2pkv_server_transfers(Server *server, struct p2pkv_packer *out) {
     p2pkv_add_items(out, &all);
 }
 
+void p2pkv_server_held(Server *server, struct p2pkv_packer *out) {
+    struct p2pkv_items all = {0};
+    for (size_t at = 0; at < server->slots_used; at++) {
+        uint64_t id = server->slots[at].id;
+        struct peer *peer = id ? peer_enter(server, id) : NULL;
+        if (peer == NULL)
+            continue;
+        struct p2pkv_held held = p2pkv_held_by(&peer->connection);
+        if (held.values) {
+            const uint64_t row[] = {id, held.bytes, held.values, held.since, peer_shares_memory(peer)};
+            p2pkv_add_uints(&all.packed, row, sizeof row / sizeof *row);
+            all.count++;
+        }
+        peer_leave(server, peer, GOES_ON);
+    }
+    p2pkv_add_items(out, &all);
+}
+
 /* -- life */
 
 static int open_poller(Server *server, struct poller *poller) {
