@@ -146,6 +146,32 @@ def test_less_memory_costs_each_tenant_the_same_part(start):
     assert second.missing(one + other) == one[: PAGES // 4] + other[: PAGES // 4]
 
 
+QUIET, BUSY = TEAMS[0], msgspec.structs.replace(TEAMS[1], memory_min=0.1)
+UNEQUAL = Tenants(present=(QUIET, BUSY))
+
+
+@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("limit", [{"memory": MEMORY // 2}, {"metadata_limit_bytes": 6 * KIB}])
+def test_a_lower_limit_spares_a_tenant_within_its_guarantee(start, limit, seed):
+    first, rng = start().serve(1), random.Random(seed)
+    quiet, busy = [QUIET.prefix + key for key in KEYS[:7]], [BUSY.prefix + key for key in KEYS]
+    for key in rng.sample(quiet + busy, len(quiet + busy)):
+        flags = 0 if key in quiet else rng.choice([0, SOFT_PIN, SOFT_PIN, HARD_PIN])
+        first.put(key, size=9000 if key in quiet else rng.randrange(2000, 3000), flags=flags)
+    first.stop()
+    second = start(tenants=UNEQUAL, **limit).serve(2)
+    assert second.missing(quiet) == []
+    assert 0 < len(second.missing(busy)) < 50
+
+
+def test_a_lower_limit_keeps_a_value_that_lies_across_it(start):
+    first = start().serve(1)
+    first.fill(KEYS[:8])
+    first.delete(KEYS[0])
+    first.stop()
+    assert not start(memory=30 * KIB).serve(2).missing(KEYS[1:8])
+
+
 def test_a_tenant_that_was_removed_meanwhile_is_erased_from_the_kept_memory(start):
     removed, other = stopped_with_tenants(start)
     second = start()

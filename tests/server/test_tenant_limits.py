@@ -48,7 +48,7 @@ def id_of(tenant):
 def test_whoever_comes_last_gets_its_part_of_the_sessions(wishes, granted):
     with Keyed() as kv:
         all = Sessions(kv.store, ttl_ns=S, alloc_ns=S, read_ns=S, sessions_max=36, answers_max=1)
-        all.guard.set_tenants(BOTH)
+        all.guard.tenants = BOTH
         assert granted == [
             sum(all.begin(id_of(who), None, 1, 0, bool(who)) is not None for _ in range(wish))
             for who, wish in wishes
@@ -64,7 +64,7 @@ def first_end(transfers_at, tenants=BOTH):
     ``transfers_at(second)`` gives the slot, the percent of the memory and the age of each.
     """
     guard, ended = AccessGuard(KeyFile()), []
-    guard.set_tenants(tenants)
+    guard.tenants = tenants
     holdings = Holdings(guard, 100, 30 * S)
     for second in range(200):
         transfers = [
@@ -111,7 +111,7 @@ class Slow:
         self.session.admit(*tenant_keys((NEW,), SLOW, False), SLOW)
 
     def set_tenants(self, tenants):
-        self.sessions.guard.set_tenants(tenants)
+        self.sessions.guard.tenants = tenants
         self.node.store.set_tenants(tenants)
 
     def connect(self):
