@@ -13,6 +13,7 @@ import types
 import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -723,11 +724,13 @@ def test_a_wait_that_has_failed_is_not_called_again(
     far.put_tensor("once", numbers((10,)))
     array, waits = gpu.array(numbers((10,))), list[int]()
 
-    def wait() -> None:
+    def fail_after(wait: Any) -> None:
         waits.append(1)
+        wait()  # The driver destroys the event when the copies have ended.
         raise DeviceError("cuEventDestroy_v2: invalid handle")
 
-    monkeypatch.setattr(gpu, "mark", lambda *_: wait)
+    mark = gpu.mark
+    monkeypatch.setattr(gpu, "mark", lambda *stream: partial(fail_after, mark(*stream)))
     with pytest.raises(DeviceError, match="invalid handle"):
         far.put_tensor("once", array) if call == "put" else far.get_tensor("once", out=array)
     assert waits == [1]
