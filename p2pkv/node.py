@@ -30,6 +30,11 @@ from p2pkv.embedded_clients import EmbeddedClients, client_config_of
 from p2pkv.errors import ClosedClient, Conflict, P2PKVError
 from p2pkv.host.forks import leave_memory
 from p2pkv.host.node_lock import HostLock
+from p2pkv.lifecycle.disk_witness import DiskWitness
+from p2pkv.lifecycle.draining import Draining, LeftBehind
+from p2pkv.lifecycle.keeping import Keeping
+from p2pkv.lifecycle.late_return import LateReturn
+from p2pkv.lifecycle.restarting import Restarting
 from p2pkv.membership.failure_detector import PACKET, FailureDetector
 from p2pkv.membership.fencing import HEARTBEAT, Fencing
 from p2pkv.membership.heartbeats import Heartbeats
@@ -38,6 +43,7 @@ from p2pkv.membership.messages import Digest, MemberStatus
 from p2pkv.membership.rhythm import Rhythm
 from p2pkv.membership.swim import Swim
 from p2pkv.monitoring.http_server import HttpServer
+from p2pkv.monitoring.metrics import Metrics
 from p2pkv.monitoring.monitor import Monitor
 from p2pkv.monitoring.site import Site
 from p2pkv.operations.routing import Router
@@ -66,21 +72,15 @@ from p2pkv.replicas.replicator import CONTACT_MAX_NS, Replicator, idle_beacon_s
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Settings, Timing
 from p2pkv.server import keying, replica_requests
-from p2pkv.server.disk_witness import DiskWitness
-from p2pkv.server.draining import Draining, LeftBehind
 from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.hot_holder import HotHolder
 from p2pkv.server.hot_primary import HotPrimary
-from p2pkv.server.keeping import Keeping
-from p2pkv.server.late_return import LateReturn
 from p2pkv.server.listeners import Listeners
 from p2pkv.server.load import Load, LoadReporter
-from p2pkv.server.metrics import Metrics
 from p2pkv.server.one_sided import Fabric, OneSided
 from p2pkv.server.pulls import Pulls
 from p2pkv.server.reach_reports import ReachReports
-from p2pkv.server.restarting import Restarting
 from p2pkv.server.scrub import Scrubber
 from p2pkv.server.sessions import Session, Sessions
 from p2pkv.server.used_values import UsedValues

@@ -21,6 +21,7 @@ from p2pkv.membership.rhythm import Pause
 from p2pkv.monitoring import logs
 from p2pkv.monitoring.engines import Engines
 from p2pkv.monitoring.event_log import EventLog, News
+from p2pkv.monitoring.metrics import Metrics
 from p2pkv.monitoring.observation import Observation, control_endpoints, moving
 from p2pkv.monitoring.polling import Poller
 from p2pkv.monitoring.prometheus import Scrape
@@ -33,7 +34,6 @@ from p2pkv.protocol.tenant_figures import figure_name
 from p2pkv.protocol.tenants import Tenant
 from p2pkv.protocol.wire import Kind
 from p2pkv.server.answers import Frames, Handler
-from p2pkv.server.metrics import Metrics
 from p2pkv.server.sessions import Session
 from p2pkv.server.traffic import Flows
 from p2pkv.store.objects import RemovalReason

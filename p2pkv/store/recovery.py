@@ -24,7 +24,7 @@ without a tombstone are still current. A write-once put leaves none, as it decla
 What is still unverified at the end of a snapshot is dropped.
 
 All three ways rest on epochs that never repeat, which holds only within one ``Lineage`` of etcd. If
-etcd is rolled back and shows no sign of it, receipts reveal that (``server/disk_witness.py``).
+etcd is rolled back and shows no sign of it, receipts reveal that (``lifecycle/disk_witness.py``).
 """
 
 from __future__ import annotations

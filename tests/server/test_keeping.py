@@ -19,11 +19,11 @@ from p2pkv.config import NodeConfig, build
 from p2pkv.disk.folders import Testimony as Receipt
 from p2pkv.errors import ConfigError
 from p2pkv.host import mapping_locks
+from p2pkv.lifecycle.keeping import Keeping
 from p2pkv.protocol.arena_layout import read_header
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
 from p2pkv.protocol.tenants import Tenant, Tenants, prefix_of
 from p2pkv.protocol.wire import Entry, Status
-from p2pkv.server.keeping import Keeping
 from p2pkv.store import kept_memory
 from p2pkv.store.dormant_values import Earlier
 from p2pkv.store.objects import DECIDED, Tombstones

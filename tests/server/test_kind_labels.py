@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pkv.server.metrics import kind_label
+from p2pkv.monitoring.metrics import kind_label
 
 
 @pytest.mark.parametrize(

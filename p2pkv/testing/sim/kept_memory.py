@@ -13,8 +13,8 @@ from random import Random
 from msgspec.structs import replace
 
 from p2pkv.clock import MILLISECOND_NS
+from p2pkv.lifecycle.late_return import reclaimed
 from p2pkv.protocol import wire
-from p2pkv.server.late_return import reclaimed
 from p2pkv.store.arena import Arena
 from p2pkv.store.dormant_values import Earlier
 from p2pkv.store.recovery import Lineage

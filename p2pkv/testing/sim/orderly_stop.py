@@ -1,4 +1,4 @@
-"""A life that stops in order to come back, by the steps of ``server/restarting.py``."""
+"""A life that stops in order to come back, by the steps of ``lifecycle/restarting.py``."""
 
 from __future__ import annotations
 

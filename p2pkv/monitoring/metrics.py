@@ -16,6 +16,8 @@ from msgspec.structs import asdict
 
 from p2pkv._version import __version__
 from p2pkv.config import NodeConfig
+from p2pkv.lifecycle.draining import LeftBehind
+from p2pkv.lifecycle.keeping import Keeping
 from p2pkv.membership.failure_detector import FailureDetector
 from p2pkv.membership.heartbeats import Heartbeats
 from p2pkv.membership.messages import MemberStatus
@@ -30,13 +32,11 @@ from p2pkv.replicas.anti_entropy import AntiEntropy
 from p2pkv.replicas.copier import Copier
 from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.state_machine import Journal
-from p2pkv.server.draining import LeftBehind
 from p2pkv.server.events import READS, RequestCounters
 from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.hot_holder import HotHolder
 from p2pkv.server.hot_primary import HotPrimary
-from p2pkv.server.keeping import Keeping
 from p2pkv.server.listeners import Listeners
 from p2pkv.server.load import LoadReporter
 from p2pkv.server.one_sided import Fabric

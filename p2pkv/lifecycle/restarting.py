@@ -14,10 +14,10 @@ import logging
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic, seconds
 from p2pkv.config import NodeConfig
 from p2pkv.errors import AuthorityUnavailable, Conflict
+from p2pkv.lifecycle.draining import until_forgotten
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.replicas.local_replicas import Replicas
-from p2pkv.server.draining import until_forgotten
 from p2pkv.server.listeners import Listeners
 from p2pkv.server.sessions import Sessions
 from p2pkv.store.store import Store
