@@ -1,18 +1,16 @@
-"""A node: assembles the parts, passes events to them, and owns every task.
+"""A node: assembles the parts, and passes events between them.
 
-This module decides nothing. ``frontend`` receives requests, ``handlers`` carries them out,
+This module decides nothing. ``lifecycle`` starts and stops the node, ``server`` answers requests,
 ``cluster_view`` interprets etcd's records, ``planner`` places buckets, and ``fencing`` decides who
-may be trusted to be alive. This module builds those parts, and carries their messages between the
-sockets and etcd.
+may be trusted to be alive.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import secrets
 from collections.abc import Coroutine, Iterable
-from contextlib import aclosing, closing, nullcontext, suppress
+from contextlib import aclosing, closing
 from functools import partial
 from random import Random
 from types import TracebackType
@@ -20,21 +18,17 @@ from typing import Any, Self, TypeVar
 
 import msgspec
 
-from p2pkv import clock, ring
+from p2pkv import clock
 from p2pkv.async_client import AsyncClient
 from p2pkv.client import TIMEOUT_S, BaseClient
-from p2pkv.config import ClientConfig, NodeConfig, default, may_use_rdma
-from p2pkv.disk.blocks import Disk
+from p2pkv.config import ClientConfig, NodeConfig, default
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.embedded_clients import EmbeddedClients, client_config_of
-from p2pkv.errors import ClosedClient, Conflict, P2PKVError
-from p2pkv.host.forks import leave_memory
-from p2pkv.host.node_lock import HostLock
-from p2pkv.lifecycle.disk_witness import DiskWitness
-from p2pkv.lifecycle.draining import Draining, LeftBehind
-from p2pkv.lifecycle.keeping import Keeping
-from p2pkv.lifecycle.late_return import LateReturn
-from p2pkv.lifecycle.restarting import Restarting
+from p2pkv.errors import ClosedClient
+from p2pkv.lifecycle.draining import LeftBehind
+from p2pkv.lifecycle.life import Lifecycle
+from p2pkv.lifecycle.parts import Assembler, NodeParts, Resources
+from p2pkv.lifecycle.starting import CONTACTS_LATE, CONTACTS_PER_LIMIT, FoundCluster
 from p2pkv.membership.failure_detector import PACKET, FailureDetector
 from p2pkv.membership.fencing import HEARTBEAT, Fencing
 from p2pkv.membership.heartbeats import Heartbeats
@@ -47,14 +41,14 @@ from p2pkv.monitoring.metrics import Metrics
 from p2pkv.monitoring.monitor import Monitor
 from p2pkv.monitoring.site import Site
 from p2pkv.operations.routing import Router
-from p2pkv.placement import discovery, joining
-from p2pkv.placement.authority import Authority, EtcdAuthority
+from p2pkv.placement import joining
+from p2pkv.placement.authority import Authority
 from p2pkv.placement.cluster_view import ClusterView, News
 from p2pkv.placement.elected_planner import ElectedPlanner
 from p2pkv.placement.link_monitor import LinkMonitor, LinkTimeouts
 from p2pkv.placement.planner import PlannerLimits
 from p2pkv.placement.provisional import Provisional
-from p2pkv.placement.records import Meta, View, is_same_cluster
+from p2pkv.placement.records import Meta, View
 from p2pkv.placement.write_back import WriteBack
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import ARRIVING
@@ -68,7 +62,7 @@ from p2pkv.replicas.link_prober import LinkProber
 from p2pkv.replicas.local_replicas import Objects, ReplicaPace, Replicas
 from p2pkv.replicas.pulling_peers import PullingPeers
 from p2pkv.replicas.quorum_leases import LEASE_MESSAGES_PER_TERM, QuorumLeases
-from p2pkv.replicas.replicator import CONTACT_MAX_NS, Replicator, idle_beacon_s
+from p2pkv.replicas.replicator import Replicator, idle_beacon_s
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Settings, Timing
 from p2pkv.server import keying, replica_requests
@@ -78,32 +72,25 @@ from p2pkv.server.hot_holder import HotHolder
 from p2pkv.server.hot_primary import HotPrimary
 from p2pkv.server.listeners import Listeners
 from p2pkv.server.load import Load, LoadReporter
-from p2pkv.server.one_sided import Fabric, OneSided
+from p2pkv.server.one_sided import OneSided
 from p2pkv.server.pulls import Pulls
 from p2pkv.server.reach_reports import ReachReports
 from p2pkv.server.scrub import Scrubber
 from p2pkv.server.sessions import Session, Sessions
 from p2pkv.server.used_values import UsedValues
-from p2pkv.settings.config_sources import located
 from p2pkv.store.arena import Arena
-from p2pkv.store.recovery import Lineage
 from p2pkv.store.replication_log import LogOptions
-from p2pkv.store.store import Store
-from p2pkv.store.tier import TierOptions, disk_of
-from p2pkv.transport import tls
+from p2pkv.transport.cluster_key import KeyFile
 from p2pkv.transport.guard import AccessGuard
 from p2pkv.transport.paths import Ability
 from p2pkv.transport.shared_memory import host_facts
-from p2pkv.transport.zeromq import open_key_file
-from p2pkv.types import Member, NodeId
+from p2pkv.types import Member
 
 log = logging.getLogger("p2pkv.node")
 
 C = TypeVar("C", bound=BaseClient)
 
 HOUSEKEEPING_S = 0.1
-FAREWELL_S = 2.0
-"""A node that is stopping waits this long for each answer from etcd."""
 ERASING_PAUSE_S = 0.01
 """Housekeeping pauses only this long while the values of a removed tenant are being erased."""
 CHORES_STRETCH = 20
@@ -112,12 +99,6 @@ COMPARING_STRETCH = 80
 """On an idle node, anti-entropy waits this many times longer between comparisons."""
 MONITOR_STRETCH = 5
 """The monitor waits so many times longer on a node where only clients are active."""
-CONTACTS_PER_LIMIT = 4
-"""A node contacts etcd this many times per ``peer_contact_s``, so that its peers hear of it."""
-CONTACTS_LATE = 1.6
-"""etcd counts as unreachable after this many times the usual pause between two contacts."""
-CONTACT_EVERY_MAX_S = CONTACT_MAX_NS / clock.SECOND_NS / CONTACTS_LATE
-"""A node contacts etcd at least this often, because it hands buckets over only soon after that."""
 
 
 class Node:
@@ -134,17 +115,9 @@ class Node:
         self.endpoint = ""
         self.http_url = ""
         """The URL of the metrics and the status page. It is empty if ``http_address`` is off."""
-        self._authority = authority
+        assembler = Assembler(self._bind_http, self._listen, self._compose)
+        self.lifecycle = Lifecycle(config, authority, assembler)
         self._random = Random()
-        self._stopping = asyncio.Event()
-        self._ended = False
-        self._restart_prepared = False
-        self._may_wipe = config.disk_wipe
-        self._receipt: int | None = None
-        """This is set when the node has stopped in order, and its memory is to be kept."""
-        self._renewed = asyncio.Event()
-        self._ready: asyncio.Future[None] | None = None
-        self._main: asyncio.Task[None] | None = None
         self._clients: EmbeddedClients | None = None
         self._last_stats: wire.NodeStats | None = None
         """The result of ``stats`` once the store is closed."""
@@ -153,27 +126,16 @@ class Node:
 
     async def start(self) -> None:
         """Join the cluster, and return once this node answers requests."""
-        self._ready = asyncio.get_running_loop().create_future()
-        self._main = asyncio.create_task(self._run(), name=f"p2pkv-node-{self.config.node_id}")
-        ready = self._ready
-        await asyncio.wait({self._main, ready}, return_when=asyncio.FIRST_COMPLETED)
-        if self._main.done():
-            ready.cancel()
-            with located(self.config):
-                await self._main
+        await self.lifecycle.start()
 
     async def stop(self) -> None:
         """Leave the cluster at once. Values that only this node's memory holds are lost, unless
         ``drain`` has moved them first, or the node ``comes_back``."""
-        self._ended = True
-        self._stopping.set()
-        if self._main is not None:
-            await self._main
+        await self.lifecycle.stop()
 
     async def wait(self) -> None:
         """Wait until the node has stopped. If an error has stopped it, raise that error."""
-        if self._main is not None:
-            await asyncio.shield(self._main)
+        await self.lifecycle.wait()
 
     async def drain(self, timeout_s: float | None = None) -> bool:
         """Hand all buckets to the other nodes, so that ``stop`` loses nothing.
@@ -183,7 +145,7 @@ class Node:
         every value. The call waits for nodes that are absent without having left in order.
         """
         limit = self.config.drain_timeout_s if timeout_s is None else timeout_s
-        return await self._draining.drain(limit)
+        return await self.lifecycle.drain(limit)
 
     async def prepare_restart(self) -> bool:
         """Tell the cluster that this node will be back, and hand its buckets to their backups.
@@ -197,10 +159,7 @@ class Node:
         etcd or other nodes did not answer in time, and at once if the node is draining. Raises
         ClosedClient unless the node is running.
         """
-        if self._clients is None or self._stopping.is_set():
-            raise ClosedClient("the node is not running")
-        self._restart_prepared |= not self._draining.is_wanted
-        return self._restart_prepared and await self._restarting.prepare()
+        return await self.lifecycle.prepare_restart()
 
     @property
     def comes_back(self) -> bool:
@@ -209,12 +168,7 @@ class Node:
         That is so after ``prepare_restart``, and with ``on_stop = keep`` unless the node is
         draining. It is never so for a node that another one has replaced.
         """
-        if self._authority is not None and self._authority.superseded:
-            return False
-        if self._clients is None:  # The node has not joined its cluster yet.
-            return self.config.on_stop == "keep"
-        keeps = self.config.on_stop == "keep" and not self._draining.is_wanted
-        return (keeps or self._restart_prepared) and not self._cluster_view.is_refounded
+        return self.lifecycle.comes_back
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -224,135 +178,19 @@ class Node:
                         trace: TracebackType | None) -> None:  # fmt: skip
         await self.stop()
 
-    # -- building up and taking down, in a fixed order
+    # -- the parts. A lambda refers to a part that is created after the part that calls it.
 
-    async def _run(self) -> None:
-        self._key_file = open_key_file(self.config.key_file, exposed=self.config.needs_key)
-        self._key_file.require_cluster_key()
-        tls.check(self.config.encrypt)
-        given = self._authority
-        while True:
-            self._authority = given or self._make_authority()
-            try:
-                await self._join(self._authority)
-                return
-            except _Refounded as e:
-                if given is not None or self._ended:
-                    raise
-                log.warning("%s", e)
-                self._may_wipe = True  # The blocks on disk belong to the replaced cluster.
-                self._stopping.clear()
-                self._renewed.clear()
+    def _bind_http(self) -> closing[HttpServer]:
+        self._http = HttpServer(self.config)
+        self.http_url = self._http.url
+        return closing(self._http)
 
-    def _make_authority(self) -> Authority:
-        config = self.config
-        return EtcdAuthority(
-            config.etcd,
-            config.cluster,
-            on_superseded=self._stopping.set,
-            on_renewed=self._renewed.set,
-            contact_every_s=min(config.peer_contact_s / CONTACTS_PER_LIMIT, CONTACT_EVERY_MAX_S),
-        )
-
-    async def _join(self, authority: Authority) -> None:
-        config = self.config
-        await authority.open()
-        try:
-            meta = await authority.ensure_meta(
-                Meta(
-                    bucket_count=config.bucket_count,
-                    hash_scheme=ring.HASH_SCHEME,
-                    replication_factor=config.replication_factor,
-                    min_in_sync=config.min_in_sync,
-                    fingerprint=secrets.token_hex(8),
-                )
-            )
-            if config.key_file:
-                await asyncio.to_thread(keying.check_fit, config, await authority.load())
-            lock = HostLock.acquire(meta.fingerprint, config.node_id)
-            try:
-                with closing(HttpServer(config)) as self._http:
-                    self.http_url = self._http.url
-                    await self._run_alone(authority, meta)
-            finally:
-                lock.release()
-        finally:
-            await authority.close()
-
-    async def _run_alone(self, authority: Authority, meta: Meta) -> None:
-        config = self.config
-        self._keeping = keeping = Keeping(config, meta.fingerprint)
-        recovers = config.disk_path or keeping.path.exists()
-        testimony = await authority.disks.testimony(config.node_id) if recovers else None
-        self._disk_is_witnessed = testimony is not None
-        # The arena is created on a thread, so that the loop keeps the etcd session alive.
-        arena = await asyncio.to_thread(keeping.open_arena, testimony)
-        leave_memory(arena)
-        with closing(keeping):
-            ucx = config.ucx if may_use_rdma(config) else "off"
-            self._fabric = await Fabric.open(ucx, config.rdma_devices, arena)
-            try:
-                disk = await asyncio.to_thread(
-                    disk_of, config, meta.fingerprint, meta.bucket_count, testimony, self._may_wipe
-                )
-                with (
-                    closing(disk) if disk else nullcontext(),
-                    closing(self._make_store(meta, arena, disk)) as self._store,
-                ):
-                    await self._run_and_keep(authority, meta, arena)
-            finally:
-                if self._fabric is not None:
-                    await self._fabric.close()
-
-    def _make_store(self, meta: Meta, arena: Arena, disk: Disk | None) -> Store:
-        config = self.config
-        with self._keeping.earlier() as earlier:
-            store = Store(
-                arena,
-                metadata_limit_bytes=config.metadata_bytes,
-                hard_pin_quota=config.hard_pin_quota,
-                key_bytes_max=config.limits.key_bytes_max,
-                value_bytes_max=config.limits.value_bytes_max,
-                bucket_count=meta.bucket_count,
-                index_bytes=config.index_bytes,
-                tier=TierOptions(disk, self._lineage, config.disk_admission) if disk else None,
-                lineage=self._lineage,
-                earlier=earlier,
-            )
-        self._keeping.log_adoption(store)
-        return store
-
-    async def _run_and_keep(self, authority: Authority, meta: Meta, arena: Arena) -> None:
-        """Run the node, and then list the values that its next process is to adopt."""
-        keeping = self._keeping
-        try:
-            if self.config.published_index:
-                self._store.publish()
-            await self._run_with(authority, meta, arena)
-        except P2PKVError:
-            # A start that fails, as for a wrong setting, leaves the memory for the next attempt.
-            if keeping.adopted and self._clients is None:
-                keeping.list_values(self._store, keeping.adopted.receipt)
-            raise
-        if self._receipt is not None:
-            keeping.list_values(self._store, self._receipt)
-
-    async def _prepare_keeping(self, authority: Authority, member: Member) -> None:
-        """Freeze the memory, and take the receipt by which its next process trusts etcd."""
-        self._keeping.freeze(self._store, member.boot, self._sessions.all_clients_lock)
-
-        async def take_receipt() -> None:
-            may_write = await authority.disks.testimony(member.node) is not None
-            self._receipt = await authority.disks.new_receipt(member.node) if may_write else 0
-
-        if not await _quietly(take_receipt()):
-            log.warning("the memory is freed, because etcd has not confirmed that this node stops")
-
-    async def _run_with(self, authority: Authority, meta: Meta, arena: Arena) -> None:
-        listeners = self._listeners = Listeners(
+    def _listen(self, key_file: KeyFile, found: FoundCluster) -> Listeners:
+        self._key_file = key_file
+        return Listeners(
             self.config,
-            AccessGuard(self._key_file),
-            meta.fingerprint.encode(),
+            AccessGuard(key_file),
+            found.meta.fingerprint.encode(),
             gossip=(
                 {
                     HEARTBEAT: lambda frame: self._heartbeats.take(frame),
@@ -368,58 +206,15 @@ class Node:
                 lambda member: self._replicator.broke(member),
             ),
         )
-        try:
-            self.endpoint = listeners.control_endpoint
-            node = NodeId(self.config.node_id)
-            boot = await authority.register(node, listeners.record())
-            discovery.know(self.config.etcd, self.config.cluster, [self.endpoint])
-            try:
-                self.member = member = Member(node, boot)
-                view = await authority.load()
-                for warning in joining.warnings(self.config, view):
-                    log.warning("%s", warning)
-                self._compose(authority, member, meta, arena, view)
-                clients = self._clients = EmbeddedClients()
-                try:
-                    await self._serve(authority)
-                finally:
-                    clients.close()
-                    self._site.close()
-                    self._stop_serving_all()
-                    self._last_stats = self.stats()
-                    await self._pulls.close()
-                    await self._driver.aclose()
-                    await self._hot_primary.close()
-                    if self._disk_witness:
-                        await _quietly(self._disk_witness.take_receipt())
-                if self.comes_back:
-                    await self._prepare_keeping(authority, member)
-            finally:
-                await _quietly(authority.resign())
-                reached = await _quietly(authority.deregister())
-            recovers = self._store.tier is not None or self._receipt is not None
-            last = await self._last_records(authority) if reached and recovers else {}
-        finally:
-            listeners.close()
-        if recovers:
-            self._replicas.bequeath(last, clock.monotonic())
 
-    async def _last_records(self, authority: Authority) -> News:
-        """Return etcd's bucket records as the node stops. It may just have been given a bucket."""
-        known = self._cluster_view.view
-        with suppress(P2PKVError, TimeoutError):
-            async with asyncio.timeout(FAREWELL_S):
-                view = await authority.load()
-            if is_same_cluster(known.meta, view.meta) and view.history == known.history:
-                return {b: v for b, v in view.buckets.items() if b < self._store.bucket_count}
-        return {}
-
-    # -- the parts. A lambda refers to a part that is created after the part that calls it.
-
-    def _compose(
-        self, authority: Authority, member: Member, meta: Meta, arena: Arena, view: View
-    ) -> None:
+    def _compose(self, resources: Resources, view: View) -> NodeParts:
         """Create all parts, each after those that it depends on, and give them etcd's records."""
+        authority, member, meta = resources.authority, resources.member, resources.meta
+        self._resources, self._store, self._fabric = resources, resources.store, resources.fabric
+        self._listeners = resources.listeners
+        self.member, self.endpoint = member, resources.listeners.control_endpoint
+        for warning in joining.warnings(self.config, view):
+            log.warning("%s", warning)
         self._cluster_view = ClusterView(
             member,
             view,
@@ -432,7 +227,7 @@ class Node:
         self._published_until = 0
         self._compose_membership(member)
         self._compose_writing(member, meta)
-        self._compose_server(member, meta, arena)
+        self._compose_server(member, meta, self._store.arena)
         self._compose_replication(authority, member)
         self._compose_placement(authority)
         self._compose_hot_copies()
@@ -445,6 +240,12 @@ class Node:
         self._register_contacts(gap=True)
         self._link_prober.adopt(view)
         self._cluster_view.begin()
+        self._clients = EmbeddedClients()
+        return NodeParts(
+            self._cluster_view, self._replicas, self._sessions, self._handlers, self._driver,
+            self.liveness, self._rhythm, self._left_behind, self.stats, self._start_parts,
+            partial(self._close_parts, self._clients),
+        )  # fmt: skip
 
     def _compose_membership(self, member: Member) -> None:
         """Create the parts that know which nodes are alive, and whether this one may serve while
@@ -592,19 +393,7 @@ class Node:
         self._reporter = LoadReporter(
             self.config, self._store, self._listeners.data, view, authority.loads, self._random
         )
-        tier = self._store.tier if self._disk_is_witnessed else None
-        self._disk_witness = tier and DiskWitness(
-            self.config, authority.disks, self._store, tier, view
-        )
-        self._write_back = WriteBack(authority, view, self._renewed, self._random)
-        self._draining = Draining(
-            authority, view, self._sessions, self.liveness, self._left_behind, self._random
-        )
-        self._restarting = Restarting(
-            self.config, authority, view, self._replicas, self._store, self._sessions,
-            self._listeners,
-        )  # fmt: skip
-        self._late_return = LateReturn(authority, view, self._store, self._driver)
+        self._write_back = WriteBack(authority, view, self._resources.renewed, self._random)
         self._reach = ReachReports(
             authority, view, self._driver, self._listeners, self._handlers.requests
         )
@@ -624,9 +413,7 @@ class Node:
         for handlers in (
             self._frontend.handlers,
             self._scrub.handlers,
-            self._draining.handlers,
             self._reach.handlers,
-            self._late_return.handlers,
             self._hot_primary.handlers,
             self._hot_holder.handlers,
             self._monitor.handlers,
@@ -644,7 +431,7 @@ class Node:
             detector=self.liveness,
             heartbeats=self._heartbeats,
             store=self._store,
-            keeping=self._keeping,
+            keeping=self._resources.keeping,
             journal=self._journal,
             copier=self._copier,
             left_behind=self._left_behind,
@@ -680,7 +467,7 @@ class Node:
                 "message_bytes_max": limits.message_bytes_max,
                 "inflight_max": limits.inflight_max,
                 wire.PULLS: int(self._fabric is not None),
-                wire.DORMANT: int(bool(self._store.tier or self._keeping.adopted)),
+                wire.DORMANT: int(bool(self._store.tier or self._resources.keeping.adopted)),
                 **host_facts(),
             },
             (self._listeners.data_endpoint, *self._listeners.data.local_endpoints),
@@ -691,75 +478,52 @@ class Node:
 
     # -- tasks
 
-    async def _serve(self, authority: Authority) -> None:
-        """Run all tasks until ``stop``, or until one of them fails."""
+    def _start_parts(self) -> list[Coroutine[Any, Any, None]]:
+        """Begin to accept requests, and return the jobs that must run from now on."""
         self._listeners.start(self._frontend, self._handlers)
         self._http.start(self._site.respond)
-        assert self._ready is not None
         at_rest = self._rhythm.for_chores
         eager = self.config.compare_every_s < default(NodeConfig, "compare_every_s")
-        async with asyncio.TaskGroup() as group:
-            jobs = [
-                self._rhythm.run(),
-                self._follow(),
-                self._keep_house(),
-                self._follow_keys(),
-                self._heartbeats.run(self._rhythm, self.config.peer_contact_s / CONTACTS_PER_LIMIT),
-                self._planner.run(),
-                self._planner.balance(),
-                self._reporter.run(),
-                self._write_back.run(),
-                self._draining.run(),
-                self._late_return.run(),
-                self._hot_primary.run(at_rest(60)),
-                self._hot_holder.run(),
-                self._reach.run(at_rest(4)),
-                self._replicator.run(),
-                self._anti_entropy.run(asyncio.sleep if eager else at_rest(COMPARING_STRETCH)),
-                self._used_values.run(at_rest(CHORES_STRETCH)),
-                self._scrub.run(),
-                self.liveness.run(),
-                self._link_prober.run(),
-                self._monitor.run(self._rhythm.for_events(MONITOR_STRETCH, CHORES_STRETCH)),
-            ]
-            jobs += [self._handlers.disk.run()] if self._handlers.disk else []
-            jobs += [self._disk_witness.run(at_rest(4))] if self._disk_witness else []
-            tasks = [group.create_task(job) for job in jobs]
-            if not self._ready.done():
-                self._ready.set_result(None)
-            await self._stopping.wait()
-            if self.comes_back:
-                await self._restarting.stop_serving()
-            self.liveness.leave()
-            for task in tasks:
-                task.cancel()
-        if self.comes_back:
-            # The tasks have ended, so that no hand-over begins to a node that is stopping too.
-            await self._restarting.announce()
-        if authority.superseded:
-            raise Conflict(
-                f"node {self.config.node_id!r} was started elsewhere or forgotten by an operator; "
-                "this process has stopped"
-            )
-        if self._cluster_view.is_refounded and not self._ended:
-            raise _Refounded(
-                f"cluster {self.config.cluster!r}: another one with this name has its place in "
-                "etcd, as when etcd had lost its data and nodes of before write them back; this "
-                "node gives up what it holds, and joins that one"
-            )
+        return [
+            self._rhythm.run(),
+            self._follow(),
+            self._keep_house(),
+            self._follow_keys(),
+            self._heartbeats.run(self._rhythm, self.config.peer_contact_s / CONTACTS_PER_LIMIT),
+            self._planner.run(),
+            self._planner.balance(),
+            self._reporter.run(),
+            self._write_back.run(),
+            self._hot_primary.run(at_rest(60)),
+            self._hot_holder.run(),
+            self._reach.run(at_rest(4)),
+            self._replicator.run(),
+            self._anti_entropy.run(asyncio.sleep if eager else at_rest(COMPARING_STRETCH)),
+            self._used_values.run(at_rest(CHORES_STRETCH)),
+            self._scrub.run(),
+            self.liveness.run(),
+            self._link_prober.run(),
+            self._monitor.run(self._rhythm.for_events(MONITOR_STRETCH, CHORES_STRETCH)),
+            *([self._handlers.disk.run()] if self._handlers.disk else []),
+        ]
 
-    def _authority_of(self) -> Authority:
-        assert self._authority is not None
-        return self._authority
+    async def _close_parts(self, clients: EmbeddedClients) -> None:
+        clients.close()
+        self._site.close()
+        self._stop_serving_all()
+        self._last_stats = self.stats()
+        await self._pulls.close()
+        await self._driver.aclose()
+        await self._hot_primary.close()
 
     async def _follow(self) -> None:
         """Apply the changes that etcd reports."""
         view = self._cluster_view.view
-        async with aclosing(self._authority_of().follow(view)) as deltas:  # type: ignore[type-var]
+        async with aclosing(self._resources.authority.follow(view)) as deltas:  # type: ignore[type-var]
             async for delta in deltas:
                 self._cluster_view.take_delta(delta)
                 if self._cluster_view.is_refounded:
-                    self._stopping.set()
+                    self._resources.stopping.set()
                 elif delta.tenants is not msgspec.UNSET:
                     self._on_tenants()
                 if delta.nodes or delta.links:
@@ -785,7 +549,7 @@ class Node:
             self._listeners.data.drop_stalled(now)
             for recovery in self._store.recoveries:
                 recovery.log_outcome(now)
-            self._keeping.release_returned(self._store)
+            self._resources.keeping.release_returned(self._store)
             self._publish_serving_deadlines()
             if self._store.erase():
                 await asyncio.sleep(ERASING_PAUSE_S)
@@ -840,7 +604,7 @@ class Node:
         keying.enforce(self._listeners, self._sessions)
         self._store.set_tenants(tenants)
         if self._cluster_view.has_lost_tenants:
-            self._renewed.set()
+            self._resources.renewed.set()
 
     def _on_ring_change(self) -> None:
         self._router.install(self._cluster_view.table(), trusted=True)
@@ -891,9 +655,6 @@ class Node:
         revision = self._fencing.reported_revision(clock.monotonic())
         return self._load.digest(int(revision), clock.monotonic())
 
-    def _lineage(self) -> Lineage:
-        return Lineage(self._cluster_view.view.history.mark, self._authority_of().restored)
-
     def _welcome_of(self, member: Member) -> wire.Welcome | None:
         return self._router.welcomes.of.get(member)
 
@@ -905,7 +666,7 @@ class Node:
         return bool((self._abilities_of(member) or {}).get(wire.DISK))
 
     def _contact_ns(self) -> int:
-        return self._authority_of().contact_ns
+        return self._resources.authority.contact_ns
 
     def _may_serve(self, now: int) -> bool:
         return self._fencing.may_serve(now, self._contact_ns())
@@ -945,18 +706,3 @@ class Node:
 
     def _client_config(self, timeout_s: float) -> ClientConfig:
         return client_config_of(self.config, self.endpoint, self._key_file.path, timeout_s)
-
-
-class _Refounded(Conflict):
-    """Another cluster of the same name has replaced the one that this node is in."""
-
-
-async def _quietly(ending: Coroutine[Any, Any, None]) -> bool:
-    """Make one of a stopping node's last calls to etcd. Returns whether it has succeeded."""
-    try:
-        async with asyncio.timeout(FAREWELL_S):
-            await ending
-    except (P2PKVError, TimeoutError) as e:
-        log.info("could not tell etcd: %s", e)
-        return False
-    return True

@@ -36,6 +36,7 @@ from p2pkv.protocol.replica_messages import (
     SteppedDown,
     SyncSession,
 )
+from p2pkv.store.recovery import Succession
 from p2pkv.store.replication_log import Log, number_of
 from p2pkv.types import BucketId, Epoch, Member, NodeId, Revision
 
@@ -601,15 +602,20 @@ class Replica:
             self._changed(now)
 
     def bequeath(self, now: int) -> None:
-        """Lets the disk count for the next life, though this primary stops before it has served.
+        """Lets the values count for the next boot, though this primary stops before it has served.
 
         It has prepared all that earlier primaries have acknowledged (I5), and they can acknowledge
         no more without it. So it commits that alone, as it would have done with the others (I9).
+        A follower does the same, as it may have become primary without having heard of it.
         The node must take no message and no request any more.
         """
         if self.primary_epoch and not (self.active or self.inferior):
             self.log.commit(self.log.last, now)
             self.log.note_epoch(self.primary_epoch)
+        elif self.synced and self.record is not None and not self.primary_epoch:
+            self.log.commit(self.log.last, now)
+            next_epoch = self.record.epoch + 1
+            self.log.expect_succession(Succession(self.me.boot, next_epoch, self.generation))
 
     @property
     def _bound(self) -> bool:

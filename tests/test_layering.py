@@ -16,7 +16,7 @@ ORDER = """
     < placement < replication
     < drivers < replicas < server | tensors < client < async_client | embedded_clients < lifecycle
     < monitoring < node < node_thread < hosted | etcd_server < commands | etcd_member
-    < cli | adapters | testing
+    < cli | adapters | testing < __main__
 """
 """A module imports from its own package and from what stands before a ``<``."""
 LEVEL = {name.strip(): n for n, names in enumerate(ORDER.split("<")) for name in names.split("|")}

@@ -210,6 +210,7 @@ async def test_the_figures_are_named_by_unit_and_tell_what_was_done(etcd: EtcdCl
     counts |= {"load_unreported", "copies_found_missing", "copies_in_use_missing"}
     counts |= {"drain_values_left_behind", "backups_pulling_by_rdma", "memory_dormant_values"}
     counts |= {"encryption", "data_connections_unencrypted"}
+    counts |= {"draining", "memory_file_removed", "memory_not_kept"}
     units = ("_total", "_s", "_bytes", "_ratio", "_owned", "_moving", "_learning")
     unnamed = [n for n in stats.figures if n not in counts and not n.endswith(units)]
     assert unnamed == [], unnamed

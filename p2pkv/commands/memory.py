@@ -1,9 +1,10 @@
-"""``p2pkv memory`` lists and frees the memory that stopped nodes have kept on this host."""
+"""``p2pkv memory`` lists and frees the memory that ended nodes have left on this host."""
 
 from __future__ import annotations
 
 import os
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -30,6 +31,7 @@ def memory(
 ) -> None:
     """List or free the memory that nodes with on_stop = keep have left on this host.
 
+    The memory of killed nodes is included, unless --cluster is given, since its cluster is unknown.
     The memory of a running node is neither listed nor freed.
 
     With --json: a list of {"node", "cluster", "path", "taken_bytes", "values", "stopped_at",
@@ -42,9 +44,11 @@ def memory(
         for file in kept_memory.find_all()
         if node in (None, file.node_id) and cluster in (None, file.cluster)
     ]
-    if node is not None and not files:
-        raise Failure(f"node {node!r} has kept no memory on this host", MISS)
     rows = [row for file in files if (row := _visit(file, free))]
+    if cluster is None:
+        rows += _visit_killed(node, free)
+    if node is not None and not (files or rows):
+        raise Failure(f"node {node!r} has kept no memory on this host", MISS)
     if as_json:
         print_json(rows)
     elif not rows:
@@ -78,8 +82,25 @@ def _visit(file: KeptFile, free: bool) -> dict[str, Any] | None:
     return row
 
 
+def _visit_killed(node: str | None, free: bool) -> Iterator[dict[str, Any]]:
+    """Describes the files of killed nodes, and frees them if asked."""
+    from p2pkv.host.node_lock import remove_stale_locks
+    from p2pkv.store.arena import find_stale
+
+    for path, node_id in find_stale():
+        if node in (None, node_id):
+            row: dict[str, Any] = {"node": node_id, "cluster": "", "path": str(path)}
+            with suppress(FileNotFoundError):
+                row |= {"taken_bytes": 512 * path.stat().st_blocks}
+                if free:
+                    path.unlink()
+                yield row | {"values": None, "stopped_at": None, "freed": free}
+    if free:
+        remove_stale_locks()  # They would keep the node from starting as another user.
+
+
 def _in_words(row: dict[str, Any]) -> tuple[object, ...]:
     known = row["stopped_at"] is not None
     ago = f"{duration(max(0, time.time() - row['stopped_at']))} ago" if known else "unknown"
     values = row["values"] if known else "unknown"
-    return row["node"], row["cluster"], size(row["taken_bytes"]), values, ago
+    return row["node"], row["cluster"] or "unknown", size(row["taken_bytes"]), values, ago

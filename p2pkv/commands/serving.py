@@ -1,21 +1,22 @@
-"""Runs one node in this process, from its start to the signal that ends it."""
+"""Runs one node in this process, from its start to the signal that ends it.
+
+``lifecycle/life.py`` decides what the node does about a signal.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import enum
 import faulthandler
 import gc
 import logging
 import os
 import signal
 import sys
-import time
 
 from p2pkv.commands.output import FAILED, OK, print_json
 from p2pkv.config import NodeConfig
-from p2pkv.errors import ClosedClient
+from p2pkv.host.supervisor import Supervisor
+from p2pkv.lifecycle.life import End, unless
 from p2pkv.monitoring import logs
 from p2pkv.node import Node
 from p2pkv.node_thread import new_event_loop
@@ -23,16 +24,6 @@ from p2pkv.node_thread import new_event_loop
 log = logging.getLogger("p2pkv.node")
 
 STDERR = 2
-TIMER_SLACK_S = 0.01
-"""The event loop's timers may fire this much too early."""
-
-
-class End(enum.Enum):
-    DRAINED = "all buckets were handed over"
-    RESTARTING = "it has stopped in order to come back"
-    STOPPED = "it was told to stop at once, or was the last node"
-    GAVE_UP = "others did not take its buckets within drain_timeout_s"
-    LEFT_VALUES = "others took its buckets, but not all their values"
 
 
 def run(
@@ -53,25 +44,22 @@ def run(
 
 async def serve(config: NodeConfig, as_json: bool) -> End:
     """Runs the node until a signal or a failure ends it, and returns how it ended."""
-    node = Node(config)
-    signals = _Signals()
-    starting = asyncio.create_task(node.start())
-    await _first(starting, signals.leave)
-    if not starting.done():
-        await asyncio.gather(node.stop(), starting)  # Both raise the error that ended the start.
-        return End.RESTARTING if node.comes_back else End.STOPPED
-    await starting
-    _announce(node, as_json)
-    running = asyncio.create_task(node.wait())
-    await _first(running, signals.leave)
-    end = End.STOPPED
-    if not running.done() and not signals.stop.is_set():
-        end = await (_prepare_restart if node.comes_back else _drain)(node, signals.stop)
-    await node.stop()
-    await running
-    signals.close()
+    node, signals, supervisor = Node(config), _Signals(), Supervisor()
+    alive = asyncio.create_task(supervisor.show_life())
+    try:
+        await unless(signals.leave, node.start())
+        if not signals.leave.is_set():
+            _announce(node, as_json)
+            supervisor.ready()
+            await unless(signals.leave, node.wait())
+        supervisor.stopping()
+        end = await node.lifecycle.leave(hurry=signals.stop)
+    finally:
+        signals.close()
+        alive.cancel()
+        supervisor.close()
     log.info("stopped")
-    return End.RESTARTING if node.comes_back else end
+    return end
 
 
 class _Signals:
@@ -100,15 +88,6 @@ class _Signals:
         self.leave.set()
 
 
-async def _first(task: asyncio.Task[None] | asyncio.Task[bool], event: asyncio.Event) -> None:
-    """Waits for the task or the event, whichever comes first."""
-    waiting = asyncio.create_task(event.wait())
-    await asyncio.wait({task, waiting}, return_when=asyncio.FIRST_COMPLETED)
-    waiting.cancel()
-    with contextlib.suppress(asyncio.CancelledError):
-        await waiting
-
-
 def _announce(node: Node, as_json: bool) -> None:
     log.info("%s serves at %s", node.member, node.endpoint)
     if node.http_url:
@@ -116,41 +95,3 @@ def _announce(node: Node, as_json: bool) -> None:
     if as_json:
         event = {"event": "ready", "member": str(node.member), "endpoint": node.endpoint}
         print_json({**event, "pid": os.getpid(), "http": node.http_url or None})
-
-
-async def _outcome(task: asyncio.Task[bool], stop: asyncio.Event) -> bool | None:
-    """Returns the task's result, or cancels it and returns None if ``stop`` is set first."""
-    await _first(task, stop)
-    task.cancel()
-    with contextlib.suppress(asyncio.CancelledError):
-        return await task
-    return None
-
-
-async def _prepare_restart(node: Node, stop: asyncio.Event) -> End:
-    wait_s = node.config.restart_timeout_s
-    log.info("stopping in order to come back within %g s; a second signal stops at once", wait_s)
-    with contextlib.suppress(ClosedClient):  # The node has just stopped by itself.
-        await _outcome(asyncio.create_task(node.prepare_restart()), stop)
-    return End.STOPPED
-
-
-async def _drain(node: Node, stop: asyncio.Event) -> End:
-    log.info("handing the buckets over; a second signal stops at once")
-    disk_s = node.stats().figures.get("disk_value_bytes", 0) / node.config.move_bytes_per_s
-    if disk_s > node.config.drain_timeout_s:
-        log.warning("the disk needs %d s to move, more than drain_timeout_s: see disk.md", disk_s)
-    deadline = time.monotonic() + node.config.drain_timeout_s
-    drained = await _outcome(asyncio.create_task(node.drain()), stop)
-    if drained is None:
-        return End.STOPPED
-    if drained:
-        return End.DRAINED
-    metrics = node.stats().figures
-    held, left = int(metrics["buckets_owned"]), int(metrics["drain_values_left_behind"])
-    if left and not held:
-        log.warning("%d values were not handed over: others had no space or no disk for them", left)
-        return End.LEFT_VALUES
-    but = ", but for what is on disk if this node is back in time" * bool(node.config.disk_path)
-    log.warning("%d buckets were not handed over; what they held is lost%s", held, but)
-    return End.GAVE_UP if time.monotonic() >= deadline - TIMER_SLACK_S else End.STOPPED

@@ -86,7 +86,7 @@ class DiskIdentity(_Versioned, frozen=True):
 
 
 class Testimony(NamedTuple):
-    """Holds what etcd knows of a node's disk. See ``lifecycle/disk_witness.py``."""
+    """Holds what etcd knows of a node's disk. See ``lifecycle/receipts.py``."""
 
     receipt: int = 0
     failed: bytes = b""

@@ -41,21 +41,29 @@ class HostLock:
 
     def __init__(self, path: Path, fd: int) -> None:
         self.path = path
-        self._fd = fd
         self._pid = os.getpid()
-        _held.add(_identity(os.fstat(fd)))
+        self._hold(fd)
         leave_file(self)
+
+    def _hold(self, fd: int) -> None:
+        self._fd = fd
+        _held.add(_identity(os.fstat(fd)))
+        os.ftruncate(fd, 0)
+        # The file system may be full. The lock needs no space.
+        with contextlib.suppress(OSError):
+            os.pwrite(fd, f"{self._pid}{_BY_PROCESS}".encode(), 0)
 
     @classmethod
     def acquire(cls, cluster: str, node: str, directory: Path = DIRECTORY) -> HostLock:
         """Takes the lock of a node. ``cluster`` is the cluster's fingerprint.
 
         It also removes the lock files that killed nodes left behind. Raises NodeIdInUse if a live
-        process holds the lock, and ConfigError if this user may not open the file.
+        process holds the lock, ConfigError if this user may not open the file, and PermissionError
+        if it may not create one.
         """
         path = directory / f".p2pkv.{cluster}.{node}.lock"
         with _guard:
-            _remove_stale(directory)
+            remove_stale_locks(directory)
             # The holder may only be checking for stale files.
             if (fd := _open_locked(path)) is None:
                 time.sleep(LOOK_S)
@@ -65,11 +73,14 @@ class HostLock:
                     f"node_id = {node!r}: must be unique, and process {_holder(path)} on this host "
                     "has it; give this node another node_id or stop that process"
                 )
-            os.ftruncate(fd, 0)
-            # The file system may be full. The lock needs no space.
-            with contextlib.suppress(OSError):
-                os.pwrite(fd, f"{os.getpid()}{_BY_PROCESS}".encode(), 0)
             return cls(path, fd)
+
+    def restore(self) -> None:
+        """Makes the file again if somebody has removed it, since it then keeps nobody out."""
+        with _guard, contextlib.suppress(OSError, ConfigError):
+            if not _is_at(self.path, self._fd) and (fd := _open_locked(self.path)) is not None:
+                self.release()
+                self._hold(fd)
 
     def release(self) -> None:
         """Releases the lock. The file is removed first, so that nobody locks a doomed file."""
@@ -114,6 +125,8 @@ def _open_locked(path: Path) -> int | None:
         try:
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except PermissionError as e:
+            if not os.path.lexists(path):
+                raise  # It is the directory that this user may not write.
             raise ConfigError(
                 f"{e}: this node was run by another user; run it as that one, remove the file if "
                 "no such node runs, or give another node_id"
@@ -169,7 +182,7 @@ def _holder(path: Path) -> str:
         return "unknown"
 
 
-def _remove_stale(directory: Path) -> None:
+def remove_stale_locks(directory: Path = DIRECTORY) -> None:
     """Removes lock files that no process holds, as far as permissions allow."""
     for path in directory.glob(".p2pkv.*.lock"):
         with contextlib.suppress(OSError):

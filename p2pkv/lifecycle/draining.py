@@ -60,6 +60,11 @@ class LeftBehind:
     def values(self) -> int:
         return sum((self._by_bucket or {}).values())
 
+    @property
+    def is_counting(self) -> bool:
+        """True while the node drains, or is drained."""
+        return self._by_bucket is not None
+
     def begin(self) -> None:
         """Starts to count, unless the node drains already."""
         if self._by_bucket is not None:

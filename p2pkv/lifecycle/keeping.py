@@ -6,12 +6,13 @@ while clients are still connected, ``list_values`` when nothing changes any more
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import mmap
 import os
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Final
 
 import msgspec
@@ -24,7 +25,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import GRANULE
 from p2pkv.protocol.buffers import address_of
 from p2pkv.store import kept_memory, pages
-from p2pkv.store.arena import BEHIND_BYTES, Arena, EarlierFile
+from p2pkv.store.arena import BEHIND_BYTES, Arena, EarlierFile, create_file
 from p2pkv.store.dormant_values import Earlier
 from p2pkv.store.kept_memory import Contents, Description, Unusable
 from p2pkv.store.lent_memory import FOR_GOOD, NOBODY, LentMemory
@@ -36,13 +37,22 @@ log = logging.getLogger("p2pkv.node")
 
 LENT_SHARE_MAX: Final = 2
 """Memory is not adopted if clients may still access more than one part in this many."""
+MOVE_BYTES: Final = 8 << 20
+"""A removed file is moved in steps of this size, which is all the memory that it needs twice."""
+NOTHING_LEFT: Final = "its last process was killed, its host has rebooted, or /dev/shm was cleared"
 
 
 class Keeping:
     """Adopts the memory that the node's last process has kept, and keeps it for the next."""
 
-    def __init__(self, config: NodeConfig, fingerprint: str) -> None:
-        self.path = kept_memory.path_of(config.cluster, config.node_id)
+    def __init__(self, config: NodeConfig, fingerprint: str, expects_memory: bool = False) -> None:
+        self._usual_path = kept_memory.path_of(config.cluster, config.node_id)
+        self._users_path = kept_memory.path_for_this_user(config.cluster, config.node_id)
+        self.path = self._users_path if self._users_path.exists() else self._usual_path
+        self.stranded_bytes = 0
+        """So much kept memory on this host is of no use to any node."""
+        self._why_not_adopted = NOTHING_LEFT if expects_memory else ""
+        self._removal_is_logged = False
         self.adopted: Description | None = None
         """This describes the memory that was adopted, if any."""
         self._config = config
@@ -58,19 +68,38 @@ class Keeping:
         """So much of the memory for values is unused, because clients may still access it."""
         return sum(length for _, length in self._lent.within(0, self._arena.size))
 
+    def why_empty(self, store: Store) -> str:
+        """Returns why the node has come back without the values in its memory, or else ""."""
+        if self.adopted is None:
+            return self._why_not_adopted
+        assert store.dormant is not None
+        if 0 < self.adopted.values <= store.dormant.recovery.outdated:
+            return "its buckets have gone on without it, or etcd has lost data"
+        return ""
+
+    def look_at_files(self) -> None:
+        """Notices that the node's file was removed, and that others were left behind."""
+        config = self._config
+        with suppress(OSError):  # The process may be out of descriptors.
+            self.stranded_bytes = kept_memory.stranded_bytes(
+                config.cluster, config.node_id, time.time()
+            )
+        if self._arena.is_removed and not self._removal_is_logged:
+            self._removal_is_logged = True
+            log.warning(
+                "%s was removed, so new clients on this host use TCP until this node restarts; let "
+                "no start script clear /dev/shm",
+                self._arena.path,
+            )
+
     # -- adopting
 
     def open_arena(self, testimony: Testimony | None) -> Arena:
         """Returns the kept memory as an arena, or else a new one. The call blocks."""
         config, file = self._config, self._take_file(testimony)
-        size = config.memory_limit_bytes
-        if self.adopted:
-            # A client of 0.2 would take a mapping of the same file and size for this one. So the
-            # size differs from boot to boot, by bytes that hold no value.
-            size = (size & -GRANULE) + (size + self.adopted.restarts + 1) % GRANULE
         try:
             self._arena = Arena.create(
-                size,
+                config.memory_limit_bytes,
                 config.node_id,
                 huge_pages=config.huge_pages,
                 tuned=config.tune_memory,
@@ -98,6 +127,9 @@ class Keeping:
             self._check(contents.description, testimony)
             self._check_lent(contents.description, lent, fd)
         except FileNotFoundError:
+            return None
+        except PermissionError:
+            self._free(Unusable("it is not a file of this user"))
             return None
         except (Unusable, OSError) as why:
             if fd is not None:
@@ -130,6 +162,7 @@ class Keeping:
             raise Unusable(f"clients may still access {inside + behind} bytes of it")
 
     def _free(self, why: Exception) -> None:
+        self._why_not_adopted = f"its kept memory was not adopted, as {why}"
         try:
             kept_memory.free(self.path)
         except OSError as e:
@@ -223,6 +256,13 @@ class Keeping:
         )
         self._listed = description, inventory.rows
 
+    async def aclose(self) -> None:
+        """Calls ``close``, on a thread if that has to move all values."""
+        if self._listed and self._arena.is_removed:
+            await asyncio.to_thread(self.close)
+        else:
+            self.close()
+
     def close(self) -> None:
         """Closes the arena, once the store is closed and no adapter can write to it.
 
@@ -249,11 +289,39 @@ class Keeping:
         for part in self._lent.take_returned(arena.fd):
             if part[0] >= arena.size:
                 pages.free(arena.fd, *part)
-        kept_memory.append(
-            arena.fd, msgspec.structs.replace(description, lent=self._lent.listed()), rows
-        )
-        arena.close(keep_as=self.path)
+        # A file that the start has neither adopted nor freed is another user's, and stays.
+        self.path = self._users_path if os.path.lexists(self._usual_path) else self._usual_path
+        if arena.is_removed:
+            self._move_to_new_file(description, rows)
+        else:
+            lent = self._lent.listed()
+            kept_memory.append(arena.fd, msgspec.structs.replace(description, lent=lent), rows)
+            arena.close(keep_as=self.path)
         log.info("%d values are kept in %s for the next process", description.values, self.path)
+
+    def _move_to_new_file(self, description: Description, rows: msgspec.Raw) -> None:
+        """Moves the values out of a removed file, to which Linux gives no name again.
+
+        The old pages are freed in ascending order, and a value lies behind its header. So a client
+        that is still copying a value finds the header changed.
+        """
+        arena, end = self._arena, description.backed_bytes
+        arena.reserve.close()
+        self._free_unlent(arena.fd, end, arena.size)
+        path, fd = create_file(self.path.parent, self._config.node_id)
+        try:
+            os.ftruncate(fd, arena.size + BEHIND_BYTES)
+            with open(fd, "wb", closefd=False) as file:
+                for start in range(0, end, MOVE_BYTES):
+                    with arena.view[start : min(end, start + MOVE_BYTES)] as step:
+                        pages.allocate(fd, start, len(step))
+                        file.write(step)
+                        self._free_unlent(arena.fd, start, start + len(step))
+            kept_memory.append(fd, description, rows)
+            path.rename(self.path)
+        finally:
+            path.unlink(missing_ok=True)
+            os.close(fd)
 
 
 def _listed_at(kept: Description) -> int | None:

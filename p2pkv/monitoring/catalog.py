@@ -157,6 +157,13 @@ TOPICS: dict[str, list[MetricDescription]] = {
         _M("memory_outdated_total",
            "Values kept in memory over a restart that were dropped, because their keys may have "
            "changed."),
+        _M("memory_not_kept",
+           "1 if the node has come back without the values of its last process, though it was to "
+           "keep them."),
+        _M("memory_file_removed", "1 if somebody has removed the node's file from `/dev/shm`."),
+        _M("memory_stranded_bytes",
+           "Kept memory on this host that a former user of this node has left, or that no node "
+           "has come back for within an hour."),
         _M("memory_lent_bytes",
            "Memory that stays unused, because clients of the node's earlier processes may still "
            "access it."),
@@ -200,6 +207,7 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "over the nodes."),
         _M("values_left_behind_total",
            "Values that the receiving node could not take when this node copied a bucket to it."),
+        _M("draining", "1 from the start of a drain until it is undone."),
         _M("drain_values_left_behind",
            "Values that the current drain could not hand over to other nodes."),
     ],

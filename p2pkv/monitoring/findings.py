@@ -35,6 +35,8 @@ SLOW_S = 0.02
 SLOW_TIMES = 5
 """A slow node also takes at least this many times as long as the other nodes."""
 SLOW_ETCD_S = 0.1
+RETURN_SHOWN_S = 3600
+"""A return without the values is shown this long, here and by the alert P2pkvMemoryNotKept."""
 
 
 class Finding(msgspec.Struct, frozen=True):
@@ -362,6 +364,28 @@ def _shares(seen: Observation) -> Findings:
         yield Finding(NOTE, "memory", message, remedy)
 
 
+def _kept_memory(seen: Observation) -> Findings:
+    for node, said in _each(seen):
+        if said.metric("memory_file_removed"):
+            message = f"the file of {node} was removed from /dev/shm, so new clients there use TCP"
+            remedy = (
+                "let no start script or logout clear /dev/shm, and restart the node, which keeps "
+                "its values with `on_stop = keep`"
+            )
+            yield Finding(WARNING, "memory", message, remedy)
+        if stranded := said.metric("memory_stranded_bytes"):
+            message = f"the host of {node} has {size(stranded)} of kept memory that no node uses"
+            remedy = "run `p2pkv memory --free` there, as root or as the user who left it"
+            yield Finding(WARNING, "memory", message, remedy)
+        if (why := said.label("memory_not_kept")) and said.metric("uptime_s") < RETURN_SHOWN_S:
+            message = f"{node} has come back without the values in its memory, because {why}"
+            remedy = (
+                "the cache refills by itself; to keep them, stop it by SIGTERM, leave /dev/shm "
+                "alone, and start it as the same user within `restart_timeout_s`"
+            )
+            yield Finding(NOTE, "memory", message, remedy)
+
+
 def _shared_memory(seen: Observation) -> Findings:
     """Warns if the limits of a host's nodes add up to more than its /dev/shm can give.
 
@@ -408,5 +432,5 @@ def _disk(seen: Observation) -> Findings:
 
 _RULES = (
     _silent, _dead, _restarting, _etcd, _fenced, _links, _unserved, _provisional, _copies, _slow,
-    _load, _memory, _shared_memory, _disk, _values, _versions, _keys, _encryption,
+    _load, _memory, _kept_memory, _shared_memory, _disk, _values, _versions, _keys, _encryption,
 )  # fmt: skip

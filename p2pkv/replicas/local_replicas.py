@@ -265,11 +265,9 @@ class Replicas:
             replica.close(now)
         self.settle(now)
 
-    def bequeath(self, last: Mapping[BucketId, Versioned | None], now: int) -> None:
-        """Prepares an orderly stop, given the last records of etcd. No other call may follow."""
-        for bucket, versioned in last.items():
-            if versioned and versioned.record.primary == self.me:
-                self._replica(bucket).adopt(versioned, now)
+    def bequeath(self, now: int) -> None:
+        """Prepares an orderly stop. No other call may follow."""
+        self.logs.store.expect_inheritance(self.me.boot)
         for replica in self.by_bucket.values():
             replica.bequeath(now)
 

@@ -16,7 +16,8 @@ import logging
 import mmap
 import os
 import re
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -38,7 +39,7 @@ copy."""
 BEHIND_BYTES: Final = PROOF_BYTES + TAKEN.size
 """This many bytes behind the memory hold the proof and the number of bytes that have pages."""
 
-_NAME = re.compile(r"p2pkv-[A-Za-z0-9._-]*-(\d+)-(\d+)-\d+")
+_NAME = re.compile(r"p2pkv-([A-Za-z0-9._-]*)-(\d+)-(\d+)-\d+")
 _HINT = re.compile(r"[A-Za-z0-9._-]{0,64}")
 WAY_OUT: Final = (
     "lower memory_limit_bytes, free some, or enlarge it (`mount -o remount,size=SIZE`; containers: "
@@ -130,7 +131,7 @@ class Arena:
             remove_stale(root)
             fits = _check_space(size_bytes, index_bytes, root, prefault, taken)
             if path is None:
-                path, fd = _create_file(root, name_hint)
+                path, fd = create_file(root, name_hint)
             os.ftruncate(
                 fd, offset + index_bytes if index_bytes or earlier else size_bytes + PROOF_BYTES
             )
@@ -173,6 +174,11 @@ class Arena:
             self.reserve.take_all()
         else:
             self.reserve.begin(warned)
+
+    @property
+    def is_removed(self) -> bool:
+        """True if somebody has removed the file. The memory stays, but no client can map it."""
+        return not os.fstat(self.fd).st_nlink
 
     def write(self, offset: int, source: bytes | bytearray | memoryview) -> None:
         """Copies a contiguous buffer to ``offset``, without the GIL if it has BULK_BYTES or more.
@@ -238,12 +244,30 @@ class Arena:
         self.close()
 
 
+def find_stale(directory: str | Path = SHM_DIRECTORY) -> Iterator[tuple[Path, str]]:
+    """Yields the arenas of dead processes that this user may open, each with its node's id.
+
+    The file is locked until the next one is asked for, so the caller may remove it meanwhile.
+    """
+    for path in sorted(Path(directory).iterdir()):
+        match = _NAME.fullmatch(path.name)
+        if match and start_time(int(match[2])) != int(match[3]):
+            with ExitStack() as held:
+                try:
+                    fd = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
+                    held.callback(os.close, fd)
+                    fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                except OSError:  # The file is in use, is another user's, or was just removed.
+                    continue
+                yield path, match[1]
+
+
 def remove_stale(directory: str | Path = SHM_DIRECTORY) -> list[Path]:
     """Removes the arenas of dead processes, as permissions allow, and returns their paths."""
     removed = []
-    for path in Path(directory).iterdir():
-        match = _NAME.fullmatch(path.name)
-        if match and start_time(int(match[1])) != int(match[2]) and _remove_unlocked(path):
+    for path, _ in find_stale(directory):
+        with suppress(OSError):
+            path.unlink()
             removed.append(path)
     return removed
 
@@ -329,7 +353,7 @@ def _new_path(root: Path, hint: str) -> Path:
     return root / f"p2pkv-{hint}-{pid}-{start_time(pid)}-{next(_numbers)}"
 
 
-def _create_file(root: Path, hint: str) -> tuple[Path, int]:
+def create_file(root: Path, hint: str) -> tuple[Path, int]:
     """Creates and locks a new file, and returns its path and descriptor.
 
     It tries again if another process removes the file as stale before it is locked.
@@ -342,18 +366,3 @@ def _create_file(root: Path, hint: str) -> tuple[Path, int]:
             return path, fd
         os.close(fd)
     raise ConfigError(f"{root}: files made there are removed at once by another process")
-
-
-def _remove_unlocked(path: Path) -> bool:
-    try:
-        fd = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
-    except OSError:  # The file is another user's, or was just removed.
-        return False
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        path.unlink()
-    except OSError:
-        return False
-    finally:
-        os.close(fd)
-    return True

@@ -28,6 +28,9 @@ MAGIC: Final = b"p2pkvmem"
 TRAILER: Final = Struct("<QQQQ8s")
 """The lengths of description and inventory, their common checksum, the version, and MAGIC."""
 DESCRIPTION_BYTES_MAX: Final = 1 << 28
+ABANDONED_AFTER_S: Final = 3600
+FOREIGN_BYTES_MIN: Final = 1 << 30
+"""Another cluster's file is not worth a warning in this one if it takes less."""
 _PREFIX, _SUFFIX = "p2pkv-", ".kept"
 
 Number = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
@@ -83,11 +86,36 @@ def path_of(cluster: str, node_id: str, directory: str | Path = SHM_DIRECTORY) -
     return Path(directory, f"{_PREFIX}{node_id}@{cluster}{_SUFFIX}")
 
 
+def path_for_this_user(cluster: str, node_id: str) -> Path:
+    """Returns the name for a node whose usual one is taken by a file of the node's former user."""
+    return path_of(f"{cluster}@{os.geteuid()}", node_id)
+
+
 def find_all(directory: str | Path = SHM_DIRECTORY) -> Iterator[KeptFile]:
     """Yields the kept memory of all nodes of this host."""
     for path in sorted(Path(directory).glob(f"{_PREFIX}*@*{_SUFFIX}")):
-        node_id, _, cluster = path.name[len(_PREFIX) : -len(_SUFFIX)].partition("@")
+        node_id, cluster, *_ = path.name[len(_PREFIX) : -len(_SUFFIX)].split("@")
         yield KeptFile(path, cluster, node_id)
+
+
+def stranded_bytes(
+    cluster: str, node_id: str, now: float, directory: str | Path = SHM_DIRECTORY
+) -> int:
+    """Returns how much kept memory on the host of a running node nobody is going to adopt.
+
+    That is the node's own, which another user has left, and what other nodes have left long ago.
+    ``now`` is the Unix time.
+    """
+    total = 0
+    for file in find_all(directory):
+        with suppress(OSError):
+            status = file.path.lstat()
+            taken, is_old = 512 * status.st_blocks, now - status.st_mtime > ABANDONED_AFTER_S
+            if file.cluster == cluster:
+                total += taken if is_old or file.node_id == node_id else 0
+            elif is_old and taken >= FOREIGN_BYTES_MIN:
+                total += taken
+    return total
 
 
 def open_locked(path: Path) -> int:

@@ -11,6 +11,10 @@ the bucket anew on the same node, nobody else has written (I1). A run of the nod
 values uses up an epoch too. A primary that shuts down cleanly before it has begun to serve notes
 its epoch then (``bequeath``).
 
+A node may also become primary just as it stops, and never hear of it. So it notes the
+``Succession`` that would make it so: as a backup, which commits all that it has prepared, and as a
+possible heir. If its next process finds that very record in etcd, nobody has written in that epoch.
+
 *The primary confirms them.* On a learner all values are unverified, and one becomes valid when the
 primary offers its key and stamp. Changes after the offer come with the snapshot or the log.
 
@@ -24,7 +28,7 @@ without a tombstone are still current. A write-once put leaves none, as it decla
 What is still unverified at the end of a snapshot is dropped.
 
 All three ways rest on epochs that never repeat, which holds only within one ``Lineage`` of etcd. If
-etcd is rolled back and shows no sign of it, receipts reveal that (``lifecycle/disk_witness.py``).
+etcd is rolled back and shows no sign of it, receipts reveal that (``lifecycle/receipts.py``).
 """
 
 from __future__ import annotations
@@ -45,6 +49,17 @@ LOG_EVERY_NS = 5 * SECOND_NS
 _NOTE = Struct("<BQQQ")
 _VERSION = 1
 NO_NOTE = bytes(_NOTE.size)
+_SUCCESSION = Struct("<QQQ")
+"""These fields may follow a note. Version 0.3 ignores them."""
+ANY_GENERATION = 0
+
+
+class Succession(NamedTuple):
+    """Describes a bucket's record whose primary is this boot of the node."""
+
+    boot: int
+    epoch: int
+    generation: int
 
 
 class Lineage(NamedTuple):
@@ -153,6 +168,24 @@ class Recovery:
         """Notes that this node is the bucket's primary in ``epoch``, and has committed all that
         earlier primaries did."""
         self._place.set_note(bucket, note_of(self._lineage(), epoch))
+
+    def expect_succession(self, bucket: int, succession: Succession) -> None:
+        """Notes that the values are current in that epoch, if etcd turns out to have the record."""
+        note = self._place.note(bucket)[: _NOTE.size]
+        self._place.set_note(bucket, note + _SUCCESSION.pack(*succession))
+
+    def expect_inheritance(self, bucket: int, boot: int) -> None:
+        """Notes that a closed bucket may start anew on this boot, which is about to end."""
+        if (epoch := served_in(self._place.note(bucket))) and self._place.count(bucket):
+            self.expect_succession(bucket, Succession(boot, epoch + 1, ANY_GENERATION))
+
+    def confirm_succession(self, bucket: int, actual: Succession) -> None:
+        """Notes the epoch of etcd's record as served, if an earlier process has expected it."""
+        note = self._place.note(bucket)
+        expected = _SUCCESSION.unpack_from(note + bytes(_SUCCESSION.size), _NOTE.size)
+        if expected in (actual, actual._replace(generation=ANY_GENERATION)):
+            *lineage, _ = _NOTE.unpack_from(note)
+            self._place.set_note(bucket, _NOTE.pack(*lineage, actual.epoch))
 
     def learned(self, bucket: int, tombstones_since: int) -> None:
         """Ends a snapshot. The bucket's tombstones begin with that epoch, or it has none."""

@@ -26,6 +26,7 @@ from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.replica_messages import LOG_ENTRIES_MAX, Op, PrepareAck
 from p2pkv.protocol.wire import Status
 from p2pkv.store.objects import Object, Summary, Tombstones
+from p2pkv.store.recovery import Succession
 from p2pkv.store.store import Bindings, Store
 from p2pkv.types import Member
 
@@ -389,6 +390,11 @@ class Log:
 
     def note_epoch(self, epoch: int) -> None:
         self._logs.store.note_epoch(self._bucket, epoch)
+
+    def expect_succession(self, succession: Succession) -> None:
+        self.note_epoch(0)
+        for recovery in self._logs.store.recoveries:
+            recovery.expect_succession(self._bucket, succession)
 
 
 class Arrival:

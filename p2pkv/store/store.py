@@ -324,6 +324,12 @@ class Store:
         for recovery in self.recoveries:
             recovery.note_epoch(bucket, epoch)
 
+    def expect_inheritance(self, boot: int) -> None:
+        """Notes that the closed buckets may start anew on this boot, which is about to end."""
+        for bucket in set(range(self.bucket_count)) - self.buckets:
+            for recovery in self.recoveries:
+                recovery.expect_inheritance(bucket, boot)
+
     def learned(self, bucket: int) -> None:
         """Serves or drops the dormant values that the bucket's snapshot has left unverified."""
         tombstones = self.tombstones(bucket)

@@ -276,3 +276,41 @@ tests:
           - {labels: '{alertname="P2pkvSaturated",instance="a"}', value: 1}
           - {labels: '{alertname="P2pkvNotBalanced",instance="b"}', value: 1}
           - {labels: '{alertname="P2pkvEtcdUnreachable",instance="c"}', value: 1}
+
+  - name: a pod is gone; another was drained first, and a third is awaited
+    interval: 1m
+    input_series:
+      - {series: 'up{job="p2pkv",instance="a",pod="a1"}', values: 1x2 stale}
+      - {series: 'up{job="p2pkv",instance="b",pod="b1"}', values: 1x2 stale}
+      - {series: 'p2pkv_draining{job="p2pkv",instance="b",pod="b1"}', values: 0 0 1 stale}
+      - {series: 'up{job="p2pkv",instance="c",pod="c1"}', values: 1x2 stale}
+      - {series: 'up{job="p2pkv",instance="c",pod="c2"}', values: _x10 1x20}
+      - {series: 'up{job="p2pkv",instance="d",pod="d1"}', values: 1x30}
+      - {series: 'p2pkv_nodes_restarting{job="p2pkv",instance="d"}', values: 1x10 0x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="P2pkvNodeGone",instance="a"}', value: 1}
+
+  - name: memory is stranded, removed, or was not kept
+    interval: 1m
+    input_series:
+      - *up
+      - {series: 'p2pkv_memory_stranded_bytes{job="p2pkv",instance="a"}', values: 9x20}
+      - {series: 'p2pkv_memory_file_removed{job="p2pkv",instance="b"}', values: 1x20}
+      - {series: 'p2pkv_memory_not_kept{job="p2pkv",instance="c"}', values: 1x70}
+      - {series: 'p2pkv_uptime_seconds{job="p2pkv",instance="c"}', values: 0+60x70}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{alertname="P2pkvMemoryStranded",instance="a"}', value: 1}
+          - {labels: '{alertname="P2pkvMemoryFileRemoved",instance="b"}', value: 1}
+          - {labels: '{alertname="P2pkvMemoryNotKept",instance="c"}', value: 1}
+      - expr: *firing
+        eval_time: 65m
+        exp_samples: []

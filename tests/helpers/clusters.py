@@ -73,13 +73,13 @@ class NodeProcess(released.NodeProcess):
 
     def expire(self) -> None:
         """Ends the node's session in etcd, as its time to live would."""
+        asyncio.run(_revoke_session(self.config.etcd, self.config.cluster, self.name))
 
-        async def revoke() -> None:
-            async with EtcdClient(self.config.etcd) as etcd:
-                if record := await etcd.get(Keys(self.config.cluster).node(self.name)):
-                    await etcd.revoke(record.lease)
 
-        asyncio.run(revoke())
+async def _revoke_session(config: EtcdConfig, cluster: str, node: str) -> None:
+    async with EtcdClient(config) as etcd:
+        if record := await etcd.get(Keys(cluster).node(node)):
+            await etcd.revoke(record.lease)
 
 
 class Cluster(released.Cluster):
@@ -100,6 +100,10 @@ class Cluster(released.Cluster):
         if short or config.etcd.session_ttl_s < LONG_S:
             tiers.require("timed", f"it shortens {', '.join(short) or 'the session in etcd'}")
         return config
+
+    def expire(self, node: str) -> None:
+        """Ends the session of a node that has run in this process."""
+        asyncio.run(_revoke_session(self.etcd_config(), self.name, node))
 
     def etcd_config(self) -> EtcdConfig:
         return self.etcd.config(**PATIENT_ETCD)

@@ -144,3 +144,27 @@ def test_a_holder_of_the_version_before_has_one_lock_and_is_respected(tmp_path: 
     with path.open("w") as file, pytest.raises(BlockingIOError):
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     lock.release()
+
+
+def test_a_removed_lock_file_is_made_again(tmp_path: Path) -> None:
+    lock = HostLock.acquire("c", "n", tmp_path)
+    lock.path.unlink()
+    lock.restore()
+    with pytest.raises(ConfigError, match="must be unique"):
+        HostLock.acquire("c", "n", tmp_path)
+    lock.release()
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_a_folder_that_cannot_be_written_is_not_blamed_on_another_user(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    tmp_path.chmod(0o555)
+    user = os.geteuid()
+    os.seteuid(user or 12345)
+    try:
+        with pytest.raises(PermissionError):
+            HostLock.acquire("c", "n", Path())
+    finally:
+        os.seteuid(user)

@@ -280,3 +280,14 @@ def test_only_a_bucket_that_starts_anew_elsewhere_counts_as_lost():
     assert event_log.counts["bucket_reset"] == event_log.counts["values_lost"] == 1
     view.restarts.clear()
     assert "b has not come back within its restart_timeout_s" in told(event_log, 3)
+
+
+def test_lost_and_useless_memory_is_shown_with_its_cure():
+    empty = {"memory_not_kept": "it was killed"}
+    nodes = {"a": {"memory_file_removed": 1}, "b": {"memory_stranded_bytes": 1 << 30}, "c": empty}
+    removed, stranded, not_kept = findings(seen(**nodes))
+    assert (removed.level, stranded.level, not_kept.level) == ("warning", "warning", "note")
+    assert "restart the node" in removed.remedy
+    assert "p2pkv memory --free" in stranded.remedy
+    assert not_kept.message.endswith("because it was killed")
+    assert findings(seen(c=empty | {"uptime_s": 4000})) == []

@@ -309,14 +309,16 @@ def test_an_eligible_member_that_is_named_no_more_is_not_taken_back() -> None:
     assert b.replica.role is Role.ABSENT
 
 
-def test_a_new_primary_that_stops_first_commits_what_the_old_one_acknowledged() -> None:
+@pytest.mark.parametrize("has_heard", [True, False])
+def test_a_new_primary_that_stops_first_commits_what_the_old_one_acknowledged(has_heard) -> None:
     """Else its disk would keep the values that those writes have replaced."""
     cluster = Cluster("abc")
     a, b = cluster.start("a", "b", "c"), cluster["b"]
     a.write("k")
     cluster.replicate(a)
-    b.replicas.bequeath({BUCKET: cluster.etcd}, cluster.now)
     assert ("k" in a.told, b.replica.log.last - b.replica.log.applied) == (True, 1)
-    taken_over = cluster.set_record(epoch=2, primary=b.me, in_sync=(b.me, cluster["c"].me))
-    b.replicas.bequeath({BUCKET: taken_over}, cluster.now)
+    cluster.set_record(epoch=2, primary=b.me, in_sync=(b.me, cluster["c"].me))
+    if has_heard:
+        b.learns_record()
+    b.replicas.bequeath(cluster.now)
     assert (b.replica.active, b.replica.log.last - b.replica.log.applied) == (False, 0)

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from p2pkv.clock import MILLISECOND_NS
 from p2pkv.lifecycle.late_return import reclaimed
+from p2pkv.lifecycle.starting import confirm_successions
 from p2pkv.protocol import wire
 from p2pkv.store.arena import Arena
 from p2pkv.store.dormant_values import Earlier
@@ -39,6 +40,9 @@ class KeepingLife(DiskLife):
     """True if this life ends by an orderly stop."""
 
     def start(self) -> None:
+        records = self.etcd.view.buckets.items()
+        audited = {bucket: found for bucket, found in records if bucket not in self.node.unaudited}
+        confirm_successions(self.objects.store, self.me.node, audited)
         super().start()
         for recovery in [] if self.over else self.objects.store.recoveries:
             for bucket in set(range(measures.BUCKETS)) - self.objects.store.buckets:
@@ -64,13 +68,20 @@ class KeepingLife(DiskLife):
         self.in_order &= not self.killed
         if self.in_order:
             store.dormant.freeze()
-            self.replicas.bequeath({}, self.now)
+            self.replicas.bequeath(self.now)
             self.replicas.settle(self.now)
+            self._set_backups_commits_aside()
             generations = {b: replica.generation for b, replica in self.replicas.by_bucket.items()}
             self.auditor.stepped(self, generations)
         super().end()
         if self.in_order:
             store.close()
+
+    def _set_backups_commits_aside(self) -> None:
+        """Hides from the auditor what this life has committed in case it has become primary."""
+        traced = self.objects.traced
+        self.node.unaudited = {e.bucket for e in traced if not e.as_primary}
+        traced[:] = [e for e in traced if e.as_primary]
 
     def leave_memory(self) -> None:
         store = self.objects.store
@@ -90,6 +101,8 @@ class KeepingNode(DiskNode):
         super().__init__(around, number)
         self.disk_chance = around.world.rng.choice([0, 0.9])
         self.kept: tuple[Arena, Earlier] | None = None
+        self.unaudited: set[int] = set()
+        """These buckets have commits that the auditor has not seen, so none is inherited."""
 
     def new_life(self, member: Member) -> Life:
         return KeepingLife(self, member)

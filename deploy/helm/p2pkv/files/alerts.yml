@@ -24,6 +24,21 @@ groups:
           description: >-
             Read its log and start it again; if the host is gone for good, run `p2pkv forget NODE`.
 
+      - alert: P2pkvNodeGone
+        # A pod that is gone has no `up` at all. A node that was last seen draining has left by plan.
+        expr: >-
+          count by (job, instance) (last_over_time(up{job=~"p2pkv.*"}[6h]))
+          unless on (job, instance) up
+          unless on (job, instance) last_over_time(p2pkv_draining[7h]) == 1
+          unless on (job) max by (job) (p2pkv_nodes_restarting) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is no longer among the targets"
+          description: >-
+            See why its pod or process is gone; if that is for good, run `p2pkv forget NODE`, and
+            `p2pkv memory --free` on its host.
+
       - alert: P2pkvNodeRestarting
         expr: changes(p2pkv_start_time_seconds[30m]) >= 3
         labels: {severity: warning}
@@ -101,6 +116,32 @@ groups:
           summary: "{{ $labels.instance }} lacks {{ $value | humanize1024 }}B of its memory"
           description: >-
             Enlarge `/dev/shm` or the cgroup's limit, or lower `memory_limit_bytes`.
+
+      - alert: P2pkvMemoryStranded
+        expr: p2pkv_memory_stranded_bytes > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The host of {{ $labels.instance }} has kept memory that no node uses"
+          description: >-
+            Run `p2pkv memory --free` there, as root or as the user who left it.
+
+      - alert: P2pkvMemoryFileRemoved
+        expr: p2pkv_memory_file_removed == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "The file of {{ $labels.instance }} was removed, so new clients there use TCP"
+          description: >-
+            Let no start script or logout clear `/dev/shm`, and restart the node.
+
+      - alert: P2pkvMemoryNotKept
+        expr: p2pkv_memory_not_kept == 1 and p2pkv_uptime_seconds < 3600
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has come back without the values in its memory"
+          description: >-
+            The cache refills by itself; mend the cause that `p2pkv status` names before you restart
+            other nodes.
 
       - alert: P2pkvTooManyKeys
         expr: p2pkv_metadata_bytes / p2pkv_metadata_limit_bytes >= 0.9

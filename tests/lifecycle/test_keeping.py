@@ -5,7 +5,9 @@ import mmap
 import os
 import random
 import secrets
+import time
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -24,10 +26,11 @@ from p2pkv.protocol.arena_layout import read_header
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
 from p2pkv.protocol.tenants import Tenant, Tenants, prefix_of
 from p2pkv.protocol.wire import Entry, Status
+from p2pkv.store import arena as arenas
 from p2pkv.store import kept_memory
 from p2pkv.store.dormant_values import Earlier
 from p2pkv.store.objects import DECIDED, Tombstones
-from p2pkv.store.recovery import Lineage
+from p2pkv.store.recovery import Lineage, Succession
 from p2pkv.store.store import Store
 
 MEMORY = 256 * KIB
@@ -84,6 +87,7 @@ def cluster():
     name = f"test-{secrets.token_hex(4)}"
     yield name
     kept_memory.path_of(name, "n").unlink(missing_ok=True)
+    kept_memory.path_for_this_user(name, "n").unlink(missing_ok=True)
 
 
 @pytest.fixture
@@ -314,6 +318,84 @@ def test_memory_of_format_1_is_adopted():
         assert 3500 * S < ends.expires_at <= 3601 * S
 
 
+@pytest.mark.parametrize(
+    ("record", "inherits"),
+    [((1, 2, 1), True), ((2, 2, 1), False), ((1, 2, 2), False), ((1, 3, 1), False)],
+    ids=["as expected", "another boot", "after a reset", "a later epoch"],
+)
+def test_a_backup_that_became_primary_as_it_stopped_has_an_heir(start, record, inherits):
+    first = start().serve(1)
+    first.fill(KEYS)
+    first.store.note_epoch(0, 0)
+    first.store.dormant.recovery.expect_succession(0, Succession(boot=1, epoch=2, generation=1))
+    first.stop()
+    second, actual = start(), Succession(*record)
+    second.store.dormant.recovery.confirm_succession(0, actual)
+    assert second.serve(actual.epoch + 1).missing(KEYS) == ([] if inherits else KEYS)
+
+
+@pytest.mark.parametrize(("boot", "inherits"), [(2, True), (3, False)])
+def test_an_heir_that_stops_before_it_hears_of_its_bucket_passes_it_on(start, boot, inherits):
+    stopped_full(start)
+    second = start()
+    second.store.expect_inheritance(2)
+    second.stop()
+    third = start()
+    third.store.dormant.recovery.confirm_succession(0, Succession(boot, epoch=2, generation=2))
+    assert third.serve(3).missing(KEYS) == ([] if inherits else KEYS)
+    assert ("gone on without it" in third.keeping.why_empty(third.store)) != inherits
+
+
+def test_values_move_out_of_a_removed_file_and_spare_its_readers(start, monkeypatch):
+    monkeypatch.setattr("p2pkv.lifecycle.keeping.MOVE_BYTES", 10 * KIB)
+    first = start().serve(1)
+    first.fill(KEYS)
+    with first.map_as_client() as mapping:
+        lent, before = slice(8 * KIB, 12 * KIB), bytes(mapping)
+        first.keeping._lent.add([(lent.start, 4 * KIB)], first.boot)
+        first.arena.path.unlink()
+        first.stop()
+        assert mapping[lent] == before[lent]
+        assert not any(mapping[: lent.start] + mapping[lent.stop :])
+        second = start().serve(2)
+        assert (second.missing(KEYS), second.keeping.lent_bytes) == ([], 0)
+
+
+def test_a_removed_file_that_cannot_be_moved_leaves_nothing(start, monkeypatch, caplog):
+    first = start().serve(1)
+    first.arena.path.unlink()
+    monkeypatch.setattr("p2pkv.store.pages.headroom", lambda: 0)
+    first.stop()
+    assert "could not be kept" in caplog.text
+    assert not [*Path("/dev/shm").glob(f"p2pkv-n-{os.getpid()}-*")]
+    assert not first.keeping.path.exists()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to be two users")
+def test_a_new_user_keeps_its_memory_beside_that_of_the_former(start, cluster):
+    stopped_full(start)
+    os.seteuid(12345)
+    try:
+        second = start().serve(2)
+        second.keeping.look_at_files()
+        assert second.keeping.stranded_bytes >= MEMORY
+        assert "not a file of this user" in second.keeping.why_empty(second.store)
+        second.fill(KEYS)
+        second.stop()
+        assert [f.node_id for f in kept_memory.find_all() if f.cluster == cluster] == ["n", "n"]
+        assert not start().serve(3).missing(KEYS)
+    finally:
+        os.seteuid(0)
+
+
+def test_another_nodes_memory_is_stranded_after_an_hour(tmp_path):
+    for cluster in "ours", "other":
+        kept_memory.path_of(cluster, "away", tmp_path).write_bytes(bytes(MEMORY))
+    now = time.time()
+    assert kept_memory.stranded_bytes("ours", "n", now, tmp_path) == 0
+    assert MEMORY <= kept_memory.stranded_bytes("ours", "n", now + 4000, tmp_path) < 2 * MEMORY
+
+
 # -- what is not
 
 
@@ -446,7 +528,6 @@ def test_what_a_client_without_locks_was_lent_is_never_reused(start):
     third = start(memory=MIB)
     third.keeping.release_returned(third.store)
     assert third.keeping.lent_bytes == 8 * KIB
-    assert len({first.arena.size, third.arena.size}) == 2
 
 
 def test_the_earlier_index_stays_readable_until_its_clients_have_gone(start):
@@ -571,3 +652,13 @@ def test_the_command_lists_and_frees_kept_memory(start, cluster):
     assert memory("n", "--free").exit_code == 0
     assert "No node has kept memory" in memory().stdout
     assert start().stats.dormant == 0
+
+
+def test_the_command_frees_the_memory_of_a_killed_node(tmp_path, monkeypatch):
+    # In /dev/shm, any node that starts beside this test would free it first.
+    monkeypatch.setattr(arenas, "find_stale", partial(arenas.find_stale, tmp_path))
+    (killed := tmp_path / "p2pkv-killed-1-999999999-0").write_bytes(bytes(MEMORY))
+    [row] = json.loads(CliRunner().invoke(app, ["memory", "killed", "--json"]).stdout)
+    assert (row["path"], row["taken_bytes"] >= MEMORY, killed.exists()) == (str(killed), True, True)
+    assert CliRunner().invoke(app, ["memory", "killed", "--free"]).exit_code == 0
+    assert not killed.exists()

@@ -1,0 +1,57 @@
+"""Tells systemd how the process is, by the protocol of ``sd_notify``.
+
+The protocol is one datagram for each message. Without systemd nothing is sent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import time
+from contextlib import suppress
+
+START_MAX_S = 1800
+"""A start may take this long, since a node may have to take or adopt terabytes."""
+START_STEP_S = 60
+"""Each sign of life during the start asks systemd to wait this much longer."""
+PAUSE_MAX_S = 5.0
+
+
+class Supervisor:
+    """Sends the messages for a unit with ``Type=notify`` and ``WatchdogSec``."""
+
+    def __init__(self) -> None:
+        address, watchdog_us = os.environ.get("NOTIFY_SOCKET", ""), os.environ.get("WATCHDOG_USEC")
+        self._address = "\0" + address[1:] if address.startswith("@") else address
+        self._pause_s = PAUSE_MAX_S
+        if watchdog_us and watchdog_us.isdecimal() and int(watchdog_us):
+            self._pause_s = min(PAUSE_MAX_S, int(watchdog_us) / 4e6)
+        self._starting_until = time.monotonic() + START_MAX_S
+        # The socket is made now, since a busy node may later be out of descriptors.
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) if address else None
+
+    async def show_life(self) -> None:
+        """Sends signs of life until it is cancelled. They end when the event loop hangs."""
+        while self._socket:
+            self._send("WATCHDOG=1")
+            if time.monotonic() < self._starting_until:
+                self._send(f"EXTEND_TIMEOUT_USEC={START_STEP_S * 10**6}")
+            await asyncio.sleep(self._pause_s)
+
+    def ready(self) -> None:
+        self._starting_until = 0
+        self._send("READY=1")
+
+    def stopping(self) -> None:
+        self._starting_until = 0
+        self._send("STOPPING=1")
+
+    def close(self) -> None:
+        if self._socket:
+            self._socket.close()
+
+    def _send(self, message: str) -> None:
+        if self._socket:
+            with suppress(OSError):
+                self._socket.sendto(message.encode(), socket.MSG_DONTWAIT, self._address)

@@ -1,0 +1,75 @@
+"""Carries out the last steps of a stop, none of which needs an answer from etcd."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable
+
+from p2pkv import clock
+from p2pkv.errors import P2PKVError
+from p2pkv.lifecycle.keeping import Keeping
+from p2pkv.lifecycle.parts import NodeParts
+from p2pkv.lifecycle.receipts import Receipts
+from p2pkv.placement.authority import Authority
+from p2pkv.store.store import Store
+from p2pkv.types import Member
+
+log = logging.getLogger("p2pkv.node")
+
+ETCD_WAIT_S = 2.0
+"""A node that is stopping waits this long for each answer from etcd."""
+
+
+class Farewell:
+    """Has the steps in their order. Its public attributes say how far the node has come."""
+
+    def __init__(
+        self, authority: Authority, store: Store, keeping: Keeping, receipts: Receipts
+    ) -> None:
+        self.member: Member | None = None
+        self.parts: NodeParts | None = None
+        self.in_order = False
+        """This is True if the node has served, and no error has ended it."""
+        self.keeps_memory = False
+        self._authority = authority
+        self._store = store
+        self._keeping = keeping
+        self._receipts = receipts
+
+    async def close_parts(self) -> None:
+        """Closes the node's parts and freezes its memory, while its clients are still connected."""
+        parts = self.parts
+        assert parts is not None
+        await parts.close()
+        if self.keeps_memory:
+            boot = parts.cluster_view.me.boot
+            self._keeping.freeze(self._store, boot, parts.sessions.all_clients_lock)
+        if self._receipts.are_allowed and (self.keeps_memory or self._store.tier):
+            await _quietly(self._receipts.take(parts.cluster_view.view))
+
+    async def deregister(self) -> None:
+        await _quietly(self._authority.resign())
+        await _quietly(self._authority.deregister())
+
+    def leave_values(self) -> None:
+        """Notes what the next process may serve again, once no message can change the store."""
+        store, keeping, parts = self._store, self._keeping, self.parts
+        if parts is None:
+            # A start that has failed or was stopped leaves the memory for the next attempt.
+            self.keeps_memory = keeping.adopted is not None
+            if self.member:
+                store.expect_inheritance(self.member.boot)
+        elif self.in_order and (self.keeps_memory or store.tier):
+            parts.replicas.bequeath(clock.monotonic())
+            self._receipts.distrust_uncovered(parts.cluster_view.view)
+        if self.keeps_memory:
+            keeping.list_values(store, self._receipts.last)
+
+
+async def _quietly(call: Awaitable[None]) -> None:
+    try:
+        async with asyncio.timeout(ETCD_WAIT_S):
+            await call
+    except (P2PKVError, TimeoutError) as e:
+        log.info("could not tell etcd: %s", str(e) or "it does not answer")

@@ -1,0 +1,327 @@
+"""Decides what a node does at its start, at a signal and at its stop.
+
+``Lifecycle._live`` lists the steps of a start, each with the step that undoes it, so a stop is that
+list read upwards. ``Lifecycle.leave`` is the answer to SIGTERM. The other modules of this folder
+carry out one step each:
+
+    starting      asks etcd about the cluster, opens the store and registers the node
+    draining      moves all buckets and their values to other nodes
+    restarting    tells the cluster that the node will be back, and hands over to the backups
+    farewell      makes the last calls to etcd, and leaves the values to the next process
+    keeping       passes the memory from one process to the next
+    receipts      lets the next process notice that etcd has lost data
+    disk_witness  records in etcd that the disk has failed
+    late_return   gets back the buckets that have started anew while the node was away
+"""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import logging
+import time
+from collections.abc import Coroutine
+from contextlib import AsyncExitStack, closing, suppress
+from random import Random
+from typing import Any, TypeVar
+
+from p2pkv.config import NodeConfig, may_use_rdma
+from p2pkv.errors import ClosedClient, Conflict
+from p2pkv.host.forks import leave_memory
+from p2pkv.host.node_lock import HostLock
+from p2pkv.lifecycle import starting
+from p2pkv.lifecycle.disk_witness import DiskWitness
+from p2pkv.lifecycle.draining import Draining
+from p2pkv.lifecycle.farewell import Farewell
+from p2pkv.lifecycle.keeping import Keeping
+from p2pkv.lifecycle.late_return import LateReturn
+from p2pkv.lifecycle.parts import Assembler, NodeParts, Resources
+from p2pkv.lifecycle.receipts import Receipts
+from p2pkv.lifecycle.restarting import Restarting
+from p2pkv.membership.rhythm import Pause
+from p2pkv.placement.authority import Authority
+from p2pkv.server.one_sided import Fabric
+from p2pkv.settings.config_sources import located
+from p2pkv.store.recovery import Lineage
+from p2pkv.store.tier import disk_of
+from p2pkv.transport.cluster_key import KeyFile
+
+log = logging.getLogger("p2pkv.node")
+
+T = TypeVar("T")
+
+TIMER_SLACK_S = 0.01
+"""The event loop's timers may fire this much too early."""
+FILES_EVERY_S = 5.0
+"""A node looks this often at the files in /dev/shm, which others may remove or leave behind."""
+
+
+class End(enum.Enum):
+    """Says how a node has ended."""
+
+    DRAINED = "all buckets were handed over"
+    RESTARTING = "it has stopped in order to come back"
+    STOPPED = "it was told to stop at once, or was the last node"
+    GAVE_UP = "others did not take its buckets within drain_timeout_s"
+    LEFT_VALUES = "others took its buckets, but not all their values"
+
+
+class Lifecycle:
+    """Starts and stops one node. ``Node`` documents the calls that it passes on to this class."""
+
+    def __init__(
+        self, config: NodeConfig, authority: Authority | None, assembler: Assembler
+    ) -> None:
+        self._config = config
+        self._authority = authority
+        self._assembler = assembler
+        self._parts: NodeParts | None = None
+        """This is None until the node has joined its cluster."""
+        self._ready = asyncio.Event()
+        self._renewed = asyncio.Event()
+        self._stopping = asyncio.Event()
+        self._told_to_stop = False
+        self._restart_prepared = False
+        self._main: asyncio.Task[None] | None = None
+
+    # -- what the node is told
+
+    async def start(self) -> None:
+        self._main = asyncio.create_task(self._run(), name=f"p2pkv-node-{self._config.node_id}")
+        with located(self._config):
+            await unless(self._ready, self.wait())
+
+    async def leave(self, hurry: asyncio.Event) -> End:
+        """Hands the buckets over as ``on_stop`` says, and stops. ``hurry`` ends the hand-over."""
+        end = None
+        if self._is_serving and not hurry.is_set():
+            end = await unless(hurry, self._hand_over() if self.comes_back else self._move_away())
+        await self.stop()
+        return End.RESTARTING if self.comes_back else end or End.STOPPED
+
+    @property
+    def comes_back(self) -> bool:
+        if self._authority is not None and self._authority.superseded:
+            return False
+        if self._parts is None:
+            return self._config.on_stop == "keep"
+        keeps = self._config.on_stop == "keep" and not self._draining.is_wanted
+        return (keeps or self._restart_prepared) and not self._parts.cluster_view.is_refounded
+
+    async def drain(self, timeout_s: float) -> bool:
+        return self._parts is not None and await self._draining.drain(timeout_s)
+
+    async def prepare_restart(self) -> bool:
+        if not self._is_serving:
+            raise ClosedClient("the node is not running")
+        self._restart_prepared |= not self._draining.is_wanted
+        return self._restart_prepared and await self._restarting.prepare()
+
+    async def stop(self) -> None:
+        self._told_to_stop = True
+        self._stopping.set()
+        if self._main is not None:
+            await self._main
+
+    async def wait(self) -> None:
+        if self._main is not None:
+            await asyncio.shield(self._main)
+
+    @property
+    def _is_serving(self) -> bool:
+        return self._parts is not None and not self._stopping.is_set()
+
+    async def _hand_over(self) -> End:
+        log.info(
+            "stopping in order to come back within %g s; a second signal stops at once",
+            self._config.restart_timeout_s,
+        )
+        with suppress(ClosedClient):  # The node has just stopped by itself.
+            await self.prepare_restart()
+        return End.STOPPED
+
+    async def _move_away(self) -> End:
+        config, parts = self._config, self._parts
+        assert parts is not None
+        log.info("handing the buckets over; a second signal stops at once")
+        disk_s = parts.stats().figures.get("disk_value_bytes", 0) / config.move_bytes_per_s
+        if disk_s > config.drain_timeout_s:
+            log.warning(
+                "the disk needs %d s to move, more than drain_timeout_s: see disk.md", disk_s
+            )
+        deadline = time.monotonic() + config.drain_timeout_s
+        if await self.drain(config.drain_timeout_s):
+            return End.DRAINED
+        held, left = parts.cluster_view.owned, parts.left_behind.values
+        if left and not held:
+            log.warning(
+                "%d values were not handed over: others had no space or no disk for them", left
+            )
+            return End.LEFT_VALUES
+        but = ", but for what is on disk if this node is back in time" * bool(config.disk_path)
+        log.warning("%d buckets were not handed over; what they held is lost%s", held, but)
+        return End.GAVE_UP if time.monotonic() >= deadline - TIMER_SLACK_S else End.STOPPED
+
+    # -- the order of starting and stopping
+
+    async def _run(self) -> None:
+        """Runs the node, and begins again if another cluster replaces the one that it is in."""
+        config, given = self._config, self._authority
+        key_file, may_wipe = starting.open_keys(config), config.disk_wipe
+        while True:
+            self._authority = given or starting.connect(config, self._stopping, self._renewed)
+            try:
+                async with AsyncExitStack() as at_stop:
+                    await self._live(self._authority, key_file, may_wipe, at_stop)
+                return
+            except _Refounded as e:
+                if given is not None or self._told_to_stop:
+                    raise
+                log.warning("%s", e)
+                may_wipe = True  # The blocks on disk belong to the replaced cluster.
+                self._parts = None
+                self._stopping.clear()
+                self._renewed.clear()
+
+    async def _live(
+        self, authority: Authority, key_file: KeyFile, may_wipe: bool, at_stop: AsyncExitStack
+    ) -> None:
+        """Takes the steps of a start, and serves. ``at_stop`` undoes them in the reverse order."""
+        config, assembler = self._config, self._assembler
+
+        # 1. The node asks etcd about its cluster. A stop does not wait for the answer.
+        await authority.open()
+        at_stop.push_async_callback(authority.close)
+        found = await unless(self._stopping, starting.find_cluster(config, authority))
+        if found is None:
+            return
+        meta, testimony = found.meta, found.testimony
+
+        # 2. It claims its id on this host, and its HTTP port.
+        lock = HostLock.acquire(meta.fingerprint, config.node_id)
+        at_stop.callback(lock.release)
+        at_stop.enter_context(assembler.bind_http())
+
+        # 3. It adopts its kept memory, or takes new memory, and registers that for RDMA.
+        keeping = Keeping(config, meta.fingerprint, found.expects_memory)
+        arena = await asyncio.to_thread(keeping.open_arena, testimony)
+        at_stop.push_async_callback(keeping.aclose)
+        leave_memory(arena)
+        ucx = config.ucx if may_use_rdma(config) else "off"
+        if fabric := await Fabric.open(ucx, config.rdma_devices, arena):
+            at_stop.push_async_callback(fabric.close)
+
+        # 4. It opens its disk and its store, whose values are dormant for now.
+        disk = await asyncio.to_thread(
+            disk_of, config, meta.fingerprint, meta.bucket_count, testimony, may_wipe
+        )
+        if disk:
+            at_stop.callback(disk.close)
+        store = starting.open_store(config, found, keeping, arena, disk, self._lineage)
+        at_stop.callback(store.close)
+        receipts = Receipts(config, authority.disks, store, found, keeping.adopted)
+        farewell = Farewell(authority, store, keeping, receipts)
+        at_stop.callback(farewell.leave_values)
+        if config.published_index:
+            store.publish()
+        if self._stopping.is_set():
+            return  # The cluster has not heard of this process, and goes on waiting for the next.
+
+        # 5. It binds its ports, and registers in etcd as a new member.
+        listeners = at_stop.enter_context(closing(assembler.listen(key_file, found)))
+        farewell.member = member = await starting.register(config, authority, listeners)
+        at_stop.push_async_callback(farewell.deregister)
+
+        # 6. Its parts are assembled around etcd's present records.
+        resources = Resources(
+            authority, meta, member, keeping, fabric, store, listeners,
+            self._stopping, self._renewed,
+        )  # fmt: skip
+        self._view = await authority.load()
+        farewell.parts = parts = assembler.compose(resources, self._view)
+        at_stop.push_async_callback(farewell.close_parts)
+
+        # 7. It serves until it is stopped. If an error ends it instead, it keeps no memory.
+        await self._serve(authority, parts, self._jobs(resources, parts, receipts, lock))
+        farewell.in_order, farewell.keeps_memory = True, self.comes_back
+
+    def _jobs(
+        self, resources: Resources, parts: NodeParts, receipts: Receipts, lock: HostLock
+    ) -> list[Coroutine[Any, Any, None]]:
+        """Creates the parts that drain, restart and return, and lists what they do meanwhile."""
+        config, authority, store = self._config, resources.authority, resources.store
+        view, sessions, pause = parts.cluster_view, parts.sessions, parts.rhythm.for_chores(4)
+        self._draining = Draining(
+            authority, view, sessions, parts.liveness, parts.left_behind, Random()
+        )
+        self._restarting = Restarting(
+            config, authority, view, parts.replicas, store, sessions, resources.listeners
+        )
+        late_return = LateReturn(authority, view, store, parts.driver)
+        parts.handlers.answer_also({**self._draining.handlers, **late_return.handlers})
+        jobs = [self._draining.run(), late_return.run()]
+        jobs.append(_watch_files(resources.keeping, lock, pause))
+        if receipts.are_allowed and (store.tier or config.on_stop == "keep"):
+            jobs.append(receipts.run(view.view, pause))
+        if receipts.are_allowed and store.tier:
+            jobs.append(DiskWitness(config, store.tier.disk).run())
+        return jobs
+
+    async def _serve(
+        self, authority: Authority, parts: NodeParts, jobs: list[Coroutine[Any, Any, None]]
+    ) -> None:
+        """Runs all tasks until the node is stopped, or until one of them fails."""
+        self._parts = parts
+        try:
+            async with asyncio.TaskGroup() as group:
+                tasks = [group.create_task(job) for job in (*parts.start(), *jobs)]
+                self._ready.set()
+                await self._stopping.wait()
+                if self.comes_back:
+                    await self._restarting.stop_serving()
+                parts.liveness.leave()
+                for task in tasks:
+                    task.cancel()
+        finally:
+            self._stopping.set()
+        if self.comes_back:
+            # The tasks have ended, so that no hand-over begins to a node that is stopping too.
+            await self._restarting.announce()
+        if authority.superseded:
+            raise Conflict(
+                f"node {self._config.node_id!r} was started elsewhere or forgotten by an operator; "
+                "this process has stopped"
+            )
+        if parts.cluster_view.is_refounded and not self._told_to_stop:
+            raise _Refounded(
+                f"cluster {self._config.cluster!r}: another one with this name has its place in "
+                "etcd, as when etcd had lost its data and nodes of before write them back; this "
+                "node gives up what it holds, and joins that one"
+            )
+
+    def _lineage(self) -> Lineage:
+        assert self._authority is not None
+        return Lineage(self._view.history.mark, self._authority.restored)
+
+
+class _Refounded(Conflict):
+    """Another cluster of the same name has replaced the one that this node is in."""
+
+
+async def _watch_files(keeping: Keeping, lock: HostLock, pause: Pause) -> None:
+    while True:
+        lock.restore()
+        keeping.look_at_files()
+        await pause(FILES_EVERY_S)
+
+
+async def unless(event: asyncio.Event, job: Coroutine[Any, Any, T]) -> T | None:
+    """Returns the job's result, or cancels the job and returns None if the event is set first."""
+    task, waiting = asyncio.create_task(job), asyncio.create_task(event.wait())
+    try:
+        await asyncio.wait({task, waiting}, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        task.cancel()
+        waiting.cancel()
+        await asyncio.wait({task, waiting})
+    return None if task.cancelled() else task.result()

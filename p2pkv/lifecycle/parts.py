@@ -1,0 +1,68 @@
+"""Defines what the life cycle and ``node.py``, which assembles a node's parts, give each other."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AbstractContextManager
+from typing import Any, NamedTuple
+
+from p2pkv.drivers.async_driver import AsyncDriver
+from p2pkv.lifecycle.draining import LeftBehind
+from p2pkv.lifecycle.keeping import Keeping
+from p2pkv.lifecycle.starting import FoundCluster
+from p2pkv.membership.failure_detector import FailureDetector
+from p2pkv.membership.rhythm import Rhythm
+from p2pkv.placement.authority import Authority
+from p2pkv.placement.cluster_view import ClusterView
+from p2pkv.placement.records import Meta, View
+from p2pkv.protocol import wire
+from p2pkv.replicas.local_replicas import Replicas
+from p2pkv.server.handlers import Handlers
+from p2pkv.server.listeners import Listeners
+from p2pkv.server.one_sided import Fabric
+from p2pkv.server.sessions import Sessions
+from p2pkv.store.store import Store
+from p2pkv.transport.cluster_key import KeyFile
+from p2pkv.types import Member
+
+
+class Resources(NamedTuple):
+    """Holds what the life cycle has opened for the node's parts, and will close after them."""
+
+    authority: Authority
+    meta: Meta
+    member: Member
+    keeping: Keeping
+    fabric: Fabric | None
+    store: Store
+    listeners: Listeners
+    stopping: asyncio.Event
+    """A part sets this event to end the node."""
+    renewed: asyncio.Event
+    """This event is set when the node's records may have to be written to etcd again."""
+
+
+class NodeParts(NamedTuple):
+    """Holds those parts of an assembled node that take part in a drain, a restart or a stop."""
+
+    cluster_view: ClusterView
+    replicas: Replicas
+    sessions: Sessions
+    handlers: Handlers
+    driver: AsyncDriver
+    liveness: FailureDetector
+    rhythm: Rhythm
+    left_behind: LeftBehind
+    stats: Callable[[], wire.NodeStats]
+    start: Callable[[], list[Coroutine[Any, Any, None]]]
+    """This call begins to accept requests, and returns the jobs that must run from then on."""
+    close: Callable[[], Awaitable[None]]
+
+
+class Assembler(NamedTuple):
+    """Holds the calls that build a node, in the order in which they are made."""
+
+    bind_http: Callable[[], AbstractContextManager[object]]
+    listen: Callable[[KeyFile, FoundCluster], Listeners]
+    compose: Callable[[Resources, View], NodeParts]

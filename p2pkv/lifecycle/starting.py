@@ -1,0 +1,130 @@
+"""Carries out the steps of a start that ``life.py`` lists."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+from p2pkv import clock, ring
+from p2pkv.config import NodeConfig
+from p2pkv.disk.blocks import Disk
+from p2pkv.disk.folders import Testimony
+from p2pkv.lifecycle.keeping import Keeping
+from p2pkv.placement import discovery
+from p2pkv.placement.authority import Authority, EtcdAuthority
+from p2pkv.placement.records import Meta, Versioned, View
+from p2pkv.replicas.replicator import CONTACT_MAX_NS
+from p2pkv.server import keying
+from p2pkv.server.listeners import Listeners
+from p2pkv.store.arena import Arena
+from p2pkv.store.recovery import Lineage, Succession
+from p2pkv.store.store import Store
+from p2pkv.store.tier import TierOptions
+from p2pkv.transport import tls
+from p2pkv.transport.cluster_key import KeyFile
+from p2pkv.transport.zeromq import open_key_file
+from p2pkv.types import BucketId, Member, NodeId
+
+CONTACTS_PER_LIMIT = 4
+"""A node contacts etcd this many times per ``peer_contact_s``, so that its peers hear of it."""
+CONTACTS_LATE = 1.6
+"""etcd counts as unreachable after this many times the usual pause between two contacts."""
+CONTACT_EVERY_MAX_S = CONTACT_MAX_NS / clock.SECOND_NS / CONTACTS_LATE
+"""A node contacts etcd at least this often, because it hands buckets over only soon after that."""
+
+
+class FoundCluster(NamedTuple):
+    """Holds what etcd says before the node registers, so the records still name its last boot."""
+
+    meta: Meta
+    view: View
+    testimony: Testimony | None
+    """This is None if etcd's user has no access to the receipts."""
+    expects_memory: bool
+    """This is True if the node's last process should have left values to this one."""
+
+
+def open_keys(config: NodeConfig) -> KeyFile:
+    """Returns the node's keys. Raises ConfigError if it cannot authenticate or encrypt as asked."""
+    key_file = open_key_file(config.key_file, exposed=config.needs_key)
+    key_file.require_cluster_key()
+    tls.check(config.encrypt)
+    return key_file
+
+
+def connect(config: NodeConfig, superseded: asyncio.Event, renewed: asyncio.Event) -> Authority:
+    """Returns the node's access to etcd, which sets the events when their cases occur."""
+    return EtcdAuthority(
+        config.etcd,
+        config.cluster,
+        on_superseded=superseded.set,
+        on_renewed=renewed.set,
+        contact_every_s=min(config.peer_contact_s / CONTACTS_PER_LIMIT, CONTACT_EVERY_MAX_S),
+    )
+
+
+async def find_cluster(config: NodeConfig, authority: Authority) -> FoundCluster:
+    """Creates the cluster if there is none, and checks that this node fits it."""
+    meta = await authority.ensure_meta(
+        Meta(
+            bucket_count=config.bucket_count,
+            hash_scheme=ring.HASH_SCHEME,
+            replication_factor=config.replication_factor,
+            min_in_sync=config.min_in_sync,
+            fingerprint=secrets.token_hex(8),
+        )
+    )
+    view = await authority.load()
+    if config.key_file:
+        await asyncio.to_thread(keying.check_fit, config, view)
+    node = config.node_id
+    is_assigned = any(node in found.record.assigned for found in view.buckets.values())
+    expects_memory = node in view.restarting or (config.on_stop == "keep" and is_assigned)
+    return FoundCluster(meta, view, await authority.disks.testimony(node), expects_memory)
+
+
+def open_store(
+    config: NodeConfig,
+    found: FoundCluster,
+    keeping: Keeping,
+    arena: Arena,
+    disk: Disk | None,
+    lineage: Callable[[], Lineage],
+) -> Store:
+    """Returns the node's store, with the values of its last process."""
+    with keeping.earlier() as earlier:
+        store = Store(
+            arena,
+            metadata_limit_bytes=config.metadata_bytes,
+            hard_pin_quota=config.hard_pin_quota,
+            key_bytes_max=config.limits.key_bytes_max,
+            value_bytes_max=config.limits.value_bytes_max,
+            bucket_count=found.meta.bucket_count,
+            index_bytes=config.index_bytes,
+            tier=TierOptions(disk, lineage, config.disk_admission) if disk else None,
+            lineage=lineage,
+            earlier=earlier,
+        )
+    keeping.log_adoption(store)
+    confirm_successions(store, config.node_id, found.view.buckets)
+    return store
+
+
+def confirm_successions(store: Store, node: str, buckets: Mapping[BucketId, Versioned]) -> None:
+    """Tells the store of the buckets whose primary is an earlier boot of this node."""
+    for bucket, found in buckets.items():
+        record = found.record
+        if record.primary.node == node and bucket < store.bucket_count:
+            actual = Succession(record.primary.boot, record.epoch, record.generation)
+            for recovery in store.recoveries:
+                recovery.confirm_succession(bucket, actual)
+
+
+async def register(config: NodeConfig, authority: Authority, listeners: Listeners) -> Member:
+    """Registers a new boot of the node in etcd, and returns that member."""
+    node = NodeId(config.node_id)
+    boot = await authority.register(node, listeners.record())
+    discovery.know(config.etcd, config.cluster, [listeners.control_endpoint])
+    return Member(node, boot)
