@@ -6,6 +6,8 @@ pod_on() { kubectl get pods -l $nodes --field-selector "spec.nodeName=$1" -o nam
 no_pod_on() { [[ -z $(pod_on "$1") ]]; }
 restarts_on() { kubectl get "$(pod_on "$1")" -o jsonpath='{.status.containerStatuses[0].restartCount}'; }
 all_ready() { [[ $(kubectl get pods -l $nodes --no-headers | grep -c '1/1 *Running') = "$LAB_HOSTS" ]]; }
+members=app.kubernetes.io/name=p2pkv-etcd
+etcd_whole() { [[ $(kubectl get pods -l $members --no-headers | grep -c '1/1 *Running') = 3 ]]; }
 in_client() { kubectl exec -i "${client:-client}" -- "$@"; }
 upgrade() { helm upgrade p2pkv deploy/helm/p2pkv --reuse-values "$@" >/dev/null; }
 rolled_out() { kubectl rollout status daemonset/p2pkv --timeout="${1:-600}s" >/dev/null; }

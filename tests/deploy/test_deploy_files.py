@@ -216,7 +216,9 @@ def test_only_the_nodes_get_access_to_the_charts_etcd(defaults):
     environ = environment(node_pod(defaults), defaults)
     etcd = load(NodeConfig, {}, environ=environ).etcd
     members = spec_of("StatefulSet", defaults)["template"]
-    hosts = members["spec"]["containers"][0]["args"][-3:]
+    (stable,) = (m for m in defaults if m["kind"] == "Service" and "clusterIP" not in m["spec"])
+    hosts = [f"{stable['metadata']['name']}.default.svc"]
+    hosts += members["spec"]["containers"][0]["args"][-3:]
     assert etcd.endpoints == tuple(Address(host).client_url for host in hosts)
     assert (etcd.user, etcd.password) == (NODES_USER, "password")
     assert load(ClientConfig, {}, environ=environ).etcd == etcd

@@ -119,6 +119,7 @@ def members(tmp_path):
 
 
 @pytest.mark.processes
+@pytest.mark.slow
 @pytest.mark.isolated  # for the fixed ports; and all processes end with the test
 class TestRealMembers:
     def test_the_first_member_loses_its_data_and_creates_no_second_cluster(self, members):

@@ -3,8 +3,6 @@
 hosts=3
 source tests/deploy/in_kube.sh
 
-members=app.kubernetes.io/name=p2pkv-etcd
-etcd_whole() { [[ $(kubectl get pods -l $members --no-headers | grep -c '1/1 *Running') = 3 ]]; }
 in_node() { kubectl exec daemonset/p2pkv -- "$@"; }
 secrets() { kubectl get secret p2pkv-key p2pkv-etcd -o jsonpath='{.items[*].data}' | sha256sum; }
 node_processes() { kubectl get pods -l $nodes -o jsonpath='{..containerID}' | sha256sum; }
@@ -39,6 +37,7 @@ wipe() {  # NUMBERS...: kills these members without warning, and deletes their p
 
 install_chart
 within 300 etcd_whole
+expect "hosts with a member" "$(kubectl get pods -l $members -o wide | grep -o 'host[0-9]' | sort -u | wc -l)" = 3
 made=$(secrets)
 [[ $(in_node p2pkv keys token /etc/p2pkv/key) = "$(in_node cat /etc/p2pkv/token)" ]]
 start_client client host1
@@ -49,6 +48,8 @@ processes=$(node_processes)
 
 start_traffic 300
 for number in 0 1 2; do wipe $number; done  # One of them is the leader.
+source <(sed -n '/^for pod in p2pkv-etcd/,/^done/p' docs/upgrading.md) >/dev/null
+etcd_whole
 stop_traffic
 
 start_traffic 300

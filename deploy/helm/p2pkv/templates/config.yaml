@@ -16,7 +16,7 @@
 {{- fail "etcd.tlsSecret, etcd.userSecret and config.etcd.password are for an etcd of your own: set etcd.endpoints, or remove them" }}
 {{- end }}
 {{- $_ := set $client "seeds" (printf "tcp://%s-nodes.%s.svc:%s" (include "p2pkv.shortName" .) .Release.Namespace (include "p2pkv.controlPort" .)) }}
-{{- $urls := list }}
+{{- $urls := list (printf "http://any-%s:2379" (include "p2pkv.etcdDomain" .)) }}
 {{- range include "p2pkv.etcdHosts" . | fromJsonArray }}{{ $urls = append $urls (printf "http://%s:2379" .) }}{{ end }}
 {{- $_ := set $node "etcd.endpoints" (join "," $urls) }}
 {{- $_ := set $node "etcd.user" "p2pkv" }}

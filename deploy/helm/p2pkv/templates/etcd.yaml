@@ -16,6 +16,19 @@ spec:
     - {name: peer, port: 2380}
     - {name: empty, port: 2381}
 ---
+# This address outlasts the pods. After all are replaced, a host's DNS cache could otherwise keep its
+# node from etcd for longer than the other nodes wait for it. A name that began with p2pkv would
+# put P2PKV_ variables into other pods.
+apiVersion: v1
+kind: Service
+metadata:
+  name: any-{{ $name }}
+  labels: {{- $labels | nindent 4 }}
+spec:
+  selector: {{- $labels | nindent 4 }}
+  ports:
+    - {name: client, port: 2379}
+---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
