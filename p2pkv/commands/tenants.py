@@ -281,8 +281,13 @@ def _change(config: ClientConfig, how: tenants.Change) -> Tenants:
 def _new_generation(config: ClientConfig, view: View, tenant: Tenant) -> int:
     from p2pkv.commands import tenant_nodes
 
-    older = tenant_nodes.of_older_release(tenant_nodes.check_key(config, view))
-    if not older:
+    labels = tenant_nodes.check_key(config, view)
+    if not (older := tenant_nodes.of_older_release(labels)):
+        if silent := [node for node, said in labels.items() if isinstance(said, str)]:
+            say(
+                f"p2pkv: warning: if version 0.3 runs on {', '.join(silent)}, which cannot be "
+                "asked, the old key ends there before it is retired"
+            )
         return tenants.next_generation(tenant, time.time(), secrets.SystemRandom())
     say(
         f"p2pkv: warning: version 0.3 runs on {', '.join(older)}, so the new key may be an earlier "

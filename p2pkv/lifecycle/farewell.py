@@ -41,12 +41,21 @@ class Farewell:
         """Closes the node's parts and freezes its memory, while its clients are still connected."""
         parts = self.parts
         assert parts is not None
-        await parts.close()
-        if self.keeps_memory:
-            boot = parts.cluster_view.me.boot
-            self._keeping.freeze(self._store, boot, parts.sessions.all_clients_lock)
-        if self._receipts.are_allowed and (self.keeps_memory or self._store.tier):
+        try:
+            await parts.close()
+            if self.keeps_memory:
+                boot = parts.cluster_view.me.boot
+                self._keeping.freeze(self._store, boot, parts.sessions.all_clients_lock)
+        except BaseException:
+            # Nobody would know which memory the clients may still write to.
+            self.in_order = self.keeps_memory = False
+            raise
+        if not self._receipts.are_allowed:
+            return
+        if self.keeps_memory or self._store.tier:
             await _quietly(self._receipts.take(parts.cluster_view.view))
+        elif self._receipts.last and not self._authority.superseded:
+            await _quietly(self._authority.disks.tell_nothing_left(parts.cluster_view.me.node))
 
     async def deregister(self) -> None:
         await _quietly(self._authority.resign())

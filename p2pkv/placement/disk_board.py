@@ -2,7 +2,7 @@
 
 Under ``/p2pkv/<cluster>:disk/<id>/``::
 
-    receipt    empty; the disk keeps the revision at which it was written
+    receipt    empty, or NOTHING_LEFT; the node keeps the revision at which it was written
     failed     the id of the node's last disk that has failed
 """
 
@@ -14,6 +14,8 @@ from p2pkv.disk.folders import Testimony
 from p2pkv.etcd.client import EtcdClient, get
 from p2pkv.placement.etcd_view import ROOT, Keys
 from p2pkv.types import NodeId
+
+NOTHING_LEFT = b"nothing left"
 
 
 class DiskBoard:
@@ -44,14 +46,19 @@ class DiskBoard:
         """
         found = []
         for node in nodes:
-            testimony = await self.testimony(node)
+            key = self._key(node, b"receipt")
+            receipt = await self._client.get(key) if await self._client.may_read(key) else None
             boot = await self._client.get(self._keys.boot(node))
-            if testimony and boot and testimony.receipt > boot.mod_revision:
+            if receipt and boot and receipt.mod_revision > boot.mod_revision and not receipt.value:
                 found.append(node)
         return found
 
     async def new_receipt(self, node: str) -> int:
         return await self._client.put(self._key(node, b"receipt"), b"")
+
+    async def tell_nothing_left(self, node: str) -> None:
+        """Records that a node with receipts has ended without a disk and without kept memory."""
+        await self._client.put(self._key(node, b"receipt"), NOTHING_LEFT)
 
     async def tell_failed(self, node: str, disk_id: str) -> None:
         await self._client.put(self._key(node, b"failed"), disk_id.encode())

@@ -20,6 +20,7 @@ from p2pkv.lifecycle.keeping import Keeping
 from p2pkv.lifecycle.receipts import Receipts
 from p2pkv.placement.authority import EtcdAuthority
 from p2pkv.placement.records import BucketChange
+from p2pkv.store import kept_memory
 from p2pkv.testing.waiting import TIMEOUT_S, wait_for
 
 KEEPING = {"on_stop": "keep", "bucket_count": 4, "memory_limit_bytes": 4 << 20}
@@ -61,7 +62,7 @@ async def test_without_etcd_a_node_keeps_what_its_last_receipt_covers(monkeypatc
     async with Cluster(0, **KEEPING) as cluster:
         async with Node(cluster.node_config("n0")) as node:
             await node.client(TIMEOUT_S).batch_put(VALUES)
-            await covered.wait()
+            await asyncio.wait_for(covered.wait(), TIMEOUT_S)
             cluster.etcd.members[0].pause()
         cluster.etcd.members[0].resume()
         await asyncio.to_thread(cluster.expire, "n0")
@@ -152,6 +153,32 @@ def test_a_node_tells_of_a_cleared_dev_shm_and_keeps_its_values_if_it_was_runnin
         assert (figures(), found(cluster)) == ((0, 0), VALUES)
         node.terminate(), node.kept_memory.unlink(), node.start()
         assert figures() == (0, 1)
+
+
+async def test_a_stop_that_is_cancelled_before_the_memory_is_frozen_keeps_none(etcd, monkeypatch):
+    async def cancelled(_):
+        raise asyncio.CancelledError
+
+    monkeypatch.setattr("p2pkv.server.hot_primary.HotPrimary.close", cancelled)
+    async with Cluster(0, etcd=etcd, **KEEPING) as cluster:
+        node = Node(cluster.node_config("n0"))
+        await node.start()
+        with pytest.raises(asyncio.CancelledError):
+            await node.stop()
+        assert not kept_memory.path_of(cluster.name, "n0").exists()
+
+
+async def test_a_drained_node_tells_etcd_that_it_has_left_no_values(etcd, monkeypatch):
+    monkeypatch.setattr("p2pkv.lifecycle.farewell.ETCD_WAIT_S", TIMEOUT_S)
+    async with Cluster(1, etcd=etcd, **KEEPING) as cluster:
+
+        def keepers():
+            return with_etcd(cluster, lambda authority: authority.disks.keepers(["n1"]))
+
+        async with Node(cluster.node_config("n1")) as node:
+            await asyncio.to_thread(cluster.wait, keepers, "n1 has a receipt")
+            assert await node.drain()
+        assert await asyncio.to_thread(keepers) == []
 
 
 def test_systemd_hears_when_the_node_serves_lives_and_stops(etcd):
