@@ -65,7 +65,7 @@ from p2pkv.replicas.quorum_leases import LEASE_MESSAGES_PER_TERM, QuorumLeases
 from p2pkv.replicas.replicator import Replicator, idle_beacon_s
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Settings, Timing
-from p2pkv.server import keying, replica_requests
+from p2pkv.server import keying, replica_requests, revocations
 from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.hot_holder import HotHolder
@@ -603,6 +603,7 @@ class Node:
         self._listeners.guard.set_tenants(tenants)
         keying.enforce(self._listeners, self._sessions)
         self._store.set_tenants(tenants)
+        revocations.save(self.config, self._resources.meta.fingerprint, tenants)
         if self._cluster_view.has_lost_tenants:
             self._resources.renewed.set()
 

@@ -26,7 +26,7 @@ from random import Random
 from typing import Any, TypeVar
 
 from p2pkv.config import NodeConfig, may_use_rdma
-from p2pkv.errors import ClosedClient, Conflict
+from p2pkv.errors import ClosedClient, ConfigError, Conflict
 from p2pkv.host.forks import leave_memory
 from p2pkv.host.node_lock import HostLock
 from p2pkv.lifecycle import starting
@@ -192,7 +192,7 @@ class Lifecycle:
         # 1. The node asks etcd about its cluster. A stop does not wait for the answer.
         await authority.open()
         at_stop.push_async_callback(authority.close)
-        found = await unless(self._stopping, starting.find_cluster(config, authority))
+        found = await unless(self._stopping, starting.find_cluster(config, key_file, authority))
         if found is None:
             return
         meta, testimony = found.meta, found.testimony
@@ -282,6 +282,10 @@ class Lifecycle:
                 parts.liveness.leave()
                 for task in tasks:
                     task.cancel()
+        except ExceptionGroup as failed:
+            if isinstance(first := failed.exceptions[0], ConfigError):
+                raise first from None  # Its message is for the operator.
+            raise
         finally:
             self._stopping.set()
         if self.comes_back:

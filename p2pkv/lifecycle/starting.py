@@ -65,7 +65,7 @@ def connect(config: NodeConfig, superseded: asyncio.Event, renewed: asyncio.Even
     )
 
 
-async def find_cluster(config: NodeConfig, authority: Authority) -> FoundCluster:
+async def find_cluster(config: NodeConfig, key_file: KeyFile, authority: Authority) -> FoundCluster:
     """Creates the cluster if there is none, and checks that this node fits it."""
     meta = await authority.ensure_meta(
         Meta(
@@ -77,8 +77,7 @@ async def find_cluster(config: NodeConfig, authority: Authority) -> FoundCluster
         )
     )
     view = await authority.load()
-    if config.key_file:
-        await asyncio.to_thread(keying.check_fit, config, view)
+    await keying.prepare(config, key_file, authority, meta, view)
     node = config.node_id
     is_assigned = any(node in found.record.assigned for found in view.buckets.values())
     expects_memory = node in view.restarting or (config.on_stop == "keep" and is_assigned)

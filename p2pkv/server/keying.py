@@ -26,14 +26,15 @@ RELOAD_S = 0.5
 ASKED_MAX = 3
 
 
-async def prepare(config: NodeConfig, file: KeyFile, authority: Authority, meta: Meta) -> None:
+async def prepare(
+    config: NodeConfig, file: KeyFile, authority: Authority, meta: Meta, view: View
+) -> None:
     """Settles which keys count, before a node touches its kept memory or binds a port.
 
     Raises ConfigError if the node must not join with its key, or without one.
     """
     file.set_has_tenants(meta.format_version == FORMAT_WITH_TENANTS)
     if file.path:
-        view = await authority.load()
         await asyncio.to_thread(check_fit, config, view)
         copies = await asyncio.to_thread(revocations.saved, config.cluster, meta.fingerprint)
         await revocations.write_back(authority, copies, view.tenants)

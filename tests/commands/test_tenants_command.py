@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import shutil
 import stat
 from contextlib import closing
 from pathlib import Path
@@ -224,3 +225,77 @@ def test_files_and_running_clients_follow_the_nodes_to_other_addresses(keeping, 
             assert "no node answers at" in invoke(cluster, "key", "team", "--out", file).stderr
             assert KeyFile(file).tenant.seeds == cluster.view().nodes["n0"].control
             assert kv.get("k") == other.get("k") == b"v"
+
+
+def test_a_node_without_a_key_leaves_the_tenants_values_alone(keeping):
+    with Cluster(1, **keeping) as cluster:
+        file, node = str(cluster.add_tenant("team")), cluster["n0"]
+        with cluster.client(key_file=file) as kv:
+            kv.put("k", b"v")
+        node.terminate()
+        node.start(key_file="")
+        assert node.wait() != 0
+        assert "the cluster has tenants" in node.log()
+        start(cluster, "n0", key_file=key_file(Path(keeping["key_file"]), OLD, None))
+        with cluster.client(key_file="") as kv, pytest.raises(ClusterMismatch):
+            kv.get("k")
+        with cluster.client(key_file=file) as kv:
+            assert kv.get("k") == b"v"
+
+
+async def test_a_node_without_a_key_stops_when_tenants_appear(cluster):
+    config = cluster.node_config("open", cluster="open", key_file="")
+    await (node := Node(config)).start()
+    async with EtcdAuthority(config.etcd, "open") as authority:
+        await authority.change_tenants(lambda old: tenants.added(old, "team", bytes(5)))
+    with pytest.raises(ConfigError, match="the cluster has tenants"):
+        await asyncio.wait_for(node.wait(), TIMEOUT_S)
+
+
+def test_a_restore_while_no_node_runs_brings_back_no_tenant_and_no_key(keeping, tmp_path):
+    file = tmp_path / "team.key"
+
+    def rotate():
+        run(cluster, "rotate", "team", "--out", file)
+        run(cluster, "rotate", "team", "--retire")
+
+    def restore_and_start():
+        restore(cluster.etcd, tmp_path / "backup")
+        start(cluster, "n0")
+
+    def check_keys(*revoked):
+        with cluster.client(key_file=str(file)) as kv:
+            assert kv.stats()
+        for old in revoked:
+            with cluster.client(key_file=str(old)) as kv, pytest.raises(ClusterMismatch):
+                kv.get("k")
+
+    with Cluster(1, **keeping) as cluster:
+        gone, first = cluster.add_tenant("gone"), cluster.add_tenant("team")
+        cluster.etcd.ctl("snapshot", "save", str(tmp_path / "backup"))
+        run(cluster, "remove", "gone")
+        rotate()
+        leaked = cluster.tenant_key("team")
+        rotate()
+        cluster["n0"].kill()
+        restore_and_start()
+        check_keys(gone, first, leaked)
+
+        cluster["n0"].kill()
+        shutil.rmtree(tmp_path / "state")
+        restore_and_start()
+        rotate()
+        check_keys(first, leaked)
+
+
+def test_a_removal_is_complete_when_the_disk_has_no_block_left(keeping, tmp_path):
+    def figure(name):
+        return sum(stats.figures[name] for stats in admin.stats().values())
+
+    disk = {"disk_path": [str(tmp_path / "disk")], "disk_limit": 64 << 20, "disk_writes_per_day": 0}
+    with Cluster(1, **keeping, **disk) as cluster, cluster.client() as admin:
+        with cluster.client(key_file=str(cluster.add_tenant("team"))) as kv:
+            kv.batch_put({f"k{i}": bytes(1 << 16) for i in range(32)})
+        cluster.wait(lambda: figure("disk_blocks") == 32, "all is written")
+        assert run(cluster, "remove", "team")["pending"] == []
+        assert [figure(name) for name in ("objects", "disk_blocks")] == [0, 0]
