@@ -15,7 +15,7 @@ import sys
 
 from p2pkv.commands.output import FAILED, OK, print_json
 from p2pkv.config import NodeConfig
-from p2pkv.host.supervisor import Supervisor
+from p2pkv.host.systemd import Systemd
 from p2pkv.lifecycle.life import End, unless
 from p2pkv.monitoring import logs
 from p2pkv.node import Node
@@ -44,20 +44,20 @@ def run(
 
 async def serve(config: NodeConfig, as_json: bool) -> End:
     """Runs the node until a signal or a failure ends it, and returns how it ended."""
-    node, signals, supervisor = Node(config), _Signals(), Supervisor()
-    alive = asyncio.create_task(supervisor.show_life())
+    node, signals, systemd = Node(config), _Signals(), Systemd()
+    alive = asyncio.create_task(systemd.show_life())
     try:
         await unless(signals.leave, node.start())
         if not signals.leave.is_set():
             _announce(node, as_json)
-            supervisor.ready()
+            systemd.ready()
             await unless(signals.leave, node.wait())
-        supervisor.stopping()
+        systemd.stopping()
         end = await node.lifecycle.leave(hurry=signals.stop)
     finally:
         signals.close()
         alive.cancel()
-        supervisor.close()
+        systemd.close()
     log.info("stopped")
     return end
 

@@ -195,7 +195,7 @@ class Lifecycle:
         found = await unless(self._stopping, starting.find_cluster(config, key_file, authority))
         if found is None:
             return
-        meta, testimony = found.meta, found.testimony
+        meta = found.meta
 
         # 2. It claims its id on this host, and its HTTP port.
         lock = HostLock.acquire(meta.fingerprint, config.node_id)
@@ -203,6 +203,8 @@ class Lifecycle:
         at_stop.enter_context(assembler.bind_http())
 
         # 3. It adopts its kept memory, or takes new memory, and registers that for RDMA.
+        # The lock proves that the last process has taken its last receipt.
+        testimony = await authority.disks.testimony(config.node_id)
         keeping = Keeping(config, meta.fingerprint, found.expects_memory)
         arena = await asyncio.to_thread(keeping.open_arena, testimony)
         at_stop.push_async_callback(keeping.aclose)
@@ -219,7 +221,7 @@ class Lifecycle:
             at_stop.callback(disk.close)
         store = starting.open_store(config, found, keeping, arena, disk, self._lineage)
         at_stop.callback(store.close)
-        receipts = Receipts(config, authority.disks, store, found, keeping.adopted)
+        receipts = Receipts(config, authority.disks, store, found.view, testimony, keeping.adopted)
         farewell = Farewell(authority, store, keeping, receipts)
         at_stop.callback(farewell.leave_values)
         if config.published_index:

@@ -16,7 +16,6 @@ from p2pkv import clock
 from p2pkv.config import NodeConfig
 from p2pkv.disk import folders
 from p2pkv.errors import P2PKVError
-from p2pkv.lifecycle.starting import FoundCluster
 from p2pkv.membership.rhythm import Pause
 from p2pkv.placement.disk_board import DiskBoard
 from p2pkv.placement.records import View
@@ -39,13 +38,14 @@ class Receipts:
         config: NodeConfig,
         board: DiskBoard,
         store: Store,
-        found: FoundCluster,
+        view: View,
+        testimony: folders.Testimony | None,
         adopted: Description | None,
     ) -> None:
-        self.are_allowed = found.testimony is not None
+        self.are_allowed = testimony is not None
         """This is False if etcd's user may not write receipts. The node then does without them."""
         self.last = adopted.receipt if adopted else 0
-        self._covered = dict(found.view.buckets) if adopted else {}
+        self._covered = dict(view.buckets) if adopted else {}
         """The node knew these records before it took the last receipt."""
         self._config = config
         self._board = board

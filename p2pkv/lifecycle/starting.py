@@ -10,7 +10,6 @@ from typing import NamedTuple
 from p2pkv import clock, ring
 from p2pkv.config import NodeConfig
 from p2pkv.disk.blocks import Disk
-from p2pkv.disk.folders import Testimony
 from p2pkv.lifecycle.keeping import Keeping
 from p2pkv.placement import discovery
 from p2pkv.placement.authority import Authority, EtcdAuthority
@@ -40,8 +39,6 @@ class FoundCluster(NamedTuple):
 
     meta: Meta
     view: View
-    testimony: Testimony | None
-    """This is None if etcd's user has no access to the receipts."""
     expects_memory: bool
     """This is True if the node's last process should have left values to this one."""
 
@@ -81,7 +78,7 @@ async def find_cluster(config: NodeConfig, key_file: KeyFile, authority: Authori
     node = config.node_id
     is_assigned = any(node in found.record.assigned for found in view.buckets.values())
     expects_memory = node in view.restarting or (config.on_stop == "keep" and is_assigned)
-    return FoundCluster(meta, view, await authority.disks.testimony(node), expects_memory)
+    return FoundCluster(meta, view, expects_memory)
 
 
 def open_store(

@@ -18,7 +18,7 @@ START_STEP_S = 60
 PAUSE_MAX_S = 5.0
 
 
-class Supervisor:
+class Systemd:
     """Sends the messages for a unit with ``Type=notify`` and ``WatchdogSec``."""
 
     def __init__(self) -> None:
