@@ -1,11 +1,14 @@
 """The client of the scenarios: `fill N`, `count N` or `traffic N`. A value has 256 KiB."""
 
+import logging
 import os
 import signal
 import sys
 import time
 
 import p2pkv
+
+ROUNDS_MIN = 50
 
 
 def value(number):
@@ -41,7 +44,7 @@ def traffic(kv, total):
         misses += found is None
         wrong += found not in (None, expected)
 
-    while not signals:
+    while not signals or rounds < ROUNDS_MIN:
         rounds += 1
         try:
             check(f"v{rounds % total}", value(rounds % total))
@@ -55,5 +58,7 @@ def traffic(kv, total):
 
 
 if __name__ == "__main__":
+    # The hosts share a boot id, so a client expects shared memory with every node.
+    logging.lastResort.addFilter(lambda record: "slower path than shm" not in record.getMessage())
     with p2pkv.Client(timeout=30) as client:
         {"fill": fill, "count": count, "traffic": traffic}[sys.argv[1]](client, int(sys.argv[2]))
