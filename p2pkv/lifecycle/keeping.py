@@ -37,6 +37,8 @@ log = logging.getLogger("p2pkv.node")
 
 LENT_SHARE_MAX: Final = 2
 """Memory is not adopted if clients may still access more than one part in this many."""
+CUT_SHARE_MAX: Final = 16
+"""The memory ends before a lent part at its limit, if that costs at most one part in this many."""
 MOVE_BYTES: Final = 8 << 20
 """A removed file is moved in steps of this size, which is all the memory that it needs twice."""
 NOTHING_LEFT: Final = "its last process was killed, its host has rebooted, or /dev/shm was cleared"
@@ -97,9 +99,15 @@ class Keeping:
     def open_arena(self, testimony: Testimony | None) -> Arena:
         """Returns the kept memory as an arena, or else a new one. The call blocks."""
         config, file = self._config, self._take_file(testimony)
+        size = self._lent.arena_bytes(config.memory_limit_bytes)
+        if cut := config.memory_limit_bytes - size:
+            message = (
+                "clients access the end of the memory, so it is %d bytes short until a restart"
+            )
+            log.info(message, cut)
         try:
             self._arena = Arena.create(
-                config.memory_limit_bytes,
+                size,
                 config.node_id,
                 huge_pages=config.huge_pages,
                 tuned=config.tune_memory,
@@ -125,7 +133,9 @@ class Keeping:
                 if part[0] >= contents.description.memory_bytes:
                     pages.free(fd, *part)
             self._check(contents.description, testimony)
-            self._check_lent(contents.description, lent, fd)
+            size = lent.arena_bytes(self._config.memory_limit_bytes)
+            self._check_lent(lent, fd, size)
+            taken = lent.take_pages(fd, contents.description.backed_bytes, size)
         except FileNotFoundError:
             return None
         except PermissionError:
@@ -138,7 +148,7 @@ class Keeping:
             return None
         self.adopted, self._untouched, self._lent = contents.description, contents, lent
         self._found_bytes = os.fstat(fd).st_size
-        return EarlierFile(self.path, fd, contents.description.backed_bytes)
+        return EarlierFile(self.path, fd, taken)
 
     def _check(self, kept: Description, testimony: Testimony | None) -> None:
         if kept.fingerprint != self._fingerprint:
@@ -150,14 +160,13 @@ class Keeping:
         if any(len(note) < len(NO_NOTE) for note in kept.notes.values()):
             raise Unusable("its description is malformed")
 
-    def _check_lent(self, kept: Description, lent: LentMemory, fd: int) -> None:
-        size = self._config.memory_limit_bytes & -GRANULE
-        usable = min(size, kept.backed_bytes & -GRANULE)
-        if lent.within(usable, size + GRANULE + BEHIND_BYTES):
+    def _check_lent(self, lent: LentMemory, fd: int, size: int) -> None:
+        limit, lengths = self._config.memory_limit_bytes, [n for _, n in lent.within(0, size)]
+        if limit - size > limit // CUT_SHARE_MAX or any(n % GRANULE for n in lengths):
             raise Unusable("clients still access a part of it that the new memory limit needs")
-        inside = sum(length for _, length in lent.within(0, usable))
+        inside = sum(lengths)
         for_good = (part for part, boots in lent.boots.items() if FOR_GOOD in boots)
-        behind = sum(pages.backed(fd, *part) for part in for_good if part[0] >= usable)
+        behind = sum(pages.backed(fd, *part) for part in for_good if part[0] >= size)
         if inside + behind > size // LENT_SHARE_MAX:
             raise Unusable(f"clients may still access {inside + behind} bytes of it")
 
@@ -197,10 +206,8 @@ class Keeping:
         self._free_unlent(fd, found.description.memory_bytes + BEHIND_BYTES, found.start)
 
     def _free_unlent(self, fd: int, start: int, end: int) -> None:
-        for at, length in [*self._lent.within(start, end), (end, 0)]:
-            if at > start:
-                pages.free(fd, start, at - start)
-            start = at + length
+        for gap in self._lent.gaps(start, end):
+            pages.free(fd, *gap)
 
     def log_adoption(self, store: Store) -> None:
         if self.adopted is None:

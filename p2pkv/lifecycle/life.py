@@ -215,8 +215,9 @@ class Lifecycle:
 
         # 4. It opens its disk and its store, whose values are dormant for now.
         disk = await asyncio.to_thread(
-            disk_of, config, meta.fingerprint, meta.bucket_count, testimony, may_wipe
-        )
+            disk_of, config, meta.fingerprint, meta.bucket_count, testimony, may_wipe,
+            found.view.tenants,
+        )  # fmt: skip
         if disk:
             at_stop.callback(disk.close)
         store = starting.open_store(config, found, keeping, arena, disk, self._lineage)

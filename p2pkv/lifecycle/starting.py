@@ -102,6 +102,7 @@ def open_store(
             tier=TierOptions(disk, lineage, config.disk_admission) if disk else None,
             lineage=lineage,
             earlier=earlier,
+            tenants=found.view.tenants,
         )
     keeping.log_adoption(store)
     confirm_successions(store, config.node_id, found.view.buckets)

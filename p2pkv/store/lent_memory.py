@@ -8,10 +8,14 @@ can reach them. Clients of version 0.2 take no such lock, so their parts stay le
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import os
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from p2pkv.host import mapping_locks
+from p2pkv.protocol.arena_layout import GRANULE
+from p2pkv.store import pages
+from p2pkv.store.arena import BEHIND_BYTES
 from p2pkv.store.dormant_values import Part
 from p2pkv.store.kept_memory import LentPart
 
@@ -44,6 +48,32 @@ class LentMemory:
     def within(self, start: int, end: int) -> list[Part]:
         """Returns in ascending order the parts that overlap a range of the file."""
         return sorted((at, length) for at, length in self.boots if at < end and at + length > start)
+
+    def gaps(self, start: int, end: int) -> Iterator[Part]:
+        """Yields the parts of a range of the file that are not lent."""
+        for at, length in [*self.within(start, end), (end, 0)]:
+            if at > start:
+                yield start, at - start
+            start = at + length
+
+    def arena_bytes(self, limit: int) -> int:
+        """Returns the largest size up to ``limit`` at which an arena ends outside of all parts,
+        together with what it writes behind its memory."""
+        for at, length in reversed(self.within(0, limit + BEHIND_BYTES)):
+            if at + length > limit & -GRANULE:
+                limit = (at - BEHIND_BYTES) & -GRANULE
+        return limit
+
+    def take_pages(self, fd: int, taken: int, size: int) -> int:
+        """Allocates pages from ``taken`` to the last part within ``size``, since a store sets aside
+        only memory that has them. Returns how many bytes have pages then. Raises OSError."""
+        parts = self.within(taken, size)
+        end = max((at + length for at, length in parts), default=taken)
+        for gap in self.gaps(taken, end):
+            pages.allocate(fd, *gap)
+        for part in parts:  # An earlier index has holes, and ``allocate`` may write zeros.
+            os.posix_fallocate(fd, *part)
+        return end
 
     def listed(self) -> list[LentPart]:
         return [LentPart(*part, boots) for part, boots in sorted(self.boots.items())]

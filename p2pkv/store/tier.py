@@ -36,7 +36,7 @@ def disk_of(
     buckets: int,
     testimony: Testimony | None,
     wipe: bool,
-    tenants: Tenants | None = None,
+    tenants: Tenants,
 ) -> Disk | None:
     """Opens the configured disk, or returns None if there is none. It blocks, and may raise
     ConfigError."""
@@ -53,7 +53,7 @@ def disk_of(
         testimony=testimony,
         index_limit_bytes=config.disk_index_limit_bytes,
         wipe=wipe,
-        guarantees=guarantees_of(tenants or Tenants()),
+        guarantees=guarantees_of(tenants),
     )
 
 

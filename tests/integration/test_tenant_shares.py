@@ -13,7 +13,7 @@ from onduty import Browser, get, urls
 from prometheus_client.parser import text_string_to_metric_families
 from typer.testing import CliRunner
 
-from p2pkv import Client
+from p2pkv import Client, NodeThread
 from p2pkv.cli import app
 from p2pkv.errors import OutOfMemory, QuotaExceeded
 from p2pkv.monitoring import catalog
@@ -133,3 +133,31 @@ def test_each_node_erases_a_removed_tenant(cluster):
     cluster.change_tenants(lambda old: tenants.without(old, "leaving"))
     cluster.wait(lambda: not holding(), "the value is zeroed")
     assert figures(cluster, "tenant/leaving/memory_bytes") == [None, None]
+
+
+def test_guarantees_outlast_a_restart_with_half_the_memory_and_disk(etcd, tmp_path):
+    config = {"bucket_count": 1, "replication_factor": 1}
+    with Cluster(0, etcd=etcd, key_file=key_file(tmp_path / "key", NEW), **config) as cluster:
+
+        def node(memory):
+            disk = {"disk_path": (str(tmp_path / "disk"),), "disk_limit": 2 * memory}
+            return NodeThread(replace(cluster.node_config("n0"), memory_limit_bytes=memory, **disk))
+
+        def written():
+            return figures(cluster, "disk_writes_waiting") == [0]
+
+        with node(16 * MIB) as first:
+            cluster.add_tenant("in-memory", memory_min=0.5, disk_max=0.0)
+            cluster.add_tenant("on-disk", disk_min=0.5)
+            for name in ("in-memory", "on-disk"):
+                with client_of(cluster, name) as tenant:
+                    tenant.batch_put(QUIET)
+            with cluster.client() as kv:
+                for batch in range(5):
+                    cluster.wait(written, "the disk has all values")
+                    kv.batch_put({f"{batch}/{n}": bytes(100 * KIB) for n in range(40)})
+            first.prepare_restart()
+        with node(8 * MIB):
+            for name in ("in-memory", "on-disk"):
+                with client_of(cluster, name) as tenant:
+                    assert all(tenant.batch_exists(list(QUIET))), name

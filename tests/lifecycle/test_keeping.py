@@ -530,6 +530,27 @@ def test_what_a_client_without_locks_was_lent_is_never_reused(start):
     assert third.keeping.lent_bytes == 8 * KIB
 
 
+@pytest.mark.parametrize("viewed", [slice(3, None, 8), slice(4, None, 7)])
+def test_views_cost_no_value_when_a_lowered_limit_is_raised_again(start, viewed):
+    """In both cases views lie beyond the lower limit. In the second, one lies at that limit."""
+    first = start().serve(1)
+    first.fill(KEYS)
+    with first.map_as_client() as client:
+        views = first.find(*KEYS[viewed], hold=True)
+        first.stop()
+        second = start(memory=MEMORY // 2).serve(2)
+        missing = second.missing(KEYS)
+        assert len(missing) <= PAGES // 2 + 5
+        second.stop()
+        third = start().serve(3)
+        assert third.missing(KEYS) == missing
+        third.fill(named(range(2 * PAGES), "new"))
+        assert all(client[o.offset : o.offset + PAGE] == value_of(o.key, PAGE) for o in views)
+    third.keeping.release_returned(third.store)
+    third.fill(KEYS)
+    assert not third.missing(KEYS)
+
+
 def test_the_earlier_index_stays_readable_until_its_clients_have_gone(start):
     first = start().serve(1)
     client, (at, _) = first.map_as_client(), first.arena.index_place
