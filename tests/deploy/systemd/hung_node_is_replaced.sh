@@ -16,6 +16,6 @@ on kill -STOP "$(node_pid host1)"
 within 60 says ^1 property NRestarts
 within 180 ready
 echo "   the next node was ready after $((SECONDS - began)) s"
-says 'code=killed, status=9/KILL' journal
+says 'Watchdog timeout.*code=killed, status=9/KILL' journal
 values fill 200
 expect "old files" "$(files | grep -cxF "$old_files")" = 0
