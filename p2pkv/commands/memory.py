@@ -31,7 +31,8 @@ def memory(
 ) -> None:
     """List or free the memory that nodes with on_stop = keep have left on this host.
 
-    The memory of killed nodes is included, unless --cluster is given, since its cluster is unknown.
+    A killed node's memory is of no use, and its cluster is unknown. So --free frees it whatever
+    --cluster says, and a list shows it only without --cluster.
     The memory of a running node is neither listed nor freed.
 
     With --json: a list of {"node", "cluster", "path", "taken_bytes", "values", "stopped_at",
@@ -45,7 +46,7 @@ def memory(
         if node in (None, file.node_id) and cluster in (None, file.cluster)
     ]
     rows = [row for file in files if (row := _visit(file, free))]
-    if cluster is None:
+    if free or cluster is None:
         rows += _visit_killed(node, free)
     if node is not None and not (files or rows):
         raise Failure(f"node {node!r} has kept no memory on this host", MISS)

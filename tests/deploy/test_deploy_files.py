@@ -130,12 +130,14 @@ def test_a_node_that_was_ready_counts_as_available_until_it_ends():
     assert spec_of("DaemonSet", MANIFESTS)["minReadySeconds"] == 0
 
 
+@pytest.mark.processes
 def test_a_hung_node_is_killed_within_a_minute_however_long_a_drain_may_take(other):
     probe = node_pod(other)["containers"][0]["livenessProbe"]
     verdict_s = probe["periodSeconds"] * probe["failureThreshold"] + probe["timeoutSeconds"]
     assert verdict_s + probe["terminationGracePeriodSeconds"] < 60
 
 
+@pytest.mark.processes
 def test_the_charts_choices_arrive(other):
     pod = node_pod(other)
     config = load(NodeConfig, {}, environ=environment(pod, other))
@@ -315,6 +317,7 @@ def test_a_chart_that_is_switched_off_makes_nothing():
     assert chart(OTHER_CHOICES | {"enabled": False}) == []
 
 
+@pytest.mark.processes
 def test_a_failed_disk_can_be_noted_though_the_root_is_read_only(other, monkeypatch):
     pod, unit = node_pod(other), text("systemd/p2pkv.service")
     mounts = {m["name"]: m["mountPath"] for m in pod["containers"][0]["volumeMounts"]}

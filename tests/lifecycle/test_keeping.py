@@ -681,5 +681,5 @@ def test_the_command_frees_the_memory_of_a_killed_node(tmp_path, monkeypatch):
     (killed := tmp_path / "p2pkv-killed-1-999999999-0").write_bytes(bytes(MEMORY))
     [row] = json.loads(CliRunner().invoke(app, ["memory", "killed", "--json"]).stdout)
     assert (row["path"], row["taken_bytes"] >= MEMORY, killed.exists()) == (str(killed), True, True)
-    assert CliRunner().invoke(app, ["memory", "killed", "--free"]).exit_code == 0
+    assert CliRunner().invoke(app, ["memory", "killed", "--free", "--cluster=c"]).exit_code == 0
     assert not killed.exists()
