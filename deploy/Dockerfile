@@ -30,5 +30,6 @@ ENV P2PKV_CONTROL_PORT=7400 P2PKV_DATA_PORT=7401 P2PKV_GOSSIP_PORT=7403 P2PKV_RE
     P2PKV_HTTP_ADDRESS=0.0.0.0:7405 P2PKV_KEY_FILE=/etc/p2pkv/key
 USER 10001:10001
 EXPOSE 7400 7401 7403 7404 7405
-ENTRYPOINT ["p2pkv"]
+# Process 1 would miss a SIGTERM while Python starts. The command unblocks it when it can handle it.
+ENTRYPOINT ["env", "--block-signal=TERM", "p2pkv"]
 CMD ["node"]
