@@ -20,6 +20,13 @@ import msgspec
 
 from p2pkv import clock
 from p2pkv.async_client import AsyncClient
+from p2pkv.chores import keying, revocations
+from p2pkv.chores.hot_holder import HotHolder
+from p2pkv.chores.hot_primary import HotPrimary
+from p2pkv.chores.load import Load, LoadReporter
+from p2pkv.chores.reach_reports import ReachReports
+from p2pkv.chores.scrub import Scrubber
+from p2pkv.chores.used_values import UsedValues
 from p2pkv.client import TIMEOUT_S, BaseClient
 from p2pkv.config import ClientConfig, NodeConfig, default
 from p2pkv.drivers.async_driver import AsyncDriver
@@ -65,19 +72,13 @@ from p2pkv.replicas.quorum_leases import LEASE_MESSAGES_PER_TERM, QuorumLeases
 from p2pkv.replicas.replicator import Replicator, idle_beacon_s
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Settings, Timing
-from p2pkv.server import keying, replica_requests, revocations
+from p2pkv.server import replica_requests
 from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
-from p2pkv.server.hot_holder import HotHolder
-from p2pkv.server.hot_primary import HotPrimary
 from p2pkv.server.listeners import Listeners
-from p2pkv.server.load import Load, LoadReporter
 from p2pkv.server.one_sided import OneSided
 from p2pkv.server.pulls import Pulls
-from p2pkv.server.reach_reports import ReachReports
-from p2pkv.server.scrub import Scrubber
 from p2pkv.server.sessions import Session, Sessions
-from p2pkv.server.used_values import UsedValues
 from p2pkv.store.arena import Arena
 from p2pkv.store.replication_log import LogOptions
 from p2pkv.transport.cluster_key import KeyFile

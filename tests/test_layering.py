@@ -14,7 +14,8 @@ ORDER = """
     < config < _native
     < protocol < ring | disk < store | operations | transport | etcd < ucx_transfer < membership
     < placement < replication
-    < drivers < replicas < server | tensors < client < async_client | embedded_clients < lifecycle
+    < drivers < replicas < server | tensors < chores | client
+    < async_client | embedded_clients < lifecycle
     < monitoring < node < node_thread < hosted | etcd_server < commands | etcd_member
     < cli | adapters | testing < __main__
 """

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from p2pkv import clock, ring
+from p2pkv.chores import keying
 from p2pkv.config import NodeConfig
 from p2pkv.disk.blocks import Disk
 from p2pkv.lifecycle.keeping import Keeping
@@ -15,7 +16,6 @@ from p2pkv.placement import discovery
 from p2pkv.placement.authority import Authority, EtcdAuthority
 from p2pkv.placement.records import Meta, Versioned, View
 from p2pkv.replicas.replicator import CONTACT_MAX_NS
-from p2pkv.server import keying
 from p2pkv.server.listeners import Listeners
 from p2pkv.store.arena import Arena
 from p2pkv.store.recovery import Lineage, Succession

@@ -15,6 +15,12 @@ from dataclasses import dataclass
 from msgspec.structs import asdict
 
 from p2pkv._version import __version__
+from p2pkv.chores.hot_holder import HotHolder
+from p2pkv.chores.hot_primary import HotPrimary
+from p2pkv.chores.load import LoadReporter
+from p2pkv.chores.reach_reports import ReachReports
+from p2pkv.chores.scrub import Scrubber
+from p2pkv.chores.used_values import UsedValues
 from p2pkv.config import NodeConfig
 from p2pkv.lifecycle.draining import LeftBehind
 from p2pkv.lifecycle.keeping import Keeping
@@ -35,15 +41,9 @@ from p2pkv.replicas.state_machine import Journal
 from p2pkv.server.events import READS, RequestCounters
 from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
-from p2pkv.server.hot_holder import HotHolder
-from p2pkv.server.hot_primary import HotPrimary
 from p2pkv.server.listeners import Listeners
-from p2pkv.server.load import LoadReporter
 from p2pkv.server.one_sided import Fabric
-from p2pkv.server.reach_reports import ReachReports
-from p2pkv.server.scrub import Scrubber
 from p2pkv.server.sessions import Sessions
-from p2pkv.server.used_values import UsedValues
 from p2pkv.store.objects import RemovalReason, StoreStats
 from p2pkv.store.store import Store
 from p2pkv.transport.cluster_key import ids

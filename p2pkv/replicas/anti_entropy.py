@@ -9,7 +9,7 @@ if it was corrupt here, or if this node gave it up as a backup and now has memor
 is usable, all members drop the object. Every repair goes through the log, so it is ordered among
 the writes of clients and needs no rules of its own.
 
-Comparing never evicts a value to make space for a copy. ``server/used_values.py`` does that for
+Comparing never evicts a value to make space for a copy. ``chores/used_values.py`` does that for
 values that are in use.
 
 A *note* is the digest that a member takes of its copy at one position of the log. It covers memory

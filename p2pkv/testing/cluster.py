@@ -32,6 +32,7 @@ import msgspec
 
 from p2pkv import ring
 from p2pkv.async_client import AsyncClient
+from p2pkv.chores.keying import tenant_versions
 from p2pkv.client import Client
 from p2pkv.config import ClientConfig, EtcdConfig, NodeConfig, build, default, replace
 from p2pkv.errors import P2PKVError
@@ -40,7 +41,6 @@ from p2pkv.host import SHM_DIRECTORY
 from p2pkv.placement.authority import EtcdAuthority, discover
 from p2pkv.placement.records import View
 from p2pkv.protocol import tenants
-from p2pkv.server.keying import tenant_versions
 from p2pkv.store.arena import remove_stale
 from p2pkv.store.kept_memory import path_of
 from p2pkv.testing.observer import lacking

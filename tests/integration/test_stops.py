@@ -159,7 +159,7 @@ async def test_a_stop_that_is_cancelled_before_the_memory_is_frozen_keeps_none(e
     async def cancelled(_):
         raise asyncio.CancelledError
 
-    monkeypatch.setattr("p2pkv.server.hot_primary.HotPrimary.close", cancelled)
+    monkeypatch.setattr("p2pkv.chores.hot_primary.HotPrimary.close", cancelled)
     async with Cluster(0, etcd=etcd, **KEEPING) as cluster:
         node = Node(cluster.node_config("n0"))
         await node.start()

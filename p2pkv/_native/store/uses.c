@@ -1,5 +1,5 @@
 /*
- * Passes reference bits from a primary to its backups. See server/used_values.py.
+ * Passes reference bits from a primary to its backups. See chores/used_values.py.
  *
  * Readers do nothing for this. A sweep compares each reference bit with `reported`, its value when
  * it was last passed on, and takes the keys where the two differ. A reference bit holds the second

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from random import Random
 
+from p2pkv.chores.load import LoadReporter
 from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.config import NodeConfig
 from p2pkv.drivers.async_driver import AsyncDriver
@@ -25,7 +26,6 @@ from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.hot_leasing import HotLeaseGranter
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.server.answers import Frames, Handler
-from p2pkv.server.load import LoadReporter
 from p2pkv.server.sessions import Session
 from p2pkv.store.objects import Object, extent_bytes
 from p2pkv.types import Member

@@ -7,6 +7,7 @@ import logging
 from random import SystemRandom
 
 from p2pkv import clock
+from p2pkv.chores import revocations
 from p2pkv.config import ClientConfig, NodeConfig, build
 from p2pkv.drivers.blocking_driver import SocketDriver
 from p2pkv.errors import ConfigError
@@ -15,7 +16,6 @@ from p2pkv.placement.authority import Authority
 from p2pkv.placement.records import FORMAT_WITH_TENANTS, Meta, View
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Answer, Exchange, Operation, Reply, Request
-from p2pkv.server import revocations
 from p2pkv.server.listeners import Listeners
 from p2pkv.server.sessions import Sessions
 from p2pkv.transport.cluster_key import KeyFile, ids
