@@ -41,7 +41,7 @@ NOTES = {
 
 VLLM_NOTE = """\
 vLLM serves these counters at its own `/metrics` when it runs with p2pkv's
-[connector](engines.md). They carry the labels that vLLM gives to all its metrics."""
+[connector](vllm.md). They carry the labels that vLLM gives to all its metrics."""
 
 
 def section(title: str, note: str, prefix: str, metrics: Iterable[MetricDescription]) -> str:

@@ -218,8 +218,8 @@ def test_the_manual_lists_the_methods_of_the_core_that_are_wrapped(adapter, engi
         core = core_of(llm)
         return {name for name in vars(core) if callable(getattr(type(core), name, None))}
 
-    page = (Path(__file__).parents[2] / "docs/engines.md").read_text()
-    section = page.partition("### What the adapter wraps in vLLM")[2].partition("\n#")[0]
+    page = (Path(__file__).parents[2] / "docs/vllm-reference.md").read_text()
+    section = page.partition("## What the adapter wraps in vLLM")[2].partition("\n#")[0]
     listed = set(re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE))
     assert engine.do(wrapped) == (listed if adapter is connector else listed - {"_reset_caches"})
 

@@ -32,7 +32,7 @@ SETUP_TIMEOUT_S = 20.0
 class MooncakeDistributedStore(ReplicaCalls):
     """Mooncake's store, over a p2pkv cluster. Any thread may use it.
 
-    Signatures and codes are those of ``mooncake.store`` 0.3.14; docs/engines.md says where it
+    Signatures and codes are those of ``mooncake.store`` 0.3.14; docs/mooncake.md says where it
     behaves otherwise. After ``setup`` no call takes longer than its deadline (``CacheConfig``,
     whose fields the environment can set as ``P2PKV_LOOKUP_TIMEOUT_S`` and so on), and nodes that do
     not answer are misses.

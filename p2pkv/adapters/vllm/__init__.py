@@ -10,7 +10,7 @@ rank, which moves them. The two exchange the messages in ``metadata``. ``P2PKVTi
 lies below vLLM's own offload to host memory instead. Both take the names of their blocks from
 ``identity``. vLLM itself is imported with these two classes only.
 
-docs/design.md follows one block through these modules.
+docs/gpu.md follows one block through these modules.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ KINDS = {
     "Mamba": LayerKind.RECURRENT,
 }
 """The kinds of layers whose blocks the connector understands, by vLLM's names."""
-WITHOUT = "start vLLM without the connector (docs/engines.md lists the models that it serves)"
+WITHOUT = "start vLLM without the connector (docs/vllm-reference.md lists the models it serves)"
 
 
 def check_launcher(engine: Any) -> None:

@@ -73,7 +73,7 @@ class PlanMetadata(KVConnectorMetadata):
 
 
 class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
-    """Blocks of vLLM in a p2pkv cluster. See docs/engines.md for its options.
+    """Blocks of vLLM in a p2pkv cluster. See docs/vllm-reference.md for its options.
 
     Raises ConfigError for options that are wrong, and for models and devices whose blocks cannot
     be shared. A cluster that cannot be reached is no error: everything is a miss then.

@@ -5,7 +5,8 @@ adapters, and calls ``reset_cache`` for a sleep just as for a user's wish to cle
 EngineCore knows all this. It makes the scheduler, and with it the connector or the tier, so it is
 found among their callers. Six methods of that one instance are wrapped.
 
-docs/engines.md lists them, and tests/engines/test_fit_vllm.py compares that list with a real core.
+docs/vllm-reference.md lists them, and tests/engines/test_fit_vllm.py compares that list with a real
+core.
 Every name that is used here is listed in ``p2pkv.engine_fit.of_vllm``, which is checked.
 """
 

@@ -44,7 +44,7 @@ OF_THE_CONNECTOR = (
 
 
 class P2PKVTier(SecondaryTierManager):
-    """Options are those of the connector (docs/engines.md), but for ``OF_THE_CONNECTOR``.
+    """Options are those of the connector (docs/vllm-reference.md), but for ``OF_THE_CONNECTOR``.
 
     vLLM gives its host memory as ``primary_kv_view``, and since 0.36 within ``parent_ctx``.
     """
