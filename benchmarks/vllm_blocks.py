@@ -42,8 +42,8 @@ from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.pages import TorchPages, TorchStaging, pages_by_head
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.testing.cluster import Cluster
-from p2pkv.transport import ucx_library
-from p2pkv.transport.rdma import rdma_of
+from p2pkv.transport.rdma import ucx_library
+from p2pkv.transport.rdma.routes import rdma_of
 
 BLOCKS, LAYERS, HEADS, TOKENS = 100, 80, 8, 16
 TOKEN_BYTES = 512

@@ -41,7 +41,7 @@ from p2pkv.protocol.requests import Begun, Operation
 from p2pkv.tensors.calls import TensorCalls
 from p2pkv.tensors.device_buffers import of_parts, pool_of
 from p2pkv.tensors.device_calls import get_parts, put_parts, reaches_directly
-from p2pkv.transport.rdma import RdmaUse, metrics_of
+from p2pkv.transport.rdma.routes import RdmaUse, metrics_of
 
 log = logging.getLogger("p2pkv.config")
 

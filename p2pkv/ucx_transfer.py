@@ -51,15 +51,15 @@ from p2pkv.errors import (
     Stalled,
     TooLarge,
 )
-from p2pkv.transport.ucx_errors import VERBS, PeerLost, TransferTimeout
-from p2pkv.transport.ucx_handles import (
+from p2pkv.transport.rdma.ucx_errors import VERBS, PeerLost, TransferTimeout
+from p2pkv.transport.rdma.ucx_handles import (
     ADDRESS_BYTES_MAX,
     RegionHandle,
     pack_address,
     unpack_address,
     unpack_region,
 )
-from p2pkv.transport.ucx_library import (
+from p2pkv.transport.rdma.ucx_library import (
     UcxFacts,
     UcxUnavailable,
     available,
@@ -69,7 +69,7 @@ from p2pkv.transport.ucx_library import (
     say,
     status_text,
 )
-from p2pkv.transport.ucx_memory import CHUNK_BYTES, UcxContext, UcxRegion
+from p2pkv.transport.rdma.ucx_memory import CHUNK_BYTES, UcxContext, UcxRegion
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer

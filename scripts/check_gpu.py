@@ -52,8 +52,8 @@ from p2pkv.host import SHM_DIRECTORY
 from p2pkv.protocol.buffers import address_of
 from p2pkv.tensors import cuda, gpu_arena, staging
 from p2pkv.testing.fakecuda import FakeCuda, pin_as_host
-from p2pkv.transport.rdma import rdma_of
-from p2pkv.transport.ucx_library import options_for
+from p2pkv.transport.rdma.routes import rdma_of
+from p2pkv.transport.rdma.ucx_library import options_for
 
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
 SIZES = [64 * KIB, MIB, 16 * MIB, 256 * MIB, GIB]

@@ -100,7 +100,7 @@ check_library() {
     "$python" - <<'END'
 import sys
 
-from p2pkv.transport.ucx_library import doctor
+from p2pkv.transport.rdma.ucx_library import doctor
 
 facts = doctor()
 if not facts.usable:

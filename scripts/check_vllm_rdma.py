@@ -29,8 +29,8 @@ import vllm_process
 
 from p2pkv.testing.cluster import Cluster, wait_for
 from p2pkv.testing.vllm_cpu import stand_in_for_cuda_events
-from p2pkv.transport import ucx_library
-from p2pkv.transport.rdma import rdma_of
+from p2pkv.transport.rdma import ucx_library
+from p2pkv.transport.rdma.routes import rdma_of
 
 BLOCKS = 8
 PROMPT_TOKENS = BLOCKS * vllm_engine.BLOCK_TOKENS + 1

@@ -39,7 +39,9 @@ def test_nanoseconds_come_from_one_clock() -> None:
         if others.search(comments.sub("", path.read_text()))
     }
     # The timed waits of POSIX threads cannot use it.
-    timed_waits = {f"_native/{name}.c" for name in ("gil", "disk/disk", "disk/files", "ucx_mover")}
+    timed_waits = {
+        f"_native/{name}.c" for name in ("gil", "disk/disk", "disk/files", "rdma/ucx_mover")
+    }
     assert found - timed_waits == {"clock.py", "_native/clock.h"}
 
 

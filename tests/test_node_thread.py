@@ -23,7 +23,7 @@ from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.requests import Operation, Pause
 from p2pkv.replicas.replicator import CONTACT_MAX_NS
 from p2pkv.testing.waiting import wait_for
-from p2pkv.transport.rdma import RdmaUse
+from p2pkv.transport.rdma.routes import RdmaUse
 
 
 @pytest.fixture(scope="module")

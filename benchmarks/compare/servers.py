@@ -18,7 +18,7 @@ from p2pkv.config import ClientConfig, NodeConfig, build
 from p2pkv.errors import ConfigError, P2PKVError
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import FAST
-from p2pkv.transport import ucx_library
+from p2pkv.transport.rdma import ucx_library
 
 from .processes import Servers, Spec, StoreFailed, free_port
 from .work import MIB

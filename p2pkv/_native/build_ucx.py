@@ -2,7 +2,7 @@
 
 They are looked for in ``P2PKV_UCX_PREFIX`` (the directory that has ``include/ucp``), by
 ``pkg-config ucx``, and in the wheel ``libucx-cu12`` or ``libucx-cu13`` of this environment. Only
-headers are needed: libucp itself is found at run time, by ``p2pkv.transport.ucx_library``.
+headers are needed: libucp itself is found at run time, by ``p2pkv.transport.rdma.ucx_library``.
 
 The package's build makes the extension if it finds headers. A build in isolation does not see the
 wheels of the environment; where the headers are a wheel's, or came later, run
@@ -23,8 +23,8 @@ from pathlib import Path
 from cffi import FFI
 
 HERE = Path(__file__).parent
-SOURCES = sorted(path.name for path in HERE.glob("ucx*.c"))
-HEADERS = ["ucx.h", "ucx_api.h", "rdma_api.h", "clock.h"]
+SOURCES = sorted(path.relative_to(HERE) for path in HERE.glob("rdma/ucx*.c"))
+HEADERS = ["rdma/ucx.h", "rdma/ucx_api.h", "rdma/rdma_api.h", "clock.h"]
 FLAGS = ["-std=c11", "-D_GNU_SOURCE", "-O2", "-fvisibility=hidden", "-pthread"]
 # Warnings about what is left unused are off, because the code that cffi generates causes them.
 STRICT = [
@@ -89,10 +89,10 @@ def _from_wheels() -> list[str]:
 def builder(include: str, place: Callable[[Path], str] = os.path.relpath) -> FFI:
     """Returns the extension's builder. ``include`` is a result of ``include_directory``."""
     ffi = FFI()
-    ffi.cdef((HERE / "ucx_api.h").read_text(encoding="utf-8"))
+    ffi.cdef((HERE / "rdma/ucx_api.h").read_text(encoding="utf-8"))
     ffi.set_source(
         "p2pkv._native._ucx",
-        '#include "ucx.h"',
+        '#include "rdma/ucx.h"',
         sources=[place(HERE / name) for name in SOURCES],
         depends=[place(HERE / name) for name in HEADERS],
         include_dirs=[place(HERE)],

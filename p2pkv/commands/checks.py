@@ -94,7 +94,7 @@ def _uvloop() -> DoctorCheck:
 
 
 def _ucx(named: tuple[str, ...]) -> DoctorCheck:
-    from p2pkv.transport import ucx_library
+    from p2pkv.transport.rdma import ucx_library
 
     facts = ucx_library.doctor(ucx_library.options_for("ucx", named))
     if not facts.usable:

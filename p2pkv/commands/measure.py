@@ -22,9 +22,9 @@ from p2pkv.errors import P2PKVError, Unreachable
 from p2pkv.operations.routing import Router
 from p2pkv.protocol.requests import Exchange, Lost, Operation, Request
 from p2pkv.protocol.wire import Empty, Kind, NodeStats, Routes, Welcome
-from p2pkv.transport import rdma, ucx_library
 from p2pkv.transport.paths import Ability, choose
-from p2pkv.transport.route_health import ANSWER_NS
+from p2pkv.transport.rdma import routes, ucx_library
+from p2pkv.transport.rdma.route_health import ANSWER_NS
 from p2pkv.transport.shared_memory import ON_THIS_HOST, why_not_mapped
 from p2pkv.types import Member
 
@@ -191,7 +191,7 @@ def _driver_of(kv: Client) -> SocketDriver:
 def _await_probe(driver: SocketDriver, member: Member) -> None:
     """Waits for the probe of the route to a node, since values take TCP until it has succeeded."""
     if (route := driver.route_to(member)) is not None:
-        route.wait(rdma.limits(clock.monotonic() + PROBE_NS))
+        route.wait(routes.limits(clock.monotonic() + PROBE_NS))
 
 
 def _why(path: str, node: NodeStats, welcome: Welcome | None) -> str:

@@ -35,7 +35,7 @@ from p2pkv.protocol.requests import (
     Request,
 )
 from p2pkv.protocol.wire import Welcome
-from p2pkv.transport.rdma import Route
+from p2pkv.transport.rdma.routes import Route
 from p2pkv.types import Member
 
 T = TypeVar("T")

@@ -36,7 +36,7 @@ from p2pkv.protocol.requests import (
     Pause,
     Peer,
 )
-from p2pkv.transport.rdma import Route
+from p2pkv.transport.rdma.routes import Route
 
 T = TypeVar("T")
 

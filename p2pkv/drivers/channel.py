@@ -34,7 +34,7 @@ from p2pkv.protocol.requests import OVERDUE, Hedge, Lost, Peer
 from p2pkv.settings.config_sources import origins
 from p2pkv.settings.key_syntax import tenant_file_at
 from p2pkv.transport import tls
-from p2pkv.transport.rdma import RdmaUse
+from p2pkv.transport.rdma.routes import RdmaUse
 from p2pkv.transport.zeromq import (
     CLIENT,
     NODE,

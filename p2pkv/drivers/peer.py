@@ -27,8 +27,9 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.node_limits import for_answers
 from p2pkv.protocol.requests import Answer, Lost, Peer, Reply, Request
 from p2pkv.protocol.wire import Kind
-from p2pkv.transport import paths, tls, ucx_library
-from p2pkv.transport.rdma import RdmaUse
+from p2pkv.transport import paths, tls
+from p2pkv.transport.rdma import ucx_library
+from p2pkv.transport.rdma.routes import RdmaUse
 from p2pkv.transport.shared_memory import arena_of
 from p2pkv.transport.views import Lessor
 from p2pkv.transport.zeromq import Waiter, ZmqLink

@@ -20,9 +20,9 @@ from p2pkv.drivers.transfers import Carrier, Transfers, ask, in_place_of
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Answer, Lost, Request
 from p2pkv.protocol.wire import Checksums, Kind
-from p2pkv.transport import rdma
-from p2pkv.transport.rdma import MoveFailed, Route
-from p2pkv.transport.remote_memory import RemoteArena, RemotePut, RemoteValues
+from p2pkv.transport.rdma import routes
+from p2pkv.transport.rdma.remote_memory import RemoteArena, RemotePut, RemoteValues
+from p2pkv.transport.rdma.routes import MoveFailed, Route
 from p2pkv.transport.shared_memory import SharedPut, status_of_commit
 
 THREADS: Final = 2
@@ -70,7 +70,7 @@ class RdmaTransfers(Transfers):
             return
         self._stopped = True
         for limits in self._moving:
-            rdma.cancel(limits)
+            routes.cancel(limits)
         if self._threads is not None:
             self._threads.shutdown(wait=False)
         self.route.close()
@@ -106,7 +106,7 @@ class RdmaTransfers(Transfers):
         return None
 
     def _arena_for(self, call: Call) -> RemoteArena:
-        return RemoteArena(self.route, rdma.limits(call.ends_ns or rdma.NEVER))
+        return RemoteArena(self.route, routes.limits(call.ends_ns or routes.NEVER))
 
     def _move(
         self, call: Call, arena: RemoteArena, job: Callable[[], None]
@@ -147,7 +147,7 @@ def _work(route: Route, limits: Any, job: Callable[[], None], waits: bool) -> Mo
 
 def _cancel(running: futures.Future[Any], limits: Any) -> None:
     """Ends a job soon, or at once if it still waits for a thread."""
-    rdma.cancel(limits)
+    routes.cancel(limits)
     running.cancel()
 
 

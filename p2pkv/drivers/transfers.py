@@ -25,7 +25,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import GRANULE, HEADER_BYTES
 from p2pkv.protocol.requests import Answer, Reply, Request
 from p2pkv.protocol.wire import Fault, Kind
-from p2pkv.transport.rdma import Route
+from p2pkv.transport.rdma.routes import Route
 from p2pkv.transport.shared_memory import LocatedValues, SharedArena, SharedPut
 from p2pkv.transport.views import Lessor
 from p2pkv.transport.zeromq import ClientSession

@@ -49,7 +49,7 @@ from p2pkv.store.store import Store
 from p2pkv.transport.cluster_key import ids
 from p2pkv.transport.guard import Refusal
 from p2pkv.transport.paths import Ability
-from p2pkv.transport.rdma import metrics_of
+from p2pkv.transport.rdma.routes import metrics_of
 
 NodeMetrics = dict[str, float]
 _RELEASED_LABELS = {

@@ -43,7 +43,7 @@ from p2pkv.transport import tls
 from p2pkv.transport.accepting import Acceptor, listen
 from p2pkv.transport.cluster_key import TenantKey
 from p2pkv.transport.guard import AccessGuard, Refusal
-from p2pkv.transport.rdma import Route
+from p2pkv.transport.rdma.routes import Route
 from p2pkv.transport.shared_memory import SharedArena
 from p2pkv.transport.stream import configure, payload_buffer
 from p2pkv.transport.zeromq import NODE

@@ -24,15 +24,15 @@ from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.sessions import Session, Sessions
-from p2pkv.server.worker_rotation import WorkerRotation
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import Object
 from p2pkv.store.store import Store
-from p2pkv.transport import ucx_library
 from p2pkv.transport.paths import Ability
-from p2pkv.transport.rdma import DRAIN_NS, PLACEHOLDER, Rdma, RdmaUse
-from p2pkv.transport.ucx_handles import unpack_address
-from p2pkv.transport.ucx_memory import UcxContext, UcxRegion
+from p2pkv.transport.rdma import ucx_library
+from p2pkv.transport.rdma.routes import DRAIN_NS, PLACEHOLDER, Rdma, RdmaUse
+from p2pkv.transport.rdma.ucx_handles import unpack_address
+from p2pkv.transport.rdma.ucx_memory import UcxContext, UcxRegion
+from p2pkv.transport.rdma.worker_rotation import WorkerRotation
 from p2pkv.ucx_transfer import Peer, RemoteRegion, UcxEngine, UcxUnavailable
 
 log = logging.getLogger("p2pkv.node")

@@ -37,8 +37,8 @@ from p2pkv.server.replica_requests import member_of
 from p2pkv.server.sessions import Session
 from p2pkv.store.objects import Object
 from p2pkv.store.store import Store
-from p2pkv.transport import rdma
-from p2pkv.transport.rdma import Route
+from p2pkv.transport.rdma import routes
+from p2pkv.transport.rdma.routes import Route
 from p2pkv.types import Member
 
 SILENCES_PER_SLOW = 8
@@ -97,7 +97,7 @@ class Pulls:
         """Cancels the pulls of snapshots, and returns once they no longer write to the arena."""
         self._closed = True
         for limits in self._under_way.values():
-            rdma.cancel(limits)
+            routes.cancel(limits)
         if self._under_way:
             await asyncio.wait(self._under_way)
         self._threads.shutdown(wait=False)
@@ -148,7 +148,7 @@ class Pulls:
         self._store.acquire_batch(filter(None, made))
         route.retain()
         deadline_ns = monotonic() + pull_timeout_ns(sum(size for _, _, size, _ in values))
-        limits = rdma.limits(deadline_ns, silence_ns=self.silence_ns)
+        limits = routes.limits(deadline_ns, silence_ns=self.silence_ns)
         places = ffi.new("p2pkv_pulled[]", values)
         arguments = route.native, self._store.arena.address, places, len(values), limits
         pull = asyncio.wrap_future(self._threads.submit(lib.p2pkv_rdma_pull, *arguments))

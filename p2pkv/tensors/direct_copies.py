@@ -27,9 +27,9 @@ from p2pkv.protocol.buffers import address_of
 from p2pkv.tensors import cuda, gpu_arena
 from p2pkv.tensors.cuda import Runs, Stream
 from p2pkv.tensors.device_buffers import ON_HOST, DeviceBuffers, start_copies
-from p2pkv.transport import rdma
-from p2pkv.transport.rdma import Route
-from p2pkv.transport.remote_memory import RemoteArena
+from p2pkv.transport.rdma import routes
+from p2pkv.transport.rdma.remote_memory import RemoteArena
+from p2pkv.transport.rdma.routes import Route
 from p2pkv.transport.shared_memory import SHARED_PUT_MIN, SharedArena, are_values
 
 
@@ -211,8 +211,8 @@ def fetch(
     for one in wanted:
         by_memory.setdefault(one[1].memory, []).append(one)
     reads = {memory: _Reads(buffers, some) for memory, some in by_memory.items()}
-    routes = [memory for memory in reads if isinstance(memory, Route)]
-    remote = {route: reads.pop(route) for route in routes}
+    far = [memory for memory in reads if isinstance(memory, Route)]
+    remote = {route: reads.pop(route) for route in far}
     earlier, copies, done = cuda.DeviceCopies(), cuda.DeviceCopies(), []
     try:
         if remote:  # The mark comes first, so that the adapters work during the DMA.
@@ -262,11 +262,11 @@ def _read_remotely(reads: dict[Route, _Reads], deadline_ns: int) -> list[_Reads]
         failed: set[Route] = set()
         for on_gpu in (True, False):
             if some := {route: of[on_gpu] for route, of in pieces.items() if on_gpu in of}:
-                limits = rdma.limits(deadline_ns, direct_only=on_gpu)
-                statuses = rdma.move_all(lib.P2PKV_RDMA_READ, some, limits)
+                limits = routes.limits(deadline_ns, direct_only=on_gpu)
+                statuses = routes.move_all(lib.P2PKV_RDMA_READ, some, limits)
                 failed.update(filter(statuses.get, statuses))
         headers = {route: reads[route].header_pieces() for route in retained if route not in failed}
-        statuses = rdma.move_all(lib.P2PKV_RDMA_READ_HEADERS, headers, rdma.limits(deadline_ns))
+        statuses = routes.move_all(lib.P2PKV_RDMA_READ_HEADERS, headers, routes.limits(deadline_ns))
         return [reads[route] for route, status in statuses.items() if not status]
     finally:
         for route in retained:

@@ -38,7 +38,7 @@ from p2pkv.adapters.vllm.tally import COUNTS, Tally
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.clock import SECOND_NS
 from p2pkv.errors import ConfigError, Unreachable
-from p2pkv.transport.rdma import metrics_of
+from p2pkv.transport.rdma.routes import metrics_of
 
 OPTIONS = Options(blocks_per_group=2, saving_share_max=0.5)
 

@@ -40,7 +40,7 @@ from p2pkv.placement.records import BucketRecord, LinkReport, Meta, NodeRecord, 
 from p2pkv.tensors import cuda
 from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.waiting import wait_for
-from p2pkv.transport import ucx_library
+from p2pkv.transport.rdma import ucx_library
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
 
 TIMEOUT_S = 60.0

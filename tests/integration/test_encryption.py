@@ -25,7 +25,7 @@ from p2pkv.protocol import wire
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport import challenge, stream, tls
 from p2pkv.transport.cluster_key import KeyFile
-from p2pkv.transport.rdma import RdmaUse
+from p2pkv.transport.rdma.routes import RdmaUse
 from p2pkv.transport.zeromq import ClientSession, ZmqLink, new_client_id
 
 MARKER = b"a-marker-of-a-prompt"

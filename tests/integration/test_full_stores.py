@@ -20,7 +20,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Exchange, Request
 from p2pkv.protocol.wire import Kind
 from p2pkv.testing.waiting import wait_for
-from p2pkv.transport.ucx_library import doctor
+from p2pkv.transport.rdma.ucx_library import doctor
 
 KIB, MIB = 1 << 10, 1 << 20
 VALUE = bytes(16 * KIB)

@@ -33,8 +33,8 @@ from p2pkv.tensors import arrays, cuda, device_buffers, direct_copies, gpu_arena
 from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
 from p2pkv.testing.waiting import wait_for
-from p2pkv.transport.rdma import Route
-from p2pkv.transport.remote_memory import RemoteArena
+from p2pkv.transport.rdma.remote_memory import RemoteArena
+from p2pkv.transport.rdma.routes import Route
 
 WAIT = re.compile(
     r"\b(_?wait|wait_for|wait_event|_waits\.pop|_sleep_until|order_loads|earlier\.on)\b|ynchronize"

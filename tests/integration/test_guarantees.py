@@ -25,7 +25,7 @@ from p2pkv.errors import CorruptValue, DeadlineExceeded, Indeterminate, Stalled,
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.requests import Request
 from p2pkv.testing.waiting import wait_for
-from p2pkv.transport.ucx_library import doctor
+from p2pkv.transport.rdma.ucx_library import doctor
 
 HAS_UCX = doctor({"TLS": "tcp"}).usable
 USABLE = [way for way in WAYS if way.path != "ucx" or HAS_UCX]

@@ -26,10 +26,11 @@ from p2pkv.protocol.arena_layout import HEADER_BYTES
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.server import one_sided
 from p2pkv.server.one_sided import Fabric
-from p2pkv.server.worker_rotation import DEPARTURES_MAX
 from p2pkv.store.arena import Arena
 from p2pkv.testing.waiting import wait_for
-from p2pkv.transport import rdma, stream, ucx_library
+from p2pkv.transport import stream
+from p2pkv.transport.rdma import routes, ucx_library
+from p2pkv.transport.rdma.worker_rotation import DEPARTURES_MAX
 from p2pkv.ucx_transfer import UcxEngine
 
 FACTS = ucx_library.doctor({"TLS": "tcp"})
@@ -42,7 +43,7 @@ VALUE = bytes(range(256)) * 256
 @pytest.fixture(scope="module", autouse=True)
 def own_context() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(rdma, "_all", {})
+        patch.setattr(routes, "_all", {})
         if "UCX_TLS" not in os.environ:
             patch.setenv("UCX_TLS", "tcp")
             patch.setenv("UCX_NET_DEVICES", "lo")
@@ -97,7 +98,7 @@ def hand_made(node: Any, attach: wire.Attach) -> Iterator[HandMade]:
 
 
 def another_process() -> wire.Attach:
-    return rdma.Rdma({}).introduction
+    return routes.Rdma({}).introduction
 
 
 # -- pushes
@@ -177,7 +178,7 @@ def test_a_worker_that_clients_have_left_is_replaced_and_serves_its_last_client(
 def pinning(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes nodes take the present transport for RDMA."""
     monkeypatch.setattr(ucx_library, "rdma_devices", lambda: ["any"])
-    context = rdma.rdma_of(ucx_library.options_for("auto")).context()
+    context = routes.rdma_of(ucx_library.options_for("auto")).context()
     monkeypatch.setattr(context, "has_rdma", True)
 
 

@@ -23,7 +23,7 @@ from p2pkv.config import KiB, MiB
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.wire import HotLease
 from p2pkv.replicas.hot_leasing import Holder
-from p2pkv.transport import ucx_library
+from p2pkv.transport.rdma import ucx_library
 from p2pkv.types import Member
 
 WHY_NOT = _why_not() or ucx_library.doctor({"TLS": "tcp"}).why_not

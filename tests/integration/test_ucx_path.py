@@ -27,10 +27,10 @@ from p2pkv._native.library import ffi, lib
 from p2pkv.drivers import direct
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for
-from p2pkv.transport import rdma, ucx_library
-from p2pkv.transport.pinned_memory import MemoryPin
-from p2pkv.transport.remote_memory import RemotePut
-from p2pkv.transport.ucx_library import doctor
+from p2pkv.transport.rdma import routes, ucx_library
+from p2pkv.transport.rdma.pinned_memory import MemoryPin
+from p2pkv.transport.rdma.remote_memory import RemotePut
+from p2pkv.transport.rdma.ucx_library import doctor
 
 FACTS = doctor({"TLS": "tcp"})
 pytestmark = pytest.mark.skipif(not FACTS.usable, reason=f"no UCX here: {FACTS.why_not}")
@@ -119,7 +119,7 @@ def test_ranges_and_scattered_parts_are_read_by_ucx(kv: Any) -> None:
 
 def moved() -> tuple[int, int]:
     """Returns the bytes that this process has moved directly, and through slots."""
-    metrics = rdma.rdma_of(ucx_library.options_for("ucx")).metrics()
+    metrics = routes.rdma_of(ucx_library.options_for("ucx")).metrics()
     return metrics["direct_bytes"], metrics["copied_bytes"]
 
 
@@ -180,7 +180,7 @@ def test_all_clients_and_threads_of_a_process_share_one_route_to_each_node(
         assert kv.batch_get(list(values)) == list(values.values())
 
     values, together = some_values(1, [64 * KiB] * 20), threading.Barrier(8)
-    shared = rdma.rdma_of(ucx_library.options_for("ucx"))
+    shared = routes.rdma_of(ucx_library.options_for("ucx"))
     with cluster.client(path="ucx", timeout=20) as a, cluster.client(path="ucx", timeout=20) as b:
         a.batch_put(values)
         with ThreadPoolExecutor(8) as threads:
@@ -202,7 +202,7 @@ def test_memory_whose_registration_is_disturbed_does_not_stay_pinned(
             raise KeyboardInterrupt
         kv.close()
 
-    really, shared = MemoryPin.wait, rdma.rdma_of(ucx_library.options_for("ucx"))
+    really, shared = MemoryPin.wait, routes.rdma_of(ucx_library.options_for("ucx"))
     with cluster.client(path="ucx", timeout=20) as kv:
         kv.put("disturbed", bytes(MiB))
         monkeypatch.setattr(MemoryPin, "wait", disturbed)
@@ -312,14 +312,14 @@ def test_a_node_that_must_have_ucx_and_has_none_does_not_start(
 def as_by_default(kind: str, cluster: Cluster) -> Iterator[Any]:
     """Gives a client that uses UCX as the default path does with RDMA: where it works."""
     with pytest.MonkeyPatch.context() as patch:
-        use = rdma.RdmaUse.of("ucx", ())
-        patch.setattr(rdma.RdmaUse, "of", lambda *_: use)
+        use = routes.RdmaUse.of("ucx", ())
+        patch.setattr(routes.RdmaUse, "of", lambda *_: use)
         with client_of(kind, cluster, path="tcp", timeout_s=20.0) as kv:
             connected(kv, cluster)
             yield kv
 
 
-def break_routes(shared: rdma.Rdma) -> object:
+def break_routes(shared: routes.Rdma) -> object:
     """Makes the next move fail after it has posted, as on a cut link. Keep the result alive.
 
     A real cut would crash the node, whose UCX emulates RDMA here. tests/rdma has that test.
@@ -344,7 +344,7 @@ def test_a_call_whose_transfer_fails_goes_on_by_tcp_and_rdma_comes_back(
     cluster: Cluster, caplog: pytest.LogCaptureFixture, kind: str, call: str
 ) -> None:
     values = some_values(new_seed(), [200 * KiB] * 30)
-    shared = rdma.rdma_of(ucx_library.options_for("ucx"))
+    shared = routes.rdma_of(ucx_library.options_for("ucx"))
     with as_by_default(kind, cluster) as kv:
         if call == "get":
             kv.batch_put(values)
@@ -369,18 +369,18 @@ def test_a_value_that_is_replaced_while_it_is_read_is_read_again(
 ) -> None:
     @ffi.callback("void(p2pkv_rdma_transfer *, size_t, int, p2pkv_rdma_limits *)")
     def replace_first(*arguments: Any) -> None:
-        for route in routes:
+        for route in known:
             route.native.move = really
         writer.put("replaced", b"n" * MiB)
         really(*arguments)
 
-    shared = rdma.rdma_of(ucx_library.options_for("ucx"))
+    shared = routes.rdma_of(ucx_library.options_for("ucx"))
     with as_by_default(kind, cluster) as kv, cluster.client(path="tcp") as writer:
         wait_for(lambda: shared.metrics()["routes_up"] == len(shared._routes) == 2, "all are up")
         writer.put("replaced", b"o" * MiB)
-        routes = list(shared._routes.values())
-        really = routes[0].native.move
-        for route in routes:
+        known = list(shared._routes.values())
+        really = known[0].native.move
+        for route in known:
             route.native.move = replace_first
         assert kv.get("replaced") == b"n" * MiB
         kv.delete_range("")
@@ -492,7 +492,7 @@ CHILD = """
 import sys, time
 from p2pkv import Client
 from p2pkv.drivers.direct import Direct
-from p2pkv.transport.remote_memory import RemotePut
+from p2pkv.transport.rdma.remote_memory import RemotePut
 from p2pkv.config import ClientConfig, build
 
 def never(*arguments):
@@ -595,7 +595,7 @@ def test_many_clients_leave_nothing_behind(etcd: EtcdCluster, kind: str) -> None
 
         def counts() -> list[int]:
             cluster.wait(settled, "the node has forgotten all clients")
-            shared = rdma.rdma_of(ucx_library.options_for("ucx"))
+            shared = routes.rdma_of(ucx_library.options_for("ucx"))
             wait_for(lambda: shared._thread is None, "the worker of this process is closed")
             return [look(pid) for look in LOOKS for pid in ("self", node.pid)]
 

@@ -36,7 +36,7 @@ from p2pkv.testing.fakecuda import FakeCuda, pin_as_host
 from p2pkv.testing.fakecuda.costs import GpuCosts
 from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
 from p2pkv.testing.waiting import wait_for
-from p2pkv.transport import ucx_library
+from p2pkv.transport.rdma import ucx_library
 
 MEMORY, PROMPT_BYTES = 64 << 20, BLOCKS * BLOCK_BYTES
 

@@ -27,9 +27,9 @@ from p2pkv.etcd_server import EtcdCluster
 from p2pkv.placement.records import View
 from p2pkv.testing import selfdescribing
 from p2pkv.testing.cluster import Cluster, NodeProcess, wait_for
-from p2pkv.transport import ucx_library
 from p2pkv.transport.cluster_key import Key, render
-from p2pkv.transport.rdma import rdma_of
+from p2pkv.transport.rdma import ucx_library
+from p2pkv.transport.rdma.routes import rdma_of
 
 KiB, MiB = 1 << 10, 1 << 20
 CLONE_NEWNS = 0x20000

@@ -270,11 +270,11 @@ def test_hosts_whose_rdma_does_not_meet_use_tcp(lab: Lab) -> None:
 
 PROGRAM = """
 import sys, time, p2pkv
-from p2pkv.transport import rdma, ucx_library
+from p2pkv.transport.rdma import routes, ucx_library
 
 def read(adapter, until):
     kv = p2pkv.Client(seeds=sys.argv[1], cluster=sys.argv[2], timeout=60, rdma_devices=[adapter])
-    metrics = rdma.rdma_of(ucx_library.options_for("auto", (adapter,))).metrics
+    metrics = routes.rdma_of(ucx_library.options_for("auto", (adapter,))).metrics
     while kv.get("key") and not until(metrics()):
         time.sleep(0.2)
     return kv

@@ -11,7 +11,7 @@ from pathlib import Path
 import fabric
 from hosts import Engine, Fork, KiB, Lab, MiB, value_of
 
-from p2pkv.transport import ucx_library
+from p2pkv.transport.rdma import ucx_library
 
 CGROUPS = Path("/sys/fs/cgroup")
 CLIENTS = 200

@@ -16,7 +16,7 @@ from p2pkv.protocol.buffers import address_of
 from p2pkv.tensors import cuda
 from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.fakecuda.costs import GpuCosts
-from p2pkv.transport import pinned_memory, ucx_library
+from p2pkv.transport.rdma import pinned_memory, ucx_library
 
 
 @pytest.mark.parametrize(("stream", "batches"), [(7, True), (0, True), (1, True), (7, False)])

@@ -25,8 +25,8 @@ from p2pkv.errors import BatchError, TensorMismatch, TooLarge
 from p2pkv.tensors import staging
 from p2pkv.testing.fakecuda import FakeArray, FakeCuda, pin_as_host
 from p2pkv.testing.waiting import wait_for
-from p2pkv.transport import rdma, ucx_library
-from p2pkv.transport.ucx_library import UcxUnavailable
+from p2pkv.transport.rdma import routes, ucx_library
+from p2pkv.transport.rdma.ucx_library import UcxUnavailable
 
 FACTS = ucx_library.doctor({"TLS": "tcp"})
 pytestmark = pytest.mark.skipif(not FACTS.usable, reason=f"no UCX here: {FACTS.why_not}")
@@ -70,7 +70,7 @@ def pinned(kv: Any, array: FakeArray) -> FakeArray:
 
 def moved() -> Any:
     """Returns the bytes that RDMA has moved directly, and through slots."""
-    counts = rdma.rdma_of(ucx_library.options_for("ucx")).metrics()
+    counts = routes.rdma_of(ucx_library.options_for("ucx")).metrics()
     return np.array([counts["direct_bytes"], counts["copied_bytes"]])
 
 

@@ -20,9 +20,9 @@ from p2pkv.clock import MILLISECOND_NS, monotonic
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import address_of
 from p2pkv.testing.waiting import wait_for
-from p2pkv.transport import rdma
-from p2pkv.transport.rdma import NEVER, MoveFailed, Rdma
-from p2pkv.transport.ucx_library import doctor
+from p2pkv.transport.rdma import routes
+from p2pkv.transport.rdma.routes import NEVER, MoveFailed, Rdma
+from p2pkv.transport.rdma.ucx_library import doctor
 
 OPTIONS = {"TLS": "tcp", "NET_DEVICES": "lo"}
 pytestmark = [
@@ -50,7 +50,7 @@ class Lab:
 
     def move(self, write: bool, pieces: list[tuple[int, int, int]], limits=None) -> None:
         table = array("Q", itertools.chain.from_iterable(pieces))
-        self.route.move(write, table, limits or rdma.limits(NEVER, silence_ns=NEVER))
+        self.route.move(write, table, limits or routes.limits(NEVER, silence_ns=NEVER))
 
     def pause(self) -> None:
         self.peer.send_signal(signal.SIGSTOP)
@@ -106,7 +106,7 @@ def test_wrong_pieces_are_refused_before_anything_is_posted(lab: Lab) -> None:
     good = lab.pinned, 0, KiB
     for bad, why in [((lab.pinned, SIZE - 1, 2), "outside"), ((lab.loose - 1, 0, 2), "not pinned")]:
         with pytest.raises(MoveFailed, match=why) as failure:
-            lab.move(False, [good, bad], rdma.limits(NEVER, direct_only=True))
+            lab.move(False, [good, bad], routes.limits(NEVER, direct_only=True))
         assert not failure.value.posted
     assert lab.route.up
     assert lab.memory == bytes(2 * SIZE)
@@ -116,12 +116,12 @@ def test_wrong_pieces_are_refused_before_anything_is_posted(lab: Lab) -> None:
 def test_a_move_that_is_given_up_lets_go_of_its_memory(lab: Lab, end: str) -> None:
     lab.pause()
     soon = 100 * MILLISECOND_NS
-    limits = rdma.limits(
+    limits = routes.limits(
         monotonic() + soon if end == "deadline" else NEVER,
         silence_ns=soon if end == "silence" else NEVER,
     )
     if end == "cancel":
-        threading.Timer(0.1, rdma.cancel, [limits]).start()
+        threading.Timer(0.1, routes.cancel, [limits]).start()
     with pytest.raises(MoveFailed, match="progress" if end == "silence" else "in time") as failure:
         lab.move(False, [(lab.pinned, 0, SIZE), (lab.loose, 0, SIZE)], limits)
     assert failure.value.posted
@@ -133,6 +133,6 @@ def test_a_move_that_is_given_up_lets_go_of_its_memory(lab: Lab, end: str) -> No
 
 def test_a_move_that_begins_too_late_leaves_the_route_to_others(lab: Lab) -> None:
     with pytest.raises(MoveFailed, match="in time"):
-        lab.move(False, [(lab.pinned, 0, SIZE)], rdma.limits(monotonic() - 1))
+        lab.move(False, [(lab.pinned, 0, SIZE)], routes.limits(monotonic() - 1))
     assert lab.route.up
     assert lab.memory == bytes(2 * SIZE)

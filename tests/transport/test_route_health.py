@@ -1,7 +1,7 @@
 """When a route for RDMA is probed, and what is reported of it."""
 
 from p2pkv.clock import SECOND_NS
-from p2pkv.transport.route_health import ANSWER_NS, PAUSE_MAX_NS, STEADY_NS, RouteHealth
+from p2pkv.transport.rdma.route_health import ANSWER_NS, PAUSE_MAX_NS, STEADY_NS, RouteHealth
 
 
 def up_since(health: RouteHealth, now: int) -> bool:

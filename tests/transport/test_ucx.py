@@ -32,7 +32,7 @@ from p2pkv.errors import (
     TooLarge,
 )
 from p2pkv.testing.waiting import until
-from p2pkv.transport.ucx_library import doctor, options_for
+from p2pkv.transport.rdma.ucx_library import doctor, options_for
 from p2pkv.ucx_transfer import (
     Busy,
     Peer,
@@ -786,7 +786,7 @@ def run_python(code: str, **environment: str) -> subprocess.CompletedProcess[str
 
 @pytest.mark.processes
 def test_a_named_library_that_is_not_there_is_reported_and_none_else_taken() -> None:
-    code = "from p2pkv.transport.ucx_library import doctor; print(doctor().why_not)"
+    code = "from p2pkv.transport.rdma.ucx_library import doctor; print(doctor().why_not)"
     said = run_python(code, P2PKV_UCX_LIBRARY="/no/such/libucp.so.0").stdout
     assert "/no/such/libucp.so.0" in said
     assert "P2PKV_UCX_LIBRARY" in said
@@ -796,7 +796,7 @@ def test_a_named_library_that_is_not_there_is_reported_and_none_else_taken() -> 
 def test_ucx_keeps_off_standard_output_and_the_environment() -> None:
     code = (
         "import os; before = dict(os.environ)\n"
-        "from p2pkv.transport.ucx_library import doctor; doctor({'TLS': 'nonsense'})\n"
+        "from p2pkv.transport.rdma.ucx_library import doctor; doctor({'TLS': 'nonsense'})\n"
         "assert dict(os.environ) == before"
     )
     run = run_python(code)
@@ -808,7 +808,7 @@ def test_ucx_keeps_off_standard_output_and_the_environment() -> None:
 
 WATCH_HEAP = """
 import ctypes, os
-from p2pkv.transport import ucx_library
+from p2pkv.transport.rdma import ucx_library
 
 def code():
     return ctypes.string_at(ctypes.cast(ctypes.CDLL(None).munmap, ctypes.c_void_p), 16)

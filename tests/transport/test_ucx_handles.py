@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pkv.errors import ProtocolError
-from p2pkv.transport.ucx_handles import (
+from p2pkv.transport.rdma.ucx_handles import (
     ADDRESS_BYTES_MAX,
     CHUNKS_MAX,
     KEY_BYTES_MAX,

@@ -7,7 +7,7 @@
  */
 #pragma once
 #include "client_api.h"
-#include "rdma.h"
+#include "rdma/rdma.h"
 #include "wire_api.h"
 
 /* This is HEADER_BYTES of protocol/arena_layout.py. */

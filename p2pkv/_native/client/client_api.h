@@ -1,7 +1,7 @@
 /* The state of a client's connections that both Python and direct calls (call.h) use. */
 #pragma once
 #include "native.h"
-#include "rdma_api.h"
+#include "rdma/rdma_api.h"
 
 /* Memory of a node that a connection has reserved ahead of its puts. */
 typedef struct {

@@ -19,7 +19,7 @@
 #include <sys/uio.h>
 
 #include "api.h"
-#include "rdma.h"
+#include "rdma/rdma.h"
 #include "store/store.h"
 
 struct p2pkv_logs;

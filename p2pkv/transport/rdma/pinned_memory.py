@@ -10,8 +10,8 @@ from collections.abc import Callable
 from typing import Any
 
 from p2pkv.errors import Conflict, P2PKVError
-from p2pkv.transport import ucx_library
-from p2pkv.transport.ucx_memory import UcxContext, UcxRegion
+from p2pkv.transport.rdma import ucx_library
+from p2pkv.transport.rdma.ucx_memory import UcxContext, UcxRegion
 
 log = logging.getLogger("p2pkv.client")
 

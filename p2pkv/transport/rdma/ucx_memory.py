@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from p2pkv.config import GiB
 from p2pkv.errors import ClosedClient, Conflict, InvalidArgument, OutOfMemory, TooLarge
-from p2pkv.transport.ucx_handles import CHUNKS_MAX, KEY_BYTES_MAX, pack_region
-from p2pkv.transport.ucx_library import (
+from p2pkv.transport.rdma.ucx_handles import CHUNKS_MAX, KEY_BYTES_MAX, pack_region
+from p2pkv.transport.rdma.ucx_library import (
     described,
     extension,
     one_sided,

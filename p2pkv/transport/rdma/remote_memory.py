@@ -16,7 +16,7 @@ from p2pkv.protocol.arena_layout import HEADER_BYTES
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.requests import Request
 from p2pkv.protocol.scatter_gather import flat
-from p2pkv.transport.rdma import Route
+from p2pkv.transport.rdma.routes import Route
 from p2pkv.transport.shared_memory import LocatedValues, SharedPut, is_value
 
 _blank_bytes: Final[Callable[[int], tuple[bytes, memoryview]]] = _native.builtin(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import random
 
-from p2pkv.server.worker_rotation import DEPARTURES_MAX, RETIRED_MAX, WorkerRotation
+from p2pkv.transport.rdma.worker_rotation import DEPARTURES_MAX, RETIRED_MAX, WorkerRotation
 
 
 class Node:

@@ -2,7 +2,7 @@
 
 No call waits for any of this. A thread in the background opens UCX, probes each route, pins the
 registered buffers, and only then lets the route come up. A failed transfer takes its route down,
-and the thread probes it again. ``_native/ucx_move.c`` moves the bytes.
+and the thread probes it again. ``_native/rdma/ucx_move.c`` moves the bytes.
 
 UCX fails a whole connection if one of its adapters is dead, and chooses adapters only for a whole
 context. So a route that stays down gets *spare* routes, each in a context with a single adapter,
@@ -27,14 +27,19 @@ from p2pkv._native.library import ffi, lib
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
 from p2pkv.errors import TooLarge
 from p2pkv.protocol import wire
-from p2pkv.transport import ucx_library
 from p2pkv.transport.paths import Ability
-from p2pkv.transport.pinned_memory import MemoryPin, PinnedMemory
-from p2pkv.transport.route_health import RouteHealth
-from p2pkv.transport.ucx_errors import PeerLost
-from p2pkv.transport.ucx_handles import pack_address, pack_region, unpack_address, unpack_region
-from p2pkv.transport.ucx_library import UcxUnavailable
-from p2pkv.transport.ucx_memory import UcxContext, UcxRegion
+from p2pkv.transport.rdma import ucx_library
+from p2pkv.transport.rdma.pinned_memory import MemoryPin, PinnedMemory
+from p2pkv.transport.rdma.route_health import RouteHealth
+from p2pkv.transport.rdma.ucx_errors import PeerLost
+from p2pkv.transport.rdma.ucx_handles import (
+    pack_address,
+    pack_region,
+    unpack_address,
+    unpack_region,
+)
+from p2pkv.transport.rdma.ucx_library import UcxUnavailable
+from p2pkv.transport.rdma.ucx_memory import UcxContext, UcxRegion
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
