@@ -155,7 +155,7 @@ class Simulation:
     """Nodes, four to a host, that do at once what the planner assigns."""
 
     def __init__(self, copies: int, buckets: int) -> None:
-        meta = Meta(bucket_count=buckets, hash_scheme="", replication_factor=copies, fingerprint="")
+        meta = Meta(bucket_count=buckets, hash_scheme="", replication_factor=copies, cluster_id="")
         self.view = View(meta=meta)
         self.lost: set[Member] = set()
         self.now = 0

@@ -191,7 +191,7 @@ class Node:
         return Listeners(
             self.config,
             AccessGuard(key_file),
-            found.meta.fingerprint.encode(),
+            found.meta.cluster_id.encode(),
             gossip=(
                 {
                     HEARTBEAT: lambda frame: self._heartbeats.take(frame),
@@ -219,7 +219,7 @@ class Node:
         self._cluster_view = ClusterView(
             member,
             view,
-            meta.fingerprint,
+            meta.cluster_id,
             on_news=self._adopt,
             on_change=self._on_ring_change,
             proposed=lambda bucket: self._replicas.proposed(bucket),
@@ -604,7 +604,7 @@ class Node:
         self._listeners.guard.set_tenants(tenants)
         keying.enforce(self._listeners, self._sessions)
         self._store.set_tenants(tenants)
-        revocations.save(self.config, self._resources.meta.fingerprint, tenants)
+        revocations.save(self.config, self._resources.meta.cluster_id, tenants)
         if self._cluster_view.has_lost_tenants:
             self._resources.renewed.set()
 

@@ -36,7 +36,7 @@ async def prepare(
     file.set_has_tenants(meta.format_version == FORMAT_WITH_TENANTS)
     if file.path:
         await asyncio.to_thread(check_fit, config, view)
-        copies = await asyncio.to_thread(revocations.saved, config.cluster, meta.fingerprint)
+        copies = await asyncio.to_thread(revocations.saved, config.cluster, meta.cluster_id)
         await revocations.write_back(authority, copies, view.tenants)
 
 

@@ -26,7 +26,7 @@ from p2pkv.protocol.tenants import Tenants, with_revocations
 log = logging.getLogger("p2pkv.node")
 
 
-def save(config: NodeConfig, fingerprint: str, tenants: Tenants) -> None:
+def save(config: NodeConfig, cluster_id: str, tenants: Tenants) -> None:
     """Replaces the node's copy of the record, if that revokes anything. A failure is logged.
 
     The file is not synced, because the event loop must not wait for a drive.
@@ -36,7 +36,7 @@ def save(config: NodeConfig, fingerprint: str, tenants: Tenants) -> None:
     failures = []
     for folder in _folders(config.cluster):
         try:
-            _replace(folder / _file_name(fingerprint, config.node_id), msgspec.json.encode(tenants))
+            _replace(folder / _file_name(cluster_id, config.node_id), msgspec.json.encode(tenants))
         except OSError as e:
             failures.append(f"{folder}: {e.strerror}")
         else:
@@ -48,11 +48,11 @@ def save(config: NodeConfig, fingerprint: str, tenants: Tenants) -> None:
     )
 
 
-def saved(cluster: str, fingerprint: str) -> list[Tenants]:
+def saved(cluster: str, cluster_id: str) -> list[Tenants]:
     """Returns the copies of all nodes of this host, since a node may return under another id."""
     records = []
     for folder in _folders(cluster):
-        for name in glob(_file_name(fingerprint, "*"), root_dir=folder):
+        for name in glob(_file_name(cluster_id, "*"), root_dir=folder):
             path = folder / name
             try:
                 # Anybody may write to shared memory, and must not remove a tenant that way.
@@ -84,8 +84,8 @@ def _folders(cluster: str) -> Iterator[Path]:
     yield Path(SHM_DIRECTORY)
 
 
-def _file_name(fingerprint: str, node: str) -> str:
-    return f".p2pkv.{fingerprint}.{node}.tenants"
+def _file_name(cluster_id: str, node: str) -> str:
+    return f".p2pkv.{cluster_id}.{node}.tenants"
 
 
 def _replace(path: Path, content: bytes) -> None:

@@ -127,7 +127,7 @@ def open_disk(
     """Opens a node's disk, and logs what was found. Blocks survive a new limit or added
     directories.
 
-    ``cluster`` is the fingerprint. ``bytes_per_s`` is for all directories together. Raises
+    ``cluster`` is the cluster id. ``bytes_per_s`` is for all directories together. Raises
     ConfigError if a directory is in use, is another node's, has a later format, or cannot be
     written. Unless ``wipe`` is set, it also does so if existing blocks cannot be kept with these
     arguments. ``guarantees`` has by slot the fraction of a lowered limit that a tenant keeps.

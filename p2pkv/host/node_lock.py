@@ -55,7 +55,7 @@ class HostLock:
 
     @classmethod
     def acquire(cls, cluster: str, node: str, directory: Path = DIRECTORY) -> HostLock:
-        """Takes the lock of a node. ``cluster`` is the cluster's fingerprint.
+        """Takes the lock of a node. ``cluster`` is the cluster id.
 
         It also removes the lock files that killed nodes left behind. Raises NodeIdInUse if a live
         process holds the lock, ConfigError if this user may not open the file, and PermissionError

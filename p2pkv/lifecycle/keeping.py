@@ -47,7 +47,7 @@ NOTHING_LEFT: Final = "its last process was killed, its host has rebooted, or /d
 class Keeping:
     """Adopts the memory that the node's last process has kept, and keeps it for the next."""
 
-    def __init__(self, config: NodeConfig, fingerprint: str, expects_memory: bool = False) -> None:
+    def __init__(self, config: NodeConfig, cluster_id: str, expects_memory: bool = False) -> None:
         self._usual_path = kept_memory.path_of(config.cluster, config.node_id)
         self._users_path = kept_memory.path_for_this_user(config.cluster, config.node_id)
         self.path = self._users_path if self._users_path.exists() else self._usual_path
@@ -58,7 +58,7 @@ class Keeping:
         self.adopted: Description | None = None
         """This describes the memory that was adopted, if any."""
         self._config = config
-        self._fingerprint = fingerprint
+        self._cluster_id = cluster_id
         self._lent = LentMemory()
         self._untouched: Contents | None = None
         """This is set while the adopted file is as it was found."""
@@ -151,7 +151,7 @@ class Keeping:
         return EarlierFile(self.path, fd, taken)
 
     def _check(self, kept: Description, testimony: Testimony | None) -> None:
-        if kept.fingerprint != self._fingerprint:
+        if kept.cluster_id != self._cluster_id:
             raise Unusable("it belongs to an earlier cluster of this name")
         if testimony is not None and testimony.receipt < kept.receipt:
             raise Unusable("etcd has lost data since, so nobody knows what was deleted")
@@ -245,7 +245,7 @@ class Keeping:
         stats, now = store.stats(), clock.monotonic()
         inventory = store.dormant.inventory(now)
         description = Description(
-            fingerprint=self._fingerprint,
+            cluster_id=self._cluster_id,
             memory_bytes=self._arena.size,
             backed_bytes=stats.backed_bytes,
             values=inventory.values,

@@ -198,14 +198,14 @@ class Lifecycle:
         meta = found.meta
 
         # 2. It claims its id on this host, and its HTTP port.
-        lock = HostLock.acquire(meta.fingerprint, config.node_id)
+        lock = HostLock.acquire(meta.cluster_id, config.node_id)
         at_stop.callback(lock.release)
         at_stop.enter_context(assembler.bind_http())
 
         # 3. It adopts its kept memory, or takes new memory, and registers that for RDMA.
         # The lock proves that the last process has taken its last receipt.
         testimony = await authority.disks.testimony(config.node_id)
-        keeping = Keeping(config, meta.fingerprint, found.expects_memory)
+        keeping = Keeping(config, meta.cluster_id, found.expects_memory)
         arena = await asyncio.to_thread(keeping.open_arena, testimony)
         at_stop.push_async_callback(keeping.aclose)
         leave_memory(arena)
@@ -215,7 +215,7 @@ class Lifecycle:
 
         # 4. It opens its disk and its store, whose values are dormant for now.
         disk = await asyncio.to_thread(
-            disk_of, config, meta.fingerprint, meta.bucket_count, testimony, may_wipe,
+            disk_of, config, meta.cluster_id, meta.bucket_count, testimony, may_wipe,
             found.view.tenants,
         )  # fmt: skip
         if disk:

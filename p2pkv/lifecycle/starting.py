@@ -70,7 +70,7 @@ async def find_cluster(config: NodeConfig, key_file: KeyFile, authority: Authori
             hash_scheme=ring.HASH_SCHEME,
             replication_factor=config.replication_factor,
             min_in_sync=config.min_in_sync,
-            fingerprint=secrets.token_hex(8),
+            cluster_id=secrets.token_hex(8),
         )
     )
     view = await authority.load()

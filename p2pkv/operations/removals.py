@@ -57,7 +57,7 @@ def follow(ctx: CallContext, cursor: RemovalCursor) -> Operation[RemovedKeys]:
             {m: isinstance(answer, Reply) for m, answer in zip(members, answers, strict=True)}
         )
     told = list(map(cursor.advance, members, answers))
-    before, cursor.ring = cursor.ring, (table.fingerprint, table.revision)
+    before, cursor.ring = cursor.ring, (table.cluster_id, table.revision)
     cursor.positions = {m: at for m, at in cursor.positions.items() if m in table.endpoints}
     hashes = [one for some in told for one in some or ()]
     return RemovedKeys(hashes, before != cursor.ring or None in told)

@@ -89,13 +89,21 @@ class Location(NamedTuple):
 class RoutingTable:
     """One revision of the ring: the primary and the backups of each bucket."""
 
-    __slots__ = ("backups", "bucket_count", "endpoints", "fingerprint", "generations", "members",
-                 "owners", "revision")  # fmt: skip
+    __slots__ = (
+        "backups",
+        "bucket_count",
+        "cluster_id",
+        "endpoints",
+        "generations",
+        "members",
+        "owners",
+        "revision",
+    )  # fmt: skip
 
     def __init__(self, body: wire.Table, trusted: bool = False) -> None:
         if not trusted:
             self._check(body)
-        self.fingerprint = body.fingerprint
+        self.cluster_id = body.cluster_id
         self.revision = body.revision
         self.bucket_count = body.bucket_count
         self.members = body.members
@@ -351,9 +359,9 @@ class Router:
         ``trusted``.
         """
         table, old = RoutingTable(body, trusted), self.table
-        if old and old.fingerprint == table.fingerprint and old.revision >= table.revision:
+        if old and old.cluster_id == table.cluster_id and old.revision >= table.revision:
             return False
-        if old and old.fingerprint != table.fingerprint:
+        if old and old.cluster_id != table.cluster_id:
             log.warning("the cluster was made anew: what the former one held is gone")
             self.revision_heard = 0
         self.table = table
@@ -658,7 +666,7 @@ class CallContext:
         answer = answers[0]
         self.router.note(peer, answer, began, self.clock())
         if table and isinstance(answer, Reply) and answer.kind == Kind.TABLE:
-            anew = answer.body.fingerprint != table.fingerprint
+            anew = answer.body.cluster_id != table.cluster_id
             if anew and not answer.body.members:  # The new cluster's revisions are below ours.
                 return (yield from self._routes_of(peer, whole=True))
         return answer

@@ -72,7 +72,7 @@ class Authority(Protocol):
     async def ensure_meta(self, wanted: Meta) -> Meta:
         """Creates the cluster with these parameters, or joins the one that exists.
 
-        Returns the parameters in force: replication_factor, min_in_sync and fingerprint are those
+        Returns the parameters in force: replication_factor, min_in_sync and cluster_id are those
         of the existing cluster. Raises ClusterMismatch if its bucket_count, hash_scheme or
         format_version is another.
         """

@@ -86,7 +86,7 @@ class ClusterView:
         self,
         me: Member,
         view: View,
-        fingerprint: str,
+        cluster_id: str,
         *,
         on_news: Callable[[News], None] = lambda _: None,
         on_change: Callable[[], None] = lambda: None,
@@ -100,7 +100,7 @@ class ClusterView:
         self._on_news = on_news
         self._on_change = on_change
         self._proposed = proposed
-        self._fingerprint = fingerprint
+        self._cluster_id = cluster_id
         self._addresses: dict[Member, NodeRecord] = {}
         self._transacted = Revision(0)
         """The newest revision that a transaction of this node has returned."""
@@ -228,7 +228,7 @@ class ClusterView:
     def is_refounded(self) -> bool:
         """True if another cluster has taken the place of this one in etcd."""
         meta = self.view.meta
-        return meta is not None and meta.fingerprint != self._fingerprint
+        return meta is not None and meta.cluster_id != self._cluster_id
 
     def memories(self) -> list[BucketChange]:
         """Returns the records that etcd has lost and no node has written back (``histories``)."""
@@ -299,7 +299,7 @@ class ClusterView:
             self._departed = self._list_members()
         ring = self._ring
         return wire.Table(
-            self._fingerprint,
+            self._cluster_id,
             int(self.view.revision),
             self.bucket_count,
             list(ring.numbers),

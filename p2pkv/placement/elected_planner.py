@@ -94,11 +94,11 @@ class ElectedPlanner:
             await asyncio.sleep(self._balance_every_s)
             try:
                 if self._balancer and self._meta:
-                    await self._balance(self._balancer, self._meta.fingerprint)
+                    await self._balance(self._balancer, self._meta.cluster_id)
             except AuthorityUnavailable as e:
                 log.debug("balancing waits for etcd: %s", e)
 
-    async def _balance(self, balancer: Balancer, fingerprint: str) -> None:
+    async def _balance(self, balancer: Balancer, cluster_id: str) -> None:
         reports, view = await self._authority.loads.reports(), self._cluster_view.view
         if view.planner != self._cluster_view.me or self._planner.busy:
             return
@@ -107,14 +107,14 @@ class ElectedPlanner:
             self.balanced_total += moves
             self.wake()
         if balancer.factors != self._kept:
-            await self._authority.loads.keep_factors(fingerprint, balancer.factors)
+            await self._authority.loads.keep_factors(cluster_id, balancer.factors)
             self._kept = dict(balancer.factors)
 
-    async def _take_over_balancing(self, fingerprint: str) -> None:
+    async def _take_over_balancing(self, cluster_id: str) -> None:
         self._kept = {}
         with suppress(TimeoutError, AuthorityUnavailable):
             async with asyncio.timeout(FACTORS_S):
-                self._kept = await self._authority.loads.factors(fingerprint)
+                self._kept = await self._authority.loads.factors(cluster_id)
         self._balancer = Balancer(self._kept)
 
     async def _plan(self) -> bool:
@@ -124,7 +124,7 @@ class ElectedPlanner:
         if not await self._authority.campaign(me):
             return self._cluster_view.view.planner not in (None, me)
         if self._balance_every_s and self._meta and not self._balancer:
-            await self._take_over_balancing(self._meta.fingerprint)
+            await self._take_over_balancing(self._meta.cluster_id)
         await self._propose(self._changes())
         while self._planner.busy and not self._changed:
             await asyncio.sleep(BUSY_S)

@@ -93,16 +93,16 @@ class LoadBoard:
                 reports[node] = msgspec.json.decode(kv.value, type=LoadReport)
         return reports
 
-    async def factors(self, fingerprint: str) -> dict[NodeId, Factor]:
+    async def factors(self, cluster_id: str) -> dict[NodeId, Factor]:
         await self._check_rights()
         kv = await self._client.get(self._factors)
         with suppress(msgspec.DecodeError, UnicodeError):
-            return _FACTORS.decode(kv.value if kv else b"{}").get(fingerprint, {})
+            return _FACTORS.decode(kv.value if kv else b"{}").get(cluster_id, {})
         return {}
 
-    async def keep_factors(self, fingerprint: str, factors: dict[NodeId, Factor]) -> None:
-        """Stores the factors with the cluster's fingerprint, as they outlast a deleted cluster."""
+    async def keep_factors(self, cluster_id: str, factors: dict[NodeId, Factor]) -> None:
+        """Stores the factors with the cluster id, as they outlast a deleted cluster."""
         rows = {
             n: (f.weight, round(f.copies, 3), round(f.primaries, 3)) for n, f in factors.items()
         }
-        await self._client.put(self._factors, msgspec.json.encode({fingerprint: rows}))
+        await self._client.put(self._factors, msgspec.json.encode({cluster_id: rows}))

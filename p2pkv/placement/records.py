@@ -41,7 +41,7 @@ class Meta(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True
     hash_scheme: str
     replication_factor: Annotated[int, Limit(ge=1)] = 1
     min_in_sync: Annotated[int, Limit(ge=1)] = 1
-    fingerprint: str
+    cluster_id: str = msgspec.field(name="fingerprint")
     """A random string that tells a recreated cluster from its deleted predecessor."""
 
     def with_format_for(self, tenants: Tenants) -> Meta:

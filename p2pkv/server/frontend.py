@@ -64,9 +64,7 @@ class Frontend:
     def _on_routes(self, session: Session, body: wire.Routes, frames: Any, now: int) -> Response:
         table = self._cluster_view.table()
         if body.revision > table.revision:
-            table = wire.Table(
-                table.fingerprint, table.revision, table.bucket_count, [], [], [], []
-            )
+            table = wire.Table(table.cluster_id, table.revision, table.bucket_count, [], [], [], [])
         return Kind.TABLE, table, ()
 
     def _on_cancel(self, session: Session, body: wire.Cancel, frames: Any, now: int) -> Response:

@@ -51,7 +51,7 @@ class LentPart(msgspec.Struct, frozen=True, array_like=True):
 class Description(msgspec.Struct, frozen=True, kw_only=True):
     """What a stopped node says of its memory. A later version may add fields."""
 
-    fingerprint: str
+    cluster_id: str = msgspec.field(name="fingerprint")
     memory_bytes: Number
     """The arena had this size."""
     backed_bytes: Number

@@ -32,7 +32,7 @@ def guarantees_of(tenants: Tenants) -> dict[int, float]:
 
 def disk_of(
     config: NodeConfig,
-    fingerprint: str,
+    cluster_id: str,
     buckets: int,
     testimony: Testimony | None,
     wipe: bool,
@@ -45,7 +45,7 @@ def disk_of(
     return open_disk(
         config.disk_path,
         config.disk_limit,
-        cluster=fingerprint,
+        cluster=cluster_id,
         node_id=config.node_id,
         buckets=buckets,
         bytes_per_s=config.disk_write_bytes_per_s * len(config.disk_path),

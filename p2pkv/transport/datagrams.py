@@ -124,7 +124,7 @@ class _Peer(NamedTuple):
 class GossipSocket:
     """Sends to peers, and hands what comes in to the handler of its kind.
 
-    ``token`` (the cluster's fingerprint) goes in front of each message, so that a node of another
+    ``token`` (the cluster id) goes in front of each message, so that a node of another
     cluster that got an old port is not mistaken for a peer. ``on_broken`` is called with the peer
     whose connection broke, or was refused.
     """

@@ -375,7 +375,7 @@ def record(primary: str, assigned: str) -> Versioned:
 
 
 def a_view() -> View:
-    view = View(meta=Meta(bucket_count=8, hash_scheme="h", fingerprint="f"))
+    view = View(meta=Meta(bucket_count=8, hash_scheme="h", cluster_id="f"))
     for name, boot in (("a", 2), ("b", 1)):
         view.nodes[NodeId(name)] = NodeRecord(boot=BootId(boot), control=(f"tcp://{name}:1",))
         view.boots[NodeId(name)] = BootId(boot)

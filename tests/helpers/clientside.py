@@ -41,7 +41,7 @@ def table(
     members: Sequence[Member] | None = None,
     generations: Sequence[int] = (1,) * BUCKETS,
     silent: Sequence[Member] = (),
-    fingerprint: str = "f",
+    cluster_id: str = "f",
     backups: Sequence[Sequence[Member]] = (),
 ) -> wire.Table:
     """A ring; its members are the owners, unless told. ``silent`` ones have no endpoint."""
@@ -49,7 +49,7 @@ def table(
         members = sorted({o for o in owners if o is not None})
     numbers = {m: i for i, m in enumerate(members)}
     return wire.Table(
-        fingerprint,
+        cluster_id,
         revision,
         len(owners),
         list(members),

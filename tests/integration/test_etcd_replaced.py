@@ -119,11 +119,11 @@ def test_an_emptied_etcd_is_written_again_under_traffic(
 ) -> None:
     with cluster.client() as kv, Traffic(cluster, new_seed()) as traffic:
         kv.batch_put([(key, key.encode()) for key in KEYS])
-        fingerprint = cluster.view().meta
+        meta = cluster.view().meta
         lose(cluster if lose is delete_all else cluster.etcd)
         in_order(cluster)
         traffic.go_on()
-        assert cluster.view().meta == fingerprint
+        assert cluster.view().meta == meta
         assert kv.batch_get(KEYS) == [key.encode() for key in KEYS]
         with cluster.client() as new:
             assert new.batch_get(KEYS) == [key.encode() for key in KEYS]
@@ -272,7 +272,7 @@ def test_a_cluster_that_was_founded_in_an_emptied_etcd_gives_way_to_the_living()
         cluster.client() as kv,
     ):
         store(kv, b"1")
-        fingerprint = cluster.view().meta
+        meta = cluster.view().meta
         for name in ("n0", "n1"):
             cluster[name].pause()
         empty(cluster.etcd)
@@ -280,7 +280,7 @@ def test_a_cluster_that_was_founded_in_an_emptied_etcd_gives_way_to_the_living()
         cluster.wait(lambda: cluster.owned("n2") == 64, "the new node founds a cluster")
         for name in ("n0", "n1"):
             cluster[name].resume()
-        cluster.wait(lambda: cluster.view().meta == fingerprint, "the old one is back")
+        cluster.wait(lambda: cluster.view().meta == meta, "the old one is back")
         in_order(cluster)
         assert cluster.owned("n2") > 0
         assert kv.batch_get(KEYS) == [b"1"] * len(KEYS)

@@ -46,7 +46,7 @@ class Attacker:
         self.mutations = Mutations(seed, members, view.meta.bucket_count)
         self._random = self.mutations.random
         self._cluster = cluster
-        self._token = view.meta.fingerprint.encode()
+        self._token = view.meta.cluster_id.encode()
         self._record = view.nodes[node]
         self._context: zmq.Context[Any] = zmq.Context()
         self._control: zmq.Socket[bytes] | None = None

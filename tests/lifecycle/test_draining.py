@@ -47,7 +47,7 @@ class Leaving:
     def __init__(self, arena: Arena) -> None:
         view = View(
             revision=Revision(10),
-            meta=Meta(bucket_count=2, hash_scheme="x", fingerprint="f"),
+            meta=Meta(bucket_count=2, hash_scheme="x", cluster_id="f"),
             nodes={m.node: node(m) for m in (A, B)},
             buckets={BucketId(0): bucket(A), BucketId(1): bucket(B)},
         )

@@ -42,11 +42,11 @@ SAMPLE = Path(__file__).with_name("kept-memory-1.bin")
 class Life(Keyed):
     """One process of a node with one bucket."""
 
-    def __init__(self, cluster, boot, memory=MEMORY, fingerprint="f", receipt=9, mark="", **limits):
+    def __init__(self, cluster, boot, memory=MEMORY, cluster_id="f", receipt=9, mark="", **limits):
         on_stop = limits.pop("on_stop", "keep")
         fields = {"cluster": cluster, "node_id": "n", "on_stop": on_stop, "prefault": True}
         config = msgspec.structs.replace(build(NodeConfig, fields), memory_limit_bytes=memory)
-        self.keeping, self.boot = Keeping(config, fingerprint), boot
+        self.keeping, self.boot = Keeping(config, cluster_id), boot
         self.arena = self.keeping.open_arena(Receipt(receipt))
         limits.setdefault("metadata_limit_bytes", MIB)
         with ExitStack() as failing, self.keeping.earlier() as earlier:
@@ -414,7 +414,7 @@ def test_values_do_not_count_in_another_history_of_etcd(start):
 
 @pytest.mark.parametrize(
     ("change", "why"),
-    [({"fingerprint": "other"}, "an earlier cluster"), ({"receipt": 8}, "etcd has lost data")],
+    [({"cluster_id": "other"}, "an earlier cluster"), ({"receipt": 8}, "etcd has lost data")],
 )
 def test_memory_that_cannot_be_trusted_is_freed_with_its_reason(start, caplog, change, why):
     stopped_full(start)

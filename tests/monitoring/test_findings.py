@@ -36,7 +36,7 @@ def record(nodes, assigned="", epoch=1, generation=1):
 
 def a_view():
     return View(
-        meta=Meta(bucket_count=3, hash_scheme="h", fingerprint="f", replication_factor=2),
+        meta=Meta(bucket_count=3, hash_scheme="h", cluster_id="f", replication_factor=2),
         nodes={node: NodeRecord(boot=1, control=(node,)) for node in "abc"},
         buckets=dict(enumerate(map(record, ("ab", "bc", "ca")))),
     )

@@ -200,7 +200,7 @@ def test_an_older_table_is_not_taken_and_one_of_another_cluster_is() -> None:
     assert not router.install(table(AB, revision=5))
     assert not router.install(table(AB, revision=4))
     assert router.install(table(AB, revision=6))
-    assert router.install(table(revision=1, fingerprint="other"))
+    assert router.install(table(revision=1, cluster_id="other"))
     assert router.table is not None
     assert router.table.owner(1) == A
 
@@ -244,9 +244,9 @@ def test_a_cluster_with_another_number_of_buckets_is_followed() -> None:
 
 def test_a_cluster_whose_revisions_began_again_is_asked_for_its_whole_ring() -> None:
     script = put(Desk(table(revision=900)), K0).answer(statuses(Status.NOT_PRIMARY)).pause()
-    script.routes(table([None] * BUCKETS, members=[], fingerprint="new"))
+    script.routes(table([None] * BUCKETS, members=[], cluster_id="new"))
     assert script.request.body == wire.Routes(0)
-    assert script.routes(table([B] * BUCKETS, fingerprint="new")).request.to == B
+    assert script.routes(table([B] * BUCKETS, cluster_id="new")).request.to == B
 
 
 @pytest.mark.parametrize(

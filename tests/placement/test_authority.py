@@ -43,7 +43,7 @@ needs_sound_etcd = pytest.mark.skipif(
 )
 _numbers = itertools.count()
 
-META = Meta(bucket_count=1024, hash_scheme="xxh3", fingerprint="f")
+META = Meta(bucket_count=1024, hash_scheme="xxh3", cluster_id="f")
 NODE = NodeRecord(boot=BootId(0), control=("tcp://127.0.0.1:4711",))
 N1, N2 = NodeId("n1"), NodeId("n2")
 
@@ -132,7 +132,7 @@ async def test_of_racing_creators_one_wins_and_all_learn_its_parameters(
 ) -> None:
     async with AsyncExitStack() as stack:
         racers = [await stack.enter_async_context(EtcdAuthority(config, cluster)) for _ in range(8)]
-        wishes = [msgspec.structs.replace(META, fingerprint=str(i)) for i in range(8)]
+        wishes = [msgspec.structs.replace(META, cluster_id=str(i)) for i in range(8)]
         got = await asyncio.gather(*(r.ensure_meta(w) for r, w in zip(racers, wishes, strict=True)))
         assert len(set(got)) == 1
         assert got[0] in wishes
@@ -166,7 +166,7 @@ async def test_replication_parameters_are_those_of_the_existing_cluster(
 ) -> None:
     created = msgspec.structs.replace(META, replication_factor=3, min_in_sync=2)
     await authority.ensure_meta(created)
-    wanted = msgspec.structs.replace(META, replication_factor=1, fingerprint="other")
+    wanted = msgspec.structs.replace(META, replication_factor=1, cluster_id="other")
     assert await authority.ensure_meta(wanted) == created
 
 

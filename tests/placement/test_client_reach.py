@@ -9,7 +9,7 @@ from p2pkv.ring import NodeSpec, plan
 
 def view_of(weights, buckets):
     nodes = {n: NodeRecord(boot=1, control=(), weight=w) for n, w in weights.items()}
-    return View(meta=Meta(bucket_count=buckets, hash_scheme="", fingerprint=""), nodes=nodes)
+    return View(meta=Meta(bucket_count=buckets, hash_scheme="", cluster_id=""), nodes=nodes)
 
 
 def test_only_a_recent_report_hides_and_only_a_node_that_nobody_has_used():

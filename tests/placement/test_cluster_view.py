@@ -41,7 +41,7 @@ class Host:
     def __init__(self, buckets: dict[BucketId, Versioned] | None = None) -> None:
         view = View(
             revision=Revision(10),
-            meta=Meta(bucket_count=4, hash_scheme="x", fingerprint="f"),
+            meta=Meta(bucket_count=4, hash_scheme="x", cluster_id="f"),
             nodes={m.node: node(m) for m in (A, B)},
             buckets=buckets or {},
         )
@@ -190,7 +190,7 @@ def test_the_table_names_owners_with_their_addresses() -> None:
     assert [table.owner(b) for b in range(4)] == [A, None, None, B]
     assert table.generations == [0, 0, 0, 4]
     assert table.endpoints == {A: ("tcp://a@1:1",), B: ("tcp://b@1:1",)}
-    assert (table.revision, table.fingerprint, table.backups) == (10, "f", [])
+    assert (table.revision, table.cluster_id, table.backups) == (10, "f", [])
     assert host.cluster_view.table() is host.cluster_view.table()
 
 

@@ -18,7 +18,7 @@ from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
 
 pytestmark = [pytest.mark.timed, pytest.mark.processes]
 
-META = Meta(bucket_count=2, hash_scheme="xxh3", fingerprint="f")
+META = Meta(bucket_count=2, hash_scheme="xxh3", cluster_id="f")
 N1, N2 = NodeId("n1"), NodeId("n2")
 K = BucketId(0)
 CALENDAR = 1_700_000_000

@@ -36,7 +36,7 @@ from p2pkv.placement.records import (
 from p2pkv.types import BootId, BucketId, Epoch, Member, Revision
 
 K, L = BucketId(0), BucketId(1)
-META = Meta(bucket_count=2, hash_scheme="x", fingerprint="f")
+META = Meta(bucket_count=2, hash_scheme="x", cluster_id="f")
 
 
 def record(primary: Member, *backups: Member, epoch: int = 1, generation: int = 1) -> BucketRecord:
@@ -255,7 +255,7 @@ def test_a_cluster_that_lost_its_place_writes_nothing_back() -> None:
     node = Node(A, view(50, buckets={K: at(40, record(A))}))
     history = declared(view(1000), raw=5)
     etcd = view(history.since, history=history)
-    etcd.meta = Meta(bucket_count=2, hash_scheme="x", fingerprint="another")
+    etcd.meta = Meta(bucket_count=2, hash_scheme="x", cluster_id="another")
     node.reads(etcd)
     assert node.cluster_view.is_refounded
     assert not node.changes()

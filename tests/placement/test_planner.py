@@ -40,7 +40,7 @@ class Cluster:
 
     def __init__(self, bucket_count: int = 16, copies: int = 1) -> None:
         meta = Meta(
-            bucket_count=bucket_count, hash_scheme="x", replication_factor=copies, fingerprint="f"
+            bucket_count=bucket_count, hash_scheme="x", replication_factor=copies, cluster_id="f"
         )
         self.view = View(meta=meta)
         self.live: set[Member] = set()

@@ -31,7 +31,7 @@ class Outage:
         self.view = View(
             meta=Meta(
                 bucket_count=BUCKETS, hash_scheme="", replication_factor=2, min_in_sync=1,
-                fingerprint="",
+                cluster_id="",
             ),
             nodes={m.node: NodeRecord(boot=m.boot, control=()) for m in cluster.members},
         )  # fmt: skip

@@ -147,7 +147,7 @@ def cluster(replicas: int, *buckets: tuple[Member, ...], nodes: str = "abc") -> 
         for n, members in enumerate(buckets)
     }
     meta = Meta(
-        bucket_count=len(buckets), hash_scheme="x", replication_factor=replicas, fingerprint="f"
+        bucket_count=len(buckets), hash_scheme="x", replication_factor=replicas, cluster_id="f"
     )
     registered = {NodeId(n): NodeRecord(boot=BootId(1), control=()) for n in nodes}
     return View(meta=meta, nodes=registered, buckets=records)

@@ -175,7 +175,7 @@ class Routes(Body, frozen=True):
 class Table(Body, frozen=True):
     """The ring as clients need it. ``owners[b]`` indexes ``members``, or is -1 for no owner."""
 
-    fingerprint: Name
+    cluster_id: Name
     revision: int
     bucket_count: int
     members: list[Member]

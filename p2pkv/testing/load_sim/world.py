@@ -56,7 +56,7 @@ class LoadWorld:
         self, nodes: int, buckets: int, seed: int, copies: int = 1, zones: int = 0
     ) -> None:
         self.chance = Random(seed)
-        meta = Meta(bucket_count=buckets, hash_scheme="", replication_factor=copies, fingerprint="")
+        meta = Meta(bucket_count=buckets, hash_scheme="", replication_factor=copies, cluster_id="")
         self.view = View(meta=meta)
         self.planner, self.balancer = Planner(), Balancer({})
         self.nodes: dict[NodeId, LoadSimNode] = {}

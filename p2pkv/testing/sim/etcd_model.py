@@ -45,7 +45,7 @@ class EtcdModel:
                 hash_scheme="sim",
                 replication_factor=plan.replication_factor,
                 min_in_sync=plan.min_in_sync,
-                fingerprint="sim",
+                cluster_id="sim",
             ),
         )
         self.events: list[Event] = []
