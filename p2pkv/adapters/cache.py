@@ -38,6 +38,7 @@ from p2pkv.adapters.history import (
     with_disk,
 )
 from p2pkv.adapters.hits import HitCounter
+from p2pkv.adapters.job_pool import Job, JobPool
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.pace import Pace
@@ -46,7 +47,6 @@ from p2pkv.adapters.placement.survey import NodeSurvey
 from p2pkv.adapters.probing import TROUBLE, NotAsked, Peer, PeerGuard
 from p2pkv.adapters.savings import Savings
 from p2pkv.adapters.usage import Reporter
-from p2pkv.adapters.workers import Job, Workers
 from p2pkv.client import Client
 from p2pkv.config import CacheConfig
 from p2pkv.errors import (
@@ -137,20 +137,20 @@ class Cache:
         An adapter that calls none of them may instead time its engine and decide on one thread.
         """
         self._measures = measures
-        self.store_pool = Workers("p2pkv-stores", config.threads, _backlog_limits(config))
+        self.store_pool = JobPool("p2pkv-stores", config.threads, _backlog_limits(config))
         """The threads of ``submit_store``. An adapter may give them jobs of its own."""
-        self.load_pool = Workers("p2pkv-loads", config.threads, _backlog_limits(config))
+        self.load_pool = JobPool("p2pkv-loads", config.threads, _backlog_limits(config))
         """The threads of ``submit_load``. An adapter may give them jobs of its own."""
         helpers = max(1, config.load_batches - 1)
-        self.fetch_pool = Workers("p2pkv-fetches", helpers, _backlog_limits(config))
+        self.fetch_pool = JobPool("p2pkv-fetches", helpers, _backlog_limits(config))
         """These threads help an adapter's loads with their batches."""
-        self._lookups = Workers("p2pkv-lookups", config.threads, _backlog_limits(config))
+        self._lookups = JobPool("p2pkv-lookups", config.threads, _backlog_limits(config))
         """Lookups have their own threads, so that a short answer never waits behind gigabytes."""
-        self._prefetches = Workers("p2pkv-prefetches", config.threads, _backlog_limits(config))
+        self._prefetches = JobPool("p2pkv-prefetches", config.threads, _backlog_limits(config))
         """Prefetches have their own threads, so that a due lookup never waits behind them."""
-        self._surveys = Workers("p2pkv-survey", 1, _backlog_limits(config))
-        workers = self.store_pool, self.load_pool, self._lookups, self._prefetches
-        self._parts = (*workers, self.fetch_pool, self._guard, self._announcer, self.usage)
+        self._surveys = JobPool("p2pkv-survey", 1, _backlog_limits(config))
+        pools = self.store_pool, self.load_pool, self._lookups, self._prefetches
+        self._parts = (*pools, self.fetch_pool, self._guard, self._announcer, self.usage)
         end = partial(
             _close, self._parts, self._surveys, client if owned else None, CLOSE_TIMEOUT_S
         )
@@ -544,14 +544,14 @@ class Cache:
         return self._submit(self._lookups, keys, 0, partial(self.ask, keys, call), done)
 
     def _submit(
-        self, workers: Workers, keys: Sequence[Key], size: int, call: Callable[[], list[Any]],
+        self, pool: JobPool, keys: Sequence[Key], size: int, call: Callable[[], list[Any]],
         done: Done,
     ) -> bool:  # fmt: skip
         def drop(why: str) -> None:
             self._notices.tell_dropped("read", why)
             done([NotAsked(f"not asked for: {why}")] * len(keys))
 
-        taken = workers.submit(Job(lambda: done(attempt(keys, call)), drop), size)
+        taken = pool.submit(Job(lambda: done(attempt(keys, call)), drop), size)
         if not taken:
             self._notices.tell_dropped("read", "too many were waiting")
         return taken
@@ -674,8 +674,8 @@ class Cache:
 
 
 def _close(
-    parts: Iterable[Workers | PeerGuard | Announcer | Reporter],
-    surveys: Workers,
+    parts: Iterable[JobPool | PeerGuard | Announcer | Reporter],
+    surveys: JobPool,
     client: Client | None,
     timeout_s: float,
 ) -> None:

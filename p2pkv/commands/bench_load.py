@@ -105,30 +105,30 @@ def _run_size(config: ClientConfig, jobs: list[_Job], clients: int) -> list[Row]
     context = mp.get_context("spawn")
     barrier = context.Barrier(clients)
     results: Any = context.Queue()
-    workers = [
-        context.Process(target=_worker, args=(config, jobs, i, barrier, results), daemon=True)
+    children = [
+        context.Process(target=_run_client, args=(config, jobs, i, barrier, results), daemon=True)
         for i in range(clients)
     ]
-    for worker in workers:
-        worker.start()
+    for child in children:
+        child.start()
     try:
         budget = START_TIMEOUT_S + 4 * sum(j.seconds for j in jobs) + 60.0
-        reports = [_next_report(results, workers, budget) for _ in workers]
+        reports = [_next_report(results, children, budget) for _ in children]
     finally:
-        for worker in workers:
-            worker.join(5.0)
-            if worker.is_alive():
-                worker.kill()
+        for child in children:
+            child.join(5.0)
+            if child.is_alive():
+                child.kill()
     return [_row(job, clients, config.path, [r[i] for r in reports]) for i, job in enumerate(jobs)]
 
 
-def _next_report(results: Any, workers: Sequence[Any], budget_s: float) -> list[Any]:
+def _next_report(results: Any, children: Sequence[Any], budget_s: float) -> list[Any]:
     end = time.monotonic() + budget_s
     while time.monotonic() < end:
         try:
             report = results.get(timeout=0.5)
         except queue.Empty:
-            if any(w.exitcode not in (None, 0) for w in workers):
+            if any(child.exitcode not in (None, 0) for child in children):
                 raise P2PKVError("a client process of the benchmark died") from None
             continue
         if isinstance(report, str):
@@ -158,7 +158,7 @@ def _row(job: _Job, clients: int, path: str, reports: Sequence[tuple[list[int], 
 # --- in the client processes
 
 
-def _worker(config: ClientConfig, jobs: list[_Job], who: int, barrier: Barrier,
+def _run_client(config: ClientConfig, jobs: list[_Job], who: int, barrier: Barrier,
             results: Any) -> None:  # fmt: skip
     try:
         with Client.from_config(config) as kv:

@@ -30,6 +30,7 @@ from p2pkv.client import Client
 from p2pkv.config import MiB
 from p2pkv.errors import ConfigError, P2PKVError
 from p2pkv.testing import history, judge
+from p2pkv.testing.client_processes import ClientProcesses
 from p2pkv.testing.cluster import wait_for
 from p2pkv.testing.faultplan import OF_LINKS, FaultKind, plan
 from p2pkv.testing.faults import inject
@@ -40,7 +41,6 @@ from p2pkv.testing.probe import quantiles
 from p2pkv.testing.recording import RecordedClient
 from p2pkv.testing.rounds import Injected, Scene
 from p2pkv.testing.targets import Target
-from p2pkv.testing.workers import ClientProcesses
 from p2pkv.testing.workload import WorkloadJob
 
 START_TIMEOUT_S = 60.0
@@ -263,8 +263,8 @@ class HarnessRun:
 
     def _load(self, scene: Scene, jobs: list[WorkloadJob], kv: Client) -> list[str]:
         """Clients at work, and all faults; what went wrong with the harness itself."""
-        with ClientProcesses(jobs) as workers:
-            wait_for(lambda: workers.all_at_work, "the clients do not begin", START_TIMEOUT_S)
+        with ClientProcesses(jobs) as processes:
+            wait_for(lambda: processes.all_at_work, "the clients do not begin", START_TIMEOUT_S)
             failures: list[str] = []
             faults = threading.Thread(target=self._hurt, args=(scene, failures), daemon=True)
             self._began_ns = clock.monotonic()
@@ -273,7 +273,7 @@ class HarnessRun:
                 while faults.is_alive() or self._elapsed_s() < self._plan.seconds:
                     self._stopped.wait(0.5)
                     self._watch.counts(
-                        workers.operations, workers.errors, self._elapsed_s(), len(self._done)
+                        processes.operations, processes.errors, self._elapsed_s(), len(self._done)
                     )
                     self._count_evictions(kv)
             finally:
@@ -281,7 +281,7 @@ class HarnessRun:
                 self._ended_ns = clock.monotonic()
                 faults.join(self._plan.repair_timeout_s * 2)
             failures += [f"{n} ended by itself:\n{log}" for n, log in self._target.ended().items()]
-            return failures + workers.finish()
+            return failures + processes.finish()
 
     def _elapsed_s(self) -> float:
         return (clock.monotonic() - self._began_ns) / 1e9

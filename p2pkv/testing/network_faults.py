@@ -13,11 +13,11 @@ import msgspec
 from p2pkv.client import Client
 from p2pkv.errors import P2PKVError
 from p2pkv.placement.client_reach import BUCKETS_KEPT
+from p2pkv.testing.client_processes import ClientProcesses
 from p2pkv.testing.cluster import wait_for
 from p2pkv.testing.faultplan import CLIENTS, Cut, FaultKind, both_ways, directions
 from p2pkv.testing.rounds import Round
 from p2pkv.testing.targets import OwnCluster
-from p2pkv.testing.workers import ClientProcesses
 
 TIMEOUT_S = 20.0
 """A fault is kept up so much longer for the cluster to get around it: twice ``rebuild_delay_s``."""

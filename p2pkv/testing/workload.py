@@ -61,7 +61,7 @@ class WorkloadJob(msgspec.Struct, frozen=True, kw_only=True):
     """If any: the first thread writes these registers, the others read them, and that is all."""
 
 
-class Worker:
+class Caller:
     """What one client thread does, from ``thread.start`` until ``stopped`` is set."""
 
     def __init__(self, job: WorkloadJob, index: int, kv: Any, blocks: deque[str],
@@ -82,7 +82,7 @@ class Worker:
         self._index = index
 
     def _acts(self) -> list[tuple[Callable[[], object], int]]:
-        """Returns the worker's actions, each with its weight."""
+        """Returns the caller's actions, each with its weight."""
         if self._job.keys:
             return [(self._get if self._index else self._put, 1)]
         return [
@@ -183,27 +183,27 @@ def work(
     stopped = threading.Event()
     kv = make_client(job.client, job.asynchronous)
     blocks: deque[str] = deque()
-    workers = [Worker(job, i, kv, blocks, stopped) for i in range(job.threads)]
-    for worker in workers:
-        worker.thread.start()
+    callers = [Caller(job, i, kv, blocks, stopped) for i in range(job.threads)]
+    for caller in callers:
+        caller.thread.start()
     while not ended(REPORT_S):
-        tell(progress(workers))
+        tell(progress(callers))
     stopped.set()
     deadline = time.monotonic() + JOIN_S
-    for worker in workers:
-        worker.thread.join(max(0.0, deadline - time.monotonic()))
-    stuck = [f"{w.name}: a call has not ended" for w in workers if w.thread.is_alive()]
-    failures = stuck + [w.failure for w in workers if w.failure]
-    tell({**progress(workers), "failures": failures})
+    for caller in callers:
+        caller.thread.join(max(0.0, deadline - time.monotonic()))
+    stuck = [f"{c.name}: a call has not ended" for c in callers if c.thread.is_alive()]
+    failures = stuck + [c.failure for c in callers if c.failure]
+    tell({**progress(callers), "failures": failures})
     if not stuck:
         kv.close()
     return not failures
 
 
-def progress(workers: list[Worker]) -> dict[str, Any]:
+def progress(callers: list[Caller]) -> dict[str, Any]:
     return {
-        "operations": sum(w.recorder.operations for w in workers),
-        "errors": sum(w.recorder.errors for w in workers),
+        "operations": sum(c.recorder.operations for c in callers),
+        "errors": sum(c.recorder.errors for c in callers),
     }
 
 

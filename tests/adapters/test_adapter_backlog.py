@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pkv.adapters.backlog import Backlog, BacklogLimits
-from p2pkv.adapters.workers import Job, Workers
+from p2pkv.adapters.job_pool import Job, JobPool
 
 LIMITS = BacklogLimits(jobs_max=3, bytes_max=100, age_max_ns=10)
 
@@ -57,18 +57,18 @@ def test_what_waited_too_long_is_dropped_and_counted() -> None:
 
 
 def test_who_waits_for_the_last_job_is_woken_if_that_is_dropped() -> None:
-    workers = Workers("w", 1, LIMITS._replace(age_max_ns=-1))
+    pool = JobPool("w", 1, LIMITS._replace(age_max_ns=-1))
 
     def wait() -> None:
-        with workers._changed:  # so that the job is dropped only once this waits
-            workers.submit(Job(lambda: None, lambda _: None), 0)
-            workers.idle(60)
+        with pool._changed:  # so that the job is dropped only once this waits
+            pool.submit(Job(lambda: None, lambda _: None), 0)
+            pool.idle(60)
 
     waiter = threading.Thread(target=wait)
     waiter.start()
     waiter.join(10)
     woken = not waiter.is_alive()
-    workers.close(10)
+    pool.close(10)
     assert woken
 
 

@@ -6,14 +6,14 @@ import pytest
 from untimed import FOREVER_S
 
 from p2pkv.adapters.backlog import BacklogLimits
+from p2pkv.adapters.job_pool import JobPool
 from p2pkv.adapters.vllm.worker.fetching import BatchOrder, fetch_all
-from p2pkv.adapters.workers import Workers
 from p2pkv.clock import seconds
 
 
 @pytest.fixture
 def pool():
-    pool = Workers("fetches", 3, BacklogLimits(100, 100, seconds(FOREVER_S)))
+    pool = JobPool("fetches", 3, BacklogLimits(100, 100, seconds(FOREVER_S)))
     yield pool
     assert pool.close(60)
 

@@ -10,6 +10,7 @@ from typing import Any
 
 from p2pkv.adapters.backlog import BacklogLimits
 from p2pkv.adapters.cache import CacheConfig
+from p2pkv.adapters.job_pool import Job, JobPool
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.pace import Pace
 from p2pkv.adapters.placement.placer import Placer
@@ -24,7 +25,6 @@ from p2pkv.adapters.vllm.request_blocks import RequestBlocks
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
 from p2pkv.adapters.vllm.scheduler.pins import BlockPins
 from p2pkv.adapters.vllm.scheduler.scheduler import ConnectorScheduler
-from p2pkv.adapters.workers import Job, Workers
 from p2pkv.clock import SECOND_NS
 from p2pkv.errors import Unreachable
 from p2pkv.operations.piece_tables import PieceTable
@@ -91,8 +91,8 @@ class Store:
         self.values: dict[bytes, bytes] = dict.fromkeys(keys, b"")
         self.config = CacheConfig(threads=1, load_batches=1)
         limits = BacklogLimits(self.config.jobs_max, self.config.jobs_bytes_max, 600 * SECOND_NS)
-        self.load_pool, self.store_pool = Workers("loads", 1, limits), Workers("stores", 1, limits)
-        self.fetch_pool = Workers("fetches", 1, limits)
+        self.load_pool, self.store_pool = JobPool("loads", 1, limits), JobPool("stores", 1, limits)
+        self.fetch_pool = JobPool("fetches", 1, limits)
         self.client = SimpleNamespace(
             register_buffer=RegisteredMemory().register, locate=lambda keys: [None] * len(keys)
         )

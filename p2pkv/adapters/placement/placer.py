@@ -13,12 +13,12 @@ from typing import Any, Literal, NamedTuple
 
 from p2pkv import clock
 from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.job_pool import Job
 from p2pkv.adapters.keys import HASHED
 from p2pkv.adapters.placement.chains import Chain, Whereabouts
 from p2pkv.adapters.placement.directory import NOWHERE, RUNS_BACK, DirectoryEntry, leads
 from p2pkv.adapters.placement.homes import home_on
 from p2pkv.adapters.placement.recent import RecentRuns
-from p2pkv.adapters.workers import Job
 from p2pkv.errors import P2PKVError
 from p2pkv.protocol.wire import COST_US_MAX
 from p2pkv.store.objects import extent_bytes

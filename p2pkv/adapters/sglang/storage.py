@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 from p2pkv import clock, engine_versions
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache, size_of
+from p2pkv.adapters.job_pool import Job
 from p2pkv.adapters.keys import ENTRY_PREFIX, PREFIX, BlockKeys, Fingerprint
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.placement.placer import places_by_host
@@ -35,7 +36,6 @@ from p2pkv.adapters.sglang.identity import (
 from p2pkv.adapters.sglang.locator import PageLocator, PageSpan
 from p2pkv.adapters.sglang.options import read
 from p2pkv.adapters.sglang.pages import Pages, as_buffer, buffers, page_tokens, pages_of
-from p2pkv.adapters.workers import Job
 from p2pkv.errors import ConfigError, P2PKVError
 
 with engine_versions.importing("sglang"):

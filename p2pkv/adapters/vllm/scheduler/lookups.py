@@ -9,13 +9,13 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.job_pool import Job
 from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.vllm import hinted
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroups, Presence
 from p2pkv.adapters.vllm.request_blocks import RequestBlocks
 from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.workers import Job
 from p2pkv.clock import MILLISECOND_NS
 from p2pkv.errors import P2PKVError
 

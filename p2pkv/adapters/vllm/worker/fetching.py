@@ -9,7 +9,7 @@ import threading
 from collections import Counter, deque
 from collections.abc import Callable, Hashable, Sequence
 
-from p2pkv.adapters.workers import Job, Workers
+from p2pkv.adapters.job_pool import Job, JobPool
 
 
 class BatchOrder:
@@ -39,7 +39,7 @@ class BatchOrder:
 
 
 def fetch_all(
-    fetch: Callable[[int], bool], nodes: Sequence[Hashable], pool: Workers, at_once: int
+    fetch: Callable[[int], bool], nodes: Sequence[Hashable], pool: JobPool, at_once: int
 ) -> None:
     """Calls ``fetch`` with the number of each batch, up to the first for which it returns False.
 

@@ -23,6 +23,7 @@ from typing import Any
 
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.job_pool import Job
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.placement.relay import RankRelay
 from p2pkv.adapters.vllm.metadata import LOG, Run, SavesDone, StepPlan, Transfer
@@ -33,7 +34,6 @@ from p2pkv.adapters.vllm.worker.fetching import fetch_all
 from p2pkv.adapters.vllm.worker.pages import ROWS_MAX, Pages, StagingBuffer
 from p2pkv.adapters.vllm.worker.registered_pages import RegisteredPages
 from p2pkv.adapters.vllm.worker.shards import same_ranks
-from p2pkv.adapters.workers import Job
 from p2pkv.errors import P2PKVError
 
 log = logs.logger(LOG)

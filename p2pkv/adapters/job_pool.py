@@ -22,7 +22,7 @@ class Job(NamedTuple):
     """Is called with the reason why the job is not run."""
 
 
-class Workers:
+class JobPool:
     """Some threads that run jobs in the order in which they come. They start with the first one.
 
     ``submit`` never waits. Any thread may call it.

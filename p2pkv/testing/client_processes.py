@@ -16,7 +16,7 @@ from p2pkv.testing.workload import JOIN_S, WorkloadJob
 END_TIMEOUT_S = JOIN_S + 30
 
 
-class WorkerProcess:
+class ClientProcess:
     """One process of the workload and the last that it said of itself."""
 
     def __init__(self, job: WorkloadJob, prefix: Sequence[str] = ()) -> None:
@@ -90,10 +90,10 @@ class ClientProcesses:
     def __init__(self, jobs: Sequence[WorkloadJob], prefix: Sequence[str] = ()) -> None:
         self._prefix = prefix
         self._jobs = jobs
-        self._processes: list[WorkerProcess] = []
+        self._processes: list[ClientProcess] = []
 
     def __enter__(self) -> ClientProcesses:
-        self._processes = [WorkerProcess(job, self._prefix) for job in self._jobs]
+        self._processes = [ClientProcess(job, self._prefix) for job in self._jobs]
         return self
 
     def __exit__(self, *reason: object) -> None:
@@ -120,4 +120,4 @@ class ClientProcesses:
         return [failure for process in self._processes for failure in process.wait()]
 
 
-__all__ = ["ClientProcesses", "WorkerProcess"]
+__all__ = ["ClientProcess", "ClientProcesses"]
