@@ -21,8 +21,8 @@ from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.adapters.vllm.metadata import StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
+from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
-from p2pkv.adapters.vllm.scheduler.pins import BlockPins
 from p2pkv.adapters.vllm.scheduler.scheduler import ConnectorScheduler
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
@@ -105,7 +105,7 @@ class ModellessEngine:
         )
         self._scheduler = ConnectorScheduler(
             Lookups(cache, TIMEOUT_S, Tally(), placer), read, LAYERS, lambda _: keys, FINGERPRINT,
-            BlockPins(pool, 1, 1.0), BlockNames(BLOCK_TOKENS), cache.pace,
+            HeldBlocks(pool, 1, 1.0), BlockNames(BLOCK_TOKENS), cache.pace,
         )  # fmt: skip
         self.tally = Tally()
         self._worker = ConnectorWorker(cache, pages, 0, read, self.tally)

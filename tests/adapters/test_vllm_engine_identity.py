@@ -62,7 +62,7 @@ class Started:
 @pytest.fixture(autouse=True)
 def _no_pauses(monkeypatch):
     monkeypatch.setattr(engine, "ASK_EVERY_NS", 0)
-    monkeypatch.setattr(engine, "PIN_POLL_S", 0)
+    monkeypatch.setattr(engine, "DIGEST_POLL_S", 0)
 
 
 def test_nothing_is_shared_until_every_worker_has_read_its_files():
@@ -103,31 +103,31 @@ def test_an_update_is_remembered_until_the_next_step_even_if_it_changes_nothing(
     assert not started.identity.was_updated
 
 
-# -- pins, and version 0.3
+# -- required fingerprints, and version 0.3
 
 
 def test_the_sampled_naming_gives_the_fingerprint_of_version_0_3():
     assert Started(None, naming="sampled").digest == OF_VERSION_0_3 != Started("sample").digest
 
 
-@pytest.mark.parametrize("pin", [OF_VERSION_0_3, BY_NAME.digest()])
-def test_a_pin_of_an_earlier_release_does_not_wait_for_the_files(pin):
-    slow = Started(None, "all", fingerprint=pin, harmless_settings=("environment",))
+@pytest.mark.parametrize("required", [OF_VERSION_0_3, BY_NAME.digest()])
+def test_a_required_fingerprint_of_an_earlier_release_does_not_wait_for_the_files(required):
+    slow = Started(None, "all", fingerprint=required, harmless_settings=("environment",))
     assert not slow.shares
     assert slow.identity.refresh()
     assert slow.shares
 
 
-def test_any_other_pin_waits_for_the_files():
-    pin = Started("all").digest
-    assert Started(None, None, "all", fingerprint=pin).shares
-    with pytest.raises(ConfigError, match=f"fingerprint = '{pin}': this engine has"):
-        Started(None, None, "other", fingerprint=pin)
+def test_any_other_required_fingerprint_waits_for_the_files():
+    required = Started("all").digest
+    assert Started(None, None, "all", fingerprint=required).shares
+    with pytest.raises(ConfigError, match=f"fingerprint = '{required}': this engine has"):
+        Started(None, None, "other", fingerprint=required)
 
 
 @pytest.mark.parametrize(("weights", "shares"), [("all", True), ("other", False)])
-def test_a_pin_that_cannot_be_checked_in_time_is_checked_later(monkeypatch, weights, shares):
-    monkeypatch.setattr(engine, "PIN_TIMEOUT_S", 0)
+def test_a_required_fingerprint_is_checked_later_if_need_be(monkeypatch, weights, shares):
+    monkeypatch.setattr(engine, "DIGEST_TIMEOUT_S", 0)
     slow = Started(None, weights, fingerprint=Started("all").digest)
     assert not slow.shares
     assert slow.identity.refresh() == shares

@@ -198,7 +198,9 @@ def test_after_a_failed_load_all_groups_are_saved_again() -> None:
 def test_all_groups_wait_when_there_is_no_room_to_save() -> None:
     bench, asking = Bench(WINDOWED), request(13)
     bench.admit(asking)
-    bench.scheduling._pins.take(99, list(range(32, 64)), whole=False)  # This is the whole share.
+    bench.scheduling._held_blocks.take(
+        99, list(range(32, 64)), whole=False
+    )  # This is the whole share.
     assert bench.step(asking, 8) == []
     bench.scheduling.arrived((), {99: 1})
     assert bench.step(asking, 5) == [30, 31, 32, 10, 11, 12]

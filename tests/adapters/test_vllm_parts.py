@@ -612,7 +612,7 @@ def test_the_path_and_the_revision_of_equal_weights_do_not_count() -> None:
     assert made(model="/a/llama").digest() == made(model="/b/llama", revision="v2").digest()
 
 
-def test_the_legacy_naming_and_its_pins_are_those_of_the_last_release(monkeypatch) -> None:
+def test_the_legacy_naming_and_its_fingerprints_are_those_of_the_last_release(monkeypatch) -> None:
     monkeypatch.delenv("PYTHONHASHSEED", raising=False)
     legacy, released = Options(naming="legacy"), "d0bce434b2e1a369"
     assert made(legacy).digest() == made(legacy, weights="v2").digest() == released

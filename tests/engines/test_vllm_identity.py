@@ -203,7 +203,7 @@ def test_the_maximum_length_counts_where_the_rotary_tables_depend_on_it(cluster,
     assert long.tokens != short.tokens
 
 
-def test_the_names_and_the_pin_of_the_last_release_still_work(old, of_old, cluster):
+def test_the_names_and_the_fingerprint_of_the_last_release_still_work(old, of_old, cluster):
     with Engine(old, connector(cluster, naming="legacy")) as legacy:
         legacy.ask(prompt())
         memory = re.search(r"\('memory', '(.*?)'\)", legacy.log())[1]
@@ -216,24 +216,24 @@ def test_the_names_and_the_pin_of_the_last_release_still_work(old, of_old, clust
         extra=(("namespace", ""), ("quantization", "None"), ("memory", memory)),
     )  # fmt: skip
     assert {key[:21].decode() for key in stored(cluster)} == {BlockKeys(released).prefix}
-    pinned = {"fingerprint": released.digest()}
-    assert once(old, connector(cluster, **pinned), prompt()) == (of_old, 0)
-    assert once(old, connector(cluster, naming="legacy", **pinned), prompt()) == (of_old, WHOLE)
+    required = {"fingerprint": released.digest()}
+    assert once(old, connector(cluster, **required), prompt()) == (of_old, 0)
+    assert once(old, connector(cluster, naming="legacy", **required), prompt()) == (of_old, WHOLE)
 
 
-def test_a_pin_of_version_0_3_lets_the_engine_start(old, of_old, cluster):
+def test_a_required_fingerprint_of_version_0_3_lets_the_engine_start(old, of_old, cluster):
     pod = {"variables": {"VLLM_P2P_SIDE_CHANNEL_HOST": "127.0.0.3"}}
     with Engine(old, connector(cluster, naming="sampled"), **pod) as sampled:
         sampled.ask(prompt())
-        pinned = connector(cluster, fingerprint=fingerprint_of(sampled))
-    assert once(old, pinned, prompt(), **pod) == (of_old, 0)
+        required = connector(cluster, fingerprint=fingerprint_of(sampled))
+    assert once(old, required, prompt(), **pod) == (of_old, 0)
 
 
-def test_a_pinned_fingerprint_keeps_other_weights_from_starting(old, new, cluster, peer):
-    pinned = connector(cluster, fingerprint=fingerprint_of(peer))
-    Engine(old, pinned).close()
+def test_a_required_fingerprint_keeps_other_weights_from_starting(old, new, cluster, peer):
+    required = connector(cluster, fingerprint=fingerprint_of(peer))
+    Engine(old, required).close()
     with pytest.raises(Failed, match=f"ConfigError: fingerprint = '{fingerprint_of(peer)}'"):
-        Engine(new, pinned)
+        Engine(new, required)
 
 
 # -- weights that change

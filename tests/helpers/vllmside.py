@@ -22,8 +22,8 @@ from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.adapters.vllm.metadata import Run
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.request_blocks import RequestBlocks
+from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
-from p2pkv.adapters.vllm.scheduler.pins import BlockPins
 from p2pkv.adapters.vllm.scheduler.scheduler import ConnectorScheduler
 from p2pkv.clock import SECOND_NS
 from p2pkv.errors import Unreachable
@@ -178,10 +178,10 @@ def scheduling_of(
         shards = [range(ranks)] * len(layers.groups)
         return SequenceKeys(fingerprint, layers, shards, options.blocks_per_group)
 
-    pins, names = BlockPins(pool, ranks, 0.5), names or BlockNames(layers.hash_tokens)
+    held_blocks, names = HeldBlocks(pool, ranks, 0.5), names or BlockNames(layers.hash_tokens)
     pace = pace or Pace()
     return ConnectorScheduler(
-        lookups, options, layers, keys, FINGERPRINT, pins, names, pace, **roles
+        lookups, options, layers, keys, FINGERPRINT, held_blocks, names, pace, **roles
     )
 
 

@@ -39,8 +39,8 @@ from p2pkv.adapters.vllm.metadata import LOG, SavesDone, StepPlan, WorkerFacts
 from p2pkv.adapters.vllm.metrics import PromMetrics, Stats
 from p2pkv.adapters.vllm.options import Options, read
 from p2pkv.adapters.vllm.scheduler.events import Events
+from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
-from p2pkv.adapters.vllm.scheduler.pins import BlockPins
 from p2pkv.adapters.vllm.scheduler.scheduler import ConnectorScheduler
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker import reserve
@@ -158,7 +158,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             layers,
             lambda fingerprint: SequenceKeys(fingerprint, layers, shards, options.blocks_per_group),
             identity.fingerprint,
-            BlockPins(pool, len(facts), options.saving_share_max),
+            HeldBlocks(pool, len(facts), options.saving_share_max),
             identity.names,
             self._cache.pace,
             writes=writes,

@@ -36,9 +36,9 @@ log = logs.logger(LOG)
 
 ASK_EVERY_NS = clock.SECOND_NS
 """While the workers read the model's files, a busy engine asks them at this interval."""
-PIN_TIMEOUT_S = 240.0
-"""A start with a pinned fingerprint waits this long for the digest. vLLM gives a start 600 s."""
-PIN_POLL_S = 0.1
+DIGEST_TIMEOUT_S = 240.0
+"""A start with a required fingerprint waits this long for the digest. vLLM gives a start 600 s."""
+DIGEST_POLL_S = 0.1
 """Such a start asks the workers at this interval."""
 
 
@@ -83,8 +83,8 @@ class EngineIdentity:
         """The first digest that was known."""
         self._first = self.fingerprint = self._fingerprint_of(naming, self._weights, self._settings)
         """Until the weights are known, the fingerprint is one that no other engine has."""
-        self._awaits_pin = not self._is_pinned_as_before()
-        """True if the first fingerprint has yet to be compared with the pinned one."""
+        self._must_compare = not self._is_accepted_already()
+        """True if the first fingerprint has yet to be compared with the required one."""
         self._is_refused = False
         self._doubt = Doubt.NONE
         self._was_updated = False
@@ -121,8 +121,8 @@ class EngineIdentity:
             by_name, architecture, digest, settings | weights.settings, shape
         )
 
-    def _is_pinned_as_before(self) -> bool:
-        """Returns True if the options pin no fingerprint, or one that the engine is known to have
+    def _is_accepted_already(self) -> bool:
+        """Returns True if the options require no fingerprint, or one that the engine is known to have
         now or to have had under an earlier release."""
         naming, by_name = self._naming, self._identifiers[0]
         if naming.accepts(self.fingerprint) or naming.accepts(by_name):
@@ -133,10 +133,10 @@ class EngineIdentity:
         return naming.accepts(before)
 
     def _start(self) -> None:
-        """Raises ConfigError. Only a pinned fingerprint is a reason to wait for the digest."""
-        deadline = clock.monotonic() + PIN_TIMEOUT_S * clock.SECOND_NS
-        while self._awaits_pin and self._weights.digest is None and clock.monotonic() < deadline:
-            time.sleep(PIN_POLL_S)
+        """Raises ConfigError. Only a required fingerprint is a reason to wait for the digest."""
+        deadline = clock.monotonic() + DIGEST_TIMEOUT_S * clock.SECOND_NS
+        while self._must_compare and self._weights.digest is None and clock.monotonic() < deadline:
+            time.sleep(DIGEST_POLL_S)
             self._weights = self._ask(thorough=False)
         self.names.weights_are_known = False
         if self._weights.digest is None:
@@ -147,7 +147,7 @@ class EngineIdentity:
     def _begin_to_share(self, *, is_serving: bool) -> None:
         """Raises ConfigError."""
         made = self._fingerprint_of(self._naming, self._weights, self._settings)
-        if self._awaits_pin:
+        if self._must_compare:
             self._naming.check(made)
         self._first = self.fingerprint = made
         self._first_weights = self._weights.digest
@@ -195,7 +195,7 @@ class EngineIdentity:
         self._next_question_ns = clock.monotonic() + ASK_EVERY_NS
         if was_changed:
             self.names.weights_changed()
-            self._awaits_pin = False  # A pin holds for the weights of the start only.
+            self._must_compare = False  # Only the first weights need the required fingerprint.
         if self._weights.digest is None:
             return False
         try:

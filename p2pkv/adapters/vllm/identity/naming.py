@@ -90,7 +90,7 @@ class BlockNaming:
         return replace(shape, model=(self._options.model or architecture)[:512], extra=extra)
 
     def accepts(self, fingerprint: Fingerprint) -> bool:
-        """Returns True if the options pin this fingerprint or none.
+        """Returns True if the options require this fingerprint or none.
 
         Callers also try the engine's fingerprints of earlier releases, so that an upgrade stops no
         engine.
@@ -98,10 +98,12 @@ class BlockNaming:
         return self._options.fingerprint in ("", fingerprint.digest())
 
     def check(self, made: Fingerprint) -> None:
-        """Raises ConfigError if the options pin another fingerprint."""
+        """Raises ConfigError if the options require another fingerprint."""
         if not self.accepts(made):
-            pinned = self._options.fingerprint
-            raise ConfigError(f"fingerprint = {pinned!r}: this engine has {made.digest()}: {made}")
+            required = self._options.fingerprint
+            raise ConfigError(
+                f"fingerprint = {required!r}: this engine has {made.digest()}: {made}"
+            )
 
     def fingerprint_without_engine(self, by_name: Fingerprint) -> Fingerprint:
         """Returns the fingerprint of a tier that a program has made by itself.

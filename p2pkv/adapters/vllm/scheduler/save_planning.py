@@ -37,7 +37,7 @@ class SavePlanner:
         self._block = layers.block_tokens
         self._names = names
         self._saving = saving
-        self._pins = saving.pins
+        self._held_blocks = saving.held_blocks
         self._pace = pace
         self._homes: dict[int, int] = {}
         """Where each of the engine's blocks was last saved as a full block."""
@@ -49,9 +49,9 @@ class SavePlanner:
         self._has_room = None
 
     def _may_save(self) -> bool:
-        """Asks the pins once in a step, since they may have to look at every block."""
+        """Asks for room once in a step, since that may have to look at every block."""
         if self._has_room is None:
-            self._has_room = self._pins.have_room
+            self._has_room = self._held_blocks.have_room
         return self._has_room
 
     def finished(self, tracked: Tracked) -> None:
@@ -102,10 +102,10 @@ class SavePlanner:
             if group.kind is not LayerKind.RECURRENT:
                 useful = self._layers.useful(group, start * self._block, full * self._block)
                 blocks = self._unsaved(
-                    tracked, group, held(useful, tables[group.number], self._pins.null_block)
+                    tracked, group, held(useful, tables[group.number], self._held_blocks.null_block)
                 )
                 # A block that is held is being saved for another request that begins alike.
-                shared = {at: self._homes[b] for at, b in blocks.items() if b in self._pins}
+                shared = {at: self._homes[b] for at, b in blocks.items() if b in self._held_blocks}
                 self._blocks_of(name).note_saved(group, shared)
                 if own := {at: block for at, block in blocks.items() if at not in shared}:
                     wanted.append((group, own))
@@ -139,7 +139,7 @@ class SavePlanner:
             for group in layers.groups:
                 if group.kind is not LayerKind.RECURRENT:
                     begun = layers.needed(group, end - end % self._block, end)
-                    blocks = held(begun, tables[group.number], self._pins.null_block)
+                    blocks = held(begun, tables[group.number], self._held_blocks.null_block)
                 elif group.number in offered:
                     blocks = {layers.needed(group, 0, end).names[-1]: offered[group.number]}
                 else:

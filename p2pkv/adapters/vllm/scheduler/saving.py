@@ -10,7 +10,7 @@ from itertools import count
 from typing import Generic, TypeVar
 
 from p2pkv.adapters.vllm.metadata import Transfer
-from p2pkv.adapters.vllm.scheduler.pins import BlockPins
+from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
 
 Note = TypeVar("Note")
 
@@ -18,8 +18,8 @@ Note = TypeVar("Note")
 class Saving(Generic[Note]):
     """A save's ``Note`` is given back once all workers have stored all of it."""
 
-    def __init__(self, pins: BlockPins) -> None:
-        self.pins = pins
+    def __init__(self, held_blocks: HeldBlocks) -> None:
+        self.held_blocks = held_blocks
         self._jobs: Iterator[int] = count(1)
         self._notes: dict[int, Note] = {}
         self._now: list[Transfer] = []
@@ -31,7 +31,7 @@ class Saving(Generic[Note]):
 
     def add(self, save: Transfer, note: Note) -> None:
         """Plans a save of whole blocks, which begins when this step has computed them."""
-        self.pins.take(save.job, save.blocks)
+        self.held_blocks.take(save.job, save.blocks)
         self._notes[save.job] = note
         self._now.append(save)
 
@@ -41,7 +41,7 @@ class Saving(Generic[Note]):
         vLLM moves recurrent states between blocks before and after it runs the model, and so partly
         after its call to save.
         """
-        self.pins.take(save.job, save.blocks, whole=False)
+        self.held_blocks.take(save.job, save.blocks, whole=False)
         self._later.append(save)
 
     def begin_step(self) -> None:
@@ -58,7 +58,7 @@ class Saving(Generic[Note]):
         """
         for job in failed:
             self._notes.pop(job, None)
-        done = [job for job, workers in saves.items() if self.pins.done(job, workers)]
+        done = [job for job, workers in saves.items() if self.held_blocks.done(job, workers)]
         return [self._notes.pop(job) for job in done if job in self._notes]
 
     def forget(self) -> None:
@@ -69,5 +69,5 @@ class Saving(Generic[Note]):
         """
         self._notes.clear()
         for save in (*self._now, *self._later):
-            self.pins.release(save.job)
+            self.held_blocks.release(save.job)
         self._now, self._later = [], []

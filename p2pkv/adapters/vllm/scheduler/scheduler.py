@@ -23,9 +23,9 @@ from p2pkv.adapters.vllm.layer_groups import LayerGroups
 from p2pkv.adapters.vllm.metadata import Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.request_blocks import RequestBlocks
+from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
 from p2pkv.adapters.vllm.scheduler.loads import LoadsUnderWay
 from p2pkv.adapters.vllm.scheduler.lookups import Found, Lookups, Question
-from p2pkv.adapters.vllm.scheduler.pins import BlockPins
 from p2pkv.adapters.vllm.scheduler.prefills import PrefillTimes
 from p2pkv.adapters.vllm.scheduler.save_planning import InStore, SavePlanner, TablesOf
 from p2pkv.adapters.vllm.scheduler.saving import Saving
@@ -81,7 +81,7 @@ class ConnectorScheduler:
         layers: LayerGroups,
         keys: Callable[[Fingerprint], SequenceKeys],
         fingerprint: Fingerprint,
-        pins: BlockPins,
+        held_blocks: HeldBlocks,
         names: BlockNames,
         pace: Pace,
         *,
@@ -114,8 +114,8 @@ class ConnectorScheduler:
         self._keys_of = keys
         self._keys = keys(fingerprint)
         self._names = names
-        self._pins = pins
-        self._saving: Saving[InStore] = Saving(pins)
+        self._held_blocks = held_blocks
+        self._saving: Saving[InStore] = Saving(held_blocks)
         self._tracked: dict[str, Tracked] = {}
         self._queued: dict[str, tuple[VllmRequest, int, int]] = {}
         """The requests that came since the last plan, with their hinted tokens and the time."""
@@ -152,7 +152,7 @@ class ConnectorScheduler:
         so.
         """
         self._saving.forget()
-        self._pins.release_all()
+        self._held_blocks.release_all()
 
     def cancel_loads(self) -> list[VllmRequest]:
         """Gives up the loads of all waiting requests, once the workers have ended what they began.
@@ -178,12 +178,12 @@ class ConnectorScheduler:
 
     @property
     def frees_blocks_soon(self) -> bool:
-        return self._pins.hold_alone
+        return self._held_blocks.hold_alone
 
     @property
     def busy(self) -> bool:
         """Returns True while saves are under way."""
-        return bool(self._pins)
+        return bool(self._held_blocks)
 
     @property
     def prefix(self) -> str:
@@ -342,7 +342,7 @@ class ConnectorScheduler:
         for group in layers.groups:
             every = layers.needed(group._replace(skipped=lambda tokens: 0), start, end)
             runs += self._blocks_of(request.request_id).runs(
-                group, chain, held(every, tables[group.number], self._pins.null_block)
+                group, chain, held(every, tables[group.number], self._held_blocks.null_block)
             )
         length = self._blocks(end - start)
         budget = self._budget_s(request, length) if self._recomputes else None

@@ -18,7 +18,7 @@ class BlockPool(Protocol):
     def free_blocks(self, ordered_blocks: Any) -> None: ...
 
 
-class BlockPins:
+class HeldBlocks:
     """Holds the blocks of each job until all ``workers`` are done with it.
 
     A slow store must not take the engine's memory. Holding a block costs nothing while its request
