@@ -38,7 +38,7 @@ GUARANTEED = 0.5
 FLOOD_TIMES = 10
 LOSS_MAX = 0.5
 """A flood may cost this many points of the hit rate."""
-METADATA_SHARE = 4
+METADATA_DIVISOR = 4
 """The metadata limit is the memory divided by this."""
 READER = Tenant(name="reader", prefix=prefix_of(1, b"aaaaa"), memory_min=GUARANTEED)
 FLOODER = Tenant(name="flooder", prefix=prefix_of(2, b"bbbbb"), memory_min=1 - GUARANTEED)
@@ -69,7 +69,9 @@ FLOODS = {
 def store_of(memory: int) -> Iterator[Store]:
     with (
         Arena.create(memory, prefault=True) as arena,
-        closing(Store(arena, bucket_count=1, metadata_limit_bytes=memory // METADATA_SHARE)) as kv,
+        closing(
+            Store(arena, bucket_count=1, metadata_limit_bytes=memory // METADATA_DIVISOR)
+        ) as kv,
     ):
         kv.open_bucket(0)
         kv.set_alone(0, 1)

@@ -105,7 +105,7 @@ MONITOR_STRETCH = 5
 class Node:
     """One node of a cluster. ``async with Node(config) as node:`` serves until the block ends.
 
-    The node contributes ``memory_limit_bytes`` of memory and serves its share of the buckets.
+    The node contributes ``memory_limit_bytes`` of memory and serves its part of the buckets.
     ``node.client()`` gives the program a client of the cluster. ``start`` may raise ConfigError,
     ClusterMismatch or AuthorityUnavailable.
     """

@@ -35,7 +35,7 @@ HASH_SCHEME = "xxh3_64/tag"
 """The name of the mapping from keys to buckets. A node that joins compares it with ``meta``."""
 
 OVER, UNDER = 0.02, 0.08
-"""The fractions by which a node may be over and under its share before copies are moved.
+"""The fractions by which a node may be over and under its part before copies are moved.
 
 A node with too many copies evicts early and becomes hot. One with too few only leaves some memory
 unused, and each missing copy is a move saved. So ``UNDER`` is the wider margin.
@@ -43,14 +43,14 @@ unused, and each missing copy is a move saved. So ``UNDER`` is the wider margin.
 
 CHOICES_MAX = 16
 """The most nodes that are compared at a time to place one copy."""
-_SHARE_MIN = 1e-9
+_PART_MIN = 1e-9
 
 G = TypeVar("G", bound=Hashable)
 
 Table = tuple[tuple[NodeId, ...], ...]
 """For each bucket, the nodes that should hold it, with the primary first."""
 Factors = Mapping[NodeId, tuple[float, float]]
-"""Two positive factors on each node's weight: for its share of the copies, and of primaries."""
+"""Two positive factors on each node's weight: for its part of the copies, and of primaries."""
 
 
 # -- keys ------------------------------------------------------------------------------------------
@@ -111,11 +111,11 @@ def plan(
 
     Copies stay where they are as long as that is legal: on a node that takes buckets, and spread
     over zones and hosts as evenly as their number allows. Missing copies go, in the order of
-    weighted rendezvous hashing (Schindelhauer and Schomaker 2005), to nodes below their share.
-    Then copies move until each node is near its share (``OVER``, ``UNDER``), if need be along a
+    weighted rendezvous hashing (Schindelhauer and Schomaker 2005), to nodes below their part.
+    Then copies move until each node is near its part (``OVER``, ``UNDER``), if need be along a
     chain of nodes; last, primaries are levelled in the same way among the holders of each bucket.
 
-    A share is the node's part of all copies by weight, as far as the spread allows: with two hosts
+    A node's part of all copies goes by its weight, as far as the spread allows: with two hosts
     and two copies each host has one copy of everything, whatever its weight.
 
     Equal input gives equal output. A bucket gets fewer copies if there are fewer nodes. Raises
@@ -187,9 +187,9 @@ class Placement:
         )
         yield from self._keep(_Spread(takers, min(replication_factor, len(takers))))
         if takers:
-            shares = self._spread.shares(self._weights, len(self.table))
-            yield from self._fill(shares)
-            yield from self._level_copies(shares)
+            parts = self._spread.parts(self._weights, len(self.table))
+            yield from self._fill(parts)
+            yield from self._level_copies(parts)
             yield from self._choose_primaries(to_lead)
         touched, self._touched = self._touched, set()
         return touched
@@ -220,19 +220,19 @@ class Placement:
         for node in self._weights:
             self._meet(node)
 
-    def _fill(self, shares: Mapping[NodeId, float]) -> Iterator[None]:
-        below = [node for node in self._weights if len(self.held[node]) < shares[node]]
+    def _fill(self, parts: Mapping[NodeId, float]) -> Iterator[None]:
+        below = [node for node in self._weights if len(self.held[node]) < parts[node]]
         for bucket in sorted(self._touched):
             led = bool(self.table[bucket])
             while len(self.table[bucket]) < self._spread.copies:
-                node = self._pick(bucket, below, shares)
+                node = self._pick(bucket, below, parts)
                 self.put(bucket, (*self.table[bucket], node), led=led)
-                if len(self.held[node]) == math.ceil(shares[node]):
+                if len(self.held[node]) == math.ceil(parts[node]):
                     below.remove(node)
             yield
 
-    def _pick(self, bucket: int, below: list[NodeId], shares: Mapping[NodeId, float]) -> NodeId:
-        """Returns the preferred legal node below its share, or else the least loaded legal one."""
+    def _pick(self, bucket: int, below: list[NodeId], parts: Mapping[NodeId, float]) -> NodeId:
+        """Returns the preferred legal node below its part, or else the least loaded legal one."""
         held, allows = self.table[bucket], self._spread.allows
         chance = xxh3_64_intdigest(bytes(len(held)), bucket)
         for attempt in range(math.ceil(len(below) / CHOICES_MAX)):
@@ -242,10 +242,10 @@ class Placement:
                     return node
         allowed = (node for node in self._weights if allows(held, node))
         return min(
-            allowed, key=lambda n: (len(self.held[n]) / shares[n], self._preference(bucket, n))
+            allowed, key=lambda n: (len(self.held[n]) / parts[n], self._preference(bucket, n))
         )
 
-    def _level_copies(self, shares: Mapping[NodeId, float]) -> Iterator[None]:
+    def _level_copies(self, parts: Mapping[NodeId, float]) -> Iterator[None]:
         def candidates(source: NodeId, target: NodeId) -> list[int]:
             return self._by_preference(self.held[source], target)
 
@@ -257,7 +257,7 @@ class Placement:
             led = source != held[0] and bucket not in self._leaderless
             self.put(bucket, tuple(target if n == source else n for n in held), led=led)
 
-        return _Level(self.held, shares, candidates, legal, move).run()
+        return _Level(self.held, parts, candidates, legal, move).run()
 
     def _choose_primaries(self, weights: Mapping[NodeId, float]) -> Iterator[None]:
         def candidates(source: NodeId, target: NodeId) -> list[int]:
@@ -267,13 +267,13 @@ class Placement:
             self.put(bucket, (target, *(n for n in self.table[bucket] if n != target)))
 
         caps = {node: len(buckets) for node, buckets in self.held.items()}
-        shares = _divide(len(self.table), weights, caps)
+        parts = _divide(len(self.table), weights, caps)
         for bucket in sorted(self._leaderless):
             held = self.table[bucket]
-            move(bucket, held[0], min(held, key=lambda n: ((len(self.led[n]) + 1) / shares[n], n)))
+            move(bucket, held[0], min(held, key=lambda n: ((len(self.led[n]) + 1) / parts[n], n)))
             yield
         self._leaderless.clear()
-        yield from _Level(self.led, shares, candidates, lambda *_: True, move).run()
+        yield from _Level(self.led, parts, candidates, lambda *_: True, move).run()
 
     def _by_preference(self, buckets: Iterable[int], node: NodeId) -> list[int]:
         """Returns the buckets in the order of the node's ``_preference``, with the best last."""
@@ -294,7 +294,7 @@ class _Spread:
     """Limits the copies of one bucket in each zone and on each host to as few as possible.
 
     The limits are those of nested groups, so a legal set of copies can always be completed, and
-    shares that respect them can always be met.
+    parts that respect them can always be met.
     """
 
     def __init__(self, specs: Mapping[NodeId, NodeSpec], copies: int) -> None:
@@ -332,7 +332,7 @@ class _Spread:
                 kept.append(node)
         return tuple(kept)
 
-    def shares(self, weights: Mapping[NodeId, float], bucket_count: int) -> dict[NodeId, float]:
+    def parts(self, weights: Mapping[NodeId, float], bucket_count: int) -> dict[NodeId, float]:
         """Returns how many copies each node should have, dividing by zone, host and weight."""
         hosts: dict[tuple[str, str], dict[NodeId, float]] = defaultdict(dict)
         for node, host in self.host.items():
@@ -344,11 +344,11 @@ class _Spread:
         zone_caps = {zone: capacity * bucket_count for zone, capacity in self.zone_capacity.items()}
         host_caps = {host: capacity * bucket_count for host, capacity in self.host_capacity.items()}
         node_caps = dict.fromkeys(weights, bucket_count)
-        shares: dict[NodeId, float] = {}
+        parts: dict[NodeId, float] = {}
         for zone, of_zone in _divide(bucket_count * self.copies, zone_weights, zone_caps).items():
             for host, of_host in _divide(of_zone, zones[zone], host_caps).items():
-                shares |= _divide(of_host, hosts[host], node_caps)
-        return shares
+                parts |= _divide(of_host, hosts[host], node_caps)
+        return parts
 
 
 def _smallest_limit(sizes: Sequence[int], copies: int) -> int:
@@ -363,20 +363,20 @@ def _divide(total: float, weights: Mapping[G, float], caps: Mapping[G, int]) -> 
     """Divides ``total`` by weight, with no part over its cap (water-filling) and none of 0.
 
     The caps must add up to at least ``total``. A key that would get too much gets its cap, and the
-    others share what is left.
+    others divide what is left.
     """
     parts = {}
     weight_left = math.fsum(weights.values())
     for key in sorted(weights, key=lambda key: caps[key] / weights[key]):
         part = min(caps[key], max(0.0, total) * weights[key] / weight_left)
-        parts[key] = max(part, _SHARE_MIN)
+        parts[key] = max(part, _PART_MIN)
         total -= part
         weight_left = max(weight_left - weights[key], 1e-300)
     return parts
 
 
 class _Level:
-    """Moves units (copies or primaries) between nodes until each is near its share.
+    """Moves units (copies or primaries) between nodes until each is near its part.
 
     The buckets that ``candidates(source, target)`` returns are tried from last to first. ``move``
     must update ``units``.
@@ -385,24 +385,24 @@ class _Level:
     def __init__(
         self,
         units: Mapping[NodeId, Set[int]],
-        shares: Mapping[NodeId, float],
+        parts: Mapping[NodeId, float],
         candidates: Callable[[NodeId, NodeId], list[int]],
         legal: Callable[[int, NodeId, NodeId], bool],
         move: Callable[[int, NodeId, NodeId], None],
     ) -> None:
         self.units = units
-        self.shares = shares
-        self.low = {node: math.floor(share * (1 - UNDER)) for node, share in shares.items()}
-        self.high = {node: math.ceil(share * (1 + OVER)) for node, share in shares.items()}
+        self.parts = parts
+        self.low = {node: math.floor(part * (1 - UNDER)) for node, part in parts.items()}
+        self.high = {node: math.ceil(part * (1 + OVER)) for node, part in parts.items()}
         self.candidates = candidates
         self.legal = legal
         self.move = move
         self.queues: dict[tuple[NodeId, NodeId], list[int]] = {}
-        self.by_load = sorted(map(self._load, shares))
+        self.by_load = sorted(map(self._load, parts))
 
     def run(self) -> Iterator[None]:
         """Relieves the node furthest out of bounds, until all are within or cannot be helped."""
-        worst = sorted((-out, node) for node in self.shares if (out := self._out(node)) > 0)
+        worst = sorted((-out, node) for node in self.parts if (out := self._out(node)) > 0)
         while worst:
             was, node = worst.pop(0)
             if self._out(node) == -was and not (yield from self._relieve(node)):
@@ -415,7 +415,7 @@ class _Level:
         return max(count - self.high[node], self.low[node] - count)
 
     def _load(self, node: NodeId) -> tuple[float, NodeId]:
-        return len(self.units[node]) / self.shares[node], node
+        return len(self.units[node]) / self.parts[node], node
 
     def _relieve(self, node: NodeId) -> Generator[None, None, bool]:
         """Moves one unit away from a node that is over, or to one that is under.

@@ -232,13 +232,13 @@ def _stretches(places: Sequence[TensorPlace]) -> list[list[int]]:
 
     Threads that take turns with the tensors of a file defeat the kernel's reading ahead.
     """
-    share = sum(place.size for place in places) // THREADS + 1
+    per_thread = sum(place.size for place in places) // THREADS + 1
     stretches: list[list[int]] = [[] for _ in range(THREADS)]
     before = 0
     for number in sorted(
         range(len(places)), key=lambda n: (places[n].stream.fileno(), places[n].offset)
     ):
-        stretches[before // share].append(number)
+        stretches[before // per_thread].append(number)
         before += places[number].size
     return stretches
 

@@ -36,9 +36,9 @@ def quota(sizes: Iterable[int], budget: int) -> int:
     ascending = sorted(sizes)
     left = budget
     for done, size in enumerate(ascending):
-        share = left // (len(ascending) - done)
-        if size > share:
-            return max(share, PIECE_BYTES_MIN)
+        part = left // (len(ascending) - done)
+        if size > part:
+            return max(part, PIECE_BYTES_MIN)
         left -= size
     return budget
 

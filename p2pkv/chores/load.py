@@ -117,7 +117,7 @@ class LoadReporter:
         }
 
     def ratio(self, now: int) -> float:
-        """Returns the share of its network or threads that the node has used lately."""
+        """Returns the fraction of its network or threads that the node has used lately."""
         if now - self._at_ns >= RENEW_NS:
             self._measure(now)
         return self._meter.load

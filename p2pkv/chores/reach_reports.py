@@ -116,4 +116,4 @@ class ReachReports:
             )
         else:
             why = "a client has reached it" if self._used else "no client misses it any more"
-            log.info("this node takes its share of buckets again: %s", why)
+            log.info("this node takes its part of buckets again: %s", why)

@@ -52,8 +52,8 @@ def forget(
         raise Failure(
             f"node {node!r} was never registered in cluster {config.cluster!r}, only {known}", MISS
         )
-    share = survey.shares(view).get(NodeId(node))
-    owned = share.owned if share else 0
+    part = survey.ring_parts(view).get(NodeId(node))
+    owned = part.owned if part else 0
     if not yes:
         say(_FORGET.format(node=node, cluster=config.cluster, owned=owned))
         if node in view.nodes:

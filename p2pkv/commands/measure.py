@@ -39,7 +39,7 @@ WARM_UPS = 5
 PROBE_NS = ANSWER_NS + clock.SECOND_NS
 """A measurement waits this long for the probe that shows whether RDMA works."""
 SLOWER = 0.9
-"""RDMA counts as slower than TCP below this share of its rate."""
+"""RDMA counts as slower than TCP below this fraction of its rate."""
 NO_RDMA = "both sides have RDMA, but it does not work between them: "
 UNTRUSTED = "the tenant is not trusted"
 PATHS = ("auto", "tcp", "ucx")
@@ -123,8 +123,8 @@ def _keys_of_each(kv: Client) -> dict[Member, list[str]]:
 
 def _measured(kv: Client, wanted: str, node: NodeStats, keys: Sequence[str]) -> PathMeasurement:
     memory_bytes = node.figures.get("memory_max_bytes", node.figures["memory_limit_bytes"])
-    share_bytes = int(memory_bytes) // 8 // len(keys)
-    value = secrets.token_bytes(min(VALUE_BYTES, share_bytes))
+    bytes_per_key = int(memory_bytes) // 8 // len(keys)
+    value = secrets.token_bytes(min(VALUE_BYTES, bytes_per_key))
     values = dict.fromkeys(keys, value)
     total = len(keys) * len(value)
     pool = memoryview(bytearray(total))

@@ -44,12 +44,12 @@ def show(
         {
             "node": node,
             "registered": node in view.nodes,
-            "owned": share.owned,
-            "assigned": share.assigned,
-            "arriving": share.arriving,
-            "leaving": share.leaving,
+            "owned": part.owned,
+            "assigned": part.assigned,
+            "arriving": part.arriving,
+            "leaving": part.leaving,
         }
-        for node, share in survey.shares(view).items()
+        for node, part in survey.ring_parts(view).items()
     ]
     records = _records(view) if buckets else []
     if as_json:

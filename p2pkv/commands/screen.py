@@ -16,7 +16,7 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from p2pkv.commands.tables import FittedTable
-from p2pkv.monitoring.formatting import local_share_in_words, printable, size
+from p2pkv.monitoring.formatting import local_fraction_in_words, printable, size
 from p2pkv.monitoring.overview import Overview, disk_in_words
 from p2pkv.monitoring.reports import EngineUsage
 
@@ -67,7 +67,7 @@ def _totals(shown: Overview) -> Iterator[str]:
     if shown["savings"]:
         yield f"engines  {shown['savings']}"
     if shown["local_share"] is not None:
-        yield f"local    {local_share_in_words(shown['local_share'])}"
+        yield f"local    {local_fraction_in_words(shown['local_share'])}"
     yield f"gets     {rates['hits'] + rates['misses']:,.0f}/s, {size(rates['get_bytes'])}/s"
     yield f"puts     {rates['puts']:,.0f}/s, {size(rates['put_bytes'])}/s"
     yield (

@@ -121,7 +121,7 @@ _OPTIONAL = ("etcd contact", "misses", "hits", "endpoint", "seen as", "objects",
 
 
 def _print_status(report: dict[str, Any]) -> None:
-    from p2pkv.monitoring.formatting import local_share_in_words
+    from p2pkv.monitoring.formatting import local_fraction_in_words
     from p2pkv.monitoring.overview import disk_in_words
 
     buckets = report["buckets"]
@@ -156,7 +156,7 @@ def _print_status(report: dict[str, Any]) -> None:
     if report["savings"]:
         print(f"engines: {report['savings']}")
     if report["local_share"] is not None:
-        print(f"local: {local_share_in_words(report['local_share'])}")
+        print(f"local: {local_fraction_in_words(report['local_share'])}")
     if report["balance"]:
         print(report["balance"])
     if report["moves"]["left_s"]:

@@ -200,7 +200,7 @@ async def _once(config: ClientConfig, how: Callable[[ClusterObserver], Awaitable
         return await how(observer)
 
 
-class RingShare(msgspec.Struct):
+class RingPart(msgspec.Struct):
     """Counts one node's part of the ring, in buckets."""
 
     owned: int = 0
@@ -210,14 +210,14 @@ class RingShare(msgspec.Struct):
     leaving: int = 0
 
 
-def shares(view: View) -> dict[NodeId, RingShare]:
+def ring_parts(view: View) -> dict[NodeId, RingPart]:
     """Returns each node's part of the ring, including nodes that are gone but still own buckets."""
-    result = {node: RingShare() for node in sorted(view.nodes)}
+    result = {node: RingPart() for node in sorted(view.nodes)}
     for versioned in view.buckets.values():
         record = versioned.record
-        owner = result.setdefault(record.primary.node, RingShare())
+        owner = result.setdefault(record.primary.node, RingPart())
         owner.owned += 1
-        target = result.setdefault(record.assigned[0], RingShare()) if record.assigned else None
+        target = result.setdefault(record.assigned[0], RingPart()) if record.assigned else None
         if target is not None:
             target.assigned += 1
         if target is not None and target is not owner:

@@ -53,8 +53,8 @@ BLOCKS_MAX: Final = 1 << 28
 """The live bitmap of a new disk has bits for at most this many blocks."""
 ENTRIES_MAX: Final = 1 << 32
 """The links of the index can name this many blocks, which limits how far a disk can grow."""
-INDEX_SHARE: Final = 1024
-"""By default the index may take 1/INDEX_SHARE of the disk's limit in memory."""
+INDEX_DIVISOR: Final = 1024
+"""By default the index may take 1/INDEX_DIVISOR of the disk's limit in memory."""
 INDEX_MIN: Final = 128 << 20
 """By default the index may take this many bytes even if the disk is small."""
 
@@ -133,7 +133,7 @@ def open_disk(
     arguments. ``guarantees`` has by slot the fraction of a lowered limit that a tenant keeps.
     """
     per_day = min(math.ceil(writes_per_day * limit_bytes), 1 << 63)
-    index_bytes = index_limit_bytes or max(limit_bytes // INDEX_SHARE, INDEX_MIN)
+    index_bytes = index_limit_bytes or max(limit_bytes // INDEX_DIVISOR, INDEX_MIN)
     shape = shape_for(limit_bytes, len(paths), buckets)
     identity = DiskIdentity(FIRST_FORMAT, cluster, node_id, secrets.token_hex(8), shape)
     with _locked(paths, create=True) as (folders, held):
@@ -511,10 +511,10 @@ def _open_segments(folder: Path, size: int, held: ExitStack) -> int:
 def _warn_of_small_drives(identity: DiskIdentity, folders: list[Path]) -> None:
     devices = Counter(p % DEVICES_MAX for p in reshaping.places_of(identity.shape, identity.places))
     for device, folder in enumerate(folders):
-        share = devices[device] * identity.shape.segment_bytes
-        if share > (space := shutil.disk_usage(folder).free + taken_bytes([folder])):
+        needed = devices[device] * identity.shape.segment_bytes
+        if needed > (space := shutil.disk_usage(folder).free + taken_bytes([folder])):
             message = "%s has space for %d of its %d bytes, so the tier holds less than disk_limit"
-            log.warning(message, folder, space, share)
+            log.warning(message, folder, space, needed)
 
 
 def _open_witness(identity: DiskIdentity, held: ExitStack) -> int:

@@ -12,7 +12,7 @@ from typing import Final
 
 from p2pkv.host.cgroups import groups_of
 
-KEPT_SHARE: Final = 16
+KEPT_DIVISOR: Final = 16
 """One part in this many of each limit is left free for the processes' other needs."""
 KEPT_MAX: Final = 256 << 20
 """The part that is left free is at most this large."""
@@ -58,4 +58,4 @@ def _read_counters(file: Path) -> dict[str, int]:
 
 
 def _without_kept(limit: int, left: int) -> int:
-    return max(0, left - min(KEPT_MAX, limit // KEPT_SHARE))
+    return max(0, left - min(KEPT_MAX, limit // KEPT_DIVISOR))

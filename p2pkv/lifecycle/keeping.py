@@ -35,9 +35,9 @@ from p2pkv.transport.shared_memory import host_facts
 
 log = logging.getLogger("p2pkv.node")
 
-LENT_SHARE_MAX: Final = 2
+LENT_DIVISOR: Final = 2
 """Memory is not adopted if clients may still access more than one part in this many."""
-CUT_SHARE_MAX: Final = 16
+CUT_DIVISOR: Final = 16
 """The memory ends before a lent part at its limit, if that costs at most one part in this many."""
 MOVE_BYTES: Final = 8 << 20
 """A removed file is moved in steps of this size, which is all the memory that it needs twice."""
@@ -162,12 +162,12 @@ class Keeping:
 
     def _check_lent(self, lent: LentMemory, fd: int, size: int) -> None:
         limit, lengths = self._config.memory_limit_bytes, [n for _, n in lent.within(0, size)]
-        if limit - size > limit // CUT_SHARE_MAX or any(n % GRANULE for n in lengths):
+        if limit - size > limit // CUT_DIVISOR or any(n % GRANULE for n in lengths):
             raise Unusable("clients still access a part of it that the new memory limit needs")
         inside = sum(lengths)
         for_good = (part for part, boots in lent.boots.items() if FOR_GOOD in boots)
         behind = sum(pages.backed(fd, *part) for part in for_good if part[0] >= size)
-        if inside + behind > size // LENT_SHARE_MAX:
+        if inside + behind > size // LENT_DIVISOR:
             raise Unusable(f"clients may still access {inside + behind} bytes of it")
 
     def _free(self, why: Exception) -> None:

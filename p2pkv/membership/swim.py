@@ -52,7 +52,7 @@ from p2pkv.types import Member
 
 RECONNECT_PROBES = 5
 """The number of probe intervals between two pings to members that are taken for dead."""
-NACK_SHARE = 0.8
+NACK_FRACTION = 0.8
 """The part of the probe timeout after which a helper says that the target does not answer."""
 AWAY_WORSE_MAX = 2
 SCALE_FROM = 32
@@ -363,7 +363,7 @@ class Swim:
         target = self._roster.find(request.target)
         if target is None:
             return
-        ends_ns = now + round(NACK_SHARE * self._timeout_ns)
+        ends_ns = now + round(NACK_FRACTION * self._timeout_ns)
         seq = self._probing.relay(Relay(asker.member, request.seq, ends_ns))
         if seq is not None:
             self._send(target, Ping(*self._header(target), seq, target.member))

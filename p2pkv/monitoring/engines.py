@@ -70,8 +70,8 @@ def savings(engines: Sequence[EngineUsage]) -> str:
     return savings_in_words(totals) if totals["loaded_tokens"] else ""
 
 
-def local_share(engines: Sequence[EngineUsage]) -> float | None:
-    """Returns the share of the loaded bytes that came from a node on the loading engine's host.
+def local_fraction(engines: Sequence[EngineUsage]) -> float | None:
+    """Returns the fraction of the loaded bytes that came from a node on the loading engine's host.
 
     Returns None if no engine has reported loaded bytes, which older versions do not count.
     """

@@ -26,7 +26,7 @@ LEVELS = ERROR, WARNING, NOTE = "error", "warning", "note"
 """An error means that requests fail. A warning means that they are at risk, or slower than they
 need be. A note is only for information."""
 NEARLY_FULL = 0.9
-MISSING_SHARE = 0.25
+MISSING_FRACTION = 0.25
 """It is a warning if backups lack more than this fraction of all values in memory. Some missing
 copies are normal, because each node evicts unread values at its own pace. The alert
 P2pkvCopiesMissing uses the same number."""
@@ -320,7 +320,7 @@ def _values(seen: Observation) -> Findings:
         yield Finding(WARNING, "copies", message, remedy)
     elif missing:
         message = f"{counted(found or missing, 'value lacks', 'values lack')} a copy on a backup"
-        if found > MISSING_SHARE * objects:
+        if found > MISSING_FRACTION * objects:
             yield Finding(WARNING, "copies", message, remedy)
         else:
             yield Finding(NOTE, "copies", message, "each is sent again when it is read")

@@ -36,8 +36,8 @@ def savings_in_words(counts: Mapping[str, int]) -> str:
     return f"{tokens}, which {'saved' if net >= 0 else 'cost'} about {time} after lookups and loads"
 
 
-def local_share_in_words(share: float) -> str:
-    return f"{share:.1%} of the bytes that engines loaded came from their own host"
+def local_fraction_in_words(fraction: float) -> str:
+    return f"{fraction:.1%} of the bytes that engines loaded came from their own host"
 
 
 def listed(things: Iterable[object]) -> str:

@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from p2pkv.monitoring.engines import local_share, savings
+from p2pkv.monitoring.engines import local_fraction, savings
 from p2pkv.monitoring.findings import NOTE, findings
 from p2pkv.monitoring.formatting import OTHER_KEY, counted, duration, size
 from p2pkv.monitoring.observation import Observation, node_of, unsettled
@@ -56,7 +56,7 @@ def overview(seen: Observation) -> Overview:
         "rates": {name: sum(said.report.rates.get(name, 0) for said in answers) for name in RATES},
         "engines": seen.engines,
         "savings": savings(seen.engines),
-        "local_share": local_share(seen.engines),
+        "local_share": local_fraction(seen.engines),
         "sizing": sizing(seen),
         "events": _events(seen),
         **({"tenants": tenants} if tenants else {}),

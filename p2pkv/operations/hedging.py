@@ -19,7 +19,7 @@ from typing import NamedTuple
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
 from p2pkv.protocol.requests import Peer
 
-EXTRA_SHARE = 0.02
+EXTRA_FRACTION = 0.02
 """Hedges and bypasses may add this many requests for each request that is needed."""
 CREDIT_MAX = 64
 
@@ -108,7 +108,7 @@ class Hedging:
         self._unwatched = self._watched_ns = self._wary_until_ns = 0
 
     def asked(self, requests: int) -> None:
-        self.credit = min(self.credit + EXTRA_SHARE * requests, CREDIT_MAX)
+        self.credit = min(self.credit + EXTRA_FRACTION * requests, CREDIT_MAX)
         self.delay_ns = max(int(self.delay_ns * 0.5 ** (requests / DELAY_HALF_LIFE)), DELAY_MIN_NS)
 
     def overdue(self, peer: Peer, silence_ns: int, now: int) -> None:

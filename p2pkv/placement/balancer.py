@@ -32,7 +32,7 @@ TARGETS_TRIED = 4
 MOVE_BYTES = 1 << 20
 """The cost of a move in addition to its bytes."""
 FACTOR_MAX = 4
-"""A node's share stays within this factor, either way, of the one that its weight gives it."""
+"""A node's part stays within this factor, either way, of the one that its weight gives it."""
 BUCKETS_PER_NODE = 64
 """With fewer buckets per node, each is too large a part of the load for it to be evened out."""
 
@@ -40,7 +40,7 @@ _Times = Annotated[float, Meta(ge=0.01, le=100)]
 
 
 class Factor(NamedTuple):
-    """The factors by which moves have multiplied a node's share. A new weight resets them."""
+    """The factors by which moves have multiplied a node's part. A new weight resets them."""
 
     weight: float
     copies: _Times = 1
@@ -84,7 +84,7 @@ class Balancer:
         then on. A node of an earlier version does not, and gets no more buckets.
         """
 
-    def shares(self, view: View) -> dict[NodeId, tuple[float, float]]:
+    def factors_for(self, view: View) -> dict[NodeId, tuple[float, float]]:
         """Returns the factors for ``Planner.step``, whose next plan would otherwise undo moves."""
         weights = {node: view.restarts[node].weight for node in view.restarting}
         weights |= {node: record.weight for node, record in view.nodes.items()}
@@ -101,7 +101,7 @@ class Balancer:
             self._over = [Counter() for _ in GOALS]
             return 0
         if at_rest := planner.at_rest:
-            self.factors = {node: self.factors[node] for node in self.shares(view)}
+            self.factors = {node: self.factors[node] for node in self.factors_for(view)}
         self._tried &= view.nodes.keys() - reports.keys()
         nodes = self._nodes(planner, view, reports)
         means = [_mean(nodes, TRAFFIC, LOAD_MIN), _mean(nodes, MEMORY, 1 / YOUNG_S)]

@@ -1,6 +1,6 @@
 """Decides when a node that other nodes reach, but clients do not, gives its buckets back. Pure.
 
-Clients call no node that owns nothing, so a node that joins gets its share on trust. A client that
+Clients call no node that owns nothing, so a node that joins gets its part on trust. A client that
 cannot connect to it then tells a node that it does reach (UNREACHED), which passes that on.
 
 **The rule.** A node is *hidden* while a client has lately said so, and no client has ever asked it
@@ -19,10 +19,10 @@ from p2pkv.types import NodeId
 
 REPORT_LASTS_NS = 300 * SECOND_NS
 """How long a client's report counts. It is long because few calls go to the remaining bucket, and
-each new attempt moves a whole share of buckets.
+each new attempt moves a whole part of buckets.
 """
 BUCKETS_KEPT = 1.5
-"""The share of a hidden node, in buckets. The planner never rounds this one down to 0."""
+"""The part of a hidden node, in buckets. The planner never rounds this one down to 0."""
 
 
 def is_hidden(reported_ns: int | None, now: int, *, used: bool) -> bool:

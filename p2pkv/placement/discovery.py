@@ -22,7 +22,7 @@ from p2pkv.settings import config_sources
 LOOP_DESCRIPTORS = 3
 NAMES_MAX = 10
 """The most cluster names that a message lists."""
-ETCD_SHARE = 0.9
+ETCD_FRACTION = 0.9
 """The part of a search's time that etcd's client gets. It gives up first, as it knows why."""
 
 _START = "start one with `p2pkv node`"
@@ -114,7 +114,7 @@ async def _ask(etcd: EtcdConfig, origin: str, cluster: str, deadline_ns: int) ->
 
     left_s = seconds_until(deadline_ns)
     each_once_s = etcd.attempt_timeout_s * (len(etcd.endpoints) + 1)
-    total_s = min(etcd.total_timeout_s, each_once_s, left_s * ETCD_SHARE)
+    total_s = min(etcd.total_timeout_s, each_once_s, left_s * ETCD_FRACTION)
     etcd = msgspec.structs.replace(etcd, total_timeout_s=total_s)
     view = await asyncio.wait_for(authority.discover_nodes(etcd, cluster), left_s)
     found = [record.control[0] for record in view.nodes.values() if record.control]

@@ -137,9 +137,9 @@ class ElectedPlanner:
             return []
         now = clock.monotonic()
         lost = self._fencing.lost(now, self._planner.holders)
-        shares = self._balancer.shares(view) if self._balancer else None
+        factors = self._balancer.factors_for(view) if self._balancer else None
         untried = self._link_monitor.untried
-        return self._planner.step(view, registered(view), lost, now, untried, shares)
+        return self._planner.step(view, registered(view), lost, now, untried, factors)
 
     def _is_as_created(self, view: View) -> bool:
         """Returns True if ``meta`` is unchanged. It is written once, and plans depend on it."""

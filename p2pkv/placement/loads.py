@@ -28,7 +28,7 @@ TRAFFIC_ROUNDS, MEMORY_ROUNDS = 4, 12
 DISTURBED = 0.05
 """The weight of a speed sample taken while buckets are copied, which also busies the threads."""
 PLACED_MAX = 0.5
-"""A node offers no bucket if the writers of over this share of its values have chosen it. They
+"""A node offers no bucket if the writers of over this fraction of its values have chosen it. They
 would choose its remaining buckets, and a move would only take their blocks off their host."""
 
 Amount = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]

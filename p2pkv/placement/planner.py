@@ -164,7 +164,7 @@ class Planner:
         lost: Collection[Member],
         now: int,
         untried: Set[NodeId] = frozenset(),
-        shares: Factors | None = None,
+        factors: Factors | None = None,
     ) -> list[BucketChange]:
         """Returns the changes to propose now, each guarded by its bucket's revision in ``view``.
 
@@ -172,7 +172,7 @@ class Planner:
         up (``Fencing.lost``). Call it when one of the three has changed, and at least once per
         ``settle_s`` while ``pending``. A proposal that is not in ``view`` yet is made again.
         ``untried`` nodes get nothing yet, since nobody knows whether they can be reached.
-        ``shares`` multiply the weights if a plan is made, but never cause one.
+        ``factors`` multiply the weights if a plan is made, but never cause one.
         """
         self.busy = self.at_rest = False
         self.provisional.follow(view, now)
@@ -185,7 +185,7 @@ class Planner:
         members = {m.node: m for m in registered(view) & present}
         expected = self._expected_back(view, members, now) - restarting.keys()
         if not expected and self._is_plan_due(view, inputs := _inputs(view, members), now):
-            self._planning = self._replan(view, inputs, shares or {})
+            self._planning = self._replan(view, inputs, factors or {})
             if not self._finishes(self._planning):
                 return []
         self.rounds += 1
@@ -284,7 +284,7 @@ class Planner:
         rush = now - self._joined_ns < self._settle_ns * min(RUSH, joined // RUSH)
         return now - self._changed_ns >= self._settle_ns * (RUSH_SETTLES_MAX if rush else 1)
 
-    def _replan(self, view: View, inputs: _Inputs, shares: Factors) -> Iterator[None]:
+    def _replan(self, view: View, inputs: _Inputs, factors: Factors) -> Iterator[None]:
         """Plans anew from the assigned nodes, and forgets planned moves that have not begun."""
         self._overtaken = False
         stale: Iterable[int] = self.astray | self.missing
@@ -294,7 +294,7 @@ class Planner:
             found = view.buckets.get(BucketId(bucket))
             self.placement.put(bucket, found.record.assigned if found else ())
             yield
-        planning = self.placement.replan(inputs.nodes, inputs.replication_factor, shares)
+        planning = self.placement.replan(inputs.nodes, inputs.replication_factor, factors)
         for bucket in (yield from planning):
             self._compare(view, bucket)
             yield

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 from p2pkv.protocol.requests import Found, Nowhere
 from p2pkv.settings.config_syntax import is_host_name
 
-RESOLVING_SHARE = 0.5
+RESOLVING_FRACTION = 0.5
 """The part of a search's time that names may take. The rest is for asking the nodes."""
 
 Lookup = Future[Found]
@@ -26,7 +26,7 @@ so searches share it: a silent name server then costs one thread for each name."
 def resolve_blocking(seeds: Sequence[str], timeout_s: float) -> Found:
     """Returns the endpoints of the seeds, or why there is none."""
     lookups = {seed: _look_up(seed) for seed in seeds}
-    wait(lookups.values(), timeout_s * RESOLVING_SHARE)
+    wait(lookups.values(), timeout_s * RESOLVING_FRACTION)
     return _take(lookups)
 
 
@@ -34,7 +34,7 @@ async def resolve(seeds: Sequence[str], timeout_s: float) -> Found:
     """Does what ``resolve_blocking`` does, without blocking the event loop."""
     lookups = {seed: _look_up(seed) for seed in seeds}
     if pending := [asyncio.wrap_future(one) for one in lookups.values() if not one.done()]:
-        await asyncio.wait(pending, timeout=timeout_s * RESOLVING_SHARE)
+        await asyncio.wait(pending, timeout=timeout_s * RESOLVING_FRACTION)
     return _take(lookups)
 
 

@@ -61,7 +61,7 @@ RESEND_KEYS = 256
 RESEND_BYTES = 16 << 20
 """The most bytes that are written again at once. The last value may exceed the limit."""
 FETCH_KEYS = 64
-SPARE_SHARE = 32
+SPARE_DIVISOR = 32
 """One part in this many of the arena is kept for clients' writes, and is not used for repairs."""
 
 
@@ -486,10 +486,12 @@ class AntiEntropy:
     def _free_space(self) -> tuple[int, int]:
         """Returns how many bytes fit without an eviction, and the largest free extent's size."""
         store, space = self._store, self._store.stats()
-        spare = store.metadata_limit_bytes // SPARE_SHARE + RESEND_KEYS * METADATA_BYTES
+        spare = store.metadata_limit_bytes // SPARE_DIVISOR + RESEND_KEYS * METADATA_BYTES
         if space.metadata_bytes + spare > store.metadata_limit_bytes:
             return 0, 0
-        return max(0, space.free_bytes - space.size_bytes // SPARE_SHARE), space.largest_free_bytes
+        return max(
+            0, space.free_bytes - space.size_bytes // SPARE_DIVISOR
+        ), space.largest_free_bytes
 
     def _tenant_rooms(self) -> dict[int, int]:
         """Returns by slot how many bytes fit into each tenant's greatest share, if it has one."""
@@ -497,9 +499,9 @@ class AntiEntropy:
         rooms = dict.fromkeys(slots, 0)
         for slot, account in zip(slots, self._store.accounts(slots), strict=True):
             most, keys_most = account.memory_max_bytes, account.metadata_max_bytes
-            spare = keys_most // SPARE_SHARE + RESEND_KEYS * METADATA_BYTES
+            spare = keys_most // SPARE_DIVISOR + RESEND_KEYS * METADATA_BYTES
             if account.metadata_bytes + spare <= keys_most:
-                rooms[slot] = max(0, most - most // SPARE_SHARE - account.memory_bytes)
+                rooms[slot] = max(0, most - most // SPARE_DIVISOR - account.memory_bytes)
         return rooms
 
     def on_fetch(self, body: wire.Fetch, now: int) -> Response:

@@ -22,7 +22,7 @@ from typing import Final
 from p2pkv.store.objects import Object
 from p2pkv.store.store import Store
 
-SHARE_MAX: Final = 8
+ARENA_DIVISOR: Final = 8
 """The quarantine holds at most one part in this many of the arena, give or take a batch."""
 TICK_MAX_NS: Final = 200_000_000
 """The most time that one call of ``reap`` counts, so that a pause of the node does not."""
@@ -45,7 +45,7 @@ class Quarantine:
 
     @property
     def full(self) -> bool:
-        return self.held_bytes > self._store.stats().size_bytes // SHARE_MAX
+        return self.held_bytes > self._store.stats().size_bytes // ARENA_DIVISOR
 
     def add(self, items: Sequence[Object], proven: bool) -> None:
         """Takes over the references to these objects.
@@ -77,4 +77,4 @@ class Quarantine:
         return freed
 
 
-__all__ = ["SHARE_MAX", "TICK_MAX_NS", "Quarantine"]
+__all__ = ["ARENA_DIVISOR", "TICK_MAX_NS", "Quarantine"]

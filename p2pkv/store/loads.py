@@ -19,8 +19,8 @@ LOADS_MAX: Final = 256
 """At most this many loads are under way, so that their addresses fit into the smallest pipe."""
 WAITING_MAX: Final = 4096
 """At most this many requests wait for their load to begin, and as many prefetches."""
-SHARE: Final = 8
-"""One load takes at most 1/SHARE of the memory, and none begins while twice that is loading."""
+LOAD_DIVISOR: Final = 8
+"""One load takes at most 1/LOAD_DIVISOR of the memory, and none begins while twice that is loading."""
 LOAD_BYTES_MAX: Final = 256 << 20
 """One load takes at most this many bytes, unless a single block is larger."""
 LOADING_BYTES_MAX: Final = 1 << 30
@@ -63,7 +63,7 @@ class Loads:
         self.fd, self._done = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         self._call = call
         self._disk = disk
-        self._share = memory_bytes // SHARE
+        self._bytes_per_load = memory_bytes // LOAD_DIVISOR
         self._waiting: dict[Then, _LoadRequest] = {}
         self._prefetches: deque[_LoadRequest] = deque()
         self._loads: dict[int, _Load] = {}
@@ -96,7 +96,7 @@ class Loads:
         if then and len(self._waiting) >= WAITING_MAX:
             then([])
             return
-        request, capacity = _LoadRequest({}, then), min(self._share, LOAD_BYTES_MAX)
+        request, capacity = _LoadRequest({}, then), min(self._bytes_per_load, LOAD_BYTES_MAX)
         for place, size in sizes.items():
             capacity -= (extent := extent_bytes(size))
             if capacity < 0 and request.sizes:
@@ -107,7 +107,9 @@ class Loads:
         elif then:
             self._waiting[then] = request
             self._waiting_bytes += request.size
-        elif self._prefetch_bytes < 2 * self._share and len(self._prefetches) < WAITING_MAX:
+        elif (
+            self._prefetch_bytes < 2 * self._bytes_per_load and len(self._prefetches) < WAITING_MAX
+        ):
             # The limit keeps prefetched blocks from evicting each other.
             self._prefetches.append(request)
             self._prefetch_bytes += request.size
@@ -122,7 +124,7 @@ class Loads:
             self._waiting_bytes -= request.size
 
     def _begin_waiting(self, now: int) -> None:
-        most = min(2 * self._share, LOADING_BYTES_MAX)
+        most = min(2 * self._bytes_per_load, LOADING_BYTES_MAX)
         while self._loading_bytes < most and len(self._loads) < LOADS_MAX:
             if self._waiting:
                 request = self._waiting.pop(next(iter(self._waiting)))

@@ -24,8 +24,8 @@ log = logging.getLogger(__name__)
 STEP_BYTES: Final = 4 << 20
 """Pages are allocated in steps of this size. A caller that waits for memory waits for at least one
 step, which takes a few milliseconds."""
-AHEAD_SHARE: Final = 4
-"""The thread stays ahead of use by 1/AHEAD_SHARE of the memory."""
+AHEAD_DIVISOR: Final = 4
+"""The thread stays ahead of use by 1/AHEAD_DIVISOR of the memory."""
 AHEAD_MAX: Final = 256 << 20
 """The thread stays ahead of use by at most this many bytes."""
 SOON_BYTES: Final = 64 << 20
@@ -67,7 +67,7 @@ class PageReserve:
         self._fd = fd
         self._address = address
         self._huge_pages = huge_pages
-        self._ahead = min(AHEAD_MAX, max(STEP_BYTES, size // AHEAD_SHARE))
+        self._ahead = min(AHEAD_MAX, max(STEP_BYTES, size // AHEAD_DIVISOR))
         self._mapped = 0
         """This many bytes are also mapped. This process writes there without page faults, and the
         memory shows as its own."""

@@ -311,7 +311,7 @@ class Cluster:
     def add_node(
         self, name: str = "", *, wait: bool = True, prefix: Sequence[str] = (), **changes: Any
     ) -> NodeProcess:
-        """Starts one more node, and by default waits until it has its share of the buckets.
+        """Starts one more node, and by default waits until it has its part of the buckets.
 
         ``prefix`` stands before its command, e.g. to run it in another network namespace.
         """
@@ -433,7 +433,7 @@ class Cluster:
     def wait_settled(
         self, names: Iterable[str] | None = None, timeout_s: float = TIMEOUT_S
     ) -> View:
-        """Waits until every bucket has a primary, all ``names`` have their share, and nothing
+        """Waits until every bucket has a primary, all ``names`` have their part, and nothing
         moves.
 
         ``names`` are those that are to own buckets; default: all running nodes. Nodes of this
@@ -518,8 +518,8 @@ def unsettled(view: View, names: Iterable[str]) -> str:
     records = [v.record for v in view.buckets.values()]
     moving = sum(r.primary not in there or r.assigned[0] != r.primary.node for r in records)
     counts = Counter(r.primary.node for r in records)
-    share = view.meta.bucket_count / max(1, len(wanted))
-    short = any(counts[NodeId(n)] < int(0.8 * share) for n in wanted)
+    part = view.meta.bucket_count / max(1, len(wanted))
+    short = any(counts[NodeId(n)] < int(0.8 * part) for n in wanted)
     if moving or short or counts.keys() - wanted:
         return f"{moving} buckets are to move; owners: {dict(counts)}; wanted: {sorted(wanted)}"
     return ""

@@ -32,7 +32,7 @@ def inject(this: Round) -> None:
     """Lets the links fail, heals them, and restarts the node that was ended meanwhile."""
     hosts = this.scene.target
     assert isinstance(hosts, OwnCluster), "other targets refuse these faults"
-    # A witness would reach the hidden node, which then rightly keeps its share.
+    # A witness would reach the hidden node, which then rightly keeps its part.
     with nullcontext() if this.fault.kind is FaultKind.JOIN_HIDDEN else _witness(this, hosts):
         try:
             _ACTS[this.fault.kind](this, hosts)
@@ -141,15 +141,15 @@ def _join_isolated(this: Round, hosts: OwnCluster) -> None:
 def _join_hidden(this: Round, hosts: OwnCluster) -> None:
     observer = this.scene.observer
 
-    def has_share() -> bool:
+    def has_part() -> bool:
         return sum(m.node == name for m in observer.primaries().values()) > ceil(BUCKETS_KEPT)
 
     with _joined(this, hosts, apart_from=[CLIENTS]) as name:
-        this.expect(observer.wait(has_share, TIMEOUT_S), "it was not given its share on trust")
-        this.expect(observer.wait(lambda: not has_share(), TIMEOUT_S), "it kept its share")
+        this.expect(observer.wait(has_part, TIMEOUT_S), "it was not given its part on trust")
+        this.expect(observer.wait(lambda: not has_part(), TIMEOUT_S), "it kept its part")
         this.scene.say(f"{name} is reached after {this.elapsed_s():.1f} s")
         hosts.network.heal()
-        this.expect(observer.wait(has_share, TIMEOUT_S), "it did not get its share again")
+        this.expect(observer.wait(has_part, TIMEOUT_S), "it did not get its part again")
 
 
 @contextmanager

@@ -104,7 +104,7 @@ class OwnCluster:
                 if self._network:
                     self._network.add(name)
                 self.join(name)
-            self._cluster.wait(self._whole, "the nodes have their shares of the buckets")
+            self._cluster.wait(self._whole, "the nodes have their parts of the buckets")
             self._stack = stack.pop_all()
         return self
 

@@ -405,11 +405,11 @@ def test_status_names_the_links_that_are_broken() -> None:
     ]
 
 
-def test_shares_tell_what_arrives_and_leaves() -> None:
-    shares = survey.shares(a_view())
-    assert shares[NodeId("a")] == survey.RingShare(owned=3, assigned=3, arriving=1, leaving=1)
-    assert shares[NodeId("b")] == survey.RingShare(owned=1, assigned=2, arriving=1)
-    assert shares[NodeId("gone")] == survey.RingShare(owned=1, leaving=1)
+def test_ring_parts_tell_what_arrives_and_leaves() -> None:
+    parts = survey.ring_parts(a_view())
+    assert parts[NodeId("a")] == survey.RingPart(owned=3, assigned=3, arriving=1, leaving=1)
+    assert parts[NodeId("b")] == survey.RingPart(owned=1, assigned=2, arriving=1)
+    assert parts[NodeId("gone")] == survey.RingPart(owned=1, leaving=1)
 
 
 @pytest.mark.parametrize(

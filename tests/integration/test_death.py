@@ -261,7 +261,7 @@ def test_a_node_that_wakes_after_its_buckets_started_again_serves_nothing_stale(
         statuses = {a.body.statuses[0] for a in answers if a.kind != Kind.ERROR}
         assert statuses <= {Status.STALLED, Status.NOT_PRIMARY}
 
-        def has_its_share_again() -> bool:
+        def has_its_part_again() -> bool:
             assert kv.get(key) == b"new"
             with RawPeer(endpoint, cluster.name) as again:
                 body: Any = again.ask(Kind.GET, get).body
@@ -269,7 +269,7 @@ def test_a_node_that_wakes_after_its_buckets_started_again_serves_nothing_stale(
                 assert (body.sizes, kv.get(key)) == ([3], b"new")
             return cluster.owned("n1") >= 17
 
-        wait_for(has_its_share_again, "n1 has its share again")
+        wait_for(has_its_part_again, "n1 has its part again")
         cluster.wait_settled()
         assert kv.get(key) == b"new"
 

@@ -24,7 +24,7 @@ def report(cluster, to, names):
         driver.close()
 
 
-def test_an_unused_node_gives_its_share_back_until_it_is_used_and_a_used_one_keeps_it():
+def test_an_unused_node_gives_its_part_back_until_it_is_used_and_a_used_one_keeps_it():
     with Cluster(3, bucket_count=32) as cluster, cluster.client(path="tcp") as client:
         client.put(cluster.key_of("n1"), b"v")
         client.stats()  # is no use of a node
@@ -35,4 +35,4 @@ def test_an_unused_node_gives_its_share_back_until_it_is_used_and_a_used_one_kee
 
         for key in range(200):
             client.get(str(key))
-        cluster.wait(lambda: cluster.owned("n2") >= 8, "n2 has its share again")
+        cluster.wait(lambda: cluster.owned("n2") >= 8, "n2 has its part again")

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from p2pkv.clock import seconds
 from p2pkv.membership.members import Alive, Dead, Left, Suspect
-from p2pkv.monitoring.engines import KEPT_MAX, Engines, local_share, merged
+from p2pkv.monitoring.engines import KEPT_MAX, Engines, local_fraction, merged
 from p2pkv.monitoring.event_log import EventLog
 from p2pkv.monitoring.findings import findings, slow_etcd
 from p2pkv.monitoring.observation import Observation
@@ -233,13 +233,13 @@ def test_the_time_of_a_condition_adds_up(event_log):
     assert event_log.spent_s("fenced", seconds(11)) == 3
 
 
-def test_the_local_share_is_by_bytes_and_leaves_out_reports_that_count_none():
+def test_the_local_fraction_is_by_bytes_and_leaves_out_reports_that_count_none():
     older = EngineUsage("a", "", {"loaded_keys": 9})
     remote = EngineUsage("a", "", {"loaded_bytes": 100, "local_bytes": 0})
     local = EngineUsage("b", "", {"loaded_bytes": 300, "local_bytes": 300})
-    assert local_share(merged([older])) is None
-    assert local_share(merged([older, remote])) == 0
-    assert local_share(merged([older, remote, local])) == 0.75
+    assert local_fraction(merged([older])) is None
+    assert local_fraction(merged([older, remote])) == 0
+    assert local_fraction(merged([older, remote, local])) == 0.75
 
 
 def test_the_engines_that_are_busy_now_are_shown():

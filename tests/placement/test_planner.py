@@ -247,7 +247,7 @@ def test_a_bucket_waits_if_its_node_went_after_the_plan() -> None:
 # -- moving buckets
 
 
-def test_a_node_that_joins_is_given_its_share() -> None:
+def test_a_node_that_joins_is_given_its_part() -> None:
     c, plan = cluster("a", "b", bucket_count=96)
     c.start("c")
     assert c.settle(plan) == pytest.approx(32, abs=3)
@@ -556,7 +556,7 @@ def test_work_that_is_spread_over_steps_comes_to_the_same() -> None:
     assert owners_of(c.view) == owners_of(whole.view)
 
 
-def test_a_node_that_joins_costs_work_for_its_share_alone() -> None:
+def test_a_node_that_joins_costs_work_for_its_part_alone() -> None:
     looks = itertools.count()  # the planner looks at the clock after each piece of work
     c, plan = Cluster(4096), Planner(PlannerLimits(settle_s=0), lambda: 0 * next(looks))
     for number in range(127):

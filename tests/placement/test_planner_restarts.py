@@ -131,10 +131,10 @@ def test_a_holder_drains_and_the_absent_node_keeps_its_place():
         assert set(world.record(bucket).assigned) in ({"b", "d"}, {"c", "d"})
 
 
-def test_the_balancer_keeps_the_share_of_an_absent_node():
+def test_the_balancer_keeps_the_factors_of_an_absent_node():
     world, _ = cluster("a", "b")
     stop(world, "b")
-    assert Balancer({"b": Factor(1.0, 2, 3)}).shares(world.view) == {"b": (2, 3)}
+    assert Balancer({"b": Factor(1.0, 2, 3)}).factors_for(world.view) == {"b": (2, 3)}
 
 
 def test_a_restarting_backup_does_not_hold_up_the_reset_of_its_lost_primary():

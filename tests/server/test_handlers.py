@@ -1257,7 +1257,7 @@ def test_what_a_batch_with_copies_finds_no_memory_for_is_to_be_sent_again(short_
         assert list(waiting.response[1].statuses) == statuses
 
 
-def test_what_clients_may_hold_is_a_share_of_the_memory_that_is_there(short_host: Host) -> None:
+def test_what_clients_may_hold_is_a_part_of_the_memory_that_is_there(short_host: Host) -> None:
     host, keys = short_host, [b"%d" % i for i in range(6)]
     host.put(dict.fromkeys(keys, bytes(900_000)))
     shared = host.session.shared = Shared()

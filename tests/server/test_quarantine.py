@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from p2pkv.server.quarantine import SHARE_MAX, TICK_MAX_NS, Quarantine
+from p2pkv.server.quarantine import ARENA_DIVISOR, TICK_MAX_NS, Quarantine
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import Object, extent_bytes
 from p2pkv.store.store import Store
@@ -64,9 +64,9 @@ def test_without_proof_it_waits_for_the_end_of_the_node(store: Store) -> None:
     assert quarantine.unproven_bytes == quarantine.held_bytes == extent_bytes(1000)
 
 
-def test_it_is_full_from_its_share_of_the_arena_on(store: Store) -> None:
+def test_it_is_full_from_its_part_of_the_arena_on(store: Store) -> None:
     quarantine = Quarantine(store, WAIT_NS)
-    quarantine.add([given_up(store, 8 * MiB // SHARE_MAX // 2)], proven=True)
+    quarantine.add([given_up(store, 8 * MiB // ARENA_DIVISOR // 2)], proven=True)
     assert not quarantine.full
-    quarantine.add([given_up(store, 8 * MiB // SHARE_MAX // 2)], proven=False)
+    quarantine.add([given_up(store, 8 * MiB // ARENA_DIVISOR // 2)], proven=False)
     assert quarantine.full

@@ -25,7 +25,7 @@ from p2pkv.testing.waiting import until, wait_for
 from p2pkv.transport.stream import message
 
 ROOM = ROOM_BYTES = MIB
-ROOM_PUTS, ROOM_SHARE, ROOMS_SHARE = 16, 16, 8
+ROOM_PUTS, ROOM_DIVISOR, ROOMS_DIVISOR = 16, 16, 8
 IF_ABSENT, ONCE = PutOptions(if_absent=True), PutOptions(write_once=True)
 
 
@@ -261,15 +261,15 @@ def test_room_is_given_over_data_connections_only(host: Host) -> None:
     assert used(host) == 0
 
 
-def test_one_room_and_all_rooms_have_their_share_of_the_arena(served: Served, host: Host) -> None:
+def test_one_room_and_all_rooms_have_their_part_of_the_arena(served: Served, host: Host) -> None:
     space = host.store.arena.size
-    assert Client(served).lease(space // ROOM_SHARE + 64) == 0
-    clients = [Client(served) for _ in range(2 * ROOM_SHARE)]
-    given = [client.lease(space // ROOM_SHARE) for client in clients]
-    assert sum(given) == space // ROOMS_SHARE
+    assert Client(served).lease(space // ROOM_DIVISOR + 64) == 0
+    clients = [Client(served) for _ in range(2 * ROOM_DIVISOR)]
+    given = [client.lease(space // ROOM_DIVISOR) for client in clients]
+    assert sum(given) == space // ROOMS_DIVISOR
     assert Client(served).lease(64) == 0
     clients[0].close()
-    assert clients[-1].lease(space // ROOM_SHARE) == space // ROOM_SHARE
+    assert clients[-1].lease(space // ROOM_DIVISOR) == space // ROOM_DIVISOR
 
 
 # -- coming and going

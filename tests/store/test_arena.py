@@ -22,7 +22,7 @@ from untimed import releases_the_gil
 from p2pkv.errors import ConfigError
 from p2pkv.host.processes import start_time
 from p2pkv.store.arena import BULK_BYTES, PROOF_BYTES, Arena, gives_huge_pages, remove_stale
-from p2pkv.store.pages import AHEAD_SHARE, STEP_BYTES, populate
+from p2pkv.store.pages import AHEAD_DIVISOR, STEP_BYTES, populate
 
 MIB = 1 << 20
 DEAD_PID = 2**22 + 1  # above the kernel's largest
@@ -153,8 +153,8 @@ def taken(arena: Arena) -> int:
 def test_a_beginning_is_taken_at_once_and_everything_with_prefault() -> None:
     size = 16 * STEP_BYTES
     with Arena.create(size, "lazy") as lazy, Arena.create(size, prefault=True) as eager:
-        assert STEP_BYTES <= lazy.reserve.taken <= size // AHEAD_SHARE
-        assert taken(lazy) <= size // AHEAD_SHARE + mmap.PAGESIZE  # of the proof
+        assert STEP_BYTES <= lazy.reserve.taken <= size // AHEAD_DIVISOR
+        assert taken(lazy) <= size // AHEAD_DIVISOR + mmap.PAGESIZE  # of the proof
         assert eager.reserve.taken == size
         assert taken(eager) == size + mmap.PAGESIZE
 

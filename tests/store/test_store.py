@@ -120,7 +120,7 @@ class TestReservations:
         assert kv.allocate(b"b", b"d", within=room) == [EXISTS, Status.INVALID]
         assert kv.stats.reserved_bytes == room.size == 0
 
-    def test_they_have_a_share_of_the_memory(self, kv):
+    def test_they_have_a_part_of_the_memory(self, kv):
         assert kv.store.reserve(4 * KIB + 1, 0, S).size == 0
         rooms = [kv.store.reserve(KIB, MIB, S) for _ in range(3)]
         assert [room.size for room in rooms] == [4 * KIB, 4 * KIB, 0]

@@ -46,7 +46,7 @@ def contribute(size: int, client: ClientConfig) -> Contribution:
 
     Its name is the host's (or ``P2PKV_NODE_ID``) with the lowest number that no living program of
     the host has: a program that is started again takes the name of the one that it was, and the
-    buckets of that start again at once. Its weight is its size in GiB, so that it gets its share of
+    buckets of that start again at once. Its weight is its size in GiB, so that it gets its part of
     the buckets. Every field of NodeConfig can be set by the environment (``P2PKV_BIND``,
     ``P2PKV_ADVERTISE``, ...).
     """

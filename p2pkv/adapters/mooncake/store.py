@@ -26,7 +26,7 @@ from p2pkv.operations.registered_memory import RegisteredMemory
 log = logs.logger("p2pkv.adapters.mooncake")
 
 SETUP_TIMEOUT_S = 20.0
-"""To find the cluster, and to get a share of it."""
+"""To find the cluster, and to get a part of it."""
 
 
 class MooncakeDistributedStore(ReplicaCalls):
@@ -118,11 +118,11 @@ class MooncakeDistributedStore(ReplicaCalls):
         self._memory.pin_like(cache.client._ops.memory)
         cache.connect(SETUP_TIMEOUT_S)
         if options.segment_bytes:
-            self._await_share(cache.client)
+            self._await_buckets(cache.client)
         self._hostname = self._name_of_host(options.local_hostname)
         log.info("cluster %r is reached", config.cluster)
 
-    def _await_share(self, client: Client) -> None:
+    def _await_buckets(self, client: Client) -> None:
         """Waits until the cluster serves, since one that has just got its first node has
         no bucket.
         """

@@ -25,7 +25,7 @@ Long sessions make equal hosts differ by less for a while, and a block that has 
 crosses the network with every later turn.
 """
 IDLE = 0.25
-"""It also begins once another node has less than this share of the cluster's turnover."""
+"""It also begins once another node has less than this fraction of the cluster's turnover."""
 LEVEL = 1.05
 """A node that has begun to overflow is held at this many times the cluster's turnover.
 
@@ -34,12 +34,12 @@ A prefix ends at its first evicted block, so the blocks that stay must live as l
 CALM = 1.0
 """It stops once it has stayed below LEVEL while the cache was replaced this many times."""
 EMPTY = 1.2 * IDLE
-"""An empty node joins with this share of the cluster's turnover. Its own host thus has some time to
+"""An empty node joins with this fraction of the cluster's turnover. Its own host thus has some time to
 fill it, before all others overflow to it."""
 HORIZON = 3.0
 """Turnovers are averages over the time in which the cache is replaced this many times."""
 FULL = 0.9
-"""A node that uses this share of its memory is about to evict."""
+"""A node that uses this fraction of its memory is about to evict."""
 
 
 class MemoryUse(NamedTuple):
@@ -63,7 +63,7 @@ class Turnovers:
     def take(self, reports: Mapping[Member, MemoryUse], members: Collection[Member]) -> float:
         """Takes reports, and forgets the nodes that are not among ``members``.
 
-        Returns the largest share of a node's memory that was filled since its previous report.
+        Returns the largest fraction of a node's memory that was filled since its previous report.
         """
         before = self._memory
         self._memory = {n: m for n, m in {**before, **reports}.items() if n in members}

@@ -17,7 +17,7 @@ from p2pkv.types import Member
 
 PAUSE_MIN_NS, PAUSE_MAX_NS = clock.seconds(0.05), clock.seconds(5)
 FILLED = 0.1
-"""The pause between two rounds is such that a node fills about this share of its memory."""
+"""The pause between two rounds is such that a node fills about this fraction of its memory."""
 OTHERS_MAX = 16
 """Beside new nodes and those that the engine writes to, a round asks this many in turn. So a node
 answers equally often in a cluster of any size."""

@@ -109,9 +109,9 @@ class LoadWorld:
     # -- buckets
 
     def _plan(self) -> None:
-        view, shares = self.view, self.balancer.shares(self.view)
+        view, factors = self.view, self.balancer.factors_for(self.view)
         for change in self.planner.step(
-            view, registered(view), (), self.now * SECOND_NS, shares=shares
+            view, registered(view), (), self.now * SECOND_NS, factors=factors
         ):
             self._write(change.bucket, change.record)
             size = self.sizes[change.bucket] * len(_learners(change.record))

@@ -22,13 +22,13 @@ class HeldBlocks:
     """Holds the blocks of each job until all ``workers`` are done with it.
 
     A slow store must not take the engine's memory. Holding a block costs nothing while its request
-    has it too, so only the blocks that nobody else holds count against ``share_max`` of the pool.
+    has it too, so only the blocks that nobody else holds count against ``fraction`` of the pool.
     """
 
-    def __init__(self, pool: BlockPool, workers: int, share_max: float) -> None:
+    def __init__(self, pool: BlockPool, workers: int, fraction: float) -> None:
         self._pool = pool
         self._workers = workers
-        self._alone_max = max(1, int(len(pool.blocks) * share_max))
+        self._alone_max = max(1, int(len(pool.blocks) * fraction))
         self._count = 0
         self._held: dict[int, tuple[list[int], int]] = {}
         """The blocks of a job, and how many workers are not done with it."""

@@ -25,7 +25,7 @@ class Prefill:
     """So many of them are computed."""
     since: int
     own_ns: float = 0.0
-    """Its share of the time so far, which prefills that run together divide by their tokens."""
+    """Its part of the time so far, which prefills that run together divide by their tokens."""
 
 
 class PrefillTimes:

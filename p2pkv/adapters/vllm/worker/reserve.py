@@ -1,7 +1,7 @@
-"""Holds the connector's share of a GPU's memory while vLLM sizes its cache.
+"""Holds the connector's part of a GPU's memory while vLLM sizes its cache.
 
 vLLM gives its cache nearly all memory that is free after the warm-up, and makes the connector only
-then. So the plugin takes that share as soon as a worker has its GPU.
+then. So the plugin takes that part as soon as a worker has its GPU.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def watch_workers() -> None:
 
 def take(transfer: Mapping[str, Any], device: Any) -> None:
     """Allocates as much as our connectors in a ``kv_transfer_config`` will need on a GPU."""
-    if getattr(device, "type", None) == "cuda" and (size := sum(_shares(transfer))):
+    if getattr(device, "type", None) == "cuda" and (size := sum(_sizes_to_reserve(transfer))):
         import torch
 
         _held[:] = [torch.empty(size, dtype=torch.uint8, device=device)]
@@ -60,7 +60,7 @@ def release() -> None:
         torch.cuda.empty_cache()
 
 
-def _shares(transfer: Mapping[str, Any]) -> Iterator[int]:
+def _sizes_to_reserve(transfer: Mapping[str, Any]) -> Iterator[int]:
     extra = transfer.get("kv_connector_extra_config") or {}
     if transfer.get("kv_connector") == "P2PKVConnector":
         # An engine without the connector does not import the client.
@@ -70,4 +70,4 @@ def _shares(transfer: Mapping[str, Any]) -> Iterator[int]:
         options = read(extra)
         yield options.staging_bytes + options.gpu_registered_bytes_max // BYTES_PER_TABLE_BYTE
     for member in extra.get("connectors", ()):
-        yield from _shares(member)
+        yield from _sizes_to_reserve(member)
