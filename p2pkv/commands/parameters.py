@@ -181,14 +181,14 @@ def flag(name: str) -> str:
     return "--" + name.replace(".", "-").replace("_", "-")
 
 
-def _field_option(name: str, default: Any, hint: Any) -> inspect.Parameter:
+def _field_option(name: str, default: Any, annotation: Any) -> inspect.Parameter:
     argument = name.replace(".", "__")
     parent, _, _ = name.rpartition(".")
     more = {
         "help": f"({variable_of(name)}; default: {shown(default)})",
         "rich_help_panel": f"Fields of {parent}" if parent else "Fields of NodeConfig",
     }
-    if hint is bool:
+    if annotation is bool:
         flags = f"{flag(name)}/--no-{flag(name)[2:]}"
         return option(argument, bool | None, flags, **more)
     return option(argument, str | None, flag(name), metavar=_metavar(name, default), **more)

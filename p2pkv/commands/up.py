@@ -343,8 +343,8 @@ def down(
         free_memory_of_killed_nodes()
         if not ended:
             others = ", ".join(local_state.clusters())
-            hint = f"; these do: {others}" if others else ""
-            raise Failure(f"no cluster {name!r} runs here{hint}", MISS)
+            suggestion = f"; these do: {others}" if others else ""
+            raise Failure(f"no cluster {name!r} runs here{suggestion}", MISS)
     if as_json:
         print_json({"cluster": name, "stopped": ended})
     else:

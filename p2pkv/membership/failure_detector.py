@@ -3,7 +3,7 @@
     liveness.subscribe(on_event)        # Alive, Suspect, Dead, Left, each with .member
     liveness.status(member)             # Status, or None
 
-What the detector reports is only a hint. It is good for checking sooner, asking another node first,
+What the detector reports is only advice. It is good for checking sooner, asking another node first,
 or waiting less.
 """
 

@@ -1,7 +1,7 @@
 """The rumors, digests and packets by which nodes tell each other who is alive. Pure.
 
 A packet is one MessagePack array, typed and bounded. Decoding refuses unknown fields, invalid names
-and lists that are too long. What a packet says is a hint, and never changes who owns a bucket.
+and lists that are too long. What a packet says is advice, and never changes who owns a bucket.
 """
 
 from __future__ import annotations

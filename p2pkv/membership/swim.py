@@ -18,7 +18,7 @@ Beyond SWIM and Lifeguard:
 * Those taken for dead that still have a node record are pinged now and then, so that the two sides
   of a partition find each other again.
 
-All of this is a hint. It never changes who owns what.
+All of this is advice. It never changes who owns what.
 """
 
 from __future__ import annotations

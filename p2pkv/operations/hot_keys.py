@@ -1,6 +1,6 @@
 """Remembers which keys have hot copies, and chooses the copy that a client reads. Pure.
 
-All of it is a hint: a holder answers only while its hot-copy lease lasts, and otherwise the primary
+All of it is advice: a holder answers only while its hot-copy lease lasts, and otherwise the primary
 is asked.
 """
 

@@ -1,6 +1,6 @@
 """Which nodes do not answer a client, since when, and how long an answer usually takes. Pure.
 
-One call's waiting spares the next ones theirs. All of it is a hint: it decides who is asked first
+One call's waiting spares the next ones theirs. All of it is advice: it decides who is asked first
 and when a call stops trying, never what an answer means.
 """
 

@@ -97,7 +97,7 @@ class Replicas:
         self.copies: list[Copy] = []
         self.control_messages: dict[Member, list[Any]] = {}
         self.dead: set[Member] = set()
-        """The members that are thought to be gone. This hint lapses after ``slow_ns``."""
+        """The members that are thought to be gone. A suspicion lapses after ``slow_ns``."""
         self._suspected: dict[Member, int] = {}
         self._verdicts = ALL_WELL
         self.by_bucket: dict[int, Replica] = {}
@@ -417,7 +417,7 @@ class Replicas:
         """
         self._verdicts = verdicts
         if self.dead:
-            self._forget_hints(now)
+            self._forget_suspicions(now)
         self._note_unheard(now)
         sent_until = now - self._settings.timing.resend_ns
         written = self.logs.resend(sent_until) if self.shared else []
@@ -457,7 +457,7 @@ class Replicas:
             self.dead.discard(member)
             self._suspected.pop(member, None)
 
-    def _forget_hints(self, now: int) -> None:
+    def _forget_suspicions(self, now: int) -> None:
         """Clears suspicions that are older than ``slow_ns``.
 
         A suspicion may be wrong, and this node may never hear from the member that would refute it.

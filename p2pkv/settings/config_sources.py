@@ -76,20 +76,22 @@ Source = dict[str, GivenValue]
 def fields(kind: type[msgspec.Struct]) -> Mapping[str, Any]:
     """Returns the type of each field by its dotted name, including the fields of nested structs."""
     found: dict[str, Any] = {}
-    for name, hint in _hints(kind).items():
-        inner = struct_in(hint)
-        found |= {f"{name}.{n}": h for n, h in fields(inner).items()} if inner else {name: hint}
+    for name, annotation in _field_types(kind).items():
+        inner = struct_in(annotation)
+        found |= (
+            {f"{name}.{n}": a for n, a in fields(inner).items()} if inner else {name: annotation}
+        )
     return found
 
 
 @cache
-def _hints(kind: Any) -> dict[str, Any]:
+def _field_types(kind: Any) -> dict[str, Any]:
     return get_type_hints(kind, include_extras=True)
 
 
-def struct_in(hint: Any) -> type[msgspec.Struct] | None:
+def struct_in(annotation: Any) -> type[msgspec.Struct] | None:
     """Returns the struct class in a field's type, or None if the field holds no struct."""
-    options = get_args(hint) if get_origin(hint) is not None else (hint,)
+    options = get_args(annotation) if get_origin(annotation) is not None else (annotation,)
     return next((k for k in options if isinstance(k, type) and issubclass(k, msgspec.Struct)), None)
 
 
@@ -144,12 +146,12 @@ def _plain(value: Any) -> Any:
 def _leaves(kind: Any, tree: Any, place: str, origin: str) -> Iterator[tuple[str, Any]]:
     if not isinstance(tree, Mapping):
         raise refusal(place[:-1] or "the configuration", tree, "must be a table", origin)
-    hints = _hints(kind) if kind else {}
+    field_types = _field_types(kind) if kind else {}
     for name, value in tree.items():
-        inner = struct_in(hints.get(name))
+        inner = struct_in(field_types.get(name))
         if inner is not None and value is not None:
             yield from _leaves(inner, value, f"{place}{name}.", origin)
-        elif inner is None and isinstance(value, Mapping) and value and name not in hints:
+        elif inner is None and isinstance(value, Mapping) and value and name not in field_types:
             yield from _leaves(None, value, f"{place}{name}.", origin)
         elif inner is None:
             yield f"{place}{name}", value
@@ -157,8 +159,8 @@ def _leaves(kind: Any, tree: Any, place: str, origin: str) -> Iterator[tuple[str
 
 def _unknown(name: str, known: Collection[str], origin: str) -> ConfigError:
     near = nearest(name, known)
-    hint = f": did you mean `{near}`?" if near else ""
-    return ConfigError(f"unknown field `{name}`{_from(origin)}{hint}", name)
+    suggestion = f": did you mean `{near}`?" if near else ""
+    return ConfigError(f"unknown field `{name}`{_from(origin)}{suggestion}", name)
 
 
 def from_environment(
@@ -203,8 +205,8 @@ def _of_a_service(variable: str, value: str) -> bool:
 def _report(variable: str, known: frozenset[str]) -> None:
     """Warns of an unknown variable, once in each process."""
     near = nearest(_OURS.sub("", variable), known | {"config"})
-    hint = f": did you mean {variable_of(near)}?" if near else ""
-    log.warning("the variable %s names no field, and is not looked at%s", variable, hint)
+    suggestion = f": did you mean {variable_of(near)}?" if near else ""
+    log.warning("the variable %s names no field, and is not looked at%s", variable, suggestion)
 
 
 def variable_of(name: str) -> str:
@@ -246,14 +248,14 @@ def bytes_in(name: str, text: str, origin: str = "") -> int:
     return found
 
 
-def _read(name: str, hint: Any, value: Any, origin: str) -> Any:
+def _read(name: str, annotation: Any, value: Any, origin: str) -> Any:
     """Parses a list, size, time or flag that is given as text. Other values stay unchanged."""
     if not isinstance(value, str):
         return value
     last = name.rpartition(".")[2]
-    base = get_args(hint)[0] if get_origin(hint) is not None else hint
+    base = get_args(annotation)[0] if get_origin(annotation) is not None else annotation
     read: Any = None
-    if get_origin(hint) is tuple:
+    if get_origin(annotation) is tuple:
         read = config_syntax.items(value)
     elif is_size(last):
         read = bytes_in(name, value, origin)
@@ -305,10 +307,14 @@ def _explained(kind: Any, error: msgspec.ValidationError, source: Source) -> Con
     return refusal(name, value, _in_words(name, text), origin)
 
 
-def _literals(hint: Any) -> list[str]:
-    if hint is bool:
+def _literals(annotation: Any) -> list[str]:
+    if annotation is bool:
         return ["true", "false"]
-    return [hint] if isinstance(hint, str) else [w for h in get_args(hint) for w in _literals(h)]
+    return (
+        [annotation]
+        if isinstance(annotation, str)
+        else [w for a in get_args(annotation) for w in _literals(a)]
+    )
 
 
 def _in_words(name: str, complaint: str) -> str:

@@ -1,6 +1,6 @@
 """The arena is a node's memory: one file in shared memory that is mapped whole.
 
-The file is named ``p2pkv-<hint>-<pid>-<start time>-<number>``, so that local processes of the same
+The file is named ``p2pkv-<label>-<pid>-<start time>-<number>``, so that local processes of the same
 user can map it, and so that the file of a killed node can be told from that of a running one. A
 file is stale if its process is gone *and* nobody holds the lock on it. The second test is for
 processes in other PID namespaces that share /dev/shm. Memory that is kept for the next process has
@@ -40,7 +40,7 @@ BEHIND_BYTES: Final = PROOF_BYTES + TAKEN.size
 """This many bytes behind the memory hold the proof and the number of bytes that have pages."""
 
 _NAME = re.compile(r"p2pkv-([A-Za-z0-9._-]*)-(\d+)-(\d+)-\d+")
-_HINT = re.compile(r"[A-Za-z0-9._-]{0,64}")
+_LABEL = re.compile(r"[A-Za-z0-9._-]{0,64}")
 WAY_OUT: Final = (
     "lower memory_limit_bytes, free some, or enlarge it (`mount -o remount,size=SIZE`; containers: "
     "--shm-size)"
@@ -92,7 +92,7 @@ class Arena:
     def create(
         cls,
         size_bytes: int,
-        name_hint: str = "",
+        label: str = "",
         *,
         huge_pages: bool = False,
         tuned: bool = False,
@@ -114,7 +114,7 @@ class Arena:
         used. ``tuned`` is the setting ``tune_memory``.
 
         Raises ConfigError if the file system or a memory cgroup has no space for those pages, or
-        could never hold the whole arena; if the size is not positive; or if the hint is not up to
+        could never hold the whole arena; if the size is not positive; or if the label is not up to
         64 of ``a-z A-Z 0-9 . _ -``.
 
         Prefaulting takes seconds for each 10 GiB, on several threads and without the GIL. From an
@@ -126,12 +126,12 @@ class Arena:
         taken = min(taken, size_bytes)
         offset = _index_offset(max(size_bytes, found, _host_bytes() if may_grow else 0))
         try:
-            _check(size_bytes, name_hint)
+            _check(size_bytes, label)
             huge_pages = _huge_pages_given(root) if huge_pages else tuned and gives_huge_pages(root)
             remove_stale(root)
             fits = _check_space(size_bytes, index_bytes, root, prefault, taken)
             if path is None:
-                path, fd = create_file(root, name_hint)
+                path, fd = create_file(root, label)
             os.ftruncate(
                 fd, offset + index_bytes if index_bytes or earlier else size_bytes + PROOF_BYTES
             )
@@ -143,7 +143,7 @@ class Arena:
                 arena._spread()
             arena._begin(warned=not fits)
             if earlier:
-                arena.path = path.rename(_new_path(root, name_hint))
+                arena.path = path.rename(_new_path(root, label))
             return arena
         except BaseException as e:
             if path is not None and not earlier:
@@ -311,11 +311,11 @@ def _huge_pages_given(directory: Path) -> bool:
     return given
 
 
-def _check(size_bytes: int, name_hint: str) -> None:
+def _check(size_bytes: int, label: str) -> None:
     if size_bytes <= 0:
         raise ConfigError(f"memory_limit_bytes = {size_bytes}: must be positive")
-    if not _HINT.fullmatch(name_hint):
-        raise ConfigError(f"name_hint = {name_hint!r}: must be up to 64 of a-z A-Z 0-9 . _ -")
+    if not _LABEL.fullmatch(label):
+        raise ConfigError(f"label = {label!r}: must be up to 64 of a-z A-Z 0-9 . _ -")
 
 
 def _check_space(size_bytes: int, index_bytes: int, root: Path, at_once: bool, taken: int) -> bool:
@@ -348,18 +348,18 @@ def _no_space(size_bytes: int, index_bytes: int, root: Path, more: str = "") -> 
     )
 
 
-def _new_path(root: Path, hint: str) -> Path:
+def _new_path(root: Path, label: str) -> Path:
     pid = os.getpid()
-    return root / f"p2pkv-{hint}-{pid}-{start_time(pid)}-{next(_numbers)}"
+    return root / f"p2pkv-{label}-{pid}-{start_time(pid)}-{next(_numbers)}"
 
 
-def create_file(root: Path, hint: str) -> tuple[Path, int]:
+def create_file(root: Path, label: str) -> tuple[Path, int]:
     """Creates and locks a new file, and returns its path and descriptor.
 
     It tries again if another process removes the file as stale before it is locked.
     """
     for _ in range(16):
-        path = _new_path(root, hint)
+        path = _new_path(root, label)
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         fcntl.flock(fd, fcntl.LOCK_EX)
         if os.fstat(fd).st_nlink:

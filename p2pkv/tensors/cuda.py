@@ -29,7 +29,7 @@ _BLOCKING_SYNC = 1
 """Without this flag a thread that waits for an event spins on its core."""
 _DISABLE_TIMING = 2
 _IN_STREAM_ORDER = (1, 0, 0, 0, 0, 0)
-"""A ``CUmemcpyAttributes`` by which sources are read in the stream's order, without hints."""
+"""A ``CUmemcpyAttributes`` by which sources are read in the stream's order, with no flags."""
 _NOT_SUPPORTED = 801
 _BATCH_MIN = 4
 """Fewer copies than these are started one by one."""

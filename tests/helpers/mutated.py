@@ -175,7 +175,7 @@ class Mutations:
         return [bytes(sum(sizes) + extra)] if sizes or extra else []
 
     def gossip(self, kind: bytes) -> bytes:
-        """A message between nodes. Its sender is no member, unless it is but a hint."""
+        """A message between nodes. Its sender is no member, unless it is only advice."""
         info = inspect.type_info(GOSSIP[kind])
         if isinstance(info, inspect.UnionType):
             info = self.random.choice(info.types)

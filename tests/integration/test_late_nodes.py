@@ -1,4 +1,4 @@
-"""Hedges, hints and near copies with real nodes."""
+"""Hedges, suspicions and near copies with real nodes."""
 
 from __future__ import annotations
 

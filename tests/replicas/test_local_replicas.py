@@ -93,14 +93,14 @@ def test_what_was_not_delivered_is_sent_again(pair: Cluster) -> None:
 # -- who is gone
 
 
-def test_a_hint_of_death_ends_when_the_member_is_heard_of(pair: Cluster) -> None:
+def test_a_report_of_death_ends_when_the_member_is_heard_of(pair: Cluster) -> None:
     a, b = pair["a"], pair["b"]
     a.replicas.suspect(b.me)
     a.replicas.take_control_message(ControlMessage(b.me, a.me), pair.now)
     assert not a.replicas.dead
 
 
-def test_a_hint_of_death_lapses_where_nobody_is_talked_to() -> None:
+def test_a_report_of_death_lapses_where_nobody_is_talked_to() -> None:
     cluster = Cluster("ab")
     a = cluster["a"]
     a.replicas.suspect(cluster["b"].me)

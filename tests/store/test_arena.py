@@ -213,10 +213,10 @@ def test_more_than_is_free_now_is_a_warning_unless_it_is_to_be_taken_at_once(
         assert said in caplog.text
 
 
-@pytest.mark.parametrize("hint", ["a/b", "x" * 65, "ä", "a b"])
-def test_a_hint_that_is_no_name_is_refused(hint: str) -> None:
-    with pytest.raises(ConfigError, match="name_hint"):
-        Arena.create(MIB, hint)
+@pytest.mark.parametrize("label", ["a/b", "x" * 65, "ä", "a b"])
+def test_a_label_that_is_no_name_is_refused(label: str) -> None:
+    with pytest.raises(ConfigError, match="label"):
+        Arena.create(MIB, label)
 
 
 def test_a_directory_that_cannot_be_written_is_named(tmp_path: Path) -> None:

@@ -104,8 +104,8 @@ def _tell_unused(fields: Mapping[str, Any]) -> None:
     known = {*FIELDS, *DICT_ONLY, LMCACHE_MASTER}
     for name in sorted(map(str, fields.keys() - known)):
         near = config_sources.nearest(name, known)
-        hint = f": did you mean `{near}`?" if near else ""
-        log.warning("setup: the field `%s` is unknown, and is not looked at%s", name, hint)
+        suggestion = f": did you mean `{near}`?" if near else ""
+        log.warning("setup: the field `%s` is unknown, and is not looked at%s", name, suggestion)
     if without := [name for name in WITHOUT_EFFECT if fields.get(name)]:
         log.info("setup: no effect here: %s", ", ".join(without))
 

@@ -217,7 +217,7 @@ class Faults:
         )
 
     def _rumour(self, duration: float) -> None:
-        """Gives some nodes a false hint that a node has died."""
+        """Gives some nodes a false report that a node has died."""
         rng = self.world.rng
         life = rng.choice(self.nodes).life
         if life is not None:
