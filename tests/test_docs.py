@@ -102,11 +102,36 @@ def test_pages_that_the_code_names_exist() -> None:
     ]
 
 
-def test_the_design_page_names_every_package_and_leads_to_definitions() -> None:
+def test_the_design_page_names_every_package() -> None:
     page = read("docs/design.md")
     for package in PACKAGE.glob("*/__init__.py"):
         assert f"`{package.parent.name}/`" in page
-    pointers = re.findall(r"`(\w+)` in `([\w/]+\.py)`", page)
+
+
+def test_the_readme_leads_to_every_page() -> None:
+    linked = re.findall(r"\]\(docs/([\w-]+\.md)", read("README.md"))
+    assert set(linked) == {page.name for page in ROOT.glob("docs/*.md")}
+
+
+def test_the_map_of_a_blocks_way_to_a_gpu_names_every_module() -> None:
+    for folder in (PACKAGE / "adapters/vllm/worker", PACKAGE / "tensors"):
+        text = (folder / "__init__.py").read_text()
+        assert not [file for file in folder.glob("[!_]*.py") if f"``{file.stem}``" not in text]
+
+
+def test_the_messages_on_the_page_on_trouble_are_those_of_the_code() -> None:
+    code = "".join(file.read_text() for file in PACKAGE.rglob("*.py"))
+    code = re.sub(r'"\n\s*f?"', "", code)  # This joins the lines of a long message.
+    tables = re.findall(r"^\| message \|.*?\n\n", read("docs/troubleshooting.md"), re.M | re.S)
+    cells = re.findall(r"^\| (.*?) \|", "".join(tables), re.MULTILINE)
+    messages = re.findall(r"`(.*?)`", "".join(cells))
+    assert messages
+    assert not [text for text in messages if not all(part in code for part in text.split(" … "))]
+
+
+@pytest.mark.parametrize("page", ["docs/design.md", "docs/gpu.md"])
+def test_a_page_on_the_code_leads_to_definitions(page: str) -> None:
+    pointers = re.findall(r"`(\w+)` in `([\w/]+\.py)`", read(page))
     assert pointers
     for name, file in pointers:
         assert re.search(rf"(def|class) {name}\b", (PACKAGE / file).read_text()), name

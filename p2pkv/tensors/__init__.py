@@ -1,1 +1,12 @@
-"""Tensors in and out, in host and GPU memory."""
+"""The client's puts and gets of tensors, and of any memory on a GPU.
+
+``calls`` has the tensor calls. ``arrays``, ``dlpack`` and ``layouts`` find a tensor's bytes, and
+``header`` stores its dtype and shape.
+
+``device_calls`` takes over where memory is on a GPU, as ``device_buffers`` describes it. Values
+move by DMA or GPUDirect RDMA in ``direct_copies``, or else through page-locked host memory in
+``staging``. For a DMA, ``gpu_arena`` registers a node's memory with CUDA, and ``registrar`` has
+that done ahead of use. ``cuda`` calls the driver.
+
+To follow a block of vLLM, begin with docs/gpu.md and ``p2pkv.adapters.vllm.worker``.
+"""

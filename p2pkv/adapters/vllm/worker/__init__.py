@@ -1,1 +1,25 @@
-"""The connector in each of vLLM's workers, which moves blocks between its cache and the store."""
+"""The connector in each of vLLM's workers, which moves blocks between its cache and the store.
+
+docs/gpu.md draws the three ways by which a block reaches a GPU: direct, mirrored and staged.
+
+At the engine's start:
+
+1. ``reserve`` sets memory of the GPU aside for our buffers, before vLLM sizes its cache.
+2. ``memory`` finds what this rank holds of each layer, and ``shards`` cuts that by KV head. Each
+   shard of a block is one value in the store.
+3. ``registered_pages`` registers the GPU's memory with the client, and the memory of this host's
+   nodes with CUDA.
+
+For each load that the scheduler has planned:
+
+1. ``worker`` queues it in ``start_loads``, and another thread runs ``_load``. Begin reading there.
+2. The blocks are divided into ``batches``, of which ``fetching`` keeps several under way.
+3. ``registered_pages`` chooses the way of each batch.
+4. The client gets the values: straight into vLLM's cache (direct), into a buffer on the GPU
+   (mirrored), or into a page-locked buffer on the host (staged).
+5. ``pages`` uploads a staged buffer, and scatters a buffer's blocks into the cache with a kernel.
+6. ``worker`` reports the blocks that did not arrive, and vLLM computes those.
+
+A save begins in ``start_saves``, and takes the same ways backwards. The client's own copies to and
+from a GPU know nothing of vLLM, and are in ``p2pkv.tensors``.
+"""
