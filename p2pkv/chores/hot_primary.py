@@ -113,12 +113,12 @@ class HotPrimary:
     def _on_holders(self, session: Session, body: wire.Empty, frames: Frames, now: int) -> Response:
         prefix = session.tenant.prefix if session.tenant else b""
         hot = {key: copied for key, copied in self._rules.keys.items() if in_range(key, prefix)}
-        shares = {key: [(self._me, copied.shares[self._me.node])] for key, copied in hot.items()}
+        holders = {key: [(self._me, copied.shares[self._me.node])] for key, copied in hot.items()}
         for member, peer in self._peers.items():
             for key in peer.renewal.reads if now - peer.renewed_ns < HOT_LEASE_NS else ():
                 if key in hot and member.node in hot[key].shares:
-                    shares[key].append((member, hot[key].shares[member.node]))
-        return Kind.SHARES, wire.Shares(shares), ()
+                    holders[key].append((member, hot[key].shares[member.node]))
+        return Kind.HOT_HOLDERS, wire.HotHolders(holders), ()
 
     # -- deciding
 

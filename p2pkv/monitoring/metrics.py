@@ -57,6 +57,7 @@ _RELEASED_LABELS = {
     Kind.OFFER_HOT: "lend",
     Kind.RENEW_HOT: "borrow",
     Kind.HOT_LEASES: "loans",
+    Kind.HOT_HOLDERS: "shares",
 }
 """These kinds keep the labels that released versions gave them, since queries may name those."""
 

@@ -17,18 +17,19 @@ from p2pkv.types import Member
 FRESH_NS, KEPT_NS = SECOND_NS, 30 * SECOND_NS
 """A primary's list of hot keys is fetched again after FRESH_NS, and forgotten after KEPT_NS."""
 
-Shares = list[tuple[Member, float]]
+Holders = list[tuple[Member, float]]
+"""The nodes that hold a hot key, each with the fraction of its reads that it serves."""
 
 
-def choose(shares: Shares, local: Container[Member], chance: Random) -> Member:
-    """Returns a holder on the reader's own host, or else a random one, weighted by ``shares``."""
-    members, weights = [member for member, _ in shares], [share for _, share in shares]
+def choose(holders: Holders, local: Container[Member], chance: Random) -> Member:
+    """Returns a holder on the reader's own host, or else a random one, chosen by weight."""
+    members, weights = [member for member, _ in holders], [weight for _, weight in holders]
     return next((m for m in members if m in local), None) or chance.choices(members, weights)[0]
 
 
 class HotList(NamedTuple):
     at_ns: int
-    shares: dict[bytes, Shares]
+    holders: dict[bytes, Holders]
 
 
 class HotKeys:
@@ -43,20 +44,20 @@ class HotKeys:
         self._names: set[bytes | str] = set()
         self._oldest_ns = 0
 
-    def take(self, primary: Peer, shares: dict[bytes, Shares], now: int) -> None:
-        self._keep(self.lists | {primary: HotList(now, shares)}, now)
+    def take(self, primary: Peer, holders: dict[bytes, Holders], now: int) -> None:
+        self._keep(self.lists | {primary: HotList(now, holders)}, now)
 
     def heard_of(self, primary: Peer, keys: list[bytes], now: int) -> None:
         """Notes that an answer of the primary has marked these keys as having hot copies."""
-        at_ns, shares = self.lists.get(primary) or HotList(now - FRESH_NS, {})
-        if new := set(keys).difference(shares):
-            self.take(primary, shares | {key: [] for key in new}, max(at_ns, now - FRESH_NS))
+        at_ns, holders = self.lists.get(primary) or HotList(now - FRESH_NS, {})
+        if new := set(keys).difference(holders):
+            self.take(primary, holders | {key: [] for key in new}, max(at_ns, now - FRESH_NS))
 
     def failed(self, holder: Peer, keys: Iterable[bytes]) -> None:
         """Stops asking this holder for these keys, until their primary names it again."""
-        for _, shares in self.lists.values():
-            for key in shares.keys() & keys:
-                shares[key] = [share for share in shares[key] if share[0] != holder]
+        for _, holders in self.lists.values():
+            for key in holders.keys() & keys:
+                holders[key] = [entry for entry in holders[key] if entry[0] != holder]
 
     def meets(self, keys: Iterable[Any], now: int) -> bool:
         """Returns True if any of these keys, as a caller has given them, may be hot."""
@@ -69,8 +70,8 @@ class HotKeys:
 
     def _keep(self, lists: dict[Peer, HotList], now: int) -> None:
         lists = self.lists = {
-            p: t for p, t in lists.items() if t.shares and now - t.at_ns < KEPT_NS
+            p: t for p, t in lists.items() if t.holders and now - t.at_ns < KEPT_NS
         }
-        keys = [key for _, shares in lists.values() for key in shares]
+        keys = [key for _, holders in lists.values() for key in holders]
         self._names = {*keys, *(key.decode(errors="replace") for key in keys)}
         self._oldest_ns = min((at_ns for at_ns, _ in lists.values()), default=now)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from p2pkv.operations.backoff import WAIT_PARTS
-from p2pkv.operations.hot_keys import FRESH_NS, Shares, choose
+from p2pkv.operations.hot_keys import FRESH_NS, Holders, choose
 from p2pkv.operations.node_health import USUAL_MIN_NS
 from p2pkv.operations.routing import CallContext, RoutingTable
 from p2pkv.protocol import wire
@@ -27,15 +27,15 @@ def holders_for(
     lists, chosen = router.hot.lists, dict[Member, list[int]]()
     for primary in owned.keys() & lists.keys():
         for item in owned[primary]:
-            named = lists[primary].shares.get(keys[item], ())
-            shares = [s for s in named if s[0] in table.endpoints and s[0] not in unfit]
-            if shares and (holder := _choose(ctx, shares)) != primary:
+            named = lists[primary].holders.get(keys[item], ())
+            holders = [h for h in named if h[0] in table.endpoints and h[0] not in unfit]
+            if holders and (holder := _choose(ctx, holders)) != primary:
                 chosen.setdefault(holder, []).append(item)
     return {holder: sorted(items) for holder, items in chosen.items()}
 
 
-def _choose(ctx: CallContext, shares: Shares) -> Member:
-    return choose(shares, [m for m, _ in shares if ctx.router.is_local(m)], ctx.random)
+def _choose(ctx: CallContext, holders: Holders) -> Member:
+    return choose(holders, [m for m, _ in holders if ctx.router.is_local(m)], ctx.random)
 
 
 def _refresh(ctx: CallContext, primaries: Sequence[Member]) -> Operation[None]:
@@ -44,9 +44,9 @@ def _refresh(ctx: CallContext, primaries: Sequence[Member]) -> Operation[None]:
     if not due:
         return
     for primary, known in due.items():
-        hot.take(primary, known.shares, now)  # Other calls go on with the old list meanwhile.
+        hot.take(primary, known.holders, now)  # Other calls go on with the old list meanwhile.
     until = now + min(USUAL_MIN_NS, (ctx.deadline - now) // WAIT_PARTS)
     answers = yield Exchange([Request(p, Kind.HOLDERS, wire.Empty()) for p in due], until)
     for primary, answer in zip(due, answers, strict=True):
-        if isinstance(answer, Reply) and answer.kind == Kind.SHARES:
-            hot.take(primary, answer.body.shares, now)
+        if isinstance(answer, Reply) and answer.kind == Kind.HOT_HOLDERS:
+            hot.take(primary, answer.body.holders, now)

@@ -134,7 +134,8 @@ RULES: Final[dict[int, Rule]] = {
         (
             Kind.ERROR, Kind.WELCOME, Kind.PONG, Kind.VALUES, Kind.STATUSES, Kind.MATCHED,
             Kind.ALLOCATED, Kind.OPENED, Kind.PAGE, Kind.DELETED, Kind.NODE_STATS, Kind.TABLE,
-            Kind.CHECKED, Kind.SCRUBBED, Kind.ATTACHED, Kind.DOCUMENT, Kind.REMOVED, Kind.SHARES,
+            Kind.CHECKED, Kind.SCRUBBED, Kind.ATTACHED, Kind.DOCUMENT, Kind.REMOVED,
+            Kind.HOT_HOLDERS,
             Kind.EXPLAINED, Kind.SNAPSHOT_ACK, Kind.REPLICATED, Kind.COMPARED, Kind.FETCHED,
             Kind.STAGED, Kind.SPARE, Kind.HOT_LEASES, Kind.KEPT, Kind.PULL_STATE,
         ),

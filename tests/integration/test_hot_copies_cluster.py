@@ -109,7 +109,7 @@ def test_clients_find_the_copies(hot, how):
 def holders(kv, endpoint):
     """Returns the hot keys that a primary tells this client of."""
     request = Request(endpoint, Kind.HOLDERS, wire.Empty())
-    return kv._driver.run(kv._ops.context(30).ask(request)).body.shares.keys()
+    return kv._driver.run(kv._ops.context(30).ask(request)).body.holders.keys()
 
 
 def test_a_tenant_reads_its_copies_and_hears_of_no_others(hot):

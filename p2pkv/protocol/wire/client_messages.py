@@ -153,11 +153,11 @@ class Push(Body, frozen=True):
     targets: Sizes
 
 
-class Shares(Body, frozen=True):
-    """Answers HOLDERS. For each hot key of a primary, it says which share of reads each node
-    serves."""
+class HotHolders(Body, frozen=True):
+    """Answers HOLDERS. For each hot key of a primary, it names the nodes that hold a copy, each
+    with the fraction of the reads that it serves."""
 
-    shares: dict[Key, list[tuple[Member, Annotated[float, Limit(gt=0, le=1)]]]]
+    holders: dict[Key, list[tuple[Member, Annotated[float, Limit(gt=0, le=1)]]]]
 
 
 # -- writes

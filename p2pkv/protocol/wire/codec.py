@@ -99,7 +99,7 @@ BODIES: dict[Kind, type[Body]] = {
     Kind.STAGED: peer.Staged,
     Kind.OFFER: peer.Offer,
     Kind.HOLDERS: Empty,
-    Kind.SHARES: client.Shares,
+    Kind.HOT_HOLDERS: client.HotHolders,
     Kind.OFFER_HOT: peer.OfferHot,
     Kind.SPARE: peer.Spare,
     Kind.RENEW_HOT: peer.RenewHot,

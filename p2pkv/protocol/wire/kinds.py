@@ -70,7 +70,7 @@ class Kind(IntEnum):
     ATTACHED = 61
     DOCUMENT = 62
     REMOVED = 63
-    SHARES = 64
+    HOT_HOLDERS = 64
     EXPLAINED = 65
     SNAPSHOT = 70
     SNAPSHOT_ACK = 71
