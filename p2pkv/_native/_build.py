@@ -53,7 +53,7 @@ def files(pattern: str) -> list[Path]:
     return sorted(path for path in HERE.rglob(pattern) if not path.name.startswith(("ucx", ".")))
 
 
-def fingerprint() -> str:
+def source_digest() -> str:
     """Returns a digest of all sources. The library embeds the digest it was built from."""
     return _digest(path.read_bytes() for path in files("*.[ch]"))
 
@@ -147,8 +147,8 @@ def _with_headers(source: Path) -> list[Path]:
 
 
 def _description() -> str:
-    """Returns C source that defines the library's fingerprint and its cffi declarations."""
-    strings = {"p2pkv_fingerprint": fingerprint(), "p2pkv_declarations": _declarations()}
+    """Returns C source that defines the digest of the sources and the cffi declarations."""
+    strings = {"p2pkv_fingerprint": source_digest(), "p2pkv_declarations": _declarations()}
     return '#include "native.h"\n' + "".join(
         f'P2PKV_EXPORT const char *{name} = "{_escaped(text)}";\n' for name, text in strings.items()
     )

@@ -48,7 +48,7 @@ def _load() -> ctypes.PyDLL:
     except OSError as e:
         way_out = rebuild if _IN_CHECKOUT else "Install p2pkv again."
         raise ImportError(f"p2pkv cannot load its native library: {e}. {way_out}") from None
-    if _IN_CHECKOUT and _string(library, "p2pkv_fingerprint") != _build.fingerprint():
+    if _IN_CHECKOUT and _string(library, "p2pkv_fingerprint") != _build.source_digest():
         raise ImportError(f"p2pkv's native library was built from other sources. {rebuild}")
     return library
 

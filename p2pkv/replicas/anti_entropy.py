@@ -489,9 +489,8 @@ class AntiEntropy:
         spare = store.metadata_limit_bytes // SPARE_DIVISOR + RESEND_KEYS * METADATA_BYTES
         if space.metadata_bytes + spare > store.metadata_limit_bytes:
             return 0, 0
-        return max(
-            0, space.free_bytes - space.size_bytes // SPARE_DIVISOR
-        ), space.largest_free_bytes
+        free_bytes = max(0, space.free_bytes - space.size_bytes // SPARE_DIVISOR)
+        return free_bytes, space.largest_free_bytes
 
     def _tenant_rooms(self) -> dict[int, int]:
         """Returns by slot how many bytes fit into each tenant's greatest share, if it has one."""

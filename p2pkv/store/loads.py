@@ -20,7 +20,7 @@ LOADS_MAX: Final = 256
 WAITING_MAX: Final = 4096
 """At most this many requests wait for their load to begin, and as many prefetches."""
 LOAD_DIVISOR: Final = 8
-"""One load takes at most 1/LOAD_DIVISOR of the memory, and none begins while twice that is loading."""
+"""One load takes at most 1/LOAD_DIVISOR of the memory. None begins while twice that is loading."""
 LOAD_BYTES_MAX: Final = 256 << 20
 """One load takes at most this many bytes, unless a single block is larger."""
 LOADING_BYTES_MAX: Final = 1 << 30

@@ -34,8 +34,8 @@ A prefix ends at its first evicted block, so the blocks that stay must live as l
 CALM = 1.0
 """It stops once it has stayed below LEVEL while the cache was replaced this many times."""
 EMPTY = 1.2 * IDLE
-"""An empty node joins with this fraction of the cluster's turnover. Its own host thus has some time to
-fill it, before all others overflow to it."""
+"""An empty node joins with this fraction of the cluster's turnover. Its own host thus has some time
+to fill it, before all others overflow to it."""
 HORIZON = 3.0
 """Turnovers are averages over the time in which the cache is replaced this many times."""
 FULL = 0.9

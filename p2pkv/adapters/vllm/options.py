@@ -56,7 +56,7 @@ class Options(ClusterOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
     handover_timeout_s: Duration = 2.0
     """A consumer waits this long for the blocks that a producer said it was saving."""
     saving_share_max: Annotated[float, Limit(gt=0, le=0.9)] = 0.25
-    """No save begins while this fraction of the engine's blocks is held only by unfinished saves."""
+    """No save begins while unfinished saves alone hold this fraction of the engine's blocks."""
     staging_bytes: Annotated[int, Limit(ge=1)] = 128 << 20
     """Host memory of each worker through which staged blocks go, half of it for loads; and as much
     on its GPU."""

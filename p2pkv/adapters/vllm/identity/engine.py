@@ -122,8 +122,8 @@ class EngineIdentity:
         )
 
     def _is_accepted_already(self) -> bool:
-        """Returns True if the options require no fingerprint, or one that the engine is known to have
-        now or to have had under an earlier release."""
+        """Returns True if the options require no fingerprint, or one that the engine is known to
+        have now or to have had under an earlier release."""
         naming, by_name = self._naming, self._identifiers[0]
         if naming.accepts(self.fingerprint) or naming.accepts(by_name):
             return True

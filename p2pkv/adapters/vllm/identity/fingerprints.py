@@ -1,7 +1,7 @@
 """Which engines may share blocks: the fingerprint of a vLLM engine.
 
 It is made in two steps. The fingerprint *by name* has the model's name and the shape of a block.
-It was the whole fingerprint in p2pkv 0.2.0, so it must stay as it is: users' options require it, and
+It was the whole fingerprint in p2pkv 0.2.0, so it must stay as it is: deployments require it, and
 ``naming = "legacy"`` finds the blocks that were stored under it. The fingerprint *by content*
 replaces the name with the digests of the weights and the settings. ``naming`` chooses between them,
 and says how these digests are made.

@@ -1,7 +1,7 @@
 """The settings of vLLM that are known to change no block, beyond the rounding of its numbers.
 
 Every other setting is part of the fingerprint. Names are shell patterns, below the VllmConfig.
-``HARMLESS`` is the list of p2pkv 0.3. It must stay as it is, since users' options require fingerprints
+``HARMLESS`` is the list of p2pkv 0.3. It must stay as it is, since deployments require fingerprints
 that were made with it, and ``naming = "sampled"`` finds their blocks. Add to ``ALSO_HARMLESS``.
 """
 

@@ -100,10 +100,8 @@ class BlockNaming:
     def check(self, made: Fingerprint) -> None:
         """Raises ConfigError if the options require another fingerprint."""
         if not self.accepts(made):
-            required = self._options.fingerprint
-            raise ConfigError(
-                f"fingerprint = {required!r}: this engine has {made.digest()}: {made}"
-            )
+            wanted = self._options.fingerprint
+            raise ConfigError(f"fingerprint = {wanted!r}: this engine has {made.digest()}: {made}")
 
     def fingerprint_without_engine(self, by_name: Fingerprint) -> Fingerprint:
         """Returns the fingerprint of a tier that a program has made by itself.
