@@ -51,7 +51,7 @@ from p2pkv.etcd_server import EtcdCluster
 from p2pkv.host import SHM_DIRECTORY
 from p2pkv.protocol.buffers import address_of
 from p2pkv.tensors import cuda, gpu_arena, staging
-from p2pkv.testing.fakecuda import FakeCuda, pin_as_host
+from p2pkv.testing.fakecuda import FakeCuda, register_as_host
 from p2pkv.transport.rdma.routes import rdma_of
 from p2pkv.transport.rdma.ucx_library import options_for
 
@@ -691,7 +691,7 @@ def run_remotely(gpu: Gpu, seeds: str, cluster: str | None, largest: int, report
     named: dict[str, Any] = {"cluster": cluster} if cluster else {}
     with p2pkv.Client(seeds=seeds, path="ucx", timeout=60.0, **named) as kv:
         if isinstance(gpu, FakeGpu):
-            pin_as_host(kv)
+            register_as_host(kv)
         counts = rdma_of(options_for("ucx", kv._config.rdma_devices)).metrics
         before, first = counts(), len(report.rows)
         check_caches(kv, gpu, largest, "rdma", report)

@@ -349,10 +349,10 @@ class AsyncDriver:
 
     def _let_go(self, wait: bool) -> None:
         memory = self._shared.router.memory
-        if wait or not memory.pins:
-            memory.unpin()
+        if wait or not memory.registrations:
+            memory.close_registrations()
         else:  # This may be a finalizer, in a thread that is registering memory.
-            aside(memory.unpin)
+            aside(memory.close_registrations)
         self._channel.close()
         self._threads.shutdown(wait=False)
         if self._own_context and wait:

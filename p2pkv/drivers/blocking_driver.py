@@ -296,7 +296,7 @@ class SocketDriver:
         if os.getpid() == self._shared.pid:
             self._upkeep.stop()
             self._shared.published.close()
-            self._shared.router.memory.unpin()
+            self._shared.router.memory.close_registrations()
             self._channels.close()
 
     def abort(self, reason: str) -> None:

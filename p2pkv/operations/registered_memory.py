@@ -68,7 +68,7 @@ class DevicePool(NamedTuple):
     """The tensor that was registered, or None if its address was."""
 
 
-class PinnedPool(Protocol):
+class RdmaRegistration(Protocol):
     """Memory that RDMA adapters may reach, once it is ``ready`` and until it is closed."""
 
     error: str
@@ -82,8 +82,8 @@ class PinnedPool(Protocol):
     def close(self) -> None: ...
 
 
-Pinner = Callable[[int, int, str, bool], PinnedPool]
-"""Pins memory, given its address, its length, its device, and whether it may be written."""
+RegisterForRdma = Callable[[int, int, str, bool], RdmaRegistration]
+"""Registers memory, given its address, length and device, and whether it may be written."""
 
 
 class RegisteredMemory:
@@ -94,10 +94,10 @@ class RegisteredMemory:
         """Each change replaces this object, so readers need no lock."""
         self.device_pools: tuple[DevicePool, ...] = ()
         """The pools on GPUs, sorted by address. Each change replaces the tuple."""
-        self.pinner: Pinner | None = None
+        self.rdma_register: RegisterForRdma | None = None
         """The client's driver sets this where RDMA may be used."""
-        self.pins: dict[int, PinnedPool] = {}
-        """The pin of each pool, by the pool's address."""
+        self.registrations: dict[int, RdmaRegistration] = {}
+        """The RDMA registration of each pool, by the pool's address."""
         self._lock = threading.Lock()
 
     def register(self, memory: Any, length: int | None = None) -> int:
@@ -116,7 +116,7 @@ class RegisteredMemory:
                 (*starts[:i], address, *starts[i:]),
                 (*views[:i], view, *views[i:]),
             )
-        self._pin(address, len(view), "host", not view.readonly)
+        self._register_for_rdma(address, len(view), "host", not view.readonly)
         return address
 
     def register_device(self, pool: DevicePool) -> int:
@@ -124,17 +124,17 @@ class RegisteredMemory:
         with self._lock:
             self._check_free(pool.address, pool.size)
             self.device_pools = tuple(sorted((*self.device_pools, pool)))
-        self._pin(pool.address, pool.size, "cuda", pool.writable)
+        self._register_for_rdma(pool.address, pool.size, "cuda", pool.writable)
         return pool.address
 
-    def _pin(self, address: int, size: int, device: str, writable: bool) -> None:
-        """Pins a pool. The wait comes last, so that an interrupt finds the pin in its place."""
-        if (pinner := self.pinner) is None:
+    def _register_for_rdma(self, address: int, size: int, device: str, writable: bool) -> None:
+        """The wait comes last, so that an interrupt finds the registration in its place."""
+        if (register := self.rdma_register) is None:
             return
-        pin = self.pins[address] = pinner(address, size, device, writable)
-        if self.pinner is None:  # Another thread has closed the client meanwhile.
-            self.unpin()
-        pin.wait()
+        registration = self.registrations[address] = register(address, size, device, writable)
+        if self.rdma_register is None:  # Another thread has closed the client meanwhile.
+            self.close_registrations()
+        registration.wait()
 
     def _check_free(self, address: int, size: int) -> None:
         """Raises InvalidArgument if the memory overlaps a pool."""
@@ -152,8 +152,8 @@ class RegisteredMemory:
         """
         address = int(memory) if isinstance(memory, Integral) else address_of(_view(memory, None))
         with self._lock:
-            if (pin := self.pins.pop(address, None)) is not None:
-                pin.close()
+            if (registration := self.registrations.pop(address, None)) is not None:
+                registration.close()
             _, views, starts = self.pools
             others = tuple(pool for pool in self.device_pools if pool.address != address)
             if len(others) < len(self.device_pools):
@@ -164,26 +164,26 @@ class RegisteredMemory:
             i = starts.index(address)
             self.pools = Pools.of(starts[:i] + starts[i + 1 :], views[:i] + views[i + 1 :])
 
-    def pinned_device_pools(self) -> list[DevicePool]:
+    def rdma_device_pools(self) -> list[DevicePool]:
         """Returns the pools on GPUs that RDMA adapters reach at the moment."""
-        pins = self.pins
-        return [pool for pool in self.device_pools if (pin := pins.get(pool.address)) and pin.ready]
+        found = self.registrations.get
+        return [pool for pool in self.device_pools if (one := found(pool.address)) and one.ready]
 
-    def pin_like(self, other: RegisteredMemory) -> None:
-        """Pins all pools of the host, present and future, for the client that ``other`` is of."""
-        self.pinner = other.pinner
+    def register_like(self, other: RegisteredMemory) -> None:
+        """Registers all host pools, present and future, for the RDMA of ``other``'s client."""
+        self.rdma_register = other.rdma_register
         for start, view in zip(self.pools.starts, self.pools.views, strict=True):
-            self._pin(start, len(view), "host", not view.readonly)
+            self._register_for_rdma(start, len(view), "host", not view.readonly)
 
-    def unpin(self) -> None:
+    def close_registrations(self) -> None:
         """Takes all pools away from the adapters for good, since their owner may now free them.
 
-        A pin that outlived its memory would send later values to pages that nobody reads.
+        A registration that outlived its memory would send later values to pages that nobody reads.
         """
-        self.pinner = None
-        for address in list(self.pins):
-            if (pin := self.pins.pop(address, None)) is not None:
-                pin.close()
+        self.rdma_register = None
+        for address in list(self.registrations):
+            if (registration := self.registrations.pop(address, None)) is not None:
+                registration.close()
 
     def views(self, places: Any, writable: bool) -> tuple[memoryview, ...] | None:
         """Returns the memory at each (address, length) of a list or tuple, in one native call.

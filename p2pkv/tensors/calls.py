@@ -190,7 +190,7 @@ def _get_tensors(
     left = [i for i, result in enumerate(results) if result is STAGED]
     outs = None if wanted.outs is None else [wanted.outs[i] for i in left]
     downloads = as_caller(
-        TensorDownloads, len(left), outs, wanted.framework, wanted.device, ops.memory.pinner
+        TensorDownloads, len(left), outs, wanted.framework, wanted.device, ops.memory.rdma_register
     )
     try:
         for part in downloads.groups:
@@ -318,7 +318,7 @@ class TensorCalls:
                          timeout: float | None = None) -> list[int]:  # fmt: skip
         """``put_tensor`` of many (a mapping, or pairs). Returns the copies of each, in order.
 
-        Tensors of GPUs that go through pinned memory go in groups of 32 MiB, and ``timeout`` is
+        Tensors of GPUs that go through page-locked memory go in groups of 32 MiB, and ``timeout`` is
         that of each group.
         """
         options = self._ops.put_options(
@@ -346,7 +346,7 @@ class TensorCalls:
                          timeout: float | None = None) -> list[Any]:  # fmt: skip
         """``get_tensor`` of many: one of ``outs`` for each key, or all made in the same way.
 
-        Tensors of GPUs that go through pinned memory come in groups of 32 MiB, and ``timeout`` is
+        Tensors of GPUs that go through page-locked memory come in groups of 32 MiB, and ``timeout`` is
         that of each group.
         """
         return all_of(self._get_tensors(keys, outs, device, like, framework, timeout))

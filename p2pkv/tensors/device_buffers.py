@@ -52,7 +52,7 @@ class DeviceBuffers:
         numbers = {stream: i for i, stream in enumerate(dict.fromkeys(streams))}
         self.streams = list(numbers)
         self.device = max(streams)[0]
-        """The GPU whose context pins and registers host memory for these values."""
+        """The GPU whose context allocates and registers host memory for these values."""
         self.on_host: dict[int, Parts] = {}
         """By item, the memory of each value that has no piece on a GPU."""
         self._keep = keep
@@ -126,7 +126,7 @@ def start_copies(
     copies: cuda.DeviceCopies,
     cut: Callable[[Runs], Runs] | None = None,
 ) -> None:
-    """Starts the copies of ``DeviceBuffers.runs``, whose bases are addresses in pinned memory.
+    """Starts the copies of ``DeviceBuffers.runs``, whose bases are addresses in page-locked memory.
 
     ``cut`` divides them where that memory's registrations end. Raises DeviceError.
     """

@@ -1,7 +1,7 @@
 """The steps of puts and gets whose memory is on GPUs, for both clients.
 
 Values go straight from and to the memory of nodes where they can (``direct_copies``), and otherwise
-through pinned memory (``staging``). The steps are generators that yield what a method of the client
+through page-locked memory (``staging``). The steps are generators that yield what a method of the client
 has returned: the blocking client sends that back as it is, and the asyncio client awaits it first.
 """
 
@@ -105,8 +105,8 @@ def reaches_directly(ops: Operations, keys: list[bytes]) -> list[bool]:
     if not ops.memory.device_pools or ops.verifies_all:
         return [False] * len(keys)
     memory = ops.memory
-    pinned = len(memory.pinned_device_pools()) == len(memory.device_pools)
-    memories = _memories(ops, keys, [pinned] * len(keys))
+    by_rdma = len(memory.rdma_device_pools()) == len(memory.device_pools)
+    memories = _memories(ops, keys, [by_rdma] * len(keys))
     usable = set(filter(is_usable, set(memories) - {None}))
     return list(map(usable.__contains__, memories))
 
@@ -123,19 +123,19 @@ def reads_directly(ops: Operations, keys: list[bytes]) -> list[bool]:
     return [p.offset + p.size <= ends[p.memory] if p else is_reached for p, is_reached in rows]
 
 
-def _pinned(ops: Operations, buffers: DeviceBuffers) -> list[bool]:
+def _reachable_by_rdma(ops: Operations, buffers: DeviceBuffers) -> list[bool]:
     """Returns for each value whether RDMA adapters reach its pieces on GPUs."""
-    pools = ops.memory.pinned_device_pools()
+    pools = ops.memory.rdma_device_pools()
     return buffers.within(pools) if pools else [False] * len(buffers.sizes)
 
 
-def _memories(ops: Operations, keys: list[bytes], pinned: list[bool]) -> list[Any]:
+def _memories(ops: Operations, keys: list[bytes], by_rdma: list[bool]) -> list[Any]:
     """Returns the mapping or the route by which each value reaches its owner, or None."""
     memories = ops.memories(keys)
-    if not any(pinned):
+    if not any(by_rdma):
         return memories
-    rows = zip(memories, ops.routes(keys), pinned, strict=True)
-    return [route if memory is None and is_pinned else memory for memory, route, is_pinned in rows]
+    rows = zip(memories, ops.routes(keys), by_rdma, strict=True)
+    return [route if memory is None and reachable else memory for memory, route, reachable in rows]
 
 
 # --- putting
@@ -151,10 +151,10 @@ def put(
     """Puts the values, and returns the copies or the error of each."""
     ops = client._ops
     results: dict[int, Any] = {}
-    pinned = _pinned(ops, buffers)
-    direct = direct_puts(buffers, keys, _memories(ops, keys, pinned), ops.limits.message_bytes_max)
+    by_rdma = _reachable_by_rdma(ops, buffers)
+    direct = direct_puts(buffers, keys, _memories(ops, keys, by_rdma), ops.limits.message_bytes_max)
     if direct:
-        source, names = DeviceValues(buffers, direct, pinned), [keys[i] for i in direct]
+        source, names = DeviceValues(buffers, direct, by_rdma), [keys[i] for i in direct]
         operation = ops.batch_put_source(names, source.sizes, source, options, timeout())
         copies = yield from outcomes(client._driver.run, operation)
         if source.failures:  # The deadline came before the next attempt, which would have raised.
@@ -162,7 +162,7 @@ def put(
         results.update(zip(direct, copies, strict=True))
     if len(direct) < len(keys):
         uploads = Uploads(
-            buffers, [i for i in range(len(keys)) if i not in results], ops.memory.pinner
+            buffers, [i for i in range(len(keys)) if i not in results], ops.memory.rdma_register
         )
         try:
             while (group := (yield client._block(uploads.next))) is not None:
@@ -215,12 +215,12 @@ def get_directly(
     ops = client._ops
     results: list[Any] = [STAGED] * len(keys)
     found: dict[int, Any] = {i: place for i, place in enumerate(places) if place}
-    if len(found) < len(keys) and any(pinned := _pinned(ops, buffers)):
-        rows = zip(ops.routes(keys), pinned, buffers.sizes, strict=True)
+    if len(found) < len(keys) and any(by_rdma := _reachable_by_rdma(ops, buffers)):
+        rows = zip(ops.routes(keys), by_rdma, buffers.sizes, strict=True)
         remote = [
             i
-            for i, (route, is_pinned, size) in enumerate(rows)
-            if route and is_pinned and size >= LOCATE_MIN and i not in found
+            for i, (route, reachable, size) in enumerate(rows)
+            if route and reachable and size >= LOCATE_MIN and i not in found
             and i not in buffers.on_host
         ]  # fmt: skip
         if remote:
@@ -261,7 +261,7 @@ def get_parts(
     results = yield from get_directly(client, keys, ops.places(keys), buffers, time, spans)
     if not (left := [i for i, result in enumerate(results) if result is STAGED]):
         return results
-    downloads = BufferDownloads(buffers, left, ops.limits.value_bytes_max, ops.memory.pinner)
+    downloads = BufferDownloads(buffers, left, ops.limits.value_bytes_max, ops.memory.rdma_register)
     try:
         for part in downloads.groups:
             items = left[part]

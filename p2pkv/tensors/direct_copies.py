@@ -49,19 +49,19 @@ def _rdma_pieces(runs: dict[Stream, Runs]) -> dict[bool, bytes]:
 class DeviceValues:
     """Some values of a ``DeviceBuffers``, as the ``Source`` of a request.
 
-    ``pinned`` says for each value of the buffers whether adapters reach it.
+    ``by_rdma`` says for each value of the buffers whether adapters reach it.
     """
 
     def __init__(
         self,
         buffers: DeviceBuffers,
         items: Sequence[int],
-        pinned: Sequence[bool],
+        by_rdma: Sequence[bool],
         failures: list[DeviceError] | None = None,
     ) -> None:
         self._buffers = buffers
         self._items = items
-        self._pinned = pinned
+        self._by_rdma = by_rdma
         self.sizes = [buffers.sizes[i] for i in items]
         self.failures: list[DeviceError] = [] if failures is None else failures
         """The errors of the GPU's driver. After the first, nothing is tried again."""
@@ -70,10 +70,10 @@ class DeviceValues:
         if self.failures:
             raise self.failures[0]
         some = [self._items[i] for i in items]
-        return DeviceValues(self._buffers, some, self._pinned, self.failures)
+        return DeviceValues(self._buffers, some, self._by_rdma, self.failures)
 
     def staged(self) -> list[memoryview]:
-        """Returns copies of the values in pinned memory."""
+        """Returns copies of the values in page-locked memory."""
         *starts, size = accumulate(self.sizes, initial=0)
         with self._copying() as copies:
             stage = cuda.driver().pinned(size, self._buffers.device)
@@ -87,7 +87,7 @@ class DeviceValues:
     ) -> None:
         items, sizes = [self._items[i] for i in made], [self.sizes[i] for i in made]
         if isinstance(memory, RemoteArena):
-            if all(map(self._pinned.__getitem__, items)):
+            if all(map(self._by_rdma.__getitem__, items)):
                 self._write_remotely(memory, self._buffers.runs(items, offsets, sizes))
             else:  # The key's bucket has moved to another host since the put began.
                 values = self.staged()

@@ -1,10 +1,10 @@
 """The memory of a node on this host, as GPUs reach it: a copy between both is one DMA.
 
-CUDA does that with memory that is registered, which pins its pages unless the GPU uses the host's
+CUDA does that with memory that is registered, which locks its pages unless the GPU uses the host's
 page tables, as GH200 does. So a mapping is registered in chunks, each when the first copy touches
 it, once in a process for all its GPUs, and only as far as the node has taken the pages: others
 would be taken by this process, and be charged to it. Where CUDA refuses (some containers and
-hypervisors let nobody pin shared memory) everything goes through ``staging``.
+hypervisors let nobody lock shared memory) everything goes through ``staging``.
 
 In an engine, ``registrar`` registers the start of each mapping ahead instead, and no copy does.
 """
@@ -124,7 +124,7 @@ class GpuArena:
             self.refused = str(e)
             log.warning(
                 "CUDA does not register the memory of a node on this host (%s): values of GPUs "
-                "are copied through pinned memory instead", e,
+                "are copied through page-locked memory instead", e,
             )  # fmt: skip
             return False
         self._ends[chunk] = end

@@ -34,7 +34,7 @@ class ArenaRegistrar:
     def start(self) -> None:
         """Registers what is mapped now, and leaves the rest to a thread. Raises DeviceError."""
         gpu_arena.register_only_ahead()
-        staging.prepare_stages(self._device, self._ops.memory.pinner)
+        staging.prepare_stages(self._device, self._ops.memory.rdma_register)
         self._register()
         self._thread.start()
 
@@ -65,8 +65,8 @@ class ArenaRegistrar:
     def refused_buffers(self) -> int:
         """Returns how many of the client's buffers on GPUs the RDMA adapters have not taken."""
         memory = self._ops.memory
-        pins = [memory.pins.get(pool.address) for pool in memory.device_pools]
-        return sum([bool(pin.error) for pin in pins if pin])
+        made = [memory.registrations.get(pool.address) for pool in memory.device_pools]
+        return sum([bool(each.error) for each in made if each])
 
     def _run(self) -> None:
         while not self._stopped.wait(POLL_S):

@@ -1,4 +1,4 @@
-"""Moves values of GPUs through pinned host memory, in groups whose steps overlap.
+"""Moves values of GPUs through page-locked host memory, in groups whose steps overlap.
 
 While one group is being put, the next is being copied from the GPU; while one is being copied to
 the GPU, the next is being fetched. A group is what fits into a stage, or one value that is larger.
@@ -15,7 +15,7 @@ from typing import Any
 from p2pkv.config import Limits
 from p2pkv.errors import DeviceError, P2PKVError, TensorMismatch
 from p2pkv.operations.arguments import check_value_size
-from p2pkv.operations.registered_memory import PinnedPool, Pinner
+from p2pkv.operations.registered_memory import RdmaRegistration, RegisterForRdma
 from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.tensors import arrays, cuda
@@ -34,20 +34,22 @@ DEVICE_RUNS_MAX = 256
 """A tensor with more runs of elements is made contiguous on the GPU, where its framework can."""
 
 _stages: list[memoryview] = []
-_pins: dict[int, tuple[memoryview, dict[Pinner, PinnedPool]]] = {}
-"""By their ids, the stages that are pinned for RDMA too, so that values need no slot on their way.
+_registrations: dict[int, tuple[memoryview, dict[RegisterForRdma, RdmaRegistration]]] = {}
+"""By their ids, the stages that are registered for RDMA, so that values need no slot on their way.
 
-An entry keeps its stage alive, since a pin must never outlive its memory.
+An entry keeps its stage alive, since a registration must never outlive its memory.
 """
 _lock = threading.Lock()
 
 
-def _take_stage(device: int, pinner: Pinner | None) -> memoryview:
+def _take_stage(device: int, register: RegisterForRdma | None) -> memoryview:
     with _lock:
         unused = _stages.pop() if _stages else None
     stage = unused or cuda.driver().pinned(STAGE_BYTES, device)
-    if pinner is not None and pinner not in (pins := _pins.setdefault(id(stage), (stage, {}))[1]):
-        pins[pinner] = pinner(address_of(stage), len(stage), "host", True)
+    if register is not None:
+        _, made = _registrations.setdefault(id(stage), (stage, {}))
+        if register not in made:
+            made[register] = register(address_of(stage), len(stage), "host", True)
     return stage
 
 
@@ -61,18 +63,18 @@ def _give_back(stages: Sequence[memoryview], kept: int = STAGES_KEPT) -> None:
 def _drop(stages: Sequence[memoryview]) -> None:
     """Lets stages be freed with their last views."""
     for stage in stages:
-        if id(stage) in _pins:
-            for pin in _pins.pop(id(stage))[1].values():
-                pin.close()
+        if id(stage) in _registrations:
+            for registration in _registrations.pop(id(stage))[1].values():
+                registration.close()
 
 
-def prepare_stages(device: int, pinner: Pinner | None) -> None:
-    """Pins the stages that the process keeps, so that its first calls do not have to."""
-    _give_back([_take_stage(device, pinner) for _ in range(STAGES_KEPT)])
+def prepare_stages(device: int, register: RegisterForRdma | None) -> None:
+    """Allocates the stages that the process keeps, so that its first calls do not have to."""
+    _give_back([_take_stage(device, register) for _ in range(STAGES_KEPT)])
 
 
 def forget_stages() -> None:
-    """Frees the pinned memory of the unused stages."""
+    """Frees the page-locked memory of the unused stages."""
     _give_back((), kept=0)
 
 
@@ -125,8 +127,10 @@ class Uploads:
     Call ``abandon`` if something goes wrong before.
     """
 
-    def __init__(self, buffers: DeviceBuffers, items: list[int], pinner: Pinner | None) -> None:
-        self._buffers, self._pinner = buffers, pinner
+    def __init__(
+        self, buffers: DeviceBuffers, items: list[int], register: RegisterForRdma | None
+    ) -> None:
+        self._buffers, self._register = buffers, register
         sizes = [0 if i in buffers.on_host else buffers.sizes[i] for i in items]
         self._groups = [items[part] for part in groups(sizes, len(sizes), STAGE_BYTES)]
         self._stages: list[memoryview] = []
@@ -182,21 +186,21 @@ class Uploads:
         if size > STAGE_BYTES:
             return cuda.driver().pinned(size, device)
         while len(self._stages) <= group % 2:
-            self._stages.append(_take_stage(device, self._pinner))
+            self._stages.append(_take_stage(device, self._register))
         return self._stages[group % 2]
 
 
 class Downloads:
-    """Lends pinned memory to the groups of a get, and waits for their copies to a GPU.
+    """Lends page-locked memory to the groups of a get, and waits for their copies to a GPU.
 
     For each of ``groups``: ``begin``, fetch its values into what ``make`` gives, and start their
     copies. Then ``finish``; or ``abandon`` when something went wrong.
     """
 
     def __init__(
-        self, sizes: Sequence[int], keys_max: int, device: int, pinner: Pinner | None
+        self, sizes: Sequence[int], keys_max: int, device: int, register: RegisterForRdma | None
     ) -> None:
-        self._device, self._pinner = device, pinner
+        self._device, self._register = device, register
         self.groups = groups(sizes, keys_max, STAGE_BYTES)
         self._stages: list[memoryview] = []
         self._copies, self._copies_before = cuda.DeviceCopies(), cuda.DeviceCopies()
@@ -204,7 +208,7 @@ class Downloads:
         self._group = -1
         self._used = 0
         self._refusal: DeviceError | None = None
-        """The error by which ``make`` got no pinned memory."""
+        """The error by which ``make`` got no page-locked memory."""
 
     def begin(self) -> None:
         """Starts the next group, once the copies that last used its stage have arrived."""
@@ -213,18 +217,18 @@ class Downloads:
         self._copies.wait()
         self._used = 0
         if len(self._stages) < 2:
-            self._stages.append(_take_stage(self._device, self._pinner))
+            self._stages.append(_take_stage(self._device, self._register))
 
     def make(self, size: int) -> memoryview:
-        """Returns pinned memory for one value."""
+        """Returns page-locked memory for one value."""
         stage, at = self._stages[self._group % 2], self._used
         if at + size > len(stage):
-            return self._pinned(size)
+            return self._page_locked(size)
         self._used = at + -(-size // 64) * 64
         return stage[at : at + size]
 
-    def _pinned(self, size: int) -> memoryview:
-        """Returns pinned memory. If CUDA pins nothing it returns plain memory, and ``land`` raises.
+    def _page_locked(self, size: int) -> memoryview:
+        """Returns page-locked memory. If CUDA refuses, the memory is plain, and ``land`` raises.
 
         An error in the middle of an answer would be taken for the node's.
         """
@@ -261,14 +265,18 @@ class BufferDownloads(Downloads):
     """Moves the ``items`` of a get to their buffers. No value has more than ``size_max`` bytes."""
 
     def __init__(
-        self, buffers: DeviceBuffers, items: list[int], size_max: int, pinner: Pinner | None
+        self,
+        buffers: DeviceBuffers,
+        items: list[int],
+        size_max: int,
+        register: RegisterForRdma | None,
     ) -> None:
         self._buffers, self._items = buffers, items
         self._sizes = [
             0 if i in buffers.on_host else min(buffers.sizes[i], size_max) for i in items
         ]
         super().__init__(
-            [-(-size // 64) * 64 for size in self._sizes], len(items), buffers.device, pinner
+            [-(-size // 64) * 64 for size in self._sizes], len(items), buffers.device, register
         )
 
     def targets(self, part: slice) -> list[Parts]:
@@ -305,13 +313,13 @@ class TensorDownloads(Downloads):
         outs: Sequence[Any] | None,
         framework: str,
         device: int,
-        pinner: Pinner | None,
+        register: RegisterForRdma | None,
     ) -> None:
         self._outs = outs
         self._targets = None if outs is None else [arrays.memory_of(o, writing=True) for o in outs]
         self._framework = framework
         sizes = [m.layout.nbytes + 64 for m in self._targets] if self._targets else [0] * count
-        super().__init__(sizes, count if self._targets else GROUP_KEYS, device, pinner)
+        super().__init__(sizes, count if self._targets else GROUP_KEYS, device, register)
 
     def land(self, part: slice, names: Sequence[str], values: Sequence[Any]) -> list[Any]:
         """Starts copying the group's values to their GPU. Returns each tensor, None or error."""

@@ -129,7 +129,7 @@ def test_registered_buffers_are_not_copied_and_all_others_are(kv: Any) -> None:
     chance, keys = random.Random(new_seed()), [f"mixed{i}" for i in range(6)]
     pool, other = bytearray(chance.randbytes(6 * size)), bytearray(chance.randbytes(6 * size))
     address, loose = client.register_buffer(pool), memoryview(other)
-    wait_for(lambda: client._ops.memory.pins[address].ready, "the pool is pinned")
+    wait_for(lambda: client._ops.memory.registrations[address].ready, "the pool is pinned")
     values = [
         [part for at in starts for part in ((address + at, 4 * KiB), loose[at : at + 4 * KiB])]
         for starts in (range(i * 4 * KiB, 6 * size, 6 * 4 * KiB) for i in range(6))

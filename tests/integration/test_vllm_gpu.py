@@ -32,7 +32,7 @@ from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.vllm.worker import reserve, worker
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.tensors import cuda, gpu_arena, registrar, staging
-from p2pkv.testing.fakecuda import FakeCuda, pin_as_host
+from p2pkv.testing.fakecuda import FakeCuda, register_as_host
 from p2pkv.testing.fakecuda.costs import GpuCosts
 from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
 from p2pkv.testing.waiting import wait_for
@@ -233,7 +233,7 @@ def test_rdma_reaches_the_mirrors_or_the_log_and_the_metrics_say_that_it_does_no
             counts = rank.tally.take()
         assert (counts["rdma_refused_buffers"], counts["staged_bytes"]) == (8, 2 * PROMPT_BYTES)
         assert "no RDMA adapter to take a GPU's memory" in caplog.text
-        pin_as_host(client)
+        register_as_host(client)
         with a_rank(cache, readable=True) as rank:
             before = client.rdma_metrics()["rdma_direct_bytes_total"]
             rank.save()

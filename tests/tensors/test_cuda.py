@@ -33,7 +33,12 @@ def test_many_copies_are_one_call_of_a_driver_that_takes_batches(
     assert bytes(back) == bytes(source)[::-1]
     assert gpu.library.costs.launches == (2 if batches else 20)
     del source, back, host
-    assert (gpu.pinned_bytes, gpu.library.events, gpu.thread.pushed, gpu.faults) == (0, {}, [], [])
+    assert (gpu.page_locked_bytes, gpu.library.events, gpu.thread.pushed, gpu.faults) == (
+        0,
+        {},
+        [],
+        [],
+    )
     assert gpu.contexts == {gpu.device_of(device)} == {1}
 
 
@@ -47,7 +52,7 @@ def test_what_cuda_refuses_is_raised_in_its_words() -> None:
         "cuMemcpyDtoHAsync_v2: invalid handle": lambda: gpu.gather(0, [(host, device, 8)], foreign),
         "overruns its allocation": lambda: gpu.scatter(0, [(host, device, 9)], 7),
         "another GPU's": lambda: gpu.scatter(1, [(host, device, 8)], 7),
-        "neither pinned nor registered": lambda: gpu.scatter(0, [(host + 9, device, 8)], 7),
+        "neither page-locked nor registered": lambda: gpu.scatter(0, [(host + 9, device, 8)], 7),
         "out of memory": lambda: gpu.register_host(memoryview(mmap.mmap(-1, 8192)), 0),
         "illegal address": lambda: gpu.mark(2, 7),
     }.items():
@@ -58,7 +63,7 @@ def test_what_cuda_refuses_is_raised_in_its_words() -> None:
         cuda.CudaDriver("libcuda.so.not")
 
 
-def test_pinned_memory_may_be_collected_in_the_middle_of_the_drivers_work(
+def test_page_locked_memory_may_be_collected_in_the_middle_of_the_drivers_work(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     gpu = FakeCuda()
@@ -70,7 +75,7 @@ def test_pinned_memory_may_be_collected_in_the_middle_of_the_drivers_work(
 
     monkeypatch.setattr(gpu, "_call", collecting)
     gpu.mark(1, 7)()
-    assert gpu.pinned_bytes == 0
+    assert gpu.page_locked_bytes == 0
 
 
 def test_the_processor_cannot_read_the_stand_ins_memory() -> None:

@@ -23,7 +23,7 @@ from p2pkv import Client
 from p2pkv.config import ClientConfig
 from p2pkv.errors import BatchError, TensorMismatch, TooLarge
 from p2pkv.tensors import staging
-from p2pkv.testing.fakecuda import FakeArray, FakeCuda, pin_as_host
+from p2pkv.testing.fakecuda import FakeArray, FakeCuda, register_as_host
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.rdma import routes, ucx_library
 from p2pkv.transport.rdma.ucx_library import UcxUnavailable
@@ -57,12 +57,12 @@ def config_of(cluster: Cluster, **fields: Any) -> ClientConfig:
 @pytest.fixture(params=[Client.from_config, Blocking], ids=["blocking", "asyncio"])
 def kv(cluster: Cluster, gpu: FakeCuda, request: pytest.FixtureRequest) -> Iterator[Any]:
     client = request.param(config_of(cluster))
-    pin_as_host(getattr(client, "_client", client))
+    register_as_host(getattr(client, "_client", client))
     yield client
     client.close()
 
 
-def pinned(kv: Any, array: FakeArray) -> FakeArray:
+def for_rdma(kv: Any, array: FakeArray) -> FakeArray:
     kv.register_buffer(array)
     wait_for(lambda: kv.batch_exists(KEYS) and all(kv.reaches_directly(KEYS)), "RDMA reaches it")
     return array
@@ -79,7 +79,7 @@ def test_blocks_travel_without_a_copy_and_after_the_work_of_their_streams(
     kv: Any, gpu: FakeCuda
 ) -> None:
     data = numbers(40, 20, PAGE)
-    source, target = (pinned(kv, gpu.array(np.zeros_like(data), stream=s)) for s in (3, 4))
+    source, target = (for_rdma(kv, gpu.array(np.zeros_like(data), stream=s)) for s in (3, 4))
     source.write_later(data)
     target.write_later(np.ones_like(data))
     before = moved()
@@ -94,7 +94,7 @@ def test_blocks_travel_without_a_copy_and_after_the_work_of_their_streams(
 
 @pytest.mark.processes
 def test_small_values_ranges_and_short_targets_behave_as_elsewhere(kv: Any, gpu: FakeCuda) -> None:
-    data, out = numbers(BLOCK), pinned(kv, gpu.array(np.zeros((3, 10 * KIB), np.uint8)))
+    data, out = numbers(BLOCK), for_rdma(kv, gpu.array(np.zeros((3, 10 * KIB), np.uint8)))
     kv.batch_put({"large": data, "small": b"small"})
     targets = [(out.address + i * 10 * KIB, 10 * KIB) for i in range(3)]
     with pytest.raises(BatchError) as e:
@@ -112,7 +112,7 @@ def test_small_values_ranges_and_short_targets_behave_as_elsewhere(kv: Any, gpu:
 def test_tensors_in_a_registered_pool_go_by_rdma_and_others_are_staged(
     kv: Any, gpu: FakeCuda
 ) -> None:
-    cache = pinned(kv, gpu.array(numbers(4, 3, 64 * KIB)))
+    cache = for_rdma(kv, gpu.array(numbers(4, 3, 64 * KIB)))
     inside = [gpu.array(cache.host[:, i]) for i in range(3)]
     outside = gpu.protected(numbers(4, 64 * KIB))
     before = moved()
@@ -135,7 +135,7 @@ def test_a_value_that_is_replaced_after_it_was_located_is_not_delivered(
     kv: Any, cluster: Cluster, gpu: FakeCuda
 ) -> None:
     old, new = numbers(BLOCK), numbers(BLOCK)
-    out = pinned(kv, gpu.array(np.zeros_like(old), stream=3))
+    out = for_rdma(kv, gpu.array(np.zeros_like(old), stream=3))
     with cluster.client(path="tcp") as other:
         other.put("replaced", old)
         gpu.put_on(3, lambda: other.put("replaced", new))  # The get waits for this after locating.
@@ -146,17 +146,17 @@ def test_a_value_that_is_replaced_after_it_was_located_is_not_delivered(
 @pytest.mark.processes
 def test_a_get_whose_rdma_fails_is_staged(kv: Any, gpu: FakeCuda) -> None:
     data = numbers(BLOCK)
-    out = pinned(kv, gpu.array(np.zeros_like(data), stream=3))
+    out = for_rdma(kv, gpu.array(np.zeros_like(data), stream=3))
     kv.put("fails", data)
-    gpu.put_on(3, getattr(kv, "_client", kv)._ops.memory.pins.pop(out.address).close)
-    getattr(kv, "_client", kv)._ops.memory.pins[out.address] = AlwaysReady()
+    gpu.put_on(3, getattr(kv, "_client", kv)._ops.memory.registrations.pop(out.address).close)
+    getattr(kv, "_client", kv)._ops.memory.registrations[out.address] = AlwaysReady()
     assert kv.get_into("fails", (out.address, BLOCK)) == BLOCK
     assert np.array_equal(out.host, data)
     assert gpu.library.costs.copied_bytes == BLOCK
 
 
 class AlwaysReady:
-    """Stands for a pin that is lost between a call's look at it and its transfer."""
+    """Stands for a registration that is lost between a call's look at it and its transfer."""
 
     ready = True
 
@@ -165,20 +165,20 @@ class AlwaysReady:
 
 
 @pytest.mark.processes
-def test_memory_that_ucx_cannot_pin_is_staged_without_a_slot(
+def test_memory_that_ucx_cannot_register_is_staged_without_a_slot(
     cluster: Cluster, gpu: FakeCuda
 ) -> None:
     """No UCX here takes the stand-in's memory for a GPU's, and touching it would be a crash."""
     cache = gpu.protected(numbers(40, 2, PAGE))
     with Client.from_config(config_of(cluster)) as kv:
-        pin: Any = kv._ops.memory.pins[kv.register_buffer(cache)]
+        registration: Any = kv._ops.memory.registrations[kv.register_buffer(cache)]
         keys = [key.encode() for key in KEYS]
         wait_for(lambda: kv.batch_exists(keys) and all(kv._ops.routes(keys)), "the routes are up")
-        wait_for(lambda: pin.error, "UCX has refused the memory")
+        wait_for(lambda: registration.error, "UCX has refused the memory")
         assert not any(kv.reaches_directly(KEYS))
-        kv.put_from("unpinned", pages(cache, [0])[0])
+        kv.put_from("staged", pages(cache, [0])[0])
         before = moved()
-        assert kv.get_into("unpinned", pages(cache, [1])[0]) == BLOCK
+        assert kv.get_into("staged", pages(cache, [1])[0]) == BLOCK
         assert list(moved() - before) == [BLOCK, 0]
     assert np.array_equal(cache.host[:, 0], cache.host[:, 1])
 
@@ -187,10 +187,10 @@ def test_memory_that_ucx_cannot_pin_is_staged_without_a_slot(
 def test_values_with_checksums_are_staged(cluster: Cluster, gpu: FakeCuda) -> None:
     cache = gpu.array(numbers(40, 2, PAGE))
     with Client.from_config(config_of(cluster, checksums="remote")) as kv:
-        pin_as_host(kv)
-        pin = kv._ops.memory.pins[kv.register_buffer(cache)]
+        register_as_host(kv)
+        registration = kv._ops.memory.registrations[kv.register_buffer(cache)]
         kv.put("summed", bytes(BLOCK))
-        wait_for(lambda: pin.ready, "the cache is pinned")
+        wait_for(lambda: registration.ready, "the cache is registered")
         assert kv.reaches_directly(["summed"]) == [False]
         kv.put_from("summed", pages(cache, [0])[0])
         kv.get_into("summed", pages(cache, [1])[0])

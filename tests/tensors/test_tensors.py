@@ -82,7 +82,7 @@ def one(node: NodeThread) -> Iterator[Any]:
 
 @pytest.fixture(scope="module")
 def far(node: NodeThread) -> Iterator[Any]:
-    """A client that does not share the node's memory: GPUs' tensors go through pinned memory."""
+    """A client that does not share the node's memory: GPUs' tensors go through page-locked memory."""
     with a_client(node, "tcp") as client:
         yield client
 
@@ -629,7 +629,7 @@ def test_groups_overlap_and_stages_are_not_reused_too_early(
     far.batch_get_tensor(keys, outs=outs)
     assert all(same(o.host, d) for o, d in zip(outs, data, strict=True))
     assert [line for line in gpu.log if line.startswith("pinned")] == []  # those of the puts
-    assert gpu.pinned_bytes == 2 * 100 * KIB
+    assert gpu.page_locked_bytes == 2 * 100 * KIB
 
 
 @pytest.mark.processes
@@ -737,7 +737,7 @@ def test_a_wait_that_has_failed_is_not_called_again(
 
 
 @pytest.mark.processes
-def test_a_batch_of_large_tensors_is_not_pinned_all_at_once(
+def test_a_batch_of_large_tensors_is_not_page_locked_all_at_once(
     far: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(staging, "STAGE_BYTES", KIB)
@@ -1020,7 +1020,7 @@ def test_a_staged_tensor_touches_no_other_gpu(
 @pytest.mark.processes
 @pytest.mark.parametrize("size", [100, 300 * KIB, 3 * MIB])
 @pytest.mark.parametrize("call", ["put", "get"])
-def test_a_refusal_of_pinned_memory_is_a_device_error_at_the_first_try(
+def test_a_refusal_of_page_locked_memory_is_a_device_error_at_the_first_try(
     kv: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch, call: str, size: int
 ) -> None:
     """A get has its stage, so a larger value is refused while the node's answer is being read."""
@@ -1088,7 +1088,7 @@ def test_the_fake_gpu_shows_what_a_program_without_waiting_would_see(gpu: FakeCu
     assert np.frombuffer(target).tolist() == [1, 1, 1]
     with pytest.raises(DeviceError, match="is not on a GPU"):
         gpu.gather(0, [(address_of(target), 1 << 40, 24)], 1)
-    with pytest.raises(DeviceError, match="neither pinned nor registered"):
+    with pytest.raises(DeviceError, match="neither page-locked nor registered"):
         gpu.gather(0, [(address_of(target) + 1, array.address, 24)], 1)
 
 

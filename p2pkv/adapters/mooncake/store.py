@@ -115,7 +115,7 @@ class MooncakeDistributedStore(ReplicaCalls):
         cache = Cache(Client.from_config(config), cache_config, owned=True)
         self._cache = cache
         self._key_bytes_max = config.limits.key_bytes_max - len(cache.client.tenant_prefix)
-        self._memory.pin_like(cache.client._ops.memory)
+        self._memory.register_like(cache.client._ops.memory)
         cache.connect(SETUP_TIMEOUT_S)
         if options.segment_bytes:
             self._await_buckets(cache.client)
@@ -249,7 +249,7 @@ class MooncakeDistributedStore(ReplicaCalls):
 
 
 def _leave(nodes: dict[str, Contribution], cache: Cache | None, memory: RegisteredMemory) -> None:
-    memory.unpin()
+    memory.close_registrations()
     for name in list(nodes):
         _remove(nodes, name, None)
     if cache is not None:

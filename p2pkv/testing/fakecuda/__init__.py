@@ -5,6 +5,6 @@
 an H100 would take. ``driver`` is what tests hold, and ``torch_shim`` puts torch on top of it.
 """
 
-from p2pkv.testing.fakecuda.driver import FakeArray, FakeCuda, pin_as_host, synchronize
+from p2pkv.testing.fakecuda.driver import FakeArray, FakeCuda, register_as_host, synchronize
 
-__all__ = ["FakeArray", "FakeCuda", "pin_as_host", "synchronize"]
+__all__ = ["FakeArray", "FakeCuda", "register_as_host", "synchronize"]

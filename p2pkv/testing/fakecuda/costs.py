@@ -31,7 +31,7 @@ class GpuCosts:
     copied_bytes: int = 0
     kernels: int = 0
     registered_bytes: int = 0
-    """All host memory that was pinned or registered, whether or not it still is."""
+    """All host memory that was page-locked or registered, whether or not it still is."""
     seconds: float = 0.0
 
     def add_copies(self, sizes: Sequence[int]) -> None:

@@ -59,18 +59,20 @@ class FakeCuda(CudaDriver):
         return self.library.registered_bytes
 
     @property
-    def pinned_bytes(self) -> int:
-        """The pinned memory that has not been freed."""
-        return sum(each.end - each.begin for each in self.library.pinned.all)
+    def page_locked_bytes(self) -> int:
+        """The page-locked memory that has not been freed."""
+        return sum(each.end - each.begin for each in self.library.page_locked.all)
 
     @contextmanager
     def plain_memory(self, view: memoryview) -> Iterator[None]:
-        """Allows copies from and to memory that is not pinned, which CUDA makes by a detour."""
-        self.library.pinned.add(own := AddressRange(address_of(view), address_of(view) + len(view)))
+        """Allows copies from and to memory that is not page-locked, which CUDA makes by a detour."""
+        self.library.page_locked.add(
+            own := AddressRange(address_of(view), address_of(view) + len(view))
+        )
         try:
             yield
         finally:
-            self.library.pinned.remove(own)
+            self.library.page_locked.remove(own)
 
     def put_on(self, stream: int, work: Callable[[], object]) -> None:
         """Queues work on a stream, after what is on it already."""
@@ -114,8 +116,10 @@ def synchronize(arrays: Sequence[FakeArray]) -> None:
         array.cuda.mark(0, array.stream or 1)()
 
 
-def pin_as_host(client: Any) -> None:
-    """Makes a client pin the stand-in's memory for RDMA as what it is: memory of the host."""
+def register_as_host(client: Any) -> None:
+    """Makes a client register the stand-in's memory for RDMA as what it is: memory of the host."""
     memory = client._ops.memory
-    pin = memory.pinner
-    memory.pinner = lambda address, length, _, writable: pin(address, length, "host", writable)
+    register = memory.rdma_register
+    memory.rdma_register = lambda address, length, _, writable: register(
+        address, length, "host", writable
+    )

@@ -70,7 +70,7 @@ class FakeLibcuda:
         """The GPUs on which a kernel has failed. Every call in their contexts fails."""
         self.before_copies: Callable[[], None] | None = None
         """This is called once, before the next copy is carried out."""
-        self.allocations, self.pinned = AddressRanges(), AddressRanges()
+        self.allocations, self.page_locked = AddressRanges(), AddressRanges()
         self.registered = AddressRanges()
         self.copying: dict[int, list[tuple[int, int]]] = {}
         """The host addresses and sizes of each call whose copies are under way."""
@@ -171,10 +171,10 @@ class FakeLibcuda:
         begin = _numbers(place)[0] = address_of(memoryview(memory))
         self._host_memory[begin] = memory  # It stays mapped, so nothing else ever lies there.
         self.log.append(f"pinned {size}")
-        self._reach(self.pinned, begin, size)
+        self._reach(self.page_locked, begin, size)
 
     def _free_host(self, begin: int) -> None:
-        self._leave(self.pinned, begin)
+        self._leave(self.page_locked, begin)
         self._host_memory[begin].madvise(mmap.MADV_DONTNEED)
 
     @property
@@ -235,7 +235,7 @@ class FakeLibcuda:
             self._copy(True, sources, targets, sizes, stream)
 
     def _reaches(self, host: int, size: int) -> bool:
-        return bool(self.registered.holding(host, size) or self.pinned.holding(host, size))
+        return bool(self.registered.holding(host, size) or self.page_locked.holding(host, size))
 
     def _copy(
         self, up: bool, hosts: Sequence[int], addresses: Sequence[int], sizes: Sequence[int],
@@ -245,7 +245,7 @@ class FakeLibcuda:
         for host, address, size in zip(hosts, addresses, sizes, strict=True):
             allocation = self._allocation(address, size)
             _require(allocation.device == device, INVALID_VALUE, "the memory is another GPU's")
-            _require(self._reaches(host, size), INVALID_VALUE, "neither pinned nor registered")
+            _require(self._reaches(host, size), INVALID_VALUE, "neither page-locked nor registered")
             real = address - allocation.shift
             moves.append((real, host, size) if up else (host, real, size))
         with self._lock:

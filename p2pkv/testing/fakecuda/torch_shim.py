@@ -138,13 +138,13 @@ class FakeTorchGpu:
         return flat.as_strided(value.shape, value.stride())
 
     def _make(self, make: Any, *arguments: Any, **options: Any) -> Any:
-        pins = options.pop("pin_memory", False)
-        if not pins and options.get("device") != self.device:
+        page_locked = options.pop("pin_memory", False)
+        if not page_locked and options.get("device") != self.device:
             return make(*arguments, **options)
         has_data = make.__name__ == "tensor"
         model = make(*arguments, **options | {"device": "cpu" if has_data else "meta"})
         size = model.nbytes
-        if pins:
+        if page_locked:
             flat = torch.frombuffer(
                 self.gpu.pinned(size, self.gpu.thread.device), dtype=torch.uint8
             )
