@@ -10,8 +10,8 @@ Without --seeds it starts an etcd server and a node in this process. It works as
 last visible GPU, checks that no other GPU has got a context, and then uses all of them at once from
 several threads. With --seeds it puts, gets and deletes up to 500 MiB in that cluster.
 
-A ratio compares a rate with one plain DMA of as many bytes between the GPU and pinned memory. The
-goal is 0.9 for large pages on the direct way, and by RDMA if the network is as fast as that DMA.
+A ratio compares a rate with one plain DMA of as many bytes between the GPU and page-locked memory.
+The goal is 0.9 for large pages on the direct way, and by RDMA if the network is as fast as that DMA.
 With torch, each way of vLLM's connector is timed too. The goal of its mirrored way is 0.8.
 Exits with 1 if any byte is wrong, if values did not take their way, or if another GPU was touched.
 """
@@ -64,7 +64,7 @@ PAGES = [8 * KIB, 64 * KIB]
 PREFIX = f"check-gpu-{os.urandom(8).hex()}/"
 """Keys begin with this in a cluster that others use too."""
 WAYS = [("direct", "auto"), ("staged", "tcp")]
-"""Straight from and to the node's memory, or by pinned memory and a connection; and their paths."""
+"""Straight from and to the node's memory, or staged and by a connection; and their paths."""
 CONNECTOR_WAYS = {
     "mirrored": Options(),
     "direct": Options(gpu_piece_bytes_min=1),
@@ -124,7 +124,7 @@ class Gpu(Protocol):
     def synchronize(self) -> None: ...
 
     def plain_memory(self, view: memoryview) -> AbstractContextManager[None]:
-        """Copies from and to memory that is not pinned are made meanwhile."""
+        """Copies from and to memory that is not page-locked are made meanwhile."""
         return nullcontext()
 
 
@@ -366,7 +366,7 @@ def copy_rates(gpu: Gpu, tensor: Any, memory: memoryview) -> tuple[float, float]
 
 
 def check_copies(gpu: Gpu, size: int, report: Report) -> tuple[float, float]:
-    """The limits: copies by the driver between the GPU and pinned, plain and shared memory."""
+    """The limits: copies by the driver between the GPU and page-locked, plain and shared memory."""
     driver, tensor = cuda.driver(), gpu.zeros((size,))
     device, both = gpu.place(tensor)[0], partial(copy_rates, gpu, tensor)
     limits = both(driver.pinned(size, device))

@@ -124,8 +124,9 @@ def _gpu() -> DoctorCheck:
         return DoctorCheck("gpu", "ok", "no NVIDIA driver here")
     except DeviceError as e:
         remedy = (
-            "tensors of GPUs are copied through page-locked memory instead of straight from and to the "
-            f"memory of nodes on this host: let CUDA lock memory of {SHM_DIRECTORY} (docs/python.md)"
+            "tensors of GPUs are copied through page-locked memory instead of straight from and to "
+            f"the memory of nodes on this host: let CUDA register memory of {SHM_DIRECTORY} "
+            "(docs/python.md)"
         )
         return DoctorCheck("gpu", "note", f"shared memory cannot be registered: {e}", remedy)
     return DoctorCheck("gpu", "ok", "CUDA registers shared memory")

@@ -318,8 +318,8 @@ class TensorCalls:
                          timeout: float | None = None) -> list[int]:  # fmt: skip
         """``put_tensor`` of many (a mapping, or pairs). Returns the copies of each, in order.
 
-        Tensors of GPUs that go through page-locked memory go in groups of 32 MiB, and ``timeout`` is
-        that of each group.
+        Tensors of GPUs that go through page-locked memory go in groups of 32 MiB, and ``timeout``
+        is that of each group.
         """
         options = self._ops.put_options(
             if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch, cost
@@ -346,8 +346,8 @@ class TensorCalls:
                          timeout: float | None = None) -> list[Any]:  # fmt: skip
         """``get_tensor`` of many: one of ``outs`` for each key, or all made in the same way.
 
-        Tensors of GPUs that go through page-locked memory come in groups of 32 MiB, and ``timeout`` is
-        that of each group.
+        Tensors of GPUs that go through page-locked memory come in groups of 32 MiB, and ``timeout``
+        is that of each group.
         """
         return all_of(self._get_tensors(keys, outs, device, like, framework, timeout))
 

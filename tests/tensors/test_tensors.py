@@ -82,7 +82,7 @@ def one(node: NodeThread) -> Iterator[Any]:
 
 @pytest.fixture(scope="module")
 def far(node: NodeThread) -> Iterator[Any]:
-    """A client that does not share the node's memory: GPUs' tensors go through page-locked memory."""
+    """A client that does not share the node's memory, so that GPUs' tensors are staged."""
     with a_client(node, "tcp") as client:
         yield client
 

@@ -65,10 +65,9 @@ class FakeCuda(CudaDriver):
 
     @contextmanager
     def plain_memory(self, view: memoryview) -> Iterator[None]:
-        """Allows copies from and to memory that is not page-locked, which CUDA makes by a detour."""
-        self.library.page_locked.add(
-            own := AddressRange(address_of(view), address_of(view) + len(view))
-        )
+        """Allows copies from and to pageable memory, which CUDA makes by a detour."""
+        own = AddressRange(address_of(view), address_of(view) + len(view))
+        self.library.page_locked.add(own)
         try:
             yield
         finally:

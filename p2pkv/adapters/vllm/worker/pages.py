@@ -101,7 +101,7 @@ class Pages(Protocol):
 class TorchStaging:
     """Rows for blocks, behind an index that has the number of each row's block.
 
-    The index lies in the same page-locked memory, so that one transfer takes it and the rows to a GPU.
+    The index lies in the same page-locked memory, so one transfer takes it and the rows to a GPU.
     """
 
     def __init__(self, size: int, device: Any, *, mirrored: bool) -> None:
