@@ -265,7 +265,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
 
     # -- Placement
     weight: Annotated[float, Limit(ge=0, le=1000)] = 1.0
-    """The node's share of the buckets, relative to the other nodes. Give a node with twice the
+    """The node's part of the buckets, relative to the other nodes. Give a node with twice the
     memory twice the weight. A node with weight 0 gets no buckets."""
     host: str = msgspec.field(default_factory=socket.gethostname)
     """The name of the machine that the node runs on. The copies of a bucket are placed on different
@@ -312,7 +312,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     """Takes all of ``memory_limit_bytes`` at the start instead of gradually. Set it to claim the
     memory before other processes can; the node then takes longer to start."""
     ucx: Annotated[str, Limit(pattern=r"^(auto|on|off)\Z")] = "auto"
-    """Controls whether clients on other hosts may access the node's memory through UCX, which pins
+    """Controls whether clients on other hosts may access the node's memory through UCX, which locks
     that memory. ``auto`` allows it if the host has an RDMA device that UCX can use, and ``off``
     never does. ``on`` allows any transport of UCX, and the node refuses to start without UCX.
     Without RDMA, use ``on`` only in tests, because a client that dies may crash the node."""

@@ -11,7 +11,7 @@ last visible GPU, checks that no other GPU has got a context, and then uses all 
 several threads. With --seeds it puts, gets and deletes up to 500 MiB in that cluster.
 
 A ratio compares a rate with one plain DMA of as many bytes between the GPU and page-locked memory.
-The goal is 0.9 for large pages on the direct way, and by RDMA if the network is as fast as that DMA.
+The goal is 0.9 for large pages on the direct way, and by RDMA on a network as fast as that DMA.
 With torch, each way of vLLM's connector is timed too. The goal of its mirrored way is 0.8.
 Exits with 1 if any byte is wrong, if values did not take their way, or if another GPU was touched.
 """

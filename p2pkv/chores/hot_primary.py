@@ -103,8 +103,8 @@ class HotPrimary:
         self.renewals += 1
         self._reads.update(body.reads)
         for key in hot.keys() & body.refused:
-            hot[key].shares.pop(node, None)
-        keys = [key for key, copied in hot.items() if node in copied.shares]
+            hot[key].fractions.pop(node, None)
+        keys = [key for key, copied in hot.items() if node in copied.fractions]
         # Only half of the TTL is used, as etcd has its own clock and not every contact prolongs the
         # session.
         session_end = self._contact_ns() + self._config.etcd.session_ttl_s * SECOND_NS // 2
@@ -113,11 +113,13 @@ class HotPrimary:
     def _on_holders(self, session: Session, body: wire.Empty, frames: Frames, now: int) -> Response:
         prefix = session.tenant.prefix if session.tenant else b""
         hot = {key: copied for key, copied in self._rules.keys.items() if in_range(key, prefix)}
-        holders = {key: [(self._me, copied.shares[self._me.node])] for key, copied in hot.items()}
+        holders = {
+            key: [(self._me, copied.fractions[self._me.node])] for key, copied in hot.items()
+        }
         for member, peer in self._peers.items():
             for key in peer.renewal.reads if now - peer.renewed_ns < HOT_LEASE_NS else ():
-                if key in hot and member.node in hot[key].shares:
-                    holders[key].append((member, hot[key].shares[member.node]))
+                if key in hot and member.node in hot[key].fractions:
+                    holders[key].append((member, hot[key].fractions[member.node]))
         return Kind.HOT_HOLDERS, wire.HotHolders(holders), ()
 
     # -- deciding
@@ -176,7 +178,7 @@ class HotPrimary:
         self._peers = {m: p for m, p in self._peers.items() if now - p.heard_ns < SILENCE_NS}
         loads = {m.node: peer.spare.load for m, peer in self._peers.items()} | {self._me.node: load}
         spare = [m.node for m, peer in self._peers.items() if peer.spare.room >= extent_bytes(size)]
-        hot_leases = sum(len(hot.shares) - 1 for hot in self._rules.keys.values())
+        hot_leases = sum(len(hot.fractions) - 1 for hot in self._rules.keys.values())
         return KnownPeers(
             loads, sum(loads.values()) / len(loads), spare if hot_leases < HOT_LEASES_MAX else []
         )
@@ -198,7 +200,7 @@ class HotPrimary:
         A peer whose abilities are not known yet is only pinged.
         """
         others, now = self._others(), monotonic()
-        holders = {node for hot in self._rules.keys.values() for node in hot.shares}
+        holders = {node for hot in self._rules.keys.values() for node in hot.fractions}
         requests = [
             Request(member, Kind.OFFER_HOT, wire.OfferHot(member.node in holders))
             if member in self._router.welcomes.of

@@ -1,8 +1,8 @@
 """Decides which write-once keys get further copies, how many, where, and for how long. Pure.
 
 A key's primary decides, about once a second. It makes copies only while it, or the key's holders,
-carry more than the others do. It also gives each holder a *share* of the reads, and shifts the
-shares towards the less loaded ones. Readers go by those: if each picked the least loaded holder,
+carry more than the others do. It also gives each holder a *fraction* of the reads, and shifts the
+fractions towards the less loaded ones. Readers go by those: if each picked the least loaded holder,
 they would all pick the same.
 """
 
@@ -31,10 +31,10 @@ COLD = 4
 """Copies go once their reads are this many times fewer than when the last one was made."""
 SLICE_MIN = 0.1
 """Beyond its first copy, a key is not spread more thinly than this load for each holder."""
-SHARE_MIN = 0.02
-"""A holder keeps at least this part of an equal share, so that its share can grow again."""
+FRACTION_MIN = 0.02
+"""A holder's fraction stays above this part of an equal one, so that it can grow again."""
 GAIN = 0.7
-"""How fast shares follow loads. From 1 on, they oscillate when loads arrive a step late."""
+"""How fast fractions follow loads. From 1 on, they oscillate when loads arrive a step late."""
 CHOICES = 8
 """A copy goes to the least loaded of this many random nodes, so that primaries pick different
 ones.
@@ -94,7 +94,7 @@ class KnownPeers(NamedTuple):
 @dataclass(slots=True)
 class HotKey:
     size: int
-    shares: dict[NodeId, float]
+    fractions: dict[NodeId, float]
     """The fraction of the key's reads that goes to each holder, including the primary."""
     reads_each: float = 0
     """The reads per second and holder when the last copy was made."""
@@ -107,7 +107,7 @@ class HotCopies:
 
     Each second the owner calls ``adjust`` and ``discover``, and then makes the copies that ``keys``
     lists. It removes from ``keys`` those that are deleted or have another primary, and from a key's
-    shares a holder that has refused or lost its copy. ``speed`` is as in ``loads``.
+    fractions a holder that has refused or lost its copy. ``speed`` is as in ``loads``.
     """
 
     def __init__(self, me: NodeId, chance: Random) -> None:
@@ -121,7 +121,7 @@ class HotCopies:
         """The load that the copies of this step will add to each node."""
 
     def adjust(self, reads: Mapping[bytes, float], speed: float, peers: KnownPeers) -> None:
-        """Shifts the shares of the keys that have copies, and adds or removes holders.
+        """Shifts the fractions of the keys that have copies, and adds or removes holders.
 
         ``reads`` has each key's reads per second at all its holders, including reads from shared
         memory.
@@ -130,15 +130,15 @@ class HotCopies:
         self._given.clear()
         self._budget_bytes = min(0, self._budget_bytes) + COPYING * speed
         for key, hot in list(self.keys.items()):
-            level, rate = _shift_shares(hot, peers.loads), reads.get(key, 0)
+            level, rate = _shift_fractions(hot, peers.loads), reads.get(key, 0)
             hot.hot_steps = hot.hot_steps + 1 if level > OVER * peers.fair else 0
             if hot.hot_steps >= HOT_STEPS_MIN:
                 wanted = min(
-                    len(hot.shares) * level / peers.fair, rate * hot.size / speed / SLICE_MIN
+                    len(hot.fractions) * level / peers.fair, rate * hot.size / speed / SLICE_MIN
                 )
                 self._grow(hot, math.ceil(wanted), rate, peers)
             self._cool(hot, rate)
-            if len(hot.shares) < 2:
+            if len(hot.fractions) < 2:
                 del self.keys[key]
 
     def discover(
@@ -165,42 +165,42 @@ class HotCopies:
             if rates[block] >= READS_MIN and block.key not in self.keys:
                 hot = HotKey(block.size, {self._me: 1})
                 self._grow(hot, 2, rates[block], peers)
-                if len(hot.shares) > 1:
+                if len(hot.fractions) > 1:
                     self.keys[block.key] = hot
                     load -= rates[block] * block.size / self._speed
 
     def _grow(self, hot: HotKey, holders: int, rate: float, peers: KnownPeers) -> None:
-        hot.hot_steps, share = 0, 1 / len(hot.shares)
-        for _ in range(holders - len(hot.shares)):
+        hot.hot_steps, fraction = 0, 1 / len(hot.fractions)
+        for _ in range(holders - len(hot.fractions)):
             drawn = self._chance.sample(peers.spare, min(CHOICES, len(peers.spare)))
-            free = [n for n in drawn if n not in hot.shares and peers.loads[n] < peers.fair]
+            free = [n for n in drawn if n not in hot.fractions and peers.loads[n] < peers.fair]
             if free and self._budget_bytes > 0:
                 node = min(free, key=lambda n: peers.loads[n] + self._given[n])
-                self._given[node] += share * rate * hot.size / self._speed
-                hot.shares[node] = share
-                hot.reads_each = rate / len(hot.shares)
+                self._given[node] += fraction * rate * hot.size / self._speed
+                hot.fractions[node] = fraction
+                hot.reads_each = rate / len(hot.fractions)
                 self._budget_bytes -= hot.size
-        hot.shares = _normalized(hot.shares)
+        hot.fractions = _normalized(hot.fractions)
 
     def _cool(self, hot: HotKey, rate: float) -> None:
         holders = max(1, math.ceil(COLD * rate / hot.reads_each))
-        hot.cold_steps = hot.cold_steps + 1 if holders < len(hot.shares) else 0
+        hot.cold_steps = hot.cold_steps + 1 if holders < len(hot.fractions) else 0
         if hot.cold_steps >= COOLING:
-            ranked = sorted(hot.shares, key=lambda n: (n != self._me, -hot.shares[n]))
-            hot.shares, hot.cold_steps = (
-                _normalized({n: hot.shares[n] for n in ranked[:holders]}),
+            ranked = sorted(hot.fractions, key=lambda n: (n != self._me, -hot.fractions[n]))
+            hot.fractions, hot.cold_steps = (
+                _normalized({n: hot.fractions[n] for n in ranked[:holders]}),
                 0,
             )
 
 
-def _shift_shares(hot: HotKey, loads: Mapping[NodeId, float]) -> float:
-    """Shifts shares to less loaded holders. Returns the average load that a read meets."""
-    least = SHARE_MIN / len(hot.shares)
-    there = [(n, max(share, least)) for n, share in hot.shares.items() if n in loads]
-    hot.shares = _normalized({n: share * math.exp(-GAIN * loads[n]) for n, share in there})
-    return sum(share * loads[n] for n, share in hot.shares.items())
+def _shift_fractions(hot: HotKey, loads: Mapping[NodeId, float]) -> float:
+    """Shifts fractions to less loaded holders. Returns the average load that a read meets."""
+    least = FRACTION_MIN / len(hot.fractions)
+    there = [(n, max(fraction, least)) for n, fraction in hot.fractions.items() if n in loads]
+    hot.fractions = _normalized({n: fraction * math.exp(-GAIN * loads[n]) for n, fraction in there})
+    return sum(fraction * loads[n] for n, fraction in hot.fractions.items())
 
 
-def _normalized(shares: dict[NodeId, float]) -> dict[NodeId, float]:
-    total = sum(shares.values())
-    return {node: share / total for node, share in shares.items()}
+def _normalized(fractions: dict[NodeId, float]) -> dict[NodeId, float]:
+    total = sum(fractions.values())
+    return {node: fraction / total for node, fraction in fractions.items()}

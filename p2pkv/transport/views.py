@@ -121,7 +121,7 @@ class Lessor:
 
     def _give_back_late(self) -> None:
         """Releases the views in the late answer to an ended call, which would otherwise stay
-        pinned.
+        held.
         """
         deadline_ns = monotonic() + LATE_ANSWER_NS
         while self._opening and self.views and monotonic() < deadline_ns:

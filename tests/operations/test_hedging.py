@@ -56,7 +56,7 @@ def test_which_copy(lost: Any, late: Any, fit: Any, asked: Any) -> None:
     assert which_copies([(A, B, C)], lost, late, fit) == [asked]
 
 
-def test_shares_are_levelled_only_around_a_late_node_and_among_those_asked() -> None:
+def test_sub_requests_are_levelled_only_around_a_late_node_and_among_those_asked() -> None:
     copies, fit = [(0, 1)] * 4 + [(1, 3, 2)] * 6 + [(2, 0)] * 2, {0, 1, 2, 3}
     assert sorted(which_copies(copies, set(), {0}, fit)) == [1] * 6 + [2] * 6
     assert which_copies(copies, set(), {3}, fit) == [nodes[0] for nodes in copies]

@@ -22,10 +22,10 @@ def test_the_sketch_is_bounded_and_finds_what_is_frequent():
         assert 0.2 - 1 / 32 <= sketch.parts()[hot] <= 0.2
 
 
-def test_readers_take_their_own_host_or_go_by_the_shares():
-    shares, chance = [("a", 0.75), ("b", 0.25)], Random(0)
-    assert {choose(shares, {"b"}, chance) for _ in range(20)} == {"b"}
-    assert 700 < Counter(choose(shares, {"c"}, chance) for _ in range(1000))["a"] < 800
+def test_readers_take_their_own_host_or_go_by_the_fractions():
+    fractions, chance = [("a", 0.75), ("b", 0.25)], Random(0)
+    assert {choose(fractions, {"b"}, chance) for _ in range(20)} == {"b"}
+    assert 700 < Counter(choose(fractions, {"c"}, chance) for _ in range(1000))["a"] < 800
 
 
 @pytest.mark.parametrize("blocks", [1, 16, 200])
@@ -59,6 +59,6 @@ def test_no_copy_is_made_that_would_not_help(me, other, reads):
 
 def test_a_holder_that_is_gone_is_forgotten():
     hot = after_a_while({"me": 1, "other": 0})
-    assert hot.keys[b"k"].shares["other"] > 0.9
+    assert hot.keys[b"k"].fractions["other"] > 0.9
     hot.adjust({b"k": 100}, 1000, KnownPeers({"me": 1}, 1, []))
     assert not hot.keys

@@ -1,5 +1,6 @@
 """What a node says of its settings when it joins."""
 
+import msgspec
 import pytest
 
 from p2pkv.config import NodeConfig, load
@@ -12,6 +13,10 @@ META = Meta(bucket_count=8, hash_scheme="h", cluster_id="f", replication_factor=
 def warnings(environ, **view):
     config = load(NodeConfig, {}, environ=environ)
     return list(joining.warnings(config, View(meta=META, **view)))
+
+
+def test_the_cluster_id_is_stored_under_the_name_that_earlier_releases_read():
+    assert msgspec.to_builtins(META)["fingerprint"] == META.cluster_id
 
 
 def test_defaults_that_differ_from_the_cluster_are_no_reason_to_warn():

@@ -99,8 +99,8 @@ class LoadWorld:
         hot: dict[NodeId, float] = dict.fromkeys(self.nodes, 0)
         for node in self.nodes.values():
             for key, copied in node.hot.keys.items():
-                for holder, share in copied.shares.items():
-                    hot[holder] += share * self._rate(key)
+                for holder, fraction in copied.fractions.items():
+                    hot[holder] += fraction * self._rate(key)
         for name, node in self.nodes.items():
             node.hot_demand, node.inflow = hot[name], sum(map(self.puts.__getitem__, node.led))
             reads = sum([self.reads[bucket] for bucket, led in node.led.items() if led])
@@ -208,7 +208,7 @@ class LoadWorld:
 
     def _hot_reads(self, node: LoadSimNode) -> Iterator[tuple[bytes, float]]:
         for key, hot in node.hot.keys.items():
-            served = sum(share * self.nodes[n].served for n, share in hot.shares.items())
+            served = sum(fraction * self.nodes[n].served for n, fraction in hot.fractions.items())
             yield key, self._rate(key) * served / BLOCK_BYTES
 
     def _sample_reads(self, node: LoadSimNode) -> Iterator[HotBlock | None]:
@@ -233,8 +233,8 @@ class LoadWorld:
                 )
                 self.reads[bucket] -= self._rate(key)
             bucket, holders = self._copied[key]
-            new = len(hot.shares.keys() - holders)
-            self._copied[key] = bucket, set(hot.shares)
+            new = len(hot.fractions.keys() - holders)
+            self._copied[key] = bucket, set(hot.fractions)
             self.hot_copies += new
             self.moved_bytes += new * hot.size
 
