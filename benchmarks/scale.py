@@ -27,7 +27,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-import targets
+from compare.report import with_spread
 from compare.servers import SHIPPED
 from compare.suite import Row
 from compare.work import KIB, MIB, check
@@ -252,7 +252,10 @@ def main() -> None:
             rows.append({"part": part, "turns": turns})
             if options.json:
                 Path(options.json).write_text(json.dumps({"about": about, "rows": rows}, indent=1))
-    print(targets.table(rows))
+    print("| part | figure | median and range |\n|---|---|---|")
+    for row in rows:
+        for name in [n for n, value in row["turns"][0].items() if not isinstance(value, list)]:
+            print(f"| {row['part']} | {name} | {with_spread([t[name] for t in row['turns']])} |")
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
-"""What p2pkv is to reach, and whether runs of ``peers.py`` and ``scale.py`` did.
+"""Checks a run of ``peers.py`` against the ratios that p2pkv is to reach.
 
     python benchmarks/targets.py out.json [more.json ...]
 
-Speeds count as ratios within one turn of a run: the median turn decides, and the lowest and highest
-stand in brackets. The few absolute figures are for two cores of a server of these years.
+Each target is a ratio of two figures from the same turn, since a time holds only for one machine.
+The median turn decides, and the lowest and highest stand in brackets.
 """
 
 from __future__ import annotations
@@ -95,14 +95,6 @@ def to_peers(
     return lambda r: ratio(r.rate(workload, size, keys, store), r.best(calls, size, keys, peers))
 
 
-def rate(workload: str, size: int, keys: int, store: str) -> Measured:
-    return lambda r: r.rate(workload, size, keys, store)
-
-
-def p50(workload: str, size: int, keys: int, store: str) -> Measured:
-    return lambda r: r.p50_us(workload, size, keys, store)
-
-
 def name_of(size: int) -> str:
     return f"{size // MIB} MiB" if size >= MIB else f"{size // KIB} KiB"
 
@@ -118,12 +110,10 @@ def same_host() -> Iterable[Target]:
     calls = ("views", "batch_get_into", "batch_get")
     views = to_peers("views", MIB, 32, auto, theirs=calls)
     yield Target("same host, views 32 × 1 MiB", "× best peer", 5.0, views)
-    for size, limit in ((64 * KIB, 60.0), (1 * MIB, 160.0)):
+    for size in (64 * KIB, 1 * MIB):
         for call in ("get", "put"):
             what = f"same host, {call} of {name_of(size)}"
-            yield Target(what, "µs", limit, p50(call, size, 1, auto), at_most=True)
             yield Target(what, "× best peer", 1.7, to_peers(call, size, 1, auto))
-    yield Target("same host, get of 4 KiB", "µs", 15.0, p50("get", 4 * KIB, 1, auto), at_most=True)
 
 
 def in_pieces() -> Iterable[Target]:
@@ -147,17 +137,11 @@ def over_tcp() -> Iterable[Target]:
             yield Target(what, "of a socket pair", 0.8, to_store(call, size, 32, tcp, "socket"))
             against = to_peers(call, size, 32, tcp, OVER_TCP)
             yield Target(what, "× best peer over TCP", factor, against)
-    yield Target("TCP, get of 4 KiB", "µs", 50.0, p50("get", 4 * KIB, 1, tcp), at_most=True)
 
 
-def small_values() -> Iterable[Target]:
+def lookups() -> Iterable[Target]:
     for store in ("p2pkv-auto", "p2pkv-tcp"):
-        for call, wanted in (("batch_get", 450e3), ("batch_put", 300e3)):
-            what = f"{store}, {call} 128 × 4 KiB"
-            yield Target(what, "keys/s", wanted, rate(call, 4 * KIB, 128, store))
         for call in ("exists", "match"):
-            yield Target(f"{store}, {call} of 1,000", "keys/s", 2.5e6,
-                         rate(call, 4 * KIB, 1000, store))  # fmt: skip
             mooncake = to_peers(call, 4 * KIB, 100, store, ("mooncake-tcp", "mooncake-shm"))
             yield Target(f"{store}, {call} of 100", "× Mooncake", 1.2, mooncake)
 
@@ -175,19 +159,6 @@ def puts() -> Iterable[Target]:
     for where, store in OURS.items():
         against = to_best("keys_per_s", store, ["redis"], workload="overwrite", clients=32)
         yield Target(f"{where}, overwrites by 32 clients", "× redis", 2.0, against)
-
-
-def gets_as_released() -> Iterable[Target]:
-    """Reads are to stay as fast as they were measured for 0.1.0."""
-    for call, size, keys, *limits in (
-        ("get", 4 * KIB, 1, 2.8, 13),
-        ("get", MIB, 1, 128, 407),
-        ("batch_get", 4 * KIB, 128, 60, 327),
-        ("batch_get", 64 * KIB, 32, 273, 662),
-    ):
-        for (where, store), limit in zip(OURS.items(), limits, strict=True):
-            what = f"{where}, {call} {keys} × {name_of(size)}, as in 0.1.0"
-            yield Target(what, "µs", limit, p50(call, size, keys, store), at_most=True)
 
 
 def awaited() -> Iterable[Target]:
@@ -216,8 +187,6 @@ def two_copies() -> Iterable[Target]:
     ):
         what = f"two copies, {call} {keys} × {name_of(size)}"
         yield Target(what, "of one copy", wanted, to_store(f"{call}+copies", size, keys, two, one))
-    small = p50("put+copies", 4 * KIB, 1, two)
-    yield Target("two copies, put 1 × 4 KiB", "µs", 50.0, small, at_most=True)
 
 
 def four_nodes() -> Iterable[Target]:
@@ -239,27 +208,8 @@ def to_best(field: str, store: str, peers: Sequence[str], **where: Any) -> Measu
     return reached
 
 
-def at_scale() -> Iterable[Target]:
-    for part, field, what, unit, wanted, at_most in (
-        ("overhead", "in_all", "memory of an object beside key and value", "bytes", 128, True),
-        ("fragmentation", "share", "values after ten rounds", "of the memory", 0.92, False),
-        ("fragmentation", "unevicted", "the same, before evicting", "of the memory", 0.92, False),
-        ("delete_range", "keys_per_s", "delete_range", "keys/s", 1e6, False),
-        ("delete_range", "p99_ratio", "others' p99 during delete_range", "× before", 1.5, True),
-        ("growth", "rate_ratio", "filling a node, last tenth", "of the first's rate", 0.9, False),
-        ("growth", "pause_ms", "filling a node, longest pause", "ms", 20, True),
-    ):
-        yield Target(what, unit, wanted, partial(Rows.find, field=field, part=part), at_most)
-
-
-GROUPS = (puts, two_copies, awaited, at_scale, four_nodes, gets_as_released, same_host, over_tcp,
-          in_pieces, small_values)  # fmt: skip
+GROUPS = (puts, two_copies, awaited, four_nodes, same_host, over_tcp, in_pieces, lookups)
 TARGETS = [target for group in GROUPS for target in group()]
-ELSEWHERE = (
-    "throughput that grows with the nodes: needs as many pairs of cores",
-    "kills, lost writes, etcd's death: scripts/failover.py",
-    "puts into a full store: tests/integration/test_memory.py",
-)
 
 
 def check(rows: Sequence[Row]) -> list[tuple[Target, list[float]]]:
@@ -281,7 +231,6 @@ def table(rows: Sequence[Row]) -> str:
     met = sum(target.met(median(values)) for target, values in found)
     unknown = len(TARGETS) - len(found)
     lines.append(f"\n{met} of {len(found)} met; {unknown} of which this run says nothing.")
-    lines += [f"Not measured here: {what}." for what in ELSEWHERE]
     return "\n".join(lines)
 
 

@@ -4,7 +4,7 @@
 
 Needs as much memory and disk as the tensors take. In each round, the files are read, bytes in
 memory are hashed, and the digest is made, in an order that rotates and with equally many threads.
-A round's ratio is the digest's speed over the lower of the other two; at least 0.8 is wanted.
+A round's ratio is the digest's speed over the lower of the other two.
 "From the drive" reads files that the kernel has been told to forget. Prints medians and ranges.
 With torch, it also times the checks of a model in host memory.
 """

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,6 +19,7 @@ import advice  # noqa: E402
 import lost_node  # noqa: E402
 import replay  # noqa: E402
 import restart  # noqa: E402
+import run_all  # noqa: E402
 import soak  # noqa: E402
 import targets  # noqa: E402
 import tenants  # noqa: E402
@@ -199,7 +201,7 @@ def test_what_many_clients_reach_together_meets_no_target_of_one() -> None:
 
 def test_times_have_an_upper_limit_and_rates_a_lower_one() -> None:
     rate = targets.Target("rate", "", 2.0, lambda _: None)
-    time = targets.Target("time", "µs", 2.0, lambda _: None, at_most=True)
+    time = targets.Target("time", "", 2.0, lambda _: None, at_most=True)
     assert [rate.met(1.9), rate.met(2.0), time.met(2.0), time.met(2.1)] == [
         False,
         True,
@@ -228,6 +230,29 @@ def test_in_a_cluster_the_best_peer_has_the_highest_rate_and_the_shortest_time()
     text = targets.table(rows)
     assert "blocks a second | × best peer | ≥ 1.00 | 0.50 | **no** |" in text
     assert "mean µs | × best peer | ≤ 1.00 | 2.00 | **no** |" in text
+
+
+# -- the run of all benchmarks
+
+
+def test_a_run_saves_each_output_and_goes_on_after_failures(tmp_path: Path, monkeypatch) -> None:
+    (tmp_path / "fails.py").write_text("raise SystemExit('broken')")
+    (tmp_path / "works.py").write_text("print(6 * 7)")
+    monkeypatch.setattr(run_all, "HERE", tmp_path)
+    monkeypatch.setattr(run_all, "SECTIONS", {"a": ["fails.py", "engines.py"], "b": ["works.py"]})
+    out = tmp_path / "out"
+    assert run_all.main([str(out), f"--contest-python={tmp_path / 'missing'}"]) == 1
+    assert (out / "a-1.txt").read_text().endswith("\nbroken\n")
+    assert "No such file" in (out / "a-2.txt").read_text()
+    assert (out / "b-1.txt").read_text().endswith("\n42\n")
+    assert run_all.main([str(out), "--sections=b"]) == 0
+
+
+def test_the_run_has_each_script_that_the_results_name() -> None:
+    page = (BENCHMARKS / "results.md").read_text()
+    named = set(re.findall(r"(?:benchmarks|scripts)/(\w+\.py)", page)) - {"run_all.py"}
+    lines = [line for section in run_all.SECTIONS.values() for line in section]
+    assert {Path(line.split()[0]).name for line in lines} == named
 
 
 # -- growth
