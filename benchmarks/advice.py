@@ -21,8 +21,8 @@ from zlib import crc32
 import msgspec
 
 from p2pkv import clock
+from p2pkv.config.config_syntax import decode
 from p2pkv.protocol.replica_messages import WRITE_ONCE
-from p2pkv.settings.config_syntax import decode
 from p2pkv.store.arena import Arena
 from p2pkv.store.miss_ratio_curve import HALF_LIFE_S, PRESENT, MissRatioCurve
 from p2pkv.store.objects import Object, extent_bytes

@@ -27,9 +27,9 @@ from types import TracebackType
 from typing import Any, NamedTuple
 
 from p2pkv.config import EtcdConfig
+from p2pkv.config.config_sources import refusal
 from p2pkv.errors import AuthorityUnavailable, ConfigError
 from p2pkv.host.orphans import OwnedDirectory, dying_with_parent
-from p2pkv.settings.config_sources import refusal
 
 ENVIRONMENT = "P2PKV_ETCD"
 VERSION_MIN = (3, 4)

@@ -22,6 +22,7 @@ from p2pkv.config import (
     MiB,
     NodeConfig,
     build,
+    config_sources,
     load,
     local,
     parse_size,
@@ -30,7 +31,6 @@ from p2pkv.config import (
 from p2pkv.errors import ConfigError, InvalidArgument
 from p2pkv.etcd.channels import Channels
 from p2pkv.host import local_state
-from p2pkv.settings import config_sources
 
 SEEDS = {"seeds": ["tcp://a:1"]}
 

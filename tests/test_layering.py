@@ -10,7 +10,7 @@ import pytest
 PACKAGE = Path(__file__).resolve().parent.parent / "p2pkv"
 
 ORDER = """
-    _version | errors | types | clock < host | engine_fit < engine_versions < settings
+    _version | errors | types | clock < host | engine_fit < engine_versions
     < config < _native
     < protocol < ring | disk < store | operations | transport | etcd < ucx_transfer < membership
     < placement < replication

@@ -11,9 +11,8 @@ import msgspec
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.client import Client
-from p2pkv.config import ClientConfig, Duration, build, load
+from p2pkv.config import ClientConfig, Duration, build, config_sources, load
 from p2pkv.errors import ConfigError, P2PKVError
-from p2pkv.settings import config_sources
 
 log = logs.logger(__name__)
 

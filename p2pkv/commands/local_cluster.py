@@ -12,11 +12,18 @@ from typing import TYPE_CHECKING
 from p2pkv.commands.fork_server import ForkServer, Launch
 from p2pkv.commands.local_disks import LocalDisks, node_id, paths_of
 from p2pkv.commands.output import FAILED, UNREACHABLE, USAGE, Failure, say
-from p2pkv.config import BY_DEFAULT, PORTS, RUNS_HERE, ClientConfig, NodeConfig, replace
+from p2pkv.config import (
+    BY_DEFAULT,
+    PORTS,
+    RUNS_HERE,
+    ClientConfig,
+    NodeConfig,
+    config_sources,
+    replace,
+)
+from p2pkv.config.config_sources import described
 from p2pkv.host import local_state
 from p2pkv.host.processes import start_time
-from p2pkv.settings import config_sources
-from p2pkv.settings.config_sources import described
 
 if TYPE_CHECKING:
     from p2pkv.etcd_server import EtcdCluster, EtcdServer

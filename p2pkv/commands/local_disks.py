@@ -14,8 +14,8 @@ import msgspec
 
 from p2pkv.commands.output import USAGE, Failure, size
 from p2pkv.config import NodeConfig
+from p2pkv.config.config_sources import described
 from p2pkv.host.node_lock import HostLock, NodeIdInUse
-from p2pkv.settings.config_sources import described
 
 NODES_MAX = 64
 

@@ -10,8 +10,7 @@ import typer
 
 from p2pkv.commands.output import USAGE, Failure
 from p2pkv.commands.parameters import with_connection
-from p2pkv.config import BY_DEFAULT, RUNS_HERE, ClientConfig
-from p2pkv.settings import config_sources
+from p2pkv.config import BY_DEFAULT, RUNS_HERE, ClientConfig, config_sources
 
 SHIM = Path(__file__).parent.parent / "adapters" / "shim"
 """This directory holds the stand-in package ``mooncake``."""

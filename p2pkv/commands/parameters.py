@@ -15,10 +15,10 @@ from typing import Annotated, Any
 import typer
 
 from p2pkv.config import DEFAULT_CLUSTER, ClientConfig, EtcdConfig, default
+from p2pkv.config.config_sources import fields as types_of
+from p2pkv.config.config_sources import is_size, variable_of
+from p2pkv.config.config_syntax import duration
 from p2pkv.errors import ConfigError
-from p2pkv.settings.config_sources import fields as types_of
-from p2pkv.settings.config_sources import is_size, variable_of
-from p2pkv.settings.config_syntax import duration
 
 Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON on stdout.")]
 Limit = Annotated[str, typer.Option("--limit", metavar="SECONDS", help="The longest time to wait.")]

@@ -11,7 +11,7 @@ from typing import Self, TypeVar
 import msgspec
 
 from p2pkv.commands.output import MISS, USAGE, Failure
-from p2pkv.config import ClientConfig, EtcdConfig, NodeConfig, load
+from p2pkv.config import ClientConfig, EtcdConfig, NodeConfig, config_sources, load
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.errors import AuthorityUnavailable, ClusterMismatch, ConfigError, Unreachable
 from p2pkv.host import local_state
@@ -26,7 +26,6 @@ from p2pkv.placement.records import View
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Nowhere
 from p2pkv.protocol.wire import Kind
-from p2pkv.settings import config_sources
 from p2pkv.transport.cluster_key import KeyFile
 from p2pkv.transport.zeromq import endpoint_of
 from p2pkv.types import NodeId

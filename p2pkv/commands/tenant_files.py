@@ -9,10 +9,10 @@ from urllib.parse import urlsplit
 from p2pkv.commands.output import USAGE, Failure, say
 from p2pkv.commands.secret_files import check_writable, write_secret
 from p2pkv.config import ClientConfig, check_addresses
+from p2pkv.config.config_syntax import is_host_name, scheme_of_address
+from p2pkv.config.key_syntax import tenant_file_at
 from p2pkv.placement.records import View
 from p2pkv.protocol.tenants import Tenant
-from p2pkv.settings.config_syntax import is_host_name, scheme_of_address
-from p2pkv.settings.key_syntax import tenant_file_at
 from p2pkv.transport.cluster_key import KeyFile, Keys, render_for_tenant
 
 SEEDS_MAX = 16

@@ -28,13 +28,13 @@ from p2pkv.config import (
     ClientConfig,
     NodeConfig,
     build,
+    config_sources,
     default,
     default_copies,
     load,
 )
 from p2pkv.host import SHM_DIRECTORY, local_state
 from p2pkv.host.processes import python_command
-from p2pkv.settings import config_sources
 
 if TYPE_CHECKING:
     from p2pkv.monitoring.reports import NodeAnswer

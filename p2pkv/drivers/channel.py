@@ -17,6 +17,8 @@ import zmq
 
 from p2pkv.clock import monotonic
 from p2pkv.config import TENANT_FILE, ClientConfig, replace
+from p2pkv.config.config_sources import origins
+from p2pkv.config.key_syntax import tenant_file_at
 from p2pkv.drivers.calls import LATE, Call, Timeouts
 from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.drivers.direct import GET, NativeRoutes, Outcome, native_call
@@ -31,8 +33,6 @@ from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import WRITING
 from p2pkv.protocol.requests import OVERDUE, Hedge, Lost, Peer
-from p2pkv.settings.config_sources import origins
-from p2pkv.settings.key_syntax import tenant_file_at
 from p2pkv.transport import tls
 from p2pkv.transport.rdma.routes import RdmaUse
 from p2pkv.transport.zeromq import (

@@ -16,9 +16,9 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 
 from p2pkv.config import ETCD_SCHEMES, EtcdConfig, check_addresses
+from p2pkv.config.config_sources import refusal
+from p2pkv.config.config_syntax import is_host_name
 from p2pkv.errors import ConfigError
-from p2pkv.settings.config_sources import refusal
-from p2pkv.settings.config_syntax import is_host_name
 
 log = logging.getLogger("p2pkv.etcd")
 

@@ -36,6 +36,7 @@ import grpc.aio
 
 from p2pkv.clock import SECOND_NS, Clock, monotonic, seconds
 from p2pkv.config import EtcdConfig
+from p2pkv.config.config_sources import shown
 from p2pkv.errors import AuthorityUnavailable, ConfigError, InvalidArgument, P2PKVError
 from p2pkv.etcd import _etcd_pb2 as pb
 from p2pkv.etcd.channels import Answer, Channels, Metadata, Rpc
@@ -43,7 +44,6 @@ from p2pkv.etcd.diagnosis import Against, EtcdTrouble, explain, is_absent, refus
 from p2pkv.etcd.outage_log import Outage
 from p2pkv.etcd.watch import Broken, Compacted, Denied, WatchStream, prefix_end
 from p2pkv.host import grpc_use
-from p2pkv.settings.config_sources import shown
 
 log = logging.getLogger("p2pkv.etcd")
 

@@ -26,6 +26,7 @@ from random import Random
 from typing import Any, TypeVar
 
 from p2pkv.config import NodeConfig, may_use_rdma
+from p2pkv.config.config_sources import located
 from p2pkv.errors import ClosedClient, ConfigError, Conflict
 from p2pkv.host.forks import leave_memory
 from p2pkv.host.node_lock import HostLock
@@ -41,7 +42,6 @@ from p2pkv.lifecycle.restarting import Restarting
 from p2pkv.membership.rhythm import Pause
 from p2pkv.placement.authority import Authority
 from p2pkv.server.one_sided import Fabric
-from p2pkv.settings.config_sources import located
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.tier import disk_of
 from p2pkv.transport.cluster_key import KeyFile

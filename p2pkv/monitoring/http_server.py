@@ -17,10 +17,9 @@ from typing import NamedTuple
 
 import h11
 
-from p2pkv.config import NodeConfig
+from p2pkv.config import NodeConfig, config_sources
 from p2pkv.errors import ConfigError
 from p2pkv.host.forks import leave_ports
-from p2pkv.settings import config_sources
 from p2pkv.transport.accepting import Acceptor, listen
 from p2pkv.transport.zeromq import endpoint_of
 

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from p2pkv import ring
 from p2pkv.clock import MILLISECOND_NS
-from p2pkv.config import ClientConfig
+from p2pkv.config import ClientConfig, config_sources
 from p2pkv.errors import DeadlineExceeded, InvalidArgument, Miss, P2PKVError, Stalled, Unreachable
 from p2pkv.operations import large_values, scans
 from p2pkv.operations.arguments import (
@@ -73,7 +73,6 @@ from p2pkv.protocol.checksums import READING, WRITING
 from p2pkv.protocol.requests import Answer, Begun, Exchange, Lost, Operation, Reply, Request, Source
 from p2pkv.protocol.scatter_gather import Copy, Parts
 from p2pkv.protocol.wire import Checksums, Exists, Get, Kind, PutOptions
-from p2pkv.settings import config_sources
 from p2pkv.types import Member
 
 

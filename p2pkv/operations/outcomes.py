@@ -10,10 +10,10 @@ from collections.abc import Sequence
 from typing import Any
 
 from p2pkv import errors
+from p2pkv.config.config_sources import variable_of
 from p2pkv.errors import P2PKVError, ProtocolError
 from p2pkv.protocol.tenants import slot_of, without_prefix
 from p2pkv.protocol.wire import Error, Fault, Status
-from p2pkv.settings.config_sources import variable_of
 
 RETRY = frozenset({Status.NOT_PRIMARY, Status.MOVING, Status.STALLED})
 """Statuses after which the key is asked for again, with a new ring and after a pause."""

@@ -12,12 +12,11 @@ from contextlib import suppress
 import msgspec
 
 from p2pkv.clock import SECOND_NS, monotonic
-from p2pkv.config import BY_DEFAULT, RUNS_HERE, ClientConfig, EtcdConfig
+from p2pkv.config import BY_DEFAULT, RUNS_HERE, ClientConfig, EtcdConfig, config_sources
 from p2pkv.errors import AuthorityUnavailable, ConfigError, ForkedClient, P2PKVError
 from p2pkv.host import descriptors, grpc_use, local_state
 from p2pkv.placement import seeds
 from p2pkv.protocol.requests import Found, Nowhere
-from p2pkv.settings import config_sources
 
 LOOP_DESCRIPTORS = 3
 NAMES_MAX = 10

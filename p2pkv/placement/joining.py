@@ -10,10 +10,9 @@ import ipaddress
 from collections.abc import Iterator
 from urllib.parse import urlsplit
 
-from p2pkv.config import NodeConfig
+from p2pkv.config import NodeConfig, config_sources
+from p2pkv.config.config_sources import described
 from p2pkv.placement.records import View
-from p2pkv.settings import config_sources
-from p2pkv.settings.config_sources import described
 
 
 def warnings(config: NodeConfig, view: View) -> Iterator[str]:

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from concurrent.futures import Future, wait
 from urllib.parse import urlsplit
 
+from p2pkv.config.config_syntax import is_host_name
 from p2pkv.protocol.requests import Found, Nowhere
-from p2pkv.settings.config_syntax import is_host_name
 
 RESOLVING_FRACTION = 0.5
 """The part of a search's time that names may take. The rest is for asking the nodes."""

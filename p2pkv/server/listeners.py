@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from p2pkv import clock
-from p2pkv.config import NodeConfig
+from p2pkv.config import NodeConfig, config_sources
 from p2pkv.errors import ConfigError
 from p2pkv.host.cores import usable_cores
 from p2pkv.host.forks import leave_ports
@@ -17,7 +17,6 @@ from p2pkv.protocol.wire import Encryption
 from p2pkv.server.data_connections import DataServer
 from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
-from p2pkv.settings import config_sources
 from p2pkv.transport.datagrams import GossipSocket
 from p2pkv.transport.guard import AccessGuard
 from p2pkv.transport.zeromq import endpoint_of, new_context

@@ -36,11 +36,11 @@ from typing import Any
 
 import msgspec
 
+from p2pkv.config import key_syntax
+from p2pkv.config.key_syntax import COPY_AGAIN, SECRET, TenantFile
 from p2pkv.errors import ConfigError
 from p2pkv.protocol import tenants
 from p2pkv.protocol.tenants import Tenant
-from p2pkv.settings import key_syntax
-from p2pkv.settings.key_syntax import COPY_AGAIN, SECRET, TenantFile
 
 log = logging.getLogger("p2pkv.config")
 

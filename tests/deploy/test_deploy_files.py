@@ -27,12 +27,12 @@ from onduty import program
 
 from p2pkv import __version__
 from p2pkv.config import ClientConfig, NodeConfig, load, parse_size
+from p2pkv.config.config_sources import fields
 from p2pkv.etcd_member.addresses import Address
 from p2pkv.etcd_member.admin import NODES_USER
 from p2pkv.host import local_state
 from p2pkv.placement import joining
 from p2pkv.placement.records import View
-from p2pkv.settings.config_sources import fields
 from p2pkv.transport import cluster_key
 
 KNOWN = {f"P2PKV_{name.replace('.', '__').upper()}" for name in fields(NodeConfig)}

@@ -9,9 +9,16 @@ from typing import Any, NamedTuple
 
 from p2pkv.adapters import logs
 from p2pkv.adapters.options import described
-from p2pkv.config import BY_DEFAULT, RUNS_HERE, ClientConfig, load, parse_size, replace
+from p2pkv.config import (
+    BY_DEFAULT,
+    RUNS_HERE,
+    ClientConfig,
+    config_sources,
+    load,
+    parse_size,
+    replace,
+)
 from p2pkv.errors import ConfigError
-from p2pkv.settings import config_sources
 from p2pkv.types import NAME, NAME_IN_WORDS
 
 log = logs.logger("p2pkv.adapters.mooncake")

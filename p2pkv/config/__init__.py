@@ -26,10 +26,10 @@ import msgspec
 from msgspec import Meta as Limit
 
 from p2pkv import types
+from p2pkv.config import config_sources, config_syntax, key_syntax
+from p2pkv.config.config_sources import GivenValue, Source, refusal
 from p2pkv.errors import ConfigError
 from p2pkv.host import local_state
-from p2pkv.settings import config_sources, config_syntax, key_syntax
-from p2pkv.settings.config_sources import GivenValue, Source, refusal
 from p2pkv.types import BATCH_KEYS_MAX, KEY_BYTES_MAX, BucketCount, Copies
 
 KiB, MiB, GiB = 1 << 10, 1 << 20, 1 << 30

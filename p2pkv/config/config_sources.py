@@ -21,8 +21,8 @@ from typing import Any, NamedTuple, TypeVar, get_args, get_origin, get_type_hint
 import msgspec
 
 from p2pkv import types
+from p2pkv.config import config_syntax
 from p2pkv.errors import ConfigError, P2PKVError
-from p2pkv.settings import config_syntax
 
 log = logging.getLogger("p2pkv.config")
 

@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Meta as Limit
 
 from p2pkv import types
-from p2pkv.settings import config_syntax
+from p2pkv.config import config_syntax
 
 TENANT_VERSION = 2
 FILE_BYTES_MAX = 64 << 10
