@@ -662,6 +662,24 @@ def may_use_rdma(config: NodeConfig | ClientConfig) -> bool:
     return config.encrypt is not True or config.rdma_trusted
 
 
+def check_fencing(config: NodeConfig) -> None:
+    """Raises ConfigError unless the timeouts are far enough apart, allowing for clock drift.
+
+    ``membership/fencing.py`` relies on this. It is checked when a node starts and not by the
+    constructor, because a program may change the timeouts one by one with ``replace``.
+    """
+    longest = config.fence_after_s - 4 * config.heartbeat_s
+    if not 4 * config.heartbeat_s <= config.peer_contact_s <= longest:
+        raise ConfigError(
+            f"peer_contact_s = {config.peer_contact_s}: must be at least 4 heartbeat_s, "
+            f"and as much less than fence_after_s"
+        )
+    if config.reset_after_s < 1.1 * config.fence_after_s:
+        raise ConfigError(
+            f"reset_after_s = {config.reset_after_s}: must be at least 1.1 fence_after_s"
+        )
+
+
 def _check_encryption(
     config: NodeConfig | ClientConfig, needs_key: bool, field: str, forces_ucx: str
 ) -> None:

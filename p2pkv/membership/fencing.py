@@ -80,8 +80,8 @@ import msgspec
 from msgspec import Meta as Limit
 
 from p2pkv.clock import MILLISECOND_NS, seconds
-from p2pkv.config import NodeConfig
-from p2pkv.errors import ConfigError, InvalidArgument, ProtocolError
+from p2pkv.config import NodeConfig, check_fencing
+from p2pkv.errors import InvalidArgument, ProtocolError
 from p2pkv.types import BootId, Member, NodeId, Revision
 
 HEARTBEAT = b"h"
@@ -200,7 +200,7 @@ class Fencing:
     """
 
     def __init__(self, config: NodeConfig, me: Member) -> None:
-        _check(config)
+        check_fencing(config)
         self.me = me
         self._fence_ns = seconds(config.fence_after_s)
         self._recent_ns = seconds(config.peer_contact_s)
@@ -492,17 +492,3 @@ class Fencing:
 
     def _lasted(self, since_ns: int, now: int) -> bool:
         return now - since_ns >= self._reset_ns
-
-
-def _check(config: NodeConfig) -> None:
-    """Raises ConfigError unless the timeouts are far enough apart, allowing for clock drift."""
-    longest = config.fence_after_s - 4 * config.heartbeat_s
-    if not 4 * config.heartbeat_s <= config.peer_contact_s <= longest:
-        raise ConfigError(
-            f"peer_contact_s = {config.peer_contact_s}: must be at least 4 heartbeat_s, "
-            f"and as much less than fence_after_s"
-        )
-    if config.reset_after_s < 1.1 * config.fence_after_s:
-        raise ConfigError(
-            f"reset_after_s = {config.reset_after_s}: must be at least 1.1 fence_after_s"
-        )
