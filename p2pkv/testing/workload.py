@@ -61,7 +61,7 @@ class WorkloadJob(msgspec.Struct, frozen=True, kw_only=True):
     """If any: the first thread writes these registers, the others read them, and that is all."""
 
 
-class Caller:
+class ClientThread:
     """What one client thread does, from ``thread.start`` until ``stopped`` is set."""
 
     def __init__(self, job: WorkloadJob, index: int, kv: Any, blocks: deque[str],
@@ -183,7 +183,7 @@ def work(
     stopped = threading.Event()
     kv = make_client(job.client, job.asynchronous)
     blocks: deque[str] = deque()
-    callers = [Caller(job, i, kv, blocks, stopped) for i in range(job.threads)]
+    callers = [ClientThread(job, i, kv, blocks, stopped) for i in range(job.threads)]
     for caller in callers:
         caller.thread.start()
     while not ended(REPORT_S):
@@ -200,7 +200,7 @@ def work(
     return not failures
 
 
-def progress(callers: list[Caller]) -> dict[str, Any]:
+def progress(callers: list[ClientThread]) -> dict[str, Any]:
     return {
         "operations": sum(c.recorder.operations for c in callers),
         "errors": sum(c.recorder.errors for c in callers),
