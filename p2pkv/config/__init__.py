@@ -342,7 +342,8 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     # -- Disk
     disk_path: tuple[str, ...] = ()
     """The directories of the disk tier, one on each drive. Set it to keep values that no longer fit
-    into memory, and to keep values across restarts. Without it, the node uses only memory."""
+    into memory, and to keep values over a crash or a reboot. Without it, the node uses only
+    memory."""
     disk_limit: Bytes = 0
     """The most space that the disk tier may take in all its directories together. It is required
     with ``disk_path``."""
@@ -398,7 +399,8 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     on_stop: Annotated[str, Limit(pattern=r"^(drain|keep)\Z")] = "drain"
     """Chooses what the node does at SIGTERM. With ``drain`` it moves its values to other nodes.
     With ``keep`` it leaves them in shared memory and on its disk for the next process with this
-    ``node_id``, and the cluster waits for that process."""
+    ``node_id``, and the cluster waits for that process. The systemd unit and the Helm chart set
+    ``keep``."""
     restart_timeout_s: Annotated[float, Limit(ge=1, le=7 * 86400)] = 600.0
     """How long the cluster waits for a node that has stopped with ``on_stop = keep``, before it
     rebuilds or resets the node's buckets. With one copy, those buckets are not served meanwhile."""
@@ -430,7 +432,8 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     longer wait for it."""
     rebuild_delay_s: Positive = 10.0
     """How long the cluster waits for a lost node to return before it rebuilds that node's copies
-    elsewhere. Raise it if restarts take longer and nodes keep their values on disk."""
+    elsewhere. A node that has stopped with ``on_stop = keep`` is awaited for ``restart_timeout_s``
+    instead, so raise this only if nodes with a disk take longer to return from a crash."""
     compare_every_s: Annotated[float, Limit(ge=0, lt=1e6)] = 1.0
     """The time between two rounds of anti-entropy, which finds and repairs differences between a
     primary and its backups. A round compares one bucket, and up to three more that are suspected to
@@ -440,14 +443,18 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     fence_after_s: Positive = 10.0
     """After this long without etcd, the node serves only while a majority of the nodes confirm that
     they have lost etcd too, so that nobody can replace it. Otherwise it is fenced, which means that
-    it stops serving."""
+    it stops serving. If you change it, see the rules for ``reset_after_s`` and
+    ``peer_contact_s``."""
     peer_contact_s: Positive = 5.0
     """How recent a peer's heartbeat, and the contact with etcd that it reports, must be to count in
-    the decision about fencing."""
+    the decision about fencing. It must be at least 4 times ``heartbeat_s``, and at most
+    ``fence_after_s`` minus 4 times ``heartbeat_s``."""
     reset_after_s: Positive = 20.0
     """How long the cluster waits before buckets that have lost all their copies start again empty.
-    It must exceed ``fence_after_s``, so that a node that is only cut off has stopped serving by
-    then. Raise it if restarts take longer and nodes keep their values on disk."""
+    It must be at least 1.1 times ``fence_after_s``, so that a node that is only cut off has stopped
+    serving by then. A node that has stopped with ``on_stop = keep`` is awaited for
+    ``restart_timeout_s`` instead, so raise this only if nodes with a disk take longer to return
+    from a crash."""
     heartbeat_s: Positive = 0.5
     """The time between two heartbeats to every other node. A node sends them only while it needs
     to know which others can reach etcd: when it has lost etcd itself, or another node is lost."""
