@@ -13,7 +13,7 @@ from p2pkv.client import PIN_TTL_S, BaseClient
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.direct import EXISTS, GET, MATCH, PUT, PUT_PARTS
 from p2pkv.host.finalizers import watch
-from p2pkv.operations.arguments import get_hints, key_list, listed, lookup_hints, pairs_of
+from p2pkv.operations.arguments import get_options, key_list, listed, lookup_options, pairs_of
 from p2pkv.operations.batches import matched
 from p2pkv.operations.calls import Key
 from p2pkv.operations.outcomes import all_of, only
@@ -245,15 +245,15 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         within: float | None = None,
     ) -> Sequence[bytes | memoryview | None]:
         """See ``Client.batch_get``."""
-        keys, hints = key_list(keys), get_hints(within)
+        keys, options = key_list(keys), get_options(within)
         if zero_copy:
-            return await self._driver.run(self._ops.batch_get_views(keys, timeout, hints))
+            return await self._driver.run(self._ops.batch_get_views(keys, timeout, options))
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
-        done = self._direct.read(GET, keys, None, timeout, hints)
+        done = self._direct.read(GET, keys, None, timeout, options)
         if isinstance(done, list):
             return done
-        return await self._finish(done, self._ops.batch_get(keys, timeout, done, hints))
+        return await self._finish(done, self._ops.batch_get(keys, timeout, done, options))
 
     async def batch_put_from(
         self,
@@ -304,30 +304,32 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         stream: Any = None,
     ) -> list[int | None]:
         """See ``Client.batch_get_into``."""
-        keys, targets, hints = key_list(keys), listed("targets", targets), get_hints(within)
+        keys, targets, options = key_list(keys), listed("targets", targets), get_options(within)
         ranges = None if ranges is None else listed("ranges", ranges)
         if self._memory.device_pools and (gpu := of_parts(targets, self._memory, True, stream)):
-            return all_of(await self._run_steps(get_parts(self, keys, gpu, ranges, hints, timeout)))
+            return all_of(
+                await self._run_steps(get_parts(self, keys, gpu, ranges, options, timeout))
+            )
         if ranges is not None:
-            return await self._read_into(keys, targets, timeout, hints, ranges)
+            return await self._read_into(keys, targets, timeout, options, ranges)
 
-        return await self._read_into(keys, targets, timeout, hints)
+        return await self._read_into(keys, targets, timeout, options)
 
     async def _read_into(
         self,
         keys: list[Any],
         targets: list[Any],
         timeout: float | None,
-        hints: wire.Get | None = None,
+        options: wire.Get | None = None,
         ranges: list[Any] | None = None,
     ) -> list[int | None]:
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
-        done = self._direct.read(GET, keys, targets, timeout, hints, ranges)
+        done = self._direct.read(GET, keys, targets, timeout, options, ranges)
         if isinstance(done, list):
             return done
         return await self._finish(
-            done, self._ops.batch_get_into(keys, targets, timeout, ranges, done, hints)
+            done, self._ops.batch_get_into(keys, targets, timeout, ranges, done, options)
         )
 
     async def batch_get_range(
@@ -355,13 +357,13 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         timeout: float | None = None,
     ) -> list[bool]:
         """See ``Client.batch_exists``."""
-        keys, hints = key_list(keys), lookup_hints(prefetch, within)
+        keys, options = key_list(keys), lookup_options(prefetch, within)
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
-        done = self._direct.read(EXISTS, keys, None, timeout, hints)
+        done = self._direct.read(EXISTS, keys, None, timeout, options)
         if isinstance(done, list):
             return done
-        return await self._finish(done, self._ops.batch_exists(keys, timeout, done, hints))
+        return await self._finish(done, self._ops.batch_exists(keys, timeout, done, options))
 
     async def batch_delete(
         self, keys: Iterable[Key], *, timeout: float | None = None
@@ -378,13 +380,13 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         timeout: float | None = None,
     ) -> int:
         """See ``Client.match_prefix``."""
-        keys, hints = key_list(keys), lookup_hints(prefetch, within)
+        keys, options = key_list(keys), lookup_options(prefetch, within)
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
-        done = self._direct.read(MATCH, keys, None, timeout, hints)
+        done = self._direct.read(MATCH, keys, None, timeout, options)
         if isinstance(done, list):
             return matched(done)
-        return await self._finish(done, self._ops.match_prefix(keys, timeout, done, hints))
+        return await self._finish(done, self._ops.match_prefix(keys, timeout, done, options))
 
     async def locate_prefix(self, keys: Sequence[Key], *, timeout: float | None = None) -> Prefix:
         """See ``Client.locate_prefix``."""

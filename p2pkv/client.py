@@ -26,7 +26,7 @@ from p2pkv.drivers.direct import EXISTS, GET, MATCH, PUT, PUT_PARTS, Direct
 from p2pkv.drivers.parallel_reads import Lanes
 from p2pkv.errors import ConfigError, Conflict, Miss
 from p2pkv.host.finalizers import aside, watch
-from p2pkv.operations.arguments import get_hints, key_list, listed, lookup_hints, pairs_of
+from p2pkv.operations.arguments import get_options, key_list, listed, lookup_options, pairs_of
 from p2pkv.operations.batches import matched
 from p2pkv.operations.calls import Key, Operations
 from p2pkv.operations.near_cache import NearCache
@@ -482,13 +482,13 @@ class Client(BaseClient, TensorCalls):
         this process instead if their node is on another host, if ``path`` is "tcp" or "zmq", or if
         they are compared with checksums.
         """
-        keys, hints = key_list(keys), get_hints(within)
+        keys, options = key_list(keys), get_options(within)
         if zero_copy:
-            return self._driver.run(self._ops.batch_get_views(keys, timeout, hints))
-        done = self._direct.read(GET, keys, None, timeout, hints)
+            return self._driver.run(self._ops.batch_get_views(keys, timeout, options))
+        done = self._direct.read(GET, keys, None, timeout, options)
         if isinstance(done, list):
             return done
-        return self._finish(done, self._ops.batch_get(keys, timeout, done, hints))
+        return self._finish(done, self._ops.batch_get(keys, timeout, done, options))
 
     def batch_put_from(self, keys: Iterable[Key], values: Iterable[Any], *, if_absent: bool = False,
                        write_once: bool = False, soft_pin: bool = False, hard_pin: bool = False,
@@ -529,29 +529,31 @@ class Client(BaseClient, TensorCalls):
         tensor was registered. For an address it is torch's if torch uses CUDA, and otherwise the
         default stream. All bytes have arrived when the call returns. Raises DeviceError.
         """
-        keys, targets, hints = key_list(keys), listed("targets", targets), get_hints(within)
+        keys, targets, options = key_list(keys), listed("targets", targets), get_options(within)
         ranges = None if ranges is None else listed("ranges", ranges)
         if self._memory.device_pools and (gpu := of_parts(targets, self._memory, True, stream)):
-            return all_of(self._run_steps(get_parts(self, keys, gpu, ranges, hints, timeout)))
+            return all_of(self._run_steps(get_parts(self, keys, gpu, ranges, options, timeout)))
         if ranges is not None:
-            return self._read_into(keys, targets, timeout, hints, ranges)
+            return self._read_into(keys, targets, timeout, options, ranges)
         if self._lanes is not None:
-            return self._lanes.read(partial(self._read_into, hints=hints), keys, targets, timeout)
-        return self._read_into(keys, targets, timeout, hints)
+            return self._lanes.read(
+                partial(self._read_into, options=options), keys, targets, timeout
+            )
+        return self._read_into(keys, targets, timeout, options)
 
     def _read_into(
         self,
         keys: list[Any],
         targets: list[Any],
         timeout: float | None,
-        hints: wire.Get | None = None,
+        options: wire.Get | None = None,
         ranges: list[Any] | None = None,
     ) -> list[int | None]:
-        done = self._direct.read(GET, keys, targets, timeout, hints, ranges)
+        done = self._direct.read(GET, keys, targets, timeout, options, ranges)
         if isinstance(done, list):
             return done
         return self._finish(
-            done, self._ops.batch_get_into(keys, targets, timeout, ranges, done, hints)
+            done, self._ops.batch_get_into(keys, targets, timeout, ranges, done, options)
         )
 
     def batch_get_range(self, keys: Iterable[Key], ranges: Iterable[tuple[int, int | None]], *,
@@ -573,11 +575,11 @@ class Client(BaseClient, TensorCalls):
         timeout: float | None = None,
     ) -> list[bool]:
         """Return whether each key exists. ``match_prefix`` explains ``prefetch`` and ``within``."""
-        keys, hints = key_list(keys), lookup_hints(prefetch, within)
-        done = self._direct.read(EXISTS, keys, None, timeout, hints)
+        keys, options = key_list(keys), lookup_options(prefetch, within)
+        done = self._direct.read(EXISTS, keys, None, timeout, options)
         if isinstance(done, list):
             return done
-        return self._finish(done, self._ops.batch_exists(keys, timeout, done, hints))
+        return self._finish(done, self._ops.batch_exists(keys, timeout, done, options))
 
     def batch_delete(self, keys: Iterable[Key], *, timeout: float | None = None) -> list[bool]:
         """Delete many keys. Returns whether each one existed."""
@@ -596,11 +598,11 @@ class Client(BaseClient, TensorCalls):
         With ``prefetch``, the keys count as used, and their nodes begin to load them from disk.
         With ``within``, a value that the disk would not deliver in that many seconds is a miss.
         """
-        keys, hints = key_list(keys), lookup_hints(prefetch, within)
-        done = self._direct.read(MATCH, keys, None, timeout, hints)
+        keys, options = key_list(keys), lookup_options(prefetch, within)
+        done = self._direct.read(MATCH, keys, None, timeout, options)
         if isinstance(done, list):
             return matched(done)
-        return self._finish(done, self._ops.match_prefix(keys, timeout, done, hints))
+        return self._finish(done, self._ops.match_prefix(keys, timeout, done, options))
 
     def locate_prefix(self, keys: Sequence[Key], *, timeout: float | None = None) -> Prefix:
         """Match a prefix as ``match_prefix`` does, in one round trip, for request routers.

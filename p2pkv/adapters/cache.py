@@ -271,12 +271,14 @@ class Cache:
     def _look_up(self, keys: Sequence[Key], within: float | None = None) -> list[Any]:
         return self.present(keys, prefetch=True, within=within)
 
-    def present(self, keys: Sequence[Key], **hints: Any) -> list[Any]:
+    def present(self, keys: Sequence[Key], **options: Any) -> list[Any]:
         """Returns the outcomes of ``Client.batch_exists``, and counts nothing."""
         exists, timeout = self.client.batch_exists, self.config.lookup_timeout_s
 
         def ask(part: Sequence[Key]) -> list[Any]:
-            return self.ask(part, lambda items: exists(_of(part, items), timeout=timeout, **hints))
+            return self.ask(
+                part, lambda items: exists(_of(part, items), timeout=timeout, **options)
+            )
 
         outcomes = ask(keys[:LOOKUP_KEYS_MAX])
         while (done := len(outcomes)) < len(keys):

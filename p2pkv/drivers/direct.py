@@ -107,7 +107,7 @@ class Direct:
         keys: list[Any],
         targets: list[Any] | None,
         timeout: float | None,
-        hints: Get | Exists | None = None,
+        options: Get | Exists | None = None,
         ranges: list[Any] | None = None,
     ) -> Outcome:
         """Begins a GET, EXISTS or MATCH.
@@ -126,12 +126,12 @@ class Direct:
             if len(ranges) != len(keys) or self._router.near is not None:
                 return None
             packed = b""  # Ranges have no checksums.
-        if hints is not None:
-            if isinstance(hints, Get):
-                hints = msgspec.structs.replace(hints, checksums=self._reading)
-            elif hints.touch:  # A lookup in the index would not count as a use.
+        if options is not None:
+            if isinstance(options, Get):
+                options = msgspec.structs.replace(options, checksums=self._reading)
+            elif options.touch:  # A lookup in the index would not count as a use.
                 reader = None
-            packed = _pack(hints)
+            packed = _pack(options)
         if reader is None:
             return self._ask(kind, keys, targets, ranges, packed, wait_ns)
         results: list[Any]

@@ -300,13 +300,16 @@ def put_options(
     return PutOptions(*flags, ttl_ms, min_replicas, bool(batch), cost_us)
 
 
-def get_hints(within: float | None) -> Get | None:
-    """Returns a get's body without its keys, or None if it has no hints. Raises InvalidArgument."""
+def get_options(within: float | None) -> Get | None:
+    """Returns a get's body without its keys, or None if it has no options.
+
+    Raises InvalidArgument.
+    """
     return None if within is None else Get([], within_ms=milliseconds("within", within))
 
 
-def lookup_hints(prefetch: bool, within: float | None) -> Exists | None:
-    """Returns a lookup's body without its keys, or None if it has no hints.
+def lookup_options(prefetch: bool, within: float | None) -> Exists | None:
+    """Returns a lookup's body without its keys, or None if it has no options.
 
     Raises InvalidArgument.
     """

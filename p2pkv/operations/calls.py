@@ -34,7 +34,7 @@ from p2pkv.operations.arguments import (
     encode_value,
     encode_values,
     listed,
-    lookup_hints,
+    lookup_options,
     milliseconds,
     nanoseconds,
     node_names,
@@ -186,13 +186,13 @@ class Operations:
         return list(map(found.get, owners))
 
     def batch_locate(
-        self, keys: list[bytes], timeout: float | None, hints: Get | None
+        self, keys: list[bytes], timeout: float | None, options: Get | None
     ) -> Operation[list[Any]]:
         """Asks nodes on other hosts where values lie. Returns the results of ``LocateBatch``."""
         ctx = self.context(timeout)
         buckets = yield from self._buckets(ctx, keys)
         op = LocateBatch(keys, buckets, self.copy, self.router.routes)
-        op.within_ms = hints.within_ms if hints else 0
+        op.within_ms = options.within_ms if options else 0
         return (yield from self._run_get(ctx, op))
 
     def get_into(
@@ -217,10 +217,10 @@ class Operations:
         keys: Iterable[Key],
         timeout: float | None = None,
         begun: Begun | None = None,
-        hints: Get | None = None,
+        options: Get | None = None,
     ) -> Operation[list[bytes | None]]:
         encoded = self.stored_keys(keys)
-        return all_of((yield from self._get(encoded, None, timeout, begun, hints)))
+        return all_of((yield from self._get(encoded, None, timeout, begun, options)))
 
     def batch_get_into(
         self,
@@ -229,15 +229,17 @@ class Operations:
         timeout: float | None = None,
         ranges: Iterable[Any] | None = None,
         begun: Begun | None = None,
-        hints: Get | None = None,
+        options: Get | None = None,
     ) -> Operation[list[int | None]]:
         encoded, memory = self.stored_keys(keys), self.memory
         views = [encode_target(t, memory) for t in listed("targets", targets)]
         if len(views) != len(encoded):
             raise InvalidArgument(f"buffers: {len(views)} for {len(encoded)} keys")
         if ranges is None:
-            return all_of((yield from self._get(encoded, views, timeout, begun, hints)))
-        return all_of((yield from self._get_ranges(encoded, views, ranges, timeout, begun, hints)))
+            return all_of((yield from self._get(encoded, views, timeout, begun, options)))
+        return all_of(
+            (yield from self._get_ranges(encoded, views, ranges, timeout, begun, options))
+        )
 
     def get_range(
         self,
@@ -273,10 +275,10 @@ class Operations:
         return all_of((yield from self._run_get(ctx, op, make=make)))
 
     def batch_get_views(
-        self, keys: Iterable[Key], timeout: float | None = None, hints: Get | None = None
+        self, keys: Iterable[Key], timeout: float | None = None, options: Get | None = None
     ) -> Operation[list[memoryview | None]]:
         """Returns read-only views, which point into a local node's memory where possible."""
-        if hints is not None:
+        if options is not None:
             raise InvalidArgument("within: does not go with zero_copy; give it to batch_exists")
         return all_of((yield from self._views(self.stored_keys(keys), timeout)))
 
@@ -301,14 +303,14 @@ class Operations:
         targets: list[Parts] | None,
         timeout: float | None,
         begun: Begun | None,
-        hints: Get | None = None,
+        options: Get | None = None,
     ) -> Operation[list[Any]]:
         ctx = self.context(timeout, begun)
         if not keys:
             return []
         buckets = yield from self._buckets(ctx, keys)
         op = GetBatch(keys, buckets, self.copy, targets, checksums=self._reading)
-        op.within_ms = hints.within_ms if hints else 0
+        op.within_ms = options.within_ms if options else 0
         if self.router.near:
             return (yield from self._get_near(ctx, op, self.router.near, begun))
         return (yield from self._run_get(ctx, op, begun))
@@ -320,13 +322,13 @@ class Operations:
         ranges: Iterable[Any],
         timeout: float | None,
         begun: Begun | None,
-        hints: Get | None = None,
+        options: Get | None = None,
     ) -> Operation[list[Any]]:
         starts, lengths = encode_ranges(ranges, len(keys))
         ctx = self.context(timeout, begun)
         buckets = yield from self._buckets(ctx, keys)
         op = GetRanges(keys, buckets, self.copy, targets, starts, lengths)
-        op.within_ms = hints.within_ms if hints else 0
+        op.within_ms = options.within_ms if options else 0
         if self.router.near is None:
             return (yield from self._run_get(ctx, op, begun))
         # Nothing is kept from the caller's memory, where targets may overlap.
@@ -507,15 +509,17 @@ class Operations:
         keys: Iterable[Key],
         timeout: float | None = None,
         begun: Begun | None = None,
-        hints: Exists | None = None,
+        options: Exists | None = None,
     ) -> Operation[list[bool]]:
         encoded = self.stored_keys(keys)
-        return all_of((yield from self._exists(encoded, timeout, begun, hints))) if encoded else []
+        return (
+            all_of((yield from self._exists(encoded, timeout, begun, options))) if encoded else []
+        )
 
     def prefetch(self, keys: Iterable[Key], timeout: float | None = None) -> Operation[int]:
         if self.router.near is None:
             return sum(
-                (yield from self.batch_exists(keys, timeout, hints=lookup_hints(True, None)))
+                (yield from self.batch_exists(keys, timeout, options=lookup_options(True, None)))
             )
         values = yield from self.batch_get(keys, timeout)
         return len(values) - values.count(None)
@@ -525,9 +529,9 @@ class Operations:
         keys: list[bytes],
         timeout: float | None,
         begun: Begun | None,
-        hints: Exists | None = None,
+        options: Exists | None = None,
     ) -> Operation[list[Any]]:
-        body = _body(hints)
+        body = _body(options)
         return (yield from self._flags(Kind.EXISTS, keys, body, timeout, begun))
 
     def batch_delete(
@@ -583,11 +587,11 @@ class Operations:
         keys: Iterable[Key],
         timeout: float | None = None,
         begun: Begun | None = None,
-        hints: Exists | None = None,
+        options: Exists | None = None,
     ) -> Operation[int]:
         """Returns how many keys exist before the first miss. Each owner gets one message."""
         encoded, ctx = self.stored_keys(keys), self.context(timeout, begun)
-        op = MatchBatch(encoded, (yield from self._buckets(ctx, encoded)), _body(hints))
+        op = MatchBatch(encoded, (yield from self._buckets(ctx, encoded)), _body(options))
         op.any_copy = self.any_copy
         yield from keyed(ctx, op, begun=begun)
         return op.count()
@@ -702,8 +706,8 @@ def _raise_if_denied(answers: Iterable[Answer], what: str) -> None:
             raise refusal(answer.body, what)
 
 
-def _body(hints: Exists | None) -> Callable[[list[bytes]], wire.Body]:
-    return wire.Exists if hints is None else lambda keys: replace(hints, keys=keys)
+def _body(options: Exists | None) -> Callable[[list[bytes]], wire.Body]:
+    return wire.Exists if options is None else lambda keys: replace(options, keys=keys)
 
 
 def _run_put(

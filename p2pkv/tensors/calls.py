@@ -275,7 +275,7 @@ class TensorCalls:
         keys: list[Any],
         targets: list[Any],
         timeout: float | None,
-        hints: Get | None = None,
+        options: Get | None = None,
         ranges: list[Any] | None = None,
     ) -> list[int | None]:
         """The client implements this as the body of ``batch_get_into``."""
@@ -399,7 +399,7 @@ class AsyncTensorCalls:
         keys: list[Any],
         targets: list[Any],
         timeout: float | None,
-        hints: Get | None = None,
+        options: Get | None = None,
         ranges: list[Any] | None = None,
     ) -> list[int | None]:
         """The client implements this as the body of ``batch_get_into``."""

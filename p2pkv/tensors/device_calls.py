@@ -53,7 +53,7 @@ class StepClient(Protocol):
         keys: list[Any],
         targets: list[Any],
         timeout: float | None,
-        hints: Get | None = None,
+        options: Get | None = None,
         ranges: list[Any] | None = None,
     ) -> Any: ...
 
@@ -64,8 +64,8 @@ class StepClient(Protocol):
 class TimeLeft:
     """Shares the time of one call among its steps. Making it raises InvalidArgument."""
 
-    def __init__(self, ops: Operations, timeout: float | None, hints: Get | None = None) -> None:
-        self._clock, self._timeout, self._hints = ops.clock, timeout, hints
+    def __init__(self, ops: Operations, timeout: float | None, options: Get | None = None) -> None:
+        self._clock, self._timeout, self._options = ops.clock, timeout, options
         self._whole_ns = nanoseconds(
             "timeout", ops.config.timeout_s if timeout is None else timeout
         )
@@ -81,15 +81,15 @@ class TimeLeft:
     @property
     def deadline_ns(self) -> int:
         """The time after which no value is wanted any more."""
-        within_ns = self._hints.within_ms * MILLISECOND_NS if self._hints else self._whole_ns
+        within_ns = self._options.within_ms * MILLISECOND_NS if self._options else self._whole_ns
         return self._began_ns + min(within_ns, self._whole_ns)
 
-    def hints(self) -> Get | None:
-        """Returns the hints of the next step, with what is left of ``within``."""
-        if self._hints is None:
+    def options(self) -> Get | None:
+        """Returns the options of the next step, with what is left of ``within``."""
+        if self._options is None:
             return None
         spent_ms = (self._clock() - self._began_ns) // MILLISECOND_NS
-        return replace(self._hints, within_ms=max(1, self._hints.within_ms - spent_ms))
+        return replace(self._options, within_ms=max(1, self._options.within_ms - spent_ms))
 
 
 def outcomes(call: Callable[..., Any], *arguments: Any) -> Steps[list[Any]]:
@@ -225,7 +225,7 @@ def get_directly(
             and i not in buffers.on_host
         ]  # fmt: skip
         if remote:
-            locate = ops.batch_locate([keys[i] for i in remote], time.timeout(), time.hints())
+            locate = ops.batch_locate([keys[i] for i in remote], time.timeout(), time.options())
             for i, result in zip(remote, (yield client._driver.run(locate)), strict=True):
                 if isinstance(result, ValuePlace):
                     found[i] = result
@@ -250,12 +250,12 @@ def get_parts(
     keys: list[Any],
     buffers: DeviceBuffers,
     ranges: list[Any] | None,
-    hints: Get | None,
+    options: Get | None,
     timeout: float | None,
 ) -> Steps[list[Any]]:
     """Does ``batch_get_into``, and returns the bytes copied, None or the error for each key."""
     ops = client._ops
-    keys, time = ops.stored_keys(keys), TimeLeft(ops, timeout, hints)
+    keys, time = ops.stored_keys(keys), TimeLeft(ops, timeout, options)
     if len(buffers.sizes) != len(keys):
         raise InvalidArgument(f"buffers: {len(buffers.sizes)} for {len(keys)} keys")
     spans = None if ranges is None else list(zip(*encode_ranges(ranges, len(keys)), strict=True))
@@ -270,7 +270,7 @@ def get_parts(
             some = ranges and [ranges[i] for i in items]
             names = ops.given_keys([keys[i] for i in items])
             sizes = yield from outcomes(
-                client._read_into, names, targets, time.timeout(), time.hints(), some
+                client._read_into, names, targets, time.timeout(), time.options(), some
             )
             yield client._block(downloads.land, items, targets, sizes)
             for i, size in zip(items, sizes, strict=True):

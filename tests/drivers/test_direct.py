@@ -373,7 +373,7 @@ def test_what_an_index_left_is_merged_by_its_places() -> None:
     assert direct._merged([b"a", None], [1], [b"b"]) == [b"a", b"b"]
 
 
-def test_hints_reach_the_nodes(kv: Any, a: Owner) -> None:
+def test_options_reach_the_nodes(kv: Any, a: Owner) -> None:
     keys = [A[0], B[0]]
     assert kv.batch_put(dict.fromkeys(keys, b"v"), ttl=1, batch=True, cost=0.5) == [2, 2]
     assert kv.match_prefix(keys, prefetch=True, within=9) == kv.prefetch(keys) == 2

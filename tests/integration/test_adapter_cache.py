@@ -60,10 +60,10 @@ def lookups_of(cache: Cache) -> list[tuple[list[Any], float]]:
     """Returns a list that gets the keys and the deadline of each lookup that this thread sends."""
     sent, exists, thread = [], cache.client.batch_exists, threading.current_thread()
 
-    def noting(keys: Any, *, timeout: float, **hints: Any) -> Any:
+    def noting(keys: Any, *, timeout: float, **options: Any) -> Any:
         if threading.current_thread() is thread:
             sent.append((list(keys), timeout))
-        return exists(keys, timeout=timeout, **hints)
+        return exists(keys, timeout=timeout, **options)
 
     cache.client.batch_exists = noting
     return sent
@@ -167,7 +167,7 @@ def test_a_store_that_was_never_there_is_a_miss_within_the_deadline() -> None:
 def test_the_length_of_a_prompt_is_no_trouble_with_its_nodes(
     cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def batch_exists(_: Client, keys: list[str], *, timeout: float, **hints: Any) -> list[bool]:
+    def batch_exists(_: Client, keys: list[str], *, timeout: float, **options: Any) -> list[bool]:
         """Nodes that answer for 8,192 keys within a lookup's deadline."""
         if len(keys) / 8192 > timeout / LOOKUP_S:
             raise DeadlineExceeded("no answer before the deadline")

@@ -442,7 +442,7 @@ def test_a_call_for_one_key_never_raises_a_batch_error(
     [
         (lambda ops: ops.batch_exists([K0, K1]), wire.Exists([K0, K1])),
         (
-            lambda ops: ops.batch_exists([K0, K1], hints=wire.Exists([], True)),
+            lambda ops: ops.batch_exists([K0, K1], options=wire.Exists([], True)),
             wire.Exists([K0, K1], True),
         ),
         (lambda ops: ops.batch_delete([K0, K1]), wire.Delete([K0, K1])),

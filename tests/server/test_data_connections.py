@@ -235,7 +235,7 @@ async def test_a_request_that_cannot_be_decoded_is_refused_and_the_connection_go
     assert not objects(node)
 
 
-LATER_HINTS = [
+LATER_OPTIONS = [
     *(None, True, 1.5, -1, -200, 1 << 40, "text", "long" * 100, bytes(300)),
     *([[1], {"a": [2]}], list(range(20)), dict.fromkeys(range(20))),
     *(msgspec.msgpack.Ext(1, bytes(size)) for size in (3, 4, 16)),
@@ -243,14 +243,18 @@ LATER_HINTS = [
 
 
 @pytest.mark.parametrize("kind", [Kind.PUT, Kind.GET, Kind.EXISTS, Kind.MATCH])
-async def test_hints_of_a_later_version_are_skipped(node: DataNode, kind: Kind) -> None:
+async def test_options_of_a_later_version_are_skipped(node: DataNode, kind: Kind) -> None:
     node.host.put({b"k": b"value"})
     astuple = msgspec.structs.astuple
     body, payload, expected = {
-        Kind.PUT: ([[b"new"], [1], [*astuple(PLAIN), *LATER_HINTS], []], b"v", wire.Statuses(b"")),
-        Kind.GET: ([*astuple(wire.Get([b"k"])), *LATER_HINTS], b"", wire.Values(b"", [5], [])),
-        Kind.EXISTS: ([*astuple(wire.Exists([b"k"])), *LATER_HINTS], b"", wire.Statuses(b"")),
-        Kind.MATCH: ([*astuple(wire.Exists([b"k"])), *LATER_HINTS], b"", wire.Matched(1, 1)),
+        Kind.PUT: (
+            [[b"new"], [1], [*astuple(PLAIN), *LATER_OPTIONS], []],
+            b"v",
+            wire.Statuses(b""),
+        ),
+        Kind.GET: ([*astuple(wire.Get([b"k"])), *LATER_OPTIONS], b"", wire.Values(b"", [5], [])),
+        Kind.EXISTS: ([*astuple(wire.Exists([b"k"])), *LATER_OPTIONS], b"", wire.Statuses(b"")),
+        Kind.MATCH: ([*astuple(wire.Exists([b"k"])), *LATER_OPTIONS], b"", wire.Matched(1, 1)),
     }[kind]
     head = wire.PREFIX.pack(wire.VERSION, kind, 0, 7, 0) + msgspec.msgpack.encode(body)
     assert wire.decode(head, MIB).body.keys == body[0]

@@ -26,7 +26,7 @@ static size_t buffered(const Connection *c) {
  * session has ended. */
 static struct p2pkv_session *heard(Connection *c, uint64_t now) {
     struct p2pkv_session *session =
-        p2pkv_session_named(c->service->sessions, c->session, &c->session_hint);
+        p2pkv_session_named(c->service->sessions, c->session, &c->session_index);
     if (session != NULL && now > session->last_seen)
         session->last_seen = now;
     return session;
@@ -47,7 +47,7 @@ bool p2pkv_admit(Connection *c, const uint8_t *session) {
 static bool has_token(Connection *c, const struct preface *preface) {
     p2pkv_lock(c->service->store);
     const struct p2pkv_session *session =
-        p2pkv_session_named(c->service->sessions, preface->session, &c->session_hint);
+        p2pkv_session_named(c->service->sessions, preface->session, &c->session_index);
     uint8_t differs = session == NULL;
     /* The comparison takes constant time. */
     for (size_t i = 0; session != NULL && i < P2PKV_SESSION_TOKEN; i++)
@@ -132,7 +132,7 @@ struct p2pkv_reservation p2pkv_next_reservation(Connection *c, uint64_t now) {
     if (c->request.kind != P2PKV_KIND_FILLED && c->request.kind != P2PKV_KIND_RESERVE)
         return (struct p2pkv_reservation){0};
     const struct p2pkv_session *session =
-        p2pkv_session_named(c->service->sessions, c->session, &c->session_hint);
+        p2pkv_session_named(c->service->sessions, c->session, &c->session_index);
     bool of_tenant = session != NULL && session->rights.of_tenant;
     uint32_t slot =
         of_tenant ? p2pkv_tenant_slot(session->rights.prefix, sizeof session->rights.prefix) : 0;

@@ -70,7 +70,7 @@ struct p2pkv_connection {
     } state;
     bool paused, asked_for_pages;
     uint8_t session[P2PKV_SESSION_ID];
-    size_t session_hint;
+    size_t session_index;
     /* The current request found no session. Python must not find one either, even if the session is
      * back by then, because it could not run a request that needs the reservation. */
     bool no_session;

@@ -64,7 +64,7 @@ bool p2pkv_log_write(Connection *c, uint64_t now) {
     }
     struct p2pkv_reservation next = p2pkv_next_reservation(c, now);
     struct p2pkv_asker asker = {c->id,      c->frame.number, c->began,     next.start,
-                                next.bytes, c->session_hint, request->kind};
+                                next.bytes, c->session_index, request->kind};
     memcpy(asker.session, c->session, sizeof asker.session);
     memcpy(outcome->owner, &asker, sizeof asker);
     p2pkv_outcome_end(service->logs, outcome);
@@ -99,7 +99,7 @@ bool p2pkv_answer_finished(struct p2pkv_service *service, struct p2pkv_asker *as
      * repeated. */
     size_t results = body->length;
     p2pkv_add_uints(body, (uint64_t[]){0, 0}, 2);
-    struct p2pkv_session *session = &service->sessions->all[asker->session_hint];
+    struct p2pkv_session *session = &service->sessions->all[asker->session_index];
     enum p2pkv_reply_state reply_state =
         body->failed ? P2PKV_WRITE_FORGOTTEN : P2PKV_WRITE_ANSWERED;
     if (session->open && !memcmp(session->id, asker->session, sizeof session->id))

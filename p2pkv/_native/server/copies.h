@@ -46,7 +46,7 @@ struct p2pkv_stream {
 /* An asker is the client that waits for a write, with the reservation that its answer will name. */
 struct p2pkv_asker {
     uint64_t connection, number, began, reservation_start, reservation_bytes;
-    size_t session_hint;
+    size_t session_index;
     uint8_t kind, session[P2PKV_SESSION_ID];
 };
 

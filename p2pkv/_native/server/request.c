@@ -44,8 +44,8 @@ static bool column(struct parser *p) {
     return count > 0 && expect(p, count == p->request->count);
 }
 
-/* Skips the fields that are left. They are hints of a later version, which a node may ignore. */
-static void skip_unknown_hints(struct parser *p) {
+/* Skips the fields that are left. They are options of a later version, which a node may ignore. */
+static void skip_unknown_options(struct parser *p) {
     p2pkv_unpack_skip(&p->in, p->fields);
     p->fields = 0;
 }
@@ -95,7 +95,7 @@ static void get(struct parser *p, struct p2pkv_request *request) {
     request->checksums = (uint8_t)number(p, UINT8_MAX);
     request->hold = flag(p);
     request->within_ms = number(p, TTL_MS_MAX);
-    skip_unknown_hints(p);
+    skip_unknown_options(p);
 }
 
 static void options(struct parser *p, struct p2pkv_request *request) {
@@ -108,7 +108,7 @@ static void options(struct parser *p, struct p2pkv_request *request) {
     request->min_replicas = (uint32_t)number(p, UINT8_MAX);
     request->flags |= flag(p) * P2PKV_BATCH;
     request->cost_us = (uint32_t)number(p, UINT32_MAX);
-    skip_unknown_hints(p);
+    skip_unknown_options(p);
     p->fields = behind;
 }
 
@@ -151,7 +151,7 @@ bool p2pkv_parse(const struct p2pkv_service *service, uint8_t kind, const uint8_
         request->touch = flag(p);
         request->prefetch = flag(p);
         request->within_ms = number(p, TTL_MS_MAX);
-        skip_unknown_hints(p);
+        skip_unknown_options(p);
         break;
     case P2PKV_KIND_DELETE:
         keys(p);

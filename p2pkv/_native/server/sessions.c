@@ -106,9 +106,9 @@ void p2pkv_sessions_clear(struct p2pkv_sessions *sessions) {
 }
 
 struct p2pkv_session *p2pkv_session_named(struct p2pkv_sessions *sessions, const uint8_t *id,
-                                          size_t *hint) {
-    for (size_t i = 0; i < sessions->count; i++, *hint = (*hint + 1) % sessions->count) {
-        struct p2pkv_session *session = &sessions->all[*hint];
+                                          size_t *index) {
+    for (size_t i = 0; i < sessions->count; i++, *index = (*index + 1) % sessions->count) {
+        struct p2pkv_session *session = &sessions->all[*index];
         if (session->named && memcmp(session->id, id, P2PKV_SESSION_ID) == 0)
             return session->suspended ? NULL : session;
     }

@@ -76,9 +76,9 @@ struct p2pkv_session *p2pkv_session_begin(struct p2pkv_sessions *sessions, const
 void p2pkv_session_end(struct p2pkv_session *session);
 void p2pkv_sessions_clear(struct p2pkv_sessions *sessions);
 
-/* Returns the session with this id, or NULL. `*hint` caches where it was found last time. */
+/* Returns the session with this id, or NULL. `*index` caches where it was found last time. */
 struct p2pkv_session *p2pkv_session_named(struct p2pkv_sessions *sessions, const uint8_t *id,
-                                          size_t *hint);
+                                          size_t *index);
 
 /* Returns what is known of a write, and never NULL. Number 0 is always new. */
 const struct p2pkv_write *p2pkv_recall(const struct p2pkv_session *session, uint64_t number);

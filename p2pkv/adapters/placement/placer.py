@@ -81,12 +81,12 @@ class Placer:
 
     # -- finding
 
-    def find(self, searches: Sequence[Search], *, from_start: bool = True, **hints: Any) -> None:
+    def find(self, searches: Sequence[Search], *, from_start: bool = True, **options: Any) -> None:
         """Reads the entries in one round trip, and asks for the blocks in a second.
 
         A block that no entry has seen may be on this host or in its hashed place. ``from_start``
         says that a hit has no gap, so that a miss at the first such blocks spares asking for the
-        others. ``hints`` are those of ``Client.batch_exists``.
+        others. ``options`` are those of ``Client.batch_exists``.
         """
         table = self._cache.client.router.table
         if table is not None and table.revision != self._revision:  # A node may have died.
@@ -101,8 +101,8 @@ class Placer:
                 if probe.is_guess and from_start and self.by_host:
                     guessed.add(probe.start // search.chain.run)
                 (later if probe.is_guess and len(guessed) > GUESSED_RUNS else now).append(probe)
-        if self._ask(now, hints) and later:
-            self._ask(later, hints)
+        if self._ask(now, options) and later:
+            self._ask(later, options)
         with self._lock:
             for chain, blocks, into, own in searches:
                 if own is not None:
@@ -142,12 +142,12 @@ class Placer:
             for home in homes:
                 yield _Probe(search, start, stop, home, home not in named)
 
-    def _ask(self, probes: Sequence[_Probe], hints: dict[str, Any]) -> bool:
+    def _ask(self, probes: Sequence[_Probe], options: dict[str, Any]) -> bool:
         """Notes what the probes find. Returns True if a guess has found a block."""
         keys: list[bytes] = []
         for search, start, stop, home, _ in probes:
             keys += search.chain.keys(start, stop, home)
-        outcomes, end, has_guessed = self._cache.present(keys, **hints) if keys else [], 0, False
+        outcomes, end, has_guessed = self._cache.present(keys, **options) if keys else [], 0, False
         for probe in probes:
             begin, end = end, end + (probe.stop - probe.start) * len(probe.search.chain.shards)
             new = _note(probe, outcomes[begin:end])

@@ -91,11 +91,11 @@ class PageLocator:
 
     def _find(
         self, spans: Sequence[PageSpan], runs_back: int = 0, *, from_start: bool = False,
-        **hints: Any,
+        **options: Any,
     ) -> list[_SpanSearch]:  # fmt: skip
         run = max(1, RUN_TOKENS // self.page_tokens)
         found = [_SpanSearch(span, run, runs_back) for span in spans]
-        self._placer.find([s for f in found for s in f.searches], from_start=from_start, **hints)
+        self._placer.find([s for f in found for s in f.searches], from_start=from_start, **options)
         return found
 
     def look_up(

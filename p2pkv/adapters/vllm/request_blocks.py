@@ -34,14 +34,14 @@ class RequestBlocks:
         self._layers = keys.layers
         self._known = {group.number: Whereabouts() for group in keys.layers.groups}
 
-    def find(self, hashes: Sequence[bytes], own_tokens: int = 0, **hints: Any) -> Presence:
+    def find(self, hashes: Sequence[bytes], own_tokens: int = 0, **options: Any) -> Presence:
         """Asks the store for every block that a hit can need. A block needs all its shards."""
         groups, searches = self._layers.groups, []
         for group in groups:
             chain, known = self._keys.chain(group, hashes), self._known[group.number]
             own = own_tokens // self._layers.name_tokens(group)
             searches.append(Search(chain, range(len(chain.names)), known, own))
-        self._placer.find(searches, from_start=groups[0].kind is LayerKind.FULL, **hints)
+        self._placer.find(searches, from_start=groups[0].kind is LayerKind.FULL, **options)
         return [search.into.there(search.blocks) for search in searches]
 
     def errors(self) -> dict[int, P2PKVError]:

@@ -38,8 +38,8 @@ class Body(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     """The base of all message bodies. A body is encoded as an array of its fields, in their order.
 
     New fields are added at the end, with a default. A receiver refuses fields that it does not
-    know, except in ``Get``, ``Exists`` and ``PutOptions``. There it skips them, so only hints that
-    a node may ignore belong at their end. Nodes of version 0.2 refuse unknown fields there too.
+    know, except in ``Get``, ``Exists`` and ``PutOptions``. There it skips them, so only options
+    that a node may ignore belong at their end. Nodes of version 0.2 refuse unknown fields there too.
     """
 
 
