@@ -39,10 +39,7 @@ _OF_THE_HOST = "boottime time:[4026531834]"
 
 
 def namespace() -> str:
-    """Returns a name for this process's clock. Containers on one host may have different ones.
-
-    Earlier versions read the times of another process only if this name equals their own.
-    """
+    """Returns a name for this process's clock. Containers on one host may have different ones."""
     try:
         whose = os.readlink("/proc/self/ns/time")
     except OSError:

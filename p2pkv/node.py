@@ -73,7 +73,7 @@ from p2pkv.replicas.replicator import Replicator, idle_beacon_s
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Settings, Timing
 from p2pkv.server import replica_requests
-from p2pkv.server.frontend import Frontend
+from p2pkv.server.frontend import Frontend, abilities_of
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.listeners import Listeners
 from p2pkv.server.one_sided import OneSided
@@ -84,7 +84,6 @@ from p2pkv.store.replication_log import LogOptions
 from p2pkv.transport.cluster_key import KeyFile
 from p2pkv.transport.guard import AccessGuard
 from p2pkv.transport.paths import Ability
-from p2pkv.transport.shared_memory import host_facts
 from p2pkv.types import Member
 
 log = logging.getLogger("p2pkv.node")
@@ -380,7 +379,7 @@ class Node:
         self._anti_entropy = AntiEntropy(
             config, self._journal, driver, self._random, has_disk=self._has_disk
         )
-        self._used_values = UsedValues(self._journal, self._anti_entropy, driver, self._welcome_of)
+        self._used_values = UsedValues(self._journal, self._anti_entropy, driver)
 
     def _compose_placement(self, authority: Authority) -> None:
         """Create the parts that record in etcd where buckets belong."""
@@ -457,20 +456,11 @@ class Node:
 
     def _welcome(self, member: Member, arena: Arena) -> wire.Welcome:
         """Return the message that a client receives when its session begins."""
-        limits = self.config.limits
+        has_dormant = bool(self._store.tier or self._resources.keeping.adopted)
         return wire.Welcome(
             member,
             round(self.config.session_ttl_s * 1000),
-            {
-                "key_bytes_max": limits.key_bytes_max,
-                "value_bytes_max": limits.value_bytes_max,
-                "batch_keys_max": limits.batch_keys_max,
-                "message_bytes_max": limits.message_bytes_max,
-                "inflight_max": limits.inflight_max,
-                wire.PULLS: int(self._fabric is not None),
-                wire.DORMANT: int(bool(self._store.tier or self._resources.keeping.adopted)),
-                **host_facts(),
-            },
+            abilities_of(self.config, has_rdma=self._fabric is not None, has_dormant=has_dormant),
             (self._listeners.data_endpoint, *self._listeners.data.local_endpoints),
             arena=(str(arena.path), arena.size, arena.proof),
             index=(*arena.index_place, clock.namespace()) if self.config.published_index else None,
@@ -660,12 +650,13 @@ class Node:
     def _welcome_of(self, member: Member) -> wire.Welcome | None:
         return self._router.welcomes.of.get(member)
 
-    def _abilities_of(self, member: Member) -> dict[str, int] | None:
+    def _abilities_of(self, member: Member) -> wire.Abilities | None:
         welcome = self._welcome_of(member)
-        return None if welcome is None else welcome.limits
+        return None if welcome is None else welcome.abilities
 
     def _has_disk(self, member: Member) -> bool:
-        return bool((self._abilities_of(member) or {}).get(wire.DISK))
+        abilities = self._abilities_of(member)
+        return bool(abilities and abilities.disk)
 
     def _contact_ns(self) -> int:
         return self._resources.authority.contact_ns

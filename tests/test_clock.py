@@ -47,7 +47,7 @@ def test_nanoseconds_come_from_one_clock() -> None:
 
 @pytest.mark.skipif(not hasattr(time, "CLOCK_BOOTTIME"), reason="not Linux")
 def test_who_knows_another_clock_does_not_take_our_times() -> None:
-    """Clients of earlier versions compare the name with their time namespace alone."""
+    """Other processes take our times unchanged if this name equals their own."""
     assert clock.namespace() == f"boottime {os.readlink('/proc/self/ns/time')}"
 
 
@@ -59,7 +59,7 @@ HOST, ONE, OTHER = (f"boottime time:[{n}]" for n in (4026531834, 4026532001, 402
     [
         ((ONE, None), (ONE, None), 0),
         ((ONE, 5), (OTHER, -2), -7),
-        ((ONE, 5), (HOST, None), -5),  # earlier versions tell no offset
+        ((ONE, 5), (HOST, None), -5),  # the host's clock needs no offset
         ((HOST, None), (ONE, 5), 5),
         ((HOST, 0), (ONE, None), None),
         ((ONE, None), (HOST, 0), None),

@@ -189,7 +189,7 @@ class HotPrimary:
         by_host: dict[str, Member] = {}
         for node in sorted(nodes, key=lambda node: hash((self._me.node, node))):
             record, member = nodes[node], Member(node, nodes[node].boot)
-            able = member not in welcomes or welcomes[member].limits.get(wire.HOT)
+            able = member not in welcomes or welcomes[member].abilities.hot
             if able and record.host != self._config.host and not record.draining:
                 by_host.setdefault(record.host, member)
         return list(by_host.values())[:PEERS_MAX]

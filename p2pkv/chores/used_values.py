@@ -58,17 +58,13 @@ class _Use(NamedTuple):
 
 
 class UsedValues:
-    """Both sides: what a primary tells, and what its backups answer.
-
-    ``welcomes`` has the greeting of each member that this node has talked to.
-    """
+    """Both sides: what a primary tells, and what its backups answer."""
 
     def __init__(
         self,
         journal: Journal,
         anti_entropy: AntiEntropy,
         driver: RequestCarrier,
-        welcomes: Callable[[Member], wire.Welcome | None],
         now: Callable[[], int] = clock.monotonic,
     ) -> None:
         self.told_total = 0
@@ -76,7 +72,6 @@ class UsedValues:
         self._store = journal.store
         self._anti_entropy = anti_entropy
         self._driver = driver
-        self._welcomes = welcomes
         self._now = now
         self._unconfirmed: dict[Place, _Use] = {}
         """Values in use that some backup has not said it has, in the order of their next turn."""
@@ -129,22 +124,14 @@ class UsedValues:
     async def _tell(
         self, places: Sequence[Place]
     ) -> tuple[set[Place], dict[Place, list[Member]], Rooms]:
-        """Returns the places that are to be told again, who lacks which, and each backup's room.
-
-        A backup that has not said yet what it can do is only greeted, and an older one is left out.
-        """
+        """Returns the places to tell again, who lacks which, and each backup's room."""
         in_step = self._anti_entropy.in_step({bucket for bucket, _ in places})
         told: dict[Member, list[Place]] = defaultdict(list)
         for place in places:
             for member in in_step.get(place[0], ()):
                 told[member].append(place)
-        requests: dict[Member, Request] = {}
-        for member, theirs in told.items():
-            if (welcome := self._welcomes(member)) is None:
-                requests[member] = Request(member, Kind.PING, wire.Empty())
-            elif welcome.limits.get(wire.USES):
-                requests[member] = Request(member, Kind.USED, wire.Used(theirs))
-                self.told_total += len(theirs)
+        requests = {to: Request(to, Kind.USED, wire.Used(theirs)) for to, theirs in told.items()}
+        self.told_total += sum(map(len, told.values()))
         unanswered: set[Place] = set()
         lacking: dict[Place, list[Member]] = {}
         room: Rooms = Counter()
@@ -154,8 +141,8 @@ class UsedValues:
             if not isinstance(reply, Reply) or reply.kind != Kind.KEPT:
                 unanswered.update(told[member])
                 continue
-            rooms = reply.body.rooms if isinstance(reply.body, wire.KeptWithShares) else {}
-            room.update({(member, slot): n for slot, n in {**rooms, 0: reply.body.room}.items()})
+            rooms = {**reply.body.rooms, 0: reply.body.room}
+            room.update({(member, slot): n for slot, n in rooms.items()})
             for place, status in zip(told[member], reply.body.statuses, strict=False):
                 if status == Status.MISS:
                     lacking.setdefault(place, []).append(member)
@@ -188,13 +175,8 @@ class UsedValues:
         slots = {slot_of(key) for (_, key), status in answered if status == Status.MISS}
         rooms = {slot: self._store.cold_bytes(slot) for slot in slots}
         fields = statuses if any(statuses) else b"", rooms.pop(0, 0)
-        # A key may look like a tenant's in a cluster that has none, and perhaps older nodes.
-        with_shares = rooms and self._store.tenants.present
-        return (
-            Kind.KEPT,
-            wire.KeptWithShares(*fields, rooms) if with_shares else wire.Kept(*fields),
-            (),
-        )
+        # A key may look like a tenant's in a cluster that has none.
+        return Kind.KEPT, wire.Kept(*fields, rooms if self._store.tenants.present else {}), ()
 
     def _renew(self, places: Sequence[Place], now: int) -> None:
         """Loads blocks that the disk is about to give up: it writes them anew, as after a read."""

@@ -133,9 +133,7 @@ def _node(who: str, role: str, asked: _Asked) -> dict[str, Any]:
     from p2pkv.monitoring.reports import KeyTrace
 
     traced = asked.traces.get(who)
-    silence = (
-        "gives no trace; older versions cannot" if who in asked.answering else "does not answer"
-    )
+    silence = "gives no trace" if who in asked.answering else "does not answer"
     facts = msgspec.structs.asdict(traced or KeyTrace())
     del facts["events"]
     return {"member": who, "role": role, "error": "" if traced else silence, **facts}

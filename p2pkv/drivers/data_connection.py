@@ -104,7 +104,7 @@ class DataConnection(Stream):
         if transfers.route is not None:
             self.native.route = transfers.route.native
             self.native.needs_route = transfers.needs_route
-        self.native.has_disk = bool(welcome.limits.get(wire.DISK))
+        self.native.has_disk = bool(welcome.abilities.disk)
         self.ready = self.proven = False
         """``ready``: the node answers and knows the session.
 

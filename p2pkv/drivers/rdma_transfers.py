@@ -76,7 +76,7 @@ class RdmaTransfers(Transfers):
         self.route.close()
 
     def _get(self, carrier: Carrier, call: Call, get: wire.Get) -> Steps[Answer]:
-        # A node of version 0.2 gives the checksums of located values only if it is asked for all.
+        # A session that has begun anew gets checksums of located values only if it asks for all.
         checksums = Checksums.ALL if get.checksums else Checksums.NONE
         locate = msgspec.structs.replace(get, locate=True, checksums=checksums)
         reply = yield from ask(in_place_of(call.request, carrier, Kind.GET, locate))

@@ -45,7 +45,7 @@ class Farewell:
             await parts.close()
             if self.keeps_memory:
                 boot = parts.cluster_view.me.boot
-                self._keeping.freeze(self._store, boot, parts.sessions.all_clients_lock)
+                self._keeping.freeze(self._store, boot)
         except BaseException:
             # Nobody would know which memory the clients may still write to.
             self.in_order = self.keeps_memory = False

@@ -21,7 +21,6 @@ from p2pkv import clock
 from p2pkv.config import NodeConfig
 from p2pkv.disk.folders import Testimony
 from p2pkv.errors import ConfigError
-from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import GRANULE
 from p2pkv.protocol.buffers import address_of
 from p2pkv.store import kept_memory, pages
@@ -31,7 +30,7 @@ from p2pkv.store.kept_memory import Contents, Description, Unusable
 from p2pkv.store.lent_memory import FOR_GOOD, NOBODY, LentMemory
 from p2pkv.store.recovery import NO_NOTE
 from p2pkv.store.store import Store
-from p2pkv.transport.shared_memory import host_facts
+from p2pkv.transport.shared_memory import host_id
 
 log = logging.getLogger("p2pkv.node")
 
@@ -155,7 +154,7 @@ class Keeping:
             raise Unusable("it belongs to an earlier cluster of this name")
         if testimony is not None and testimony.receipt < kept.receipt:
             raise Unusable("etcd has lost data since, so nobody knows what was deleted")
-        if kept.host_boot != host_facts().get(wire.HOST) or _listed_at(kept) is None:
+        if kept.host_boot != host_id() or _listed_at(kept) is None:
             raise Unusable("its times to live go by a clock that this process cannot read")
         if any(len(note) < len(NO_NOTE) for note in kept.notes.values()):
             raise Unusable("its description is malformed")
@@ -232,11 +231,11 @@ class Keeping:
 
     # -- keeping
 
-    def freeze(self, store: Store, boot: int, all_clients_lock: bool) -> None:
+    def freeze(self, store: Store, boot: int) -> None:
         """Notes what this boot's clients may access, before their connections are closed."""
         assert store.dormant is not None
         parts = [*store.dormant.freeze(), self._arena.index_place]
-        self._lent.add(parts, boot if all_clients_lock else FOR_GOOD)
+        self._lent.add(parts, boot)
 
     def list_values(self, store: Store, receipt: int) -> None:
         """Makes the inventory that ``close`` writes. The store may only be closed afterwards."""
@@ -254,7 +253,7 @@ class Keeping:
             restarts=self.adopted.restarts + 1 if self.adopted else 0,
             receipt=receipt,
             stopped_at=time.time(),
-            host_boot=host_facts().get(wire.HOST),
+            host_boot=host_id(),
             clock=clock.namespace(),
             clock_offset_ns=clock.offset_ns(),
             clock_ns=now,

@@ -128,7 +128,7 @@ class LateReturn:
             self._cluster_view.take_records((o.bucket, o.current) for o in outcomes)
 
     async def _ask(self, asking: Mapping[Member, dict[int, int]]) -> dict[BucketId, int]:
-        """Returns the primaries' statuses. The refusal of version 0.2 counts as MISS."""
+        """Returns the primaries' statuses. A refusal counts as MISS, so it is not repeated."""
         requests = [Request(to, Kind.RECLAIM, wire.Reclaim(each)) for to, each in asking.items()]
         if not requests:
             return {}

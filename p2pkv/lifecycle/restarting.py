@@ -28,8 +28,7 @@ POLL_S = 0.005
 ANNOUNCE_S = 2.0
 """The longest wait for etcd to take the announcement."""
 HAND_OVER_NS = 2 * SECOND_NS
-"""The longest wait for one more bucket to go on without this node. A primary of an earlier version
-goes on only once the node is gone."""
+"""The longest wait for one more bucket to go on without this node."""
 FORGOTTEN_MAX_NS = 400 * MILLISECOND_NS
 """The longest wait for clients to learn the new primaries."""
 UNDER_WAY_NS = 500 * MILLISECOND_NS

@@ -73,7 +73,7 @@ def savings(engines: Sequence[EngineUsage]) -> str:
 def local_fraction(engines: Sequence[EngineUsage]) -> float | None:
     """Returns the fraction of the loaded bytes that came from a node on the loading engine's host.
 
-    Returns None if no engine has reported loaded bytes, which older versions do not count.
+    Returns None if no engine has reported loaded bytes, which version 0.3 does not count.
     """
     loaded = sum(engine.counts["loaded_bytes"] for engine in engines)
     local = sum(engine.counts["local_bytes"] for engine in engines)

@@ -97,11 +97,6 @@ class Observation:
         return {who: said for who, said in self.nodes.items() if said.stats}
 
     @cached_property
-    def with_another_key(self) -> Set[str]:
-        """Returns the members that are running but refuse the observer's key."""
-        return {who for who, said in self.nodes.items() if said.wants_key}
-
-    @cached_property
     def dead(self) -> list[Member]:
         """Returns the members that gossip calls dead, except those that answer, refuse us, or
         are restarting."""

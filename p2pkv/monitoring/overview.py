@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from msgspec.structs import replace
-
 from p2pkv.monitoring.engines import local_fraction, savings
 from p2pkv.monitoring.findings import NOTE, findings
-from p2pkv.monitoring.formatting import OTHER_KEY, counted, duration, size
+from p2pkv.monitoring.formatting import counted, duration, size
 from p2pkv.monitoring.observation import Observation, node_of, unsettled
 from p2pkv.monitoring.reports import Event, NodeAnswer
 from p2pkv.monitoring.sizing import sizing
@@ -147,15 +145,4 @@ def _moves(seen: Observation) -> dict[str, Any]:
 
 def _events(seen: Observation) -> list[Event]:
     own = [event for said in seen.answering.values() for event in said.report.own_events]
-    shared = [_corrected(seen, event) for event in seen.witness.events]
-    return sorted([*own, *shared], key=lambda event: event.time)[::-1][:EVENTS_MAX]
-
-
-def _corrected(seen: Observation, event: Event) -> Event:
-    """Corrects a "died" event about a node that the observer knows to have another key.
-
-    Nodes of release 0.2.0 mistake such a node for dead.
-    """
-    if event.event == "node_died" and event.node in seen.with_another_key:
-        return replace(event, message=event.message.replace(" died", f" {OTHER_KEY}", 1))
-    return event
+    return sorted([*own, *seen.witness.events], key=lambda event: event.time)[::-1][:EVENTS_MAX]

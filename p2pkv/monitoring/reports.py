@@ -78,7 +78,7 @@ class KeyTrace(msgspec.Struct, kw_only=True):
 
 
 class NodeAnswer(msgspec.Struct, frozen=True):
-    """A node's answer to a poll, or the reason why there is none. Older versions give no report."""
+    """A node's answer to a poll, or the reason why there is none."""
 
     stats: NodeStats | None
     reason: str = ""

@@ -52,7 +52,7 @@ def sizing(seen: Observation) -> Sizing:
     if not any(node.metric("objects_evicted_total") for node in nodes):
         sentences.append("Nothing was evicted yet, so longer traffic may need more.")
     if left_out := seen.nodes.keys() - curves.keys():
-        sentences.append(f"This leaves out {listed(left_out)}: no answer, or an older version.")
+        sentences.append(f"This leaves out {listed(left_out)}, which gave no figures.")
     shown = [point for point in points if point.factor in SHOWN]
     enough = _least_like(points, STEPS).memory_bytes
     return Sizing(" ".join(sentences), shown, enough, _copies(seen, points))

@@ -1,6 +1,6 @@
 """Asks a node what was in the way of a put that it has refused for lack of memory. Pure.
 
-A status has no place for the cause, and older clients refuse new statuses.
+A status has no place for the cause, and clients of version 0.3 refuse new statuses.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def name_obstacles(ctx: CallContext, op: PutBatch) -> Operation[None]:
     groups: dict[Member, Sequence[int]] = {
         table.members[owner]: items
         for owner, items in table.split(op.buckets, refused).items()
-        if owner >= 0 and ctx.router.is_able(table.members[owner], wire.OBSTACLES)
+        if owner >= 0
     }
     if not groups:
         return

@@ -297,11 +297,6 @@ class Router:
         route = self.routes.get(member)
         return route if route is not None and route.up else None
 
-    def is_able(self, member: Member, ability: str) -> bool:
-        """Returns whether a node has announced an ability that all nodes of this version have."""
-        welcome = self.welcomes.of.get(member)
-        return bool(welcome and welcome.limits.get(ability))
-
     def absence(self, peer: Peer, now: int) -> Absence | None:
         """Returns the recent failures of a peer, or None if it answered when it was last asked."""
         return self.absences.of(self.endpoint(peer) or "", now)

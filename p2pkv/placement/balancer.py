@@ -81,7 +81,7 @@ class Balancer:
         self._over: list[Counter[NodeId]] = [Counter() for _ in GOALS]
         self._tried: set[NodeId] = set()
         """The nodes that were given a bucket while they reported no load. An idle node reports from
-        then on. A node of an earlier version does not, and gets no more buckets.
+        then on. One whose reports do not arrive gets no more buckets.
         """
 
     def factors_for(self, view: View) -> dict[NodeId, tuple[float, float]]:

@@ -150,8 +150,8 @@ class EtcdHistory(msgspec.Struct, frozen=True, kw_only=True):
     since: Revision = Revision(0)
     """The revision of the declaration. Older bucket records do not count until written again."""
     provisional: bool = False
-    """True if records that are written back must be ratified (``provisional``). Older versions
-    ratify nothing, and declare histories without it."""
+    """True if records that are written back must be ratified (``provisional``). It is False in
+    the first history, and in one that version 0.2 has left in etcd."""
 
 
 class View(msgspec.Struct, kw_only=True):

@@ -43,7 +43,7 @@ class Welcomes:
 
 def limit_of(welcome: Welcome | None, name: str, own: Limits) -> int:
     """Returns a node's limit, or the client's ``own`` if the node has not reported one."""
-    told = 0 if welcome is None else welcome.limits.get(name, 0)
+    told = 0 if welcome is None else int(getattr(welcome.abilities, name))
     return told if told > 0 else int(getattr(own, name))
 
 

@@ -307,8 +307,7 @@ class AntiEntropy:
         largest = min(answer.largest for answer in answers)
         rooms: dict[int, int] = {}
         for answer in answers:
-            if isinstance(answer, wire.ComparedWithShares):
-                rooms |= {slot: min(n, rooms.get(slot, n)) for slot, n in answer.rooms.items()}
+            rooms |= {slot: min(n, rooms.get(slot, n)) for slot, n in answer.rooms.items()}
         fitting: list[Object] = []
         for item in self._store.objects(bucket, self._now()):
             slot = slot_of(item.key)
@@ -476,11 +475,7 @@ class AntiEntropy:
         if note is None or self._store.erasing:
             return Kind.COMPARED, wire.Compared(Status.MOVING), ()
         fields, rooms = (note.objects, note.digest, *self._free_space()), self._tenant_rooms()
-        answer = (
-            wire.ComparedWithShares(Status.OK, *fields, rooms)
-            if rooms
-            else wire.Compared(Status.OK, *fields)
-        )
+        answer = wire.Compared(Status.OK, *fields, rooms)
         return Kind.COMPARED, answer, (pack(note.stamps),) if note.stamps else ()
 
     def _free_space(self) -> tuple[int, int]:

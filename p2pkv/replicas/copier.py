@@ -12,12 +12,13 @@ from p2pkv import clock
 from p2pkv.config import NodeConfig
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.protocol.requests import Exchange, Pause
+from p2pkv.protocol.wire import Abilities
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replicas.pulling_peers import PullingPeers
 from p2pkv.replicas.snapshots import (
     PIECE_BYTES,
     PIECE_KEYS,
-    Abilities,
+    AbilitiesOf,
     CutOver,
     Failed,
     NotYet,
@@ -56,7 +57,7 @@ class Copier:
         has_disk: Callable[[Member], bool] = lambda _: False,
         left_behind: Callable[[int, int], object] = lambda _bucket, _values: None,
         pulling: PullingPeers | None = None,
-        abilities: Abilities = lambda _: {},
+        abilities: AbilitiesOf = lambda _: Abilities(),
     ) -> None:
         self._abilities = abilities
         self._pulling = pulling

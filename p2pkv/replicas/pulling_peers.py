@@ -86,7 +86,7 @@ class PullingPeers:
         assert self._welcome_of is not None
         member, known.asked_ns = known.member, now
         welcome = self._welcome_of(member)
-        if welcome and (not welcome.limits.get(wire.PULLS) or self._driver.shares_memory(member)):
+        if welcome and (not welcome.abilities.pulls or self._driver.shares_memory(member)):
             return
         known.asking = True
         request = Request(member, Kind.CAN_PULL if welcome else Kind.PING, wire.Empty())

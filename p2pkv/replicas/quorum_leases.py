@@ -8,8 +8,7 @@ renews, as in I. Moraru et al., "Paxos quorum leases" (SoCC 2014):
 Promise
     A node that lacks etcd, and hears the same of all registered members, its *witnesses*, is
     *bound*: it proposes nothing, and begins to serve no bucket. It tells the copies of each bucket
-    which revision of the record it has, but for the exceptions in ``_lease_holders``. Older
-    versions tell nothing, so nobody is bound in a cluster that has one.
+    which revision of the record it has, but for the exceptions in ``_lease_holders``.
 Round
     Every lease message carries the highest round that its sender has heard of. A promise holds for
     one round. A bound node that has a contact with etcd begins the next.

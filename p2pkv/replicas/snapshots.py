@@ -31,7 +31,7 @@ For the same reason, a returning learner with a full disk is not sent the blocks
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import groupby
@@ -94,8 +94,8 @@ class Wait(msgspec.Struct, frozen=True):
     call: Callable[[], object]
 
 
-Abilities = Callable[[Member], Mapping[str, int] | None]
-"""Returns the ``limits`` of a member's WELCOME, or None if that has not come yet."""
+AbilitiesOf = Callable[[Member], wire.Abilities | None]
+"""Returns the abilities in a member's WELCOME, or None if that has not come yet."""
 Steps = Generator[Effect | CutOver | Wait, Any, None]
 
 
@@ -112,7 +112,7 @@ class OutgoingSnapshot:
         piece_keys: int = PIECE_KEYS,
         has_disk: Callable[[Member], bool] = lambda _: False,
         pulling: PullingPeers | None = None,
-        abilities: Abilities = lambda _: {},
+        abilities: AbilitiesOf = lambda _: wire.Abilities(),
     ) -> None:
         self.bucket, self.target, self.session = copy.bucket, copy.to, copy.session
         self._replica = replica
@@ -317,22 +317,21 @@ class OutgoingSnapshot:
 
     # -- to a learner that has restarted
 
-    def _accepts(self, ability: str) -> bool:
-        return bool((self._abilities(self.target) or {}).get(ability))
+    def _has_dormant(self) -> bool:
+        abilities = self._abilities(self.target)
+        return bool(abilities and abilities.dormant)
 
     def _may_offer(self) -> bool:
         """Returns True if there may be values to offer to this learner, or tombstones to send."""
         unknown, summary = self._abilities(self.target) is None, self._store.summary(self.bucket)
-        if summary and summary.objects and (unknown or self._accepts(wire.DORMANT)):
+        if summary and summary.objects and (unknown or self._has_dormant()):
             return True
-        return bool(self._store.tombstones(self.bucket)) and (
-            unknown or self._accepts(wire.TOMBSTONES)
-        )
+        return bool(self._store.tombstones(self.bucket))
 
     def _offer(self, clock: Clock, page: list[Object]) -> Generator[Effect, Any, list[bytes]]:
         """Returns the keys of those objects that the learner has not kept."""
         keys, now = [item.key for item in page], clock()
-        if not (page and self._seq and self._accepts(wire.DORMANT)):
+        if not (page and self._seq and self._has_dormant()):
             return keys
         if self._store.tier:
             self._sent_keys.update(keys)
@@ -347,7 +346,7 @@ class OutgoingSnapshot:
     def _send_tombstones(self, clock: Clock) -> Steps:
         """Sends the tombstones after the cut. A learner without them only knows less."""
         found = self._store.tombstones(self.bucket)
-        if found and self._accepts(wire.TOMBSTONES):
+        if found:
             body = wire.TombstonesAtCut(
                 self.bucket, self.session, self._seq, found.since, found.bits
             )

@@ -14,7 +14,7 @@ from p2pkv import clock
 from p2pkv.config import NodeConfig
 from p2pkv.errors import ProtocolError
 from p2pkv.placement.cluster_view import ClusterView
-from p2pkv.protocol import wire
+from p2pkv.protocol import releases, wire
 from p2pkv.protocol.permissions import Denial
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Fault, Kind
@@ -22,10 +22,34 @@ from p2pkv.server.answers import Handler
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.sessions import OWNER_BYTES, Session, Sessions
 from p2pkv.transport.guard import Refusal
+from p2pkv.transport.shared_memory import host_id
 from p2pkv.transport.trailers import trailer
 from p2pkv.transport.zmtp import ServerSocket
 
-_TOO_OLD: Response = Kind.ERROR, wire.version_refusal("this process"), ()
+_TOO_OLD: Response = Kind.ERROR, releases.refusal("this process"), ()
+
+
+def abilities_of(config: NodeConfig, *, has_rdma: bool, has_dormant: bool) -> wire.Abilities:
+    """Returns what a node of this process announces in its WELCOME."""
+    limits, host, offset_ns = config.limits, host_id(), clock.offset_ns()
+    return wire.Abilities(
+        key_bytes_max=limits.key_bytes_max,
+        value_bytes_max=limits.value_bytes_max,
+        batch_keys_max=limits.batch_keys_max,
+        message_bytes_max=limits.message_bytes_max,
+        inflight_max=limits.inflight_max,
+        pulls=int(has_rdma),
+        dormant=int(has_dormant),
+        host=msgspec.UNSET if host is None else host,
+        clock_offset_ns=msgspec.UNSET if offset_ns is None else offset_ns,
+        hints=1,
+        uses=1,
+        disk=int(bool(config.disk_path)),
+        hot=int(config.hot_copies),
+        obstacles=1,
+        tombstones=1,
+        encrypt=int(wire.Encryption.of(config.encrypt)),
+    )
 
 
 class Frontend:
@@ -51,10 +75,7 @@ class Frontend:
         self._cluster_view = cluster_view
         self._server = server
         server.on_heartbeat = self._on_heartbeat
-        abilities = {wire.HINTS: 1, wire.USES: 1, wire.DISK: int(bool(config.disk_path))}
-        abilities |= {wire.HOT: int(config.hot_copies), wire.OBSTACLES: 1, wire.TOMBSTONES: 1}
-        abilities |= {wire.ENCRYPT: int(wire.Encryption.of(config.encrypt))}
-        self._welcome = msgspec.structs.replace(welcome, limits=welcome.limits | abilities)
+        self._welcome = welcome
 
     @property
     def handlers(self) -> Mapping[Kind, Handler]:
@@ -124,13 +145,13 @@ class Frontend:
         self._server.send(session_id, wire.encode(Kind.ERROR, request, 0, body))
 
     def _on_heartbeat(self, session_id: bytes) -> None:
-        """Refuses a peer of version 0.1. Its HELLO is like ours, but only it sends heartbeats."""
+        """Refuses a peer of version 0.1, whose first heartbeat may come after its HELLO."""
         if (session := self._sessions.get(session_id)) is not None:
             self._sessions.end(session)
         self._answer(session_id, 0, _TOO_OLD)
 
     def _greet(self, session_id: bytes, body: wire.Hello, flags: int, now: int) -> Response:
-        if self._server.sends_heartbeats(session_id):
+        if releases.is_old_caller(session_id, self._server.sends_heartbeats(session_id)):
             return _TOO_OLD
         if body.cluster != self._config.cluster:
             return self._handlers.refuse(

@@ -31,7 +31,6 @@ from p2pkv.store.pins import KeyPins
 from p2pkv.store.store import Bindings, Store
 from p2pkv.transport.cluster_key import Key, KeyFile, Keys, Purpose, TenantKey
 from p2pkv.transport.guard import AccessGuard
-from p2pkv.transport.zeromq import CLIENT, NODE
 from p2pkv.types import Member
 
 OWNER_BYTES = 9
@@ -304,8 +303,6 @@ class Sessions:
         self._next_id = 0
         self.pins = KeyPins(store)
         self.reaped = 0
-        self.all_clients_lock = True
-        """False once a client of version 0.2 has come, which takes no ``host.mapping_locks``."""
         self._on_end = on_end
 
     def __len__(self) -> int:
@@ -354,7 +351,6 @@ class Sessions:
                     return None
             session = self._by_id[id] = Session(self._table, id, used, self._answers_max, of_tenant)
             session.cancel(self._unborn.pop(id, ((), 0))[0])
-            self.all_clients_lock &= of_tenant or id.startswith((CLIENT, NODE))
         session.member = member
         session.keep_alive(now)
         return session

@@ -3,7 +3,7 @@
 A client on the node's host fills reservations, holds views and reads the index without asking. It
 may go on with that after the node has restarted, since it may have been paused in the middle of a
 copy. So the next process leaves these parts alone until ``host.mapping_locks`` proves that nobody
-can reach them. Clients of version 0.2 take no such lock, so their parts stay lent for good.
+can reach them.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from p2pkv.store.dormant_values import Part
 from p2pkv.store.kept_memory import LentPart
 
 FOR_GOOD: Final = 0
-"""No node has this boot. It stands for clients that take no lock."""
+"""No node has this boot. Memory that version 0.3 has kept names it for the parts that were lent
+to clients of 0.2. Those take no lock, so the parts stay lent."""
 NOBODY: Final = (1 << 62) - 1
 """No client locks this boot. A part with it is freed at the next occasion."""
 

@@ -160,8 +160,7 @@ class SharedArena:
         if ahead_ns is None:
             self.index_error = (
                 "it is in another time namespace, and the offset between the clocks is unknown: "
-                "upgrade the node and let both read /proc/self/timens_offsets, or run both in one "
-                "time namespace"
+                "let both read /proc/self/timens_offsets, or run both in one time namespace"
             )
             return
         try:
@@ -251,16 +250,13 @@ def _map_whole(fd: int, size: int) -> mmap.mmap:
     return mapping
 
 
-def host_facts() -> dict[str, int]:
-    """Returns the host's id and clock offset, which a node adds to its WELCOME."""
-    facts = {}
+def host_id() -> int | None:
+    """Returns a number that names this boot of the host in all its containers, if Linux tells."""
     try:
-        facts[wire.HOST] = xxh3_64_intdigest(BOOT_ID.read_bytes()) >> 1
+        return xxh3_64_intdigest(BOOT_ID.read_bytes()) >> 1
     except OSError as e:
         raise_if_interrupt(e)
-    if (offset := clock.offset_ns()) is not None:
-        facts[wire.CLOCK_OFFSET] = offset
-    return facts
+        return None
 
 
 def mapped(welcome: wire.Welcome) -> SharedArena | None:
@@ -270,7 +266,8 @@ def mapped(welcome: wire.Welcome) -> SharedArena | None:
         return None
     if arena.index is None and welcome.index is not None:
         offset, size, clock_name = welcome.index
-        ahead_ns = clock.ahead_ns(clock_name, welcome.limits.get(wire.CLOCK_OFFSET))
+        offset_ns = welcome.abilities.clock_offset_ns
+        ahead_ns = clock.ahead_ns(clock_name, offset_ns if isinstance(offset_ns, int) else None)
         arena.map_index(offset, size, ahead_ns)
     return arena
 
@@ -295,8 +292,8 @@ def is_on_this_host(welcome: wire.Welcome) -> bool:
 
     Addresses decide only where the node names no host, since containers have their own.
     """
-    there, here = welcome.limits.get(wire.HOST), host_facts().get(wire.HOST)
-    if there is not None and here is not None:
+    there, here = welcome.abilities.host, host_id()
+    if isinstance(there, int) and here is not None:
         return there == here
     return bool(welcome.data) and is_here(welcome.data[0])
 

@@ -84,14 +84,14 @@ def check(encrypt: bool | str) -> None:
 
 def is_offered(welcome: wire.Welcome) -> bool:
     """Returns True if the node accepts TLS, and the session has a key for it."""
-    return welcome.limits.get(wire.ENCRYPT, 0) > 0 and len(welcome.token) == SECRET_BYTES
+    return welcome.abilities.encrypt > 0 and len(welcome.token) == SECRET_BYTES
 
 
 def obstacle(welcome: wire.Welcome, required: bool) -> str:
     """Returns why a node may not be used because one side requires TLS, or "" if it may."""
     if not is_offered(welcome):
         return "encrypt = true, but that node does not encrypt" if required else ""
-    why = lack() if welcome.limits[wire.ENCRYPT] >= wire.Encryption.REQUIRED else ""
+    why = lack() if welcome.abilities.encrypt >= wire.Encryption.REQUIRED else ""
     return why and f"that node requires encryption, but {why}"
 
 

@@ -29,7 +29,7 @@ from p2pkv.config import Limits
 from p2pkv.errors import ConfigError, ProtocolError, TooManyOpenFiles
 from p2pkv.host import descriptors
 from p2pkv.host.finalizers import DESCRIPTORS, ZmqContext
-from p2pkv.protocol import wire
+from p2pkv.protocol import releases, wire
 from p2pkv.protocol.node_limits import limit_of
 from p2pkv.protocol.requests import Lost, Reply, Request
 from p2pkv.protocol.scatter_gather import joined
@@ -384,8 +384,8 @@ class ZmqLink:
         return error
 
     def _take_welcome(self, welcome: wire.Welcome) -> None:
-        if not welcome.limits.get(wire.HINTS):
-            raise ProtocolError(wire.version_refusal(f"the node at {self.endpoint}").message)
+        if releases.is_old_node(welcome):
+            raise ProtocolError(releases.refusal(f"the node at {self.endpoint}").message)
         own = self._limits
         self.welcome, self._unreported, self._why_no_session = welcome, None, ""
         self._trailers = self._knows_tls and tls.is_offered(welcome)
@@ -544,7 +544,7 @@ class Waiter:
 NODE = b"n"
 """The session ids of nodes begin with this letter."""
 CLIENT = b"C"
-"""Those of clients begin with this one. Version 0.2 uses another, and takes no mapping locks."""
+"""The session ids of clients begin with this letter. ``protocol.releases`` refuses two others."""
 
 
 def new_client_id(kind: bytes) -> bytes:

@@ -253,7 +253,7 @@ async def test_without_a_data_connection_everything_goes_over_zeromq(
         peer.data.serve = lambda w: mute.wait(120) and None
     elif how == "no endpoint":
         peer._greeted = lambda session: peer._answer(  # type: ignore[method-assign]
-            session, 0, (Kind.WELCOME, wire.Welcome(PEER, 1000, {wire.HINTS: 1}), ())
+            session, 0, (Kind.WELCOME, wire.Welcome(PEER, 1000, peer.abilities), ())
         )
     s = Setting(peer, **config)
     for _ in range(20):

@@ -46,7 +46,7 @@ class Owner(DataPeer):
         if head.kind == Kind.ROUTES:
             return Kind.TABLE, self.table, ()
         self.asked.append(head)
-        if head.kind == Kind.CANCEL:
+        if head.kind in (Kind.CANCEL, Kind.OBSTACLE):
             return Kind.PONG, wire.Empty(), ()
         keys = head.body.keys
         if head.kind == Kind.PUT:
@@ -387,9 +387,9 @@ def test_options_reach_the_nodes(kv: Any, a: Owner) -> None:
 
 
 @pytest.mark.timed
-def test_a_node_of_the_first_version_is_refused_with_the_way_to_upgrade(a: Owner) -> None:
-    a.table, a.abilities = table_of(a.endpoint), {}
-    with Client(seeds=a.endpoint) as kv, pytest.raises(errors.P2PKVError, match=r"to 0\.2 first"):
+def test_a_node_of_version_0_2_is_refused_with_the_way_to_upgrade(a: Owner) -> None:
+    a.table, a.abilities = table_of(a.endpoint), wire.Abilities(hints=1, hot=1)
+    with Client(seeds=a.endpoint) as kv, pytest.raises(errors.P2PKVError, match=r"to 0\.3 first"):
         kv.get("k", timeout=1)
 
 

@@ -79,7 +79,7 @@ class DataNode:
     def welcome(self, session: Session) -> wire.Welcome:
         arena = self.store.arena
         place = (str(arena.path), arena.size, arena.proof)
-        return wire.Welcome(PEER, 30_000, {}, (self.endpoint,), session.token, place)
+        return wire.Welcome(PEER, 30_000, wire.Abilities(), (self.endpoint,), session.token, place)
 
 
 class Wire:
@@ -194,7 +194,7 @@ class DataPeer(RawPeer):
         self.token = self.token_given = b"t" * 16
         self.arena = arena
         self.refusals = 0
-        self.abilities = {wire.HINTS: 1}
+        self.abilities = wire.Abilities(tombstones=1)
         self._data_script = data
         self.data = TcpPeer(self._serve, receive_buffer=receive_buffer)
         super().__init__(script, sessions=sessions)

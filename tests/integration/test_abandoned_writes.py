@@ -69,7 +69,7 @@ def test_what_waited_on_an_earlier_connection_of_a_session_is_not_run(cluster: C
     """ZeroMQ gives that connection another id, of which no session must begin."""
     node, hello = cluster["n0"], wire.Hello(cluster.name)
     put = wire.Put([b"twice"], [3], PutOptions())
-    session = b"c" + bytes(range(1, 16))
+    session = b"C" + bytes(range(1, 16))
     with RawPeer(cluster.endpoint("n0"), cluster.name, session) as first:
         node.pause()
         first.send(wire.encode(Kind.HELLO, 0, 0, hello))

@@ -15,10 +15,12 @@ from msgspec.structs import replace
 
 from p2pkv import clock
 from p2pkv.commands.shm_checks import check_of
+from p2pkv.config import NodeConfig
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol import wire
+from p2pkv.server.frontend import abilities_of
 from p2pkv.store.arena import Arena
-from p2pkv.transport.shared_memory import arena_of, host_facts
+from p2pkv.transport.shared_memory import arena_of
 from p2pkv.types import Member, NodeId
 
 DAY_S = 86400
@@ -110,7 +112,7 @@ def welcome() -> Iterator[wire.Welcome]:
         yield wire.Welcome(
             Member(NodeId("n"), 1),
             1000,
-            host_facts(),
+            abilities_of(NodeConfig(), has_rdma=False, has_dormant=False),
             ("tcp://192.0.2.1:1",),
             arena=(str(arena.path), arena.size, arena.proof),
             index=(*arena.index_place, clock.namespace()),
@@ -127,20 +129,24 @@ def test_a_container_with_its_own_address_and_files_is_known_to_be_on_this_host(
 ) -> None:
     unseen = ("/dev/shm/p2pkv-of-another-container", MIB, bytes(16))
     assert "--ipc=host" in str(remedy(welcome, arena=unseen))
-    assert remedy(welcome, arena=unseen, limits={wire.HOST: 1}) is None
-    assert remedy(welcome, arena=unseen, limits={}) is None
+    assert remedy(welcome, arena=unseen, abilities=wire.Abilities(host=1)) is None
+    assert remedy(welcome, arena=unseen, abilities=wire.Abilities()) is None
     assert "--ipc=host" in str(
-        remedy(welcome, arena=unseen, limits={}, data=("tcp://127.0.0.1:1",))
+        remedy(welcome, arena=unseen, abilities=wire.Abilities(), data=("tcp://127.0.0.1:1",))
     )
 
 
-def test_doctor_and_the_log_tell_of_an_older_node_whose_clock_is_unknown(
+def test_doctor_and_the_log_tell_of_a_node_whose_clock_is_unknown(
     welcome: wire.Welcome, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert welcome.index is not None
-    older = replace(welcome, limits={}, index=(*welcome.index[:2], "boottime time:[4026532999]"))
-    assert "another time namespace" in str(remedy(older))
-    arena = arena_of(older)
+    unknown = replace(
+        welcome,
+        abilities=wire.Abilities(),
+        index=(*welcome.index[:2], "boottime time:[4026532999]"),
+    )
+    assert "another time namespace" in str(remedy(unknown))
+    arena = arena_of(unknown)
     assert arena is not None
     assert arena.index is None
     assert "another time namespace" in caplog.text

@@ -113,7 +113,7 @@ def run(cluster, *words):
 
 
 def answer_to_hello(stack, cluster, node, **options):
-    own, hello = ClientSession(new_client_id(b"c")), wire.Hello(cluster.name)
+    own, hello = ClientSession(new_client_id(b"C")), wire.Hello(cluster.name)
     context, file = stack.enter_context(zmq.Context()), KeyFile(cluster.client_config().key_file)
     link = ZmqLink(context, cluster.endpoint(node), own, hello, Limits(), key_file=file, **options)
     [(_, reply)] = wait_for(stack.enter_context(closing(link)).receive, "an answer")

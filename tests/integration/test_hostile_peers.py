@@ -78,11 +78,22 @@ def test_a_client_of_the_first_version_is_refused_with_the_way_to_upgrade(
     with RawPeer(endpoint, cluster.name, hello=False, heartbeat_ms=50) as old:
         refusal = old.receive()[0].body
         assert refusal.fault == Fault.VERSION
-        assert "to 0.2 first" in refusal.message
+        assert "to 0.3 first" in refusal.message
         old.send(wire.encode(Kind.HELLO, 1, 0, wire.Hello(cluster.name)))
         while (answer := old.receive()[0]).request != 1:
             pass
         assert answer.body == refusal
+
+
+def test_a_client_of_version_0_2_gets_no_session(endpoint: str, cluster: Cluster) -> None:
+    """It would map the node's memory without a lock."""
+    with RawPeer(endpoint, cluster.name, b"c" * 16, hello=False) as old:
+        old.send(wire.encode(Kind.HELLO, 0, 0, wire.Hello(cluster.name)))
+        refusal = old.receive()[0].body
+        assert refusal.fault == Fault.VERSION
+        assert "to 0.3 first" in refusal.message
+        old.send(wire.encode(Kind.GET, 1, 0, wire.Get([b"k"])))
+        assert old.receive()[0].body.fault == Fault.NO_SESSION
 
 
 def head(kind: int, body: bytes, request: int = 7, version: int = VERSION) -> bytes:

@@ -38,7 +38,7 @@ def keyed(etcd, tmp_path_factory):
 @pytest.fixture
 def session(keyed):
     """Its id and its welcome."""
-    own, file = ClientSession(new_client_id(b"c")), KeyFile(keyed["n0"].config.key_file)
+    own, file = ClientSession(new_client_id(b"C")), KeyFile(keyed["n0"].config.key_file)
     with zmq.Context() as context:
         hello = wire.Hello(keyed.name)
         link = ZmqLink(context, keyed.endpoint("n0"), own, hello, Limits(), key_file=file)

@@ -76,7 +76,7 @@ class Attacker:
 
     def _begin(self) -> None:
         self._end()
-        self._session = new_session(new_client_id(b"c"))
+        self._session = new_session(new_client_id(b"C"))
         self._control = control = self._context.socket(zmq.DEALER)
         control.setsockopt(zmq.ROUTING_ID, self._session)
         control.setsockopt(zmq.SNDTIMEO, 5000)

@@ -226,7 +226,7 @@ def test_a_paused_node_that_wakes_serves_nothing_on_its_own(etcd: EtcdCluster) -
 def data_connection(cluster: Cluster, kv: Client, node: str) -> socket.socket:
     """Of a session of the test's own."""
     (stats,) = [each for each in kv.stats().values() if each.member.node == node]
-    session = b"c" * 16
+    session = b"C" * 16
     with zmq.Context() as context, context.socket(zmq.DEALER) as control:
         control.routing_id, control.rcvtimeo, control.linger = session, 10_000, 0
         control.connect(stats.labels["endpoint"])

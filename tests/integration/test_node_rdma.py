@@ -90,7 +90,7 @@ class HandMade:
 
 @contextmanager
 def hand_made(node: Any, attach: wire.Attach) -> Iterator[HandMade]:
-    id = b"c" + secrets.token_bytes(15)
+    id = b"C" + secrets.token_bytes(15)
     with RawPeer(node.endpoint, "", id, hello=False) as control:
         with closing(HandMade(control, id, node, attach)) as client:
             yield client

@@ -29,6 +29,7 @@ from p2pkv.protocol.wire import Entry, Status
 from p2pkv.store import arena as arenas
 from p2pkv.store import kept_memory
 from p2pkv.store.dormant_values import Earlier
+from p2pkv.store.lent_memory import FOR_GOOD
 from p2pkv.store.objects import DECIDED, Tombstones
 from p2pkv.store.recovery import Lineage, Succession
 from p2pkv.store.store import Store
@@ -66,8 +67,8 @@ class Life(Keyed):
         self.store.validate()
         return self
 
-    def stop(self, clients_lock=True):
-        self.keeping.freeze(self.store, self.boot, clients_lock)
+    def stop(self):
+        self.keeping.freeze(self.store, self.boot)
         self.store.validate()
         self.keeping.list_values(self.store, 9)
         self.close()
@@ -523,7 +524,8 @@ def test_a_view_stays_whole_and_its_value_is_kept_too(start):
 def test_what_a_client_without_locks_was_lent_is_never_reused(start):
     first = start(memory=MIB).serve(1)
     first.store.reserve(8 * KIB, 8 * KIB, first.now)
-    first.stop(clients_lock=False)
+    first.boot = FOR_GOOD  # Version 0.3 lists the parts so once a client of 0.2 has come.
+    first.stop()
     start(memory=MIB).serve(2).stop()
     third = start(memory=MIB)
     third.keeping.release_returned(third.store)

@@ -12,7 +12,7 @@ from p2pkv.types import Member
 
 
 def node(rate, asked=5000, name="a", loaded=0, **figures):
-    """``rate`` gives the hit rate for a factor of the memory; None: an older version."""
+    """``rate`` gives the hit rate for a factor of the memory; with None there is no curve."""
     found = rate and [asked * rate(step / PRESENT) for step in range(STEPS + 1)]
     curve = rate and MissRatioCurve(asked, found, asked, asked, loaded)
     usual = {"memory_limit_bytes": 16 << 30, "objects_evicted_total": 1, "metadata_limit_bytes": 9}

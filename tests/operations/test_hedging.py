@@ -26,7 +26,7 @@ def ring(revision: int = 1, backups: Any = ([B], [C])) -> wire.Table:
 def desk() -> Desk:
     desk = Desk(ring())
     for member in A, B, C:
-        desk.router.welcomed(wire.Welcome(member, 1, {wire.HINTS: 1}))
+        desk.router.welcomed(wire.Welcome(member, 1, wire.Abilities()))
     return desk
 
 

@@ -406,10 +406,15 @@ def test_fresh_memory_is_made_when_the_size_is_known_and_never_over_the_limit() 
     assert made == [3]
 
 
+EXPLAINED = Reply(Kind.EXPLAINED, wire.Explained("all is pinned"), [], 0)
+
+
 def test_an_error_of_one_key_is_raised_as_it_is_and_of_many_as_a_batch_error(desk: Desk) -> None:
     full = statuses(Status.OUT_OF_MEMORY)
-    assert isinstance(desk.start(desk.ops.put(K0, b"", PLAIN)).answer(full).error, OutOfMemory)
-    error = desk.start(desk.ops.batch_put({K0: b""}, PLAIN)).answer(full).error
+    error = desk.start(desk.ops.put(K0, b"", PLAIN)).answer(full).answer(EXPLAINED).error
+    assert isinstance(error, OutOfMemory)
+    assert str(error).endswith("all is pinned")
+    error = desk.start(desk.ops.batch_put({K0: b""}, PLAIN)).answer(full).answer(EXPLAINED).error
     assert isinstance(error, BatchError)
     assert str(error).startswith("1 of 1 keys failed; first: OutOfMemory: key")
     assert not error.indeterminate
@@ -578,7 +583,7 @@ def test_large_and_small_values_of_one_batch(small: Desk) -> None:
     script = small.start(small.ops.batch_put({K1: b"s", K0: BIG, K2: b"t"}, PLAIN))
     assert [r.kind for r in script.requests] == [Kind.PUT, Kind.PUT]
     script.answer(statuses(), statuses(Status.OUT_OF_MEMORY))
-    written(script).answer(statuses())
+    written(script).answer(statuses()).answer(EXPLAINED)
     assert isinstance(script.error, BatchError)
     one, big, full = script.error.results
     assert (one, big) == (1, 1)

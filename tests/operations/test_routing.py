@@ -277,7 +277,7 @@ def test_a_node_that_takes_less_than_it_was_sent_is_named_and_then_kept_to() -> 
     desk = Desk(table())
     items = {K0: bytes(30), K1: bytes(30)}
     script = desk.start(desk.ops.batch_put(items, PLAIN))
-    desk.router.welcomed(wire.Welcome(A, 1000, {"message_bytes_max": 40}))
+    desk.router.welcomed(wire.Welcome(A, 1000, wire.Abilities(message_bytes_max=40)))
     assert "limits.message_bytes_max = 40 of a@1" in str(script.answer(BROKEN).error)
     assert len(desk.start(desk.ops.batch_put(items, PLAIN)).routes().requests) == 2
 
@@ -522,6 +522,8 @@ def test_a_read_that_failed_inside_of_the_node_is_an_error() -> None:
 )
 def test_each_status_has_its_error_which_names_the_key(status: int, kind: type[P2PKVError]) -> None:
     script = put(Desk(table(AB)), K0, K1).answer(statuses(status), statuses())
+    if kind is OutOfMemory:
+        script.answer(BROKEN)  # The node is asked for the cause.
     failed, stored = outcomes(script)
     assert type(failed) is kind
     assert repr(K0) in str(failed)

@@ -36,7 +36,7 @@ class Outage:
             nodes={m.node: NodeRecord(boot=m.boot, control=()) for m in cluster.members},
         )  # fmt: skip
         self.with_etcd: set[Member] = set()
-        self.older: set[Member] = set()
+        self.silent: set[Member] = set()
         for node in cluster.nodes.values():
             node.contact_ns = cluster.now
 
@@ -47,14 +47,14 @@ class Outage:
             cluster.now += BEACON_NS
             for member in self.with_etcd:
                 cluster[member].contact_ns = cluster.now
-            speaking = [node for node in cluster.nodes.values() if node.me not in self.older]
+            speaking = [node for node in cluster.nodes.values() if node.me not in self.silent]
             words = [
                 w for node in speaking for w in node.quorum_leases.tick(self.view, cluster.now)
             ]
             for lease_message in words:
                 if (
                     cluster.connected(lease_message.sender, lease_message.to)
-                    and lease_message.to not in self.older
+                    and lease_message.to not in self.silent
                 ):
                     words += cluster[lease_message.to].quorum_leases.take(
                         lease_message, self.view, cluster.now
@@ -124,8 +124,10 @@ def test_reads_end_with_the_fence(cluster: Cluster, outage: Outage) -> None:
     assert cluster[B].get(K, any_copy=True) == [REFUSED]
 
 
-def test_nobody_is_bound_beside_an_older_node(cluster: Cluster, outage: Outage) -> None:
-    outage.older.add(C)
+def test_nobody_is_bound_beside_a_node_that_sends_no_lease_messages(
+    cluster: Cluster, outage: Outage
+) -> None:
+    outage.silent.add(C)
     outage.lose(A)
     assert cluster[B].get(K, any_copy=True) == [REFUSED]
     assert cluster[B].replicas.proposals

@@ -137,7 +137,7 @@ class Primary:
 
 
 @asynccontextmanager
-async def running(feed: bool, limits: dict[str, int] | None = None) -> AsyncIterator[Primary]:
+async def running(feed: bool, pulls: int | None = None) -> AsyncIterator[Primary]:
     """The primary has RDMA if the ``limits`` of the backup's WELCOME are given."""
     backup, router = Backup(), Router()
     router.install(wire.Table("f", 1, 1, [A, B], [(), (backup.endpoint,)], [0], [0]))
@@ -149,8 +149,8 @@ async def running(feed: bool, limits: dict[str, int] | None = None) -> AsyncIter
             async with DataNode(arena) as node, Greeted(node) as raw, asyncio.TaskGroup() as group:
                 node.host.share(*range(node.host.BUCKETS), now=monotonic())
                 node.set_serving_deadlines()
-                welcome = wire.Welcome(B, 1000, limits or {})
-                pulling = PullingPeers(driver, None if limits is None else lambda _: welcome)
+                welcome = wire.Welcome(B, 1000, wire.Abilities(pulls=pulls or 0))
+                pulling = PullingPeers(driver, None if pulls is None else lambda _: welcome)
                 primary = Primary(node, raw, backup, driver, group, pulling)
                 if feed:
                     primary.sender.tick(monotonic())
@@ -245,7 +245,7 @@ async def test_a_batch_on_a_slow_way_is_given_up_when_it_stands_still(
 
 
 async def test_places_are_sent_only_once_the_backups_route_is_up() -> None:
-    async with running(feed=True, limits={wire.PULLS: 1}) as primary:
+    async with running(feed=True, pulls=1) as primary:
         backup, server = primary.backup, primary.node.server
         await primary.tick_until(lambda: backup.asked > 1, "the backup is asked again")
         await primary.put(b"sent")
@@ -268,7 +268,7 @@ async def test_places_are_sent_only_once_the_backups_route_is_up() -> None:
 
 
 async def test_a_backup_that_does_not_announce_pulls_is_not_asked() -> None:
-    async with running(feed=True, limits={}) as primary:
+    async with running(feed=True, pulls=0) as primary:
         await primary.put(b"k")
         (await primary.batch()).acknowledge()
         answer = asyncio.create_task(primary.copies())
@@ -277,7 +277,7 @@ async def test_a_backup_that_does_not_announce_pulls_is_not_asked() -> None:
 
 
 async def test_a_long_pull_counts_as_progress() -> None:
-    async with running(feed=True, limits={wire.PULLS: 1}) as primary:
+    async with running(feed=True, pulls=1) as primary:
         replicas, server = primary.node.host.replicas, primary.node.server
         primary.backup.state = wire.PullState(up=True, busy=True)
         await primary.tick_until(lambda: server.streams_by_rdma, "the route is known to be up")

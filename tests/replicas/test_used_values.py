@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -33,18 +32,12 @@ class Told(Compared):
 
     def __init__(self, stack: ExitStack) -> None:
         super().__init__(stack, sizes={A: MIB, B: 64 * KIB})
-        self.welcome: Any = SimpleNamespace(limits={wire.USES: 1})
         self.used = {
-            me: UsedValues(
-                node.journal, self.sides[me], self.peers[me], self._welcome_of, lambda: self.now
-            )
+            me: UsedValues(node.journal, self.sides[me], self.peers[me], lambda: self.now)
             for me, node in self.nodes.items()
         }
         for me, node in self.nodes.items():
             node.handlers.answer_also(self.used[me].handlers)
-
-    def _welcome_of(self, member: object) -> Any:
-        return self.welcome
 
     def write_values(self, keys: Sequence[bytes], **options: Any) -> None:
         for key in keys:
@@ -176,14 +169,6 @@ def test_a_value_that_is_written_again_stays_pinned(cluster: Told) -> None:
     cluster.sweep()
     cluster[B].evict(K)
     assert K in cluster[B].content()
-
-
-def test_an_older_backup_is_told_nothing(cluster: Told) -> None:
-    cluster.welcome.limits.clear()
-    cluster.write_values(USED)
-    cluster.read(*USED)
-    cluster.sweep(2)
-    assert cluster.used[A].told_total == 0
 
 
 def test_only_nodes_tell_of_uses_and_any_bucket_is_answered(cluster: Told) -> None:

@@ -136,7 +136,7 @@ def test_a_learner_hears_of_a_range_that_deletes_a_value_while_it_is_offered():
         kv.save([b"victim"])
         copy = Copy(0, Member("learner", 2), session)
         steps = OutgoingSnapshot(
-            kv.store, replica, copy, 1 << 40, abilities=lambda _: {wire.DORMANT: 1}
+            kv.store, replica, copy, 1 << 40, abilities=lambda _: wire.Abilities(dormant=1)
         ).run(lambda: kv.now)
         effect = next(steps)
         while True:

@@ -106,7 +106,9 @@ def test_the_unix_socket_is_taken_on_the_host_where_our_own_user_listens(
         data = f"tcp://127.0.0.1:{tcp.getsockname()[1]}", LOCAL + name
 
         def family(local: bool) -> int:
-            with open_data(wire.Welcome(PEER, 1, {}, data), b"", local=local, patient=True)[0] as s:
+            with open_data(
+                wire.Welcome(PEER, 1, wire.Abilities(), data), b"", local=local, patient=True
+            )[0] as s:
                 return s.family
 
         assert family(True) == socket.AF_INET

@@ -67,7 +67,7 @@ async def test_a_poke_that_is_pending_when_a_waiter_closes_does_nothing(
 
 
 def link_to(context: zmq.Context[Any], endpoint: str) -> ZmqLink:
-    session = ClientSession(new_client_id(b"c"))
+    session = ClientSession(new_client_id(b"C"))
     return ZmqLink(context, endpoint, session, wire.Hello("x"), LIMITS)
 
 
@@ -108,7 +108,7 @@ def test_a_link_greets_numbers_its_requests_and_keeps_its_session(
 
 def test_links_of_one_session_never_use_a_number_twice(context: zmq.Context[Any]) -> None:
     with RawPeer() as peer:
-        session = ClientSession(new_client_id(b"c"))
+        session = ClientSession(new_client_id(b"C"))
         links = [
             ZmqLink(context, peer.endpoint, session, wire.Hello("x"), LIMITS) for _ in range(2)
         ]

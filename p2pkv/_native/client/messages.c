@@ -74,7 +74,7 @@ static uint8_t *pack_put(uint8_t *at, const struct call *call, const struct subr
 }
 
 /* Packs the fields of a read behind its keys. Those of a get have a byte each, up to its checksums.
- * A node of version 0.2 gives the checksums of located values only if it is asked for all. */
+ * A session that has begun anew gets the checksums of located values only if it asks for all. */
 static uint8_t *pack_options(uint8_t *at, const struct call *call, int locates) {
     size_t fields = fields_of_options(call), bytes = call->options.iov_len - NO_KEYS_BYTES;
     memcpy(at, (uint8_t *)call->options.iov_base + NO_KEYS_BYTES, bytes);

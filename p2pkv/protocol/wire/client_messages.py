@@ -67,7 +67,7 @@ class Values(Body, frozen=True):
     """Holds one ``Status`` for each key. It is empty if all are OK."""
     sizes: Sizes
     starts: Annotated[list[Size], Limit(max_length=0)]
-    """This list is always empty. It keeps later fields where version 0.2 expects them."""
+    """This list is always empty. It keeps later fields where version 0.3 expects them."""
     once: bytes = b""
     """With ``tell_once``, holds 1 for each write-once value. It is empty if there is none."""
     offsets: Sizes = []

@@ -39,7 +39,7 @@ class Body(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 
     New fields are added at the end, with a default. A receiver refuses fields that it does not
     know, except in ``Get``, ``Exists`` and ``PutOptions``. There it skips them, so only options
-    that a node may ignore belong at their end. Nodes of version 0.2 refuse unknown fields there too.
+    that a node may ignore belong at their end.
     """
 
 

@@ -35,7 +35,7 @@ BY_RDMA = ("", 0, b"")
 
 
 class PullState(Body, frozen=True):
-    """Answers CAN_PULL, by which a primary asks a node with PULLS about its route there."""
+    """Answers CAN_PULL, by which a primary asks a node with RDMA about its route there."""
 
     up: bool
     busy: bool
@@ -100,9 +100,9 @@ class SnapshotAck(Body, frozen=True):
 
 
 class Offer(Body, frozen=True):
-    """Asks a node with DISK whether it has these writes. The answer is STATUSES, with OK or MISS.
+    """Asks a node with a disk whether it has these writes. The answer is STATUSES, with OK or MISS.
 
-    A learner whose disk is full appends OUT_OF_MEMORY to the statuses, which version 0.2 ignores.
+    A learner whose disk is full appends OUT_OF_MEMORY to the statuses.
     """
 
     bucket: Bucket
@@ -115,7 +115,7 @@ class Offer(Body, frozen=True):
 
 
 class OfferValues(Body, frozen=True):
-    """Asks a learner with DORMANT whether it has kept these values of a snapshot. The answer is
+    """Asks a restarted learner whether it has kept these values of a snapshot. The answer is
     STATUSES, with OK for each that need not be sent."""
 
     bucket: Bucket
@@ -221,11 +221,6 @@ class Compared(Body, frozen=True):
     """The number of bytes that the replica can still store without evicting anything."""
     largest: Size = 0
     """The size of the replica's largest free extent."""
-
-
-class ComparedWithShares(Compared, frozen=True):
-    """The form of COMPARED in a cluster with tenants. Older nodes refuse its further field."""
-
     rooms: dict[Code, Size] = {}
     """By slot, how many more bytes each tenant may store without evicting its own values."""
 
@@ -255,7 +250,7 @@ class DroppedCopies(Body, frozen=True):
 
 
 class Used(Body, frozen=True):
-    """Tells a backup with USES which values were used at their primary. The answer is KEPT."""
+    """Tells a backup which values were used at their primary. The answer is KEPT."""
 
     places: Annotated[list[tuple[Bucket, Key]], Limit(max_length=BATCH_KEYS_MAX)]
 
@@ -269,11 +264,6 @@ class Kept(Body, frozen=True):
     room: Size
     """If the backup lacks a value, the number of bytes that it can store without evicting one in
     use."""
-
-
-class KeptWithShares(Kept, frozen=True):
-    """The form of KEPT if a tenant's value is missing. Older nodes refuse its further field."""
-
     rooms: dict[Code, Size] = {}
     """By slot, the room of each tenant that lacks a value. ``room`` is that of slot 0."""
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Annotated
 
+from msgspec import UNSET, Struct, UnsetType
 from msgspec import Meta as Limit
 
 from p2pkv.protocol.wire.fields import Body, Name, Number, Size
@@ -49,15 +50,6 @@ ENCRYPTION_REQUIRED = key_refusal(
 """As a refusal of the key, it stops a client of any version at once, and a node at its start."""
 
 
-def version_refusal(peer: str) -> Error:
-    """Returns the error for a peer of version 0.1, with which this version does not work."""
-    return Error(
-        Fault.VERSION,
-        f"{peer} runs p2pkv 0.1, which does not work with later versions than 0.2: "
-        "upgrade all nodes and clients to 0.2 first",
-    )
-
-
 class Hello(Body, frozen=True):
     """Begins a session, whose id is the socket's routing id. The answer is WELCOME."""
 
@@ -69,14 +61,49 @@ class Hello(Body, frozen=True):
     a write up to this number may have run already, so the node refuses it."""
 
 
+class Abilities(Struct, frozen=True, kw_only=True, gc=False):
+    """What a node accepts and can do, and on which host it runs.
+
+    Unlike a body, it is encoded as a map, and a receiver skips the names that it does not know.
+    Version 0.3 takes only integers as values, so a flag is 0 or 1, and never a bool.
+    """
+
+    key_bytes_max: int = 0
+    """This field and the next four are the node's ``Limits`` of the same names."""
+    value_bytes_max: int = 0
+    batch_keys_max: int = 0
+    message_bytes_max: int = 0
+    inflight_max: int = 0
+    pulls: int = 0
+    """The node has RDMA, and accepts CAN_PULL, LOCATED_SNAPSHOT and the source BY_RDMA."""
+    dormant: int = 0
+    """The node may have values from before its restart, and accepts OFFER_VALUES."""
+    host: int | UnsetType = UNSET
+    """A number that all processes of the node's host share, in whichever container they run."""
+    clock_offset_ns: int | UnsetType = UNSET
+    """How far the node's clock is ahead of its host's. The offset may be negative."""
+    hints: int = 0
+    """Every node sends 1, because version 0.3 refuses a node that does not."""
+    uses: int = 0
+    """Every node sends 1, because version 0.3 sends USED only to a node that does."""
+    disk: int = 0
+    """The node has a disk tier, and accepts OFFER."""
+    hot: int = 0
+    """The node accepts OFFER_HOT."""
+    obstacles: int = 0
+    """Every node sends 1, because version 0.3 sends OBSTACLE only to a node that does."""
+    tombstones: int = 0
+    """Every node since version 0.3 sends 1, and ``protocol.releases`` refuses any other."""
+    encrypt: int = 0
+    """The node's ``Encryption``."""
+
+
 class Welcome(Body, frozen=True):
-    """Answers HELLO with the node's limits and the ways to reach its data."""
+    """Answers HELLO with the node's abilities and the ways to reach its data."""
 
     member: Member
     session_ttl_ms: int
-    limits: dict[Name, int]
-    """Holds the node's limits, and also its abilities and facts, such as HINTS and HOST. Clients
-    ignore names that they do not know."""
+    abilities: Abilities
     data: tuple[Name, ...] = ()
     """The endpoints for the data connection, the best one first."""
     token: Annotated[bytes, Limit(max_length=64)] = b""
@@ -87,36 +114,13 @@ class Welcome(Body, frozen=True):
     index: tuple[Size, Size, Name] | None = None
     """The offset and size of the published index in that file, and the clock that its times use."""
     reads: tuple[Name, Annotated[bytes, Limit(max_length=64)]] | None = None
-    """This field is unused. It keeps ``ucx`` at the position where version 0.2 expects it."""
+    """This field is unused. It keeps ``ucx`` at the position where version 0.3 expects it."""
     ucx: Annotated[int, Limit(ge=0, le=2)] = 0
     """A ``paths.Ability`` that says what the node's UCX can do."""
 
 
-HINTS = "hints"
-"""Every node since version 0.2 announces this. A node that does not is refused."""
-DISK = "disk"
-"""The node has a disk tier, and accepts OFFER."""
-DORMANT = "dormant"
-"""The node may have values from before its restart, and accepts OFFER_VALUES."""
-TOMBSTONES = "tombstones"
-"""The node accepts TOMBSTONES."""
-HOT = "hot"
-"""The node accepts OFFER_HOT."""
-USES = "uses"
-"""The node accepts USED."""
-PULLS = "pulls"
-"""The node has RDMA, and accepts CAN_PULL, LOCATED_SNAPSHOT and the source BY_RDMA."""
-OBSTACLES = "obstacles"
-"""The node accepts OBSTACLE."""
-ENCRYPT = "encrypt"
-"""Names the node's ``Encryption``."""
-HOST = "host"
-"""Names a number that all processes of the node's host share, in whichever container they run."""
-CLOCK_OFFSET = "clock_offset_ns"
-"""Names how far the node's clock is ahead of its host's. The offset may be negative."""
-
 KNOWS_TLS = 1
-"""A flag in the head of HELLO: the client follows ENCRYPT, or the node announces it too."""
+"""This flag in the head of HELLO says that the sender follows ``Abilities.encrypt``."""
 
 
 class Encryption(IntEnum):

@@ -18,7 +18,7 @@ from xxhash import xxh3_64_intdigest
 from p2pkv.clock import MILLISECOND_NS
 from p2pkv.placement.records import Versioned
 from p2pkv.protocol.requests import Exchange, Pause, Reply, Request
-from p2pkv.protocol.wire import Kind
+from p2pkv.protocol.wire import Abilities, Kind
 from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.snapshots import Failed, OutgoingSnapshot, Steps, Wait
 from p2pkv.replication import Copy, Replica
@@ -155,9 +155,9 @@ class DiskLife(Life):
         life = self.auditor.lives.get(member)
         return life is not None and life.objects.store.tier is not None
 
-    def abilities(self, member: Member) -> dict[str, int] | None:
-        """Returns what a member's WELCOME says. These nodes know nothing of restarts."""
-        return {}
+    def abilities(self, member: Member) -> Abilities:
+        """Returns what a member's WELCOME says. These nodes keep no memory over a restart."""
+        return Abilities()
 
     def start_copy(self, copy: Copy) -> None:
         store, replica = self.objects.store, self.replicas.by_bucket[copy.bucket]

@@ -55,11 +55,8 @@ class KeepingLife(DiskLife):
             change, history = reclaimed(bucket, found, self.me.node), self.view.history
             self.ask_etcd(lambda: self.etcd.change(change, history), lambda _: None)
 
-    def abilities(self, member: Member) -> dict[str, int] | None:
-        """The nodes that the plan calls older know nothing of tombstones."""
-        life = self.auditor.lives.get(member)
-        newer = isinstance(life, Life) and not life.is_older
-        return {wire.DORMANT: 1, wire.TOMBSTONES: int(newer)}
+    def abilities(self, member: Member) -> wire.Abilities:
+        return wire.Abilities(dormant=1)
 
     def end(self) -> None:
         store = self.objects.store
@@ -108,7 +105,7 @@ class KeepingNode(DiskNode):
         return KeepingLife(self, member)
 
     def new_objects(self, tier: TierOptions | None, lineage: Callable[[], Lineage]) -> DiskObjects:
-        """Adopts the kept memory. Now and then it is left for a later life, as by version 0.2."""
+        """Adopts the kept memory. Now and then it is left for a later life."""
         kept = self.kept if self.around.world.rng.random() < 0.9 else None
         self.kept = None if kept else self.kept
         return DiskObjects(measures.BUCKETS, tier, lineage, kept)
@@ -151,7 +148,7 @@ class KeptMemory(Disks):
         return replace(
             plan,
             clients=4,
-            older=rng.choice([0, 0, 0, 1]),
+            plain=rng.choice([0, 0, 0, 1]),
             fault_gap_ns=rng.choice([1, 4]) * plan.fault_gap_ns,
             rebuild_ns=measures.SLOW_NS,
         )

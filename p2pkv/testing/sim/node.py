@@ -180,7 +180,7 @@ class SimProber:
 
     def tick(self, now: int, late: set[Member] | None) -> Verdicts:
         life, monitor = self._life, self._life.link_monitor
-        if life.is_older:
+        if life.is_plain:
             return monitor.verdicts
         for member in monitor.tick(now, late):
             if other := life.node.others[NUMBERS[member.node]].life:
@@ -216,7 +216,7 @@ class Life:
         self.world, self.network = around.world, around.network
         self.etcd, self.auditor = around.etcd, around.auditor
         self.plan = around.plan
-        self.is_older = node.number < around.plan.older
+        self.is_plain = node.number < around.plan.plain
         self.over = False
         self.objects = objects
         self._generations: dict[int, int] = {}
@@ -344,7 +344,7 @@ class Life:
         if plan.evictions and self.world.now < measures.FAULTS_NS and random() < 0.03:
             self._evict()
         self.objects.top_up(now)
-        if not self.is_older:
+        if not self.is_plain:
             self._say(self.quorum_leases.tick(self.view, now))
         self._ticker.tick(now, now - self.contact_ns < measures.AWAY_NS)
         for copier in list(self.copiers.values()):
@@ -370,14 +370,14 @@ class Life:
     def _adopt(self, news: News) -> None:
         may_be_lost = self.now - self.contact_ns > 0.9 * measures.RESET_AFTER_NS
         self.replicas.follow_history(self.view, self.now, may_be_lost)
-        self.replicas.follow_restarts({} if self.is_older else self.view.restarting)
+        self.replicas.follow_restarts(self.view.restarting)
         self.replicas.adopt(news, self.now)
         self._rhythm.wake()
         for bucket in news:
             self._echo(bucket)
 
     def _adopt_links(self) -> None:
-        if not self.is_older:
+        if not self.is_plain:
             self.link_monitor.adopt(self.view)
 
     def _keep_alive(self) -> None:
@@ -476,7 +476,7 @@ class Life:
         self._ticker.take_control_message(control_message, self.now)
 
     def take_lease_message(self, lease_message: LeaseMessage) -> None:
-        if not self.is_older and self.cluster_view.is_newest(lease_message.sender):
+        if not self.is_plain and self.cluster_view.is_newest(lease_message.sender):
             self._say(self.quorum_leases.take(lease_message, self.view, self.now))
 
     def _say(self, words: list[LeaseMessage]) -> None:

@@ -73,8 +73,9 @@ class SchedulePlan(msgspec.Struct, frozen=True, kw_only=True):
     rebuild_ns: int
     readers: int = 0
     """This many of the clients only get, so that no write holds them up."""
-    older: int = 0
-    """This many nodes answer probes, but know nothing else of links or of quorum read leases."""
+    plain: int = 0
+    """This many nodes answer probes, but watch no links and grant no quorum read leases.
+    Replication must be safe without both, and they would hide some of its races."""
     lull: range = range(0)
     """The times at which no client calls, so that nodes come to rest."""
     full: bool = False
@@ -105,7 +106,7 @@ def draw(rng: Random, seed: int) -> SchedulePlan:
         fault_gap_ns=rng.choice([120, 250, 500]) * MILLISECOND_NS,
         round_trips=seed % 16 == 0,
         rebuild_ns=rng.choice([400, 10_000]) * MILLISECOND_NS,
-        older=rng.choice([0, 2, 5]),
+        plain=rng.choice([0, 2, 5]),
         lull=range(lull_ns, lull_ns + rng.choice([0, 0, 0, 0, FAULTS_NS // 2, HEALING_NS])),
         full=True,
         evictions=rng.random() < 0.8,

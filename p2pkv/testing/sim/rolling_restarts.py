@@ -27,7 +27,7 @@ class RollingRestarts(Simulation):
         factor = min(nodes, rng.choice([1, 2, 2, 3]))
         return replace(
             plan, nodes=nodes, replication_factor=factor, min_in_sync=min(plan.min_in_sync, factor),
-            older=0, clients=2, late_joiners=0, lull=range(0), evictions=False, ambushes=False,
+            plain=0, clients=2, late_joiners=0, lull=range(0), evictions=False, ambushes=False,
             rebuild_ns=measures.SLOW_NS,
         )  # fmt: skip
 

@@ -17,8 +17,7 @@ from p2pkv.adapters.vllm.worker import shards
 from p2pkv.adapters.vllm.worker.batches import GroupMemory
 from p2pkv.adapters.vllm.worker.pages import TorchPages, pages_by_head, pages_of
 from p2pkv.adapters.vllm.worker.shards import HeldShards
-from p2pkv.protocol.wire import HOST
-from p2pkv.transport.shared_memory import host_facts
+from p2pkv.transport.shared_memory import host_id
 
 BACKENDS_BY_HEAD = ("CPU_ATTN", "FLASH_ATTN", "FLASHINFER", "TRITON_ATTN")
 """These keep all that belongs to a KV head under that head's index in the cache's tensor."""
@@ -65,7 +64,7 @@ class WorkerMemory:
         for number, own_pages, shard in zip(kept, pages, held, strict=True):
             self.groups[number] = GroupMemory(own_pages, shard.first, shard.writes, shard.replicas)
         ranges = [range(g.first_shard, g.first_shard + g.pages.shards) for g in self.groups]
-        host = str(host_facts().get(HOST) or platform.node())
+        host = str(host_id() or platform.node())
         self.facts = WorkerFacts(ranges, layout, layout_by_head, self._rank, host)
 
     def _whole_pages(self, group: Any) -> TorchPages:

@@ -1,0 +1,24 @@
+"""What a node announces in its WELCOME."""
+
+import msgspec
+
+from p2pkv.config import NodeConfig
+from p2pkv.protocol import wire
+from p2pkv.server.frontend import abilities_of
+
+
+def test_version_0_3_finds_the_names_and_integers_that_it_looks_for() -> None:
+    config = NodeConfig(hot_copies=True)
+    sent = msgspec.msgpack.encode(abilities_of(config, has_rdma=True, has_dormant=False))
+    found = msgspec.msgpack.decode(sent, type=dict[str, int])
+    found.pop("clock_offset_ns", None)  # Not every kernel tells it.
+    assert found.pop("host")
+    for name in "key_bytes", "value_bytes", "batch_keys", "message_bytes", "inflight":
+        assert found.pop(f"{name}_max") == getattr(config.limits, f"{name}_max")
+    always = {"hints": 1, "uses": 1, "obstacles": 1, "tombstones": 1}
+    assert found == always | {"pulls": 1, "dormant": 0, "disk": 0, "hot": 1, "encrypt": 0}
+
+
+def test_an_ability_of_a_later_version_is_skipped() -> None:
+    sent = msgspec.msgpack.encode({"disk": 1, "later": 1})
+    assert msgspec.msgpack.decode(sent, type=wire.Abilities) == wire.Abilities(disk=1)
