@@ -235,6 +235,7 @@ def test_in_a_cluster_the_best_peer_has_the_highest_rate_and_the_shortest_time()
 # -- the run of all benchmarks
 
 
+@pytest.mark.processes
 def test_a_run_saves_each_output_and_goes_on_after_failures(tmp_path: Path, monkeypatch) -> None:
     (tmp_path / "fails.py").write_text("raise SystemExit('broken')")
     (tmp_path / "works.py").write_text("print(6 * 7)")
