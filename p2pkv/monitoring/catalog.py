@@ -350,9 +350,9 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "Values whose place the node has told a client, for it to read them by UCX."),
         _M("ucx_values_allocated_total",
            "Values that the node has allocated for a client to write by UCX."),
-        _M("ucx_pushes_total", "Transfers by which this node wrote into a client's memory."),
-        _M("ucx_pushed_bytes_total", "Bytes that this node wrote into clients' memory."),
-        _M("ucx_push_failures_total", "Transfers into a client's memory that failed."),
+        _M("ucx_pushes_total", "Always 0, since no node writes to a client's memory."),
+        _M("ucx_pushed_bytes_total", "Always 0, since no node writes to a client's memory."),
+        _M("ucx_push_failures_total", "Always 0, since no node writes to a client's memory."),
         _M("ucx_quarantine_bytes",
            "Memory that is kept unused because a late RDMA write of a lost client may still "
            "reach it."),

@@ -270,9 +270,9 @@ class Metrics:
             if fabric is not None
             else 0,
             **metrics_of(fabric.rdma if fabric is not None else None),
-            "ucx_pushes_total": fabric.pushes_total if fabric is not None else 0,
-            "ucx_pushed_bytes_total": fabric.pushed_bytes_total if fabric is not None else 0,
-            "ucx_push_failures_total": fabric.push_failures_total if fabric is not None else 0,
+            "ucx_pushes_total": 0,
+            "ucx_pushed_bytes_total": 0,
+            "ucx_push_failures_total": 0,
             "ucx_values_held_total": self.handlers.core.located_remotely_total,
             "ucx_values_allocated_total": self.handlers.allocating.remote_total,
             "ucx_quarantine_bytes": self.handlers.sharing.quarantine.held_bytes,

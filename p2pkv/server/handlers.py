@@ -42,7 +42,6 @@ from p2pkv.server.traffic import Traffic
 from p2pkv.server.writes import Writing
 from p2pkv.store.objects import Object
 from p2pkv.types import Member
-from p2pkv.ucx_transfer import Busy
 
 log = logging.getLogger("p2pkv.node")
 
@@ -217,7 +216,7 @@ class Handlers:
         return self.refuse(Fault.NO_SESSION, "no session; say HELLO first")
 
     def _failed(self, kind: int, error: Exception) -> Response:
-        if isinstance(error, Busy | HoldsTooMuch):
+        if isinstance(error, HoldsTooMuch):
             return self.refuse(Fault.NOT_READY, str(error))
         name = Kind(kind).name
         log.error("a request of kind %s failed", name, exc_info=error)

@@ -1,56 +1,41 @@
-"""UCX at a node: registers the arena for one-sided access, and keeps the workers that serve it.
+"""UCX at a node: registers the arena for one-sided access, and keeps UCX workers to serve it.
 
 Clients reach the arena by themselves. The node only hands out the capabilities, in answer to an
-ATTACH on the control connection. A client of version 0.2 may send a PUSH instead of reading, and
-the node then writes the values of its token into the client's memory.
+ATTACH on the control connection. It never writes to a client's memory.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
-from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Final
 
 from p2pkv.clock import MILLISECOND_NS, monotonic
 from p2pkv.config import MiB
 from p2pkv.errors import ConfigError, Conflict, OutOfMemory, P2PKVError, ProtocolError
 from p2pkv.host.free_memory import headroom
 from p2pkv.protocol import wire
-from p2pkv.protocol.arena_layout import HEADER_BYTES
-from p2pkv.protocol.responses import Deferred, Response
+from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.sessions import Session, Sessions
 from p2pkv.store.arena import Arena
-from p2pkv.store.objects import Object
-from p2pkv.store.store import Store
 from p2pkv.transport.paths import Ability
 from p2pkv.transport.rdma import ucx_library
-from p2pkv.transport.rdma.routes import DRAIN_NS, PLACEHOLDER, Rdma, RdmaUse
+from p2pkv.transport.rdma.routes import DRAIN_NS, Rdma, RdmaUse
 from p2pkv.transport.rdma.ucx_handles import unpack_address
 from p2pkv.transport.rdma.ucx_memory import UcxContext, UcxRegion
 from p2pkv.transport.rdma.worker_rotation import WorkerRotation
-from p2pkv.ucx_transfer import Peer, RemoteRegion, UcxEngine, UcxUnavailable
+from p2pkv.ucx_transfer import UcxEngine, UcxUnavailable
 
 log = logging.getLogger("p2pkv.node")
 
 WORKER_BYTES: Final = 24 * MiB
-"""A worker pins up to about this much for each RDMA device."""
-PUSHES_SINCE = (1, 14)
-"""An older UCX aborts the process when an endpoint fails or is closed before it is connected. A
-node with such a version therefore opens no endpoint towards a client."""
+"""A UCX worker pins up to about this much for each RDMA device."""
 RETRY_S = 10.0
-"""After a worker could not be created, the next attempt waits this long."""
-
-
-class _Client(NamedTuple):
-    """An attached session. ``target`` is None if the node never writes to the client's memory."""
-
-    engine: UcxEngine
-    target: tuple[Peer, RemoteRegion] | None
+"""After a UCX worker could not be created, the next attempt waits this long."""
 
 
 class Fabric:
@@ -59,23 +44,18 @@ class Fabric:
     def __init__(self, rdma: Rdma, engine: UcxEngine, region: UcxRegion) -> None:
         self.rdma = rdma
         self.ability = Ability.RDMA if engine.pull_works else Ability.TCP
-        self.pushes_total = 0
-        self.pushed_bytes_total = 0
-        self.push_failures_total = 0
         self.workers_replaced_total = 0
         self._context = rdma.context()
         self._region = region
-        self._clients: dict[bytes, _Client] = {}
+        self._clients: dict[bytes, UcxEngine] = {}
         self._workers = WorkerRotation(engine)
         self._rotates = not _has_only_adapters(self._context)
         self._rotating: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
-        version = ucx_library.load().version.split(".")
-        self._may_push = tuple(map(int, version)) >= PUSHES_SINCE
 
     @classmethod
     async def open(cls, wanted: str, devices: tuple[str, ...], arena: Arena) -> Fabric | None:
-        """Starts a worker and registers the arena, which is slow. Returns None without UCX.
+        """Starts a UCX worker and registers the arena, which is slow. Returns None without UCX.
 
         ``wanted`` and ``devices`` are the settings ``ucx`` and ``rdma_devices``. Raises ConfigError
         if ``wanted`` is "on" and UCX cannot be used.
@@ -122,21 +102,14 @@ class Fabric:
 
     @property
     def workers(self) -> int:
-        """The number of workers that serve clients."""
+        """The number of UCX workers that serve clients."""
         return 1 + len(self._workers.retired)
 
     def attach(self, session: Session, body: wire.Attach, hold_ms: int) -> wire.Attached:
-        """Attaches a session, or attaches it again. Raises ProtocolError or TooLarge."""
+        """Attaches a session, or attaches it again. Raises ProtocolError."""
         process = unpack_address(body.address)
-        self._disconnect(session)
         engine = self._workers.attach(session.id, process, session.member is not None)
-        self._clients[session.id] = _Client(engine, None)
-        try:
-            if self._may_push and not process.startswith(PLACEHOLDER):
-                self._clients[session.id] = _Client(engine, _connect(engine, session, body))
-        except BaseException:
-            self.forget(session)
-            raise
+        self._clients[session.id] = engine
         self._rotate_soon()
         region = self._region
         return wire.Attached(
@@ -145,14 +118,9 @@ class Fabric:
 
     def forget(self, session: Session) -> None:
         """Forgets the client of a session that has ended."""
-        self._disconnect(session)
+        self._clients.pop(session.id, None)
         self._workers.detach(session.id)
         self._rotate_soon()
-
-    def _disconnect(self, session: Session) -> None:
-        known = self._clients.pop(session.id, None)
-        if known is not None and known.target is not None:
-            known.target[0].close()
 
     # -- replacing workers
 
@@ -162,7 +130,7 @@ class Fabric:
             self._rotating = asyncio.create_task(self._rotate(), name="p2pkv-ucx-workers")
 
     async def _rotate(self) -> None:
-        """Destroys and creates workers, on other threads, until nothing is left to do."""
+        """Destroys and creates UCX workers, on other threads, until nothing is left to do."""
         warned = False
         while not self._closing.is_set():
             if unused := self._workers.take_unused():
@@ -178,7 +146,7 @@ class Fabric:
                     await asyncio.wait_for(self._closing.wait(), RETRY_S)
 
     async def _replace_worker(self) -> str:
-        """Gives new clients a new worker. Returns why that has failed, or ""."""
+        """Gives new clients a new UCX worker. Returns why that has failed, or ""."""
         try:
             _check_headroom(_worker_bytes(self._context))
             engine = await UcxEngine.open_on(self._context)
@@ -187,72 +155,8 @@ class Fabric:
         self.workers_replaced_total += self._workers.replace(engine)
         return ""
 
-    # -- pushing
-
-    def push(
-        self, session: Session, body: wire.Push, sessions: Sessions, store: Store, now: int
-    ) -> Response | Deferred:
-        """Writes a token's values into the client's memory, and answers once they are there.
-
-        Raises ProtocolError for a malformed request, and Busy if the engine has too much to do.
-        """
-        known = self._clients.get(session.id)
-        if known is not None and known.target is None:
-            # After CONFLICT the client asks for the values again, and then gets them as payload.
-            session.is_refused_pushes = True
-        token = sessions.touch_token(session, body.token, now)
-        if known is None or known.target is None or token is None:
-            return _statuses(Status.CONFLICT)
-        peer, remote = known.target
-        pieces = self._pieces(body, token.items, remote)
-        release = partial(store.release_batch, token.items)
-        store.acquire_batch(token.items)
-        try:
-            transfer = known.engine.write(peer, pieces)
-        except BaseException:
-            release()
-            raise
-        answer = Deferred()
-        transfer.add_done_callback(partial(self._pushed, answer, release))
-        return answer
-
-    def _pieces(
-        self, body: wire.Push, items: Any, remote: RemoteRegion
-    ) -> list[tuple[int, int, int, int]]:
-        if not len(body.items) == len(body.starts) == len(body.sizes) == len(body.targets):
-            raise ProtocolError("a push whose lists differ in length")
-        base = self._region.address - HEADER_BYTES
-        pieces = []
-        for i, start, size, target in zip(
-            body.items, body.starts, body.sizes, body.targets, strict=True
-        ):
-            item: Object | None = items[i] if i < len(items) else None
-            if item is None or start + size > HEADER_BYTES + item.size:
-                raise ProtocolError("a push of something that its token does not hold")
-            if target + size > remote.length:
-                raise ProtocolError("a push to outside of the client's memory")
-            pieces.append((base + item.offset + start, remote.key, remote.address + target, size))
-        return pieces
-
-    def _pushed(
-        self,
-        answer: Deferred,
-        release: Callable[[], None],
-        transfer: asyncio.Future[int],
-    ) -> None:
-        release()
-        self.pushes_total += 1
-        failed = transfer.cancelled() or transfer.exception() is not None
-        if failed:
-            self.push_failures_total += 1
-            if not transfer.cancelled():
-                log.info("a push was not done: %s", transfer.exception())
-        else:
-            self.pushed_bytes_total += transfer.result()
-        answer.complete(_statuses(Status.STALLED if failed else Status.OK))
-
     async def close(self) -> None:
-        """Destroys the workers, which ends the clients' access, and unregisters the arena.
+        """Destroys the UCX workers, which ends the clients' access, and unregisters the arena.
 
         The node's own reads from other nodes must have been ended or cancelled before.
         """
@@ -282,10 +186,9 @@ class Fabric:
 class OneSided:
     """Answers the requests for one-sided access. ``fabric`` is None if the node has no UCX."""
 
-    def __init__(self, fabric: Fabric | None, sessions: Sessions, store: Store) -> None:
+    def __init__(self, fabric: Fabric | None, sessions: Sessions) -> None:
         self._fabric = fabric
         self._sessions = sessions
-        self._store = store
 
     @property
     def handlers(self) -> Mapping[Kind, Handler]:
@@ -301,23 +204,8 @@ class OneSided:
         session.attach()
         return Kind.ATTACHED, attached, ()
 
-    def _on_push(
-        self, session: Session, body: wire.Push, frames: Frames, now: int
-    ) -> Response | Deferred:
-        if self._fabric is None or session.shared is None:
-            where = "this node has no UCX" if self._fabric is None else "on data connections only"
-            raise ProtocolError(f"PUSH: {where}")
-        return self._fabric.push(session, body, self._sessions, self._store, now)
-
-
-def _connect(engine: UcxEngine, session: Session, body: wire.Attach) -> tuple[Peer, RemoteRegion]:
-    """Returns the client's engine and memory. No endpoint is opened before the first write."""
-    peer = engine.connect(body.address, f"client {session.id.hex()}")
-    try:
-        return peer, peer.attach(body.region)
-    except BaseException:
-        peer.close()
-        raise
+    def _on_push(self, session: Session, body: wire.Push, frames: Frames, now: int) -> Response:
+        return Kind.STATUSES, wire.Statuses(bytes([Status.CONFLICT])), ()
 
 
 def _worker_bytes(context: UcxContext) -> int:
@@ -340,10 +228,6 @@ def _has_only_adapters(context: UcxContext) -> bool:
     """
     names = [device.partition(":")[0] for device in ucx_library.devices_of(context.transports)]
     return bool(names) and all((ucx_library.INFINIBAND / n / "device").exists() for n in names)
-
-
-def _statuses(status: Status) -> Response:
-    return Kind.STATUSES, wire.Statuses(bytes([status])), ()
 
 
 __all__ = ["Fabric", "OneSided"]

@@ -55,8 +55,6 @@ class ReadHandlers:
         starts, lengths = len(body.starts), len(body.lengths)
         if starts != lengths or starts not in (0, len(body.keys)):
             raise ProtocolError(f"{starts} starts, {lengths} lengths for {len(body.keys)} keys")
-        if body.hold and session.is_refused_pushes:
-            body = msgspec.structs.replace(body, locate=False, hold=False)
         kind, values, held = self._ask_core(session, Kind.GET, body, now)
         if isinstance(held, bytes):
             return kind, values, (held,) if held else ()

@@ -161,8 +161,6 @@ class Session:
         """True if its answers on the control connection get trailers (``transport/trailers``)."""
         self.attached = False
         """True if the client has sent ATTACH, so that it reads located values by UCX."""
-        self.is_refused_pushes = False
-        """True once a PUSH was refused for good. Values to be held then go as payload instead."""
         self.shared: Shared | None = None
         """The shared objects of the data connection that the present request came by, or None."""
         self.allocations: dict[int, Allocation] = {}

@@ -1,4 +1,4 @@
-"""A node's side of UCX: what it pins, its workers, and pushes for clients of version 0.2.
+"""A node's side of UCX: what it pins, its UCX workers, and its refusal of pushes.
 
 Without a ``UCX_TLS`` in the environment, UCX runs over its TCP emulation.
 """
@@ -22,7 +22,6 @@ from support import RawPeer, embedded_node
 from p2pkv import ConfigError, Node
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol import wire
-from p2pkv.protocol.arena_layout import HEADER_BYTES
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.server import one_sided
 from p2pkv.server.one_sided import Fabric
@@ -31,7 +30,6 @@ from p2pkv.testing.waiting import wait_for
 from p2pkv.transport import stream
 from p2pkv.transport.rdma import routes, ucx_library
 from p2pkv.transport.rdma.worker_rotation import DEPARTURES_MAX
-from p2pkv.ucx_transfer import UcxEngine
 
 FACTS = ucx_library.doctor({"TLS": "tcp"})
 pytestmark = pytest.mark.skipif(not FACTS.usable, reason=f"no UCX here: {FACTS.why_not}")
@@ -76,13 +74,6 @@ class HandMade:
         head, payload = self._wire.receive()
         return head.body, payload
 
-    def get(self) -> tuple[wire.Values, bytes]:
-        return self.ask(Kind.GET, wire.Get([b"k"], locate=True, hold=True))
-
-    def push(self) -> Status:
-        push = wire.Push(self.get()[0].token, [0], [HEADER_BYTES], [len(VALUE)], [0])
-        return Status(self.ask(Kind.PUSH, push)[0].statuses[0])
-
     def close(self) -> None:
         self._control.send(wire.encode(Kind.BYE, 3, 0, wire.Empty()))
         self._socket.close()
@@ -104,36 +95,12 @@ def another_process() -> wire.Attach:
 # -- pushes
 
 
-@pytest.mark.parametrize("too_old", [False, True])
-async def test_a_value_is_pushed_or_else_sent_if_ucx_could_abort_the_node(
-    served: tuple[Cluster, Any], monkeypatch: pytest.MonkeyPatch, too_old: bool
-) -> None:
+def test_a_push_is_refused_and_the_connection_goes_on(served: tuple[Cluster, Any]) -> None:
     _, node = served
-    if too_old:
-        monkeypatch.setattr(node._fabric, "_may_push", False)
-    pushes = not too_old and not FACTS.version.startswith(("1.12.", "1.13."))
-    engine, memory = UcxEngine(), bytearray(len(VALUE))
-    before = node._fabric.pushed_bytes_total
-    with hand_made(node, wire.Attach(engine.address, engine.register(memory).handle)) as client:
-        try:
-            assert await asyncio.to_thread(client.push) == (
-                Status.OK if pushes else Status.CONFLICT
-            )
-            assert (memory if pushes else client.get()[1]) == VALUE
-        finally:
-            # The engine ends before the session. Over TCP, UCX may abort the node if it has closed
-            # its endpoint, and must then answer a keepalive of an engine that is just ending.
-            await engine.close()
-    assert node._fabric.pushed_bytes_total - before == pushes * len(VALUE)
-
-
-def test_a_push_to_a_placeholder_is_refused(served: tuple[Cluster, Any]) -> None:
-    _, node = served
-    before = node._fabric.pushes_total
     with hand_made(node, another_process()) as client:
-        push = wire.Push(client.get()[0].token, [0], [0], [1], [0])
+        push = wire.Push(1, [0], [0], [1], [0])
         assert client.ask(Kind.PUSH, push)[0].statuses == bytes([Status.CONFLICT])
-    assert node._fabric.pushes_total == before
+        assert client.ask(Kind.GET, wire.Get([b"k"]))[1] == VALUE
 
 
 # -- workers

@@ -139,7 +139,7 @@ def test_an_encrypted_cluster_uses_a_trusted_fabric_but_only_for_trusted_tenants
 def stalled(node: Node, loop: LoopThread) -> Iterator[None]:
     """Keeps the node from answering emulated reads, while its sockets go on."""
     assert node._fabric is not None
-    engines = {attached.engine for attached in list(node._fabric._clients.values())}
+    engines = set(node._fabric._clients.values())
 
     async def stall() -> None:
         for engine in engines:

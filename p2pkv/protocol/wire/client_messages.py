@@ -139,12 +139,7 @@ class Release(Body, frozen=True):
 
 
 class Push(Body, frozen=True):
-    """Asks the node to write the values of ``token`` into the client's memory.
-
-    It works on data connections only. For each piece, the lists give the index of the token's
-    object, the start within that object (0 is its header), the size, and the target offset in the
-    region that the client has attached. The answer is STATUSES.
-    """
+    """Asks the node to write values into the client's memory. The status is always CONFLICT."""
 
     token: int
     items: Sizes

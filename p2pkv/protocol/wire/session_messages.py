@@ -148,14 +148,14 @@ class Cancel(Body, frozen=True):
 
 
 class Attach(Body, frozen=True):
-    """Introduces a client's UCX engine. The answer is ATTACHED.
+    """Asks for access by RDMA. ``address`` names the client's process. The answer is ATTACHED.
 
-    Both messages carry capabilities, so they travel on control connections only.
+    The answer carries capabilities, so both messages travel on control connections only.
     """
 
     address: Annotated[bytes, Limit(max_length=UCX_ADDRESS_BYTES_MAX)]
     region: Annotated[bytes, Limit(max_length=UCX_REGION_BYTES_MAX)]
-    """Describes the client's memory that the node may write to (see ``Push``)."""
+    """Nodes ignore this field, but those of version 0.3 refuse a message without it."""
 
 
 class Attached(Body, frozen=True):

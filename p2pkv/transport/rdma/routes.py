@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("p2pkv.client")
 
 PLACEHOLDER: Final = b"p2pkv-process:"
-"""The address in an ATTACH begins with this if it only names a process, and is none of UCX."""
+"""The address in an ATTACH begins with this, so that no node of 0.3 takes it for one of UCX."""
 NEVER: Final = 1 << 62
 ROUTES_MAX: Final = 16384
 DRAIN_NS = 2 * SECOND_NS
@@ -299,7 +299,7 @@ class Rdma:
     def _close_unused(self) -> bool:
         """Closes the routes that nobody uses. After the last, returns True to end the thread.
 
-        The worker goes with the last route, since only that frees the queue pairs on Soft-RoCE.
+        The UCX worker goes with the last route, since only that frees queue pairs on Soft-RoCE.
         """
         with self.lock:
             for key, route in list(self._routes.items()):
