@@ -1,4 +1,7 @@
-"""Bulk bytes between hosts by UCX: one-sided reads and writes in batches.
+"""The entrance to RDMA: one-sided reads and writes by UCX, in batches.
+
+A node serves its memory through a ``UcxEngine``, and a program can move its own buffers with one.
+Its batches are moved by the same code as all values. ``p2pkv.transport.rdma`` has the map of that.
 
 An engine is one UCX worker on the running event loop, usually with a context of its own.
 ``register`` makes memory reachable, ``address`` and a region's ``handle`` go to the peer over a
@@ -11,7 +14,7 @@ trusted channel, ``connect`` and ``attach`` take the peer's, ``write`` and ``rea
     await engine.write(peer, [(region.address, remote.key, remote.address, 4096)])
     await engine.close()
 
-A batch is posted by one native call and ends as one event; an error is the batch's and names the
+A batch is posted a few megabytes at a time while the loop runs, and fails as a whole, naming the
 peer. After an error the peer's endpoint is closed, which fails its other batches too, and the next
 batch makes a new one. So do a passed deadline and a cancelled transfer, since UCX has no other way
 to stop an access to memory; a transfer ends when UCX has let go of its memory. What a failed write
@@ -35,12 +38,12 @@ import logging
 import threading
 from array import array
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 from msgspec import Meta as Limit
 
-from p2pkv.clock import monotonic
+from p2pkv._native.library import ffi
 from p2pkv.config import Positive, replace
 from p2pkv.errors import (
     ClosedClient,
@@ -51,6 +54,7 @@ from p2pkv.errors import (
     Stalled,
     TooLarge,
 )
+from p2pkv.transport.rdma.routes import reason_of
 from p2pkv.transport.rdma.ucx_errors import VERBS, PeerLost, TransferTimeout
 from p2pkv.transport.rdma.ucx_handles import (
     ADDRESS_BYTES_MAX,
@@ -67,7 +71,6 @@ from p2pkv.transport.rdma.ucx_library import (
     extension,
     opened,
     say,
-    status_text,
 )
 from p2pkv.transport.rdma.ucx_memory import CHUNK_BYTES, UcxContext, UcxRegion
 
@@ -75,8 +78,6 @@ if TYPE_CHECKING:
     from typing_extensions import Buffer
 
 log = logging.getLogger(__name__)
-
-EVENTS: Final = 256
 
 Region = UcxRegion
 """Released versions export the class under this name."""
@@ -125,7 +126,7 @@ class UcxEngine:
         loop: asyncio.AbstractEventLoop | None = None,
         context: UcxContext | None = None,
         *,
-        _worker: Any = None,
+        _mover: Any = None,
     ) -> None:
         """Opens the engine on ``loop``, or on the running one.
 
@@ -141,7 +142,9 @@ class UcxEngine:
         self._context = context or UcxContext(self.config.options, self.config.chunk_bytes)
         self._native: Any = None
         try:
-            self._native = _worker or opened(self._lib.p2pkv_ucx_engine_open, self._context.native)
+            create = self._lib.p2pkv_ucx_mover_open_on_loop
+            self._native = _mover or opened(create, self._context.native)
+            self._ucx_worker = self._lib.p2pkv_ucx_mover_engine(self._native)
             self._address = self._worker_address()
         except BaseException:
             self._free(self._native)
@@ -152,26 +155,23 @@ class UcxEngine:
         """True if hardware performs ``read``. Otherwise let the holder ``write``."""
         self._numbers = itertools.count(1)
         self._peers: set[Peer] = set()
-        self._links: dict[int, Link] = {}
         self._transfers: dict[int, Transfer] = {}
         self._closing = False
         self._progress_is_due = False
-        self._events = self._ffi.new("p2pkv_ucx_event[]", EVENTS)
-        self._more = self._ffi.new("int *")
         self._status = self._ffi.new("int *")
         self._piece = self._ffi.new("size_t *")
-        self._fd = self._lib.p2pkv_ucx_engine_event_fd(self._native)
+        self._fd = self._lib.p2pkv_ucx_engine_event_fd(self._ucx_worker)
         self._loop.add_reader(self._fd, self._progress)
         self._progress_soon()  # arms the descriptor
 
     @classmethod
     async def open_on(cls, context: UcxContext) -> UcxEngine:
-        """Opens an engine on a context, and creates its worker on another thread, as that is slow.
+        """Opens an engine on a context, creating its UCX worker on another thread, as that is slow.
 
-        If the call is cancelled, the worker is never freed.
+        If the call is cancelled, the UCX worker is never freed.
         """
-        create = extension()[1].p2pkv_ucx_engine_open
-        return cls(context=context, _worker=await asyncio.to_thread(opened, create, context.native))
+        create = extension()[1].p2pkv_ucx_mover_open_on_loop
+        return cls(context=context, _mover=await asyncio.to_thread(opened, create, context.native))
 
     # -- memory
 
@@ -195,7 +195,7 @@ class UcxEngine:
 
     def _worker_address(self) -> bytes:
         out, length = self._ffi.new("uint8_t[]", ADDRESS_BYTES_MAX), self._ffi.new("size_t *")
-        error = self._lib.p2pkv_ucx_engine_address(self._native, out, ADDRESS_BYTES_MAX, length)
+        error = self._lib.p2pkv_ucx_engine_address(self._ucx_worker, out, ADDRESS_BYTES_MAX, length)
         if error != 0:
             raise UcxUnavailable(f"no worker address: {say(error)}")
         return pack_address(bytes(self._ffi.buffer(out, length[0])))
@@ -214,13 +214,11 @@ class UcxEngine:
         return peer
 
     def _open_link(self, peer: Peer) -> Link:
-        out, number = self._ffi.new("p2pkv_ucx_link **"), next(self._numbers)
-        error = self._lib.p2pkv_ucx_link_open(self._native, number, peer._address, out)
+        link = Link(peer)
+        error = self._lib.p2pkv_ucx_route_open(self._native, link.address, peer._address)
         if error != 0:
             raise PeerLost(peer.name, f"no endpoint: {say(error)}")
-        link = Link(peer, number, out[0])
-        self._links[number] = link
-        peer._link = link
+        peer._last_link = link
         for remote in peer._remotes.values():
             self._attach(link, remote)
         return link
@@ -228,7 +226,7 @@ class UcxEngine:
     def _attach(self, link: Link, remote: RemoteRegion) -> None:
         handle = remote._handle
         error = self._lib.p2pkv_ucx_link_attach(
-            link.native,
+            link.route.link,
             remote.key,
             handle.address,
             handle.length,
@@ -282,9 +280,9 @@ class UcxEngine:
             raise Busy(f"{self.config.batches_max} batches are under way, batches_max")
         link = peer._link or self._open_link(peer)
         transfer = Transfer(self._loop, link, verb, count, sum(numbers[3::4]))
-        number = transfer._id = next(self._numbers)
+        number = next(self._numbers)
         table = self._ffi.from_buffer("p2pkv_ucx_piece[]", numbers)
-        error = self._lib.p2pkv_ucx_post(link.native, verb, number, table, count, self._piece)
+        error = self._lib.p2pkv_ucx_job_start(link.address, verb, number, table, count, self._piece)
         if error != 0:
             raise self._refusal(peer, error, numbers)
         self._transfers[number] = link.transfers[number] = transfer
@@ -321,47 +319,37 @@ class UcxEngine:
         if self._native is not None:
             self._progress()
 
-    def _progress(self, spin_ns: int = 0) -> None:
-        count = self._lib.p2pkv_ucx_progress(
-            self._native,
-            spin_ns,
-            int(self.config.budget_us * 1000),
-            self._events,
-            EVENTS,
-            self._more,
-            self._status,
-        )
-        if self._status[0] != 0:
-            log.error("UCX: no event can be waited for: %s", say(self._status[0]))
+    def _progress(self, spin_ns: int = 0) -> bool:
+        """Lets UCX work, and completes the finished transfers. Returns True if work is left."""
+        budget_ns = int(self.config.budget_us * 1000)
+        outcome: int = self._lib.p2pkv_ucx_jobs_progress(self._native, spin_ns, budget_ns)
+        if outcome < 0:
+            log.error("UCX: no event can be waited for: %s", say(outcome))
             self._loop.call_later(0.01, self._progress_soon)
-        for i in range(count):
-            event = self._events[i]
-            self._on_event(event.what, event.id, event.status)
-        if self._more[0]:
-            self._progress_soon()
-
-    def _on_event(self, what: int, number: int, status: int) -> None:
-        if what == self._lib.P2PKV_UCX_BATCH_DONE:
-            transfer = self._transfers.pop(number)
-            del transfer._link.transfers[number]
-            transfer._end(status)
+        while number := self._lib.p2pkv_ucx_job_take(self._native, self._status):
+            transfer, status = self._transfers.pop(number), self._status[0]
+            link = transfer._link
+            del link.transfers[number]
             if status != 0:
-                transfer._link.close(f"a {VERBS[transfer._verb]} failed: {say(status)}")
-        elif what == self._lib.P2PKV_UCX_LINK_LOST:
-            self._links[number].close(say(status))
-        else:
-            self._links.pop(number).gone()
+                link.close(reason_of(link.route.status or status))
+            transfer._end(status)
+        if outcome > 0:
+            self._progress_soon()
+        return outcome > 0
 
     # -- the end
 
     def counts(self) -> dict[str, int]:
         """Returns the numbers of ``links``, ``batches``, ``regions`` and ``peers``."""
         self._check()
+        return self._counts()
+
+    def _counts(self) -> dict[str, int]:
         out = self._ffi.new("p2pkv_ucx_counts *")
-        self._lib.p2pkv_ucx_engine_counts(self._native, out)
+        self._lib.p2pkv_ucx_engine_counts(self._ucx_worker, out)
         return {
             "links": out.links,
-            "batches": out.batches,
+            "batches": len(self._transfers),
             "regions": out.regions,
             "peers": len(self._peers),
         }
@@ -375,9 +363,7 @@ class UcxEngine:
         if self._closing:
             return
         self._check()
-        for link in list(self._links.values()):
-            link.close("the engine was closed")
-        self._closing = True
+        self._close_links()
         try:
             await self._drain()
         finally:  # also when this is cancelled
@@ -385,35 +371,39 @@ class UcxEngine:
             native, self._native = self._native, None
             freed = self._loop.run_in_executor(None, self._free, native)
             self._forget()
-        if unfinished := await asyncio.shield(freed):
-            log.error("UCX did not finish %d batches before it was closed", unfinished)
+        await asyncio.shield(freed)
 
     def abort(self) -> None:
         """Closes the engine at once. The loop stands still while memory is unpinned."""
         if self._native is not None:
-            self._closing, native, self._native = True, self._native, None
+            self._close_links()
+            native, self._native = self._native, None
             self._loop.remove_reader(self._fd)
             self._free(native)
             self._forget()
 
-    def _free(self, native: Any) -> int:
-        """Frees the worker and an own context. Returns the number of unfinished batches."""
-        unfinished: int = self._lib.p2pkv_ucx_engine_close(native, monotonic()) if native else 0
+    def _close_links(self) -> None:
+        self._closing = True
+        for peer in self._peers:
+            if peer._link is not None:
+                peer._link.close("the engine was closed")
+
+    def _free(self, native: Any) -> None:
+        """Frees the UCX worker, and the context unless that is shared."""
+        if native:
+            self._lib.p2pkv_ucx_mover_close(native)
         if self._owns_context:
             self._context.close()
-        return unfinished
 
     async def _drain(self) -> None:
         deadline = self._loop.time() + self.config.drain_timeout_s
-        while self._links and self._loop.time() < deadline:
-            self._progress()
-            await asyncio.sleep(0 if self._more[0] else 0.0005)
+        while self._native and self._counts()["links"] and self._loop.time() < deadline:
+            has_more = self._progress()
+            await asyncio.sleep(0 if has_more else 0.0005)
 
     def _forget(self) -> None:
-        for link in self._links.values():
-            link._abandon()
-            link.gone()
-        self._links.clear()
+        for transfer in self._transfers.values():
+            transfer._abandon()
         self._transfers.clear()
         self._peers.clear()
 
@@ -474,7 +464,7 @@ class Transfer(asyncio.Future[int]):
     ``cancel`` closes the peer's endpoint; the transfer is cancelled when UCX has let go.
     """
 
-    __slots__ = ("_bytes", "_count", "_id", "_link", "_reason", "_timer", "_verb")
+    __slots__ = ("_bytes", "_count", "_link", "_reason", "_timer", "_verb")
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, link: Link, verb: int, count: int, total: int
@@ -484,7 +474,6 @@ class Transfer(asyncio.Future[int]):
         self._verb = verb
         self._count = count
         self._bytes = total
-        self._id = 0
         self._reason: BaseException | None = None
         self._timer: asyncio.TimerHandle | None = None
 
@@ -520,67 +509,64 @@ class Transfer(asyncio.Future[int]):
         elif status == 0 and self._reason is None:
             self.set_result(self._bytes)
         else:
-            self.set_exception(self._reason or self._failure(status))
+            self.set_exception(self._reason or self._failure())
 
-    def _failure(self, status: int) -> PeerLost:
-        why = self._link.why or status_text(status)
-        return PeerLost(self._link.peer.name, f"{self}: {why}")
+    def _failure(self) -> PeerLost:
+        return PeerLost(self._link.peer.name, f"{self}: {self._link.why}")
+
+    def _abandon(self) -> None:
+        """Fails the transfer although UCX has not let go of its memory."""
+        if self.done():
+            return
+        name = self._link.peer.name
+        log.error("peer %r: %s: UCX still has its memory", name, self)
+        self._reason = self._reason or TransferTimeout(name, f"{self}: {self._link.why}")
+        if isinstance(self._reason, TransferTimeout):
+            self._reason.memory_in_use = True
+        self._end(0)
 
 
 class Link:
-    """A peer's endpoint, from its making to the end of the last access to memory."""
+    """The route over one endpoint to a peer. Native code takes it down if the endpoint fails."""
 
-    __slots__ = ("closed", "drain_timer", "engine", "id", "native", "peer", "transfers", "why")
+    __slots__ = ("address", "peer", "route", "transfers", "why")
 
-    def __init__(self, peer: Peer, number: int, native: Any) -> None:
+    def __init__(self, peer: Peer) -> None:
         self.peer = peer
-        self.engine = peer._engine
-        self.id = number
-        self.native = native
+        self.route = ffi.new("p2pkv_route *")
+        self.address = int(ffi.cast("uintptr_t", self.route))
         self.transfers: dict[int, Transfer] = {}
         self.why = ""
-        self.closed = False
-        self.drain_timer: asyncio.TimerHandle | None = None
+        """The reason for which the link was closed, or "" before that."""
 
     def close(self, why: str) -> None:
         """Gives up the transfers under way. The peer makes a new link at its next use."""
-        if self.closed:
+        if self.why:
             return
-        self.closed = True
-        self.why = self.why or why
-        if self.peer._link is self:
-            self.peer._link = None
-        self.engine._lib.p2pkv_ucx_link_close(self.native)
-        loop, config = self.engine._loop, self.engine.config
-        self.drain_timer = loop.call_later(config.drain_timeout_s, self._abandon)
-        self.engine._progress_soon()
-
-    def _abandon(self) -> None:
+        self.why, engine = why, self.peer._engine
+        engine._lib.p2pkv_ucx_route_close(engine._native, self.address)
         for transfer in self.transfers.values():
-            log.error("peer %r: %s: UCX still has its memory", self.peer.name, transfer)
-            if transfer._reason is None:
-                transfer._reason = TransferTimeout(self.peer.name, f"{transfer}: {self.why}")
-            if isinstance(transfer._reason, TransferTimeout):
-                transfer._reason.memory_in_use = True
-            transfer._end(0)
-
-    def gone(self) -> None:
-        if self.drain_timer is not None:
-            self.drain_timer.cancel()
+            engine._loop.call_later(engine.config.drain_timeout_s, transfer._abandon)
+        engine._progress_soon()
 
 
 class Peer:
     """Another engine. Made by ``UcxEngine.connect``; its endpoint is made at the first batch."""
 
-    __slots__ = ("_address", "_engine", "_link", "_remotes", "closed", "name")
+    __slots__ = ("_address", "_engine", "_last_link", "_remotes", "closed", "name")
 
     def __init__(self, engine: UcxEngine, name: str, worker_address: bytes) -> None:
         self._engine = engine
         self._address = worker_address
         self._remotes: dict[int, RemoteRegion] = {}
-        self._link: Link | None = None
+        self._last_link: Link | None = None
         self.name = name
         self.closed = False
+
+    @property
+    def _link(self) -> Link | None:
+        link = self._last_link
+        return link if link is not None and link.route.up else None
 
     def attach(self, handle: bytes) -> RemoteRegion:
         """Returns the peer's region with this ``UcxRegion.handle``.
@@ -605,7 +591,7 @@ class Peer:
             return
         lib, link = self._engine._lib, self._link
         if link is not None and (
-            lib.p2pkv_ucx_link_detach(link.native, remote.key) == lib.P2PKV_UCX_IN_USE
+            lib.p2pkv_ucx_link_detach(link.route.link, remote.key) == lib.P2PKV_UCX_IN_USE
         ):
             raise Conflict(f"peer {self.name!r}: batches under way use region {remote.key}")
         del self._remotes[remote.key]
@@ -622,7 +608,7 @@ class Peer:
         if self._link is None:
             return ()
         out = self._engine._ffi.new("char[]", 4096)
-        self._engine._lib.p2pkv_ucx_link_transports(self._link.native, out, 4096)
+        self._engine._lib.p2pkv_ucx_link_transports(self._link.route.link, out, 4096)
         return tuple(self._engine._ffi.string(out).decode().split())
 
     def close(self) -> None:

@@ -263,6 +263,28 @@ async def test_pieces_may_lie_in_several_regions_on_both_sides(
     assert more_there[:4] == b"abcd"
 
 
+async def test_regions_are_held_also_for_pieces_that_are_not_posted_yet(
+    engines: Callable[..., Ours],
+) -> None:
+    ours, theirs, target = engines(), engines(), bytearray(4)
+    here, there = ours.engine.register(bytearray(b"last")), theirs.engine.register(target)
+    peer = ours.engine.connect(theirs.engine.address, "theirs")
+    first, second = peer.attach(theirs.region.handle), peer.attach(there.handle)
+    ahead = [ours.engine.write(peer, [ours.whole(first, 1)] * 500, FOREVER_S) for _ in range(2)]
+    last = ours.engine.write(peer, [(here.address, second.key, second.address, 4)], FOREVER_S)
+
+    # The peer shares this loop, so it has answered nothing, and the link is still full.
+    with pytest.raises(Conflict, match="under way"):
+        here.close()
+    with pytest.raises(Conflict, match="under way"):
+        peer.detach(second)
+
+    assert await asyncio.gather(*ahead, last) == [500, 500, 4]
+    assert target == b"last"
+    here.close()
+    peer.detach(second)
+
+
 async def test_pieces_may_be_given_as_one_buffer_of_numbers(engines: Callable[..., Ours]) -> None:
     ours, theirs = engines(), engines()
     ours.memory[:] = random.Random(6).randbytes(4 * MiB)
@@ -506,6 +528,17 @@ async def test_closing_the_engine_fails_what_is_under_way(start: Start) -> None:
     with pytest.raises(ClosedClient):
         ours.engine.register(bytearray(10))
     await ours.engine.close()
+
+
+@pytest.mark.processes
+async def test_aborting_the_engine_fails_what_is_under_way(start: Start) -> None:
+    theirs, ours = await start(), Ours(4 * MiB)
+    transfer, peer = await big_write(ours, theirs, "node-7", FOREVER_S)
+    ours.engine.abort()
+
+    with pytest.raises(TransferTimeout, match="engine was closed"):
+        await transfer
+    assert not peer.connected
 
 
 # -- bad input ------------------------------------------------------------------------------------

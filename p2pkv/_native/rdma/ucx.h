@@ -125,14 +125,13 @@ struct p2pkv_ucx_engine {
     ucp_worker_h worker;
     int event_fd;
     /* `links` holds the links that are open or closing. `gone` holds the closed ones, which are
-     * freed once they have been reported. */
+     * freed after the next poll. */
     struct ring links, gone;
     struct ring active, done;  /* These hold the batches in flight and the finished ones. */
-    uint64_t link_count, active_count, lost_count;
-    uint64_t request_max; /* A piece is cut into requests of at most this many bytes. */
+    uint64_t link_count, lost_count;
 };
 
-/* The batches of a mover report to the tally whose address is their id. */
+/* A tally collects the outcomes of a group of batches. */
 struct tally {
     size_t waiting; /* This many batches are in flight. */
     int status;     /* This is the first failure among them. */
@@ -141,15 +140,13 @@ struct tally {
 struct p2pkv_ucx_link {
     struct ring ring; /* The link is in the engine's `links`, and later in its `gone`. */
     p2pkv_ucx_engine *engine;
-    uint64_t id;
+    p2pkv_route *route; /* The route may be freed as soon as the link is closing. */
     ucp_ep_h ep;
     uint64_t batches;
     uint64_t requests;    /* The batches in flight have posted this many requests. */
     uint64_t completions; /* This counts the requests that have succeeded. */
-    struct tally probe;   /* Only a mover uses this. */
-    /* `lost` is the status with which the link failed, or 0. `told` is set once that failure has
-     * been reported to the event loop. */
-    int lost, told;
+    struct tally probe;   /* The read that probes the route reports to this tally. */
+    int lost;             /* UCX has reported the link's failure with this status, if not 0. */
     int closing, closed;
     struct remote **remotes; /* The key is the index. An entry is NULL if none is attached. */
     size_t remote_count;
@@ -158,7 +155,7 @@ struct p2pkv_ucx_link {
 struct batch {
     struct ring ring; /* The batch is in the engine's `active`, and later in its `done`. */
     p2pkv_ucx_link *link;
-    uint64_t id;
+    struct tally *tally;
     /* The number of requests in flight, plus one while the batch is being posted. */
     size_t waiting;
     size_t requests; /* The batch has posted this many. */
@@ -187,9 +184,26 @@ p2pkv_ucx_region *p2pkv_ucx_region_find(const p2pkv_ucx_context *context, uint64
 void p2pkv_ucx_region_revoke(p2pkv_ucx_region *region);
 void p2pkv_ucx_region_free(p2pkv_ucx_region *region);
 
+/* Opens a link to the UCX worker at `address`. The address must come from a trusted peer, because
+ * UCX does not validate it. */
+int p2pkv_ucx_link_open(p2pkv_ucx_engine *engine, p2pkv_route *route, const uint8_t *address,
+                        p2pkv_ucx_link **out);
+/* Closes the link and aborts its batches. The link is freed when UCX is done with it. */
+void p2pkv_ucx_link_close(p2pkv_ucx_link *link);
 void p2pkv_ucx_link_drop_remotes(p2pkv_ucx_link *link);
 /* Ends one of the link's `batches`. A closed link is gone after the last. */
 void p2pkv_ucx_link_release(p2pkv_ucx_link *link);
+
+/* Checks the pieces, and allocates a batch that keeps their regions from being closed. If a piece
+ * is wrong, returns an error code and sets *piece to its index. */
+int p2pkv_ucx_batch_create(p2pkv_ucx_link *link, const p2pkv_ucx_piece *pieces, size_t count,
+                           size_t *piece, struct batch **out);
+void p2pkv_ucx_batch_release_regions(struct batch *batch);
+/* Posts pieces as one batch. Writes are followed by a flush, so that the batch ends only when the
+ * bytes are in the peer's memory. If an error code is returned, nothing was posted. Errors from UCX
+ * are reported to the tally. */
+int p2pkv_ucx_post(p2pkv_ucx_link *link, int verb, struct tally *tally,
+                   const p2pkv_ucx_piece *pieces, size_t count);
 
 /* -- A mover. Its lock protects its engine, its slots, and the links of its routes. */
 
@@ -202,6 +216,8 @@ struct p2pkv_ucx_mover {
     int64_t drain_ns;
     int has_sleeper; /* A thread sleeps on the engine's descriptor. The others wait for `moved`. */
     int frozen;      /* UCX did not let go of some memory, so the engine is never polled again. */
+    int on_loop;     /* An event loop polls this mover, and runs its moves as jobs. */
+    struct ring jobs, ended_jobs;
     uint64_t probes_ended;
     /* This memory has the slots, and behind them the target of all probes. */
     char *memory;
@@ -209,7 +225,7 @@ struct p2pkv_ucx_mover {
     uint32_t taken_slots; /* It has a bit for each slot. */
 };
 
-/* The caller of these four holds the mover's lock. */
+/* The functions from here to p2pkv_ucx_move_end need the mover's lock, if threads share it. */
 
 /* Polls the engine, and reports what has ended to tallies and routes. Returns 0 if nothing
  * happened. */
@@ -221,7 +237,21 @@ void p2pkv_ucx_mover_drop(p2pkv_ucx_link *link, int status);
 /* Ends all access to memory without UCX's help, and the use of the mover with it. */
 void p2pkv_ucx_mover_freeze(p2pkv_ucx_mover *mover);
 
-/* This is `move` of each route. */
+/* Allocates a move for the transfers, or returns NULL. `keys` has the number of each transfer's
+ * remote region, or is NULL if all go to region 0, which is a node's arena. */
+struct move *p2pkv_ucx_move_begin(p2pkv_ucx_mover *mover, p2pkv_rdma_transfer *transfers,
+                                  const uint64_t *keys, size_t count, int verb,
+                                  const p2pkv_rdma_limits *limits);
+/* Notes the move's failures, and posts as many pieces as fit. Returns 0 if it moved none. */
+int p2pkv_ucx_move_advance(struct move *move);
+int p2pkv_ucx_move_is_over(struct move *move);
+/* Sets the final statuses of the move's transfers, releases their links, and frees the move. */
+void p2pkv_ucx_move_end(struct move *move);
+
+/* Frees all jobs of a mover that is being closed, whether or not they have ended. */
+void p2pkv_ucx_jobs_discard(p2pkv_ucx_mover *mover);
+
+/* Carries out transfers, and blocks until they have ended. A route's `move` points here. */
 void p2pkv_ucx_move(p2pkv_rdma_transfer *transfers, size_t count, int verb,
                     const p2pkv_rdma_limits *limits);
 

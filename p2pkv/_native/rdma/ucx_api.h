@@ -9,7 +9,7 @@
  */
 
 enum {
-    P2PKV_UCX_ABI = 4,        /* Raise this with every change of a declaration in this file. */
+    P2PKV_UCX_ABI = 5,        /* Raise this with every change of a declaration in this file. */
     P2PKV_UCX_NO_MEMORY = 1,  /* An allocation failed. */
     P2PKV_UCX_NOT_LOCAL = 2,  /* A piece's local memory is not inside one registered region. */
     P2PKV_UCX_NOT_REMOTE = 3, /* A piece's remote memory is not inside the region it names. */
@@ -36,11 +36,7 @@ enum {
     P2PKV_UCX_ROUTE_CLOSED = 0, /* The route has no link. */
     P2PKV_UCX_ROUTE_PROBED = 1, /* Its probe is under way. */
     P2PKV_UCX_ROUTE_PROVEN = 2, /* Its probe has succeeded. */
-    P2PKV_UCX_ROUTE_FROZEN = 3, /* The mover cannot be used any more. */
-
-    P2PKV_UCX_BATCH_DONE = 0, /* The batch `id` has ended and no longer accesses its memory. */
-    P2PKV_UCX_LINK_LOST = 1,  /* The link `id` has failed, and the caller has to close it. */
-    P2PKV_UCX_LINK_GONE = 2   /* The link `id` has been closed, drained and freed. */
+    P2PKV_UCX_ROUTE_FROZEN = 3  /* The route's mover cannot be used any more. */
 };
 
 typedef struct p2pkv_ucx_library p2pkv_ucx_library;
@@ -59,13 +55,7 @@ typedef struct {
 } p2pkv_ucx_piece;
 
 typedef struct {
-    uint64_t id;
-    int32_t what;
-    int32_t status;
-} p2pkv_ucx_event;
-
-typedef struct {
-    uint64_t links, batches, regions;
+    uint64_t links, regions;
 } p2pkv_ucx_counts;
 
 /* -- The library. It stays loaded for the life of the process, since UCX cannot be unloaded. */
@@ -97,16 +87,8 @@ int p2pkv_ucx_engine_event_fd(const p2pkv_ucx_engine *engine);
 int p2pkv_ucx_engine_address(p2pkv_ucx_engine *engine, uint8_t *out, size_t size, size_t *length);
 void p2pkv_ucx_engine_counts(p2pkv_ucx_engine *engine, p2pkv_ucx_counts *out);
 /* Closes the links and waits for the batches in flight until the deadline, which refers to the
- * clock of clock.h. Then frees the engine, whether or not they have finished. Returns the number of
- * batches that were still in flight. */
-uint64_t p2pkv_ucx_engine_close(p2pkv_ucx_engine *engine, int64_t deadline_ns);
-
-/* Polls until no work is left and the event descriptor is armed, or until `budget_ns` have passed.
- * Sets *more to 1 if the time or the space in `events` ran out, in which case the caller has to
- * call again. While batches are in flight, it busy-polls for `spin_ns` before it arms the
- * descriptor. Returns the number of events. */
-int p2pkv_ucx_progress(p2pkv_ucx_engine *engine, int64_t spin_ns, int64_t budget_ns,
-                       p2pkv_ucx_event *events, int size, int *more, int *status);
+ * clock of clock.h. Then frees the engine, whether or not they have finished. */
+void p2pkv_ucx_engine_close(p2pkv_ucx_engine *engine, int64_t deadline_ns);
 
 /* -- Regions, which are local memory that is registered in chunks of at most `chunk` bytes */
 
@@ -124,10 +106,6 @@ int p2pkv_ucx_region_unmap(p2pkv_ucx_region *region);
 
 /* -- Links. A link is an endpoint and the remote keys that were unpacked for it. */
 
-/* Opens a link to the worker at `address`. The address must come from a trusted peer, because UCX
- * does not validate it. */
-int p2pkv_ucx_link_open(p2pkv_ucx_engine *engine, uint64_t id, const uint8_t *address,
-                        p2pkv_ucx_link **out);
 /* Attaches a region of the peer under the number `key`. `packed` holds the remote keys of its
  * chunks one after the other, and `ends` holds the offset at which each ends. UCX does not validate
  * these keys either. */
@@ -139,15 +117,6 @@ int p2pkv_ucx_link_detach(p2pkv_ucx_link *link, uint64_t key);
 /* Writes "transport/device" for each UCX lane of the link to `out`, separated by spaces. The text
  * is empty if UCX is too old to report them. */
 int p2pkv_ucx_link_transports(p2pkv_ucx_link *link, char *out, size_t size);
-/* Closes the link and aborts its batches. The link is freed when UCX is done with it, which the
- * event P2PKV_UCX_LINK_GONE reports. */
-void p2pkv_ucx_link_close(p2pkv_ucx_link *link);
-
-/* Posts a whole batch. Writes are followed by a flush, so that the batch ends only when the bytes
- * are in the peer's memory. If an error code is returned, nothing was posted, and *piece is the
- * index of the piece at fault. Errors from UCX are reported in the batch's event. */
-int p2pkv_ucx_post(p2pkv_ucx_link *link, int verb, uint64_t id, const p2pkv_ucx_piece *pieces,
-                   size_t count, size_t *piece);
 
 /* -- The mover, which serves the routes of rdma_api.h for all threads with one engine. `route` is
  * the address of a p2pkv_route. */
@@ -171,3 +140,24 @@ int p2pkv_ucx_route_state(p2pkv_ucx_mover *mover, uintptr_t route, int raise);
 /* Closes the route's link. Returns P2PKV_UCX_IN_USE instead while its probe is under way, because
  * UCX 1.13 aborts the process if an endpoint is closed before it is connected. */
 int p2pkv_ucx_route_close(p2pkv_ucx_mover *mover, uintptr_t route);
+
+/* -- Jobs, which are moves that an event loop advances. Only the loop's thread may call these. */
+
+/* Creates a mover for jobs, or returns NULL on failure. It has no staging slots and never freezes,
+ * and closing it does not wait for its jobs. */
+p2pkv_ucx_mover *p2pkv_ucx_mover_open_on_loop(p2pkv_ucx_context *context, char *why,
+                                              size_t why_size);
+p2pkv_ucx_engine *p2pkv_ucx_mover_engine(const p2pkv_ucx_mover *mover);
+/* Opens a link to the UCX worker at the address `worker`, and brings the route up without a probe.
+ * The caller attaches the peer's regions to that link. */
+int p2pkv_ucx_route_open(p2pkv_ucx_mover *mover, uintptr_t route, const uint8_t *worker);
+/* Starts a job on a route that is up. `id` must not be 0. If an error code is returned, nothing is
+ * moved, and *piece is the index of the piece at fault. */
+int p2pkv_ucx_job_start(uintptr_t route, int verb, uint64_t id, const p2pkv_ucx_piece *pieces,
+                        size_t count, size_t *piece);
+/* Polls the UCX worker and advances the jobs, busy-polling for `spin_ns` if there are any. Returns
+ * 0 once no work is left and the event descriptor is armed, a negative status after an error, or 1
+ * after `budget_ns`, in which case the caller has to call again. */
+int p2pkv_ucx_jobs_progress(p2pkv_ucx_mover *mover, int64_t spin_ns, int64_t budget_ns);
+/* Frees a job that has ended, sets *status to its outcome, and returns its id, or 0 if none has. */
+uint64_t p2pkv_ucx_job_take(p2pkv_ucx_mover *mover, int *status);

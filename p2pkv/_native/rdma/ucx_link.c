@@ -5,6 +5,10 @@
 #include <stdlib.h>
 #include <string.h>
 
+/* A piece is cut into UCX requests of at most this size. UCX reports no progress within a request,
+ * so a longer one could be taken for a silent peer. */
+enum { REQUEST_BYTES = 256 << 10 };
+
 /* -- Links */
 
 static void remote_free(const p2pkv_ucx_library *ucx, struct remote *remote) {
@@ -46,12 +50,12 @@ static void on_link_error(void *arg, ucp_ep_h ep, ucs_status_t status) {
     link->engine->lost_count++;
 }
 
-int p2pkv_ucx_link_open(p2pkv_ucx_engine *engine, uint64_t id, const uint8_t *address,
+int p2pkv_ucx_link_open(p2pkv_ucx_engine *engine, p2pkv_route *route, const uint8_t *address,
                         p2pkv_ucx_link **out) {
     p2pkv_ucx_link *link = calloc(1, sizeof *link);
     if (link == NULL)
         return P2PKV_UCX_NO_MEMORY;
-    link->engine = engine, link->id = id;
+    link->engine = engine, link->route = route;
     ucp_ep_params_t params = {
         .field_mask = UCP_EP_PARAM_FIELD_REMOTE_ADDRESS | UCP_EP_PARAM_FIELD_ERR_HANDLING_MODE |
                       UCP_EP_PARAM_FIELD_ERR_HANDLER,
@@ -153,9 +157,9 @@ static void on_link_closed(void *request, ucs_status_t status, void *arg) {
 void p2pkv_ucx_link_close(p2pkv_ucx_link *link) {
     if (link->closing)
         return;
-    if (link->lost != 0 && !link->told)
+    if (link->lost != 0)
         link->engine->lost_count--;
-    link->closing = link->told = 1;
+    link->closing = 1;
     ucp_request_param_t param = {
         .op_attr_mask =
             UCP_OP_ATTR_FIELD_FLAGS | UCP_OP_ATTR_FIELD_CALLBACK | UCP_OP_ATTR_FIELD_USER_DATA,
@@ -172,16 +176,19 @@ void p2pkv_ucx_link_close(p2pkv_ucx_link *link) {
 
 /* -- Batches */
 
-static void batch_release(struct batch *batch) {
-    if (--batch->waiting > 0)
-        return;
+void p2pkv_ucx_batch_release_regions(struct batch *batch) {
     for (size_t i = 0; i < batch->count; i++) {
         batch->place[i].remote->pieces--;
         __atomic_fetch_sub(&batch->place[i].region->pieces, 1, __ATOMIC_RELEASE);
     }
+}
+
+static void batch_release(struct batch *batch) {
+    if (--batch->waiting > 0)
+        return;
+    p2pkv_ucx_batch_release_regions(batch);
     p2pkv_ucx_link *link = batch->link;
     ring_move(&link->engine->done, &batch->ring);
-    link->engine->active_count--;
     link->requests -= batch->requests;
     p2pkv_ucx_link_release(link);
 }
@@ -271,7 +278,7 @@ static void post_piece(struct batch *batch, int verb, const p2pkv_ucx_piece *pie
     for (uint64_t done = 0; done < piece->length && batch->status == UCS_OK;) {
         uint64_t from = piece->local - region->address + done;
         uint64_t to = piece->remote - remote->address + done;
-        uint64_t part = least(least(piece->length - done, batch->link->engine->request_max),
+        uint64_t part = least(least(piece->length - done, REQUEST_BYTES),
                               least(region->chunk - from % region->chunk,
                                     remote->chunk - to % remote->chunk));
         void *memory = (void *)(uintptr_t)(piece->local + done);
@@ -296,20 +303,30 @@ static void post_flush(struct batch *batch) {
     batch_follow(batch, batch->link->engine->ucx->ucp_ep_flush_nbx(batch->link->ep, &param));
 }
 
-int p2pkv_ucx_post(p2pkv_ucx_link *link, int verb, uint64_t id, const p2pkv_ucx_piece *pieces,
-                   size_t count, size_t *piece) {
-    *piece = 0;
+int p2pkv_ucx_batch_create(p2pkv_ucx_link *link, const p2pkv_ucx_piece *pieces, size_t count,
+                           size_t *piece, struct batch **out) {
     struct batch *batch = calloc(1, sizeof *batch + count * sizeof batch->place[0]);
     if (batch == NULL)
         return P2PKV_UCX_NO_MEMORY;
-    batch->link = link, batch->id = id, batch->waiting = 1;
+    batch->link = link, batch->waiting = 1;
     int error = batch_hold(batch, pieces, count, piece);
     if (error != 0) {
         free(batch);
         return error;
     }
+    *out = batch;
+    return 0;
+}
+
+int p2pkv_ucx_post(p2pkv_ucx_link *link, int verb, struct tally *tally,
+                   const p2pkv_ucx_piece *pieces, size_t count) {
+    struct batch *batch;
+    size_t at_fault;
+    int error = p2pkv_ucx_batch_create(link, pieces, count, &at_fault, &batch);
+    if (error != 0)
+        return error;
+    batch->tally = tally;
     ring_append(&link->engine->active, &batch->ring);
-    link->engine->active_count++;
     link->batches++;
     for (size_t i = 0; i < count && batch->status == UCS_OK; i++)
         post_piece(batch, verb, &pieces[i], &batch->place[i]);

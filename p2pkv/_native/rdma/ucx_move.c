@@ -38,6 +38,7 @@ struct cursor {
 struct leg {
     p2pkv_rdma_transfer *transfer;
     p2pkv_ucx_link *link; /* This is NULL if the transfer has not begun. */
+    uint64_t key;         /* The pieces lie in the link's remote region with this number. */
     const uint8_t *is_direct;
     struct cursor direct, staged;
     struct tally tally; /* This counts the direct batches. */
@@ -67,6 +68,11 @@ struct move {
 static void fail(struct leg *leg, int status) {
     if (leg->transfer->status == 0)
         leg->transfer->status = status;
+}
+
+static void refuse(p2pkv_rdma_transfer *transfers, size_t count, int status) {
+    for (size_t i = 0; i < count; i++)
+        transfers[i].status = status;
 }
 
 /* -- Beginning */
@@ -103,6 +109,28 @@ static void begin(struct move *move, struct leg *leg, uint8_t *is_direct) {
     leg->link->batches++; /* This keeps the link from being freed. */
 }
 
+struct move *p2pkv_ucx_move_begin(p2pkv_ucx_mover *mover, p2pkv_rdma_transfer *transfers,
+                                  const uint64_t *keys, size_t count, int verb,
+                                  const p2pkv_rdma_limits *limits) {
+    size_t pieces = 0;
+    for (size_t i = 0; i < count; i++)
+        pieces += transfers[i].count;
+    struct move *move = malloc(sizeof *move + count * sizeof *move->legs + pieces);
+    if (move == NULL)
+        return NULL;
+    move->mover = mover, move->limits = limits, move->count = count;
+    move->now = move->late_ns = 0;
+    move->verb = verb == P2PKV_RDMA_WRITE ? P2PKV_UCX_WRITE : P2PKV_UCX_READ;
+    move->counts_bytes = verb != P2PKV_RDMA_READ_HEADERS;
+    move->slots[0].leg = move->slots[1].leg = NULL;
+    uint8_t *is_direct = (uint8_t *)(move->legs + count);
+    for (size_t i = 0; i < count; is_direct += transfers[i++].count) {
+        move->legs[i] = (struct leg){.transfer = &transfers[i], .key = keys ? keys[i] : 0};
+        begin(move, &move->legs[i], is_direct);
+    }
+    return move;
+}
+
 /* -- Posting */
 
 /* Moves the cursor to the next byte of its kind. Returns 0 if there is none. */
@@ -131,7 +159,7 @@ static size_t take(struct move *move, struct leg *leg, int direct, uint64_t byte
                    p2pkv_ucx_piece *pieces) {
     struct cursor *at = direct ? &leg->direct : &leg->staged;
     p2pkv_route *route = leg->transfer->route;
-    uint64_t arena = leg->link->remotes[0]->address, left = bytes;
+    uint64_t arena = leg->link->remotes[leg->key]->address, left = bytes;
     size_t count = 0, runs = 0;
     while (count < BATCH_PIECES && left && has_more(leg, at, direct)) {
         const p2pkv_rdma_piece *piece = &leg->transfer->pieces[at->index];
@@ -140,7 +168,7 @@ static size_t take(struct move *move, struct leg *leg, int direct, uint64_t byte
         runs += direct || !count || pieces[count - 1].remote + pieces[count - 1].length != remote;
         if (runs > BATCH_RUNS)
             break;
-        pieces[count++] = (p2pkv_ucx_piece){piece->local + at->offset, 0, remote, length};
+        pieces[count++] = (p2pkv_ucx_piece){piece->local + at->offset, leg->key, remote, length};
         at->offset += length, left -= length;
     }
     if (move->counts_bytes)
@@ -158,9 +186,7 @@ static int has_capacity(const struct move *move, const struct leg *leg) {
 
 static void post(struct move *move, struct leg *leg, struct tally *tally,
                  const p2pkv_ucx_piece *pieces, size_t count) {
-    size_t at_fault;
-    if (!may_post(move, leg) ||
-        p2pkv_ucx_post(leg->link, move->verb, (uintptr_t)tally, pieces, count, &at_fault))
+    if (!may_post(move, leg) || p2pkv_ucx_post(leg->link, move->verb, tally, pieces, count))
         fail(leg, P2PKV_RDMA_SHARED_FAILURE);
     else
         tally->waiting++;
@@ -204,7 +230,8 @@ static void post_slot(struct move *move, struct slot *slot) {
     uint64_t at = (uintptr_t)memory_of(move, slot);
     size_t count = 0;
     for (const p2pkv_ucx_piece *piece = slot->pieces; piece < slot->pieces + slot->count; piece++) {
-        count = append(joined, count, (p2pkv_ucx_piece){at, 0, piece->remote, piece->length});
+        p2pkv_ucx_piece in_slot = {at, piece->key, piece->remote, piece->length};
+        count = append(joined, count, in_slot);
         at += piece->length;
     }
     post(move, slot->leg, &slot->tally, joined, count);
@@ -295,11 +322,8 @@ static void watch(struct move *move, struct leg *leg) {
     }
 }
 
-/* Does all that can be done now. Returns 0 if that was nothing. */
-static int step(struct move *move) {
-    /* The time is read first, so that a process that was paused polls before it judges. */
-    move->now = p2pkv_now_ns();
-    int acted = p2pkv_ucx_mover_progress(move->mover);
+int p2pkv_ucx_move_advance(struct move *move) {
+    int acted = 0;
     if (!move->late_ns && (move->now >= move->limits->deadline_ns ||
                            __atomic_load_n(&move->limits->cancelled, __ATOMIC_RELAXED)))
         move->late_ns = move->now;
@@ -314,7 +338,16 @@ static int step(struct move *move) {
     return acted;
 }
 
-static int all_are_over(struct move *move) {
+/* Polls the UCX worker and advances the move. Returns 0 if nothing happened. */
+static int step(struct move *move) {
+    /* The clock is read before the poll, so that a pause of this process is not taken for the
+     * silence of a node. */
+    move->now = p2pkv_now_ns();
+    int acted = p2pkv_ucx_mover_progress(move->mover);
+    return acted | p2pkv_ucx_move_advance(move);
+}
+
+int p2pkv_ucx_move_is_over(struct move *move) {
     for (size_t i = 0; i < move->count; i++)
         if (!is_over(&move->legs[i]))
             return 0;
@@ -324,7 +357,7 @@ static int all_are_over(struct move *move) {
 static void run(struct move *move) {
     p2pkv_ucx_mover *mover = move->mover;
     int64_t acted_ns = p2pkv_now_ns();
-    for (int acted; acted = step(move), !mover->frozen && !all_are_over(move);) {
+    for (int acted; acted = step(move), !mover->frozen && !p2pkv_ucx_move_is_over(move);) {
         acted_ns = acted ? move->now : acted_ns;
         if (move->now - acted_ns > SPIN_NS) {
             p2pkv_ucx_mover_sleep(mover);
@@ -335,43 +368,36 @@ static void run(struct move *move) {
             sched_yield();
         pthread_mutex_lock(&mover->lock);
     }
+}
+
+void p2pkv_ucx_move_end(struct move *move) {
     for (struct leg *leg = move->legs; leg < move->legs + move->count; leg++) {
         if (!leg->link)
             continue;
         fail(leg, is_over(leg) ? leg->tally.status : P2PKV_RDMA_SHARED_FAILURE);
-        if (!mover->frozen)
+        if (!move->mover->frozen)
             p2pkv_ucx_link_release(leg->link);
     }
+    free(move);
 }
 
 void p2pkv_ucx_move(p2pkv_rdma_transfer *transfers, size_t count, int verb,
                     const p2pkv_rdma_limits *limits) {
     p2pkv_ucx_mover *mover = NULL;
-    size_t pieces = 0;
-    for (size_t i = 0; i < count; i++) {
-        pieces += transfers[i].count;
+    for (size_t i = 0; i < count; i++)
         if (__atomic_load_n(&transfers[i].route->up, __ATOMIC_ACQUIRE))
             mover = __atomic_load_n(&transfers[i].route->mover, __ATOMIC_ACQUIRE);
-    }
-    struct move *move = NULL;
-    if (mover)
-        move = malloc(sizeof *move + count * sizeof *move->legs + pieces);
-    if (move == NULL) {
-        for (size_t i = 0; i < count; i++)
-            transfers[i].status = mover ? P2PKV_RDMA_NO_MEMORY : P2PKV_RDMA_DOWN;
+    if (mover == NULL) {
+        refuse(transfers, count, P2PKV_RDMA_DOWN);
         return;
     }
-    move->mover = mover, move->limits = limits, move->count = count, move->late_ns = 0;
-    move->verb = verb == P2PKV_RDMA_WRITE ? P2PKV_UCX_WRITE : P2PKV_UCX_READ;
-    move->counts_bytes = verb != P2PKV_RDMA_READ_HEADERS;
-    move->slots[0].leg = move->slots[1].leg = NULL;
-    uint8_t *is_direct = (uint8_t *)(move->legs + count);
     pthread_mutex_lock(&mover->lock);
-    for (size_t i = 0; i < count; is_direct += transfers[i++].count) {
-        move->legs[i] = (struct leg){.transfer = &transfers[i]};
-        begin(move, &move->legs[i], is_direct);
+    struct move *move = p2pkv_ucx_move_begin(mover, transfers, NULL, count, verb, limits);
+    if (move != NULL) {
+        run(move);
+        p2pkv_ucx_move_end(move);
+    } else {
+        refuse(transfers, count, P2PKV_RDMA_NO_MEMORY);
     }
-    run(move);
     pthread_mutex_unlock(&mover->lock);
-    free(move);
 }

@@ -14,15 +14,9 @@
 
 enum {
     MEMORY_BYTES = SLOTS * SLOT_BYTES + PROBE_BYTES,
-    /* UCX reports nothing before a request has ended, so a long one would look like silence. */
-    REQUEST_BYTES = 256 << 10,
     SLEEP_MS = 2,
     POLLS_MAX = 64
 };
-
-static p2pkv_route *route_of(const p2pkv_ucx_link *link) {
-    return (p2pkv_route *)(uintptr_t)link->id;
-}
 
 /* -- Opening and closing */
 
@@ -41,14 +35,16 @@ static int map_slots(p2pkv_ucx_mover *mover, p2pkv_ucx_context *context) {
 }
 
 static void unmap_slots(p2pkv_ucx_mover *mover) {
+    if (mover->region == NULL)
+        return;
     p2pkv_ucx_region_unmap(mover->region);
     munmap(mover->memory, MEMORY_BYTES);
 }
 
-p2pkv_ucx_mover *p2pkv_ucx_mover_open(p2pkv_ucx_context *context, int64_t drain_ns, char *why,
-                                      size_t why_size) {
+static p2pkv_ucx_mover *open_mover(p2pkv_ucx_context *context, int on_loop, int64_t drain_ns,
+                                   char *why, size_t why_size) {
     p2pkv_ucx_mover *mover = calloc(1, sizeof *mover);
-    if (mover == NULL || map_slots(mover, context) != 0) {
+    if (mover == NULL || (!on_loop && map_slots(mover, context) != 0)) {
         snprintf(why, why_size, "%d MiB cannot be pinned; see `ulimit -l`", MEMORY_BYTES >> 20);
         free(mover);
         return NULL;
@@ -58,8 +54,8 @@ p2pkv_ucx_mover *p2pkv_ucx_mover_open(p2pkv_ucx_context *context, int64_t drain_
         free(mover);
         return NULL;
     }
-    mover->engine->request_max = REQUEST_BYTES;
-    mover->drain_ns = drain_ns;
+    ring_init(&mover->jobs), ring_init(&mover->ended_jobs);
+    mover->on_loop = on_loop, mover->drain_ns = drain_ns;
     pthread_condattr_t attributes;
     pthread_condattr_init(&attributes);
     pthread_condattr_setclock(&attributes, CLOCK_MONOTONIC);
@@ -69,10 +65,25 @@ p2pkv_ucx_mover *p2pkv_ucx_mover_open(p2pkv_ucx_context *context, int64_t drain_
     return mover;
 }
 
+p2pkv_ucx_mover *p2pkv_ucx_mover_open(p2pkv_ucx_context *context, int64_t drain_ns, char *why,
+                                      size_t why_size) {
+    return open_mover(context, 0, drain_ns, why, why_size);
+}
+
+p2pkv_ucx_mover *p2pkv_ucx_mover_open_on_loop(p2pkv_ucx_context *context, char *why,
+                                              size_t why_size) {
+    return open_mover(context, 1, INT64_MAX, why, why_size);
+}
+
+p2pkv_ucx_engine *p2pkv_ucx_mover_engine(const p2pkv_ucx_mover *mover) {
+    return mover->engine;
+}
+
 int p2pkv_ucx_mover_close(p2pkv_ucx_mover *mover) {
     if (mover->frozen)
         return 1;
-    p2pkv_ucx_engine_close(mover->engine, p2pkv_now_ns() + mover->drain_ns);
+    p2pkv_ucx_jobs_discard(mover);
+    p2pkv_ucx_engine_close(mover->engine, mover->on_loop ? 0 : p2pkv_now_ns() + mover->drain_ns);
     unmap_slots(mover);
     pthread_cond_destroy(&mover->moved);
     pthread_mutex_destroy(&mover->lock);
@@ -85,7 +96,7 @@ int p2pkv_ucx_mover_close(p2pkv_ucx_mover *mover) {
 void p2pkv_ucx_mover_drop(p2pkv_ucx_link *link, int status) {
     if (link->closing)
         return;
-    p2pkv_route *route = route_of(link);
+    p2pkv_route *route = link->route;
     route->status = status;
     route->link = NULL;
     __atomic_store_n(&route->up, 0, __ATOMIC_RELEASE);
@@ -99,9 +110,9 @@ void p2pkv_ucx_mover_freeze(p2pkv_ucx_mover *mover) {
         p2pkv_ucx_link *link = ENTRY(at, p2pkv_ucx_link);
         if (link->closing)
             continue;
-        route_of(link)->status = P2PKV_RDMA_SHARED_FAILURE;
-        route_of(link)->link = NULL;
-        __atomic_store_n(&route_of(link)->up, 0, __ATOMIC_RELEASE);
+        link->route->status = P2PKV_RDMA_SHARED_FAILURE;
+        link->route->link = NULL;
+        __atomic_store_n(&link->route->up, 0, __ATOMIC_RELEASE);
     }
     for (EACH(at, after, &engine->active)) {
         const struct batch *batch = ENTRY(at, struct batch);
@@ -119,7 +130,7 @@ static int report_batches(p2pkv_ucx_mover *mover) {
     int any = 0;
     while (!ring_empty(&mover->engine->done)) {
         struct batch *batch = ENTRY(mover->engine->done.next, struct batch);
-        struct tally *tally = (struct tally *)(uintptr_t)batch->id;
+        struct tally *tally = batch->tally;
         tally->waiting--;
         tally->status = tally->status ? tally->status : batch->status;
         mover->probes_ended += tally == &batch->link->probe;
@@ -199,8 +210,7 @@ static int post_probe(p2pkv_ucx_mover *mover, p2pkv_ucx_link *link) {
     const struct remote *arena = link->remotes[0];
     const p2pkv_ucx_piece piece = {(uintptr_t)mover->memory + SLOTS * SLOT_BYTES, 0, arena->address,
                                    least(PROBE_BYTES, arena->length)};
-    size_t at_fault;
-    int error = p2pkv_ucx_post(link, P2PKV_UCX_READ, (uintptr_t)&link->probe, &piece, 1, &at_fault);
+    int error = p2pkv_ucx_post(link, P2PKV_UCX_READ, &link->probe, &piece, 1);
     link->probe.waiting = error == 0;
     return error;
 }
@@ -212,7 +222,7 @@ int p2pkv_ucx_route_probe(p2pkv_ucx_mover *mover, uintptr_t route_address, const
     p2pkv_ucx_link *link;
     pthread_mutex_lock(&mover->lock);
     int error = mover->frozen ? UCS_ERR_CANCELED
-                              : p2pkv_ucx_link_open(mover->engine, route_address, worker, &link);
+                              : p2pkv_ucx_link_open(mover->engine, route, worker, &link);
     if (error == 0) {
         __atomic_store_n(&route->mover, mover, __ATOMIC_RELEASE);
         route->link = link, route->move = p2pkv_ucx_move;
@@ -227,6 +237,16 @@ int p2pkv_ucx_route_probe(p2pkv_ucx_mover *mover, uintptr_t route_address, const
     }
     route->status = error ? error : route->status;
     pthread_mutex_unlock(&mover->lock);
+    return error;
+}
+
+int p2pkv_ucx_route_open(p2pkv_ucx_mover *mover, uintptr_t route_address, const uint8_t *worker) {
+    p2pkv_route *route = (p2pkv_route *)route_address;
+    p2pkv_ucx_link *link;
+    int error = p2pkv_ucx_link_open(mover->engine, route, worker, &link);
+    /* The route sets no bounds, since a job checks each piece against the region that it names. */
+    if (error == 0)
+        *route = (p2pkv_route){.up = 1, .arena_bytes = UINT64_MAX, .mover = mover, .link = link};
     return error;
 }
 

@@ -1,1 +1,34 @@
-"""RDMA through UCX."""
+"""RDMA through UCX. ``p2pkv.ucx_transfer`` is its public entrance, and this is its map.
+
+A get or a put takes the process's *route* to a node, and hands it pieces of memory. Native code
+moves them, and returns when nothing accesses them any more. The node's processor takes no part.
+
+This folder::
+
+    routes           the routes of a process, and the thread that probes them; begin here
+    route_health     when a route is probed
+    remote_memory    which pieces a get or a put moves, and how a copy is proved whole
+    pinned_memory    the buffers, of the host or a GPU, that the adapters may reach
+    worker_rotation  which of a node's UCX workers serves a client
+    ucx_library      finding libucp, its options, and what it can do on this host
+    ucx_memory       a UCX context and its registered regions
+    ucx_handles      addresses and regions as they are sent to peers
+    ucx_errors       how a transfer fails
+
+``_native/rdma/``, where the files ``ucx*`` are the extension that ``_native/build_ucx.py`` builds::
+
+    rdma.c, pull.c   what the main library calls to move pieces, and to copy between nodes
+    ucx_move.c       moves all pieces, a few megabytes at a time
+    ucx_mover.c      polls one UCX worker for all moves, and opens and closes routes
+    ucx_jobs.c       runs moves on an event loop, for ``UcxEngine``
+    ucx_link.c       an endpoint, and the reads and writes that are posted to it
+    ucx_engine.c, ucx_memory.c, ucx_context.c, ucx_library.c
+                     a UCX worker, regions, a context, and libucp itself
+
+The users of RDMA need sessions, stores or tensors, and so lie in their own layers::
+
+    _native/client/remote.c, drivers/rdma_transfers.py   a client's gets and puts
+    tensors/direct_copies.py                             those of a GPU's memory
+    server/one_sided.py, server/quarantine.py            a node's memory, opened to clients
+    server/pulls.py, _native/server/pulls.c              copies between nodes
+"""

@@ -89,7 +89,8 @@ def cancel(limits: Any) -> None:
     limits.cancelled = 1
 
 
-def _reason(status: int) -> str:
+def reason_of(status: int) -> str:
+    """Returns the status of a failed transfer or route in words."""
     return _REASONS.get(status) or ucx_library.say(status)
 
 
@@ -128,7 +129,9 @@ class Route:
         """Works like ``move``, with one of the verbs of ``rdma_api.h``."""
         if status := move_all(verb, {self: pieces}, limits)[self]:
             why = self.health.why if status == lib.P2PKV_RDMA_DOWN else ""
-            raise MoveFailed(self.name, f"RDMA: {why or _reason(status)}", status not in _REFUSALS)
+            raise MoveFailed(
+                self.name, f"RDMA: {why or reason_of(status)}", status not in _REFUSALS
+            )
 
     def wait(self, limits: Any) -> None:
         """Waits until the route is up, but no longer than ``limits`` allow."""
@@ -336,7 +339,7 @@ class Rdma:
                 self._report(route, health.unanswered(monotonic()))
                 return
         if health.has_link:
-            self._report(route, health.failed(_reason(route.native.status), monotonic()))
+            self._report(route, health.failed(reason_of(route.native.status), monotonic()))
         if route.references and health.is_due(monotonic()):
             self._probe(route)
 

@@ -38,7 +38,7 @@ import msgspec
 from p2pkv.errors import P2PKVError
 from p2pkv.transport.paths import Ability
 
-ABI: Final = 4
+ABI: Final = 5
 SONAME: Final = "libucp.so.0"
 INFINIBAND: Final = Path("/sys/class/infiniband")
 ONE_SIDED: Final = ("rc", "dc", "srd", "ugni_rdma")
