@@ -1,4 +1,4 @@
-/* Copies values directly from the memory of another node, mapped or by RDMA. */
+/* Copies values directly from another node's memory, through shared memory or by RDMA. */
 #include "index.h"
 #include "rdma.h"
 

@@ -1,11 +1,12 @@
-/* See rdma_api.h. */
+/* Cuts values into pieces for RDMA, and passes transfers to the extension for UCX. */
 #include "rdma.h"
 
 static void *mover_of(const p2pkv_rdma_transfer *transfer) {
     return __atomic_load_n(&transfer->route->mover, __ATOMIC_ACQUIRE);
 }
 
-/* Usually one mover has all routes. Spare routes have their own, and wait for their turn. */
+/* Passes consecutive transfers that share a UCX worker to it in one call. Usually that is all of
+ * them, but a spare route has another UCX worker, and so gets a call of its own. */
 void p2pkv_rdma_move(p2pkv_rdma_transfer *transfers, size_t count, int verb,
                      const p2pkv_rdma_limits *limits) {
     for (size_t i = 0; i < count; i++) {

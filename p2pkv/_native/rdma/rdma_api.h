@@ -9,17 +9,18 @@
 
 #define P2PKV_EXPORT __attribute__((visibility("default")))
 
-/* Headers are read like values, but do not count in a route's bytes. */
+/* These verbs say what a move does. The headers of values are read like the values, but do not
+ * count in a route's metrics. */
 enum { P2PKV_RDMA_WRITE = 0, P2PKV_RDMA_READ = 1, P2PKV_RDMA_READ_HEADERS = 2 };
 
-/* One contiguous part of a transfer. */
+/* A piece is one contiguous range of bytes that a transfer reads or writes. */
 typedef struct {
-    uint64_t local;  /* The address in this process. */
-    uint64_t remote; /* The offset in the node's arena. */
+    uint64_t local;  /* The piece has this address in this process. */
+    uint64_t remote; /* The piece has this offset in the node's arena. */
     uint64_t length; /* A piece without bytes is skipped. */
 } p2pkv_rdma_piece;
 
-/* The limits of one move. Times are those of clock.h. */
+/* These limits say when a move by RDMA is given up. Times are those of clock.h. */
 typedef struct {
     int64_t deadline_ns;
     /* A route goes down if none of its transfers has made progress for this long. */
@@ -36,10 +37,11 @@ struct p2pkv_rdma_transfer;
 /* A route leads from this process to the arena of one node. Python owns it, and all threads and
  * clients of the process share it. */
 typedef struct p2pkv_route {
-    int32_t up;     /* A probe has succeeded, and nothing has failed since. It is atomic. */
+    /* This atomic flag is set from a successful probe of the route until its next failure. */
+    int32_t up;
     int32_t status; /* This says why the route last went down. */
     uint64_t arena_bytes;
-    /* These count the bytes that went straight to or from their memory, and through a slot. */
+    /* These count the bytes that the route moved without a copy, and through a staging slot. */
     uint64_t direct_bytes, copied_bytes;
     /* While the route is down, transfers take this one, which uses a single adapter. Python sets it
      * to NULL only when nobody uses the route. */
@@ -50,22 +52,24 @@ typedef struct p2pkv_route {
                  const p2pkv_rdma_limits *limits);
 } p2pkv_route;
 
-/* The pieces that travel over one route. */
+/* A transfer consists of the pieces of a move that travel to or from one node. */
 typedef struct p2pkv_rdma_transfer {
     p2pkv_route *route;
     const p2pkv_rdma_piece *pieces;
     size_t count;
-    int status; /* This is 0 if all bytes have arrived, else one of the codes below, or of UCX. */
+    /* The status is 0 if all bytes have arrived, else a P2PKV_RDMA_* code or a status of UCX. */
+    int status;
 } p2pkv_rdma_transfer;
 
 enum {
     P2PKV_RDMA_DOWN = 100,     /* The route was down, and nothing was posted. */
-    P2PKV_RDMA_SILENT,         /* Nothing moved for `silence_ns`. */
+    P2PKV_RDMA_SILENT,         /* The transfer made no progress for `silence_ns`. */
     P2PKV_RDMA_LATE,           /* The deadline passed, or the move was cancelled. */
-    P2PKV_RDMA_NOT_REGISTERED, /* See `direct_only`. Nothing was posted. */
+    /* A piece is not in registered memory, and may not be copied. Nothing was posted. */
+    P2PKV_RDMA_NOT_REGISTERED,
     P2PKV_RDMA_OUTSIDE,        /* A piece is not within the arena. Nothing was posted. */
     P2PKV_RDMA_NO_MEMORY,
-    P2PKV_RDMA_SHARED_FAILURE /* The route went down for another transfer. */
+    P2PKV_RDMA_SHARED_FAILURE /* The route went down because another transfer failed. */
 };
 
 /* A client gives a route up when nothing has moved for this long. */

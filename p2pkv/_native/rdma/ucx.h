@@ -52,8 +52,8 @@ struct p2pkv_ucx_library {
 #undef F
 };
 
-/* The oldest API version that has everything used here. A library refuses a request for a version
- * later than its own. */
+/* This is the oldest version of UCX's API that has everything used here. A library refuses a
+ * request for a version later than its own. */
 enum { P2PKV_UCX_API_MAJOR = 1, P2PKV_UCX_API_MINOR = 12 };
 
 /* -- Rings, which are circular doubly linked lists with a sentinel as their head */
@@ -104,9 +104,9 @@ struct p2pkv_ucx_context {
 
 struct p2pkv_ucx_region {
     p2pkv_ucx_context *context;
-    int withdrawn; /* The region has left the table. */
+    int withdrawn; /* The region has left the context's table, so no new batch can use it. */
     uint64_t address, length, chunk;
-    uint64_t pieces; /* The number of pieces in flight that use the region. It is atomic. */
+    uint64_t pieces; /* This atomic counter says how many pieces in flight use the region. */
     int memory_type;
     size_t chunks;
     ucp_mem_h memh[];
@@ -114,7 +114,7 @@ struct p2pkv_ucx_region {
 
 struct remote {
     uint64_t address, length, chunk;
-    uint64_t pieces; /* The number of pieces in flight that use this remote region. */
+    uint64_t pieces; /* This many pieces in flight use the peer's region. */
     size_t chunks;
     ucp_rkey_h rkey[];
 };
@@ -134,7 +134,7 @@ struct p2pkv_ucx_engine {
 /* A tally collects the outcomes of a group of batches. */
 struct tally {
     size_t waiting; /* This many batches are in flight. */
-    int status;     /* This is the first failure among them. */
+    int status;     /* This is the status of the first batch that failed, or 0. */
 };
 
 struct p2pkv_ucx_link {
@@ -144,11 +144,12 @@ struct p2pkv_ucx_link {
     ucp_ep_h ep;
     uint64_t batches;
     uint64_t requests;    /* The batches in flight have posted this many requests. */
-    uint64_t completions; /* This counts the requests that have succeeded. */
+    uint64_t completions; /* This many UCX requests have succeeded on the link. */
     struct tally probe;   /* The read that probes the route reports to this tally. */
     int lost;             /* UCX has reported the link's failure with this status, if not 0. */
     int closing, closed;
-    struct remote **remotes; /* The key is the index. An entry is NULL if none is attached. */
+    /* The peer's regions are indexed by their keys. An unused key has NULL. */
+    struct remote **remotes;
     size_t remote_count;
 };
 
@@ -156,15 +157,15 @@ struct batch {
     struct ring ring; /* The batch is in the engine's `active`, and later in its `done`. */
     p2pkv_ucx_link *link;
     struct tally *tally;
-    /* The number of requests in flight, plus one while the batch is being posted. */
+    /* This counts the batch's UCX requests in flight, plus one while it is being posted. */
     size_t waiting;
-    size_t requests; /* The batch has posted this many. */
+    size_t requests; /* The batch has posted this many UCX requests. */
     ucs_status_t status;
     size_t count;
     struct place {
         p2pkv_ucx_region *region;
         struct remote *remote;
-    } place[]; /* Each piece has one entry. */
+    } place[]; /* Each piece has an entry, which names its local and its remote region. */
 };
 
 static inline uint64_t least(uint64_t a, uint64_t b) {
@@ -191,7 +192,8 @@ int p2pkv_ucx_link_open(p2pkv_ucx_engine *engine, p2pkv_route *route, const uint
 /* Closes the link and aborts its batches. The link is freed when UCX is done with it. */
 void p2pkv_ucx_link_close(p2pkv_ucx_link *link);
 void p2pkv_ucx_link_drop_remotes(p2pkv_ucx_link *link);
-/* Ends one of the link's `batches`. A closed link is gone after the last. */
+/* Notes that a batch or a move no longer uses the link. A closed link can be freed after the last
+ * of them. */
 void p2pkv_ucx_link_release(p2pkv_ucx_link *link);
 
 /* Checks the pieces, and allocates a batch that keeps their regions from being closed. If a piece
@@ -219,22 +221,25 @@ struct p2pkv_ucx_mover {
     int on_loop;     /* An event loop polls this mover, and runs its moves as jobs. */
     struct ring jobs, ended_jobs;
     uint64_t probes_ended;
-    /* This memory has the slots, and behind them the target of all probes. */
+    /* This registered memory holds the staging slots, and behind them the buffer into which all
+     * probes read. */
     char *memory;
     p2pkv_ucx_region *region;
-    uint32_t taken_slots; /* It has a bit for each slot. */
+    uint32_t taken_slots; /* This mask has a bit set for each staging slot in use. */
 };
 
 /* The functions from here to p2pkv_ucx_move_end need the mover's lock, if threads share it. */
 
-/* Polls the engine, and reports what has ended to tallies and routes. Returns 0 if nothing
- * happened. */
+/* Polls the UCX worker, reports finished batches to their tallies, and takes the routes of failed
+ * links down. Returns 0 if nothing happened. */
 int p2pkv_ucx_mover_progress(p2pkv_ucx_mover *mover);
-/* Sleeps without the lock until something may have happened, and for a few milliseconds at most. */
+/* Releases the mover's lock, and sleeps until UCX has an event or a few milliseconds have
+ * passed. */
 void p2pkv_ucx_mover_sleep(p2pkv_ucx_mover *mover);
 /* Closes a link, which ends its batches, and takes its route down. */
 void p2pkv_ucx_mover_drop(p2pkv_ucx_link *link, int status);
-/* Ends all access to memory without UCX's help, and the use of the mover with it. */
+/* Stops batches that UCX does not end, by unregistering their memory. All routes go down, and the
+ * mover cannot be used again. */
 void p2pkv_ucx_mover_freeze(p2pkv_ucx_mover *mover);
 
 /* Allocates a move for the transfers, or returns NULL. `keys` has the number of each transfer's

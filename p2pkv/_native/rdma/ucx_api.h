@@ -34,8 +34,8 @@ enum {
     P2PKV_UCX_FOR_SOURCE = 2, /* Only this process's writes use the region, and only read it. */
 
     P2PKV_UCX_ROUTE_CLOSED = 0, /* The route has no link. */
-    P2PKV_UCX_ROUTE_PROBED = 1, /* Its probe is under way. */
-    P2PKV_UCX_ROUTE_PROVEN = 2, /* Its probe has succeeded. */
+    P2PKV_UCX_ROUTE_PROBED = 1, /* The read that tests the route is under way. */
+    P2PKV_UCX_ROUTE_PROVEN = 2, /* The read that tests the route has succeeded. */
     P2PKV_UCX_ROUTE_FROZEN = 3  /* The route's mover cannot be used any more. */
 };
 
@@ -46,12 +46,12 @@ typedef struct p2pkv_ucx_mover p2pkv_ucx_mover;
 typedef struct p2pkv_ucx_region p2pkv_ucx_region;
 typedef struct p2pkv_ucx_link p2pkv_ucx_link;
 
-/* One part of a batch. */
+/* A piece is one contiguous range of bytes that a batch reads or writes. */
 typedef struct {
-    uint64_t local;  /* The address in this process. */
-    uint64_t key;    /* The remote region's number on this link. See p2pkv_ucx_link_attach. */
-    uint64_t remote; /* The address in the peer's process. */
-    uint64_t length; /* The length in bytes. */
+    uint64_t local;  /* The piece has this address in this process. */
+    uint64_t key;    /* The piece lies in the peer's region that was attached under this number. */
+    uint64_t remote; /* The piece has this address in the peer's process. */
+    uint64_t length; /* The piece has this many bytes. */
 } p2pkv_ucx_piece;
 
 typedef struct {
@@ -125,7 +125,8 @@ int p2pkv_ucx_link_transports(p2pkv_ucx_link *link, char *out, size_t size);
  * `drain_ns`. */
 p2pkv_ucx_mover *p2pkv_ucx_mover_open(p2pkv_ucx_context *context, int64_t drain_ns, char *why,
                                       size_t why_size);
-/* Frees a mover whose routes are all closed, unless it is frozen. Returns 1 if it is. */
+/* Frees a mover whose routes are all closed, and returns 0. A frozen mover cannot be freed, and 1
+ * is returned. */
 int p2pkv_ucx_mover_close(p2pkv_ucx_mover *mover);
 /* Lets UCX work, and returns when a probe has ended, or after `wait_ns`. */
 void p2pkv_ucx_mover_poll(p2pkv_ucx_mover *mover, int64_t wait_ns);
@@ -135,7 +136,8 @@ void p2pkv_ucx_mover_poll(p2pkv_ucx_mover *mover, int64_t wait_ns);
 int p2pkv_ucx_route_probe(p2pkv_ucx_mover *mover, uintptr_t route, const uint8_t *worker,
                           uint64_t address, uint64_t length, uint64_t chunk, const uint8_t *packed,
                           const uint64_t *ends, uint64_t chunks);
-/* Returns one of P2PKV_UCX_ROUTE_*. With `raise`, a proven route comes up. */
+/* Returns the route's state as one of P2PKV_UCX_ROUTE_*. If `raise` is set and the probe has
+ * succeeded, it also opens the route to transfers. */
 int p2pkv_ucx_route_state(p2pkv_ucx_mover *mover, uintptr_t route, int raise);
 /* Closes the route's link. Returns P2PKV_UCX_IN_USE instead while its probe is under way, because
  * UCX 1.13 aborts the process if an endpoint is closed before it is connected. */

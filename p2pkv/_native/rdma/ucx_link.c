@@ -40,7 +40,8 @@ void p2pkv_ucx_link_release(p2pkv_ucx_link *link) {
     link_settle(link);
 }
 
-/* UCX calls this inside ucp_worker_progress, where an endpoint must not be closed. */
+/* Notes that a link has failed, but leaves it open: UCX calls this inside ucp_worker_progress,
+ * where an endpoint must not be closed. */
 static void on_link_error(void *arg, ucp_ep_h ep, ucs_status_t status) {
     p2pkv_ucx_link *link = arg;
     (void)ep;
@@ -163,7 +164,8 @@ void p2pkv_ucx_link_close(p2pkv_ucx_link *link) {
     ucp_request_param_t param = {
         .op_attr_mask =
             UCP_OP_ATTR_FIELD_FLAGS | UCP_OP_ATTR_FIELD_CALLBACK | UCP_OP_ATTR_FIELD_USER_DATA,
-        .flags = UCP_EP_CLOSE_FLAG_FORCE, /* Otherwise UCX would wait for a dead peer. */
+        /* Without force, closing an endpoint would wait for a dead peer. */
+        .flags = UCP_EP_CLOSE_FLAG_FORCE,
         .cb.send = on_link_closed,
         .user_data = link,
     };

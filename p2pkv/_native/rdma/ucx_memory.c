@@ -106,8 +106,8 @@ static ucs_status_t region_map_chunks(p2pkv_ucx_region *region, size_t chunks, i
     return UCS_OK;
 }
 
-/* Notes the type that UCX has detected. UCX would copy memory that it takes for the host's with the
- * processor, which crashes if that is a GPU's. */
+/* Notes the type of memory that UCX has detected for a GPU's region, and fails if that is host
+ * memory. UCX would copy such memory with the processor, and crash. */
 static int detect_device(p2pkv_ucx_region *region) {
     ucp_mem_attr_t attr = {.field_mask = UCP_MEM_ATTR_FIELD_MEM_TYPE};
     ucs_status_t status = region->context->ucx->ucp_mem_query(region->memh[0], &attr);

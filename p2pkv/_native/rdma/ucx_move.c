@@ -17,42 +17,46 @@
 
 enum {
     BATCH_BYTES = 2 << 20,
-    BATCH_RUNS = 32,    /* A batch has at most this many separate runs of bytes. */
-    BATCH_PIECES = 256, /* A slot joins at most this many pieces into those runs. */
+    BATCH_RUNS = 32,    /* A batch covers at most this many separate ranges of memory. */
+    BATCH_PIECES = 256, /* A staging slot takes at most this many of the caller's pieces. */
     BATCHES = 4,        /* A transfer has at most this many direct batches in flight. */
-    /* A link takes a further batch only below this many requests. With that batch they are still
-     * fewer than the 256 of a send queue, and UCX cannot stop a queue pair whose queue is full. */
+    /* A link takes a further batch only while fewer UCX requests than this are in flight. With that
+     * batch they are still fewer than the 256 of a send queue, which matters because UCX cannot
+     * stop a queue pair whose queue is full. */
     LINK_REQUESTS = 160,
     /* A move polls for this long before it sleeps, which spares the wake-up of an idle core. */
     SPIN_NS = 50000,
-    GRACE_NS = 50000000 /* Requests in flight may end for this long after the deadline. */
+    /* After a move's deadline, its requests get this long to end before their link is closed. */
+    GRACE_NS = 50000000
 };
 
-/* A position among the direct pieces of a transfer, or among the others. */
+/* A cursor marks the next byte to post, among either the direct or the staged pieces of a
+ * transfer. */
 struct cursor {
     size_t index;
     uint64_t offset;
 };
 
-/* The state of one transfer. */
+/* A leg holds the progress of one transfer of a move. */
 struct leg {
     p2pkv_rdma_transfer *transfer;
-    p2pkv_ucx_link *link; /* This is NULL if the transfer has not begun. */
+    p2pkv_ucx_link *link; /* The link is NULL if the transfer was refused. */
     uint64_t key;         /* The pieces lie in the link's remote region with this number. */
     const uint8_t *is_direct;
     struct cursor direct, staged;
-    struct tally tally; /* This counts the direct batches. */
+    struct tally tally; /* The batches that need no staging slot report to this tally. */
     size_t slots;
-    uint64_t completions; /* The link had so many at `moved_ns`. */
+    uint64_t completions; /* The link had completed this many requests at the time `moved_ns`. */
     int64_t moved_ns, closed_ns;
 };
 
 struct slot {
-    struct leg *leg; /* This is NULL if the slot is not in use. */
+    struct leg *leg; /* The slot stages pieces for this transfer, and is unused if it is NULL. */
     int number;
     struct tally tally;
     size_t count;
-    p2pkv_ucx_piece pieces[BATCH_PIECES]; /* These name the caller's memory. */
+    /* These pieces have the addresses of the caller's memory, not those in the slot. */
+    p2pkv_ucx_piece pieces[BATCH_PIECES];
 };
 
 struct move {
@@ -106,7 +110,8 @@ static void begin(struct move *move, struct leg *leg, uint8_t *is_direct) {
         return;
     leg->is_direct = is_direct;
     leg->link = route->link;
-    leg->link->batches++; /* This keeps the link from being freed. */
+    /* The move counts as a batch, so that the link is not freed before the move ends. */
+    leg->link->batches++;
 }
 
 struct move *p2pkv_ucx_move_begin(p2pkv_ucx_mover *mover, p2pkv_rdma_transfer *transfers,
@@ -133,7 +138,8 @@ struct move *p2pkv_ucx_move_begin(p2pkv_ucx_mover *mover, p2pkv_rdma_transfer *t
 
 /* -- Posting */
 
-/* Moves the cursor to the next byte of its kind. Returns 0 if there is none. */
+/* Advances the cursor to the next direct byte that is not yet posted, or to the next staged one if
+ * `direct` is 0. Returns 0 if there is none. */
 static int has_more(const struct leg *leg, struct cursor *at, int direct) {
     const p2pkv_rdma_transfer *transfer = leg->transfer;
     while (at->index < transfer->count && (leg->is_direct[at->index] != direct ||
@@ -142,7 +148,8 @@ static int has_more(const struct leg *leg, struct cursor *at, int direct) {
     return at->index < transfer->count;
 }
 
-/* Appends a piece, or joins it to the last if both its ends follow on. Returns the new count. */
+/* Appends a piece to a list, or extends the last piece if the two are adjacent both locally and
+ * remotely. Returns the new length of the list. */
 static size_t append(p2pkv_ucx_piece *pieces, size_t count, p2pkv_ucx_piece piece) {
     p2pkv_ucx_piece *last = count ? &pieces[count - 1] : NULL;
     if (last && last->local + last->length == piece.local &&
@@ -154,7 +161,8 @@ static size_t append(p2pkv_ucx_piece *pieces, size_t count, p2pkv_ucx_piece piec
     return count + 1;
 }
 
-/* Takes the next pieces of one kind, up to `bytes`. Returns their number. */
+/* Fills `pieces` with up to `bytes` of the transfer's next direct or staged pieces, and returns
+ * their number. */
 static size_t take(struct move *move, struct leg *leg, int direct, uint64_t bytes,
                    p2pkv_ucx_piece *pieces) {
     struct cursor *at = direct ? &leg->direct : &leg->staged;
@@ -210,7 +218,8 @@ static char *memory_of(const struct move *move, const struct slot *slot) {
     return move->mover->memory + (size_t)slot->number * SLOT_BYTES;
 }
 
-/* Copies between a slot and the caller's memory, without the lock. */
+/* Copies between a staging slot and the caller's memory, and releases the mover's lock
+ * meanwhile. */
 static void copy(struct move *move, const struct slot *slot) {
     char *at = memory_of(move, slot);
     pthread_mutex_unlock(&move->mover->lock);
@@ -237,8 +246,8 @@ static void post_slot(struct move *move, struct slot *slot) {
     post(move, slot->leg, &slot->tally, joined, count);
 }
 
-/* Returns a transfer that has pieces for a slot, and prefers one without a slot, so that a silent
- * node holds up no other. */
+/* Returns a transfer that needs a staging slot, or NULL. It prefers the one with the fewest slots,
+ * so that a silent node holds up no other. */
 static struct leg *next_for_a_slot(struct move *move) {
     struct leg *found = NULL;
     for (struct leg *leg = move->legs; leg < move->legs + move->count; leg++)

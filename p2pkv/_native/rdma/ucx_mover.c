@@ -1,5 +1,5 @@
 /*
- * A mover shares one engine among all threads of a process, since each worker of UCX pins many
+ * A mover shares one engine among all threads of a process, since each UCX worker pins many
  * megabytes, and each endpoint takes a queue pair on both hosts. It has no thread of its own:
  * whoever waits polls for all. This file opens movers and keeps the links of their routes.
  */
@@ -167,8 +167,8 @@ int p2pkv_ucx_mover_progress(p2pkv_ucx_mover *mover) {
     return polls || ended;
 }
 
-/* Only one thread arms the descriptor, because arming takes away the events that would wake
- * another. */
+/* Only one thread arms the UCX worker's descriptor, because arming takes away the events that would
+ * wake another. */
 void p2pkv_ucx_mover_sleep(p2pkv_ucx_mover *mover) {
     p2pkv_ucx_engine *engine = mover->engine;
     if (mover->has_sleeper || mover->frozen) {
@@ -189,7 +189,8 @@ void p2pkv_ucx_mover_sleep(p2pkv_ucx_mover *mover) {
         poll(&ready, 1, SLEEP_MS);
     pthread_mutex_lock(&mover->lock);
     mover->has_sleeper = 0;
-    pthread_cond_signal(&mover->moved); /* Another waiter may have to take this thread's place. */
+    /* Another waiting thread may now have to sleep on the UCX worker's descriptor. */
+    pthread_cond_signal(&mover->moved);
 }
 
 void p2pkv_ucx_mover_poll(p2pkv_ucx_mover *mover, int64_t wait_ns) {
@@ -205,7 +206,8 @@ void p2pkv_ucx_mover_poll(p2pkv_ucx_mover *mover, int64_t wait_ns) {
 
 /* -- Routes */
 
-/* The probe is long enough to take packets of the largest size, and all rails. */
+/* Posts the read that tests a route. It is long enough to need packets of the largest size, and to
+ * be spread over all adapters. */
 static int post_probe(p2pkv_ucx_mover *mover, p2pkv_ucx_link *link) {
     const struct remote *arena = link->remotes[0];
     const p2pkv_ucx_piece piece = {(uintptr_t)mover->memory + SLOTS * SLOT_BYTES, 0, arena->address,
@@ -229,7 +231,8 @@ int p2pkv_ucx_route_probe(p2pkv_ucx_mover *mover, uintptr_t route_address, const
         error = p2pkv_ucx_link_attach(link, 0, address, length, chunk, packed, ends, chunks);
         error = error ? error : post_probe(mover, link);
         link->probe.status = error;
-        /* Before UCX 1.14 such a link has to stay, like one whose probe gets no answer. */
+        /* Before UCX 1.14, a link whose probe could not be posted stays open, because closing an
+         * endpoint that is not yet connected aborts the process. */
         unsigned version[3];
         p2pkv_ucx_library_version(mover->engine->ucx, version);
         if (error && version[1] >= 14)
