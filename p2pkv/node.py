@@ -420,7 +420,7 @@ class Node:
             self._used_values.handlers,
             self._pulls.handlers,
             replica_requests.handlers(self._learning, self._anti_entropy),
-            OneSided(self._fabric, self._sessions).handlers,
+            OneSided(self._fabric).handlers,
         ):
             self._handlers.answer_also(handlers)
 

@@ -86,7 +86,7 @@ RULES: Final[dict[int, Rule]] = {
     Kind.ROUTES: Rule(Who.READERS),
     Kind.CANCEL: Rule(Who.READERS),
     # Reads. A token is valid only in its own session.
-    Kind.GET: Rule(Who.READERS, _keys, lambda body: body.locate or body.hold),
+    Kind.GET: Rule(Who.READERS, _keys, lambda body: body.locate and not body.hold),
     Kind.EXISTS: Rule(Who.READERS, _keys),
     Kind.MATCH: Rule(Who.READERS, _keys),
     Kind.OPEN: Rule(Who.READERS, _keys, lambda body: body.view),

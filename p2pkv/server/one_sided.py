@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
-from p2pkv.clock import MILLISECOND_NS, monotonic
+from p2pkv.clock import monotonic
 from p2pkv.config import MiB
 from p2pkv.errors import ConfigError, Conflict, OutOfMemory, P2PKVError, ProtocolError
 from p2pkv.host.free_memory import headroom
@@ -20,7 +20,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.server.answers import Frames, Handler
-from p2pkv.server.sessions import Session, Sessions
+from p2pkv.server.sessions import Session
 from p2pkv.store.arena import Arena
 from p2pkv.transport.paths import Ability
 from p2pkv.transport.rdma import ucx_library
@@ -105,7 +105,7 @@ class Fabric:
         """The number of UCX workers that serve clients."""
         return 1 + len(self._workers.retired)
 
-    def attach(self, session: Session, body: wire.Attach, hold_ms: int) -> wire.Attached:
+    def attach(self, session: Session, body: wire.Attach) -> wire.Attached:
         """Attaches a session, or attaches it again. Raises ProtocolError."""
         process = unpack_address(body.address)
         engine = self._workers.attach(session.id, process, session.member is not None)
@@ -113,7 +113,7 @@ class Fabric:
         self._rotate_soon()
         region = self._region
         return wire.Attached(
-            engine.address, region.handle, region.length, hold_ms, engine.pull_works
+            engine.address, region.handle, region.length, hold_ms=1, pull=engine.pull_works
         )
 
     def forget(self, session: Session) -> None:
@@ -186,9 +186,8 @@ class Fabric:
 class OneSided:
     """Answers the requests for one-sided access. ``fabric`` is None if the node has no UCX."""
 
-    def __init__(self, fabric: Fabric | None, sessions: Sessions) -> None:
+    def __init__(self, fabric: Fabric | None) -> None:
         self._fabric = fabric
-        self._sessions = sessions
 
     @property
     def handlers(self) -> Mapping[Kind, Handler]:
@@ -199,8 +198,7 @@ class OneSided:
         if self._fabric is None or session.shared is not None:
             where = "this node has no UCX" if self._fabric is None else "on control connections"
             raise ProtocolError(f"ATTACH: {where}")
-        hold_ms = max(1, self._sessions.hold_ns // MILLISECOND_NS)
-        attached = self._fabric.attach(session, body, hold_ms)
+        attached = self._fabric.attach(session, body)
         session.attach()
         return Kind.ATTACHED, attached, ()
 

@@ -6,8 +6,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-import msgspec
-
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Response
@@ -60,10 +58,6 @@ class ReadHandlers:
             return kind, values, (held,) if held else ()
         with self._releasing(held):
             offsets = values.offsets or [0] * len(held)
-            if body.hold and values.offsets:
-                located = [item for item, at in zip(held, offsets, strict=True) if item and at]
-                token = self._sessions.hold(session, located, now)
-                values = msgspec.structs.replace(values, token=token)
             rows = zip(held, body.starts or [0] * len(held), values.sizes, offsets, strict=True)
             sent = [Span(item, start, size) for item, start, size, at in rows if item and not at]
             return kind, values, self._payload(session, sent)

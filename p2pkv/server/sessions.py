@@ -38,8 +38,6 @@ OWNER_BYTES = 9
 
 ALLOCS_MAX = 65536
 TOKENS_MAX = 4096
-HELD_MAX = 65536
-"""The most objects that the tokens of one session may reference."""
 GAPS_MAX = 1024
 """The most separate pieces of one allocation that may be written with gaps between them."""
 TOKEN_BYTES = 16
@@ -120,24 +118,15 @@ class Allocation:
 
 
 class Token:
-    """References that keep objects in place: one read in pieces, or those of a located answer.
+    """A reference that keeps an object in place while a client reads it in pieces."""
 
-    A client that reads located values by itself does not renew their token. It relies on
-    ``Sessions.hold_ns`` instead.
-    """
+    __slots__ = ("connection", "deadline", "item")
 
-    __slots__ = ("connection", "deadline", "items")
-
-    def __init__(self, items: Sequence[Object], deadline: int) -> None:
-        self.items = items
-        self.connection: object = None
-        """The connection with which the token ends, or None if it is from ``hold``."""
+    def __init__(self, item: Object, connection: object, deadline: int) -> None:
+        self.item = item
+        self.connection = connection
+        """The token ends when this connection is closed."""
         self.deadline = deadline
-
-    @property
-    def item(self) -> Object:
-        """The object of a token that has only one."""
-        return self.items[0]
 
 
 class Session:
@@ -165,8 +154,6 @@ class Session:
         """The shared objects of the data connection that the present request came by, or None."""
         self.allocations: dict[int, Allocation] = {}
         self.tokens: dict[int, Token] = {}
-        self.held = 0
-        """The number of objects that the tokens reference."""
         self._under_way: dict[int, Deferred] = {}
         self._repeats: dict[int, Deferred] = {}
         self._table = table
@@ -442,53 +429,31 @@ class Sessions:
         self.holdings.check(session.tenant, [item.size for item in items])
         ids = []
         for item in items:
-            ids.append(id := self._hold(session, (item,), now))
-            session.tokens[id].connection = session.connection
+            ids.append(id := self._hold(session, item, now))
             if session.tenant is not None:
                 release = partial(self.release, session, (id,))
                 self.holdings.add(session.tenant, id, (item.size,), now, release)
         return ids
 
-    def hold(self, session: Session, items: Sequence[Object], now: int) -> int:
-        """Returns one token for objects that the caller has references to.
-
-        Raises ProtocolError if the session has too many tokens or objects, and HoldsTooMuch.
-        """
-        sizes = [item.size for item in items]
-        self.holdings.check(session.tenant, sizes)
-        id = self._hold(session, items, now)
-        # The client relies on ``hold_ns``, so this token cannot be ended early.
-        self.holdings.add(session.tenant, id, sizes, now)
-        return id
-
-    def _hold(self, session: Session, items: Sequence[Object], now: int) -> int:
-        if len(session.tokens) >= TOKENS_MAX or session.held + len(items) > HELD_MAX:
-            raise ProtocolError(f"{TOKENS_MAX} tokens, or {HELD_MAX} objects, in one session")
-        self._store.acquire_batch(items)
-        session.held += len(items)
+    def _hold(self, session: Session, item: Object, now: int) -> int:
+        if len(session.tokens) >= TOKENS_MAX:
+            raise ProtocolError(f"{TOKENS_MAX} tokens in one session")
+        self._store.acquire_batch([item])
         self._next_id += 1
-        session.tokens[self._next_id] = Token(items, now + self._read_ns)
+        session.tokens[self._next_id] = Token(item, session.connection, now + self._read_ns)
         return self._next_id
-
-    @property
-    def hold_ns(self) -> int:
-        """The shortest time for which a token stays valid without being used."""
-        return min(self._read_ns, self._ttl)
 
     def touch_token(self, session: Session, id: int, now: int) -> Token | None:
         token = session.tokens.get(id)
         if token is not None:
             token.deadline = now + self._read_ns
-            if token.connection is not None:
-                token.connection = session.connection
+            token.connection = session.connection
         return token
 
     def release(self, session: Session, ids: Sequence[int]) -> list[Status]:
         self.holdings.remove(id for id in ids if id in session.tokens)
         tokens = [session.tokens.pop(id, None) for id in ids]
-        items = [item for t in tokens if t is not None for item in t.items]
-        session.held -= len(items)
-        self._store.release_batch(items)
+        self._store.release_batch([t.item for t in tokens if t is not None])
         return [Status.CONFLICT if t is None else Status.OK for t in tokens]
 
     # -- deadlines

@@ -123,5 +123,5 @@ def _transport(kind: int, body: Any, over: str, attached: bool = False) -> str:
     if kind == Kind.ALLOC and body and body.shared:
         return "ucx" if body.remote else "shm"
     if kind == Kind.GET and body and body.locate:
-        return "ucx" if attached or (body.hold and over != "shm") else "shm"
+        return "ucx" if attached else "shm"
     return "shm" if kind == Kind.FILLED or (kind == Kind.OPEN and body and body.view) else over

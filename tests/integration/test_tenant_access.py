@@ -235,7 +235,6 @@ def test_only_a_trusted_key_that_writes_reaches_the_memory(world, who):
         path = caller.connect()
         requests = [
             (Kind.GET, wire.Get([key], locate=True)),
-            (Kind.GET, wire.Get([key], locate=True, hold=True)),
             (Kind.OPEN, wire.Open([key], view=True)),
             (Kind.ALLOC, wire.Alloc([key], [1], wire.PLAIN, shared=True)),
             (Kind.COMMIT, wire.Commit([1], filled=True)),

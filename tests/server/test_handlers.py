@@ -1081,53 +1081,12 @@ def test_what_is_not_shared_counts_as_filled_only_by_its_bytes(host: Host) -> No
 # -- clients on other hosts
 
 
-def test_what_is_located_with_a_hold_stays_until_its_token_is_given_back(host: Host) -> None:
-    """Overwritten and deleted meanwhile, and although nothing else holds it."""
-    values = {b"a": bytes(LOCATE_MIN), b"s": b"small", b"b": bytes(LOCATE_MIN + 1)}
-    host.put(values)
-    get = wire.Get([*values, b"none"], False, True, hold=True)
-    body = answered(host.ask(Kind.GET, get), Kind.VALUES)
-    assert [bool(at) for at in body.offsets] == [True, False, True, False]
-    host.put({b"a": b"new"})
-    host.statuses(Kind.DELETE, wire.Delete([b"b"]))
-    assert host.store.stats().retiring == 2
-    assert host.statuses(Kind.RELEASE, wire.Release([body.token])) == []
-    assert host.store.stats().retiring == 0
-    assert host.session.held == 0
-
-
-def test_a_held_range_has_a_token_too(host: Host) -> None:
-    host.put({b"a": bytes(2 * LOCATE_MIN)})
-    get = wire.Get([b"a"], False, True, [10], [LOCATE_MIN], hold=True)
-    assert answered(host.ask(Kind.GET, get), Kind.VALUES).token
-    assert host.session.held == 1
-
-
-def test_a_hold_ends_with_its_time_and_with_its_session(host: Host) -> None:
+@pytest.mark.parametrize("hold", [False, True])
+def test_a_reader_that_relies_on_a_hold_is_told_no_place(host: Host, hold: bool) -> None:
     host.put({b"a": bytes(LOCATE_MIN)})
-    get = wire.Get([b"a"], False, True, hold=True)
-    for end in (
-        lambda: host.sessions.reap(host.now + host.sessions.hold_ns),
-        lambda: host.sessions.end(host.session),
-    ):
-        answered(host.ask(Kind.GET, get), Kind.VALUES)
-        host.statuses(Kind.DELETE, wire.Delete([b"a"]))
-        assert host.store.stats().retiring == 1
-        end()
-        assert host.store.stats().retiring == 0
-        host.put({b"a": bytes(LOCATE_MIN)})
-
-
-def test_a_session_holds_a_bounded_number_of_objects(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("p2pkv.server.sessions.HELD_MAX", 1)
-    host.put({b"a": bytes(LOCATE_MIN)})
-    get = wire.Get([b"a"], False, True, hold=True)
-    answered(host.ask(Kind.GET, get), Kind.VALUES)
-    error = answered(host.ask(Kind.GET, get), Kind.ERROR)  # a use for eviction it was all the same
-    assert "objects, in one session" in error.message
-    assert host.session.held == 1
+    body = answered(host.ask(Kind.GET, wire.Get([b"a"], locate=True, hold=hold)), Kind.VALUES)
+    assert any(body.offsets) != hold
+    assert not host.session.tokens
 
 
 def remote_alloc(host: Host, key: bytes, size: int) -> int:

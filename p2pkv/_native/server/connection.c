@@ -167,7 +167,7 @@ static bool log_write(Connection *c, struct p2pkv_session *session, uint64_t now
 
 static enum p2pkv_step run_read(Connection *c, const struct p2pkv_session *session, uint64_t now) {
     c->request.attached = session->attached;
-    if (c->request.hold || !p2pkv_may_read(c->service, &c->request, now) ||
+    if (!p2pkv_may_read(c->service, &c->request, now) ||
         !p2pkv_look_up(c->service, &c->request, now))
         return P2PKV_STEP_PASSED;
     uint8_t kind = p2pkv_answer_read(c->service, &c->request, &c->body, now);

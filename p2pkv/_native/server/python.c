@@ -106,7 +106,7 @@ BINDING(read) {
         p2pkv_look_up(service, &request, now);
         p2pkv_add_array(&out, 3);
         p2pkv_add_uint(&out, p2pkv_answer_read(service, &request, &out, now));
-        bool copied = request.bytes <= COPIED_MAX && !request.hold;
+        bool copied = request.bytes <= COPIED_MAX;
         (copied ? add_copied : add_held)(&out, service->store, &request);
         p2pkv_unlock(service->store);
     }

@@ -93,7 +93,9 @@ static void get(struct parser *p, struct p2pkv_request *request) {
     ranges(p);
     request->any_copy = flag(p);
     request->checksums = (uint8_t)number(p, UINT8_MAX);
-    request->hold = flag(p);
+    /* A node holds no value for a reader, so a GET with `hold` is sent the values instead. */
+    if (flag(p))
+        request->locate = false;
     request->within_ms = number(p, TTL_MS_MAX);
     skip_unknown_options(p);
 }
@@ -179,7 +181,7 @@ static bool may_send(const struct p2pkv_rights *rights, const struct p2pkv_reque
     case P2PKV_KIND_MATCH:
         return true;
     case P2PKV_KIND_GET:
-        return rights->shares_memory || !(request->locate || request->hold);
+        return rights->shares_memory || !request->locate;
     case P2PKV_KIND_PUT:
     case P2PKV_KIND_DELETE:
         return rights->writes;

@@ -30,7 +30,7 @@ struct p2pkv_request {
     uint8_t kind;
     uint64_t bytes; /* of the values that are put, or sent */
 
-    bool tell_once, locate, ranges, any_copy, hold, touch, prefetch; /* of reads */
+    bool tell_once, locate, ranges, any_copy, touch, prefetch; /* of reads */
     bool attached; /* The caller sets this after parsing, if the reader's session is attached. */
     uint64_t remote_bytes; /* These bytes were located for a reader on another host. */
     uint8_t checksums;
@@ -75,7 +75,7 @@ bool p2pkv_touches_hot_lease(const struct p2pkv_store *store, const struct p2pkv
 
 /* Returns whether the client reads the located values of this GET over the network. */
 static inline bool p2pkv_reads_remotely(const struct p2pkv_request *get) {
-    return get->locate && (get->attached || get->hold);
+    return get->locate && get->attached;
 }
 
 /* Returns whether each key is within its serving deadline, or may be read from this node's copy. */

@@ -49,7 +49,7 @@ class Get(Body, frozen=True, forbid_unknown_fields=False):
     checksums: Code = Checksums.NONE
     """A ``Checksums`` that selects the checksums in the answer. Ranges have no checksums."""
     hold: bool = False
-    """If True, located values stay in place until the answer's token is released or expires."""
+    """No client sets this. It cancels ``locate``, since a node holds no value for a reader."""
     within_ms: Ttl = 0
     """A value that the disk would deliver later than this is a miss at once. With 0, the node waits
     for the disk."""
@@ -79,8 +79,7 @@ class Values(Body, frozen=True):
     checksums: Sums = []
     """Holds the checksums that ``Get.checksums`` asked for."""
     token: int = 0
-    """With ``hold``, the token keeps the located values in place. It lists them in the order of
-    keys."""
+    """This field is unused. It keeps its place for the clients of version 0.3."""
 
 
 class Exists(Body, frozen=True, forbid_unknown_fields=False):

@@ -165,7 +165,7 @@ class Attached(Body, frozen=True):
     region: Annotated[bytes, Limit(max_length=UCX_REGION_BYTES_MAX)]
     arena_bytes: Size
     hold_ms: Annotated[int, Limit(ge=1, lt=1 << 53)]
-    """A token is valid for this long, counted from when its request was sent."""
+    """Clients ignore this field, but those of version 0.3 refuse a message without it."""
     pull: bool
     """True if the node's hardware answers one-sided reads."""
 
