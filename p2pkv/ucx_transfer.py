@@ -24,7 +24,7 @@ left in the peer's memory is undefined.
 ``pull_works`` is False ask the holder to ``write`` instead.
 
 Everything here belongs to the loop's thread; only ``register`` and ``UcxRegion.close`` may be
-called on others, and should be where gigabytes are pinned (``asyncio.to_thread``).
+called on others, and should be where gigabytes are registered (``asyncio.to_thread``).
 
 A restarted peer has a new address: close the old ``Peer`` and connect anew. Before a region is
 closed, its owner has to end what peers have under way into it.
@@ -92,8 +92,8 @@ class UcxConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     timeout_s: Positive = 10.0
     """The deadline of a batch that is given no other."""
     chunk_bytes: Annotated[int, Limit(ge=4096)] = CHUNK_BYTES
-    """Memory is registered in chunks of at most this size: one that cannot be pinned is named, and
-    no adapter has to take a whole arena as one region."""
+    """Memory is registered in chunks of at most this size: one that cannot be registered is named,
+    and no adapter has to take a whole arena as one region."""
     pieces_max: Annotated[int, Limit(ge=1, le=1 << 20)] = 16384
     """The most pieces in one batch."""
     batches_max: Annotated[int, Limit(ge=1, le=1 << 20)] = 1024
@@ -181,7 +181,7 @@ class UcxEngine:
         ``memory`` is a writable contiguous buffer, kept until the region is closed, or
         ``(address, length, device)`` of memory that the caller keeps; device is "host", "cuda",
         "rocm" or "" (UCX finds out). Regions do not overlap. Raises InvalidArgument, TooLarge,
-        Conflict (overlap), OutOfMemory (it cannot be pinned).
+        Conflict (overlap), OutOfMemory (it cannot be registered).
         """
         self._check_open()
         return self._context.regions.register(memory)
@@ -197,7 +197,7 @@ class UcxEngine:
         out, length = self._ffi.new("uint8_t[]", ADDRESS_BYTES_MAX), self._ffi.new("size_t *")
         error = self._lib.p2pkv_ucx_engine_address(self._ucx_worker, out, ADDRESS_BYTES_MAX, length)
         if error != 0:
-            raise UcxUnavailable(f"no worker address: {say(error)}")
+            raise UcxUnavailable(f"no UCX worker address: {say(error)}")
         return pack_address(bytes(self._ffi.buffer(out, length[0])))
 
     def connect(self, address: bytes, name: str) -> Peer:
@@ -357,8 +357,8 @@ class UcxEngine:
     async def close(self) -> None:
         """Fails the transfers under way with PeerLost, unregisters all memory and frees the engine.
 
-        It takes about ``drain_timeout_s`` at most, plus the time to unpin memory. A second call
-        does nothing.
+        It takes about ``drain_timeout_s`` at most, plus the time to unregister memory. A second
+        call does nothing.
         """
         if self._closing:
             return
@@ -374,7 +374,7 @@ class UcxEngine:
         await asyncio.shield(freed)
 
     def abort(self) -> None:
-        """Closes the engine at once. The loop stands still while memory is unpinned."""
+        """Closes the engine at once. The loop stands still while memory is unregistered."""
         if self._native is not None:
             self._close_links()
             native, self._native = self._native, None

@@ -75,7 +75,7 @@ class Shared:
         self.member = member
         self.rdma = RdmaUse.of(config.ucx if member is None else ucx, config.rdma_devices)
         if self.rdma is not None:
-            router.memory.rdma_register = self.rdma.rdma.pin
+            router.memory.rdma_register = self.rdma.rdma.register
         self.abandoned = Abandoned(router)
         self.id = new_client_id(NODE if member else self.key_file.session_mark or CLIENT)
         self.pid = os.getpid()

@@ -27,13 +27,13 @@ from p2pkv.transport.rdma import ucx_library
 from p2pkv.transport.rdma.routes import DRAIN_NS, Rdma, RdmaUse
 from p2pkv.transport.rdma.ucx_handles import unpack_address
 from p2pkv.transport.rdma.ucx_memory import UcxContext, UcxRegion
-from p2pkv.transport.rdma.worker_rotation import WorkerRotation
+from p2pkv.transport.rdma.worker_rotation import UcxWorkerRotation
 from p2pkv.ucx_transfer import UcxEngine, UcxUnavailable
 
 log = logging.getLogger("p2pkv.node")
 
 WORKER_BYTES: Final = 24 * MiB
-"""A UCX worker pins up to about this much for each RDMA device."""
+"""A UCX worker locks up to about this much for each RDMA device."""
 RETRY_S = 10.0
 """After a UCX worker could not be created, the next attempt waits this long."""
 
@@ -48,7 +48,7 @@ class Fabric:
         self._context = rdma.context()
         self._region = region
         self._clients: dict[bytes, UcxEngine] = {}
-        self._workers = WorkerRotation(engine)
+        self._workers = UcxWorkerRotation(engine)
         self._rotates = not _has_only_adapters(self._context)
         self._rotating: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
@@ -80,8 +80,8 @@ class Fabric:
     async def _open(cls, use: RdmaUse, arena: Arena) -> Fabric:
         context = await asyncio.to_thread(use.rdma.context)
         if context.has_rdma:
-            # Pinning takes missing pages whatever the cgroup allows, and the kernel then kills the
-            # node. The second worker is the one by which this node reads from others.
+            # Registering takes missing pages whatever the cgroup allows, and the kernel then kills
+            # the node. The second UCX worker is the one by which this node reads from others.
             _check_headroom(arena.size - arena.reserve.taken + 2 * _worker_bytes(context))
             await asyncio.to_thread(arena.reserve.take_all)
         elif not use.may_emulate:
@@ -122,7 +122,7 @@ class Fabric:
         self._workers.detach(session.id)
         self._rotate_soon()
 
-    # -- replacing workers
+    # -- replacing UCX workers
 
     def _rotate_soon(self) -> None:
         idle = self._rotating is None or self._rotating.done()
@@ -179,7 +179,7 @@ class Fabric:
                 await asyncio.to_thread(self._region.close)
                 return
             await asyncio.sleep(0.01)
-        log.error("UCX has not let go of this node's memory, which stays pinned until it does")
+        log.error("UCX has not let go of this node's memory, which stays page-locked until it does")
         self.rdma.unregister(self._region)
 
 
@@ -211,10 +211,10 @@ def _worker_bytes(context: UcxContext) -> int:
 
 
 def _check_headroom(size: int) -> None:
-    """Raises OutOfMemory unless this process may pin ``size`` more bytes."""
+    """Raises OutOfMemory unless this process may lock ``size`` more bytes."""
     if (left := headroom()) < size:
         raise OutOfMemory(
-            f"RDMA would pin {size} more bytes, but the host or a memory cgroup leaves {left:.0f}: "
+            f"RDMA would lock {size} more bytes, but the host or a cgroup leaves {left:.0f}: "
             "raise that limit, lower memory_limit_bytes, or name fewer rdma_devices"
         )
 

@@ -1,4 +1,4 @@
-"""A node's side of UCX: what it pins, its UCX workers, and its refusal of pushes.
+"""A node's side of UCX: what it registers, its UCX workers, and its refusal of pushes.
 
 Without a ``UCX_TLS`` in the environment, UCX runs over its TCP emulation.
 """
@@ -103,7 +103,7 @@ def test_a_push_is_refused_and_the_connection_goes_on(served: tuple[Cluster, Any
         assert client.ask(Kind.GET, wire.Get([b"k"]))[1] == VALUE
 
 
-# -- workers
+# -- UCX workers
 
 
 def test_a_worker_that_clients_have_left_is_replaced_and_serves_its_last_client(
@@ -138,18 +138,18 @@ def test_a_worker_that_clients_have_left_is_replaced_and_serves_its_last_client(
         wait_for(lambda: reads_by_ucx(kv), "a read through the new worker")
 
 
-# -- pinned memory
+# -- registered memory
 
 
 @pytest.fixture
-def pinning(monkeypatch: pytest.MonkeyPatch) -> None:
+def page_locking(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes nodes take the present transport for RDMA."""
     monkeypatch.setattr(ucx_library, "rdma_devices", lambda: ["any"])
     context = routes.rdma_of(ucx_library.options_for("auto")).context()
     monkeypatch.setattr(context, "has_rdma", True)
 
 
-@pytest.mark.usefixtures("pinning")
+@pytest.mark.usefixtures("page_locking")
 async def test_a_node_goes_without_rdma_if_it_may_not_have_all_its_memory(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -164,7 +164,7 @@ async def test_a_node_goes_without_rdma_if_it_may_not_have_all_its_memory(
         assert os.fstat(arena.fd).st_blocks * 512 < arena.size // 2
 
 
-@pytest.mark.usefixtures("pinning")
+@pytest.mark.usefixtures("page_locking")
 async def test_the_arena_has_its_pages_while_it_is_registered_and_is_unmapped_afterwards() -> None:
     with Arena.create(32 * MiB) as arena:
         for _ in range(2):  # A region that was left over would overlap the second one.

@@ -28,7 +28,7 @@ from p2pkv.drivers import direct
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.rdma import routes, ucx_library
-from p2pkv.transport.rdma.pinned_memory import MemoryPin
+from p2pkv.transport.rdma.registrations import UcxRegistration
 from p2pkv.transport.rdma.remote_memory import RemotePut
 from p2pkv.transport.rdma.ucx_library import doctor
 
@@ -129,7 +129,7 @@ def test_registered_buffers_are_not_copied_and_all_others_are(kv: Any) -> None:
     chance, keys = random.Random(new_seed()), [f"mixed{i}" for i in range(6)]
     pool, other = bytearray(chance.randbytes(6 * size)), bytearray(chance.randbytes(6 * size))
     address, loose = client.register_buffer(pool), memoryview(other)
-    wait_for(lambda: client._ops.memory.registrations[address].ready, "the pool is pinned")
+    wait_for(lambda: client._ops.memory.registrations[address].ready, "the pool is registered")
     values = [
         [part for at in starts for part in ((address + at, 4 * KiB), loose[at : at + 4 * KiB])]
         for starts in (range(i * 4 * KiB, 6 * size, 6 * 4 * KiB) for i in range(6))
@@ -192,20 +192,20 @@ def test_all_clients_and_threads_of_a_process_share_one_route_to_each_node(
 
 
 @pytest.mark.parametrize("trouble", ["interrupt", "close"])
-def test_memory_whose_registration_is_disturbed_does_not_stay_pinned(
+def test_memory_whose_registration_is_disturbed_does_not_stay_registered(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, trouble: str
 ) -> None:
-    def disturbed(pin: MemoryPin) -> None:
-        really(pin)
-        assert pin.ready
+    def disturbed(registration: UcxRegistration) -> None:
+        really(registration)
+        assert registration.ready
         if trouble == "interrupt":
             raise KeyboardInterrupt
         kv.close()
 
-    really, shared = MemoryPin.wait, routes.rdma_of(ucx_library.options_for("ucx"))
+    really, shared = UcxRegistration.wait, routes.rdma_of(ucx_library.options_for("ucx"))
     with cluster.client(path="ucx", timeout=20) as kv:
         kv.put("disturbed", bytes(MiB))
-        monkeypatch.setattr(MemoryPin, "wait", disturbed)
+        monkeypatch.setattr(UcxRegistration, "wait", disturbed)
         with suppress(KeyboardInterrupt):
             kv.register_buffer(bytearray(MiB))
     assert not shared.context().regions._all

@@ -146,6 +146,6 @@ def resources(kind: str, adapter: str) -> int:
     return sum(each["ifname"] == adapter and each.get("type") != "GSI" for each in shown)
 
 
-def pinned_bytes(pid: int) -> int:
+def locked_bytes(pid: int) -> int:
     status = Path(f"/proc/{pid}/status").read_text()
     return int(re.findall(r"VmPin:\s*(\d+) kB", status)[0]) << 10

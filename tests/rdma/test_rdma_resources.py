@@ -1,4 +1,4 @@
-"""Queue pairs, regions and pinned memory stay within bounds."""
+"""Queue pairs, regions and locked memory stay within bounds."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ CLIENTS = 200
 
 
 def usage(pid: int, adapter: str) -> tuple[int, int, int]:
-    """Returns the queue pairs, the regions and the pinned bytes of an adapter's only user."""
+    """Returns the queue pairs, the regions and the locked bytes of an adapter's only user."""
     queue_pairs, regions = (fabric.resources(kind, adapter) for kind in ("qp", "mr"))
-    return queue_pairs, regions, fabric.pinned_bytes(pid)
+    return queue_pairs, regions, fabric.locked_bytes(pid)
 
 
-def test_pinned_memory_does_not_grow_with_the_threads_of_a_client(lab: Lab) -> None:
+def test_locked_memory_does_not_grow_with_the_threads_of_a_client(lab: Lab) -> None:
     lab.start_nodes()
     engine = Engine(lab).wait_for_rdma()
     value = value_of("key", 64 * KiB)
@@ -67,12 +67,12 @@ def test_a_node_keeps_nothing_of_clients_that_come_and_go(lab: Lab) -> None:
         [max(column) for column in zip(*part, strict=True)]
         for part in (samples[: CLIENTS // 3], samples[-CLIENTS // 3 :])
     )
-    print(f"peaks of queue pairs, regions and pinned bytes: first {first}, last {last}")
+    print(f"peaks of queue pairs, regions and locked bytes: first {first}, last {last}")
     assert min(first) > 0
     assert all(late <= early * 1.3 for early, late in zip(first, last, strict=True)), samples
 
 
-def test_a_node_pins_no_more_than_its_cgroup_allows(lab: Lab) -> None:
+def test_a_node_locks_no_more_than_its_cgroup_allows(lab: Lab) -> None:
     (CGROUPS / "cgroup.subtree_control").write_text("+memory")
     cgroup = CGROUPS / secrets.token_hex(4)
     cgroup.mkdir()

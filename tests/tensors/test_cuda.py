@@ -16,7 +16,7 @@ from p2pkv.protocol.buffers import address_of
 from p2pkv.tensors import cuda
 from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.fakecuda.costs import GpuCosts
-from p2pkv.transport.rdma import pinned_memory, ucx_library
+from p2pkv.transport.rdma import registrations, ucx_library
 
 
 @pytest.mark.parametrize(("stream", "batches"), [(7, True), (0, True), (1, True), (7, False)])
@@ -120,14 +120,14 @@ def test_gpudirect_needs_an_adapter_and_a_way_through_the_kernel(
 ) -> None:
     library, adapters, module = FakeCuda().library, list[str](), tmp_path / "version"
     monkeypatch.setattr(ucx_library, "rdma_devices", lambda: adapters)
-    monkeypatch.setattr(pinned_memory, "PEER_MEMORY_FILES", [module])
+    monkeypatch.setattr(registrations, "PEER_MEMORY_FILES", [module])
     with pytest.raises(ucx_library.UcxUnavailable, match="no RDMA adapter"):
-        pinned_memory.require_gpudirect(library.functions)
+        registrations.require_gpudirect(library.functions)
     adapters.append("mlx5_0")
-    pinned_memory.require_gpudirect(library.functions)
+    registrations.require_gpudirect(library.functions)
     library.has_dma_buf = False
     with pytest.raises(ucx_library.UcxUnavailable, match="nvidia-peermem"):
-        pinned_memory.require_gpudirect(library.functions)
+        registrations.require_gpudirect(library.functions)
     module.touch()
-    pinned_memory.require_gpudirect(library.functions)
+    registrations.require_gpudirect(library.functions)
     assert not library.contexts

@@ -174,7 +174,7 @@ def test_of_a_key_that_comes_twice_the_last_stays(kv: Any, gpu: FakeCuda) -> Non
 
 
 @pytest.mark.processes
-def test_small_and_very_large_tensors_are_put_by_way_of_pinned_memory(
+def test_small_and_very_large_tensors_are_put_by_way_of_locked_memory(
     kv: Any, gpu: FakeCuda
 ) -> None:
     for size in (1 * KIB, 5 * MIB):

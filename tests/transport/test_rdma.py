@@ -36,16 +36,16 @@ CONTENT = random.Random(1).randbytes(SIZE)
 
 
 class Lab:
-    """A peer with a route to it, and local memory of which the first half is pinned."""
+    """A peer with a route to it, and local memory of which the first half is registered."""
 
     def __init__(self, peer: subprocess.Popen[bytes]) -> None:
         hello = json.loads(peer.stdout.readline())
         address, handle = bytes.fromhex(hello["address"]), bytes.fromhex(hello["handle"])
         self.peer, self.rdma = peer, Rdma(OPTIONS)
         self.memory = bytearray(2 * SIZE)
-        self.pinned = address_of(memoryview(self.memory))
-        self.loose = self.pinned + SIZE
-        self.pin = self.rdma.pin(self.pinned, SIZE)
+        self.registered = address_of(memoryview(self.memory))
+        self.loose = self.registered + SIZE
+        self.registration = self.rdma.register(self.registered, SIZE)
         self.route = self.rdma.route("peer", wire.Attached(address, handle, SIZE, 1, True), True)
 
     def move(self, write: bool, pieces: list[tuple[int, int, int]], limits=None) -> None:
@@ -66,10 +66,10 @@ def lab() -> Iterator[Lab]:
         try:
             lab = Lab(peer)
             wait_for(lambda: lab.route.up, "the probe succeeds")
-            assert lab.pin.ready
+            assert lab.registration.ready
             yield lab
             lab.route.close()
-            lab.pin.close()
+            lab.registration.close()
         finally:
             peer.kill()
     wait_for(lambda: lab.rdma._thread is None, "the worker is closed")
@@ -84,8 +84,8 @@ def test_threads_move_pieces_of_all_sizes_and_both_kinds_at_once(lab: Lab) -> No
         chance, low = random.Random(n), n * share
         cuts = sorted(chance.choices(range(low, low + share), k=chance.choice([1, 20, 700])))
         spans = list(itertools.pairwise([low, *cuts, low + share]))
-        pieces = [(chance.choice([lab.pinned, lab.loose]) + a, a, b - a) for a, b in spans]
-        views = [memoryview(lab.memory)[at - lab.pinned :][:size] for at, _, size in pieces]
+        pieces = [(chance.choice([lab.registered, lab.loose]) + a, a, b - a) for a, b in spans]
+        views = [memoryview(lab.memory)[at - lab.registered :][:size] for at, _, size in pieces]
         lab.move(False, pieces)
         assert b"".join(views) == CONTENT[low : low + share]
         for view in views:
@@ -103,8 +103,11 @@ def test_threads_move_pieces_of_all_sizes_and_both_kinds_at_once(lab: Lab) -> No
 
 
 def test_wrong_pieces_are_refused_before_anything_is_posted(lab: Lab) -> None:
-    good = lab.pinned, 0, KiB
-    for bad, why in [((lab.pinned, SIZE - 1, 2), "outside"), ((lab.loose - 1, 0, 2), "not pinned")]:
+    good = lab.registered, 0, KiB
+    for bad, why in [
+        ((lab.registered, SIZE - 1, 2), "outside"),
+        ((lab.loose - 1, 0, 2), "not registered"),
+    ]:
         with pytest.raises(MoveFailed, match=why) as failure:
             lab.move(False, [good, bad], routes.limits(NEVER, direct_only=True))
         assert not failure.value.posted
@@ -123,16 +126,16 @@ def test_a_move_that_is_given_up_lets_go_of_its_memory(lab: Lab, end: str) -> No
     if end == "cancel":
         threading.Timer(0.1, routes.cancel, [limits]).start()
     with pytest.raises(MoveFailed, match="progress" if end == "silence" else "in time") as failure:
-        lab.move(False, [(lab.pinned, 0, SIZE), (lab.loose, 0, SIZE)], limits)
+        lab.move(False, [(lab.registered, 0, SIZE), (lab.loose, 0, SIZE)], limits)
     assert failure.value.posted
     assert not lab.route.up
-    lab.pin.close()
+    lab.registration.close()
     assert not lab.rdma.context().regions._all, "no batch keeps the region"
-    lab.pin = lab.rdma.pin(lab.pinned, SIZE)
+    lab.registration = lab.rdma.register(lab.registered, SIZE)
 
 
 def test_a_move_that_begins_too_late_leaves_the_route_to_others(lab: Lab) -> None:
     with pytest.raises(MoveFailed, match="in time"):
-        lab.move(False, [(lab.pinned, 0, SIZE)], routes.limits(monotonic() - 1))
+        lab.move(False, [(lab.registered, 0, SIZE)], routes.limits(monotonic() - 1))
     assert lab.route.up
     assert lab.memory == bytes(2 * SIZE)

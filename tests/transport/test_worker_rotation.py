@@ -5,14 +5,14 @@ from __future__ import annotations
 import itertools
 import random
 
-from p2pkv.transport.rdma.worker_rotation import DEPARTURES_MAX, RETIRED_MAX, WorkerRotation
+from p2pkv.transport.rdma.worker_rotation import DEPARTURES_MAX, RETIRED_MAX, UcxWorkerRotation
 
 
 class Node:
     """Does what a rotation asks for. Workers are numbers."""
 
     def __init__(self) -> None:
-        self.rotation = WorkerRotation(0)
+        self.rotation = UcxWorkerRotation(0)
         self.destroyed: list[int] = []
         self._numbers = itertools.count()
 

@@ -1,7 +1,7 @@
-"""A process's RDMA: its one UCX context, its routes to nodes, and the memory that it has pinned.
+"""A process's RDMA: its one UCX context, its routes to nodes, and its registered memory.
 
-No call waits for any of this. A thread in the background opens UCX, probes each route, pins the
-registered buffers, and only then lets the route come up. A failed transfer takes its route down,
+No call waits for any of this. A thread in the background opens UCX, probes each route, registers
+the clients' buffers, and only then lets the route come up. A failed transfer takes its route down,
 and the thread probes it again. ``_native/rdma/ucx_move.c`` moves the bytes.
 
 UCX fails a whole connection if one of its adapters is dead, and chooses adapters only for a whole
@@ -29,7 +29,7 @@ from p2pkv.errors import TooLarge
 from p2pkv.protocol import wire
 from p2pkv.transport.paths import Ability
 from p2pkv.transport.rdma import ucx_library
-from p2pkv.transport.rdma.pinned_memory import MemoryPin, PinnedMemory
+from p2pkv.transport.rdma.registrations import UcxRegistration, UcxRegistrations
 from p2pkv.transport.rdma.route_health import RouteHealth
 from p2pkv.transport.rdma.ucx_errors import PeerLost
 from p2pkv.transport.rdma.ucx_handles import (
@@ -61,7 +61,7 @@ _REASONS: Final = {
     lib.P2PKV_RDMA_DOWN: "its probe has not succeeded yet",
     lib.P2PKV_RDMA_SILENT: "a transfer made no progress",
     lib.P2PKV_RDMA_LATE: "a transfer did not end in time",
-    lib.P2PKV_RDMA_NOT_REGISTERED: "the memory is not pinned",
+    lib.P2PKV_RDMA_NOT_REGISTERED: "the memory is not registered",
     lib.P2PKV_RDMA_OUTSIDE: "a piece lies outside of the node's memory",
     lib.P2PKV_RDMA_NO_MEMORY: "this process has no memory left",
     lib.P2PKV_RDMA_SHARED_FAILURE: "the connection was closed during a transfer",
@@ -101,7 +101,7 @@ class Route:
         self.name = name
         self.attached = attached
         self.may_emulate = may_emulate
-        self.worker = unpack_address(attached.address)
+        self.ucx_address = unpack_address(attached.address)
         self.arena = unpack_region(attached.region)
         self.size = self.arena.length
         self.native = ffi.new("p2pkv_route *", {"arena_bytes": self.size})
@@ -187,7 +187,7 @@ class Rdma:
         # A finalizer may close a client in a thread that has the lock.
         self.lock = threading.RLock()
         self.changed = threading.Condition()
-        """This is notified when a route has come up, or memory was pinned."""
+        """This is notified when a route has come up, or memory was registered."""
         self._options = dict(options)
         self._pid = os.getpid()
         self._main = main
@@ -196,7 +196,9 @@ class Rdma:
         self._context: UcxContext | None = None
         self._mover: Any = None
         self._routes: dict[tuple[bytes, bytes, bool], Route] = {}
-        self._pins: PinnedMemory = main._pins if main else PinnedMemory(self._await_pin)
+        self._registrations: UcxRegistrations = (
+            main._registrations if main else UcxRegistrations(self._await_registration)
+        )
         self._past = {"direct_bytes": 0, "copied_bytes": 0, "fallbacks": 0}
         """The counts of the routes that were closed."""
         self._thread: threading.Thread | None = None
@@ -229,23 +231,28 @@ class Rdma:
         self.wake()
         return route
 
-    def pin(
+    def register(
         self, address: int, length: int, device: str = "host", writable: bool = True
-    ) -> MemoryPin:
-        """Returns a reference to the pin of this memory, which must stay valid until it is closed.
+    ) -> UcxRegistration:
+        """Returns a reference to the registration of this memory, which must stay valid until it is
+        closed.
 
         Only the thread registers memory, since an interrupt could leave a region without an owner.
         It does so only once RDMA is known to work.
         """
-        pin = self._pins.add((address, length, device), writable)
+        registration = self._registrations.add((address, length, device), writable)
         self.wake()
-        return pin
+        return registration
 
-    def _await_pin(self, pin: MemoryPin) -> None:
+    def _await_registration(self, registration: UcxRegistration) -> None:
         if asyncio._get_running_loop() is not None:
             return
         with self.changed:
-            while pin.references and not (pin.ready or pin.error) and self._works:
+            while (
+                registration.references
+                and not (registration.ready or registration.error)
+                and self._works
+            ):
                 self.changed.wait(POLL_NS / SECOND_NS)
 
     @property
@@ -255,7 +262,7 @@ class Rdma:
 
     def unregister(self, region: UcxRegion) -> None:
         """Unregisters a region of the context now, or as soon as no transfer uses it."""
-        self._pins.free(region)
+        self._registrations.free(region)
 
     def metrics(self) -> dict[str, int]:
         """Returns the counts of all routes, and how many are up and down."""
@@ -283,7 +290,7 @@ class Rdma:
 
     def _run(self) -> None:
         while not self._exiting:
-            self._pins.free_withdrawn()
+            self._registrations.free_withdrawn()
             if self._close_unused():
                 return
             with self.lock:
@@ -318,7 +325,7 @@ class Rdma:
             mover, self._mover = self._mover, None
         if mover is not None and _ucx().p2pkv_ucx_mover_close(mover):
             self._abandon_mover()
-        self._pins.free_withdrawn()
+        self._registrations.free_withdrawn()
         with self.lock:
             if not self._routes:
                 self._thread = None
@@ -360,11 +367,12 @@ class Rdma:
             route.spares.append(self._of_device[device].route(route.name, route.attached))
 
     def _abandon_mover(self) -> None:
-        """Leaves a frozen mover alone for good. It may have revoked pins, so all are made anew."""
-        log.error("UCX did not let go of a transfer's memory, so its worker is abandoned")
+        """Leaves a frozen mover alone for good. It may have revoked registrations, so all are made
+        anew."""
+        log.error("UCX did not let go of a transfer's memory, so its UCX worker is abandoned")
         self._mover = None
-        for pin in self._pins.all():
-            pin.unregister()
+        for registration in self._registrations.all():
+            registration.unregister()
 
     def _probe(self, route: Route) -> None:
         try:
@@ -380,15 +388,15 @@ class Rdma:
             return
         address, length, chunk, ends, keys = route.arena
         _ucx().p2pkv_ucx_route_probe(
-            self._mover, route.address, route.worker, address, length, chunk, keys, list(ends),
+            self._mover, route.address, route.ucx_address, address, length, chunk, keys, list(ends),
             len(ends),
         )  # fmt: skip
         route.health.probed(monotonic())
 
     def _bring_up(self, route: Route) -> None:
-        """Pins what waits for it, so that the first transfers over a route go directly too."""
-        for pin in self._pins.all():
-            pin.register(self.context())
+        """Registers what waits for it, so that the first transfers over a route go directly too."""
+        for registration in self._registrations.all():
+            registration.register(self.context())
         if not route.health.is_up:
             _ucx().p2pkv_ucx_route_state(self._mover, route.address, True)
             if route.health.came_up(monotonic()) and self._main is None:

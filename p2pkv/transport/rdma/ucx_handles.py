@@ -1,4 +1,4 @@
-"""What peers tell each other about UCX: worker addresses and registered regions, as bytes. Pure.
+"""What peers tell each other about UCX: its addresses and registered regions, as bytes. Pure.
 
 UCX itself trusts what it unpacks, so these travel only on the control connection. The digest
 finds what was cut or damaged on the way; sizes are checked before anything is allocated. Whoever
@@ -6,7 +6,7 @@ has a region's handle may read and write all of it, so register only what peers 
 
 Both are little endian and end with xxh3_64 of all that is before::
 
-    address  "PKUA" u32 version, u32 bytes, the worker address
+    address  "PKUA" u32 version, u32 bytes, the UCX worker address
     region   "PKUR" u32 version, u64 address, u64 length, u64 chunk length, u32 chunks,
              u32 × chunks where each chunk's remote key ends, the remote keys
 """
@@ -45,13 +45,13 @@ class RegionHandle(NamedTuple):
 
 
 def pack_address(worker_address: bytes) -> bytes:
-    """Returns the address of a worker in the form that is sent to peers."""
+    """Returns the address of a UCX worker in the form that is sent to peers."""
     head = _ADDRESS.pack(b"PKUA", _VERSION, len(worker_address))
     return _sealed(head + worker_address)
 
 
 def unpack_address(data: bytes) -> bytes:
-    """Returns the worker address in ``data``. Raises ProtocolError."""
+    """Returns the UCX worker address in ``data``. Raises ProtocolError."""
     body = _opened(data, b"PKUA", "worker address", _ADDRESS, ADDRESS_BYTES_MAX)
     length = _ADDRESS.unpack_from(body)[2]
     if not 0 < length == len(body) - _ADDRESS.size:

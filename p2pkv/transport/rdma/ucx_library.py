@@ -71,7 +71,7 @@ never does."""
 _NO_COPIES: Final = {"ZCOPY_THRESH": "1024"}
 """UCX would otherwise copy values through buffers of its own wherever it guesses that this pays."""
 _SHORT_QUEUES: Final = {"IB_RX_QUEUE_LEN": "256", "IB_RX_BUFS_GROW": "256", "IB_TX_BUFS_GROW": "64"}
-"""Only the making of connections sends messages. UCX's defaults would pin 70 MiB for them."""
+"""Only the making of connections sends messages. UCX's defaults would lock 70 MiB for them."""
 
 
 class UcxUnavailable(P2PKVError):
@@ -354,7 +354,7 @@ def doctor(options: Mapping[str, str] | None = None) -> UcxFacts:
 def describe(options: Mapping[str, str]) -> str:
     """Returns UCX's description of a context with these options.
 
-    Raises UcxUnavailable, also if no worker can be made in that context.
+    Raises UcxUnavailable, also if no UCX worker can be made in that context.
     """
     lib, context = extension()[1], open_context(options)
     try:

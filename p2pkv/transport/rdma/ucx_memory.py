@@ -77,7 +77,7 @@ class UcxRegion:
 
 
 class Regions:
-    """The regions of one context. Any thread may use it, since pinning gigabytes takes long."""
+    """The regions of one context. Any thread may use it, since registering gigabytes takes long."""
 
     def __init__(self, native: Any, chunk_bytes: int) -> None:
         self._native = native

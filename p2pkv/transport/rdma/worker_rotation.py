@@ -1,9 +1,10 @@
-"""Decides which of a node's UCX workers serves each client, and when a worker is replaced. Pure.
+"""Decides which of a node's UCX workers serves each client, and when one is replaced. Pure.
 
 UCX destroys the queue pair of a client that has gone only after the adapter has sent the event
 LAST_WQE_REACHED. The Soft-RoCE of Linux 6.1 never sends it, so there the queue pairs stay until
-their worker is destroyed. A worker that enough clients have left is therefore retired: it takes no
-new clients, and is destroyed when its last session has ended. No client is ever cut off for this.
+their UCX worker is destroyed. A UCX worker that enough clients have left is therefore retired: it
+takes no new clients, and is destroyed when its last session has ended. No client is ever cut off
+for this.
 """
 
 from __future__ import annotations
@@ -15,9 +16,9 @@ from typing import Final, Generic, TypeVar
 W = TypeVar("W", bound=Hashable)
 
 DEPARTURES_MAX: Final = 16
-"""The current worker is replaced once this many client processes have left it."""
+"""The current UCX worker is replaced once this many client processes have left it."""
 RETIRED_MAX: Final = 3
-"""At most this many retired workers wait for their clients, since each of them pins memory."""
+"""At most this many retired UCX workers wait for their clients, since each of them locks memory."""
 
 
 @dataclass
@@ -27,22 +28,22 @@ class _Process(Generic[W]):
     is_node: bool = False
 
 
-class WorkerRotation(Generic[W]):
-    """Assigns sessions to workers. The caller creates and destroys the workers."""
+class UcxWorkerRotation(Generic[W]):
+    """Assigns sessions to UCX workers. The caller creates and destroys them."""
 
     def __init__(self, first: W) -> None:
         self.current = first
-        """The worker that takes new clients."""
+        """The UCX worker that takes new clients."""
         self.retired: list[W] = []
         self._departures = 0
         self._processes: dict[bytes, _Process[W]] = {}
         self._process_of: dict[bytes, bytes] = {}
 
     def attach(self, session: bytes, process: bytes, is_node: bool) -> W:
-        """Returns the worker for a session, which may be attached already.
+        """Returns the UCX worker for a session, which may be attached already.
 
-        All sessions of a process get the same worker, because they share one endpoint. Other nodes
-        stay for long, so they all get one worker, and keep no more than that one from its end.
+        All sessions of a process get the same UCX worker, because they share one endpoint. Other
+        nodes stay for long, so they all get one, and keep no more than that one from its end.
         """
         if self._process_of.get(session) == process:
             return self._processes[process].worker
@@ -70,15 +71,15 @@ class WorkerRotation(Generic[W]):
 
     @property
     def wants_worker(self) -> bool:
-        """True if the caller should create a worker and pass it to ``replace``."""
+        """True if the caller should create a UCX worker and pass it to ``replace``."""
         has_place = len(self.retired) < RETIRED_MAX or not self._is_used(self.current)
         return self._departures >= DEPARTURES_MAX and has_place
 
     def replace(self, new: W) -> bool:
-        """Retires the current worker in favour of a new one, and returns True.
+        """Retires the current UCX worker in favour of a new one, and returns True.
 
         A client that came while the new one was created may have taken the last place among the
-        retired. Then the new worker is retired instead.
+        retired. Then the new UCX worker is retired instead.
         """
         if not self.wants_worker:
             self.retired.append(new)
@@ -88,7 +89,7 @@ class WorkerRotation(Generic[W]):
         return True
 
     def take_unused(self) -> list[W]:
-        """Returns the retired workers that have no sessions, for the caller to destroy."""
+        """Returns the retired UCX workers that have no sessions, for the caller to destroy."""
         unused = [worker for worker in self.retired if not self._is_used(worker)]
         self.retired = [worker for worker in self.retired if worker not in unused]
         return unused
@@ -97,4 +98,4 @@ class WorkerRotation(Generic[W]):
         return any(process.worker == worker for process in self._processes.values())
 
 
-__all__ = ["WorkerRotation"]
+__all__ = ["UcxWorkerRotation"]

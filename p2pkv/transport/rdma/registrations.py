@@ -52,10 +52,10 @@ def _has_dma_buf(libcuda: Any) -> bool:
     return not error and bool(value.value)
 
 
-class MemoryPin:
-    """Memory that is to be registered with UCX. ``PinnedMemory.add`` makes it."""
+class UcxRegistration:
+    """Memory that is to be registered with UCX. ``UcxRegistrations.add`` makes it."""
 
-    def __init__(self, owner: PinnedMemory, place: Place, writable: bool) -> None:
+    def __init__(self, owner: UcxRegistrations, place: Place, writable: bool) -> None:
         self.place = place
         self.writable = writable
         self.references = 0
@@ -90,7 +90,7 @@ class MemoryPin:
                 log.warning("RDMA copies the values of a registered buffer once more: %s", e)
 
     def unregister(self) -> None:
-        """Keeps new transfers from taking the memory as pinned, and frees its regions."""
+        """Keeps new transfers from taking the memory as registered, and frees its regions."""
         with self._lock:
             regions, self._regions = self._regions, {}
         for region in regions.values():
@@ -102,37 +102,40 @@ class MemoryPin:
             self.unregister()
 
 
-class PinnedMemory:
-    """All pins of a process, whose clients may register the same buffer. Any thread may use it."""
+class UcxRegistrations:
+    """All registrations of a process, whose clients may register the same buffer. Any thread may
+    use it."""
 
-    def __init__(self, wait: Callable[[MemoryPin], None]) -> None:
+    def __init__(self, wait: Callable[[UcxRegistration], None]) -> None:
         self.wait = wait
         self._pid = os.getpid()
         self._lock = threading.RLock()  # A finalizer may close a client in the thread that has it.
-        self._pins: dict[tuple[Place, bool], MemoryPin] = {}
+        self._registrations: dict[tuple[Place, bool], UcxRegistration] = {}
         self._withdrawn: list[UcxRegion] = []
         """The regions that wait for their last transfers before they are freed."""
 
-    def add(self, place: Place, writable: bool) -> MemoryPin:
-        """Returns a reference to the pin of this memory. A new pin is not registered yet."""
+    def add(self, place: Place, writable: bool) -> UcxRegistration:
+        """Returns a reference to the registration of this memory. A new one is not ready yet."""
         with self._lock:
-            pin = self._pins.setdefault((place, writable), MemoryPin(self, place, writable))
-            pin.references += 1
-        return pin
+            registration = self._registrations.setdefault(
+                (place, writable), UcxRegistration(self, place, writable)
+            )
+            registration.references += 1
+        return registration
 
-    def all(self) -> list[MemoryPin]:
+    def all(self) -> list[UcxRegistration]:
         with self._lock:
-            return list(self._pins.values())
+            return list(self._registrations.values())
 
-    def release(self, pin: MemoryPin) -> bool:
-        """Takes a reference from a pin. Returns True if its memory is to be unregistered."""
+    def release(self, registration: UcxRegistration) -> bool:
+        """Drops one reference. Returns True if its memory is to be unregistered."""
         if os.getpid() != self._pid:  # A child must leave its parent's regions alone.
             return False
         with self._lock:
-            pin.references -= 1
-            if not pin.references:
-                del self._pins[pin.place, pin.writable]
-            return not pin.references
+            registration.references -= 1
+            if not registration.references:
+                del self._registrations[registration.place, registration.writable]
+            return not registration.references
 
     def free(self, region: UcxRegion) -> None:
         """Frees a region now, or leaves it to ``free_withdrawn`` while transfers use it."""
