@@ -13,7 +13,14 @@ from p2pkv.client import PIN_TTL_S, BaseClient
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.direct import EXISTS, GET, MATCH, PUT, PUT_PARTS
 from p2pkv.host.finalizers import watch
-from p2pkv.operations.arguments import get_options, key_list, listed, lookup_options, pairs_of
+from p2pkv.operations.arguments import (
+    get_options,
+    key_list,
+    listed,
+    lookup_options,
+    pairs_of,
+    put_options,
+)
 from p2pkv.operations.batches import matched
 from p2pkv.operations.calls import Key
 from p2pkv.operations.outcomes import all_of, only
@@ -80,8 +87,8 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         timeout: float | None = None,
     ) -> int:
         """See ``Client.put``."""
-        options = self._ops.put_options(
-            if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
+        options = put_options(
+            self._config, if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
         if self._memory.device_pools and (gpu := of_parts([value], self._memory, False, None)):
             steps = put_parts(self, [key], gpu, options, timeout)
@@ -131,8 +138,8 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         stream: Any = None,
     ) -> int:
         """See ``Client.put_from``."""
-        options = self._ops.put_options(
-            if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
+        options = put_options(
+            self._config, if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
         if self._memory.device_pools and (gpu := of_parts([parts], self._memory, False, stream)):
             steps = put_parts(self, [key], gpu, options, timeout)
@@ -211,8 +218,8 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         timeout: float | None = None,
     ) -> list[int]:
         """See ``Client.batch_put``."""
-        options = self._ops.put_options(
-            if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
+        options = put_options(
+            self._config, if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
         keys, values = pairs_of(items)
         if self._memory.device_pools and (gpu := of_parts(values, self._memory, False, None)):
@@ -272,8 +279,8 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         stream: Any = None,
     ) -> list[int]:
         """See ``Client.batch_put_from``."""
-        options = self._ops.put_options(
-            if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
+        options = put_options(
+            self._config, if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
         keys, values = key_list(keys), listed("values", values)
         if self._memory.device_pools and (gpu := of_parts(values, self._memory, False, stream)):

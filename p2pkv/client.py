@@ -26,7 +26,14 @@ from p2pkv.drivers.direct import EXISTS, GET, MATCH, PUT, PUT_PARTS, Direct
 from p2pkv.drivers.parallel_reads import Lanes
 from p2pkv.errors import ConfigError, Conflict, Miss
 from p2pkv.host.finalizers import aside, watch
-from p2pkv.operations.arguments import get_options, key_list, listed, lookup_options, pairs_of
+from p2pkv.operations.arguments import (
+    get_options,
+    key_list,
+    listed,
+    lookup_options,
+    pairs_of,
+    put_options,
+)
 from p2pkv.operations.batches import matched
 from p2pkv.operations.calls import Key, Operations
 from p2pkv.operations.near_cache import NearCache
@@ -314,8 +321,8 @@ class Client(BaseClient, TensorCalls):
 
         ``kv[key] = value`` does the same, and raises Conflict if the value was not stored.
         """
-        options = self._ops.put_options(
-            if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
+        options = put_options(
+            self._config, if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
         if self._memory.device_pools and (gpu := of_parts([value], self._memory, False, None)):
             steps = put_parts(self, [key], gpu, options, timeout)
@@ -352,8 +359,8 @@ class Client(BaseClient, TensorCalls):
         ``parts`` is a contiguous buffer, an ``(address, length)`` pair, or a sequence of those.
         ``batch_get_into`` explains ``stream``.
         """
-        options = self._ops.put_options(
-            if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
+        options = put_options(
+            self._config, if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
         if self._memory.device_pools and (gpu := of_parts([parts], self._memory, False, stream)):
             steps = put_parts(self, [key], gpu, options, timeout)
@@ -439,8 +446,8 @@ class Client(BaseClient, TensorCalls):
                   timeout: float | None = None) -> list[int]:  # fmt: skip
         """Store many values, given as a mapping or as pairs of key and value. Returns what ``put``
         would return for each, in order."""
-        options = self._ops.put_options(
-            if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
+        options = put_options(
+            self._config, if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
         keys, values = pairs_of(items)
         if self._memory.device_pools and (gpu := of_parts(values, self._memory, False, None)):
@@ -497,8 +504,8 @@ class Client(BaseClient, TensorCalls):
                        stream: Any = None) -> list[int]:  # fmt: skip
         """Store many values, each given as the parts that ``put_from`` takes. Returns the number of
         copies of each, in order. ``batch_get_into`` explains ``stream``."""
-        options = self._ops.put_options(
-            if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
+        options = put_options(
+            self._config, if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
         keys, values = key_list(keys), listed("values", values)
         if self._memory.device_pools and (gpu := of_parts(values, self._memory, False, stream)):

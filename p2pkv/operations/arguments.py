@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from p2pkv.config import Limits
+from p2pkv.config import ClientConfig, Limits
 from p2pkv.errors import InvalidArgument, TooLarge
 from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.operations.outcomes import over_own_limit
@@ -279,16 +279,21 @@ def _within(name: str, seconds: float, bound: float) -> float:
 
 
 def put_options(
+    config: ClientConfig,
     if_absent: bool,
     write_once: bool,
     soft_pin: bool,
     hard_pin: bool,
     ttl: float | None,
-    min_replicas: int = 0,
-    batch: bool = False,
-    cost: float | None = None,
+    min_replicas: int,
+    batch: bool,
+    cost: float | None,
 ) -> PutOptions:
-    """Returns the checked options of a put. Raises InvalidArgument."""
+    """Turns the arguments of a public put into the struct that all layers below pass on.
+
+    The client's ``batch`` setting applies to each of its puts. Raises InvalidArgument.
+    """
+    batch = batch or config.batch
     if ttl is cost is None and not (if_absent or soft_pin or hard_pin or min_replicas or batch):
         return ONCE if write_once else PLAIN
     ttl_ms = 0 if ttl is None else milliseconds("ttl", ttl)

@@ -39,7 +39,6 @@ from p2pkv.operations.arguments import (
     nanoseconds,
     node_names,
     pairs_of,
-    put_options,
     whole_number,
 )
 from p2pkv.operations.batches import (
@@ -387,26 +386,6 @@ class Operations:
         return op.results
 
     # -- put
-
-    def put_options(
-        self,
-        if_absent: bool,
-        write_once: bool,
-        soft_pin: bool,
-        hard_pin: bool,
-        ttl: float | None,
-        min_replicas: int,
-        batch: bool,
-        cost: float | None,
-    ) -> PutOptions:
-        """Returns the options of a put, including the client's ``batch`` setting.
-
-        Raises InvalidArgument.
-        """
-        batch = batch or self.config.batch
-        return put_options(
-            if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
-        )
 
     def put(
         self,

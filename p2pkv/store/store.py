@@ -502,7 +502,6 @@ class Store:
         *,
         flags: int = 0,
         ttl_ms: int = 0,
-        cost_us: int = 0,
         hold: bool = False,
         within: Reservation | None = None,
     ) -> list[Object | Status]:
@@ -512,7 +511,7 @@ class Store:
         them.
         """
         rows = list(zip(buckets, keys, sizes, strict=True))
-        how = now, int(hold), int(within is not None), flags, ttl_ms, cost_us, within or (0, 0, 0)
+        how = now, int(hold), int(within is not None), flags, ttl_ms, within or (0, 0, 0)
         if within is None:
             return self.with_pages(
                 sizes, lambda items: self._call("allocate", *how, [rows[i] for i in items])[0]

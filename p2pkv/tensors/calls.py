@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.blocking_driver import SocketDriver
 from p2pkv.errors import BatchError, InvalidArgument, P2PKVError, TooLarge
-from p2pkv.operations.arguments import Key, pairs_of
+from p2pkv.operations.arguments import Key, pairs_of, put_options
 from p2pkv.operations.calls import Operations
 from p2pkv.operations.outcomes import all_of, name_of, only
 from p2pkv.operations.routing import ValuePlace
@@ -306,8 +306,8 @@ class TensorCalls:
         Raises InvalidArgument for a tensor that cannot be stored (one that requires grad: give
         ``tensor.detach()``), DeviceError.
         """
-        options = self._ops.put_options(
-            if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch, cost
+        options = put_options(
+            self._ops.config, if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch, cost
         )
         return int(only(self._run_steps(_put_tensors(self, [key], [tensor], options, timeout))))
 
@@ -321,8 +321,8 @@ class TensorCalls:
         Tensors of GPUs that go through page-locked memory go in groups of 32 MiB, and ``timeout``
         is that of each group.
         """
-        options = self._ops.put_options(
-            if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch, cost
+        options = put_options(
+            self._ops.config, if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch, cost
         )
         keys, tensors = pairs_of(items)
         return all_of(self._run_steps(_put_tensors(self, keys, tensors, options, timeout)))
@@ -427,8 +427,8 @@ class AsyncTensorCalls:
                          ttl: float | None = None, batch: bool = False, cost: float | None = None,
                          timeout: float | None = None) -> int:  # fmt: skip
         """See ``Client.put_tensor``."""
-        options = self._ops.put_options(
-            if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch, cost
+        options = put_options(
+            self._ops.config, if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch, cost
         )
         return int(
             only(await self._run_steps(_put_tensors(self, [key], [tensor], options, timeout)))
@@ -441,8 +441,8 @@ class AsyncTensorCalls:
                                cost: float | None = None,
                                timeout: float | None = None) -> list[int]:  # fmt: skip
         """See ``Client.batch_put_tensor``."""
-        options = self._ops.put_options(
-            if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch, cost
+        options = put_options(
+            self._ops.config, if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch, cost
         )
         keys, tensors = pairs_of(items)
         return all_of(await self._run_steps(_put_tensors(self, keys, tensors, options, timeout)))

@@ -34,7 +34,8 @@ static bool is_whole(const uint8_t *value, unsigned number, uint64_t size) {
 
 static void put(unsigned number, uint64_t size) {
     char bytes[128];
-    struct p2pkv_put put = {key_of(number, bytes), size, 0, number < KEPT ? P2PKV_HARD_PIN : 0};
+    struct p2pkv_put_options options = {.flags = number < KEPT ? P2PKV_HARD_PIN : 0};
+    struct p2pkv_put put = {key_of(number, bytes), size, options};
     p2pkv_lock(store);
     struct p2pkv_allocation made = p2pkv_allocate(store, &put, NULL, NOW);
     p2pkv_unlock(store);

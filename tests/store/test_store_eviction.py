@@ -3,10 +3,12 @@
 import random
 
 import pytest
+from nodeside import Host
 from storeside import KIB, MIB, PAGE, S, named
 
 from p2pkv.protocol.replica_messages import BATCH, HARD_PIN, SOFT_PIN, WRITE_ONCE
-from p2pkv.protocol.wire import Status
+from p2pkv.protocol.wire import PutOptions, Status
+from p2pkv.store.arena import Arena
 from p2pkv.store.objects import METADATA_BYTES, Obstacle, RemovalReason
 from p2pkv.store.store import TIDY_STEPS
 
@@ -58,13 +60,22 @@ class TestOrder:
         kv.put(b"both", flags=WRITE_ONCE)
         assert kv.stats.batch_bytes == 0
 
-    def test_a_costly_value_goes_round_once_more(self, kv):
-        kv.put(b"usual", cost_us=100)
-        kv.put(b"dear", cost_us=300)
-        kv.fill(KEYS, cost_us=100)
-        assert kv.missing([b"usual", b"dear"]) == [b"usual"]
-        kv.fill(named(range(16), "later"))
-        assert kv.missing([b"dear"])
+    def test_a_costly_value_goes_round_once_more(self):
+        def put(keys, cost_us):
+            for key in keys:
+                host.put({key: bytes(PAGE)}, PutOptions(cost_us=cost_us))
+
+        with Arena.create(64 * KIB, prefault=True) as arena:
+            host = Host(arena)  # Only a client's request can give a cost.
+            put([b"usual"], 100)
+            put([b"dear"], 300)
+            put(KEYS, 100)
+            assert host.find(b"usual") is None
+            assert host.find(b"dear") is not None
+            put(named(range(16), "later"), 0)
+            assert host.find(b"dear") is None
+            host.store.validate()
+            host.store.close()
 
     def test_soft_pins_go_last_and_hard_pins_never(self, kv):
         kv.put(b"hard", flags=HARD_PIN)

@@ -45,7 +45,8 @@ static void commit_and_evict(Logs *logs, struct log *log, struct prepare *prepar
 
 static enum p2pkv_status allocate(Logs *logs, const struct p2pkv_op *op,
                                   struct p2pkv_arriving *value, uint64_t now) {
-    struct p2pkv_put put = {op->key, op->size, op->ttl_ms, (op->flags & COPIED) | P2PKV_DECIDED};
+    uint32_t flags = (op->flags & COPIED) | P2PKV_DECIDED;
+    struct p2pkv_put put = {op->key, op->size, {.ttl_ms = op->ttl_ms, .flags = flags}};
     struct p2pkv_allocation made = p2pkv_allocate(logs->store, &put, NULL, now);
     value->ref = made.ref;
     return made.status;

@@ -251,7 +251,7 @@ static enum p2pkv_step pass_sealed(Connection *c, uint64_t now) {
     p2pkv_add_bytes(out, c->session, sizeof c->session);
     p2pkv_add_uint(out, c->request.kind);
     p2pkv_add_uint(out, c->frame.number);
-    p2pkv_add_uint(out, c->request.min_replicas);
+    p2pkv_add_uint(out, c->request.options.min_replicas);
     p2pkv_add_array(out, c->request.count);
     P2PKV_EACH(item, &c->request) p2pkv_add_uint(out, item->key.bucket);
     p2pkv_seal_values(c->service->store, &c->request, out);

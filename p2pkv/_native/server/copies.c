@@ -20,7 +20,7 @@ bool p2pkv_log_refuses(const Connection *c) {
     struct p2pkv_logs *logs = c->service->logs;
     P2PKV_EACH(item, &c->request) {
         if (logs && !p2pkv_is_alone(c->service->store, item->key.bucket) &&
-            p2pkv_refusal(logs, item->key.bucket, c->request.min_replicas))
+            p2pkv_refusal(logs, item->key.bucket, c->request.options.min_replicas))
             return true;
     }
     return false;
@@ -49,7 +49,8 @@ bool p2pkv_log_write(Connection *c, uint64_t now) {
     struct p2pkv_request *request = &c->request;
     if (!service->logs || !p2pkv_may_serve_request(service->store, request, now))
         return false;
-    struct p2pkv_outcome *outcome = p2pkv_outcome_begin(request->count, request->min_replicas, 0);
+    struct p2pkv_outcome *outcome =
+        p2pkv_outcome_begin(request->count, request->options.min_replicas, 0);
     if (outcome == NULL)
         return false;
     for (int depth = 0; depth < 2 && request->count > 1; depth++)

@@ -100,16 +100,16 @@ static void get(struct parser *p, struct p2pkv_request *request) {
     skip_unknown_options(p);
 }
 
-static void options(struct parser *p, struct p2pkv_request *request) {
+static void put_options(struct parser *p, struct p2pkv_put_options *options) {
     size_t behind = p->fields - 1;
     p->fields = p2pkv_unpack_array(&p->in);
     bool if_absent = flag(p), once = flag(p), soft = flag(p), hard = flag(p);
-    request->flags = if_absent * P2PKV_IF_ABSENT | once * P2PKV_WRITE_ONCE |
+    options->flags = if_absent * P2PKV_IF_ABSENT | once * P2PKV_WRITE_ONCE |
                      (hard ? P2PKV_HARD_PIN : soft * P2PKV_SOFT_PIN);
-    request->ttl_ms = number(p, TTL_MS_MAX);
-    request->min_replicas = (uint32_t)number(p, UINT8_MAX);
-    request->flags |= flag(p) * P2PKV_BATCH;
-    request->cost_us = (uint32_t)number(p, UINT32_MAX);
+    options->ttl_ms = number(p, TTL_MS_MAX);
+    options->min_replicas = (uint32_t)number(p, UINT8_MAX);
+    options->flags |= flag(p) * P2PKV_BATCH;
+    options->cost_us = (uint32_t)number(p, UINT32_MAX);
     skip_unknown_options(p);
     p->fields = behind;
 }
@@ -126,7 +126,7 @@ static void put(struct parser *p, struct p2pkv_request *request) {
         request->bytes += item->size;
         request->extents += p2pkv_extent_bytes(item->size);
     }
-    options(p, request);
+    put_options(p, &request->options);
     if (filled) {
         request->start = number(p, POSITION_MAX);
         request->wants = number(p, POSITION_MAX);

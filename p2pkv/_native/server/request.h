@@ -36,8 +36,7 @@ struct p2pkv_request {
     uint8_t checksums;
     uint64_t within_ms;
 
-    uint32_t flags, min_replicas, cost_us; /* of puts */
-    uint64_t ttl_ms;
+    struct p2pkv_put_options options;
     uint64_t extents;      /* bytes that the values take in the arena */
     uint64_t start, wants; /* where the reservation begins, and how long the next is to be */
 };

@@ -16,8 +16,7 @@ bool p2pkv_allocate_values(struct p2pkv_store *store, struct p2pkv_request *put,
     P2PKV_EACH(item, put) {
         if (item->status)
             continue;
-        struct p2pkv_put one = {item->key,  item->size, put->ttl_ms,
-                                put->flags, tentative,  put->cost_us};
+        struct p2pkv_put one = {item->key, item->size, put->options, tentative};
         struct p2pkv_allocation made = p2pkv_allocate(store, &one, from, now);
         if (tentative && (made.status == P2PKV_OUT_OF_MEMORY || made.status == P2PKV_STALLED)) {
             p2pkv_abort_values(store, put);
@@ -49,7 +48,7 @@ void p2pkv_verify_values(struct p2pkv_service *service, struct p2pkv_request *pu
 
 bool p2pkv_may_commit(const struct p2pkv_store *store, const struct p2pkv_request *write,
                       uint64_t now) {
-    bool alone = write->min_replicas <= 1;
+    bool alone = write->options.min_replicas <= 1;
     P2PKV_EACH(item, write) alone &= p2pkv_is_alone(store, item->key.bucket);
     return alone && p2pkv_may_serve_request(store, write, now);
 }

@@ -42,7 +42,7 @@ enum {
 /* -- the rings */
 
 bool weigh_cost(struct account *account, const struct p2pkv_put *put) {
-    double cost = put->cost_us / (double)p2pkv_extent_bytes(put->size);
+    double cost = put->options.cost_us / (double)p2pkv_extent_bytes(put->size);
     account->usual_cost += (cost - account->usual_cost) / (account->usual_cost > 0 ? COSTS : 1);
     return cost > COSTLY * account->usual_cost;
 }

@@ -42,7 +42,8 @@ enum p2pkv_status p2pkv_load_add(Store *store, struct p2pkv_load *load, const st
     struct p2pkv_block block;
     if (table_find(store, key) || !tier_find(store, key, &block, now))
         return P2PKV_MISS;
-    struct p2pkv_put put = {*key, block.size, 0, block.flags | P2PKV_DECIDED | LOADED, true};
+    struct p2pkv_put_options options = {.flags = block.flags | P2PKV_DECIDED | LOADED};
+    struct p2pkv_put put = {*key, block.size, options, .tentative = true};
     struct p2pkv_allocation made = p2pkv_allocate(store, &put, NULL, now);
     if (!p2pkv_acquire(store, made.ref))
         return made.status;

@@ -339,8 +339,8 @@ void object_begin(Store *store, uint32_t id, const struct p2pkv_put *put) {
     key_write(store, id, &put->key);
     entry->size = put->size;
     entry->version = ++store->version;
-    entry->expires_at = put->ttl_ms * MILLISECOND;
-    store->records[id].flags = put->flags & (DORMANT - 1);
+    entry->expires_at = put->options.ttl_ms * MILLISECOND;
+    store->records[id].flags = put->options.flags & (DORMANT - 1);
     store->records[id].stamp = 0;
     store->records[id].written = p2pkv_second(store->now);
     list_insert(store, &bucket_of(store, id)->allocated, ORDER, id, 0);

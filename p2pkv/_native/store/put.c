@@ -45,7 +45,8 @@ static bool old_stays(Store *store, const struct p2pkv_key *key, uint32_t old, u
  * freed, so that nothing is evicted for such a put. */
 static bool is_refused(Store *store, const struct p2pkv_put *put, const struct claim *claim,
                        enum p2pkv_status *status, uint64_t now) {
-    bool hot = put->key.bucket == store->options.buckets && put->flags & P2PKV_DECIDED;
+    uint32_t flags = put->options.flags;
+    bool hot = put->key.bucket == store->options.buckets && flags & P2PKV_DECIDED;
     if (!hot && !is_open(store, put->key.bucket))
         *status = P2PKV_NOT_PRIMARY;
     else if (store->frozen)
@@ -59,9 +60,9 @@ static bool is_refused(Store *store, const struct p2pkv_put *put, const struct c
     else if (is_erased(store, claim->account, put->key.bytes))
         *status = P2PKV_OUT_OF_MEMORY;
     else if (!store->buckets[put->key.bucket].deleting &&
-             old_stays(store, &put->key, table_find(store, &put->key), put->flags, status, now))
+             old_stays(store, &put->key, table_find(store, &put->key), flags, status, now))
         return true;
-    else if (put->flags & HARD && !quota_allows(store, claim, put->flags & P2PKV_DECIDED))
+    else if (flags & HARD && !quota_allows(store, claim, flags & P2PKV_DECIDED))
         *status = P2PKV_QUOTA;
     else
         return false;
@@ -173,7 +174,7 @@ static bool has_share_soon(const Store *store, const struct p2pkv_put *put,
             return false;
     bool writing = account->allocated &&
                    (uint16_t)(p2pkv_second(store->now) - account->allocated_at) < STUCK_S;
-    bool is_copy = put->flags & P2PKV_DECIDED && !(put->flags & LOADED);
+    bool is_copy = put->options.flags & P2PKV_DECIDED && !(put->options.flags & LOADED);
     return (writing || store->tier.refcount) && !is_copy;
 }
 
@@ -217,7 +218,7 @@ struct p2pkv_allocation p2pkv_allocate(Store *store, const struct p2pkv_put *put
         return (struct p2pkv_allocation){.status = status};
     }
     object_begin(store, id, put);
-    if (put->cost_us && weigh_cost(account, put))
+    if (put->options.cost_us && weigh_cost(account, put))
         store->records[id].flags |= P2PKV_COSTLY;
     return (struct p2pkv_allocation){ref_of(store, id), store->entries[id].offset, P2PKV_OK};
 }

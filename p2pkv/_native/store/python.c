@@ -297,7 +297,7 @@ METHOD(allocate) {
     struct p2pkv_put put = {0};
     struct p2pkv_reservation from;
     uint64_t now = number(c), hold = number(c), reserved = number(c);
-    put.flags = (uint32_t)number(c), put.ttl_ms = number(c), put.cost_us = (uint32_t)number(c);
+    put.options.flags = (uint32_t)number(c), put.options.ttl_ms = number(c);
     TAKE(from);
     p2pkv_add_array(&c->out, 2);
     EACH {

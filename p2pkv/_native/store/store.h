@@ -196,13 +196,21 @@ struct p2pkv_reservation p2pkv_reserve(struct p2pkv_store *store, uint32_t slot,
 /* Frees what is left of the reservation. */
 void p2pkv_unreserve(struct p2pkv_store *store, struct p2pkv_reservation *reservation);
 
+/* Says how a put stores its values. It is `PutOptions` of protocol/wire/, with the booleans joined
+ * into `flags`. A field that is 0 asks for nothing. */
+struct p2pkv_put_options {
+    uint64_t ttl_ms;
+    uint32_t flags;
+    uint32_t min_replicas; /* This many in-sync replicas must have each value. */
+    uint32_t cost_us;      /* Computing each value took this long. */
+};
+
 struct p2pkv_put {
     struct p2pkv_key key;
-    uint64_t size, ttl_ms;
-    uint32_t flags;
+    uint64_t size;
+    struct p2pkv_put_options options;
     /* The caller tries again if there is no memory, so that counts as no refusal. */
     bool tentative;
-    uint32_t cost_us; /* Computing the value took this long. It is 0 if the client did not say. */
 };
 
 struct p2pkv_allocation {
