@@ -14,7 +14,7 @@ _OLD_CLIENTS = (b"a", b"c")
 
 
 def is_old_caller(session_id: bytes, sends_heartbeats: bool) -> bool:
-    """Returns True if a HELLO is to be refused. Only version 0.1 sends ZeroMQ's heartbeats.
+    """Returns True if a peer gets no session. Only version 0.1 sends ZeroMQ's heartbeats.
 
     A node of 0.2 greets like a later one, and is known only by its WELCOME.
     """

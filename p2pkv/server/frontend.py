@@ -110,7 +110,9 @@ class Frontend:
             return
         response: Response | Deferred
         session = self._sessions.get(session_id)
-        if head.kind == Kind.HELLO:
+        if session is None and self._is_old(session_id):
+            response = _TOO_OLD  # Not only to HELLO, whose answer such a client may ignore.
+        elif head.kind == Kind.HELLO:
             response = self._greet(session_id, head.body, wire.flags_of(frames[0]), now)
         elif head.kind == Kind.BYE:
             if session is not None:
@@ -144,6 +146,9 @@ class Frontend:
         body = wire.Error(fault, str(error)[:1024])
         self._server.send(session_id, wire.encode(Kind.ERROR, request, 0, body))
 
+    def _is_old(self, session_id: bytes) -> bool:
+        return releases.is_old_caller(session_id, self._server.sends_heartbeats(session_id))
+
     def _on_heartbeat(self, session_id: bytes) -> None:
         """Refuses a peer of version 0.1, whose first heartbeat may come after its HELLO."""
         if (session := self._sessions.get(session_id)) is not None:
@@ -151,8 +156,6 @@ class Frontend:
         self._answer(session_id, 0, _TOO_OLD)
 
     def _greet(self, session_id: bytes, body: wire.Hello, flags: int, now: int) -> Response:
-        if releases.is_old_caller(session_id, self._server.sends_heartbeats(session_id)):
-            return _TOO_OLD
         if body.cluster != self._config.cluster:
             return self._handlers.refuse(
                 Fault.CLUSTER, f"this is cluster {self._config.cluster!r}, not {body.cluster!r}"

@@ -15,8 +15,10 @@ from __future__ import annotations
 import asyncio
 import errno
 import ipaddress
+import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache
 from typing import Any
 
 import msgspec
@@ -385,7 +387,9 @@ class ZmqLink:
 
     def _take_welcome(self, welcome: wire.Welcome) -> None:
         if releases.is_old_node(welcome):
-            raise ProtocolError(releases.refusal(f"the node at {self.endpoint}").message)
+            why = releases.refusal(f"the node at {self.endpoint}").message
+            _warn_once(why)  # A node would otherwise report only a broken link.
+            raise ProtocolError(why)
         own = self._limits
         self.welcome, self._unreported, self._why_no_session = welcome, None, ""
         self._trailers = self._knows_tls and tls.is_offered(welcome)
@@ -545,6 +549,11 @@ NODE = b"n"
 """The session ids of nodes begin with this letter."""
 CLIENT = b"C"
 """The session ids of clients begin with this letter. ``protocol.releases`` refuses two others."""
+
+
+@lru_cache(256)
+def _warn_once(text: str) -> None:
+    logging.getLogger("p2pkv.transport").warning("%s", text)
 
 
 def new_client_id(kind: bytes) -> bytes:

@@ -596,7 +596,7 @@ class ServerSocket:
 
     def sends_heartbeats(self, name: bytes) -> bool:
         """Returns whether a connected peer has sent ZMTP's PING."""
-        return self._named[name].sends_heartbeats
+        return name in self._named and self._named[name].sends_heartbeats
 
     def drop_retired(self) -> None:
         """Closes the connections whose key is no longer accepted."""

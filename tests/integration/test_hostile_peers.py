@@ -93,7 +93,7 @@ def test_a_client_of_version_0_2_gets_no_session(endpoint: str, cluster: Cluster
         assert refusal.fault == Fault.VERSION
         assert "to 0.3 first" in refusal.message
         old.send(wire.encode(Kind.GET, 1, 0, wire.Get([b"k"])))
-        assert old.receive()[0].body.fault == Fault.NO_SESSION
+        assert old.receive()[0].body == refusal
 
 
 def head(kind: int, body: bytes, request: int = 7, version: int = VERSION) -> bytes:

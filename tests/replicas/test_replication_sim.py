@@ -45,11 +45,11 @@ FOUND_BY = {
         "nohalf": 1, "noterm": 6, "promisedstale": 3,
     },
     "disks": {
-        "anyheir": 94, "skippedepoch": 131, "earlynote": 3, "nodoubt": 17, "keepdoubted": 9,
+        "anyheir": 94, "skippedepoch": 131, "earlynote": 3, "nodoubt": 42, "keepdoubted": 9,
         "unsettled": 16, "keepold": 0, "keepdeleted": 0, "keeprange": 0, "keepend": 7,
         "lateload": 0, "quietvoid": 323, "planatonce": 77,
     },
-    "kept": {"anysince": 244, "allwake": 11, "nodrop": 2, "notombstone": 298, "rangeunnoted": 2},
+    "kept": {"anysince": 335, "allwake": 11, "nodrop": 2, "notombstone": 298, "rangeunnoted": 2},
 }  # fmt: skip
 """By kind of schedule and mutant, the seed at which the search begins. It only saves time."""
 EQUIVALENT = {"origins"}

@@ -15,6 +15,7 @@ from p2pkv import __version__
 
 PREVIOUS = os.environ.get("P2PKV_TEST_PREVIOUS", "")
 """This directory has the previous release's package, with its native library."""
+CURRENT = str(Path(__file__).parents[2])
 IN_PREVIOUS = ("env", "-C", PREVIOUS)
 MIB = 1 << 20
 
@@ -30,7 +31,7 @@ class Programs:
     def __init__(self, stack, cluster, lossy):
         where = cluster.etcd.endpoints[0], cluster.name, cluster.client_config().key_file
         self.processes = []
-        for name, other, path in ("old", "new", PREVIOUS), ("new", "old", ""):
+        for name, other, path in ("old", "new", PREVIOUS), ("new", "old", CURRENT):
             program = [sys.executable, Path(__file__).with_name("traffic.py"), name, other]
             process = subprocess.Popen(
                 [*program, str(new_seed()), str(int(lossy)), *where],

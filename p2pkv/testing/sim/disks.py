@@ -159,6 +159,10 @@ class DiskLife(Life):
         """Returns what a member's WELCOME says. These nodes keep no memory over a restart."""
         return Abilities()
 
+    def loses_tombstones(self) -> bool:
+        """Returns True if TOMBSTONES never arrives, which a snapshot has to survive."""
+        return True
+
     def start_copy(self, copy: Copy) -> None:
         store, replica = self.objects.store, self.replicas.by_bucket[copy.bucket]
         pieces = self.world.rng.choice([(VALUE_BYTES - 1, 1), (VALUE_BYTES, 1), (64, 8)])
@@ -188,6 +192,9 @@ class DiskLife(Life):
             self._go_on(copy, self.replicas.copy_cut(copy.bucket, copy.session, self.now))
 
     def _exchange(self, copy: Copy, request: Request) -> None:
+        if request.kind == Kind.TOMBSTONES and self.loses_tombstones():
+            self._go_on(copy, [None])
+            return
         waiting = [copy]
 
         def answer(reply: Reply | None) -> None:

@@ -58,6 +58,9 @@ class KeepingLife(DiskLife):
     def abilities(self, member: Member) -> wire.Abilities:
         return wire.Abilities(dormant=1)
 
+    def loses_tombstones(self) -> bool:
+        return self.is_plain
+
     def end(self) -> None:
         store = self.objects.store
         assert store.dormant is not None
