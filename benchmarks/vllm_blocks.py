@@ -51,7 +51,7 @@ TOKEN_BYTES = 512
 DIRECT_COPIES_MAX, BATCH_CALLS_MAX = 1, 30
 PATIENT = CacheConfig(transfer_timeout_s=60.0)
 FINGERPRINT = Fingerprint(model="m", dtype="bfloat16", block_tokens=TOKENS, layout="vllm")
-BATCHES = (ConnectorWorker._load_directly.__code__, ConnectorWorker._load_staged.__code__)
+BATCHES = (ConnectorWorker._load_directly.__code__, ConnectorWorker._load_by_buffer.__code__)
 
 
 class Engine:

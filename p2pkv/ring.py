@@ -401,7 +401,10 @@ class _Level:
         self.by_load = sorted(map(self._load, parts))
 
     def run(self) -> Iterator[None]:
-        """Relieves the node furthest out of bounds, until all are within or cannot be helped."""
+        """Moves copies or primaries from nodes with too many to nodes with too few.
+
+        The worst node comes first, until all are within their bounds or no move helps.
+        """
         worst = sorted((-out, node) for node in self.parts if (out := self._out(node)) > 0)
         while worst:
             was, node = worst.pop(0)

@@ -39,8 +39,8 @@ def node(
     4096, 64MiB or 1g.
 
     On SIGTERM the node hands all its buckets over to the other nodes and then stops. It exits with
-    code 1 if they have not taken them within --drain-timeout-s. On SIGINT or a second SIGTERM it
-    stops at once, and what it held in memory is lost.
+    code 1 if they have not taken them within --drain-timeout-s, or had no room for all values. On
+    SIGINT or a second SIGTERM it stops at once, and what it held in memory is lost.
 
     With --on-stop=keep the node moves no value. On SIGTERM it hands its buckets to their backups,
     and the cluster waits --restart-timeout-s for it. Its values stay on the host, also on SIGINT.

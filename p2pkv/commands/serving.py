@@ -10,13 +10,13 @@ import faulthandler
 import gc
 import logging
 import os
-import signal
 import sys
 
 from p2pkv.commands.output import FAILED, OK, print_json
 from p2pkv.config import NodeConfig
 from p2pkv.host.systemd import Systemd
 from p2pkv.lifecycle.life import End, unless
+from p2pkv.lifecycle.signals import StopSignals
 from p2pkv.monitoring import logs
 from p2pkv.node import Node
 from p2pkv.node_thread import new_event_loop
@@ -39,12 +39,12 @@ def run(
     if as_json:
         event = {"event": "stopped", "drained": end is End.DRAINED}
         print_json(event | {"restarting": True} if end is End.RESTARTING else event)
-    sys.exit(FAILED if end in (End.GAVE_UP, End.LEFT_VALUES) else OK)
+    sys.exit(FAILED if end.is_failure else OK)
 
 
 async def serve(config: NodeConfig, as_json: bool) -> End:
     """Runs the node until a signal or a failure ends it, and returns how it ended."""
-    node, signals, systemd = Node(config), _Signals(), Systemd()
+    node, signals, systemd = Node(config), StopSignals(), Systemd()
     alive = asyncio.create_task(systemd.show_life())
     try:
         await unless(signals.leave, node.start())
@@ -53,39 +53,13 @@ async def serve(config: NodeConfig, as_json: bool) -> End:
             systemd.ready()
             await unless(signals.leave, node.wait())
         systemd.stopping()
-        end = await node.lifecycle.leave(hurry=signals.stop)
+        end = await node.lifecycle.leave(hurry=signals.hurry)
     finally:
         signals.close()
         alive.cancel()
         systemd.close()
     log.info("stopped")
     return end
-
-
-class _Signals:
-    """Turns signals into two requests: ``leave`` hands buckets over first, ``stop`` does not."""
-
-    def __init__(self) -> None:
-        self.leave = asyncio.Event()
-        self.stop = asyncio.Event()
-        loop = asyncio.get_running_loop()
-        loop.add_signal_handler(signal.SIGTERM, self._on_terminate)
-        loop.add_signal_handler(signal.SIGINT, self._on_interrupt)
-
-    def close(self) -> None:
-        """Ignores further signals, so that one cannot change the exit code after the node's end."""
-        for number in (signal.SIGTERM, signal.SIGINT):
-            asyncio.get_running_loop().remove_signal_handler(number)
-            signal.signal(number, signal.SIG_IGN)
-
-    def _on_terminate(self) -> None:
-        if self.leave.is_set():
-            self.stop.set()
-        self.leave.set()
-
-    def _on_interrupt(self) -> None:
-        self.stop.set()
-        self.leave.set()
 
 
 def _announce(node: Node, as_json: bool) -> None:

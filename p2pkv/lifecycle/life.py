@@ -5,6 +5,7 @@ list read upwards. ``Lifecycle.leave`` is the answer to SIGTERM. The other modul
 carry out one step each:
 
     starting      asks etcd about the cluster, opens the store and registers the node
+    signals       turns SIGTERM and SIGINT into the request to leave
     draining      moves all buckets and their values to other nodes
     restarting    tells the cluster that the node will be back, and hands over to the backups
     farewell      makes the last calls to etcd, and leaves the values to the next process
@@ -65,6 +66,11 @@ class End(enum.Enum):
     GAVE_UP = "others did not take its buckets within drain_timeout_s"
     LEFT_VALUES = "others took its buckets, but not all their values"
 
+    @property
+    def is_failure(self) -> bool:
+        """True if the node's process exits with code 1 instead of 0."""
+        return self in (End.GAVE_UP, End.LEFT_VALUES)
+
 
 class Lifecycle:
     """Starts and stops one node. ``Node`` documents the calls that it passes on to this class."""
@@ -95,7 +101,10 @@ class Lifecycle:
         """Hands the buckets over as ``on_stop`` says, and stops. ``hurry`` ends the hand-over."""
         end = None
         if self._is_serving and not hurry.is_set():
-            end = await unless(hurry, self._hand_over() if self.comes_back else self._move_away())
+            if self.comes_back:
+                await unless(hurry, self._hand_over())
+            else:
+                end = await unless(hurry, self._move_away())
         await self.stop()
         return End.RESTARTING if self.comes_back else end or End.STOPPED
 
@@ -131,14 +140,13 @@ class Lifecycle:
     def _is_serving(self) -> bool:
         return self._parts is not None and not self._stopping.is_set()
 
-    async def _hand_over(self) -> End:
+    async def _hand_over(self) -> None:
         log.info(
             "stopping in order to come back within %g s; a second signal stops at once",
             self._config.restart_timeout_s,
         )
         with suppress(ClosedClient):  # The node has just stopped by itself.
             await self.prepare_restart()
-        return End.STOPPED
 
     async def _move_away(self) -> End:
         config, parts = self._config, self._parts

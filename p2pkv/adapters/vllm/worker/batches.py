@@ -38,7 +38,7 @@ class BlockBatch(NamedTuple):
     def rows(self, buffer: StagingBuffer) -> list[Any]:
         """Returns the memory for each key in a staging buffer, or in its mirror."""
         size = self.pages.block_bytes // self.pages.shards
-        if buffer.skips_host:
+        if buffer.is_mirrored:
             start = buffer.on_device.data_ptr()
             return [(start + i * size, size) for i in range(len(self.keys))]
         return [buffer.view[i * size : (i + 1) * size] for i in range(len(self.keys))]

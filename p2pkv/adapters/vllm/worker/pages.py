@@ -36,7 +36,7 @@ class StagingBuffer(Protocol):
     view: memoryview
     on_device: Any
     """The mirror, which is a tensor of the same size on the engine's GPU."""
-    skips_host: bool
+    is_mirrored: bool
     """While this is set, ``gather`` leaves the rows in the mirror, and ``scatter`` finds them
     there."""
 
@@ -122,7 +122,7 @@ class TorchStaging:
         self.tensor = self._host[INDEX_BYTES:]
         self.on_device = self.tensor if self._mirror is self._host else self._mirror[INDEX_BYTES:]
         self.view = memoryview(self.tensor.numpy())
-        self.skips_host = False
+        self.is_mirrored = False
         self.copied: Any = None
         """The marker behind the last copy that was started on a GPU."""
 
@@ -130,13 +130,13 @@ class TorchStaging:
         """Starts to copy the index and ``size`` bytes of rows to the device. Returns the index."""
         self._numbers[: len(blocks)] = blocks
         if self._mirror is not self._host:
-            end = INDEX_BYTES + (0 if self.skips_host else size)
+            end = INDEX_BYTES + (0 if self.is_mirrored else size)
             self._mirror[:end].copy_(self._host[:end], non_blocking=True)
         return self._index[: len(blocks)]
 
     def download(self, size: int) -> None:
         """Starts to copy ``size`` bytes of rows from the device."""
-        if self._mirror is not self._host and not self.skips_host:
+        if self._mirror is not self._host and not self.is_mirrored:
             self.tensor[:size].copy_(self.on_device[:size], non_blocking=True)
 
     def wait(self) -> None:

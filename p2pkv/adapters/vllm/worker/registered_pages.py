@@ -128,7 +128,7 @@ class RegisteredPages:
     def get_into_mirror(
         self, keys: Sequence[bytes], rows: Sequence[tuple[int, int]], **options: Any
     ) -> list[Any]:
-        """Works like the client's ``batch_get_into``, which is left all but the usual batch."""
+        """Tries the registrar's read of the whole batch, and falls back on ``batch_get_into``."""
         registrar = self._registrar
         if registrar and registrar.read_whole(keys, rows, options["stream"].cuda_stream):
             return [size for _, size in rows]

@@ -157,8 +157,8 @@ class ConnectorWorker:
                 yield BlockBatch(pages, some, keys[values], places, origins[values])
 
     def _choose_way(self, batch: BlockBatch, buffer: StagingBuffer, *, loads: bool) -> None:
-        buffer.skips_host = self._registered.is_mirrored(batch.pages, batch.keys, loads=loads)
-        if not buffer.skips_host:
+        buffer.is_mirrored = self._registered.is_mirrored(batch.pages, batch.keys, loads=loads)
+        if not buffer.is_mirrored:
             self._tally.add(staged_bytes=len(batch.blocks) * batch.pages.block_bytes)
 
     def _blocks(self, runs: Sequence[Run]) -> list[int]:
@@ -210,7 +210,7 @@ class ConnectorWorker:
             batch = batches[number]
             left = load.within_s and max(0.001, begin + load.within_s - time.perf_counter())
             if batch.places is None:
-                came[number] = self._load_staged(batch, left, uploads)
+                came[number] = self._load_by_buffer(batch, left, uploads)
             else:
                 came[number] = self._load_directly(batch, batch.places, left)
             return came[number] == len(batch.blocks)
@@ -260,12 +260,12 @@ class ConnectorWorker:
                 batch.pages.clear(batch.blocks[came:])
         return came
 
-    def _load_staged(self, batch: BlockBatch, within: float | None, uploads: ExitStack) -> int:
+    def _load_by_buffer(self, batch: BlockBatch, within: float | None, uploads: ExitStack) -> int:
         """Works like ``_load_directly``, but the blocks are there only when ``uploads`` ends."""
         buffer = self._load_buffers.take()
         try:
             self._choose_way(batch, buffer, loads=True)
-            get = self._registered.get_into_mirror if buffer.skips_host else None
+            get = self._registered.get_into_mirror if buffer.is_mirrored else None
             if came := self._fetch(batch, batch.rows(buffer), within, get):
                 uploads.callback(buffer.wait)
                 batch.pages.scatter(buffer, batch.blocks[:came])
