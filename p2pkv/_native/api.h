@@ -13,11 +13,11 @@ enum {
     P2PKV_CLOSED = 4096,
 };
 
-/* The state of an encrypted connection (tls_api.h). It is NULL for a plain one. */
+/* This is the state of an encrypted connection (tls_api.h). A plain connection has NULL instead. */
 typedef struct p2pkv_tls p2pkv_tls;
 
-/* The progress of a transfer. `bytes` counts from the start of the pieces. `error` is 0 if the
- * transfer is complete. */
+/* This says how far a send or a receive has come. `bytes` counts from the start of the pieces.
+ * `error` is 0 if the transfer is complete. */
 typedef struct {
     uint64_t bytes;
     int error;
@@ -29,8 +29,8 @@ typedef struct {
  * null address. Nothing is written when an error is returned. */
 int p2pkv_copy(uintptr_t targets, uintptr_t sources, int threads, uint64_t streaming_min);
 
-/* A value to copy from another node's memory. `from` is its offset there, and `to` is its offset in
- * this node's memory. Both offsets point just past a value header. */
+/* This describes a value to copy from another node's memory. `from` is its offset there, and `to`
+ * is its offset in this node's memory. Both offsets point just past a value header. */
 typedef struct {
     uint64_t from, to, size, version;
 } p2pkv_pulled;

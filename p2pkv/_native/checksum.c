@@ -29,8 +29,10 @@ enum {
     SCRAMBLE_AT = SECRET - STRIPE,
     LAST_AT = SECRET - STRIPE - 7,
     MERGE_AT = 11,
-    AHEAD = 512,     /* Input is prefetched this many bytes before it is needed. */
-    CHUNK = 8 << 10 /* This many bytes are hashed and then copied while they are in the L1 cache. */
+    AHEAD = 512, /* The checksum's input is prefetched this many bytes before it is needed. */
+    /* A copy with a checksum hashes this many bytes at a time, and copies them while they are still
+     * in the L1 cache. */
+    CHUNK = 8 << 10
 };
 
 static const uint64_t PRIME32_1 = 0x9E3779B1, PRIME32_2 = 0x85EBCA77, PRIME32_3 = 0xC2B2AE3D;
@@ -54,16 +56,17 @@ static const uint8_t secret[SECRET] = {
     0x45, 0xcb, 0x3a, 0x8f, 0x95, 0x16, 0x04, 0x28, 0xaf, 0xd7, 0xfb, 0xca, 0xbb, 0x4b, 0x40, 0x7e,
 };
 
-/* The state of an incremental hash of one value. */
+/* This is the state of an incremental hash of one value. */
 struct state {
     uint64_t lanes[8];
     const uint8_t *secret;
-    size_t stripe;         /* The number of the next stripe within its block. */
-    /* The number of bytes in `wait`, which are consumed only once more input follows. It is between
-     * 1 and 64 after the first input. */
+    /* The hash has consumed this many 64-byte stripes since it last scrambled its accumulators. */
+    size_t stripe;
+    /* This many bytes of input lie in `wait`, and are hashed only once more input follows. The
+     * number is between 1 and 64 after the first input. */
     size_t held;
     uint8_t wait[STRIPE];
-    uint8_t last[STRIPE]; /* The stripe that was consumed last. */
+    uint8_t last[STRIPE]; /* These are the 64 bytes of input that were hashed last. */
 };
 
 static uint32_t load_u32(const uint8_t *p) {
@@ -321,8 +324,8 @@ static uint8_t *run_at(const struct p2pkv_pieces *pieces, const struct p2pkv_cur
     return (uint8_t *)piece->iov_base + at->offset;
 }
 
-/* The state of a pass that hashes the values in `from`, and copies them to `to` unless that is
- * NULL. */
+/* This is the state of a pass that hashes the values in `from`, and copies them to `to` unless that
+ * is NULL. */
 struct copying {
     const struct p2pkv_pieces *from, *to;
     struct p2pkv_cursor at, into;

@@ -19,10 +19,11 @@ enum {
     FAULT_AROUND = 64 << 10
 };
 
-/* Each thread gets at least this many bytes. For fewer, starting it costs more than it saves. */
+/* Each thread of a parallel copy gets at least this many bytes. For fewer, starting it costs more
+ * than it saves. */
 static const uint64_t SLICE_MIN = 4u << 20;
 
-/* The part of a copy that one thread does. */
+/* A slice is the part of a copy that one thread does. */
 struct slice {
     const struct p2pkv_pieces *targets, *sources;
     uint64_t start, bytes;
@@ -56,7 +57,8 @@ static void copy_streaming(char *target, const char *source, size_t n, const cha
         target += ABREAST * PAGE, source += ABREAST * PAGE;
     }
     for (size_t at = 0; n >= LINE; n -= LINE, target += LINE, source += LINE, at += LINE) {
-        if (next != NULL) /* The processor cannot guess where the next piece of a gather lies. */
+        /* The next piece is prefetched, since the processor cannot guess where it lies. */
+        if (next != NULL)
             __builtin_prefetch((const void *)((uintptr_t)next + at));
         stream_line(target, source);
     }
@@ -85,7 +87,8 @@ void p2pkv_touch(const char *target, size_t n) {
         (void)*(const volatile char *)(target + at);
 }
 
-/* `next` is the source of the copy that follows, or NULL. */
+/* Copies `n` contiguous bytes. `next` is the source of the following copy, which may be prefetched,
+ * or NULL. */
 static void copy_run(char *target, const char *source, size_t n, int streaming, const char *next) {
     if (streaming && n >= STREAMING_PIECE_MIN)
         copy_streaming(target, source, n, next);
@@ -159,7 +162,8 @@ int p2pkv_thread(pthread_t *made, const pthread_attr_t *attributes, void *(*run)
     return error;
 }
 
-/* If a thread cannot be started, the calling thread copies that slice too. */
+/* Divides a copy among threads. The calling thread also copies the part of any thread that cannot
+ * be started. */
 static void copy_by_threads(const struct slice *whole, int threads) {
     struct slice slices[MAX_THREADS];
     pthread_t made[MAX_THREADS];

@@ -10,16 +10,17 @@
 enum {
     /* A wait for the GIL that is longer than this shows that another thread is keeping it. */
     BUSY_NS = 1000000,
-    /* The expected wait for such a thread. It is sys.getswitchinterval(), which is 5 ms, less some
-     * time to start the worker thread. */
+    /* A wait for the GIL is expected to last this long while another thread keeps it. That is
+     * Python's switch interval of 5 ms, less the time to start a helper thread. */
     KEPT_NS = 4500000,
-    /* The caller keeps the GIL for at most this long while it waits for the worker thread. */
+    /* The caller keeps the GIL for at most this long while it waits for the helper thread. */
     SOON_NS = 2000000,
-    /* Work on fewer bytes than this is neither timed nor split. */
+    /* A transfer of fewer bytes than this is not timed, and is not overlapped with the wait for the
+     * GIL. */
     WORK_MIN = 4 << 20
 };
 
-/* This is set if the latest p2pkv_take_gil had to wait for longer than BUSY_NS. */
+/* This is set if the latest wait for the GIL was so long that another thread must be keeping it. */
 static _Atomic int is_busy;
 
 void p2pkv_take_gil(PyThreadState *state) {
@@ -57,8 +58,8 @@ static void *run(void *argument) {
     return NULL;
 }
 
-/* Waits up to SOON_NS for the work, and returns true if it has finished. Releasing the GIL and
- * taking it again would take longer than this wait. */
+/* Waits up to SOON_NS for the helper thread, and returns true if it has finished. Releasing the GIL
+ * and taking it again would take longer than this wait. */
 static int ends_soon(struct work *work) {
     struct timespec until;
     clock_gettime(CLOCK_REALTIME, &until);

@@ -1,12 +1,10 @@
 #ifndef P2PKV_GIL_H
 #define P2PKV_GIL_H
 
-/*
- * A thread that runs pure Python and never blocks releases the GIL only about 5 ms after another
+/* A thread that runs pure Python and never blocks releases the GIL only about 5 ms after another
  * thread has asked for it. To hide that delay, these functions do the last part of long work on a
- * worker thread while the caller is already waiting for the GIL. Include this file after
- * python_abi.h.
- */
+ * helper thread while the caller is already waiting for the GIL. Include this file after
+ * python_abi.h. */
 #include "clock.h"
 #include "native.h"
 
@@ -18,7 +16,7 @@ void p2pkv_take_gil(PyThreadState *state);
  * should not be split, because it is short or no thread is keeping the GIL. */
 size_t p2pkv_end_of(const struct iovec *pieces, size_t count, int64_t ns_per_mib);
 
-/* Runs `end(argument)` on a worker thread and takes the GIL meanwhile. Returns when both are
+/* Runs `end(argument)` on a helper thread and takes the GIL meanwhile. Returns when both are
  * done. */
 void p2pkv_take_gil_beside(void (*end)(void *), void *argument, PyThreadState *state);
 

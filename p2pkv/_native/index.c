@@ -8,8 +8,10 @@
 #include "native.h"
 
 enum {
-    PAGE_MAX = 64 << 10, /* No supported system has larger pages. */
-    FIND_TRIES = 4       /* A lookup gives up after this many tries on a changing chain. */
+    PAGE_MAX = 64 << 10, /* No supported system has memory pages larger than this. */
+    /* A reader of the index gives up after this many tries if the key's hash chain keeps
+     * changing. */
+    FIND_TRIES = 4
 };
 
 _Static_assert(sizeof(struct p2pkv_entry) == 64, "an entry is one line of cache");
@@ -96,7 +98,7 @@ uint32_t p2pkv_chain_search(const struct p2pkv_index *index, const struct p2pkv_
             p2pkv_key_compare(index, key->bytes, key->length, entry) == 0)
             return at;
         if (atomic_load_explicit(&chain->seq, memory_order_relaxed) != seq)
-            break; /* The chain has changed, so its links may lead anywhere. */
+            break; /* The node has changed the hash chain, so its links may lead anywhere. */
         at = ONCE(entry->next);
     }
     return 0;

@@ -42,27 +42,31 @@
 #include <stdint.h>
 
 enum {
-    /* This is the version of the layout. A reader refuses an index of any other version. */
+    /* This is the version of the index's layout. A reader refuses an index of any other version. */
     P2PKV_INDEX_LAYOUT = 5,
     /* A key has at most this many bytes. */
     P2PKV_KEY_MAX = 1024,
-    /* The ring of sampled reads in `struct p2pkv_counts` has this many slots. */
+    /* The index has space for this many sampled reads, which clients note for the miss-ratio
+     * curve. */
     P2PKV_SAMPLED_READS = 8192,
-    /* The header before each value has this many bytes, and extents are multiples of it. */
+    /* The header before each value in the arena has this many bytes, and memory is allocated in
+     * multiples of that. */
     P2PKV_VALUE_HEADER = 64,
     /* A value's header has this `state` once the value's bytes are complete. */
     P2PKV_VALUE_COMMITTED = 1
 };
 
-#define P2PKV_VALUE_MAGIC 0x31766b703270ull     /* "p2pkv1" */
-#define P2PKV_INDEX_MAGIC 0x3178656469766b70ull /* "pkvidex1" */
+/* A value's header begins with this number, which spells "p2pkv1". */
+#define P2PKV_VALUE_MAGIC 0x31766b703270ull
+/* An index begins with this number, which spells "pkvidex1". */
+#define P2PKV_INDEX_MAGIC 0x3178656469766b70ull
 
 /* This header fills the 64 bytes before a value. arena_layout.py reads the same layout. */
 struct p2pkv_value_header {
     uint64_t magic, key_hash, size, version, checksum;
     uint32_t state, has_checksum;
-    /* `written_at` is a time of clock.h. It is used only for metrics, since clients can write
-     * here. */
+    /* `written_at` is the time of the value's commit, by clock.h. It is used only for metrics,
+     * since clients can write here. */
     uint64_t written_at, reserved;
 };
 
@@ -84,7 +88,7 @@ struct p2pkv_layout {
 
 struct p2pkv_index {
     uint64_t magic;
-    uint32_t version; /* This is P2PKV_INDEX_LAYOUT. */
+    uint32_t version; /* The node writes the version of its index's layout here. */
     uint32_t key_bytes_max;
     struct p2pkv_layout layout;
 
@@ -92,12 +96,15 @@ struct p2pkv_index {
      * the thread ends, however it ends, before any lock or connection of the process is
      * released. */
     _Alignas(64) unsigned char mutex[64];
-    _Atomic uint32_t alive_at; /* This is the offset of the mutex's word. */
-    /* The word has this value while the node lives. It is 0 if the index is not published. */
+    /* The word that the kernel changes when the node dies lies at this offset of the index. */
+    _Atomic uint32_t alive_at;
+    /* The lock word of the index's mutex has this value while the node lives. It is 0 if the index
+     * is not published. */
     _Atomic uint32_t alive_value;
 
-    _Alignas(64) _Atomic uint32_t chains; /* This many chains are in use. */
-    /* store/miss_ratio_curve.c samples the keys whose hashes are at least this. */
+    _Alignas(64) _Atomic uint32_t chains; /* The index uses this many hash chains now. */
+    /* The miss-ratio curve, which estimates the hits with more or less memory, samples the keys
+     * whose hashes are at least this. */
     _Atomic uint64_t sampled_from;
 };
 
@@ -111,8 +118,8 @@ struct p2pkv_entry {
     uint64_t offset : 47, bucket : 17;
     uint64_t size : 48, key_length : 16;
     uint64_t version;
-    /* This is the expiry time by clock.h, or 0 for never. Before the commit it is the time to
-     * live. */
+    /* This is the value's expiry time by clock.h, or 0 for never. Before the commit it is the time
+     * to live. */
     uint64_t expires_at;
     uint32_t hash, next, cell;
     uint8_t key[20];
@@ -123,14 +130,20 @@ struct p2pkv_cell {
     uint8_t key[28];
 };
 
-/* Readers count here what they did without the node seeing it. */
+/* Clients that read the node's shared memory count their reads here, since the node does not see
+ * them. */
 struct p2pkv_counts {
-    _Atomic uint64_t calls, bytes;    /* These count the calls that read values, and their bytes. */
-    _Atomic uint64_t hits, misses;    /* These count the values that were and were not found. */
-    _Atomic uint64_t present, absent; /* These count the results of checks for existence. */
-    _Atomic uint64_t torn;            /* This counts values that changed while they were copied. */
+    /* These count the clients' calls that read values from shared memory, and their bytes. */
+    _Atomic uint64_t calls, bytes;
+    /* These count the values that clients did and did not find in the index. */
+    _Atomic uint64_t hits, misses;
+    /* These count the keys that clients' checks for existence did and did not find. */
+    _Atomic uint64_t present, absent;
+    /* This counts values that changed while a client copied them. */
+    _Atomic uint64_t torn;
 
-    /* This ring has the sampled entries that were read. Losing one only blurs an estimate. */
+    /* Clients note their reads of sampled keys in this circular buffer, for the miss-ratio curve.
+     * Losing one only blurs that estimate. */
     _Alignas(64) _Atomic uint32_t noted;
     _Atomic uint32_t sampled[P2PKV_SAMPLED_READS];
 };
@@ -155,14 +168,15 @@ struct p2pkv_layout p2pkv_layout_for(uint32_t buckets, uint32_t entries, uint32_
 /* -- keys */
 
 struct p2pkv_key {
-    const uint8_t *bytes; /* The caller owns these bytes. */
+    const uint8_t *bytes; /* The caller owns the key's bytes. */
     uint32_t length, bucket;
-    uint64_t hash; /* This is the XXH3 of the bytes. */
+    uint64_t hash; /* This is the XXH3 hash of the whole key. */
 };
 
-/* Returns the key with the bucket that ring.py gives it. `buckets` is a power of two. */
+/* Returns the key with its hash and its bucket, which is computed as in ring.py. `buckets` is a
+ * power of two. */
 struct p2pkv_key p2pkv_key_of(const void *bytes, size_t length, uint32_t buckets);
-/* Returns the key with a bucket that the caller already knows. */
+/* Returns the key with its hash, for a caller that already knows its bucket. */
 struct p2pkv_key p2pkv_key_in(uint32_t bucket, const void *bytes, size_t length);
 
 static inline uint32_t p2pkv_bucket_of(const void *bytes, size_t length, uint32_t buckets) {
@@ -181,7 +195,7 @@ static inline struct p2pkv_chain *p2pkv_chain_of(const struct p2pkv_index *index
     return &p2pkv_chains(index)[hash & ((hash & mask) < chains ? mask : mask >> 1)];
 }
 
-/* Compares these bytes with the key of an entry, and returns their order as memcmp does. */
+/* Compares these bytes with the key of an index entry, and returns their order as memcmp does. */
 int p2pkv_key_compare(const struct p2pkv_index *index, const uint8_t *bytes, size_t length,
                       const struct p2pkv_entry *entry);
 
@@ -195,11 +209,12 @@ uint32_t p2pkv_chain_search(const struct p2pkv_index *index, const struct p2pkv_
 /* This is what the index said of a key at one moment. It is valid if `p2pkv_index_now` is before
  * `until` afterwards. */
 struct p2pkv_lookup_result {
-    uint32_t entry; /* This is 0 if there was no such key. */
+    uint32_t entry; /* This is the number of the key's entry in the index, or 0 if it has none. */
     uint64_t offset, size, version, until;
 };
 
-/* Looks the key up and fills `*lookup`. Returns false if the chain kept changing. */
+/* Looks the key up in the index, without a lock, and fills `*lookup`. Returns false if its hash
+ * chain kept changing. */
 bool p2pkv_index_find(const struct p2pkv_index *index, const struct p2pkv_key *key,
                       struct p2pkv_lookup_result *lookup);
 
@@ -216,7 +231,8 @@ static inline uint16_t p2pkv_second(uint64_t now) {
 /* Sets the entry's reference bit for eviction. Returns true for the first use in this second. */
 static inline bool p2pkv_index_mark(const struct p2pkv_index *index, uint32_t entry, uint64_t now) {
     _Atomic uint16_t *mark = &p2pkv_reference_bits(index)[entry];
-    /* Reading first keeps a hot cache line from bouncing between cores. */
+    /* The reference bit is written only if it changes, so that a hot key's cache line does not
+     * bounce between cores. */
     if (atomic_load_explicit(mark, memory_order_relaxed) == p2pkv_second(now))
         return false;
     atomic_store_explicit(mark, p2pkv_second(now), memory_order_relaxed);
@@ -235,7 +251,9 @@ static inline bool p2pkv_is_sampled(const struct p2pkv_index *index, uint32_t en
 /* Records a read for eviction and for the miss-ratio curve. The curve hears of a key at most once a
  * second, so that no hot key floods the ring. */
 static inline void p2pkv_note_read(const struct p2pkv_index *index, uint32_t entry, uint64_t now) {
-    if (p2pkv_is_hot_copy(index, entry)) { /* A hot copy's reference bit counts its reads. */
+    /* For a hot copy, the 16-bit field that otherwise serves as its reference bit counts its
+     * reads. */
+    if (p2pkv_is_hot_copy(index, entry)) {
         atomic_fetch_add_explicit(&p2pkv_reference_bits(index)[entry], 1, memory_order_relaxed);
     } else if (p2pkv_index_mark(index, entry, now) && p2pkv_is_sampled(index, entry)) {
         struct p2pkv_counts *counts = p2pkv_counts(index);

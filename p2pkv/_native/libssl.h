@@ -1,4 +1,4 @@
-/* What p2pkv uses of OpenSSL 1.1.1, 3 and 4, declared by hand so that a build needs no headers.
+/* Declares what p2pkv uses of OpenSSL 1.1.1, 3 and 4, so that a build needs no headers.
  * tests/transport/test_tls.py compares this file with them. */
 #pragma once
 #include <stddef.h>
@@ -11,7 +11,7 @@ typedef struct bio_st BIO;
 typedef struct bio_method_st BIO_METHOD;
 typedef struct x509_store_ctx_st X509_STORE_CTX;
 
-/* Each entry has the result, the name, and the parameters. */
+/* Lists the functions that are loaded from libssl, each with its result, name and parameters. */
 #define LIBSSL_FUNCTIONS(F)                                                                        \
     F(const SSL_METHOD *, TLS_method, void)                                                        \
     F(SSL_CTX *, SSL_CTX_new, const SSL_METHOD *)                                                  \

@@ -13,9 +13,9 @@
 
 _Static_assert(sizeof(pthread_mutex_t) <= 64, "a mutex must fit into the header");
 
-/* A thread that holds the mutex until the index is withdrawn. A dedicated thread is needed because
- * a mutex belongs to the thread that locked it, and the thread that publishes the index need not be
- * the one that withdraws it. */
+/* The keeper is a thread that holds the index's mutex until the index is withdrawn. A dedicated
+ * thread is needed because a mutex belongs to the thread that locked it, and the thread that
+ * publishes the index need not be the one that withdraws it. */
 struct keeper {
     pthread_t thread;
     pthread_mutex_t lock;
@@ -42,7 +42,7 @@ static int hold_mutex(struct p2pkv_index *index) {
         return error;
     memcpy(after, index->mutex, sizeof(after));
     for (uint32_t i = 0; i < 16; i++)
-        /* In every libc, the lock word is the first word that changes. */
+        /* In every libc, a mutex's lock word is the first word that locking changes. */
         if (before[i] == 0 && after[i] != 0) {
             atomic_store(&index->alive_at, (uint32_t)offsetof(struct p2pkv_index, mutex) + 4 * i);
             atomic_store(&index->alive_value, after[i]);

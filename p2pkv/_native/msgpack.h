@@ -11,8 +11,8 @@
 #include <stdint.h>
 #include <string.h>
 
-/* A read that fails returns zero and sets `failed`, which stays set. The caller therefore needs to
- * check `failed` only once, at the end. */
+/* An unpacker reads MessagePack. A read that fails returns zero and sets `failed`, which stays set.
+ * The caller therefore needs to check `failed` only once, at the end. */
 struct p2pkv_unpacker {
     const uint8_t *at, *end;
     int failed;
@@ -49,7 +49,7 @@ static inline size_t p2pkv_unpack_array(struct p2pkv_unpacker *in) {
     uint8_t mark = (uint8_t)p2pkv_unpack_big(in, 1);
     if (mark >= 0x90 && mark < 0xa0)
         return mark & 0xf;
-    in->failed |= mark == 0xdb; /* 0xdb begins a string, not an array. */
+    in->failed |= mark == 0xdb; /* In MessagePack, 0xdb begins a string, not an array. */
     return (size_t)p2pkv_unpack_wide(in, mark, 0xdb, 0xdd);
 }
 
@@ -76,24 +76,26 @@ static inline int p2pkv_unpack_same(struct p2pkv_unpacker *in, const void *bytes
     return 1;
 }
 
-/* Skips `count` values of any type. It does not recurse: the items of an array or a map are added
- * to the count. Each round takes at least one byte, so the input bounds the time. */
+/* Skips `count` MessagePack values of any type. It does not recurse: the items of an array or a map
+ * are added to the count. Each round takes at least one byte, so the input bounds the time. The
+ * cases are, in order: short maps, arrays and strings, an unused byte, binaries, extensions,
+ * numbers, fixed-size extensions, and long strings, arrays and maps. */
 static inline void p2pkv_unpack_skip(struct p2pkv_unpacker *in, uint64_t count) {
     for (; count > 0 && !in->failed; count--) {
         uint8_t mark = (uint8_t)p2pkv_unpack_big(in, 1);
         uint64_t bytes = 0;
         switch (mark) {
-        case 0x80 ... 0x8f: count += 2 * (mark & 0xf); break;                          /* map */
-        case 0x90 ... 0x9f: count += mark & 0xf; break;                                /* array */
-        case 0xa0 ... 0xbf: bytes = mark & 0x1f; break;                                /* str */
-        case 0xc1: in->failed = 1; break;                                              /* unused */
-        case 0xc4 ... 0xc6: bytes = p2pkv_unpack_wide(in, mark, 0xc4, 0xc6); break;     /* bin */
-        case 0xc7 ... 0xc9: bytes = 1 + p2pkv_unpack_wide(in, mark, 0xc7, 0xc9); break; /* ext */
-        case 0xca ... 0xd3: bytes = 1 << (mark & 3); break;                            /* number */
-        case 0xd4 ... 0xd8: bytes = 1 + (1 << (mark - 0xd4)); break;                   /* ext */
-        case 0xd9 ... 0xdb: bytes = p2pkv_unpack_wide(in, mark, 0xd9, 0xdb); break;     /* str */
-        case 0xdc ... 0xdd: count += p2pkv_unpack_wide(in, mark, 0xdb, 0xdd); break;    /* array */
-        case 0xde ... 0xdf: count += 2 * p2pkv_unpack_wide(in, mark, 0xdd, 0xdf); break; /* map */
+        case 0x80 ... 0x8f: count += 2 * (mark & 0xf); break;
+        case 0x90 ... 0x9f: count += mark & 0xf; break;
+        case 0xa0 ... 0xbf: bytes = mark & 0x1f; break;
+        case 0xc1: in->failed = 1; break;
+        case 0xc4 ... 0xc6: bytes = p2pkv_unpack_wide(in, mark, 0xc4, 0xc6); break;
+        case 0xc7 ... 0xc9: bytes = 1 + p2pkv_unpack_wide(in, mark, 0xc7, 0xc9); break;
+        case 0xca ... 0xd3: bytes = 1 << (mark & 3); break;
+        case 0xd4 ... 0xd8: bytes = 1 + (1 << (mark - 0xd4)); break;
+        case 0xd9 ... 0xdb: bytes = p2pkv_unpack_wide(in, mark, 0xd9, 0xdb); break;
+        case 0xdc ... 0xdd: count += p2pkv_unpack_wide(in, mark, 0xdb, 0xdd); break;
+        case 0xde ... 0xdf: count += 2 * p2pkv_unpack_wide(in, mark, 0xdd, 0xdf); break;
         }
         if (bytes > (uint64_t)(in->end - in->at))
             in->failed = 1;
@@ -102,7 +104,7 @@ static inline void p2pkv_unpack_skip(struct p2pkv_unpacker *in, uint64_t count) 
     }
 }
 
-/* The largest size in bytes of an encoded number, or of the header of an array or a string. */
+/* In MessagePack, a number or the header of an array or a string takes at most this many bytes. */
 enum { P2PKV_PACKED_MAX = 9 };
 
 static inline uint8_t *p2pkv_pack_big(uint8_t *at, uint8_t mark, uint64_t value, int bytes) {

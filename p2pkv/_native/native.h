@@ -13,15 +13,15 @@
 #include "api.h"
 #pragma GCC visibility pop
 
-/* A list of pieces of memory that is treated as one run of bytes. */
+/* This list of pieces of memory is treated as one run of bytes. */
 struct p2pkv_pieces {
     size_t count;
     uint64_t bytes;
-    void *owner; /* python_pieces.c stores here what keeps the memory in place. */
+    void *owner; /* These are the Python buffers that keep the pieces' memory in place, or NULL. */
     const struct iovec *iov;
 };
 
-/* A position in the run, which is `offset` bytes into piece `index`. */
+/* A cursor is a position in a list of pieces of memory: `offset` bytes into piece `index`. */
 struct p2pkv_cursor {
     size_t index;
     size_t offset;
@@ -51,7 +51,7 @@ static inline size_t p2pkv_cut(struct iovec *to, const struct iovec *from, uint6
     return n;
 }
 
-/* The bytes of a value that a read asks for. */
+/* A byte range is the part of a value that a read asks for. */
 struct p2pkv_byte_range {
     uint64_t start, length;
 };
@@ -66,7 +66,7 @@ static inline int64_t p2pkv_range_bytes(struct p2pkv_byte_range range, uint64_t 
     return range.length <= size - range.start ? (int64_t)range.length : -1;
 }
 
-/* Returns 1 if a piece that is not empty has a null address, and 0 otherwise. */
+/* Returns 1 if a piece of memory that is not empty has a null address, and 0 otherwise. */
 int p2pkv_has_null(const struct p2pkv_pieces *pieces);
 /* Copies `n` contiguous bytes. If `streaming` is set, a large copy uses non-temporal stores, and
  * the caller has to call `p2pkv_copy_fence` afterwards. */
@@ -85,10 +85,10 @@ void p2pkv_copy_fence(void);
  * process may not have accessed yet. */
 void p2pkv_touch(const char *target, size_t n);
 
-/* Returns the 64-bit XXH3 of `n` contiguous bytes. */
+/* Returns the 64-bit XXH3 hash of `n` contiguous bytes. */
 uint64_t p2pkv_hash(const uint8_t *bytes, size_t n);
 
-/* Returns the 64-bit XXH3 with a seed, which is used for keys. */
+/* Returns the 64-bit XXH3 hash with a seed, which is used for keys. */
 uint64_t p2pkv_hash_seeded(const uint8_t *bytes, size_t n, uint64_t seed);
 
 /* Waits until the socket is ready, and busy-polls for `spin_ns` before it sleeps. Returns 0 if the

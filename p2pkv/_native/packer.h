@@ -10,7 +10,7 @@
 #include "msgpack.h"
 
 struct p2pkv_packer {
-    uint8_t *bytes; /* The caller frees this buffer. */
+    uint8_t *bytes; /* The caller frees this buffer of MessagePack. */
     size_t length, capacity;
     bool failed;
 };
@@ -41,13 +41,14 @@ static inline void p2pkv_add_bytes(struct p2pkv_packer *out, const void *bytes, 
         out->length = (size_t)(p2pkv_pack_bytes(out->bytes + out->length, bytes, n) - out->bytes);
 }
 
-/* Begins a string whose bytes follow by `p2pkv_add_packed`. */
+/* Begins a MessagePack string whose bytes follow by `p2pkv_add_packed`. */
 static inline void p2pkv_add_bytes_length(struct p2pkv_packer *out, size_t n) {
     if (p2pkv_packer_grow(out, n))
         out->length = (size_t)(p2pkv_pack_bytes_length(out->bytes + out->length, n) - out->bytes);
 }
 
-/* Appends bytes as they are. They are already encoded, or are the contents of a string. */
+/* Appends bytes to the MessagePack as they are. They are already encoded, or are the contents of a
+ * string. */
 static inline void p2pkv_add_packed(struct p2pkv_packer *out, const void *bytes, size_t n) {
     if (n && p2pkv_packer_grow(out, n)) {
         memcpy(out->bytes + out->length, bytes, n);
@@ -59,12 +60,12 @@ static inline void p2pkv_add_nil(struct p2pkv_packer *out) {
     p2pkv_add_packed(out, "\xc0", 1);
 }
 
-/* Begins a map of fewer than 65536 entries. */
+/* Begins a MessagePack map of fewer than 65536 entries. */
 static inline void p2pkv_add_map(struct p2pkv_packer *out, uint16_t entries) {
     p2pkv_add_packed(out, (uint8_t[]){0xde, (uint8_t)(entries >> 8), (uint8_t)entries}, 3);
 }
 
-/* Adds a string of fewer than 256 bytes, such as the key of a map's entry. */
+/* Adds a MessagePack string of fewer than 256 bytes, such as the key of a map's entry. */
 static inline void p2pkv_add_name(struct p2pkv_packer *out, const char *name) {
     p2pkv_add_packed(out, (uint8_t[]){0xd9, (uint8_t)strlen(name)}, 2);
     p2pkv_add_packed(out, name, strlen(name));
@@ -76,7 +77,7 @@ static inline void p2pkv_add_uints(struct p2pkv_packer *out, const uint64_t *val
         p2pkv_add_uint(out, values[i]);
 }
 
-/* Collects the items of an array whose length is known only at the end. */
+/* Collects the items of a MessagePack array whose length is known only at the end. */
 struct p2pkv_items {
     struct p2pkv_packer packed;
     size_t count;

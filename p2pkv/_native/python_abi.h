@@ -118,7 +118,8 @@ Py_ssize_t PyTuple_Size(PyObject *);
 
 #define PY_SSIZE_T_MAX SSIZE_MAX
 
-/* With this variant, the length argument for a "#" in the format is a Py_ssize_t. */
+/* With this variant of Py_BuildValue, the length argument for a "#" in the format is a
+ * Py_ssize_t. */
 #define Py_BuildValue _Py_BuildValue_SizeT
 
 #define Py_None (&_Py_NoneStruct)

@@ -1,9 +1,10 @@
-/* See python_arguments.h. */
+/* Turns the buffers, addresses and byte ranges that a Python caller names into C structs. */
 #include "python_abi.h"
 
 #include "python_arguments.h"
 
-enum { POOLS_TABLE, POOLS_VIEWS }; /* These are the positions of the fields of `Pools`. */
+/* These are the positions of the fields in `Pools`, Python's tuple of registered memory. */
+enum { POOLS_TABLE, POOLS_VIEWS };
 enum { CAPACITY_MIN = 4, RANGE_BITS = 62 };
 
 /* -- numbers */
@@ -59,8 +60,8 @@ static int contains(const struct p2pkv_pool *pool, struct place place) {
            place.length <= pool->bytes - offset;
 }
 
-/* Returns the pool that contains all of the place, or NULL if none does or it is read-only but has
- * to be written to. The pool of the previous place is tried first. */
+/* Returns the registered pool that contains a whole range of addresses, or NULL if none does or it
+ * is read-only but has to be written to. The pool that was found last is tried first. */
 static const struct p2pkv_pool *pool_of(struct p2pkv_memory *memory, struct place place) {
     if (memory->pool_count == 0)
         return NULL;
@@ -94,15 +95,16 @@ int p2pkv_memory_use_pools(struct p2pkv_memory *memory, PyObject *pools) {
 
 /* -- buffers */
 
-/* Returns true if the elements are plainly numbers. Others may be references to objects, which
- * protocol/buffers.py decides. */
+/* Returns true if a Python buffer's elements are plainly numbers. Others may be references to
+ * objects, which protocol/buffers.py decides. */
 static int has_numbers(const Py_buffer *buffer) {
     const char *format = buffer->format;
     if (format == NULL)
         return 1;
     if (*format != 0 && strchr("@=<>!", *format))
         format++;
-    if (format[0] == 'Z' && format[1] != 0) /* The numbers are complex. */
+    /* In a buffer's format, the prefix Z stands for complex numbers. */
+    if (format[0] == 'Z' && format[1] != 0)
         format++;
     if (format[0] == 0 || format[1] != 0)
         return 0;
@@ -121,7 +123,7 @@ static void *grown(void *array, size_t count, size_t *capacity, size_t element_b
     return array;
 }
 
-/* Holds the object's buffer until the memory is released. Returns NULL if it has none that fits. */
+/* Holds a Python object's buffer until the call ends. Returns NULL if it has none that fits. */
 static const Py_buffer *hold_buffer(struct p2pkv_memory *memory, PyObject *object) {
     Py_buffer *buffers =
         grown(memory->buffers, memory->buffer_count, &memory->buffer_capacity, sizeof *buffers);
@@ -149,7 +151,7 @@ int p2pkv_memory_append(struct p2pkv_memory *memory, struct iovec piece) {
     return 1;
 }
 
-/* A value whose pieces are being appended. */
+/* This tracks one value of a call while its pieces of memory are being collected. */
 struct value {
     size_t first_piece;
     int64_t bytes;
@@ -173,19 +175,22 @@ static int add_place(struct p2pkv_memory *memory, struct value *value, struct pl
            add_piece(memory, value, (struct iovec){(void *)place.address, place.length});
 }
 
-/* A row of a `PieceTable`, as operations/piece_tables.py packs it. */
+/* A row of a `PieceTable` (operations/piece_tables.py) locates one piece of every KV block: for
+ * block n, it has `length` bytes at `address` + n * `stride`. */
 struct table_row {
     size_t address, stride, length;
 };
 
-/* Returns true if the object is a (block, table). */
+/* Returns true if the object is a pair of a block's number and a packed `PieceTable`, which says
+ * where the pieces of any block lie in memory. */
 static int is_block(PyObject *object) {
     return Py_TYPE(object) == &PyTuple_Type && PyTuple_Size(object) == 2 &&
            Py_TYPE(PyTuple_GetItem(object, 0)) == &PyLong_Type &&
            PyBytes_Check(PyTuple_GetItem(object, 1));
 }
 
-/* Adds the pieces of a (block, table). Each of them must lie in a pool. */
+/* Adds the pieces of memory of a value that is given as a block's number and a table of (address,
+ * stride, length) rows. Each piece must lie in registered memory. */
 static int add_block(struct p2pkv_memory *memory, struct value *value, PyObject *object) {
     PyObject *table = PyTuple_GetItem(object, 1);
     const char *rows = PyBytes_AsString(table);
@@ -204,7 +209,8 @@ static int add_block(struct p2pkv_memory *memory, struct value *value, PyObject 
     return 1;
 }
 
-/* Adds a place or a buffer or, if `takes_parts` is true, a sequence of those or a block. */
+/* Adds to a value the memory that a Python object names: an (address, length) or a buffer. With
+ * `takes_parts`, it may also be a sequence of those, or a block's number with a `PieceTable`. */
 static int add(struct p2pkv_memory *memory, struct value *value, PyObject *object,
                int takes_parts) {
     struct place place;
@@ -227,7 +233,8 @@ static int add(struct p2pkv_memory *memory, struct value *value, PyObject *objec
 
 int64_t p2pkv_memory_take(struct p2pkv_memory *memory, PyObject *object) {
     struct value value = {memory->count, 0};
-    if (object == NULL) { /* The list that it was to be taken from has become shorter. */
+    /* The value is missing, because the caller's list has shrunk during the call. */
+    if (object == NULL) {
         PyErr_Clear();
         return -1;
     }
@@ -279,8 +286,8 @@ static PyObject *view_at(struct p2pkv_memory *memory, PyObject *views, PyObject 
     return PySequence_GetSlice(view, start, start + (Py_ssize_t)place.length);
 }
 
-/* Takes (pools, places, writable). Returns a list with a memoryview of each place, or None unless
- * all items are places in the pools. */
+/* Takes (pools, places, writable), where a place is an (address, length). Returns a list with a
+ * memoryview of each place, or None unless all lie in the registered pools. */
 P2PKV_EXPORT PyObject *p2pkv_py_views_at(PyObject *self, PyObject *const *args, Py_ssize_t count) {
     if (count != 3)
         return PyErr_Format(PyExc_TypeError, "expected 3 arguments, not %zd", count);

@@ -10,29 +10,35 @@
 #pragma once
 #include "native.h"
 
-/* A registered pool, as operations/registered_memory.py packs it. */
+/* A pool is memory that the program has registered with the client. operations/registered_memory.py
+ * packs this struct. */
 struct p2pkv_pool {
     size_t address, bytes, writable;
 };
 
-/* The caller's memory that one call uses. It stays in place until `p2pkv_memory_release`: buffers
- * are held here, and the pools by the `Pools` object among the call's arguments. */
+/* This describes the caller's memory that one call uses. It stays in place until
+ * `p2pkv_memory_release`: buffers are held here, and the pools by the `Pools` object among the
+ * call's arguments. */
 struct p2pkv_memory {
-    int writable;    /* Values will be written to this memory. */
-    int takes_parts; /* A value may be a list or tuple of parts. */
-    const struct p2pkv_pool *pools; /* They are sorted by address. */
+    /* The call reads values into the caller's memory, which must therefore be writable. */
+    int writable;
+    int takes_parts; /* The caller may give one value as a list or tuple of buffers. */
+    /* These are the client's registered pools of memory, sorted by address. */
+    const struct p2pkv_pool *pools;
     size_t pool_count, last_pool;
-    struct iovec *iov; /* These are the pieces of all values. The array moves when it grows. */
+    /* These are the pieces of memory of all values of the call. The array moves when it grows. */
+    struct iovec *iov;
     size_t count, capacity;
     Py_buffer *buffers;
     size_t buffer_count, buffer_capacity;
 };
 
-/* Lets addresses lie in `pools`, which is a `Pools` or None. Returns -1 with an exception set for
- * any other object. */
+/* Lets the call name addresses within the registered memory of `pools`, which is a `Pools` or None.
+ * Returns -1 with an exception set for any other object. */
 int p2pkv_memory_use_pools(struct p2pkv_memory *memory, PyObject *pools);
 
-/* Appends one piece. Returns false if there is no memory for that. */
+/* Appends one piece to the list of a call's memory. Returns false if there is no memory for
+ * that. */
 int p2pkv_memory_append(struct p2pkv_memory *memory, struct iovec piece);
 
 /* Appends the pieces of one value and returns their bytes. Empty pieces are left out, and adjacent
@@ -41,5 +47,6 @@ int64_t p2pkv_memory_take(struct p2pkv_memory *memory, PyObject *value);
 
 void p2pkv_memory_release(struct p2pkv_memory *memory);
 
-/* Reads the (offset, length) at position `i` of a list. Returns false if it is left to Python. */
+/* Reads the byte range (offset, length) at position `i` of a Python list. Returns false if it is
+ * wrong or unusual, so that Python has to check it. */
 int p2pkv_take_range(PyObject *ranges, size_t i, struct p2pkv_byte_range *range);

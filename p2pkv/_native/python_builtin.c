@@ -1,8 +1,9 @@
-/* Makes built-in functions of Python out of ours: see `builtin` in library.py. */
+/* Wraps this library's C functions as built-in functions of Python, for `builtin` in library.py. */
 #include "native.h"
 #include "python_abi.h"
 
-/* The definition is never freed: functions are bound once, at import. */
+/* Returns a Python built-in that calls `function`. Its definition is never freed, since functions
+ * are bound only once, at import. */
 P2PKV_EXPORT PyObject *p2pkv_builtin(const char *name, PyCFunction function) {
     PyMethodDef *definition = malloc(sizeof *definition + strlen(name) + 1);
     if (!definition)

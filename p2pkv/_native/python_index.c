@@ -10,14 +10,14 @@
 
 enum { CHUNK = 16, OFF_GIL_MIN = 256 << 10 };
 
-/* The index and the arena of one node. */
+/* A map is the index and the arena of one node, as a client on its host has mapped them. */
 struct map {
     struct p2pkv_index *index;
     char *arena;
     uint64_t arena_bytes;
-    int64_t ahead_ns;  /* The node's clock is this far ahead of ours. */
-    uint32_t hot;      /* The node's hot copies may be read. */
-    uint32_t verifies; /* Values are compared with their checksums. */
+    int64_t ahead_ns;  /* The node's clock is this far ahead of the client's. */
+    uint32_t hot;      /* The client may read the node's hot copies. */
+    uint32_t verifies; /* The client verifies the checksums of the values that it copies. */
 };
 
 struct maps {
@@ -25,13 +25,17 @@ struct maps {
     const struct map *map;
 };
 
-/* The result of looking up one key. */
+/* This is the result of looking up one key in the indexes of this host's nodes. */
 struct found {
     struct p2pkv_lookup_result lookup;
-    const struct map *map; /* This map answered. If it is NULL, the owner has to be asked. */
-    bool there;            /* If false, the map's node serves the bucket and has no such key. */
+    /* This is the mapped node whose index answered for the key. If it is NULL, the key's primary
+     * has to be asked. */
+    const struct map *map;
+    /* This is true if the index that answered has the key, and false for a miss. */
+    bool there;
     uint64_t now;
-    uint64_t start, size; /* These bytes of the value are read. */
+    /* The client copies `size` bytes of the value, from the offset `start` on. */
+    uint64_t start, size;
 };
 
 static int maps_of(PyObject *packed, struct maps *maps) {
@@ -43,7 +47,8 @@ static int maps_of(PyObject *packed, struct maps *maps) {
     return 0;
 }
 
-/* Returns false if the object is no valid key. Python then says what is wrong with it. */
+/* Converts a Python str or bytes to a key. Returns false if the object is no valid key. Python then
+ * says what is wrong with it. */
 static bool key_of(PyObject *object, const struct p2pkv_index *index, struct p2pkv_key *key) {
     char *bytes = NULL;
     Py_ssize_t length = 0;
@@ -59,7 +64,8 @@ static bool key_of(PyObject *object, const struct p2pkv_index *index, struct p2p
     return true;
 }
 
-/* Converts a time of a map's node, so that those of several nodes can be compared. 0 stays 0. */
+/* Converts a time of a node to the client's clock, so that those of several nodes can be compared.
+ * 0 stays 0. */
 static uint64_t by_our_clock(const struct map *map, uint64_t time) {
     uint64_t ours = 0;
     if (time != 0 && __builtin_sub_overflow(time, map->ahead_ns, &ours))
@@ -99,7 +105,8 @@ static void find_hot(const struct maps *maps, struct p2pkv_key key, struct found
     }
 }
 
-/* Looks up `n` keys from `first` on. It works in passes, so that cache misses overlap. */
+/* Looks up `n` keys from `first` on, in the indexes of this host's nodes. It works in passes, so
+ * that cache misses overlap. */
 static void find_chunk(const struct maps *maps, PyObject *keys, Py_ssize_t first, Py_ssize_t n,
                        struct found *found) {
     struct p2pkv_key chunk[CHUNK];
@@ -129,7 +136,8 @@ static bool is_within(const struct p2pkv_lookup_result *lookup, uint64_t bytes) 
     return lookup->offset >= P2PKV_VALUE_HEADER && lookup->offset + lookup->size <= bytes;
 }
 
-/* Reads the clocks, and drops the results that have expired or lie outside their arena. */
+/* Reads the clocks, and drops the results of index lookups that have expired or lie outside their
+ * arena. */
 static void keep_fresh(const struct maps *maps, struct found *found, Py_ssize_t n) {
     for (const struct map *map = maps->map; map < maps->map + maps->count; map++) {
         uint64_t now = 0;
@@ -149,8 +157,8 @@ static void count(_Atomic uint64_t *counted, uint64_t n) {
         atomic_fetch_add_explicit(counted, n, memory_order_relaxed);
 }
 
-/* Adds the answers to the counters of the nodes that gave them: as gets if `values` is true, and
- * otherwise as checks for presence. */
+/* Adds the results of index lookups to the counters of the nodes that gave them: as gets if
+ * `values` is true, and otherwise as checks for presence. */
 static void count_answers(const struct maps *maps, const struct found *found, Py_ssize_t n,
                           int values) {
     for (size_t m = 0; m < maps->count; m++) {
@@ -166,9 +174,12 @@ static void count_answers(const struct maps *maps, const struct found *found, Py
     }
 }
 
-enum { ABSENT, THERE, ASK }; /* These are the numbers of operations/routing.py. */
+/* The indexes say that a key is absent, that it is there, or that its primary must be asked.
+ * operations/routing.py has the same numbers. */
+enum { ABSENT, THERE, ASK };
 
-/* Returns bytes with ABSENT, THERE or ASK for each key of a list. */
+/* Looks up a list of keys in the indexes of this host's nodes. Returns a byte for each key: ABSENT,
+ * THERE, or ASK if only its primary can tell. */
 P2PKV_EXPORT PyObject *p2pkv_py_exists(PyObject *self, PyObject *const *args, Py_ssize_t count) {
     PyObject *packed = args[0], *keys = args[1];
     struct maps maps;
@@ -191,25 +202,30 @@ P2PKV_EXPORT PyObject *p2pkv_py_exists(PyObject *self, PyObject *const *args, Py
     return result;
 }
 
-/* The positions of the arguments of `p2pkv_py_get`. */
+/* These are the positions of the arguments of `p2pkv_py_get`. */
 enum { MAPS, KEYS, TARGETS, RANGES, POOLS, BYTES_MAX, THREADS, STREAMING_MIN, ARGUMENTS };
 
-/* A batch of values on their way from arenas to the caller's memory. */
+/* A reading is a batch of values on their way from arenas to the caller's memory. */
 struct reading {
     struct maps maps;
     Py_ssize_t n;
     struct found *found;
-    struct p2pkv_memory to; /* Its pieces have exactly the bytes of the values that are copied. */
+    /* The values are copied to this memory of the caller, which is cut to their exact sizes. */
+    struct p2pkv_memory to;
     /* The next three arrays have an element for each of the `count` values that are copied. */
     struct iovec *from;
-    size_t *first_piece; /* These are positions in `to`. One more element marks the end. */
-    uint64_t *sums;      /* This is NULL if no checksums are compared. */
+    /* For each value, this is the position of its first piece in the caller's memory `to`. One more
+     * element marks the end. */
+    size_t *first_piece;
+    /* These are the checksums of the copied values, or NULL if none is verified. */
+    uint64_t *sums;
     size_t count;
     uint64_t bytes, bytes_max, streaming_min;
     int threads;
 };
 
-/* Narrows each result to its range. The owner is asked for a range that is wrong or too long. */
+/* Narrows each value that was found to the byte range that the caller wants. A key whose range is
+ * wrong or too long is left to its primary. */
 static void apply_ranges(struct reading *r, PyObject *ranges) {
     for (struct found *found = r->found; found < r->found + r->n; found++) {
         struct p2pkv_byte_range range;
@@ -224,7 +240,8 @@ static void apply_ranges(struct reading *r, PyObject *ranges) {
     }
 }
 
-/* Looks up all keys. Returns -1 with an exception set if that fails. */
+/* Looks up all keys of a get in the indexes of this host's nodes. Returns -1 with an exception set
+ * if that fails. */
 static int reading_begin(struct reading *r, PyObject *const *args) {
     *r = (struct reading){
         .n = PyList_Size(args[KEYS]),
@@ -254,14 +271,16 @@ static int reading_begin(struct reading *r, PyObject *const *args) {
         find_chunk(&r->maps, args[KEYS], first, r->n - first < CHUNK ? r->n - first : CHUNK,
                    r->found + first);
     keep_fresh(&r->maps, r->found, r->n);
-    if (args[RANGES] != Py_None) /* A checksum is that of a whole value, so ranges have none. */
+    /* A checksum covers a whole value, so a get of byte ranges verifies none. */
+    if (args[RANGES] != Py_None)
         apply_ranges(r, args[RANGES]);
     else if (r->maps.count && r->maps.map->verifies)
         r->sums = (void *)(r->first_piece + n);
     return 0;
 }
 
-/* Notes that the value is to be copied to the pieces that were appended last. */
+/* Adds a value to those that a get will copy from shared memory. The caller has just appended its
+ * target. */
 static void reading_add(struct reading *r, const struct found *found) {
     char *value = found->map->arena + found->lookup.offset;
     r->from[r->count++] = (struct iovec){value + found->start, (size_t)found->size};
@@ -299,16 +318,17 @@ static PyObject *read_as_bytes(struct reading *r, const struct found *found) {
     return value;
 }
 
-/* The last large copy took this long for each MiB. */
+/* The last large copy from shared memory took this long for each MiB. */
 static _Atomic int64_t ns_per_mib = 100000;
 
-/* A run of `count` values of a reading, from the one at `first` on. */
+/* A part is `count` consecutive values of a get from shared memory, from the one at `first` on. */
 struct part {
     const struct reading *r;
     size_t first, count;
 };
 
-/* Describes the targets and the sources of a part. Returns its bytes. */
+/* Sets `to` and `from` to the memory that some values of a get are copied between. Returns their
+ * total size. */
 static uint64_t pieces_of(struct part part, struct p2pkv_pieces *to, struct p2pkv_pieces *from) {
     const struct reading *r = part.r;
     const size_t *first_piece = r->first_piece + part.first;
@@ -358,7 +378,8 @@ static bool is_corrupt(const struct found *found, uint64_t sum) {
     return checksum && checksum != sum;
 }
 
-/* Copies the values. Those that changed meanwhile or are corrupt are left to their owners. */
+/* Copies a get's values from shared memory. For those that changed meanwhile or are corrupt, their
+ * primaries have to be asked. */
 static void reading_run(struct reading *r) {
     reading_copy(r);
     size_t copied = 0;
@@ -377,7 +398,8 @@ static void reading_run(struct reading *r) {
     count_answers(&r->maps, r->found, r->n, 1);
 }
 
-/* Returns the list of results, whose values are not copied yet, or NULL with an exception set. */
+/* Returns the Python list of a get's results, whose values are not copied yet, or NULL with an
+ * exception set. */
 static PyObject *plan_results(struct reading *r, PyObject *targets) {
     PyObject *results = PyList_New(r->n);
     for (Py_ssize_t i = 0; i < r->n && results != NULL; i++) {

@@ -1,8 +1,6 @@
-/*
- * Pieces out of Python objects. These functions touch objects, so they run with the GIL and raise;
- * Python reaches them by name (see library.py), not by cffi, which gives it away.
- * One buffer costs a tenth of what `ffi.from_buffer` and two array items do.
- */
+/* Builds lists of pieces of memory from Python objects. These functions need the GIL and may raise,
+ * so Python calls them as built-ins (library.py), and not through cffi, which releases the GIL. One
+ * buffer costs a tenth of what it does with `ffi.from_buffer`. */
 #include "python_abi.h"
 
 #include "native.h"
@@ -47,7 +45,8 @@ static int add(struct p2pkv_pieces *pieces, size_t i, void *address, size_t leng
     return 0;
 }
 
-/* (address, bytes) of pieces that hold each buffer of the sequence until they are freed. */
+/* Builds a `struct p2pkv_pieces` from a sequence of Python buffers, and returns its address and
+ * their total size. It holds the buffers until it is freed. */
 P2PKV_EXPORT PyObject *p2pkv_pieces_of_buffers(PyObject *self, PyObject *const *args,
                                                Py_ssize_t n) {
     PyObject *sequence = args[0];
@@ -76,7 +75,8 @@ P2PKV_EXPORT PyObject *p2pkv_pieces_of_buffers(PyObject *self, PyObject *const *
     return described(pieces);
 }
 
-/* An item as a size: not negative, no float. */
+/* Reads an item of a Python sequence as a size. Returns -1 with an exception set unless it is a
+ * non-negative integer that fits. */
 static int size_at(PyObject *sequence, Py_ssize_t i, size_t *value) {
     PyObject *item = PySequence_GetItem(sequence, i);
     if (item == NULL)
@@ -86,7 +86,8 @@ static int size_at(PyObject *sequence, Py_ssize_t i, size_t *value) {
     return *value == (size_t)-1 && PyErr_Occurred() ? -1 : 0;
 }
 
-/* Raises for a piece that is not inside `limit` bytes or, without a base, has no address. */
+/* Returns -1 with an exception set if a piece of memory reaches beyond `limit` bytes, or has bytes
+ * at address 0. */
 static int check_place(Py_ssize_t i, size_t base, size_t limit, size_t offset, size_t length) {
     if (offset > limit || length > limit - offset)
         PyErr_Format(PyExc_IndexError, "piece %zd: %zu bytes at %zu are not within %zu bytes", i,
@@ -110,7 +111,8 @@ static int fill_places(struct p2pkv_pieces *pieces, size_t base, size_t limit, P
     return 0;
 }
 
-/* (address, bytes) of pieces at `base` + offset. Whoever calls keeps the memory in place. */
+/* Builds a `struct p2pkv_pieces` from a base address, offsets and lengths, and returns its address
+ * and their total size. The caller keeps the memory in place. */
 P2PKV_EXPORT PyObject *p2pkv_pieces_of_places(PyObject *self, PyObject *const *args, Py_ssize_t n) {
     size_t base = PyLong_AsSize_t(args[0]), limit = PyLong_AsSize_t(args[1]);
     PyObject *offsets = args[2], *lengths = args[3];

@@ -9,7 +9,7 @@
 #include "tls.h"
 
 enum {
-    MAX_IOV = 1024, /* This is the kernel's UIO_MAXIOV. */
+    MAX_IOV = 1024, /* One system call takes at most this many buffers (the kernel's UIO_MAXIOV). */
     /* One system call sends at most this many bytes. During a call, the kernel only queues what
      * comes from the peer, including the acknowledgements that free space in the send buffer. */
     SENT_MAX = 1 << 20,
@@ -20,7 +20,7 @@ enum {
     SECOND_NS = 1000000000
 };
 
-/* The pieces that one system call is to send or receive. */
+/* A window has the pieces of memory that one system call is to send or receive. */
 struct window {
     size_t count;
     uint64_t bytes;

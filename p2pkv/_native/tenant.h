@@ -13,7 +13,9 @@
 enum {
     P2PKV_TENANT_MAGIC_BYTES = 8,
     P2PKV_TENANT_PREFIX_BYTES = 14,
-    P2PKV_TENANT_SLOTS = 128 /* Slot 0 stands for the holders of the cluster's key. */
+    /* Each tenant has a number below this, its slot. Slot 0 stands for the holders of the cluster's
+     * key. */
+    P2PKV_TENANT_SLOTS = 128
 };
 
 /* Returns the slot of the tenant that a key belongs to, or 0. It reads only the prefix. */

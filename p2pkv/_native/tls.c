@@ -28,9 +28,11 @@ enum { LIBSSL_CONSTANTS(CONSTANT) };
 enum {
     RECORD = SSL3_RT_MAX_PLAIN_LENGTH,
     RECORD_OVERHEAD = 22,
-    READ_AHEAD = 4 * (RECORD + RECORD_OVERHEAD), /* One system call receives at most this much. */
-    BATCH = 7 * RECORD,   /* The records of this many bytes are sent by one system call. */
-    SENT_MAX = 9 * BATCH, /* One call encrypts at most this many bytes. */
+    /* One system call receives at most this many bytes of TLS records. */
+    READ_AHEAD = 4 * (RECORD + RECORD_OVERHEAD),
+    /* One system call sends the TLS records of up to this many bytes of plaintext. */
+    BATCH = 7 * RECORD,
+    SENT_MAX = 9 * BATCH, /* One send encrypts at most this many bytes. */
     EXIT_WAIT_MS = 200
 };
 
@@ -46,16 +48,20 @@ static struct {
 struct p2pkv_tls {
     SSL *ssl;
     _Atomic int references;
-    int fd;    /* This is the socket of the current call. */
-    int error; /* Nothing more is received after this errno or P2PKV_CLOSED. */
+    int fd; /* libssl's callbacks use this socket, which each send or receive sets anew. */
+    /* This errno, or P2PKV_CLOSED, has ended receiving on the TLS connection. It is 0 until
+     * then. */
+    int error;
     bool proven;
-    bool starved;  /* libssl has asked for bytes in this call, and got none. */
+    /* libssl has asked for more input during the current receive or handshake, and the socket had
+     * none. */
+    bool starved;
     size_t peeked; /* libssl has copies of this many bytes that are still in the socket. */
     bool ahead;
     struct {
         char *bytes;
         size_t start, end, capacity;
-    } out; /* The kernel has yet to take these records. */
+    } out; /* These encrypted records wait until the socket takes them. */
     uint64_t records, records_per_key;
     uint8_t key[P2PKV_TLS_KEY_BYTES];
 };
@@ -78,7 +84,8 @@ static bool enter(void) {
     return false;
 }
 
-/* The wait has a limit, since a forked child inherits the count without the threads. */
+/* Waits at exit until no thread is inside libssl. The wait has a limit, since a forked child
+ * inherits the count without the threads. */
 static void stop_users(void) {
     exiting = true;
     for (int ms = 0; users > 0 && ms < EXIT_WAIT_MS; ms++)
@@ -88,7 +95,9 @@ static void stop_users(void) {
 /* -- what libssl calls */
 
 static void drop_peeked(p2pkv_tls *tls) {
-    static char unread[2 * READ_AHEAD]; /* TCP copies nothing with MSG_TRUNC. */
+    /* This buffer is never filled, since TCP discards the bytes that are received with
+     * MSG_TRUNC. */
+    static char unread[2 * READ_AHEAD];
     while (tls->peeked > 0 && !tls->error) {
         size_t bytes = least(tls->peeked, sizeof unread);
         ssize_t dropped = recv(tls->fd, unread, bytes, MSG_DONTWAIT | MSG_TRUNC);
@@ -180,7 +189,8 @@ const char *p2pkv_tls_load(const char *file) {
         ssl.ERR_clear_error();
         return "libssl does not offer TLS 1.3 with AES-128-GCM";
     }
-    atexit(stop_users); /* It runs before libssl's own handler, which is registered by now. */
+    /* This exit handler runs before libssl's own, because it is registered later. */
+    atexit(stop_users);
     return NULL;
 }
 
@@ -196,7 +206,8 @@ p2pkv_tls *p2pkv_tls_new(const uint8_t *key, int accepts, uint64_t records_per_k
         ssl.BIO_set_data(bio, tls);
         ssl.BIO_set_init(bio, 1);
         ssl.SSL_set_bio(connection, bio, bio);
-        /* No authority is trusted, so a client refuses a certificate in the place of the key. */
+        /* No certificate authority is trusted, so a client refuses a certificate in the place of
+         * the pre-shared key. */
         if (!accepts)
             ssl.SSL_set_verify(connection, SSL_VERIFY_PEER, NULL);
         (accepts ? ssl.SSL_set_accept_state : ssl.SSL_set_connect_state)(connection);
@@ -227,7 +238,8 @@ void p2pkv_tls_release(p2pkv_tls *tls) {
 /* Ends the connection after libssl has failed. The socket becomes readable, so that whoever waits
  * for it learns the error. The peer sees no end yet: it would take back memory that is in use. */
 static void fail(p2pkv_tls *tls, int error) {
-    ssl.ERR_clear_error(); /* Other users of libssl on this thread would find it. */
+    /* libssl's error is cleared, or its other users on this thread would find it. */
+    ssl.ERR_clear_error();
     tls->error = error, tls->proven = false;
     shutdown(tls->fd, SHUT_RD);
 }
@@ -243,7 +255,7 @@ int p2pkv_tls_handshake(p2pkv_tls *tls, int fd) {
         return tls->error ? tls->error : errno;
     tls->fd = fd, tls->starved = false;
     bool done = ssl.SSL_do_handshake(tls->ssl) == 1;
-    /* A session counts as reused if the pre-shared key has authenticated it. */
+    /* libssl counts a TLS session as reused if the pre-shared key has authenticated it. */
     tls->proven = done && ssl.SSL_session_reused(tls->ssl);
     if (!tls->proven && (done || !tls->starved))
         fail(tls, EBADMSG);
@@ -302,7 +314,7 @@ size_t p2pkv_tls_take_output(p2pkv_tls *tls, char *to, size_t most) {
     return bytes;
 }
 
-/* Returns 0 if the kernel has taken all records, and otherwise an errno. */
+/* Sends the pending TLS records. Returns 0 if the kernel has taken all, and otherwise an errno. */
 static int flush(p2pkv_tls *tls, int flags) {
     size_t bytes = tls->out.end - tls->out.start;
     flags |= MSG_DONTWAIT | MSG_NOSIGNAL;
@@ -315,7 +327,7 @@ static int flush(p2pkv_tls *tls, int flags) {
     return 0;
 }
 
-/* Encrypts the next `bytes` as one record, and advances the cursor. */
+/* Encrypts the next `bytes` as one TLS record, and advances the cursor. */
 static bool encrypt_record(p2pkv_tls *tls, const struct p2pkv_pieces *from, struct p2pkv_cursor *at,
                            size_t bytes) {
     char gathered[RECORD];

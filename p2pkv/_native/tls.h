@@ -4,14 +4,14 @@
 
 #include "tls_api.h"
 
-/* Adds a reference, unless `tls` is NULL, and returns `tls`. */
+/* Adds a reference to a connection's TLS state, unless `tls` is NULL, and returns `tls`. */
 p2pkv_tls *p2pkv_tls_retain(p2pkv_tls *tls);
 
 ssize_t p2pkv_tls_send(p2pkv_tls *tls, int fd, const struct iovec *pieces, size_t count);
 ssize_t p2pkv_tls_receive(p2pkv_tls *tls, int fd, const struct iovec *pieces, size_t count);
 
-/* These two never wait, and return what sendmsg() and recvmsg() do. errno is EBADMSG after a record
- * was refused. The pieces are not used after the call. */
+/* These two functions send and receive without waiting, and return what sendmsg() and recvmsg() do.
+ * errno is EBADMSG after a TLS record was refused. The pieces are not used after the call. */
 
 static inline ssize_t p2pkv_send(int fd, p2pkv_tls *tls, struct iovec *pieces, size_t count) {
     const int flags = MSG_DONTWAIT | MSG_NOSIGNAL;

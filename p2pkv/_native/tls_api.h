@@ -1,5 +1,5 @@
-/* TLS 1.3 with a pre-shared key, by the system's libssl. tls.c says how it keeps the meaning that
- * poll() has for a plain socket. One thread at a time may use a `p2pkv_tls`. */
+/* Provides TLS 1.3 with a pre-shared key, by the system's libssl. tls.c says how it keeps the
+ * meaning that poll() has for a plain socket. One thread at a time may use a `p2pkv_tls`. */
 #pragma once
 #include "native.h"
 
@@ -9,10 +9,11 @@ enum { P2PKV_TLS_KEY_BYTES = 32 };
  * never again after it has succeeded. */
 P2PKV_EXPORT const char *p2pkv_tls_load(const char *file);
 
-/* Returns one end of a connection, or NULL if there is no memory. It changes its sending key after
- * every `records_per_key` records. */
+/* Returns one end of a TLS connection, or NULL if there is no memory. It changes its sending key
+ * after every `records_per_key` records. */
 P2PKV_EXPORT p2pkv_tls *p2pkv_tls_new(const uint8_t *key, int accepts, uint64_t records_per_key);
-/* Drops a reference. It does nothing for NULL, and never touches a socket. */
+/* Drops a reference to a connection's TLS state. It does nothing for NULL, and never touches a
+ * socket. */
 P2PKV_EXPORT void p2pkv_tls_release(p2pkv_tls *tls);
 
 /* Goes on with the handshake, with what has arrived on `fd`, or with nothing if that is -1. Returns

@@ -9,7 +9,7 @@
 
 enum { P2PKV_WIRE_VERSION = 1, P2PKV_CANCELS_MAX = 1024 };
 
-/* These are the members of wire.Kind that C sends or answers. */
+/* These are the kinds of messages (wire.Kind) that C sends or answers. */
 enum p2pkv_kind {
     P2PKV_KIND_PING = 4,
     P2PKV_KIND_PONG = 5,
@@ -31,7 +31,7 @@ enum p2pkv_kind {
     P2PKV_KIND_REPLICATED = 73
 };
 
-/* These are the members of wire.Status. */
+/* An answer gives each key one of these statuses. wire.Status explains them. */
 enum p2pkv_status {
     P2PKV_OK,
     P2PKV_MISS,
@@ -52,7 +52,7 @@ enum p2pkv_status {
     P2PKV_NOT_ENOUGH_REPLICAS
 };
 
-/* These are the members of wire.Checksums. */
+/* These levels say which values are verified by their checksums. wire.Checksums explains them. */
 enum p2pkv_sums { P2PKV_SUMS_NONE, P2PKV_SUMS_SENT, P2PKV_SUMS_ALL };
 
 /* Each enum below gives the positions of a body's fields, and ends with their number. A sender may

@@ -1,4 +1,5 @@
-/* See call.h. */
+/* Sends the requests of a client's call to their nodes, and receives the answers. call.h gives the
+ * rules. */
 #include "call.h"
 
 #include <errno.h>
@@ -12,8 +13,11 @@
 
 enum {
     IDLE_NS = 1000000,
-    SPIN_HOPE = 8,   /* Polling may be in vain this many times in a row. */
-    SPIN_RETRY = 64, /* After that, polling is tried once in this many waits. */
+    /* A client stops busy-polling for answers once that has been in vain this many times in a
+     * row. */
+    SPIN_HOPE = 8,
+    /* A client that has stopped busy-polling for answers tries it again once in this many waits. */
+    SPIN_RETRY = 64,
     SPIN_KEY_NS = 1000,
     SPIN_KEYS_MAX = 256
 };
@@ -32,7 +36,8 @@ static int takes_get(const struct call *call, const p2pkv_client_connection *con
     return !connection->arena || (connection->has_disk && is_plain);
 }
 
-/* Returns whether the call itself may use RDMA, which takes a caller that may sleep. */
+/* Returns whether the native call may use RDMA to this node. The route must be up, and the calling
+ * thread must be allowed to block. */
 static int may_move(const struct call *call, const p2pkv_client_connection *connection) {
     return call->routes->sleep_ns && p2pkv_route_is_up(connection->route);
 }
@@ -67,7 +72,8 @@ static void divide(struct call *call) {
     }
 }
 
-/* Gives each sub-request its items, pieces and buffer. Returns false if there is no memory. */
+/* Allocates the arrays and the buffer for each of a call's requests. Returns false if there is no
+ * memory. */
 static int lay_out(struct call *call) {
     size_t buffers = 0;
     FOR_EACH_SUBREQUEST(sub, call) {
@@ -98,7 +104,8 @@ static int was_left(const p2pkv_client_connection *connection, int64_t now) {
     return now - connection->used_ns > IDLE_NS && poll(&ready, 1, 0) != 0;
 }
 
-/* Prepares a put. Returns false if only Python can take its way, or if it is too large. */
+/* Prepares a put to one node. Returns false if Python has to send it, for example because it is too
+ * large or needs a new reservation. */
 static int begin_put(struct call *call, struct subrequest *sub) {
     p2pkv_client_connection *connection = sub->connection;
     sub->way = p2pkv_client_way(connection, sub->bytes, sub->extents);
@@ -158,7 +165,8 @@ static int wait_for(struct call *call, int fd, short events, int64_t spin_ns) {
     return 0;
 }
 
-/* Polling spares the wake-up of an idle core, but on busy cores it only takes others' time. */
+/* Waits for a node's answer, and polls first if that has paid lately. Polling spares the wake-up of
+ * an idle core, but on busy cores it only takes others' time. */
 static int wait_for_answer(struct call *call, struct subrequest *sub) {
     p2pkv_client_connection *connection = sub->connection;
     uint32_t vain = connection->vain_spins++;
@@ -286,7 +294,8 @@ void call_ask(struct call *call) {
     call_write_values(call);
     FOR_EACH_SUBREQUEST(sub, call)
         if (sub->stage == MOVING && sub->kind == P2PKV_KIND_ALLOC)
-            finish(sub); /* Nothing was allocated. */
+            /* The node has allocated memory for no value, so the put needs no COMMIT. */
+            finish(sub);
     FOR_EACH_SUBREQUEST(sub, call)
         if (sub->stage == MOVING)
             send_request(call, sub);

@@ -1,73 +1,94 @@
-/* The state of a client's connections that both Python and direct calls (call.h) use. */
+/* Declares the state of a client's connections that both Python and direct calls (call.h) use. */
 #pragma once
 #include "native.h"
 #include "rdma/rdma_api.h"
 
-/* Memory of a node that a connection has reserved ahead of its puts. */
+/* A reservation is memory of a node that a connection has reserved ahead of its puts. */
 typedef struct {
     uint64_t start, size;
     /* If this is not 0, the reservation may not be used until the answer to this request says where
      * it is. */
     uint64_t request;
-    uint64_t last;   /* The last put of a size that a reservation serves took this much. */
-    uint32_t passes; /* This many more puts will not ask for a reservation. */
+    /* The last put whose size suited a reservation took this many bytes of the arena. */
+    uint64_t last;
+    /* After the node has refused a reservation, this many more puts do not ask for one. */
+    uint32_t passes;
 } p2pkv_client_reservation;
 
 typedef struct {
     int fd;
-    int busy;             /* The connection is in use or closed, so no direct call may begin. */
-    uintptr_t arena;      /* The node's memory is mapped here. 0 means that it is not mapped. */
-    uint64_t arena_bytes; /* This is 0 if neither a mapping nor UCX reaches the node's memory. */
+    /* The connection is in use or closed, so no native call may begin on it. */
+    int busy;
+    uintptr_t arena; /* The node's memory is mapped here. 0 means that it is not mapped. */
+    /* This is the size of the node's arena, or 0 if neither a mapping nor UCX reaches it. */
+    uint64_t arena_bytes;
     p2pkv_client_reservation room;
-    uint64_t unanswered; /* This direct put may have been sent, and no operation knows of it yet. */
+    /* This is the request number of a put that C may have sent and Python does not track yet, or
+     * 0. */
+    uint64_t unanswered;
     int64_t used_ns;
-    uint32_t vain_spins; /* This counts the waits since polling was last enough. */
-    uint32_t subrequest; /* This is the connection's position in the call under way. */
-    int has_disk;        /* If the node has a disk, its index cannot report a miss. */
-    p2pkv_route *route;  /* RDMA reaches the node's memory while this is up. It may be NULL. */
-    int needs_route;     /* Large values wait for the route instead of taking the socket. */
-    /* These are the numbers of a direct put's ALLOC that awaits its answer, and of the last direct
-     * COMMIT. */
+    /* This counts the waits for an answer since one last came while the client was busy-polling. */
+    uint32_t vain_spins;
+    /* This is the position of the connection's request among those of the current call. */
+    uint32_t subrequest;
+    int has_disk; /* The node has a disk, so a key that its index lacks may still exist. */
+    /* RDMA reaches the node's memory while this route is up. It may be NULL. */
+    p2pkv_route *route;
+    int needs_route; /* Large values wait for the RDMA route instead of taking the socket. */
+    /* These are the request numbers of the native call's ALLOC that awaits its answer, and of its
+     * last COMMIT. */
     uint64_t allocating, committing;
-    p2pkv_tls *tls; /* This is NULL unless the connection is encrypted. */
+    p2pkv_tls *tls; /* This is the connection's TLS state, or NULL if it is not encrypted. */
 } p2pkv_client_connection;
 
 typedef struct {
-    const int32_t *owners;                 /* It has a member for each bucket, or -1. */
-    p2pkv_client_connection **connections; /* It has a connection for each member, or NULL. */
+    /* For each bucket, this has the number of the member that is its primary, or -1. */
+    const int32_t *owners;
+    /* For each member of the ring, this has the client's connection to it, or NULL. */
+    p2pkv_client_connection **connections;
     uint32_t buckets, members;
     uint64_t key_bytes_max, value_bytes_max, keys_max, message_bytes_max;
-    uint64_t copied_max, sent_max; /* One call may copy and send this many bytes. */
-    uint64_t streaming_min;        /* See `p2pkv_copy`. */
-    /* While nothing moves, a call polls and then sleeps this long. */
+    /* One native call may copy `copied_max` bytes into reservations, and transfer `sent_max` bytes
+     * in other ways. */
+    uint64_t copied_max, sent_max;
+    /* A copy of at least this many bytes bypasses the processor's caches. */
+    uint64_t streaming_min;
+    /* A call that waits for a socket polls for `spin_ns` and sleeps for up to `sleep_ns`. Then
+     * Python takes over. */
     int64_t spin_ns, sleep_ns;
     int process;
-    int sums_puts; /* Each value that is put is given its checksum. */
+    int sums_puts; /* The client sends a checksum with each value that it puts. */
     /* A call waits for sockets for its timeout divided by this. RDMA may take all of the timeout,
      * since Python could not continue a transfer. */
     int64_t time_parts;
-    /* The remaining fields are for hedging, which operations/hedging.py does. */
-    int64_t overdue_ns; /* If this is not 0, a get sleeps no longer than this. */
-    /* For each member, no get with one of its keys begins before this time. */
+    /* The remaining fields are for hedging, in which a get asks another copy if the primary is slow
+     * (operations/hedging.py). */
+    /* If this is not 0, a get sleeps at most this long before Python takes over, which may ask
+     * another copy. */
+    int64_t overdue_ns;
+    /* For each member that was slow, gets with one of its keys are left to Python until this
+     * time. */
     int64_t *rests_until;
-    uint64_t gets;        /* This counts the gets that were sent. */
-    uint64_t revision;    /* This is the highest revision of the ring that an answer carried. */
+    uint64_t gets;     /* This counts the GET requests that native calls have sent. */
+    uint64_t revision; /* This is the highest revision of the ring that an answer carried. */
 } p2pkv_client_routes;
 
-/* The ways in which a put can be sent. */
+/* These are the ways in which a put's values can reach the node. */
 enum {
-    P2PKV_WAY_SEND,  /* The values follow the message. */
-    P2PKV_WAY_FILL,  /* The values are copied into the reservation. */
-    P2PKV_WAY_LEASE, /* The reservation has to be changed first. */
-    P2PKV_WAY_ALLOC  /* The values are copied into extents that are allocated for this put. */
+    P2PKV_WAY_SEND,  /* The put's values follow its message on the socket. */
+    P2PKV_WAY_FILL,  /* The client copies the put's values into its reservation. */
+    P2PKV_WAY_LEASE, /* The client has to renew or return its reservation before the put. */
+    /* The client asks for memory with ALLOC, writes the put's values there, and sends COMMIT. */
+    P2PKV_WAY_ALLOC
 };
 
-/* Returns the way for values of `bytes` that take `extents` bytes of the arena. With 0 for
- * `extents`, the reservation is not used. */
+/* Returns how a put reaches the node if its values have `bytes`, and take `extents` bytes of the
+ * arena. With 0 for `extents`, the reservation is not used. */
 P2PKV_EXPORT int p2pkv_client_way(const p2pkv_client_connection *connection, uint64_t bytes,
                                   uint64_t extents);
 
-/* Is called once for each put that is sent. Returns the reservation's size that is wanted next. */
+/* Records the size of a put that is being sent. Returns how many bytes the client should ask to
+ * have reserved for the next. */
 P2PKV_EXPORT uint64_t p2pkv_client_note_put(p2pkv_client_connection *connection, uint64_t bytes,
                                             uint64_t extents);
 
@@ -77,7 +98,10 @@ P2PKV_EXPORT void p2pkv_client_set_reservation(p2pkv_client_connection *connecti
                                                uint64_t size);
 
 enum {
-    P2PKV_WAY_FILL_MIN = 2048,    /* Fewer bytes travel as fast with their message. */
-    P2PKV_WAY_ALLOC_MIN = 131072, /* Fewer bytes are not worth a second round trip. */
-    P2PKV_WAY_PASSES = 64         /* This many puts go without a reservation after a refusal. */
+    /* A put of fewer bytes than this uses no reservation, since the socket is as fast. */
+    P2PKV_WAY_FILL_MIN = 2048,
+    /* A put of fewer bytes than this is not worth the extra round trip of an ALLOC. */
+    P2PKV_WAY_ALLOC_MIN = 131072,
+    /* This many puts go without a reservation after the node has refused one. */
+    P2PKV_WAY_PASSES = 64
 };

@@ -1,4 +1,5 @@
-/* The requests of direct calls, and their plain answers. protocol/wire/ defines both. */
+/* Packs the requests of a client's native calls, and parses those answers that need no decision.
+ * protocol/wire/ defines both. */
 #include "call.h"
 #include "msgpack.h"
 
@@ -26,9 +27,10 @@ size_t call_buffer_bytes(const struct call *call, const struct subrequest *sub) 
 
 enum { NO_KEYS_BYTES = 2, CHECKSUM_BYTES = 9 };
 
-/* `tell_once` is false, `locate` true. */
+/* These packed flags of a GET (`tell_once` false, `locate` true) ask where large values lie in the
+ * arena. */
 static const uint8_t LOCATE[] = {0xc2, 0xc3};
-/* Both `tell_once` and `locate` are false. */
+/* These packed flags of a GET (`tell_once` and `locate` false) ask for the values' bytes. */
 static const uint8_t SEND_VALUES[] = {0xc2, 0xc2};
 enum { PACKED_FALSE = 0xc2, PACKED_TRUE = 0xc3 };
 enum { ALLOC_FIELDS = 5, ALLOCATED_FIELDS = 3, COMMIT_FIELDS = 3, ABORT_FIELDS = 2 };
@@ -48,14 +50,14 @@ int64_t call_wait_ns(const struct call *call, int64_t most_ns) {
     if (call->kind != P2PKV_KIND_GET || !call_has_options(call) ||
         fields_of_options(call) <= P2PKV_GET_WITHIN_MS)
         return most_ns;
-    /* The fields between the keys and `within_ms` have a byte each. */
+    /* In a packed GET, the fields between the keys and `within_ms` have a byte each. */
     const uint8_t *begin = call->options.iov_base, *end = begin + call->options.iov_len;
     struct p2pkv_unpacker in = {begin + NO_KEYS_BYTES + P2PKV_GET_WITHIN_MS - 1, end, 0};
     uint64_t within_ms = p2pkv_unpack_uint(&in);
     return within_ms ? (int64_t)least((uint64_t)most_ns, within_ms * 1000000) : most_ns;
 }
 
-/* Leaves space for the checksums of a put, if it has any. */
+/* Leaves space in the request for the checksums of a put, if it has any. */
 static uint8_t *pack_checksums(uint8_t *at, const struct call *call, const struct subrequest *sub) {
     size_t checksums = call->routes->sums_puts ? sub->count : 0;
     return p2pkv_pack_array(at, checksums) + checksums * CHECKSUM_BYTES;
@@ -66,7 +68,8 @@ static uint8_t *pack_put(uint8_t *at, const struct call *call, const struct subr
     for (size_t i = 0; i < sub->count; i++)
         at = p2pkv_pack_uint(at, sub->items[i]->value.bytes);
     at = mempcpy(at, call->options.iov_base, call->options.iov_len);
-    if (sub->by_rdma) /* The extents are `shared` and `remote`. */
+    /* An ALLOC sets `shared` and `remote`, since the client writes the values itself, by RDMA. */
+    if (sub->by_rdma)
         return mempcpy(at, (uint8_t[]){PACKED_TRUE, PACKED_TRUE}, 2);
     if (sub->way == P2PKV_WAY_FILL)
         at = p2pkv_pack_uint(p2pkv_pack_uint(at, sub->reservation_start), sub->reservation_size);
@@ -102,7 +105,8 @@ static uint8_t *pack_ranges(uint8_t *at, const struct subrequest *sub, int locat
     return at;
 }
 
-/* The checksums end the head. Each has full width, as it is known only once its value is copied. */
+/* A put's checksums are the last field of its body. Each has full width, as it is known only once
+ * its value is copied. */
 void call_write_checksum(const struct subrequest *sub, size_t item, uint64_t checksum) {
     uint8_t *end = sub->buffer + sub->iov[0].iov_len;
     p2pkv_pack_big(end - (sub->count - item) * CHECKSUM_BYTES, 0xcf, checksum, 8);
@@ -112,7 +116,7 @@ static uint64_t number_of(const struct call *call, const struct subrequest *sub)
     return call->request - (sub->kind == P2PKV_KIND_ALLOC);
 }
 
-/* Completes the request whose body ends at `end`. The values of a PUT follow it. */
+/* Writes the header of the request whose body ends at `end`. The values of a PUT follow it. */
 static void frame(const struct call *call, struct subrequest *sub, int kind, const uint8_t *end) {
     uint8_t *begin = memset(sub->buffer, 0, BODY_AT);
     size_t head = (size_t)(end - begin), following = kind == P2PKV_KIND_PUT ? sub->count : 0;
@@ -147,7 +151,8 @@ static void write_put(const struct call *call, struct subrequest *sub) {
     frame(call, sub, kind, pack_put(pack_keys(sub, fields), call, sub));
 }
 
-/* Python reads the values that an answer locates, unless the sub-request is `by_rdma`. */
+/* Packs a GET, EXISTS or MATCH. If the answer names places in the arena, Python reads the values
+ * there, unless this call uses RDMA itself. */
 static void write_read(const struct call *call, struct subrequest *sub) {
     int locates = call->kind == P2PKV_KIND_GET &&
                   (sub->by_rdma || sub->connection->arena || takes_route(sub->connection));
@@ -167,7 +172,7 @@ void call_write_request(const struct call *call, struct subrequest *sub) {
     (call->kind == P2PKV_KIND_PUT ? write_put : write_read)(call, sub);
 }
 
-/* Packs the ids of the allocations, and the flag that follows them. */
+/* Packs the start of a COMMIT or ABORT: the ids of the put's allocations, and one flag. */
 static uint8_t *pack_allocations(const struct subrequest *sub, size_t fields, int flag) {
     uint8_t *at = p2pkv_pack_array(p2pkv_pack_array(sub->buffer + BODY_AT, fields), sub->count);
     for (size_t i = 0; i < sub->count; i++)
@@ -187,7 +192,7 @@ void call_write_abort(const struct call *call, struct subrequest *sub, int late)
 
 /* -- answers. Fields at the end of a body may be left out. */
 
-/* Returns a field with a byte for each key, or NULL if the field is empty. */
+/* Reads a field of an answer that has a byte for each key. Returns NULL if the field is empty. */
 static const uint8_t *unpack_each(struct p2pkv_unpacker *in, const struct subrequest *sub) {
     size_t length;
     const uint8_t *bytes = p2pkv_unpack_bytes(in, &length);
@@ -195,7 +200,8 @@ static const uint8_t *unpack_each(struct p2pkv_unpacker *in, const struct subreq
     return length == sub->count ? bytes : NULL;
 }
 
-/* Reads the statuses. Each must be OK or `other`, which is a plain result too. */
+/* Reads the keys' statuses from an answer. Any status but OK and `other` leaves the answer to
+ * Python. */
 static void unpack_statuses(struct p2pkv_unpacker *in, struct subrequest *sub, uint8_t other) {
     const uint8_t *statuses = unpack_each(in, sub);
     for (size_t i = 0; i < sub->count; i++) {
@@ -231,7 +237,8 @@ static int is_in_arena(const struct subrequest *sub, uint64_t offset, uint64_t b
     return offset >= EXTENT_HEADER && bytes <= all && offset <= all - bytes;
 }
 
-/* Reads where to write each value. A key without an allocation has its result already. */
+/* Reads from the answer to an ALLOC where to write each value. A key without an allocation has its
+ * result already. */
 static void unpack_allocated(struct p2pkv_unpacker *in, struct subrequest *sub) {
     unpack_statuses(in, sub, P2PKV_EXISTS);
     in->failed |= !unpack_column(in, sub, offsetof(struct item, allocation));
@@ -240,12 +247,13 @@ static void unpack_allocated(struct p2pkv_unpacker *in, struct subrequest *sub) 
         struct item *item = sub->items[i];
         if (item->allocation)
             in->failed |= !is_in_arena(sub, item->offset, item->value.bytes);
-        else /* A write-once value is there, and `offset` has the number of its copies. */
+        else /* The key has a value already, and `offset` holds the number of its copies. */
             item->reported = !item->found ? 0 : item->offset ? least(item->offset, UINT8_MAX) : 1;
     }
 }
 
-/* Reads the fields behind `once`. Only a sub-request that is `by_rdma` takes located values. */
+/* Reads the values' offsets, versions, total sizes and checksums from a get's answer. An answer
+ * with offsets is left to Python unless the call uses RDMA. */
 static void unpack_places(struct p2pkv_unpacker *in, const struct call *call,
                           struct subrequest *sub, size_t fields) {
     int located = fields > P2PKV_VALUES_OFFSETS &&
@@ -267,7 +275,8 @@ static void unpack_places(struct p2pkv_unpacker *in, const struct call *call,
     }
 }
 
-/* Returns the bytes of the values that are sent. Each value must fit its target. */
+/* Parses a get's answer, and returns the size of the values that follow it. Each value must fit
+ * into the caller's buffer. */
 static uint64_t unpack_values(struct p2pkv_unpacker *in, const struct call *call,
                               struct subrequest *sub, size_t fields) {
     uint64_t bytes = 0;
@@ -279,7 +288,7 @@ static uint64_t unpack_values(struct p2pkv_unpacker *in, const struct call *call
         in->failed |= item->reported > (item->found ? item->value.bytes : 0);
     }
     in->failed |= p2pkv_unpack_array(in) != 0;
-    /* Only Python can use news of hot copies. */
+    /* An answer that says which values are write-once or have hot copies is left to Python. */
     if (fields > P2PKV_VALUES_ONCE && unpack_each(in, sub))
         in->failed = 1;
     unpack_places(in, call, sub, fields);
@@ -296,7 +305,7 @@ static void unpack_matched(struct p2pkv_unpacker *in, struct subrequest *sub) {
         sub->items[i]->found = i < there;
 }
 
-/* Reads the body, and returns the size of the payload that it announces. */
+/* Reads the body of a node's answer, and returns the size of the payload that it announces. */
 static uint64_t unpack_body(struct p2pkv_unpacker *in, const struct call *call, int kind,
                             struct subrequest *sub) {
     int asked = call->kind;

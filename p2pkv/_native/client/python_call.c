@@ -10,10 +10,12 @@
 
 enum { ROUTES, KIND, KEYS, BUFFERS, RANGES, POOLS, OPTIONS, REQUEST, WAIT_NS, ARGUMENTS };
 
-/* This bit in the kind of a put allows values in several parts, as in drivers/direct.py. */
+/* drivers/direct.py adds this bit to a put's message kind if each value may be a list of
+ * buffers. */
 enum { IN_PARTS = 1 << 8 };
 
-/* The bytes object that a get without targets makes for one value, and its memory. */
+/* This is the bytes object that a get creates for one value if the caller gave no buffer, together
+ * with its memory. */
 struct made {
     PyObject *value;
     struct iovec piece;
@@ -41,7 +43,8 @@ static int take_buffers(struct call *call, struct p2pkv_memory *memory, PyObject
         call->items[i].value = (struct p2pkv_pieces){memory->count - first, (uint64_t)bytes};
     }
     for (size_t i = 0, first = 0; first < memory->count; first += call->items[i++].value.count)
-        call->items[i].value.iov = memory->iov + first; /* The array moves no more. */
+        /* Values point into the array of pieces only now, because it moved while it grew. */
+        call->items[i].value.iov = memory->iov + first;
     return 1;
 }
 
@@ -81,7 +84,7 @@ static int make_values(struct call *call, struct made *made) {
     return 1;
 }
 
-/* The last large answers took this long for each MiB. */
+/* Receiving the values of the last large get took this long for each MiB. */
 static _Atomic int64_t ns_per_mib = 200000;
 
 static void receive_rest(void *argument) {
@@ -142,7 +145,7 @@ static PyObject *with(PyObject *list, PyObject *more) {
     return list;
 }
 
-/* Returns a copy of the bytes of the sub-request's message from `start` to `end`. */
+/* Returns a copy of the bytes of one node's request or answer from `start` to `end`. */
 static PyObject *part_of(const struct subrequest *sub, uint64_t start, uint64_t end) {
     PyObject *part = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(end - start));
     struct p2pkv_cursor at = {0, 0};
@@ -156,7 +159,8 @@ static PyObject *part_of(const struct subrequest *sub, uint64_t start, uint64_t 
     return part;
 }
 
-/* Returns (member, positions of its keys, unsent bytes of the request, bytes of the answer). */
+/* Describes an unfinished request for Python to continue, as (member, positions of its keys, unsent
+ * bytes of the request, bytes of the answer). */
 static PyObject *under_way(const struct call *call, const struct subrequest *sub) {
     int sending = sub->stage == SENDING;
     PyObject *items = PyList_New(0);

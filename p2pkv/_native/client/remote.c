@@ -3,12 +3,14 @@
 
 #include <stdlib.h>
 
-/* One transfer for each sub-request that is MOVING, in their order. One allocation has all. */
+/* These are a call's RDMA transfers, one for each node whose values are ready to move. One
+ * allocation holds all three arrays. */
 struct moves {
     size_t count;
     p2pkv_rdma_transfer *transfers;
     p2pkv_rdma_piece *pieces;
-    struct p2pkv_value_header *headers; /* Each item of the call has one. */
+    /* A get reads each value's header into this array, to check that the value has not changed. */
+    struct p2pkv_value_header *headers;
 };
 
 #define FOR_EACH_MOVING(sub, call) FOR_EACH_SUBREQUEST(sub, call) if (sub->stage == MOVING)
@@ -16,7 +18,7 @@ struct moves {
     for (struct item **at_ = (sub)->items, *item; at_ < (sub)->items + (sub)->count; at_++)        \
         if ((item = *at_)->offset)
 
-/* Returns false if there is no memory. */
+/* Allocates the arrays for a call's RDMA transfers. Returns false if there is no memory. */
 static int begin(struct moves *moves, const struct call *call) {
     size_t pieces = call->pieces + call->count;
     moves->headers = malloc(call->count * sizeof *moves->headers + pieces * sizeof *moves->pieces +
@@ -55,7 +57,8 @@ static void move_values(struct moves *moves, const struct call *call, int verb) 
 
 /* -- gets */
 
-/* Reads the headers of the values that have arrived. All others stay zero, which fits no value. */
+/* Reads by RDMA the headers of the values that have arrived. All others stay zero, which fits no
+ * value. */
 static void read_headers(struct moves *moves, const struct call *call) {
     p2pkv_rdma_transfer *transfer = moves->transfers;
     p2pkv_rdma_piece *end = moves->pieces;
@@ -94,7 +97,8 @@ void call_read_values(struct call *call) {
 
 /* -- puts */
 
-/* Takes the keys out of the sub-request that got no allocation, since they have their results. */
+/* Removes from a put the keys for which the node has allocated nothing, since their results are
+ * final. */
 static void keep_allocated(struct subrequest *sub) {
     size_t kept = 0;
     for (size_t i = 0; i < sub->count; i++) {

@@ -6,11 +6,15 @@
 #include "call.h"
 
 enum {
-    /* A larger put takes a second round trip and an operation in Python, which costs time for each
-     * piece. But a larger reservation would keep too much memory unused. */
+    /* A reservation has at most this many bytes. A larger put takes a second round trip and an
+     * operation in Python, which costs time for each piece. But a larger reservation would keep too
+     * much memory unused. */
     RESERVATION_MAX = 32 << 20,
-    RESERVATION_DIVISOR = 16, /* A node gives at most its arena's size divided by this. */
-    ALLOC_DIVISOR = 4         /* Larger puts are sent, so that the node evicts as they arrive. */
+    /* A reservation has at most the size of the node's arena divided by this. */
+    RESERVATION_DIVISOR = 16,
+    /* A put that exceeds the arena's size divided by this goes through the socket, so that the node
+     * evicts as the values arrive. */
+    ALLOC_DIVISOR = 4
 };
 
 static uint64_t reservation_max(const p2pkv_client_connection *connection) {
@@ -43,7 +47,8 @@ uint64_t p2pkv_client_note_put(p2pkv_client_connection *connection, uint64_t byt
     reserved->passes -= reserved->passes > 0;
     if (extents == before)
         return extents;
-    /* Sizes vary, as one node's parts of batches do, so the next may be larger than both. */
+    /* The last two puts differed in size, as one node's parts of batches do, so the next may be
+     * larger than both. */
     uint64_t larger = extents > before ? extents : before;
     return least(most, larger + larger / 2);
 }

@@ -14,7 +14,8 @@
 struct budget {
     enum budget_kind kind;
     uint64_t *until;
-    uint64_t now, bytes, period; /* A budget of 0 bytes has no limit. */
+    /* The disk may write `bytes` in each `period`. 0 bytes set no limit. */
+    uint64_t now, bytes, period;
 };
 
 static struct budget budget_of(Disk *disk, enum budget_kind kind) {
@@ -50,8 +51,9 @@ static double all_reserves(const struct budget *budget, const struct shares *sha
     return sum;
 }
 
-/* Scales the reserves down to what is left of the budget. They begin full, for a new tenant and
- * after a restart, and would keep all others from writing until the budget had caught up. */
+/* Scales the tenants' reserved parts of a write budget down to what is left of it. They begin full,
+ * for a new tenant and after a restart, and would keep all others from writing until the budget had
+ * caught up. */
 static void fit_reserves(struct budget budget, struct shares *shares) {
     double left = left_of(&budget, *budget.until), reserved = all_reserves(&budget, shares);
     for (uint32_t slot = 1; reserved > left && slot < shares->slots; slot++) {

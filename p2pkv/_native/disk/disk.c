@@ -4,11 +4,13 @@
 #include "uring.h"
 
 enum {
-    BUFFERED_BYTES = 64 << 20, /* The write buffers aim at this size, but are at least two. */
-    RING_READERS = 4           /* With io_uring, each device gets this many reader threads. */
+    /* The disk's write buffers have about this size together, but there are at least two. */
+    BUFFERED_BYTES = 64 << 20,
+    RING_READERS = 4 /* With io_uring, each device gets this many reader threads. */
 };
 
-/* A bucket stays dirty for this long, so that one that keeps changing costs no more syncs. */
+/* A bucket stays marked as dirty on disk for this long after a change, so that further changes need
+ * no sync. */
 #define DIRTY_FOR (30 * SECOND)
 
 static void keep_house(Disk *disk, uint64_t now) {

@@ -33,42 +33,56 @@ struct p2pkv_device {
 
 enum {
     P2PKV_DISK_DEVICES = 32, /* A disk has at most this many segment files. */
-    P2PKV_DISK_NOTE = 64     /* A bucket's note has this many bytes. */
+    /* The disk stores a note of this many bytes with each bucket, for its caller. */
+    P2PKV_DISK_NOTE = 64
 };
 
-/* The shape is the layout of the files. Files that were written in another shape count as empty. */
+/* The shape is the layout of a disk's files. Files that were written in another shape count as
+ * empty. */
 struct p2pkv_disk_shape {
     uint32_t buckets, devices, segments;
-    uint32_t segment_bytes;  /* This is a multiple of the page size, up to 65 MiB. */
-    uint32_t segment_blocks; /* This is a power of two from 32 to 65,536. */
+    /* The size of a segment is a multiple of the page size, up to 65 MiB. */
+    uint32_t segment_bytes;
+    /* A segment holds at most this many blocks, a power of two from 32 to 65,536. */
+    uint32_t segment_blocks;
 };
 
 struct p2pkv_disk_options {
     struct p2pkv_disk_shape shape;
     /* `files` hold the segments. `marks` is the marks file, which says which blocks are valid. */
     int files[P2PKV_DISK_DEVICES], marks;
-    /* This file on another drive records a failure of the files above. It may be -1. */
+    /* The witness is a file on another drive, in which the disk records its own failure. -1 means
+     * none. */
     int witness;
-    const struct p2pkv_device *device;   /* NULL selects the system calls. */
-    uint64_t bytes_per_s, bytes_per_day; /* These are the write budgets. 0 sets no limit. */
-    /* This number changes whenever data that was not synced may have been lost. */
+    /* The disk reads, writes and syncs through these functions, or by the system calls if this is
+     * NULL. */
+    const struct p2pkv_device *device;
+    /* The disk may write this many bytes in a second and in a day. 0 sets no limit. */
+    uint64_t bytes_per_s, bytes_per_day;
+    /* This number identifies the host's boot, so it changes whenever data that was not synced may
+     * have been lost. */
     uint64_t host_boot;
-    /* These are the same moment by the monotonic clock and by the wall clock. */
+    /* These give the time at which the disk is opened, by the monotonic clock and by the wall
+     * clock. */
     uint64_t now, wall;
     uint64_t random;
-    /* With threads, a drive that delays `p2pkv_disk_settle` for longer than this has failed. */
+    /* If the disk has threads, it counts as failed when a sync that a write waits for takes longer
+     * than this. */
     uint64_t timeout_ns;
-    /* Without threads, work is done only in `p2pkv_disk_work` and in calls that wait. */
+    /* The disk starts threads of its own if this is set. Otherwise it works only in
+     * `p2pkv_disk_work` and in calls that wait. */
     bool threads;
-    bool uring; /* Reads use io_uring if this is set and the kernel allows it. */
+    bool uring; /* Reads from disk use io_uring if this is set and the kernel allows it. */
     /* These two words of memory outlive the process, and hold the digest of the marks file
      * (marks.c). If this is NULL, the page cache is trusted for as long as `host_boot` is
      * unchanged. */
     uint64_t *digests;
-    /* For each slot of the ring, this has its number in the file times P2PKV_DISK_DEVICES, plus the
-     * device. If it is NULL, the slots go round the devices. The caller keeps ownership. */
+    /* For each slot of the ring of segments, this says where it lies: its position in its file
+     * times P2PKV_DISK_DEVICES, plus the file's number. If it is NULL, the slots take the files in
+     * turn. The caller keeps ownership. */
     const uint32_t *places;
-    /* If the index grows beyond this, the oldest segments are evicted. 0 sets no limit. */
+    /* If the disk's index grows beyond this many bytes, the oldest segments are evicted. 0 sets no
+     * limit. */
     uint64_t index_bytes_max;
     /* If these are set, the disk is about to shrink to so many segments and such an index. The
      * tenants' shares refer to that, so guaranteed blocks leave the segments that will be dropped. */
@@ -81,24 +95,26 @@ P2PKV_EXPORT struct p2pkv_disk *p2pkv_disk_open(const struct p2pkv_disk_options 
 /* Waits until all reads are done and everything is written and synced, then frees the disk. No
  * other call may be under way. */
 P2PKV_EXPORT void p2pkv_disk_close(struct p2pkv_disk *disk);
-/* Does all that the threads would have done by now, for a disk that was opened without them. */
+/* Does all that the disk's threads would have done by now, for a disk that was opened without
+ * them. */
 P2PKV_EXPORT void p2pkv_disk_work(struct p2pkv_disk *disk, uint64_t now);
 
 /* -- blocks */
 
 struct p2pkv_block {
-    const uint8_t *key; /* The caller owns these bytes. */
+    const uint8_t *key; /* The caller owns the key's bytes. */
     uint32_t key_length, bucket;
     uint64_t stamp, size;
-    /* This is 0 for no expiry. It may be read back up to a millisecond earlier. */
+    /* The block expires at this time, or never if it is 0. The time may be read back up to a
+     * millisecond earlier. */
     uint64_t expires_at;
-    /* This is the value's XXH3. A write may leave it 0, and only a read fills it in. */
+    /* This is the value's XXH3 checksum. A write may leave it 0, and only a read fills it in. */
     uint64_t checksum;
-    /* The position identifies this copy of the block, and rises with each write. */
+    /* The position identifies this copy of the block on disk, and rises with each write. */
     uint64_t position;
-    /* The disk stores these flags for the caller, and does not interpret them. */
+    /* The disk stores these flags of a block for the caller, and does not interpret them. */
     uint16_t flags;
-    /* The block comes from another node, so the daily budget does not apply. */
+    /* The block comes from another node, so the disk's daily write budget does not apply. */
     bool moved;
 };
 
@@ -106,22 +122,22 @@ struct p2pkv_block {
  * valid block. It consults only the index in memory, which compares 89 bits of hash. */
 P2PKV_EXPORT bool p2pkv_disk_find(struct p2pkv_disk *disk, struct p2pkv_block *block, uint64_t now);
 
-/* Returns true if the block at this position will be evicted so soon that a use should rewrite
- * it. */
+/* Returns true if the block at this position will be evicted from the disk so soon that a use
+ * should rewrite it. */
 P2PKV_EXPORT bool p2pkv_disk_is_old(struct p2pkv_disk *disk, uint64_t position);
 
-/* Returns true if new blocks evict older ones. */
+/* Returns true if the disk is so full that new blocks evict older ones. */
 P2PKV_EXPORT bool p2pkv_disk_is_evicting(struct p2pkv_disk *disk);
 
 enum p2pkv_disk_answer {
-    /* The write has begun, and `p2pkv_disk_fill` must follow. */
+    /* The disk has accepted the block, and the caller must supply its value with
+     * `p2pkv_disk_fill`. */
     P2PKV_DISK_BEGUN,
-    /* A block with this stamp, expiry and flags is there. If it is old, it could not be rewritten
-     * now. */
+    /* The disk already has a block for this very write, and has not written it again. */
     P2PKV_DISK_PRESENT,
-    /* The buffers are full for the moment. */
+    /* The disk cannot take the block for the moment, as when its write buffers are full. */
     P2PKV_DISK_BUSY,
-    /* A write budget is used up for the moment. */
+    /* The disk has written all that its budget for a second or for a day allows. */
     P2PKV_DISK_OVER_BUDGET,
     /* The block does not fit into a segment. */
     P2PKV_DISK_TOO_LARGE,
@@ -135,9 +151,9 @@ enum p2pkv_disk_answer {
  * offers it whenever it is used. */
 P2PKV_EXPORT enum p2pkv_disk_answer p2pkv_disk_begin(struct p2pkv_disk *disk,
                                                      struct p2pkv_block *block, uint64_t now);
-/* Copies the value to a buffer, which is written within 50 ms. This must follow BEGUN soon,
- * preferably outside the store's lock. The key is not read. A value that fails its checksum is
- * invalidated. */
+/* Copies the value of a block that the disk has accepted to a buffer, which is written within 50
+ * ms. This must follow BEGUN soon, preferably outside the store's lock. The key is not read. A
+ * value that fails its checksum is invalidated. */
 P2PKV_EXPORT void p2pkv_disk_fill(struct p2pkv_disk *disk, const struct p2pkv_block *block,
                                   const void *value);
 /* Waits until all begun blocks would survive the end of the process, or the drive is found full. */
@@ -146,46 +162,49 @@ P2PKV_EXPORT void p2pkv_disk_flush(struct p2pkv_disk *disk);
 /* -- reading */
 
 enum p2pkv_read_status {
-    /* The read has not finished. */
+    /* The read from disk has not finished. */
     P2PKV_READ_QUEUED,
-    /* Key and checksum are right, and the block was still valid a moment ago. */
+    /* The block was read with the right key and checksum, and was still valid a moment ago. */
     P2PKV_READ_OK,
-    /* The block was evicted or invalidated. The target may hold anything. */
+    /* The block was evicted or invalidated. The read's buffer may hold anything. */
     P2PKV_READ_GONE,
-    /* The block was damaged, and is now invalidated. The target may hold anything. */
+    /* The block was damaged, and is now invalidated. The read's buffer may hold anything. */
     P2PKV_READ_CORRUPT
 };
 
 /* The caller owns a read, its key and its target, and must keep them until the read is done. */
 struct p2pkv_disk_read {
-    struct p2pkv_block block; /* This is the block as `p2pkv_disk_find` returned it. */
-    void *target;             /* The value is copied here. It need not be aligned. */
-    /* This is called once, under no lock, and never from within `p2pkv_disk_read`. If it is NULL,
-     * the caller waits with `p2pkv_disk_wait`. */
+    struct p2pkv_block block; /* This is the block to be read, as `p2pkv_disk_find` returned it. */
+    /* The block's value is copied to this address, which need not be aligned. */
+    void *target;
+    /* The disk calls this once when the read has ended, under no lock, and never from within
+     * `p2pkv_disk_read`. If it is NULL, the caller waits with `p2pkv_disk_wait`. */
     void (*done)(struct p2pkv_disk_read *read);
     void *context;
     enum p2pkv_read_status status;
 
-    /* The remaining fields are private to the disk. */
+    /* The remaining fields of a read are private to the disk. */
     uint32_t offset, length;
     struct p2pkv_disk_read *left, *right;
     bool (*copy)(const struct p2pkv_disk *disk, struct p2pkv_disk_read *read, const uint8_t *bytes);
 };
 
-/* Queues the reads. The reads of all callers are sorted, and neighbouring ones are joined. */
+/* Queues reads of blocks from the disk. The reads of all callers are sorted, and neighbouring ones
+ * are joined. */
 P2PKV_EXPORT void p2pkv_disk_read(struct p2pkv_disk *disk, struct p2pkv_disk_read *reads, size_t n);
-/* Waits for reads that have no `done` callback. */
+/* Waits until these reads from disk have ended. They must have no `done` callback. */
 P2PKV_EXPORT void p2pkv_disk_wait(struct p2pkv_disk *disk, struct p2pkv_disk_read *reads, size_t n);
-/* Queues the reads and waits for them in one call, so that no Python exception comes between. */
+/* Queues reads from disk and waits for them in one call, so that no Python exception comes
+ * between. */
 P2PKV_EXPORT void p2pkv_disk_read_now(struct p2pkv_disk *disk, struct p2pkv_disk_read *reads,
                                       size_t n);
-/* Returns the nanoseconds that `bytes` would take if they were queued now, judged by recent
- * reads. */
+/* Returns the nanoseconds that reading `bytes` from disk would take if it were queued now, judged
+ * by recent reads. */
 P2PKV_EXPORT uint64_t p2pkv_disk_estimate(struct p2pkv_disk *disk, uint64_t bytes);
 
 /* -- invalidating. If there is something to invalidate, a few bytes go to the page cache. */
 
-/* Invalidates the key's block. Returns true if there was one, even if it had expired. */
+/* Invalidates the key's block on disk. Returns true if there was one, even if it had expired. */
 P2PKV_EXPORT bool p2pkv_disk_invalidate(struct p2pkv_disk *disk, uint32_t bucket,
                                         const uint8_t *key, uint32_t key_length);
 
@@ -201,16 +220,16 @@ struct p2pkv_disk_range {
  * they exceed 256 KiB, it loses them at once. Only a tenant's range invalidates its blocks. */
 P2PKV_EXPORT void p2pkv_disk_invalidate_range(struct p2pkv_disk *disk, uint32_t bucket,
                                               const struct p2pkv_disk_range *range, uint64_t stamp);
-/* Invalidates all blocks of the bucket and zeroes its note. Without tenants, that takes constant
- * time. */
+/* Invalidates all blocks of the bucket and zeroes the note that is stored with it. Without tenants,
+ * that takes constant time. */
 P2PKV_EXPORT void p2pkv_disk_drop(struct p2pkv_disk *disk, uint32_t bucket);
 
-/* This describes a removed key by its hash and the slot of its tenant. */
+/* This describes a removed key by its hash and the number of its tenant. */
 struct p2pkv_removal {
     uint64_t hash;
     uint32_t tenant;
 };
-/* A ring of removed keys has this many slots. */
+/* The circular list of recently removed keys holds this many. */
 enum { P2PKV_REMOVALS = 65536 };
 /* Adds to `ring`, from position `at` on, the keys of the blocks that were evicted or
  * invalidated one by one since the last call. Returns the next position. That is more than a whole
@@ -221,21 +240,25 @@ P2PKV_EXPORT uint64_t p2pkv_disk_take_gone(struct p2pkv_disk *disk, struct p2pkv
 /* Returns true if no power cut can undo an invalidation or a note. It takes no lock. It returns
  * false only after a bucket's first change in some seconds, whose dirty bit must be synced. */
 P2PKV_EXPORT bool p2pkv_disk_is_settled(const struct p2pkv_disk *disk);
-/* Waits until all changes so far are settled. Call it before acknowledging a change. */
+/* Waits until no power cut can undo the disk's invalidations so far. Call it before acknowledging a
+ * change. */
 P2PKV_EXPORT void p2pkv_disk_settle(struct p2pkv_disk *disk);
-/* Sets whether a witness is awaited. While one is, a failure that no file records is settled only
- * by `p2pkv_disk_witnessed`, or after `timeout_ns`. */
+/* Sets whether the caller will record a failure of the disk elsewhere. If so, after a failure that
+ * no file records, `p2pkv_disk_settle` waits for `p2pkv_disk_witnessed`, or for `timeout_ns`. */
 P2PKV_EXPORT void p2pkv_disk_await_witness(struct p2pkv_disk *disk, bool awaited);
-/* Declares that the failure is recorded elsewhere, and that the files will not be opened again. */
+/* Declares that the disk's failure is recorded elsewhere, and that the files will not be opened
+ * again. */
 P2PKV_EXPORT void p2pkv_disk_witnessed(struct p2pkv_disk *disk);
-/* Waits until the disk turns off (returns true) or no witness is awaited (returns false). */
+/* Waits until the disk fails (returns true), or until the caller withdraws its offer to record a
+ * failure (returns false). */
 P2PKV_EXPORT bool p2pkv_disk_await_failure(struct p2pkv_disk *disk);
 
 /* -- buckets */
 
 struct p2pkv_disk_bucket {
     uint64_t blocks, bytes;
-    /* The caller sets this note. It is zero if the bucket was dropped, as by a power cut. */
+    /* The disk keeps these bytes with the bucket for its caller. They are zero if the bucket was
+     * dropped, as by a power cut. */
     uint8_t note[P2PKV_DISK_NOTE];
 };
 P2PKV_EXPORT struct p2pkv_disk_bucket p2pkv_disk_bucket(struct p2pkv_disk *disk, uint32_t bucket);
@@ -245,7 +268,8 @@ P2PKV_EXPORT void p2pkv_disk_set_note(struct p2pkv_disk *disk, uint32_t bucket,
 /* Hides the bucket's present blocks. They can still be invalidated, but are not found, counted or
  * listed. This is not stored, so the next opening knows nothing of it. */
 P2PKV_EXPORT void p2pkv_disk_mark_unverified(struct p2pkv_disk *disk, uint32_t bucket);
-/* Shows a block again, and returns true, if it has this key, bucket and stamp, and no expiry. */
+/* Lets a block that was hidden as unverified be found again, and returns true, if it has this key,
+ * bucket and stamp, and no expiry. */
 P2PKV_EXPORT bool p2pkv_disk_confirm(struct p2pkv_disk *disk, const struct p2pkv_block *block);
 /* Shows those hidden blocks of the bucket again for which `is_current` returns true, given
  * `context`, the key's hash, the block's flags and its tenant's slot. Returns their number. */
@@ -253,11 +277,11 @@ P2PKV_EXPORT uint64_t p2pkv_disk_confirm_if(struct p2pkv_disk *disk, uint32_t bu
                                             bool (*is_current)(const void *, uint64_t, uint32_t,
                                                                uint32_t),
                                             const void *context);
-/* Invalidates the bucket's blocks that are still hidden, and returns their number. */
+/* Invalidates the bucket's blocks that are still hidden as unverified, and returns their number. */
 P2PKV_EXPORT uint64_t p2pkv_disk_drop_unverified(struct p2pkv_disk *disk, uint32_t bucket);
 
-/* A listing is MessagePack, which the caller frees with `p2pkv_disk_free`. If it has no bytes,
- * there was no memory, and the disk is off. */
+/* A listing of the disk's blocks is MessagePack, which the caller frees with `p2pkv_disk_free`. If
+ * it has no bytes, there was no memory, and the disk is off. */
 struct p2pkv_disk_listing {
     uint8_t *bytes;
     size_t length;
@@ -279,25 +303,28 @@ P2PKV_EXPORT struct p2pkv_disk_listing p2pkv_disk_list(struct p2pkv_disk *disk,
                                                        const struct p2pkv_disk_range *range,
                                                        uint64_t *cursor, uint64_t now);
 
-/* Returns true if all footers together are less to read than the heads of this many blocks. */
+/* Returns true if the keys of this many blocks are cheaper to read from the footers of all segments
+ * than from the blocks themselves. */
 P2PKV_EXPORT bool p2pkv_disk_prefers_footers(struct p2pkv_disk *disk, uint64_t blocks);
 
 /* -- tenants; see shares.c */
 
-/* These are millionths of the disk. With a greatest share of 0, the tenant's blocks are erased. */
+/* These are a tenant's guaranteed and greatest share, in millionths of the disk. With a greatest
+ * share of 0, the tenant's blocks are erased. */
 struct p2pkv_disk_share {
     uint32_t min_ppm, max_ppm;
 };
 P2PKV_EXPORT void p2pkv_disk_set_share(struct p2pkv_disk *disk, uint32_t slot,
                                        struct p2pkv_disk_share share);
-/* Returns what the tenant's blocks count against its shares. */
+/* Returns the bytes with which the tenant's blocks count against its share of the disk. */
 P2PKV_EXPORT uint64_t p2pkv_disk_tenant_bytes(struct p2pkv_disk *disk, uint32_t slot);
-/* Says whether the node holds the bucket. No guarantee keeps the blocks of any other. */
+/* Tells the disk whether the node holds the bucket. A tenant's guaranteed share protects only
+ * blocks in such buckets. */
 P2PKV_EXPORT void p2pkv_disk_hold(struct p2pkv_disk *disk, uint32_t bucket, bool held);
 
 /* -- the whole disk */
 
-/* blocks.DiskMetrics explains these fields. */
+/* These are the disk's sizes, counters and state of health. blocks.DiskMetrics explains each. */
 struct p2pkv_disk_metrics {
     uint64_t blocks, value_bytes, index_bytes, queued_bytes;
     uint64_t written_blocks, written_bytes, rewritten, read_blocks, read_bytes, reads, syncs;
@@ -307,15 +334,17 @@ struct p2pkv_disk_metrics {
 };
 P2PKV_EXPORT struct p2pkv_disk_metrics p2pkv_disk_metrics(struct p2pkv_disk *disk);
 
-/* blocks.Losses explains these fields. */
+/* These fields say what the disk dropped when it was opened, and why. blocks.Losses explains
+ * each. */
 struct p2pkv_disk_losses {
     uint64_t unsynced, expired, unindexed, damaged, damaged_marks;
     bool no_header, failed;
 };
-/* Returns what was dropped when the disk was opened. */
+/* Returns how many blocks were dropped when the disk was opened, and why. */
 P2PKV_EXPORT struct p2pkv_disk_losses p2pkv_disk_losses(struct p2pkv_disk *disk);
 
-/* Returns these bytes of a file to the file system, if that supports it. It waits. */
+/* Punches a hole into a file to free the space of these bytes, if the file system supports that. It
+ * waits for the drive. */
 P2PKV_EXPORT void p2pkv_disk_punch(int file, uint64_t at, uint64_t length);
 /* Returns the space of segments without valid blocks to the file system. It waits, and must not be
  * called while blocks are written. */

@@ -6,10 +6,11 @@
 
 #include "private.h"
 
-/* An opening prefetches the chains of this many entries together. */
+/* When the disk's index is built, the hash chains of this many entries are prefetched together. */
 enum { WARMED = 64 };
 
-/* Returns the 32-bit link to a position. It is made of the row and the ordinal, plus 1. */
+/* Returns the 32-bit number by which a hash chain refers to the block at this position. It is never
+ * 0, which ends a chain. */
 static uint32_t link_to(const Disk *disk, uint64_t position) {
     return serial_of(position) % disk->rows * disk->shape.segment_blocks + ordinal_of(position) + 1;
 }
@@ -60,7 +61,8 @@ static bool add_chain(Disk *disk, struct bucket *bucket) {
     return true;
 }
 
-/* Returns the entry at this position, or NULL if that block is not in the index. */
+/* Returns the index entry of the block at this position of the disk, or NULL if that block is not
+ * in the index. */
 struct entry *disk_live_entry(const Disk *disk, uint64_t position) {
     const struct segment *segment = segment_of(disk, serial_of(position));
     if (!is_on(disk) || segment->serial != serial_of(position) ||
@@ -70,7 +72,8 @@ struct entry *disk_live_entry(const Disk *disk, uint64_t position) {
     return entry->live && position >= disk->buckets[entry->bucket].record.floor ? entry : NULL;
 }
 
-/* The tenant is compared too, since anybody can make a key with the hash of another's. */
+/* Returns the position of the bucket's block with these key hashes, or 0. The tenant is compared
+ * too, since anybody can make a key with the hash of another's. */
 static uint64_t search(const Disk *disk, const struct bucket *bucket, uint64_t hash, uint32_t more,
                        uint32_t tenant) {
     for (uint32_t link = *chain_of(bucket, more), ordinal; link;) {
@@ -93,7 +96,8 @@ uint64_t disk_lookup(const Disk *disk, uint32_t number, const uint8_t *key, size
                   p2pkv_tenant_slot(key, length));
 }
 
-/* Creates and counts the entry of a block. The caller must link it afterwards. */
+/* Creates and counts a block's entry in the disk's index. The caller must then link it into its
+ * hash chain. */
 void disk_enter(Disk *disk, uint64_t position, const struct description *block) {
     *entry_of(disk, link_to(disk, position)) = (struct entry){
         .hash = p2pkv_hash(block->key, block->key_length),
@@ -130,7 +134,8 @@ void disk_link(Disk *disk, uint64_t position) {
     push(disk, bucket, link);
 }
 
-/* Goes down the chains of these entries side by side, so that their cache misses overlap. */
+/* Prefetches the hash chains of these index entries side by side, so that their cache misses
+ * overlap. */
 static void warm_chains(const Disk *disk, const struct entry *entries, uint32_t n) {
     const uint32_t *links[WARMED];
     uint32_t count = 0;
@@ -147,8 +152,8 @@ static void warm_chains(const Disk *disk, const struct entry *entries, uint32_t 
             }
 }
 
-/* Links all entries at an opening, after all are entered, so that tables have their final size
- * before they fill. */
+/* Links all entries into their buckets' hash tables when the disk is opened. All are counted by
+ * then, so the tables have their final size before they fill. */
 void disk_link_all(Disk *disk) {
     for (uint64_t serial = disk->oldest; serial < disk->next; serial++) {
         const struct segment *segment = segment_of(disk, serial);
@@ -176,7 +181,7 @@ void disk_unlink(Disk *disk, uint64_t position) {
     bucket->bytes -= entry->size;
 }
 
-/* Unlinks a block that is the last of its key, and records the key as gone. */
+/* Removes a block from the disk's index without a successor, and records its key as gone. */
 void disk_give_up(Disk *disk, uint64_t position) {
     const struct entry *entry = entry_of(disk, link_to(disk, position));
     if (disk->gone != NULL)
@@ -201,7 +206,8 @@ uint64_t p2pkv_disk_take_gone(Disk *disk, struct p2pkv_removal *ring, uint64_t a
     return at;
 }
 
-/* Fills in a block from its key and position. Returns true if the block may be served. */
+/* Fills in a block's size, stamp, flags and expiry from the disk's index. Returns true if the block
+ * may be served. */
 bool disk_describe(const Disk *disk, struct p2pkv_block *block, uint64_t now) {
     const struct entry *entry = disk_live_entry(disk, block->position);
     if (entry == NULL || entry->unverified)

@@ -66,7 +66,7 @@ static bool note_full_drive(Disk *disk, int error) {
 }
 
 /* Writes into a segment, and returns true if that succeeded. A full drive leaves the disk on,
- * because no live bit names these bytes yet, so they can be written again. */
+ * because these bytes are not marked as valid yet, so they can be written again. */
 bool disk_put_blocks(Disk *disk, uint64_t serial, void *bytes, uint64_t n, uint64_t at) {
     if (!is_on(disk))
         return false;
@@ -107,8 +107,8 @@ static bool write_tombstone(const Disk *disk, int file) {
 bool disk_check(Disk *disk, int error) {
     if (error && is_on(disk)) {
         bool taken = write_tombstone(disk, disk->options.witness);
-        /* A drive that hangs may not even take the tombstone into its cache, so it is written there
-         * only if the witness file has failed too. */
+        /* A drive that hangs may not even take the record of its failure into its cache, so it is
+         * written there only if the witness file on another drive has failed too. */
         if (!taken || error != ETIMEDOUT)
             taken |= write_tombstone(disk, disk->options.marks);
         disk->metrics.error = error;
@@ -133,7 +133,8 @@ static void end_tombstone_write(Disk *disk) {
     note_synced(disk, disk->syncs_asked);
 }
 
-/* Writes and syncs the tombstones of a disk that is off. */
+/* Writes and syncs the record that the disk has failed, so that its blocks are never loaded
+ * again. */
 void disk_write_tombstones(Disk *disk) {
     const int files[] = {disk->options.witness, disk->options.marks};
     for (int i = 0; i < 2; i++) {
@@ -232,8 +233,8 @@ bool disk_sync(Disk *disk, int file) {
 
 /* -- the system's other services */
 
-/* Allocates aligned memory for direct I/O, or returns NULL. With huge pages the kernel has less to
- * pin and to describe to the device. */
+/* Allocates aligned memory for direct I/O, or returns NULL. With huge pages the kernel has fewer
+ * pages to lock and to describe to the device. */
 void *disk_pages(uint64_t bytes) {
     uint64_t unit = bytes < HUGE_PAGE ? PAGE : HUGE_PAGE;
     void *pages = aligned_alloc(unit, round_up(bytes, unit));
@@ -242,7 +243,8 @@ void *disk_pages(uint64_t bytes) {
     return pages;
 }
 
-/* Waits up to `ns` for the signal. Returns true if it was woken, and false on a timeout. */
+/* Waits up to `ns` for a condition variable. Returns true if it was woken, and false on a
+ * timeout. */
 bool disk_sleep(Disk *disk, pthread_cond_t *signal, uint64_t ns) {
     struct timespec time;
     clock_gettime(CLOCK_MONOTONIC, &time);

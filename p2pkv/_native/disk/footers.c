@@ -7,8 +7,8 @@ void disk_begin_footer(struct buffer *buffer) {
     p2pkv_add_packed(&buffer->footer, &(uint64_t){0}, 8);
 }
 
-/* Writes a segment's footer, and returns false if that fails. The footer is valid once the
- * segment's row has its length, and by then the whole segment is synced. */
+/* Writes a segment's footer, and returns false if that fails. The footer is valid once the marks
+ * file has its length, and by then the whole segment is synced. */
 bool disk_write_footer(Disk *disk, uint64_t serial, struct buffer *buffer) {
     uint32_t at = footer_offset(disk, buffer->footer.length), n = disk->shape.segment_bytes - at;
     uint8_t *footer = buffer->bytes + at;
@@ -29,7 +29,8 @@ static bool copy_footer(const Disk *disk, Read *read, const uint8_t *bytes) {
     return *(const uint64_t *)bytes == sum_of(disk, bytes, read->length, read->block.position);
 }
 
-/* Reads the footers of these segments, as reads without a key. The caller frees their targets. */
+/* Reads the footers of these segments, which list their blocks. The caller frees each read's
+ * buffer. */
 void disk_read_footers(Disk *disk, const uint64_t *serials, size_t n, Read *footers) {
     for (size_t i = 0; i < n; i++) {
         uint64_t serial = serials[i];
@@ -50,8 +51,8 @@ void disk_read_footers(Disk *disk, const uint64_t *serials, size_t n, Read *foot
     disk_await(disk, footers, n);
 }
 
-/* Returns the description after `last`, or the first if `last` is NULL. Returns NULL at the end of
- * the footer, and where the footer is malformed. */
+/* Returns the description of the block after `last` in a segment's footer, or the first if `last`
+ * is NULL. Returns NULL at the end of the footer, and where the footer is malformed. */
 const struct description *disk_next_description(const Disk *disk, const Read *footer,
                                                 const struct description *last) {
     const uint8_t *bytes = footer->target;

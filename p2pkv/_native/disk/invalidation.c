@@ -1,11 +1,11 @@
-/* Invalidates blocks, ranges and buckets. */
+/* Invalidates blocks on disk: singly, by ranges of keys, or by whole buckets. */
 
 #include "private.h"
 
 /* A bucket's range tombstones take at most this many bytes, since each lookup goes through them. */
 enum { RANGE_BYTES_MAX = 256 << 10 };
 
-/* Invalidates the block at this position. Returns true if it was in the index. */
+/* Invalidates the block at this position of the disk. Returns true if it was in the index. */
 bool disk_invalidate_at(Disk *disk, uint64_t position) {
     const struct entry *entry = disk_live_entry(disk, position);
     if (entry != NULL) {
@@ -184,9 +184,9 @@ static bool is_same(const struct range_tombstone *mark, const struct p2pkv_disk_
            (!range->prefix_length || !memcmp(mark->keys, range->prefix, range->prefix_length));
 }
 
-/* Extends an equal tombstone to the blocks begun by now, and returns true if there is one. Each
- * chunk of a `delete_range` invalidates the same prefix. A tombstone that is being swept is not
- * extended, since it will be removed. */
+/* Extends the tombstone of an equal range to the blocks begun by now, and returns true if there is
+ * one. Each chunk of a `delete_range` invalidates the same prefix. A tombstone that is being swept
+ * is not extended, since it will be removed. */
 static bool renew_tombstone(Disk *disk, struct bucket *bucket, const struct p2pkv_disk_range *range,
                        uint64_t stamp) {
     for (uint32_t at = bucket->sweeping; at < bucket->record.range_bytes;) {
@@ -218,7 +218,8 @@ static bool add_tombstone(Disk *disk, struct bucket *bucket, const struct p2pkv_
     return true;
 }
 
-/* Returns true if the range is a tenant's whose tombstones crowd the bucket. */
+/* Returns true if the range belongs to a tenant whose range tombstones take too much of the
+ * bucket's space for them. */
 static bool crowds(const struct bucket *bucket, const struct p2pkv_disk_range *range) {
     uint32_t slot = p2pkv_tenant_slot(range->prefix, range->prefix_length), own_bytes = 0;
     if (!slot || bucket->record.range_bytes < RANGE_BYTES_MAX / 4)
@@ -236,7 +237,8 @@ void p2pkv_disk_invalidate_range(Disk *disk, uint32_t number, const struct p2pkv
     struct bucket *bucket = &disk->buckets[number];
     lock(disk);
     if (bucket->blocks) {
-        /* Such a tenant loses all its blocks in the bucket, so that the others keep theirs. */
+        /* A tenant with too many range tombstones loses all its blocks in the bucket, so that the
+         * others keep theirs. */
         struct p2pkv_disk_range whole = {range->prefix, NULL, P2PKV_TENANT_PREFIX_BYTES, 0};
         range = crowds(bucket, range) ? &whole : range;
         if (!renew_tombstone(disk, bucket, range, stamp) &&

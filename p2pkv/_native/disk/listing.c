@@ -3,9 +3,9 @@
 
 #include "private.h"
 
-/* The heads of this many blocks are read together. */
+/* The keys of this many blocks are read from disk together. */
 enum { HEADS_AT_ONCE = 256 };
-/* A walk lets other threads have the lock after this many entries. */
+/* A pass over the segments lets other threads have the disk's lock after this many entries. */
 enum { SEEN_MAX = 16384 };
 
 static bool has_wanted(Disk *disk, uint64_t serial, const uint8_t *wanted) {
@@ -63,7 +63,8 @@ uint64_t disk_walk(Disk *disk, const uint8_t *wanted, uint64_t cursor,
             serials[n++] = cursor;
     }
     disk_read_footers(disk, serials, n, footers);
-    /* The blocks of a damaged footer are invalidated now, since no sweep would find them. */
+    /* All blocks of a segment with a damaged footer are invalidated, since a range deletion could
+     * not find their keys. */
     for (size_t i = 0; i < n; i++)
         if (footers[i].status == P2PKV_READ_CORRUPT)
             for (uint32_t ordinal = 0; ordinal < disk->shape.segment_blocks; ordinal++)
@@ -116,7 +117,8 @@ static void read_heads(Disk *disk, const uint64_t *positions, size_t n, struct h
                        .copy = copy_key};
         if (entry != NULL && !entry->unverified) {
             read->offset = entry->line * LINE;
-            /* This stays within the segment, since at least the footer's page follows the block. */
+            /* A read as long as the longest key stays within the segment, since at least the
+             * footer's page follows the block. */
             read->length = value_offset(P2PKV_KEY_MAX);
         }
         disk_enqueue(disk, read);

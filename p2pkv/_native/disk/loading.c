@@ -3,7 +3,8 @@
 
 #include "private.h"
 
-/* Returns the boot id for the header. A run that keeps digests writes its complement. */
+/* Returns the host's boot id as the disk's header stores it. A process that keeps a digest of the
+ * marks file stores the complement, so that the next one checks that digest. */
 static uint64_t boot_to_write(const Disk *disk) {
     return disk->options.digests ? ~disk->options.host_boot : disk->options.host_boot;
 }
@@ -21,7 +22,8 @@ static void load_buckets(Disk *disk, bool has_digest) {
     }
 }
 
-/* Clears each bucket's floor, dirty bit and range tombstones, once the live bits reflect them. */
+/* Clears each bucket's record of dropped blocks, its dirty bit and its range tombstones, once the
+ * bitmap of valid blocks reflects them. */
 static void reset_buckets(Disk *disk) {
     for (uint32_t i = 0; i < disk->shape.buckets; i++) {
         struct bucket_record *record = &disk->buckets[i].record;
@@ -63,8 +65,8 @@ static void recover(Disk *disk, uint64_t serial) {
         disk_write_footer(disk, serial, buffer);
 }
 
-/* Checks a segment whose first word of live bits is invalid. If the segment has a block, that word
- * was lost, which is counted. */
+/* Checks a segment whose first word in the bitmap of valid blocks fails its checksum. If the
+ * segment has a block, that word was lost, which is counted. */
 static void check_unmarked(Disk *disk, uint64_t serial) {
     uint8_t *bytes = disk->buffers[0].bytes;
     if (disk_get(disk, file_of(disk, serial), bytes, PAGE, start_of(disk, serial)) &&
@@ -73,8 +75,8 @@ static void check_unmarked(Disk *disk, uint64_t serial) {
     disk_save_live(disk, first_position(serial));
 }
 
-/* Loads the segment's row, and finds or rebuilds its footer. `footer_bytes` stays 0 if no block is
- * live. */
+/* Loads the segment's bitmap of valid blocks, and finds or rebuilds its footer. `footer_bytes`
+ * stays 0 if no block is valid. */
 static void find_footer(Disk *disk, uint64_t serial, uint64_t *row) {
     uint64_t live = 0;
     disk_load_row(disk, serial, row);
@@ -127,7 +129,8 @@ static void load_segment(Disk *disk, const Read *footer, const uint64_t *row) {
     for (uint32_t i = 0; i < disk->shape.segment_blocks; i += WORD_BLOCKS, live++) {
         if (*live == BAD_WORD ? i < count : *live != disk_live_bits(disk, first + i))
             disk_save_live(disk, first + i);
-        /* A segment gets its footer after all its words. */
+        /* A segment gets its footer only after its bitmap of valid blocks, so a bad word there
+         * counts as damage if the footer was recorded. */
         disk->losses.damaged_marks += *live == BAD_WORD && i < count && row[0] != BAD_WORD;
         uint64_t described = min(count - min(count, i), WORD_BLOCKS);
         uint64_t lost = __builtin_popcountll((uint64_t)(uint32_t)*live >> described);
@@ -135,7 +138,8 @@ static void load_segment(Disk *disk, const Read *footer, const uint64_t *row) {
     }
 }
 
-/* Drops the oldest segment, whose entries are not linked yet. */
+/* Drops the oldest segment while the disk is being opened, before its entries are in the hash
+ * chains. */
 static void unload_oldest(Disk *disk) {
     const struct segment *segment = segment_of(disk, disk->oldest);
     for (uint32_t i = 0; i < segment->count; i++) {

@@ -18,8 +18,8 @@ static uint64_t page_at(uint32_t bucket) {
 
 /* -- the digest. It sums a hash of each nonzero word together with its offset. */
 
-/* This is added to the digest while an opening has yet to drop what lost writes have made
- * unsafe. */
+/* This is added to the marks file's digest after writes were lost, so that the digest matches
+ * nothing until the unsafe blocks have been dropped. */
 enum { DISTRUST = 1 };
 
 static uint64_t digest_of(const uint64_t *words, uint64_t n, uint64_t at) {
@@ -36,7 +36,7 @@ static void keep_digests(Disk *disk, uint64_t next) {
     digests[1] = disk->digest = next;
 }
 
-/* Updates the digests before a write of at most a page. Returns 0 or an errno. */
+/* Updates the digests of the marks file before a write of at most a page. Returns 0 or an errno. */
 static int digest_write(Disk *disk, const void *bytes, uint64_t n, uint64_t at) {
     uint64_t words[PAGE / 8], length = round_up(n, 8);
     int error = disk_transfer(disk, false, disk->options.marks, words, length, at);
@@ -48,8 +48,9 @@ static int digest_write(Disk *disk, const void *bytes, uint64_t n, uint64_t at) 
     return 0;
 }
 
-/* Begins an opening. Returns true if the file has all writes that were made to it. If it does not,
- * the check also fails in every later opening until `disk_vouch_for_marks` is called. */
+/* Checks the marks file when the disk is opened. Returns true if it has all writes that were made
+ * to it. If it does not, the check also fails in every later opening until `disk_vouch_for_marks`
+ * is called. */
 bool disk_check_digest(Disk *disk) {
     enum { CHUNK = 256 << 10 };
     const uint64_t *digests = disk->options.digests;
@@ -105,8 +106,8 @@ void disk_save_header(Disk *disk) {
     save(disk, &header, sizeof header, 0, true);
 }
 
-/* Loads the header. If it is damaged or the disk has a tombstone, a new salt makes everything
- * stored fail its checksums. */
+/* Loads the disk's header. If it is damaged or the disk is recorded as failed, a new salt makes
+ * everything stored fail its checksums. */
 void disk_load_header(Disk *disk) {
     const int files[] = {disk->options.witness, disk->options.marks};
     struct header *header = &disk->header;
@@ -124,7 +125,8 @@ void disk_load_header(Disk *disk) {
         disk_save_header(disk);
         disk_sync(disk, disk->options.marks);
     }
-    /* Clearing the tombstones also allocates their space while the drive has some. */
+    /* Clearing the records of a failure also allocates their space, so that a full drive can take
+     * them later. */
     for (int i = files[0] < 0; i < 2; i++)
         if (disk_put(disk, files[i], &none, 8, TOMBSTONE_AT) && tombstones[i])
             disk_sync(disk, files[i]);
@@ -157,7 +159,8 @@ bool disk_load_bucket(Disk *disk, uint32_t number) {
 static void save_bucket(Disk *disk, uint32_t number, bool unlocks) {
     struct bucket *bucket = &disk->buckets[number];
     struct bucket_page page = {bucket->record};
-    /* If the tombstones do not fit into the page, no block is loaded until they have been swept. */
+    /* If a bucket's range tombstones do not fit into its page, the stored record declares all its
+     * blocks invalid until the tombstones have been applied. */
     if (page.record.range_bytes > sizeof page.ranges)
         page.record.floor = UINT64_MAX, page.record.range_bytes = 0;
     uint64_t length = sizeof page.record + page.record.range_bytes;
@@ -184,8 +187,8 @@ bool disk_mark_bucket_dirty(Disk *disk, uint32_t number) {
     return true;
 }
 
-/* Marks the buckets clean that have not changed since the time `before`, after a sync. That time is
- * in the past unless the disk is closing. */
+/* Marks those buckets clean on disk that have not changed since the time `before`, after a sync.
+ * That time is in the past unless the disk is closing. */
 void disk_clean(Disk *disk, uint64_t before) {
     bool synced = false;
     for (uint32_t number = 0; number < disk->shape.buckets; number++) {
@@ -215,7 +218,8 @@ static uint64_t checked(const Disk *disk, uint64_t serial, uint32_t word, uint32
     return sum_of(disk, bytes, sizeof bytes, first_position(serial)) << 32 | value;
 }
 
-/* Reads a segment's row. Words that are damaged, or left by an earlier segment, become BAD_WORD. */
+/* Reads a segment's row of the marks file, which says which of its blocks are valid. Words that are
+ * damaged, or left by an earlier segment, become BAD_WORD. */
 void disk_load_row(Disk *disk, uint64_t serial, uint64_t *row) {
     uint32_t words = row_words(disk);
     bool read = disk_get(disk, disk->options.marks, row, 8 * words, word_at(disk, serial, 0));
@@ -234,7 +238,8 @@ void disk_save_footer_bytes(Disk *disk, uint64_t serial) {
     save_word(disk, serial, 0, segment_of(disk, serial)->footer_bytes, true);
 }
 
-/* Returns the live bits of the word that has this position's bit. */
+/* Returns a bit for each block in the group of 32 that includes this position. The bit is set if
+ * the block is written and valid. */
 uint32_t disk_live_bits(const Disk *disk, uint64_t position) {
     const struct segment *segment = segment_of(disk, serial_of(position));
     uint32_t first = ordinal_of(position) & -WORD_BLOCKS, bits = 0;
@@ -244,7 +249,8 @@ uint32_t disk_live_bits(const Disk *disk, uint64_t position) {
 }
 
 static void save_live(Disk *disk, uint64_t position, bool unlocks) {
-    /* Until the header names a new segment, its row still belongs to the oldest one. */
+    /* Until the disk's header names a new segment, its place in the marks file still belongs to the
+     * oldest one. */
     if (serial_of(position) < disk->oldest + disk->shape.segments)
         save_word(disk, serial_of(position), 1 + ordinal_of(position) / WORD_BLOCKS,
                   disk_live_bits(disk, position), unlocks);
@@ -254,7 +260,7 @@ void disk_save_live(Disk *disk, uint64_t position) {
     save_live(disk, position, false);
 }
 
-/* Sets the live bits of the segment's first `count` blocks, which have now been written. */
+/* Marks the segment's first `count` blocks as valid on disk, now that they have been written. */
 void disk_publish(Disk *disk, uint64_t serial, uint32_t count) {
     struct segment *segment = segment_of(disk, serial);
     uint32_t first = segment->written & -WORD_BLOCKS;
@@ -263,7 +269,7 @@ void disk_publish(Disk *disk, uint64_t serial, uint32_t count) {
         save_live(disk, first_position(serial) + first, true);
 }
 
-/* Clears all live bits of a finished segment. Its entries stay in the index. */
+/* Marks all blocks of a finished segment as invalid on disk. They stay in the index in memory. */
 void disk_unpublish(Disk *disk, uint64_t serial) {
     struct segment *segment = segment_of(disk, serial);
     segment->written = 0;

@@ -37,36 +37,45 @@ typedef struct p2pkv_disk Disk;
 typedef struct p2pkv_disk_read Read;
 
 enum {
-    PAGE = 4096,            /* Direct I/O transfers multiples of this size. */
-    LINE = 64,              /* Blocks and their values begin at multiples of this. */
+    PAGE = 4096, /* Direct I/O transfers multiples of this size. */
+    /* Within a segment, blocks and their values begin at multiples of this many bytes. */
+    LINE = 64,
     HUGE_PAGE = 2 << 20,    /* Buffers of this size or more ask for huge pages. */
-    SEGMENT_MAX = 65 << 20, /* A segment has at most this many bytes. */
-    BUFFERS_MAX = 16,       /* At most this many segments are in write buffers. */
-    READERS_MAX = 16,       /* At most this many threads read. */
-    FOOTERS_AT_ONCE = 32,   /* An opening or a listing reads this many footers together. */
-    ORDINAL_BITS = 16,      /* These low bits of a position number a segment's blocks. */
-    MORE_HASH_BITS = 25,    /* An entry has these bits of a second, salted hash of its key. */
-    WORD_BLOCKS = 32,       /* One word of the live bitmap covers this many blocks. */
-    TOMBSTONE_AT = 512      /* A failed disk's tombstone is at this offset of its files. */
+    SEGMENT_MAX = 65 << 20, /* A segment of the disk has at most this many bytes. */
+    /* At most this many segments wait in memory to be written to the disk. */
+    BUFFERS_MAX = 16,
+    READERS_MAX = 16, /* At most this many threads read from the disk. */
+    /* Opening or listing the disk reads the footers of this many segments together. */
+    FOOTERS_AT_ONCE = 32,
+    /* This many low bits of a block's position are its number within its segment. */
+    ORDINAL_BITS = 16,
+    /* An entry of the disk's index has this many bits of a second, salted hash of its key. */
+    MORE_HASH_BITS = 25,
+    /* One word of the stored bitmap of valid blocks covers this many blocks. */
+    WORD_BLOCKS = 32,
+    /* A disk records its own failure at this offset of the marks file and of the witness file. */
+    TOMBSTONE_AT = 512
 };
 
-/* An entry and its share of the chains take at most this many bytes. */
+/* A block takes at most this many bytes of the disk's index, including the hash chains. */
 enum { INDEX_BYTES_EACH = 48 };
 
-/* A word of a row that fails its check is loaded as this, which has no live bit. */
+/* A word of the bitmap of valid blocks that fails its checksum is loaded as this value, which marks
+ * no block as valid. */
 #define BAD_WORD (1ull << 32)
 
 #define MILLISECOND 1000000ull
 #define SECOND (1000 * MILLISECOND)
 #define DAY (86400 * SECOND)
-#define MAGIC 0x316b736964766b70ull /* "pkvdisk1" */
+/* The disk's header has this number, which spells "pkvdisk1". */
+#define MAGIC 0x316b736964766b70ull
 
 /* -- what is stored. Each `sum` is the checksum of what follows it. */
 
 _Static_assert(__BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__, "numbers are stored as they are");
 
 struct __attribute__((packed)) description {
-    /* `ends` is the expiry in milliseconds of the wall clock, or 0 for never. */
+    /* `ends` is the block's expiry in milliseconds of the wall clock, or 0 for never. */
     uint64_t stamp, ends : 48, flags : 16;
     uint32_t offset, size;
     uint16_t bucket, key_length;
@@ -84,7 +93,7 @@ struct header {
 
 struct bucket_record {
     uint64_t sum;
-    uint64_t floor; /* The bucket's blocks before this position are invalid. */
+    uint64_t floor; /* The bucket's blocks before this position of the disk are invalid. */
     uint32_t dirty, range_bytes;
     uint8_t note[P2PKV_DISK_NOTE];
 };
@@ -103,7 +112,8 @@ struct entry {
     uint64_t hash, stamp;
     uint64_t ends : 45, live : 1, filled : 1, unverified : 1, flags : 16;
     uint64_t size : 27, line : 21, bucket : 16;
-    uint32_t more_hash : MORE_HASH_BITS, tenant : 7; /* The key's prefix names this slot. */
+    /* `tenant` is the number of the block's tenant, which is taken from the key's prefix. */
+    uint32_t more_hash : MORE_HASH_BITS, tenant : 7;
     uint32_t next;
 };
 _Static_assert(sizeof(struct entry) == 40, "with its share of chains, under 48 bytes");
@@ -121,13 +131,19 @@ struct buffer {
 };
 
 struct bucket {
-    struct bucket_record record; /* Its `sum` is 0 until the record is first saved. */
+    /* This is what the disk stores of the bucket. Its checksum is 0 until it is first saved. */
+    struct bucket_record record;
     uint8_t *ranges;
     uint32_t *chains, chain_count;
-    uint32_t sweeping; /* The sweep that is under way will remove this many bytes of `ranges`. */
+    /* This many bytes of the bucket's range tombstones are being applied to its blocks, and will
+     * then be removed. */
+    uint32_t sweeping;
     uint64_t blocks, unverified, bytes, changed_at;
-    uint64_t *loss; /* If the opening drops this bucket, it counts the blocks here. */
-    bool held;      /* The node holds the bucket, so its blocks are worth writing again. */
+    /* If the bucket is dropped when the disk is opened, its blocks are added to this counter. */
+    uint64_t *loss;
+    /* The node holds the bucket, so tenants' guaranteed blocks in it are rewritten before their
+     * segment is evicted. */
+    bool held;
 };
 
 enum budget_kind { PER_SECOND, PER_DAY, BUDGETS };
@@ -135,17 +151,27 @@ enum budget_kind { PER_SECOND, PER_DAY, BUDGETS };
 struct account {
     struct p2pkv_disk_share share;
     uint64_t bytes;
-    uint64_t trimmed; /* The tenant has no block that counts before this position. */
-    uint64_t spent_until[BUDGETS]; /* These times stand for the tenant's reserves; see budgets.c. */
+    /* The search for the tenant's oldest block on disk goes on from this position. */
+    uint64_t trimmed;
+    /* The part of each write budget that is reserved for the tenant is full again at this time
+     * (budgets.c). */
+    uint64_t spent_until[BUDGETS];
 };
 
 struct shares {
-    uint64_t examined;    /* The blocks before this position count for nobody. */
-    uint64_t admitted_in; /* This was `next` when a new block was last admitted. */
-    uint32_t slots;       /* No account from this slot on has been given a share. */
-    bool has_new_guarantees; /* A guarantee has risen since the last write. */
+    /* The blocks before this position are about to be evicted, and count against no tenant's
+     * share. */
+    uint64_t examined;
+    /* This was the number of the next segment when the disk last accepted a new block. */
+    uint64_t admitted_in;
+    /* No tenant with this number or a higher one has been given a share of the disk. */
+    uint32_t slots;
+    /* Some tenant's guaranteed share of the disk has risen since the last write. */
+    bool has_new_guarantees;
     bool must_erase;
-    bool erasing_oldest; /* A segment is being erased whose place a new one would take. */
+    /* New blocks have to wait, because a tenant's blocks are being erased from a segment that is
+     * about to be overwritten. */
+    bool erasing_oldest;
     struct account accounts[P2PKV_TENANT_SLOTS];
 };
 
@@ -167,26 +193,36 @@ struct p2pkv_disk {
     struct header header;
     struct bucket *buckets;
     struct segment *segments;
-    struct shares *shares; /* This is NULL while there are no tenants. */
+    /* These are the tenants' shares and use of the disk, or NULL while there are no tenants. */
+    struct shares *shares;
     struct buffer buffers[BUFFERS_MAX];
     uint64_t oldest, writing, next;
     uint64_t now, paced_until, flush_to, flushed_to;
     bool appending, unsynced, has_ends, closing;
-    bool tombstoned; /* The disk's tombstone has been synced. */
+    /* The disk's failure has been recorded durably, so its blocks will never be loaded again. */
+    bool tombstoned;
     bool awaits_witness;
-    bool crowded; /* Some bucket has so many range tombstones that they should be swept at once. */
+    /* Some bucket has so many range tombstones that they should be applied to its blocks at
+     * once. */
+    bool crowded;
 
-    uint64_t digest;        /* This is the digest of the marks file. `marks_lock` covers it. */
-    uint64_t entries;       /* This counts the entries of all segments, live or not. */
+    /* This is the digest of the marks file, by which the next process notices lost writes.
+     * `marks_lock` covers it. */
+    uint64_t digest;
+    /* This counts the entries in the disk's index, including those of invalidated blocks. */
+    uint64_t entries;
     bool starved;           /* The last write of blocks found the drive full. */
-    uint64_t starved_since; /* No write has found space since this time. */
-    /* A sync found the drive full, so the drive may lack bytes of the segment `writing`. */
+    uint64_t starved_since; /* No write has found space on the drive since this time. */
+    /* A sync found the drive full, so the drive may lack bytes of the segment that is being
+     * written. */
     bool must_rewrite;
-    /* This many segments filled the drive. It is 0 if the drive was never full for long. */
+    /* The disk had this many segments when its drive ran out of space. It is 0 if the drive was
+     * never full for long. */
     uint64_t drive_segments;
     struct p2pkv_disk_losses losses;
 
-    /* This is the ring for `p2pkv_disk_take_gone`. It is NULL until that is first called. */
+    /* This circular list has the keys whose blocks have left the disk. It is NULL until
+     * `p2pkv_disk_take_gone` is first called. */
     struct p2pkv_removal *gone;
     uint64_t gone_count;
 
@@ -259,7 +295,8 @@ static inline uint32_t row_words(const Disk *disk) {
     return 1 + disk->shape.segment_blocks / WORD_BLOCKS;
 }
 
-/* Returns the checksum that the first 8 of these bytes must hold. `place` seeds it. */
+/* Returns the checksum of a stored record, which belongs in its first 8 bytes. `place` seeds it, so
+ * that the record is valid nowhere else. */
 static inline uint64_t sum_of(const Disk *disk, const void *bytes, size_t length, uint64_t place) {
     return p2pkv_hash_seeded((const uint8_t *)bytes + 8, length - 8, disk->header.salt + place);
 }
@@ -268,11 +305,11 @@ static inline uint64_t sum_of(const Disk *disk, const void *bytes, size_t length
 
 /* -- files.c. The transfers and syncs that return bool return false if the disk is off. */
 
-/* These keep the lock. */
+/* These functions are called with the disk's lock, and never release it. */
 bool disk_check(Disk *disk, int error);
 void *disk_need(Disk *disk, void *memory);
 
-/* These release the lock while they wait, and take it again. */
+/* These functions release the disk's lock while they wait, and take it again. */
 bool disk_get(Disk *disk, int file, void *bytes, uint64_t n, uint64_t at);
 bool disk_put(Disk *disk, int file, void *bytes, uint64_t n, uint64_t at);
 bool disk_put_blocks(Disk *disk, uint64_t serial, void *bytes, uint64_t n, uint64_t at);
@@ -284,7 +321,7 @@ void disk_sync_marks(Disk *disk, uint64_t needed);
 void disk_write_tombstones(Disk *disk);
 bool disk_sleep(Disk *disk, pthread_cond_t *signal, uint64_t ns);
 
-/* These do not need the lock. */
+/* These functions do not need the disk's lock. */
 extern const struct p2pkv_device disk_system;
 int disk_transfer(const Disk *disk, bool writes, int file, void *bytes, uint64_t n, uint64_t at);
 void *disk_pages(uint64_t bytes);
@@ -292,20 +329,20 @@ uint64_t disk_copy(void *target, const void *source, uint64_t size);
 
 /* -- settling.c */
 
-/* The caller does not hold the lock. Each of these is the main function of a thread. */
+/* Each of these is the main function of a thread, and takes the disk's lock itself. */
 void *disk_syncer(void *disk);
 void *disk_watchdog(void *disk);
 
 /* -- marks.c */
 
-/* These keep the lock. */
+/* These functions are called with the disk's lock, and never release it. */
 void disk_vouch_for_marks(Disk *disk);
 void disk_save_bucket(Disk *disk, uint32_t bucket);
 uint32_t disk_live_bits(const Disk *disk, uint64_t position);
 void disk_save_live(Disk *disk, uint64_t position);
 bool disk_mark_bucket_dirty(Disk *disk, uint32_t bucket);
 
-/* These release the lock while they wait, and take it again. */
+/* These functions release the disk's lock while they wait, and take it again. */
 bool disk_check_digest(Disk *disk);
 void disk_load_header(Disk *disk);
 void disk_save_header(Disk *disk);
@@ -318,7 +355,7 @@ void disk_clean(Disk *disk, uint64_t before);
 
 /* -- entries.c */
 
-/* These keep the lock. */
+/* These functions are called with the disk's lock, and never release it. */
 struct entry *disk_live_entry(const Disk *disk, uint64_t position);
 uint64_t disk_lookup(const Disk *disk, uint32_t bucket, const uint8_t *key, size_t length);
 uint64_t *disk_positions(Disk *disk, uint32_t bucket, uint64_t *count);
@@ -331,23 +368,23 @@ bool disk_describe(const Disk *disk, struct p2pkv_block *block, uint64_t now);
 
 /* -- invalidation.c */
 
-/* These keep the lock. */
+/* These functions are called with the disk's lock, and never release it. */
 bool disk_invalidate_at(Disk *disk, uint64_t position);
 bool disk_is_covered(const Disk *disk, const struct p2pkv_block *block);
 
-/* This releases the lock while it waits, and takes it again. */
+/* This function releases the disk's lock while it waits, and takes it again. */
 void disk_sweep(Disk *disk);
 
-/* This does not need the lock. */
+/* This function does not need the disk's lock. */
 bool disk_in_range(const struct p2pkv_disk_range *range, const uint8_t *key, size_t length);
 
 /* -- footers.c */
 
-/* These release the lock while they wait, and take it again. */
+/* These functions release the disk's lock while they wait, and take it again. */
 bool disk_write_footer(Disk *disk, uint64_t serial, struct buffer *buffer);
 void disk_read_footers(Disk *disk, const uint64_t *serials, size_t n, Read *footers);
 
-/* These do not need the lock. */
+/* These functions do not need the disk's lock. */
 void disk_begin_footer(struct buffer *buffer);
 const struct description *disk_next_description(const Disk *disk, const Read *footer,
                                                 const struct description *last);
@@ -355,79 +392,80 @@ struct p2pkv_block disk_block_of(const struct description *described, uint64_t p
 
 /* -- listing.c */
 
-/* This keeps the lock. */
+/* This function is called with the disk's lock, and never releases it. */
 bool disk_prefers_footers(const Disk *disk, uint64_t blocks);
 
-/* These release the lock while they wait, and take it again. */
+/* These functions release the disk's lock while they wait, and take it again. */
 uint64_t disk_walk(Disk *disk, const uint8_t *wanted, uint64_t cursor,
                    const struct p2pkv_disk_range *range, struct p2pkv_items *found);
 void disk_sweep_heads(Disk *disk, uint32_t bucket);
 
 /* -- segment_eviction.c */
 
-/* These keep the lock. */
+/* These functions are called with the disk's lock, and never release it. */
 void disk_forget_oldest(Disk *disk);
 bool disk_has_large_index(const Disk *disk);
 bool disk_is_full(const Disk *disk);
 
-/* These release the lock while they wait, and take it again. */
+/* These functions release the disk's lock while they wait, and take it again. */
 void disk_retire_oldest(Disk *disk);
 void disk_bound_index(Disk *disk);
 bool disk_free_drive(Disk *disk);
 
 /* -- shares.c */
 
-/* These keep the lock. `disk_admit` returns BEGUN if the shares allow the block now. */
+/* These functions never release the disk's lock. `disk_admit` returns BEGUN if the tenants' shares
+ * allow the block to be written now. */
 void disk_account(Disk *disk, uint64_t position, const struct entry *entry, int sign);
 enum p2pkv_disk_answer disk_admit(Disk *disk, const struct p2pkv_block *block);
 
-/* This releases the lock while it waits, and takes it again. */
+/* This function releases the disk's lock while it waits, and takes it again. */
 bool disk_share_some(Disk *disk);
 
 /* -- disk.c */
 
-/* This keeps the lock. */
+/* This function is called with the disk's lock, and never releases it. */
 void disk_start(Disk *disk, void *(*run)(void *), const char *name, uint64_t count);
 
 /* -- budgets.c. A block that was `moved` here with its bucket is exempt from the daily budget. */
 
-/* Returns true if the budgets allow a write of the tenant in this slot now. */
+/* Returns true if the disk's write budgets allow this tenant to write a block now. */
 bool disk_has_budget(Disk *disk, uint32_t slot, bool moved);
 void disk_charge(Disk *disk, uint32_t slot, uint64_t bytes, bool moved);
 
 /* -- writes.c */
 
-/* These keep the lock. */
+/* These functions are called with the disk's lock, and never release it. */
 void disk_close_segment(Disk *disk);
 bool disk_append_again(Disk *disk, struct p2pkv_block *block);
 
-/* These release the lock while they wait, and take it again. */
+/* These functions release the disk's lock while they wait, and take it again. */
 bool disk_await_fill(Disk *disk, uint64_t position);
 bool disk_write_some(Disk *disk);
 void disk_sync_blocks(Disk *disk);
 
-/* This is the main function of a thread, which takes the lock itself. */
+/* The thread that writes blocks runs this function, which takes the disk's lock itself. */
 void *disk_writer(void *disk);
 
 /* -- reads.c */
 
-/* This keeps the lock. */
+/* This function is called with the disk's lock, and never releases it. */
 void disk_enqueue(Disk *disk, Read *read);
 
-/* These release the lock while they wait, and take it again. */
+/* These functions release the disk's lock while they wait, and take it again. */
 void disk_await(Disk *disk, Read *reads, size_t n);
 void disk_read_all(Disk *disk);
 
-/* This does not need the lock. */
+/* This function does not need the disk's lock. */
 const struct description *disk_parse_block(const Disk *disk, const uint8_t *bytes,
                                            uint64_t capacity, uint64_t position);
 
-/* This is the main function of a thread, which takes the lock itself. */
+/* Each thread that reads blocks runs this function, which takes the disk's lock itself. */
 void *disk_reader(void *disk);
 
 /* -- loading.c */
 
-/* This releases the lock while it waits, and takes it again. */
+/* This function releases the disk's lock while it waits, and takes it again. */
 void disk_load(Disk *disk);
 
 #endif

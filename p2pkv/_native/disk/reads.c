@@ -9,15 +9,22 @@
 #include "uring.h"
 
 enum {
-    RUN_BYTES = HUGE_PAGE, /* Reads are joined into a run of up to this size. */
-    GAP_MAX = 32 << 10,    /* Two reads are joined if at most this many bytes lie between them. */
-    DEPTH = 8,             /* One thread has up to this many runs under way. */
-    SEEK_BYTES = 64 << 10, /* Beginning a run is assumed to cost as much as reading this. */
-    GUESSED = 1 << 20      /* Estimates pretend that this many bytes were read at 1 GB/s. */
+    /* Reads of neighbouring blocks are joined into one transfer, a run, of up to this size. */
+    RUN_BYTES = HUGE_PAGE,
+    /* Two reads from disk are joined if at most this many bytes lie between them. */
+    GAP_MAX = 32 << 10,
+    DEPTH = 8, /* One thread has up to this many transfers from the drive under way. */
+    /* Starting a transfer from the drive is assumed to take as long as reading this many bytes. */
+    SEEK_BYTES = 64 << 10,
+    /* The drive's measured speed includes this many imagined bytes at 1 GB/s, so that there is an
+     * estimate before the first read. */
+    GUESSED = 1 << 20
 };
 
 struct run {
-    Read *reads; /* The reads are linked by `right`. This is NULL if the run is free. */
+    /* One transfer from the drive serves this list of reads, which is linked by `right`. It is NULL
+     * while the struct is unused. */
+    Read *reads;
     uint64_t serial;
     uint32_t start;
     struct iovec pages;
@@ -86,7 +93,8 @@ static void count_end(Disk *disk, uint64_t bytes) {
     disk->metrics.read_bytes += bytes;
 }
 
-/* A device that has been silent for some time is expected to stay so for as long again. */
+/* The estimate of a read's time assumes that a drive that has been silent for a while stays so for
+ * as long again. */
 uint64_t p2pkv_disk_estimate(Disk *disk, uint64_t bytes) {
     lock(disk);
     double per_byte = (double)(disk->busy_ns + GUESSED) / (disk->busy_bytes + GUESSED);
@@ -173,8 +181,8 @@ static void join(Disk *disk, struct run *run, Read *last) {
     count_begin(disk);
 }
 
-/* Makes a run of the queue's first reads. Returns false if the first read needed no device, and is
- * already done. */
+/* Joins the first queued reads into one transfer from the drive. Returns false if the first read
+ * needed no device, and is already done. */
 static bool take_run(Disk *disk, struct run *run) {
     if (disk->this_pass == NULL)
         disk->this_pass = disk->next_pass, disk->next_pass = NULL;
@@ -196,7 +204,8 @@ static void free_pages(struct run *run) {
     run->capacity = 0;
 }
 
-/* Gives the run a buffer, and submits it to io_uring. Returns true if the ring has taken it. */
+/* Gives a transfer from the drive a buffer, and submits it to io_uring. Returns true if the kernel
+ * has taken it. */
 static bool start_run(Disk *disk, struct run *run, struct p2pkv_uring *ring) {
     unlock(disk);
     if (run->capacity < run->pages.iov_len) {
@@ -211,8 +220,8 @@ static bool start_run(Disk *disk, struct run *run, struct p2pkv_uring *ring) {
     return taken;
 }
 
-/* Delivers the run's reads. Unless all bytes have `arrived` through the ring, they are first read
- * with a plain system call, which also handles errors. */
+/* Delivers the blocks of one transfer to their readers. Unless all bytes have `arrived` through
+ * io_uring, they are first read with a plain system call, which also handles errors. */
 static void end_run(Disk *disk, struct run *run, bool arrived) {
     uint8_t *pages = disk_need(disk, run->pages.iov_base);
     arrived = arrived || disk_get(disk, file_of(disk, run->serial), pages, run->pages.iov_len,
@@ -225,8 +234,8 @@ static void end_run(Disk *disk, struct run *run, bool arrived) {
     count_end(disk, run->pages.iov_len);
 }
 
-/* Serves reads until none is queued or under way in these runs. Without a ring, only the first run
- * is used. */
+/* Serves reads from disk until none is queued, or under way on this thread. Without io_uring, it
+ * makes one transfer at a time. */
 static void serve(Disk *disk, struct run *runs, struct p2pkv_uring *ring) {
     for (uint64_t under_way = 0; under_way || has_queue(disk);) {
         struct run *run = runs;
@@ -246,7 +255,8 @@ static void serve(Disk *disk, struct run *runs, struct p2pkv_uring *ring) {
             lock(disk);
             under_way -= max(run->pages.iov_len, RUN_BYTES);
             end_run(disk, run, result == (int)run->pages.iov_len);
-            /* Large buffers are freed, or each run might keep one for a whole segment. */
+            /* Large read buffers are freed, or each of a thread's transfers might keep one of a
+             * segment's size. */
             if (run != runs && run->capacity > RUN_BYTES)
                 free_pages(run);
         }
@@ -299,7 +309,7 @@ void disk_await(Disk *disk, Read *reads, size_t n) {
     pthread_cond_t done = PTHREAD_COND_INITIALIZER;
     if (!disk->options.threads || disk->closing)
         disk_read_all(disk);
-    /* Waiting for the last read first causes fewer wake-ups. */
+    /* Waiting for the last of several reads from disk first causes fewer wake-ups. */
     while (n-- > 0)
         while (reads[n].status == P2PKV_READ_QUEUED) {
             reads[n].context = &done;

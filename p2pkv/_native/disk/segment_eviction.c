@@ -11,14 +11,15 @@
 
 #include "private.h"
 
-/* Retiring a segment lets other threads have the lock after this many entries. */
+/* Evicting a segment lets other threads have the disk's lock after this many entries. */
 enum { RETIRED_AT_ONCE = 1024 };
-/* The size of a drive counts as unchanged if it differs by at most 1/SIZE_SLACK. */
+/* The number of segments that fill the drive counts as unchanged if it differs by at most
+ * 1/SIZE_SLACK. */
 enum { SIZE_SLACK = 16 };
-/* Writes wait this long for space before blocks are evicted for them. */
+/* Writes wait this long for space on a full drive before blocks are evicted for them. */
 #define SPACE_WAIT (60 * SECOND)
 
-/* Frees the entries of the oldest segment. None of them may be linked. */
+/* Frees the index entries of the oldest segment. None of them may still be in a hash chain. */
 void disk_forget_oldest(Disk *disk) {
     struct segment *segment = segment_of(disk, disk->oldest++);
     disk->entries -= segment->count;
@@ -26,7 +27,8 @@ void disk_forget_oldest(Disk *disk) {
     *segment = (struct segment){0};
 }
 
-/* Takes the oldest segment out of the index. The caller has ensured that no opening can load it. */
+/* Takes the oldest segment out of the index. The caller has ensured that it cannot be loaded after
+ * a restart. */
 void disk_retire_oldest(Disk *disk) {
     for (uint32_t i = 0; i < segment_of(disk, disk->oldest)->count; i++) {
         if (disk_live_entry(disk, first_position(disk->oldest) + i)) {
@@ -46,7 +48,7 @@ static bool has_finished_segment(const Disk *disk) {
     return is_on(disk) && disk->oldest < disk->writing;
 }
 
-/* Evicts the oldest segment and frees its bytes, before the ring needs its place. */
+/* Evicts the oldest segment and frees its bytes, before a new segment needs its place. */
 static void release_oldest(Disk *disk) {
     uint64_t serial = disk->oldest;
     disk_unpublish(disk, serial);

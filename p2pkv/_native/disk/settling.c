@@ -7,11 +7,15 @@
 #include "private.h"
 
 enum {
-    NAPS = 5,            /* `timeout_ns` is divided into this many naps. */
-    READ_NAPS = 6 * NAPS /* The drive has failed if no read ends for this many naps. */
+    /* The disk's timeout is waited out in this many short sleeps, called naps. */
+    NAPS = 5,
+    /* The drive counts as failed if no read ends during this many naps, which make six times the
+     * disk's timeout. */
+    READ_NAPS = 6 * NAPS
 };
 
-/* Sleeps for one nap. Returns true if it slept the whole time, and false if it was woken. */
+/* Sleeps for a fraction of the disk's timeout. Returns true if it slept the whole time, and false
+ * if it was woken. */
 static bool nap(Disk *disk, pthread_cond_t *signal) {
     return !disk_sleep(disk, signal, disk->options.timeout_ns / NAPS);
 }
@@ -62,8 +66,8 @@ void *disk_syncer(void *argument) {
     return NULL;
 }
 
-/* Turns the disk off if its reads make no progress. It also writes the tombstones after any
- * failure, since only this thread is sure not to hang. */
+/* Turns the disk off if its reads make no progress. It also records any failure in the files, since
+ * only this thread is sure not to hang. */
 void *disk_watchdog(void *argument) {
     Disk *disk = argument;
     lock(disk);

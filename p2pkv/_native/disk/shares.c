@@ -13,8 +13,8 @@
 #include "private.h"
 
 enum {
-    /* Writes wait when only this many segments are left for the blocks that are written again. The
-     * thread begins one segment earlier. */
+    /* New blocks wait when only this many segments are left for rewriting the tenants' guaranteed
+     * blocks. That rewriting begins one segment earlier. */
     RESERVE = 2,
     ENTRIES_PER_YIELD = 1024,
     MILLION = 1000000
@@ -63,7 +63,8 @@ void disk_account(Disk *disk, uint64_t position, const struct entry *entry, int 
         pthread_cond_signal(&disk->to_share);
 }
 
-/* Returns true if the first segment that is not examined goes within `spare` more segments. */
+/* Returns true if writing `spare` more segments would evict one that has not yet been searched for
+ * tenants' guaranteed blocks. */
 static bool is_due(const Disk *disk, uint64_t spare) {
     uint64_t first = max(serial_of(disk->shares->examined), disk->oldest), entries = disk->entries;
     if (!is_on(disk) || first >= disk->writing)
@@ -98,7 +99,7 @@ static void yield(Disk *disk) {
     lock(disk);
 }
 
-/* Lets the writer go on. Returns false if nothing will come of waiting for it. */
+/* Lets the disk's writing thread go on. Returns false if nothing will come of waiting for it. */
 static bool await_writer(Disk *disk) {
     if (!disk->options.threads)
         return disk_write_some(disk);
@@ -115,7 +116,8 @@ static uint64_t block_from(const Disk *disk, uint64_t position) {
     return min(position, next_position(disk));
 }
 
-/* Writes a block again, from a copy of its segment. */
+/* Writes a tenant's guaranteed block again before its segment is evicted. `bytes` is the block as
+ * read from there. */
 static void write_again(Disk *disk, uint64_t position, const uint8_t *bytes, uint64_t capacity) {
     const struct description *described = disk_parse_block(disk, bytes, capacity, position);
     if (described == NULL)
@@ -136,7 +138,8 @@ static void write_again(Disk *disk, uint64_t position, const uint8_t *bytes, uin
 
 static bool is_guaranteed(const Disk *disk, const struct entry *entry) {
     const struct account *account = &disk->shares->accounts[entry->tenant];
-    /* If a whole round has made no space, padding has made the guarantees too large for the disk. */
+    /* If rewriting guaranteed blocks has gone round the whole disk without making space, their
+     * padding has made the guarantees too large. */
     bool futile = disk->next - disk->shares->admitted_in > ring_segments(disk);
     return entry->tenant && disk->buckets[entry->bucket].held && !entry->unverified && !futile &&
            account->bytes <= share_bytes(disk, account->share.min_ppm);
@@ -166,7 +169,8 @@ static void examine_segment(Disk *disk) {
     free(copy);
 }
 
-/* Invalidates some of the tenant's oldest blocks. Returns false if it has looked at all. */
+/* Invalidates some of the oldest blocks of a tenant that exceeds its greatest share. Returns false
+ * if it has looked at all. */
 static bool trim(Disk *disk, uint32_t slot) {
     struct account *account = &disk->shares->accounts[slot];
     for (int step = 0; step < ENTRIES_PER_YIELD && is_above(disk, account); step++) {
@@ -186,7 +190,8 @@ static bool is_erased(const Disk *disk, const struct entry *entry) {
     return entry->tenant && !disk->shares->accounts[entry->tenant].share.max_ppm;
 }
 
-/* Erases a run of a finished segment's blocks, valid or not. Returns the number behind the run. */
+/* Erases from a finished segment consecutive blocks, valid or not, of tenants that have no share.
+ * Returns the number of the block behind them. */
 static uint32_t erase_run(Disk *disk, uint64_t serial, uint32_t first) {
     struct segment *segment = segment_of(disk, serial);
     uint32_t end = first;
@@ -194,13 +199,14 @@ static uint32_t erase_run(Disk *disk, uint64_t serial, uint32_t first) {
         disk_invalidate_at(disk, first_position(serial) + end);
         segment->entries[end].tenant = 0;
     }
-    /* The entries of blocks that were invalid at the opening are empty, and have no place. */
+    /* Blocks that were invalid when the disk was opened have no offset in the index, so they are
+     * erased too. */
     while (end < segment->count && !segment->entries[end].line)
         end++;
     uint64_t at = segment->entries[first].line * LINE;
     uint64_t to = end < segment->count ? segment->entries[end].line * LINE
                                        : footer_offset(disk, segment->footer_bytes);
-    /* A segment whose place a newer one has is about to be overwritten. */
+    /* A segment is not erased if a newer one is about to overwrite it. */
     if (serial + disk->shape.segments >= disk->next && segment->footer_bytes && to > at) {
         disk->shares->erasing_oldest = serial <= serial_of(disk->shares->examined);
         disk_punch_part(disk, serial, at, to - at);
@@ -226,7 +232,8 @@ static void erase(Disk *disk) {
     }
 }
 
-/* Does one step of the work. Returns false if there is none. */
+/* Does one step of enforcing the tenants' shares of the disk. Returns false if there is nothing to
+ * do. */
 bool disk_share_some(Disk *disk) {
     if (disk->shares == NULL || !is_on(disk))
         return false;
@@ -253,7 +260,8 @@ static void *sharer(void *argument) {
 
 /* -- calls */
 
-/* Counts all blocks under the lock, which takes a second for some hundred million. */
+/* Creates the tenants' accounts, and charges all blocks to them under the disk's lock. That takes a
+ * second for some hundred million. */
 static bool begin_sharing(Disk *disk) {
     if ((disk->shares = disk_need(disk, calloc(1, sizeof *disk->shares))) == NULL)
         return false;

@@ -15,7 +15,8 @@ struct p2pkv_uring {
     int fd;
     struct io_uring_params params;
     uint8_t *queues;
-    struct io_uring_sqe *request; /* One request is enough, since the kernel takes each at once. */
+    /* One submission entry of the io_uring is enough, since the kernel takes each at once. */
+    struct io_uring_sqe *request;
     size_t queue_bytes, request_bytes;
 };
 
@@ -82,7 +83,7 @@ void *p2pkv_uring_wait(struct p2pkv_uring *ring, int *result) {
     return (void *)(uintptr_t)end.user_data;
 }
 
-#else /* The kernel headers are older than Linux 5.5. */
+#else /* With kernel headers older than Linux 5.5, io_uring is never used. */
 
 struct p2pkv_uring *p2pkv_uring_open(unsigned depth) { return NULL; }
 void p2pkv_uring_close(struct p2pkv_uring *ring) {}

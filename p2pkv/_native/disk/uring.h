@@ -9,14 +9,15 @@
 
 struct p2pkv_uring;
 
-/* Opens a ring for `depth` reads. Returns NULL if the kernel does not allow io_uring. */
+/* Opens an io_uring for `depth` reads. Returns NULL if the kernel does not allow io_uring. */
 struct p2pkv_uring *p2pkv_uring_open(unsigned depth);
 void p2pkv_uring_close(struct p2pkv_uring *ring);
 
-/* Submits a read. Returns false if the kernel did not take it. */
+/* Submits a read to the io_uring. Returns false if the kernel did not take it. */
 bool p2pkv_uring_read(struct p2pkv_uring *ring, int file, const struct iovec *into, uint64_t at,
                       void *tag);
-/* Waits until a read ends, and returns its tag. `*result` is its bytes, or a negative errno. */
+/* Waits until a read of the io_uring ends, and returns its tag. `*result` is its bytes, or a
+ * negative errno. */
 void *p2pkv_uring_wait(struct p2pkv_uring *ring, int *result);
 
 #endif

@@ -2,9 +2,11 @@
 
 #include "private.h"
 
-/* One write has at most this many bytes, and the writer starts once so many have gathered. */
+/* One write to the drive has at most this many bytes, and the writer starts once so many have
+ * gathered. */
 enum { WRITE_BYTES = 4 << 20 };
-/* The writer waits this long for more blocks before it writes fewer bytes. */
+/* The disk's writer waits this long for more blocks before it makes a write of less than full
+ * size. */
 #define GATHER (50 * MILLISECOND)
 
 /* -- gathering */
@@ -111,13 +113,15 @@ static enum p2pkv_disk_answer begin(Disk *disk, struct p2pkv_block *block) {
     return P2PKV_DISK_BEGUN;
 }
 
-/* Begins a copy of a valid block, whatever the budgets say. Returns false if no buffer is free. */
+/* Begins to write a valid block again, whatever the write budgets say. Returns false if no buffer
+ * is free. */
 bool disk_append_again(Disk *disk, struct p2pkv_block *block) {
     uint64_t described = described_bytes(block->key_length);
     uint64_t bytes = block_bytes(block->key_length, block->size);
     if (!find_space(disk, bytes, described))
         return false;
-    /* Others have caused this write, so it is not taken from the reserve of its tenant. */
+    /* Other tenants have made this rewrite necessary, so it is not charged to the write budget that
+     * is reserved for the block's tenant. */
     disk_charge(disk, 0, bytes + described, false);
     append(disk, block);
     disk->metrics.rewritten++;
@@ -145,7 +149,8 @@ bool p2pkv_disk_is_old(Disk *disk, uint64_t position) {
 bool p2pkv_disk_is_evicting(Disk *disk) {
     lock(disk);
     bool evicting = false;
-    /* A disk that has evicted before may be below its limit, because its drive or index is full. */
+    /* A disk that has evicted before may go on evicting with fewer segments than its limit, because
+     * its drive or index is full. */
     if (is_on(disk) && disk->oldest < disk->next &&
         (disk->metrics.evicted || disk->next - disk->oldest >= disk->shape.segments))
         for (uint32_t i = 0; !evicting && i < segment_of(disk, disk->oldest)->count; i++)
@@ -194,7 +199,9 @@ static void take_place(Disk *disk, uint64_t serial) {
     disk_save_header(disk);
     if (disk_sync(disk, disk->options.marks) && serial - disk->oldest == disk->shape.segments)
         disk_retire_oldest(disk);
-    disk_save_live(disk, first_position(serial)); /* A row without its first word is damaged. */
+    /* The first word of the segment's bitmap is written at once, since its absence would count as
+     * damage. */
+    disk_save_live(disk, first_position(serial));
 }
 
 static bool put_buffer(Disk *disk, uint64_t serial, uint32_t at, uint32_t end) {
@@ -236,7 +243,8 @@ static bool write_blocks(Disk *disk, struct segment *segment, struct buffer *buf
 static bool finish(Disk *disk, struct segment *segment, struct buffer *buffer) {
     if (!disk_write_footer(disk, segment->serial, buffer))
         return false;
-    /* This shrinks the array by copying it, because realloc would keep whole pages. */
+    /* The finished segment's array of entries is shrunk by copying it, because realloc would keep
+     * whole pages. */
     struct entry *exact = malloc(segment->count * sizeof *exact);
     if (exact != NULL) {
         memcpy(exact, segment->entries, segment->count * sizeof *exact);
@@ -256,7 +264,8 @@ static bool has_closed_segment(const Disk *disk) {
     return is_on(disk) && disk->writing + disk->appending < disk->next;
 }
 
-/* Does one step of writing. Returns false if no step can be made now. */
+/* Does one step of writing buffered blocks to the drive. Returns false if no step can be made
+ * now. */
 bool disk_write_some(Disk *disk) {
     struct segment *segment = segment_of(disk, disk->writing);
     if (!has_work(disk) && !has_closed_segment(disk))

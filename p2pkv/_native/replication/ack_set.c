@@ -69,7 +69,7 @@ void follower_remove(Logs *logs, struct follower **link) {
     free(follower);
 }
 
-/* Queues the follower at its peer if it has entries to be sent. */
+/* Queues a bucket for the next batch to one of its backups, if it has log entries to send there. */
 void follower_wake(struct follower *follower) {
     bool ready = follower->terms.session.epoch && follower->staging <= follower->acked;
     if (follower->due || !ready || follower->sent >= follower->log->last)
@@ -154,7 +154,8 @@ static bool follower_set(Logs *logs, struct log *log, const struct p2pkv_followe
 bool p2pkv_configure(Logs *logs, uint32_t bucket, const struct p2pkv_terms *terms,
                      const struct p2pkv_follower_terms *followers, size_t count, uint64_t now) {
     struct log *log = &logs->logs[bucket];
-    collect_losses(logs); /* These losses happened under the old terms. */
+    /* Evictions so far are passed on first, since they happened in the node's old role. */
+    collect_losses(logs);
     if (MUTANT(dropstaged) && terms->leading && !log->terms.leading)
         log_truncate(logs, log, 0);
     log->terms = *terms;
@@ -180,7 +181,8 @@ static void take_ack(Logs *logs, p2pkv_member from, struct ack *ack, uint64_t no
     struct log *log = log_of(logs, ack->bucket);
     struct follower *follower = follower_of(log, from);
     if (follower == NULL || ack->epoch != log->terms.epoch || !follower->terms.session.epoch ||
-        !(is_same(ack->session, follower->terms.session) || MUTANT(nosid))) /* I11 */
+        /* Acknowledgements of an older replication session are ignored (I11). */
+        !(is_same(ack->session, follower->terms.session) || MUTANT(nosid)))
         return;
     for (size_t i = 0; i < ack->dropped_count; i++) {
         struct entry *entry = entry_at(log, p2pkv_unpack_uint(&ack->dropped));

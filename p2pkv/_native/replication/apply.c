@@ -4,8 +4,12 @@
 #include "private.h"
 
 enum {
-    SLICE_BYTES = 3,    /* An encoded digests.Slice has this many bytes. */
-    SLICE_BITS_MAX = 16 /* A slice is selected by at most this many bits, as in digests.py. */
+    /* The name of a slice, a part of a bucket's keys that copies compare, has this many bytes
+     * (digests.Slice). */
+    SLICE_BYTES = 3,
+    /* A slice of a bucket's keys is selected by at most this many bits of their hashes, as in
+     * digests.py. */
+    SLICE_BITS_MAX = 16
 };
 
 static void remove_key(Logs *logs, const struct p2pkv_key *key, enum p2pkv_reason reason) {
@@ -19,7 +23,9 @@ static void apply_put(Logs *logs, const struct entry *entry, uint64_t now) {
     }
     p2pkv_ref none = 0, *parent = entry->waiting ? &entry->waiting->outcome->parent : &none;
     if (p2pkv_commit(logs->store, entry->op.value, stamp_of(entry), *parent, now)) {
-        remove_key(logs, &entry->op.key, P2PKV_EVICTED); /* The old value must not stay. */
+        /* The new value could not be committed, and the key's old one must not be served in its
+         * place. */
+        remove_key(logs, &entry->op.key, P2PKV_EVICTED);
         p2pkv_add_tombstone(logs->store, &entry->op.key);
     }
     *parent = entry->op.value;
@@ -47,7 +53,8 @@ static void apply_expiry(Logs *logs, struct log *log, const struct entry *entry,
         return;
     }
     if (!MUTANT(keepend))
-        p2pkv_invalidate_on_disk(logs->store, &op->key); /* A block's expiry cannot be changed. */
+        /* The key's block on disk is invalidated, since its expiry cannot be changed there. */
+        p2pkv_invalidate_on_disk(logs->store, &op->key);
     if (log->terms.leading)
         miss_expiry(logs, log, entry);
 }
@@ -67,7 +74,7 @@ static void apply_range(Logs *logs, const struct p2pkv_op *op) {
     p2pkv_invalidate_prefix_on_disk(logs->store, &range);
 }
 
-/* Reports a PIN or UNPIN as an event, because only Python tracks who pins what, and until when. */
+/* Reports a PIN or UNPIN to Python, because only Python tracks who pins what, and until when. */
 static void apply_pin(Logs *logs, const struct p2pkv_op *op, uint64_t now) {
     p2pkv_ref ref = p2pkv_find(logs->store, &op->key, now);
     if (!ref)
@@ -80,7 +87,8 @@ static void apply_pin(Logs *logs, const struct p2pkv_op *op, uint64_t now) {
     add_op(out, op);
 }
 
-/* Appends the hashes of the keys for which this node may be ahead of its log. */
+/* Appends the hashes of the keys with uncommitted entries or queued evictions, in which the copies
+ * may rightly differ. */
 static void add_unsettled(struct p2pkv_packer *out, const struct log *log) {
     struct p2pkv_items hashes = {0};
     for (uint64_t seq = log->applied + 1; seq <= log->last; seq++, hashes.count++)

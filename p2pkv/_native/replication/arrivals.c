@@ -10,11 +10,12 @@
 
 #include "private.h"
 
-/* This many threads copy the values, since a client waits, and one core cannot use the memory's
- * whole bandwidth. */
+/* This many threads copy a batch's values from the primary's shared memory, since a client waits,
+ * and one core cannot use the memory's whole bandwidth. */
 enum { PULL_THREADS = 2 };
 
-/* Returns the prepare's log if that is in step with the sender (I2), and NULL otherwise. */
+/* Returns the log for received entries if their sender is its primary in the same epoch (I2), and
+ * NULL otherwise. */
 static struct log *following(Logs *logs, p2pkv_member from, const struct prepare *prepare) {
     struct log *log = log_of(logs, prepare->bucket);
     if (log == NULL || !log->terms.primary)
@@ -99,8 +100,8 @@ bool p2pkv_arrival_stage(Logs *logs, struct p2pkv_arrival *arrival, uint64_t now
 
 /* -- the bytes */
 
-/* Lists the wanted values that lie in the sender's arena. The caller frees the list. Returns NULL
- * if there is no memory. */
+/* Lists the values that a backup has to pull from the primary's arena. The caller frees the list.
+ * Returns NULL if there is no memory. */
 static p2pkv_pulled *list_pulled(const struct p2pkv_arrival *arrival, size_t *count) {
     p2pkv_pulled *pulled = malloc((arrival->count + 1) * sizeof *pulled);
     *count = 0;
@@ -114,8 +115,8 @@ int p2pkv_arrival_pull(uintptr_t address, uintptr_t arena, uintptr_t source,
                        uint64_t source_bytes) {
     size_t count;
     p2pkv_pulled *pulled = list_pulled((void *)address, &count);
-    /* The copies bypass the caches whatever their size, since nobody reads a backup's value
-     * soon. */
+    /* Pulled values bypass the processor's caches whatever their size, since nobody reads a
+     * backup's value soon. */
     int error = pulled ? 0 : ENOMEM;
     if (count)
         error = p2pkv_pull(source, source_bytes, arena, UINT64_MAX, pulled, count, PULL_THREADS, 0);
@@ -153,7 +154,8 @@ static bool accept_put(Logs *logs, struct log *log, struct entry *entry,
         note_lost(logs, &op->key, stamp_of(entry), 0);
         return log_append(log, entry);
     }
-    /* The value is no longer allocated if the bucket was dropped and learned anew meanwhile. */
+    /* The received value is no longer allocated if the bucket was dropped and learned anew
+     * meanwhile. */
     if (!p2pkv_is_allocated(logs->store, value->ref) || !log_append(log, entry))
         return false;
     p2pkv_seal(logs->store, value->ref, value->checksum);

@@ -3,8 +3,8 @@
 
 #include "private.h"
 
-/* An operation and its other fields take at most this many bytes of a head, beside key and
- * extra. */
+/* A log entry takes at most this many bytes of a REPLICATE's body, besides its key and its `extra`
+ * bytes. */
 enum { OP_BYTES = 128 };
 
 struct filling {
@@ -13,7 +13,8 @@ struct filling {
     struct iovec source;
     struct p2pkv_items prepares;
     uint64_t ops, value_bytes, head_bytes;
-    uint64_t locate_min; /* With a source, the peer pulls the values of at least this size. */
+    /* A backup that can read the primary's arena pulls values of at least this size by itself. */
+    uint64_t locate_min;
     bool located, staged;
 };
 
@@ -25,7 +26,8 @@ static bool is_oversized(const struct filling *f, const struct p2pkv_op *op) {
     return op->size > f->logs->options.message_bytes_max && !is_located(f, op->size);
 }
 
-/* Counts the operation into the batch, and returns true, if it fits. The first one always fits. */
+/* Counts the operation into a backup's batch, and returns true, if it fits. The first one always
+ * fits. */
 static bool add_if_fits(struct filling *f, const struct p2pkv_op *op) {
     const struct p2pkv_log_options *options = &f->logs->options;
     uint64_t head_bytes = f->head_bytes + OP_BYTES + op->key.length + op->extra_length;
@@ -73,13 +75,13 @@ static void add_prepare(struct filling *f, const struct log *log, uint64_t first
         p2pkv_add_uint(out, entry_at(log, first + i)->origin);
 }
 
-/* Returns how many entries from `first` on go into this batch. */
+/* Returns how many log entries from `first` on go into the next batch for a backup. */
 static uint64_t choose(struct filling *f, struct follower *follower, uint64_t first,
                        enum p2pkv_batching which) {
     const struct log *log = follower->log;
     if (is_oversized(f, &entry_at(log, first)->op)) {
-        /* The value may take another connection, so no other entry of its bucket may be in
-         * flight. */
+        /* A value that is too large for one message may take another connection, so no other entry
+         * of its bucket may be in flight. */
         bool ready = follower->acked + 1 >= first;
         f->logs->urgent |= ready && !(which & P2PKV_SEND_STAGED);
         f->staged = ready && which & P2PKV_SEND_STAGED && !f->ops;
@@ -93,7 +95,8 @@ static uint64_t choose(struct filling *f, struct follower *follower, uint64_t fi
     return count;
 }
 
-/* Adds the follower's unsent entries to the batch. Returns true if it has more to be sent. */
+/* Adds one bucket's unsent log entries to a backup's batch. Returns true if the bucket has more to
+ * send. */
 static bool add_follower(struct filling *f, struct follower *follower, enum p2pkv_batching which,
                          uint64_t now) {
     const struct log *log = follower->log;
@@ -105,7 +108,7 @@ static bool add_follower(struct filling *f, struct follower *follower, enum p2pk
         return true;
     add_prepare(f, log, first, count);
     if (follower->tried <= follower->acked)
-        /* The follower had everything, so its time without progress begins only now. */
+        /* The backup had acknowledged everything, so its time without progress begins only now. */
         follower->progress_at = now;
     if (follower->sent <= follower->acked)
         follower->owing_since = now;
@@ -130,8 +133,8 @@ static void add_places(struct filling *f, struct p2pkv_packer *out) {
         p2pkv_add_uint(out, p2pkv_object_of(f->logs->store, f->batch->values[i].ref).version);
 }
 
-/* Fills the batch from the peer's queue. A follower that was served and has more goes to the end of
- * the queue, so that no bucket starves. */
+/* Fills a backup's batch from its queue of buckets. A bucket that was served and has more goes to
+ * the end of the queue, so that no bucket starves. */
 static void fill(struct filling *f, struct peer *peer, enum p2pkv_batching which, uint64_t now) {
     struct follower **link = &peer->due, *follower, *again = NULL;
     while ((follower = *link) && !f->staged) {
@@ -158,7 +161,8 @@ bool p2pkv_next_batch(Logs *logs, p2pkv_member to, struct iovec source, enum p2p
     struct peer *peer = peer_of(logs, to);
     if (peer == NULL || peer->due == NULL)
         return false;
-    /* Evictions travel in the same batch as the puts that caused them. */
+    /* The primary's evictions are logged now, so that they reach the backup together with the puts
+     * that caused them. */
     collect_losses(logs);
     struct filling f = {logs, batch, source, .head_bytes = OP_BYTES + source.iov_len};
     f.locate_min = p2pkv_is_by_rdma(source) ? 1 : logs->options.locate_min;
@@ -173,7 +177,7 @@ bool p2pkv_next_batch(Logs *logs, p2pkv_member to, struct iovec source, enum p2p
     p2pkv_add_packed(&batch->body, f.staged ? "\xc3" : "\xc2", 1);
     if (!batch->body.failed)
         return true;
-    /* Without memory for the body, the batch is treated as lost on the way. */
+    /* Without memory for its message, the batch of log entries is treated as lost on the way. */
     while (batch->count)
         p2pkv_release(logs->store, batch->values[--batch->count].ref);
     free(batch->body.bytes);

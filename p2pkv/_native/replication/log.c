@@ -41,8 +41,8 @@ struct p2pkv_outcome *p2pkv_take_finished(Logs *logs) {
     return outcome;
 }
 
-/* Sets a result. A write that too few members have gets NOT_ENOUGH_REPLICAS, although it is
- * done. */
+/* Sets the result of one key's write. A write that too few members have gets NOT_ENOUGH_REPLICAS,
+ * although it is done. */
 void result_set(struct p2pkv_result *result, enum p2pkv_status status, uint8_t copies) {
     bool few = !status && copies < result->outcome->min_replicas;
     result->status = (uint8_t)(few ? P2PKV_NOT_ENOUGH_REPLICAS : status);
@@ -161,8 +161,8 @@ static void entry_end(Logs *logs, struct log *log, struct entry *entry, bool com
     free(entry);
 }
 
-/* Prefetches for the next entries, so that their cache misses overlap. Returns the last one's
- * `seq`. */
+/* Prefetches what committing the next log entries will touch, so that their cache misses overlap.
+ * Returns the sequence number of the last of them. */
 static uint64_t prefetch(Logs *logs, const struct log *log, uint64_t end) {
     const struct p2pkv_key *keys[P2PKV_PREFETCHED];
     size_t count = least(end - log->applied, P2PKV_PREFETCHED);

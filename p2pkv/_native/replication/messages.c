@@ -4,9 +4,14 @@
 #include "private.h"
 
 enum {
-    ITEMS_MAX = 65536, /* A REPLICATE has at most this many prepares. */
-    EXTRA_MAX = 1024,  /* An operation's `extra` has at most this many bytes. */
-    SOURCE_FIELDS = 3  /* A source consists of an arena's path, size and proof. */
+    /* A REPLICATE has at most this many prepares, each with log entries of one bucket. */
+    ITEMS_MAX = 65536,
+    /* A log entry's `extra` argument, such as the last key of a range, has at most this many
+     * bytes. */
+    EXTRA_MAX = 1024,
+    /* A REPLICATE names the primary's arena by three fields: its path, its size, and a proof of its
+     * identity. */
+    SOURCE_FIELDS = 3
 };
 static const uint64_t COUNT_MAX = (1ull << 62) - 1, TTL_MS_MAX = 1ull << 40;
 
@@ -62,7 +67,7 @@ static struct p2pkv_op read_op(In *in, uint32_t bucket) {
 
 /* -- REPLICATE */
 
-/* Reads one prepare, and returns how many puts it has. */
+/* Reads one bucket's log entries from a REPLICATE, and returns how many of them are puts. */
 static size_t read_prepare(In *in, struct prepare *prepare) {
     size_t fields = read_array(in, 5, 6), puts = 0;
     prepare->bucket = read_uint(in, UINT16_MAX);
@@ -103,8 +108,8 @@ static bool read_prepares(In *in, struct p2pkv_arrival *arrival) {
     return true;
 }
 
-/* Returns the encoded source: path, size and proof. They stay encoded, since they are only
- * compared. */
+/* Returns the fields by which a REPLICATE names the primary's arena. They stay encoded, since they
+ * are only compared. */
 static struct iovec read_source(In *in) {
     const uint8_t *start = in->at;
     if (p2pkv_unpack_same(in, "\xc0", 1))

@@ -6,37 +6,41 @@
 #include "replication.h"
 
 enum {
-    /* These flags of an object are sent to its copies. */
+    /* These flags of a value are replicated to its backups. */
     COPIED = P2PKV_WRITE_ONCE | P2PKV_SOFT_PIN | P2PKV_HARD_PIN | P2PKV_BATCH | P2PKV_COSTLY,
-    /* This flag marks an EVICT that was a PUT, on a node that had no memory for the value. */
+    /* This flag marks a PUT that a backup has logged as an EVICT, because it had no memory for the
+     * value. */
     NO_MEMORY = 8,
     /* A backup's log holds at most this many uncommitted entries. */
     LOG_ENTRIES_MAX = 16384,
     /* Each log finds its entries by key through this many hash chains. */
     CHAINS = 32,
-    /* The table `written` in `struct p2pkv_logs` has this many slots. */
+    /* The table of key hashes that were written since a bucket's copies were last compared has this
+     * many slots. */
     WRITTEN_PLACES = 1 << 16,
-    /* A millisecond has this many nanoseconds. */
     MILLISECOND = 1000000
 };
 
-/* These are the tags of the events in replication_log.py, which explains them. */
+/* The logs report these kinds of events to Python. replication_log.py explains each, and has the
+ * same numbers. */
 enum event { FINISHED, LOST, PINNED, NOTED, DRAINED, TRACED };
 
 struct entry {
     struct p2pkv_op op;
-    /* `origin` is the epoch that first proposed the entry. With `seq` it names the entry for
-     * ever. */
+    /* `origin` is the epoch that first proposed the log entry. With the sequence number `seq` it
+     * names the entry for ever. */
     uint64_t seq, origin;
-    uint64_t earlier; /* This is the `seq` of the previous entry in the key's chain. */
-    uint64_t without; /* This has the bits of the followers that had no memory for the value. */
-    /* This node has applied the operation already. It is a pin, or a value that is sent again. */
+    /* This is the sequence number of the previous log entry in the same hash chain. */
+    uint64_t earlier;
+    uint64_t without; /* This has a bit for each backup that had no memory for the entry's value. */
+    /* The primary has applied the operation before its commit. It is a pin, or a value that is sent
+     * again. */
     bool done;
-    /* The entry holds this reference until it ends. It is to a value that is sent again, or to the
-     * value of our EXPIRE. */
+    /* The log entry keeps this value from eviction until it leaves the log. The value is being sent
+     * again for a repair, or is getting a new expiry. */
     p2pkv_ref held;
     struct p2pkv_result *waiting;
-    struct entry *next; /* This links entries that are not in a log yet. */
+    struct entry *next; /* This links log entries that are not in a log yet. */
     uint8_t bytes[];
 };
 
@@ -47,18 +51,20 @@ struct follower {
     struct follower *next, *next_due;
     bool due;
     uint64_t bit;
-    /* These are the last entries that were acknowledged, that count as sent, and that were ever
-     * sent. A resend lowers `sent`, but not `tried`. */
+    /* These are the numbers of the last log entry that the backup has acknowledged, that counts as
+     * sent to it, and that was ever sent. A resend lowers `sent`, but not `tried`. */
     uint64_t acked, sent, tried;
-    uint64_t staging; /* The value of this entry is being sent in pieces. */
+    /* The value of the log entry with this number is too large for a message, and is being sent in
+     * pieces. */
+    uint64_t staging;
     uint64_t owing_since, progress_at;
 };
 
-/* A peer is a member that follows this node in some buckets. */
+/* A peer is a member that is this node's backup or learner in some buckets. */
 struct peer {
     p2pkv_member member;
     uint64_t buckets;
-    /* This queue has the peer's followers with entries to be sent, oldest first. */
+    /* This queue has the buckets whose log entries wait to be sent to the peer, oldest first. */
     struct follower *due, **due_end;
     struct peer *next;
 };
@@ -70,15 +76,19 @@ struct log {
     uint32_t bucket;
     uint64_t applied, last;
     struct entry **ring;
-    uint64_t capacity; /* The ring's capacity is a power of two. */
+    /* The log's circular array has space for this many entries, a power of two. */
+    uint64_t capacity;
     struct follower *followers;
-    /* No later entry is a DELETE_RANGE, or has the flag NO_MEMORY, respectively. */
+    /* No log entry after `last_range` is a DELETE_RANGE, and none after `last_no_memory` is a put
+     * that found no memory. */
     uint64_t last_range, last_no_memory;
-    /* This is the last delete of a key or a range that this node has proposed. */
+    /* This is the sequence number of the last delete of a key or a range that this node has
+     * proposed. */
     uint64_t last_delete;
-    /* These evictions wait to be proposed until the log takes writes. */
+    /* These evictions by the primary wait to be sent to its backups until the log takes writes. */
     struct entry *evictions;
-    /* Each chain begins with the newest entry for its key hashes. */
+    /* Each of these hash chains begins with the number of the newest log entry whose key falls into
+     * it. */
     uint64_t chains[CHAINS];
 };
 
@@ -86,7 +96,8 @@ struct prepare {
     uint64_t bucket, epoch, commit;
     struct entry *entries;
     size_t first_value;
-    uint64_t from; /* This is the first entry that was staged, or 0 if none was. */
+    /* The backup accepts the received entries from this sequence number on, or none if it is 0. */
+    uint64_t from;
 };
 
 struct p2pkv_logs {
@@ -128,7 +139,8 @@ static inline uint64_t *chain_of(struct log *log, const struct p2pkv_key *key) {
     return &log->chains[p2pkv_chain_hash(key) % CHAINS];
 }
 
-/* Returns the entry's stamp, which is the same on all copies. See digests.py. */
+/* Returns a log entry's stamp, the number that identifies its write on all copies. See
+ * digests.py. */
 static inline uint64_t stamp_of(const struct entry *entry) {
     return p2pkv_stamp(entry->origin, entry->seq);
 }
@@ -166,7 +178,8 @@ void apply(Logs *logs, struct log *log, const struct entry *entry, uint64_t now)
 
 struct entry *entry_new(const struct p2pkv_op *op);
 void entries_free(struct entry *first);
-/* Appends the entry and sets its `seq`. Returns false if there is no memory. */
+/* Appends the entry to the log, and gives it the next sequence number. Returns false if there is no
+ * memory. */
 bool log_append(struct log *log, struct entry *entry);
 void log_commit(Logs *logs, struct log *log, uint64_t end, uint64_t now);
 void log_truncate(Logs *logs, struct log *log, uint64_t last);
@@ -179,8 +192,8 @@ struct peer *peer_of(Logs *logs, p2pkv_member member);
 struct follower *follower_of(const struct log *log, p2pkv_member member);
 void follower_remove(Logs *logs, struct follower **link);
 void follower_wake(struct follower *follower);
-/* Returns the number of in-sync members, including this node, but without the followers that have
- * these bits. */
+/* Returns the number of in-sync members, including this node, but without the backups in the mask
+ * `bits`. */
 uint8_t copies_without(const struct log *log, uint64_t bits);
 /* Commits the entries that the whole ack set has acknowledged. */
 void advance(Logs *logs, struct log *log, uint64_t now);
@@ -188,8 +201,8 @@ void advance(Logs *logs, struct log *log, uint64_t now);
 /* -- writes.c */
 
 void note_lost(Logs *logs, const struct p2pkv_key *key, uint64_t stamp, uint64_t checksum);
-/* Passes on what the store has lost. A primary's evictions go to its log, and all other losses
- * become events. */
+/* Passes on the values that the store has evicted or found corrupt. A primary's evictions go to its
+ * log, and all other losses are reported to Python. */
 void collect_losses(Logs *logs);
 /* Queues an eviction of the key for the other copies. `propose_evictions` adds it to the log. */
 void queue_eviction(struct log *log, const struct p2pkv_key *key);

@@ -25,8 +25,8 @@ static struct iovec take_bytes(struct call *c) {
     return bytes;
 }
 
-/* Reads an array of numbers, which the caller frees. Returns NULL, and fails the call, if there is
- * no memory. */
+/* Reads an array of numbers from Python's arguments, which the caller frees. Returns NULL, and
+ * fails the call, if there is no memory. */
 static void *take_numbers(struct call *c, size_t *count) {
     *count = p2pkv_unpack_array(&c->in);
     uint64_t *numbers = malloc((*count + 1) * sizeof *numbers);

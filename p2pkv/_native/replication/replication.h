@@ -31,11 +31,15 @@ struct p2pkv_log_options {
     uint64_t buckets, min_in_sync;
     /* A log with this many uncommitted entries takes no writes for now. */
     uint64_t in_flight_max;
-    /* A batch has at most `entries_max` entries of one bucket, and `batch_bytes` of values. */
+    /* A batch for a backup has at most `entries_max` entries of one bucket, and `batch_bytes` of
+     * values. */
     uint64_t entries_max, batch_bytes;
     uint64_t message_bytes_max, head_bytes_max, locate_min;
-    uint64_t lapsed_kept_ns; /* A backup keeps an expired value for this long. */
-    /* If this is set, the end of each entry makes an event, for audits. */
+    /* A backup keeps an expired value for this long, since it may yet hear that the primary has
+     * prolonged it. */
+    uint64_t lapsed_kept_ns;
+    /* If this is set, each entry that is committed or discarded is reported to Python, for
+     * audits. */
     uint64_t traced;
 };
 
@@ -47,13 +51,16 @@ void p2pkv_logs_close(struct p2pkv_logs *logs);
 /* -- what the control plane decides. Bucket numbers must be below `options.buckets`. */
 
 struct p2pkv_sync_session {
-    uint64_t epoch, nonce; /* Epoch 0 means that there is no session. */
+    /* These two numbers name a replication session (I11). Epoch 0 means that there is none. */
+    uint64_t epoch, nonce;
 };
 
 struct p2pkv_terms {
-    uint64_t epoch;                    /* The log is a prefix of the log of this epoch's primary. */
-    p2pkv_member primary;              /* Only this member's PREPAREs are accepted. */
-    struct p2pkv_sync_session session; /* This node's acknowledgements name this session. */
+    uint64_t epoch; /* The log is a prefix of the log of this epoch's primary. */
+    /* The log accepts entries only from this member, its primary. */
+    p2pkv_member primary;
+    /* As a backup, this node names this replication session in its acknowledgements (I11). */
+    struct p2pkv_sync_session session;
     /* `leading` says that this node is the primary, and `serving` that it takes writes. */
     uint64_t leading, serving;
     /* While this is set nothing is committed, because an eligible member would miss the commit
@@ -61,43 +68,48 @@ struct p2pkv_terms {
     uint64_t bound;
 };
 
-/* These are the terms for another member of the ack set. */
+/* This is what Python tells a primary's log about another member of the ack set, a follower. */
 struct p2pkv_follower_terms {
     p2pkv_member member;
-    /* Without a session the follower is not in step yet, and nothing is committed. */
+    /* This replication session has brought the member into step. While it has none, the primary
+     * commits nothing. */
     struct p2pkv_sync_session session;
-    /* The follower had the entries up to here when the session began. */
+    /* The member had the log entries up to this number when its replication session began. */
     uint64_t base;
-    /* `in_sync` says that it counts as a copy, and `lacking` that it still lacks some committed
-     * values. */
+    /* `in_sync` says that the member counts as a copy, and `lacking` that it still lacks some
+     * committed values. */
     uint64_t in_sync, lacking;
 };
 
-/* Sets a log's terms and followers, and commits what they allow. It clears the bucket's serving
+/* Sets a log's role, epoch and ack set, and commits what they allow. It clears the bucket's serving
  * deadline unless the terms are `serving`. Returns false if there is no memory; then nothing is
  * written or committed until a call succeeds. */
 bool p2pkv_configure(struct p2pkv_logs *logs, uint32_t bucket, const struct p2pkv_terms *terms,
                      const struct p2pkv_follower_terms *followers, size_t count, uint64_t now);
 
-/* Answers all waiting writers that the outcome is unknown. The entries stay in the log (I13). */
+/* Answers all writers that wait for the bucket's log that the outcome is unknown. The entries stay
+ * in the log (I13). */
 void p2pkv_abandon(struct p2pkv_logs *logs, uint32_t bucket);
-/* Discards all entries, and declares that the bucket's objects are as of entry `base`. */
+/* Discards all entries of the log, and declares that the bucket's objects are as of entry
+ * `base`. */
 void p2pkv_restart(struct p2pkv_logs *logs, uint32_t bucket, uint64_t base);
 /* Commits the entries up to `commit`, which the primary has reported as committed. */
 void p2pkv_take_commit(struct p2pkv_logs *logs, uint32_t bucket, uint64_t commit, uint64_t now);
-/* Keeps only what a new primary has too: everything up to `base`, and then the entries that match
- * these origins (I9). */
+/* Keeps only the log entries that a new primary has too: all up to `base`, and then those that were
+ * first proposed in the epochs that `origins` lists (I9). */
 void p2pkv_reconcile(struct p2pkv_logs *logs, uint32_t bucket, uint64_t base,
                      const uint64_t *origins, size_t count, uint64_t now);
 
-/* Appends the pending events for Python, in the form that replication_log.py defines. */
+/* Appends the logs' pending events for Python, in the form that replication_log.py defines. */
 void p2pkv_take_events(struct p2pkv_logs *logs, struct p2pkv_packer *out);
-/* Returns true if somebody waits for an event that has come since the last call. */
+/* Returns true if, since the last call, the logs have got work for Python that somebody is waiting
+ * for. */
 bool p2pkv_take_urgency(struct p2pkv_logs *logs);
 
 /* -- writing, as primary */
 
-/* These are the numbers of replica_messages.OpKind. */
+/* A log entry has one of these kinds of operations. replica_messages.OpKind has the same
+ * numbers. */
 enum p2pkv_op_kind {
     P2PKV_OP_PUT,
     P2PKV_OP_DELETE,
@@ -115,15 +127,16 @@ struct p2pkv_op {
     uint64_t size, ttl_ms, flags, checksum;
     const uint8_t *extra;
     size_t extra_length;
-    /* This is a put's object. When the put is submitted, size, time to live and flags are taken
-     * from it. */
+    /* This is a put's allocated value in the store. When the put is submitted, size, time to live
+     * and flags are taken from it. */
     p2pkv_ref value;
 };
 
-/* A result is the answer for one key of a request. */
+/* A result is the status and the number of copies for one key of a write. */
 struct p2pkv_result {
     struct p2pkv_outcome *outcome;
-    struct p2pkv_result *next; /* This links the results that wait for the same entry. */
+    /* This links the results that wait for the commit of the same log entry. */
+    struct p2pkv_result *next;
     /* `copies` counts the in-sync members that have the write. It is 0 if nothing was done. */
     uint8_t status, copies;
 };
@@ -131,20 +144,23 @@ struct p2pkv_result {
 /* An outcome collects the results of one request. It is finished when `p2pkv_outcome_end` has been
  * called and all its results are known. */
 struct p2pkv_outcome {
-    /* If this is not 0, finishing makes an event with this token. Otherwise the outcome is returned
-     * by `p2pkv_take_finished`. */
+    /* If this is not 0, the finished write is reported to Python under this token. Otherwise
+     * `p2pkv_take_finished` returns it. */
     uint64_t token;
-    uint64_t owner[9]; /* The caller stores here what it needs to find the requester. */
+    /* The server stores here what it needs to find the client that waits for the write. */
+    uint64_t owner[9];
     uint64_t min_replicas, count, waiting;
     p2pkv_ref parent;
     struct p2pkv_outcome *next;
     struct p2pkv_result results[];
 };
 
-/* Creates an outcome with `count` results. Returns NULL if there is no memory. */
+/* Creates the struct that collects the results of a write of `count` keys. Returns NULL if there is
+ * no memory. */
 struct p2pkv_outcome *p2pkv_outcome_begin(size_t count, uint64_t min_replicas, uint64_t token);
 void p2pkv_outcome_end(struct p2pkv_logs *logs, struct p2pkv_outcome *outcome);
-/* Returns the next finished outcome, which the caller frees, or NULL if there is none. */
+/* Returns the results of the next finished write, which the caller frees, or NULL if there is
+ * none. */
 struct p2pkv_outcome *p2pkv_take_finished(struct p2pkv_logs *logs);
 
 /* Prefetches what a write will touch of a bucket's log, in steps like `p2pkv_prefetch_entry`. */
@@ -155,15 +171,17 @@ void p2pkv_prefetch_log(struct p2pkv_logs *logs, uint64_t bucket, int depth);
 enum p2pkv_status p2pkv_refusal(struct p2pkv_logs *logs, uint32_t bucket, uint64_t min_replicas);
 /* Returns how many in-sync members have everything that is committed. */
 uint8_t p2pkv_copies(struct p2pkv_logs *logs, uint32_t bucket);
-/* Sets the result of a write that needs no entry, because the committed state has decided it. */
+/* Sets the result of a write that needs no log entry, because the committed state has decided
+ * it. */
 void p2pkv_decided(struct p2pkv_logs *logs, uint32_t bucket, enum p2pkv_status status,
                    struct p2pkv_result *result);
 
-/* Submits an operation, whose answer goes to `result`. The caller has checked that it may serve the
- * bucket. A put's value must be complete, and belongs to the log from here on. */
+/* Submits an operation to its bucket's log, whose answer goes to `result`. The caller has checked
+ * that it may serve the bucket. A put's value must be complete, and belongs to the log from here
+ * on. */
 void p2pkv_submit(struct p2pkv_logs *logs, const struct p2pkv_op *op, struct p2pkv_result *result,
                   uint64_t now);
-/* This limit means "no limit". It equals store.ALL. */
+/* A range deletion with this limit removes all its keys at once. It equals store.ALL. */
 #define P2PKV_ALL (1ull << 62)
 /* Deletes up to about `limit` keys with the prefix, in no order, and adds their number to `*count`.
  * Returns true if more remain, which never happens with P2PKV_ALL. */
@@ -177,36 +195,39 @@ bool p2pkv_repair(struct p2pkv_logs *logs, const struct p2pkv_key *key, p2pkv_re
 
 /* -- sending, as primary */
 
-/* Returns true if this source names no file, but tells the peer to pull by RDMA. These bytes are
- * the MessagePack of wire.BY_RDMA. */
+/* Returns true if a batch names no shared-memory file as the source of its values, but tells the
+ * backup to pull by RDMA. These bytes are the MessagePack of wire.BY_RDMA. */
 static inline bool p2pkv_is_by_rdma(struct iovec source) {
     return source.iov_len == 5 && !memcmp(source.iov_base, "\x93\xa0\x00\xc4\x00", 5);
 }
 
-/* A batch has at most this many operations. */
+/* A batch for a backup has at most this many operations. */
 enum { P2PKV_BATCH_OPS = 1024 };
 
 struct p2pkv_batch {
-    struct p2pkv_packer body; /* This is the body of the REPLICATE. The caller frees it. */
+    /* This is the body of the REPLICATE message that carries the batch to a backup. The caller
+     * frees it. */
+    struct p2pkv_packer body;
     size_t count;
     struct p2pkv_sent {
-        /* The caller releases this reference once the answer has come, or will not come. */
+        /* This reference keeps a value in place while it is sent to a backup. The caller releases
+         * it once the answer has come, or will not come. */
         p2pkv_ref ref;
-        /* This part of the arena goes into the payload. `bytes` is 0 if the peer copies the value
+        /* This part of the arena is sent to the backup. `bytes` is 0 if the backup copies the value
          * by itself. */
         uint64_t offset, bytes;
     } values[P2PKV_BATCH_OPS];
 };
 
 enum p2pkv_batching {
-    /* This selects batches whose values fit into their message. */
+    /* This flag asks for batches of log entries whose values fit into their message. */
     P2PKV_SEND_MESSAGES = 1,
-    /* This selects a batch of one value that is too large for a message, and is sent in pieces
-     * first. */
+    /* This flag asks for a batch of one value that is too large for a message, and is sent in
+     * pieces first. */
     P2PKV_SEND_STAGED = 2
 };
 
-/* Iterates over the members that may have entries to be sent. Start with `*cursor` = NULL. It
+/* Iterates over the members for which log entries may be waiting. Start with `*cursor` = NULL. It
  * returns 0 at the end. */
 p2pkv_member p2pkv_next_due(struct p2pkv_logs *logs, void **cursor);
 /* Fills `batch` with entries that `to` has not been sent, and counts them as sent. Returns false if
@@ -214,13 +235,13 @@ p2pkv_member p2pkv_next_due(struct p2pkv_logs *logs, void **cursor);
  * arena: by its file, or by RDMA. */
 bool p2pkv_next_batch(struct p2pkv_logs *logs, p2pkv_member to, struct iovec source,
                       enum p2pkv_batching which, struct p2pkv_batch *batch, uint64_t now);
-/* Processes the body of a REPLICATED. Returns false if that is malformed, in which case the
- * acknowledgements before the fault have taken effect. */
+/* Processes a backup's acknowledgements, the body of a REPLICATED. Returns false if that is
+ * malformed, in which case the acknowledgements before the fault have taken effect. */
 bool p2pkv_take_acks(struct p2pkv_logs *logs, p2pkv_member from, struct iovec body, uint64_t now);
 /* Records that a batch got no answer, so all that `to` has not acknowledged is sent again. */
 void p2pkv_not_delivered(struct p2pkv_logs *logs, p2pkv_member to);
-/* Resends to the bucket's followers that have owed an acknowledgement since `sent_until` or
- * longer. */
+/* Sends the bucket's unacknowledged log entries again to each backup that has owed an answer since
+ * `sent_until` or longer. */
 void p2pkv_resend(struct p2pkv_logs *logs, uint32_t bucket, uint64_t sent_until);
 
 /* -- receiving, as backup */
@@ -230,22 +251,26 @@ void p2pkv_resend(struct p2pkv_logs *logs, uint32_t bucket, uint64_t sent_until)
  * as a learner's. */
 bool p2pkv_is_under_way(struct p2pkv_logs *logs, const struct p2pkv_key *key);
 
-/* An arrival is a received REPLICATE. It points into the message's body until it is staged. */
+/* An arrival is a REPLICATE, a batch of log entries, as a backup has received it. It points into
+ * the message's body until memory is allocated for its values. */
 struct p2pkv_arrival {
     p2pkv_member from;
     /* This MessagePack names the sender's arena. It is empty if no value is to be copied from
      * there. */
     struct iovec source;
-    /* The only value was sent ahead in pieces, and the caller sets its `ref`. */
+    /* The batch has a single large value, which was sent ahead in pieces. The caller sets its
+     * `ref`. */
     bool staged;
-    bool by_rdma; /* The sender's arena is to be read by RDMA. */
+    bool by_rdma; /* The backup is to read the batch's values from the primary's arena by RDMA. */
     uint64_t payload_bytes;
     size_t count, prepare_count;
     struct p2pkv_arriving {
-        /* The arrival holds a reference to this object. It is 0 if the bytes are not wanted. */
+        /* This is the object that the backup has allocated for the value, and holds a reference to.
+         * It is 0 if the bytes are not wanted. */
         p2pkv_ref ref;
         uint64_t offset, size, checksum;
-        /* These locate the value in the sender's arena. They are 0 if it is in the payload. */
+        /* These are the value's offset and version in the primary's arena. The offset is 0 if its
+         * bytes come with the message. */
         uint64_t source_offset, version;
         bool corrupt;
     } *values;
@@ -257,18 +282,18 @@ struct p2pkv_arrival {
 
 /* Parses the body of a REPLICATE. Returns NULL if that is malformed, or if there is no memory. */
 struct p2pkv_arrival *p2pkv_arrival_read(p2pkv_member from, struct iovec body);
-/* Allocates memory for the values whose entries continue the logs. Returns false if some value
- * would get memory only in a moment. */
+/* Allocates memory for the received values whose entries continue a backup's logs. Returns false if
+ * some value would get memory only in a moment. */
 bool p2pkv_arrival_stage(struct p2pkv_logs *logs, struct p2pkv_arrival *arrival, uint64_t now);
 /* Reads the values that lie in the sender's arena by RDMA. It needs no lock. Returns 0, or an error
  * of `p2pkv_rdma_pull`. */
 int p2pkv_arrival_pull_by_rdma(const struct p2pkv_arrival *arrival, uintptr_t arena,
                                p2pkv_route *route, const p2pkv_rdma_limits *limits);
-/* Appends the entries to the logs, and the body of REPLICATED to `answer`. All bytes must be
- * there. */
+/* Appends a batch's entries to a backup's logs, and their acknowledgements to `answer`. All values
+ * must have arrived. */
 void p2pkv_arrival_accept(struct p2pkv_logs *logs, struct p2pkv_arrival *arrival,
                           struct p2pkv_packer *answer);
-/* Frees the arrival, and aborts the values that were not accepted. */
+/* Frees a batch that a backup has received, and those of its values that no log has accepted. */
 void p2pkv_arrival_end(struct p2pkv_logs *logs, struct p2pkv_arrival *arrival);
 
 #endif

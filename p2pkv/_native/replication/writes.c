@@ -60,8 +60,10 @@ bool p2pkv_is_under_way(Logs *logs, const struct p2pkv_key *key) {
 struct prospect {
     bool there;
     uint32_t flags;
-    struct entry *by; /* This entry causes the state. It is NULL if the state is committed. */
-    bool on_disk;     /* The value is on disk and not in memory. */
+    /* This uncommitted log entry decides the key's coming state. It is NULL if no entry changes the
+     * key. */
+    struct entry *by;
+    bool on_disk; /* The value is on disk and not in memory. */
 };
 
 static struct prospect prospect_of(Logs *logs, const struct p2pkv_key *key, uint64_t now) {
@@ -88,7 +90,8 @@ enum p2pkv_status p2pkv_refusal(Logs *logs, uint32_t bucket, uint64_t min_replic
     return log->last - log->applied < logs->options.in_flight_max ? P2PKV_OK : P2PKV_STALLED;
 }
 
-/* Appends the entry and wakes the followers. Returns the entry, or NULL if there is no memory. */
+/* Appends the entry to the primary's log, and queues it for the backups. Returns the entry, or NULL
+ * if there is no memory. */
 static struct entry *propose(struct log *log, struct entry *entry) {
     if (entry == NULL || !log_append(log, entry)) {
         free(entry);
@@ -126,8 +129,9 @@ static bool *written(Logs *logs, const struct p2pkv_key *key) {
     return &logs->written[p2pkv_chain_hash(key) % WRITTEN_PLACES];
 }
 
-/* Records the write for two decisions that depend on more than the log: the store's refusals, and
- * repairs. */
+/* Records a proposed write outside the log. The store must not refuse puts for a value that is
+ * being deleted, and a repair must not overwrite a key that was written since the copies were
+ * compared. */
 static void note_write(Logs *logs, struct log *log, const struct entry *entry) {
     enum p2pkv_op_kind kind = entry->op.kind;
     if (kind == P2PKV_OP_DELETE || kind == P2PKV_OP_DELETE_RANGE) {
@@ -218,11 +222,12 @@ void p2pkv_submit(Logs *logs, const struct p2pkv_op *op, struct p2pkv_result *re
 
 /* -- ranges. An entry is applied atomically, so a large range is first thinned out key by key. */
 
-/* A finding collects up to `limit` objects of a range that the next operation would find. */
+/* A finding collects up to `limit` objects that a range deletion is to remove. */
 struct finding {
     Logs *logs;
     uint64_t now, limit;
-    /* `count` counts all objects, and `settled` those that no prepared entry changes. */
+    /* `count` counts the objects found in the range, and `settled` those that no uncommitted log
+     * entry changes. */
     uint64_t count, settled;
     p2pkv_ref refs[RANGE_KEYS_MAX];
 };
@@ -235,14 +240,15 @@ static bool find_one(void *context, p2pkv_ref ref, const struct p2pkv_key *key) 
         return true;
     if (found->count == found->limit)
         return false;
-    /* The index wraps only if there is no limit, and then the refs are not used. */
+    /* The array of found objects wraps around only for a deletion without a limit, which does not
+     * read it. */
     found->refs[found->count++ % RANGE_KEYS_MAX] = ref;
     found->settled += !by;
     return true;
 }
 
-/* Proposes a DELETE for each object that was found. Entries commit in order, so `result` waits only
- * for the last. */
+/* Proposes a DELETE for each object that was found in a range. Entries commit in order, so `result`
+ * waits only for the last. */
 static void delete_each(struct log *log, const struct finding *found, struct p2pkv_result *result) {
     Logs *logs = found->logs;
     uint8_t key[P2PKV_KEY_MAX];
@@ -287,8 +293,8 @@ bool p2pkv_submit_range(Logs *logs, const struct p2pkv_key *prefix, uint64_t lim
         return false;
     }
     *count += found.count;
-    /* Any copy may drop blocks. Doing so now keeps the next chunk from counting these keys
-     * again. */
+    /* Any copy may drop blocks from its disk. Doing so now keeps the next chunk of the range
+     * deletion from counting these keys again. */
     p2pkv_invalidate_prefix_on_disk(logs->store, &range);
     delete_each(log, &found, result);
     return true;
@@ -322,8 +328,8 @@ void queue_eviction(struct log *log, const struct p2pkv_key *key) {
         entry->next = log->evictions, log->evictions = entry;
 }
 
-/* Proposes the queued evictions. The copies need not keep what the primary has evicted, unless the
- * key has come back. */
+/* Appends the primary's queued evictions to the log. The copies need not keep what the primary has
+ * evicted, unless the key has come back. */
 void propose_evictions(Logs *logs, struct log *log) {
     while (log->evictions && !p2pkv_refusal(logs, log->bucket, 1)) {
         struct entry *entry = log->evictions;
@@ -361,7 +367,8 @@ static void collect_loss(Logs *logs, struct p2pkv_unpacker *in) {
 void collect_losses(Logs *logs) {
     struct p2pkv_packer losses = {0};
     p2pkv_take_losses(logs->store, &losses);
-    /* Losses that cannot be read here are found when the copies are compared. */
+    /* If the list of evicted and corrupt values is lost for lack of memory, comparing the copies
+     * finds them later. */
     if (!losses.failed) {
         struct p2pkv_unpacker in = {losses.bytes, losses.bytes + losses.length};
         for (size_t left = p2pkv_unpack_array(&in); left > 0; left--)

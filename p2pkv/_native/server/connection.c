@@ -8,9 +8,9 @@ typedef struct p2pkv_connection Connection;
 enum {
     /* A connection is not read from while its peer leaves more than this many bytes unread. */
     UNSENT_MAX = 64 << 20,
-    /* The two lengths with which a frame begins take this many bytes. */
+    /* The two lengths with which a message begins take this many bytes. */
     SIZES = offsetof(struct p2pkv_frame, version),
-    /* The session ids of nodes begin with this byte. */
+    /* The session ids of nodes begin with this byte, which tells them from those of clients. */
     NODE = 'n'
 };
 
@@ -49,7 +49,7 @@ static bool has_token(Connection *c, const struct preface *preface) {
     const struct p2pkv_session *session =
         p2pkv_session_named(c->service->sessions, preface->session, &c->session_index);
     uint8_t differs = session == NULL;
-    /* The comparison takes constant time. */
+    /* The session's token is compared in constant time, so that timing does not reveal it. */
     for (size_t i = 0; session != NULL && i < P2PKV_SESSION_TOKEN; i++)
         differs |= session->token[i] ^ preface->token[i];
     p2pkv_unlock(c->service->store);
@@ -147,8 +147,8 @@ static enum p2pkv_step answer_outcome(Connection *c, uint64_t now) {
 }
 
 static enum p2pkv_step answer_write(Connection *c, struct p2pkv_session *session, uint64_t now) {
-    /* The remembered answer names no reservation, since that may be another's when the write is
-     * repeated. */
+    /* The answer in the reply cache names no reservation, since that memory may be another client's
+     * by the time the write is repeated. */
     p2pkv_add_outcome(&c->body, &c->request, (struct p2pkv_reservation){0});
     enum p2pkv_reply_state reply_state =
         c->body.failed ? P2PKV_WRITE_FORGOTTEN : P2PKV_WRITE_ANSWERED;

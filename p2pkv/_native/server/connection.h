@@ -17,16 +17,19 @@
 #include "request.h"
 #include "sessions.h"
 
-/* Each message begins with this frame. It is little-endian, like every supported host. */
+/* Each message begins with this header, its frame. It is little-endian, like every supported
+ * host. */
 struct __attribute__((packed)) p2pkv_frame {
-    uint32_t head_bytes; /* This counts the bytes from `version` to the end of the body. */
+    /* A message has this many bytes from its field `version` to the end of its body. */
+    uint32_t head_bytes;
     uint64_t payload_bytes;
     uint8_t version, kind;
     uint16_t flags;
     uint64_t number, revision;
 };
 
-/* These are the tags in server/events.py, which explains each event and its fields. */
+/* A connection reports these kinds of events to Python. server/events.py explains each, and has the
+ * same numbers. */
 enum p2pkv_event {
     P2PKV_EVENT_REQUEST,
     P2PKV_EVENT_ARRIVED,
@@ -42,11 +45,11 @@ enum p2pkv_step {
     P2PKV_STEP_WAITS,
     /* The connection made progress, and may make more. */
     P2PKV_STEP_WENT_ON,
-    /* `request` is done, and its answer is queued. */
+    /* The connection's current request is done, and its answer is queued. */
     P2PKV_STEP_ANSWERED,
     /* The write is in the log, and is answered when its copies have it. */
     P2PKV_STEP_LOGGED,
-    /* The request has gone to Python. */
+    /* The connection has passed the request to Python, which answers it. */
     P2PKV_STEP_PASSED,
     /* The input is malformed, or there is no memory. The caller must end the connection. */
     P2PKV_STEP_BROKEN
@@ -56,7 +59,8 @@ enum p2pkv_step {
 struct p2pkv_connection {
     struct p2pkv_service *service;
     uint64_t id;
-    bool nodes_only; /* Only a node may use this connection, because few descriptors are left. */
+    /* Only a node may use this connection, because few file descriptors are left. */
+    bool nodes_only;
 
     enum {
         P2PKV_AT_PREFACE,
@@ -78,18 +82,20 @@ struct p2pkv_connection {
      * only when the client asks for another, or when the connection ends. */
     struct p2pkv_reservation reservation;
 
-    struct p2pkv_frame frame; /* This is the frame of the current request. */
+    /* This is the fixed-size header of the request that the connection is handling. */
+    struct p2pkv_frame frame;
     struct p2pkv_request request;
     uint64_t began;
     struct p2pkv_packer body; /* This is the body of the current request's answer. */
-    /* This step acknowledges a write, so the disk must be settled first. */
+    /* The connection is about to acknowledge a write, so it must first wait until no power cut can
+     * bring back the old blocks on disk. */
     bool acknowledges;
 
     struct p2pkv_input {
         uint8_t *bytes;
         size_t start, end, capacity;
-        /* The payload goes to these targets. Bytes for a target without an address are
-         * discarded. */
+        /* The payload of the incoming message is received into these buffers. Bytes for one without
+         * an address are discarded. */
         struct iovec *targets;
         size_t target, target_count;
     } in;
@@ -97,18 +103,25 @@ struct p2pkv_connection {
     struct p2pkv_output {
         struct p2pkv_answer *first, *last;
         uint64_t bytes;
-        uint64_t held_bytes, held_values; /* The answers keep these values from eviction. */
+        /* The connection's unsent answers keep this many bytes and values from being evicted. */
+        uint64_t held_bytes, held_values;
     } out;
 
     struct p2pkv_partner partner;
-    struct p2pkv_arrival *arrival; /* This is the REPLICATE that is being received. */
-    p2pkv_rdma_limits pull_limits; /* Any thread may cancel the connection's pull with these. */
-    /* This is set if this node sends REPLICATE on the connection. */
+    /* This is the batch of log entries that the connection is receiving from a primary. */
+    struct p2pkv_arrival *arrival;
+    /* These limits end the connection's pull by RDMA. Any thread may set their flag that cancels
+     * it. */
+    p2pkv_rdma_limits pull_limits;
+    /* This tracks the batches in flight if this node, as a primary, sends its logs on the
+     * connection. Otherwise it is NULL. */
     struct p2pkv_stream *stream;
-    /* The logs may have something to send on other connections. The caller clears this. */
+    /* The replication logs may have something to send on other connections. The caller clears
+     * this. */
     bool needs_flush;
 
-    struct p2pkv_items events; /* The caller takes these events to Python. */
+    /* These messages for Python wait here until the connection's thread passes them on. */
+    struct p2pkv_items events;
 };
 
 /* -- connection.c */
@@ -120,14 +133,15 @@ bool p2pkv_admit(struct p2pkv_connection *c, const uint8_t *session);
 /* Takes one step with the bytes that were received. `now` must be read after they were. */
 enum p2pkv_step p2pkv_step(struct p2pkv_connection *c, uint64_t now);
 
-/* Resumes after Python has handled an event. `targets` must cover the request's whole payload.
- * Returns false if the connection is broken. */
+/* Resumes a paused connection after Python has handled its message. `targets` must cover the
+ * request's whole payload. Returns false if the connection is broken. */
 bool p2pkv_resume(struct p2pkv_connection *c, const struct iovec *targets, size_t count);
 
-/* Resumes after a pull. If that has failed, the caller must end the connection. */
+/* Resumes a backup's connection after it has read values by RDMA. If that has failed, the caller
+ * must end the connection. */
 void p2pkv_resume_pulled(struct p2pkv_connection *c);
 
-/* Takes over the arrival that Python has staged for the current REPLICATE, so that the connection
+/* Takes over a REPLICATE for whose values Python has allocated memory, so that the connection
  * receives, pulls and answers it once it is resumed. Returns false if the connection is broken. */
 bool p2pkv_adopt(struct p2pkv_connection *c, struct p2pkv_arrival *arrival);
 
@@ -137,16 +151,18 @@ bool p2pkv_wants_input(const struct p2pkv_connection *c);
 bool p2pkv_is_busy(const struct p2pkv_connection *c);
 bool p2pkv_is_client(const struct p2pkv_connection *c);
 
-/* Frees the buffers of a connection that is not busy. */
+/* Frees the buffers of a connection that is between messages. */
 void p2pkv_shrink(struct p2pkv_connection *c);
-/* Frees and releases all that the connection has, except its events. */
+/* Frees and releases all that the connection has, except the messages that it has queued for
+ * Python. */
 void p2pkv_connection_end(struct p2pkv_connection *c);
 
 /* Returns the reservation that the client fills next, after renewing it if needed. For a request
- * other than FILLED or LEASE it returns an empty one. The caller holds the store's lock. */
+ * other than FILLED or RESERVE it returns an empty one. The caller holds the store's lock. */
 struct p2pkv_reservation p2pkv_next_reservation(struct p2pkv_connection *c, uint64_t now);
 
-/* Begins an event. The caller appends `fields` more fields to the returned packer. */
+/* Begins a message from the connection to Python. The caller appends `fields` more fields to the
+ * returned packer. */
 struct p2pkv_packer *p2pkv_add_event(struct p2pkv_connection *c, enum p2pkv_event event,
                                      size_t fields);
 
@@ -160,7 +176,8 @@ void p2pkv_input_received(struct p2pkv_input *in, size_t bytes);
 /* Returns an array of `count` payload targets for the caller to fill in, or NULL if there is no
  * memory. */
 struct iovec *p2pkv_input_expect(struct p2pkv_input *in, size_t count);
-/* Moves bytes that were read ahead into the targets. Returns true if the targets are full. */
+/* Copies the payload that is already in a connection's input buffer to where it belongs. Returns
+ * true if the payload is complete. */
 bool p2pkv_input_fill(struct p2pkv_input *in);
 
 /* -- output.c. The functions that queue return false if there is no memory. */
@@ -169,20 +186,22 @@ bool p2pkv_input_fill(struct p2pkv_input *in);
  * until they have been sent. The caller holds the store's lock. */
 bool p2pkv_queue_values(struct p2pkv_connection *c, uint8_t kind);
 
-/* Queues any other answer. Its payload is a borrowed buffer, which must stay valid until the event
- * SENT or ENDED. */
+/* Queues a message without taking references to values. Its payload is a borrowed buffer, which
+ * must stay valid until the connection reports SENT or ENDED to Python. */
 bool p2pkv_queue(struct p2pkv_connection *c, uint8_t kind, uint64_t number, struct iovec body,
                  const struct iovec *payload, size_t count);
 
-/* Sets `pieces` to what is to be sent next, and returns their number. */
+/* Sets `pieces` to the buffers that the connection sends next, and returns their number. */
 size_t p2pkv_output_next(const struct p2pkv_connection *c, struct iovec *pieces, size_t most);
-/* Records that `bytes` have been sent, or never will be. */
+/* Removes `bytes` from the connection's output queue, because they have been sent or never will
+ * be. */
 void p2pkv_output_sent(struct p2pkv_connection *c, uint64_t bytes);
 
 /* Describes the values that a connection's put and answers keep from eviction. */
 struct p2pkv_held {
     uint64_t bytes, values;
-    uint64_t since; /* The oldest of their requests began at this time. */
+    /* The oldest request for which the connection keeps values from eviction began at this time. */
+    uint64_t since;
 };
 struct p2pkv_held p2pkv_held_by(const struct p2pkv_connection *c);
 

@@ -6,8 +6,8 @@
 
 typedef struct p2pkv_connection Connection;
 
-/* A thread copies at most this many bytes from a primary's memory. More would keep it from its
- * reads for too long. */
+/* A thread copies at most this many bytes from a primary's memory for one batch. More would keep it
+ * from serving reads for too long. */
 enum { PULLED_MAX = 64 << 20 };
 /* A pull by RDMA ends after this long, even if it still makes progress. */
 static const int64_t PULL_NS_MAX = 120000000000;
@@ -72,7 +72,8 @@ bool p2pkv_log_write(Connection *c, uint64_t now) {
     return c->needs_flush = true;
 }
 
-/* Appends a wire.Statuses, without its last field, the reservation. */
+/* Appends the answer to a replicated write (wire.Statuses), with each key's status and number of
+ * copies. The caller appends the last field, the reservation. */
 static void add_results(struct p2pkv_packer *out, const struct p2pkv_outcome *outcome) {
     bool refused = false, several = false;
     for (size_t i = 0; i < outcome->count; i++)
@@ -96,8 +97,8 @@ bool p2pkv_answer_finished(struct p2pkv_service *service, struct p2pkv_asker *as
     add_results(body, outcome);
     free(outcome);
 
-    /* The remembered answer names no reservation, since that may be another's when the write is
-     * repeated. */
+    /* The answer in the reply cache names no reservation, since that memory may be another client's
+     * by the time the write is repeated. */
     size_t results = body->length;
     p2pkv_add_uints(body, (uint64_t[]){0, 0}, 2);
     struct p2pkv_session *session = &service->sessions->all[asker->session_index];
@@ -175,7 +176,8 @@ static bool is_for_a_thread(const Connection *c, const struct p2pkv_arrival *arr
     struct iovec source = arrival->source, known = c->partner.source;
     if (arrival->staged || arrival->payload_bytes != c->frame.payload_bytes)
         return false;
-    /* If the route is down, Python may have a newer one. */
+    /* If the RDMA route to the primary is down, the batch goes to Python, which may have a newer
+     * route. */
     if (arrival->by_rdma)
         return p2pkv_route_is_up(c->partner.route);
     return !source.iov_len || (value_bytes(arrival) <= PULLED_MAX &&

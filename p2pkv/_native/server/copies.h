@@ -18,7 +18,7 @@
 struct p2pkv_connection;
 struct p2pkv_service;
 
-/* At most this many batches are in flight on one stream. */
+/* A primary has at most this many unanswered batches of log entries on one connection. */
 enum { P2PKV_STREAM_BATCHES = 4 };
 
 /* A partner is the node at the other end, as Python has introduced it. Python keeps the memory that
@@ -28,15 +28,18 @@ struct p2pkv_partner {
     /* This MessagePack says where the primary's arena is. If it is empty, values go in the
      * payload. */
     struct iovec source;
-    struct iovec memory; /* This is that arena, as a backup has mapped it. */
-    p2pkv_route *route;  /* This leads to that arena, for a backup that pulls by RDMA. */
-    int64_t silence_ns;  /* A pull by RDMA fails if nothing moves for this long. */
+    /* This is the primary's arena, as a backup on the same host has mapped it. */
+    struct iovec memory;
+    p2pkv_route *route; /* A backup reads the primary's arena by RDMA over this route. */
+    int64_t silence_ns; /* A pull by RDMA fails if nothing moves for this long. */
 };
 
 struct p2pkv_stream {
-    uint64_t sent, answered; /* These count batches. */
+    /* These count the batches of log entries that a backup was sent, and has answered. */
+    uint64_t sent, answered;
     struct p2pkv_flight {
-        uint64_t number; /* This is the request's number, or 0 if the slot is free. */
+        /* This is the request number of an unanswered batch, or 0 if this slot holds no batch. */
+        uint64_t number;
         struct p2pkv_batch batch;
     } flights[P2PKV_STREAM_BATCHES];
 };
@@ -70,17 +73,18 @@ bool p2pkv_stream_take(struct p2pkv_connection *c, struct iovec body, uint64_t n
 /* Allocates memory for a REPLICATE, and prepares to receive its payload. Returns false if the
  * message is left to Python. */
 bool p2pkv_backup_begin(struct p2pkv_connection *c, struct iovec body, uint64_t now);
-/* Makes a staged arrival the connection's own, and prepares to receive its payload. Returns false
- * if there is no memory. */
+/* Gives the connection a REPLICATE whose values have their memory, and prepares to receive its
+ * payload. Returns false if there is no memory. */
 bool p2pkv_backup_expect(struct p2pkv_connection *c, struct p2pkv_arrival *arrival);
 /* Copies the values from the primary's memory and verifies them, without the lock. By RDMA, that
  * waits for the network. Returns false if the primary no longer has them, or the route has
  * failed. */
 bool p2pkv_backup_fill(struct p2pkv_connection *c);
-/* Appends the entries to the logs, and builds the answer's body. */
+/* Appends the entries that a backup has received to its logs, and builds the acknowledgement. */
 void p2pkv_backup_finish(struct p2pkv_connection *c);
 
-/* Releases what a connection has of the logs. It is called for every connection that ends. */
+/* Releases the batches of log entries that a connection was sending or receiving. It is called for
+ * every connection that ends. */
 void p2pkv_copies_end(struct p2pkv_connection *c);
 
 #endif

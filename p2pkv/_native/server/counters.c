@@ -1,4 +1,5 @@
-/* Counts what each poller has done, by kind of request and by transport. */
+/* Counts the requests that each of the server's threads has handled, by kind of request and by
+ * transport. */
 
 #include "private.h"
 

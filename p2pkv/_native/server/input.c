@@ -4,7 +4,7 @@
 #include "connection.h"
 
 enum {
-    /* The input buffer starts with this many bytes. */
+    /* A connection's input buffer starts with this many bytes. */
     BUFFER = 16 << 10,
     /* One receive takes at most this many bytes of payload. The kernel acknowledges nothing during
      * it, so a long one would stall the sender. */

@@ -11,14 +11,17 @@ struct piece {
 struct p2pkv_answer {
     struct p2pkv_answer *next;
     size_t at, count;
-    uint64_t weight; /* This counts the bytes of the payload and of this struct. */
+    /* A queued answer counts with this many bytes against the connection's limit: its payload, its
+     * head and this struct. */
+    uint64_t weight;
     struct p2pkv_held held;
     bool borrowed;
-    /* The first piece has the frame and the body, which are stored behind this array. */
+    /* An answer is sent from these buffers. The first has its header and body, which are stored
+     * behind this array. */
     struct piece pieces[];
 };
 
-/* Queues an answer to which up to `more` pieces are to be added. */
+/* Queues an answer on the connection, with space for up to `more` buffers of payload. */
 static struct p2pkv_answer *begin(struct p2pkv_connection *c, struct p2pkv_frame frame,
                                   struct iovec body, size_t more) {
     size_t head_at = sizeof(struct p2pkv_answer) + (1 + more) * sizeof(struct piece);
@@ -58,7 +61,8 @@ bool p2pkv_queue_values(struct p2pkv_connection *c, uint8_t kind) {
             uint8_t *value = p2pkv_arena(store) + item->offset + item->start;
             answer->pieces[answer->count++] = (struct piece){{value, item->size}, item->ref};
             p2pkv_acquire(store, item->ref);
-            /* A range keeps its whole value in place. */
+            /* A read of a byte range keeps the whole value from eviction, so all of it is
+             * counted. */
             held += c->request.ranges ? p2pkv_object_of(store, item->ref).size : item->size;
         }
     }
@@ -76,8 +80,8 @@ bool p2pkv_queue(struct p2pkv_connection *c, uint8_t kind, uint64_t number, stru
         return false;
     for (size_t i = 0; i < count; i++)
         answer->pieces[answer->count++] = (struct piece){payload[i], 0};
-    /* A replication stream needs no event, since it keeps its values referenced until their
-     * answer. */
+    /* Python is not told when a batch for a backup has been sent, since the connection itself
+     * references the values until the backup answers. */
     answer->borrowed = count > 0 && !c->stream;
     count_held(c, answer, frame.payload_bytes);
     return true;

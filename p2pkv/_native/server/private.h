@@ -12,12 +12,13 @@
 typedef struct p2pkv_server Server;
 
 enum {
-    COUNTED_KINDS = P2PKV_KIND_REPLICATE + 1, /* Message kinds below this one are counted. */
-    DURATIONS = 36, /* A histogram of durations has this many bins, by powers of two. */
+    /* The request metrics cover the kinds of messages whose numbers are below this. */
+    COUNTED_KINDS = P2PKV_KIND_REPLICATE + 1,
+    DURATIONS = 36,  /* A histogram of request durations has this many bins, by powers of two. */
     PULLERS_MAX = 16 /* At most this many connections pull by RDMA at once. */
 };
 
-/* These are the numbers of events.Ending. */
+/* These are the ways in which a data connection ends. events.Ending has the same numbers. */
 enum ending {
     /* The connection has not ended. */
     GOES_ON,
@@ -30,7 +31,8 @@ enum ending {
     DROPPED
 };
 
-/* Only one thread writes these counters. events.RequestCounters explains them. */
+/* These counters cover one kind of request on one transport, and only one thread writes them.
+ * events.RequestCounters explains them. */
 struct counter {
     _Atomic uint64_t requests, passed, keys, misses, bytes, duration_ns;
     _Atomic uint64_t durations[DURATIONS];
@@ -41,45 +43,51 @@ struct poller {
     int epoll, wake;
     pthread_t thread;
     bool started;
-    bool needs_flush; /* One of its connections has asked for a flush since the last one. */
+    /* A connection of this thread has changed the replication logs, which may now have something to
+     * send. */
+    bool needs_flush;
     _Atomic uint64_t busy_ns;
     struct counter request_counters[COUNTED_KINDS][P2PKV_TRANSPORTS];
 };
 
-/* A peer is a connection together with its socket. */
+/* This struct, a peer, is one of the node's data connections together with its socket. */
 struct peer {
     struct p2pkv_connection connection;
     int fd;
-    p2pkv_tls *tls; /* This is NULL unless the connection is encrypted. */
+    p2pkv_tls *tls; /* This is the connection's TLS state, or NULL if it is not encrypted. */
     enum p2pkv_transport transport;
     struct poller *watcher;
-    /* epoll watches for these events. It is 0 if the socket is in no epoll set. */
+    /* This mask has the events for which epoll watches the socket, or is 0 if none does. */
     uint32_t watched;
-    unsigned passed; /* This many requests in a row went to Python. */
+    unsigned passed; /* This many of the connection's requests in a row went to Python. */
     bool shares, no_tcp_timeout, has_read;
-    uint64_t progress; /* Bytes last moved in either direction at this time. */
+    uint64_t progress; /* The connection last sent or received bytes at this time. */
     /* The peer's kernel had not acknowledged this many bytes at the last check. */
     int on_way;
     uint64_t sent_bytes;
     struct peer *next_stream, *next_pull;
-    /* A puller has the connection's arrival and partner, or is about to take them. */
+    /* Another thread is reading values by RDMA for this connection, or is about to, so the
+     * connection must not be freed. */
     bool pulling;
-    enum ending ending; /* The connection ends in this way once its pull has stopped. */
+    /* A connection that has to end during a pull by RDMA notes the reason here, and ends when the
+     * pull has stopped. */
+    enum ending ending;
 };
 
-/* Slots outlive their peers, so an event for one that has ended finds another id. An id is the
- * slot's number, with a serial number in the upper half. */
+/* A slot holds one connection and outlives it, so a late event for an ended connection finds
+ * another id there. An id is the slot's number, with a serial number in the upper half. */
 struct slot {
     pthread_mutex_t lock;
     _Atomic int waiting;
-    _Atomic uint64_t id; /* This is 0 if the slot is free. */
+    _Atomic uint64_t id; /* This is the id of the slot's connection, or 0 if the slot is free. */
     struct peer peer;
 };
 
 struct pulls {
     pthread_mutex_t lock;
     pthread_cond_t wanted;
-    struct peer *first; /* These connections wait for a puller, oldest first. */
+    /* These connections wait for a thread to pull their values by RDMA, oldest first. */
+    struct peer *first;
     _Atomic size_t threads, unfinished;
     bool stopping;
 };
@@ -92,11 +100,15 @@ struct p2pkv_server {
     struct slot *slots;
     size_t slots_used, slots_max;
     uint32_t serial;
-    struct peer *streams; /* The store's lock covers this list. */
+    /* This lists the connections on which this node sends its logs to backups. The store's lock
+     * covers it. */
+    struct peer *streams;
 
     pthread_mutex_t events_lock;
     struct p2pkv_items events;
-    bool loop_will_look; /* The event loop will look for events anyway, so it need not be woken. */
+    /* Python's event loop will look for the connections' messages anyway, so it need not be
+     * woken. */
+    bool loop_will_look;
 
     struct pulls pulls;
     size_t threads;
@@ -111,26 +123,29 @@ struct p2pkv_server {
  * ended. */
 struct peer *peer_enter(Server *server, uint64_t id);
 void peer_leave(Server *server, struct peer *peer, enum ending ending);
-/* Sends what the poller's connections have given the logs since its last flush. */
+/* Sends the log entries and the answers that this thread's connections have caused since the last
+ * call. */
 void poller_flush(struct poller *by);
 
 /* -- pulls.c */
 
-/* Passes a connection in the state P2PKV_AT_PULL to a puller. Returns false if none can start. */
+/* Passes a connection to a thread that pulls its values by RDMA. Returns false if no such thread
+ * can be started. */
 bool pull_begin(Server *server, struct peer *peer);
-/* Returns once the pullers have ended. All connections must have been dropped. */
+/* Returns once the threads that pull by RDMA have ended. All connections must have been dropped. */
 void pulls_stop(Server *server);
 
 /* -- streams.c */
 
-/* Does the work of `p2pkv_server_flush` on any poller. Returns false if Python has to do the
- * rest. */
+/* Sends pending log entries to backups, and answers the clients whose writes have finished. Returns
+ * false if work remains that only Python can do. */
 bool streams_flush(struct poller *by);
 void stream_forget(Server *server, struct peer *peer);
 
 /* -- sockets.c. The caller holds the slot's lock. */
 
-/* Receives, answers and sends, until nothing is left to do or the time slice is used up. */
+/* Receives, answers and sends on one connection, until nothing is left to do or the time slice is
+ * used up. */
 enum ending peer_serve(struct peer *peer, struct poller *by, bool readable);
 enum ending peer_send(struct peer *peer);
 /* Returns true if the peer may be using memory of the arena that its connection holds. */

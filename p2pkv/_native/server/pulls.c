@@ -25,7 +25,8 @@ static void *run(void *argument) {
         struct p2pkv_connection *c = &peer->connection;
         bool filled = p2pkv_backup_fill(c);
         server->pulls.unfinished--;
-        peer_enter(server, c->id); /* A connection does not end while it is `pulling`. */
+        /* The connection still exists, since none ends during its pull by RDMA. */
+        peer_enter(server, c->id);
         peer->pulling = false, peer->progress = p2pkv_now_ns();
         p2pkv_resume_pulled(c);
         enum ending ending = peer->ending ? peer->ending : filled ? GOES_ON : DROPPED;

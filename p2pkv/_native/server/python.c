@@ -1,5 +1,5 @@
 /*
- * The built-ins that core.py and data_connections.py call. They hold no rules.
+ * Binds the server for core.py and data_connections.py. It only converts arguments and results.
  *
  * Buffers pass here, so arguments are converted by hand. Addresses come as integers, and results
  * with a structure go as MessagePack. The GIL is released only while sockets are driven, or while
@@ -29,8 +29,9 @@ static struct iovec bytes(PyObject *object) {
     return (struct iovec){PyBytes_AsString(object), (size_t)PyBytes_Size(object)};
 }
 
-/* Where the buffers of a list lie, which the caller keeps in place; to be freed. NULL if an
- * exception is set, also an earlier one. */
+/* Returns an array with the address and length of each buffer in a Python list. The caller keeps
+ * the buffers in place, and frees the array. Returns NULL if an exception is set, even an earlier
+ * one. */
 static struct iovec *pieces(PyObject *list, int flags, size_t *count) {
     *count = (size_t)PyList_Size(list);
     if (PyErr_Occurred())
@@ -60,7 +61,8 @@ static PyObject *packed(struct p2pkv_packer *out) {
     return result;
 }
 
-/* -- requests from Python: (service, kind, body, refused, now, ...); empty: malformed */
+/* -- requests that Python passes in. Each function takes (service, kind, body, statuses of refused
+ * keys, now) first, and returns empty bytes for a malformed request. */
 
 static bool take_request(PyObject *const *args, struct p2pkv_request *request) {
     const struct p2pkv_service *service = address(args[0]);
@@ -91,9 +93,13 @@ static void add_held(struct p2pkv_packer *out, struct p2pkv_store *store,
     }
 }
 
-enum { COPIED_MAX = 32 << 10 }; /* bytes that are copied sooner than Python deals with objects */
+/* A read gives Python a copy of its values if they have at most this many bytes together, since
+ * that is faster than handling a reference to each. */
+enum { COPIED_MAX = 32 << 10 };
 
-/* (..., attached): (body, kind, the payload or else for each key a held object or None) */
+/* Answers a read for Python. The last argument says whether the client reads by RDMA. Returns the
+ * answer's body, its kind, and either the values' bytes or, for each key, a referenced object or
+ * None. */
 BINDING(read) {
     struct p2pkv_service *service = address(args[0]);
     struct p2pkv_request request = {0};
@@ -128,7 +134,8 @@ static void copy_values(uint8_t *arena, const struct p2pkv_request *put, struct 
     }
 }
 
-/* (..., frames): for each key a sealed object or a status */
+/* Copies a put's values from a list of Python buffers into the store, without committing them.
+ * Returns for each key the new object, or else a status. */
 BINDING(stage) {
     struct p2pkv_service *service = address(args[0]);
     struct p2pkv_request put = {0};
@@ -166,9 +173,10 @@ BINDING(allocate) {
     return packed(&out);
 }
 
-/* -- the server; arguments as in server.h */
+/* -- the server. These functions take the arguments that server.h describes. */
 
-/* (..., owner): the owner of the service is kept until `server_stop`, also if Python exits. */
+/* Starts the server. The last argument is the Python object that owns what the threads use. It is
+ * kept alive until `server_stop`, even if Python exits. */
 BINDING(server_start) {
     struct p2pkv_service *service = address(args[0]);
     uint64_t threads = number(args[1]), most = number(args[2]), stall_ns = number(args[3]);
@@ -228,7 +236,8 @@ METHOD(server_resume) {
     Py_RETURN_NONE;
 }
 
-/* What ends that wait may need the GIL: see disk_witness.py. */
+/* Makes a call, and releases the GIL if that call may wait for the disk. The thread that ends the
+ * wait for a failed disk needs the GIL (disk_witness.py). */
 #define MAY_AWAIT_DISK(call)                                                                 \
     do {                                                                                     \
         PyThreadState *away = p2pkv_server_awaits_disk(server) ? PyEval_SaveThread() : NULL; \
@@ -258,7 +267,8 @@ METHOD(server_drop_unless_sharing) {
     Py_RETURN_NONE;
 }
 
-/* (id, member, source, the memory's address and bytes, stream, route, silence_ns) */
+/* Tells a connection which node is at its other end. It takes (server, connection id, member,
+ * source, address and size of the mapped arena, stream, route, silence_ns). */
 METHOD(server_introduce) {
     struct iovec memory = {PyLong_AsVoidPtr(args[4]), number(args[5])};
     struct p2pkv_partner partner = {number(args[2]), bytes(args[3]), memory,

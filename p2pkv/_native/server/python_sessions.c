@@ -1,4 +1,4 @@
-/* The calls with which sessions.py keeps the table of sessions. See store/binding.h. */
+/* Binds the table of client sessions for sessions.py, by the helpers of store/binding.h. */
 
 #include "sessions.h"
 #include "store/binding.h"
@@ -9,27 +9,27 @@ static struct p2pkv_sessions *take_table(struct call *c) {
     return (struct p2pkv_sessions *)(uintptr_t)number(c);
 }
 
-/* Takes two arguments: the table, and the session's place in it. */
+/* Returns the session that Python names by two arguments: the table, and a position in it. */
 static struct p2pkv_session *take_session(struct call *c) {
     struct p2pkv_sessions *table = take_table(c);
     return &table->all[number(c)];
 }
 
-/* Returns the address of an empty table. */
+/* Creates an empty table of sessions, and returns its address. */
 BINDING(sessions, open, false) {
     struct p2pkv_sessions *table = calloc(1, sizeof *table);
     c->out.failed |= table == NULL;
     give(c, (uintptr_t)table);
 }
 
-/* Frees a table that no thread uses any more. */
+/* Frees a table of sessions that no thread uses any more. */
 BINDING(sessions, close, false) {
     struct p2pkv_sessions *table = take_table(c);
     p2pkv_sessions_clear(table);
     free(table);
 }
 
-/* Returns the place of the new session. */
+/* Begins a client's session, and returns its position in the table of sessions. */
 METHOD(begin) {
     struct p2pkv_sessions *table = take_table(c);
     size_t id_bytes, token_bytes;
@@ -79,8 +79,9 @@ METHOD(heard) {
     give(c, session->last_seen);
 }
 
-/* Gives a new write the state that is passed, and returns None. For a write that is known, it
- * changes nothing, and returns the write's state and the kind and body of its answer. */
+/* Enters a new write into the session's reply cache with the state that is passed, and returns
+ * None. For a write that is known, it changes nothing, and returns the write's state and the kind
+ * and body of its answer. */
 METHOD(claim) {
     struct p2pkv_session *session = take_session(c);
     uint64_t write = number(c), reply_state = number(c);
@@ -97,7 +98,7 @@ METHOD(claim) {
     p2pkv_add_bytes(&c->out, known->body, known->length);
 }
 
-/* Sets the state of a write, and the kind and body of its answer. */
+/* Stores in the session's reply cache the state of a write, and the kind and body of its answer. */
 METHOD(remember) {
     struct p2pkv_session *session = take_session(c);
     uint64_t write = number(c), reply_state = number(c), kind = number(c);

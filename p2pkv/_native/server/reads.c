@@ -3,10 +3,10 @@
 #include "replication/replication.h"
 #include "request.h"
 
-/* Smaller values are sent even to a client that can read the arena. */
+/* Values below this size are sent even to a client that can read the arena. */
 enum { LOCATE_MIN = 8 << 10 };
-/* This bit beside a refusal says that the copy has a quorum read lease, as in
- * server/admission.py. */
+/* Python adds this bit to the status of a key that it refuses, if this node's copy has a quorum
+ * read lease (server/admission.py). */
 enum { QUORUM_LEASED = 0x80 };
 
 /* Returns true if this node's copy may answer a read that accepts any copy. A copy with a quorum
@@ -101,14 +101,15 @@ static void add_once(struct p2pkv_packer *out, const struct p2pkv_store *store,
     p2pkv_add_bytes_length(out, count);
     for (const struct p2pkv_item *item = get->items; count--; item++) {
         uint8_t once = !item->status && p2pkv_object_of(store, item->ref).flags & P2PKV_WRITE_ONCE;
-        /* The byte is 1 for a write-once value, and wire.HOT_LEASED if that also has hot copies. */
+        /* A key's byte in the answer is 1 for a write-once value, and wire.HOT_LEASED if that also
+         * has hot copies. */
         once += once && p2pkv_is_hot_leased(store, p2pkv_chain_hash(&item->key));
         p2pkv_add_packed(out, &once, 1);
     }
 }
 
-/* Appends a list that has `value` for each item for which `has` is true, and 0 for the others. The
- * list is empty unless it is `wanted`. */
+/* Appends to a get's answer a list that has `value` for each item for which `has` is true, and 0
+ * for the others. The list is empty unless it is `wanted`. */
 #define COLUMN(wanted, has, value)                                          \
     do {                                                                    \
         p2pkv_add_array(out, (wanted) ? get->count : 0);                    \
@@ -116,7 +117,7 @@ static void add_once(struct p2pkv_packer *out, const struct p2pkv_store *store,
             P2PKV_EACH(item, get) p2pkv_add_uint(out, (has) ? (value) : 0); \
     } while (0)
 
-/* Appends a wire.Values. */
+/* Appends the body of a get's answer (wire.Values), with each value's status, size and place. */
 static void add_values(struct p2pkv_packer *out, const struct p2pkv_service *service,
                        struct p2pkv_request *get) {
     const struct p2pkv_store *store = service->store;
@@ -129,14 +130,17 @@ static void add_values(struct p2pkv_packer *out, const struct p2pkv_service *ser
     p2pkv_add_array(out, P2PKV_VALUES_FIELDS);
     p2pkv_add_statuses(out, get);
     COLUMN(true, !item->status, item->size);
-    p2pkv_add_array(out, 0); /* No starts are needed, since the values lie back to back. */
+    /* The answer lists no offsets into its payload, since the values lie back to back there. */
+    p2pkv_add_array(out, 0);
     add_once(out, store, get);
     COLUMN(located, item->located, item->offset);
     COLUMN(located, item->located, p2pkv_object_of(store, item->ref).version);
     COLUMN(get->ranges, item->ref, p2pkv_object_of(store, item->ref).size);
     COLUMN(get->checksums && !get->ranges, sends_checksum(get, item),
            p2pkv_checksum_of(store, item->ref));
-    p2pkv_add_uint(out, 0); /* Only Python gives out tokens. */
+    /* The field `token` of a get's answer is 0, since the node holds no value in place for a
+     * reader. */
+    p2pkv_add_uint(out, 0);
 }
 
 /* -- GET, EXISTS and MATCH */

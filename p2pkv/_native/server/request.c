@@ -1,16 +1,20 @@
-/* Bodies of requests, as msgspec writes them. Python reads what is refused here, and says why. */
+/* Parses the MessagePack bodies of requests. A body that is refused here goes to Python, which
+ * tells the client what is wrong with it. */
 
 #include "request.h"
 
 #define TTL_MS_MAX (1ull << 40)
 #define POSITION_MAX ((1ull << 62) - 1)
-#define VALUE_MAX (1ull << 46) /* so that no sum over a batch overflows */
+/* A value has at most this many bytes, so that no sum over a batch overflows. */
+#define VALUE_MAX (1ull << 46)
 
 enum { KEY_PACKED_MIN = 3, PACKED_FALSE = 0xc2, PACKED_TRUE = 0xc3 };
 
 struct parser {
     struct p2pkv_unpacker in;
-    size_t fields; /* that are left; those that are missing at the end have their defaults */
+    /* This many fields of the message are still unread. Fields that the sender left out at the end
+     * get their defaults. */
+    size_t fields;
     const struct p2pkv_service *service;
     struct p2pkv_request *request;
 };
@@ -38,7 +42,8 @@ static bool flag(struct parser *p) {
     return mark != PACKED_FALSE && expect(p, mark == PACKED_TRUE);
 }
 
-/* Whether a list follows with something for each key; else it is empty. */
+/* Reads the length of a list that must be empty or have an element for each key of the request.
+ * Returns true if it has elements. */
 static bool column(struct parser *p) {
     size_t count = has_field(p) ? p2pkv_unpack_array(&p->in) : 0;
     return count > 0 && expect(p, count == p->request->count);
@@ -81,7 +86,8 @@ static void ranges(struct parser *p) {
     if (!expect(p, column(p) == p->request->ranges))
         return;
     P2PKV_EACH(item, p->request) {
-        bool all = !p->request->ranges || p2pkv_unpack_same(&p->in, "\xff", 1); /* -1 */
+        /* A length of -1, which is packed as 0xff, asks for the rest of the value. */
+        bool all = !p->request->ranges || p2pkv_unpack_same(&p->in, "\xff", 1);
         item->size = all ? P2PKV_TO_THE_END : bounded(p, POSITION_MAX);
     }
 }

@@ -10,43 +10,58 @@
 #include "server/sessions.h"
 #include "wire_api.h"
 
-/* One key of a request, and what became of it. */
+/* An item holds one key of a request, and the result for that key. */
 struct p2pkv_item {
     struct p2pkv_key key;
-    uint64_t start, size; /* of the value, or of the range that is read */
+    /* `start` and `size` give the range of the value that a get reads. For a put, `size` is that of
+     * the whole value. */
+    uint64_t start, size;
     uint64_t checksum;
     p2pkv_ref ref;
-    uint64_t offset; /* of the value in the arena */
-    uint8_t status;  /* if it is set beforehand, the key is refused */
-    bool located;    /* the reader gets the value's place, not its bytes */
-    bool on_disk;    /* and not in memory */
+    uint64_t offset; /* The key's value begins at this offset of the arena. */
+    /* This is the key's status in the answer. Python refuses a key by setting it before the request
+     * runs. */
+    uint8_t status;
+    /* The reader is told where the value lies in the arena, and is not sent its bytes. */
+    bool located;
+    bool on_disk; /* The key's value is on disk and not in memory. */
 };
 
-#define P2PKV_TO_THE_END UINT64_MAX /* the size of a range */
+/* A byte range with this size reaches to the end of its value. */
+#define P2PKV_TO_THE_END UINT64_MAX
 
 struct p2pkv_request {
-    struct p2pkv_item *items; /* kept for the next request; to be freed */
+    /* The array of items is reused for the next request, and the request's owner frees it. */
+    struct p2pkv_item *items;
     size_t count, room;
     uint8_t kind;
-    uint64_t bytes; /* of the values that are put, or sent */
+    /* This is the total size of the values that a put stores, or that a get's answer carries. */
+    uint64_t bytes;
 
-    bool tell_once, locate, ranges, any_copy, touch, prefetch; /* of reads */
-    bool attached; /* The caller sets this after parsing, if the reader's session is attached. */
-    uint64_t remote_bytes; /* These bytes were located for a reader on another host. */
+    /* These flags are the options of a GET, EXISTS or MATCH, which protocol/wire/ explains. */
+    bool tell_once, locate, ranges, any_copy, touch, prefetch;
+    /* The client's session has declared by ATTACH that it reads the arena by RDMA. The caller sets
+     * this after parsing. */
+    bool attached;
+    /* The answer tells a client on another host to read this many bytes from the arena. */
+    uint64_t remote_bytes;
     uint8_t checksums;
     uint64_t within_ms;
 
     struct p2pkv_put_options options;
-    uint64_t extents;      /* bytes that the values take in the arena */
-    uint64_t start, wants; /* where the reservation begins, and how long the next is to be */
+    /* A put's values take this many bytes of the arena, with their headers and padding. */
+    uint64_t extents;
+    /* The values that a client has copied into its reservation begin at the offset `start`. The
+     * client asks for a reservation of `wants` bytes for its next put. */
+    uint64_t start, wants;
 };
 
 #define P2PKV_EACH(item, request)                                                      \
     for (struct p2pkv_item *item = (request)->items, *end_ = item + (request)->count; \
          item < end_; item++)
 
-/* Returns false if C does not handle this kind, or the body is malformed or beyond a limit. The
- * keys of the request point into `body`. */
+/* Parses the body of a request. Returns false if C does not handle this kind, or the body is
+ * malformed or beyond a limit. The keys of the request point into `body`. */
 bool p2pkv_parse(const struct p2pkv_service *service, uint8_t kind, const uint8_t *body,
                  size_t length, struct p2pkv_request *request);
 
@@ -54,10 +69,11 @@ bool p2pkv_parse(const struct p2pkv_service *service, uint8_t kind, const uint8_
  * those of protocol/permissions.py. */
 bool p2pkv_is_permitted(const struct p2pkv_rights *rights, const struct p2pkv_request *request);
 
-/* Adds a status byte for each key, or none if all are OK. */
+/* Appends to an answer a status byte for each key of the request, or none if all are OK. */
 void p2pkv_add_statuses(struct p2pkv_packer *out, const struct p2pkv_request *request);
 
-/* Adds a wire.Statuses for values that have no copies on other nodes. */
+/* Appends the body of a STATUSES answer, without the numbers of copies that a replicated write
+ * reports. */
 void p2pkv_add_outcome(struct p2pkv_packer *out, const struct p2pkv_request *request,
                        struct p2pkv_reservation reservation);
 
@@ -72,7 +88,7 @@ bool p2pkv_touches_hot_lease(const struct p2pkv_store *store, const struct p2pkv
 
 /* -- reads.c */
 
-/* Returns whether the client reads the located values of this GET over the network. */
+/* Returns whether the client of this GET reads large values from the arena by RDMA. */
 static inline bool p2pkv_reads_remotely(const struct p2pkv_request *get) {
     return get->locate && get->attached;
 }
@@ -86,32 +102,36 @@ bool p2pkv_may_read(const struct p2pkv_service *service, const struct p2pkv_requ
 bool p2pkv_look_up(const struct p2pkv_service *service, struct p2pkv_request *request,
                    uint64_t now);
 
-/* Writes the body that answers a GET, EXISTS or MATCH that was looked up, and returns its kind. The
- * items that still have a `ref` are those whose value is sent or located. */
+/* Writes the body that answers a GET, EXISTS or MATCH whose keys were looked up, and returns its
+ * message kind. A key keeps its `ref` only if the client gets its value, as bytes or as a place in
+ * the arena. */
 uint8_t p2pkv_answer_read(struct p2pkv_service *service, struct p2pkv_request *request,
                           struct p2pkv_packer *body, uint64_t now);
 
-/* -- writes.c. A put is: allocate, the bytes come, verify, and then commit, seal or abort. */
+/* -- writes.c. A put's values are allocated, received and verified. Then they are committed, sealed
+ * for a log, or aborted. */
 
-/* Gives each value an extent, with a reference, or else a status. If `tentative` is set and one
- * value does not fit, it allocates nothing and returns false. */
+/* Allocates memory for each value of a put and holds a reference to it, or else sets the key's
+ * status. If `tentative` is set and one value does not fit, it allocates nothing and returns
+ * false. */
 bool p2pkv_allocate_values(struct p2pkv_store *store, struct p2pkv_request *put,
                            struct p2pkv_reservation *from, bool tentative, uint64_t now);
 void p2pkv_verify_values(struct p2pkv_service *service, struct p2pkv_request *put);
 
-/* Returns whether the write may take effect here and now, without a log. */
+/* Returns whether a write may be committed at once: it asks for only one copy, and this node may
+ * serve its buckets and has their only copy. */
 bool p2pkv_may_commit(const struct p2pkv_store *store, const struct p2pkv_request *write,
                       uint64_t now);
 void p2pkv_commit_values(struct p2pkv_store *store, struct p2pkv_request *put, uint64_t now);
 /* Adds each value's object, or its status, to `out`. Python then commits or aborts the objects. */
 void p2pkv_hand_over_values(struct p2pkv_store *store, struct p2pkv_request *put,
                             struct p2pkv_packer *out);
-/* Seals the values, whose bytes have arrived, and hands them over for a log to commit. */
+/* Marks a put's values as complete, and appends them to `out` for Python to commit. */
 void p2pkv_seal_values(struct p2pkv_store *store, struct p2pkv_request *put,
                        struct p2pkv_packer *out);
 void p2pkv_abort_values(struct p2pkv_store *store, struct p2pkv_request *put);
 
-/* Deletes what was looked up. */
+/* Deletes the request's keys from the store, and sets the status of each. */
 void p2pkv_delete_values(struct p2pkv_store *store, struct p2pkv_request *request, uint64_t now);
 
 /* Replaces a reservation that has fewer than `wants` bytes left. A `wants` of 0 gives it up. */

@@ -26,14 +26,17 @@ struct p2pkv_server *p2pkv_server_start(struct p2pkv_service *service, size_t th
                                         size_t connections_max, uint64_t stall_ns);
 /* Returns true if calls may have to wait for the disk, or for a thread that does. */
 bool p2pkv_server_awaits_disk(const struct p2pkv_server *server);
-/* Ends all connections, without events. Nothing uses the service any more when this returns. */
+/* Ends all connections without telling Python, and frees the server. None of its threads runs when
+ * this returns. */
 void p2pkv_server_stop(struct p2pkv_server *server);
 
 enum p2pkv_transport {
     P2PKV_OVER_TCP,
     P2PKV_OVER_LOOPBACK,
     P2PKV_OVER_UNIX,
-    P2PKV_OVER_UCX, /* No socket has this. Gets whose values are read by UCX are counted under it. */
+    /* No socket has this transport. The metrics count gets under it whose values are read by
+     * UCX. */
+    P2PKV_OVER_UCX,
     P2PKV_TRANSPORTS
 };
 
@@ -49,14 +52,15 @@ int p2pkv_server_fd(const struct p2pkv_server *server);
 /* Serves the event loop's connections once. Returns the id of one that was served, or 0. The caller
  * takes the events next. */
 uint64_t p2pkv_server_poll(struct p2pkv_server *server);
-/* Appends the pending events as an array. Call it until the array is empty, or with `last` set. */
+/* Appends the connections' pending messages for Python as an array. Call it until the array is
+ * empty, or with `last` set. */
 void p2pkv_server_events(struct p2pkv_server *server, bool last, struct p2pkv_packer *out);
 
-/* Calls `p2pkv_resume`. `shares` says that Python has given the client access to memory of the
- * arena. */
+/* Resumes a connection that was paused for Python. `shares` says that Python has given the client
+ * access to memory of the arena. */
 void p2pkv_server_resume(struct p2pkv_server *server, uint64_t id, bool shares,
                          const struct iovec *targets, size_t count);
-/* Queues an answer with `p2pkv_queue`, and sends it. */
+/* Queues an answer on the connection with this id, and sends it as soon as possible. */
 void p2pkv_server_answer(struct p2pkv_server *server, uint64_t id, uint8_t kind, uint64_t number,
                          struct iovec body, const struct iovec *payload, size_t count);
 void p2pkv_server_drop(struct p2pkv_server *server, uint64_t id);
@@ -67,11 +71,12 @@ void p2pkv_server_drop_unless_sharing(struct p2pkv_server *server, uint64_t id);
  * a replication stream, and has sent the preface. */
 void p2pkv_server_introduce(struct p2pkv_server *server, uint64_t id, struct p2pkv_partner partner,
                             bool stream);
-/* Calls `p2pkv_adopt`. The arrival belongs to the server from here on. */
+/* Lets a connection finish a REPLICATE for whose values Python has allocated memory. The server
+ * owns `arrival` from here on. */
 void p2pkv_server_adopt(struct p2pkv_server *server, uint64_t id, struct p2pkv_arrival *arrival);
 /* Returns true if the connection waits for a pull by RDMA. */
 bool p2pkv_server_is_pulling(struct p2pkv_server *server, uint64_t id);
-/* Sends what the logs have for replication streams and for clients. */
+/* Sends pending log entries to backups, and answers the clients whose writes have finished. */
 void p2pkv_server_flush(struct p2pkv_server *server);
 
 /* This is the progress of a replication stream. senders.BatchProgress explains the fields. */
@@ -81,13 +86,14 @@ struct p2pkv_stream_state {
 struct p2pkv_stream_state p2pkv_server_stream_state(struct p2pkv_server *server, uint64_t id);
 
 struct p2pkv_survey {
-    /* These count the busy connections, and those that have had a read answered here. */
+    /* These count the connections that are in the middle of a message, and those on which C has
+     * answered a read. */
     uint64_t busy, reading;
     uint64_t remote_client; /* Bytes last went to or from a client on another host at this time. */
 };
 
-/* Drops the connections that are stalled at `now`, and returns a survey. If `now` is 0, it drops
- * none. */
+/* Drops the connections that are stalled at `now`, and returns counts of the connections' activity.
+ * If `now` is 0, it drops none. */
 struct p2pkv_survey p2pkv_server_sweep(struct p2pkv_server *server, uint64_t now);
 
 /* Appends an array with the session of each connection that is in the middle of a message, and the
@@ -102,7 +108,7 @@ void p2pkv_server_held(struct p2pkv_server *server, struct p2pkv_packer *out);
  * and polling does not. */
 uint64_t p2pkv_server_busy_ns(const struct p2pkv_server *server);
 
-/* Appends an array of events.RequestCounters. */
+/* Appends the request counters of each thread, kind and transport, as events.RequestCounters. */
 void p2pkv_server_counters(const struct p2pkv_server *server, struct p2pkv_packer *out);
 
 #endif

@@ -59,7 +59,8 @@ void p2pkv_remember(struct p2pkv_session *session, uint64_t number,
     *(session->newest ? &session->newest->next : &session->oldest) = write;
     session->newest = write;
     ++*count_of(session, reply_state);
-    /* Cancelled writes have a limit of their own, so that they take no answer's place. */
+    /* The reply cache counts cancelled writes separately, so that they displace no remembered
+     * answer. */
     while (session->answers > session->answers_max || session->cancelled > P2PKV_CANCELS_MAX)
         forget(session, session->oldest->number);
 }

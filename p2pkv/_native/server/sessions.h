@@ -15,21 +15,23 @@
 #include "tenant.h"
 
 enum {
-    P2PKV_SESSION_ID = 16,   /* A session's id has this many bytes. */
-    P2PKV_SESSION_TOKEN = 16 /* The token that proves a session has this many bytes. */
+    P2PKV_SESSION_ID = 16, /* A client session's id has this many bytes. */
+    /* The token with which a connection proves that it belongs to a session has this many bytes. */
+    P2PKV_SESSION_TOKEN = 16
 };
 
-/* This is a write's state in the reply cache. The numbers are those of sessions.ReplyState. */
+/* A write has one of these states in the reply cache, which keeps a repeated request from running
+ * twice. The numbers are those of sessions.ReplyState. */
 enum p2pkv_reply_state {
-    /* The write has not run. */
+    /* The node has not run a write with this request number yet. */
     P2PKV_WRITE_NEW,
     /* The write has begun, and has no answer yet. */
     P2PKV_WRITE_UNDER_WAY,
-    /* The write is done, and its answer is remembered. */
+    /* The write is done, and its answer is remembered in case the client repeats it. */
     P2PKV_WRITE_ANSWERED,
     /* The client has cancelled the write, so it must not run. */
     P2PKV_WRITE_CANCELLED,
-    /* The write may or may not have run. */
+    /* The write is too old for the node to remember whether it has run. */
     P2PKV_WRITE_FORGOTTEN
 };
 
@@ -37,12 +39,13 @@ struct p2pkv_write {
     struct p2pkv_write *next;
     uint64_t number;
     enum p2pkv_reply_state reply_state;
-    uint8_t kind; /* This is the message kind of the answer. */
+    uint8_t kind; /* This is the message kind of the answer that is remembered for the write. */
     size_t length;
     uint8_t body[];
 };
 
-/* These are a session's permissions.Rights. If all is zero, it has the cluster's key. */
+/* These rights say what a session may do (permissions.Rights). They are all zero for a holder of
+ * the cluster's key. */
 struct p2pkv_rights {
     bool of_tenant, writes, shares_memory;
     uint8_t prefix[P2PKV_TENANT_PREFIX_BYTES];
@@ -50,19 +53,24 @@ struct p2pkv_rights {
 
 struct p2pkv_session {
     uint8_t id[P2PKV_SESSION_ID], token[P2PKV_SESSION_TOKEN];
-    /* `named` is false if the id has another length, so that no preface can name it. */
+    /* `named` is false if the session's id does not have the usual length, so that no data
+     * connection can join the session. */
     bool open, named;
-    bool suspended; /* The session's key was retired, so it is not found by its id. */
-    bool attached;  /* The client has sent ATTACH, so it reads located values by UCX. */
+    /* The secret key with which the session was opened has been retired, so lookups by id do not
+     * find the session. */
+    bool suspended;
+    /* The client has sent ATTACH, so it reads large values from the arena by UCX. */
+    bool attached;
     struct p2pkv_rights rights;
     uint64_t last_seen;
-    /* These are the highest numbers of a forgotten write, and of any write. */
+    /* These are the highest request numbers of a write that has left the reply cache, and of any
+     * write of the session. */
     uint64_t forgotten, highest;
     struct p2pkv_write *oldest, *newest;
     size_t answers, answers_max, cancelled;
 };
 
-/* A struct that is all zero has no sessions. */
+/* This table has a node's client sessions. It is empty if all its bytes are zero. */
 struct p2pkv_sessions {
     struct p2pkv_session *all;
     size_t count;
@@ -80,7 +88,8 @@ void p2pkv_sessions_clear(struct p2pkv_sessions *sessions);
 struct p2pkv_session *p2pkv_session_named(struct p2pkv_sessions *sessions, const uint8_t *id,
                                           size_t *index);
 
-/* Returns what is known of a write, and never NULL. Number 0 is always new. */
+/* Returns what the session's reply cache knows of a write, and never NULL. A write with the request
+ * number 0 always counts as new. */
 const struct p2pkv_write *p2pkv_recall(const struct p2pkv_session *session, uint64_t number);
 
 /* Sets a write's state in the reply cache, with its answer if it has one. NEW means that the write

@@ -10,15 +10,17 @@
 #include "private.h"
 
 enum {
-    /* One system call sends or receives at most this many pieces. */
+    /* One system call sends or receives at most this many buffers. */
     PIECES = 1024,
-    /* A connection's time slice ends after this many bytes, give or take a socket's buffer. */
+    /* A thread turns to its other connections after moving about this many bytes on one. */
     SLICE_BYTES = 1 << 20,
-    /* After this long without progress, the kernel is asked whether its send queue has moved. */
+    /* When a connection has made no progress for this long, the kernel is asked whether the send
+     * queue has moved. */
     LOOK_NS = 1000000000
 };
 
-/* A preface may take this long in all, however slowly its bytes come. */
+/* The preface, with which a new connection names its session, may take this long in all, however
+ * slowly its bytes come. */
 static const uint64_t ADMIT_NS = 5000000000;
 
 static enum ending ending_of(int error) {
@@ -67,7 +69,7 @@ static enum ending receive(struct peer *peer, size_t *bytes) {
     return GOES_ON;
 }
 
-/* Does all that can be done with what has been received. */
+/* Handles the requests that a connection has received, until it has to wait. */
 static enum ending work(struct peer *peer, struct poller *by, uint64_t now) {
     for (;;) {
         switch (p2pkv_step(&peer->connection, now)) {
@@ -121,7 +123,8 @@ enum ending peer_serve(struct peer *peer, struct poller *by, bool readable) {
     bool held_back = !p2pkv_wants_input(c);
     if (!ending)
         ending = peer_send(peer);
-    /* No event reports the bytes that are already in the buffer. */
+    /* Requests that waited in the input buffer are handled now, since epoll does not report
+     * them. */
     if (!ending && held_back)
         ending = work(peer, by, p2pkv_now_ns());
     by->needs_flush |= c->needs_flush, c->needs_flush = false;

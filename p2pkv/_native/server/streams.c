@@ -3,7 +3,7 @@
 
 #include "private.h"
 
-/* At most this many streams get their batches in one flush. Their answers cause the next flush. */
+/* One call sends log entries to at most this many backups. Their answers cause the next call. */
 enum { DUE_MAX = 1024 };
 
 /* -- the list of replication streams, which the store's lock covers */
@@ -64,7 +64,8 @@ static void send_batches(Server *server, uint64_t id) {
     peer_leave(server, peer, queued ? peer_send(peer) : DROPPED);
 }
 
-/* Sends the batches that are due. Returns true if every member that is due has a stream. */
+/* Sends pending log entries to the backups. Returns false if some backup with such entries has no
+ * replication stream. */
 static bool send_due(Server *server) {
     uint64_t due[DUE_MAX], count = 0;
     bool all = true;

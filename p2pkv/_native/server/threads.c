@@ -1,4 +1,5 @@
-/* Who drives which connection when, and how the event loop hears of it. See server.h. */
+/* Decides which thread serves which data connection, and passes the connections' events to Python's
+ * event loop. server.h gives the rules. */
 
 #include <errno.h>
 #include <sched.h>
@@ -11,13 +12,22 @@
 
 enum {
     READY_MAX = 64,
-    PASSED_MAX = 4, /* after so many requests in a row for Python, the event loop takes over */
-    IDLE_NS = 1000000000, /* a connection that is idle for so long keeps no buffers */
-    SPIN_NS = 50000,      /* so long a thread polls before it sleeps: an idle core wakes slowly */
-    SPIN_MAX_NS = 500000, /* longer while a client fills its reservation, */
-    FILLED_PER_NS = 3,    /* at no fewer bytes than this */
-    SPIN_HOPE = 4,        /* so often in a row that may be in vain, */
-    SPIN_RETRY = 64       /* and then it is tried once in so many waits */
+    /* The event loop takes a connection over from its thread once this many requests in a row have
+     * gone to Python. */
+    PASSED_MAX = 4,
+    IDLE_NS = 1000000000, /* A connection that has been idle for this long frees its buffers. */
+    /* A thread polls for the next request this long before it sleeps, since an idle core wakes
+     * slowly. */
+    SPIN_NS = 50000,
+    /* A thread does not poll for a client's next request if it expects to wait longer than this. */
+    SPIN_MAX_NS = 500000,
+    /* A client is assumed to copy this many bytes a nanosecond into its reservation. A thread
+     * extends its polling for the next put by the time that the copy takes. */
+    FILLED_PER_NS = 3,
+    /* A thread stops polling for requests once that has been in vain this many times in a row. */
+    SPIN_HOPE = 4,
+    /* A thread that has stopped polling for requests tries it again once in this many waits. */
+    SPIN_RETRY = 64
 };
 
 /* -- events */
@@ -43,7 +53,7 @@ void p2pkv_server_events(Server *server, bool last, struct p2pkv_packer *out) {
     pthread_mutex_unlock(&server->events_lock);
 }
 
-/* -- having a connection */
+/* -- locking and unlocking a connection */
 
 static struct slot *slot_of(Server *server, uint64_t id) {
     return &server->slots[(uint32_t)id];
@@ -68,7 +78,9 @@ static void unwatch(struct peer *peer) {
     peer->watched = 0;
 }
 
-/* A paused connection is left as it is: as a rule nothing comes before it is resumed. */
+/* Registers the connection's socket with the epoll set of the thread that is to serve it, and
+ * returns false if that fails. A paused connection is left as it is, since input rarely comes
+ * before it is resumed. */
 static bool watch(Server *server, struct peer *peer) {
     const struct p2pkv_connection *c = &peer->connection;
     if (c->paused)
@@ -114,7 +126,8 @@ void peer_leave(Server *server, struct peer *peer, enum ending ending) {
 
 /* -- polling */
 
-/* After a round, so that the writes of all its connections leave together. */
+/* A thread sends the replication logs' output only after it has served all its ready connections,
+ * so that their writes go to the backups together. */
 void poller_flush(struct poller *by) {
     if (by->needs_flush && !streams_flush(by)) {
         struct p2pkv_items events = {.count = 1};
@@ -124,19 +137,22 @@ void poller_flush(struct poller *by) {
     by->needs_flush = false;
 }
 
-/* Within how long its next request may be hoped for. */
+/* Returns the time within which the connection's next request may be expected, or 0 if it is not
+ * worth polling for. */
 static int64_t soon_ns(const struct p2pkv_connection *c) {
     uint64_t ns = SPIN_NS + c->request.wants / FILLED_PER_NS;
     return c->paused || ns > SPIN_MAX_NS ? 0 : (int64_t)ns;
 }
 
-/* How long polling for more may pay. */
+/* Serves the connection that epoll has reported. Returns how many nanoseconds the thread should
+ * poll for more input before it sleeps. */
 static int64_t serve(struct poller *by, struct epoll_event event) {
     if (event.data.u64 == 0) {
         eventfd_read(by->wake, &(eventfd_t){0});
         return 0;
     }
-    if (slot_of(by->server, event.data.u64)->waiting) { /* a mutex is not fair by itself */
+    /* A mutex is not fair, so a thread that waits for the connection's lock is let in first. */
+    if (slot_of(by->server, event.data.u64)->waiting) {
         sched_yield();
         return SPIN_NS;
     }
@@ -168,7 +184,8 @@ uint64_t p2pkv_server_poll(Server *server) {
     return served;
 }
 
-/* It leaves the core to who wants it: often the very process whose message is waited for. */
+/* Polls until a socket is ready or the time `until` has come. Between polls it yields the core,
+ * which is often wanted by the very process whose message is awaited. */
 static int spin(struct poller *poller, struct epoll_event *ready, int64_t until) {
     int count;
     while ((count = epoll_wait(poller->epoll, ready, READY_MAX, 0)) <= 0 && p2pkv_now_ns() < until)
@@ -317,7 +334,7 @@ void p2pkv_server_held(Server *server, struct p2pkv_packer *out) {
     p2pkv_add_items(out, &all);
 }
 
-/* -- life */
+/* -- starting and stopping the server */
 
 static int open_poller(Server *server, struct poller *poller) {
     struct epoll_event woken = {.events = EPOLLIN};

@@ -5,8 +5,10 @@
 #include "request.h"
 
 enum {
-    RESERVED_PUTS = 16,      /* A reservation is sized for this many puts like the last. */
-    RESERVED_BYTES = 1 << 20 /* It has at most this many bytes, unless one put needs more. */
+    /* A client's reservation is sized for this many puts as large as its next one. */
+    RESERVED_PUTS = 16,
+    /* A reservation has at most this many bytes, unless one put needs more. */
+    RESERVED_BYTES = 1 << 20
 };
 
 bool p2pkv_allocate_values(struct p2pkv_store *store, struct p2pkv_request *put,
@@ -22,12 +24,13 @@ bool p2pkv_allocate_values(struct p2pkv_store *store, struct p2pkv_request *put,
             p2pkv_abort_values(store, put);
             return false;
         }
-        /* A reservation is also cut after the serving deadline, when the value that stays may be
-         * stale. */
+        /* A put from a reservation gets here even after the serving deadline. An old value that
+         * refused it may then be stale, so the client has to try again. */
         if (from && !made.ref && !p2pkv_may_serve(store, item->key.bucket, now))
             made.status = P2PKV_STALLED;
         item->ref = made.ref, item->offset = made.offset, item->status = made.status;
-        /* The reference keeps the memory if the bucket leaves while the bytes arrive. */
+        /* The reference keeps the value's memory allocated if its bucket is dropped while the bytes
+         * arrive. */
         p2pkv_acquire(store, item->ref);
     }
     return true;

@@ -7,7 +7,8 @@
     if (!(claim))    \
     return #claim
 
-/* These sums are recomputed from the extents themselves. */
+/* The audit recomputes these sums from the arena's extents, to compare them with the store's
+ * own. */
 struct sums {
     struct metrics metrics;
     uint64_t digest, ringed, cells, hot_bytes, hot_count;

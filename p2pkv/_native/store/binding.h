@@ -76,10 +76,11 @@ static inline size_t begin_rows(struct call *c) {
     return rows;
 }
 
-/* Loops over the rows of the next argument. The body adds one result for each row. */
+/* Loops over a list that Python has passed as the next argument. The loop's body adds one result
+ * for each row. */
 #define EACH for (size_t rows = begin_rows(c); rows > 0 && !c->in.failed; rows--)
 
-/* Reads the bucket and the key with which a row begins. */
+/* Reads the bucket and the key with which a row of Python's arguments begins. */
 static inline struct p2pkv_key row_key(struct call *c) {
     size_t length;
     p2pkv_unpack_array(&c->in);
@@ -88,7 +89,7 @@ static inline struct p2pkv_key row_key(struct call *c) {
     return p2pkv_key_in(bucket < UINT32_MAX ? (uint32_t)bucket : UINT32_MAX, bytes, length);
 }
 
-/* Reads an array into a struct that consists of 64-bit numbers. */
+/* Reads an array from Python's arguments into a struct that consists of 64-bit numbers. */
 static inline void take_struct(struct call *c, void *to, size_t bytes) {
     c->in.failed |= p2pkv_unpack_array(&c->in) != bytes / sizeof(uint64_t);
     for (size_t i = 0; i < bytes / sizeof(uint64_t); i++)

@@ -6,7 +6,9 @@
 
 #include "private.h"
 
-enum { LOOKS = 256 }; /* After looking at this many extents, the search tries no further place. */
+/* Compaction's search for free extents to join tries no further place after looking at this many
+ * extents. */
+enum { LOOKS = 256 };
 
 static enum obstacle obstacle_of(const Store *store, uint32_t id) {
     const struct record *record = &store->records[id];
@@ -26,7 +28,7 @@ static enum obstacle obstacle_of(const Store *store, uint32_t id) {
 }
 
 /* Returns the extent's length if its bytes never come free, because it is a hard pin or a value of
- * a spared account. Returns 0 otherwise. */
+ * a tenant that must lose nothing. Returns 0 otherwise. */
 static uint64_t pinned_length(const Store *store, uint32_t id, Slots spared) {
     const struct record *record = &store->records[id];
     bool is_value = record->state >= ALLOCATED && record->state <= COMMITTED;
@@ -63,7 +65,7 @@ static void put_before(Store *store, uint32_t id, uint32_t next) {
     list_insert(store, &store->places, PLACE, id, next);
 }
 
-/* Moves the value to the start of the hole just before it. */
+/* Moves the value to the start of the free extent just before it in the arena. */
 static uint32_t slide(Store *store, uint32_t id, uint32_t hole) {
     extent_cut(store, hole, length_of(store, hole), RESERVED);
     move_bytes(store, id, store->entries[hole].offset);
@@ -72,7 +74,7 @@ static uint32_t slide(Store *store, uint32_t id, uint32_t hole) {
     return extent_free(store, hole);
 }
 
-/* Moves the value into any hole but `except`. Returns 0 if no hole fits. */
+/* Moves the value into any free extent but `except`. Returns 0 if it fits into none. */
 static uint32_t evacuate(Store *store, uint32_t id, uint32_t except) {
     uint64_t length = length_of(store, id), offset = store->entries[id].offset;
     uint32_t hole = hole_for(store, length, except);
@@ -93,8 +95,8 @@ static bool may_move(const Store *store, uint32_t id) {
     return store->records[id].state == COMMITTED && !store->records[id].refcount;
 }
 
-/* Looks for holes around `middle` that have `length` bytes together, with at most `budget` bytes
- * between them, all of which may move. Returns the first of those holes, or 0. */
+/* Looks for free extents, or holes, around `middle` that have `length` bytes together, with at most
+ * `budget` bytes between them, all of which may move. Returns the first of those holes, or 0. */
 static uint32_t holes_around(const Store *store, uint32_t middle, uint64_t length, uint64_t budget,
                              int *looks) {
     uint32_t first = middle;
@@ -116,8 +118,8 @@ static uint32_t holes_around(const Store *store, uint32_t middle, uint64_t lengt
     return found >= length ? first : 0;
 }
 
-/* Tries `holes_around` on large holes first, and among those on the old ones, because new holes lie
- * among a batch's allocations. */
+/* Looks for free extents that compaction can join. It begins at large ones, and among those at old
+ * ones, because new ones lie among a batch's unfinished values. */
 static uint32_t holes_near(const Store *store, uint64_t length, uint64_t budget) {
     uint32_t first = 0;
     for (int bin = BINS - 1, looks = LOOKS; bin > 0 && !first && looks > 0; bin--)
@@ -150,7 +152,8 @@ static uint32_t window_from(const Store *store, uint32_t id, uint64_t length, en
         }
         pinned += pinned_length(store, id, spared);
         found += unpinned_length(store, id, spared);
-        /* The window's start follows until it has few enough pins, and does not begin with one. */
+        /* The stretch of the arena that is to be cleared shrinks from its start until it has few
+         * enough pins, and does not begin with one. */
         while (pinned > pinned_max || (pinned && pinned_length(store, first, spared))) {
             pinned -= pinned_length(store, first, spared);
             found -= unpinned_length(store, first, spared);
@@ -177,7 +180,8 @@ uint32_t window_obstacles(const Store *store, uint32_t first, uint64_t length, S
     uint32_t last = first, bits = 0;
     for (uint64_t found = 0; (found += unpinned_length(store, last, spared)) < length;)
         last = beside(store, last, AFTER);
-    /* The window may begin with extents that it does not need, so it is read from its end. */
+    /* The stretch of the arena that was found may begin with extents that it does not need, so it
+     * is read from its end. */
     for (uint64_t found = 0; found < length; last = beside(store, last, BEFORE)) {
         bits |= BITS[obstacle_of(store, last)];
         found += unpinned_length(store, last, spared);

@@ -10,7 +10,8 @@
 #include "private.h"
 #include "tenant.h"
 
-static const uint32_t HIDDEN = 1u << 31; /* This bit of an entry's hash is flipped. */
+/* This bit of a dormant value's hash is flipped in the index, so that no lookup finds it. */
+static const uint32_t HIDDEN = 1u << 31;
 
 static struct p2pkv_key hidden(struct p2pkv_key key) {
     key.hash ^= (uint64_t)HIDDEN << 32;
@@ -85,7 +86,8 @@ static bool wake(Store *store, uint32_t id, const struct p2pkv_key *key) {
     return true;
 }
 
-/* Sets the flags of pins and of the batch pool. The value keeps its place if they stay. */
+/* Sets a dormant value's pins, and its mark as a batch job's. It keeps its place in the eviction
+ * order if they are unchanged. */
 static void set_pins(Store *store, uint32_t id, uint32_t flags) {
     const uint32_t pins = P2PKV_HARD_PIN | P2PKV_SOFT_PIN | P2PKV_BATCH;
     if ((store->records[id].flags ^ flags) & pins)
@@ -108,7 +110,8 @@ static bool is_chosen(Store *store, uint32_t id, const struct p2pkv_key *key,
         return true;
     if (!is_on_disk_too(store, id, key))
         return false;
-    /* The primary has this value only on disk, so it has no pin there. */
+    /* The primary has this value only on disk, where nothing is pinned, so this node's copy loses
+     * its pins too. */
     set_pins(store, id, store->records[id].flags & P2PKV_BATCH);
     return true;
 }
@@ -118,7 +121,8 @@ uint64_t p2pkv_wake(Store *store, uint32_t number, enum p2pkv_waking which) {
         return 0;
     struct list *dormant = &store->buckets[number].dormant;
     uint64_t woken = 0;
-    /* Values that stay dormant go to the end of the list, since any may be evicted in a yield. */
+    /* Values that stay dormant go to the end of the list, since any may be evicted while other
+     * threads have the lock. */
     for (uint32_t left = dormant->count; left > 0 && dormant->first; left--) {
         uint32_t id = dormant->first;
         uint8_t bytes[P2PKV_KEY_MAX];

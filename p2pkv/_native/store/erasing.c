@@ -10,11 +10,16 @@
 
 enum {
     PREFIX = P2PKV_TENANT_PREFIX_BYTES,
-    /* The work of a pass is counted in the time that it takes to zero one byte. */
-    LOOK_WORK = 64,       /* This is the work of looking at one number. */
-    REMOVAL_WORK = 4096,  /* This is the work of removing one object. */
-    YIELD_WORK = 1 << 18, /* The lock is yielded after this much work. */
-    CALL_WORK = 32 << 20  /* One call ends after this much work. */
+    /* The work of erasing a removed tenant is counted in units of the time that zeroing one byte
+     * takes. */
+    /* Looking at one entry of the index takes as long as zeroing this many bytes. */
+    LOOK_WORK = 64,
+    REMOVAL_WORK = 4096, /* Removing one object takes as long as zeroing this many bytes. */
+    /* Erasing lets other threads have the store's lock after the work of zeroing this many
+     * bytes. */
+    YIELD_WORK = 1 << 18,
+    /* One call of `p2pkv_erase` ends after the work of zeroing this many bytes. */
+    CALL_WORK = 32 << 20
 };
 
 static int compare(const void *one, const void *other) {

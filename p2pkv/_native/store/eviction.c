@@ -1,6 +1,6 @@
 /*
  * When memory is full, objects are evicted in this order: those that have expired, then what hot
- * copies and batch jobs have beyond their shares, then the oldest that were not read. Soft pins go
+ * copies and batch jobs have beyond their limits, then the oldest that were not read. Soft pins go
  * last, and hard pins never.
  *
  * The order is one ring across all buckets (CLOCK: F. Corbato, "A paging experiment with the
@@ -17,25 +17,33 @@ enum {
     /* A read within this many seconds of the write is a decode worker's and predicts no further
      * use, so eviction ignores it. */
     EARLY_S = 5,
-    /* An early read does count while the value is younger than this many seconds, because the ring
-     * then cycles so fast that there are hardly any other reads. */
+    /* Eviction does count a read right after the write while the value is younger than this many
+     * seconds, because the ring then cycles so fast that there are hardly any other reads. */
     YOUNG_S = 30,
-    /* Once 1/SLACK of the memory lies in holes, values are moved instead of evicted. */
+    /* Once 1/SLACK of the memory is free but fragmented, values are moved instead of evicted. */
     SLACK = 32,
-    /* At most this many times a value's length is evicted in ring order to make a hole for it. */
+    /* At most this many times a value's length is evicted in the usual order to make contiguous
+     * space for it. */
     ROUNDS = 16
 };
 
 enum {
-    BATCH_SHARE = 10, /* Batch jobs keep 1/BATCH_SHARE of their account's memory. */
-    COSTLY = 2,       /* A value is costly if its bytes cost more than this many times the usual. */
-    COSTS = 1024      /* The usual cost of a byte is averaged over about this many values. */
+    /* Values of batch jobs are evicted first while they take at least 1/BATCH_SHARE of their
+     * tenant's memory. */
+    BATCH_SHARE = 10,
+    /* Eviction spares a value once if computing it took more than this many times the usual time
+     * for each byte. */
+    COSTLY = 2,
+    /* The usual time to compute a byte is averaged over about this many values. */
+    COSTS = 1024
 };
 
 enum {
-    /* A value is young until this many quarters of the memory have been put. */
+    /* Eviction counts a value as young until this many quarters of the memory have been put after
+     * it. */
     YOUNG_QUARTERS = 2,
-    /* One commit passes at most this many old values to find the first young one. */
+    /* A value that arrives with its bucket passes at most this many old values on the way to its
+     * place in the eviction order. */
     OLD_STEPS = 1024
 };
 
@@ -54,7 +62,8 @@ void ring_remove(Store *store, enum ring ring, uint32_t id) {
     list_remove(store, &account->rings[ring], QUEUE, id);
 }
 
-/* Clears the object's reference bit. Returns true if it showed a read that earns another round. */
+/* Clears the object's reference bit. Returns true if it showed a read that saves the object from
+ * eviction this time. */
 static bool take_reference_bit(Store *store, uint32_t id, uint64_t now) {
     _Atomic uint16_t *mark = &p2pkv_reference_bits(store->index)[id];
     uint16_t read = atomic_load_explicit(mark, memory_order_relaxed);
@@ -70,7 +79,8 @@ static bool take_reference_bit(Store *store, uint32_t id, uint64_t now) {
 
 static bool goes_round(Store *store, uint32_t id, uint64_t now) {
     if (ring_of(store, id) != HOT_RING && take_reference_bit(store, id, now)) {
-        /* It starts its next round like a new value. */
+        /* A value that was read starts its next round of the eviction ring as young as a new
+         * one. */
         store->records[id].quarter = account_of(store, id)->quarter % 32;
         return true;
     }
@@ -79,15 +89,15 @@ static bool goes_round(Store *store, uint32_t id, uint64_t now) {
     return costly;
 }
 
-/* Advances a ring to its first object that is neither read nor referenced, and returns that.
- * Returns 0 if it finds none within `steps`. */
+/* Advances an eviction ring to its first object that is neither read nor referenced, and returns
+ * that. Returns 0 if it finds none within `steps`. */
 static uint32_t walk(Store *store, struct account *account, enum ring which, uint64_t steps,
                      uint64_t now) {
     struct list *ring = &account->rings[which];
     for (uint64_t step = 0; step < min(steps, 2ull * ring->count); step++) {
         uint32_t id = ring->first;
-        /* Reference bits count for one round only, since readers can set them as fast as this loop
-         * clears them. */
+        /* Reference bits count for one round of the eviction ring only, since readers can set them
+         * as fast as this loop clears them. */
         if (!store->records[id].refcount && (step >= ring->count || !goes_round(store, id, now)))
             return id;
         ring_remove(store, which, id);
@@ -102,7 +112,7 @@ static bool has_its_share(const Store *store, const struct account *account, enu
     return ring != BATCH_RING || account->batch_bytes >= memory_in(account) / BATCH_SHARE;
 }
 
-/* Returns the account's ring in which the next victim is looked for. */
+/* Returns the tenant's eviction ring from which the next value is to be evicted. */
 static enum ring victim_ring(const Store *store, const struct account *account) {
     for (enum ring ring = 0; ring < SOFT_RING; ring++)
         if (account->rings[ring].count && has_its_share(store, account, ring))
@@ -117,8 +127,8 @@ static uint32_t victim_in(Store *store, struct account *account, bool soft, uint
     return id;
 }
 
-/* Returns the next victim for the claim, or 0. A soft pin ranks only among its own tenant's values,
- * so no other account gives in its place. */
+/* Returns the next value to evict for a put, or 0. A soft pin ranks only among its own tenant's
+ * values, so no other tenant loses a value in its place. */
 static uint32_t next_victim(Store *store, const struct claim *claim, enum resource resource,
                             bool soft, uint64_t now) {
     Slots passed = 0;
@@ -131,7 +141,7 @@ static uint32_t next_victim(Store *store, const struct claim *claim, enum resour
     return 0;
 }
 
-/* Returns how much of a resource the account's evictable objects have, but at most `enough`. */
+/* Returns how much memory or metadata a tenant's evictable objects have, but at most `enough`. */
 static uint64_t evictable_in(const Store *store, const struct account *account,
                              enum resource resource, uint64_t enough) {
     uint64_t found = 0;
@@ -149,13 +159,14 @@ static bool expire_one(Store *store, uint64_t now) {
     return id;
 }
 
-/* Returns true if the account uses more than so many eighths of either of these limits. */
+/* Returns true if a tenant uses more than so many eighths of the given limit for memory, or of that
+ * for metadata. */
 static bool uses_over(const struct account *account, const uint64_t limits[RESOURCES], int eighths) {
     return account->used[MEMORY] * 8 > limits[MEMORY] * eighths ||
            account->used[METADATA] * 8 > limits[METADATA] * eighths;
 }
 
-/* Evicts up to `steps` values that lie beyond the account's greatest share, which was lowered. */
+/* Evicts up to `steps` values that lie beyond a tenant's greatest share, which was lowered. */
 static void trim(Store *store, struct account *account, uint64_t steps, uint64_t now) {
     for (uint32_t id; steps > 0 && uses_over(account, account->most, 8) &&
                       (id = victim_in(store, account, true, now));) {
@@ -182,7 +193,8 @@ uint64_t p2pkv_tidy(Store *store, uint64_t steps, uint64_t expired, uint64_t now
             trim(store, account, steps, now);
         }
         enum ring ring = victim_ring(store, account);
-        /* A short ring is no long walk for a put, so it is not walked ahead. */
+        /* A short eviction ring is not advanced ahead of need, since a put gets through it
+         * quickly. */
         if ((full || (slot && uses_over(account, account->most, 7))) &&
             account->rings[ring].count > steps)
             walk(store, account, ring, steps, now);
@@ -206,7 +218,7 @@ static uint32_t hole_without_eviction(Store *store, uint64_t length, uint64_t no
 }
 
 /* Returns true if the value was put while the current or the previous quarter of the memory was
- * filled. A batch job beyond its share has only such values, so they do not count as young. */
+ * filled. A batch job beyond its allowance has only such values, so they do not count as young. */
 static bool is_young(const Store *store, uint32_t id) {
     const struct account *account = &store->accounts[slot_of(store, id)];
     if (ring_of(store, id) < MAIN_RING && has_its_share(store, account, ring_of(store, id)))
@@ -221,7 +233,8 @@ bool p2pkv_is_warm(const Store *store, p2pkv_ref ref) {
             is_young(store, id));
 }
 
-/* Moves a value of the main ring behind its old ones, and so before all that are young. */
+/* Moves a value of the main eviction ring behind the old ones, so that it is evicted before all
+ * that are young. */
 static void place_as_old(Store *store, uint32_t id) {
     struct account *account = account_of(store, id);
     struct list *ring = &account->rings[MAIN_RING];
@@ -249,8 +262,8 @@ enum p2pkv_status p2pkv_commit_copy(Store *store, p2pkv_ref ref, uint64_t stamp,
     return status;
 }
 
-/* Evicts in ring order until there is a hole for the claim, or until more eviction would only make
- * more small holes. Returns the hole, or 0. */
+/* Evicts in the usual order until the arena has a hole for a put, or until more eviction would only
+ * make more small holes. Returns the hole, or 0. */
 static uint32_t evict_in_order(Store *store, const struct claim *claim, bool only_old,
                                uint64_t now) {
     const uint64_t *free_bytes = &store->metrics.free_bytes;
@@ -280,7 +293,7 @@ static bool is_too_long(const Store *store, const struct claim *claim) {
            (store->too_long && length >= store->too_long);
 }
 
-/* Returns the first object of the ring in which the account's next victim is looked for, or 0. */
+/* Returns the tenant's value that eviction will look at next, or 0. */
 static uint32_t oldest_in(const Store *store, const struct account *account) {
     return account->rings[victim_ring(store, account)].first;
 }
@@ -295,11 +308,14 @@ static bool eviction_helps(Store *store, const struct claim *claim) {
     if (window_for(store, length, SOFT, shares_spared(store, claim)))
         return true;
     if (!window_for(store, length, BUSY, 0))
-        store->too_long = length; /* This spares the next put the walk through all extents. */
+        /* The length that cannot be freed is remembered, so that the next put need not search the
+         * whole arena. */
+        store->too_long = length;
     return false;
 }
 
-/* Returns a window for the claim, without soft pins if the donor has other values, or 0. */
+/* Returns the start of a stretch of the arena that can be cleared for a put, or 0. It avoids soft
+ * pins if the tenant that is to lose values has others. */
 static uint32_t window_among(const Store *store, const struct claim *claim,
                              const struct account *donor, Slots spared) {
     uint64_t length = claim->bytes[MEMORY];
@@ -307,8 +323,9 @@ static uint32_t window_among(const Store *store, const struct claim *claim,
     return first ? first : window_for(store, length, SOFT, spared);
 }
 
-/* Evicts neighbouring values regardless of their order, and returns their hole, or 0. The claim's
- * own account is spared if another is to give first. Each further round spares one more account. */
+/* Evicts neighbouring values regardless of their order, and returns the extent that this frees, or
+ * 0. The put's own tenant is spared if another is to lose values first. Each further round spares
+ * one more tenant. */
 static uint32_t evict_window(Store *store, const struct claim *claim) {
     for (;;) {
         const struct account *donor = share_donor(store, claim, MEMORY, 0);
@@ -342,7 +359,8 @@ uint32_t make_hole_ahead(Store *store, const struct claim *claim, uint64_t now) 
 }
 
 bool has_space_soon(const Store *store, const struct claim *claim) {
-    /* With less memory than clients were told of, their own reservations may be in the way. */
+    /* If the node has less memory than clients were told of, their own reservations may be in a
+     * put's way. */
     bool lacks_memory = store->usable < store->options.arena_bytes;
     enum obstacle passing = lacks_memory || store->tier.refcount ? BUSY : UNDER_WAY;
     return store->growing ||
@@ -352,7 +370,7 @@ bool has_space_soon(const Store *store, const struct claim *claim) {
 
 /* -- freeing capacity in the index */
 
-/* Returns true if the objects that the claim may evict have at least `bytes` of metadata. */
+/* Returns true if the objects that a put may evict have at least `bytes` of metadata. */
 static bool metadata_may_go(const Store *store, const struct claim *claim, uint64_t bytes) {
     for (uint32_t slot = 0; slot < store->slots && bytes; slot++) {
         const struct account *account = &store->accounts[slot];
@@ -362,7 +380,7 @@ static bool metadata_may_go(const Store *store, const struct claim *claim, uint6
     return !bytes;
 }
 
-/* Returns how many bytes of metadata must be freed before the claim's key fits. */
+/* Returns how many bytes of metadata must be freed before a put's key fits into the index. */
 static uint64_t metadata_lacking(Store *store, const struct claim *claim) {
     uint64_t most = store->options.metadata_bytes - claim->bytes[METADATA];
     uint64_t used = store->metrics.metadata_bytes;
@@ -388,14 +406,14 @@ bool evict_for_key(Store *store, const struct claim *claim, uint64_t now) {
 
 /* -- keeping a tenant within its greatest share */
 
-/* Returns how much the account may use before the claim is added. One that is already beyond its
- * share gives only as much as it takes, so that no single put has to evict all the rest. */
+/* Returns how much a tenant may use before its put is added. One that is already beyond its share
+ * gives only as much as it takes, so that no single put has to evict all the rest. */
 static uint64_t usage_allowed(const struct claim *claim, enum resource resource) {
     uint64_t used = claim->account->used[resource], most = claim->account->most[resource];
     return (used > most ? used : most) - claim->bytes[resource];
 }
 
-/* Returns true if the claim fits into its account's greatest share, or eviction can make it fit. */
+/* Returns true if a put fits into its tenant's greatest share, or eviction can make it fit. */
 static bool share_may_fit(const Store *store, const struct claim *claim) {
     const struct account *account = claim->account;
     if (account->shares.most_ppm >= MILLION)

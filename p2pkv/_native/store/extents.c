@@ -10,8 +10,11 @@
 #include "private.h"
 
 enum {
-    FINE_BITS = 4, /* Each power of two is divided into 2^FINE_BITS bins. */
-    LOOKS = 16     /* A search looks at this many holes of a bin, since they may be too small. */
+    /* Free extents are sorted into 2^FINE_BITS size classes for each power of two. */
+    FINE_BITS = 4,
+    /* An allocation looks at up to this many free extents of a size class, since some may be too
+     * small. */
+    LOOKS = 16
 };
 
 static unsigned bin_of(uint64_t length) {
@@ -37,7 +40,7 @@ static void bin_remove(Store *store, uint32_t id) {
     store->metrics.free_extents--;
 }
 
-/* Returns the first bin from `bin` on that is not empty, or BINS if there is none. */
+/* Returns the first size class from `bin` on that has a free extent, or BINS if there is none. */
 static unsigned bin_from(const Store *store, unsigned bin) {
     for (; bin < BINS; bin = (bin | 63) + 1) {
         uint64_t rest = store->bitmap[bin / 64] >> bin % 64;

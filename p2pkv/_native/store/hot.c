@@ -12,7 +12,8 @@
 enum {
     /* Hot copies take at most 1/HOT_MOST of the memory. */
     HOT_MOST = 4,
-    /* On a node that has no free memory and evicts anyway, they keep 1/HOT_SHARE of the memory. */
+    /* On a node that has no free memory and evicts anyway, hot copies keep 1/HOT_SHARE of the
+     * memory. */
     HOT_SHARE = 64
 };
 

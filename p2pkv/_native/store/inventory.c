@@ -8,16 +8,20 @@
 #include "private.h"
 
 enum {
-    /* These flags are listed. The pins of clients end with the node's process. */
+    /* These flags of a value are kept across a restart. The pins of clients end with the node's
+     * process. */
     LISTED = P2PKV_WRITE_ONCE | P2PKV_SOFT_PIN | P2PKV_HARD_PIN | P2PKV_BATCH | P2PKV_COSTLY,
-    /* The ring of each account is listed in this many parts. */
+    /* Each tenant's values are listed for the next process in this many parts, which alternate with
+     * those of other tenants. */
     PARTS = 256
 };
 
-/* A row has the key and then these numbers. */
+/* The list for the node's next process has a row for each value, with its key and then these
+ * numbers. */
 struct facts {
     uint64_t bucket, offset, size, version, stamp, ttl_ns, flags;
-    uint64_t quarters, written, read; /* These three say how old the value is, for eviction. */
+    /* These three numbers say how old the value is, for eviction. */
+    uint64_t quarters, written, read;
 };
 enum { FACTS = sizeof(struct facts) / sizeof(uint64_t) };
 
@@ -40,7 +44,8 @@ void p2pkv_freeze(Store *store, struct p2pkv_packer *out) {
     p2pkv_add_items(out, &lent);
 }
 
-/* Appends the row of a committed value. Returns false, and appends nothing, if it is of no use. */
+/* Lists a committed value for the node's next process. Returns false, and lists nothing, if it has
+ * expired or been replaced. */
 static bool list_value(const Store *store, uint32_t id, uint64_t now, struct p2pkv_items *rows) {
     const struct p2pkv_entry *entry = &store->entries[id];
     const struct record *record = &store->records[id];
@@ -68,15 +73,16 @@ static bool list_value(const Store *store, uint32_t id, uint64_t now, struct p2p
     return true;
 }
 
-/* A reader may still hold the place of a value that is not listed. So its header is cleared, as
- * always before memory is reused. */
+/* A reader may still hold the place of a value that is not kept across the restart. So its header
+ * is cleared, as always before memory is reused. */
 static void clear(struct p2pkv_value_header *header) {
     *header = (struct p2pkv_value_header){0};
     atomic_thread_fence(memory_order_release);
 }
 
-/* Lists this ring of all accounts, a part of each in turn. A store with less memory that knows no
- * shares gives up the first rows, and so the same fraction of each tenant's values. */
+/* Lists this eviction ring of all tenants for the node's next process, a part of each in turn. A
+ * store with less memory that knows no shares gives up the first rows, and so the same fraction of
+ * each tenant's values. */
 static void list_rings(Store *store, enum ring ring, uint64_t now, struct p2pkv_items *rows) {
     uint32_t next[P2PKV_TENANT_SLOTS];
     for (uint32_t slot = 0; slot < store->slots; slot++)
@@ -113,13 +119,16 @@ uint64_t p2pkv_add_inventory(Store *store, uint64_t now, struct p2pkv_packer *ou
 struct row {
     struct p2pkv_key key;
     struct facts facts;
-    struct p2pkv_value_header *header; /* This is NULL if the value is not adopted. */
+    /* This is the value's header in the previous process's memory, or NULL once that place is given
+     * up. */
+    struct p2pkv_value_header *header;
     uint32_t id;
-    struct row *next; /* The same account gives up this row next. */
+    /* If memory is short after a restart, the same tenant loses this value next. */
+    struct row *next;
 };
 
-/* Makes an extent at a given place, and returns it, or 0 if that place is not free. The search
- * begins at `*from`, and moves it on, so places must come in ascending order. */
+/* Makes an extent at a given place of the arena, and returns it, or 0 if that place is not free.
+ * The search begins at `*from`, and moves it on, so places must come in ascending order. */
 static uint32_t cut_at(Store *store, uint32_t *from, uint64_t start, uint64_t length) {
     while (*from && start_of(store, *from) + length_of(store, *from) <= start)
         *from = beside(store, *from, AFTER);
@@ -171,8 +180,9 @@ static struct row take_row(struct p2pkv_unpacker *in, const struct p2pkv_earlier
     row.key = p2pkv_key_in((uint32_t)facts->bucket, bytes, length);
     struct p2pkv_value_header *header = (void *)(uintptr_t)(earlier->arena + facts->offset);
     header--;
-    /* The first access is a write that changes nothing. For a read, Linux would map the pages
-     * around the header too, which takes three times as long with values of 64 KiB. */
+    /* The first access to a kept value's header is a write that changes nothing. For a read, Linux
+     * would map the pages around the header too, which takes three times as long with values of 64
+     * KiB. */
     __atomic_fetch_or((volatile uint64_t *)&header->reserved, 0, __ATOMIC_RELAXED);
     if (p2pkv_header_is_of(header, facts->version, facts->size) && header->key_hash == row.key.hash)
         row.header = header;
@@ -195,7 +205,8 @@ static bool is_allowed(const Store *store, const struct row *row) {
            row->facts.size <= store->options.value_bytes_max;
 }
 
-/* Charges a row to its account and to `total` if `sign` is 1, and undoes that if it is -1. */
+/* Charges a value of the previous process to its tenant and to `total` if `sign` is 1, and undoes
+ * that if it is -1. */
 static void charge_row(Store *store, const struct row *row, uint64_t total[RESOURCES], int sign) {
     struct claim claim = claim_of_row(store, row);
     for (enum resource resource = 0; resource < RESOURCES; resource++) {
@@ -206,8 +217,8 @@ static void charge_row(Store *store, const struct row *row, uint64_t total[RESOU
     }
 }
 
-/* Gives up values of the largest borrowers, as eviction would, until the rest fits into `space`.
- * The rows are charged to their accounts meanwhile, so that shares.c can decide. */
+/* After a restart, gives up values of the largest borrowers, as eviction would, until the rest fits
+ * into `space`. The values are charged to their accounts meanwhile, so that shares.c can decide. */
 static void give_up_borrowed(Store *store, struct row *rows, size_t count,
                              const uint64_t space[RESOURCES]) {
     struct row *first[P2PKV_TENANT_SLOTS] = {0};
@@ -242,7 +253,8 @@ static void give_up_borrowed(Store *store, struct row *rows, size_t count,
             charge_row(store, row, total, -1);
 }
 
-/* Gives up the values that the store's limits do not allow, from the first to be evicted on. */
+/* Gives up those values of the previous process that the new store's limits do not allow, from the
+ * first to be evicted on. */
 static void choose(Store *store, struct row *rows, size_t count) {
     uint64_t space[] = {store->metrics.free_bytes,
                         store->options.metadata_bytes - store->metrics.metadata_bytes};
@@ -262,8 +274,8 @@ static void choose(Store *store, struct row *rows, size_t count) {
     }
 }
 
-/* Copies the value that lies across the end of the memory out of it, since others may be moved onto
- * its first bytes. Returns the copy, which the caller frees, or NULL. */
+/* Copies the value that lies across the end of a shrunken arena out of it, since others may be
+ * moved onto its first bytes. Returns the copy, which the caller frees, or NULL. */
 static void *copy_out_last(const Store *store, struct row *rows, size_t count) {
     for (struct row *row = rows; row < rows + count; row++) {
         if (row->header == NULL || row->facts.offset > store->usable ||
@@ -285,7 +297,8 @@ static int by_offset(const void *one, const void *other) {
     return (a > b) - (a < b);
 }
 
-/* Makes an extent for each value that can stay where it is. Returns false if there is no memory. */
+/* Makes an extent for each value of the previous process that can stay where it is. Returns false
+ * if there is no memory. */
 static bool place_all(Store *store, struct row *rows, size_t count) {
     struct row **sorted = malloc((count + 1) * sizeof *sorted);
     if (sorted == NULL)
@@ -303,7 +316,8 @@ static bool place_all(Store *store, struct row *rows, size_t count) {
             row->id = cut_at(store, &from, start, p2pkv_extent_bytes(row->facts.size));
         if (row->id)
             begin(store, row->id, &row->key, row->facts.size);
-        /* Only a value that no hole overlaps keeps its bytes until it is moved. */
+        /* A kept value that overlaps free memory is given up, since it could be overwritten before
+         * it is moved. */
         else if (start < store->usable && (!from || store->records[from].state != RETIRED))
             give_up(row);
     }
@@ -311,7 +325,8 @@ static bool place_all(Store *store, struct row *rows, size_t count) {
     return true;
 }
 
-/* Copies a value that lies beyond the memory, or in a part that is set aside, into the hole. */
+/* Copies a value of the previous process into a free extent, because it lies beyond the new arena
+ * or in a part that must stay unused. */
 static void move_in(Store *store, struct row *row, uint32_t hole) {
     uint64_t length = p2pkv_extent_bytes(row->facts.size);
     if (hole && table_has_capacity(store, row->key.length)) {
@@ -326,8 +341,8 @@ static void move_in(Store *store, struct row *row, uint32_t hole) {
     }
 }
 
-/* Makes a hole for a value that fits into none. Only one that is pinned or guaranteed may evict
- * others for it. */
+/* Makes a free extent for a value of the previous process that fits into none. Only one that is
+ * pinned or guaranteed may evict others for it. */
 static uint32_t make_hole_for(Store *store, const struct row *row, uint64_t now) {
     uint64_t length = p2pkv_extent_bytes(row->facts.size);
     struct claim claim = claim_of_row(store, row);
@@ -358,7 +373,8 @@ static void adopt_row(Store *store, const struct row *row, uint64_t listed_at) {
 
 bool p2pkv_adopt_values(Store *store, const struct p2pkv_earlier *earlier, struct p2pkv_unpacker in) {
     size_t count = p2pkv_unpack_array(&in);
-    /* Each row takes at least a byte for each number, so the input bounds the memory. */
+    /* Each listed value takes at least a byte for each of its numbers, so the list's size bounds
+     * this allocation. */
     struct row *rows = calloc(min(count, (size_t)(in.end - in.at) / FACTS) + 1, sizeof *rows);
     if (rows == NULL)
         return false;
@@ -375,7 +391,8 @@ bool p2pkv_adopt_values(Store *store, const struct p2pkv_earlier *earlier, struc
     for (struct row *row = rows; row < rows + taken; row++)
         if (row->id)
             adopt_row(store, row, earlier->listed_at);
-    /* Only adopted values can be moved or evicted, so the rest loses its place in the order. */
+    /* Values that found no free memory come last and lose their place in the eviction order, since
+     * only values that are already in the new store can be moved or evicted for them. */
     for (struct row *row = rows + taken; placed && row-- > rows;) {
         if (row->header == NULL || row->id)
             continue;

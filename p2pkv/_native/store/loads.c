@@ -10,8 +10,8 @@ struct p2pkv_load {
     _Atomic size_t pending;
     size_t count;
     int pipe;
-    p2pkv_ref *refs; /* The load holds a reference to each of these objects. */
-    uint8_t *keys;   /* The next key is copied to this address. */
+    p2pkv_ref *refs; /* A load from disk holds a reference to each of these objects. */
+    uint8_t *keys;   /* The next key that is added to a load from disk is copied to this address. */
     struct p2pkv_disk_read reads[];
 };
 

@@ -15,16 +15,18 @@
 #include "private.h"
 
 #define HASHES (1ull << 32)
-/* Counts shrink by this factor each second, which halves them in an hour. */
+/* The miss-ratio curve's counts shrink by this factor each second, which halves them in an hour. */
 #define FADING 0.99980748
-/* Readers cannot copy this much between two updates, so a larger step of their counter is
- * ignored. */
+/* Readers cannot copy this many bytes between two updates of the miss-ratio curve, so a larger step
+ * of their counter is ignored. */
 #define READ_BYTES_MAX (1ull << 40)
 
 enum {
-    /* The range shrinks when the stack has more samples than this. */
+    /* The miss-ratio curve samples a smaller range of key hashes once it tracks more keys than
+     * this. */
     SAMPLES_MAX = STACK_SLOTS / 4 * 3,
-    /* The range is halved each time that one second has had this many more uses. */
+    /* The range of sampled key hashes is halved each time that sampled keys are used this often
+     * within one second. */
     USES_MAX = P2PKV_SAMPLED_READS
 };
 
@@ -88,7 +90,8 @@ static struct sample sample_of(const Store *store, uint32_t id) {
     };
 }
 
-/* Returns the step of the least memory that would still have the sampled key. */
+/* Returns the least memory that would still hold the sampled key, in steps of the miss-ratio
+ * curve. */
 static int step_of(const Store *store, uint32_t slot) {
     double fixed = (double)(store->metrics.hard_pinned_bytes + store->metrics.reserved_bytes);
     double needed = fixed + stack_distance(&store->curve.stack, slot);
@@ -102,8 +105,8 @@ static double count_sampled(struct demand *demand, double bytes) {
     return bytes;
 }
 
-/* Counts one use. `slot` has the key's last use. If none is known, it is 0, whose sample has a
- * scale of 0. */
+/* Counts one use of a sampled key for the miss-ratio curve. `slot` has the key's last use. If none
+ * is known, it is 0, whose sample has a scale of 0. */
 static void count_use(Store *store, enum use use, double size, uint32_t slot) {
     struct demand *demand = &store->curve.demand;
     const struct sample *last = &store->curve.stack.samples[slot];
@@ -115,14 +118,15 @@ static void count_use(Store *store, enum use use, double size, uint32_t slot) {
         if (!last->expires_s || last->expires_s > store->curve.second)
             demand->puts[step] += size * last->scale;
     } else if (use == USE_PUT_AGAIN && step >= CURVE_PRESENT / 2) {
-        /* A value this old lay behind a hole in its prefix. A younger one was merely put twice. */
+        /* A second put of a value this old counts as a miss, since an earlier block of its prefix
+         * must have been evicted. A younger one was merely put twice. */
         demand->put += count_sampled(demand, size * last->scale);
         demand->puts[step] += size * last->scale;
     }
 }
 
-/* Pushes a sample onto the stack. Samples form one batch if they come at the same reading of the
- * clock, up to a quarter of the memory. */
+/* Pushes a sampled key onto the LRU stack. Samples form one batch if they come at the same reading
+ * of the clock, up to a quarter of the memory. */
 static void push(Store *store, struct sample sample) {
     struct curve *curve = &store->curve;
     double memory = (double)memory_of(store), batch_max = memory / 4;
@@ -148,7 +152,8 @@ static void take_use(Store *store, uint32_t id, enum use use) {
 
 /* -- reads noted in the index. Clients write these, so they may hold anything. */
 
-/* Processes up to STEPS_PER_YIELD noted reads. Returns true if more remain. */
+/* Adds to the miss-ratio curve up to STEPS_PER_YIELD reads that clients noted in the index. Returns
+ * true if more remain. */
 static bool take_reads(Store *store) {
     struct p2pkv_counts *counts = p2pkv_counts(store->index);
     uint32_t noted = counts->noted, *taken = &store->curve.taken;

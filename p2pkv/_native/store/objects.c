@@ -1,11 +1,11 @@
-/* Adds, changes and removes objects. All structures that know an object are updated here,
- * together. */
+/* Adds, changes and removes the store's objects. All structures that know an object are updated
+ * here, together. */
 
 #include "native.h"
 #include "private.h"
 #include "tenant.h"
 
-/* At most this many bytes of changes or losses are kept while nobody takes them. */
+/* A list of changed or evicted keys grows to at most this many bytes while nobody collects it. */
 enum { NOTES_MAX = 64 << 20 };
 
 /* -- an object's part in each structure. `sign` is 1 when it enters, and -1 when it leaves. */
@@ -25,8 +25,8 @@ static void note_write(Store *store, uint32_t id, const struct p2pkv_key *key) {
         tier_replace(store, id, key);
 }
 
-/* An object that expires is in the heap and in no digest, because each copy expires it by its own
- * clock. Any other object is in its bucket's digest. */
+/* An object that expires is in the expiry heap and in no digest, because each copy expires it by
+ * its own clock. Any other object is in its bucket's digest. */
 static void count_life(Store *store, uint32_t id, const struct p2pkv_key *key, int sign) {
     if (store->entries[id].expires_at)
         (sign > 0 ? heap_add : heap_remove)(store, id);
@@ -115,7 +115,7 @@ void object_leave_bucket(Store *store, uint32_t id, const struct p2pkv_key *key)
 
 static uint32_t destroy(Store *store, uint32_t id) {
     *header_of(store, id) = (struct p2pkv_value_header){0};
-    /* Readers must see the cleared header before any new bytes. */
+    /* Readers must see a freed value's cleared header before any new bytes in its memory. */
     atomic_thread_fence(memory_order_release);
     object_charge(store, id, -1);
     if (is_erased(store, account_of(store, id), store->entries[id].key))
@@ -200,7 +200,7 @@ void p2pkv_add_removals(Store *store, uint32_t tenant, uint64_t since, uint64_t 
             p2pkv_add_uint(out, store->removals[since % REMOVALS].hash);
 }
 
-/* Takes a committed object, which is already out of the table, out of all other structures. */
+/* Takes a committed object, which is already out of the index, out of all other structures. */
 static uint32_t leave(Store *store, uint32_t id, const struct p2pkv_key *key,
                       enum p2pkv_reason reason) {
     object_leave_bucket(store, id, key);
@@ -243,7 +243,8 @@ void p2pkv_prefetch_removals(const Store *store, const struct p2pkv_key *const *
         if (ids[i])
             prefetch_around(store, ids[i]);
     for (size_t i = 0; i < count; i++)
-        /* The holes that the extent will join leave their bins, so their links are fetched too. */
+        /* Freeing a value merges it with free neighbours, so the lists that those will leave are
+         * prefetched too. */
         for (int side = BEFORE; side <= AFTER; side++) {
             const struct record *next = &store->records[beside(store, ids[i], side)];
             if (next->state == FREE)
@@ -289,7 +290,8 @@ uint32_t object_lose(Store *store, uint32_t id, enum p2pkv_reason reason) {
     if (store->tier.disk && reason == P2PKV_EVICTED && tier_keeps(store, id))
         return leave_for_disk(store, id);
     struct p2pkv_packer *out = &store->losses.packed;
-    /* A loss that is not recorded here is found when the copies are compared. */
+    /* An evicted or corrupt value that is not recorded here is found when the copies are
+     * compared. */
     if (!bucket_of(store, id)->alone && out->length < NOTES_MAX) {
         uint8_t key[P2PKV_KEY_MAX];
         p2pkv_add_array(out, 5);
@@ -387,7 +389,8 @@ static void note_age(Store *store, uint32_t id, uint64_t now) {
 static void show_hot_copy(Store *store, uint32_t id, uint32_t old) {
     if (old)
         remove_hot_copy(store, old);
-    store->entries[id].expires_at = 1; /* The copy has no lease yet, so it counts as expired. */
+    /* A new hot copy has no lease yet, so it counts as expired. */
+    store->entries[id].expires_at = 1;
     store->hot.count++;
     ring_enter(store, id, 0);
     table_replace(store, 0, id);
@@ -400,7 +403,8 @@ void object_show(Store *store, uint32_t id, const struct p2pkv_key *key, uint32_
     store->records[id].state = COMMITTED;
     entry->expires_at += entry->expires_at ? now : 0;
     note_age(store, id, now);
-    /* The value was allocated before its tenant was removed, and a log may rely on this commit. */
+    /* A value that was allocated before its tenant was removed is still committed, since a log may
+     * rely on that. It is erased afterwards. */
     if (is_erased(store, account_of(store, id), key->bytes))
         erasing_begin(store);
     if (ring_of(store, id) == HOT_RING) {
@@ -420,7 +424,7 @@ void object_show(Store *store, uint32_t id, const struct p2pkv_key *key, uint32_
         return;
     }
     note_write(store, id, key);
-    /* A write-once put declares the same bytes as any earlier one, so it replaces nothing. */
+    /* A write-once put declares the same bytes as any earlier one, so it leaves no tombstone. */
     if (!(store->records[id].flags & P2PKV_WRITE_ONCE))
         p2pkv_add_tombstone(store, key);
     bucket_of(store, id)->carried.puts++;
@@ -487,7 +491,7 @@ static bool has_excess_pins(const Store *store, struct account *account, bool gr
 
 static void soften(Store *store, uint32_t id) {
     struct record *record = &store->records[id];
-    /* A client's pin leaves no soft pin, since nobody would end that. */
+    /* A client's pin beyond the quota leaves no soft pin, since nobody would end that. */
     uint32_t soft = record->flags & P2PKV_HARD_PIN ? P2PKV_SOFT_PIN : 0;
     if (record->state == COMMITTED) {
         p2pkv_repin(store, ref_of(store, id), soft, HARD);
@@ -529,8 +533,8 @@ void p2pkv_use(Store *store, const struct p2pkv_key *key, p2pkv_ref ref, uint64_
     ++*(ref ? &account->counters.hits : &account->counters.misses);
 }
 
-/* The bit is set as of a second ago, because the curve hears only of a key's first use in each
- * second, and that must be the read that follows. */
+/* The reference bit is set as of a second ago, because the miss-ratio curve hears only of a key's
+ * first use in each second, and that must be the read that follows. */
 void p2pkv_mark(Store *store, p2pkv_ref ref, uint64_t now) {
     if (ref && p2pkv_reference_bits(store->index)[(uint32_t)ref] != p2pkv_second(now))
         p2pkv_index_mark(store->index, (uint32_t)ref, now - SECOND);
@@ -547,8 +551,8 @@ static void sample_read(struct read_sample *sample, p2pkv_ref ref) {
 
 void p2pkv_carry(Store *store, p2pkv_ref ref, uint64_t bytes) {
     const struct p2pkv_entry *entry = &store->entries[(uint32_t)ref];
-    /* Reads of a key with hot copies go to the extra bucket, as they are no reason to move its
-     * own. */
+    /* Reads of a key with hot copies do not count as its bucket's load, as they are no reason to
+     * move that bucket. */
     bool leased = p2pkv_is_hot_leased(store, entry->hash);
     uint64_t bucket = leased ? store->options.buckets : entry->bucket;
     struct carried *carried = &store->buckets[bucket].carried;

@@ -9,7 +9,7 @@
 #include "private.h"
 #include "tenant.h"
 
-/* One walk sorts at most this many of the unsorted keys that it passes. */
+/* One walk through a range of keys sorts at most this many of the unsorted keys that it passes. */
 enum { SORTED_IN_PASSING = 256 };
 
 static uint32_t *child(const Store *store, uint32_t id, int side) {
@@ -34,7 +34,7 @@ static void sort_one(Store *store, struct bucket *bucket, uint32_t id) {
     while (outranks(store, *link, id))
         link = child(store, *link, compare(store, key, length, *link) > 0);
 
-    /* The subtree that hung there is split into the new node's two children. */
+    /* The subtree whose place the new key takes is split into that key's two children. */
     uint32_t rest = *link, *ends[2] = {child(store, id, BEFORE), child(store, id, AFTER)};
     for (*link = id; rest;) {
         int side = compare(store, key, length, rest) < 0;
@@ -55,7 +55,7 @@ void order_remove(Store *store, uint32_t id, const struct p2pkv_key *key) {
     while (*link != id)
         link = child(store, *link, compare(store, key->bytes, key->length, *link) > 0);
 
-    /* The node's two children are merged in its place. */
+    /* The removed key's two subtrees are merged in its place. */
     uint32_t tops[2] = {*child(store, id, BEFORE), *child(store, id, AFTER)};
     while (tops[BEFORE] && tops[AFTER]) {
         int side = outranks(store, tops[AFTER], tops[BEFORE]);
@@ -110,7 +110,8 @@ p2pkv_ref p2pkv_next(const Store *store, const struct p2pkv_range *range, const 
     enum place place = first ? place_of(store, range, first) : OUTSIDE;
     if (place != SPARED)
         return place == WITHIN ? ref_of(store, first) : 0;
-    /* The keys of all tenants lie together, and this is the greatest that they can have. */
+    /* The keys of all tenants sort together, so the scan skips them by going on behind the greatest
+     * that they can have. */
     uint8_t greatest[P2PKV_KEY_MAX];
     memset(greatest, 0xff, sizeof greatest);
     memcpy(greatest, P2PKV_TENANT_MAGIC, P2PKV_TENANT_MAGIC_BYTES);
@@ -132,7 +133,8 @@ static bool walk_unsorted(Store *store, const struct p2pkv_range *range, p2pkv_v
         }
         if (within)
             object_prefetch_next(store, id, ORDER);
-        /* The next walk begins behind this object. */
+        /* The object goes to the end of the unsorted list, so that the next walk begins behind
+         * it. */
         list_remove(store, &bucket->unsorted, ORDER, id);
         list_insert(store, &bucket->unsorted, ORDER, id, 0);
         if (!within)
@@ -160,7 +162,8 @@ bool p2pkv_delete_range(Store *store, const struct p2pkv_range *range, uint64_t 
     struct bucket *bucket = &store->buckets[range->bucket];
     p2pkv_add_range_tombstone(store, range);
     for (int64_t steps = 0;; steps--) {
-        /* Keys that were put during the yield lengthen the next chunk, so that this loop ends. */
+        /* Keys that were put while the lock was released lengthen the next chunk, so that the
+         * deletion ends. */
         if (steps <= 0) {
             int64_t before = bucket->unsorted.count;
             p2pkv_yield(store);

@@ -21,9 +21,12 @@
 enum state { UNUSED, FREE, RESERVED, ALLOCATED, SEALED, COMMITTED, RETIRED };
 
 enum link {
-    QUEUE, /* Links an object into an eviction ring, or a free extent into its bin. */
-    ORDER, /* Links it into a list of its bucket or, if SORTED, to its children in the tree. */
-    PLACE  /* Links it to its neighbours in the arena. */
+    /* This link joins an object to its eviction ring, or a free extent to others of its size. */
+    QUEUE,
+    /* This link joins an object to a list of its bucket or, once sorted, to its children in the
+     * bucket's tree. */
+    ORDER,
+    PLACE /* This link joins an extent of memory to its neighbours in the arena. */
 };
 enum { BEFORE, AFTER };
 enum { MILLISECOND = 1000000, SECOND = 1000000000, MILLION = 1000000 };
@@ -31,73 +34,93 @@ enum { MILLISECOND = 1000000, SECOND = 1000000000, MILLION = 1000000 };
 enum {
     LOADED = 512,    /* The value came from the disk. */
     ADMITTED = 1024, /* The value is to be written to the disk. */
-    DORMANT = 2048,  /* The object is hidden; see dormant.c. */
-    SORTED = 4096    /* The object is in its bucket's tree, and not in the unsorted list. */
+    /* The value is dormant: no lookup finds it until it is known to be current (dormant.c). */
+    DORMANT = 2048,
+    /* The object is in its bucket's tree of sorted keys, and not in the unsorted list. */
+    SORTED = 4096
 };
-enum { HARD = P2PKV_HARD_PIN | P2PKV_CLIENT_PIN }; /* Either of these flags forbids eviction. */
+/* A value with either of these pins is never evicted. */
+enum { HARD = P2PKV_HARD_PIN | P2PKV_CLIENT_PIN };
 enum {
-    BINS = 640,          /* Free extents are sorted by size into this many bins. */
-    STEPS_PER_YIELD = 64 /* A long loop lets other threads have the lock after this many steps. */
+    BINS = 640, /* The arena's free extents are sorted by size into this many bins. */
+    /* A long loop lets other threads have the store's lock after this many steps. */
+    STEPS_PER_YIELD = 64
 };
-/* An allocation that is this many seconds old is not waited for, since its client may be stopped. */
+/* A put that needs memory does not wait for another's unfinished write once that is this many
+ * seconds old, since its client may be stopped. */
 enum { STUCK_S = 2 };
 
 struct __attribute__((packed, aligned(4))) record {
-    uint64_t stamp; /* A reservation keeps the slot of its tenant here. */
+    /* The stamp identifies the write that made the value. A reservation keeps its tenant's number
+     * here instead. */
+    uint64_t stamp;
     uint32_t links[3][2];
     uint32_t generation;
-    /* `refcount` counts the references. `quarter` is the account's at the write, modulo 32. */
+    /* `refcount` counts the references that keep the value in place. `quarter` dates it for
+     * eviction: it is how many quarters of its tenant's memory had been put by then, modulo 32. */
     uint32_t refcount : 27, quarter : 5;
-    /* This is the `p2pkv_second` of the commit or, before that, of the allocation. */
+    /* This is the second (`p2pkv_second`) in which the value was committed or, until then,
+     * allocated. */
     uint16_t written;
     uint16_t flags : 13, state : 3;
 };
 
-/* These are the eviction rings. Eviction takes from the first that has more than its share. */
+/* Hot copies, values of batch jobs, ordinary values and soft pins each have an eviction ring.
+ * Eviction takes from the first that has more than its allowance of memory. */
 enum ring { HOT_RING, BATCH_RING, MAIN_RING, SOFT_RING, RINGS };
 
 struct list {
     uint32_t first, last, count;
 };
 
-/* A pool hands out numbers. Those below `used` have been given out, and those below `backed` have
- * pages. `returned` begins the free list, and `spare` counts the available numbers. */
+/* A pool hands out the numbers of the index's entries or cells. Those below `used` have been given
+ * out, and those below `backed` have pages. `returned` begins the free list, and `spare` counts the
+ * available numbers. */
 struct pool {
     uint32_t used, backed, returned, spare;
 };
 
-/* This counts a bucket's load. objects.Carried explains the fields. */
+/* This counts a bucket's load: its reads, puts and evictions. objects.Carried explains the
+ * fields. */
 struct carried {
     uint64_t reads, read_bytes, puts, put_bytes, evicted_bytes, placed_bytes;
 };
 
-/* The sample of reads has at most this many objects. */
+/* The store's random sample of recently read values has at most this many. */
 enum { READS_SAMPLED = 512 };
 
-/* This is a uniform sample (a reservoir) of the reads since the sample was last taken. */
+/* This is a uniform random sample (a reservoir) of the values that were read since Python last
+ * fetched it. */
 struct read_sample {
     uint64_t reads, chance;
     p2pkv_ref refs[READS_SAMPLED];
 };
 
 struct tombstones {
-    uint64_t since; /* They are complete from the start of this epoch on. 0 says they are not. */
-    uint8_t *bits;  /* This is NULL while there are none. */
+    /* The bucket's tombstones cover all changes from the start of this epoch on. 0 means that they
+     * are incomplete. */
+    uint64_t since;
+    /* This Bloom filter has the bucket's deleted or changed keys. It is NULL while there are
+     * none. */
+    uint8_t *bits;
 };
 
 struct bucket {
     bool open, deleting, watched;
-    uint64_t alone; /* This is the epoch in which this node has the only copy, or 0. */
+    uint64_t alone; /* This is the epoch in which this node has the bucket's only copy, or 0. */
     struct list allocated, unsorted;
-    struct list dormant; /* Only this outlasts the closing of the bucket. */
+    /* This list of dormant values is all that remains of a bucket once it is closed. */
+    struct list dormant;
     struct tombstones tombstones;
     uint32_t tree;
     uint64_t objects, value_bytes, digest;
     struct carried carried;
-    struct p2pkv_items changes; /* These keys have changed while the bucket was watched. */
+    /* These keys have changed since Python last asked. They are recorded only while it watches the
+     * bucket. */
+    struct p2pkv_items changes;
 };
 
-/* These gauges describe the store now. objects.StoreStats has them in the same order. */
+/* These gauges describe the store now. objects.StoreStats carries them to Python. */
 struct metrics {
     uint64_t buckets, objects, allocated, value_bytes;
     uint64_t evictable_bytes, free_bytes, free_extents, retired, retired_bytes, reserved_bytes;
@@ -118,45 +141,55 @@ struct counters {
 };
 
 enum {
-    AGES = 22,                /* A histogram of ages has this many bins. */
-    DEPARTURES = 1 << 16,     /* The table of keys that have left has this many slots. */
-    REMOVALS = P2PKV_REMOVALS /* The ring of removed key hashes has this many slots. */
+    /* A histogram of the ages at which values left the store has this many bins. */
+    AGES = 22,
+    /* The table that remembers when and why keys left the store has this many slots. */
+    DEPARTURES = 1 << 16,
+    /* The store remembers the hashes of this many recently removed keys. */
+    REMOVALS = P2PKV_REMOVALS
 };
 
-/* This counts the objects that have left, by reason. `ages[reason][i]` counts those that were
- * younger than 2^i seconds and fit no earlier bin. */
+/* This counts the objects that have left the store, by reason. `ages[reason][i]` counts those that
+ * were younger than 2^i seconds and fit no earlier bin. */
 struct lost {
     uint64_t objects[P2PKV_REASONS], bytes[P2PKV_REASONS], seconds[P2PKV_REASONS];
     uint64_t ages[P2PKV_REASONS][AGES];
 };
 
-/* This records the last key that left, among those whose hashes share a slot of a small table.
- * Times are in seconds. */
+/* This records when and why a key left the store. A later key with the same slot in a small hash
+ * table replaces it. Times are in seconds. */
 struct departure {
     uint32_t hash, written, left;
-    uint16_t reason, tenant; /* Anybody can make a key with the hash of another tenant's. */
+    /* The tenant of a removed key is recorded too, since anybody can make a key with the hash of
+     * another tenant's. */
+    uint16_t reason, tenant;
 };
 
-/* miss_ratio_curve.py has the same two numbers. */
+/* These two numbers set the resolution and the reach of the miss-ratio curve, as in
+ * miss_ratio_curve.py. */
 enum {
-    CURVE_PRESENT = 16,             /* The node's present memory is this many steps of the curve. */
-    CURVE_STEPS = 4 * CURVE_PRESENT /* The curve extends to this many steps. */
+    /* The node's present memory is this many steps of the miss-ratio curve. */
+    CURVE_PRESENT = 16,
+    /* The miss-ratio curve extends to this many steps, four times the node's memory. */
+    CURVE_STEPS = 4 * CURVE_PRESENT
 };
 
-/* This counts the bytes of values that were asked for lately. `read` and `loaded` are exact, and
- * the others are estimated from the sample. */
+/* This counts the bytes of values that were asked for lately, for the miss-ratio curve. `read` and
+ * `loaded` are exact, and the others are estimated from a sample of keys. */
 struct demand {
     double read, loaded, put, sampled, squares;
-    /* These count keys that were used before. Those in `[i]` needed more than i steps of memory. */
+    /* These count the bytes that were read and put under keys that had been used before. Those in
+     * `[i]` needed more than i steps of the miss-ratio curve's memory to be hits. */
     double reads[CURVE_STEPS + 1], puts[CURVE_STEPS + 1];
 };
 
 struct curve {
-    /* `read_here` counts the bytes read through the node. `read_before` is the total of all readers
-     * at the last update. */
+    /* `read_here` counts the bytes read through the node. `read_before` is the total of all
+     * readers, including those of shared memory, at the miss-ratio curve's last update. */
     uint64_t read_here, read_before;
-    uint64_t second, uses; /* `uses` counts the uses of sampled keys in `second`. */
-    /* This many of the reads that were noted in the index have been processed. */
+    /* `uses` counts how often the keys that the miss-ratio curve samples were used in `second`. */
+    uint64_t second, uses;
+    /* The miss-ratio curve has processed this many of the reads that clients noted in the index. */
     uint32_t taken;
     uint32_t batch;
     uint64_t batch_at;
@@ -167,57 +200,75 @@ struct curve {
 
 /* These objects wait to be written to the disk. The queue holds no reference to them. */
 struct write_queue {
-    p2pkv_ref *refs; /* This ring is allocated for the first object. */
+    /* This circular array of values that wait for the disk is allocated when the first is
+     * queued. */
+    p2pkv_ref *refs;
     uint32_t first, count;
-    bool over_budget; /* The first object waits for a write budget. */
+    /* The first value of the queue waits because the disk's write budget is used up. */
+    bool over_budget;
 };
 
 struct tier {
-    struct p2pkv_disk *disk; /* This is NULL if the store has no disk. */
+    struct p2pkv_disk *disk; /* This is the store's disk, or NULL if it has none. */
     struct p2pkv_tier_options options;
-    /* objects.TierCounts explains these fields. */
+    /* These count the values on their way to and from the disk. objects.TierCounts explains
+     * each. */
     struct tier_counts {
         uint64_t queued, taken, over_budget, skipped, loaded, loaded_bytes;
         uint64_t moves_queued, moves_taken;
     } counts;
-    /* Each account has its own queue, so that none waits behind another's flood. */
+    /* Each tenant has its own queue of values for the disk, so that none waits behind another's
+     * flood. */
     struct write_queue queues[P2PKV_TENANT_SLOTS];
-    uint32_t last_slot; /* The last chunk was taken from this account's queue. */
-    /* This is the queue of values that came with their bucket. They are written first. */
+    /* The disk's writer took its last values from the queue of the tenant with this number. */
+    uint32_t last_slot;
+    /* This queue has the values that came from another node with their bucket. They are written to
+     * disk first. */
     struct write_queue moves;
     uint16_t *ghosts;
     uint32_t swept;
-    uint64_t refcount; /* Writes and loads hold this many references, which end in a moment. */
-    bool writing;      /* This is true while the thread `writer` is to keep running. */
+    /* Transfers to and from the disk hold this many references to values, which end in a moment. */
+    uint64_t refcount;
+    /* This is true while the thread that writes values to the disk is to keep running. */
+    bool writing;
     pthread_t writer;
     pthread_cond_t wake;
 };
 
-/* Tenants have shares of these two resources. Both are counted in bytes. */
+/* Tenants have shares of two resources, the arena's memory and the index's metadata. Both are
+ * counted in bytes. */
 enum resource { MEMORY, METADATA, RESOURCES };
 
-/* This is the greatest share of an account that may use everything. */
+/* This is the greatest share of a tenant that may use everything. */
 static const uint64_t NO_LIMIT = 1ull << 56;
 
-/* An account has the objects of one tenant, or those of the cluster's key. */
+/* An account has the eviction rings, shares and usage of one tenant, or of the holders of the
+ * cluster's key. */
 struct account {
     struct list rings[RINGS];
-    /* This is the last known old value of the main ring. 0 stands for its start. */
+    /* A value that arrives with its bucket enters the main eviction ring between the old and the
+     * young values. The search for that place resumes behind this value, or at the ring's start if
+     * it is 0. */
     uint32_t last_old;
-    uint32_t allocated;    /* This many objects are not committed yet. */
-    uint16_t allocated_at; /* This is the `p2pkv_second` of the last allocation. */
-    bool known;            /* The store has been told the shares. */
-    bool has_removed;      /* A removed tenant had this slot. */
-    /* `used` counts every extent that is not free, and `pinned` the hard pins among them. */
+    /* This many of the tenant's values are allocated and not committed yet. */
+    uint32_t allocated;
+    uint16_t allocated_at; /* The tenant last allocated a value in this second (`p2pkv_second`). */
+    bool known;            /* The store has been told this tenant's shares. */
+    /* A tenant that has been removed had this account, so some keys in it may have to be erased. */
+    bool has_removed;
+    /* `used` counts the bytes of the tenant's values and reservations, and `pinned` those of its
+     * hard pins. */
     uint64_t used[RESOURCES], pinned[RESOURCES];
-    uint64_t dormant_pinned[RESOURCES]; /* This part of `pinned` is dormant. */
-    /* These are the guaranteed and the greatest share. */
+    /* This many bytes of the tenant's hard pins belong to dormant values. */
+    uint64_t dormant_pinned[RESOURCES];
+    /* These are the tenant's guaranteed and greatest share, in bytes. */
     uint64_t least[RESOURCES], most[RESOURCES];
     uint64_t batch_bytes, reserved_bytes;
     /* `quarter` counts how often a quarter of the account's memory has been put, and
      * `quarter_bytes` what was put since. Together they are the clock by which values grow old. */
     uint64_t quarter, quarter_bytes;
-    /* This is the average cost of a byte, over the recent puts that gave a cost. */
+    /* This is the average time that computing a byte took, over the tenant's recent puts that
+     * stated a cost. */
     double usual_cost;
     struct account_counters {
         uint64_t hits, misses, evictions, evicted_bytes, refused_memory, refused_quota;
@@ -225,10 +276,11 @@ struct account {
     struct p2pkv_tenant_shares shares;
 };
 
-/* This is a set of accounts, with one bit for each slot. */
+/* This is a set of tenants' accounts, with one bit for each. */
 typedef unsigned __int128 Slots;
 
-/* A claim is what one put or reservation needs. */
+/* A claim is the memory and metadata that one put or reservation needs, with the tenant's account
+ * that pays for them. */
 struct claim {
     struct account *account;
     uint64_t bytes[RESOURCES];
@@ -240,12 +292,14 @@ struct p2pkv_store {
     struct p2pkv_index *index;
     struct p2pkv_entry *entries;
     struct record *records;
-    /* This is the expiry heap, and each number's position in it. `heap_at` takes no pages where
-     * nothing expires. */
+    /* This is the heap of values by expiry time, and each value's position in it. `heap_at` takes
+     * no pages where nothing expires. */
     uint32_t *heap, *heap_at;
-    /* For each number, this is the reference bit as it was last reported to the backups. */
+    /* For each entry of the index, this is the reference bit as it was last reported to the
+     * backups. */
     uint16_t *reported;
-    uint32_t uses_swept; /* The number that `p2pkv_take_uses` looked at last. */
+    /* The sweep that reports reads to the backups looked at this entry of the index last. */
+    uint32_t uses_swept;
     struct bucket *buckets;
     int fd;
     uint64_t index_at;
@@ -255,41 +309,48 @@ struct p2pkv_store {
 
     uint64_t usable; /* This many bytes of the arena have pages and may be used. */
     bool growing;
-    bool frozen; /* No memory is given out any more. */
+    /* The store allocates nothing more, because it is keeping its memory for the node's next
+     * process. */
+    bool frozen;
     struct pool numbers, cells;
     struct list places, bins[BINS];
-    uint64_t bitmap[BINS / 64]; /* A bit is set for each bin that is not empty. */
+    /* A bit is set for each size class in which the arena has a free extent. */
+    uint64_t bitmap[BINS / 64];
     uint64_t version;
-    /* Hard pins leave no window of this length. It is 0 if no such length is known. */
+    /* Hard pins are so scattered that no eviction can free this many contiguous bytes. It is 0 if
+     * no such length is known. */
     uint64_t too_long;
     struct p2pkv_items losses;
     struct metrics metrics;
     struct counters counters;
     struct lost lost;
     struct departure *departures;
-    /* This is a ring of removed keys and its position. The ring is allocated when it is first asked
-     * for. */
+    /* This circular list has the recently removed keys, and `removed` counts all that were added.
+     * It is allocated when it is first asked for. */
     struct p2pkv_removal *removals;
     uint64_t removed;
-    /* This is the time of the last put or `p2pkv_tidy`, which is good enough for ages. */
+    /* This is the time of the last put or housekeeping, which is exact enough for the ages of
+     * values. */
     uint64_t now;
     struct tier tier;
     struct {
         uint64_t bytes; /* The hot copies on this node take this many bytes. */
-        uint64_t count; /* This many of them are committed. */
-        /* These are the sorted chain hashes of our keys that have hot copies elsewhere. */
+        uint64_t count; /* This many hot copies on this node are committed. */
+        /* These are the sorted hashes of this node's keys that have hot copies elsewhere. */
         uint32_t *leased;
         size_t leased_count;
     } hot;
     struct curve curve;
     struct read_sample read_sample;
     struct {
-        uint8_t *prefixes; /* These are the sorted prefixes of the removed tenants. */
+        uint8_t *prefixes; /* These are the sorted key prefixes of the removed tenants. */
         size_t count;
-        uint32_t left; /* The numbers below this have yet to be searched for their values. */
+        /* The index's entries below this number have yet to be searched for values of removed
+         * tenants. */
+        uint32_t left;
     } erasing;
     bool has_tenants;
-    uint32_t slots; /* The accounts from this slot on have never been used. */
+    uint32_t slots; /* The tenants' accounts from this number on have never been used. */
     struct account accounts[P2PKV_TENANT_SLOTS];
 };
 
@@ -307,7 +368,8 @@ static inline p2pkv_ref ref_of(const Store *store, uint32_t id) {
     return id ? (uint64_t)store->records[id].generation << 32 | id : 0;
 }
 
-/* Returns the number behind a ref if its state is from `first` to `last`, and 0 otherwise. */
+/* Returns the number of the index entry that `ref` names, if the object still exists and its state
+ * is from `first` to `last`. Returns 0 otherwise. */
 static inline uint32_t id_of(const Store *store, p2pkv_ref ref, enum state first, enum state last) {
     uint32_t id = (uint32_t)ref;
     if (id >= store->numbers.used || ref != ref_of(store, id))
@@ -336,7 +398,8 @@ static inline struct bucket *bucket_of(const Store *store, uint32_t id) {
     return &store->buckets[store->entries[id].bucket];
 }
 
-/* Returns the slot of an object's tenant. The entry has enough of the key to tell it. */
+/* Returns the number of an object's tenant, from the start of the key that its index entry
+ * holds. */
 static inline uint32_t slot_of(const Store *store, uint32_t id) {
     return p2pkv_tenant_slot(store->entries[id].key, store->entries[id].key_length);
 }
@@ -345,7 +408,8 @@ static inline struct account *account_of(Store *store, uint32_t id) {
     return &store->accounts[slot_of(store, id)];
 }
 
-/* Returns the account in a slot that is about to be used. */
+/* Returns the account of the tenant with this number, and includes it in loops over all accounts
+ * from now on. */
 static inline struct account *account_in(Store *store, uint32_t slot) {
     store->slots = slot < store->slots ? store->slots : slot + 1;
     return &store->accounts[slot];
@@ -355,13 +419,13 @@ static inline Slots slot_bit(const Store *store, const struct account *account) 
     return (Slots)1 << (account - store->accounts);
 }
 
-/* Returns the memory that an account has for its values: its guarantee, and what it has borrowed. */
+/* Returns the memory that a tenant has for its values: its guarantee, and what it has borrowed. */
 static inline uint64_t memory_in(const struct account *account) {
     return account->used[MEMORY] > account->least[MEMORY] ? account->used[MEMORY]
                                                           : account->least[MEMORY];
 }
 
-/* Returns how much of a resource an object takes. */
+/* Returns how many bytes of memory, or of metadata, an object takes. */
 static inline uint64_t cost_of(const Store *store, uint32_t id, enum resource resource) {
     return resource == MEMORY ? length_of(store, id)
                               : (uint64_t)P2PKV_METADATA + store->entries[id].key_length;
@@ -408,7 +472,7 @@ static inline enum ring ring_of(const Store *store, uint32_t id) {
     return flags & (P2PKV_BATCH | P2PKV_COLD) ? BATCH_RING : MAIN_RING;
 }
 
-/* Inserts `id` before `next`, or at the end of the list if `next` is 0. */
+/* Inserts the extent `id` into a list before `next`, or at the end of the list if `next` is 0. */
 static inline void list_insert(Store *store, struct list *list, enum link by, uint32_t id,
                                uint32_t next) {
     uint32_t *back = next ? &store->records[next].links[by][BEFORE] : &list->last;
@@ -430,7 +494,8 @@ static inline void list_remove(Store *store, struct list *list, enum link by, ui
 /* -- table.c */
 
 bool table_open(Store *store);
-/* Returns true if a number and the cells for such a key are free. It allocates pages if needed. */
+/* Returns true if the index has a free entry, and space for a key of this length. It allocates
+ * pages if needed. */
 bool table_has_capacity(Store *store, size_t key_length);
 uint32_t number_take(Store *store);
 void number_return(Store *store, uint32_t id);
@@ -441,22 +506,24 @@ uint32_t table_find(const Store *store, const struct p2pkv_key *key);
 /* Returns what is probably the key's entry, if at most `depth` others precede it in its chain. It
  * compares only hashes, and serves prefetching. */
 uint32_t table_guess(const Store *store, const struct p2pkv_key *key, int depth);
-/* Replaces `old` by `new` in the table, in one step for readers. Either may be 0. */
+/* Replaces the entry `old` by `new` in the index, in one step for readers. Either may be 0. */
 void table_replace(Store *store, uint32_t old, uint32_t new);
-/* These two calls enclose each change of an entry that is in the table, so that readers retry. */
+/* These two calls enclose each change of an entry that is in the index, so that readers retry. */
 struct p2pkv_chain *change_begin(Store *store, uint32_t id);
 void change_end(struct p2pkv_chain *chain);
 
 /* -- extents.c; a hole is a free extent */
 
-/* Returns a hole of at least `length` bytes other than `except`, or 0 if it finds none. */
+/* Returns a free extent other than `except` that has at least `length` bytes, or 0 if it finds
+ * none. */
 uint32_t hole_for(const Store *store, uint64_t length, uint32_t except);
-/* Returns a hole that is within a sixteenth of the largest, or 0 if there is none. */
+/* Returns a free extent of the arena whose size is within a sixteenth of the largest, or 0 if there
+ * is none. */
 uint32_t hole_large(const Store *store);
-/* Cuts `length` bytes off the start of a hole or reservation, and returns them as an extent in
- * `state`. Unless it takes the whole, the caller must have checked `table_has_capacity`. */
+/* Cuts `length` bytes off the start of a free extent or reservation, and returns them as an extent
+ * in `state`. Unless it takes the whole, the caller must have checked `table_has_capacity`. */
 uint32_t extent_cut(Store *store, uint32_t from, uint64_t length, enum state state);
-/* Frees the extent, merges it with free neighbours, and returns the resulting hole. */
+/* Frees an extent of the arena, merges it with free neighbours, and returns the merged extent. */
 uint32_t extent_free(Store *store, uint32_t id);
 
 /* -- expiry.c */
@@ -473,21 +540,23 @@ void order_remove(Store *store, uint32_t id, const struct p2pkv_key *key);
 /* -- miss_ratio_curve.c */
 
 enum use {
-    /* A client has read the value. */
+    /* The miss-ratio curve counts a client's read of the value as a hit. */
     USE_READ,
-    /* A client has put a key that was not there. */
+    /* The miss-ratio curve counts a put of a key that was not in memory as a miss. */
     USE_PUT,
     /* A client has put a value that is already there, and the old one stays. */
     USE_PUT_AGAIN,
-    /* A copy or an overwrite takes memory, but is no request. */
+    /* A replicated or overwritten value takes memory, but the miss-ratio curve counts no request
+     * for it. */
     USE_MEMORY,
-    /* The value leaves, and would leave with any amount of memory. */
+    /* The value leaves the store for a reason that more memory would not change, such as a
+     * delete. */
     USE_END
 };
 
 void curve_take(Store *store, uint32_t id, enum use use);
-/* Brings the curve up to date with the clock and with the reads noted in the index. It yields the
- * lock. */
+/* Brings the miss-ratio curve up to date with the clock and with the reads noted in the index. It
+ * yields the lock. */
 void curve_update(Store *store, uint64_t now);
 
 static inline void curve_note(Store *store, uint32_t id, enum use use) {
@@ -507,26 +576,29 @@ static inline void curve_leave(Store *store, uint32_t id, enum p2pkv_reason reas
 
 /* -- shares.c */
 
-/* Computes all shares in bytes. Call it when the shares or the memory have changed. */
+/* Computes all tenants' shares in bytes. Call it when the shares or the memory have changed. */
 void shares_update(Store *store);
-/* Returns true if the claim's account borrows nothing, even with the claim. */
+/* Returns true if a tenant stays within its guaranteed share even with the bytes that it claims. */
 bool is_within_guarantee(const struct claim *claim);
-/* Returns what the claim may take from this account. That is all but the hard pins of its own
- * account, and what any other has borrowed. */
+/* Returns how many bytes a put may evict from this account: all but the hard pins if it is the
+ * put's own tenant's, and otherwise what the account has borrowed. */
 uint64_t share_to_give(const Store *store, const struct claim *claim, const struct account *account,
                        enum resource resource);
-/* Returns the account that gives next, among those that are not `passed`, or NULL if none does. */
+/* Returns the tenant's account from which to evict next, among those that are not `passed`, or NULL
+ * if there is none. */
 struct account *share_donor(Store *store, const struct claim *claim, enum resource resource,
                             Slots passed);
-/* Returns the other accounts whose memory the claim must leave alone. */
+/* Returns the other tenants from which this put may evict nothing. */
 Slots shares_spared(const Store *store, const struct claim *claim);
-/* Returns the most memory that the claim could get, if nothing were in the way but hard pins. */
+/* Returns the most memory that a put could get by eviction, if nothing were in the way but hard
+ * pins. */
 uint64_t shares_obtainable(const Store *store, const struct claim *claim);
-/* Returns true if the claim fits into the quotas of hard pins, and counts a refusal otherwise.
- * A pin that was `granted` earlier, here or by a primary, does not compete with dormant pins, since
+/* Returns true if a new pin fits into the quotas of hard pins, and counts a refusal otherwise. A
+ * pin that was `granted` earlier, here or by a primary, does not compete with dormant pins, since
  * those may be outdated. They are checked in their turn when they wake. */
 bool quota_allows(Store *store, const struct claim *claim, bool granted);
-/* Checks only the tenants' quotas, and counts nothing. */
+/* Returns true if a new hard pin fits into the tenants' quotas. It ignores the node's quota, and
+ * counts no refusal. */
 bool pin_fits_shares(const Store *store, const struct claim *claim, bool granted);
 
 static inline struct claim claim_of(Store *store, uint32_t id) {
@@ -538,68 +610,73 @@ static inline struct claim claim_of(Store *store, uint32_t id) {
 
 bool erasing_names(const Store *store, const uint8_t prefix[P2PKV_TENANT_PREFIX_BYTES]);
 
-/* Returns true if a key of this account is one of a removed tenant. */
+/* Returns true if the key belongs to a tenant that has been removed. */
 static inline bool is_erased(const Store *store, const struct account *account, const uint8_t *key) {
     return account->has_removed && erasing_names(store, key);
 }
 
-/* Makes `p2pkv_erase` search all objects again. */
+/* Starts the search for values of removed tenants anew, over all objects. */
 void erasing_begin(Store *store);
 /* Overwrites the value and the key of an object that is being freed with zeros. */
 void erasing_wipe(Store *store, uint32_t id);
 
 /* -- objects.c. Functions that free an extent return its hole, or 0 while it is referenced. */
 
-/* Records a changed key if its bucket is watched. An empty key means that any key on disk may have
- * gone. */
+/* Records a changed key if Python is watching its bucket. An empty key means that any key on disk
+ * may have gone. */
 void note_change(Store *store, const struct p2pkv_key *key);
-/* Charges an object's extent and metadata to its account if `sign` is 1, and undoes that if -1. */
+/* Charges an object's extent and metadata to its tenant if `sign` is 1, and undoes that if -1. */
 void object_charge(Store *store, uint32_t id, int sign);
 void object_begin(Store *store, uint32_t id, const struct p2pkv_put *put);
 /* Commits an allocated object, which replaces `old` in the index and precedes `parent` in its
- * ring. */
+ * eviction ring. */
 void object_show(Store *store, uint32_t id, const struct p2pkv_key *key, uint32_t old,
                  uint32_t parent, uint64_t now);
-/* Makes a committed object, which is in no ring yet, count against its share and await eviction. */
+/* Enters a committed object into its eviction ring, and into the totals of pins, batch values or
+ * hot copies. */
 void object_admit(Store *store, uint32_t id);
 void object_set_dormant(Store *store, uint32_t id, bool dormant);
-/* Undoes `object_admit`, and frees the object. */
+/* Takes an object out of its eviction ring, and frees it as soon as nobody holds a reference to
+ * it. */
 uint32_t object_discard(Store *store, uint32_t id);
-/* These two calls make a committed object count for its bucket, and undo that. */
+/* These two calls add a committed object to its bucket's keys and totals, and remove it from
+ * them. */
 void object_enter_bucket(Store *store, uint32_t id, const struct p2pkv_key *key);
 void object_leave_bucket(Store *store, uint32_t id, const struct p2pkv_key *key);
-/* Prefetches what removing the next objects of this one's list will touch. */
+/* Prefetches the memory that will be touched when the objects behind this one in its list are
+ * removed. */
 void object_prefetch_next(const Store *store, uint32_t id, enum link by);
 uint32_t object_remove(Store *store, uint32_t id, enum p2pkv_reason reason);
 /* Removes the object like `object_remove`, and records the loss for the other copies. No loss is
  * recorded for an evicted value that stays on disk. */
 uint32_t object_lose(Store *store, uint32_t id, enum p2pkv_reason reason);
-/* Makes hard pins soft, and ends pins of clients, until all accounts are within their quotas.
+/* Makes hard pins soft, and ends pins of clients, until all tenants are within their quotas.
  * Returns the number of these objects. It yields the lock. */
 uint64_t objects_soften_pins(Store *store);
 
 /* -- dormant.c */
 
-/* Makes a committed object dormant. It must be in its ring, but not in the table or its bucket. */
+/* Makes a committed object dormant. It must be in its eviction ring, but not in the index or its
+ * bucket. */
 void dormant_enter(Store *store, uint32_t id, const struct p2pkv_key *key);
 uint32_t dormant_remove(Store *store, uint32_t id);
 
 /* -- tombstones.c */
 
 void tombstones_forget(Store *store, uint32_t bucket);
-/* Returns true if a value with this key hash, flags and slot, which was current when the `struct
- * tombstones` began, may still be served. */
+/* Returns true if a value with this key hash, flags and tenant, which was current when the bucket's
+ * tombstones began, may still be served. */
 bool tombstones_spare(const void *tombstones, uint64_t hash, uint32_t flags, uint32_t tenant);
 
 /* -- hot.c */
 
 /* Returns the bytes that hot copies may take before they are the first to be evicted. */
 uint64_t hot_share(const Store *store);
-/* Returns the bytes of the largest extent that a new hot copy may take now. */
+/* Returns how many bytes of the arena a new hot copy may take now. */
 uint64_t hot_capacity(const Store *store);
 /* Extends a hot copy's lease to `until`. Returns how often it was read since the last call. */
 uint16_t hot_renew(Store *store, uint32_t id, uint64_t until);
-/* Sets the chain hashes of our keys that have hot copies. The store takes ownership of the
+/* Sets the hashes of this node's keys that have hot copies. The store takes ownership of the
  * array. */
 void hot_set_leased(Store *store, uint32_t *hashes, size_t count);
 
@@ -616,13 +693,13 @@ bool tier_find(const Store *store, const struct p2pkv_key *key, struct p2pkv_blo
                uint64_t now);
 /* Queues the value to be written to disk, or to be written again if its block has grown old. */
 void tier_admit(Store *store, uint32_t id);
-/* Looks at the next `steps` objects, and admits those that have been read. */
+/* Looks at the next `steps` objects, and queues those that have been read to be written to disk. */
 void tier_sweep(Store *store, uint64_t steps);
-/* Admits a value again if it has lost its block. The disk evicts segments regardless of what the
- * memory keeps. */
+/* Queues a value for the disk again if its block there is gone. The disk evicts segments regardless
+ * of what the memory keeps. */
 void tier_readmit(Store *store, uint32_t id);
 /* Invalidates the key's block, because the key has a new value, expiry or stamp, and queues the
- * value if it is admitted. The store must have a disk. */
+ * value if it is worth writing. The store must have a disk. */
 void tier_replace(Store *store, uint32_t id, const struct p2pkv_key *key);
 /* Returns true if a value that is being evicted stays on disk, and writes it now if it can. The
  * store must have a disk. */
@@ -632,34 +709,42 @@ bool tier_keeps(Store *store, uint32_t id);
 
 bool writer_start(Store *store);
 void writer_wake(Store *store);
-/* Stops the writer thread, which first writes what is queued. The caller must not hold the lock. */
+/* Stops the thread that writes values to disk, which first writes what is queued. The caller must
+ * not hold the lock. */
 void writer_stop(Store *store);
 
 /* -- compaction.c */
 
-/* Says what it takes to get an extent out of the way, from the easiest to the hardest. Only its
- * user can end the last three. */
+/* These levels say how hard it is to clear an extent of the arena for a new value, from the easiest
+ * on. Only the extent's user can end the last three. */
 enum obstacle {
-    NOTHING,           /* The extent is free. */
-    PLAIN,             /* The value can be moved or, unless it is a hard pin, evicted. */
-    SOFT,              /* The value has a soft pin. */
-    UNDER_WAY,         /* The value is being written, and will be committed in a moment. */
-    HOLD,              /* Somebody holds a reference to the value. */
-    STUCK,             /* The value was allocated long ago, and is still not complete. */
-    RESERVATION,       /* The extent is a client's reservation. */
-    BUSY = RESERVATION /* This stands for the worst of all obstacles. */
+    NOTHING, /* The extent of memory is free, so it is no obstacle to a new value. */
+    /* The value can be moved to make space or, unless it has a hard pin, evicted. */
+    PLAIN,
+    /* The value has a soft pin, so it can be moved, but is evicted only as a last resort. */
+    SOFT,
+    UNDER_WAY, /* The value is being written, and will be committed in a moment. */
+    /* Somebody holds a reference to the value, so it can be neither moved nor freed. */
+    HOLD,
+    STUCK,       /* The value was allocated long ago, and is still not complete. */
+    RESERVATION, /* The memory is a client's reservation, which the store cannot take back. */
+    /* A search for memory that tolerates this level of obstacle tolerates all of them. */
+    BUSY = RESERVATION
 };
 
 enum {
-    /* This many bytes may always be moved for each byte that comes free. */
+    /* Compaction may always move this many bytes for each byte of the free extent that it makes. */
     CHEAP = 2,
-    /* This many may be moved where more eviction would only make more holes. */
+    /* Compaction may move this many bytes for each byte of the free extent that it makes, if more
+     * eviction would only leave more small holes. */
     DEAR = 64,
-    /* Moving this many bytes takes some ten milliseconds. */
+    /* One compaction moves at most this many bytes beyond the size that it frees, which takes some
+     * ten milliseconds. */
     MOVED_MAX = 64 << 20
 };
 
-/* Returns the most bytes to move for a hole of `length` bytes; `times` is CHEAP or DEAR. */
+/* Returns the most bytes that compaction may move to make a free extent of `length` bytes; `times`
+ * is CHEAP or DEAR. */
 static inline uint64_t move_budget(uint64_t length, uint64_t times) {
     return min(times * length, length + MOVED_MAX);
 }
@@ -669,36 +754,39 @@ static inline uint64_t move_budget(uint64_t length, uint64_t times) {
  * The values of the `spared` accounts count as hard pins. Returns the window's first extent, or 0
  * if there is no window. */
 uint32_t window_for(const Store *store, uint64_t length, enum obstacle worst, Slots spared);
-/* Returns the P2PKV_OBSTACLE bits of the extents in such a window that cannot be moved. */
+/* Returns the P2PKV_OBSTACLE bits that say what cannot be moved out of the stretch of the arena
+ * that `window_for` has found. */
 uint32_t window_obstacles(const Store *store, uint32_t first, uint64_t length, Slots spared);
-/* Turns a window with no obstacle worse than SOFT into one hole, and returns that. A value that
- * fits into no other hole is evicted, or pushed aside if it counts as a hard pin. Returns 0 if an
- * account has given all that it must before the hole is large enough. */
+/* Turns a stretch of the arena whose values can all be moved into one free extent, a hole, and
+ * returns that. A value that fits into no other hole is evicted, or pushed aside if it counts as a
+ * hard pin. Returns 0 if an account has given all that it must before the hole is large enough. */
 uint32_t window_clear(Store *store, uint32_t first, const struct claim *claim, Slots spared);
-/* Joins holes into one of `length` bytes by moving up to `budget` bytes, and returns it. If that is
- * impossible, it moves nothing and returns 0. */
+/* Joins free extents of the arena into one of `length` bytes by moving up to `budget` bytes, and
+ * returns it. If that is impossible, it moves nothing and returns 0. */
 uint32_t holes_join(Store *store, uint64_t length, uint64_t budget);
 
 /* -- eviction.c */
 
-/* Adds the put's cost to the running average. Returns true if the value earns P2PKV_COSTLY. */
+/* Adds the time that computing a put's value took to its tenant's average. Returns true if the
+ * value is so costly that eviction should spare it once. */
 bool weigh_cost(struct account *account, const struct p2pkv_put *put);
-/* Takes an object out of its ring. */
+/* Takes an object out of its eviction ring. */
 void ring_remove(Store *store, enum ring ring, uint32_t id);
-/* Returns a hole for the claim, evicting if needed, or 0. */
+/* Returns a free extent that is large enough for a put, evicting if needed, or 0. */
 uint32_t make_hole(Store *store, const struct claim *claim, uint64_t now);
-/* Tries the same for values that may never come, so it evicts only old values without pins. */
+/* Returns a free extent for a reservation, or 0. Its values may never come, so only old values
+ * without pins are evicted for it. */
 uint32_t make_hole_ahead(Store *store, const struct claim *claim, uint64_t now);
-/* Returns true if the index has capacity for the claim's key, or eviction can free it. This call
- * itself removes only expired objects. */
+/* Returns true if the index has capacity for a put's key, or eviction can free it. This call itself
+ * removes only expired objects. */
 bool key_may_fit(Store *store, const struct claim *claim, uint64_t now);
-/* Evicts until the index has capacity for that key. Returns false if that is impossible. */
+/* Evicts until the index has capacity for a put's key. Returns false if that is impossible. */
 bool evict_for_key(Store *store, const struct claim *claim, uint64_t now);
-/* Evicts the account's own values until the claim fits into its greatest share. Returns false if
- * that is impossible, or if it would take a young or pinned value despite `only_old`. */
+/* Evicts a tenant's own values until its put fits into its greatest share. Returns false if that is
+ * impossible, or if it would take a young or pinned value despite `only_old`. */
 bool evict_for_share(Store *store, const struct claim *claim, bool only_old, uint64_t now);
-/* Returns true if the claim's memory will be available in a moment, because the arena grows or what
- * is in the way will end. */
+/* Returns true if the memory for a put will be available in a moment, because the arena grows or
+ * what is in the way will end. */
 bool has_space_soon(const Store *store, const struct claim *claim);
 
 #endif

@@ -6,7 +6,8 @@
 enum {
     /* One reservation takes at most 1/RESERVATION_SHARE of the memory that its tenant may use. */
     RESERVATION_SHARE = 16,
-    /* All reservations together take at most 1/RESERVATIONS_SHARE, since they cannot be evicted. */
+    /* All reservations together take at most 1/RESERVATIONS_SHARE of the memory, since they cannot
+     * be evicted. */
     RESERVATIONS_SHARE = 8
 };
 
@@ -28,7 +29,7 @@ static bool old_stays(Store *store, const struct p2pkv_key *key, uint32_t old, u
     if (!old)
         return store->tier.disk && p2pkv_is_on_disk(store, key, &stored, now) &&
                p2pkv_keeps_old(stored, flags, status);
-    /* The header is cleared when the old value leaves. */
+    /* The old value's header is prefetched, since it is cleared if the put replaces that value. */
     __builtin_prefetch(header_of(store, old), 1);
     if (has_expired(store, old, now) || !p2pkv_keeps_old(store->records[old].flags, flags, status))
         return false;
@@ -130,7 +131,8 @@ static uint32_t cut_reserved(Store *store, uint32_t id, uint64_t length) {
     return extent_cut(store, id, length, ALLOCATED);
 }
 
-/* Frees what refused values have left at the start of a reservation's extent. */
+/* Frees the start of a reservation, where values lie whose puts were refused. Returns false if the
+ * index has no entry to spare for that. */
 static bool drop_passed(Store *store, uint32_t id, const struct p2pkv_reservation *reservation) {
     uint64_t passed = length_of(store, id) - reservation->bytes;
     if (passed && !table_has_capacity(store, 0))
@@ -151,7 +153,8 @@ static uint32_t allocate_reserved(Store *store, const struct p2pkv_put *put,
         *status = P2PKV_INVALID;
         return 0;
     }
-    /* The memory is charged already, unless the reservation is another account's. */
+    /* The value's memory was charged to its tenant with the reservation, unless that is another
+     * tenant's. */
     struct claim more = *claim;
     if (claim->account == &store->accounts[store->records[whole].stamp])
         more.bytes[MEMORY] = 0;
@@ -164,8 +167,9 @@ static uint32_t allocate_reserved(Store *store, const struct p2pkv_put *put,
     return id;
 }
 
-/* Returns true if a put that its greatest share has refused may fit once the tenant's other writes
- * have ended. A copy never waits for that, since it would hold up the copies of all tenants. */
+/* Returns true if a put that its tenant's greatest share has refused may fit once the tenant's
+ * other writes have ended. A backup's copy never waits for that, since it would hold up the copies
+ * of all tenants. */
 static bool has_share_soon(const Store *store, const struct p2pkv_put *put,
                            const struct claim *claim) {
     const struct account *account = claim->account;
@@ -192,7 +196,8 @@ static uint32_t allocate_anywhere(Store *store, const struct p2pkv_put *put,
         *status = P2PKV_STALLED;
     if (!hole || !evict_for_key(store, claim, now))
         return 0;
-    /* The hole has merged with an extent that was evicted for the key. */
+    /* Evicting for space in the index may have merged the chosen free extent with another, so it is
+     * looked for again. */
     if (!free_length(store, hole))
         hole = make_hole(store, claim, now);
     bool cuts = hole && table_has_capacity(store, 0);
@@ -211,7 +216,8 @@ struct p2pkv_allocation p2pkv_allocate(Store *store, const struct p2pkv_put *put
     if (!id) {
         if (status == P2PKV_OUT_OF_MEMORY && !put->tentative) {
             account->counters.refused_memory++;
-            /* A tenant that cannot borrow has met its own limit, and not the node's. */
+            /* A put that fails beyond its tenant's guarantee does not count as the node's lack of
+             * memory. */
             store->counters.refused_memory +=
                 account == store->accounts || is_within_guarantee(&claim);
         }
@@ -249,8 +255,8 @@ void p2pkv_seal(Store *store, p2pkv_ref ref, uint64_t checksum) {
     }
 }
 
-/* Returns the stamp of a write without a log. Its highest bit keeps it apart from the stamps of the
- * same epoch's log. */
+/* Returns the stamp that identifies a write to a bucket without backups. Its highest bit keeps it
+ * apart from the stamps of the same epoch's log. */
 static uint64_t stamp_without_log(const Store *store, uint32_t id) {
     return 1ull << 63 | p2pkv_stamp(bucket_of(store, id)->alone, store->entries[id].version);
 }
@@ -265,7 +271,8 @@ enum p2pkv_status p2pkv_commit(Store *store, p2pkv_ref ref, uint64_t stamp, p2pk
     struct p2pkv_key key = key_read(store, id, bytes);
     uint32_t old = table_find(store, &key);
     enum p2pkv_status status;
-    /* Another put may have committed the key since this one was allocated. */
+    /* Another put may have committed the key since this one was allocated, so the put's conditions
+     * are checked again. */
     if (!stamp && old_stays(store, &key, old, record->flags, &status, now)) {
         p2pkv_abort(store, ref);
         return status;

@@ -20,7 +20,8 @@ static struct p2pkv_range take_range(struct call *c) {
     return range;
 }
 
-/* Appends an objects.Object to the result, or None if `ref` is 0. */
+/* Appends a value's description (objects.Object) to the result for Python, or None if `ref` is
+ * 0. */
 static void give_object(struct call *c, p2pkv_ref ref) {
     p2pkv_add_object(&c->out, c->store, ref);
 }
@@ -72,7 +73,7 @@ struct named {
     uint64_t value;
 };
 
-/* Begins a map with these numbers. The caller adds `more` entries behind them. */
+/* Begins a dict for Python with these named numbers. The caller adds `more` entries behind them. */
 static void give_named(struct call *c, const struct named *table, size_t count, size_t more) {
     p2pkv_add_map(&c->out, (uint16_t)(count + more));
     for (size_t i = 0; i < count; i++) {
@@ -83,7 +84,7 @@ static void give_named(struct call *c, const struct named *table, size_t count, 
 
 #define GIVE_NAMED(table, more) give_named(c, table, sizeof table / sizeof *table, more)
 
-/* Gives an objects.Counters. */
+/* Appends the store's counters to the result for Python, as an objects.Counters. */
 static void give_counters(struct call *c, const Store *store) {
 #define X(name) {#name, store->counters.name},
     const struct named counters[] = {STORE_COUNTERS(X)};
@@ -97,7 +98,8 @@ static void give_counters(struct call *c, const Store *store) {
         GIVE(store->lost.ages[reason]);
 }
 
-/* Gives an objects.StoreStats. Every number travels with the name of its field in Python. */
+/* Returns the store's gauges and counters, as an objects.StoreStats. Every number travels with the
+ * name of its field in Python. */
 METHOD(stats) {
     const struct named gauges[] = {
         {"buckets", store->metrics.buckets},
@@ -256,7 +258,8 @@ METHOD(objects) {
     for (uint64_t step = 1; count < limit && is_open(store, range.bucket); step++) {
         if (step % STEPS_PER_YIELD == 0)
             p2pkv_yield(store);
-        /* This also sorts the keys that were overwritten during a yield. */
+        /* Each step of a scan sorts again, since keys may have been overwritten while the lock was
+         * released. */
         sort_in_chunks(store, range.bucket, UINT64_MAX);
         p2pkv_ref ref = p2pkv_next(store, &range, after, length);
         if (!ref)
@@ -362,7 +365,8 @@ METHOD(release) {
     EACH give(c, p2pkv_release(store, number(c)));
 }
 
-/* Returns an objects.KeyAges, or None. */
+/* Returns how long ago a key was written, and read or removed (objects.KeyAges), or None if the
+ * store does not know. */
 METHOD(history) {
     uint64_t now = number(c), second = now / SECOND;
     struct p2pkv_key key = row_key(c);
@@ -380,7 +384,8 @@ METHOD(history) {
     }
 }
 
-/* Returns an arena_layout.ObjectState. */
+/* Returns whether an object is allocated, committed, removed but still referenced, or gone
+ * (arena_layout.ObjectState). */
 METHOD(state) {
     static const uint8_t states[] = {[UNUSED] = 3, [COMMITTED] = 1, [RETIRED] = 2};
     give(c, states[store->records[id_of(store, number(c), ALLOCATED, RETIRED)].state]);
@@ -471,7 +476,8 @@ METHOD(tier_counts) {
     GIVE(store->tier.counts);
 }
 
-/* Returns an objects.Presence, or None, for each key. */
+/* Returns for each key its value's size and stamp, and whether it is only on disk
+ * (objects.Presence), or None for a miss. */
 METHOD(presence) {
     uint64_t now = number(c), use = number(c);
     EACH {

@@ -34,7 +34,8 @@ METHOD(drop_dormant) {
 
 /* -- tombstones */
 
-/* Returns an objects.Tombstones, or None. */
+/* Returns a bucket's tombstones and the epoch since which they are complete (objects.Tombstones),
+ * or None if they are incomplete. */
 METHOD(tombstones) {
     uint64_t bucket = number(c);
     if (!is_open(store, bucket) || !store->buckets[bucket].tombstones.since)
@@ -48,7 +49,8 @@ METHOD(tombstones) {
         p2pkv_add_bytes(&c->out, "", 0);
 }
 
-/* Bits of another length, as a later version might send them, say nothing. */
+/* Sets a bucket's tombstones. A Bloom filter of another size, as a later version might send it,
+ * makes them count as incomplete. */
 METHOD(set_tombstones) {
     size_t length;
     uint64_t bucket = number(c), since = number(c);
@@ -69,7 +71,7 @@ METHOD(freeze) {
     p2pkv_freeze(store, &c->out);
 }
 
-/* Returns an objects.Inventory. */
+/* Returns the list of values for the node's next process, as an objects.Inventory. */
 METHOD(inventory) {
     p2pkv_add_array(&c->out, 3);
     give(c, p2pkv_add_inventory(store, number(c), &c->out));

@@ -36,7 +36,7 @@ METHOD(erasing) {
     give(c, store->erasing.left != 0);
 }
 
-/* Gives an objects.Account for each slot. */
+/* Returns the usage, shares and counters of each given tenant, as an objects.Account. */
 METHOD(accounts) {
     const uint64_t whole[] = {memory_of(store), store->options.metadata_bytes};
     EACH {

@@ -40,7 +40,7 @@ void p2pkv_set_shares(Store *store, const struct p2pkv_tenant_shares *tenants, s
     for (const struct p2pkv_tenant_shares *tenant = tenants; count > 0; count--, tenant++) {
         struct account *account =
             account_in(store, p2pkv_tenant_slot(tenant->prefix, sizeof tenant->prefix));
-        /* A tenant does not inherit the counters of an earlier one in its slot. */
+        /* A tenant does not inherit the counters of an earlier one with the same number. */
         if (account->shares.prefix[0] &&
             memcmp(account->shares.prefix, tenant->prefix, sizeof tenant->prefix))
             account->counters = (struct account_counters){0};
@@ -60,13 +60,14 @@ void p2pkv_set_shares(Store *store, const struct p2pkv_tenant_shares *tenants, s
 
 /* -- who gives */
 
-/* Returns what an account keeps despite this claim. */
+/* Returns how many bytes of a tenant's account are safe from eviction for this put. */
 static uint64_t guarantee(const Store *store, const struct claim *claim,
                           const struct account *account, enum resource resource) {
     uint64_t least = account->least[resource];
     if (account != store->accounts)
         return least;
-    /* The guarantee of a tenant that this node has not heard of yet is still part of slot 0's. */
+    /* The guarantee of a tenant that this node has not heard of yet is still part of what the
+     * holders of the cluster's key are guaranteed. */
     if (!claim->account->known)
         return 0;
     for (const struct account *a = account + 1; a < store->accounts + store->slots; a++)
@@ -136,7 +137,8 @@ static bool pin_fits_share(const Store *store, const struct claim *claim, enum r
         uint64_t own = a == store->accounts ? 0 : part_of(a->least[resource], ppm);
         if (a == claim->account && pinned <= own)
             return true;
-        /* A tenant whose pins filled its greatest share could store nothing else. */
+        /* Hard pins may take only a part of a tenant's greatest share, or it could store nothing
+         * else. */
         if (a == claim->account && pinned > part_of(a->most[resource], ppm))
             return false;
         common += beyond(pinned, own);
@@ -155,7 +157,7 @@ bool quota_allows(Store *store, const struct claim *claim, bool granted) {
         pinned += pins_of(&store->accounts[slot], MEMORY, granted);
     bool fits_shares = pin_fits_shares(store, claim, granted);
     bool allows = fits_shares && pinned <= hard_pin_quota(store);
-    /* A tenant that has met its own limit says nothing about the node. */
+    /* A pin that its tenant's own quota refuses is not counted in the node's metric. */
     store->counters.refused_quota += !allows && (fits_shares || claim->account == store->accounts);
     claim->account->counters.refused_quota += !allows;
     return allows;

@@ -14,7 +14,8 @@ static void add_weight(struct stack *stack, uint32_t slot, double weight) {
         stack->sums[slot] += weight;
 }
 
-/* Returns the link that leads to this key's slot, or the empty link at the end of its chain. */
+/* Returns the link that leads to a sampled key's slot in the LRU stack, or the empty link at the
+ * end of its hash chain. */
 static uint16_t *link_to(struct stack *stack, const struct sample *like) {
     uint16_t *link = &stack->chains[(like->hash + like->bucket) % STACK_SLOTS];
     while (*link && (stack->samples[*link].hash != like->hash ||

@@ -15,32 +15,36 @@ enum { STACK_SLOTS = 1 << 15 };
 
 struct sample {
     uint32_t hash;
-    uint16_t bucket, next; /* `next` is the next slot in the sample's hash chain. */
-    uint32_t batch;        /* Neighbours that were used together have the same number here. */
-    uint32_t expires_s;    /* This is the expiry time in seconds, or 0 for never. */
-    float length;          /* This is the length of the key's extent, or 0 if the slot is empty. */
-    float scale;           /* The sample stands for this many keys. */
+    uint16_t bucket, next; /* `next` is the next slot in the sampled key's hash chain. */
+    uint32_t batch;        /* Sampled keys that were used together have the same number here. */
+    uint32_t expires_s;    /* This is the sampled key's expiry time in seconds, or 0 for never. */
+    /* The sampled key's value takes this many bytes of the arena. It is 0 if the slot is empty. */
+    float length;
+    /* In the miss-ratio curve, this sampled key stands for this many keys. */
+    float scale;
 };
 
 struct stack {
-    uint32_t count, passed, top; /* The samples lie behind the slot `passed`, up to `top`. */
+    /* The LRU stack's `count` sampled keys lie behind the slot `passed`, up to `top`. */
+    uint32_t count, passed, top;
     double weight;
     uint16_t chains[STACK_SLOTS];
     struct sample samples[STACK_SLOTS + 1];
     double sums[STACK_SLOTS + 1];
 };
 
-/* Returns the slot of the sample with this hash and bucket, or 0 if there is none. */
+/* Returns the LRU stack's slot for the sampled key with this hash and bucket, or 0 if there is
+ * none. */
 uint32_t stack_find(struct stack *stack, const struct sample *like);
-/* Returns the least memory in which LRU would have kept the sample, given that a batch loses its
+/* Returns the least memory in which LRU would have kept a sampled key, given that a batch loses its
  * tail first. */
 double stack_distance(const struct stack *stack, uint32_t slot);
 void stack_remove(struct stack *stack, uint32_t slot);
-/* Pushes a sample, and forgets those that lie more than `depth` bytes deep. `top` must be below
- * STACK_SLOTS. */
+/* Pushes a sampled key onto the LRU stack, and forgets those that lie more than `depth` bytes deep.
+ * `top` must be below STACK_SLOTS. */
 void stack_push(struct stack *stack, struct sample sample, double depth);
-/* Compacts the slots. Only hashes from `from` on stay, and each then stands for at least `scale`
- * keys. */
+/* Compacts the LRU stack of sampled keys. Only those with hashes from `from` on stay, and each then
+ * stands for at least `scale` keys. */
 void stack_thin(struct stack *stack, uint64_t from, float scale);
 
 #endif

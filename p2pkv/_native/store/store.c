@@ -6,16 +6,18 @@
 #include "private.h"
 
 enum {
-    SPINS = 2000, /* A thread tries the lock this many times before it sleeps. */
-    YIELDS = 200  /* `p2pkv_yield` gives up the processor at most this many times for waiters. */
+    SPINS = 2000, /* A thread tries the store's lock this many times before it sleeps. */
+    /* A thread that lets waiters have the store's lock gives up its core at most this many times
+     * for them. */
+    YIELDS = 200
 };
 
 _Static_assert(sizeof(struct record) + sizeof(struct p2pkv_entry) + sizeof(struct p2pkv_chain) +
                        2 * sizeof(uint16_t) + 2 * sizeof(uint32_t) <= P2PKV_METADATA,
                "an object is charged what it costs");
 
-/* Returns the size of the private arrays. They have address space for the most objects there may
- * be, so none is ever copied. */
+/* Returns the size of the store's arrays that clients do not map. They have address space for the
+ * most objects there may be, so none is ever copied. */
 static size_t private_bytes(const Store *store) {
     size_t entries = p2pkv_store_layout(&store->options).entries;
     return entries * (sizeof(struct record) + 2 * sizeof(uint32_t) + sizeof(uint16_t)) +
@@ -70,7 +72,9 @@ void p2pkv_lock(Store *store) {
     if (pthread_mutex_trylock(&store->lock) == 0)
         return;
     store->waiting++;
-    int spins = SPINS; /* The lock is usually free again sooner than a sleeping thread wakes. */
+    /* The thread spins first, since the store's lock is usually free again sooner than a sleeping
+     * thread wakes. */
+    int spins = SPINS;
     while (spins > 0 && pthread_mutex_trylock(&store->lock) != 0)
         spins--;
     if (spins == 0)
@@ -86,7 +90,8 @@ void p2pkv_yield(Store *store) {
     if (!store->waiting)
         return;
     p2pkv_unlock(store);
-    for (int i = 0; i < YIELDS && store->waiting; i++) /* A mutex is not fair by itself. */
+    /* A mutex is not fair, so this thread stands back until the waiters have had the lock. */
+    for (int i = 0; i < YIELDS && store->waiting; i++)
         sched_yield();
     p2pkv_lock(store);
 }

@@ -37,29 +37,33 @@ struct p2pkv_store;
 /* A ref names an object or a reservation, and names nothing once that is gone. 0 means none. */
 typedef uint64_t p2pkv_ref;
 
-/* These are the flags of objects. */
+/* These flags say how a value is put, and how it is evicted. */
 enum {
-    /* A later put leaves the value as it is. */
+    /* The value is write-once, so a later put leaves it as it is. */
     P2PKV_WRITE_ONCE = 1,
-    /* The value is evicted only when nothing else is left. */
+    /* The value has a soft pin, so it is evicted only when nothing else is left. */
     P2PKV_SOFT_PIN = 2,
-    /* The value is never evicted. Hard pins share a quota. */
+    /* The value is never evicted. A quota limits all such hard pins together. */
     P2PKV_HARD_PIN = 4,
-    /* This is a hard pin that lasts for as long as some client wants it. */
+    /* The value has a pin that forbids its eviction for as long as some client wants that. */
     P2PKV_CLIENT_PIN = 8,
     /* The put stores the value only if the key has none. */
     P2PKV_IF_ABSENT = 16,
-    /* The put's conditions are already decided, so it replaces whatever is there. */
+    /* The put's conditions, such as write-once, were checked before it reached this store, so it
+     * replaces whatever is there. */
     P2PKV_DECIDED = 32,
-    /* The value belongs to an offline job. Such values are evicted first, down to their share. */
+    /* The value belongs to an offline job. Such values are evicted first, down to a tenth of their
+     * tenant's memory. */
     P2PKV_BATCH = 64,
     /* The value is expensive to compute again, so eviction passes over it once more. */
     P2PKV_COSTLY = 128,
-    /* The value is on its way from another node's disk to ours, and counts to the batch pool. */
+    /* The value is on its way from another node's disk to this node's, and is evicted early, like
+     * those of batch jobs. */
     P2PKV_COLD = 256
 };
 
-/* Says why an object left. These are the numbers of objects.RemovalReason. */
+/* These are the reasons for which an object leaves the store. objects.RemovalReason has the same
+ * numbers. */
 enum p2pkv_reason {
     P2PKV_EVICTED,
     P2PKV_EXPIRED,
@@ -109,21 +113,22 @@ static inline void p2pkv_prefetch_bytes(const void *start, size_t bytes) {
     for (size_t at = 0; at < bytes; at += 64)
         __builtin_prefetch((const char *)start + at);
     __builtin_prefetch((const char *)start + bytes - 1);
-    __asm__ volatile(""); /* Without this, GCC drops calls of functions that only prefetch. */
+    /* Without this empty statement, GCC drops calls of functions that only prefetch. */
+    __asm__ volatile("");
 }
 
-/* Prefetches what finding or putting this key will look at first. */
+/* Prefetches the start of the key's hash chain, which a lookup or a put reads first. */
 void p2pkv_prefetch(const struct p2pkv_store *store, const struct p2pkv_key *key);
 
 void p2pkv_lock(struct p2pkv_store *store);
 void p2pkv_unlock(struct p2pkv_store *store);
-/* Lets the threads that wait for the lock have it, and then takes it again. */
+/* Lets the threads that wait for the store's lock have it, and then takes it again. */
 void p2pkv_yield(struct p2pkv_store *store);
 
-/* Prefetching follows a chain for this many entries. */
+/* Prefetching follows a hash chain of the index for this many entries. */
 enum { P2PKV_PREFETCH_DEPTH = 3 };
-/* Prefetches the entry at `depth` in the key's chain. After `p2pkv_prefetch`, call it for all keys
- * of a batch with depth 0, then with depth 1, and so on. */
+/* Prefetches the entry at `depth` in the key's hash chain. After `p2pkv_prefetch`, call it for all
+ * keys of a batch with depth 0, then with depth 1, and so on. */
 void p2pkv_prefetch_entry(const struct p2pkv_store *store, const struct p2pkv_key *key, int depth);
 /* One call of `p2pkv_prefetch_removals` takes at most this many keys. */
 enum { P2PKV_PREFETCHED = 32 };
@@ -156,14 +161,16 @@ void p2pkv_set_shares(struct p2pkv_store *store, const struct p2pkv_tenant_share
  * from now on, and `p2pkv_erase` removes them. Returns false if there is no memory. */
 bool p2pkv_set_removed(struct p2pkv_store *store, const uint8_t *prefixes, size_t count);
 /* Erases values of removed tenants for some milliseconds, and returns true if more may remain. It
- * yields. */
+ * lets other threads have the store's lock in between. */
 bool p2pkv_erase(struct p2pkv_store *store);
 
 /* -- buckets */
 
-/* Opens the bucket. Returns false if it is open already, or if there is no such bucket. */
+/* Lets the store take values of the bucket. Returns false if it is open already, or if there is no
+ * such bucket. */
 bool p2pkv_open_bucket(struct p2pkv_store *store, uint32_t bucket);
-/* Closes the bucket, aborts its allocations, and returns how many objects it removed. It yields. */
+/* Closes the bucket, aborts its allocations, and returns how many objects it removed. It lets other
+ * threads have the store's lock in between. */
 uint64_t p2pkv_drop_bucket(struct p2pkv_store *store, uint32_t bucket);
 
 /* Records that no other node serves the bucket before `until`. With 0, this node stops serving it.
@@ -184,13 +191,15 @@ void p2pkv_set_deleting(struct p2pkv_store *store, uint32_t bucket, bool deletin
 /* A reservation is memory for values that have no keys yet. A client fills it from its start,
  * extent by extent. */
 struct p2pkv_reservation {
-    p2pkv_ref ref; /* This is 0 if the reservation was refused or is used up. */
+    /* This names the reservation in the store. It is 0 if the reservation was refused or is used
+     * up. */
+    p2pkv_ref ref;
     uint64_t start, bytes;
 };
 
-/* Reserves from `least` to `most` bytes within the reservations' share of the arena, or returns an
- * empty reservation. It counts against the tenant in `slot`. With `evict`, old values without pins
- * are evicted for it. */
+/* Reserves from `least` to `most` bytes of the arena, within the limit for reservations, or returns
+ * an empty reservation. It counts against the tenant in `slot`. With `evict`, old values without
+ * pins are evicted for it. */
 struct p2pkv_reservation p2pkv_reserve(struct p2pkv_store *store, uint32_t slot, uint64_t least,
                                        uint64_t most, bool evict, uint64_t now);
 /* Frees what is left of the reservation. */
@@ -209,14 +218,15 @@ struct p2pkv_put {
     struct p2pkv_key key;
     uint64_t size;
     struct p2pkv_put_options options;
-    /* The caller tries again if there is no memory, so that counts as no refusal. */
+    /* The caller repeats the put if there is no memory, so the metrics count no refusal. */
     bool tentative;
 };
 
 struct p2pkv_allocation {
     p2pkv_ref ref;
-    uint64_t offset;          /* The value's bytes go to this offset in the arena. */
-    enum p2pkv_status status; /* If `ref` is 0, this is the put's final status, which may be OK. */
+    uint64_t offset; /* The value's bytes go to this offset in the arena. */
+    /* If nothing was allocated, this is the put's final status, which may be OK. */
+    enum p2pkv_status status;
 };
 
 /* Allocates an extent for a value, evicting if needed. With `from`, the extent is cut off the start
@@ -268,22 +278,25 @@ void p2pkv_mark(struct p2pkv_store *store, p2pkv_ref ref, uint64_t now);
  * value. */
 void p2pkv_carry(struct p2pkv_store *store, p2pkv_ref ref, uint64_t bytes);
 
-/* This is a snapshot of an object. The functions below take only refs of objects that exist. */
+/* This describes a stored value at one moment. The functions below take only refs of objects that
+ * exist. */
 struct p2pkv_object {
     uint64_t offset, size, version, stamp;
-    uint64_t ttl_ms, expires_at; /* `ttl_ms` is set before the commit, and `expires_at` after it. */
+    /* A value has its time to live in `ttl_ms` before its commit, and its expiry in `expires_at`
+     * after it. */
+    uint64_t ttl_ms, expires_at;
     uint32_t bucket, flags;
 };
 struct p2pkv_object p2pkv_object_of(const struct p2pkv_store *store, p2pkv_ref ref);
 uint64_t p2pkv_checksum_of(const struct p2pkv_store *store, p2pkv_ref ref);
 size_t p2pkv_copy_key(const struct p2pkv_store *store, p2pkv_ref ref, uint8_t key[P2PKV_KEY_MAX]);
-/* Appends the object to `out` as an objects.Object, or nil if `ref` is 0. */
+/* Appends a value's key, place and metadata to `out` as an objects.Object, or nil if `ref` is 0. */
 void p2pkv_add_object(struct p2pkv_packer *out, const struct p2pkv_store *store, p2pkv_ref ref);
 
-/* Acquires a reference, which keeps the bytes in place and unchanged until it is released. Returns
- * false if the object is gone. */
+/* Acquires a reference to a value, which keeps the bytes in place and unchanged until it is
+ * released. Returns false if the object is gone. */
 bool p2pkv_acquire(struct p2pkv_store *store, p2pkv_ref ref);
-/* Releases a reference. Returns false if the object had none. */
+/* Releases a reference to a value. Returns false if the object had none. */
 bool p2pkv_release(struct p2pkv_store *store, p2pkv_ref ref);
 
 /* -- changing committed objects. These functions return MISS for any other object. */
@@ -294,13 +307,13 @@ enum p2pkv_status p2pkv_delete(struct p2pkv_store *store, const struct p2pkv_key
                                enum p2pkv_reason reason, uint64_t now);
 enum p2pkv_status p2pkv_expire(struct p2pkv_store *store, p2pkv_ref ref, uint64_t expires_at);
 enum p2pkv_status p2pkv_restamp(struct p2pkv_store *store, p2pkv_ref ref, uint64_t stamp);
-/* Sets and clears the flags of pins and of the batch pool. Returns QUOTA if a new hard pin does not
- * fit. */
+/* Sets and clears a value's pins, and its mark as a batch job's. Returns QUOTA if a new hard pin
+ * does not fit. */
 enum p2pkv_status p2pkv_repin(struct p2pkv_store *store, p2pkv_ref ref, uint32_t set,
                               uint32_t clear);
 
 /* Appends (bucket, key, stamp, checksum, reason) for each object that the store has evicted or
- * found corrupt since the last call. Buckets that are alone are left out. */
+ * found corrupt since the last call. Buckets without other copies are left out. */
 void p2pkv_take_losses(struct p2pkv_store *store, struct p2pkv_packer *out);
 
 /* Appends a wire.Removed with the hashes of the keys that were evicted, deleted, corrupt or expired
@@ -309,19 +322,21 @@ void p2pkv_take_losses(struct p2pkv_store *store, struct p2pkv_packer *out);
 void p2pkv_add_removals(struct p2pkv_store *store, uint32_t tenant, uint64_t since, uint64_t most,
                         struct p2pkv_packer *out);
 
-/* Appends the bucket's objects.Summary. */
+/* Appends the bucket's number of values, their bytes and their digest (objects.Summary). */
 void p2pkv_add_summary(const struct p2pkv_store *store, uint32_t bucket, struct p2pkv_packer *out);
-/* Appends (key hash, stamp) for each object in this digests.Slice that does not expire. */
+/* Appends (key hash, stamp) for each object without an expiry in one part of a bucket (a
+ * digests.Slice), so that copies can be compared. */
 void p2pkv_add_stamps(const struct p2pkv_store *store, uint32_t bucket, uint32_t bits,
                       uint32_t number, struct p2pkv_packer *out);
 
 /* -- uses, which a primary passes to its backups */
 
 /* Appends (bucket, key) for up to `most` objects that were used since they were last reported, in
- * buckets that are not alone. Each call goes on where the last one ended. It yields. */
+ * buckets that have backups. Each call goes on where the last one ended. It lets other threads have
+ * the store's lock in between. */
 void p2pkv_take_uses(struct p2pkv_store *store, uint64_t most, struct p2pkv_packer *out);
-/* Marks a value that was used at its primary. Returns OK, MISS, or DEFERRED if it is only in a
- * block that the disk will soon give up. */
+/* Sets a backup's reference bit for a value that was used at its primary. Returns OK, MISS, or
+ * DEFERRED if it is only in a block that the disk will soon give up. */
 enum p2pkv_status p2pkv_keep(struct p2pkv_store *store, const struct p2pkv_key *key, uint64_t now);
 /* Returns true if the value was read since eviction last passed it, or is still young. */
 bool p2pkv_is_warm(const struct p2pkv_store *store, p2pkv_ref ref);
@@ -331,7 +346,8 @@ uint64_t p2pkv_cold_bytes(const struct p2pkv_store *store, uint32_t slot);
 
 /* -- why a put gets no memory */
 
-/* These are the bits of objects.Obstacle, which explains them. */
+/* Each of these bits is a reason why eviction cannot free memory for a put. objects.Obstacle
+ * explains them. */
 enum {
     P2PKV_OBSTACLE_FULL_INDEX = 1,
     P2PKV_OBSTACLE_SMALL_MEMORY = 2,
@@ -344,8 +360,8 @@ enum {
     P2PKV_OBSTACLE_GUARANTEES = 256
 };
 
-/* Returns what would have to go for such a value of the tenant in `slot` to fit, or 0 if eviction
- * can free the memory. */
+/* Returns the reasons why a value of this size and tenant does not fit, or 0 if eviction can free
+ * the memory. */
 uint32_t p2pkv_obstacles(struct p2pkv_store *store, uint32_t slot, uint64_t size, size_t key_length,
                          uint64_t now);
 
@@ -360,7 +376,8 @@ struct p2pkv_range {
     bool with_tenants;
 };
 
-/* Sorts up to `steps` new keys. Returns true if all keys of the bucket are sorted now. */
+/* Sorts up to `steps` new keys into their bucket's tree, for scans. Returns true if all keys of the
+ * bucket are sorted now. */
 bool p2pkv_sort(struct p2pkv_store *store, uint32_t bucket, uint64_t steps);
 
 /* Returns the first sorted object of the range behind the key `after`, even if it has expired, or 0
@@ -375,27 +392,35 @@ bool p2pkv_walk(struct p2pkv_store *store, const struct p2pkv_range *range, p2pk
                 void *context);
 
 /* Deletes objects of the range, in no order, until `*count` reaches `limit`. Returns true if more
- * may remain. It yields. */
+ * may remain. It lets other threads have the store's lock in between. */
 bool p2pkv_delete_range(struct p2pkv_store *store, const struct p2pkv_range *range, uint64_t limit,
                         uint64_t *count, uint64_t now);
 
 /* -- dormant values; see dormant.c */
 
-/* Stops serving the bucket, and makes its values dormant. Drop the bucket next. It yields. */
+/* Stops serving the bucket, and makes its values dormant. Drop the bucket next. It lets other
+ * threads have the store's lock in between. */
 void p2pkv_hide_bucket(struct p2pkv_store *store, uint32_t bucket);
 
-/* These are the numbers of dormant_values.Waking. */
+/* These choices say which of a bucket's dormant values are served again. dormant_values.Waking has
+ * the same numbers. */
 enum p2pkv_waking {
     P2PKV_WAKE_ALL,
-    P2PKV_WAKE_SPARED, /* Wakes the write-once values that the bucket has no tombstone for. */
-    P2PKV_WAKE_ON_DISK /* Wakes the values whose blocks on disk are valid. */
+    /* Dormant values are served again if they are write-once, and the bucket has no tombstone for
+     * them. */
+    P2PKV_WAKE_SPARED,
+    /* Dormant values are served again if the disk has a valid block of the same write. */
+    P2PKV_WAKE_ON_DISK
 };
-/* Serves dormant values of an open bucket again, and returns how many. It yields. */
+/* Serves dormant values of an open bucket again, and returns how many. It lets other threads have
+ * the store's lock in between. */
 uint64_t p2pkv_wake(struct p2pkv_store *store, uint32_t bucket, enum p2pkv_waking which);
-/* Serves the key's dormant value again, with this expiry and these pins, if it has this stamp. */
+/* Serves the key's dormant value again, with this expiry and these pins, if it stems from the write
+ * that `stamp` identifies. */
 bool p2pkv_confirm(struct p2pkv_store *store, const struct p2pkv_key *key, uint64_t stamp,
                    uint64_t expires_at, uint32_t flags);
-/* Frees the bucket's dormant values, and returns how many there were. It yields. */
+/* Frees the bucket's dormant values, and returns how many there were. It lets other threads have
+ * the store's lock in between. */
 uint64_t p2pkv_drop_dormant(struct p2pkv_store *store, uint32_t bucket);
 
 /* -- tombstones; see tombstones.c */
@@ -405,11 +430,14 @@ enum { P2PKV_TOMBSTONE_BYTES = 4096 };
  * NULL for none. With 0, the bucket no longer knows what has changed, as after a range deletion. */
 void p2pkv_set_tombstones(struct p2pkv_store *store, uint32_t bucket, uint64_t since,
                           const uint8_t *bits);
-/* Records a change of the key that the store itself does not see. */
+/* Adds a tombstone for a key that was deleted or changed, so that no dormant value of it is served
+ * again. */
 void p2pkv_add_tombstone(struct p2pkv_store *store, const struct p2pkv_key *key);
-/* Records the deletion of a range. Unless that is a tenant's, it covers the whole bucket. */
+/* Adds a tombstone for a deleted range. Unless the range is a tenant's, the tombstone covers the
+ * whole bucket. */
 void p2pkv_add_range_tombstone(struct p2pkv_store *store, const struct p2pkv_range *range);
-/* Shows the bucket's unverified write-once blocks that have no tombstone. Returns how many. */
+/* Serves those of the bucket's dormant blocks on disk again that are write-once and have no
+ * tombstone. Returns how many. */
 uint64_t p2pkv_revive_on_disk(struct p2pkv_store *store, uint32_t bucket);
 
 /* -- keeping the memory for the node's next process; see inventory.c */
@@ -417,30 +445,35 @@ uint64_t p2pkv_revive_on_disk(struct p2pkv_store *store, uint32_t bucket);
 /* Refuses all further allocations and reservations, so that no value moves any more. Appends
  * (start, length) for each extent that somebody may be reading or writing. */
 void p2pkv_freeze(struct p2pkv_store *store, struct p2pkv_packer *out);
-/* Appends the inventory and returns its number of values. The store may only be closed after it. */
+/* Appends the inventory, which lists the values for the node's next process, and returns its number
+ * of values. The store may only be closed after it. */
 uint64_t p2pkv_add_inventory(struct p2pkv_store *store, uint64_t now, struct p2pkv_packer *out);
 
 /* Keeps a part of a new store's memory unused until the returned ref is released. Parts must come
  * in ascending order. Returns 0 if that is not possible. */
 p2pkv_ref p2pkv_set_aside(struct p2pkv_store *store, uint64_t start, uint64_t length);
 
-/* This describes the store that has written an inventory. */
+/* This describes the store of the node's previous process, whose values the new one takes over. */
 struct p2pkv_earlier {
-    uint64_t arena, bytes; /* Its memory is mapped here too, since it may have had more. */
-    uint64_t version;      /* No value of it had a higher version. */
-    uint64_t listed_at;    /* The inventory's times to live count from this time. */
+    /* The previous process's whole arena is mapped at this address, since it may be larger than the
+     * new one. */
+    uint64_t arena, bytes;
+    /* No value of the node's previous process had a higher version than this. */
+    uint64_t version;
+    /* The previous process listed its values at this time, from which their times to live count. */
+    uint64_t listed_at;
 };
-/* Takes the inventory's values into a new store, as dormant ones. It leaves out those that are
- * malformed or do not fit. Returns false if there is no memory. */
+/* Takes the values that the node's previous process has listed into a new store, as dormant ones.
+ * It leaves out those that are malformed or do not fit. Returns false if there is no memory. */
 bool p2pkv_adopt_values(struct p2pkv_store *store, const struct p2pkv_earlier *earlier,
                  struct p2pkv_unpacker inventory);
 
 /* -- hot copies. A copy is put with P2PKV_DECIDED into the extra bucket behind the last one. */
 
-/* Returns our copy of another node's value while its lease lasts, and 0 otherwise. */
+/* Returns this node's hot copy of another node's value while its lease lasts, and 0 otherwise. */
 p2pkv_ref p2pkv_find_hot(const struct p2pkv_store *store, const struct p2pkv_key *key,
                          uint64_t now);
-/* Returns true if other nodes may have hot copies of any of our keys. */
+/* Returns true if other nodes may have hot copies of any of this node's keys. */
 bool p2pkv_has_hot_leases(const struct p2pkv_store *store);
 /* Returns true if other nodes may have hot copies of the key with this `p2pkv_chain_hash`. */
 bool p2pkv_is_hot_leased(const struct p2pkv_store *store, uint32_t hash);
@@ -449,18 +482,20 @@ bool p2pkv_is_hot_leased(const struct p2pkv_store *store, uint32_t hash);
 
 struct p2pkv_tier_options {
     uint64_t disk; /* This is the address of a `struct p2pkv_disk`, which outlives the store. */
-    /* This many evicted keys are remembered, so that a value is written on its second use. With 0,
-     * every value is written. */
+    /* This many evicted keys are remembered, so that a value is written to disk only on its second
+     * use. With 0, every value is written. */
     uint64_t ghosts;
-    uint64_t thread; /* If this is not 0, a thread is started to call `p2pkv_tier_write`. */
+    uint64_t thread; /* If this is not 0, a thread is started that writes values to the disk. */
 };
 
 /* Attaches the disk. Call it before any bucket is open. Returns false if it gets no memory or no
  * thread. */
 bool p2pkv_tier_open(struct p2pkv_store *store, const struct p2pkv_tier_options *options);
-/* Writes some queued values, and releases the lock meanwhile. Returns true if it made progress. */
+/* Writes some queued values to the disk, and releases the store's lock meanwhile. Returns true if
+ * it made progress. */
 bool p2pkv_tier_write(struct p2pkv_store *store, uint64_t now);
-/* Queues a value that has come with its bucket, to be written whatever the daily budget says. */
+/* Queues a value that has come with its bucket, to be written to disk whatever the daily write
+ * budget says. */
 void p2pkv_tier_take_move(struct p2pkv_store *store, p2pkv_ref ref);
 
 /* Returns true if the key has a block on disk. In that case it sets `*flags`, unless `flags` is
@@ -480,12 +515,13 @@ bool p2pkv_is_settled(const struct p2pkv_store *store);
  * started and all blocks are read, its address is written to `pipe`. It holds references to the
  * values until it ends. `p2pkv_load_new` returns NULL if there is no memory. */
 struct p2pkv_load *p2pkv_load_new(size_t keys, size_t key_bytes, int pipe);
-/* Adds a key to the load. Returns MISS if the key is in memory or is not on disk, and otherwise the
- * status of `p2pkv_allocate`. */
+/* Adds a key to a load from disk. Returns MISS if the key is in memory or is not on disk, and
+ * otherwise the status of `p2pkv_allocate`. */
 enum p2pkv_status p2pkv_load_add(struct p2pkv_store *store, struct p2pkv_load *load,
                                  const struct p2pkv_key *key, uint64_t now);
 void p2pkv_load_start(struct p2pkv_store *store, struct p2pkv_load *load);
-/* Commits the values that were read intact and are still current. It yields. */
+/* Commits the values that were read intact from disk and are still current. It lets other threads
+ * have the store's lock in between. */
 void p2pkv_load_commit(struct p2pkv_store *store, struct p2pkv_load *load, uint64_t now);
 void p2pkv_load_end(struct p2pkv_store *store, struct p2pkv_load *load);
 

@@ -8,15 +8,15 @@
 #include "private.h"
 
 enum {
-    /* This many entries or cells get their pages together. */
+    /* The index allocates pages for this many entries, or cells for long keys, at a time. */
     STEP = 1024,
-    /* This many chains are split together, so that their cache misses overlap. */
+    /* A growing index splits this many hash chains together, so that their cache misses overlap. */
     SPLITS = 32,
     /* This is MADV_POPULATE_WRITE of Linux 5.14, which older headers lack. */
     POPULATE_WRITE = 23,
-    /* An entry holds this many bytes of its key. */
+    /* An entry of the index holds this many bytes of its key. */
     IN_ENTRY = sizeof(((struct p2pkv_entry *)0)->key),
-    /* A cell holds this many further bytes of a key. */
+    /* The rest of a longer key lies in cells of the index, each of which holds this many bytes. */
     IN_CELL = sizeof(((struct p2pkv_cell *)0)->key)
 };
 
@@ -95,7 +95,8 @@ void number_return(Store *store, uint32_t id) {
 }
 
 struct p2pkv_layout p2pkv_store_layout(const struct p2pkv_store_options *options) {
-    /* There may be a hole beside each object. */
+    /* The index needs up to two entries for each object, since a free extent may lie beside
+     * each. */
     uint64_t extents = min(2 * options->metadata_bytes / P2PKV_METADATA,
                            options->arena_bytes / P2PKV_VALUE_HEADER);
     uint64_t cells = min(options->metadata_bytes, extents * P2PKV_KEY_MAX) / IN_CELL;
@@ -117,7 +118,8 @@ bool table_open(Store *store) {
     uint64_t first = store->options.objects + 2;
     if (!grow_numbers(store, first) || !grow_cells(store, first))
         return false;
-    pool_take(&store->numbers, 0); /* Number 0 stands for none, and its entry stays all zero. */
+    /* Entry 0 of the index is never given out, since that number stands for none. */
+    pool_take(&store->numbers, 0);
     pool_take(&store->cells, 0);
     index->chains = store->numbers.backed;
     return true;
@@ -185,7 +187,8 @@ static uint32_t top_bit(uint32_t number) {
     return 1u << (31 - __builtin_clz(number));
 }
 
-/* Adds one chain, which takes its entries from the chain that had its hashes so far. */
+/* Adds one hash chain to the index, which takes its entries from the chain that had its hashes so
+ * far. */
 static void split(Store *store) {
     uint32_t count = store->index->chains, bit = top_bit(count);
     struct p2pkv_chain *to = &p2pkv_chains(store->index)[count], *from = to - bit;

@@ -11,14 +11,15 @@
 #include "private.h"
 
 enum {
-    /* A write queue holds this many values. One that does not fit is written when it is evicted. */
+    /* A queue for the disk holds this many values. One that does not fit is written when it is
+     * evicted. */
     QUEUE_MAX = 1 << 18,
-    /* Eviction copies a value under the lock only up to this size. The writer also ends a chunk
-     * after this many bytes. */
+    /* Eviction copies a value to the disk's buffer under the store's lock only up to this size. The
+     * writer also ends a chunk after this many bytes. */
     COPIED_MAX = 1 << 20,
     /* A batch job's value that lives for at most this many seconds is not worth the drive's wear. */
     FLEETING_S = 5,
-    /* These flags are stored with a block. Pins concern only the memory. */
+    /* These flags of a value are stored with its block on disk. Pins concern only the memory. */
     KEPT = P2PKV_WRITE_ONCE | P2PKV_BATCH
 };
 
@@ -29,7 +30,8 @@ bool p2pkv_tier_open(Store *store, const struct p2pkv_tier_options *options) {
     if (tier->ghosts == NULL)
         return false;
     tier->disk = (void *)(uintptr_t)options->disk;
-    /* With entry 0 expired, readers trust no miss. See index.h. */
+    /* Entry 0 is marked as expired, which tells clients that a key missing from the index may be on
+     * disk (index.h). */
     store->entries[0].expires_at = 1;
     return !options->thread || writer_start(store);
 }
@@ -91,8 +93,8 @@ bool p2pkv_is_settled(const Store *store) {
 
 /* -- admission */
 
-/* Returns the slot that remembers this key if it left without a second use, and sets `*name` to the
- * fingerprint that the slot then holds. */
+/* Returns the slot that remembers this key if it was evicted without a second use, and sets `*name`
+ * to the short hash that the slot then holds. */
 static uint16_t *ghost_of(const Store *store, const struct p2pkv_key *key, uint16_t *name) {
     *name = (uint16_t)(key->hash >> 16) | 1;
     return &store->tier.ghosts[p2pkv_chain_hash(key) % store->tier.options.ghosts];
@@ -111,13 +113,14 @@ static bool is_fleeting(const Store *store, uint32_t id) {
            has_expired(store, id, store->now + (uint64_t)FLEETING_S * SECOND);
 }
 
-/* Returns false if the queue is full, or gets no memory. */
+/* Queues a value to be written to disk. Returns false if the queue is full, or gets no memory. */
 static bool enqueue(struct write_queue *queue, p2pkv_ref ref) {
     if (queue->refs == NULL)
         queue->refs = malloc(QUEUE_MAX * sizeof *queue->refs);
     if (queue->refs == NULL || queue->count == QUEUE_MAX)
         return false;
-    /* An empty queue begins at the start again, so that only a backlog takes pages. */
+    /* An empty queue for the disk begins at the start of its array again, so that only a backlog
+     * takes pages. */
     if (!queue->count)
         queue->first = 0, queue->over_budget = false;
     queue->refs[(queue->first + queue->count++) % QUEUE_MAX] = ref;
@@ -148,8 +151,8 @@ void tier_replace(Store *store, uint32_t id, const struct p2pkv_key *key) {
         tier_admit(store, id);
 }
 
-/* Readers only set reference bits, and eviction would not look at those before the memory is
- * full. */
+/* This sweep finds the values that were read and so deserve the disk. Readers only set reference
+ * bits, and eviction would not look at those before the memory is full. */
 void tier_sweep(Store *store, uint64_t steps) {
     struct tier *tier = &store->tier;
     for (steps = tier->options.ghosts ? min(steps, store->numbers.used) : 0; steps > 0; steps--) {
@@ -215,7 +218,7 @@ bool tier_keeps(Store *store, uint32_t id) {
 }
 
 struct write {
-    p2pkv_ref ref; /* The write holds a reference to this object. */
+    p2pkv_ref ref; /* A write to disk holds a reference to this value while it copies the bytes. */
     const void *value;
     struct p2pkv_block block;
 };
@@ -247,7 +250,7 @@ static size_t begin_chunk(Store *store, struct write_queue *queue,
     return count;
 }
 
-/* Returns true if values are queued, and all of them wait for a budget. */
+/* Returns true if values are queued for the disk, and all of them wait for a write budget. */
 static bool is_over_budget(const Store *store) {
     const struct tier *tier = &store->tier;
     for (uint32_t slot = 0; slot < store->slots; slot++)
@@ -256,7 +259,8 @@ static bool is_over_budget(const Store *store) {
     return tier->counts.taken < tier->counts.queued;
 }
 
-/* Begins a chunk of the moves, or else of the next account whose queue can advance. */
+/* Begins some writes to disk: of values that came with their bucket, or else of the next tenant
+ * whose queue can advance. */
 static size_t begin_queued(Store *store, struct write writes[STEPS_PER_YIELD], uint64_t now) {
     struct tier *tier = &store->tier;
     if (tier->moves.count)

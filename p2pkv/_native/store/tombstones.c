@@ -13,7 +13,8 @@
 
 enum { BITS = 8 * P2PKV_TOMBSTONE_BYTES, BITS_PER_KEY = 2 };
 
-/* The low bits of the hash have chosen the bucket, so they are the same for all its keys. */
+/* Returns one of a key's bits in the Bloom filter of tombstones. It ignores the hash's low bits,
+ * which have chosen the bucket and so are the same for all its keys. */
 static uint32_t bit_of(uint64_t hash, int which) {
     return (uint32_t)(hash >> (32 + 16 * which)) % BITS;
 }

@@ -9,11 +9,14 @@
 #include "private.h"
 
 enum {
-    /* One sweep compares this many bits, in a fraction of a millisecond. */
+    /* One sweep for reads to report to the backups checks this many reference bits, in a fraction
+     * of a millisecond. */
     SWEEP_ENTRIES = 1 << 18,
-    /* The sweep yields the lock after this many entries. */
+    /* The sweep of reference bits lets other threads have the store's lock after this many
+     * entries. */
     SWEEP_CHUNK = 4096,
-    /* This many objects of a ring are searched for unread ones. */
+    /* To estimate how much memory holds unread values, this many of an eviction ring are looked
+     * at. */
     COLD_STEPS = 8192
 };
 
@@ -22,7 +25,8 @@ static uint16_t reference_of(const Store *store, uint32_t id) {
 }
 
 void uses_note_cleared(Store *store, uint32_t id, uint16_t mark) {
-    /* A read that was not passed on leaves a time hours away, which differs from any later read. */
+    /* If the backups have not heard of the read, a time hours away is noted as reported. It differs
+     * from any later read, so the next sweep reports the value. */
     store->reported[id] = store->reported[id] == mark ? 0 : (mark ^ 0x8000) | 1;
 }
 
@@ -73,7 +77,8 @@ static uint64_t cold_bytes_in(const Store *store, const struct account *account,
             id = store->records[id].links[QUEUE][AFTER];
         }
         if (ring == MAIN_RING && account->rings[ring].count)
-            break; /* Soft pins go only when nothing else is left. */
+            /* Soft pins are not counted, since they are evicted only when nothing else is left. */
+            break;
     }
     return bytes;
 }
@@ -81,7 +86,7 @@ static uint64_t cold_bytes_in(const Store *store, const struct account *account,
 uint64_t p2pkv_cold_bytes(const Store *store, uint32_t slot) {
     const struct account *own = &store->accounts[slot];
     uint64_t more = store->metrics.free_bytes + memory_of(store) - store->usable;
-    /* Another account gives only while it has borrowed more than this one. */
+    /* Another tenant loses values only while it has borrowed more than this one. */
     uint64_t borrowed = memory_in(own) - own->least[MEMORY];
     for (const struct account *a = store->accounts; a < store->accounts + store->slots; a++) {
         uint64_t ahead = beyond(memory_in(a) - a->least[MEMORY], borrowed);

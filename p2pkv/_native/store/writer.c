@@ -1,10 +1,9 @@
-/* Runs the thread that copies admitted values to the disk's buffers. tier.c decides which
- * values. */
+/* Runs the thread that copies queued values to the disk's buffers. tier.c decides which values. */
 
 #include "clock.h"
 #include "private.h"
 
-/* When the node stops, the thread goes on writing for at most this long. */
+/* A node that stops goes on writing values to disk for at most this long. */
 static const int64_t SHUTDOWN_NS = 10ll * SECOND;
 
 static bool has_moves(const struct tier *tier) {
@@ -15,8 +14,8 @@ static bool has_work(const struct tier *tier) {
     return tier->counts.taken < tier->counts.queued || has_moves(tier);
 }
 
-/* Writes one chunk. If that makes no progress, it pauses before it waits for work, so that in a
- * stream of puts none has to wake the thread. */
+/* Writes some queued values to disk. If that makes no progress, it pauses before it waits for work,
+ * so that in a stream of puts none has to wake the thread. */
 static void write_chunk(Store *store) {
     if (p2pkv_tier_write(store, p2pkv_now_ns()))
         return;
