@@ -274,7 +274,7 @@ int p2pkv_take_range(PyObject *ranges, size_t i, struct p2pkv_byte_range *range)
     return taken;
 }
 
-/* -- for operations */
+/* -- helpers for the client's operations in Python */
 
 static PyObject *view_at(struct p2pkv_memory *memory, PyObject *views, PyObject *object) {
     struct place place;

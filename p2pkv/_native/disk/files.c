@@ -96,7 +96,7 @@ void disk_punch(Disk *disk, uint64_t serial) {
     disk_punch_part(disk, serial, 0, disk->shape.segment_bytes);
 }
 
-/* -- failing */
+/* -- turning a disk off that has failed */
 
 static bool write_tombstone(const Disk *disk, int file) {
     uint64_t tombstone = UINT64_MAX;

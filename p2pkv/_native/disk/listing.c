@@ -46,7 +46,7 @@ static struct p2pkv_disk_listing listing_of(Disk *disk, struct p2pkv_items *foun
     return (struct p2pkv_disk_listing){out.bytes, out.failed ? 0 : out.length};
 }
 
-/* -- by footers */
+/* -- listing keys from the footers of segments */
 
 /* Walks some segments from `cursor` on. It invalidates the blocks that range tombstones cover, and
  * adds the range's other blocks to `found` unless that is NULL. Returns the cursor at which to go
@@ -94,7 +94,7 @@ struct p2pkv_disk_listing p2pkv_disk_list(Disk *disk, const uint8_t *wanted,
     return listing;
 }
 
-/* -- by heads */
+/* -- listing keys by reading the start of each block */
 
 struct heads {
     Read reads[HEADS_AT_ONCE];

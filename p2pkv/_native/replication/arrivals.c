@@ -98,7 +98,7 @@ bool p2pkv_arrival_stage(Logs *logs, struct p2pkv_arrival *arrival, uint64_t now
     return !stalled;
 }
 
-/* -- the bytes */
+/* -- receiving the bytes of replicated values */
 
 /* Lists the values that a backup has to pull from the primary's arena. The caller frees the list.
  * Returns NULL if there is no memory. */

@@ -89,7 +89,7 @@ static uint32_t evacuate(Store *store, uint32_t id, uint32_t except) {
     return extent_free(store, other);
 }
 
-/* -- joining */
+/* -- joining holes into one */
 
 static bool may_move(const Store *store, uint32_t id) {
     return store->records[id].state == COMMITTED && !store->records[id].refcount;

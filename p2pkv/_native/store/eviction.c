@@ -47,7 +47,7 @@ enum {
     OLD_STEPS = 1024
 };
 
-/* -- the rings */
+/* -- the eviction rings */
 
 bool weigh_cost(struct account *account, const struct p2pkv_put *put) {
     double cost = put->options.cost_us / (double)p2pkv_extent_bytes(put->size);

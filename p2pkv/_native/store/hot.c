@@ -17,7 +17,7 @@ enum {
     HOT_SHARE = 64
 };
 
-/* -- as a holder */
+/* -- on a node that holds hot copies */
 
 uint64_t hot_share(const Store *store) {
     return store->lost.objects[P2PKV_EVICTED] ? memory_of(store) / HOT_SHARE : 0;

@@ -533,8 +533,9 @@ void p2pkv_use(Store *store, const struct p2pkv_key *key, p2pkv_ref ref, uint64_
     ++*(ref ? &account->counters.hits : &account->counters.misses);
 }
 
-/* The reference bit is set as of a second ago, because the miss-ratio curve hears only of a key's
- * first use in each second, and that must be the read that follows. */
+/* The reference bit stores the second of the last use. This call only announces a read, so
+ * it stores the second before. The read is then the first use in its second, which is the
+ * only one that the miss-ratio curve counts. */
 void p2pkv_mark(Store *store, p2pkv_ref ref, uint64_t now) {
     if (ref && p2pkv_reference_bits(store->index)[(uint32_t)ref] != p2pkv_second(now))
         p2pkv_index_mark(store->index, (uint32_t)ref, now - SECOND);

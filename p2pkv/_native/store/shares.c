@@ -58,7 +58,7 @@ void p2pkv_set_shares(Store *store, const struct p2pkv_tenant_shares *tenants, s
     shares_update(store);
 }
 
-/* -- who gives */
+/* -- choosing the tenant that gives up memory */
 
 /* Returns how many bytes of a tenant's account are safe from eviction for this put. */
 static uint64_t guarantee(const Store *store, const struct claim *claim,

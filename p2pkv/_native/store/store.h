@@ -409,7 +409,7 @@ enum p2pkv_waking {
     /* Dormant values are served again if they are write-once, and the bucket has no tombstone for
      * them. */
     P2PKV_WAKE_SPARED,
-    /* Dormant values are served again if the disk has a valid block of the same write. */
+    /* This choice serves only the dormant values that the disk has too, from the same put. */
     P2PKV_WAKE_ON_DISK
 };
 /* Serves dormant values of an open bucket again, and returns how many. It lets other threads have
