@@ -147,7 +147,7 @@ class CudaDriver:
             self._check(name, next(filter(None, errors), 0))
 
     def _start_batch(self, device: int, columns: tuple[array[int], ...], stream: int) -> int:
-        """Calls the batched copy of CUDA 12.8, which later drivers keep under that name."""
+        """Calls ``cuMemcpyBatchAsync`` with CUDA 12.8's arguments, which later drivers take."""
         if stream <= LEGACY_STREAM:
             stream = self._stream_beside_legacy(device)
         size = ctypes.c_size_t

@@ -143,7 +143,7 @@ struct p2pkv_ucx_link {
     p2pkv_route *route; /* The route may be freed as soon as the link is closing. */
     ucp_ep_h ep;
     uint64_t batches;
-    uint64_t requests;    /* The batches in flight have posted this many requests. */
+    uint64_t requests;    /* The link's unfinished batches have this many UCX requests, ended or not. */
     uint64_t completions; /* This many UCX requests have succeeded on the link. */
     struct tally probe;   /* The read that probes the route reports to this tally. */
     int lost;             /* UCX has reported the link's failure with this status, if not 0. */

@@ -28,9 +28,9 @@ enum {
 };
 
 enum {
-    /* Values of batch jobs are evicted first while they take at least 1/BATCH_SHARE of their
+    /* Values of batch jobs are evicted first while they take at least 1/BATCH_PARTS of their
      * tenant's memory. */
-    BATCH_SHARE = 10,
+    BATCH_PARTS = 10,
     /* Eviction spares a value once if computing it took more than this many times the usual time
      * for each byte. */
     COSTLY = 2,
@@ -108,8 +108,8 @@ static uint32_t walk(Store *store, struct account *account, enum ring which, uin
 
 static bool has_its_share(const Store *store, const struct account *account, enum ring ring) {
     if (ring == HOT_RING)
-        return store->hot.bytes > hot_share(store);
-    return ring != BATCH_RING || account->batch_bytes >= memory_in(account) / BATCH_SHARE;
+        return store->hot.bytes > hot_part(store);
+    return ring != BATCH_RING || account->batch_bytes >= memory_in(account) / BATCH_PARTS;
 }
 
 /* Returns the tenant's eviction ring from which the next value is to be evicted. */

@@ -12,19 +12,19 @@
 enum {
     /* Hot copies take at most 1/HOT_MOST of the memory. */
     HOT_MOST = 4,
-    /* On a node that has no free memory and evicts anyway, hot copies keep 1/HOT_SHARE of the
+    /* On a node that has no free memory and evicts anyway, hot copies keep 1/HOT_PARTS of the
      * memory. */
-    HOT_SHARE = 64
+    HOT_PARTS = 64
 };
 
 /* -- on a node that holds hot copies */
 
-uint64_t hot_share(const Store *store) {
-    return store->lost.objects[P2PKV_EVICTED] ? memory_of(store) / HOT_SHARE : 0;
+uint64_t hot_part(const Store *store) {
+    return store->lost.objects[P2PKV_EVICTED] ? memory_of(store) / HOT_PARTS : 0;
 }
 
 uint64_t hot_capacity(const Store *store) {
-    uint64_t used = store->hot.bytes, most = memory_of(store) / HOT_MOST, share = hot_share(store);
+    uint64_t used = store->hot.bytes, most = memory_of(store) / HOT_MOST, share = hot_part(store);
     uint64_t unused = free_length(store, hole_large(store)) + memory_of(store) - store->usable;
     if (store->metrics.metadata_bytes + P2PKV_METADATA + store->options.key_bytes_max >
         store->options.metadata_bytes)

@@ -50,7 +50,7 @@ void object_charge(Store *store, uint32_t id, int sign) {
     store->metrics.metadata_bytes += sign * cost_of(store, id, METADATA);
 }
 
-static void count_share(Store *store, uint32_t id, int sign) {
+static void count_bytes(Store *store, uint32_t id, int sign) {
     if (ring_of(store, id) == HOT_RING)
         store->hot.bytes += sign * length_of(store, id);
     if (ring_of(store, id) == BATCH_RING) {
@@ -71,9 +71,9 @@ static void count_share(Store *store, uint32_t id, int sign) {
 }
 
 void object_set_dormant(Store *store, uint32_t id, bool dormant) {
-    count_share(store, id, -1);
+    count_bytes(store, id, -1);
     store->records[id].flags = (store->records[id].flags & ~DORMANT) | (dormant ? DORMANT : 0);
-    count_share(store, id, 1);
+    count_bytes(store, id, 1);
 }
 
 static void ring_enter(Store *store, uint32_t id, uint32_t parent) {
@@ -95,7 +95,7 @@ static void ring_leave(Store *store, uint32_t id) {
 }
 
 void object_admit(Store *store, uint32_t id) {
-    count_share(store, id, 1);
+    count_bytes(store, id, 1);
     ring_enter(store, id, 0);
 }
 
@@ -125,7 +125,7 @@ static uint32_t destroy(Store *store, uint32_t id) {
 }
 
 static uint32_t retire(Store *store, uint32_t id) {
-    count_share(store, id, -1);
+    count_bytes(store, id, -1);
     if (!store->records[id].refcount)
         return destroy(store, id);
     store->records[id].state = RETIRED;
@@ -346,7 +346,7 @@ void object_begin(Store *store, uint32_t id, const struct p2pkv_put *put) {
     store->records[id].stamp = 0;
     store->records[id].written = p2pkv_second(store->now);
     list_insert(store, &bucket_of(store, id)->allocated, ORDER, id, 0);
-    count_share(store, id, 1);
+    count_bytes(store, id, 1);
     store->metrics.allocated++;
     object_charge(store, id, 1);
     struct account *account = account_of(store, id);
@@ -475,9 +475,9 @@ enum p2pkv_status p2pkv_repin(Store *store, p2pkv_ref ref, uint32_t set, uint32_
         !quota_allows(store, &claim, record->flags & DORMANT))
         return P2PKV_QUOTA;
     ring_leave(store, id);
-    count_share(store, id, -1);
+    count_bytes(store, id, -1);
     record->flags = (record->flags & ~(clear & pins)) | (set & pins);
-    count_share(store, id, 1);
+    count_bytes(store, id, 1);
     ring_enter(store, id, 0);
     uint8_t bytes[P2PKV_KEY_MAX];
     struct p2pkv_key key = key_read(store, id, bytes);
@@ -497,9 +497,9 @@ static void soften(Store *store, uint32_t id) {
         p2pkv_repin(store, ref_of(store, id), soft, HARD);
         return;
     }
-    count_share(store, id, -1);
+    count_bytes(store, id, -1);
     record->flags = (record->flags & ~HARD) | soft;
-    count_share(store, id, 1);
+    count_bytes(store, id, 1);
 }
 
 uint64_t objects_soften_pins(Store *store) {

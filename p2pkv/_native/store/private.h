@@ -671,7 +671,7 @@ bool tombstones_spare(const void *tombstones, uint64_t hash, uint32_t flags, uin
 /* -- hot.c */
 
 /* Returns the bytes that hot copies may take before they are the first to be evicted. */
-uint64_t hot_share(const Store *store);
+uint64_t hot_part(const Store *store);
 /* Returns how many bytes of the arena a new hot copy may take now. */
 uint64_t hot_capacity(const Store *store);
 /* Extends a hot copy's lease to `until`. Returns how often it was read since the last call. */

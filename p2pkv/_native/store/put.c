@@ -4,11 +4,11 @@
 #include "private.h"
 
 enum {
-    /* One reservation takes at most 1/RESERVATION_SHARE of the memory that its tenant may use. */
-    RESERVATION_SHARE = 16,
-    /* All reservations together take at most 1/RESERVATIONS_SHARE of the memory, since they cannot
+    /* One reservation takes at most 1/RESERVATION_PARTS of the memory that its tenant may use. */
+    RESERVATION_PARTS = 16,
+    /* All reservations together take at most 1/RESERVATIONS_PARTS of the memory, since they cannot
      * be evicted. */
-    RESERVATIONS_SHARE = 8
+    RESERVATIONS_PARTS = 8
 };
 
 /* -- refusals */
@@ -86,11 +86,11 @@ struct p2pkv_reservation p2pkv_reserve(Store *store, uint32_t slot, uint64_t lea
                                        bool evict, uint64_t now) {
     const struct p2pkv_reservation none = {0};
     struct account *account = account_in(store, slot);
-    uint64_t all = memory_of(store) / RESERVATIONS_SHARE;
-    uint64_t share = min(memory_of(store), account->most[MEMORY]), own = share / RESERVATIONS_SHARE;
+    uint64_t all = memory_of(store) / RESERVATIONS_PARTS;
+    uint64_t share = min(memory_of(store), account->most[MEMORY]), own = share / RESERVATIONS_PARTS;
     uint64_t left = min(all - min(all, store->metrics.reserved_bytes),
                         own - min(own, account->reserved_bytes));
-    uint64_t allowed = min(share / RESERVATION_SHARE, left);
+    uint64_t allowed = min(share / RESERVATION_PARTS, left);
     if (store->frozen || least == 0 || least > allowed - allowed % P2PKV_VALUE_HEADER)
         return none;
     least += -least % P2PKV_VALUE_HEADER;

@@ -60,7 +60,8 @@ class Found:
         self.early = False
         """True if the producer has yet to save some of the promised blocks."""
         self.uncounted: list[Any] | None = None
-        """The outcome for each block of the sequence, until the scheduler accepts this answer."""
+        """For the metrics, this has True for each block of the hit, and False or the error for each
+    later one. It is None once ``Lookups.accept`` has counted them."""
 
 
 class Lookups:
