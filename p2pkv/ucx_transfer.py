@@ -18,7 +18,8 @@ A batch is posted a few megabytes at a time while the loop runs, and fails as a 
 peer. After an error the peer's endpoint is closed, which fails its other batches too, and the next
 batch makes a new one. So do a passed deadline and a cancelled transfer, since UCX has no other way
 to stop an access to memory; a transfer ends when UCX has let go of its memory. What a failed write
-left in the peer's memory is undefined.
+left in the peer's memory is undefined. Pieces and batches arrive in any order, so await a write
+before you post one that depends on it.
 
 ``read`` over anything but RDMA is emulated and slow, and needs the peer's loop to run: where
 ``pull_works`` is False ask the holder to ``write`` instead.
@@ -333,6 +334,10 @@ class UcxEngine:
             if status != 0:
                 link.close(reason_of(link.route.status or status))
             transfer._end(status)
+        for peer in self._peers:
+            # Native code has taken this link down, and UCX may never end its requests.
+            if (last := peer._last_link) is not None and last.transfers and not last.route.up:
+                last.close(reason_of(last.route.status))
         if outcome > 0:
             self._progress_soon()
         return outcome > 0
@@ -545,6 +550,8 @@ class Link:
             return
         self.why, engine = why, self.peer._engine
         engine._lib.p2pkv_ucx_route_close(engine._native, self.address)
+        if engine._loop.is_closed():  # Only ``abort`` gets here, and it frees everything next.
+            return
         for transfer in self.transfers.values():
             engine._loop.call_later(engine.config.drain_timeout_s, transfer._abandon)
         engine._progress_soon()
