@@ -2,6 +2,9 @@
 
     python examples/multimodal.py
 
+vLLM needs none of this: its P2PKVEncoderConnector shares an encoder's outputs by itself, with the
+lines in docs/multimodal.md. This example is for a program with its own encoder.
+
 Needs numpy. A session shows two images and then talks about them. What the vision encoder made of
 the images and the KV blocks of the text have the same tag, ``{session}``, so they lie on one node,
 and whoever goes on with the session fetches both kinds in one batch: one message, no matter how

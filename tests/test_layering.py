@@ -78,7 +78,7 @@ def test_imports_point_one_way(graph):
 def test_imports_point_one_way_within_the_vllm_adapter(graph):
     order = """
         internals | options | metadata | layer_groups | tally < cacheable | identity | metrics
-        < request_blocks < hinted < scheduler | worker | tier < connector
+        < request_blocks < hinted < scheduler | worker | tier | encoder < connector
     """
     level = {
         name.strip(): n for n, names in enumerate(order.split("<")) for name in names.split("|")

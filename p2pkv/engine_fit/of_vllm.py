@@ -6,11 +6,12 @@ from p2pkv.engine_fit.rules import FitRule, Implements, Uses
 
 _TRANSFER = "vllm.distributed.kv_transfer"
 _CONNECTORS = f"{_TRANSFER}.kv_connector.v1"
+_ENCODERS = "vllm.distributed.ec_transfer.ec_connector"
 _CORE = "vllm.v1.core"
 _OFFLOAD = "vllm.v1.kv_offload"
 _TIERS = f"{_OFFLOAD}.tiering.base"
 
-# Both adapters follow the engine's weights and name its blocks in the same way.
+# All three adapters follow the engine's weights and name its blocks in the same way.
 _IDENTITY: list[FitRule] = [
     Uses(
         "vllm.v1.engine.core:EngineCore",
@@ -37,7 +38,7 @@ _IDENTITY: list[FitRule] = [
         "vllm.config:VllmConfig",
         """instance_id model_config cache_config parallel_config scheduler_config device_config
         load_config offload_config attention_config lora_config speculative_config
-        compilation_config kv_transfer_config kv_events_config""",
+        compilation_config kv_transfer_config ec_transfer_config kv_events_config""",
     ),
     Uses(
         "vllm.config:ModelConfig",
@@ -228,7 +229,43 @@ _TIER: list[FitRule] = [
     Uses("vllm.platforms", "current_platform"),
 ]
 
+_ENCODER: list[FitRule] = [
+    Implements(
+        f"{_ENCODERS}.base:ECConnectorBase",
+        by="p2pkv.adapters.vllm.encoder.connector:P2PKVEncoderConnector",
+    ),
+    Uses(
+        f"{_ENCODERS}.base:ECConnectorBase",
+        """__init__(vllm_config, role) _vllm_config is_producer is_consumer _connector_metadata
+        _get_connector_metadata()""",
+    ),
+    Uses(f"{_ENCODERS}.base", "ECConnectorMetadata"),
+    Uses(f"{_ENCODERS}.base:ECConnectorRole", "SCHEDULER"),
+    Uses(
+        f"{_ENCODERS}.factory:ECConnectorFactory",
+        "register_connector(name, module_path, class_name)",
+    ),
+    Uses(f"{_ENCODERS}.metrics:ECConnectorStats", "data aggregate(other) reduce() is_empty()"),
+    Uses(f"{_ENCODERS}.metrics:ECConnectorPromMetrics", "observe(transfer_stats_data, engine_idx)"),
+    Uses("vllm.distributed.parallel_state", "get_tensor_model_parallel_rank()"),
+    Uses(f"{_CORE}.sched.scheduler:Scheduler", "encoder_cache_manager"),
+    Uses(f"{_CORE}.encoder_cache_manager:EncoderCacheManager", "cached"),
+    Uses(
+        f"{_CORE}.sched.output:SchedulerOutput", "scheduled_encoder_inputs free_encoder_mm_hashes"
+    ),
+    Uses("vllm.v1.request:Request", "cache_salt"),
+    Uses("vllm.multimodal.inputs:MultiModalFeatureSpec", "data modality"),
+    Uses("vllm.multimodal.inputs:MultiModalKwargsItem", "get_data()"),
+    Uses("vllm.multimodal.inputs:PlaceholderRange", "length get_num_embeds()"),
+    Uses("vllm.multimodal.hasher:MultiModalHasher", "hash_kwargs(algorithm)"),
+    Uses("vllm.config:ECTransferConfig", "ec_connector ec_connector_extra_config"),
+    Uses("vllm.config:ModelConfig", "is_encoder_decoder get_hidden_size()"),
+    Uses("vllm.config:MultiModalConfig", "mm_hasher_algorithm mm_processor_cache_type"),
+    Uses("vllm.config:LoRAConfig", "enable_tower_connector_lora"),
+]
+
 RELIED_ON = {
     "P2PKVConnector": [*_CONNECTOR, *_SCHEDULER, *_WORKER, *_IDENTITY],
+    "P2PKVEncoderConnector": [*_ENCODER, *_IDENTITY],
     "P2PKVTier": [*_TIER, *_IDENTITY],
 }

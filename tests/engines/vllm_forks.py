@@ -129,6 +129,7 @@ def prompt(seed=0, tokens=PROMPT_TOKENS):
 def _options(cluster, options):
     """The engine waits for a slow machine, and loads even where computing would be faster."""
     patient = {"lookup_timeout_s": 30, "transfer_timeout_s": 30, "compute_bytes_per_s": 0}
+    patient["unsized_timeout_s"] = 30
     where = {"cluster": cluster.name, "etcd_endpoints": list(cluster.etcd.endpoints)}
     return where | {"connect_timeout_s": 60, "cache": patient} | options
 
@@ -139,6 +140,14 @@ def connector(cluster, **options):
         "kv_connector": "P2PKVConnector", "kv_role": "kv_both",
         "kv_load_failure_policy": "recompute",
         "kv_connector_extra_config": _options(cluster, options),
+    }  # fmt: skip
+
+
+def encoder(cluster, role="ec_both", **options):
+    """Returns an ``ec_transfer_config`` that names the encoder's connector, and not its module."""
+    return {
+        "ec_connector": "P2PKVEncoderConnector", "ec_role": role,
+        "ec_connector_extra_config": _options(cluster, {"wait_s": 60} | options),
     }  # fmt: skip
 
 
@@ -198,6 +207,8 @@ def _serve(pipe, log, variables, arguments):
     os.environ.update(variables)
     if events := arguments.get("kv_events_config"):
         arguments["kv_events_config"] = vllm.config.KVEventsConfig(**events)
+    if encoders := arguments.get("ec_transfer_config"):
+        arguments["ec_transfer_config"] = vllm.config.ECTransferConfig(**encoders)
     llm, function, given = None, None, ()
     while True:
         try:

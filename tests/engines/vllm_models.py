@@ -62,7 +62,7 @@ def lora(folder, seed):
     return folder
 
 
-def llava(folder):
+def llava(folder, seed=0):
     """Writes a model that takes pictures of 64 by 64 pixels, with the processor that it needs."""
     import tokenizers
     import torch
@@ -88,7 +88,7 @@ def llava(folder):
         text_config=transformers.LlamaConfig(**SIZES, architectures=["LlamaForCausalLM"]),
         image_token_index=PICTURE_TOKEN,
     )  # fmt: skip
-    torch.manual_seed(0)
+    torch.manual_seed(seed)
     transformers.LlavaForConditionalGeneration(config).save_pretrained(folder)
     # vLLM expects the names that older versions of transformers gave to the vision tower.
     renamed = {n.replace("tower.", "tower.vision_model."): t for n, t in tensors_of(folder).items()}

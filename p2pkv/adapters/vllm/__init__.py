@@ -8,7 +8,8 @@
 It has a ``scheduler``, which decides which blocks are loaded and saved, and a ``worker`` for each
 rank, which moves them. The two exchange the messages in ``metadata``. ``P2PKVTier``, in ``tier``,
 lies below vLLM's own offload to host memory instead. Both take the names of their blocks from
-``identity``. vLLM itself is imported with these two classes only.
+``identity``. ``P2PKVEncoderConnector``, in ``encoder``, shares the outputs of a model's encoder.
+vLLM itself is imported with these three classes only.
 
 docs/gpu.md follows one block through these modules.
 """
@@ -23,6 +24,7 @@ from p2pkv.engine_versions import importing
 
 _FOUND_IN = {
     "P2PKVConnector": "p2pkv.adapters.vllm.connector",
+    "P2PKVEncoderConnector": "p2pkv.adapters.vllm.encoder.connector",
     "P2PKVTier": "p2pkv.adapters.vllm.tier.manager",
 }
 
@@ -35,7 +37,7 @@ def __getattr__(name: str) -> Any:
 
 
 def register() -> None:
-    """Makes the connector known to vLLM by its name. vLLM calls this as a plugin, in every process.
+    """Makes the connectors known to vLLM by name. vLLM calls this as a plugin, in every process.
 
     The connector is imported only when an engine asks for it. That is after the model is loaded,
     so the loaders and the workers are wrapped here.
@@ -49,6 +51,11 @@ def register() -> None:
     watch_workers()
     with suppress(ValueError):  # it is registered already
         KVConnectorFactory.register_connector("P2PKVConnector", __name__, "P2PKVConnector")
+    with suppress(ValueError, ImportError):  # A later vLLM must start, wherever it moves this.
+        from vllm.distributed.ec_transfer.ec_connector.factory import ECConnectorFactory
+
+        name = "P2PKVEncoderConnector"
+        ECConnectorFactory.register_connector(name, __name__, name)
 
 
-__all__ = ["P2PKVConnector", "P2PKVTier", "register"]
+__all__ = ["P2PKVConnector", "P2PKVEncoderConnector", "P2PKVTier", "register"]

@@ -79,6 +79,11 @@ class EngineCoreAccess:
         """Returns the hashes of a request's full blocks beyond those that it has."""
         return list(self._core.request_block_hasher(request))
 
+    def has_encoded(self, request: Any, index: int) -> bool:
+        """Returns True if the engine's own cache has the output for a medium of the request."""
+        cached = self._core.scheduler.encoder_cache_manager.cached
+        return request.mm_features[index].identifier in cached
+
     @property
     def defers_frees(self) -> bool:
         """Returns True if a request's blocks get no new owner while one of its steps may run."""

@@ -11,7 +11,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.metrics import (
     KVConnectorStats,
 )
 
-from p2pkv.adapters.vllm.tally import COUNTS
+from p2pkv.adapters.vllm.tally import COUNTS, ENCODER_COUNTS
 
 
 class Stats(KVConnectorStats):
@@ -42,6 +42,8 @@ class Stats(KVConnectorStats):
 class PromMetrics(KVConnectorPromMetrics):
     """A counter ``vllm:p2pkv_<name>`` for each of COUNTS."""
 
+    _counts = COUNTS
+
     def __init__(
         self,
         vllm_config: Any,
@@ -55,7 +57,7 @@ class PromMetrics(KVConnectorPromMetrics):
             name: counter(
                 name=f"vllm:p2pkv_{name}", documentation=f"p2pkv: {text}.", labelnames=labelnames
             )
-            for name, text in COUNTS.items()
+            for name, text in self._counts.items()
         }
 
     def observe(self, transfer_stats_data: dict[str, Any], engine_idx: int = 0) -> None:
@@ -63,3 +65,9 @@ class PromMetrics(KVConnectorPromMetrics):
         for name, count in transfer_stats_data.items():
             if name in self._counters:
                 self._counters[name].labels(*labels).inc(count)
+
+
+class EncoderPromMetrics(PromMetrics):
+    """vLLM calls the metrics of both kinds of connector in the same way."""
+
+    _counts = ENCODER_COUNTS

@@ -1,4 +1,4 @@
-"""What vLLM's ``kv_connector_extra_config`` may hold."""
+"""What vLLM's ``kv_connector_extra_config`` and ``ec_connector_extra_config`` may hold."""
 
 from __future__ import annotations
 
@@ -18,21 +18,39 @@ from p2pkv.errors import ConfigError
 Count = Annotated[int, Limit(ge=1, le=1 << 20)]
 
 
-class Options(ClusterOptions, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Times in seconds, sizes in bytes."""
+class VllmOptions(ClusterOptions, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The options that blocks and the outputs of encoders have in common."""
 
     model: str = ""
     """A name for the model in logs and metrics. Engines with different ones share nothing."""
-    naming: NamingOption = "content"
-    """What stands for the model in keys: its weights and settings; or, as in p2pkv 0.3, a sample of
-    its weights and its settings; or, as in 0.2, only its path and revision or the option ``model``.
-    """
     harmless_settings: Patterns = ()
     """Shell patterns of further settings that change no block, named as the log names them."""
     namespace: str = ""
     """Engines with different ones share nothing."""
     fingerprint: str = ""
     """If given: the engine does not start with another one. The log tells it."""
+    ttl_s: Positive | None = None
+    """After which blocks expire; None: never."""
+    shutdown_timeout_s: Duration = 5.0
+    """Saves that are under way when the engine ends get this much time."""
+
+
+class EncoderOptions(VllmOptions, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The options of ``P2PKVEncoderConnector``."""
+
+    wait_s: Positive = 0.5
+    """A request waits at most this long for stored outputs, and a mere encoder for its saves."""
+    fetched_bytes_max: Annotated[int, Limit(ge=0)] = 1 << 30
+    """The scheduler holds about this much of the outputs that requests have yet to use."""
+
+
+class Options(VllmOptions, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Times in seconds, sizes in bytes."""
+
+    naming: NamingOption = "content"
+    """What stands for the model in keys: its weights and settings; or, as in p2pkv 0.3, a sample of
+    its weights and its settings; or, as in 0.2, only its path and revision or the option ``model``.
+    """
     placement: PlacementOption = None
     """Where blocks are saved: on the engine's "host", or spread by "hash". The default is "host",
     unless ``naming`` is that of an earlier release."""
@@ -48,8 +66,6 @@ class Options(ClusterOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
     """Shorter hits are computed instead of loaded."""
     save_generated: bool = True
     """Also blocks of generated tokens, not of prompts alone."""
-    ttl_s: Positive | None = None
-    """After which blocks expire; None: never."""
     lookup_wait_s: Duration = 0.002
     """A step of the scheduler waits this long for a lookup, and then goes on with other requests.
     """
@@ -69,8 +85,6 @@ class Options(ClusterOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
     gpu_registered_bytes_max: Annotated[int, Limit(ge=0)] = 64 << 30
     """Each worker registers at most this much memory of its host's nodes with CUDA, which takes
     1/512 of it on the GPU. Values beyond it are staged."""
-    shutdown_timeout_s: Duration = 5.0
-    """Saves that are under way when the engine ends get this much time."""
     events_medium: Literal["CPU", "STORAGE", "by_host"] | None = None
     """The medium under which the store's blocks appear among vLLM's KV events, or None for none.
     With "by_host", it is CPU for those on the engine's host and STORAGE for the others."""

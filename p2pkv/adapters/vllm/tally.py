@@ -37,6 +37,11 @@ COUNTS = {
     **retention.COUNTS,
 }
 """Each with what it counts."""
+ENCODER_COUNTS = {
+    "encoder_hits": "Media that were not encoded, because the store had their output",
+    "encoder_misses": "Media that the engine has encoded itself",
+    "encoder_loaded_bytes": "Bytes of the encoders' outputs that were loaded",
+}
 
 
 class Tally:
@@ -70,7 +75,7 @@ class Tally:
         return gains
 
     def add(self, **counts: float) -> None:
-        """Names are those of COUNTS."""
+        """Names are those of COUNTS or ENCODER_COUNTS."""
         with self._lock:
             for name, count in counts.items():
                 self._counts[name] += count  # type: ignore[assignment]

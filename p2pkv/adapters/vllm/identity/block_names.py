@@ -92,10 +92,11 @@ class BlockNames:
         if not self._reusable or not self.weights_are_known or lora is None:
             return ()
         names = request.block_hashes if lora == NO_LORA else self._with_lora(request, lora)
-        unnamed = [m.mm_position.offset for m in request.mm_features or () if not self._named(m)]
+        unnamed = [m.mm_position.offset for m in request.mm_features or () if not self.is_hashed(m)]
         return names[: min(unnamed) // self._hash_tokens] if unnamed else names
 
-    def _named(self, medium: Any) -> bool:
+    def is_hashed(self, medium: Any) -> bool:
+        """Returns False, and warns once, if vLLM knows a medium only by an id or a number."""
         if not self._media_hashed:
             why = "vLLM hashes none with --no-enable-prefix-caching and --mm-processor-cache-gb 0"
         elif not MEDIA_HASH.fullmatch(medium.identifier):

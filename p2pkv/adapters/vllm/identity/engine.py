@@ -59,6 +59,7 @@ class EngineIdentity:
     fingerprint.
 
     ``by_name``: the engine's fingerprint as far as it does not depend on the workers' reports.
+    ``hash_tokens``: see ``BlockNames``. It is None for an encoder, which has no blocks.
     ``offloads``: the engine keeps blocks in a connector, which a plain reset does not clear.
     ``shape``: see ``BlockNaming.unchecked_fingerprint``.
     """
@@ -69,7 +70,7 @@ class EngineIdentity:
         cache: Cache,
         naming: BlockNaming,
         by_name: Fingerprint,
-        hash_tokens: int,
+        hash_tokens: int | None,
         *,
         offloads: bool = False,
         shape: Fingerprint | None = None,
@@ -92,11 +93,11 @@ class EngineIdentity:
         lora_settings = flatten({"lora": config.lora_config}, HARMLESS)
         self._loras = Loras(naming.counted_settings(lora_settings), sampled=naming.samples)
         not_reusable = max(report.not_reusable for report in reports)
-        if not_reusable:
+        if not_reusable and hash_tokens:
             log.warning("nothing is loaded or saved: %s", not_reusable)
         loras = ByContent(self._loras.digest, core.hash_blocks) if naming.digests_loras else None
         self.names = BlockNames(
-            hash_tokens,
+            hash_tokens or 1,
             reusable=not not_reusable,
             media_hashed=_hashes_media(config),
             loras=loras,

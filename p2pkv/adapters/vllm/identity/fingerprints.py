@@ -20,7 +20,7 @@ from p2pkv.adapters.announcing import WEIGHTS
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.vllm.layer_groups import LayerGroups
 from p2pkv.adapters.vllm.metadata import LOG, WorkerFacts
-from p2pkv.adapters.vllm.options import Options
+from p2pkv.adapters.vllm.options import Options, VllmOptions
 from p2pkv.errors import ConfigError
 
 log = logs.logger(LOG)
@@ -29,7 +29,7 @@ RANDOM = "random"
 """Instead of a seed that is another one in every process."""
 
 
-def model_name(model: Any, options: Options) -> str:
+def model_name(model: Any, options: VllmOptions) -> str:
     """Returns the name under which users know the model of a ModelConfig."""
     return (options.model or f"{model.model}@{model.revision or 'main'}")[:512]
 

@@ -126,5 +126,10 @@ ALSO_HARMLESS = (
     *_below("load_config.model_loader_extra_config", _LOADER_SPEED),
     "load_config.load_format",  # ``inspection`` puts in its place what matters of it.
 )
+HARMLESS_FOR_ENCODERS = (
+    *("cache_config", "attention_config", "parallel_config", "kernels", "draft"),
+    *_below("model_config", "max_model_len multimodal_config.mm_encoder_only"),
+)
+"""These settings change blocks, but no output of an encoder. A mere encoder differs in them."""
 MAXIMUM_LENGTH = "model_config.max_model_len"
 """This setting is harmless for some models only (see ``settings.rope_depends_on_length``)."""

@@ -17,15 +17,18 @@ def watch_loaders() -> None:
         from vllm.model_executor import model_loader
 
         for loader in (model_loader.DefaultModelLoader, model_loader.RunaiModelStreamerLoader):
-            loaders.watch(loader, _naming_of)
+            loaders.watch(loader, naming_of)
     except Exception as error:  # Every vLLM beside which p2pkv is installed gets here.
         log.debug("vLLM's loaders cannot be watched: %r", error)
 
 
-def _naming_of(vllm_config: Any, *arguments: Any, **keywords: Any) -> str | None:
+def naming_of(vllm_config: Any, *arguments: Any, **keywords: Any) -> str | None:
+    """Returns the ``naming`` by which an engine's weights are read, or None without p2pkv."""
+    encoders = getattr(vllm_config.ec_transfer_config, "ec_connector", None)
+    otherwise = "content" if encoders == "P2PKVEncoderConnector" else None
     transfer = vllm_config.kv_transfer_config
     ours = _our_options(vars(transfer)) if transfer is not None else ()
-    return next((str(options.get("naming", "content")) for options in ours), None)
+    return next((str(options.get("naming", "content")) for options in ours), otherwise)
 
 
 def _our_options(transfer: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:

@@ -1,0 +1,176 @@
+"""Defines ``P2PKVEncoderConnector``, of which vLLM's scheduler and each worker have one."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from vllm.distributed.ec_transfer.ec_connector.base import (
+    ECConnectorBase,
+    ECConnectorMetadata,
+    ECConnectorRole,
+)
+from vllm.distributed.parallel_state import get_tensor_model_parallel_rank
+
+from p2pkv import clock
+from p2pkv.adapters import logs
+from p2pkv.adapters.keys import Fingerprint
+from p2pkv.adapters.vllm.cacheable import check_launcher
+from p2pkv.adapters.vllm.encoder import transfers
+from p2pkv.adapters.vllm.encoder.fetches import OutputFetches
+from p2pkv.adapters.vllm.encoder.names import EncoderNames, model_name
+from p2pkv.adapters.vllm.identity.loading import naming_of
+from p2pkv.adapters.vllm.internals import EngineCoreAccess
+from p2pkv.adapters.vllm.metadata import LOG
+from p2pkv.adapters.vllm.metrics import EncoderPromMetrics, Stats
+from p2pkv.adapters.vllm.options import EncoderOptions
+from p2pkv.adapters.vllm.tally import Tally
+from p2pkv.errors import ConfigError, P2PKVError
+
+log = logs.logger(LOG)
+
+
+@dataclass
+class EncoderPlan(ECConnectorMetadata):
+    """Tells the workers what to do in one step, by vLLM's identifiers of media."""
+
+    outputs: dict[str, bytes]
+    """The workers take these stored tensors instead of encoding their media."""
+    keys: dict[str, str]
+    """The outputs that the step computes are saved under these keys."""
+    fingerprint: Fingerprint | None
+
+
+class P2PKVEncoderConnector(ECConnectorBase):
+    """Keeps the outputs of vLLM's encoders in a p2pkv cluster. See docs/multimodal.md.
+
+    Raises ConfigError for wrong options, and for engines that cannot take a stored output. A
+    cluster that cannot be reached is no error: the engine then encodes every medium itself.
+    """
+
+    def __init__(self, vllm_config: Any, role: Any) -> None:
+        super().__init__(vllm_config, role)
+        transfer, model = vllm_config.ec_transfer_config, vllm_config.model_config
+        options = self._options = EncoderOptions.read(transfer.ec_connector_extra_config)
+        _check(vllm_config)
+        self._tally = Tally()
+        is_scheduler = role == ECConnectorRole.SCHEDULER
+        # All ranks have the whole output, so only the first one saves it.
+        self._uses_store = is_scheduler or (
+            self.is_producer and get_tensor_model_parallel_rank() == 0
+        )
+        if self._uses_store:
+            self._cache = options.open(log)
+            self._cache.counts_savings = False
+            self._cache.usage.model = model_name(vllm_config, options)
+        if not is_scheduler:
+            return
+        if (core := EngineCoreAccess.of_caller()) is None:
+            raise ConfigError("P2PKVEncoderConnector needs an EngineCore to ask for the weights")
+        self._names = EncoderNames(core, self._cache, options)
+        row_bytes = model.get_hidden_size() * model.dtype.itemsize
+        self._fetches = OutputFetches(self._cache, options, row_bytes, loads=self.is_consumer)
+        self._request = ""
+        """vLLM is scheduling this request. It asks for an output without saying for which."""
+        self._promised: dict[str, bytes | None] = {}
+        self._loads: dict[str, bytes] = {}
+
+    # -- in the scheduler
+
+    def ensure_cache_available(self, request: Any, num_computed_tokens: int) -> bool:
+        self._request = request.request_id
+        media = self._names.of(request, num_computed_tokens)
+        return self._fetches.want(request.request_id, media, clock.monotonic())
+
+    def has_cache_item(self, identifier: str) -> bool:
+        fetch = self._fetches.of(self._request).get(identifier)
+        output = self._promised[identifier] = fetch.output if fetch else None
+        return output is not None
+
+    def update_state_after_alloc(self, request: Any, index: int) -> None:
+        identifier = request.mm_features[index].identifier
+        if (output := self._promised.pop(identifier, None)) is None:
+            self._tally.add(encoder_misses=1)
+            self._cache.usage.add("missed", keys=1, blocks=0)
+        else:
+            self._loads[identifier] = output
+            self._tally.add(encoder_hits=1, encoder_loaded_bytes=len(output))
+            self._cache.usage.add("found", keys=1, blocks=0)
+
+    def build_connector_meta(self, scheduler_output: Any) -> EncoderPlan:
+        loads, self._loads, self._promised = self._loads, {}, {}
+        for identifier in scheduler_output.free_encoder_mm_hashes:
+            loads.pop(identifier, None)  # Its request was preempted in this very step.
+        keys = {
+            identifier: fetch.key
+            for request, indices in scheduler_output.scheduled_encoder_inputs.items()
+            for identifier, fetch in self._fetches.of(request).items()
+            if fetch.key and fetch.medium.index_in_request in indices
+        }
+        return EncoderPlan(loads, keys, self._names.fingerprint if keys else None)
+
+    def request_finished(self, request: Any) -> tuple[bool, None]:
+        """Gives a proxy no parameters, so that it passes on the medium, which a miss needs."""
+        self._fetches.want(request.request_id, {}, clock.monotonic())
+        return False, None
+
+    # -- in a worker
+
+    def start_load_caches(self, encoder_cache: dict[str, Any], **kwargs: Any) -> None:
+        device = self._vllm_config.device_config.device_type
+        for identifier, stored in self._get_connector_metadata().outputs.items():
+            encoder_cache[identifier] = transfers.to_device(stored, device)
+
+    def save_caches(self, encoder_cache: dict[str, Any], mm_hash: str, **kwargs: Any) -> None:
+        plan = self._connector_metadata
+        if self._uses_store and plan is not None and (key := plan.keys.get(mm_hash)):
+            self._cache.usage.count_as(plan.fingerprint, tokens=False)
+            transfers.save(self._cache, key, encoder_cache[mm_hash], self._options.ttl_s)
+
+    def get_finished(self, finished_req_ids: set[str]) -> tuple[None, None]:
+        """Lets a mere encoder wait for its saves, since its answer sends the request on."""
+        if self._uses_store and not self.is_consumer and self._get_connector_metadata().keys:
+            self._cache.flush(self._options.wait_s)
+        return None, None
+
+    # -- in both
+
+    def get_ec_connector_stats(self) -> Stats | None:
+        counts = self._tally.take()
+        return Stats(data=counts) if counts else None
+
+    @classmethod
+    def build_ec_connector_stats(cls, data: dict[str, Any] | None = None) -> Stats:
+        return Stats(data=data or {})
+
+    @classmethod
+    def build_prom_metrics(
+        cls, vllm_config: Any, metric_types: Any, labelnames: Any, per_engine_labelvalues: Any
+    ) -> EncoderPromMetrics:
+        return EncoderPromMetrics(vllm_config, metric_types, labelnames, per_engine_labelvalues)
+
+    def shutdown(self) -> None:
+        if self._uses_store:
+            self._cache.flush(self._options.shutdown_timeout_s)
+            with suppress(P2PKVError):  # A thread may still be waiting for a dead node.
+                self._cache.close()
+
+
+def _check(config: Any) -> None:
+    """Raises ConfigError unless the engine of this VllmConfig can share its encoder's outputs."""
+    check_launcher(config)
+    media = config.model_config.multimodal_config
+    if media is None or config.model_config.is_encoder_decoder:
+        raise ConfigError(
+            "vLLM caches no outputs of an encoder for this model: leave out --ec-transfer-config"
+        )
+    if media.mm_processor_cache_type == "shm":
+        raise ConfigError(
+            "mm_processor_cache_type = 'shm' hides the media from P2PKVEncoderConnector: use 'lru'"
+        )
+    if (naming := naming_of(config)) != "content":
+        raise ConfigError(
+            f"naming = {naming!r} reads too little of the weights for P2PKVEncoderConnector: "
+            "leave it out of --kv-transfer-config"
+        )

@@ -1,0 +1,114 @@
+"""Gets the outputs of an encoder into the scheduler's memory, before it promises them to vLLM.
+
+vLLM cannot take such a promise back: a worker that lacks the output ends the engine. So a request
+waits briefly until its outputs are in hand, and they travel to the workers with the step's plan.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
+
+from p2pkv import clock
+from p2pkv.adapters import logs
+from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.job_pool import Job
+from p2pkv.adapters.notices import Notices
+from p2pkv.adapters.vllm.encoder.names import NamedMedium
+from p2pkv.adapters.vllm.metadata import LOG
+from p2pkv.adapters.vllm.options import EncoderOptions
+from p2pkv.errors import P2PKVError, TensorMismatch
+from p2pkv.tensors.header import decode
+
+log = logs.logger(LOG)
+
+FLOATS = ("float16", "bfloat16", "float32")
+
+
+@dataclass
+class OutputFetch:
+    """Holds what a thread finds out about one medium of one request."""
+
+    medium: NamedMedium
+    deadline_ns: int
+    size: int = 0
+    """The output counts with this many bytes against ``fetched_bytes_max``."""
+    key: str | None = None
+    output: bytes | None = None
+    """This is the stored tensor. It is empty if the engine only asks whether there is one."""
+    is_over: bool = False
+
+
+class OutputFetches:
+    """Keeps the fetches of all requests. All calls come from the scheduler's thread.
+
+    A row of an output takes about ``row_bytes``. Unless the engine ``loads``, it only looks up.
+    """
+
+    def __init__(
+        self, cache: Cache, options: EncoderOptions, row_bytes: int, *, loads: bool
+    ) -> None:
+        self._cache, self._options, self._loads = cache, options, loads
+        self._row_bytes = row_bytes if loads else 0
+        self._notices = Notices(log)
+        self._by_request: dict[str, dict[str, OutputFetch]] = {}
+        self._bytes = 0
+
+    def want(self, request: str, media: Mapping[str, NamedMedium], now: int) -> bool:
+        """Fetches exactly these media for the request. Returns False while it should wait."""
+        fetches = self._by_request.pop(request, {})
+        for name, fetch in list(fetches.items()):
+            if name not in media or media[name].encoder != fetch.medium.encoder:
+                self._bytes -= fetches.pop(name).size
+                fetch.is_over = True
+        for name, medium in media.items():
+            if name not in fetches:
+                fetches[name] = self._begin(medium, now)
+        if fetches:
+            self._by_request[request] = fetches
+        return all(fetch.is_over or now >= fetch.deadline_ns for fetch in fetches.values())
+
+    def of(self, request: str) -> Mapping[str, OutputFetch]:
+        """Returns the request's fetches by vLLM's identifiers of their media."""
+        return self._by_request.get(request, {})
+
+    def _begin(self, medium: NamedMedium, now: int) -> OutputFetch:
+        fetch = OutputFetch(medium, now + clock.seconds(self._options.wait_s))
+        size = medium.rows * self._row_bytes
+        if fits := self._bytes + size <= self._options.fetched_bytes_max:
+            fetch.size, self._bytes = size, self._bytes + size
+        else:
+            self._notices.tell_dropped("read", "more than fetched_bytes_max were waiting")
+
+        def drop(why: str) -> None:
+            fetch.is_over = True
+
+        self._cache.submit_lookup(Job(partial(self._run, fetch, fits), drop))
+        return fetch
+
+    def _run(self, fetch: OutputFetch, fits: bool) -> None:
+        try:
+            if not fetch.is_over:
+                fetch.key = fetch.medium.make_key()
+                fetch.output = self._get(fetch.key, fetch.medium.rows) if fits else None
+        except P2PKVError as error:
+            self._notices.tell_outcomes("an encoder's output", [error])
+        finally:
+            fetch.is_over = True
+
+    def _get(self, key: str, rows: int) -> bytes | None:
+        """Raises P2PKVError. The lookup comes first, since it gives a silent node up sooner."""
+        (outcome,) = self._cache.present([key], prefetch=True)
+        if outcome is True:
+            if not self._loads:
+                return b""
+            (outcome,) = self._cache.get([key])
+        if isinstance(outcome, P2PKVError):
+            raise outcome.with_traceback(None)
+        if not isinstance(outcome, bytes):
+            return None
+        header = decode(outcome, len(outcome), key)
+        if header.shape[:-1] != (rows,) or header.dtype not in FLOATS:
+            raise TensorMismatch(f"{key}: is a tensor {header}, and not {rows} embeddings")
+        return outcome

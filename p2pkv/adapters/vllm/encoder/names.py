@@ -1,0 +1,107 @@
+"""Names an encoder's output by all that its bytes depend on.
+
+The fingerprint stands for the weights and the settings. The medium counts by the tensors that the
+processor has made of it. vLLM's own hash will not do: it may be that of a caller's id, or of an id
+in the picture's EXIF data, and looks the same then.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.keys import Fingerprint
+from p2pkv.adapters.vllm.identity import fingerprints
+from p2pkv.adapters.vllm.identity.block_names import NO_LORA
+from p2pkv.adapters.vllm.identity.engine import EngineIdentity
+from p2pkv.adapters.vllm.identity.harmless import HARMLESS_FOR_ENCODERS
+from p2pkv.adapters.vllm.identity.naming import BlockNaming
+from p2pkv.adapters.vllm.internals import EngineCoreAccess
+from p2pkv.adapters.vllm.options import EncoderOptions, Options
+
+PREFIX = "encoder:"
+
+
+class NamedMedium(NamedTuple):
+    """Describes a medium of a request whose output may be shared."""
+
+    index_in_request: int
+    encoder: object
+    """This changes when the engine would encode the medium with other weights."""
+    rows: int
+    """The output has one row for each of the medium's embeddings."""
+    make_key: Callable[[], str]
+    """This call hashes the medium, so the scheduler's thread should not make it."""
+
+
+def model_name(config: Any, options: EncoderOptions) -> str:
+    """Returns the name under which the cluster's metrics show the engine's encoder."""
+    return f"encoder of {fingerprints.model_name(config.model_config, options)}"[:512]
+
+
+class EncoderNames:
+    """Follows an engine's weights, and names its requests' media. Raises ConfigError."""
+
+    def __init__(self, core: EngineCoreAccess, cache: Cache, options: EncoderOptions) -> None:
+        config, model = core.config, core.config.model_config
+        by_name = Fingerprint(
+            model=model_name(config, options),
+            dtype=str(model.dtype),
+            block_tokens=1,
+            layout="vllm-encoder",
+            extra=(("namespace", options.namespace),),
+        )
+        naming = Options(
+            model=f"encoder of {options.model or model.architecture}",
+            fingerprint=options.fingerprint,
+            harmless_settings=(*HARMLESS_FOR_ENCODERS, *options.harmless_settings),
+        )
+        self._identity = EngineIdentity(core, cache, BlockNaming(naming), by_name, hash_tokens=None)
+        self._core = core
+        self._has_lora = bool(config.lora_config and config.lora_config.enable_tower_connector_lora)
+
+    @property
+    def fingerprint(self) -> Fingerprint:
+        return self._identity.fingerprint
+
+    def of(self, request: Any, computed_tokens: int) -> dict[str, NamedMedium]:
+        """Returns by vLLM's identifiers those media that the engine has yet to encode."""
+        names, named = self._identity.names, dict[str, NamedMedium]()
+        ahead = [
+            (index, medium)
+            for index, medium in enumerate(request.mm_features)
+            if medium.mm_position.offset + medium.mm_position.length > computed_tokens
+            and not self._core.has_encoded(request, index)
+            and _has_inputs(medium)
+            and names.is_hashed(medium)
+        ]
+        if not ahead:
+            return named
+        self._identity.refresh()
+        lora = names.origin(request).lora if self._has_lora else NO_LORA
+        if names.weights_are_known and lora is not None:
+            encoder = self.fingerprint, lora
+            for index, medium in ahead:
+                make_key = partial(self._key, *encoder, request.cache_salt or "", medium)
+                rows = medium.mm_position.get_num_embeds()
+                named.setdefault(medium.identifier, NamedMedium(index, encoder, rows, make_key))
+        return named
+
+    def _key(self, fingerprint: Fingerprint, lora: str, salt: str, medium: Any) -> str:
+        from vllm.multimodal.hasher import MultiModalHasher
+
+        algorithm = self._core.config.model_config.multimodal_config.mm_hasher_algorithm
+        inputs = dict(sorted(medium.data.get_data().items()))
+        name = MultiModalHasher.hash_kwargs(
+            algorithm, inputs=inputs, modality=medium.modality, lora=lora, salt=salt
+        )
+        return f"{PREFIX}{fingerprint.digest()}.{name}"
+
+
+def _has_inputs(medium: Any) -> bool:
+    """Returns False if the medium lies in vLLM's shared memory, or comes encoded already."""
+    fields = medium.data or ()
+    is_encoded = any(name.endswith("_embeds") for name in (medium.modality, *fields))
+    return bool(fields) and "address" not in fields and not is_encoded

@@ -1,0 +1,50 @@
+"""Moves an encoder's outputs between a worker's device and the store's form of a tensor."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from p2pkv.adapters import logs
+from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.job_pool import Job
+from p2pkv.adapters.notices import Notices
+from p2pkv.adapters.vllm.metadata import LOG
+from p2pkv.tensors import arrays
+from p2pkv.tensors.header import decode
+
+_notices = Notices(logs.logger(LOG))
+
+
+def to_device(stored: bytes, device: str) -> Any:
+    """Returns the tensor of a value that the scheduler has checked."""
+    header = decode(stored, len(stored), "an encoder's output")
+    # The copy is writable, as torch demands.
+    elements = bytearray(memoryview(stored)[len(stored) - header.layout.nbytes :])
+    return arrays.host_array("torch", header, memoryview(elements)).to(device)
+
+
+def save(cache: Cache, key: str, output: Any, ttl_s: float | None) -> None:
+    """Queues a put of the output. On a GPU, the step waits neither for its copy nor for the put."""
+
+    def drop(why: str) -> None:
+        cache.usage.count([key], dropped=1)
+        _notices.tell_dropped("put", why)
+
+    try:
+        on_host = output.detach().to("cpu", non_blocking=output.is_cuda, copy=True)
+        copied = torch.cuda.current_stream().record_event() if output.is_cuda else None
+    except RuntimeError as error:  # The host may be out of page-locked memory.
+        drop(str(error))
+        return
+
+    def put() -> None:
+        if copied is not None:
+            copied.synchronize()
+        header, parts = arrays.host_parts(arrays.memory_of(on_host))
+        value = [memoryview(header.encode()), *parts]
+        _notices.tell_outcomes("put", cache.store([key], [value], ttl=ttl_s, write_once=True))
+
+    if not cache.store_pool.submit(Job(put, drop), on_host.nbytes):
+        drop("too many puts were waiting")
