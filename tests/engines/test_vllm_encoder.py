@@ -180,6 +180,14 @@ def test_a_mere_encoder_serves_a_consumer_that_shares_blocks_too_as_a_tenant(
             assert answers == [right[colour] for colour in ("blue", "red", "blue", "green red")]
 
 
+def test_engines_of_one_rank_and_of_two_share_their_outputs(model, right, cluster):
+    ranks = {"tensor_parallel_size": 2, "distributed_executor_backend": "mp"}
+    with Viewer(model, encoder(cluster)) as one, Viewer(model, encoder(cluster), **ranks) as two:
+        for colour, writer, reader in ("red", one, two), ("blue", two, one):
+            assert writer.see(question(colour, text=2)).encoded == 1
+            assert reader.see(question(colour)) == (right[colour], 0)
+
+
 def test_a_lora_on_the_encoder_counts_by_its_weights(model, cluster, tmp_path):
     import torch
     from safetensors.torch import save_file

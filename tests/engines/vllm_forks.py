@@ -71,6 +71,7 @@ class Engine:
         try:
             self._result(START_TIMEOUT_S)
         except BaseException:
+            print(self.log()[-8000:])
             self.close()
             raise
 
