@@ -182,6 +182,7 @@ def test_a_mere_encoder_serves_a_consumer_that_shares_blocks_too_as_a_tenant(
 
 def test_engines_of_one_rank_and_of_two_share_their_outputs(model, right, cluster):
     ranks = {"tensor_parallel_size": 2, "distributed_executor_backend": "mp"}
+    ranks["worker_cls"] = "vllm_stand_ins.CPUWorker"  # The ranks need the stand-ins for LLaVA too.
     with Viewer(model, encoder(cluster)) as one, Viewer(model, encoder(cluster), **ranks) as two:
         for colour, writer, reader in ("red", one, two), ("blue", two, one):
             assert writer.see(question(colour, text=2)).encoded == 1
@@ -205,7 +206,11 @@ def test_a_lora_on_the_encoder_counts_by_its_weights(model, cluster, tmp_path):
         return LoRARequest("same name", number, str(folder))
 
     loras = None, lora(1, seed=1), lora(2, seed=2), lora(3, seed=1)
-    arguments = {"enable_lora": True, "enable_tower_connector_lora": True}
+    arguments = {
+        "enable_lora": True, "enable_tower_connector_lora": True,
+        "worker_cls": "vllm_stand_ins.WorkerWithTowerLora",
+        "lora_target_modules": ["linear_2"],  # vLLM miscounts the tokens within CLIP.
+    }  # fmt: skip
     with Viewer(model, encoder(cluster), **arguments) as engine:
         seen = [engine.see(question("red"), lora_request=each) for each in loras]
     assert [each.encoded for each in seen] == [1, 1, 1, 0]

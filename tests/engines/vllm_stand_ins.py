@@ -41,6 +41,17 @@ if not hasattr(torch.ops._C, "init_cpu_memory_env"):  # a wheel for GPUs
     type(current_platform).get_cpu_architecture = classmethod(lambda cls: CpuArchEnum.OTHER)
 
 
+class WorkerWithTowerLora(CPUWorker):
+    """Skips the trial of the encoder that vLLM makes for every producer of its outputs.
+
+    That comes before any LoRA is chosen, when the kernels for CPUs read indices that are unset.
+    """
+
+    def init_device(self):
+        sys.modules["vllm.v1.engine.core"].measure_encoder_output_widths = lambda *_: None
+        super().init_device()
+
+
 class WorkerWithoutKernels(CPUWorker):
     """Loads the model and lays out its cache as vLLM does, but never runs the model.
 
