@@ -259,8 +259,12 @@ _ENCODER: list[FitRule] = [
     Uses("vllm.multimodal.inputs:PlaceholderRange", "length get_num_embeds()"),
     Uses("vllm.multimodal.hasher:MultiModalHasher", "hash_kwargs(algorithm)"),
     Uses("vllm.config:ECTransferConfig", "ec_connector ec_connector_extra_config"),
-    Uses("vllm.config:ModelConfig", "is_encoder_decoder get_hidden_size()"),
-    Uses("vllm.config:MultiModalConfig", "mm_hasher_algorithm mm_processor_cache_type"),
+    Uses("vllm.config:ModelConfig", "is_encoder_decoder get_inputs_embeds_size()"),
+    Uses(
+        "vllm.config:MultiModalConfig",
+        """mm_hasher_algorithm mm_processor_cache_type mm_encoder_only
+        is_multimodal_pruning_enabled()""",
+    ),
     Uses("vllm.config:LoRAConfig", "enable_tower_connector_lora"),
 ]
 

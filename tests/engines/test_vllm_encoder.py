@@ -217,6 +217,12 @@ def test_a_lora_on_the_encoder_counts_by_its_weights(model, cluster, tmp_path):
     assert seen[3].tokens == seen[1].tokens != seen[2].tokens
 
 
-def test_an_engine_that_samples_its_weights_is_refused(model, cluster):
+def test_engines_that_could_share_nothing_safely_are_refused(model, cluster):
+    for setting, why in (
+        ({"mm_processor_cache_gb": 0}, "hashes"),
+        ({"video_pruning_rate": 0.5}, "pruned"),
+    ):
+        with pytest.raises(Failed, match=why):
+            Viewer(model, encoder(cluster, "ec_producer"), **setting)
     with pytest.raises(Failed, match="naming = 'sampled' reads too little"):
         Viewer(model, encoder(cluster), connector(cluster, naming="sampled"))

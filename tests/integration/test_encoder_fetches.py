@@ -23,6 +23,7 @@ def cache(etcd):
         cache.client.put_tensor("right", np.ones((ROWS, 8), np.float32))
         cache.client.put_tensor("short", np.ones((ROWS - 1, 8), np.float32))
         cache.client.put_tensor("integers", np.ones((ROWS, 8), np.int32))
+        cache.client.put_tensor("narrow", np.ones((ROWS, 3), np.float32))
         cache.client.put("text", b"no tensor")
         yield cache
 
@@ -30,7 +31,7 @@ def cache(etcd):
 @pytest.fixture
 def fetches(cache):
     options = EncoderOptions(wait_s=1, fetched_bytes_max=ROWS * ROW_BYTES)
-    return OutputFetches(cache, options, ROW_BYTES, loads=True)
+    return OutputFetches(cache, options, width=8, itemsize=4, loads=True)
 
 
 def fetched(fetches, request, key, weights="first"):
@@ -39,7 +40,7 @@ def fetched(fetches, request, key, weights="first"):
     return fetches.of(request)["picture"].output
 
 
-@pytest.mark.parametrize("key", ["missing", "short", "integers", "text"])
+@pytest.mark.parametrize("key", ["missing", "short", "narrow", "integers", "text"])
 def test_what_would_end_a_worker_is_a_miss(fetches, key):
     assert fetched(fetches, "a", key) is None
 
@@ -60,5 +61,7 @@ def test_a_request_waits_only_until_its_deadline(fetches):
     released = threading.Event()
     media = {"picture": NamedMedium(0, "", ROWS, lambda: released.wait() and "right")}
     goes_on = [fetches.want("a", media, now) for now in (0, SECOND_NS - 1, SECOND_NS)]
+    keys = fetches.keys_to_save({"a": [0]})
     released.set()
+    assert keys == {}
     assert goes_on == [False, False, True]

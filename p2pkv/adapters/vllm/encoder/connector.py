@@ -69,8 +69,8 @@ class P2PKVEncoderConnector(ECConnectorBase):
         if (core := EngineCoreAccess.of_caller()) is None:
             raise ConfigError("P2PKVEncoderConnector needs an EngineCore to ask for the weights")
         self._names = EncoderNames(core, self._cache, options)
-        row_bytes = model.get_hidden_size() * model.dtype.itemsize
-        self._fetches = OutputFetches(self._cache, options, row_bytes, loads=self.is_consumer)
+        width, itemsize = model.get_inputs_embeds_size(), model.dtype.itemsize
+        self._fetches = OutputFetches(self._cache, options, width, itemsize, loads=self.is_consumer)
         self._request = ""
         """vLLM is scheduling this request. It asks for an output without saying for which."""
         self._promised: dict[str, bytes | None] = {}
@@ -102,12 +102,7 @@ class P2PKVEncoderConnector(ECConnectorBase):
         loads, self._loads, self._promised = self._loads, {}, {}
         for identifier in scheduler_output.free_encoder_mm_hashes:
             loads.pop(identifier, None)  # Its request was preempted in this very step.
-        keys = {
-            identifier: fetch.key
-            for request, indices in scheduler_output.scheduled_encoder_inputs.items()
-            for identifier, fetch in self._fetches.of(request).items()
-            if fetch.key and fetch.medium.index_in_request in indices
-        }
+        keys = self._fetches.keys_to_save(scheduler_output.scheduled_encoder_inputs)
         return EncoderPlan(loads, keys, self._names.fingerprint if keys else None)
 
     def request_finished(self, request: Any) -> tuple[bool, None]:
@@ -168,6 +163,16 @@ def _check(config: Any) -> None:
     if media.mm_processor_cache_type == "shm":
         raise ConfigError(
             "mm_processor_cache_type = 'shm' hides the media from P2PKVEncoderConnector: use 'lru'"
+        )
+    if not (media.mm_processor_cache_gb or config.cache_config.enable_prefix_caching):
+        raise ConfigError(
+            "mm_processor_cache_gb = 0: an engine without a prefix cache, such as a mere encoder, "
+            "then hashes no media, so nothing could be shared: leave that cache on"
+        )
+    if media.mm_encoder_only and media.is_multimodal_pruning_enabled():
+        raise ConfigError(
+            "the output for a pruned video may depend on the language model, which a mere encoder "
+            "does not load: turn pruning off, or use the role ec_both"
         )
     if (naming := naming_of(config)) != "content":
         raise ConfigError(

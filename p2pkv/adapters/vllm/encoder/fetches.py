@@ -6,7 +6,7 @@ waits briefly until its outputs are in hand, and they travel to the workers with
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -43,14 +43,15 @@ class OutputFetch:
 class OutputFetches:
     """Keeps the fetches of all requests. All calls come from the scheduler's thread.
 
-    A row of an output takes about ``row_bytes``. Unless the engine ``loads``, it only looks up.
+    A row of an output has at least ``width`` numbers of ``itemsize`` bytes. Some models append
+    more. Unless the engine ``loads``, it only looks outputs up.
     """
 
     def __init__(
-        self, cache: Cache, options: EncoderOptions, row_bytes: int, *, loads: bool
+        self, cache: Cache, options: EncoderOptions, width: int, itemsize: int, *, loads: bool
     ) -> None:
         self._cache, self._options, self._loads = cache, options, loads
-        self._row_bytes = row_bytes if loads else 0
+        self._width, self._row_bytes = width, width * itemsize if loads else 0
         self._notices = Notices(log)
         self._by_request: dict[str, dict[str, OutputFetch]] = {}
         self._bytes = 0
@@ -72,6 +73,19 @@ class OutputFetches:
     def of(self, request: str) -> Mapping[str, OutputFetch]:
         """Returns the request's fetches by vLLM's identifiers of their media."""
         return self._by_request.get(request, {})
+
+    def keys_to_save(self, encoded: Mapping[str, Sequence[int]]) -> dict[str, str]:
+        """Returns by identifier the keys of a step's media, given by request and index."""
+        keys = {}
+        for request, indices in encoded.items():
+            for identifier, fetch in self.of(request).items():
+                if fetch.medium.index_in_request not in indices:
+                    continue
+                if fetch.key:
+                    keys[identifier] = fetch.key
+                else:
+                    self._notices.tell_dropped("put", "its medium was not hashed within wait_s")
+        return keys
 
     def _begin(self, medium: NamedMedium, now: int) -> OutputFetch:
         fetch = OutputFetch(medium, now + clock.seconds(self._options.wait_s))
@@ -109,6 +123,10 @@ class OutputFetches:
         if not isinstance(outcome, bytes):
             return None
         header = decode(outcome, len(outcome), key)
-        if header.shape[:-1] != (rows,) or header.dtype not in FLOATS:
+        if (
+            header.shape[:-1] != (rows,)
+            or header.shape[1] < self._width
+            or header.dtype not in FLOATS
+        ):
             raise TensorMismatch(f"{key}: is a tensor {header}, and not {rows} embeddings")
         return outcome

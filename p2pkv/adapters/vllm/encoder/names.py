@@ -103,5 +103,5 @@ class EncoderNames:
 def _has_inputs(medium: Any) -> bool:
     """Returns False if the medium lies in vLLM's shared memory, or comes encoded already."""
     fields = medium.data or ()
-    is_encoded = any(name.endswith("_embeds") for name in (medium.modality, *fields))
+    is_encoded = medium.modality.endswith("_embeds") or f"{medium.modality}_embeds" in fields
     return bool(fields) and "address" not in fields and not is_encoded
