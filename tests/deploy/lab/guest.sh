@@ -47,7 +47,8 @@ chroot "$1" containerd --config /run/config.toml --root /mnt &
 until [ -S "$1/run/containerd/containerd.sock" ]; do kill -0 $!; sleep 0.2; done
 images=(chroot "$1" ctr --namespace k8s.io images)
 for archive in "$LAB_IMAGE" pause.tar; do "${images[@]}" import - <"$LAB_CACHE/$archive"; done
-"${images[@]}" tag docker.io/library/p2pkv:{lab,"$LAB_VERSION"}
+imported=$("${images[@]}" list -q | grep '/p2pkv:lab$')
+"${images[@]}" tag "$imported" "${imported%:lab}:$LAB_VERSION"
 touch "$2/images-are-there"
 kill $!
 wait
