@@ -80,6 +80,9 @@ def test_the_router_waits_for_a_prefix_only_if_the_store_has_lost_it(
 
 def test_the_router_prefers_the_host_that_has_the_blocks(example: Any) -> None:
     context, chain = zmq.Context(), example.prefixes(range(10), 1)
+    # libzmq may crash if a context ends while a socket waits for an inproc address to be bound.
+    publisher = context.socket(zmq.PUB)
+    publisher.bind("inproc://events")
     far, near = feeds = [example.Feed(context, "inproc://events") for _ in range(2)]
     context.destroy(linger=0)
     far.has["STORAGE"].update(chain[:2])
