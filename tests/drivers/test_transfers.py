@@ -223,7 +223,8 @@ class Held:
 async def test_of_puts_that_leave_together_one_has_the_room(akv: Any, sent: Sent) -> None:
     for size in (50_000, 60_000, 200_000, 200_000):
         values = {f"k{i}": os.urandom(size) for i in range(80)}
-        await asyncio.gather(*[akv.put_from(key, value) for key, value in values.items()])
+        # Direct calls would not overlap if the node answered each while the client still polls.
+        await asyncio.gather(*[akv.put_from(key, ForPython([values[key]])) for key in values])
         found = await asyncio.gather(*[akv.get_range(key, 0) for key in values])
         assert found == list(values.values())
     assert {"FILLED", "PUT", "COMMIT"} <= set(sent)
