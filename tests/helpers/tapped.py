@@ -22,6 +22,10 @@ class Tap:
         """Flips a bit once ``after`` more bytes have gone this way, "in" or "out" of the target."""
         self._alter[way] = after
 
+    def spare_connections(self):
+        """Keeps ``alter`` away from the connections that exist now."""
+        self._alter = {}
+
     def _accept(self):
         with suppress(OSError):
             while True:
@@ -34,14 +38,15 @@ class Tap:
 
     def _forward(self, source, sink, way):
         self.flows.append(flow := bytearray())
+        alter = self._alter
         with suppress(OSError):
             while data := bytearray(source.recv(1 << 16)):
                 flow += data
-                if (after := self._alter.pop(way, None)) is not None and after < len(data):
+                if (after := alter.pop(way, None)) is not None and after < len(data):
                     data[after] ^= 1
                     self.altered += 1
                 elif after is not None:
-                    self._alter[way] = after - len(data)
+                    alter[way] = after - len(data)
                 sink.sendall(data)
         with suppress(OSError):
             sink.shutdown(socket.SHUT_RDWR)

@@ -9,8 +9,10 @@ from typing import Any
 import pytest
 from clusters import Cluster
 from timeouts import PATIENT, with_timeouts
+from untimed import FOREVER_S
 
 from p2pkv import Client, ClosedClient, InvalidArgument
+from p2pkv.adapters import usage
 from p2pkv.adapters.cache import Cache, CacheConfig, NotAsked, Reason
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.errors import DeadlineExceeded, P2PKVError, Unreachable
@@ -124,13 +126,17 @@ def test_one_stopped_node_takes_only_its_own_keys(cluster: Cluster, cache: Cache
     stop(cluster, "n1")
     for _ in range(HASTY.failures_max):
         cache.exists(KEYS)
+    cache.config = PATIENT
+    # On a busy machine the other nodes may have been late too, until a probe finds them.
+    wait_for(lambda: [peer.node for peer in cache.failing_nodes] == ["n1"], "only n1 fails")
     theirs = [
         place is not None and place.member.node != "n1" for place in cache.client.locate(KEYS)
     ]
     assert 0 < sum(theirs) < len(KEYS)
     sent = lookups_of(cache)
     assert cache.exists(KEYS) == theirs
-    assert sent == [([key for key, asked in zip(KEYS, theirs, strict=True) if asked], LOOKUP_S)]
+    asked = [key for key, is_asked in zip(KEYS, theirs, strict=True) if is_asked]
+    assert sent == [(asked, PATIENT.lookup_timeout_s)]
     assert cache.match(KEYS) == theirs.index(False)
     got = cache.get(KEYS)
     assert [isinstance(g, NotAsked) for g in got] == [not t for t in theirs]
@@ -401,11 +407,11 @@ def test_why_of_a_stopped_owner(cluster: Cluster, cache: Cache) -> None:
 
 @pytest.mark.timed
 def test_a_key_whose_node_was_killed_is_lost_with_it(etcd: EtcdCluster) -> None:
-    with Cluster(1, etcd=etcd) as cluster, Cache(cluster.client(), HASTY, owned=True) as cache:
+    with Cluster(1, etcd=etcd) as cluster, Cache(cluster.client(), PATIENT, owned=True) as cache:
         cache.connect(10.0)
-        cache.store(["k"], [b"x"])
+        assert cache.store(["k"], [b"x"]) == [1]
         cluster["n0"].kill()
-        cache.exists(["k"])
+        cache.ask(["k"], lambda _: cache.client.batch_exists(["k"], timeout=LOOKUP_S))
         cluster["n0"].start()
         why = wait_for(lambda: _settled(cache, "k"), "the node does not come back")
         assert why.reason is Reason.LOST
@@ -415,9 +421,10 @@ def test_a_key_whose_node_was_killed_is_lost_with_it(etcd: EtcdCluster) -> None:
 
 
 def test_a_prefix_of_128_blocks_is_found_and_loaded_with_few_messages(
-    cluster: Cluster, cache: Cache
+    cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Two owners, and at most three messages to each for both."""
+    monkeypatch.setattr(usage, "EVERY_S", FOREVER_S)  # A report would be one more message.
     fingerprint = Fingerprint(model="m", dtype="bfloat16", block_tokens=16, layout="page_first")
     chains = ([bytes([n, i]) * 16 for i in range(128)] for n in range(100))
     keys = next(k for c in chains if len(owners(cache, k := BlockKeys(fingerprint).of(c))) == 2)

@@ -3,7 +3,7 @@
 import time
 
 import pytest
-from clusters import Cluster
+from clusters import PATIENT_ETCD, Cluster
 
 from p2pkv.config import MiB
 from p2pkv.errors import AuthorityUnavailable
@@ -82,7 +82,7 @@ async def test_the_board_spares_etcd_and_passes_over_what_it_cannot_read(monkeyp
     monkeypatch.setattr(load_board, "HISTORY_MAX", 10)
     report = LoadReport(buckets=(4, 4), work=5, speed=10)
     with EtcdCluster(1) as etcd:
-        async with EtcdClient(etcd.config()) as client:
+        async with EtcdClient(etcd.config(**PATIENT_ETCD)) as client:
             lease = await client.grant(60)
             board = load_board.LoadBoard(client, "c", lambda: lease.id)
             await board.publish("a", report)
@@ -101,7 +101,7 @@ async def test_the_board_spares_etcd_and_passes_over_what_it_cannot_read(monkeyp
                 for name in (b"factors", b"nodes/b"):
                     last = await client.put(b"/p2pkv/c:load/" + name, value)
                 assert await board.factors("ours") == await board.reports() == {}
-            assert await clusters(etcd.config()) == []
+            assert await clusters(etcd.config(**PATIENT_ETCD)) == []
 
             lease = await client.grant(60)
             await board.publish("a", report)
@@ -118,7 +118,7 @@ async def test_a_user_with_only_the_clusters_prefix_is_told_so_and_has_no_outage
     report = LoadReport(buckets=(4, 4), work=5, speed=10)
     with EtcdCluster(1) as etcd:
         enable_auth(etcd, "u", "secret", "/p2pkv/c/")
-        async with EtcdClient(etcd.config(user="u", password="secret")) as client:
+        async with EtcdClient(etcd.config(user="u", password="secret", **PATIENT_ETCD)) as client:
             client.endure()
             board = load_board.LoadBoard(client, "c", lambda: 0)
             for call in board.publish("a", report), board.reports(), board.factors("ours"):

@@ -37,7 +37,7 @@ def test_the_node_gives_way_and_its_death_costs_nothing(cluster: Cluster, way: s
     _, port = parse_endpoint(getattr(cluster.view().nodes[NodeId("n0")], way)[0])
     nft(f"add rule ip wall input tcp dport {port} drop")
     cluster.wait(lambda: all(m.node != "n0" for m in holders(cluster.view())), "n0 holds nothing")
-    assert "this node is cut off" in cluster["n0"].log(1 << 20)
+    cluster.wait(lambda: cluster["n0"].said("this node is cut off"), "n0 says why")
     cluster["n0"].kill()
     with cluster.client() as kv:
         assert kv.batch_get(list(values)) == list(values.values())

@@ -15,7 +15,7 @@ from untimed import FOREVER_S
 
 from p2pkv import BatchError, Conflict, InvalidArgument, Miss, QuotaExceeded, TooLarge
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.waiting import wait_for
+from p2pkv.testing.waiting import TIMEOUT_S, wait_for
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +32,7 @@ def kv(request: pytest.FixtureRequest, cluster: Cluster) -> Iterator[Any]:
         return
     with embedded_node(cluster, "inside") as (node, loop):
         cluster.wait_settled(["n0", "n1", "inside"])
-        yield Blocking(node.client(), loop)
+        yield Blocking(node.client(TIMEOUT_S), loop)
         loop.run(node.drain())
 
 

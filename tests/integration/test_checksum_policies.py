@@ -334,7 +334,7 @@ def test_in_process_clients_have_the_policy_of_their_node(etcd: EtcdCluster) -> 
 def test_a_scrub_keeps_to_its_rate_and_is_joined_by_a_second(etcd: EtcdCluster) -> None:
     with Cluster(1, etcd=etcd) as cluster, cluster.client() as kv:
         kv.batch_put({f"key-{i}": data_of(MIB) for i in range(32)})
-        kv.scrub(["n0"], bytes_per_s=8 * MIB)
+        kv.scrub(["n0"], bytes_per_s=1 << 10)
         (again,) = kv.scrub(["n0"], bytes_per_s=1 << 40).values()
         assert (again.runs, again.running) == (1, True)
         (told,) = kv.scrub().values()

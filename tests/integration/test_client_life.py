@@ -248,6 +248,13 @@ def test_a_thread_that_gets_no_connection_in_time_is_told(etcd: EtcdCluster) -> 
 # -- sessions
 
 
+def connected(cluster: Cluster) -> Client:
+    """Returns a client whose first contact, which may outlast a short session, is over."""
+    kv = cluster.client()
+    kv.stats()
+    return kv
+
+
 @pytest.mark.timed
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_client_that_was_idle_for_longer_than_its_session_goes_on(
@@ -271,7 +278,7 @@ def test_what_a_session_had_allocated_is_taken_back_when_it_falls_silent(
     forgetful: Cluster,
 ) -> None:
     key = forgetful.key_of("n0")
-    with forgetful.client() as kv, RawPeer(forgetful.endpoint("n0"), forgetful.name) as peer:
+    with connected(forgetful) as kv, RawPeer(forgetful.endpoint("n0"), forgetful.name) as peer:
         body = wire.Alloc([key.encode()], [1 << 20], wire.PutOptions())
         assert peer.ask(Kind.ALLOC, body).body.statuses == b""
         assert figure(kv, "allocations") == 1
@@ -284,7 +291,7 @@ def test_a_token_keeps_a_value_that_is_overwritten_until_its_session_ends(
     forgetful: Cluster,
 ) -> None:
     key = forgetful.key_of("n0", prefix="token")
-    with forgetful.client() as kv, RawPeer(forgetful.endpoint("n0"), forgetful.name) as peer:
+    with connected(forgetful) as kv, RawPeer(forgetful.endpoint("n0"), forgetful.name) as peer:
         kv.put(key, b"old" * 1000)
         token = peer.ask(Kind.OPEN, wire.Open([key.encode()])).body.tokens[0]
         kv.put(key, b"new" * 1000)

@@ -108,11 +108,10 @@ def test_what_a_killed_node_left_in_shared_memory_goes_when_the_next_one_starts(
 ) -> None:
     with Cluster(1, etcd=etcd) as cluster:
         killed = cluster["n0"]
+        (arena,) = killed.arenas  # After the kill, any cluster on this host may remove it.
         killed.kill()
-        left = killed.arenas
-        assert len(left) == 1
         cluster.add_node("n1", wait=False)
-        cluster.wait(lambda: not left[0].exists(), "the next node has removed it")
+        cluster.wait(lambda: not arena.exists(), "the next node has removed it")
 
 
 @pytest.mark.parametrize("kind", KINDS)

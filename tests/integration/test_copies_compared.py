@@ -69,6 +69,7 @@ def test_copies_are_the_same_again_after_a_partition_and_want_of_room() -> None:
                 name, wait=False, prefix=network.prefix(name), bind=address, insecure=True,
                 memory_limit_bytes=memory,
             )  # fmt: skip
+        cluster.wait_settled()
         cluster.wait_copied()
         with cluster.client(timeout=30.0) as kv:
             keys = [cluster.key_of("n0", i) for i in range(24)]

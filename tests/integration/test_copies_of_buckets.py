@@ -353,6 +353,7 @@ def test_the_wait_for_copies_counts_nodes_that_were_added_later(etcd: EtcdCluste
         cluster.add_node(wait=False)
         backup = cluster.add_node(wait=False)
         cluster.wait_copied()
+        cluster.wait_settled()  # If n1 came first, n0 may still be the primary of nothing.
         backup.pause()
         with cluster.client(timeout=60) as kv:
             key = cluster.key_of("n0")

@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import pytest
@@ -18,6 +18,7 @@ from untimed import FOREVER_S
 
 from p2pkv import BatchError, DeadlineExceeded, Indeterminate, Stalled, Unreachable, ring
 from p2pkv.etcd_server import EtcdCluster
+from p2pkv.operations.routing import CallContext
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.testing.waiting import wait_for
@@ -36,6 +37,24 @@ def resetting(etcd: EtcdCluster) -> Iterator[Cluster]:
         yield cluster
 
 
+@contextmanager
+def deadlines_after_three_attempts() -> Iterator[None]:
+    """Lets each call reach its deadline in its third pause, however long its attempts take.
+
+    A short timeout might end during an attempt, and the error would then only say that it was late.
+    """
+    backoff = CallContext.backoff
+
+    def pause(context: CallContext) -> Any:
+        if context.attempt >= 2:
+            context.deadline = context.clock()
+        return backoff(context)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(CallContext, "backoff", pause)
+        yield
+
+
 @pytest.mark.timed
 def test_after_a_sigkill_its_keys_are_unreachable_and_others_unaffected(cluster: Cluster) -> None:
     theirs, others = cluster.key_of("n1"), [cluster.key_of("n0"), cluster.key_of("n2")]
@@ -44,16 +63,17 @@ def test_after_a_sigkill_its_keys_are_unreachable_and_others_unaffected(cluster:
         too.batch_get([theirs, *others])
         cluster["n1"].kill()
         for client in (kv, too):
-            with pytest.raises(Unreachable, match="could not be reached"):
-                client.get(theirs, timeout=0.3)
-            with pytest.raises(Unreachable):
-                client.put(theirs, b"2", timeout=0.3)
-            with pytest.raises(Unreachable):
-                client.match_prefix([others[0], theirs], timeout=0.3)
-            with pytest.raises(Unreachable):
-                list(client.scan(theirs[:2], timeout=0.3))
-            with pytest.raises(BatchError) as error:
-                client.batch_get([others[0], theirs, others[1]], timeout=0.3)
+            with deadlines_after_three_attempts():
+                with pytest.raises(Unreachable, match="could not be reached"):
+                    client.get(theirs)
+                with pytest.raises(Unreachable):
+                    client.put(theirs, b"2")
+                with pytest.raises(Unreachable):
+                    client.match_prefix([others[0], theirs])
+                with pytest.raises(Unreachable):
+                    list(client.scan(theirs[:2]))
+                with pytest.raises(BatchError) as error:
+                    client.batch_get([others[0], theirs, others[1]])
             assert error.value.results[::2] == [b"1", b"1"]
             assert isinstance(error.value.results[1], Unreachable)
             assert not error.value.indeterminate
@@ -117,8 +137,8 @@ def test_killed_while_it_gives_its_buckets_away_it_loses_only_what_it_still_had(
         cluster.add_node(wait=False)
         cluster.wait(lambda: cluster.owned("n1") >= 8, "some buckets have moved")
         cluster["n0"].kill()
-        cluster["n0"].start()
         moved = {b for b, v in cluster.view().buckets.items() if v.record.primary.node == "n1"}
+        cluster["n0"].start()
         found = kv.batch_get(list(values))
         assert all(f in (None, v) for f, v in zip(found, values.values(), strict=True))
         kept = sum(f is not None for f in found)
@@ -177,19 +197,24 @@ def test_a_write_without_an_answer_is_indeterminate_and_a_read_late(
             connected.batch_put({theirs: b"1", other: b"1"})
         new.get(other)
         cluster["n1"].pause()
-        with pytest.raises(Unreachable, match="stands still"):
-            new.put(theirs, b"never sent", timeout=0.3)
+        # The writes wait together, so that each has ample time to connect, send and hear from n0.
+        pool, timeout = stack.enter_context(ThreadPoolExecutor(3)), 1.5
+        unsent = pool.submit(new.put, theirs, b"never sent", timeout=timeout)
+        delete = pool.submit(second.delete, theirs, timeout=timeout)
+        both = pool.submit(third.batch_put, {other: b"2", theirs: b"2"}, timeout=timeout)
         began = time.monotonic()
         with pytest.raises(Indeterminate) as error:
-            kv.put(theirs, b"2", timeout=0.4)
+            kv.put(theirs, b"2", timeout=timeout)
         assert error.value.may_have_taken_effect
-        assert time.monotonic() - began > 0.3
+        assert time.monotonic() - began > 0.9 * timeout
         with pytest.raises(LATE):
             kv.get(theirs, timeout=0.3)
+        with pytest.raises(Unreachable, match="stands still"):
+            unsent.result()
         with pytest.raises(Indeterminate):
-            second.delete(theirs, timeout=0.3)
+            delete.result()
         with pytest.raises(BatchError) as batch:
-            third.batch_put({other: b"2", theirs: b"2"}, timeout=0.3)
+            both.result()
         assert batch.value.indeterminate
         assert batch.value.results[0] == 1
         assert isinstance(batch.value.results[1], Indeterminate)
@@ -287,11 +312,12 @@ def test_a_node_alone_without_etcd_fences_itself() -> None:
                 lambda: next(iter(seeded.stats().values())).labels["serving"] == "false",
                 "it is fenced",
             )
-            with pytest.raises(Stalled, match="stalled"):
-                seeded.get("a", timeout=0.5)
-            with pytest.raises(Stalled):
-                seeded.put("a", b"2", timeout=0.5)
-            with pytest.raises(Stalled):
-                list(seeded.scan(timeout=0.5))
+            with deadlines_after_three_attempts():
+                with pytest.raises(Stalled, match="stalled"):
+                    seeded.get("a")
+                with pytest.raises(Stalled):
+                    seeded.put("a", b"2")
+                with pytest.raises(Stalled):
+                    list(seeded.scan())
             cluster.etcd.members[0].resume()
             assert seeded.get("a") == b"1"

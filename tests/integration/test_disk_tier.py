@@ -6,6 +6,7 @@ import resource
 import select
 import shutil
 import subprocess
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -18,6 +19,7 @@ from untimed import FOREVER_S
 from p2pkv import clock
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.cli import app
+from p2pkv.commands.drain import held
 from p2pkv.config import NodeConfig, build
 from p2pkv.disk.folders import RECEIPT
 from p2pkv.host.processes import python_command
@@ -202,6 +204,7 @@ def test_copies_outlive_a_failover_and_the_death_of_all(etcd, tmp_path):
     config = SMALL | {"replication_factor": 2, "compare_every_s": 0.1}
     with Cluster(0, etcd=etcd, **config) as cluster, cluster.client(timeout=30) as kv:
         start(cluster, tmp_path, "n0", "n1")
+        cluster.wait_copied()
         values = fill(kv, b"k", 600)
         change(kv, values, 0)
         outlast_buffers(kv)
@@ -211,6 +214,7 @@ def test_copies_outlive_a_failover_and_the_death_of_all(etcd, tmp_path):
 
         sent = figure(kv, "buckets_copied_bytes_total")
         restart(cluster, "n0")
+        cluster.wait_copied()
         assert figure(kv, "buckets_copied_bytes_total") - sent < 12 * MIB, "of 21"
         assert wrong(kv, values) == []
         compared = figure(kv, "copies_compared_total")
@@ -280,13 +284,16 @@ def test_the_drain_command_tells_of_values_left_behind(etcd, tmp_path, copies):
         assert drain(cluster, etcd, "n0") == (0, 0)
 
 
-def test_a_node_that_dies_while_it_drains_has_not_drained(etcd, tmp_path):
+def test_a_node_that_dies_while_it_drains_has_not_drained(etcd, tmp_path, monkeypatch):
+    following = threading.Event()  # The command looks at the buckets once the node has answered.
+    monkeypatch.setattr("p2pkv.commands.drain.held", lambda *args: following.set() or held(*args))
     config = SMALL | {"move_bytes_per_s": KIB}
     with Cluster(0, etcd=etcd, **config) as cluster, cluster.client(timeout=30) as kv:
         start(cluster, tmp_path, "n0", "n1")
         fill(kv, b"k")
         with ThreadPoolExecutor(1) as threads:
             draining = threads.submit(drain, cluster, etcd, "n0", "--timeout=2", "--limit=60")
+            wait_for(following.is_set, "the command follows the drain")
             wait_for(lambda: cluster.view().nodes["n0"].draining, "the drain is under way")
             cluster["n0"].kill()
             cluster["n0"].expire()

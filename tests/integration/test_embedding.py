@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -15,7 +14,7 @@ from clusters import Cluster
 from support import KINDS
 from untimed import FOREVER_S
 
-from p2pkv.etcd_server import EtcdCluster
+from p2pkv.etcd_server import EtcdCluster, _free_address
 
 BEGIN = """
 import asyncio, ctypes, gc, os, random, signal, sys, threading, time
@@ -31,7 +30,8 @@ def held():
 def settles(before):
     def settled():
         gc.collect()
-        return held() == before
+        # An earlier client may still have been closing when `before` was taken.
+        return all(now <= then for now, then in zip(held(), before))
 
     wait_for(settled, f"it holds {before} again")
 
@@ -250,8 +250,8 @@ with node(int(sys.argv[4])):
 """
     port = "0"
     if fork == "python":  # no child of C code lets go of ports
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            port = str(free.getsockname()[1])
+        # The kernel might give an ephemeral port to another test between the two starts.
+        port = _free_address("127.0.0.1").rpartition(":")[2]
     child = int(run(cluster, script, fork, port, code=-9).rpartition("forked ")[2])
     try:
         run(cluster, script, "none", port)

@@ -157,6 +157,7 @@ def test_views_are_encrypted_where_the_unix_socket_is_out_of_reach(required, mon
 def test_an_altered_byte_ends_the_connection_and_reaches_nobody(required, after):
     key, value, tap = required.key_of("a"), os.urandom(1 << 20), required.taps["a", "data"]
     refused, altered = required.figure("a", "refused_malformed_total"), tap.altered
+    tap.spare_connections()  # The other node pings this one through the same tap.
     with required.client(path="tcp", timeout=20) as kv:
         kv.put(key, value)
         tap.alter("out", after)

@@ -67,7 +67,8 @@ def started(kv: Client, fingerprint: Fingerprint, settings: dict[str, str]) -> I
 
 def reasons(caplog: pytest.LogCaptureFixture) -> list[str]:
     """Returns why blocks are not shared, from each warning."""
-    warnings = (r.getMessage() for r in caplog.records if r.levelno >= logging.WARNING)
+    records = (r for r in caplog.records if r.name == announcing.log.name)
+    warnings = (r.getMessage() for r in records if r.levelno >= logging.WARNING)
     return [w.partition("not shared: ")[2].removesuffix(f". {announcing.ADVICE}") for w in warnings]
 
 
