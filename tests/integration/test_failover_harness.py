@@ -20,6 +20,7 @@ from p2pkv.testing.etcd import survives_kills
 from p2pkv.testing.failover import Plan, Report, run
 from p2pkv.testing.faultplan import parse
 from p2pkv.testing.targets import OwnCluster
+from p2pkv.testing.waiting import wait_for
 
 SCRIPT = Path(__file__).parents[2] / "scripts" / "failover.py"
 FAULT_S_MAX = 1.5
@@ -39,6 +40,7 @@ def hurt(faults: str, *, seconds: float = 4.0, replicas: int = 1, partitions: bo
         seconds=seconds,
         seed=new_seed(),
         operations_per_s=400,
+        timeout_s=20,  # A read that runs out of time in a slow failover would count as a finding.
         fault_s_max=FAULT_S_MAX,
         **{"operations_per_s_min": 1, **fields},
     )
@@ -114,6 +116,8 @@ def test_a_partition_makes_nothing_stale() -> None:
 
 def test_a_node_that_ends_by_itself_is_reported() -> None:
     with OwnCluster(2, fast=True) as target:
+        # A node is given its buckets as soon as it has registered.
+        wait_for(lambda: target._cluster["n1"].serves, "n1 has said that it serves")
         assert target.ended() == {}
         target.kill("n1")
         assert list(target.ended()) == ["n1"]

@@ -163,7 +163,7 @@ def test_the_cluster_that_runs_here_is_found_again_when_it_is_made_anew(
     name, keys = f"anew-{os.getpid()}", [f"k{i}" for i in range(20)]
     with ExitStack() as stack:
         with up(name, 256):
-            configs = [ClientConfig(cluster=name, path=path) for path in ("auto", "tcp")]
+            configs = [ClientConfig(cluster=name, path=p, timeout_s=60) for p in ("auto", "tcp")]
             clients = [stack.enter_context(configured(k, c)) for k in KINDS for c in configs]
             for kv in clients:
                 kv.batch_put(dict.fromkeys(keys, b"old"))

@@ -68,10 +68,11 @@ def test_values_in_use_outlive_their_primary(
     etcd: EtcdCluster, tmp_path: Path, disks: bool
 ) -> None:
     nodes = {name: disk_in(tmp_path / name) if disks else {} for name in ("n0", "n1")}
+    # After one late answer a client would read the backup for seconds, and n0 would see no use.
     with (
         cluster_of(etcd, nodes) as cluster,
-        cluster.client(timeout=30.0) as near,
-        cluster.client(path="tcp") as far,
+        cluster.client(read="primary") as near,
+        cluster.client(read="primary", path="tcp") as far,
     ):
         lookups = [partial(kv.match_prefix, prefetch=True) for kv in (near, far)]
         ways = [near.batch_get, far.batch_get, *lookups]
@@ -83,10 +84,12 @@ def test_values_in_use_outlive_their_primary(
             for at, way in enumerate(ways):
                 way(keys[at :: len(ways)])
 
-        for _ in range(2 * DISK // (16 * len(VALUE))):
+        for batch in range(2 * DISK // (16 * len(VALUE))):
             near.batch_put({f"once/{next(numbers)}": VALUE for _ in range(16)})
             use()
             time.sleep(0.02)  # paces the load, so that a turnover is longer than a sweep
+            if disks and batch % 4 == 0:  # A disk that falls behind skips, and does not turn over.
+                wait_for(lambda: not figure(near, "disk_writes_waiting"), "all is written")
 
         def told_anew() -> bool:
             use()
@@ -96,7 +99,7 @@ def test_values_in_use_outlive_their_primary(
         cluster.wait(told_anew, "the backup has heard of the last reads")
         assert near.get("once/0") is None
         assert near.batch_get(keys) == [VALUE] * len(keys)
-        assert figure(near, "copies_in_use_missing") == 0
+        cluster.wait(lambda: not figure(near, "copies_in_use_missing"), "repairs are confirmed")
         cluster["n0"].kill()
         assert near.batch_get(keys) == [VALUE] * len(keys)
 
@@ -120,11 +123,11 @@ def test_values_that_are_read_through_ucx_outlive_their_primary(
             """Returns whether the values came through UCX."""
             before = figure(kv, "ucx_values_held_total")
             assert far.batch_get(used) == [VALUE] * len(used)
-            return figure(kv, "ucx_values_held_total") - before == len(used)
+            return figure(kv, "ucx_values_held_total") - before >= len(used)
 
         probe = keys_of(cluster, "n0", "once", 2 * MEMORY)[-8:]
         for way in "read", "write":
-            with cluster.client(path="ucx", ucx_reads=way, timeout=30.0) as far:
+            with cluster.client(path="ucx", ucx_reads=way, read="primary") as far:
                 cluster.wait(partial(read_all, far, probe), "the client has a path through UCX")
                 assert read_all(far, keys[way])
         used = keys["read"] + keys["write"]

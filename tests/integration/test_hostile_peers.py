@@ -35,7 +35,9 @@ KiB, MiB = 1 << 10, 1 << 20
 
 @pytest.fixture(scope="module")
 def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
-    with Cluster(1, etcd=etcd, session_ttl_s=5.0) as cluster:
+    # What the tests leave open has to end, but no session may: the next request of an honest
+    # client would then be counted among those that were refused.
+    with Cluster(1, etcd=etcd, alloc_deadline_s=5.0, read_deadline_s=5.0) as cluster:
         yield cluster
 
 

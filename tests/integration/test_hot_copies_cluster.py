@@ -68,7 +68,7 @@ def lending(etcd, owners, count, of_holder=None, key="", **settings):
             cluster.add_node(name, wait=False, host=name, hot_copies=name == "a", **SLOW | settings)
         cluster.add_node("h", wait=False, host="h", weight=0, **of_holder or {})
         cluster.wait_settled(owners)
-        cluster.wait(lambda: cluster["h"].serves, "h serves")
+        cluster.wait_copied()
         blocks, holder = blocks_of(cluster, count), cluster.endpoint("h")
         with cluster.client(path="tcp", timeout=30) as kv, crowd(cluster, blocks):
             kv.batch_put(blocks, write_once=True)
@@ -134,7 +134,9 @@ def test_trace_names_the_holder(hot):
     key = cluster.wait(copies, "there are copies")[0]
     where = [f"--cluster={cluster.name}", f"--seeds={cluster.endpoint('a')}"]
     command = ["trace", key, *where, f"--key-file={cluster['a'].config.key_file}"]
-    assert "holder      h@1: 16.0 KiB, hot copy" in CliRunner().invoke(app, command).stdout
+    line = "holder      h@1: 16.0 KiB, hot copy"
+    # A copy is not shown while the renewal of its lease is late.
+    cluster.wait(lambda: line in CliRunner().invoke(app, command).stdout, "the holder is named")
 
 
 @pytest.mark.parametrize("change", ["delete", "delete_range", "expire"])

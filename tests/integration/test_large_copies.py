@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import subprocess
+import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -25,6 +27,20 @@ HUGE = 96 * MESSAGE
 OWN_MEMORY = ("unshare", "--mount", "sh", "-c",
               'mount -t tmpfs none /dev/shm && exec "$@"', "sh")  # fmt: skip
 """What comes after it has a /dev/shm of its own, as on another host."""
+DYING_NODE = f"""
+import signal
+from p2pkv.commands.bare_node import main
+from p2pkv.replicas.staged_values import Oversized
+
+def take(self, *arguments, take=Oversized.take):
+    if self.staged_bytes > {MESSAGE}:
+        signal.raise_signal(signal.SIGKILL)
+    return take(self, *arguments)
+
+Oversized.take = take
+main(as_json=True)
+"""
+"""This node kills itself between two pieces. A signal from the test might come after the last."""
 
 
 def _why_not() -> str:
@@ -38,13 +54,15 @@ pytestmark = pytest.mark.skipif(bool(_why_not()), reason=_why_not() or "none")
 
 
 @contextmanager
-def apart(etcd: EtcdCluster, nodes: int = 2) -> Iterator[Cluster]:
+def apart(etcd: EtcdCluster, prefix_of_n1: Sequence[str] = ()) -> Iterator[Cluster]:
     """Nodes with memory of their own, and two copies of each bucket."""
     copies: dict[str, Any] = {"replication_factor": 2, "rebuild_delay_s": 0.5, "limits": LIMITS}
     memory = {"memory_limit_bytes": 256 << 20}
     with Cluster(0, etcd=etcd, **copies, **memory) as cluster:
-        for i in range(nodes):
-            cluster.add_node(f"n{i}", wait=False, prefix=OWN_MEMORY)
+        cluster.add_node("n0", wait=False, prefix=OWN_MEMORY)
+        cluster.add_node("n1", wait=False, prefix=(*OWN_MEMORY, *prefix_of_n1))
+        cluster.wait_copied()
+        cluster.wait_settled()  # A node that came late takes buckets over once it has their copies.
         cluster.wait_copied()
         yield cluster
 
@@ -110,14 +128,12 @@ def test_a_primary_killed_in_the_middle_leaves_nothing_half_written(etcd: EtcdCl
 
 
 def test_a_backup_killed_in_the_middle_is_done_without(etcd: EtcdCluster) -> None:
-    with apart(etcd) as cluster, client(cluster) as kv:
+    with apart(etcd, (sys.executable, "-c", DYING_NODE)) as cluster, client(cluster) as kv:
         key = cluster.key_of("n0")
-        put = Put(kv, key, bytes(HUGE))
-        wait_for(lambda: staged_bytes(kv) > 4 * MESSAGE, "pieces are under way")
-        cluster["n1"].kill()
-        assert put.ended() == 1
-        cluster["n1"].start()
+        assert kv.put(key, VALUE) == 1
+        assert cluster["n1"].wait() == -signal.SIGKILL
+        cluster["n1"].start_as(OWN_MEMORY)
         cluster.wait_copied()
         cluster["n0"].kill()
         cluster.wait(lambda: cluster.owned("n1") == 64, "n1 has taken over")
-        assert kv.get(key) == bytes(HUGE)
+        assert kv.get(key) == VALUE

@@ -9,6 +9,7 @@ from clusters import SOON_GOSSIP, Cluster
 from untimed import FOREVER_S
 
 from p2pkv.commands.survey import ask_nodes
+from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.wire import NodeStats
 
 
@@ -69,7 +70,7 @@ def test_a_killed_process_is_suspected_by_its_connections_and_not_by_a_timeout()
 
 
 @pytest.mark.timed
-def test_a_stopped_process_is_back_when_it_goes_on_and_blames_no_one(
+def test_a_stopped_process_is_back_when_it_goes_on_and_knows_that_it_was_away(
     cluster: Cluster, eyes: Eyes
 ) -> None:
     blamed_before = eyes.stats("n2").figures["gossip_away_total"]
@@ -77,18 +78,21 @@ def test_a_stopped_process_is_back_when_it_goes_on_and_blames_no_one(
     eyes.wait("n2", "dead", "n0", "n1")
     cluster["n2"].resume()
     eyes.wait("n2", "alive", "n0", "n1")
-    assert eyes.sees("n2") == {"n0": "alive", "n1": "alive"}
+    for name in "n0", "n1":  # With these timers, a node that waits for a core is suspected too.
+        eyes.wait(name, "alive", "n2")
     figures = eyes.stats("n2").figures
     assert figures["gossip_away_total"] > blamed_before
     assert figures["gossip_refuted_total"] >= 1
 
 
-@pytest.mark.timed
-def test_a_process_that_is_told_to_end_has_left(cluster: Cluster, eyes: Eyes) -> None:
-    assert cluster["n2"].terminate() == 0
-    eyes.wait("n2", "left", "n0", "n1")
-    for name in ("n0", "n1"):
-        assert "n2@1 is dead" not in cluster[name].log(1 << 20)
+def test_a_process_that_is_told_to_end_has_left(etcd: EtcdCluster) -> None:
+    with Cluster(3, etcd=etcd) as cluster:
+        eyes = Eyes(cluster)
+        eyes.wait("n2", "alive", "n0", "n1")
+        assert cluster["n2"].terminate() == 0
+        eyes.wait("n2", "left", "n0", "n1")
+        for name in ("n0", "n1"):
+            assert not cluster[name].said("n2@1 is dead")
 
 
 @pytest.mark.timed

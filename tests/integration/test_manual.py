@@ -21,7 +21,9 @@ def blocks(page):
 def shell(tmp_path):
     """In a fresh checkout, as after ``pip install .``: what was built lies elsewhere."""
     checkout = tmp_path / "checkout"
-    shutil.copytree(ROOT / "p2pkv", checkout / "p2pkv", ignore=shutil.ignore_patterns("*.so"))
+    # The imports of other tests write bytecode under a temporary name, which is soon gone.
+    left_out = shutil.ignore_patterns("*.so", "*.pyc.*")
+    shutil.copytree(ROOT / "p2pkv", checkout / "p2pkv", ignore=left_out)
     environ = {k: v for k, v in os.environ.items() if k == "P2PKV_ETCD" or "P2PKV" not in k}
     environ |= {"XDG_STATE_HOME": str(tmp_path), "PYTHONPATH": str(ROOT)}
     environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{environ['PATH']}"

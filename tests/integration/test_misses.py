@@ -124,11 +124,10 @@ def test_keys_that_come_and_go(etcd: EtcdCluster, path: str, figure: str) -> Non
 @pytest.mark.parametrize("copies", [1, 2])
 def test_keys_that_come_and_go_while_their_buckets_move(etcd: EtcdCluster, copies: int) -> None:
     seed = new_seed()
-    with Cluster(2, etcd=etcd, replication_factor=copies) as cluster:
+    with Cluster(2, etcd=etcd, replication_factor=copies) as cluster, cluster.client() as kv:
         with Players(cluster, "auto", seed) as players:
             cluster.add_node("n2")
             cluster.wait_settled()
+            wait_for(lambda: answered(kv, "index_misses_total") > 100, "misses told without asking")
             wait_for(players.enough, "enough of each key")
         players.judge()
-        with cluster.client() as kv:
-            assert answered(kv, "index_misses_total") > 100

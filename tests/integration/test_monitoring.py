@@ -5,7 +5,6 @@ import os
 import pty
 import re
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -13,6 +12,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from urllib.parse import quote
 
+import psutil
 import pytest
 from clusters import SOON_FENCE, Cluster
 from onduty import Browser, get, program, urls
@@ -37,7 +37,8 @@ def own_state(tmp_path, monkeypatch):
 
 @pytest.fixture(scope="module")
 def cluster(etcd):
-    with Cluster(2, etcd=etcd, replication_factor=2, bucket_count=8) as made:
+    # While a lease has lapsed, requests are refused and repeated, and count twice.
+    with Cluster(2, etcd=etcd, replication_factor=2, bucket_count=8, lease_s=60) as made:
         url = urls(made)["n0"]
         made.wait(
             lambda: not json.loads(get(url, "/status")[1])["buckets"]["short_of_copies"], "copies"
@@ -69,9 +70,16 @@ def scrape(cluster):
 )
 def test_keys_and_bytes_are_counted_once_by_their_way(cluster, path, transport, read):
     values = {f"{path}{i}": bytes(1000) for i in range(20)}
-    with cluster.client(path=path) as kv:
-        for _ in range(3):
+    with cluster.client(path=path, read="primary") as kv:
+
+        def takes_its_way():
             kv.batch_put(values)
+            ways = {kv._driver.path_to(place.member) for place in kv.locate(list(values))}
+            in_index = all(kv._ops.places([key.encode() for key in values]))
+            return ways == {transport} and in_index == (transport == "shm")
+
+        for _ in range(3):
+            cluster.wait(takes_its_way, "the connections stand, and the index is open")
         before = scrape(cluster)
         kv.batch_put(values)
         kv.batch_get([*values, "absent"])
@@ -120,7 +128,8 @@ def test_a_node_exports_exactly_the_metrics_of_the_catalog_with_their_help(etcd,
     }
 
 
-def test_an_engines_tokens_count_once_however_many_ranks_it_has(cluster):
+def test_an_engines_tokens_count_once_however_many_ranks_it_has(cluster, monkeypatch):
+    monkeypatch.setattr("p2pkv.adapters.usage.TIMEOUT_S", 60)  # A late report may be lost.
     engine = Fingerprint(model=ODD_NAME, dtype="f16", block_tokens=16, layout="x")
     chain = [bytes([i]) for i in range(5)]
     ranks = [BlockKeys(engine, rank).of(chain) for rank in (0, 1)]
@@ -180,8 +189,10 @@ def test_prometheus_finds_all_nodes_and_all_that_the_manual_names(cluster, tmp_p
     sample = re.search(r"```yaml\n(.*?)```", MANUAL, re.DOTALL)[1]
     sample = sample.replace("http://10.0.0.7:7405", url) + "global: {scrape_interval: 1s}"
     (tmp_path / "prometheus.yml").write_text(sample)
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address = f"127.0.0.1:{free.getsockname()[1]}"
+
+    def ports():
+        sockets = psutil.Process(server.pid).net_connections()
+        return [one.laddr.port for one in sockets if one.status == "LISTEN"]
 
     def query(text, label):
         with suppress(OSError, ValueError):
@@ -189,9 +200,10 @@ def test_prometheus_finds_all_nodes_and_all_that_the_manual_names(cluster, tmp_p
             return {row["metric"][label] for row in answer["data"]["result"]}
 
     options = ["--config.file=prometheus.yml", "--storage.tsdb.path=data"]
-    command = [program("prometheus"), *options, f"--web.listen-address={address}"]
+    command = [program("prometheus"), *options, "--web.listen-address=127.0.0.1:0"]
     with subprocess.Popen(command, cwd=tmp_path) as server:
         try:
+            address = f"127.0.0.1:{cluster.wait(ports, 'Prometheus listens')[0]}"
             cluster.wait(lambda: query("p2pkv_ready == 1", "instance") == {"n0", "n1"}, "scrapes")
             names = {name.removesuffix("_sum") for name in query('{job="p2pkv"}', "__name__")}
             timed = "histogram_quantile(0.5, p2pkv_request_duration_seconds_bucket) > 0"
@@ -286,7 +298,7 @@ def test_without_etcd_one_node_tells_of_all():
         def status():
             return json.loads(CliRunner().invoke(app, ["status", "--json", *seed]).stdout)
 
-        cluster.wait(lambda: "no node has reached etcd" in status()["advice"][0], "the finding")
+        cluster.wait(lambda: "no node has reached etcd" in str(status()["advice"][:1]), "a finding")
         said = status()
         assert [node["state"] for node in said["nodes"]] == ["without etcd"] * 2
         assert said["buckets"]["total"] == 8
@@ -295,7 +307,8 @@ def test_without_etcd_one_node_tells_of_all():
         states = {check["check"]: check["state"] for check in doctor["checks"]}
         assert [states[name] for name in ("node n0@1", "ring", "etcd")] == ["ok", "ok", "note"]
         assert doctor["paths"]
-        assert "n0 has lost etcd [event=etcd_lost node=n0@1]" in cluster["n0"].log(1 << 20)
+        line = "n0 has lost etcd [event=etcd_lost node=n0@1]"
+        cluster.wait(lambda: cluster["n0"].said(line), "the event is logged")
 
 
 def test_the_open_page_tells_of_a_death_and_of_the_healing(etcd, tmp_path):

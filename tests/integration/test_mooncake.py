@@ -33,6 +33,7 @@ from p2pkv.adapters.mooncake import (
     SoftPinAction,
 )
 from p2pkv.adapters.mooncake.pointers import VLLM_WORKER
+from p2pkv.config import CacheConfig
 from p2pkv.drivers.blocking_driver import BlockingChannel
 from p2pkv.errors import ConfigError
 from p2pkv.etcd_server import EtcdCluster
@@ -55,12 +56,6 @@ def environment(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch)
     cluster = request.getfixturevalue("cluster")
     for name, value in (environ_of(cluster) | PATIENT_ENVIRON).items():
         monkeypatch.setenv(name, value)
-
-
-@pytest.fixture
-def default_timeouts(environment: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in PATIENT_ENVIRON:
-        monkeypatch.delenv(name)
 
 
 def environ_of(cluster: Cluster) -> dict[str, str]:
@@ -892,7 +887,6 @@ def test_memory_cannot_be_given_without_etcd(
 
 @pytest.mark.timed
 def test_stopped_nodes_are_misses_soon_and_their_causes_are_told_once(
-    default_timeouts: None,
     store: MooncakeDistributedStore,
     cluster: Cluster,
     caplog: pytest.LogCaptureFixture,
@@ -909,6 +903,10 @@ def test_stopped_nodes_are_misses_soon_and_their_causes_are_told_once(
     pool = Pool(store, 64 * 100, b"x" * 6400)
     pointers = [pool.ptr + i * 100 for i in range(64)]
     assert store.batch_put_from(keys, pointers, [100] * 64) == [0] * 64
+    for name in PATIENT_ENVIRON:
+        monkeypatch.delenv(name)
+    cache = store._ready()  # Only the calls that are meant to fail get the default timeouts.
+    patient, cache.config = cache.config, CacheConfig()
     try:
         for node in cluster:
             node.pause()
@@ -929,6 +927,7 @@ def test_stopped_nodes_are_misses_soon_and_their_causes_are_told_once(
     finally:
         for node in cluster:
             node.resume()
+    cache.config = patient
     wait_for(lambda: store.batch_is_exist(keys) == [1] * 64, "the nodes are not asked again")
     assert store.batch_get_into(keys, pointers, [100] * 64) == [100] * 64
 

@@ -63,7 +63,7 @@ def test_two_nodes_leave_at_once_under_traffic(etcd: EtcdCluster) -> None:
 
 def test_the_last_node_ends_on_sigterm_although_nobody_takes_its_buckets(etcd: EtcdCluster) -> None:
     with Cluster(1, etcd=etcd) as cluster:
-        assert cluster["n0"].terminate(timeout_s=10) == 0
+        assert cluster["n0"].terminate() == 0
         assert not cluster["n0"].drained
 
 

@@ -11,7 +11,6 @@ import os
 import select
 import socket
 import struct
-import time
 from multiprocessing import get_context
 from typing import Any, Self
 
@@ -66,7 +65,10 @@ class Attacker:
 
     def run(self, count: int) -> None:
         ways = [self._ask, self._ask, self._stream, self._stream, self._gossip]
-        for i in range(count):
+        # What a message draws depends on the answers that have come. With a seed of its own, it
+        # does not change all later ones.
+        for i, seed in enumerate([self._random.getrandbits(64) for _ in range(count)]):
+            self._random.seed(seed)
             if i % PER_SESSION == 0:
                 self._begin()
             self._random.choice(ways)()
@@ -184,8 +186,7 @@ def test_no_message_does_harm(etcd: EtcdCluster) -> None:
             assert figure(kv, "buckets_lacking_copies") == 0
             assert figure(kv, "buckets_promoted_total") == 0
             wait_for(lambda: figure(kv, "members_seen") == 4, "each is known to live")
-        time.sleep(0.2)
-        assert process.num_fds() <= before[1] + 8
+        wait_for(lambda: process.num_fds() <= before[1] + 8, "the connections are closed")
         assert process.memory_info().rss < before[0] + 64 * MiB
         for node in cluster:
             assert node.serves
