@@ -114,7 +114,8 @@ def test_a_preempted_request_goes_on_from_the_store(engine, plain):
         scheduler, preempted = core_of(llm).scheduler, []
         preempt = scheduler._preempt_request
         scheduler._preempt_request = lambda r, *a, **k: preempted.append(r) or preempt(r, *a, **k)
-        answers = generate(llm, [prompt(1), prompt(2)], 200)
+        with steps_awaiting_lookups(llm):
+            answers = generate(llm, [prompt(1), prompt(2)], 200)
         del scheduler._preempt_request
         vllm_forks.end_saves(llm)
         free = scheduler.kv_cache_manager.block_pool.get_num_free_blocks()
@@ -134,6 +135,18 @@ def adapter_of(llm):
     if hasattr(ours, "connector_scheduler"):
         (ours,) = ours.connector_scheduler.manager.secondary_tiers
     return ours
+
+
+def steps_awaiting_lookups(llm):
+    """Returns a context in which no request runs to its end while another is being looked up."""
+    ours, step = adapter_of(llm), llm.llm_engine.step
+    pools = (ours._cache._lookups, ours._cache._prefetches) if ours else ()
+
+    def wait_and_step():
+        assert all(pool.idle(FOREVER_S) for pool in pools)
+        return step()
+
+    return mock.patch.object(llm.llm_engine, "step", wait_and_step)
 
 
 def generate_with_hints(llm, asked, tokens, hints):
@@ -273,10 +286,12 @@ def test_a_load_begins_while_the_batch_is_full_and_ends_without_a_step(old, clus
         engine.add_request("runs", prompt(1), vllm_forks.greedy(200))
         engine.add_request("waits", prompt(), vllm_forks.greedy(8))
         running, waiting = core_of(llm).scheduler.requests.values()
-        with mock.patch.object(worker._worker, "take_finished", dict):  # No step sees the end.
+        with (
+            steps_awaiting_lookups(llm),
+            mock.patch.object(worker._worker, "take_finished", dict),  # No step sees the end.
+        ):
             while waiting.status.name == "WAITING":
                 engine.step()
-                adapter_of(llm)._cache._lookups.idle(FOREVER_S)
         assert not running.is_finished()
         assert worker.supports_transfer_polling
         polled = wait_for(lambda: worker.get_transfer_results(set()).finished_recving, "no end")

@@ -109,7 +109,9 @@ class Traffic:
         load, chance = cache.load, random.Random(0)
 
         def wants_more():
-            return Counter(wanted) - self.seen and self.seen["sent"] < REQUESTS_MAX
+            # The threads of loads add names to ``seen``, so nothing may iterate over it.
+            is_short = any(self.seen[name] < count for name, count in wanted.items())
+            return is_short and self.seen["sent"] < REQUESTS_MAX
 
         def load_or_fail(keys, targets, **options):
             outcomes = load(keys, targets, **options)
