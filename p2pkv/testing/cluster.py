@@ -528,7 +528,10 @@ def unsettled(view: View, names: Iterable[str]) -> str:
 def _stands_still(pid: int) -> bool:
     """Returns True once all threads of the process are stopped, which takes a moment."""
     stats = Path(f"/proc/{pid}/task").glob("*/stat")
-    return all(stat.read_text().rpartition(")")[2].split()[0] == "T" for stat in stats)
+    try:
+        return all(stat.read_text().rpartition(")")[2].split()[0] == "T" for stat in stats)
+    except (FileNotFoundError, ProcessLookupError):  # A thread was just ending.
+        return False
 
 
 def _reap(process: Process) -> None:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Self
 
 import forked
 import tiers
@@ -24,6 +24,7 @@ from p2pkv import AsyncClient, Client
 from p2pkv.config import ClientConfig, EtcdConfig, NodeConfig, build
 from p2pkv.etcd.client import EtcdClient
 from p2pkv.placement.etcd_view import Keys
+from p2pkv.placement.planner import Planner, PlannerLimits, registered
 from p2pkv.testing import cluster as released
 from p2pkv.testing.waiting import TIMEOUT_S
 
@@ -90,6 +91,25 @@ class Cluster(released.Cluster):
     def __init__(self, nodes: int = 3, **config: Any) -> None:
         super().__init__(nodes, **PATIENT | config)
         forked.prepare()
+
+    def start(self) -> Self:
+        """Also waits until no backup moves to a node that came late.
+
+        Until then a put may report a copy too many, and a bucket's members may change.
+        """
+        super().start()
+        if 1 < self._config.get("replication_factor", 1) < self._count:
+            try:
+                self.wait(self._is_as_planned, "copies are still moving")
+            except BaseException:
+                self.stop(check=False)
+                raise
+        return self
+
+    def _is_as_planned(self) -> bool:
+        planner, view = Planner(PlannerLimits(settle_s=0)), self.view()
+        planner.step(view, registered(view), lost=(), now=0)
+        return planner.at_rest
 
     def node_config(self, name: str, **changes: Any) -> NodeConfig:
         fields = self._config | changes
