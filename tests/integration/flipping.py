@@ -7,6 +7,7 @@ import os
 import socket
 import threading
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Self
 
@@ -58,7 +59,10 @@ class FlippingProxy:
                 target.sendall(self._damaged(data, budget))
             target.shutdown(socket.SHUT_WR)
         except OSError:
-            pass
+            # A node that heard nothing of a reset would keep the value that it was sending.
+            for end in (source, target):
+                with suppress(OSError):
+                    end.shutdown(socket.SHUT_RDWR)
 
     def _damaged(self, data: bytes, budget: str) -> bytes:
         with self._lock:

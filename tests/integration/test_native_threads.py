@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import socket
 import threading
-import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
@@ -14,8 +13,9 @@ import pytest
 import zmq
 from clusters import SOON_RESET, Cluster
 from dataside import Wire
+from support import embedded_node
 
-from p2pkv import BatchError, Client, P2PKVError, Unreachable
+from p2pkv import BatchError, Client, P2PKVError, Unreachable, clock
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind, Status
@@ -150,16 +150,21 @@ def test_threads_that_read_at_once_get_their_own_values(kv: Client) -> None:
 
 
 def test_reads_alone_keep_a_session_alive(etcd: EtcdCluster) -> None:
+    async def sessions_left(silent_since_ns: int) -> int:
+        node._sessions.reap(silent_since_ns + clock.seconds(node.config.session_ttl_s))
+        return len(node._sessions)
+
     with (
-        Cluster(1, etcd=etcd, session_ttl_s=1.0) as cluster,
+        Cluster(0, etcd=etcd) as cluster,
+        embedded_node(cluster, "n") as (node, loop),
         cluster.client(path="tcp") as kv,
     ):
         kv.put("k", b"1")
-        for _ in range(300):  # three times the life of a session, or longer
-            assert kv.get("k") == b"1"
-            time.sleep(0.01)
-        assert total(kv, "sessions_reaped_total") == 0
-        assert total(kv, "read_values_total") > 50
+        before, began_ns = settled(kv, ["k"]), clock.monotonic()
+        assert kv.get("k") == b"1"
+        assert loop.run(sessions_left(began_ns)) == 1
+        assert total(kv, "read_values_total") > before["read_values_total"]
+        assert loop.run(sessions_left(clock.monotonic())) == 0
 
 
 def test_a_node_without_read_threads_answers_from_its_event_loop(etcd: EtcdCluster) -> None:

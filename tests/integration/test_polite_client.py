@@ -56,6 +56,7 @@ def test_threads_wait_for_connections_leave_a_reserve_and_give_unused_ones_back(
     cluster: Cluster, few_descriptors: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     values, threads = dict.fromkeys(KEYS, b"v"), 40
+    earlier = set(threading.enumerate())
     with cluster.client(timeout=FOREVER_S) as kv, ThreadPoolExecutor(threads) as pool:
         kv.batch_put(values)
         channels, free_with_one = kv._driver._channels, descriptors.free()
@@ -77,7 +78,7 @@ def test_threads_wait_for_connections_leave_a_reserve_and_give_unused_ones_back(
         wait_for(lambda: channels.count == 1, "the unused ones are closed")
         wait_for(lambda: descriptors.free() > free_with_one - 10, "their descriptors are free")
         assert kv.batch_get(KEYS) == [b"v"] * len(KEYS)
-    assert "p2pkv-upkeep" not in {thread.name for thread in threading.enumerate()}
+    assert "p2pkv-upkeep" not in {thread.name for thread in set(threading.enumerate()) - earlier}
 
 
 # -- signals
@@ -100,6 +101,7 @@ def interrupted(call: Callable[[], object], tried: list[str], raised: list[Excep
 
     former, hook = signal.signal(signal.SIGUSR1, handler), sys.unraisablehook
     sys.unraisablehook = dropped.append  # Python itself drops what a finalizer raises
+    gc.disable()  # The finalizer of another test's garbage may catch the alarm as an OSError.
     try:
         sys.setprofile(profile)
         try:
@@ -109,6 +111,7 @@ def interrupted(call: Callable[[], object], tried: list[str], raised: list[Excep
     except TimeoutError:
         return "raised"
     finally:
+        gc.enable()
         signal.signal(signal.SIGUSR1, former)
         sys.unraisablehook = hook
     return "raised" if dropped else "swallowed" if raised[before:] else "not reached"

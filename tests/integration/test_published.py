@@ -23,7 +23,7 @@ from p2pkv import AsyncClient, Client, InvalidArgument, QuotaExceeded
 from p2pkv.errors import DeadlineExceeded, P2PKVError
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.operations.routing import ABSENT, ASK
-from p2pkv.testing.waiting import until, wait_for
+from p2pkv.testing.waiting import TIMEOUT_S, until, wait_for
 
 KIB, MIB = 1 << 10, 1 << 20
 
@@ -481,7 +481,7 @@ class TestViewsOfAnEventLoop:
                 with pytest.raises(asyncio.CancelledError):
                     await asked
             view = None
-            async with asyncio.timeout(10):
+            async with asyncio.timeout(TIMEOUT_S):
                 while view is None:  # until then the cancelled ones count against the quota
                     with suppress(QuotaExceeded):
                         view = await _view(other, "k")
@@ -490,7 +490,7 @@ class TestViewsOfAnEventLoop:
             kv.delete("k")
             gc.collect()
             await asyncio.to_thread(
-                wait_for, lambda: figure(kv, "memory_retiring_bytes") == 0, "memory given back", 10
+                wait_for, lambda: figure(kv, "memory_retiring_bytes") == 0, "memory given back"
             )
 
     @pytest.mark.parametrize("path", ["tcp", "zmq"])
@@ -511,7 +511,7 @@ import ctypes, resource, sys, time
 from p2pkv import Client
 from p2pkv.protocol.buffers import address_of
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-kv = Client(sys.argv[1].split(","), cluster=sys.argv[2])
+kv = Client(sys.argv[1].split(","), cluster=sys.argv[2], timeout=60)
 kv.exists("k"), kv.exists("k")
 view = kv.get("k", zero_copy=True)
 assert kv._ops.router.published and len(view) == 1 << 20

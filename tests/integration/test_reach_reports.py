@@ -24,10 +24,18 @@ def report(cluster, to, names):
         driver.close()
 
 
+def primary_of(client, key):
+    client.stats()
+    (place,) = client.locate([key])
+    return place and place.member.node
+
+
 def test_an_unused_node_gives_its_part_back_until_it_is_used_and_a_used_one_keeps_it():
     with Cluster(3, bucket_count=32) as cluster, cluster.client(path="tcp") as client:
-        client.put(cluster.key_of("n1"), b"v")
-        client.stats()  # is no use of a node
+        # An older ring could lead the put to n2. Asking for statistics is no use of a node.
+        used = cluster.key_of("n1")
+        cluster.wait(lambda: primary_of(client, used) == "n1", "the client has the last ring")
+        client.put(used, b"v")
         assert report(cluster, "n0", ["n1", "n2"]) == [Kind.PONG] * 2
         cluster.wait(lambda: cluster.owned("n2") in (1, 2), "n2 gives its buckets back")
         assert cluster.view().nodes["n1"].weight == 1

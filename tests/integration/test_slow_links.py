@@ -45,6 +45,7 @@ def slow(etcd: EtcdCluster) -> Iterator[tuple[Cluster, SlowProxy]]:
         yield cluster, proxy
 
 
+@pytest.mark.timed
 @pytest.mark.parametrize("path", ["tcp", "zmq"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_put_and_a_get_that_outlast_an_attempt_cross_the_link_once(

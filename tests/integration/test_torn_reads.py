@@ -20,6 +20,7 @@ from seeds import amount
 
 from p2pkv import AsyncClient, Client
 from p2pkv.etcd_server import EtcdCluster
+from p2pkv.testing.waiting import TIMEOUT_S
 
 Place = tuple[Any, str, str]
 """Endpoints of etcd, the cluster's name, and how bytes travel."""
@@ -110,7 +111,7 @@ async def read_async(kv: AsyncClient, until: float) -> int:
 
 def run(work: Callable[[Client, float], int], results: Any, begin: Any, place: Place) -> None:
     try:
-        with Client(place[0], cluster=place[1], path=place[2]) as kv:
+        with Client(place[0], cluster=place[1], path=place[2], timeout=TIMEOUT_S) as kv:
             kv.batch_get(KEYS)
             begin.wait(60)
             results.put((work.__name__, work(kv, time.time() + SECONDS)))
@@ -120,7 +121,7 @@ def run(work: Callable[[Client, float], int], results: Any, begin: Any, place: P
 
 def run_async(results: Any, begin: Any, place: Place) -> None:
     async def main() -> int:
-        async with AsyncClient(place[0], cluster=place[1], path=place[2]) as kv:
+        async with AsyncClient(place[0], cluster=place[1], path=place[2], timeout=TIMEOUT_S) as kv:
             await kv.batch_get(KEYS)
             begin.wait(60)
             return await read_async(kv, time.time() + SECONDS)

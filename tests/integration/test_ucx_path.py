@@ -19,13 +19,14 @@ from typing import Any
 import pytest
 from clusters import Cluster, NodeProcess
 from seeds import amount, new_seed
-from support import KINDS, Traffic, client_of, figure
+from support import KINDS, Traffic, client_of, embedded_node, figure
 from untimed import FOREVER_S
 
 from p2pkv import ConfigError, DeadlineExceeded, P2PKVError
 from p2pkv._native.library import ffi, lib
 from p2pkv.drivers import direct
 from p2pkv.etcd_server import EtcdCluster
+from p2pkv.server import quarantine
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.rdma import routes, ucx_library
 from p2pkv.transport.rdma.registrations import UcxRegistration
@@ -511,9 +512,10 @@ for i in range(1000):
 
 
 def test_what_a_killed_client_was_writing_to_is_quarantined_and_then_free(
-    etcd: EtcdCluster,
+    etcd: EtcdCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with make_cluster(etcd, 1) as cluster, cluster.client() as kv:
+    monkeypatch.setattr(quarantine, "TICK_MAX_NS", 0)  # Its time stands still until it was seen.
+    with make_cluster(etcd, 0) as cluster, embedded_node(cluster, "n0"), cluster.client() as kv:
         child = subprocess.Popen(
             [sys.executable, "-c", CHILD, cluster.name, *etcd.endpoints], stdout=subprocess.PIPE
         )
@@ -524,6 +526,7 @@ def test_what_a_killed_client_was_writing_to_is_quarantined_and_then_free(
             child.send_signal(signal.SIGKILL)
             cluster.wait(lambda: figure(kv, "ucx_quarantine_bytes") >= 2 * MiB, "in quarantine")
             assert figure(kv, "allocations") == 0
+            monkeypatch.undo()
             cluster.wait(lambda: figure(kv, "ucx_quarantine_bytes") == 0, "its time is over")
             cluster.wait(lambda: figure(kv, "memory_retiring_bytes") == 0, "its memory is free")
         finally:
@@ -599,13 +602,14 @@ def test_many_clients_leave_nothing_behind(etcd: EtcdCluster, kind: str) -> None
             wait_for(lambda: shared._thread is None, "the worker of this process is closed")
             return [look(pid) for look in LOOKS for pid in ("self", node.pid)]
 
+        def is_as_before() -> bool:
+            return all(a - b <= 10 for a, b in zip(counts(), before, strict=True))
+
         connect_some(20)
         before = counts()
         connect_some(count)
-        after = counts()
-        grown = [a - b for a, b in zip(after, before, strict=True)]
-        print(f"descriptors and mappings of client and node: {before}, {count} later {after}")
-        assert all(g <= 10 for g in grown), f"{before} -> {after}"
+        # The node destroys its retired UCX workers in the background.
+        wait_for(is_as_before, f"descriptors and mappings have grown from {before} to {counts()}")
         assert figure(watcher, "memory_retiring_bytes") == 0
 
 

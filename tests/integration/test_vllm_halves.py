@@ -24,7 +24,7 @@ from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.errors import ConfigError
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.waiting import wait_for
+from p2pkv.testing.waiting import TIMEOUT_S, wait_for
 
 COUNT = 20
 OPTIONS = Options(blocks_per_group=8, staging_bytes=2 * 4 * 3 * Memory.block_bytes)
@@ -168,6 +168,12 @@ def test_stopped_nodes_end_lookups_loads_and_saves(cluster: Cluster, cache: Cach
 # -- who may share
 
 
+@pytest.fixture
+def patient_records(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pkv.adapters.announcing.TIMEOUT_S", TIMEOUT_S)
+
+
+@pytest.mark.usefixtures("patient_records")
 def test_an_engine_leaves_a_record_and_tells_in_what_others_differ(
     cache: Cache, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -177,13 +183,14 @@ def test_an_engine_leaves_a_record_and_tells_in_what_others_differ(
         caplog.clear()
         with caplog.at_level("WARNING"):
             cache.announce(each)
-    (line,) = caplog.messages
+    (line,) = [record.message for record in caplog.records if record.module == "announcing"]
     assert line == f"p2pkv: blocks of {other.digest()} are not shared: dtype: 'f', not 'half'"
     records = dict(cache.client.scan(RECORDS))
     assert records.keys() == {RECORDS.encode() + f.digest().encode()
                               for f in (other, stranger, FINGERPRINT)}  # fmt: skip
 
 
+@pytest.mark.usefixtures("patient_records")
 def test_a_digest_that_stands_for_something_else_is_refused(cache: Cache) -> None:
     stranger = msgspec.structs.replace(FINGERPRINT, model="n")
     cache.client.put(RECORDS + FINGERPRINT.digest(), msgspec.json.encode(stranger))
@@ -192,6 +199,7 @@ def test_a_digest_that_stands_for_something_else_is_refused(cache: Cache) -> Non
 
 
 @pytest.mark.parametrize("record", [b"", b"{", b"[1]", b'{"model": 7}', b"\xff" * 100])
+@pytest.mark.usefixtures("patient_records")
 def test_records_that_cannot_be_read_are_passed_over(cache: Cache, record: bytes) -> None:
     cache.client.put(RECORDS + "0" * 16, record)
     cache.announce(FINGERPRINT)
