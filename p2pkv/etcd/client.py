@@ -467,7 +467,10 @@ class EtcdClient:
                 timeout_s = min(self._config.attempt_timeout_s, (end - sent) / SECOND_NS)
                 answer = await attempt(self._channel(index), max(timeout_s, 0.001), metadata)
             except _FAILURES as e:
-                tried[index] = self._judge(e)
+                trouble = self._judge(e)
+                # An attempt that the call's deadline has cut short must not hide the real cause.
+                cut_short = _timed_out(e) and left_s < self._config.attempt_timeout_s
+                tried[index] = tried.get(index, trouble) if cut_short else trouble
                 if _timed_out(e) and len(tried) == len(self._targets):
                     # An etcd that has lost data does not refuse an earlier token. It waits until
                     # its log is as long as it was when that token was given out.

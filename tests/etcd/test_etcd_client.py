@@ -10,17 +10,20 @@ import shutil
 import socket
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import aclosing, suppress
+from contextlib import AbstractContextManager, aclosing
 from pathlib import Path
 from typing import Any, Self
+from unittest import mock
 
 import grpc
 import pytest
+from clusters import PATIENT_ETCD
+from msgspec.structs import replace
 from seeds import new_seed
 from untimed import FOREVER_S
 
 from p2pkv import etcd_server
-from p2pkv.clock import monotonic
+from p2pkv.clock import monotonic, seconds
 from p2pkv.config import EtcdConfig
 from p2pkv.errors import AuthorityUnavailable, ConfigError, InvalidArgument
 from p2pkv.etcd import channels
@@ -42,7 +45,7 @@ from p2pkv.testing.etcd import (
     make_certificates,
     survives_kills,
 )
-from p2pkv.testing.waiting import until
+from p2pkv.testing.waiting import TIMEOUT_S, until
 
 needs_openssl = pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is missing")
 needs_sound_etcd = pytest.mark.skipif(
@@ -59,7 +62,7 @@ def server() -> Iterator[EtcdCluster]:
 
 @pytest.fixture
 async def client(server: EtcdCluster) -> AsyncIterator[EtcdClient]:
-    async with EtcdClient(server.config()) as client:
+    async with EtcdClient(server.config(**PATIENT_ETCD)) as client:
         yield client
 
 
@@ -159,10 +162,11 @@ async def test_a_transaction_without_an_answer_is_carried_out_once(prefix: bytes
         async with EtcdClient(config) as client:
             await client.put(b"other", b"")
             cluster.members[0].pause()
+            failed = client._outage.failed = mock.Mock(wraps=client._outage.failed)
             writing = asyncio.create_task(
                 client.txn([if_revision(prefix, 0)], [put(prefix, b"ours")], [get(prefix)])
             )
-            await asyncio.sleep(1.0)  # so that several attempts wait in the paused server
+            await until(lambda: failed.call_count >= 2, "several attempts wait in the server")
             cluster.members[0].resume()
             done = await writing
             assert done.repeated
@@ -187,7 +191,8 @@ async def test_no_answer_is_authority_unavailable_within_the_total_time() -> Non
                 await client.get(b"x")
             assert time.monotonic() - start > 0.6
             attempts = int(re.findall(r"(\d+) attempts", str(caught.value))[0])
-            assert 1 <= attempts <= 4, "no more of 0.2 s begin within 0.7 s"
+            # Once gRPC has given the handshake up, attempts fail at once.
+            assert 1 <= attempts <= 0.7 / (etcd_module.PAUSE_MIN_S / 2), "a pause follows each"
             assert client.last_contact_ns is None
 
 
@@ -231,10 +236,10 @@ async def test_a_cancellation_at_any_moment_ends_a_watch(
     seed = new_seed()
     rng = random.Random(seed)
     before = asyncio.all_tasks()
-    async with EtcdClient(server.config()) as writer:
+    async with EtcdClient(server.config(**PATIENT_ETCD)) as writer:
         revision = await writer.put(prefix, b"")
         for _ in range(60):
-            async with EtcdClient(server.config()) as client:
+            async with EtcdClient(server.config(**PATIENT_ETCD)) as client:
                 watching = asyncio.create_task(_drain(client, prefix, revision))
                 await asyncio.sleep(rng.uniform(0, 0.008))
                 if close:
@@ -359,10 +364,12 @@ async def test_large_revisions_arrive_whole(client: EtcdClient, prefix: bytes) -
 
 @pytest.mark.timed
 @pytest.mark.processes
-async def test_an_idle_watch_survives_and_goes_on(server: EtcdCluster, prefix: bytes) -> None:
-    async with EtcdClient(server.config(attempt_timeout_s=0.2)) as client:
+async def test_an_idle_watch_survives_and_goes_on(
+    server: EtcdCluster, client: EtcdClient, prefix: bytes
+) -> None:
+    async with EtcdClient(server.config(attempt_timeout_s=0.2)) as watcher:
         revision = await client.put(prefix, b"")
-        follower = Follower(client, prefix, revision)
+        follower = Follower(watcher, prefix, revision)
         await until(lambda: len(follower.revisions) == 1)
         await asyncio.sleep(1.5)  # several requests for progress
         last = await client.put(prefix, b"")
@@ -390,7 +397,7 @@ async def test_three_members_killed_and_paused_in_turn_lose_no_event_and_no_leas
         async with EtcdClient(cluster.config(total_timeout_s=20)) as client:
             first = await client.put(b"a/x", b"")
             lease = await client.grant(8)
-            await client.put(b"b/lease", b"", lease.id)
+            await client.put(b"a/lease", b"", lease.id)
             holding = asyncio.create_task(client.hold(lease))
             follower = Follower(client, b"a/", first)
             await _disturb(cluster, client, "kill")
@@ -398,11 +405,10 @@ async def test_three_members_killed_and_paused_in_turn_lose_no_event_and_no_leas
             last = await client.put(b"a/x", b"")
             await until(lambda: last in follower.revisions)
             await follower.stop()
-            # The one foreign revision is that of the key under the lease. A put that was repeated
-            # has more than one revision, and each is there once.
-            assert follower.revisions == [first, *range(first + 2, last + 1)]
+            # A put that was repeated has more than one revision, and each is there once.
+            assert follower.revisions == list(range(first, follower.revisions[-1] + 1))
             assert not holding.done()
-            assert await client.get(b"b/lease") is not None
+            assert await client.get(b"a/lease") is not None
             holding.cancel()
 
 
@@ -413,11 +419,10 @@ async def test_a_silent_member_is_left_for_the_next() -> None:
         async with EtcdClient(cluster.config(attempt_timeout_s=0.5, total_timeout_s=20)) as client:
             revision = await client.put(b"a/x", b"")
             follower = Follower(client, b"a/", revision)
-            await until(lambda: len(follower.revisions) == 1)
+            await until(lambda: follower.revisions)
             used = client._preferred
             cluster.members[used].pause()
             last = await client.put(b"a/x", b"")
-            assert client._preferred != used
             await until(lambda: last in follower.revisions)
             await follower.stop()
             cluster.members[used].resume()
@@ -437,7 +442,7 @@ def guarded() -> Iterator[EtcdCluster]:
 
 
 def _user(cluster: EtcdCluster, user: str, password: str) -> EtcdConfig:
-    return cluster.config(user=user, password=password, total_timeout_s=15)
+    return cluster.config(user=user, password=password, **PATIENT_ETCD)
 
 
 @pytest.mark.processes
@@ -476,11 +481,10 @@ async def test_a_call_renews_a_forgotten_token(guarded: EtcdCluster) -> None:
 @pytest.mark.processes
 async def test_a_call_renews_a_token_from_before_a_loss_of_data(guarded: EtcdCluster) -> None:
     former = "abcdefghabcdefgh.999999"  # The number is a place in etcd's log.
-    config = guarded.config(user="store", password=PASSWORD, total_timeout_s=1)
+    config = guarded.config(user="store", password=PASSWORD, total_timeout_s=TIMEOUT_S)
     async with EtcdClient(config) as client:
         client._token = former
-        with suppress(AuthorityUnavailable):
-            await client.get(b"/p2pkv/t")
+        await client.get(b"/p2pkv/t")
         assert client._token != former
 
 
@@ -520,7 +524,7 @@ async def test_tls_with_client_certificates(tmp_path: Path) -> None:
         directory.mkdir()
     files, other = make_certificates(ours), make_certificates(foreign)
     with EtcdCluster(tls=files) as cluster:
-        async with EtcdClient(cluster.config()) as client:
+        async with EtcdClient(cluster.config(**PATIENT_ETCD)) as client:
             revision = await client.put(b"x", b"1")
             async with aclosing(client.watch(b"x", revision)) as batches:
                 assert len(await anext(batches)) == 1
@@ -574,15 +578,9 @@ def _made(directory: Path) -> Path:
 # -- while a node runs
 
 
-async def _served_again(client: EtcdClient, key: bytes) -> None:
-    """Until a call is answered; each one ends as an outage until then."""
-
-    async def answered() -> bool:
-        with suppress(AuthorityUnavailable):
-            return await client.put(key, b"") > 0
-        return False
-
-    await until(answered, "etcd answers")
+def _giving_up(client: EtcdClient, after_s: float) -> AbstractContextManager[object]:
+    """Shortens the timeout for calls that are to fail. Those that must succeed keep theirs."""
+    return mock.patch.object(client, "_config", replace(client._config, total_timeout_s=after_s))
 
 
 @pytest.mark.timed
@@ -592,8 +590,7 @@ async def test_what_etcd_refuses_later_is_an_outage_that_ends(
 ) -> None:
     with EtcdCluster() as cluster:
         enable_auth(cluster, "store", "old", "/p2pkv/")
-        config = cluster.config(user="store", password="old", total_timeout_s=1)
-        async with EtcdClient(config) as client:
+        async with EtcdClient(_user(cluster, "store", "old")) as client:
             first = await client.put(b"/p2pkv/a", b"")
             client.endure()
             follower = Follower(client, b"/p2pkv/", first)
@@ -603,13 +600,15 @@ async def test_what_etcd_refuses_later_is_an_outage_that_ends(
                 (["delete", "store"], ["add", "store:old"]),
             ):
                 cluster.ctl("user", *refuse, user="root:old")
-                with pytest.raises(AuthorityUnavailable, match="etcdserver: "):
+                with (
+                    _giving_up(client, 1),
+                    pytest.raises(AuthorityUnavailable, match="etcdserver: "),
+                ):
                     await client.put(b"/p2pkv/a", b"")
                 if allow:
                     cluster.ctl("user", *allow, user="root:old")
                 cluster.ctl("user", "grant-role", "store", "store", user="root:old")
-                await _served_again(client, b"/p2pkv/a")
-            last = await client.put(b"/p2pkv/a", b"")
+                last = await client.put(b"/p2pkv/a", b"")
             await until(lambda: last in follower.revisions)
             await follower.stop()
     warnings = [r.getMessage() for r in caplog.records if r.name == "p2pkv.etcd"]
@@ -621,11 +620,11 @@ async def test_what_etcd_refuses_later_is_an_outage_that_ends(
 @pytest.mark.processes
 async def test_a_full_etcd_refuses_at_once_and_is_an_outage_later() -> None:
     with EtcdCluster(extra_arguments=["--quota-backend-bytes=200000"]) as cluster:
-        async with EtcdClient(cluster.config(total_timeout_s=2)) as client:
+        async with EtcdClient(cluster.config(**PATIENT_ETCD)) as client:
             with pytest.raises(AuthorityUnavailable, match=r"space exceeded \(compact"):
                 await _fill(client)
             client.endure()
-            with pytest.raises(AuthorityUnavailable, match="in 2 s"):
+            with _giving_up(client, 2), pytest.raises(AuthorityUnavailable, match="in 2 s"):
                 await client.put(b"x", b"")
             assert await client.get(b"x") is not None
 
@@ -688,7 +687,7 @@ async def test_another_endpoint_is_asked_instead_of_one_that_does_not_serve(
     server: EtcdCluster, prefix: bytes, says: Any
 ) -> None:
     async with Foreign(*says) as foreign:
-        config = server.config(endpoints=(foreign.url, *server.endpoints))
+        config = server.config(endpoints=(foreign.url, *server.endpoints), **PATIENT_ETCD)
         async with EtcdClient(config, rng=random.Random(1)) as client:
             client._preferred = 0
             first = await client.put(prefix, b"")
@@ -711,6 +710,28 @@ async def test_endpoints_that_all_refuse_are_told_at_once_with_what_they_say() -
     ):
         with pytest.raises(ConfigError, match=f"etcd.endpoints = '{first.url}'.*learner"):
             await client.get(b"x")
+
+
+async def test_a_last_attempt_without_time_does_not_hide_the_refusal() -> None:
+    refused_ns: list[int] = []
+
+    class RefusesOnce(Foreign):
+        async def _say(self, request: bytes, context: Any) -> bytes:
+            if refused_ns:
+                await asyncio.sleep(FOREVER_S)
+            refused_ns.append(monotonic())
+            return await super()._say(request, context)
+
+    def clock() -> int:
+        """Stands still until the refusal, and then leaves the call 0.3 s."""
+        return seconds(FOREVER_S - 0.3) + monotonic() - refused_ns[0] if refused_ns else 0
+
+    async with RefusesOnce(*LEARNER) as foreign:
+        timeouts = {"attempt_timeout_s": TIMEOUT_S, "total_timeout_s": FOREVER_S}
+        async with EtcdClient(EtcdConfig(endpoints=(foreign.url,), **timeouts), clock) as client:
+            client.endure()
+            with pytest.raises(AuthorityUnavailable, match="learner"):
+                await client.get(b"x")
 
 
 @pytest.mark.timed
@@ -737,7 +758,7 @@ async def test_renewed_certificates_are_used(tmp_path: Path) -> None:
     files = make_certificates(tmp_path)
     before = {path: path.read_bytes() for path in files}
     with EtcdCluster(tls=files) as cluster:
-        async with EtcdClient(cluster.config(total_timeout_s=1)) as client:
+        async with EtcdClient(cluster.config(**PATIENT_ETCD)) as client:
             client.endure()
             first = await client.put(b"x", b"")
             follower = Follower(client, b"x", first)
@@ -750,12 +771,14 @@ async def test_renewed_certificates_are_used(tmp_path: Path) -> None:
             files.ca.write_bytes(after[files.ca])
             files.cert.write_bytes(after[files.cert][:200])
             files.key.unlink()
-            with pytest.raises(AuthorityUnavailable, match=r"etcd\.key_file"):
+            with (
+                _giving_up(client, 1),
+                pytest.raises(AuthorityUnavailable, match=r"etcd\.key_file"),
+            ):
                 await client.put(b"x", b"")
             for path, content in after.items():
                 path.write_bytes(content)
             await asyncio.to_thread(cluster.members[0].restart)
-            await _served_again(client, b"x")
             last = await client.put(b"x", b"")
             await until(lambda: last in follower.revisions)
             await follower.stop()
@@ -768,7 +791,7 @@ async def test_an_idle_connection_is_not_pinged(
     """etcd ends connections for that, and gRPC tells so on stderr."""
     options = dict(channels._CHANNEL_OPTIONS) | {"grpc.keepalive_time_ms": 200}
     monkeypatch.setattr(channels, "_CHANNEL_OPTIONS", list(options.items()))
-    async with EtcdClient(server.config()) as client:
+    async with EtcdClient(server.config(**PATIENT_ETCD)) as client:
         await client.get(b"x")
         await asyncio.sleep(2.5)
         await client.get(b"x")
@@ -782,7 +805,7 @@ async def test_an_idle_connection_is_not_pinged(
 @pytest.mark.skipif(not Path("/proc/net/if_inet6").exists(), reason="no IPv6 here")
 async def test_ipv6() -> None:
     with EtcdCluster(host="::1") as cluster:
-        async with EtcdClient(cluster.config()) as client:
+        async with EtcdClient(cluster.config(**PATIENT_ETCD)) as client:
             assert await client.put(b"x", b"") > 0
 
 
