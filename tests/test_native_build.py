@@ -50,6 +50,7 @@ def answer(native, flavour=""):
     """What a program prints that calls the library, or its errors if it fails."""
     program = "from p2pkv._native.library import builtin; print(builtin('answer')(None, None))"
     command, environ = [sys.executable, "-c", program], os.environ | {"P2PKV_TEST_NATIVE": flavour}
+    environ.pop("PYTHONPATH", None)  # The loader would find the real library there.
     ran = subprocess.run(command, cwd=native.parents[1], env=environ, capture_output=True)
     return (ran.stderr if ran.returncode else ran.stdout).decode().strip()
 

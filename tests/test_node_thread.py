@@ -22,7 +22,7 @@ from p2pkv.etcd.client import EtcdClient
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.requests import Operation, Pause
 from p2pkv.replicas.replicator import CONTACT_MAX_NS
-from p2pkv.testing.waiting import wait_for
+from p2pkv.testing.waiting import until, wait_for
 from p2pkv.transport.rdma.routes import RdmaUse
 
 
@@ -33,13 +33,13 @@ def etcd() -> Iterator[EtcdCluster]:
 
 
 def config_of(etcd: EtcdCluster, cluster: str, node: str = "n") -> NodeConfig:
-    return NodeConfig(
-        cluster=cluster,
-        node_id=node,
-        bucket_count=16,
-        memory_limit_bytes=16 << 20,
-        etcd=EtcdConfig(endpoints=etcd.endpoints),
-    )
+    patient = Cluster(0, etcd=etcd, name=cluster)
+    return patient.node_config(node, bucket_count=16, memory_limit_bytes=16 << 20)
+
+
+def metrics_of(node: NodeThread) -> dict[str, float]:
+    """Asks by a request, since only the node's own thread may collect them."""
+    return node.client(timeout=60).stats()[str(node.node.member)].figures
 
 
 @pytest.mark.processes
@@ -57,7 +57,7 @@ def test_a_blocking_program_hosts_a_node_and_uses_it_from_any_thread(etcd: EtcdC
         assert len(list(kv.scan_keys())) == 40
         with pytest.raises(TooLarge):
             kv.put("k" * 5000, b"")
-        assert node.node.stats().figures["objects"] == 40
+        assert metrics_of(node)["objects"] == 40
 
 
 @pytest.mark.processes
@@ -166,14 +166,15 @@ def test_a_node_that_cannot_start_raises_and_leaves_no_thread() -> None:
 
 
 @pytest.mark.processes
-def test_draining_gives_everything_to_the_others(etcd: EtcdCluster) -> None:
-    with NodeThread(config_of(etcd, "drain", "a")) as first:
-        kv = first.client()
+def test_draining_gives_everything_to_the_others(etcd: EtcdCluster, tmp_path: Path) -> None:
+    with NodeThread(config_of(etcd, tmp_path.name, "a")) as first:
+        kv = first.client(timeout=60)
         kv.batch_put({f"k{i}": b"%d" % i for i in range(100)})
-        with NodeThread(config_of(etcd, "drain", "b")) as second:
+        with NodeThread(config_of(etcd, tmp_path.name, "b")) as second:
+            wait_for(lambda: "b" in first.node._cluster_view.view.nodes, "a knows of b")
             assert first.drain(30)
-            assert first.node.stats().figures["buckets_owned"] == 0
-            there = second.client()
+            assert metrics_of(first)["buckets_owned"] == 0
+            there = second.client(timeout=60)
             assert there.batch_get([f"k{i}" for i in range(100)]) == [b"%d" % i for i in range(100)]
 
 
@@ -182,11 +183,13 @@ async def test_the_figures_are_named_by_unit_and_tell_what_was_done(etcd: EtcdCl
     began = time.monotonic()
     config = replace(config_of(etcd, "figures"), published_index=False)  # so gets are requests
     async with Node(config) as node:
-        kv = node.client()
+        await until(lambda: node.stats().figures["buckets_served"] == 16)
+        kv = node.client(timeout=60)
         await kv.put("k", b"12345")
         await kv.get("k")
         await kv.get("none")
         await kv.delete("k")
+        await until(lambda: node.stats().figures.get("requests_delete_total"))
         stats = node.stats()
     assert stats.member == node.member
     assert {"version", "endpoint", "host", "zone", "arena", "planner", "serving"} <= set(

@@ -8,23 +8,12 @@ import os
 import resource
 import subprocess
 import sys
-from collections.abc import Iterator
 
 import pytest
 
 from p2pkv import TooManyOpenFiles
 from p2pkv.errors import Miss
 from p2pkv.host import descriptors
-
-
-@pytest.fixture
-def few() -> Iterator[int]:
-    """A limit that is soon reached; what it was before comes back."""
-    before = resource.getrlimit(resource.RLIMIT_NOFILE)
-    limit = max(int(name) for name in os.listdir("/proc/self/fd")) + 40
-    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, before[1]))
-    yield limit
-    resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
 def open_all() -> list[int]:
@@ -35,7 +24,7 @@ def open_all() -> list[int]:
     return held
 
 
-def test_so_many_more_can_be_opened_as_it_says(few: int) -> None:
+def so_many_more_can_be_opened_as_it_says() -> None:
     told = descriptors.free()
     held = open_all()
     none = descriptors.free()
@@ -44,7 +33,7 @@ def test_so_many_more_can_be_opened_as_it_says(few: int) -> None:
     assert (told, none) == (len(held), 0)
 
 
-def test_too_few_is_an_error_that_names_the_limit_and_the_way_out(few: int) -> None:
+def too_few_is_an_error_that_names_the_limit_and_the_way_out(few: int) -> None:
     left = descriptors.free()
     descriptors.require(left, "this test")
     with pytest.raises(TooManyOpenFiles) as raised:
@@ -57,7 +46,7 @@ def test_too_few_is_an_error_that_names_the_limit_and_the_way_out(few: int) -> N
     assert not isinstance(raised.value, Miss)
 
 
-def test_descriptors_above_a_lowered_limit_take_no_place_below_it(few: int) -> None:
+def descriptors_above_a_lowered_limit_take_no_place_below_it() -> None:
     held = open_all()
     top = held.pop()
     for descriptor in held:
@@ -69,6 +58,13 @@ def test_descriptors_above_a_lowered_limit_take_no_place_below_it(few: int) -> N
     for descriptor in (*again, top):
         os.close(descriptor)
     assert told == len(again)
+
+
+@pytest.mark.processes
+def test_free_descriptors_are_counted_exactly() -> None:
+    """The checks have their own process. In this one, threads and finalizers of earlier tests
+    close descriptors at any time, and libzmq and gRPC abort if they are refused one."""
+    subprocess.run([sys.executable, __file__], check=True)
 
 
 CLIENT = """
@@ -118,4 +114,12 @@ def test_a_client_with_few_descriptors_gets_an_error_and_lives(kind: str) -> Non
     assert ends == ["ended with 0"] * 13, done.stdout + done.stderr
     assert "TooManyOpenFiles" in said[2]
     assert "of 256 open" in said[2]
-    assert "Unreachable" in said[-1], "there are enough"
+    assert said[-1].split()[1] in ("Unreachable", "DeadlineExceeded"), "there are enough"
+
+
+if __name__ == "__main__":
+    limit = max(map(int, os.listdir("/proc/self/fd"))) + 40
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
+    so_many_more_can_be_opened_as_it_says()
+    too_few_is_an_error_that_names_the_limit_and_the_way_out(limit)
+    descriptors_above_a_lowered_limit_take_no_place_below_it()

@@ -24,6 +24,7 @@ from p2pkv.transport.datagrams import GossipSocket
 from p2pkv.types import Member
 
 LOCAL = SwimConfig(preset="local")
+NO_TIMEOUTS = SwimConfig(probe_interval_s=2 * FOREVER_S, probe_timeout_s=FOREVER_S)
 
 
 class Party:
@@ -61,9 +62,9 @@ class Party:
 
 
 @pytest.fixture
-async def parties() -> AsyncIterator[list[Party]]:
+async def parties(request: pytest.FixtureRequest) -> AsyncIterator[list[Party]]:
     context: zmq.Context[Any] = zmq.Context()
-    parties = [Party(context, member) for member in (A, B, C)]
+    parties = [Party(context, member, getattr(request, "param", LOCAL)) for member in (A, B, C)]
     for party in parties:
         party.meet(*(other for other in parties if other is not party))
     yield parties
@@ -87,13 +88,13 @@ async def test_those_that_are_registered_are_alive_and_tell_of_themselves(
 ) -> None:
     await hear_each_other(parties)
     assert parties[0].events[:2] == [Alive(B), Alive(C)]
-    assert parties[0].liveness.status(B) == MemberStatus.ALIVE
+    # One late answer makes a member a suspect until it has refuted that.
+    await until(lambda: parties[0].liveness.status(B) == MemberStatus.ALIVE)
 
 
 async def test_one_that_is_gone_is_suspected_by_its_connection_and_not_by_a_timeout() -> None:
-    config = SwimConfig(probe_interval_s=2 * FOREVER_S, probe_timeout_s=FOREVER_S)
     with zmq.Context() as context:
-        a, c = Party(context, A, config), Party(context, C, config)
+        a, c = Party(context, A, NO_TIMEOUTS), Party(context, C, NO_TIMEOUTS)
         a.meet(c)
         await c.stop()
         try:
@@ -115,11 +116,12 @@ async def test_one_that_is_gone_is_suspected_and_then_dead(parties: list[Party])
         assert of_c[-2:] == [Suspect(C), Dead(C)]
 
 
+@pytest.mark.parametrize("parties", [NO_TIMEOUTS], ids=["no timeouts"], indirect=True)
 async def test_one_that_says_good_bye_has_left(parties: list[Party]) -> None:
-    await hear_each_other(parties)
     a, b, c = parties
+    peers = [peer for party in parties for peer in party.gossip._peers.values()]
+    await until(lambda: all(peer.up for peer in peers), "all connections")
     c.liveness.leave()
-    await c.stop()
     await until(
         lambda: a.liveness.status(C) == b.liveness.status(C) == MemberStatus.LEFT, "its leaving"
     )
@@ -129,8 +131,11 @@ async def test_one_that_says_good_bye_has_left(parties: list[Party]) -> None:
 async def test_a_member_that_is_only_heard_of_is_connected_too(parties: list[Party]) -> None:
     await hear_each_other(parties)
     a, b, _ = parties
-    context: zmq.Context[Any] = zmq.Context()
-    newcomer = Party(context, Member(C.node, type(C.boot)(2)))
+    newcomer = Party(a.gossip._context, Member(C.node, type(C.boot)(2)))
+    parties.append(newcomer)
+    # It announces itself only a few times, and packets without a connection are dropped.
+    newcomer.gossip.add(a.member, a.address)
+    await until(lambda: newcomer.gossip._peers[a.member].up, "its connection")
     newcomer.meet(a)
     await until(lambda: b.liveness.status(newcomer.member) == MemberStatus.ALIVE, "word of it")
     assert Dead(C) in b.events
@@ -141,8 +146,6 @@ async def test_a_member_that_is_only_heard_of_is_connected_too(parties: list[Par
         ),
         "its own word",
     )
-    await newcomer.stop()
-    context.term()
 
 
 async def test_a_subscription_ends_when_it_is_ended(parties: list[Party]) -> None:

@@ -1,6 +1,7 @@
 """Peers that are slow, many or wrong cost nobody else an answer."""
 
 import asyncio
+import socket
 from contextlib import ExitStack, closing, suppress
 
 import pytest
@@ -24,9 +25,10 @@ async def serve():
         server.start(respond)
 
         async def send(request):
-            reader, writer = await asyncio.open_connection("127.0.0.1", *server.ports)
+            sock = socket.create_connection(("127.0.0.1", *server.ports))
+            sock.sendall(request)  # The deadline begins only when this loop accepts.
+            reader, writer = await asyncio.open_connection(sock=sock)
             stack.callback(writer.close)
-            writer.write(request)
             return reader, writer
 
         return send

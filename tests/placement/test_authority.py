@@ -9,7 +9,9 @@ from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 
 import msgspec
 import pytest
+from clusters import PATIENT_ETCD
 
+from p2pkv.clock import monotonic, seconds
 from p2pkv.config import EtcdConfig
 from p2pkv.errors import (
     AuthorityUnavailable,
@@ -57,7 +59,8 @@ def server() -> Iterator[EtcdCluster]:
 @pytest.fixture
 def config(server: EtcdCluster, request: pytest.FixtureRequest) -> EtcdConfig:
     """Only in timed tests does a session end, or is its loss noticed, as time passes."""
-    return server.config(session_ttl_s=2 if request.node.get_closest_marker("timed") else 600)
+    ttl_s = 2 if request.node.get_closest_marker("timed") else 600
+    return server.config(session_ttl_s=ttl_s, **PATIENT_ETCD)
 
 
 @pytest.fixture
@@ -268,14 +271,15 @@ async def test_a_lost_session_is_registered_again_with_the_same_boot(
     authority: EtcdAuthority, etcd: EtcdClient
 ) -> None:
     await authority.register(N1, NODE)
-    await authority.update_node(draining=True)
     async with following(authority) as follower:
+        await authority.update_node(draining=True)
+        await until(lambda: follower.deltas)  # A watch that catches up would merge the next two.
         await _lose_session(authority, etcd)
-        await until(lambda: len(follower.deltas) == 2)
-        assert follower.deltas[0].nodes == {N1: None}
+        await until(lambda: len(follower.deltas) == 3)
+        assert follower.deltas[1].nodes == {N1: None}
         record = msgspec.structs.replace(NODE, boot=BootId(1), draining=True)
-        assert follower.deltas[1].nodes == {N1: record}
-    assert authority.session_losses == 1
+        assert follower.deltas[2].nodes == {N1: record}
+    assert await until(lambda: authority.session_losses) == 1
     assert not authority.superseded
 
 
@@ -555,9 +559,17 @@ async def test_large_records_are_chunked_by_size(authority: EtcdAuthority) -> No
 @needs_sound_etcd
 async def test_unknown_outcomes_are_settled_by_issuing_the_changes_again(cluster: str) -> None:
     """etcd is killed while 1,024 changes are under way: some are done, and nobody knows which."""
+    skipped_ns = 0
+
+    def clock() -> int:
+        """Runs ahead while etcd is down, so that only those calls run out of time."""
+        nonlocal skipped_ns
+        skipped_ns += 0 if server.members[0].running else seconds(10)
+        return monotonic() + skipped_ns
+
     with EtcdCluster() as server:
-        config = server.config(attempt_timeout_s=0.3, total_timeout_s=0.6)
-        async with EtcdAuthority(config, cluster) as authority:
+        config = server.config(**PATIENT_ETCD)
+        async with EtcdAuthority(config, cluster, clock=clock) as authority:
             await authority.load()
             changes = [change(b, 0, bucket()) for b in range(1024)]
             updating = asyncio.create_task(authority.update_buckets(changes))

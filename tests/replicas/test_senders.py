@@ -117,10 +117,14 @@ class Primary:
         await until(turn, what)
 
     async def tick_until(self, condition: Any, what: str) -> None:
-        """Lets time pass quickly, so that the sender may ask the backup again."""
+        """Lets time pass quickly, so that the sender may ask the backup again.
+
+        Time stands still while the backup owes an answer to that, however slow its thread is.
+        """
 
         def turn() -> Any:
-            self._now += WATCH_NS
+            if not self.sender._pulling._of(B).asking:
+                self._now += WATCH_NS
             self.sender.tick(self._now)
             return condition()
 
@@ -252,6 +256,7 @@ async def test_places_are_sent_only_once_the_backups_route_is_up() -> None:
         sent = await primary.batch()
         assert sent.head.body.source is None
         sent.acknowledge()
+        assert await primary.copies() == 2
 
         backup.state = wire.PullState(up=True, busy=False)
         await primary.tick_until(lambda: server.streams_by_rdma, "the route is known to be up")
@@ -263,16 +268,17 @@ async def test_places_are_sent_only_once_the_backups_route_is_up() -> None:
         again = await primary.batch()
         assert (again.keys, again.head.body.source) == ([b"pulled"], None)
         again.acknowledge()
-        assert [await primary.copies(), await primary.copies()] == [2, 2]
+        assert await primary.copies() == 2
         assert leaked_bytes(primary.node.store) == 0
 
 
 async def test_a_backup_that_does_not_announce_pulls_is_not_asked() -> None:
     async with running(feed=True, pulls=0) as primary:
         await primary.put(b"k")
-        (await primary.batch()).acknowledge()
-        answer = asyncio.create_task(primary.copies())
-        await primary.tick_until(answer.done, "the write is answered")
+        batch, later = await primary.batch(), primary._now + 5 * WATCH_NS
+        await primary.tick_until(lambda: primary._now >= later, "time has passed")
+        batch.acknowledge()
+        assert await primary.copies() == 2
         assert (primary.backup.asked, primary.node.server.streams_by_rdma) == (0, 0)
 
 
