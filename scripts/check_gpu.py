@@ -52,6 +52,7 @@ from p2pkv.host import SHM_DIRECTORY
 from p2pkv.protocol.buffers import address_of
 from p2pkv.tensors import cuda, gpu_arena, staging
 from p2pkv.testing.fakecuda import FakeCuda, register_as_host
+from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.rdma.routes import rdma_of
 from p2pkv.transport.rdma.ucx_library import options_for
 
@@ -639,6 +640,11 @@ def client(seeds: tuple[str, ...], limits: Limits, path: str) -> Iterator[p2pkv.
     with p2pkv.Client.from_config(config) as made:
         for _ in range(3):  # the first answers come before there is a data connection
             made.put("warm", b"up")
+        if path == "auto":
+            wait_for(
+                lambda: made.put("warm", b"up") and any(made._ops.memories([b"any"])),
+                "the client has not mapped the node's memory",
+            )
         yield made
 
 
@@ -677,7 +683,8 @@ def run(gpu: Gpu, largest: int, report: Report) -> None:
             check_new_thread(kv, gpu, way, report)
             check_current_device(kv, gpu, way, report)
         for way, path in WAYS:
-            check_awaited(ClientConfig(seeds=seeds, limits=limits, path=path), gpu, way, report)
+            config = ClientConfig(seeds=seeds, timeout_s=60.0, limits=limits, path=path)
+            check_awaited(config, gpu, way, report)
         check_connector(ways["direct"], gpu, min(memory // 5, largest), report)
         check_contexts(gpu, report)
         for way, kv in ways.items():

@@ -19,7 +19,7 @@ from typing import Any
 import msgspec
 import psutil
 import pytest
-from clusters import Cluster
+from clusters import FAILURE_TIMERS, LONG_S, Cluster
 from typer.testing import CliRunner
 
 from p2pkv import Client, errors
@@ -45,6 +45,11 @@ from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
 
 TIMEOUT_S = 60.0
 NOBODY = "http://127.0.0.1:1"
+PATIENT = {f"P2PKV_{name.upper()}": str(value) for name, value in FAILURE_TIMERS.items()} | {
+    "P2PKV_ETCD__SESSION_TTL_S": str(LONG_S),
+    "P2PKV_SWIM__PRESET": "lan",
+}
+"""With these variables, nodes do not take a slow peer for a failed one."""
 
 
 def invoke(*arguments: str, **options: Any) -> Any:
@@ -484,7 +489,9 @@ def test_doctor_checks_the_memory_that_is_configured(
 
 
 def up(*more: str) -> Command:
-    return Command("up", "--json", "--memory", "32MiB", "--bucket-count", "16", *more)
+    return Command(
+        "up", "--json", "--memory", "32MiB", "--bucket-count", "16", *more, environ=PATIENT
+    )
 
 
 def pids_of(ready: dict[str, Any]) -> dict[str, int]:
@@ -501,7 +508,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]
     home = tmp_path_factory.mktemp("state")
     command = Command(
         "up", "--json", "--nodes", "2", "--memory", "32MiB", "--bucket-count", "16", "--cluster",
-        "shared", environ={"XDG_STATE_HOME": str(home)},
+        "shared", environ=PATIENT | {"XDG_STATE_HOME": str(home)},
     )  # fmt: skip
     try:
         ready = command.line()
@@ -712,7 +719,7 @@ def test_a_killed_up_takes_its_children_along_and_the_next_removes_what_they_lef
     command = up("--nodes", "2")
     pids = pids_of(command.line())
     assert [p.name[:11] for p in tmp_path.glob("p2pkv-etcd-*")] == ["p2pkv-etcd-"]
-    arenas = [p for p in Path("/dev/shm").glob("p2pkv-n*") if str(pids["n1"]) in p.name]
+    arenas = list(Path("/dev/shm").glob(f"p2pkv-n1-{pids['n1']}-*"))
     assert len(arenas) == 1
     command.process.kill()
     command.end()
@@ -820,13 +827,14 @@ def test_sigterm_hands_the_buckets_over_before_the_node_ends(etcd: EtcdCluster) 
 @pytest.mark.processes
 def test_a_second_signal_ends_a_drain_that_cannot_succeed(etcd: EtcdCluster) -> None:
     name = "stuck"
-    options = ("--bucket-count", "4096", "--drain-timeout-s", "600")
+    options = ("--bucket-count", "8", "--drain-timeout-s", "600")
     first, second = node(etcd, name, "a", *options), None
     try:
         first.line()
         second = node(etcd, name, "b", *options)
         second.line()
-        wait_for(lambda: owned(etcd, name).get("a"))
+        wait_for(lambda: both_own(etcd, name))
+        second.process.send_signal(signal.SIGSTOP)
         first.process.send_signal(signal.SIGTERM)
         wait_for(lambda: first.said("handing the buckets over"))
         assert first.process.poll() is None
@@ -835,6 +843,7 @@ def test_a_second_signal_ends_a_drain_that_cannot_succeed(etcd: EtcdCluster) -> 
     finally:
         assert first.end() == 0
         assert second is not None
+        second.process.send_signal(signal.SIGCONT)
         assert second.end(signal.SIGINT) == 0
 
 
@@ -1190,15 +1199,17 @@ def test_forget_asks_first_and_knows_its_nodes(cluster: dict[str, Any]) -> None:
 def test_forget_lets_a_dead_node_s_buckets_start_again(etcd: EtcdCluster) -> None:
     name = "forgets"
     options = ("--bucket-count", "8", "--reset-after-s", "3600")
-    survivor, victim = node(etcd, name, "a", *options), node(etcd, name, "b", *options)
+    survivor = node(etcd, name, "a", *options)
     try:
         survivor.line()
+        wait_for(lambda: owned(etcd, name))  # The shares depend on who comes first.
+        victim = node(etcd, name, "b", *options)
         victim.line()
-        before = wait_for(lambda: both_own(etcd, name))
+        wait_for(lambda: owned(etcd, name) == {"a": 5, "b": 3})
         victim.end(signal.SIGKILL)
         where = ["--cluster", name, "--etcd-endpoints", *etcd.endpoints]
         said = json.loads(invoke("forget", "b", "--yes", "--json", *where).stdout)
-        assert said == {"node": "b", "boot": 2, "buckets": before["b"]}
+        assert said == {"node": "b", "boot": 2, "buckets": 3}
         wait_for(lambda: owned(etcd, name) == {"a": 8})
     finally:
         assert survivor.end(signal.SIGINT) == 0

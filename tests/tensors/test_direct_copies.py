@@ -29,7 +29,8 @@ LIMITS = Limits(message_bytes_max=4 * MIB, value_bytes_max=16 * MIB)
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[NodeThread]:
-    with a_node(LIMITS) as node:
+    # Pages that the node takes in the middle of a test would need one more registration.
+    with a_node(LIMITS, 128 * MIB, prefault=True) as node:
         yield node
 
 

@@ -177,6 +177,8 @@ def test_memory_that_ucx_cannot_register_is_staged_without_a_slot(
         wait_for(lambda: registration.error, "UCX has refused the memory")
         assert not any(kv.reaches_directly(KEYS))
         kv.put_from("staged", pages(cache, [0])[0])
+        stages = [each for _, made in staging._registrations.values() for each in made.values()]
+        wait_for(lambda: all(stage.ready for stage in stages), "the stage is registered")
         before = moved()
         assert kv.get_into("staged", pages(cache, [1])[0]) == BLOCK
         assert list(moved() - before) == [BLOCK, 0]
