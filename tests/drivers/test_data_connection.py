@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import socket
 import threading
@@ -242,8 +243,8 @@ async def test_without_a_data_connection_everything_goes_over_zeromq(
     how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pkv.drivers.peer.NO_DATA_NS", round(FOREVER_S * 1e9))
-    if how == "mute":  # a call that waited for the data connection would get no answer
-        monkeypatch.setattr(data_connection, "CONNECT_TIMEOUT_S", FOREVER_S)
+    if how == "given up":  # Otherwise a call that waited for a mute peer would get no answer.
+        monkeypatch.setattr(data_connection, "CONNECT_TIMEOUT_S", 0.1)
     config = {"path": "zmq"} if how == "forced" else {}
     peer = DataPeer(echo, echoes)
     mute = threading.Event()
@@ -474,7 +475,9 @@ async def test_a_storm_of_cancellations_harms_no_byte(receive_buffer: int) -> No
 
         async def caller(n: int) -> None:
             buffer = bytearray(2 * MIB)
-            for i in range(25):
+            for i in itertools.count():
+                if i >= 25 and min(outcomes["done"], outcomes["cancelled"]) > 50:
+                    return
                 byte, size = 1 + (n * 7 + i) % 200, chance.choice((1, 5000, 90 * KIB, 2 * MIB))
                 kind = chance.randrange(3)
                 view = memoryview(buffer)[:size]
@@ -509,8 +512,6 @@ async def test_a_storm_of_cancellations_harms_no_byte(receive_buffer: int) -> No
         await asyncio.gather(*[caller(n) for n in range(24)])
         print(outcomes, s.peer.data.connections)
         assert not mixed
-        assert outcomes["done"] > 50
-        assert outcomes["cancelled"] > 50
         await s.ready()
         assert (await s.ask(ping()))[0].kind == Kind.PONG
         await until(lambda: s.path.under_way == 0, "nothing is left")  # type: ignore[union-attr]
@@ -684,7 +685,12 @@ async def test_others_under_way_get_their_answers_before_the_session_is_begun_ag
         assert len([h for h in s.peer.heads if h.kind == Kind.PUT]) == 1
 
 
-async def test_a_node_that_never_knows_the_session_is_not_asked_for_ever() -> None:
+async def test_a_node_that_never_knows_the_session_is_not_asked_for_ever(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    now = monotonic()  # A second later the session could be begun once more.
+    monkeypatch.setattr("p2pkv.transport.zeromq.monotonic", lambda: now)
+
     def refuses(peer: Wire) -> None:
         while True:
             head, _ = peer.receive()
@@ -721,7 +727,7 @@ def test_a_node_that_is_killed_and_started_again_is_used_again(
         async with cluster.async_client(path=path, timeout=30.0) as kv:
             await calls(kv)
             (peer,) = [p for m, p in kv._driver._channel.peers.items() if not isinstance(m, str)]
-            assert peer.path == ("shm" if path == "auto" else path)
+            await until(lambda: peer.path == ("shm" if path == "auto" else path), "the path")
             gets = [
                 asyncio.create_task(kv.batch_get([f"k{j}" for j in range(4)])) for _ in range(20)
             ]

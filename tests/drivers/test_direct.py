@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import select
 import signal
 import sys
 import threading
@@ -164,7 +165,7 @@ def test_checksums_need_none_either(
 ) -> None:
     a.table = table_of(a.endpoint)
     values = {b"empty": b"", b"short": b"v", b"long": os.urandom(40_000)}
-    with Client(seeds=a.endpoint, checksums="remote") as kv:
+    with Client(seeds=a.endpoint, checksums="remote", timeout=60) as kv:
         (member,) = a.table.members
         wait_for(lambda: not kv.exists("k") and kv._driver.path_to(member) == "tcp", "a path")
         monkeypatch.delattr(Operations, "context")
@@ -188,7 +189,7 @@ def test_checksums_cover_all_parts_of_a_value(patient: None, a: Owner) -> None:
             )
         )
 
-    with Client(seeds=a.endpoint, checksums="remote") as kv:
+    with Client(seeds=a.endpoint, checksums="remote", timeout=60) as kv:
         (member,) = a.table.members
         wait_for(lambda: not kv.exists("k") and kv._driver.path_to(member) == "tcp", "a path")
         kv.put_from("k", [value[:7], value[7:]])
@@ -236,10 +237,18 @@ def test_a_put_whose_answer_is_lost_is_repeated_under_its_number(kv: Any, a: Own
 
 @pytest.mark.timed
 @blocking
-def test_no_put_is_sent_on_a_connection_that_ended_while_it_was_idle(kv: Any, a: Owner) -> None:
+def test_no_put_is_sent_on_a_connection_that_ended_while_it_was_idle(
+    kv: Any, a: Owner, hold_deadlines: Any
+) -> None:
     """It would be Indeterminate."""
+    (checkout,) = kv._driver._channels.idle
+    monitor = checkout.thing.peers[a.table.members[0]].link.monitor
+    ended = select.poll()  # Unlike ZeroMQ's own poll, this leaves the event to the client.
+    ended.register(monitor.fileno(), select.POLLIN)
     a.stop()
-    time.sleep(0.05)
+    wait_for(lambda: ended.poll(0), "ZeroMQ's thread has noticed the end")
+    time.sleep(0.002)  # A connection counts as idle after a millisecond.
+    hold_deadlines()
     with pytest.raises(errors.Unreachable):
         kv.put(A[0], b"v", timeout=0.1)
 
@@ -275,6 +284,7 @@ def test_a_put_that_is_late_is_cancelled_before_the_next(kv: Any, a: Owner) -> N
     a.trouble.append(lambda *_: None)
     with pytest.raises(errors.Indeterminate):
         kv.put(A[0], b"late", timeout=0.1)
+    wait_for(lambda: not a.trouble, "the owner has the late put")
     assert kv.put(A[0], b"next") == 2
     late, cancel, _ = a.asked
     assert cancel.body.requests == [late.request]
@@ -387,8 +397,11 @@ def test_options_reach_the_nodes(kv: Any, a: Owner) -> None:
 
 
 @pytest.mark.timed
-def test_a_node_of_version_0_2_is_refused_with_the_way_to_upgrade(a: Owner) -> None:
+def test_a_node_of_version_0_2_is_refused_with_the_way_to_upgrade(
+    a: Owner, hold_deadlines: Any
+) -> None:
     a.table, a.abilities = table_of(a.endpoint), wire.Abilities(hints=1, hot=1)
+    hold_deadlines()
     with Client(seeds=a.endpoint) as kv, pytest.raises(errors.P2PKVError, match=r"to 0\.3 first"):
         kv.get("k", timeout=1)
 

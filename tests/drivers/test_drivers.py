@@ -294,10 +294,13 @@ async def test_one_lost_peer_does_not_touch_the_answers_of_another(driver: Drive
 
 
 @pytest.mark.timed
-async def test_the_deadline_ends_the_waiting_for_some_answers(driver: Driver) -> None:
+async def test_the_deadline_ends_the_waiting_for_some_answers(
+    driver: Driver, hold_deadlines: Any
+) -> None:
     def first_only(head: wire.Head, frames: list[bytes]) -> Answer:
         return echo(head, frames) if head.request == 1 else None
 
+    hold_deadlines(until=lambda calls: calls[0].ended)
     with RawPeer(first_only) as peer:
         driver.ring(peer.endpoint)
         began = time.monotonic()
@@ -333,7 +336,9 @@ async def test_nothing_is_sent_where_descriptors_for_all_are_missing(
 
 
 @pytest.mark.timed
-async def test_an_answer_that_comes_after_its_deadline_is_nobodys(driver: Driver) -> None:
+async def test_an_answer_that_comes_after_its_deadline_is_nobodys(
+    driver: Driver, hold_deadlines: Any
+) -> None:
     late: list[tuple[bytes, int]] = []
 
     def holds(head: wire.Head, frames: list[bytes]) -> Answer:
@@ -347,6 +352,7 @@ async def test_an_answer_that_comes_after_its_deadline_is_nobodys(driver: Driver
 
     with RawPeer(holds) as peer:
         driver.ring(peer.endpoint)
+        hold_deadlines(until=lambda _: peer.heads)
         (answer,) = await driver.ask(put(b""), timeout_s=0.1)
         assert answer.deadline
         assert kinds(await driver.ask(ping(), ping())) == [Kind.PONG] * 2
@@ -354,7 +360,8 @@ async def test_an_answer_that_comes_after_its_deadline_is_nobodys(driver: Driver
 
 async def test_nonsense_from_a_peer_ends_its_connection(driver: Driver) -> None:
     def nonsense(head: wire.Head, frames: list[bytes]) -> Answer:
-        peer.send_raw(peer.from_[-1], b"nonsense")
+        if head.request == requests[-1].id:  # A second answer might reach the next connection.
+            peer.send_raw(peer.from_[-1], b"nonsense")
         return None
 
     with RawPeer() as peer:
@@ -504,8 +511,11 @@ def test_a_write_that_was_given_up_on_another_event_loop_is_cancelled_first() ->
     driver = Driver("asyncio")
 
     async def give_up() -> None:
-        with pytest.raises(TimeoutError):
-            await asyncio.wait_for(driver.ask(put()), 0.2)
+        asking = asyncio.create_task(driver.ask(put()))
+        await until(lambda: peer.heads, "the write")
+        asking.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await asking
 
     with RawPeer(silent) as peer:
         driver.ring(peer.endpoint)
@@ -522,7 +532,10 @@ def test_a_write_that_was_given_up_on_another_event_loop_is_cancelled_first() ->
 # -- closing
 
 
-async def test_a_client_that_closes_ends_its_session(driver: Driver) -> None:
+async def test_a_client_that_closes_ends_its_session(
+    driver: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(zeromq, "LEAVE_MS", 60_000)
     with RawPeer() as peer:
         driver.ring(peer.endpoint)
         await driver.ask(ping())
@@ -598,30 +611,38 @@ async def test_half_of_a_put_is_never_made_whole_by_what_is_sent_afterwards(
 
 
 @pytest.mark.timed
-async def test_threads_share_connections_up_to_the_limit_and_others_wait() -> None:
+async def test_threads_share_connections_up_to_the_limit_and_others_wait(
+    hold_deadlines: Any,
+) -> None:
     driver = Driver("blocking", connections_max=2, timeout_s=0.3)
     with RawPeer(silent) as peer:
         driver.ring(peer.endpoint)
-        running = [asyncio.create_task(driver.ask(ping(), timeout_s=1)) for _ in range(2)]
+        hold_deadlines()
+        running = [asyncio.create_task(driver.ask(ping(), timeout_s=0.4)) for _ in range(2)]
         await until(lambda: len(peer.heads) == 2, "two calls")
         with pytest.raises(DeadlineExceeded, match="connections_max = 2"):
             await driver.ask(ping())
-        peer.script = echo
+        hold_deadlines(until=lambda _: True)
         await asyncio.gather(*running)
+        peer.script = echo
         assert kinds(await driver.ask(ping())) == [Kind.PONG]
         assert len(set(peer.from_)) == 2
     driver.driver.close()
 
 
 @pytest.mark.timed
-async def test_closing_waits_for_no_call_and_the_last_one_closes_the_sockets() -> None:
+async def test_closing_waits_for_no_call_and_the_last_one_closes_the_sockets(
+    hold_deadlines: Any,
+) -> None:
     driver = Driver("blocking")
     with RawPeer(silent) as peer:
         driver.ring(peer.endpoint)
-        running = asyncio.create_task(driver.ask(ping(), timeout_s=0.5))
+        hold_deadlines()
+        running = asyncio.create_task(driver.ask(ping(), timeout_s=0.1))
         await until(lambda: peer.heads, "the call")
         driver.driver.close()
         assert not driver.driver._shared.context.closed
+        hold_deadlines(until=lambda _: True)
         assert (await running)[0].deadline
         assert driver.driver._shared.context.closed
 
@@ -741,7 +762,7 @@ async def test_the_clients_of_one_process_are_told_apart(driver: Driver) -> None
 
 
 async def test_blocking_calls_of_many_threads_get_each_their_own_answer() -> None:
-    driver = Driver("blocking", connections_max=4)
+    driver = Driver("blocking", connections_max=4, timeout_s=FOREVER_S)
     failures: list[BaseException] = []
 
     def work(thread: int) -> None:
@@ -759,7 +780,7 @@ async def test_blocking_calls_of_many_threads_get_each_their_own_answer() -> Non
         for thread in threads:
             thread.start()
         for thread in threads:
-            await asyncio.to_thread(thread.join, 30)
+            await asyncio.to_thread(thread.join)
         assert not failures
         assert len(peer.hellos) <= 4
     driver.driver.close()

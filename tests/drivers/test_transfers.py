@@ -42,8 +42,12 @@ def other(node: NodeThread) -> Iterator[Any]:
     """Another client, which reserves no memory. The test's clients must leave none in use."""
     with a_client(node, "tcp") as other:
         yield other
-        other.delete_range("")
-        wait_for(lambda: not figure(other, "memory_used_bytes"), "all memory is free")
+
+        def is_emptied() -> bool:  # A put that was cancelled may still be on its way.
+            other.delete_range("")
+            return not figure(other, "memory_used_bytes")
+
+        wait_for(is_emptied, "all memory is free")
 
 
 def figure(kv: Any, name: str) -> float:

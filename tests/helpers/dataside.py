@@ -161,6 +161,7 @@ class TcpPeer:
         if self._listener.fileno() < 0:
             return
         self._listener.shutdown(socket.SHUT_RDWR)
+        self._acceptor.join(10)  # It may be about to add a connection, which has to be cut too.
         self._listener.close()
         self.cut()
         for thread in [self._acceptor, *self._threads]:

@@ -16,8 +16,10 @@ import threading
 import time
 import tracemalloc
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from errno import EAGAIN, EBADF, ECONNRESET, EPIPE, ETIMEDOUT
 from itertools import pairwise
+from types import FrameType
 
 import pytest
 from hypothesis import given, settings
@@ -359,10 +361,11 @@ def test_a_trickle_does_not_stretch_the_deadline(pair: Pair) -> None:
 
     def trickle() -> None:
         while not stop.wait(0.005):
-            a.send(b"x")
+            with suppress(BlockingIOError):  # A dozen unread sends fill the tiny buffer.
+                a.send(b"x", socket.MSG_DONTWAIT)
 
-    thread = beside(trickle)
     a.send(b"x")
+    thread = beside(trickle)
     got, error = native.recv_all(b.fileno(), [bytearray(MIB)], within(0.5))  # a MiB takes an hour
     stop.set()
     thread.join()
@@ -523,33 +526,20 @@ def test_signals_do_not_stretch_the_deadline(
     assert time.monotonic() - start > 0.29
 
 
-def test_what_a_handler_raises_ends_the_wait(pair: Pair) -> None:
+def test_what_a_handler_raises_ends_the_wait(
+    pair: Pair, signals: Callable[[float], list[int]]
+) -> None:
     class Interrupted(Exception):
         pass
 
-    def interrupt(*_: object) -> None:
-        raise Interrupted
+    def interrupt(_: int, frame: FrameType | None) -> None:
+        if frame and frame.f_globals is vars(native):  # Signals come outside of the call too.
+            raise Interrupted
 
-    waiting = threading.Event()
-
-    def send() -> None:
-        waiting.wait(10)
-        until = time.monotonic() + 20
-        while waiting.is_set() and time.monotonic() < until:
-            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR2)
-            time.sleep(0.05)
-
-    before = signal.signal(signal.SIGUSR2, interrupt)
-    thread = beside(send)
-    try:
-        with pytest.raises(Interrupted):  # noqa: PT012
-            waiting.set()
-            native.recv_all(pair[1].fileno(), [bytearray(1)], within(20))
-    finally:
-        waiting.clear()
-        signal.signal(signal.SIGUSR2, lambda *_: None)
-        thread.join()
-        signal.signal(signal.SIGUSR2, before)
+    signal.signal(signal.SIGUSR1, interrupt)  # The fixture restores the earlier handler.
+    signals(0.01)
+    with pytest.raises(Interrupted):
+        native.recv_all(pair[1].fileno(), [bytearray(1)], within(FOREVER_S))
 
 
 # One system call

@@ -134,11 +134,12 @@ async def test_a_wrong_token_of_a_known_session_is_dropped(node: DataNode) -> No
 async def test_half_a_preface_is_waited_for_until_the_deadline(node: DataNode, size: int) -> None:
     session = node.session
     preface = stream.preface(session.id, session.token)
+    began = monotonic()
     async with Raw(node) as raw, Raw(node) as late:
         for client in (raw, late):
             await client.send(preface[:size])
         await until(lambda: len(node.server) == 2, "the connections")
-        node.server.drop_stalled(monotonic())
+        node.server.drop_stalled(began + STALL_NS)
         await raw.send(preface[size:])
         assert (await raw.ask(Kind.PING, 1, wire.Empty())).kind == Kind.PONG
         node.server.drop_stalled(monotonic() + STALL_NS + MS)

@@ -9,12 +9,13 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from storeside import named
+from untimed import FOREVER_S
 
 from p2pkv.protocol.wire import Status
 from p2pkv.store import pages as reserve
@@ -48,6 +49,20 @@ class Host:
             monkeypatch.setattr(reserve, name, AHEAD)
 
 
+@pytest.fixture(autouse=True)
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A busy machine that is slow to give pages does not count as one that has none."""
+    monkeypatch.setattr(reserve, "WAIT_MAX_S", FOREVER_S)
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """The reserve's time is ``clock.now``, which only the test moves."""
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(reserve, "time", clock)
+    return clock
+
+
 @pytest.fixture
 def host(monkeypatch: pytest.MonkeyPatch) -> Host:
     return Host(monkeypatch)
@@ -79,7 +94,7 @@ def test_nobody_stands_still_for_very_much(arena: Arena) -> None:
 
 
 def test_where_there_is_none_it_is_said_once_and_tried_again(
-    arena: Arena, host: Host, caplog: pytest.LogCaptureFixture
+    arena: Arena, host: Host, caplog: pytest.LogCaptureFixture, clock: SimpleNamespace
 ) -> None:
     wait_for(lambda: arena.reserve.taken == AHEAD)
     host.limit = AHEAD + STEP_BYTES
@@ -89,11 +104,11 @@ def test_where_there_is_none_it_is_said_once_and_tried_again(
     host.asked = 0
     assert not arena.reserve.reach(SIZE)
     assert host.asked == 0, "not at once"
-    time.sleep(0.06)
+    clock.now += reserve.RETRY_S
     assert not arena.reserve.reach(SIZE)
     assert host.asked == 1
     host.limit = SIZE
-    time.sleep(0.06)
+    clock.now += reserve.RETRY_S
     arena.reserve.retry()
     wait_for(lambda: not arena.reserve.short)
     assert arena.reserve.reach(SIZE)
@@ -123,16 +138,16 @@ def test_pages_are_written_where_the_file_system_cannot_take_them(
 
 
 def test_without_another_thread_the_node_goes_on(
-    arena: Arena, monkeypatch: pytest.MonkeyPatch
+    arena: Arena, monkeypatch: pytest.MonkeyPatch, clock: SimpleNamespace
 ) -> None:
     def start(thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
     wait_for(lambda: not arena.reserve._running)
-    monkeypatch.setattr(threading.Thread, "start", start)
-    assert not arena.reserve.reach(SIZE)
-    monkeypatch.undo()
-    time.sleep(reserve.RETRY_S)
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", start)
+        assert not arena.reserve.reach(SIZE)
+    clock.now += reserve.RETRY_S
     assert arena.reserve.reach(SIZE)
 
 

@@ -202,7 +202,10 @@ async def test_one_that_is_named_no_more_is_not_told_of(parties: list[Party]) ->
     assert a.broken == []
 
 
-async def test_what_was_said_before_closing_still_leaves(parties: list[Party]) -> None:
+async def test_what_was_said_before_closing_still_leaves(
+    parties: list[Party], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(datagrams, "LEAVE_MS", 60_000)
     a, b, _ = parties
     a.gossip.connect({B: b.endpoint})
     await heard_by(b, a, b"1")

@@ -8,7 +8,6 @@ import random
 import signal
 import subprocess
 import sys
-import threading
 from array import array
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -118,15 +117,17 @@ def test_wrong_pieces_are_refused_before_anything_is_posted(lab: Lab) -> None:
 @pytest.mark.parametrize("end", ["silence", "deadline", "cancel"])
 def test_a_move_that_is_given_up_lets_go_of_its_memory(lab: Lab, end: str) -> None:
     lab.pause()
-    soon = 100 * MILLISECOND_NS
-    limits = routes.limits(
-        monotonic() + soon if end == "deadline" else NEVER,
-        silence_ns=soon if end == "silence" else NEVER,
-    )
-    if end == "cancel":
-        threading.Timer(0.1, routes.cancel, [limits]).start()
+    limits = routes.limits(NEVER, silence_ns=100 * MILLISECOND_NS if end == "silence" else NEVER)
+    pieces = [(lab.registered, 0, SIZE), (lab.loose, 0, SIZE)]
+    with ThreadPoolExecutor(1) as thread:
+        move = thread.submit(lab.move, False, pieces, limits)
+        wait_for(lambda: lab.route.native.direct_bytes, "the move has begun")
+        if end == "deadline":
+            limits.deadline_ns = monotonic()
+        elif end == "cancel":
+            routes.cancel(limits)
     with pytest.raises(MoveFailed, match="progress" if end == "silence" else "in time") as failure:
-        lab.move(False, [(lab.registered, 0, SIZE), (lab.loose, 0, SIZE)], limits)
+        move.result()
     assert failure.value.posted
     assert not lab.route.up
     lab.registration.close()

@@ -31,7 +31,7 @@ from p2pkv.errors import (
     ProtocolError,
     TooLarge,
 )
-from p2pkv.testing.waiting import until
+from p2pkv.testing.waiting import TIMEOUT_S, until
 from p2pkv.transport.rdma.ucx_library import doctor, options_for
 from p2pkv.ucx_transfer import (
     Busy,
@@ -72,7 +72,7 @@ class Process:
         )
         assert process.stdout is not None
         try:
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(TIMEOUT_S):
                 hello = json.loads(await process.stdout.readline())
         except BaseException:
             process.kill()
@@ -83,7 +83,7 @@ class Process:
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         self._process.stdin.write(json.dumps({"do": do, **order}).encode() + b"\n")
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(TIMEOUT_S):
             answer: dict[str, Any] = json.loads(await self._process.stdout.readline())
         return answer
 
@@ -458,7 +458,7 @@ async def test_a_stopped_peer_costs_the_deadline_and_no_more(
 async def test_after_a_deadline_the_endpoint_is_made_anew(
     start: Start, engines: Callable[..., Ours]
 ) -> None:
-    theirs, ours = await start(seed=4), engines()
+    theirs, ours = await start(8 * MiB, seed=4), engines()
     transfer, peer = await big_write(ours, theirs, "node-7", timeout=0.5)
     theirs.signal(signal.SIGSTOP)
     with pytest.raises(TransferTimeout):
@@ -466,11 +466,15 @@ async def test_after_a_deadline_the_endpoint_is_made_anew(
     assert not peer.connected
 
     theirs.signal(signal.SIGCONT)
-    ours.memory[:] = random.Random(11).randbytes(4 * MiB)
+    ours.memory[:] = written = random.Random(11).randbytes(4 * MiB)
     remote = peer.attach(theirs.handle)
-    await ours.engine.write(peer, [ours.whole(remote, 4 * MiB)], timeout=20)
+    # Bytes of the old transfer may still reach the first half.
+    second_half = [(ours.region.address, remote.key, remote.address + 4 * MiB, 4 * MiB)]
+    await ours.engine.write(peer, second_half, timeout=FOREVER_S)
 
-    assert (await theirs.ask("sum"))["sum"] == xxhash.xxh3_64_hexdigest(ours.memory)
+    ours.memory[:] = bytes(4 * MiB)
+    await ours.engine.read(peer, second_half, timeout=FOREVER_S)
+    assert ours.memory == written
 
 
 @pytest.mark.processes
@@ -722,7 +726,8 @@ async def test_engines_leave_no_descriptors_or_threads() -> None:
     for _ in range(10):
         await use()
     assert descriptors() <= before
-    assert threads_of_ucx() <= threads
+    # The kernel lists a thread for a moment after it has been joined.
+    await until(lambda: threads_of_ucx() <= threads, "the threads are gone")
 
 
 @pytest.mark.processes

@@ -19,7 +19,8 @@ from typing import Any
 
 import pytest
 import zmq
-from nodeside import MIB
+from nodeside import MIB, MS
+from untimed import FOREVER_S
 from zmtpside import HEAD, LIMITS, Listener, received
 
 from p2pkv.config import Limits
@@ -319,17 +320,18 @@ async def test_memory_is_not_taken_because_it_was_announced(
 async def test_a_connection_that_says_nothing_is_closed(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(zmtp, "HANDSHAKE_MS", 100)
+    monkeypatch.setattr(zmtp, "HANDSHAKE_MS", FOREVER_S * 1000)
     before = descriptors.free()
     silent = [Raw(listener.port) for _ in range(200)]
     for one in silent[::2]:
         one.say(GREETING)
     await until(lambda: len(listener.socket) == 200, "all connections")
+    monkeypatch.setattr(zmtp, "HANDSHAKE_MS", 100)
     await until(lambda: len(listener.socket) == 0, "their end")
     assert all(one.ended for one in silent)
     for one in silent:
         one.close()
-    assert descriptors.free() == before
+    assert descriptors.free() >= before  # Garbage of earlier tests may have freed more.
 
 
 async def test_a_peer_that_comes_again_costs_no_descriptor(
@@ -348,7 +350,7 @@ async def test_a_peer_that_comes_again_costs_no_descriptor(
         one.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         one.close()
     await until(lambda: len(listener.socket) == 0, "the end of the last")
-    assert descriptors.free() == before
+    assert descriptors.free() >= before  # Garbage of earlier tests may have freed more.
 
 
 async def test_who_stands_still_is_closed_and_who_is_slow_is_not(
@@ -356,6 +358,9 @@ async def test_who_stands_still_is_closed_and_who_is_slow_is_not(
 ) -> None:
     monkeypatch.setattr(zmtp, "SWEEP_S", 0.05)
     monkeypatch.setattr("p2pkv.transport.connection.LOOK_NS", 0)
+    now = 0  # By the real clock, a stall of this test would make the slow peers stand still.
+    for module in "zmtp", "connection":
+        monkeypatch.setattr(f"p2pkv.transport.{module}.monotonic", lambda: now)
     heard: list[bytes] = []
     server = ServerSocket(LIMITS, stall_ns=500_000_000)
     port = server.bind("127.0.0.1")
@@ -374,6 +379,7 @@ async def test_who_stands_still_is_closed_and_who_is_slow_is_not(
         with contextlib.suppress(BlockingIOError):
             peers[b"reads"].socket.recv(100_000)
         await asyncio.sleep(0.06)
+        now += 60 * MS
     peers[b"slow"].say(whole[200:])
     await until(lambda: len(heard) == 6, "the slow peer's message")
     ended = {name for name, peer in peers.items() if name not in server._named}
@@ -504,6 +510,7 @@ def few(monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
     """A limit that leaves 40 descriptors to clients."""
     monkeypatch.setattr(accepting, "shortage", accepting.Shortage())
     monkeypatch.setattr(descriptors, "RESERVE_MAX", 20)
+    gc.collect()  # Otherwise garbage of earlier tests could free descriptors during this one.
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     limit = max(int(name) for name in os.listdir("/proc/self/fd")) + 60
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, before[1]))
@@ -598,7 +605,7 @@ async def test_strangers_take_little_memory_all_together_and_keep_none(
     for i, stranger in enumerate(strangers):
         name = ready({b"Socket-Type": b"DEALER", b"Identity": b"stranger%d" % i})
         stranger.say(GREETING, name, frame(MORE | LONG, half))
-    await until(lambda: len(server) < 8, "that one is too many")
+    await until(lambda: any(stranger.ended for stranger in strangers), "that one is too many")
     count = len(listener.messages)
     known.send_multipart([HEAD, bytes(MIB), bytes(100)])
     await until(lambda: len(listener.messages) > count, "the message of who is known")
