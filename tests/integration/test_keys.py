@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager, suppress
 import psutil
 import pytest
 import zmq
-from clusters import SOON_GOSSIP, Cluster
+from clusters import Cluster
 from keyside import NEW, OLD, OTHER, key_file, load
 from onduty import Browser, get, urls
 from typer.testing import CliRunner
@@ -224,12 +224,12 @@ def test_a_key_is_introduced_and_changed_without_a_failed_request(etcd, tmp_path
 def test_a_node_that_missed_a_change_of_key_is_not_called_dead(etcd, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     file = key_file(tmp_path / "key", OLD)
-    with Cluster(2, etcd=etcd, key_file=file, bucket_count=8, **SOON_GOSSIP) as cluster:
-        page = urls(cluster)["n0"]
-        assert cluster["n1"].terminate() == 0
-        cluster["n1"].start(key_file=key_file(tmp_path / "forgotten", OLD))
-        cluster.wait_settled()
-        old_page = urls(cluster)["n1"]
+    # By the preset alone, a node that stalls for 0.3 s before the change is rightly called dead.
+    swim = {"preset": "local", "suspicion_mult": 30}
+    with Cluster(0, etcd=etcd, key_file=file, bucket_count=8, swim=swim) as cluster:
+        cluster.add_node(wait=False)
+        cluster.add_node(key_file=key_file(tmp_path / "forgotten", OLD))
+        page, old_page = map(urls(cluster).get, ("n0", "n1"))
         key_file(tmp_path / "key", NEW)
         where = [f"--cluster={cluster.name}", f"--etcd-endpoints={etcd.endpoints[0]}"]
 

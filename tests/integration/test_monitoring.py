@@ -383,7 +383,8 @@ def test_a_log_in_json_has_nothing_else(etcd):
 )
 def test_a_log_in_json_says_in_json_why_the_node_ended(option, why):
     command = [sys.executable, "-m", "p2pkv.cli", "node", "--log-format=json", option]
-    environ = os.environ | {"P2PKV_MISSPELT": "1"}
+    environ = {name: value for name, value in os.environ.items() if not name.startswith("P2PKV_")}
+    environ["P2PKV_MISSPELT"] = "1"
     done = subprocess.run(command, env=environ, capture_output=True, check=False)
     first, *_, last = map(json.loads, done.stderr.splitlines())
     assert "P2PKV_MISSPELT" in first["message"]
