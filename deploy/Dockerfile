@@ -1,6 +1,6 @@
 # A node, the commands and the etcd of the Helm chart, without UCX. From the top of the checkout:
 #
-#   docker build -f deploy/Dockerfile -t p2pkv:0.4.0 .
+#   docker build -f deploy/Dockerfile -t p2pkv:0.5.0 .
 FROM debian:trixie-slim AS base
 RUN apt-get update \
  && apt-get install -y --no-install-recommends python3 \

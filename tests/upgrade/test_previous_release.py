@@ -56,9 +56,15 @@ class Programs:
 @pytest.mark.parametrize(
     ("on_stop", "full"), [("keep", False), ("drain", False), ("keep", True)], ids=str
 )
-def test_a_cluster_is_upgraded_and_taken_back_while_both_versions_use_it(on_stop, full, tmp_path):
-    """A full cluster also has disks and encryption, and may lose values to eviction."""
-    config = {"replication_factor": 2, "bucket_count": 16, "on_stop": on_stop, "encrypt": full}
+@pytest.mark.parametrize("copies", [1, 2])
+def test_a_cluster_is_upgraded_and_taken_back_while_both_versions_use_it(
+    copies, on_stop, full, tmp_path
+):
+    """A full cluster also has disks and encryption, and may lose values to eviction.
+
+    Any other must lose none, so its nodes are killed only if it has two copies.
+    """
+    config = {"replication_factor": copies, "bucket_count": 16, "on_stop": on_stop, "encrypt": full}
     config |= {"memory_limit_bytes": (4 if full else 64) * MIB}
     with Cluster(0, key_file=key_file(tmp_path / "key", NEW), **config) as cluster:
 
@@ -76,6 +82,13 @@ def test_a_cluster_is_upgraded_and_taken_back_while_both_versions_use_it(on_stop
             cluster[name].start_as(prefix)
             settle()
 
+        def kill_and_start(name):
+            cluster[name].kill()
+            if copies == 2:  # Each version takes over from the other.
+                programs.check()
+            cluster[name].start()
+            settle()
+
         for name in "abc":
             disk = {"disk_path": [str(tmp_path / name)], "disk_limit": 16 * MIB} if full else {}
             cluster.add_node(name, wait=False, prefix=IN_PREVIOUS, **disk)
@@ -88,11 +101,9 @@ def test_a_cluster_is_upgraded_and_taken_back_while_both_versions_use_it(on_stop
             assert versions() == [old] * 3
             replace("a", ())
             assert versions() == [new, old, old]
-            for name in "ab":  # Each version takes over from the other.
-                cluster[name].kill()
-                programs.check()
-                cluster[name].start()
-                settle()
+            if copies == 2 or full:
+                kill_and_start("a")
+                kill_and_start("b")
             for name in "bc":
                 replace(name, ())
             assert versions() == [new] * 3

@@ -1,5 +1,5 @@
 apiVersion: v2
 name: p2pkv
 description: A p2pkv node on each GPU host, with an etcd unless you bring your own.
-version: 0.4.0
-appVersion: 0.4.0
+version: 0.5.0
+appVersion: 0.5.0

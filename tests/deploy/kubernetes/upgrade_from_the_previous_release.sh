@@ -8,7 +8,11 @@ generation() { kubectl get daemonset p2pkv -o jsonpath='{.metadata.generation}';
 
 load_previous_image
 create_key
-chart=$LAB_PREVIOUS/deploy/helm/p2pkv install_chart --set 'etcd.endpoints={http://etcd:2379},image.tag=previous'
+# The hook that asks etcd runs only for pods that can become unready again, as those of chart 0.3 can.
+cp -r "$LAB_PREVIOUS/deploy/helm/p2pkv" "$LAB/chart"
+sed -i 's/failureThreshold: 2147483647/failureThreshold: 3/' "$LAB/chart/templates/daemonset.yaml"
+chart=$LAB/chart install_chart --set 'etcd.endpoints={http://etcd:2379},image.tag=previous' \
+    --set config.replication_factor=2
 before=$(key)
 start_client client host1
 within 180 settled
