@@ -336,8 +336,9 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     """The fewest native threads that answer reads and writes on data connections. With 0 there are
     none, and the node's event loop answers everything."""
     read_threads_max: Annotated[int, Limit(ge=1, le=64)] = 8
-    """Up to this number, the node starts such a thread for all but one of the cores that its
-    affinity and its cgroups allow. Raise it if the node is saturated while its network is not."""
+    """The most native threads that answer reads and writes on data connections. The node starts one
+    for all but one of the cores that its affinity and its cgroups allow. Raise it if the node is
+    saturated while its network is not."""
 
     # -- Disk
     disk_path: tuple[str, ...] = ()
