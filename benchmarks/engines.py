@@ -6,6 +6,9 @@
 A CPU computes a prompt far more slowly than a GPU, and loads it no more slowly. So a hit looks
 better here than it would on a GPU, except in the round large_hit, whose model has next to nothing
 to compute. README.md, beside this file, has the method.
+
+The arms p2pkv and p2pkv-tcp keep one copy of each block, which is the default. The arm p2pkv-2
+keeps two. Unless --arms names it, it takes part only in the rounds killed and restarted.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from importlib import metadata
 from pathlib import Path
 
 from contest import models, report
-from contest.arms import ARMS, USUAL_ARMS
+from contest.arms import ARMS, ARMS_FOR_FAILURES, USUAL_ARMS
 from contest.rounds import FULL, QUICK, ROUNDS
 from contest.running import Contest
 
@@ -47,7 +50,7 @@ def arguments(words: Sequence[str]) -> argparse.Namespace:
     add = parser.add_argument
     add("--quick", action="store_true", help="a smaller model, and fewer requests")
     add("--json", action="store_true", help="print the rows as JSON in the last line")
-    add("--arms", type=some_of(ARMS), default=list(USUAL_ARMS), metavar="A,B",
+    add("--arms", type=some_of(ARMS), metavar="A,B",
         help=f"of {', '.join(ARMS)} (default: {','.join(USUAL_ARMS)})")  # fmt: skip
     add("--rounds", type=some_of(ROUNDS), metavar="A,B",
         help=f"of {', '.join(ROUNDS)} (default: all; with --quick, all but restarted)")  # fmt: skip
@@ -55,6 +58,8 @@ def arguments(words: Sequence[str]) -> argparse.Namespace:
     add("--seed", type=int, default=0, help="another seed gives other prompts")
     add("--logs", type=Path, metavar="FOLDER", help="keep the servers' logs in this new folder")
     options = parser.parse_args(words)
+    options.for_failures = () if options.arms else ARMS_FOR_FAILURES
+    options.arms = options.arms or list(USUAL_ARMS)
     usual = [name for name in ROUNDS if name != "restarted" or not options.quick]
     options.rounds = options.rounds or usual
     if options.requests is not None and options.requests < 4:
@@ -92,7 +97,7 @@ def main() -> None:
         large = models.large_model(source, Path(scratch, "large"))
         contest = Contest(chat, large, tokenize, scale, options.seed, say)
         folder = (options.logs or Path(scratch)).absolute()
-        rows = list(contest.run(options.arms, options.rounds, folder))
+        rows = list(contest.run(options.arms, options.rounds, folder, options.for_failures))
     print(report.table(rows))
     print("\nOutside large_hit, a CPU makes every hit look better than a GPU would.")
     if options.json:

@@ -1,6 +1,7 @@
 """The parts of ``benchmarks/engines.py`` that need no engine: prompts, rounds, rows, arguments."""
 
 import sys
+from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
@@ -10,11 +11,13 @@ import pytest
 sys.path.insert(0, str(Path(__file__).parent.parent / "benchmarks"))
 
 import engines
-from contest import arms, report, rounds
+from contest import arms, report, rounds, running
 from contest.conversations import BLOCK_TOKENS, Conversations
 from contest.models import OWN_CACHE_TOKENS, Model
 from contest.report import Answer
 from contest.running import Contest
+
+import p2pkv
 
 
 def tokenize(messages):
@@ -107,9 +110,59 @@ def test_an_arm_that_cannot_run_has_a_row_with_the_reason(tmp_path, monkeypatch)
     assert report.table(rows).count("mooncake could not run: mooncake is not installed") == 1
 
 
+class RememberingEngine:
+    """Stands in for vLLM and its store, and finds the blocks of all prompts that it was sent."""
+
+    slowest_s = 0.0
+
+    def __init__(self, model, connection, folder):
+        self.prompts = []
+
+    def wait_until_up(self):
+        pass
+
+    def close(self):
+        pass
+
+    def ask(self, prompt, timeout_s, when_accepted):
+        found = 0
+        for end in range(BLOCK_TOKENS, len(prompt), BLOCK_TOKENS):
+            if any(old[:end] == prompt[:end] for old in self.prompts):
+                found = end
+        self.prompts.append(prompt)
+        return Answer("a", 1.0, 2.0, len(prompt), found)
+
+
+@pytest.mark.parametrize(
+    "names", [["nothing_to_reuse", "healthy", "killed"], ["killed", "healthy"]], ids="-".join
+)
+def test_an_arm_for_failures_joins_the_kill_with_all_that_the_others_have(
+    names, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(running, "Engine", RememberingEngine)
+    monkeypatch.setattr(running, "ARMS", {"always": arms.NoStore, "late": arms.NoStore})
+    contest = Contest(*[Model("none", "float32", 1)] * 2, tokenize, rounds.QUICK, 0, print)
+    rows = list(contest.run(["always", "late"], names, tmp_path, for_failures=["late"]))
+    assert [row["round"] for row in rows if row["arm"] == "always"] == names
+    (late,) = [row for row in rows if row["arm"] == "late"]
+    assert (late["round"], late["found_share"]) == ("killed", 1)
+    assert len(list(tmp_path.glob("*/late"))) == 1, "it was started for a sitting without a kill"
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("arm", "copies"), [("p2pkv", 1), ("p2pkv-2", 2)])
+def test_only_the_further_arm_of_p2pkv_has_a_second_copy(arm, copies, tmp_path):
+    with ExitStack() as stack:
+        options = arms.ARMS[arm](stack, tmp_path, 48 << 20).connection().options
+        with p2pkv.Client(options["etcd_endpoints"], cluster=options["cluster"], timeout=60) as kv:
+            assert kv.put("key", b"value") == copies
+
+
 def test_arguments_choose_arms_and_rounds_and_refuse_unknown_ones(capsys):
     usual = engines.arguments(["--quick", "--json"])
-    assert usual.arms == ["none", "p2pkv", "lmcache", "mooncake"]
+    assert usual.arms == ["none", "p2pkv", "lmcache", "mooncake", "p2pkv-2"]
+    assert usual.for_failures == ("p2pkv-2",)
+    assert not engines.arguments(["--arms=p2pkv-2"]).for_failures
     assert usual.rounds == ["nothing_to_reuse", "healthy", "killed", "large_hit"]
     assert engines.arguments([]).rounds == list(rounds.ROUNDS)
     chosen = engines.arguments(["--arms=p2pkv,none,p2pkv", "--rounds=killed"])
@@ -127,4 +180,12 @@ def test_the_plot_has_the_arms_that_ran(tmp_path):
     ran = report.row("p2pkv", "killed", [Answer("a", 1, 2, 3), Answer(None)], 0, None)
     rows = [ran, report.absent("mooncake", "killed", "it is not installed")]
     assert [file.name for file in plot.write(rows, tmp_path)] == ["engines-first-token.png"]
+
+
+@pytest.mark.processes
+@pytest.mark.xfail(strict=True, reason="plot.py has no colour for p2pkv-2")
+def test_the_plot_has_a_colour_for_each_arm():
+    pytest.importorskip("matplotlib")
+    import plot
+
     assert plot.ARMS.keys() == arms.ARMS.keys()

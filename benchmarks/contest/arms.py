@@ -21,7 +21,7 @@ from p2pkv.testing.cluster import Cluster
 from .conversations import BLOCK_TOKENS
 from .report import BASELINE
 
-NODES, COPIES = 3, 2
+NODES = 3
 
 
 class Connection(NamedTuple):
@@ -61,17 +61,18 @@ class NoStore:
 
 
 class P2PKV:
-    """Nodes and connector as they are shipped in ``deploy/``, with three exceptions.
+    """Nodes and connector as they are shipped in ``deploy/``, with one exception.
 
-    Blocks have two copies, since each prompt lies on several nodes of the one host.
-    The nodes take their memory at the start, as a cache has after its first minutes. Generated
-    tokens are not saved, since the other connectors do not save them, and they are rounded unlike
-    those of a prompt.
+    Generated tokens are not saved, since the other connectors do not save them, and they are
+    rounded unlike those of a prompt. All nodes are on the engine's host, so each has a part of
+    its blocks.
     """
 
-    def __init__(self, stack: ExitStack, folder: Path, memory_bytes: int, path: str) -> None:
-        settings = SHIPPED | {"memory_limit_bytes": memory_bytes // NODES, "prefault": True}
-        cluster = Cluster(NODES, replication_factor=COPIES, on_stop="keep", **settings)
+    def __init__(
+        self, stack: ExitStack, folder: Path, memory_bytes: int, path: str = "auto", copies: int = 1
+    ) -> None:
+        settings = SHIPPED | {"memory_limit_bytes": memory_bytes // NODES}
+        cluster = Cluster(NODES, replication_factor=copies, on_stop="keep", **settings)
         self._cluster = stack.enter_context(cluster)
         self._path = path
 
@@ -114,7 +115,7 @@ class LMCache:
         ]  # fmt: skip
         servers.start(command, **dict(self.ENVIRONMENT))
         servers.wait(lambda: connects(self._web), "lmcache server")
-        with segment.open("r+b") as pool:  # It gets its memory at the start, as p2pkv's nodes do.
+        with segment.open("r+b") as pool:  # It has its memory, as after its first minutes.
             pool.writelines(bytes(MIB) for _ in range(memory_bytes // MIB))
 
     def connection(self) -> Connection:
@@ -174,9 +175,12 @@ def _need(module: str) -> None:
 
 ARMS: dict[str, Callable[[ExitStack, Path, int], Store]] = {
     BASELINE: NoStore,
-    "p2pkv": partial(P2PKV, path="auto"),
+    "p2pkv": P2PKV,
     "lmcache": LMCache,
     "mooncake": Mooncake,
     "p2pkv-tcp": partial(P2PKV, path="tcp"),
+    "p2pkv-2": partial(P2PKV, copies=2),
 }
-USUAL_ARMS = (BASELINE, "p2pkv", "lmcache", "mooncake")
+USUAL_ARMS = (BASELINE, "p2pkv", "lmcache", "mooncake", "p2pkv-2")
+ARMS_FOR_FAILURES = ("p2pkv-2",)
+"""Unless ``--arms`` names them, these take part only in the rounds that disturb the stores."""

@@ -6,7 +6,7 @@ a store, that is a method of each store in ``arms``.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from operator import methodcaller
 from typing import Any, NamedTuple
 
@@ -90,15 +90,22 @@ class Round(NamedTuple):
     """True if stores and engines must be started anew for another round."""
     is_large: bool = False
     """True if the round needs the model with the large cache."""
+    disturbs: bool = False
+    """True if a process of the store ends during the round, so that a second copy matters."""
 
 
 ROUNDS = {
     "nothing_to_reuse": Round(nothing_to_reuse),
     "healthy": Round(healthy),
-    "killed": Round(killed, damages=True),
-    "restarted": Round(restarted, damages=True),
+    "killed": Round(killed, damages=True, disturbs=True),
+    "restarted": Round(restarted, damages=True, disturbs=True),
     "large_hit": Round(large_hit, damages=True, is_large=True),
 }
+
+
+def arms_in(name: str, arms: Sequence[str], for_failures: Collection[str]) -> list[str]:
+    """Returns the arms that take part in a round."""
+    return [arm for arm in arms if ROUNDS[name].disturbs or arm not in for_failures]
 
 
 def sittings(names: Sequence[str]) -> list[list[str]]:

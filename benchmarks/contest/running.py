@@ -3,7 +3,7 @@ slows all of them alike."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
@@ -20,7 +20,17 @@ from .conversations import BLOCK_TOKENS, Conversations, Prompt, Request, Tokeniz
 from .floors import Floors
 from .models import Model
 from .report import BASELINE, Answer, Row
-from .rounds import FILLER, LARGE_PROMPTS, LARGE_TOKENS, READER, ROUNDS, Scale, Step, sittings
+from .rounds import (
+    FILLER,
+    LARGE_PROMPTS,
+    LARGE_TOKENS,
+    READER,
+    ROUNDS,
+    Scale,
+    Step,
+    arms_in,
+    sittings,
+)
 from .serving import Engine
 
 Say = Callable[[str], None]
@@ -48,16 +58,32 @@ class Contest(NamedTuple):
     seed: int
     say: Say
 
-    def run(self, arms: Sequence[str], rounds: Sequence[str], folder: Path) -> Iterator[Row]:
+    def run(
+        self,
+        arms: Sequence[str],
+        rounds: Sequence[str],
+        folder: Path,
+        for_failures: Collection[str] = (),
+    ) -> Iterator[Row]:
+        """The arms in ``for_failures`` take part only in the rounds that disturb the stores."""
         for sitting in sittings(rounds):
             is_large = ROUNDS[sitting[0]].is_large
-            with self._started(arms, folder / sitting[0], is_large) as (running, reasons):
+            # A round that disturbs is the last of its sitting, so no earlier one has more arms.
+            needed = arms_in(sitting[-1], arms, for_failures)
+            with self._started(needed, folder / sitting[0], is_large) as (running, reasons):
                 self._play(self._warm_up(), running)
                 talks = Conversations(self.seed, self.tokenize)
                 for name in sitting:
                     self.say(f"round {name}")
-                    yield from self._round(name, talks, running)
-                    yield from (report.absent(arm, name, why) for arm, why in reasons.items())
+                    names = arms_in(name, arms, for_failures)
+                    playing = {arm: running[arm] for arm in names if arm in running}
+                    joining = {arm: playing[arm] for arm in for_failures if arm in playing}
+                    # Their stores get what the others have saved in the rounds before.
+                    self._play([Step(FILLER, talks.last_turns, measured=False)], joining)
+                    yield from self._round(name, talks, playing)
+                    for arm in names:
+                        if arm in reasons:
+                            yield report.absent(arm, name, reasons[arm])
 
     @contextmanager
     def _started(
