@@ -96,8 +96,19 @@ test_python() {
 
 # The UCX part, built in the checkout: the package's own build does not see the wheel's headers.
 build_ucx() {
+    [ "$(cat "$1/ucx-stamp" 2>/dev/null)" != "$(ucx_digest)" ] || return 0
     "$1/bin/python" -m p2pkv._native.build_ucx >/dev/null ||
         die "the extension for UCX could not be built; P2PKV_TEST_EXTRAS=test leaves it out"
+    ucx_digest >"$1/ucx-stamp"
+}
+
+# The digest covers the extension itself too, since a build from another environment replaces it.
+ucx_digest() {
+    {
+        echo "${CC:-} ${CFLAGS:-} ${P2PKV_UCX_PREFIX:-} ${P2PKV_NATIVE_DEBUG:-}"
+        find "$root/p2pkv/_native" \( -name '*.[ch]' -o -name build_ucx.py -o -name '_ucx.*.so' \) \
+            -exec sha256sum {} + | sort
+    } | sha256sum
 }
 
 # lend_model_libraries VENV: what the Python outside has of torch and transformers, behind what VENV
