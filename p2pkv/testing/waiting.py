@@ -10,7 +10,8 @@ from typing import Any
 
 TIMEOUT_S = 60.0
 POLL_S = 0.02
-"""The longest pause between two looks at a condition."""
+"""The longest pause between two looks at a condition that is cheap to check."""
+_COSTLY_POLL_S = 0.06
 _FIRST_POLL_S = 0.001
 _UNNAMED = "the condition has not come true"
 
@@ -23,9 +24,13 @@ def wait_for(
     Raises TimeoutError, naming ``what``.
     """
     pauses = _pauses(time.monotonic() + timeout_s, f"after {timeout_s} s: {what}")
-    while not (result := condition()):
-        time.sleep(next(pauses))
-    return result
+    while True:
+        began = time.thread_time()
+        if result := condition():
+            return result
+        # Asking etcd or all nodes again and again would take the processor from those awaited.
+        cost_s = time.thread_time() - began
+        time.sleep(max(next(pauses), min(_COSTLY_POLL_S, 20 * cost_s)))
 
 
 async def until(
