@@ -133,6 +133,8 @@ class ForkServer:
 def main() -> None:
     gc.disable()  # Imports make no garbage. Each node enables the collector again.
     importlib.import_module("p2pkv.commands.serving")
+    with suppress(ImportError):
+        importlib.import_module("uvloop")  # A node imports it only when it makes its event loop.
     signal.signal(signal.SIGCHLD, lambda *_: _reap_leaders(os.WNOHANG))
     while sys.stdin.buffer.peek(1):  # type: ignore[union-attr]
         if _fork_sessions([Launch(*fields) for fields in pickle.load(sys.stdin.buffer)]):
