@@ -133,9 +133,10 @@ def run_async(results: Any, begin: Any, place: Place) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("path", ["auto", "tcp", "zmq"])
+@pytest.mark.parametrize("path", ["auto", "tcp", pytest.param("zmq", marks=pytest.mark.long)])
 def test_readers_of_what_is_overwritten_get_one_version_whole(etcd: EtcdCluster, path: str) -> None:
-    context = multiprocessing.get_context("spawn")
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(["hypothesis", "numpy", "pytest", "p2pkv.testing.cluster"])
     with Cluster(1, etcd=etcd) as cluster:
         with cluster.client() as kv:
             kv.batch_put(dict.fromkeys(KEYS, value_of(1)))
