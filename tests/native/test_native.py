@@ -101,10 +101,16 @@ def test_a_copy_is_the_sources_joined_however_the_targets_are_cut(
     assert target == b"".join(sources)
 
 
+@pytest.fixture(scope="module")
+def source() -> bytes:
+    return random.Random(1).randbytes(33 * MIB + 4097)
+
+
 @pytest.mark.parametrize("threads", [1, 2, 3, 64])
 @pytest.mark.parametrize("streaming_min", [0, native.STREAMING_MIN, 1 << 40])
-def test_a_large_copy_by_threads_is_right_at_every_seam(threads: int, streaming_min: int) -> None:
-    source = random.Random(threads).randbytes(33 * MIB + 4097)
+def test_a_large_copy_by_threads_is_right_at_every_seam(
+    source: bytes, threads: int, streaming_min: int
+) -> None:
     target = bytearray(len(source) + 2)
     native.copy(
         cut(memoryview(target)[1:-1], 7, threads),
