@@ -106,7 +106,7 @@ def not_exported(metrics):
 
 @pytest.mark.processes
 @pytest.mark.isolated  # for the fixed ports; and all processes end with the test
-@pytest.mark.parametrize("copies", [1, 2])
+@pytest.mark.parametrize("copies", [1, pytest.param(2, marks=pytest.mark.long)])
 def test_a_units_node_is_replaced_by_a_pod_which_exports_all_that_is_watched(
     tmp_path, capfd, copies
 ):

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from clusters import Cluster
-from support import KINDS, RawPeer, client_of
+from support import RawPeer, client_of
 
 from p2pkv import P2PKVError
 from p2pkv.etcd_server import EtcdCluster
@@ -34,8 +34,17 @@ def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
         yield cluster
 
 
-@pytest.mark.parametrize("path", ["auto", "tcp", "zmq"])
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    ("kind", "path"),
+    [
+        ("Client", "auto"),
+        ("Client", "zmq"),
+        ("AsyncClient", "tcp"),
+        pytest.param("Client", "tcp", marks=pytest.mark.long),
+        pytest.param("AsyncClient", "auto", marks=pytest.mark.long),
+        pytest.param("AsyncClient", "zmq", marks=pytest.mark.long),
+    ],
+)
 def test_a_write_that_was_given_up_undoes_no_later_one(
     cluster: Cluster, kind: str, path: str
 ) -> None:

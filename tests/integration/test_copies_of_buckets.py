@@ -263,6 +263,7 @@ def test_a_node_is_drained_under_traffic_and_no_request_fails(etcd: EtcdCluster)
         traffic.go_on(30)
 
 
+@pytest.mark.long
 def test_all_nodes_are_restarted_one_after_the_other_and_no_request_fails(
     etcd: EtcdCluster,
 ) -> None:

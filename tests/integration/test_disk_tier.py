@@ -265,7 +265,7 @@ def test_a_drain_that_leaves_blocks_behind_is_no_success(etcd, tmp_path):
         assert not cluster["n0"].drained
 
 
-@pytest.mark.parametrize("copies", [1, 2])
+@pytest.mark.parametrize("copies", [1, pytest.param(2, marks=pytest.mark.long)])
 def test_the_drain_command_tells_of_values_left_behind(etcd, tmp_path, copies):
     config = SMALL | {"replication_factor": copies}
     with Cluster(0, etcd=etcd, **config) as cluster, cluster.client(timeout=30) as kv:

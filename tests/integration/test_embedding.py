@@ -172,7 +172,7 @@ asyncio.run(kv.close())
 # -- signals
 
 
-@pytest.mark.parametrize("path", ["auto", "tcp", "zmq"])
+@pytest.mark.parametrize("path", ["auto", "tcp", pytest.param("zmq", marks=pytest.mark.long)])
 def test_a_call_that_is_interrupted_leaves_the_client_in_order(cluster: Cluster, path: str) -> None:
     script = """
 class Interrupt(BaseException):
@@ -262,7 +262,10 @@ with node(int(sys.argv[4])):
 # -- descriptors
 
 
-@pytest.mark.parametrize("left", [0, 3, 5, 8, 12])
+@pytest.mark.parametrize(
+    "left",
+    [0, 5, 12, pytest.param(3, marks=pytest.mark.long), pytest.param(8, marks=pytest.mark.long)],
+)
 def test_a_client_without_free_descriptors_is_told_so(cluster: Cluster, left: int) -> None:
     script = """
 import resource

@@ -121,7 +121,7 @@ def test_keys_that_come_and_go(etcd: EtcdCluster, path: str, figure: str) -> Non
         players.judge()
 
 
-@pytest.mark.parametrize("copies", [1, 2])
+@pytest.mark.parametrize("copies", [1, pytest.param(2, marks=pytest.mark.long)])
 def test_keys_that_come_and_go_while_their_buckets_move(etcd: EtcdCluster, copies: int) -> None:
     seed = new_seed()
     with Cluster(2, etcd=etcd, replication_factor=copies) as cluster, cluster.client() as kv:

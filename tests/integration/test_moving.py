@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from clusters import Cluster
 from seeds import new_seed
-from support import KINDS, Traffic, client_of, embedded_node, figure
+from support import Traffic, client_of, embedded_node, figure
 
 from p2pkv import Client
 from p2pkv.etcd_server import EtcdCluster
@@ -121,7 +121,7 @@ def test_a_value_is_read_to_its_end_while_its_bucket_moves(etcd: EtcdCluster) ->
         assert reads[0] > seen
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", ["Client", pytest.param("AsyncClient", marks=pytest.mark.long)])
 @pytest.mark.slow
 def test_a_scan_during_moves_sees_what_is_there_throughout_once(
     etcd: EtcdCluster, kind: str

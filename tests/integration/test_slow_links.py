@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from clusters import Cluster
 from flipping import PROXY, SlowProxy, value_of
-from support import KINDS, client_of, figure
+from support import client_of, figure
 from untimed import FOREVER_S
 
 from p2pkv import DeadlineExceeded
@@ -46,8 +46,15 @@ def slow(etcd: EtcdCluster) -> Iterator[tuple[Cluster, SlowProxy]]:
 
 
 @pytest.mark.timed
-@pytest.mark.parametrize("path", ["tcp", "zmq"])
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    ("kind", "path"),
+    [
+        ("Client", "tcp"),
+        ("AsyncClient", "zmq"),
+        pytest.param("Client", "zmq", marks=pytest.mark.long),
+        pytest.param("AsyncClient", "tcp", marks=pytest.mark.long),
+    ],
+)
 def test_a_put_and_a_get_that_outlast_an_attempt_cross_the_link_once(
     slow: tuple[Cluster, SlowProxy], kind: str, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -412,8 +412,15 @@ def traffic_until(kv: Any, values: dict[str, bytes], stop: threading.Event) -> l
     return wrong
 
 
-@pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("trouble", ["killed", "paused"])
+@pytest.mark.parametrize(
+    ("trouble", "kind"),
+    [
+        ("killed", "Client"),
+        ("paused", "AsyncClient"),
+        pytest.param("killed", "AsyncClient", marks=pytest.mark.long),
+        pytest.param("paused", "Client", marks=pytest.mark.long),
+    ],
+)
 def test_a_node_in_trouble_in_the_middle_of_batches_serves_the_same_client_again(
     etcd: EtcdCluster, kind: str, trouble: str
 ) -> None:
@@ -535,7 +542,7 @@ def test_what_a_killed_client_was_writing_to_is_quarantined_and_then_free(
             child.stdout.close()
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", ["Client", pytest.param("AsyncClient", marks=pytest.mark.long)])
 def test_a_node_that_has_too_much_in_quarantine_takes_puts_over_the_connection(
     etcd: EtcdCluster, kind: str
 ) -> None:
@@ -578,7 +585,7 @@ def mappings(pid: int | str) -> int:
     return Path(f"/proc/{pid}/maps").read_text().count("\n")
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", [pytest.param("Client", marks=pytest.mark.long), "AsyncClient"])
 def test_many_clients_leave_nothing_behind(etcd: EtcdCluster, kind: str) -> None:
     """P2PKV_TEST_CONNECTS sets how many, one after the other."""
     with make_cluster(etcd, 1) as cluster, cluster.client() as watcher:

@@ -307,7 +307,7 @@ def test_one_client_s_history_with_any_wrong_result_fails(rng: random.Random, si
 
 
 @pytest.mark.parametrize("unknown", [pytest.param(0.0, marks=pytest.mark.long), 0.03])
-@pytest.mark.parametrize("evictions", [False, True])
+@pytest.mark.parametrize("evictions", [pytest.param(False, marks=pytest.mark.long), True])
 def test_two_thousand_operations_of_eight_clients_are_far_from_exponential_work(
     unknown: float, evictions: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
