@@ -56,6 +56,7 @@ from p2pkv.placement.link_monitor import LinkMonitor, LinkTimeouts
 from p2pkv.placement.planner import PlannerLimits
 from p2pkv.placement.provisional import Provisional
 from p2pkv.placement.records import Meta, View
+from p2pkv.placement.voting import Voting
 from p2pkv.placement.write_back import WriteBack
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import ARRIVING
@@ -293,7 +294,7 @@ class Node:
     def _make_replicas(self, member: Member, meta: Meta, objects: Objects) -> Replicas:
         config = self.config
         timing = Timing(slow_ns=clock.seconds(config.slow_s))
-        provisional = Provisional(clock.seconds(config.reset_after_s))
+        provisional = self._provisional = Provisional(clock.seconds(config.reset_after_s))
         return Replicas(
             Settings(
                 me=member, min_in_sync=meta.min_in_sync, timing=timing, provisional=provisional
@@ -387,8 +388,15 @@ class Node:
         limits = PlannerLimits(
             rebuild_delay_s=self.config.rebuild_delay_s, reset_after_s=self.config.reset_after_s
         )
+        self._voting = Voting(authority, view, self._fencing, self.config.heartbeat_s)
         self._planner = ElectedPlanner(
-            authority, view, self._fencing, self._link_monitor, limits, self.config.balance_every_s
+            authority,
+            view,
+            self._voting,
+            self._provisional,
+            self._link_monitor,
+            limits,
+            self.config.balance_every_s,
         )
         self._reporter = LoadReporter(
             self.config, self._store, self._listeners.data, view, authority.loads, self._random
@@ -481,6 +489,7 @@ class Node:
             self._keep_house(),
             self._follow_keys(),
             self._heartbeats.run(self._rhythm, self.config.peer_contact_s / CONTACTS_PER_LIMIT),
+            self._voting.run(),
             self._planner.run(),
             self._planner.balance(),
             self._reporter.run(),
@@ -601,6 +610,7 @@ class Node:
     def _on_ring_change(self) -> None:
         self._router.install(self._cluster_view.table(), trusted=True)
         self._rhythm.wake()
+        self._voting.wake()
         self._planner.wake()
         self._replicator.wake()
 

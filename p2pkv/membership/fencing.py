@@ -6,16 +6,24 @@ two decisions that must never both be taken for one member:
 
 Self-fence (``may_serve``)
     A node goes on serving what it owns for ``fence_after_s`` after its last contact with etcd.
-    That time also counts from the last moment at which a majority *vouched* for it: a majority of
-    the registered members, itself included, none of which knew of a contact of any other member
-    with etcd within ``peer_contact_s``. Once the time is over the node is fenced until it has a
-    contact of its own; a majority that is seen later does not bring it back.
+    That time also counts from the last moment at which a majority of its *voters* has *vouched* for
+    it: none of them knew of a contact of any other member with etcd within ``peer_contact_s``. Once
+    the time is over the node is fenced until it has a contact of its own; a majority that is seen
+    later does not bring it back.
 
 Reset (``lost``)
-    A member's buckets may be started again, empty, by a node that for all of ``reset_after_s`` has
-    seen the member without session, and has had proof that half of the registered members, itself
-    included, knew of a contact of its own with etcd within ``peer_contact_s`` (so there was no
-    longer gap). Half is enough, since it meets every majority: so one of two nodes decides alone.
+    A member's buckets may be started again, empty, by a node that has seen the member without
+    session, and has then read its voters in etcd. For all of ``reset_after_s`` since then, it must
+    have had proof that half of these voters knew of a contact of its own with etcd within
+    ``peer_contact_s`` (so there was no longer gap). Half is enough, since it meets every majority:
+    so one of two nodes decides alone. Of no voters, no proof is needed.
+
+Who the voters are
+    The nodes that are registered, and those that bucket records name. So the holders stay voters
+    while a power cut ends one session after the other. They count by node id, whatever their boot.
+    Each node records its voters in etcd (``placement.voting``), where they outlast its session and
+    the memory of all others. It needs a majority of every set that may have stood in that record
+    since its last contact. The set is empty when it registers, and when it has stopped in order.
 
 What counts as a contact
     The moment at which a request was *sent* whose answer showed this member's session to be alive.
@@ -30,29 +38,22 @@ When a node asks
     what has been *answered*, and without answers neither holds. Who asks for the sake of a reset
     has its ``reset_after_s`` of proof from the time at which it began to ask.
 
-Who counts as registered
-    Those that have a node record in etcd. As the set changes, the two sides may hold different
-    ones. A node keeps to the last set that it was in itself, and tells its revision, also in the
-    digests of ``swim`` (``note_revision``). A late one names an older revision, which asks more of
-    P. While X serves because a majority vouched, it tells the revision of that majority's set,
-    should a newer set have come to it since. P counts for its half only nodes that have been
-    registered at the last revision that X told it and ever since, and needs at least half of all
-    that were registered at that revision or later. So P's half meets every majority of every
-    set that X may hold. (Owners without session need not be added: they are in the set of that
-    revision. A member whose revision P never heard is never lost for P.)
-
 Why not both
-    Let P declare X lost at time t. X's session ended before t - 20 s (``reset_after_s``), so its
-    last contact was before that, and unless vouched for X is fenced since t - 10 s
-    (``fence_after_s``). Suppose that X was vouched for without a break until t. Each vouching
-    lasts 10 s from the moment e that it speaks for. So one of them, with t - 10 s <= e, was
-    accepted by X before the one before it (or X's last contact) ran out, thus at a time x < t. Some
-    Y is in its majority and P's half. X took Y's report from an answer to a heartbeat sent by X at
-    e: Y sent it after e and before x, so between t - 10 s and t. But P had proof that throughout
-    the last 20 s Y held a contact of P younger than ``peer_contact_s`` (if Y is P: it has kept
-    count of its own gaps), and heartbeats hide nothing that their sender knows. So Y did not
-    vouch: a contradiction. Hence X is fenced before t and stays so until it has a contact, which
-    shows it the new owner. That a process is paused and wakes only makes its x later.
+    Let P declare X lost at time t. X's session ended, and P then read its voters V, before t - 20 s
+    (``reset_after_s``). X's last contact was before that, so unless vouched for X is fenced since
+    t - 10 s (``fence_after_s``), and since t - 20 s it has needed a majority of V. Suppose that X
+    was vouched for without a break until t. Each vouching lasts 10 s from the moment e that it
+    speaks for. So one of them, with t - 10 s <= e, was accepted by X before the one before it (or
+    X's last contact) ran out, thus at a time x < t. Some Y of V is in its majority and P's half. X
+    took Y's report from an answer to a heartbeat sent by X at e: Y sent it after e and before x,
+    so between t - 10 s and t. But P had proof that throughout the last 20 s one process of Y held
+    a contact of P younger than ``peer_contact_s`` (if Y is P: it has kept count of its own gaps),
+    and heartbeats hide nothing that their sender knows. So Y did not vouch: a contradiction. Hence
+    X is fenced before t and stays so until it has a contact, which shows it the new owner. That a
+    process is paused and wakes only makes its x later.
+
+    The proof uses nothing that P or Y knew before t - 20 s. So it holds after a power cut, when
+    both have started since X left, and whatever P has missed of etcd's changes.
 
     Nothing is assumed about the delay of messages; of clocks only that their rates differ less than
     10 s and 20 s do, and by less than ``_MARGIN`` leaves. It is assumed that at most one process
@@ -63,7 +64,18 @@ Each measure closes a hole of the plain rule "a majority is seen, and none of it
 5 s": what is seen *now* says nothing of a reset a minute ago, when etcd has died since (hence no
 way back from being fenced); a heartbeat that was long on its way tells of the contacts of *then*
 (hence it must answer one of ours); sight may be one-way (hence the proof that P's contact is
-known); and members that join while X is cut off could outvote those that X still counts.
+known); and members that join while X is cut off could outvote those that X still counts (hence the
+record of its voters).
+
+Members without a record of voters
+    Nodes of version 0.4 keep none and read none. They count majorities in the last set of
+    registered members that they were in, and tell its revision, also in the digests of ``swim``
+    (``note_revision``). While one serves because a majority vouched, it tells the revision of that
+    majority's set. Later versions need such a majority too, and tell the same. So any X is also
+    lost if P has its proof from half of all nodes that were registered at the last revision that X
+    told it or later, counting only those that have been registered ever since. That half meets
+    every majority of every such set that X may hold, and the same proof applies. P must have
+    followed all registrations since that revision.
 
 Monotonic clocks of different hosts cannot be compared, so times travel as ages. The way here is not
 counted, so a contact can only seem younger than it is, which fences rather than serves. Of two ages
@@ -73,7 +85,7 @@ so relaying it in circles does not keep it young.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Set
 from typing import Annotated
 
 import msgspec
@@ -192,6 +204,19 @@ class _RegistrationSpan:
         """When this node noticed that the other was no longer registered, at its next heartbeat."""
 
 
+class _Absence:
+    """What is known of an owner without session. Times are on this node's clock."""
+
+    __slots__ = ("noticed_ns", "read_ns", "voters")
+
+    def __init__(self, noticed_ns: int) -> None:
+        self.noticed_ns = noticed_ns
+        self.read_ns: int | None = None
+        """When etcd answered the request for the owner's voters."""
+        self.voters: Set[NodeId] | None = None
+        """The owner's voters, or None if they are unread or it has no record."""
+
+
 class Fencing:
     """Tracks this node's contacts with the others, and the contacts of all of them with etcd.
 
@@ -215,6 +240,10 @@ class Fencing:
         self._history_from = Revision(0)
         self._base = frozenset({me.node})
         self._base_revision = Revision(0)
+        self._voters: dict[frozenset[NodeId], int] = {}
+        """The sets that may have stood in this node's record since its last contact, each with the
+        time at which it was certainly replaced."""
+        self._absences: dict[Member, _Absence] = {}
 
         self._own_contact_ns = _NEVER
         self._in_contact_since_ns = _NEVER
@@ -232,9 +261,9 @@ class Fencing:
         """Takes the members that have a node record in etcd at ``revision``.
 
         Call it for each revision at which the set changes, in order. Set ``gap`` if revisions were
-        missed, as after reading the whole table anew; the first call always counts as a gap. This
-        node no longer declares lost a member that left before a gap. Raises InvalidArgument for an
-        older revision, and for more than MEMBERS_MAX members.
+        missed, as after reading the whole table anew; the first call always counts as a gap. An
+        absent member may have been back during a gap, so its time begins again. Raises
+        InvalidArgument for an older revision, and for more than MEMBERS_MAX members.
         """
         current = {member.node: member.boot for member in members}
         self._check_registration(current, revision)
@@ -242,6 +271,8 @@ class Fencing:
             self._history_from = revision
             for span in self._registrations.values():
                 span.gone_ns = None
+            self._absences.clear()
+        self._absences = {m: a for m, a in self._absences.items() if m.node not in current}
         self._revision = revision
         for node in self._registered.keys() - current.keys():
             self._registrations[node].left = revision
@@ -273,7 +304,8 @@ class Fencing:
     def _note_departures(self, now: int) -> None:
         """Notes when members left, and forgets the earliest if more than ``DEPARTED_MAX`` have.
 
-        Forgetting one counts as a gap, so a member that left before it is never declared lost.
+        Forgetting one counts as a gap, after which a member that left before is lost only by its
+        voters.
         """
         departed = [(t.left, n, t) for n, t in self._registrations.items() if t.left is not None]
         excess = len(departed) - DEPARTED_MAX
@@ -291,6 +323,18 @@ class Fencing:
 
     def _fresh(self, peer: _Peer, now: int) -> bool:
         return now - peer.heard_ns <= self._seen_ns
+
+    # -- this node's voters
+
+    def propose_voters(self, voters: frozenset[NodeId]) -> None:
+        """Takes a set that may stand in this node's record from now on. Call it before writing."""
+        self._voters[voters] = _TIME_MAX
+
+    def confirm_voters(self, voters: frozenset[NodeId], now: int) -> None:
+        """Notes that the record holds ``voters``, and that no earlier write can replace them."""
+        for earlier, replaced_ns in self._voters.items():
+            if earlier != voters:
+                self._voters[earlier] = min(replaced_ns, now)
 
     # -- heartbeats
 
@@ -321,6 +365,7 @@ class Fencing:
         if not self._is_in_contact(now):
             self._in_contact_since_ns = now
         self._own_contact_ns = max(self._own_contact_ns, contact_ns)
+        self._voters = {v: at for v, at in self._voters.items() if at >= self._own_contact_ns}
 
     def _is_in_contact(self, now: int) -> bool:
         return now <= self._own_contact_ns + int(_MARGIN * self._recent_ns)
@@ -433,13 +478,18 @@ class Fencing:
             return  # The node's own contact is recent, so it needs no majority yet.
         if any(not peer.quiet and self._fresh(peer, now) for peer in self._peers.values()):
             return
-        others = (self._peers[node] for node in self._base & self._peers.keys())
-        answers = sorted((peer.echo_ns for peer in others if peer.quiet), reverse=True)
-        needed = len(self._base) // 2
-        if needed <= len(answers):
-            since = answers[needed - 1] if needed else now
-            if since > self._vouched_ns:
-                self._vouched_ns, self._vouched_revision = since, self._base_revision
+        since = min(self._vouched_by(nodes, now) for nodes in (self._base, *self._voters))
+        if since > self._vouched_ns:
+            self._vouched_ns, self._vouched_revision = since, self._base_revision
+
+    def _vouched_by(self, nodes: Set[NodeId], now: int) -> int:
+        """Returns the latest moment for which a majority of ``nodes`` vouches."""
+        others = (self._peers[node] for node in self._peers.keys() & nodes)
+        moments = [peer.echo_ns for peer in others if peer.quiet]
+        if self.me.node in nodes:
+            moments.append(now)
+        needed = len(nodes) // 2 + 1
+        return sorted(moments)[-needed] if needed <= len(moments) else _NEVER
 
     # -- the Reset rule
 
@@ -447,25 +497,44 @@ class Fencing:
         """Returns those of ``owners``, the members that own buckets, that may be taken for lost.
 
         If an owner has no session, this node begins to send heartbeats. While that lasts, call this
-        method at least as often as ``beat``.
+        method at least as often as ``beat``, and read the ``unread_voters``.
         """
-        departed = [owner for owner in owners if self._is_departed(owner)]
-        if departed:
+        absent = [owner for owner in owners if owner.node not in self._registered]
+        self._absences = {m: self._absences.get(m) or _Absence(now) for m in absent}
+        if absent:
             self._asking_until_ns = now + self._seen_ns
-        return {owner for owner in departed if self._is_lost(owner, now)}
+        return {
+            owner
+            for owner in absent
+            if self._is_lost_by_voters(owner, now) or self._is_lost_by_registrations(owner, now)
+        }
+
+    def unread_voters(self) -> list[Member]:
+        """Returns the absent owners whose voters have to be read in etcd."""
+        return [owner for owner, absence in self._absences.items() if absence.read_ns is None]
+
+    def note_voters(
+        self, owner: Member, voters: Set[NodeId] | None, asked_ns: int, now: int
+    ) -> None:
+        """Takes the voters that a request sent at ``asked_ns`` has found, or None for no record."""
+        absence = self._absences.get(owner)
+        if absence is not None and absence.noticed_ns <= asked_ns:
+            absence.voters, absence.read_ns = voters, now
 
     def may_be_lost(self, now: int, last_etcd_contact_ns: int) -> bool:
         """Returns True if ``lost`` may have named this node elsewhere since its last contact."""
         silent = now - last_etcd_contact_ns >= _MARGIN * self._reset_ns
         return silent and not self.may_serve(now, last_etcd_contact_ns)
 
-    def _is_departed(self, owner: Member) -> bool:
-        span = self._registrations.get(owner.node)
-        return span is not None and span.left is not None
+    def _is_lost_by_voters(self, owner: Member, now: int) -> bool:
+        voters, read_ns = self._absences[owner].voters, self._absences[owner].read_ns
+        if voters is None or read_ns is None or not self._lasted(read_ns, now):
+            return False
+        return 2 * sum(self._is_informed(node, now) for node in voters) >= len(voters)
 
-    def _is_lost(self, owner: Member, now: int) -> bool:
-        span, peer = self._registrations[owner.node], self._peers.get(owner.node)
-        if span.gone_ns is None or not self._lasted(span.gone_ns, now):
+    def _is_lost_by_registrations(self, owner: Member, now: int) -> bool:
+        span, peer = self._registrations.get(owner.node), self._peers.get(owner.node)
+        if span is None or span.gone_ns is None or not self._lasted(span.gone_ns, now):
             return False
         if peer is None or peer.boot != owner.boot or peer.revision < self._history_from:
             return False
@@ -487,7 +556,9 @@ class Fencing:
     def _is_informed(self, node: NodeId, now: int) -> bool:
         if node == self.me.node:
             return self._is_in_contact(now) and self._lasted(self._in_contact_since_ns, now)
-        peer = self._peers[node]
+        peer = self._peers.get(node)
+        if peer is None:
+            return False
         return now <= peer.informed_until_ns and self._lasted(peer.informed_since_ns, now)
 
     def _lasted(self, since_ns: int, now: int) -> bool:

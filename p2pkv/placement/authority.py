@@ -46,6 +46,7 @@ from p2pkv.placement.records import (
     View,
 )
 from p2pkv.placement.registration import Registration
+from p2pkv.placement.voter_board import VoterBoard
 from p2pkv.protocol.tenants import Change, Tenants
 from p2pkv.types import BootId, Member, NodeId
 
@@ -62,6 +63,7 @@ class Authority(Protocol):
 
     loads: LoadBoard
     disks: DiskBoard
+    voters: VoterBoard
 
     async def open(self) -> None:
         """Prepares the connection. This succeeds even while the authority is down."""
@@ -107,7 +109,10 @@ class Authority(Protocol):
         """
 
     async def deregister(self) -> None:
-        """Ends the session now."""
+        """Ends the session now, and records that this boot, which serves no more, has no voters."""
+
+    async def make_contact(self) -> None:
+        """Asks now whether the session is alive, which advances ``contact_ns`` if it is."""
 
     async def load(self) -> View:
         """Returns all records of the cluster, at one revision."""
@@ -231,6 +236,7 @@ class EtcdAuthority:
         )
         self.loads = LoadBoard(self._client, cluster, lambda: self._registration.lease)
         self.disks = DiskBoard(self._client, cluster)
+        self.voters = VoterBoard(self._client, cluster, lambda: self._history.mark)
         self._history = etcd_view.FIRST
         self._node = NodeId("")
         self._campaigned: bytes = b""
@@ -378,7 +384,8 @@ class EtcdAuthority:
 
     async def register(self, node: NodeId, record: NodeRecord) -> BootId:
         self._node = node
-        boot = await self._registration.register(node, record)
+        await self.voters.check_access(node)
+        boot = await self._registration.register(node, record, self.voters.first_record)
         self._follower.newcomer = self._registration.restored > 0
         self._client.endure()
         return boot
@@ -422,7 +429,14 @@ class EtcdAuthority:
         raise InvalidArgument(f"node {node!r} is not up in cluster {self._cluster!r}")
 
     async def deregister(self) -> None:
+        member = self._registration.member
+        if member is not None and self.voters.is_allowed:
+            with suppress(Conflict):
+                await self.voters.write(member, frozenset())
         await self._registration.end()
+
+    async def make_contact(self) -> None:
+        await self._registration.make_contact()
 
     def _observe_boots(self, boots: Mapping[NodeId, BootId | None]) -> None:
         if self._node in boots:

@@ -7,7 +7,7 @@ from itertools import compress
 from operator import is_not
 from typing import TypeVar
 
-from p2pkv.placement.records import BucketRecord, Versioned
+from p2pkv.placement.records import BucketRecord, Versioned, View
 from p2pkv.types import BucketId, Member, NodeId
 
 K = TypeVar("K")
@@ -52,6 +52,11 @@ class Census:
                 self._remove(bucket)
                 yield bucket
 
+    def catch_up(self, buckets: Mapping[BucketId, Versioned]) -> None:
+        """Indexes all records that have changed, at once."""
+        for _ in self.follow(buckets):
+            pass
+
     def _add(self, bucket: BucketId, found: Versioned) -> None:
         self._seen[bucket], record = found, found.record
         enter(self.held, copies(record), bucket)
@@ -64,6 +69,11 @@ class Census:
             strike(self.held, copies(found.record), bucket)
             strike(self.assigned, set(found.record.assigned), bucket)
             self.in_flight.discard(bucket)
+
+
+def voters_of(view: View, census: Census) -> frozenset[NodeId]:
+    """Returns the nodes that are registered, hold a copy or are assigned one (``fencing``)."""
+    return frozenset((*view.nodes, *census.assigned, *(member.node for member in census.held)))
 
 
 def enter(index: dict[K, set[int]], keys: Iterable[K], bucket: int) -> None:

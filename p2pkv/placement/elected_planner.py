@@ -10,13 +10,14 @@ import msgspec
 
 from p2pkv import clock
 from p2pkv.errors import AuthorityUnavailable, Conflict
-from p2pkv.membership.fencing import Fencing
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.balancer import Balancer, Factor
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.link_monitor import LinkMonitor
 from p2pkv.placement.planner import Planner, PlannerLimits, registered
+from p2pkv.placement.provisional import Provisional
 from p2pkv.placement.records import BucketChange, View, is_same_cluster
+from p2pkv.placement.voting import Voting, is_deputy
 from p2pkv.types import NodeId
 
 log = logging.getLogger("p2pkv.node")
@@ -37,7 +38,8 @@ class ElectedPlanner:
         self,
         authority: Authority,
         cluster_view: ClusterView,
-        fencing: Fencing,
+        voting: Voting,
+        provisional: Provisional,
         link_monitor: LinkMonitor,
         limits: PlannerLimits,
         balance_every_s: float,
@@ -46,9 +48,10 @@ class ElectedPlanner:
         """The number of buckets that this node has moved to less loaded nodes."""
         self._authority = authority
         self._cluster_view = cluster_view
-        self._fencing = fencing
+        self._voting = voting
+        self._provisional = provisional
         self._link_monitor = link_monitor
-        self._planner = Planner(limits, clock.monotonic)
+        self._planner = Planner(limits, clock.monotonic, provisional)
         self._balance_every_s = balance_every_s
         self._balancer: Balancer | None = None
         """The balancer while this node is elected and balancing is on, else None."""
@@ -64,7 +67,7 @@ class ElectedPlanner:
             self._wanted.set()
         elif self._planner.holders or self._balancer:
             # The state would be out of date if this node were elected again.
-            self._planner = Planner(self._planner.limits, clock.monotonic)
+            self._planner = Planner(self._planner.limits, clock.monotonic, self._provisional)
             self._balancer = None
 
     def queued(self) -> int:
@@ -119,7 +122,9 @@ class ElectedPlanner:
 
     async def _plan(self) -> bool:
         """Runs one round if this node is elected. Returns True if only a change needs another."""
-        me = self._cluster_view.me
+        view, me = self._cluster_view.view, self._cluster_view.me
+        if view.planner is None and not is_deputy(view, me.node):
+            await asyncio.sleep(INTERVAL_S)  # A deputy knows best which holders are lost.
         # The campaign also shows whether etcd refuses this node.
         if not await self._authority.campaign(me):
             return self._cluster_view.view.planner not in (None, me)
@@ -136,7 +141,7 @@ class ElectedPlanner:
         if not self._is_as_created(view):
             return []
         now = clock.monotonic()
-        lost = self._fencing.lost(now, self._planner.holders)
+        lost = self._voting.lost(now)
         factors = self._balancer.factors_for(view) if self._balancer else None
         untried = self._link_monitor.untried
         return self._planner.step(view, registered(view), lost, now, untried, factors)

@@ -75,7 +75,9 @@ class PlannerLimits(msgspec.Struct, frozen=True, kw_only=True):
     back, and then its buckets need not be copied all over the cluster.
     """
     return_s: float = 20.0
-    """The nodes have this long to write back records that etcd has lost (``histories``)."""
+    """The nodes have this long to write back records that etcd has lost (``histories``), but no
+    longer than ``reset_after_s``.
+    """
     reset_after_s: float = default(NodeConfig, "reset_after_s")
     """A written-back record is not reset before this time has passed (``provisional``)."""
 
@@ -101,10 +103,16 @@ class Planner:
 
     It can be made anew at any time (another node was elected): everything that matters stands in
     the bucket records, and ``plan`` keeps what it finds there. Without a ``clock`` each step does
-    all the work that there is.
+    all the work that there is. With its node's ``provisional``, the waits after a loss of etcd's
+    data count from when that node learnt of the loss, and not from the election.
     """
 
-    def __init__(self, limits: PlannerLimits | None = None, clock: Clock = lambda: 0) -> None:
+    def __init__(
+        self,
+        limits: PlannerLimits | None = None,
+        clock: Clock = lambda: 0,
+        provisional: Provisional | None = None,
+    ) -> None:
         self.limits = limits or PlannerLimits()
         self.census = Census()
         self.placement = Placement(0)
@@ -125,12 +133,11 @@ class Planner:
         self.detours = Detours(self._rebuild_ns)
         self._gone_since: dict[NodeId, int] = {}
         """Since when each node that should hold copies has been absent."""
-        self._return_ns = seconds(self.limits.return_s)
+        self._reset_ns = seconds(self.limits.reset_after_s)
+        self._return_ns = min(seconds(self.limits.return_s), self._reset_ns)
         self._returned = EtcdHistory()
         """The last history in which the nodes have had their time to write back."""
-        self._returning_to = EtcdHistory()
-        self._returning_ns = 0
-        self.provisional = Provisional(seconds(self.limits.reset_after_s))
+        self.provisional = provisional or Provisional(self._reset_ns)
         self._inputs: _Inputs | None = None
         self._changed_ns: int | None = None
         self._joined = self._joined_ns = 0
@@ -183,16 +190,18 @@ class Planner:
         restarting = view.restarting
         present = set(live).difference(restarting.values())
         members = {m.node: m for m in registered(view) & present}
-        expected = self._expected_back(view, members, now) - restarting.keys()
+        orphans = self._orphans(view, lost, now)
+        expected = self._expected_back(view, members, orphans, now) - restarting.keys()
         if not expected and self._is_plan_due(view, inputs := _inputs(view, members), now):
             self._planning = self._replan(view, inputs, factors or {})
             if not self._finishes(self._planning):
                 return []
         self.rounds += 1
         self.detours.adopt(view, now)
-        round_ = _Round(self, view, members, present, set(lost), expected, now)
+        round_ = _Round(self, view, members, present, set(lost), orphans, expected, now)
         changes = round_.changes()
-        unplaced = changes or round_.waits or self.astray or self.missing or self.census.in_flight
+        waits = round_.waits or not present.issuperset(self.holders)
+        unplaced = changes or waits or self.astray or self.missing or self.census.in_flight
         self.at_rest = not (unplaced or self.pending or expected or restarting or self.detours.ends)
         untried = untried - view.restarts.keys()  # They were reached before their restart.
         return [change for change in changes if untried.isdisjoint(change.record.assigned)]
@@ -250,24 +259,58 @@ class Planner:
         history = view.history
         if not history.mark or history == self._returned:
             return False
-        if history != self._returning_to:
-            self._returning_to, self._returning_ns = history, now
         wanted = view.meta.bucket_count if view.meta else 0
         there = sum(counts(record, history) for record in view.buckets.values())
         # There is a short wait even if all are there, since a node may know a newer record.
         time_ns = self._return_ns if there < wanted else self._return_ns // 10
-        if now - self._returning_ns <= time_ns:
+        if now - self.provisional.began_ns <= time_ns:
             return True
         self._returned = history
         return False
 
-    def _expected_back(self, view: View, members: dict[NodeId, Member], now: int) -> set[NodeId]:
-        """Returns the nodes gone for less than ``rebuild_delay_s``, if there are other copies."""
+    def this_round(self, buckets: Set[int]) -> list[BucketId]:
+        """Returns as many of the buckets as one round handles. Each round takes others."""
+        most = max(ROUND_BUCKETS, 4 * self.limits.moves_in_flight)
+        return [BucketId(bucket) for bucket in sample(sorted(buckets), most, self.rounds)]
+
+    def _orphans(self, view: View, lost: Collection[Member], now: int) -> set[int]:
+        """Returns buckets whose copies are all gone, and which wait for no restart."""
+        held, restarting = self.census.held, view.restarting
+        gone = {member for member in held if _superseded(view, member)}.union(lost)
+        # etcd has lost the voters of those that were absent then, so ``provisional`` gives them up.
+        absent = held.keys() - registered(view) if self.provisional.may_reset(now) else set()
+        unserving, orphans = gone | absent, set[int]()
+        unserved = of_any(held, unserving)
+        if unserved:
+            unserved -= of_any(held, held.keys() - unserving)
+        for bucket in self.this_round(unserved):
+            found = view.buckets[bucket]
+            record = found.record
+            if record.primary.node in restarting:
+                continue  # Only this node can inherit the values, so the bucket waits for it.
+            if found.mod_revision > view.revision:
+                continue  # A holder may be back and have written it, as the watch has yet to show.
+            if self.provisional.covers(record) or copies(record) <= gone:
+                orphans.add(bucket)
+        return orphans
+
+    def _expected_back(
+        self, view: View, members: dict[NodeId, Member], orphans: Set[int], now: int
+    ) -> set[NodeId]:
+        """Returns the nodes gone for less than ``rebuild_delay_s``, if there are other copies.
+
+        No plan is made while a node is expected, and ``orphans`` need one. They wait for at most
+        ``reset_after_s``, and no longer once one of them has waited that long for an absent holder.
+        """
         if view.replication_factor == 1:
             return set()
         named, since = self.census.assigned.keys(), self._gone_since
         self._gone_since = {node: since.get(node, now) for node in named - members.keys()}
-        return {n for n, at in self._gone_since.items() if now - at < self._rebuild_ns}
+        delay_ns = min(self._rebuild_ns, self._reset_ns) if orphans else self._rebuild_ns
+        for member, buckets in self.census.held.items():
+            if not _superseded(view, member) and not orphans.isdisjoint(buckets):
+                delay_ns = 0
+        return {n for n, at in self._gone_since.items() if now - at < delay_ns}
 
     def _is_plan_due(self, view: View, inputs: _Inputs, now: int) -> bool:
         if inputs == self._inputs:
@@ -338,6 +381,7 @@ class _Round:
         members: dict[NodeId, Member],
         live: set[Member],
         lost: set[Member],
+        orphans: set[int],
         expected: set[NodeId],
         now: int,
     ) -> None:
@@ -359,6 +403,7 @@ class _Round:
         self.awaited = expected.union(self.restarting)
         self.live = live
         self.gone = {m for m in planner.holders if _superseded(view, m)} | lost
+        self.orphans = orphans
         self.now = now
         self.waits = False
         """True if a bucket without copies may not be reset yet."""
@@ -374,25 +419,17 @@ class _Round:
         hindered = census.in_flight & of_any(census.assigned, doubtful)
         due = (planner.astray | self.detours.concerned(planner.placement.held)) - census.in_flight
         changes = [self._move(*found) for found in self._owned(hindered | due)]
-        changes += map(
-            self._start, self._this_round(planner.missing | of_any(census.held, self.gone))
-        )
+        changes += map(self._start, self._this_round(planner.missing | self.orphans))
         return [change for change in changes if change is not None]
 
     def _this_round(self, buckets: Set[int]) -> list[BucketId]:
-        most = max(ROUND_BUCKETS, 4 * self.limits.moves_in_flight)
-        chosen = sample(sorted(buckets), most, self.planner.rounds)
-        return [BucketId(bucket) for bucket in chosen if bucket < len(self.target)]
+        return [bucket for bucket in self.planner.this_round(buckets) if bucket < len(self.target)]
 
     # -- buckets without an owner
 
     def _start(self, bucket: BucketId) -> BucketChange | None:
-        """Creates the bucket's record, or resets the bucket if all its copies are gone."""
+        """Creates the bucket's record, or resets the bucket, whose copies are all gone."""
         versioned = self.view.buckets.get(bucket)
-        if versioned is not None and not self.gone.issuperset(copies(versioned.record)):
-            return None
-        if versioned is not None and versioned.record.primary.node in self.restarting:
-            return None  # Only this node can inherit the values, so the bucket waits for it.
         wanted = self.target[bucket]
         if versioned is not None and (last := versioned.record.primary.node) in self.takers:
             # The last primary has restarted, and may have kept the values.

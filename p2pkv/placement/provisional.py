@@ -17,20 +17,24 @@ was fenced for long enough, or has missed a whole history, is therefore *stale*:
 provisional record.
 
 *Reset.* A record that is not ratified within ``reset_after_s`` starts again empty. That time counts
-only while half of the nodes are registered, so that no majority vouches for a node without etcd
-(``fencing``). Whoever still goes by a lost record is fenced by then. The new generation is the new
-epoch, because the lost record may have had any generation up to its own epoch.
+only while half of the voters are registered, so that no majority of them vouches for a node without
+etcd (``fencing``). Whoever still goes by a lost record is fenced by then. The records of voters are
+lost too, so each node goes by the voters that it had itself when the history began, or when it
+started. A member that is left proposes the reset, and the planner if none is. The new generation is
+the new epoch, because the lost record may have had any generation up to its own epoch.
 """
 
 from __future__ import annotations
+
+from collections.abc import Iterable
 
 import msgspec
 
 from p2pkv.clock import seconds
 from p2pkv.config import NodeConfig, default
-from p2pkv.placement.census import copies
+from p2pkv.placement.census import Census
 from p2pkv.placement.records import BucketRecord, EtcdHistory, View
-from p2pkv.types import Epoch, Member, NodeId
+from p2pkv.types import BootId, Epoch, Member, NodeId
 
 RESET_AFTER_NS = seconds(default(NodeConfig, "reset_after_s"))
 
@@ -38,6 +42,14 @@ RESET_AFTER_NS = seconds(default(NodeConfig, "reset_after_s"))
 def provisional_base(history: EtcdHistory) -> int:
     """Returns the epoch up to which records are provisional in this history, or 0 if none are."""
     return history.base if history.provisional else 0
+
+
+def _voters(view: View, registered: Iterable[NodeId]) -> dict[NodeId, BootId]:
+    """Returns the voters, each with the newest boot that holds a copy, or else its last one."""
+    census = Census()
+    census.catch_up(view.buckets)
+    others = {node: view.boots.get(node, BootId(0)) for node in (*registered, *census.assigned)}
+    return others | {member.node: member.boot for member in sorted(census.held)}
 
 
 class Provisional:
@@ -50,10 +62,14 @@ class Provisional:
         """True if this node may have missed a reset, and so accepts no provisional record."""
         self._reset_after_ns = reset_after_ns
         self._history: EtcdHistory | None = None
-        self._members: set[Member] = set()
-        """The members that were registered, or held copies, when the history began."""
+        self.began_ns = 0
+        """When this node learnt of the history."""
+        self._registered: tuple[NodeId, ...] = ()
+        """The nodes that were registered in the last view."""
+        self._voters: dict[NodeId, BootId] = {}
+        """The voters when the history began, with their boots."""
         self._quorum_ns: int | None = None
-        """Since when half of those members have been registered in this history."""
+        """Since when half of those nodes have been registered in this history."""
 
     def follow(self, view: View, now: int, stale: bool = False) -> None:
         """Takes note of the view, before its records are acted upon.
@@ -61,8 +77,9 @@ class Provisional:
         ``stale`` is True if this node may have missed a reset. It is read when a history begins.
         """
         history, before = view.history, self._history
+        registered, self._registered = self._registered or view.nodes, tuple(view.nodes)
         if history != before:
-            self._history, self._quorum_ns = history, None
+            self._history, self._quorum_ns, self.began_ns = history, None, now
             self.base = provisional_base(history)
             if not self.base:
                 self.stale = False
@@ -70,16 +87,16 @@ class Provisional:
             self.stale = before is not None and (
                 stale or (history.line or ("",))[-1] != before.mark
             )
-            self._members = {m for found in view.buckets.values() for m in copies(found.record)}
-            self._members.update(Member(node, record.boot) for node, record in view.nodes.items())
+            self._voters = _voters(view, registered)
         if self.base:
             self._count_registered(view, now)
 
     def _count_registered(self, view: View, now: int) -> None:
         absent = sum(
-            m.node not in view.nodes and view.boots.get(m.node, 0) <= m.boot for m in self._members
+            node not in view.nodes and view.boots.get(node, 0) <= boot
+            for node, boot in self._voters.items()
         )
-        if absent > len(view.nodes):
+        if 2 * absent > len(self._voters):
             self._quorum_ns = None
         elif self._quorum_ns is None:
             self._quorum_ns = now

@@ -17,11 +17,14 @@ from p2pkv.etcd import _etcd_pb2 as pb
 from p2pkv.etcd.client import EtcdClient, EtcdLease, LeaseLost, get, if_revision, if_value, put
 from p2pkv.placement.etcd_view import NAME, UNREVISED_MIN, Keys, boot_of, written_to
 from p2pkv.placement.records import NodeRecord, Restart
-from p2pkv.types import NAME_IN_WORDS, BootId, NodeId
+from p2pkv.types import NAME_IN_WORDS, BootId, Member, NodeId
 
 log = logging.getLogger(__name__)
 
 _VACANCY_SLACK_S = 2.0
+
+AlsoWritten = Callable[[Member], list[pb.RequestOp]]
+"""Returns the further changes of the transaction that registers a member."""
 
 
 class _Registry(NamedTuple):
@@ -90,6 +93,11 @@ class Registration:
         """True if this process has registered a node, and is not superseded."""
         return self._record is not None and not self.superseded
 
+    @property
+    def member(self) -> Member | None:
+        """The member that this process has registered, or None unless it is ``registered``."""
+        return Member(self._node, self._own.boot) if self.registered else None
+
     def disown(self) -> None:
         """Has all owned records written again, as after a renewal, since etcd lost its data."""
         if self.registered:
@@ -100,6 +108,13 @@ class Registration:
         """Lets ``contact_ns`` advance again after a renewal, as in ``Authority.affirm``."""
         self._affirmed = True
         self._alive(asked_ns)
+
+    async def make_contact(self) -> None:
+        """Looks whether the session is alive, as in ``Authority.make_contact``."""
+        lease, asked_ns = self.lease, self._clock()
+        found = await self._client.get(self._keys.node(self._node))
+        if found is not None and found.lease == lease:
+            self._alive(asked_ns)
 
     def _alive(self, asked_ns: int) -> None:
         """Notes that a request sent at ``asked_ns`` found the session alive.
@@ -113,7 +128,7 @@ class Registration:
 
     # -- coming and going
 
-    async def register(self, node: NodeId, record: NodeRecord) -> BootId:
+    async def register(self, node: NodeId, record: NodeRecord, also: AlsoWritten) -> BootId:
         """Takes the next boot and publishes ``record`` with it; see ``Authority.register``."""
         if self._lease is not None:
             raise InvalidArgument(f"node {self._node} is registered already")
@@ -125,7 +140,7 @@ class Registration:
         deadline = self._clock() + seconds(self._ttl_s + _VACANCY_SLACK_S)
         while True:
             found = await self._read()
-            if found.node is None and await self._claim(found, record):
+            if found.node is None and await self._claim(found, record, also):
                 break
             if self._clock() > deadline:
                 raise _name_taken(node, found.node)
@@ -203,7 +218,7 @@ class Registration:
         boot, revision = (boot_of(boots[0]), boots[0].mod_revision) if boots else (BootId(0), 0)
         return _Registry(boot, revision, nodes[0] if nodes else None)
 
-    async def _claim(self, found: _Registry, record: NodeRecord) -> bool:
+    async def _claim(self, found: _Registry, record: NodeRecord, also: AlsoWritten) -> bool:
         """Tries to register in one guarded transaction. Returns True if that succeeded.
 
         If the guard fails but the record is under the lease made here, an earlier attempt of this
@@ -214,10 +229,11 @@ class Registration:
         boot_key, node_key = self._keys.boot(self._node), self._keys.node(self._node)
         asked_ns = self._clock()
         value = msgspec.json.encode(claimed)
+        puts = [put(boot_key, b"%d" % claimed.boot), put(node_key, value, lease.id)]
         try:
             done = await self._client.txn(
                 [if_revision(boot_key, found.boot_revision), if_revision(node_key, 0)],
-                [put(boot_key, b"%d" % claimed.boot), put(node_key, value, lease.id)],
+                [*puts, *also(Member(self._node, claimed.boot))],
                 [get(node_key)],
             )
         except LeaseLost:

@@ -233,7 +233,7 @@ def test_who_asks_answers_by_its_next_heartbeat() -> None:
 
 def test_a_node_asks_while_it_is_asked_about_an_owner_without_session() -> None:
     a = contacts(A, B, C)
-    assert a.lost(s(100), {A, B, C, D}) == set()
+    assert a.lost(s(100), {A, B, C}) == set()
     assert a.beat(s(100), s(100)) is None
     a.register([A, B], Revision(2))
     assert a.lost(s(101), {C}) == set()
@@ -545,3 +545,130 @@ def test_what_one_hears_can_be_told_whatever_it_was() -> None:
     assert answer is not None
     assert fencing.decode(fencing.encode(answer)) == answer
     assert {r.contact_age_ms for r in answer.reports if r.member == C} == {(1 << 63) - 1}
+
+
+# -- voters
+
+
+def voters(names: str) -> frozenset[NodeId]:
+    return frozenset(NodeId(name) for name in names)
+
+
+def record(who: Fencing, names: str, now: float) -> None:
+    who.propose_voters(voters(names))
+    who.confirm_voters(voters(names), s(now))
+
+
+def serves_through_an_outage(a: Fencing, contact: float = 100) -> bool:
+    """A and B lose etcd, and vouch for each other."""
+    b = contacts(B, A)
+    for half_seconds in range(202, 260):
+        exchange(half_seconds / 2, a=(a, contact), b=(b, contact))
+    return a.may_serve(s(130), s(contact))
+
+
+@pytest.mark.parametrize(
+    ("names", "serves"),
+    [("ab", True), ("abc", True), ("abcd", False), ("b", True), ("bc", False), ("", False)],
+)
+def test_a_node_needs_a_majority_of_its_voters_though_some_have_left(names: str, serves: bool):
+    a = contacts(A, B)
+    record(a, names, 90)
+    assert serves_through_an_outage(a) == serves
+
+
+@pytest.mark.parametrize(("contact", "serves"), [(100, False), (100.9, True)])
+def test_former_voters_count_until_a_contact_after_their_record_was_replaced(contact, serves):
+    a = contacts(A, B)
+    record(a, "abcd", 90)
+    record(a, "ab", 100.5)
+    assert serves_through_an_outage(a, contact) == serves
+
+
+@pytest.mark.parametrize(("recorded", "proposed"), [("ab", "abcd"), ("abcd", "ab")])
+def test_both_sets_of_voters_count_while_a_write_has_no_answer(recorded: str, proposed: str):
+    a = contacts(A, B)
+    record(a, recorded, 90)
+    a.propose_voters(voters(proposed))
+    assert not serves_through_an_outage(a)
+
+
+def when_lost(
+    running: str, voters_of_x: str | None, then: Mapping[float, Action] | None = None
+) -> float | None:
+    """The second at which A gives up X. All that run have started at 100 s, and never met X."""
+    members = [member(name, 2) for name in running]
+    nodes = {m.node: contacts(m, *members) for m in members}
+    a, x = nodes["a"], member("x")
+    for half_seconds in range(200, 320):
+        now = half_seconds / 2
+        if then and now in then:
+            then[now](nodes)
+        if a.lost(s(now), {x}):
+            return now
+        for owner in a.unread_voters():
+            found = None if voters_of_x is None else voters(voters_of_x)
+            a.note_voters(owner, found, s(now), s(now))
+        exchange(now, **{name: (node, now) for name, node in nodes.items()})
+    return None
+
+
+@pytest.mark.parametrize(
+    ("running", "voters_of_x"),
+    [("abcd", "abcdx"), ("ab", "abx"), ("a", "ax"), ("ab", "abcx"), ("abc", "bcx"), ("a", "")],
+)
+def test_after_a_power_cut_half_of_its_voters_give_up_a_member(running: str, voters_of_x: str):
+    assert when_lost(running, voters_of_x) in (120, 120.5)
+
+
+@pytest.mark.parametrize(
+    ("running", "voters_of_x"),
+    [("ab", "abcdx"), ("abcd", "ayx"), ("abcd", "x"), ("abcd", None)],
+    ids=["a minority", "newcomers", "it was alone", "it has no record"],
+)
+def test_a_member_for_which_a_majority_may_vouch_is_not_given_up(running, voters_of_x):
+    assert when_lost(running, voters_of_x) is None
+
+
+def test_the_wait_begins_again_when_the_member_was_back_or_may_have_been() -> None:
+    others = [member("a", 2), member("b", 2)]
+
+    def gap(nodes: dict[str, Fencing]) -> None:
+        nodes["a"].register(others, Revision(9), gap=True)
+
+    def back_and_gone(nodes: dict[str, Fencing]) -> None:
+        nodes["a"].register([*others, member("x")], Revision(8))
+        nodes["a"].register(others, Revision(9))
+
+    assert when_lost("ab", "abx", then={110.0: gap}) == 130
+    assert when_lost("ab", "abx", then={110.0: back_and_gone}) == 130
+
+
+def test_the_wait_counts_from_the_answer_with_the_voters() -> None:
+    """Until they were written, the member may have been vouched for by others."""
+    a = contacts(A)
+    a.lost(s(100), {B})
+    a.note_voters(B, voters(""), s(100), s(115))
+    assert a.lost(s(134), {B}) == set()
+    assert a.lost(s(135), {B}) == {B}
+
+
+def test_voters_that_were_asked_for_before_the_member_left_are_read_again() -> None:
+    a = contacts(A)
+    a.lost(s(100), {B})
+    a.note_voters(B, voters(""), s(99), s(101))
+    assert a.unread_voters() == [B]
+
+
+def test_a_member_is_lost_though_more_have_left_than_are_remembered(monkeypatch) -> None:
+    monkeypatch.setattr(fencing, "DEPARTED_MAX", 0)
+
+    def crowd_comes_and_goes(nodes: dict[str, Fencing]) -> None:
+        others = [member("a", 2), member("b", 2)]
+        nodes["a"].register([*others, member("x"), C, D], Revision(2))
+        nodes["a"].register(others, Revision(3))
+
+    def x_is_forgotten(nodes: dict[str, Fencing]) -> None:
+        nodes["a"].register([member("a", 2), member("b", 2)], Revision(4), gap=True)
+
+    assert when_lost("ab", "abx", {100.0: crowd_comes_and_goes, 101.0: x_is_forgotten}) == 121

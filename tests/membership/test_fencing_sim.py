@@ -44,6 +44,7 @@ class Etcd:
         self.leases: dict[Member, int] = {}
         self.boots: dict[str, int] = {}
         self.buckets: dict[int, tuple[Member, int]] = {}
+        self.voters: dict[Member, frozenset[NodeId]] = {}
         self.log: list[tuple[int, frozenset[Member]]] = [(1, frozenset())]
         self.data = 0
         """Rises when the data are replaced by those of the backup."""
@@ -60,6 +61,7 @@ class Etcd:
         owners, leases, boots = self.backup
         self.data += 1
         self.ranks.clear()
+        self.voters.clear()  # Those of the backup are of another history.
         self.boots = dict(boots)
         self.leases = dict.fromkeys(leases, tick + self.ttl_ticks)
         self._changed()
@@ -80,6 +82,8 @@ class Etcd:
             return False
         if any(m.node == member.node and m != member for m in self.leases):
             return False
+        if self.boots.get(member.node, 0) < member.boot:
+            self.voters[member] = frozenset()
         self.boots[member.node] = member.boot
         self.leases[member] = tick + self.ttl_ticks
         self._changed()
@@ -126,12 +130,15 @@ class Node:
         self.sim = sim
         self.member = member
         self.fencing = rule(CONFIG, member)
+        self.fencing.propose_voters(frozenset())
         self.offset = sim.rng.randrange(1 << 50)
         self.rate = sim.rng.choice([0.99, 1.0, 1.01])
         self.paused_until = 0
         self.queue: list[Any] = []
         self.contact = -(1 << 62)
-        self.view_revision = 0
+        self.view_revision = sim.etcd.log[-1][0] - 1
+        """A new process knows nothing of the members that have left before it."""
+        self.members: frozenset[Member] = frozenset()
         self.watch_stalled_until = 0
         self.owned: dict[int, int] = {}
         """Buckets we believe to own, with the revision of the record."""
@@ -194,11 +201,24 @@ class Node:
                 etcd.register(self.member, tick)
         self._commit()
         owners = {owner for owner, _ in self.table.values()}
+        self._record_voters(owners)
+        for owner in self.fencing.unread_voters():
+            self.fencing.note_voters(owner, etcd.voters.get(owner), self.now, self.now)
         for lost in sorted(self.fencing.lost(self.now, owners)):
             for bucket, (owner, revision) in self.table.items():
                 if owner == lost:
                     delay = self.sim.rng.choice(self.sim.commit_delays)
                     self.proposals.append((tick + delay, bucket, revision))
+
+    def _record_voters(self, owners: set[Member]) -> None:
+        etcd = self.sim.etcd
+        voters = frozenset(member.node for member in owners | self.members)
+        if self.data != etcd.data or etcd.boots.get(self.member.node) != self.member.boot:
+            return
+        if etcd.voters.get(self.member) != voters:
+            self.fencing.propose_voters(voters)
+            etcd.voters[self.member] = voters
+            self.fencing.confirm_voters(voters, self.now)
 
     def _may_be_given_up(self) -> bool:
         """The session came back with a backup, maybe, and the watch has not told yet."""
@@ -213,7 +233,7 @@ class Node:
         for revision, members in self.sim.etcd.log:
             if revision > self.view_revision:
                 self.fencing.register(members, Revision(revision))
-        self.view_revision = self.sim.etcd.log[-1][0]
+        self.view_revision, self.members = self.sim.etcd.log[-1]
         self.table = dict(self.sim.etcd.buckets)
         self.owned = {b: rev for b, (owner, rev) in self.table.items() if owner == self.member}
 
@@ -389,6 +409,10 @@ class Sim:
     def _crash(self, name: str) -> None:
         self.nodes.pop(name, None)
 
+    def _restart(self, name: str) -> None:
+        if name in self.nodes:
+            self.join(name)
+
     def _start(self, name: str) -> None:
         if name not in self.nodes:
             self.join(name)
@@ -414,6 +438,7 @@ KINDS: dict[str, Any] = {
     "restore": lambda r: None,
     "lease_lost": lambda r: r.choice(NAMES),
     "crash": lambda r: r.choice(NAMES),
+    "restart": lambda r: r.choice(NAMES),
     "start": lambda r: r.choice(NAMES + JOINERS),
 }
 
@@ -531,6 +556,23 @@ class NeedsNoMajority(Fencing):
         return True
 
 
+class NeedsNoVoters(Fencing):
+    def note_voters(self, owner: Member, voters: Any, asked_ns: int, now: int) -> None:
+        super().note_voters(owner, frozenset(), asked_ns, now)
+
+
+class TakesTheRegisteredForVoters(Fencing):
+    def note_voters(self, owner: Member, voters: Any, asked_ns: int, now: int) -> None:
+        super().note_voters(owner, self._registered.keys(), asked_ns, now)
+
+
+class IgnoresItsVoters(Fencing):
+    """Serves on the word of a majority of those that were registered last."""
+
+    def propose_voters(self, voters: frozenset[NodeId]) -> None:
+        pass
+
+
 class TellsTheNewestSet(Fencing):
     """Also while it serves on the word of a majority of an older one."""
 
@@ -631,6 +673,27 @@ RACES: dict[str, tuple[list[Fault], dict[str, Any], dict[str, Any]]] = {
         {},
         {"rule": NeedsNoMajority},
     ),
+    "a minority restarts while a majority is cut off": (
+        [(10, "partition", {"n0": 1, "n1": 1}), (20, "restart", "n2")],
+        {},
+        {"rule": NeedsNoVoters},
+    ),
+    "a minority restarts, and members join, while a majority is cut off": (
+        [(10, "partition", {"n0": 1, "n1": 1}), (20, "restart", "n2"), (20, "start", "j0")],
+        {},
+        {"rule": TakesTheRegisteredForVoters},
+    ),
+    "the last node of a power cut is only cut off, and the others start again": (
+        [
+            (10, "crash", "n1"),
+            (10, "crash", "n2"),
+            (18, *CUT_N0),
+            (25, "start", "n1"),
+            (25, "start", "n2"),
+        ],
+        {},
+        {"rule": IgnoresItsVoters},
+    ),
     "a reset is carried out late, when the owner is back": (
         [(10, *CUT_N0), (35, "stall_watch", ("n0", 160)), (38, "heal", None)],
         {"commit_delays": (60,)},
@@ -715,6 +778,36 @@ def test_the_buckets_of_a_dead_node_are_started_again(count: int) -> None:
     sim = run(count, [(10, "crash", "n0")], 45)
     assert sim.counts["resets"] == 1
     assert sum(0 in buckets for buckets in serving(sim).values()) == 1
+
+
+POWER_CUT: list[Fault] = [(10 + i, "crash", f"n{4 - i}") for i in range(5)]
+RETURNS: list[Fault] = [(30, "start", f"n{i}") for i in range(1, 5)]
+HISTORIES: dict[str, tuple[int, list[Fault]]] = {
+    "a power cut": (5, [*POWER_CUT, *RETURNS]),
+    "a power cut that it outlasts for a while": (
+        5,
+        [*POWER_CUT[:4], (22, "crash", "n0"), *RETURNS],
+    ),
+    "a power cut of two": (2, [*POWER_CUT, RETURNS[0]]),
+    "a power cut with etcd": (
+        3,
+        [(9, "etcd_down", None), *POWER_CUT, (30, "etcd_up", None), *RETURNS[:2]],
+    ),
+    "all others restart in turn": (
+        3,
+        [(10, "crash", "n0"), (20, "restart", "n1"), (30, "restart", "n2")],
+    ),
+    "it dies before anybody has heard it": (3, [(1.25, "crash", "n0")]),
+}
+
+
+@pytest.mark.parametrize("history", HISTORIES)
+def test_the_bucket_of_a_node_that_stays_away_starts_again_in_time(history: str) -> None:
+    count, faults = HISTORIES[history]
+    sim = Sim(count, faults, commit_delays=(0,))
+    limit_s = max(at_s for at_s, *_ in faults) + 5 + CONFIG.reset_after_s + 3
+    sim.run(round(limit_s * TICKS_PER_S))
+    assert sim.etcd.buckets[0][0].node != "n0"
 
 
 def test_they_are_not_started_again_before_its_session_was_gone_for_twenty_seconds() -> None:

@@ -1,0 +1,105 @@
+"""Records this node's voters in etcd, and reads those of absent holders, for ``fencing``."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import logging
+from contextlib import suppress
+
+from p2pkv import clock
+from p2pkv.errors import AuthorityUnavailable, Conflict
+from p2pkv.membership.fencing import Fencing
+from p2pkv.placement.authority import Authority
+from p2pkv.placement.census import Census, voters_of
+from p2pkv.placement.cluster_view import ClusterView
+from p2pkv.placement.records import View
+from p2pkv.types import Member, NodeId
+
+log = logging.getLogger("p2pkv.node")
+
+DEPUTIES = 3
+"""So many nodes collect the proof for a reset beside the planner, so that its successor need not
+begin anew. It would take too many heartbeats if all did.
+"""
+PAUSE_S = 0.05
+"""The shortest pause between two rounds."""
+
+
+def is_deputy(view: View, node: NodeId) -> bool:
+    """Returns True if the node is among the first to stand for election when the planner goes."""
+    return node in heapq.nsmallest(DEPUTIES, view.nodes)
+
+
+class Voting:
+    """Keeps ``fencing`` and the records of voters in step with the bucket records.
+
+    While a holder is absent or etcd fails, a round runs every ``every_s``.
+    """
+
+    def __init__(
+        self, authority: Authority, cluster_view: ClusterView, fencing: Fencing, every_s: float
+    ) -> None:
+        self._authority = authority
+        self._cluster_view = cluster_view
+        self._fencing = fencing
+        self._every_s = every_s
+        self._census = Census()
+        self._wanted = asyncio.Event()
+        self._recorded: tuple[str, frozenset[NodeId]] | None = None
+        """The history and the voters of this node's record, or None if that is not certain."""
+        if authority.voters.is_allowed:
+            fencing.propose_voters(frozenset())  # The registration has written these.
+        else:
+            log.warning(
+                "etcd's user may not use the prefix %s: if this node stays away after a power cut, "
+                "its buckets wait for `p2pkv forget`",
+                authority.voters.prefix.decode(),
+            )
+
+    def wake(self) -> None:
+        """Asks for a round, after a change of the view."""
+        self._wanted.set()
+
+    def lost(self, now: int) -> set[Member]:
+        """Returns the holders that the Reset rule gives up."""
+        return self._fencing.lost(now, self._census.held.keys())
+
+    async def run(self) -> None:
+        """Runs a round after each change, until cancelled."""
+        while True:
+            self._wanted.clear()
+            try:
+                at_rest = await self._round()
+            except (AuthorityUnavailable, Conflict) as e:
+                log.debug("the records of voters wait for etcd: %s", e)
+                at_rest = False
+            await asyncio.sleep(PAUSE_S)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None if at_rest else self._every_s):
+                    await self._wanted.wait()
+
+    async def _round(self) -> bool:
+        """Returns True if only a change needs another round."""
+        view, me = self._cluster_view.view, self._cluster_view.me
+        self._census.catch_up(view.buckets)
+        if self._authority.voters.is_allowed:
+            await self._record(view.history.mark, voters_of(view, self._census))
+        if view.planner != me and not is_deputy(view, me.node):
+            return True
+        self.lost(clock.monotonic())  # This begins the proof, and keeps the heartbeats going.
+        for member in self._fencing.unread_voters():
+            asked_ns = clock.monotonic()
+            voters = await self._authority.voters.read(member)
+            self._fencing.note_voters(member, voters, asked_ns, clock.monotonic())
+        return all(member.node in view.nodes for member in self._census.held)
+
+    async def _record(self, history: str, voters: frozenset[NodeId]) -> None:
+        if self._recorded == (history, voters):
+            return
+        self._recorded = None
+        self._fencing.propose_voters(voters)
+        await self._authority.voters.write(self._cluster_view.me, voters)
+        self._fencing.confirm_voters(voters, clock.monotonic())
+        self._recorded = history, voters
+        await self._authority.make_contact()  # Only then do the former voters count no more.
