@@ -22,9 +22,12 @@ pytestmark = pytest.mark.processes
 SEARCHED_MAX = 5000
 
 FOUND_BY = {
-    "long": {"hbonly": 3, "anyprimary": 39, "evictnew": 70},
+    "long": {
+        "hbonly": 3, "anyprimary": 39, "evictnew": 70, "sawleave": 0, "awaitholders": 16,
+        "novoters": 0, "awaitrebuild": 0,
+    },
     "lossless": {
-        "voidunwanted": 6, "fencedgrants": 6, "anymemory": 30048, "unratified": 13095,
+        "voidunwanted": 6, "fencedgrants": 6, "anymemory": 30048, "unratified": 3227,
         "dropunnamed": 23, "readstaged": 55, "earlyrefusal": 80, "keepsuffix": 45, "abandonok": 55,
     },
     "races": {
@@ -107,7 +110,7 @@ def test_an_eligible_member_counts_until_etcd_says_otherwise(pool: Pool, seed: i
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [3227, 10053, 10900, 11243, 13095, 13637, 30048, 30508, 30855])
+@pytest.mark.parametrize("seed", [3227, 10053, 10900, 11243, 13637, 30048, 30508, 30855])
 def test_no_bucket_goes_on_from_an_older_record_after_a_restore(pool: Pool, seed: int) -> None:
     """The newest record is known only to nodes that are away, or that write it back last."""
     kind = "long" if seed == 11243 else "lossless"

@@ -66,6 +66,8 @@ class EtcdModel:
         """Up to this revision of its own all data come from a backup."""
         self.returning_until: dict[str, int] = {}
         """By the mark of a history, how long nodes have to write back what they know."""
+        self.voters: dict[tuple[Member, str], frozenset[NodeId]] = {}
+        """The records of voters, by member and by the mark of the history."""
         self._backups: list[View] = []
         self._sessions: dict[Member, int] = {}
         self._gone_ns: dict[Member, int] = {}
@@ -100,6 +102,7 @@ class EtcdModel:
         old = self.world.rng.choice(self._backups) if self._backups and not empty else None
         self.data += 1
         self.events = []
+        self.voters = {}
         self._tell_watchers()
         self.view = copy(old) if old is not None else View(revision=Revision(1))
         self.backed_up = self.view.revision if old is not None else 0
@@ -168,6 +171,13 @@ class EtcdModel:
             restart = Restart(boot=member.boot, until=self.world.now + timeout_ns)
             self._put("restarts", member.node, restart)
             self.world.after(timeout_ns, self._end_restart, member.node, restart)
+
+    def record_voters(self, member: Member, mark: str, voters: frozenset[NodeId]) -> bool:
+        """Writes the member's voters and returns True, if etcd names its boot."""
+        if self.view.boots.get(member.node) != member.boot:
+            return False
+        self.voters[member, mark] = voters
+        return True
 
     def _end_restart(self, node: NodeId, restart: Restart) -> None:
         if self.view.restarts.get(node) == restart:

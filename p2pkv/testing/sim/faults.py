@@ -84,6 +84,12 @@ class Faults:
         network.part(wires)
         self.world.after(duration, network.mend, wires)
 
+    def part(self, left: set[int], right: set[int]) -> None:
+        """Cuts all links between two groups of nodes, until ``heal``."""
+        self.world.note("cut", sorted(left), "from", sorted(right))
+        pairs = self._pairs(left, right) | self._pairs(right, left)
+        self.around.network.part({(a, b, way) for a, b in pairs for way in WAYS})
+
     def break_link(self, one: SimNode, other: SimNode) -> set[Wire]:
         """Breaks a link in one direction or both, on some connections or all, silently or by a
         reset.

@@ -10,11 +10,13 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
+from unittest.mock import patch
 
 from msgspec.structs import replace
 
 from p2pkv._native.library import FLAVOUR
 from p2pkv.disk.blocks import Disk
+from p2pkv.membership.fencing import Fencing
 from p2pkv.membership.read_leases import ReadLeases
 from p2pkv.placement import cluster_view
 from p2pkv.placement.detours import Detours
@@ -452,6 +454,45 @@ def readstaged() -> list[Patch]:
             self.reply(NOT_HERE)
 
     return [(Served, "_get", get)]
+
+
+# -- resets
+
+
+@mutant("only a node that has seen a member leave gives it up")
+def sawleave() -> list[Patch]:
+    return [(Fencing, "_is_lost_by_voters", lambda self, owner, now: False)]
+
+
+@mutant("a record that was written back waits for its absent holders for ever")
+def awaitholders() -> list[Patch]:
+    orphans = Planner._orphans
+
+    def ignoring_provisional(self: Any, view: Any, lost: Any, now: int) -> set[int]:
+        with patch.object(Provisional, "may_reset", lambda self, now: False):
+            return orphans(self, view, lost, now)
+
+    return [(Planner, "_orphans", ignoring_provisional)]
+
+
+@mutant("a bucket without copies waits for the nodes that are expected back")
+def awaitrebuild() -> list[Patch]:
+    expected_back = Planner._expected_back
+
+    def ignoring_orphans(self: Any, view: Any, members: Any, orphans: Any, now: int) -> Any:
+        return expected_back(self, view, members, set(), now)
+
+    return [(Planner, "_expected_back", ignoring_orphans)]
+
+
+@mutant("a member is given up without half of its voters")
+def novoters() -> list[Patch]:
+    note_voters = Fencing.note_voters
+
+    def noting_none(self: Any, owner: Any, voters: Any, asked_ns: int, now: int) -> None:
+        note_voters(self, owner, frozenset(), asked_ns, now)
+
+    return [(Fencing, "note_voters", noting_none)]
 
 
 # -- promises

@@ -51,6 +51,7 @@ LOG = LogOptions(entries_max=3, batch_bytes=4 * VALUE_BYTES, traced=True)
 
 WAY_OF = {
     "take_control_message": CONTROL_MESSAGES, "take_lease_message": CONTROL_MESSAGES,
+    "take_heartbeat": CONTROL_MESSAGES,
     "take_batch": REQUESTS, "take_piece": REQUESTS,
     "take_acks": REPLIES, "take_piece_ack": REPLIES,
     "take_request": REQUESTS, "take_reply": REPLIES,
@@ -85,6 +86,7 @@ class SimNode:
         self.life: Life | None = None
         self.others: list[SimNode] = []
         self.paused_until = self.rests = 0
+        self.stays_away = False
         self.rate = 1 + rng.uniform(-measures.RATE_ERROR, measures.RATE_ERROR)
         self._offset = rng.randrange(1, 10**12)
         self._waiting: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
@@ -140,7 +142,7 @@ class SimNode:
 
     def boot(self) -> None:
         """Starts a new process with empty memory, once the node reaches etcd."""
-        if self.life is not None:
+        if self.life is not None or self.stays_away:
             return
         etcd = self.around.etcd
         if not etcd.reached_by(self.number) or etcd.view.meta is None:
@@ -226,11 +228,12 @@ class Life:
             slow_ns=measures.SLOW_NS,
             promote_step_ns=measures.PROMOTE_STEP_NS,
         )
+        self.provisional = Provisional(measures.RESET_AFTER_NS)
         settings = Settings(
             me=me,
             min_in_sync=around.plan.min_in_sync,
             timing=timing,
-            provisional=Provisional(measures.RESET_AFTER_NS),
+            provisional=self.provisional,
         )
         pace = ReplicaPace(beacon_ns=measures.BEACON_NS, log=LOG, copies_max=2)
         self.replicas = Replicas(
@@ -314,6 +317,10 @@ class Life:
 
     def fenced(self, now: int) -> bool:
         return now - self.contact_ns > measures.FENCE_NS
+
+    def lost(self) -> set[Member]:
+        """Returns the members that this node gives up: all that are certainly fenced."""
+        return self.etcd.lost()
 
     # -- time
 

@@ -30,6 +30,10 @@ RESET_NS = 600 * MILLISECOND_NS
 """A member without a session for so long may be given up by the planner."""
 RESET_AFTER_NS = SESSION_NS + RESET_NS
 """A node that long without etcd may have been given up. Provisional records wait as long."""
+SERVED_AGAIN_NS = SESSION_NS + RESET_AFTER_NS + RESET_AFTER_NS // 2
+"""Once etcd and most nodes are there, every bucket serves within this time. The last part stands
+for 10 s, where ``reset_after_s`` is 20."""
+HEARTBEAT_NS = 60 * MILLISECOND_NS
 AWAY_NS = SESSION_NS // 2
 """A node that long without etcd lacks it."""
 TERM_NS = 4 * BEACON_NS
@@ -91,6 +95,8 @@ class SchedulePlan(msgspec.Struct, frozen=True, kw_only=True):
     short: bool = False
     """One of ``bad_links``: the planner stays, the watch is prompt, clients take their time, and
     nodes are looked at after a tenth of their ticks."""
+    departures: bool = False
+    """True if nodes may stay away for good. All then go by the real rules of ``fencing``."""
     disks: bool = False
     """One of ``disks``: values get lost, and outlive generations."""
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from p2pkv.placement.histories import counts
 from p2pkv.placement.planner import Planner, PlannerLimits, registered
 from p2pkv.testing.sim import plan as measures
@@ -32,16 +34,21 @@ class Planning:
         self._elected: Life | None = None
         self._plan()
 
+    def expect_nobody(self) -> None:
+        """Elects a planner that rebuilds at once, since the usual wait may outlast the schedule."""
+        self._limits = replace(self._limits, rebuild_delay_s=0)
+        self._elected = None
+
     def _plan(self) -> None:
         life = self._elected
         if life is None or life.over or self.world.rng.random() < self._deposed:
             lives = [node.life for node in self.nodes if node.life is not None]
             life = self._elected = self.world.rng.choice(lives) if lives else None
-            self.planner = Planner(self._limits)
+            self.planner = Planner(self._limits, provisional=life.provisional if life else None)
         if life is not None and not life.node.paused:
             view = life.cluster_view.view
             changes = self.planner.step(
-                view, registered(view), self.etcd.lost(), self.world.now, life.link_monitor.untried
+                view, registered(view), life.lost(), life.now, life.link_monitor.untried
             )
             early = self.world.now < self.etcd.returning_until.get(view.history.mark, 0)
             for change in changes:

@@ -14,6 +14,7 @@ from unittest.mock import patch
 
 from p2pkv._native import _build
 from p2pkv.testing.sim.bad_links import BadLinks
+from p2pkv.testing.sim.departures import UsualFaults
 from p2pkv.testing.sim.disks import Disks
 from p2pkv.testing.sim.kept_memory import KeptMemory
 from p2pkv.testing.sim.mutants import SWITCHES, planted
@@ -24,7 +25,7 @@ from p2pkv.testing.sim.simulation import Lossless, ScheduleVerdict, Simulation
 from p2pkv.types import Member
 
 KINDS = {
-    "long": Simulation, "lossless": Lossless, "links": BadLinks, "disks": Disks, "races": Races,
+    "long": UsualFaults, "lossless": Lossless, "links": BadLinks, "disks": Disks, "races": Races,
     "outages": Outages, "kept": KeptMemory, "rolling": RollingRestarts,
 }  # fmt: skip
 

@@ -1,0 +1,111 @@
+"""The usual schedules: a third have one copy, and half end with nodes that never return."""
+
+from __future__ import annotations
+
+from random import Random
+
+from msgspec.structs import replace
+
+from p2pkv.testing.sim import plan as measures
+from p2pkv.testing.sim.node import SimNode
+from p2pkv.testing.sim.simulation import Simulation
+from p2pkv.testing.sim.voting import VotingLife, VotingNode
+
+
+class UsualFaults(Simulation):
+    """Five nodes go through random faults, and perhaps through a departure right after them."""
+
+    node_type = VotingNode
+
+    @staticmethod
+    def draw(rng: Random, seed: int) -> measures.SchedulePlan:
+        plan = replace(measures.draw(rng, seed), departures=seed % 2 == 0)
+        return replace(plan, replication_factor=1, min_in_sync=1) if seed % 3 == 1 else plan
+
+    def go_wrong(self) -> None:
+        super().go_wrong()
+        if not self.plan.departures:
+            return
+        rng = self.world.rng
+        self.faults.heal()
+        self._wait(rng.choice([0, measures.SESSION_NS, 2 * measures.RESET_AFTER_NS]))
+        # Somebody must remember what etcd has lost, and the others may all be about to die.
+        self._await(self._unwritten, measures.HEALING_NS, "not-well")
+        stories = self._death, self._power_cut, self._restarts, self._lost_data, self._long_cut
+        rng.choice(stories)()
+        self.faults.heal()
+        self._await(self._unserved, measures.SERVED_AGAIN_NS, "unserved")
+        self.planning.expect_nobody()
+
+    def _unwritten(self) -> str:
+        behind = [life.me for life in self.lives() if life.view.history != self.etcd.view.history]
+        return "" if self.etcd.is_whole and not behind else "records are not written back"
+
+    def _unserved(self) -> str:
+        lives, buckets = self.lives(), range(measures.BUCKETS)
+        return " ".join(str(b) for b in buckets if not any(life.may_read(b) for life in lives))
+
+    def _holders(self) -> list[SimNode]:
+        """Returns one or two nodes that may stay away, which hold the same bucket if any does."""
+        rng = self.world.rng
+        records = [found.record for _, found in sorted(self.etcd.view.buckets.items())]
+        names = [member.node for member in rng.choice(records).in_sync] if records else []
+        count = 1 if self.plan.min_in_sync > 1 else 2
+        nodes = [node for node in self.nodes if node.name in names][:count]
+        return nodes if all(self._is_outvoted(node, len(nodes)) for node in nodes) else []
+
+    def _is_outvoted(self, node: SimNode, absent: int) -> bool:
+        """Returns True if half of the node's voters are left, as the promise of a reset assumes."""
+        return isinstance(node.life, VotingLife) and len(node.life.voters) >= 2 * absent
+
+    def _depart(self, nodes: list[SimNode]) -> None:
+        for node in nodes:
+            self.world.note(node.name, "stays away")
+            node.stays_away = True
+            node.crash()
+
+    def _death(self) -> None:
+        self._depart(self._holders())
+
+    def _power_cut(self) -> None:
+        """All nodes die, perhaps with etcd. The others start again, some sooner than others."""
+        rng = self.world.rng
+        self._depart(self._holders())
+        self.etcd.down = rng.random() < 0.5
+        for node in self.nodes:
+            node.crash()
+        self._wait(rng.random() * 2 * measures.SESSION_NS)
+        self.etcd.down = False
+        for node in rng.sample(self.nodes, len(self.nodes)):
+            node.boot()
+            self._wait(rng.random() * measures.SESSION_NS / 2)
+
+    def _restarts(self) -> None:
+        """After a death, all other nodes crash and start again in turn."""
+        self._death()
+        for node in self.world.rng.sample(self.nodes, len(self.nodes)):
+            self._wait(self.world.rng.random() * measures.SESSION_NS / 2)
+            node.crash()
+            node.boot()
+
+    def _lost_data(self) -> None:
+        """etcd is restored or emptied with a death, or a while after it."""
+        rng = self.world.rng
+        self._death()
+        self._wait(rng.choice([0, rng.random() * measures.RESET_AFTER_NS]))
+        if self.etcd.is_whole:
+            self.world.note("etcd loses its data")
+            self.etcd.replace(empty=rng.random() < 0.5)
+
+    def _long_cut(self) -> None:
+        """Three nodes lose etcd and the other two, which restart. No bucket gets two owners."""
+        rng = self.world.rng
+        shuffled = rng.sample(self.nodes, len(self.nodes))
+        majority, minority = shuffled[:3], shuffled[3:]
+        self.etcd.cut = {node.number for node in majority}
+        self.faults.part(self.etcd.cut, {node.number for node in minority})
+        self._wait(rng.random() * 2 * measures.SESSION_NS)
+        for node in minority:
+            node.crash()
+            node.boot()
+        self._wait(measures.SERVED_AGAIN_NS)

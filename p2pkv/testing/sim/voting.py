@@ -1,0 +1,113 @@
+"""A node that fences itself and gives up others by the real rules of ``membership.fencing``."""
+
+from __future__ import annotations
+
+from msgspec import UNSET
+
+from p2pkv.config import local
+from p2pkv.membership.fencing import Fencing, Heartbeat
+from p2pkv.placement.census import Census, voters_of
+from p2pkv.placement.planner import registered
+from p2pkv.placement.records import Delta
+from p2pkv.testing.sim import plan as measures
+from p2pkv.testing.sim.node import Life, SimNode
+from p2pkv.testing.sim.objects import FullObjects, SimObjects
+from p2pkv.types import Member, NodeId
+
+CONFIG = local(
+    heartbeat_s=measures.HEARTBEAT_NS / 1e9,
+    peer_contact_s=measures.SESSION_NS / 1e9,
+    fence_after_s=measures.FENCE_NS / 1e9,
+    reset_after_s=measures.RESET_AFTER_NS / 1e9,
+)
+
+
+class VotingLife(Life):
+    """Does what ``Heartbeats`` and ``Voting`` do in a process. Every node is a deputy."""
+
+    def __init__(self, node: SimNode, me: Member, objects: SimObjects) -> None:
+        super().__init__(node, me, objects)
+        self.fencing = Fencing(CONFIG, me)
+        self.fencing.register(registered(self.view), self.view.revision)
+        self._census = Census()
+        self.voters: frozenset[NodeId] = frozenset()
+        """The voters that this life has last tried to record."""
+        self._recorded: tuple[str, frozenset[NodeId]] | None = None
+        self._writes = 0
+        self.fencing.propose_voters(self.voters)
+        self.etcd.record_voters(me, self.view.history.mark, self.voters)
+
+    def start(self) -> None:
+        super().start()
+        self._beat()
+
+    def fenced(self, now: int) -> bool:
+        return not self.fencing.may_serve(now, self.contact_ns)
+
+    def lost(self) -> set[Member]:
+        self._census.catch_up(self.view.buckets)
+        return self.fencing.lost(self.now, self._census.held.keys())
+
+    def _take_delta(self, delta: Delta) -> None:
+        super()._take_delta(delta)
+        gap = delta.history is not UNSET
+        if delta.nodes or gap:
+            self.fencing.register(registered(self.view), self.view.revision, gap)
+        else:
+            self.fencing.unchanged(self.view.revision)
+        self._record_voters(again=False)
+
+    def _beat(self) -> None:
+        self.lost()
+        self._record_voters(again=True)
+        for owner in self.fencing.unread_voters():
+            self._read_voters(owner)
+        if heartbeat := self.fencing.beat(self.now, self.contact_ns):
+            for peer in sorted(self.fencing.peers()):
+                self.send(peer, "take_heartbeat", heartbeat)
+        self.call_later(CONFIG.heartbeat_s, self._beat)
+
+    def take_heartbeat(self, heartbeat: Heartbeat) -> None:
+        sender, now = heartbeat.sender, self.now
+        if self.cluster_view.is_newest(sender) and self.fencing.heard(heartbeat, now):
+            answer = self.fencing.answer(heartbeat, now, self.contact_ns)
+            if answer is not None:
+                self.send(sender, "take_heartbeat", answer)
+
+    def _record_voters(self, again: bool) -> None:
+        """Writes the voters if they have changed, or ``again`` if a write has had no answer."""
+        self._census.catch_up(self.view.buckets)
+        mark, voters = self.view.history.mark, voters_of(self.view, self._census)
+        if self._recorded == (mark, voters) or (voters == self.voters and not again):
+            return
+        self._recorded, self.voters = None, voters
+        self._writes += 1
+        number = self._writes
+
+        def write() -> bool:
+            # The number stands in for the guard, by which no write lands after a later one.
+            return number == self._writes and self.etcd.record_voters(self.me, mark, voters)
+
+        def written(succeeded: bool) -> None:
+            if succeeded and number == self._writes:
+                self.fencing.confirm_voters(voters, self.now)
+                self._recorded = mark, voters
+
+        self.fencing.propose_voters(voters)
+        self.ask_etcd(write, written)
+
+    def _read_voters(self, owner: Member) -> None:
+        asked_ns, mark = self.now, self.view.history.mark
+        self.ask_etcd(
+            lambda: self.etcd.voters.get((owner, mark)),
+            lambda voters: self.fencing.note_voters(owner, voters, asked_ns, self.now),
+        )
+
+
+class VotingNode(SimNode):
+    """Its lives go by the real rules in the schedules whose plan has ``departures``."""
+
+    def new_life(self, member: Member) -> Life:
+        if not self.around.plan.departures:
+            return super().new_life(member)
+        return VotingLife(self, member, FullObjects(measures.BUCKETS))
