@@ -2,6 +2,7 @@
 
     python benchmarks/fleet.py --trace TRACE.jsonl[.xz] [--quick] [--json]
     python benchmarks/fleet.py --trace TRACE.jsonl[.xz] --engines 1 --arms host,hash
+    python benchmarks/fleet.py --trace TRACE.jsonl[.xz] --events [restart,kill] [--arms host]
 
 Each host has a real node, and an engine without a model (modelless.py) whose own cache holds a
 third of what its node does. All arms have the same memory. The fleet gets two copies of the trace,
@@ -17,6 +18,27 @@ of traces is told in advice.py. Shares are from 0 to 1:
 The killed node is that of median harm. With one copy, `after_kill_mean` and `after_kill_worst` are
 calculated for all eight from the blocks' places. `late_moves` counts the buckets that the balancer
 has moved in the trace's last quarter.
+
+With --events, something happens to the fleet while its engines run side by side and by the clock,
+at 16 requests a second in all. Nodes and engines have the timeouts that we ship. Sessions stay on
+their host, and every prompt begins with the same four blocks, the system prompt. An event that
+takes one node takes the one that has these. events/catalog.py tells each event, and when it ends.
+
+Each row has a new fleet with full nodes, and is a ratio to the same requests in a run without the
+event. Only tokens from the store count, and not those of an engine's own cache:
+
+    others_found    the tokens loaded during the event, by the hosts whose node and engine were
+                    running when the request came
+    after_found     the tokens loaded in the 40 s after it, by the hosts that have a node. Each
+                    session counts from its fourth turn in that time
+    after_local     the fraction of those tokens that came from the engine's host
+    served_after_s  in place of these after a power cut: the time from when etcd and most nodes are
+                    there until every bucket answers
+    failed          the requests without an answer 10 s after they were due. An engine that an
+                    event has stopped gets none
+    wrong           the loaded blocks with a wrong byte
+
+The exit code is 1 if a request has failed, a block was wrong, or an event has not ended.
 """
 
 from __future__ import annotations
@@ -25,34 +47,42 @@ import argparse
 import json
 import lzma
 import os
-import random
-from collections import Counter, OrderedDict
-from collections.abc import Container, Iterator, Sequence
+from collections import Counter
+from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, closing
 from functools import partial
-from itertools import product, takewhile
+from itertools import product
 from multiprocessing import get_context
 from pathlib import Path
 from statistics import mean
-from typing import Any, NamedTuple
+from typing import Any
 
-from advice import TRACE_BLOCK_TOKENS, read_rows
-from modelless import BLOCK_TOKENS, ArrayPages, ModellessEngine
-from xxhash import xxh3_128_digest
+from events import rows as event_rows
+from events.catalog import EVENTS
+from events.engine import Shape
+from events.hosts import ARMS
+from fleet_traffic import (
+    RUN_BLOCKS,
+    OwnCache,
+    Trace,
+    Turn,
+    blocks_of_a_node,
+    one_round,
+    prefix,
+    read,
+)
+from modelless import ArrayPages, ModellessEngine
 
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.store.objects import extent_bytes
 from p2pkv.testing.cluster import Cluster
 
 HOSTS = [f"n{number}" for number in range(8)]
-ARMS = {"host": 1, "hash": 1, "hash-2": 2, "alone": 1}
-"""Each has its number of copies."""
 ROUTERS = {"sticky": 1.0, "moving": 0.9, "any": 0.0}
 """Each has the chance that a turn is sent to the host of the one before it, and not to any."""
-COPIES = 2
+EVENTS_OF_ARMS = {"host": list(EVENTS), "hash-2": ["restart", "kill"], "alone": ["restart", "kill"]}
 BLOCK_BYTES = 8192
-RUN_BLOCKS = 4
 QUICK_REQUESTS = 4700
 LAST_PROMPTS = 400
 NODES = {
@@ -70,53 +100,12 @@ NODES = {
     "swim": {"preset": "lan"},
 }
 
-Trace = list[tuple[float, list[int]]]
-"""The time and the whole blocks of each request."""
-
-
-class Turn(NamedTuple):
-    at: float
-    host: int
-    names: list[bytes]
-
-
-def read(path: Path) -> Trace:
-    step = BLOCK_TOKENS // TRACE_BLOCK_TOKENS
-    rows = [
-        (row.timestamp, row.hash_ids[step - 1 : row.input_length // TRACE_BLOCK_TOKENS : step])
-        for row in read_rows(path)
-    ]
-    if not any(blocks for _, blocks in rows):
-        raise ValueError(f"no request has a whole block of {BLOCK_TOKENS} tokens")
-    return sorted((row for row in rows if row[1]), key=lambda row: row[0])
-
-
-def prefix(blocks: Sequence[Any], known: Container[Any]) -> int:
-    return len(list(takewhile(known.__contains__, blocks)))
-
-
-def routed(trace: Trace, copy: int, hosts: int, stay: float) -> Iterator[Turn]:
-    """A request continues the last one that shares half of it or more."""
-    chance, host_of, span = random.Random(copy), {}, trace[-1][0] - trace[0][0] + 1
-    names = {b: xxh3_128_digest(b"%d/%d" % (copy, b)) for b in distinct(trace)}
-    for at, blocks in trace:
-        shared = prefix(blocks, host_of)
-        stays = shared >= len(blocks) / 2 and chance.random() < stay
-        host = host_of[blocks[shared - 1]] if stays else chance.randrange(hosts)
-        host_of.update(dict.fromkeys(blocks, host))
-        shifted = (at - trace[0][0] + span * copy / COPIES) % span
-        yield Turn(shifted / span, host, [names[block] for block in blocks])
-
-
-def distinct(trace: Trace) -> set[int]:
-    return {block for _, blocks in trace for block in blocks}
-
 
 class Fleet:
     """The nodes and engines of one arm. Under ``alone``, each node is a cluster of its own."""
 
     def __init__(self, stack: ExitStack, arm: str, node_blocks: int, longest: int) -> None:
-        self.copies, self._own_max = ARMS[arm], node_blocks // 3
+        self.copies = ARMS[arm]
         etcd = stack.enter_context(EtcdCluster(1))
         memory = max(node_blocks * extent_bytes(BLOCK_BYTES), 1 << 20)
         config = NODES | {"memory_limit_bytes": memory, "replication_factor": self.copies}
@@ -140,30 +129,26 @@ class Fleet:
             stack.enter_context(closing(start(cluster=cluster.name, host=host)))
             for host, cluster in self._cluster_of.items()
         ]
-        self._own: list[OrderedDict[bytes, None]] = [OrderedDict() for _ in HOSTS]
+        self._own = [OwnCache(node_blocks) for _ in HOSTS]
         self.wrong = 0
 
     def play(self, turns: Sequence[Turn]) -> Counter[str]:
         counts: Counter[str] = Counter()
-        for _, host, names in turns:
+        for _, host, names, _ in turns:
             engine, cached = self.engines[host], self._own[host]
-            own = prefix(names, cached)
+            own = cached.prefix(names)
             loaded, saved, wrong = engine.serve(names, own)
             local, kept = (sum(engine.cache.host.has(keys)) for keys in (loaded, saved))
             sent = len(loaded) - local + self.copies * len(saved) - kept
             counts.update(asked=len(names), own=own, loaded=len(loaded), local=local, sent=sent)
             self.wrong += wrong
-            for name in reversed(names):
-                cached[name] = None
-                cached.move_to_end(name)
-            while len(cached) > self._own_max:
-                cached.popitem(last=False)
+            cached.add(names)
         return counts
 
     def loadable(self, turns: Sequence[Turn]) -> list[list[str]]:
         """Loads each prompt as far as it is stored, and returns the nodes of those blocks."""
         nodes = []
-        for _, host, names in turns:
+        for _, host, names, _ in turns:
             served = self.engines[host].serve(names, saves=False)
             self.wrong += served.wrong
             nodes.append(self.engines[host].nodes(served.loaded))
@@ -195,9 +180,8 @@ def after_kill(fleet: Fleet, turns: Sequence[Turn]) -> dict[str, float]:
 
 def measure(trace: Trace, args: argparse.Namespace, case: tuple[str, str]) -> dict[str, Any]:
     arm, router = case
-    copies = (routed(trace, copy, args.engines, ROUTERS[router]) for copy in range(COPIES))
-    turns = sorted((turn for copy in copies for turn in copy), key=lambda turn: turn.at)
-    node_blocks = int(COPIES * len(distinct(trace)) * args.memory / 100 / len(HOSTS))
+    turns = one_round(trace, args.engines, ROUTERS[router])
+    node_blocks = blocks_of_a_node(trace, args.memory, len(HOSTS))
     with ExitStack() as stack:
         fleet = Fleet(stack, arm, node_blocks, max(len(blocks) for _, blocks in trace))
         fleet.play([turn for turn in turns if turn.at < 0.25])
@@ -226,39 +210,79 @@ def some_of(known: Sequence[str], text: str) -> list[str]:
     return text.split(",")
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    add = parser.add_argument
-    add("--trace", type=Path, required=True)
-    add("--arms", type=partial(some_of, ARMS), default=list(ARMS))
-    add("--routers", type=partial(some_of, ROUTERS), default=list(ROUTERS))
-    add("--memory", type=float, default=20, help="in percent of all distinct blocks")
-    add("--engines", type=int, default=8, choices=range(1, 9), help="the hosts that have one")
-    add("--quick", action="store_true", help=f"only the first {QUICK_REQUESTS} requests")
-    add("--jobs", type=int, default=4, help="the most rows that are measured at once")
-    add("--json", action="store_true")
-    args = parser.parse_args()
-    try:
-        trace = read(args.trace)[: QUICK_REQUESTS if args.quick else None]
-    except (OSError, ValueError, lzma.LZMAError) as e:
-        parser.error(f"--trace {args.trace}: {e}")
+def calm_rows(trace: Trace, args: argparse.Namespace) -> list[dict[str, Any]]:
     shares, rows = ("found", "local", "network", "after_kill"), []
     print(f"{'arm':8}{'router':8}", *(f"{name:>11}" for name in (*shares, "wrong")))
     context, cores = get_context("spawn"), sorted(os.sched_getaffinity(0))[: max(1, args.jobs)]
     free = context.SimpleQueue()
     for core in cores:
         free.put(core)
+    cases = product(args.arms or ARMS, args.routers or ROUTERS)
     with ProcessPoolExecutor(len(cores), context, take_core, (free,)) as pool:
-        for row in pool.map(partial(measure, trace, args), product(args.arms, args.routers)):
+        for row in pool.map(partial(measure, trace, args), cases):
             cells = (f"{row[f'{name}_share']:11.1%}" for name in shares)
             print(f"{row['arm']:8}{row['router']:8}", *cells, f"{row['wrong']:11}", flush=True)
             rows.append(row)
+    return rows
+
+
+def rows_of_events(trace: Trace, args: argparse.Namespace) -> list[dict[str, Any]]:
+    cases = []
+    for arm in args.arms or EVENTS_OF_ARMS:
+        usual = EVENTS_OF_ARMS.get(arm, EVENTS_OF_ARMS["alone"])
+        cases += [(arm, event) for event in args.events or usual]
+    node_blocks = blocks_of_a_node(trace, args.memory, len(HOSTS))
+    shape = Shape(node_blocks, event_rows.longest_prompt(trace), BLOCK_BYTES)
+    setting = event_rows.Setting(trace, HOSTS, args.engines, shape, args.logs)
+    fields = "others_found", "after_found", "after_local", "served_after_s", "failed", "wrong"
+    print(f"{'arm':8}{'event':15}", *(f"{name:>14}" for name in fields), flush=True)
+    rows = []
+    jobs = min(max(1, args.jobs), len(os.sched_getaffinity(0)) + 1)  # A fleet needs half a core.
+    for row in event_rows.measure(setting, cases, jobs):
+        cells = (f"{'-' if row.get(name) is None else row[name]:>14}" for name in fields)
+        print(f"{row['arm']:8}{row['event']:15}", *cells, row["trouble"], flush=True)
+        rows.append(row)
+    return rows
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add = parser.add_argument
+    add("--trace", type=Path, required=True)
+    add("--arms", type=partial(some_of, ARMS))
+    add("--routers", type=partial(some_of, ROUTERS))
+    add(
+        "--events",
+        type=partial(some_of, EVENTS),
+        nargs="?",
+        const=[],
+        help=f"of {', '.join(EVENTS)}; by default host runs all, hash-2 and alone the first two",
+    )
+    add("--logs", type=Path, help="with --events: a folder for the logs and requests of each run")
+    add("--memory", type=float, default=20, help="in percent of all distinct blocks")
+    add("--engines", type=int, default=8, choices=range(1, 9), help="the hosts that have one")
+    add("--quick", action="store_true", help=f"only the first {QUICK_REQUESTS} requests")
+    add("--jobs", type=int, default=4, help="the most rows that are measured at once")
+    add("--json", action="store_true")
+    args = parser.parse_args()
+    has_events = args.events is not None
+    if has_events and args.routers:
+        parser.error("--routers: with --events, sessions stay on their host")
+    if args.logs and not has_events:
+        parser.error("--logs: needs --events")
+    try:
+        trace = read(args.trace)[: QUICK_REQUESTS if args.quick else None]
+    except (OSError, ValueError, lzma.LZMAError) as e:
+        parser.error(f"--trace {args.trace}: {e}")
+    rows = rows_of_events(trace, args) if has_events else calm_rows(trace, args)
     if args.json:
         print(json.dumps({"trace": args.trace.name, "engines": args.engines, "rows": rows}))
     if any(row["wrong"] for row in rows):
         raise SystemExit("a loaded block was wrong")
+    if troubles := [row["trouble"] for row in rows if row.get("trouble")]:
+        raise SystemExit(troubles[0])
 
 
 if __name__ == "__main__":

@@ -4,7 +4,8 @@
     python benchmarks/plot.py out.json            # writes PNG files to docs/images
 
 Bandwidth of batches by size of the values, latency of single calls, and the rates of p2pkv over
-those of the best peer. Of ``engines.py``, each request's time to its first token.
+those of the best peer. Of ``engines.py``, each request's time to its first token. Of
+``fleet.py``, what each placement finds, or with ``--events`` the hits during a rolling restart.
 """
 
 from __future__ import annotations
@@ -33,6 +34,12 @@ COLORS = OURS | PEERS | LIMITS
 ARMS = {"none": ("#5f6368", "x"), "p2pkv": ("#b3261e", "o"), "p2pkv-tcp": ("#e8710a", "."),
         "lmcache": ("#137333", "s"), "mooncake": ("#0b57d0", "^")}  # fmt: skip
 """The colour and the marker of each arm of ``engines.py``."""
+FLEET_ARMS = {
+    "host": "writer's host, one copy",
+    "hash": "by hash, one copy",
+    "hash-2": "by hash, two copies",
+    "alone": "no sharing",
+}
 READS = ("batch_get_into", "batch_get")
 """A store's best call for reading a batch is drawn."""
 
@@ -145,8 +152,6 @@ def first_tokens(rows: Sequence[Row]) -> Any:
 
 
 def placements(rows: Sequence[Row]) -> Any:
-    arms = {"host": "writer's host, one copy", "hash": "by hash, one copy",
-            "hash-2": "by hash, two copies", "alone": "no sharing"}  # fmt: skip
     routers = {"sticky": ("sessions stay", "#b3261e"), "moving": ("a tenth move", "#e8a00a"),
                "any": ("any host", "#9aa0a6")}  # fmt: skip
     titles = {"found": "tokens not computed", "network": "bytes on the network, of the prompts'",
@@ -155,30 +160,62 @@ def placements(rows: Sequence[Row]) -> Any:
     for (name, text), axes in zip(titles.items(), panels, strict=True):
         for offset, (router, (label, color)) in enumerate(routers.items(), -1):
             own = [row for row in rows if row["router"] == router]
-            places = [list(arms).index(row["arm"]) + 0.27 * offset for row in own]
+            places = [list(FLEET_ARMS).index(row["arm"]) + 0.27 * offset for row in own]
             shares = [100 * row[f"{name}_share"] for row in own]
             bars = axes.barh(places, shares, 0.25, color=color, label=label)
             axes.bar_label(bars, fmt="%.0f %%", padding=3, fontsize=8)
         axes.set_title(text, loc="left", fontsize=11)
         axes.set_xticks([])
         axes.spines[["top", "right", "bottom"]].set_visible(False)
-    panels[0].set_yticks(range(len(arms)), list(arms.values()))
+    panels[0].set_yticks(range(len(FLEET_ARMS)), list(FLEET_ARMS.values()))
     panels[0].invert_yaxis()
     panels[1].legend(frameon=False, ncols=3, loc="upper center", bbox_to_anchor=(0.5, 0))
+    return figure
+
+
+def rolling_restart(rows: Sequence[Row]) -> Any:
+    """Draws a panel for each arm, with its hits beside those of the run without a restart."""
+    rows = [row for row in rows if row["event"] == "restart"]
+    figure, (panels,) = pyplot.subplots(1, len(rows), figsize=(12, 3.4), sharey=True, squeeze=False)
+    for row, axes in zip(rows, panels, strict=True):
+        steps = row["timeline"][:-1]  # The last one is cut short.
+        times = [step["at_s"] - row["began_s"] for step in steps]
+        axes.axvspan(0, row["ended_s"] - row["began_s"], color="#f1f3f4", label="nodes restart")
+        for field, label, color in (
+            ("control_loaded", "without a restart", "#9aa0a6"),
+            ("loaded", "with it", OURS["p2pkv-auto"]),
+        ):
+            shares = [100 * step[field] / step["asked"] for step in steps]
+            axes.plot(times, shares, color=color, label=label)
+        kept = f"{100 * row['others_found']:.0f} % of its hits"
+        axes.set_title(f"{FLEET_ARMS[row['arm']]}: {kept}", loc="left", fontsize=11)
+        axes.set_xlabel("seconds since the first node was stopped")
+        axes.set_ylim(0, 100)
+        axes.spines[["top", "right"]].set_visible(False)
+    panels[0].set_ylabel("% of prompt tokens from the store,\non hosts whose node runs")
+    panels[0].legend(frameon=False, fontsize=9, loc="lower center")
     return figure
 
 
 PLOTS = {"peers-bandwidth": bandwidth, "peers-latency": latency, "peers-ratios": ratios}
 ENGINE_PLOTS = {"engines-first-token": first_tokens}
 FLEET_PLOTS = {"fleet-placement": placements}
+EVENT_PLOTS = {"fleet-restart": rolling_restart}
+
+
+def plots_of(rows: Sequence[Row]) -> dict[str, Any]:
+    if "event" in rows[0]:
+        return EVENT_PLOTS if any(row["event"] == "restart" for row in rows) else {}
+    if "router" in rows[0]:
+        return FLEET_PLOTS
+    return ENGINE_PLOTS if "arm" in rows[0] else PLOTS
 
 
 def write(rows: Sequence[Row], directory: Path) -> list[Path]:
     """One PNG file for each plot."""
     directory.mkdir(parents=True, exist_ok=True)
     files = []
-    plots = FLEET_PLOTS if "router" in rows[0] else ENGINE_PLOTS if "arm" in rows[0] else PLOTS
-    for name, plot in plots.items():
+    for name, plot in plots_of(rows).items():
         figure = plot(rows)
         files.append(directory / f"{name}.png")
         figure.savefig(files[-1], dpi=130, bbox_inches="tight")

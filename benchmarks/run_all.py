@@ -45,6 +45,7 @@ SECTIONS = {
         for trace in (AGENTIC, CONVERSATION)
         for fewer in ("", *(f"--arms host --routers sticky --engines {n}" for n in (4, 1)))
     ],
+    "events": [f"fleet.py {AGENTIC} --events --quick --json"],
     "scale": ["scale.py --rounds 3"],
     "replay": [f"replay.py {trace} --kill --folder {{out}}" for trace in TRACES],
     "disk": [
