@@ -24,7 +24,7 @@ SEARCHED_MAX = 5000
 FOUND_BY = {
     "long": {
         "hbonly": 3, "anyprimary": 39, "evictnew": 70, "sawleave": 0, "awaitholders": 16,
-        "novoters": 0, "awaitrebuild": 0,
+        "novoters": 2, "awaitrebuild": 0,
     },
     "lossless": {
         "voidunwanted": 6, "fencedgrants": 6, "anymemory": 30048, "unratified": 3227,

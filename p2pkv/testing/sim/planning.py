@@ -39,9 +39,18 @@ class Planning:
         self._limits = replace(self._limits, rebuild_delay_s=0)
         self._elected = None
 
+    def _has_lost_office(self, life: Life) -> bool:
+        """Returns True if the node has no session, in a schedule that bounds the time of resets."""
+        return life.plan.departures and life.me.node not in self.etcd.view.nodes
+
     def _plan(self) -> None:
         life = self._elected
-        if life is None or life.over or self.world.rng.random() < self._deposed:
+        if (
+            life is None
+            or life.over
+            or self._has_lost_office(life)
+            or self.world.rng.random() < self._deposed
+        ):
             lives = [node.life for node in self.nodes if node.life is not None]
             life = self._elected = self.world.rng.choice(lives) if lives else None
             self.planner = Planner(self._limits, provisional=life.provisional if life else None)
