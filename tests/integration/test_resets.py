@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from signal import Signals
 
 import pytest
@@ -64,3 +65,36 @@ def test_a_node_with_another_name_succeeds_the_only_one_if_that_has_stopped_in_o
         cluster["n0"].wait()
         cluster.add_node(wait=False)
         assert_served_without(cluster, "n0")
+
+
+@pytest.mark.long
+def test_a_node_is_given_up_although_gossip_never_told_of_it(etcd: EtcdCluster) -> None:
+    """So it is in a cluster's first second. The node is the planner, and the oldest."""
+    rarely = {"probe_interval_s": 600, "gossip_interval_s": 600, "push_pull_interval_s": 600}
+    with Cluster(1, etcd=etcd, swim=rarely, **SOON) as cluster:
+        cluster.add_node(wait=False)
+        cluster.add_node()
+        voters = {"n0", "n1", "n2"}
+        cluster.wait(lambda: recorded_voters(cluster, "n0") == voters, "it has recorded its voters")
+        cluster["n0"].kill()
+        cluster["n0"].expire()
+        assert_served_without(cluster, "n0")
+
+
+@pytest.mark.long
+def test_the_next_planner_does_not_begin_the_wait_anew(etcd: EtcdCluster) -> None:
+    """If it did, it would give up the dead node and the last planner at the same time."""
+    with Cluster(4, etcd=etcd, **SOON | {"reset_after_s": 8.0}) as cluster:
+        planner = cluster.view().planner.node
+        dead = "n3" if planner != "n3" else "n2"
+        cluster[planner].kill()  # Its session keeps the office until it expires.
+        cluster[dead].kill()
+        cluster[dead].expire()
+        time.sleep(8.0)
+        cluster[planner].expire()
+
+        def owners_without_the_dead() -> set[str]:
+            owners = {found.record.primary.node for found in cluster.view().buckets.values()}
+            return set() if dead in owners else owners
+
+        assert planner in cluster.wait(owners_without_the_dead, "its buckets have started again")
