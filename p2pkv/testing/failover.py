@@ -29,7 +29,7 @@ from p2pkv import clock, ring
 from p2pkv.client import Client
 from p2pkv.config import MiB
 from p2pkv.errors import ConfigError, P2PKVError
-from p2pkv.testing import history, judge
+from p2pkv.testing import history, judge, sole_copies
 from p2pkv.testing.client_processes import ClientProcesses
 from p2pkv.testing.cluster import wait_for
 from p2pkv.testing.faultplan import OF_LINKS, FaultKind, plan
@@ -85,6 +85,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     Each store needs 64 MiB or more, and whatever else the cluster holds is evicted.
     """
+    strict: bool = True
+    """False to allow a cluster with one copy the losses and failures that ``sole_copies`` names."""
 
     def __post_init__(self) -> None:
         for name, low, high in _LIMITS:
@@ -232,6 +234,7 @@ class HarnessRun:
                 dead=set(),
                 repair_timeout_s=self._plan.repair_timeout_s,
                 say=self._watch.say,
+                sole_copies=not self._plan.strict and self._observer.replication_factor() == 1,
             )
             if not scene.whole(START_TIMEOUT_S):
                 raise TimeoutError(_described(scene.lacking()))
@@ -366,7 +369,11 @@ class HarnessRun:
     def _report(self, done: list[Injected], failures: list[str]) -> Report:
         records = list(history.read(self._directory))
         evicted = int(sum(self._evicted.values()))
-        verdict = judge.judge(history.by_key(records), evicted=evicted > 0 and not self._plan.full)
+        troubles = [trouble for injected in done for trouble in injected.troubles]
+        histories = sole_copies.excused(
+            history.by_key(records), troubles, self._observer.bucket_count()
+        )
+        verdict = judge.judge(histories, evicted=evicted > 0 and not self._plan.full)
         seconds = (self._ended_ns - self._began_ns) / 1e9
         load = sum(self._began_ns <= r.called < self._ended_ns for r in records)
         rate = load / seconds
@@ -419,8 +426,9 @@ def shortcomings(done: Sequence[Injected], within_s: float) -> Iterator[str]:
     for number, injected in enumerate(done, 1):
         where = f"round {number}, {injected.kind.value} of {injected.victim}"
         yield from (f"{where}: {what}" for what in injected.broken)
-        if injected.emptied:
-            yield f"{where}: {injected.emptied} buckets started again empty"
+        died = {trouble.bucket for trouble in injected.troubles if trouble.emptied}
+        if injected.emptied > len(died):
+            yield f"{where}: {injected.emptied - len(died)} buckets started again empty"
         if injected.unanswered:
             yield f"{where}: {injected.unanswered} probes were never answered"
     if (late := _late(done, within_s)) > len(done) // ROUNDS_FOR_ONE_LATE:
@@ -484,6 +492,7 @@ def _shown(verdict: judge.Verdict) -> list[str]:
 
 def _event(injected: Injected, began_ns: int) -> dict[str, Any]:
     fields = msgspec.to_builtins(injected)
+    del fields["troubles"]
     return {"at_s": round((fields.pop("at_ns") - began_ns) / 1e9, 3), **fields}
 
 

@@ -62,6 +62,10 @@ def failover(
         Path | None, typer.Option(metavar="DIRECTORY", help="Keep what clients did and saw.")
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the report as JSON.")] = False,
+    strict: Annotated[
+        bool,
+        typer.Option("--strict", help="With one copy, count what a node's trouble costs, too."),
+    ] = False,
     nodes: Annotated[
         str, typer.Option(help="How many; of a running cluster: the ids that may be hurt.")
     ] = "",
@@ -116,6 +120,7 @@ def failover(
         fault_s=lasting,
         within_s=within,
         full=full and not etcd,
+        strict=strict,
     )
     if hosts or rounds:
         _check_hosts(hosts, nodes, etcd)

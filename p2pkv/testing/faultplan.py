@@ -73,6 +73,8 @@ OF_LINKS = (
     FaultKind.PARTITION,
 )
 """The kinds that need a host for each node."""
+OF_ETCD = (FaultKind.ETCD_KILL, FaultKind.ETCD_STOP)
+"""The kinds that hit no node."""
 
 
 class Cut(enum.Enum):
@@ -212,6 +214,7 @@ __all__ = [
     "COUNT_MAX",
     "DURATIONS_S",
     "ETCD",
+    "OF_ETCD",
     "OF_LINKS",
     "Cut",
     "FaultKind",

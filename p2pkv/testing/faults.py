@@ -37,7 +37,9 @@ def _kill_most(this: Round) -> None:
     doomed = [this.victim, *(n for n in nodes if n != this.victim)][: (len(nodes) + 1) // 2]
     this.begin(", ".join(doomed))
     this.kill(this.victim)
-    this.probe()
+    probe = this.probe()
+    if this.scene.sole_copies:
+        probe.join()  # Its buckets may start again on the next victim.
     killed = 1
     while (whole := this.scene.whole()) and killed < len(doomed):
         this.kill(doomed[killed])

@@ -23,6 +23,8 @@ from p2pkv.testing.linearizability import Kind, Operation, TooComplex, check
 
 AUDITOR = "audit"
 """The client that reads every key once at the end."""
+RESET = "reset"
+"""The client of the deletes that stand for the loss of a sole copy; see ``sole_copies``."""
 
 
 class Anomaly(msgspec.Struct, frozen=True, kw_only=True):
@@ -172,7 +174,9 @@ def _settles(record: Record) -> bool:
 
 
 def _may_delete(record: Record) -> bool:
-    return record.kind is Kind.DELETE and (record.unknown or record.result is True)
+    return record.kind is Kind.DELETE and (
+        record.unknown or record.result is True or record.client == RESET
+    )
 
 
 def _found_nothing(record: Record) -> bool:
@@ -217,6 +221,7 @@ class _Reach:
 
 __all__ = [
     "AUDITOR",
+    "RESET",
     "Anomaly",
     "Verdict",
     "damaged",

@@ -46,9 +46,9 @@ class Operation(NamedTuple):
     """One call and what came of it.
 
     ``result``: of GET the value, or None for a miss; of PUT_IF_ABSENT and DELETE whether they
-    changed anything; not looked at for PUT. ``returned`` None: the outcome is not known, the
-    operation may have its effect at any time after ``called``, once, or never. Times are
-    monotonic nanoseconds of one clock.
+    changed anything, which a DELETE may leave open by None; not looked at for PUT. ``returned``
+    None: the outcome is not known, the operation may have its effect at any time after ``called``,
+    once, or never. Times are monotonic nanoseconds of one clock.
     """
 
     kind: Kind
@@ -114,6 +114,11 @@ class _Configuration(NamedTuple):
 
 _UNREAD = ("a value that nobody read",)
 """Stands for each value that no get has returned."""
+
+
+def _changes_nothing(op: Operation) -> bool:
+    """Returns True for a read, and for a write that was refused or found nothing to delete."""
+    return op.kind is Kind.GET or (op.kind is not Kind.PUT and op.result is False)
 
 
 class _Search:
@@ -221,6 +226,8 @@ class _Search:
         absent = value is None or self._evictions
         if kind is Kind.PUT_IF_ABSENT:
             return (absent, wanted) if result else (value is not None, value)
+        if result is None:
+            return True, None
         return (value is not None, None) if result else (absent, None)
 
     def _blind_effect(self, kind: Kind, wanted: Hashable, value: Hashable) -> Hashable:
@@ -235,7 +242,7 @@ class _Search:
         for index, bit in self._open.items():
             if not done & bit:
                 op = self._history[index]
-                if op.kind is Kind.GET or not (op.kind is Kind.PUT or op.result):
+                if _changes_nothing(op):
                     allowed, new = self._effect(op.kind, self._values[index], op.result, value)
                     if allowed and new == value:
                         done |= bit

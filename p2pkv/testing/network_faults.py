@@ -78,7 +78,8 @@ def _isolate(this: Round, hosts: OwnCluster) -> None:
     hosts.drop(_data_links(this))
     probe = this.probe()
     this.last()
-    this.expect(probe.join(TIMEOUT_S), "nobody else served its buckets")
+    if not this.scene.sole_copies:
+        this.expect(probe.join(TIMEOUT_S), "nobody else served its buckets")
 
 
 def _isolate_and_end(this: Round, hosts: OwnCluster) -> None:
@@ -158,6 +159,7 @@ def _joined(this: Round, hosts: OwnCluster, apart_from: list[str]) -> Iterator[s
     afterwards.
     """
     name = f"new{this.number}"
+    this.troubled = {name}
     this.begin(name)
     hosts.network.add(name)
     hosts.drop(both_ways(name, apart_from))

@@ -7,12 +7,13 @@ import threading
 from collections.abc import Callable, Collection
 from contextlib import aclosing
 from types import TracebackType
-from typing import Self
+from typing import NamedTuple, Self
 
+from p2pkv import clock
 from p2pkv.config import EtcdConfig
 from p2pkv.errors import AuthorityUnavailable
 from p2pkv.placement.authority import EtcdAuthority
-from p2pkv.placement.records import View, apply
+from p2pkv.placement.records import Delta, View, apply
 from p2pkv.testing.recording import LoopThread
 from p2pkv.types import BucketId, Member
 
@@ -44,6 +45,16 @@ def lacking(view: View, dead: Collection[Member] = ()) -> dict[int, str]:
     return found
 
 
+class TermEnd(NamedTuple):
+    """A member has ceased to be a bucket's primary."""
+
+    bucket: BucketId
+    primary: Member
+    seen_ns: int
+    emptied: bool
+    """True if the bucket started again empty."""
+
+
 class EtcdObserver:
     """The view of one cluster, kept current on a thread of its own. A context manager."""
 
@@ -51,6 +62,7 @@ class EtcdObserver:
         self._config = config
         self._cluster = cluster
         self._view = View()
+        self._term_ends: list[TermEnd] = []
         self._changed = threading.Condition(threading.RLock())
         self._loop = LoopThread()
         self._task: asyncio.Task[None] | None = None
@@ -97,6 +109,11 @@ class EtcdObserver:
         with self._changed:
             return {b: v.record.generation for b, v in self._view.buckets.items()}
 
+    def term_ends(self, since_ns: int) -> list[TermEnd]:
+        """Returns the changes of primaries that were seen since that monotonic time."""
+        with self._changed:
+            return [end for end in self._term_ends if end.seen_ns >= since_ns]
+
     def assigned(self) -> set[str]:
         """Returns the nodes to which any bucket is assigned."""
         with self._changed:
@@ -134,10 +151,19 @@ class EtcdObserver:
             async with aclosing(authority.follow(view)) as deltas:
                 async for delta in deltas:
                     with self._changed:
+                        self._note_term_ends(delta)
                         apply(self._view, delta)
                         self._changed.notify_all()
         finally:
             await authority.close()
+
+    def _note_term_ends(self, delta: Delta) -> None:
+        for bucket, new in delta.buckets.items():
+            old = self._view.buckets.get(bucket)
+            if old and new and old.record.epoch != new.record.epoch:
+                emptied = old.record.generation != new.record.generation
+                end = TermEnd(bucket, old.record.primary, clock.monotonic(), emptied)
+                self._term_ends.append(end)
 
     async def _stop(self) -> None:
         assert self._task is not None
@@ -145,4 +171,4 @@ class EtcdObserver:
         await asyncio.wait([self._task])
 
 
-__all__ = ["EtcdObserver", "lacking"]
+__all__ = ["EtcdObserver", "TermEnd", "lacking"]

@@ -10,10 +10,11 @@ from typing import NamedTuple
 import msgspec
 
 from p2pkv import clock
-from p2pkv.testing.faultplan import FaultKind, PlannedFault
+from p2pkv.testing.faultplan import OF_ETCD, FaultKind, PlannedFault
 from p2pkv.testing.observer import EtcdObserver
 from p2pkv.testing.probe import Probe, keys_of_buckets
 from p2pkv.testing.recording import RecordedClient
+from p2pkv.testing.sole_copies import Trouble
 from p2pkv.testing.targets import Target
 from p2pkv.testing.workload import WorkloadJob
 from p2pkv.types import Member
@@ -40,6 +41,8 @@ class Injected(msgspec.Struct, kw_only=True):
     """Buckets that started again without their objects."""
     broken: list[str] = []
     """What the cluster should have done while the fault lasted, and did not."""
+    troubles: list[Trouble] = []
+    """What the fault may have cost, if there is one copy and the plan allows for that."""
 
 
 class Scene(NamedTuple):
@@ -55,6 +58,8 @@ class Scene(NamedTuple):
     """Killed, though their sessions may not have run out."""
     repair_timeout_s: float
     say: Callable[[str], None]
+    sole_copies: bool = False
+    """True if there is one copy, and the run is judged by ``sole_copies``."""
 
     def lacking(self) -> dict[int, str]:
         """Returns the buckets that lack copies, with what etcd says of each."""
@@ -89,6 +94,8 @@ class Round:
         self._buckets = [b for b, member in primaries.items() if member.node == self.victim]
         self.keys = self.keys_of_victim(series=number)
         """The keys that are probed."""
+        self.troubled = set() if fault.kind in OF_ETCD else {self.victim}
+        """The nodes that the fault hits."""
         self._members = scene.observer.members()
         self._generations = scene.observer.generations()
         self._probe: Probe | None = None
@@ -124,6 +131,7 @@ class Round:
         return whole
 
     def kill(self, node: str) -> None:
+        self.troubled.add(node)
         self.scene.target.kill(node)
         self.scene.dead.add(self._members[node])
 
@@ -153,7 +161,22 @@ class Round:
             done.first_ack_s, done.first_read_s = probe.first_ack_s, probe.first_read_s
             done.unanswered = probe.unanswered
         done.emptied = len(self.scene.observer.generations().items() - self._generations.items())
+        if self.scene.sole_copies:
+            done.troubles = self._troubles()
         return done
+
+    def _troubles(self) -> list[Trouble]:
+        """Returns the times for which buckets were on the nodes that the fault has hit."""
+        observer, troubles = self.scene.observer, []
+        # A bucket that moves between these two looks is in both, and not in neither.
+        for bucket, primary in observer.primaries().items():
+            if primary.node in self.troubled:
+                troubles.append(Trouble(bucket, self._at_ns, clock.monotonic()))
+        for end in observer.term_ends(self._at_ns):
+            if end.primary.node in self.troubled:
+                died = end.emptied and end.primary in self.scene.dead
+                troubles.append(Trouble(end.bucket, self._at_ns, end.seen_ns, died))
+        return troubles
 
 
 __all__ = ["Injected", "Round", "Scene"]

@@ -76,6 +76,14 @@ def test_a_kill_loses_acknowledged_writes_of_the_only_copy_and_this_is_found() -
 
 @pytest.mark.long
 @pytest.mark.timed
+def test_with_one_copy_a_kill_costs_only_the_buckets_of_its_node() -> None:
+    report = hurt("kill=1", registers=500, strict=False)
+    assert report.passed, report.reasons
+    assert report.buckets_emptied > 0
+
+
+@pytest.mark.long
+@pytest.mark.timed
 @pytest.mark.skipif(not survives_kills(), reason="this etcd loses data when it is killed")
 def test_what_one_copy_survives_is_found_to_be_survived() -> None:
     """A node and etcd that are stopped and go on; etcd that is killed and starts again."""
