@@ -53,6 +53,8 @@ from p2pkv.types import BootId, Member, NodeId
 log = logging.getLogger("p2pkv.node")
 
 CLUSTERS_LISTED_MAX = 20
+LAST_WRITE_S = 1.0
+"""A node that leaves waits this long for a write. A full etcd takes none, but ends a session."""
 
 
 class Authority(Protocol):
@@ -431,8 +433,9 @@ class EtcdAuthority:
     async def deregister(self) -> None:
         member = self._registration.member
         if member is not None and self.voters.is_allowed:
-            with suppress(Conflict):
-                await self.voters.write(member, frozenset())
+            with suppress(Conflict, AuthorityUnavailable, TimeoutError):
+                async with asyncio.timeout(LAST_WRITE_S):
+                    await self.voters.write(member, frozenset())
         await self._registration.end()
 
     async def make_contact(self) -> None:
