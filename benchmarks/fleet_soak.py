@@ -21,6 +21,7 @@ from __future__ import annotations
 import argparse
 import json
 import lzma
+import signal
 import threading
 import time
 from collections import Counter
@@ -32,12 +33,14 @@ from random import Random
 from typing import Any
 
 from events import catalog, growth
-from events.engine import Shape
+from events.engine import EngineFailed, Shape
 from events.hosts import Hosts
 from events.player import Player
 from events.real_engine import RealEngine
 from events.rows import FILL, longest_prompt
 from fleet_traffic import COPIES, Trace, blocks_of_a_node, endless, read
+
+from p2pkv.errors import P2PKVError
 
 HOSTS = [f"n{number}" for number in range(6)]
 SPARED_NODES, SPARED_ENGINES, HOST_OF_VLLM = HOSTS[:1], HOSTS[:2], HOSTS[1]
@@ -81,19 +84,18 @@ def restore(hosts: Hosts, event: str, victim: str) -> None:
     hosts.wait_settled()
 
 
-def disturb(hosts: Hosts, player: Player, seconds: float, chance: Random) -> Counter[str]:
-    """Lets events happen for this long, and ends the last one. Returns how often each came."""
-    counts: Counter[str] = Counter()
+def disturb(hosts: Hosts, player: Player, seconds: float, chance: Random) -> Iterator[str]:
+    """Lets events happen for this long, and yields each when it is over."""
     while True:
         for event in chance.sample(list(catalog.EVENTS), len(catalog.EVENTS)):
             time.sleep(chance.uniform(*CALM_S))
             if (began := player.now()) >= seconds:
-                return counts
+                return
             victim = chance.choice([host for host in HOSTS if host not in SPARED_NODES])
             print(f"{began:5.0f} s: {event} ({victim})", flush=True)
             catalog.EVENTS[event].happen(hosts, victim)
             restore(hosts, event, victim)
-            counts[event] += 1
+            yield event
 
 
 def sample(hosts: Hosts, real: RealEngine | None) -> dict[str, growth.Held]:
@@ -140,7 +142,7 @@ def beside(work: Callable[[threading.Event], None]) -> Iterator[None]:
 
 
 def soak(trace: Trace, args: argparse.Namespace) -> tuple[dict[str, Any], list[growth.Level]]:
-    samples, real = [], None
+    samples, real, events, trouble = [], None, Counter(), ""
     with ExitStack() as stack:
         hosts, keys = set_up(stack, args.folder, trace)
         if args.vllm:
@@ -161,14 +163,21 @@ def soak(trace: Trace, args: argparse.Namespace) -> tuple[dict[str, Any], list[g
             running.enter_context(beside(watch))
             if real:
                 running.enter_context(beside(lambda ends: real.converse(Random(args.seed), ends)))
-            events = disturb(hosts, player, 60 * args.minutes, Random(args.seed))
-        counts = {"seconds": round(player.now()), "events": events, **totals(player, real)}
+            try:
+                for event in disturb(hosts, player, 60 * args.minutes, Random(args.seed)):
+                    events[event] += 1
+            except (TimeoutError, RuntimeError, P2PKVError, EngineFailed) as e:
+                trouble = str(e)
+        counts = {"seconds": round(player.now()), "events": events, "trouble": trouble}
+        counts |= totals(player, real)
     return counts, growth.levels(samples)
 
 
 def complaints(counts: dict[str, Any], levels: list[growth.Level]) -> list[str]:
     found = [f"{level.process}: {level.name} grew" for level in levels if level.grew]
     for name, count in counts.items():
+        if name == "trouble" and count:
+            found.append(count)
         if name.endswith(("failed", "wrong")) and count:
             found.append(f"{name}: {count}")
         if name.endswith("loaded") and not count:
@@ -197,6 +206,7 @@ def main() -> None:
     args.folder.mkdir(parents=True, exist_ok=True)
     if any(args.folder.iterdir()):
         parser.error(f"{args.folder} is not empty")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # The nodes must be stopped too.
     counts, levels = soak(trace, args)
     for level in levels:
         thirds = (f"{value:10.0f}" for value in level.thirds)

@@ -150,4 +150,5 @@ def test_a_short_soak_loads_blocks_through_its_events(trace, tmp_path):
     assert "Traceback" not in done.stderr, done.stderr
     counts = json.loads(done.stdout.splitlines()[-1])
     assert counts["events"]
+    assert not counts["trouble"]
     assert counts["loaded"] > counts["failed"] == counts["wrong"] == 0
