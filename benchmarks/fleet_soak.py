@@ -9,8 +9,8 @@ once in a round, and take a random host. After each, the fleet is brought back t
 
 A restart would hide a leak, so no event stops the first node, the first two engines or vLLM. Each
 of these is judged by itself. Of the other nodes, and of the other engines, the largest is judged.
-The median of anonymous memory, threads and descriptors in the last third of the time must not be
-above that in the middle third, by more than events/growth.py allows.
+The upper quartile of anonymous memory, threads and descriptors in the last third of the time must
+not be above that in the middle third, by more than events/growth.py allows.
 
 FOLDER takes the logs, the disks and samples.jsonl, which grows during the run. The exit code is 1
 if something grew, a request failed, a block or an answer was wrong, or an event did not end.
@@ -102,10 +102,10 @@ def sample(hosts: Hosts, real: RealEngine | None) -> dict[str, growth.Held]:
     pids: dict[str, list[int]] = {"vllm": [real.pid]} if real else {}
     for host in HOSTS:
         if host in hosts.up:
-            name = f"node {host}" if host in SPARED_NODES else "other nodes"
+            name = f"node {host}" if host in SPARED_NODES else growth.RESTARTED + "nodes"
             pids.setdefault(name, []).append(hosts.node(host).pid)
         if hosts.engines[host].is_up:
-            name = f"engine {host}" if host in SPARED_ENGINES else "other engines"
+            name = f"engine {host}" if host in SPARED_ENGINES else growth.RESTARTED + "engines"
             pids.setdefault(name, []).append(hosts.engines[host].pid)
     found = {}
     for name, some in pids.items():
@@ -192,7 +192,7 @@ def main() -> None:
     add = parser.add_argument
     add("folder", type=Path, help="must be new or empty")
     add("--trace", type=Path, required=True)
-    add("--minutes", type=float, default=60, help="caches need about 20 to fill")
+    add("--minutes", type=float, default=60, help="of events; a short run ends before all is warm")
     add("--seed", type=int, default=0, help="of the events, and of vLLM's prompts")
     add("--no-vllm", dest="vllm", action="store_false")
     args = parser.parse_args()

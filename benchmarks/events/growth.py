@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
-from statistics import median
 from typing import NamedTuple
 
 from soak import of_process
 
-ALLOWED = {"memory_kib": 2048.0, "threads": 2.0, "fds": 4.0}
-"""Allocators are not exact, and threads and connections come and go with the nodes."""
-MEMORY_FRACTION = 0.01
-"""A large process may instead grow by this fraction of its memory."""
+ALLOWED = {"memory_kib": (2048, 0.01), "threads": (2, 0.0), "fds": (4, 0.05)}
+"""Each quantity may grow by this amount or by this fraction, whichever is more. Allocators are not
+exact, and threads and connections come and go with the nodes."""
+RESTARTED = "other "
+RESTARTED_FRACTION = 0.1
+"""Processes whose name begins with ``RESTARTED`` differ by this much with their age."""
 
 Held = Mapping[str, float]
 
@@ -27,7 +28,11 @@ def most(helds: Sequence[Held]) -> Held:
 
 
 class Level(NamedTuple):
-    """The median of one quantity in each third of the time. An event's peak moves no median."""
+    """The upper quartile of one quantity in each third of the time.
+
+    That is what a process holds in a whole fleet. It holds less while nodes are away, and more for
+    the short time in which the fleet has grown.
+    """
 
     process: str
     name: str
@@ -37,10 +42,10 @@ class Level(NamedTuple):
     def grew(self) -> bool:
         """The first third is for warming up."""
         _, middle, last = self.thirds
-        allowed = ALLOWED[self.name]
-        if self.name == "memory_kib":
-            allowed = max(allowed, MEMORY_FRACTION * middle)
-        return last - middle > allowed
+        amount, fraction = ALLOWED[self.name]
+        if self.process.startswith(RESTARTED):
+            fraction = RESTARTED_FRACTION
+        return last - middle > max(amount, fraction * middle)
 
 
 def levels(samples: Sequence[Mapping[str, Held]]) -> list[Level]:
@@ -52,6 +57,8 @@ def levels(samples: Sequence[Mapping[str, Held]]) -> list[Level]:
             continue
         parts = helds[:third], helds[third:-third], helds[-third:]
         for name in ALLOWED:
-            thirds = tuple(median(held[name] for held in part) for part in parts)
+            thirds = tuple(
+                sorted(held[name] for held in part)[len(part) * 3 // 4] for part in parts
+            )
             found.append(Level(process, name, thirds))
     return found
