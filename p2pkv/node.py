@@ -44,6 +44,7 @@ from p2pkv.membership.messages import Digest, MemberStatus
 from p2pkv.membership.rhythm import Rhythm
 from p2pkv.membership.swim import Swim
 from p2pkv.monitoring.http_server import HttpServer
+from p2pkv.monitoring.lifetimes import Lifetimes
 from p2pkv.monitoring.metrics import Metrics
 from p2pkv.monitoring.monitor import Monitor
 from p2pkv.monitoring.site import Site
@@ -457,6 +458,7 @@ class Node:
             hot_primary=self._hot_primary,
             hot_holder=self._hot_holder,
             fabric=self._fabric,
+            lifetimes=Lifetimes(self._store.all_accounts(), clock.monotonic()),
             started_ns=clock.monotonic(),
             contact_ns=self._contact_ns,
             may_serve=self._may_serve,

@@ -51,6 +51,11 @@ def buckets_of(keys: list[bytes], bucket_count: int) -> list[int]:
     return buckets
 
 
+def home_in(stem: bytes, homes: range, bucket: int, bucket_count: int) -> int:
+    """Returns the first of the homes whose tag lies in the bucket, or 0 if none does."""
+    return int(_lib.p2pkv_home_in(stem, len(stem), homes.start, homes.stop, bucket, bucket_count))
+
+
 class Pieces:
     """Memory in parts, taken as one run of ``nbytes`` bytes. Not changed once made.
 

@@ -54,6 +54,11 @@ int p2pkv_checksums(uintptr_t values, const uint64_t *sizes, size_t n, uint64_t 
 int p2pkv_copy_checksums(uintptr_t targets, uintptr_t sources, const uint64_t *sizes, size_t n,
                          uint64_t *sums, uint64_t streaming_min);
 
+/* Returns the first home from `first` to before `stop` whose tag lies in the bucket, or 0 if none
+ * does. `placed_tag` in adapters/keys.py makes a tag of a stem and a home. */
+uint32_t p2pkv_home_in(const char *stem, size_t length, uint32_t first, uint32_t stop,
+                       uint32_t bucket, uint32_t buckets);
+
 /* These two send or receive all of the pieces from byte `start` on. The socket may be blocking or
  * non-blocking. After a signal they return EINTR with their progress, so that the caller can run
  * its signal handlers and resume from there. */

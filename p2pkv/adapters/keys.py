@@ -48,8 +48,10 @@ ENTRY_PREFIX = "kv-directory:"
 HASHED = 0
 """This stands for the home of a block in its hashed place."""
 HOME_MAX = 0xFFFE
+OVERFLOW_HOME_MIN = 10_000
+"""A writer takes the homes from this one on for nodes of other hosts, which so know such blocks."""
 PLACED = b"@host"
-"""A tag ends in this if its writer has chosen the node. ``_native/store/objects.c`` knows it."""
+"""A tag ends in this if its writer has chosen the node. ``_native/engine_keys.h`` knows it."""
 
 Text = Annotated[str, Limit(min_length=1, max_length=512)]
 Count = Annotated[int, Limit(ge=1, le=1 << 20)]

@@ -101,8 +101,16 @@ def _status_of_tenant(config: ClientConfig, tenant: str, as_json: bool) -> None:
         raise typer.Exit(UNREACHABLE)
 
 
-_OF_NODES = ("memory_limit_bytes", "load_ratio")
-"""These figures that a tenant gets are not its own."""
+_OF_NODES = (
+    "memory_limit_bytes",
+    "load_ratio",
+    "uptime_s",
+    "draining",
+    "memory_lifetime_s",
+    "memory_obtainable_bytes",
+    "memory_overflow_ratio",
+)
+"""These figures that a tenant gets describe one node, so their sum says nothing."""
 
 
 def _in_words(seen_as: dict[str, int]) -> str:

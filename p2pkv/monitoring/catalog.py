@@ -112,7 +112,14 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "`overwritten`, `dropped` with their bucket, or `corrupt`.",
            labels=("reason",)),
         _M("evicted_bytes_total",
-           "Bytes of the values that were evicted from memory. Engines choose nodes by it."),
+           "Bytes of the values that were evicted from memory."),
+        _M("memory_lifetime_seconds",
+           "How long a value that is put now with the cluster's key, and never read, is expected "
+           "to stay in memory. Engines choose nodes by it. A tenant is told its own."),
+        _M("memory_obtainable_bytes",
+           "The memory that values with the cluster's key could take beside those of the tenants."),
+        _M("memory_overflow_ratio",
+           "The fraction of the recent values that engines of other hosts have placed here."),
         _M("objects_removed_bytes_total",
            "Bytes of the values that `objects_removed_total` counts.",
            labels=("reason",)),
@@ -415,6 +422,9 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "Values of the tenant that were evicted from memory.", labels=("tenant",)),
         _M("tenant_evicted_bytes_total",
            "Bytes of the values that `tenant_evictions_total` counts.", labels=("tenant",)),
+        _M("tenant_overflow_bytes_total",
+           "Bytes of the tenant's blocks that engines of other hosts have placed here.",
+           labels=("tenant",)),
         _M("tenant_refusals_total",
            "Values and requests of the tenant that the node refused. A value is refused for lack "
            "of `memory` in the tenant's share, or for its `quota` of hard pins. Any other reason "

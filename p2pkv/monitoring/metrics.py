@@ -27,6 +27,7 @@ from p2pkv.lifecycle.keeping import Keeping
 from p2pkv.membership.failure_detector import FailureDetector
 from p2pkv.membership.heartbeats import Heartbeats
 from p2pkv.membership.messages import MemberStatus
+from p2pkv.monitoring.lifetimes import Lifetimes
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.elected_planner import ElectedPlanner
 from p2pkv.protocol import wire
@@ -61,7 +62,7 @@ _RELEASED_LABELS = {
 }
 """These kinds keep the labels that released versions gave them, since queries may name those."""
 
-_LABELS_FOR_TENANTS = ("version", "endpoint", "host", "zone", "ucx", "serving")
+_LABELS_FOR_TENANTS = ("version", "endpoint", "host", "zone", "ucx", "serving", "stopping")
 
 
 def kind_label(kind: int) -> str:
@@ -96,6 +97,7 @@ class Metrics:
     hot_primary: HotPrimary
     hot_holder: HotHolder
     fabric: Fabric | None
+    lifetimes: Lifetimes
     started_ns: int
     contact_ns: Callable[[], int]
     """Returns the time of the last contact with etcd, or 0 if there has been none."""
@@ -115,6 +117,7 @@ class Metrics:
             {f"refused_{why}_total": self.listeners.guard.refused(why) for why in Refusal},
             self._ucx(),
             self._memory(store),
+            self._lifetime(0, now),
             self._disk(),
             self._requests(store),
             self._shared_index(store),
@@ -154,11 +157,14 @@ class Metrics:
         return found
 
     def collect_for(self, tenant: Tenant, now: int) -> wire.NodeStats:
-        """Returns what a tenant may know: its own figures, and the node's size and load."""
+        """Returns what a tenant may know: its own figures, and what it needs to choose nodes."""
         labels = self._labels(now)
         of_node = {
             "memory_limit_bytes": self.config.memory_limit_bytes,
             "load_ratio": self.reporter.ratio(now),
+            "uptime_s": (now - self.started_ns) / 1e9,
+            "draining": int(self.left_behind.is_counting),
+            **self._lifetime(tenant.slot, now),
         }
         shown = {name: labels[name] for name in _LABELS_FOR_TENANTS}
         shown["trusted"] = str(tenant.trusted).lower()
@@ -180,6 +186,7 @@ class Metrics:
             "encrypt": str(self.config.encrypt).lower(),
             "planner": str(self.cluster_view.view.planner == self.cluster_view.me).lower(),
             "serving": str(self.may_serve(now)).lower(),
+            "stopping": str(self.store.keeps_dropped).lower(),
             "members": ",".join(f"{e.member}={e.status.name.lower()}" for e in entries),
         }
 
@@ -310,6 +317,9 @@ class Metrics:
             "metadata_bytes": store.metadata_bytes,
             "metadata_limit_bytes": self.store.metadata_limit_bytes,
         }
+
+    def _lifetime(self, slot: int, now: int) -> NodeMetrics:
+        return self.lifetimes.of(slot, self.store.all_accounts(), now)._asdict()
 
     def _disk(self) -> NodeMetrics:
         tier, requests = self.store.tier, self.handlers.disk

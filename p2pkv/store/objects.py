@@ -221,6 +221,8 @@ class Account(msgspec.Struct, array_like=True, frozen=True, gc=False):
     evicted_bytes_total: int
     refused_memory_total: int
     refused_quota_total: int
+    overflow_bytes_total: int
+    """This counts the blocks that engines of other hosts have placed here."""
 
 
 class TierCounts(msgspec.Struct, frozen=True):

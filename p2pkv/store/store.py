@@ -23,7 +23,7 @@ from p2pkv.protocol.arena_layout import GRANULE, HEADER_BYTES, ObjectState
 from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.scatter_gather import Parts
-from p2pkv.protocol.tenants import Tenants
+from p2pkv.protocol.tenants import TENANTS_MAX, Tenants
 from p2pkv.protocol.wire import Buffer, Removed, Status
 from p2pkv.store.arena import WAY_OUT, Arena
 from p2pkv.store.dormant_values import DormantValues, Earlier
@@ -301,6 +301,10 @@ class Store:
         """Returns the account in each slot. Slot 0 is that of the cluster's key."""
         accounts: list[Account] = self._call("accounts", slots)
         return accounts
+
+    def all_accounts(self) -> list[Account]:
+        """Returns the accounts of all slots, in use or not."""
+        return self.accounts(list(range(TENANTS_MAX + 1)))
 
     # -- buckets
 

@@ -12,7 +12,7 @@ from p2pkv.protocol.arena_layout import HEADER, MAGIC, ObjectState
 from p2pkv.protocol.wire import Status
 from p2pkv.ring import buckets_of
 from p2pkv.store.arena import Arena
-from p2pkv.store.objects import Object
+from p2pkv.store.objects import Account, Object
 from p2pkv.store.store import ALL, Store
 
 KIB, MIB = 1 << 10, 1 << 20
@@ -112,3 +112,8 @@ def mapped(path, arena_bytes, offset, size, ahead_ns=0):
     with open(path, "r+b") as file:
         fd = file.fileno()
         return Map(mmap.mmap(fd, size, offset=offset), mmap.mmap(fd, arena_bytes), ahead_ns)
+
+
+def account(used=0, least=0, most=0, evicted=0, overflow=0):
+    """Returns a tenant's account with these bytes of memory."""
+    return Account(used, least, most, 0, 0, 0, 0, 0, 0, 0, evicted, 0, 0, overflow)

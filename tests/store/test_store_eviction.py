@@ -6,7 +6,9 @@ import pytest
 from nodeside import Host
 from storeside import KIB, MIB, PAGE, S, named
 
+from p2pkv.adapters.keys import HOME_MAX, OVERFLOW_HOME_MIN, placed_tag
 from p2pkv.protocol.replica_messages import BATCH, HARD_PIN, SOFT_PIN, WRITE_ONCE
+from p2pkv.protocol.tenants import prefix_of
 from p2pkv.protocol.wire import PutOptions, Status
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import METADATA_BYTES, Obstacle, RemovalReason
@@ -274,3 +276,31 @@ class TestReservations:
         kv.find(*KEYS, use=True)
         kv.put(b"new")
         assert (kv.store.reserve(4 * KIB, 0, S).size, evicted(kv)) == (0, 0)
+
+
+class TestDirectory:
+    """The entries by which engines find blocks on other nodes."""
+
+    @pytest.mark.parametrize("tenant", [b"", prefix_of(1, b"12345")], ids=["cluster", "tenant"])
+    def test_entries_outlast_many_rounds_of_blocks(self, make, tenant):
+        kv, entries = make(MIB), [tenant + key for key in named(range(40), "kv-directory:")]
+        kv.fill([*entries, tenant + b"as small"], size=30)
+        kv.fill([tenant + key for key in named(range(20 * 256))])
+        assert kv.missing([*entries, tenant + b"as small"]) == [tenant + b"as small"]
+
+    def test_beyond_their_allowance_the_unread_ones_go_after_one_round(self, make):
+        kv, entries = make(MIB), named(range(400), "kv-directory:")
+        kv.fill(entries, size=30)
+        kv.fill(named(range(250)))
+        assert kv.missing(entries) == []
+        kv.get(entries[0])
+        kv.fill(named(range(250, 750)))
+        left = sorted(set(entries) - set(kv.missing(entries)), key=entries.index)
+        assert left == [entries[0], *entries[1 - len(left) :]]
+        assert MIB / 200 < 128 * len(left) <= MIB / 100
+
+    def test_blocks_from_other_hosts_are_counted(self, kv):
+        homes = [1, 999, OVERFLOW_HOME_MIN - 1, OVERFLOW_HOME_MIN, HOME_MAX]
+        kv.fill([b"kv:{%s}0.ab" % placed_tag(b"f.0", home) for home in homes], size=100)
+        kv.fill([b"{@host}", b"{12345@host}", b"{a.12345}"], size=100)
+        assert kv.store.accounts([0])[0].overflow_bytes_total == 200

@@ -14,7 +14,7 @@ struct sums {
     uint64_t digest, ringed, cells, hot_bytes, hot_count;
     struct account_sums {
         uint64_t used[RESOURCES], pinned[RESOURCES], dormant_pinned[RESOURCES];
-        uint64_t batch_bytes, reserved_bytes, allocated;
+        uint64_t directory[RESOURCES], batch_bytes, reserved_bytes, allocated;
     } accounts[P2PKV_TENANT_SLOTS];
 };
 
@@ -90,6 +90,9 @@ static const char *add_extent(const Store *store, uint32_t id, struct sums *sums
     metrics->batch_bytes += ring_of(store, id) == BATCH_RING ? length : 0;
     metrics->allocated += record->state != COMMITTED;
     account->batch_bytes += ring_of(store, id) == BATCH_RING ? length : 0;
+    if (ring_of(store, id) == DIRECTORY_RING)
+        for (enum resource resource = 0; resource < RESOURCES; resource++)
+            account->directory[resource] += cost_of(store, id, resource);
     account->allocated += record->state != COMMITTED;
     return record->state == COMMITTED ? add_committed(store, id, sums) : NULL;
 }
@@ -108,6 +111,7 @@ static const char *audit_account(const Store *store, uint32_t slot, const struct
     CHECK(memcmp(account->pinned, sums->pinned, sizeof sums->pinned) == 0);
     CHECK(memcmp(account->dormant_pinned, sums->dormant_pinned, sizeof sums->pinned) == 0);
     CHECK(account->batch_bytes == sums->batch_bytes && account->allocated == sums->allocated);
+    CHECK(memcmp(account->directory, sums->directory, sizeof sums->directory) == 0);
     CHECK(account->reserved_bytes == sums->reserved_bytes);
     for (enum ring ring = 0; ring < RINGS; ring++)
         for (uint32_t id = account->rings[ring].first; id; id = store->records[id].links[QUEUE][AFTER])

@@ -1,12 +1,15 @@
 /*
  * When memory is full, objects are evicted in this order: those that have expired, then what hot
- * copies and batch jobs have beyond their limits, then the oldest that were not read. Soft pins go
- * last, and hard pins never.
+ * copies, batch jobs and the engines' directory have beyond their limits, then the oldest that were
+ * not read. Soft pins go last, and hard pins never.
  *
  * The order is one ring across all buckets (CLOCK: F. Corbato, "A paging experiment with the
  * Multics system", 1968). A read, in any process, only sets a reference bit. An object that has the
  * bit loses it and goes round again. The walk is never cut short, because a victim out of order
  * breaks a chain of blocks and makes its tail useless. Instead the walk is done ahead of need.
+ *
+ * An entry of the directory leads to blocks on another node, which may keep them much longer than
+ * this one keeps its own. Entries are tiny, so a small allowance outlasts many rounds of the blocks.
  *
  * Each tenant has rings of its own. shares.c decides whose rings give the next victim.
  */
@@ -31,6 +34,10 @@ enum {
     /* Values of batch jobs are evicted first while they take at least 1/BATCH_PARTS of their
      * tenant's memory. */
     BATCH_PARTS = 10,
+    /* The directory's allowance is 1/DIRECTORY_PARTS of its tenant's memory. */
+    DIRECTORY_PARTS = 100,
+    /* Its allowance of metadata is 1/DIRECTORY_KEY_PARTS of what the tenant has or is guaranteed. */
+    DIRECTORY_KEY_PARTS = 4,
     /* Eviction spares a value once if computing it took more than this many times the usual time
      * for each byte. */
     COSTLY = 2,
@@ -106,7 +113,24 @@ static uint32_t walk(Store *store, struct account *account, enum ring which, uin
     return 0;
 }
 
+/* Returns how many quarters of its tenant's memory were put since the value began its round. */
+static uint64_t quarters_since(const Store *store, uint32_t id) {
+    return (store->accounts[slot_of(store, id)].quarter - store->records[id].quarter) % 32;
+}
+
+/* Beside very small blocks the allowance would last for less than one of their rounds, so an entry
+ * always stays for that long. */
+static bool directory_has_its_share(const Store *store, const struct account *account) {
+    uint64_t used = account->used[METADATA], least = account->least[METADATA];
+    uint64_t metadata = used > least ? used : least;
+    bool is_over = account->directory[MEMORY] > memory_in(account) / DIRECTORY_PARTS ||
+                   account->directory[METADATA] > metadata / DIRECTORY_KEY_PARTS;
+    return is_over && quarters_since(store, account->rings[DIRECTORY_RING].first) > 4;
+}
+
 static bool has_its_share(const Store *store, const struct account *account, enum ring ring) {
+    if (ring == DIRECTORY_RING)
+        return directory_has_its_share(store, account);
     if (ring == HOT_RING)
         return store->hot.bytes > hot_part(store);
     return ring != BATCH_RING || account->batch_bytes >= memory_in(account) / BATCH_PARTS;
@@ -223,7 +247,7 @@ static bool is_young(const Store *store, uint32_t id) {
     const struct account *account = &store->accounts[slot_of(store, id)];
     if (ring_of(store, id) < MAIN_RING && has_its_share(store, account, ring_of(store, id)))
         return false;
-    return (account->quarter - store->records[id].quarter) % 32 < YOUNG_QUARTERS;
+    return quarters_since(store, id) < YOUNG_QUARTERS;
 }
 
 bool p2pkv_is_warm(const Store *store, p2pkv_ref ref) {

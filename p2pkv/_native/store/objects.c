@@ -2,6 +2,7 @@
  * here, together. */
 
 #include "native.h"
+#include "engine_keys.h"
 #include "private.h"
 #include "tenant.h"
 
@@ -57,6 +58,9 @@ static void count_bytes(Store *store, uint32_t id, int sign) {
         store->metrics.batch_bytes += sign * length_of(store, id);
         account_of(store, id)->batch_bytes += sign * length_of(store, id);
     }
+    if (ring_of(store, id) == DIRECTORY_RING)
+        for (enum resource resource = 0; resource < RESOURCES; resource++)
+            account_of(store, id)->directory[resource] += sign * cost_of(store, id, resource);
     if (store->records[id].flags & HARD) {
         store->metrics.hard_pinned += sign;
         store->metrics.hard_pinned_bytes += sign * length_of(store, id);
@@ -137,14 +141,6 @@ static uint32_t retire(Store *store, uint32_t id) {
 uint32_t object_discard(Store *store, uint32_t id) {
     ring_leave(store, id);
     return retire(store, id);
-}
-
-/* Returns true if the key's writer has chosen its node. See PLACED in adapters/keys.py. */
-static bool is_placed(const struct p2pkv_key *key) {
-    static const char mark[] = "@host";
-    const size_t length = sizeof mark - 1;
-    const uint8_t *end = memchr(key->bytes, '}', key->length);
-    return end && (size_t)(end - key->bytes) >= length && !memcmp(end - length, mark, length);
 }
 
 static void remember_departure(Store *store, const struct p2pkv_key *key, enum p2pkv_reason reason,
@@ -419,6 +415,8 @@ void object_show(Store *store, uint32_t id, const struct p2pkv_key *key, uint32_
         note_removal(store, key, reason);
         leave(store, old, key, reason);
     }
+    if (p2pkv_is_overflow(key->bytes, key->length))
+        account_of(store, id)->counters.overflow_bytes += entry->size;
     if (store->records[id].flags & LOADED) {
         tier_admit(store, id);
         return;
@@ -429,7 +427,7 @@ void object_show(Store *store, uint32_t id, const struct p2pkv_key *key, uint32_
         p2pkv_add_tombstone(store, key);
     bucket_of(store, id)->carried.puts++;
     bucket_of(store, id)->carried.put_bytes += entry->size;
-    if (is_placed(key))
+    if (p2pkv_end_of_home(key->bytes, key->length))
         bucket_of(store, id)->carried.placed_bytes += entry->size;
     store->counters.puts++;
     store->counters.put_bytes += entry->size;

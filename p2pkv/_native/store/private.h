@@ -57,17 +57,18 @@ struct __attribute__((packed, aligned(4))) record {
     uint32_t links[3][2];
     uint32_t generation;
     /* `refcount` counts the references that keep the value in place. `quarter` dates it for
-     * eviction: it is how many quarters of its tenant's memory had been put by then, modulo 32. */
-    uint32_t refcount : 27, quarter : 5;
+     * eviction: it is how many quarters of its tenant's memory had been put by then, modulo 32.
+     * `of_directory` is set if the key is that of an entry of the engines' directory. */
+    uint32_t refcount : 26, quarter : 5, of_directory : 1;
     /* This is the second (`p2pkv_second`) in which the value was committed or, until then,
      * allocated. */
     uint16_t written;
     uint16_t flags : 13, state : 3;
 };
 
-/* Hot copies, values of batch jobs, ordinary values and soft pins each have an eviction ring.
- * Eviction takes from the first that has more than its allowance of memory. */
-enum ring { HOT_RING, BATCH_RING, MAIN_RING, SOFT_RING, RINGS };
+/* Hot copies, values of batch jobs, the engines' directory, ordinary values and soft pins each have
+ * an eviction ring. Eviction takes from the first that has more than its allowance of memory. */
+enum ring { HOT_RING, BATCH_RING, DIRECTORY_RING, MAIN_RING, SOFT_RING, RINGS };
 
 struct list {
     uint32_t first, last, count;
@@ -264,6 +265,8 @@ struct account {
     /* These are the tenant's guaranteed and greatest share, in bytes. */
     uint64_t least[RESOURCES], most[RESOURCES];
     uint64_t batch_bytes, reserved_bytes;
+    /* This is what the values of the directory's eviction ring take. */
+    uint64_t directory[RESOURCES];
     /* `quarter` counts how often a quarter of the account's memory has been put, and
      * `quarter_bytes` what was put since. Together they are the clock by which values grow old. */
     uint64_t quarter, quarter_bytes;
@@ -272,6 +275,7 @@ struct account {
     double usual_cost;
     struct account_counters {
         uint64_t hits, misses, evictions, evicted_bytes, refused_memory, refused_quota;
+        uint64_t overflow_bytes;
     } counters;
     struct p2pkv_tenant_shares shares;
 };
@@ -469,7 +473,9 @@ static inline enum ring ring_of(const Store *store, uint32_t id) {
         return HOT_RING;
     if (flags & (HARD | P2PKV_SOFT_PIN))
         return flags & HARD ? RINGS : SOFT_RING;
-    return flags & (P2PKV_BATCH | P2PKV_COLD) ? BATCH_RING : MAIN_RING;
+    if (flags & (P2PKV_BATCH | P2PKV_COLD))
+        return BATCH_RING;
+    return store->records[id].of_directory ? DIRECTORY_RING : MAIN_RING;
 }
 
 /* Inserts the extent `id` into a list before `next`, or at the end of the list if `next` is 0. */

@@ -5,6 +5,7 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
+#include "engine_keys.h"
 #include "private.h"
 
 enum {
@@ -133,6 +134,7 @@ void key_write(Store *store, uint32_t id, const struct p2pkv_key *key) {
     entry->bucket = key->bucket;
     entry->key_length = key->length;
     entry->hash = p2pkv_chain_hash(key);
+    store->records[id].of_directory = p2pkv_is_of_directory(key->bytes, key->length);
     memcpy(entry->key, key->bytes, min(key->length, IN_ENTRY));
     uint32_t *link = &entry->cell;
     for (size_t at = IN_ENTRY; at < key->length; at += IN_CELL) {

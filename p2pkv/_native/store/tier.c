@@ -102,7 +102,8 @@ static uint16_t *ghost_of(const Store *store, const struct p2pkv_key *key, uint1
 
 static bool is_admitted(const Store *store, uint32_t id, const struct p2pkv_key *key) {
     uint32_t proven = ADMITTED | LOADED | P2PKV_COLD | P2PKV_COSTLY;
-    if (!store->tier.options.ghosts || store->records[id].flags & proven)
+    if (!store->tier.options.ghosts || store->records[id].flags & proven ||
+        store->records[id].of_directory)
         return true;
     uint16_t name, *ghost = ghost_of(store, key, &name);
     return *ghost == name;

@@ -1,0 +1,40 @@
+#ifndef P2PKV_ENGINE_KEYS_H
+#define P2PKV_ENGINE_KEYS_H
+
+/* Recognizes the keys by which engines place their blocks. adapters/keys.py explains them. */
+
+#include "tenant.h"
+
+#define P2PKV_PLACED "@host"
+#define P2PKV_DIRECTORY "kv-directory:"
+
+enum {
+    P2PKV_PLACED_BYTES = sizeof P2PKV_PLACED - 1,
+    /* A home has this many digits if the block has overflowed from another host. */
+    P2PKV_OVERFLOW_DIGITS = 5
+};
+
+/* Returns the end of the home in a key whose writer has chosen its node, or NULL for any other. */
+static inline const uint8_t *p2pkv_end_of_home(const uint8_t *key, size_t length) {
+    const uint8_t *end = memchr(key, '}', length);
+    if (!end || end - key < P2PKV_PLACED_BYTES)
+        return NULL;
+    end -= P2PKV_PLACED_BYTES;
+    return memcmp(end, P2PKV_PLACED, P2PKV_PLACED_BYTES) ? NULL : end;
+}
+
+/* Returns true if the key's writer has chosen a node on another host than its own. */
+static inline bool p2pkv_is_overflow(const uint8_t *key, size_t length) {
+    const uint8_t *end = p2pkv_end_of_home(key, length);
+    return end && end - key > P2PKV_OVERFLOW_DIGITS && end[-P2PKV_OVERFLOW_DIGITS - 1] == '.' &&
+           !memchr(end - P2PKV_OVERFLOW_DIGITS, '.', P2PKV_OVERFLOW_DIGITS);
+}
+
+/* Returns true for the key of an entry of the directory, by which other hosts find blocks. */
+static inline bool p2pkv_is_of_directory(const uint8_t *key, size_t length) {
+    size_t start = p2pkv_is_of_tenants(key, length) ? P2PKV_TENANT_PREFIX_BYTES : 0;
+    return length >= start + sizeof P2PKV_DIRECTORY - 1 &&
+           !memcmp(key + start, P2PKV_DIRECTORY, sizeof P2PKV_DIRECTORY - 1);
+}
+
+#endif
