@@ -172,7 +172,7 @@ class Cache:
         self.survey.take(stats)
 
     def survey_soon(self) -> None:
-        """Has the nodes asked how full they are, if that is due."""
+        """Has the nodes asked for their reports, if that is due."""
         survey = self.survey
         if survey.claim() and not self._surveys.submit(Job(survey.ask, survey.give_up), 0):
             survey.give_up()
@@ -252,12 +252,14 @@ class Cache:
                 self.pace.missed(missed, now)
             if within:
                 self._late.note(map(_name, missed), KeyNote(KeyOutcome.NOT_IN_TIME, now))
-            if self.pace.pays(len(found), now):
-                self._late.forget(map(_name, found))
+            worth = self.pace.worth_loading(len(found), partial(self.host.has, found), now)
+            self._late.forget(map(_name, found[:worth]))
+            if worth == len(found):
                 return outcomes
-            self._late.note(map(_name, found), KeyNote(KeyOutcome.DECLINED, now))
+            self._late.note(map(_name, found[worth:]), KeyNote(KeyOutcome.DECLINED, now))
         self._notices.tell_declined()
-        return [False] * len(keys)
+        loaded = set(map(_name, found[:worth]))
+        return [_name(key) in loaded for key in keys]
 
     def note_computed(self, keys: Sequence[Key]) -> float:
         """Notes that missed values have been computed, which may be stored under other keys.
@@ -348,7 +350,8 @@ class Cache:
     def get(self, keys: Sequence[Key]) -> list[Any]:
         """Returns each value as bytes, or None for a miss, within ``unsized_timeout_s``."""
         timeout = self.config.unsized_timeout_s
-        return self._load(keys, lambda i: self.client.batch_get(_of(keys, i), timeout=timeout))
+        get = partial(self.client.batch_get, timeout=timeout)
+        return self._load(keys, lambda items: get(_of(keys, items)), self.host.has(keys))
 
     def load(
         self,
@@ -384,13 +387,14 @@ class Cache:
             some = None if ranges is None else _of(ranges, items)
             return get(_of(keys, items), _of(targets, items), ranges=some)
 
-        outcomes, now = self._load(keys, call, origins, began), clock.monotonic()
+        local = self.host.has(origins or keys)
+        outcomes, now = self._load(keys, call, local, origins, began), clock.monotonic()
         with self._lock:
-            self.pace.loaded(len(keys), size, (now - began) / clock.SECOND_NS, now)
+            self.pace.loaded(len(keys), size, (now - began) / clock.SECOND_NS, now, sum(local))
         return outcomes
 
     def _load(
-        self, keys: Sequence[Key], call: Callable[[Sequence[int]], Any],
+        self, keys: Sequence[Key], call: Callable[[Sequence[int]], Any], are_local: Sequence[bool],
         origins: Sequence[Key] = (), began: int | None = None,
     ) -> list[Any]:  # fmt: skip
         began, outcomes, now = began or clock.monotonic(), self.ask(keys, call), clock.monotonic()
@@ -399,7 +403,7 @@ class Cache:
             sizes = [len(o) if type(o) is bytes else o if type(o) is int else 0 for o in outcomes]
             loaded = sum(map(isinstance, outcomes, repeat((bytes, int))))
         if loaded:
-            local = sum(compress(sizes, self.host.has(origins or keys)))
+            local = sum(compress(sizes, are_local))
             counts = {"loaded_keys": loaded, "loaded_bytes": sum(sizes), "local_bytes": local}
             self.usage.add_counts(counts)
         if self.counts_savings and (tokens := self.usage.tokens(origins or keys)):

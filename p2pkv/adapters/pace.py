@@ -1,12 +1,13 @@
 """Decides whether a hit is worth loading, by how fast blocks load and how fast they compute.
 
-Pure, and for one thread at a time. In doubt a hit is loaded, which also spares the GPU.
+Pure, and for one thread at a time. In doubt a hit is loaded, which also spares the GPU. Loads from
+the engine's host and from others are timed apart, since a slow link says nothing of shared memory.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from statistics import median
 
 from p2pkv.clock import SECOND_NS
@@ -19,6 +20,24 @@ MARGIN_S = 0.02
 MISSES_MAX = 1024
 
 
+class _LoadTimes:
+    """Keeps the times of the recent loads of one kind."""
+
+    def __init__(self) -> None:
+        self._loads: deque[tuple[int, float, int]] = deque(maxlen=SAMPLES_MAX)
+
+    def note(self, blocks: int, seconds: float, now: int) -> None:
+        self._loads.append((blocks, seconds / blocks, now))
+
+    def expected_s(self, blocks: int, now: int) -> float:
+        """Returns how long these blocks would take to load, or 0 without evidence.
+
+        Much shorter loads are no evidence, since their time is that of a round trip.
+        """
+        each = [s for n, s, at in self._loads if 2 * n >= blocks and now - at < LOAD_KEPT_NS]
+        return blocks * median(each) if len(each) >= SAMPLES_MIN else 0.0
+
+
 class Pace:
     """Keeps recent times of loading and computing. See CacheConfig for ``compute_bytes_per_s``."""
 
@@ -26,17 +45,25 @@ class Pace:
         self._given = compute_bytes_per_s
         self._block_bytes = 0.0
         self._computed: deque[float] = deque(maxlen=SAMPLES_MAX)
-        self._loaded: deque[tuple[int, float, int]] = deque(maxlen=SAMPLES_MAX)
+        self._local, self._remote = _LoadTimes(), _LoadTimes()
         self._missed: OrderedDict[Hashable, tuple[int, int]] = OrderedDict()
 
     def computed(self, blocks: float, seconds: float) -> None:
         if blocks >= 1:
             self._computed.append(seconds / blocks)
 
-    def loaded(self, blocks: int, size: int, seconds: float, now: int) -> None:
-        if blocks:
-            self._block_bytes = size / blocks
-            self._loaded.append((blocks, seconds / blocks, now))
+    def loaded(self, blocks: int, size: int, seconds: float, now: int, local: int = 0) -> None:
+        """Notes a load, of whose blocks ``local`` came from the engine's host.
+
+        A load that was mostly but not wholly local tells the speed of neither kind.
+        """
+        if not blocks:
+            return
+        self._block_bytes = size / blocks
+        if local == blocks:
+            self._local.note(blocks, seconds, now)
+        elif 2 * local <= blocks:
+            self._remote.note(blocks - local, seconds, now)
 
     def cost_s(self, size: float) -> float | None:
         """Returns the seconds that a block of ``size`` bytes takes to compute, or None if
@@ -62,14 +89,27 @@ class Pace:
         cost = None if self._given == 0 else self.cost_s(self._block_bytes)
         return cost and blocks * cost + MARGIN_S
 
-    def pays(self, blocks: int, now: int) -> bool:
+    def pays(self, blocks: int, now: int, local: int = 0) -> bool:
         """Returns True unless recent loads show that computing these blocks is faster.
 
-        Much shorter loads are no evidence, since their time is that of a round trip.
+        ``local`` of them lie on the engine's host.
         """
-        budget = self.budget_s(blocks)
-        each = [s for n, s, at in self._loaded if 2 * n >= blocks and now - at < LOAD_KEPT_NS]
-        return budget is None or len(each) < SAMPLES_MIN or blocks * median(each) <= budget
+        budget, remote = self.budget_s(blocks), blocks - local
+        expected_s = self._local.expected_s(local, now) + self._remote.expected_s(remote, now)
+        return budget is None or expected_s <= budget
+
+    def worth_loading(self, blocks: int, are_local: Callable[[], list[bool]], now: int) -> int:
+        """Returns how many of a hit's blocks are loaded: all, the local ones that lead, or none.
+
+        ``are_local`` is called only if the answer depends on it.
+        """
+        if self.pays(blocks, now) and self.pays(blocks, now, local=blocks):
+            return blocks
+        local = are_local()
+        if self.pays(blocks, now, sum(local)):
+            return blocks
+        leading = [*local, False].index(False)
+        return leading if self.pays(leading, now, local=leading) else 0
 
     # -- for engines that do not tell when they compute: that lies between a miss and its store
 

@@ -25,3 +25,12 @@ def test_few_loads_an_outlier_and_much_shorter_ones_prove_nothing() -> None:
     assert pace_with(9, 9).pays(10, 0)
     assert pace_with(0.9, 99, 0.9).pays(10, 0)
     assert pace_with(2, 2, 2).pays(100, 0)
+
+
+def test_local_and_remote_loads_say_nothing_of_each_other() -> None:
+    assert pace_with(2, 2, 2).pays(10, 0, local=10)
+    pace = pace_with()
+    for _ in range(3):
+        pace.loaded(10, 1000, 2, 0, local=10)
+        pace.loaded(10, 1000, 2, 0, local=9)
+    assert [pace.pays(10, 0, local) for local in (0, 10)] == [True, False]

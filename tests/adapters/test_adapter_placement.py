@@ -7,14 +7,20 @@ from collections import Counter
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from storeside import account
 from vllmside import FINGERPRINT
 
-from p2pkv.adapters.keys import BlockKeys
+from p2pkv import _native, ring
+from p2pkv.adapters.keys import BlockKeys, placed_tag
 from p2pkv.adapters.placement.chains import Chain
 from p2pkv.adapters.placement.directory import HOMES_MAX, NOWHERE, DirectoryEntry, leads
-from p2pkv.adapters.placement.homes import MemoryUse, Turnovers
+from p2pkv.adapters.placement.homes import HOMES, OVERFLOW_HOMES, SUCCESSORS_MAX, Successors
+from p2pkv.adapters.placement.node_choice import MemoryReport, NodeChoice
 from p2pkv.adapters.placement.placer import places_by_host
 from p2pkv.adapters.vllm.worker.shards import same_ranks
+from p2pkv.clock import SECOND_NS
+from p2pkv.monitoring.lifetimes import Lifetimes
+from p2pkv.protocol.wire import NodeStats
 from p2pkv.types import Member
 
 RUN = 4
@@ -62,61 +68,146 @@ def test_any_entries_give_a_few_homes_for_exactly_the_blocks(values, run):
     assert all(len(x.homes) <= HOMES_MAX and x.start // run == (x.stop - 1) // run for x in found)
 
 
-def written(demands, sizes=(200,) * 8, turnovers=None, filled=None):
-    """Returns the runs that go from each host to each node once the caches have turned over."""
-    turnovers, filled, moves = turnovers or Turnovers(), filled or Counter(), Counter()
-    rounds = 12 * sum(sizes) // sum(demands)
-    for number in range(rounds):
-        pairs = zip(NODES, sizes, strict=True)
-        use = {n: MemoryUse(s, min(s, filled[n]), max(0, filled[n] - s)) for n, s in pairs}
-        turnovers.take(use, NODES)
-        choice = turnovers.choice()
-        for host, demand in enumerate(demands):
-            for i in range(demand):
-                run = b"%d/%d/%d" % (number, host, i)
-                node = choice.node_for(run, NODES[host : host + 1], NODES, None)
-                filled[node] += 1
-                moves[host, NODES.index(node)] += number >= rounds // 2
-    return +moves
+class Hosts:
+    """Nodes that keep only their accounts, and engines that remember nothing between two rounds."""
+
+    def __init__(self, sizes=(200,) * 8):
+        self.sizes = dict(zip(NODES, sizes, strict=True))
+        self.filled, self.overflow, self.second = Counter(), Counter(), 0
+        self.lifetimes, self.started = {}, {}
+        for node in NODES:
+            self.start(node, kept=0)
+
+    def accounts(self, node):
+        size, filled = self.sizes[node], self.filled[node]
+        evicted = max(0, filled - size)
+        return [account(filled - evicted, size, size, evicted, self.overflow[node])]
+
+    def start(self, node, kept):
+        self.filled[node], self.overflow[node], self.started[node] = kept, 0, self.second
+        self.lifetimes[node] = Lifetimes(self.accounts(node), self.second * SECOND_NS)
+
+    def report(self, node):
+        (own,) = self.accounts(node)
+        figures = self.lifetimes[node].of(0, [own], self.second * SECOND_NS)._asdict()
+        figures |= {"memory_used_bytes": own.memory_bytes}
+        figures |= {"evicted_bytes_total": own.evicted_bytes_total}
+        figures |= {"uptime_s": self.second - self.started[node]}
+        return MemoryReport.of(NodeStats(node, {}, figures))
+
+    def write(self, demands, fillings=12, counted=0.5):
+        """Returns the runs that go from each host to each node in the last part of the time."""
+        moves, rounds = Counter(), int(fillings * sum(self.sizes.values()) / sum(demands))
+        for number in range(rounds):
+            self.second += 1
+            choice = NodeChoice.of({node: self.report(node) for node in NODES})
+            for host, demand in enumerate(demands):
+                for i in range(demand):
+                    run, local = b"%d/%d/%d" % (self.second, host, i), NODES[host : host + 1]
+                    node = choice.node_for(run, local, NODES, None)
+                    self.filled[node] += 1
+                    self.overflow[node] += node not in local
+                    moves[host, NODES.index(node)] += number >= rounds * (1 - counted)
+        return +moves
+
+
+def stay_at_home(moves):
+    return all(host == node for host, node in moves)
 
 
 def test_hosts_that_are_about_equally_busy_keep_all_their_blocks():
-    assert all(host == node for host, node in written([10, 12, 8, 10, 13, 7, 10, 10]))
+    assert stay_at_home(Hosts().write([10, 12, 8, 10, 13, 7, 10, 10], counted=1))
 
 
 @pytest.mark.parametrize(
-    "demands", [[20], [10] * 4, [10] * 7, [40] + [5] * 7, [0] * 8 + [20]],
-    ids=["one engine", "half", "one idle host", "one busy host", "no node on the host"],
+    "demands", [[20], [10] * 4, [10] * 7, [0] * 8 + [20]],
+    ids=["one engine", "half", "one idle host", "no node on the host"],
 )  # fmt: skip
 @pytest.mark.parametrize("sizes", [(200,) * 8, (100, 300) * 4], ids=["equal", "unequal"])
-def test_all_memory_is_used_however_unequal_the_hosts_are(demands, sizes):
-    moves = written(demands, sizes)
+def test_all_memory_is_used_while_a_host_is_idle(demands, sizes):
+    moves = Hosts(sizes).write(demands)
     mean = moves.total() / sum(sizes)
     for node, size in enumerate(sizes):
         assert 0.55 < sum(n for (_, to), n in moves.items() if to == node) / size / mean < 1.5
 
 
-def test_a_host_keeps_its_blocks_again_once_it_is_less_busy():
-    turnovers, filled = Turnovers(), Counter(dict.fromkeys(NODES, 0))
-    assert written([40] + [5] * 7, turnovers=turnovers, filled=filled)[0, 1]
-    written([8] + [10] * 7, turnovers=turnovers, filled=filled)
-    assert all(a == b for a, b in written([12] + [10] * 7, turnovers=turnovers, filled=filled))
+def test_a_busy_host_overflows_until_it_is_less_busy():
+    hosts = Hosts()
+    moves = hosts.write([40] + [5] * 7)
+    assert 2 < moves[0, 0] / (moves.total() / 8) < 2.7
+    assert stay_at_home(hosts.write([12] + [10] * 7))
 
 
 @pytest.mark.parametrize("kept", [0, 200])
-def test_the_restart_of_a_node_makes_no_other_overflow(kept):
-    turnovers, again = Turnovers(), Member("n0", 2)
-    written([10] * 8, turnovers=turnovers)
-    turnovers.take({again: MemoryUse(200, kept, 0)}, [again, *NODES[1:]])
-    assert not turnovers.choice().overflowing
+def test_the_restart_of_a_node_makes_no_host_overflow(kept):
+    hosts = Hosts()
+    hosts.write([10] * 8)
+    hosts.start(NODES[0], kept)
+    hosts.second += 1
+    assert stay_at_home(hosts.write([10, 12, 8] + [10] * 5, counted=1))
+
+
+def test_a_night_without_traffic_is_soon_forgotten():
+    hosts, demands = Hosts(), [10, 12, 8, 10, 13, 7, 10, 10]
+    hosts.write(demands)
+    hosts.second += 100_000
+    assert stay_at_home(hosts.write(demands, fillings=4))
+
+
+def full(lifetime_s=10.0, **more):
+    return MemoryReport(100, 100, 1, lifetime_s, uptime_s=1000)._replace(**more)
+
+
+def chosen(reports, zone="", last=None, usable=NODES):
+    """Returns the nodes that the first host's engine chooses for many runs."""
+    choice = NodeChoice.of(dict(zip(NODES, reports, strict=False)), zone)
+    return {choice.node_for(b"%d" % run, NODES[:1], usable, last) for run in range(50)}
 
 
 def test_a_prompt_that_has_left_its_host_stays_on_one_usable_node():
-    turnovers = Turnovers()
-    turnovers.take(dict.fromkeys(NODES, MemoryUse(100, 50, 0)), NODES)
-    choose, runs = turnovers.choice().node_for, [b"%d" % i for i in range(50)]
-    assert {choose(run, NODES[:1], NODES[1:], NODES[3]) for run in runs} == {NODES[3]}
-    assert {choose(run, (), NODES[:2], NODES[3]) for run in runs} == set(NODES[:2])
+    assert chosen([full()] * 8, last=NODES[3], usable=NODES[1:]) == {NODES[3]}
+    assert chosen([full()] * 8, last=NODES[3], usable=NODES[1:3]) == set(NODES[1:3])
+
+
+@pytest.mark.parametrize(
+    ("labels", "figures"),
+    [({}, {"draining": 1}), ({"stopping": "true"}, {})],
+    ids=["drains", "stops"],
+)
+def test_a_node_that_leaves_gets_no_block_and_does_not_count_as_idle(labels, figures):
+    idle = {"memory_obtainable_bytes": 100, "memory_lifetime_s": 1e6, "uptime_s": 1000}
+    leaving = MemoryReport.of(NodeStats(NODES[0], labels, idle | figures))
+    assert chosen([leaving, full(), full()], last=NODES[0]) == set(NODES[1:3])
+    assert chosen([full(8), leaving, full()]) == {NODES[0]}
+
+
+def test_a_node_that_tells_no_lifetime_keeps_its_own_blocks_and_takes_no_others():
+    figures = {"memory_limit_bytes": 100, "memory_used_bytes": 100, "evicted_bytes_total": 1e9}
+    older = MemoryReport.of(NodeStats(NODES[0], {}, figures))
+    assert chosen([older, full(), full(1e6)]) == {NODES[0]}
+    assert chosen([full(), older, full(1e6)]) == {NODES[2]}
+    assert chosen([older, older], usable=NODES[1:]) == {NODES[1]}
+
+
+def test_overflow_stays_in_its_zone_while_that_has_room():
+    home, far = full(zone="a"), [full(1e6, zone="b")] * 2
+    assert chosen([home, full(1e6, zone="a"), *far], "a", last=NODES[2]) == {NODES[1]}
+    assert chosen([home, full(zone="a", used=50, evicted=0), *far], "a") == {NODES[1]}
+    assert chosen([home, full(zone="a"), *far], "a") == set(NODES[2:4])
+
+
+@given(st.binary(max_size=40), st.integers(0, 63), st.sampled_from([HOMES, OVERFLOW_HOMES]))
+def test_the_native_search_finds_the_first_home_in_a_bucket(name, bucket, homes):
+    stem = name.hex().encode()
+    fitting = (h for h in homes if ring.bucket_of(b"{%s}" % placed_tag(stem, h), 64) == bucket)
+    assert _native.home_in(stem, homes, bucket, 64) == next(fitting)
+    assert _native.home_in(stem, range(0), bucket, 64) == 0
+
+
+def test_only_a_few_runs_follow_a_shared_one_into_its_bucket():
+    successors, runs = Successors(), [b"%d" % number for number in range(10)]
+    for _ in range(2):
+        assert [r for r in runs if successors.may_follow(b"shared", r)] == runs[:SUCCESSORS_MAX]
 
 
 def test_an_earlier_naming_places_by_hash_unless_the_option_says_otherwise():

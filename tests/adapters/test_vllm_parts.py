@@ -329,6 +329,27 @@ def test_blocks_that_the_store_has_lost_are_saved_again() -> None:
     assert hashes(bench.compute(r, 8)) == chain(5)[1:]
 
 
+@pytest.mark.parametrize("roles", [{}, {"hands_over": True}], ids=["alone", "producer"])
+@pytest.mark.parametrize("ahead", [False, True], ids=["at its turn", "looked up ahead"])
+def test_a_hit_goes_on_from_the_engines_own_blocks_and_those_are_saved_again(
+    roles: Any, ahead: bool
+) -> None:
+    bench, r = Bench(stored=4, **roles), request(5 * BLOCK + 1)
+    del bench.store.values[next(iter(bench.store.values))]
+    if ahead:
+        bench.scheduling.queued(r)
+        bench.scheduling.plan({}, lambda _: None)
+    assert hashes(bench.admit(r, own_blocks=2).loads) == chain(4)[2:]
+    bench.run(r)
+    assert hashes(bench.compute(r, BLOCK + 1)) == [chain(5)[0], chain(5)[4]]
+
+
+def test_a_hit_ends_when_the_engine_evicts_the_blocks_that_the_store_lacks() -> None:
+    bench, r = Bench(stored=4), request(20)
+    del bench.store.values[next(iter(bench.store.values))]
+    assert [bench.matched(r, own) // BLOCK for own in (2, 1, 0, 3)] == [2, 3, 0, 1]
+
+
 def test_nothing_is_saved_twice_if_the_store_does_not_answer() -> None:
     bench = Bench()
     bench.store.down = True
@@ -883,6 +904,17 @@ def test_a_request_is_looked_up_once_more_if_the_engine_evicts_its_blocks() -> N
     bench, r = Bench(stored=4), request(20)
     assert [bench.matched(r, own) // BLOCK for own in (3, 2, 1)] == [1, 2, 3]
     assert bench.store.asked == 2
+
+
+@pytest.mark.parametrize(("local", "loaded"), [("llll", 4), ("llrr", 2), ("rrll", 0), ("rlll", 4)])
+def test_slow_remote_loads_decline_no_local_block_that_leads_a_hit(local: str, loaded: int) -> None:
+    bench = Bench(stored=4)
+    bench.store.host.has = lambda keys: [kind == "l" for kind in local]
+    for _ in range(3):
+        bench.scheduling.pace.computed(4, 1.0)
+        bench.scheduling.pace.loaded(4, 32, 3.0, 0)
+    assert hashes(bench.admit(request(4 * BLOCK + 1)).loads) == chain(loaded)
+    assert bench.scheduling.take_declined() == 4 - loaded
 
 
 def test_a_save_tells_what_computing_was_seen_to_take() -> None:

@@ -16,15 +16,16 @@ from untimed import FOREVER_S
 from xxhash import xxh3_128_digest
 
 from p2pkv.adapters.keys import ENTRY_PREFIX, BlockKeys
-from p2pkv.adapters.placement import relay
+from p2pkv.adapters.placement import placer, probes, relay
 from p2pkv.adapters.placement.directory import DirectoryEntry
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
+from p2pkv.clock import SECOND_NS
 from p2pkv.testing.waiting import wait_for
 
 BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
 sys.path.insert(0, str(BENCHMARKS))
-from modelless import FINGERPRINT, ArrayPages, ModellessEngine  # noqa: E402
+from modelless import FINGERPRINT, PATIENT, ArrayPages, ModellessEngine  # noqa: E402
 
 RUN, BLOCK_BYTES = 4, 32 << 10
 
@@ -83,14 +84,17 @@ def entries(engine):
     return [key for key, _ in engine.cache.client.scan_keys(ENTRY_PREFIX)]
 
 
-def test_blocks_lie_on_their_writers_host_and_two_calls_find_them(cluster, engine):
+def test_blocks_lie_on_their_writers_host_and_two_round_trips_find_them(cluster, engine):
     a, b = engine(cluster, "a"), engine(cluster, "b")
     a.serve(prompt(50))
     assert set(a.nodes([key for key, _ in a.cache.client.scan_keys("kv:")])) == {"a"}
     with mock.patch.object(b.cache, "client", wraps=b.cache.client) as client:
         client.router = a.cache.client.router
         _, plan = b.admit(prompt(64))
-    assert [call[0] for call in client.method_calls] == ["batch_get", "batch_exists"]
+    entries, of_own_host, blocks = client.method_calls
+    assert (entries[0], of_own_host[0], blocks[0]) == ("batch_get", "batch_exists", "batch_exists")
+    assert set(b.nodes(of_own_host.args[0])) == {"b"}
+    assert len(of_own_host.args[0]) <= 2 * 14, "one block of each run is enough"
     assert len(plan.loads[0].blocks) == 50
 
 
@@ -154,6 +158,45 @@ def test_a_hole_is_filled_on_the_host_that_computes_it(cluster, engine):
     a.cache.client.batch_delete(a.serve(prompt(10)).saved[3:5])
     assert len(b.serve(prompt(10)).saved) == 2
     assert loads(c, prompt(10)) == "aaabbaaaaa"
+
+
+def buckets(engine, keys):
+    return [place.bucket for place in engine.cache.client.locate(keys)]
+
+
+@pytest.mark.parametrize("host", ["a", "elsewhere"])
+def test_a_conversation_lies_in_one_bucket_and_not_all_in_that_of_their_system_prompt(
+    cluster, engine, host
+):
+    one, system, used = engine(cluster, host), prompt(6, "system"), set()
+    one.serve(system)
+    for name in "0123456789":
+        saved = [key for n in (13, 14, 30) for key in one.serve(prompt(n, name, system)).saved]
+        (bucket,) = set(buckets(one, saved[2:]))  # The first two complete a shared run.
+        used.add(bucket)
+    assert len(used) > 1
+
+
+def test_the_writers_host_finds_a_conversation_behind_a_shared_prefix_without_entries(
+    cluster, engine
+):
+    a, system = engine(cluster, "a"), prompt(8, "system")
+    for name in "01234":
+        a.serve(prompt(30, name, system))
+    a.cache.client.delete_range(ENTRY_PREFIX)
+    assert loads(engine(cluster, "a"), prompt(30, "4", system)) == "a" * 38
+
+
+def test_a_hit_goes_on_behind_an_evicted_prefix_which_is_then_saved_again(cluster, engine):
+    a, b, c = (engine(cluster, host) for host in "abc")
+    system = prompt(16, "system")
+    evicted, conversation = a.serve(system).saved, prompt(12, "turns", system)
+    b.serve(conversation)
+    a.cache.client.batch_delete(evicted)
+    a.cache.client.delete_range(ENTRY_PREFIX)
+    served = b.serve(conversation, own=16)
+    assert (len(served.loaded), len(served.saved)) == (12, 16)
+    assert loads(c, conversation) == "b" * 28
 
 
 def test_an_engine_uses_all_nodes_of_its_host_or_one_of_another(cluster, engine):
@@ -232,6 +275,63 @@ def test_blocks_outlive_a_death_with_two_copies_and_a_drain(etcd, stack, engine)
     cluster.wait(lambda: loads(b, prompt(40)) == "c" * 40, "the last node has all blocks")
 
 
+def test_a_restart_costs_other_hosts_no_hit_and_conversations_come_home(
+    etcd, stack, engine, monkeypatch
+):
+    cluster = on_hosts(stack.enter_context(Cluster(0, etcd=etcd, on_stop="keep")))
+    system = prompt(8, "system")
+    of_a, of_b = prompt(24, "a", system), prompt(24, "b", system)
+    another = prompt(24, "another", system)
+    engine(cluster, "a").serve(of_a)
+    engine(cluster, "a").serve(another)
+    engine(cluster, "b").serve(of_b)
+    soon = {"lookup_timeout_s": 1.0, "probe_timeout_s": 1.0, "failures_max": 1}
+    a, b, c = (engine(cluster, host, cache=PATIENT | soon) for host in "abc")
+    cluster["a"].terminate()
+
+    def serves(one, names, own, loaded):
+        return lambda: len(one.serve(names, own).loaded) == loaded
+
+    cluster.wait(serves(b, of_b, 8, 24), "the hit goes on from the engine's own blocks")
+    cluster.wait(
+        lambda: b.serve(of_b, 8) and loads(b, of_b) == "b" * 32, "the system prompt is saved again"
+    )
+    cluster.wait(lambda: len(loads(c, of_b)) == 32, "other hosts find it")
+    of_a = prompt(4, "a2", of_a)
+    monkeypatch.setattr(placer, "REPLACING_EVERY_NS", FOREVER_S * SECOND_NS)
+    monkeypatch.setattr(placer, "REPLACING_NS", 0)
+    cluster.wait(serves(a, of_a, 8, 28), "one conversation is saved on another host")
+    assert not a.serve(prompt(4, "a2", another), 8).saved, "the others wait for their node"
+    assert len(a.serve(prompt(4, "new", system), 8).saved) == 4
+
+    cluster["a"].start()
+    cluster.wait_settled()
+    cluster.wait(lambda: loads(a, of_a)[:32] == "a" * 32, "the kept blocks are loaded at home")
+    assert loads(engine(cluster, "a"), of_a)[:32] == "a" * 32, "also by an engine that is new"
+    monkeypatch.setattr(probes, "ENTRY_SETTLED_NS", 0)
+    loads(a, of_a)
+    other = engine(cluster, "elsewhere")
+    blocks = [key for key, _ in other.cache.client.scan_keys("kv:")]
+    other.cache.client.batch_delete([k for k in blocks if other.nodes([k]) != ["a"]])
+    cluster.wait(lambda: loads(other, of_a) == "a" * 32, "the entries lead there again")
+
+
+def test_a_tenants_engine_saves_in_its_zone_while_its_node_drains(etcd, stack, engine, tmp_path):
+    key = key_file(tmp_path / "key", NEW)
+    cluster = Cluster(0, etcd=etcd, key_file=key, move_bytes_per_s=64 << 10)
+    zones = {"a": "near", "b": "far", "c": "near"}
+    on_hosts(stack.enter_context(cluster), lambda host: {"zone": zones[host]})
+    a = engine(cluster, "a", key_file=str(cluster.add_tenant("team")))
+    for number in range(8):  # These make the drain last.
+        a.serve(prompt(64, str(number)))
+    with cluster.client() as kv:
+        kv.drain("a")
+    cluster.wait(lambda: a.cache.survey.ask() or len(a.cache.survey.choice.sizes) == 2, "it drains")
+    saved = [key for number in range(8) for key in a.serve(prompt(4, f"new {number}")).saved]
+    assert set(a.nodes(saved)) == {"c"}
+    assert cluster.owned("a")
+
+
 def test_a_tenants_full_node_overflows_and_its_disk_keeps_blocks_and_entries(
     etcd, stack, engine, tmp_path
 ):
@@ -247,6 +347,11 @@ def test_a_tenants_full_node_overflows_and_its_disk_keeps_blocks_and_entries(
         nodes += a.nodes(a.serve(prompt(16, str(number))).saved)
     assert set(nodes[:200]) == {"a"}
     assert min(map(nodes.count, "abc")) > len(nodes) / 5
+    again, nodes = engine(cluster, "a", key_file=tenant), []
+    for number in range(12):  # These are less than its node holds.
+        again.cache.survey.ask()
+        nodes += again.nodes(again.serve(prompt(16, f"later {number}")).saved)
+    assert nodes.count("a") < 0.75 * len(nodes), "a new engine goes on using the other nodes"
     cluster["a"].terminate()
     cluster["a"].start()
     cluster.wait(lambda: len(loads(b, prompt(16, "0"))) == 16, "the first prompt is loaded")

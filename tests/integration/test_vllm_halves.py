@@ -107,7 +107,7 @@ def test_only_the_scheduler_decides_that_a_hit_is_computed(cache: Cache) -> None
     never_forgotten = monotonic() + 3600 * SECOND_NS
     for _ in range(3):
         cache.pace.computed(COUNT, 1.0)
-        cache.pace.loaded(COUNT, COUNT, 100.0, never_forgotten)
+        cache.pace.loaded(COUNT, COUNT, 100.0, never_forgotten, local=COUNT)
     assert matched(cache) == 0
     assert matched(cache, kv_transfer_params={"p2pkv_blocks": COUNT}) == COUNT
 

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 from binascii import hexlify
 from collections.abc import Sequence
+from functools import cache
 from typing import NamedTuple
 
+from p2pkv import ring
 from p2pkv.adapters.keys import HASHED, BlockKeys, of_run, side_by_side
 from p2pkv.adapters.placement.directory import NOWHERE, cut_at_runs
 from p2pkv.errors import P2PKVError
+from p2pkv.operations.routing import RoutingTable
 
 ENTRY_NAME_BYTES = 12
 """An entry's key has this many bytes of its block's name. A collision would only be a miss."""
+SPARE_TAGS = range(1, 17)
+"""These numbers are tried in the tag of an entry's spare key."""
 
 
 class Chain(NamedTuple):
@@ -45,18 +50,38 @@ class Chain(NamedTuple):
         return keys
 
 
+def spare_keys(keys: Sequence[bytes], table: RoutingTable) -> list[bytes]:
+    """Returns the keys under which these entries lie while their own nodes are away.
+
+    The tag gets the first number that puts it on another node.
+    """
+
+    def owner(head: bytes) -> int:
+        return table.owners[ring.bucket_of(head + b"}", table.bucket_count)]
+
+    @cache
+    def spare_head(head: bytes) -> bytes:
+        heads = [b"%s.%d" % (head, number) for number in SPARE_TAGS]
+        return next((spare for spare in heads if owner(spare) != owner(head)), heads[0])
+
+    parts = (key.partition(b"}") for key in keys)
+    return [spare_head(head) + brace + name for head, brace, name in parts]
+
+
 class Whereabouts:
     """The homes of a chain's blocks, by their positions.
 
     A lookup's thread may fill in what it finds while another thread notes saves.
     """
 
-    __slots__ = ("entries", "errors", "found", "newest_ns", "saved", "writing")
+    __slots__ = ("entries", "errors", "found", "newest_ns", "saved", "unanswered", "writing")
 
     def __init__(self) -> None:
         self.found: dict[int, int] = {}
         self.errors: dict[int, P2PKVError] = {}
         """These blocks were not found, and a node that might have them has not answered."""
+        self.unanswered: dict[int, int] = {}
+        """An entry has named these homes for the blocks, and their nodes have not answered."""
         self.entries: set[int] = set()
         """These blocks have an entry in the directory, which may be damaged."""
         self.newest_ns = 0

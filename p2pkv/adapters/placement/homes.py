@@ -1,161 +1,102 @@
-"""Decides on which node a run of blocks is saved. Pure.
+"""Finds the home that puts a run of blocks on a chosen node. Pure.
 
-That is a node of the writer's host, unless memory elsewhere would lie idle. Nodes are compared by
-their *turnover*: the bytes that have lately come to stay, over the size of their memory. A node
-with twice the turnover evicts blocks at half the age. "Lately" is measured in bytes too, so the
-rule works alike whether a cache lasts for seconds or for days.
+Buckets move whole, for example to a node that joins. So a run goes into the bucket of the run
+before it if that lies on the same node, and its prompt stays in one piece. Any other run gets the
+node's *first home*, which every engine can calculate from the run's name.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Collection, Iterable, Mapping
+from collections import OrderedDict
+from collections.abc import Collection
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from p2pkv.adapters.keys import HASHED, HOME_MAX, placed_tag
+from p2pkv import _native, ring
+from p2pkv.adapters.keys import HASHED, HOME_MAX, OVERFLOW_HOME_MIN, placed_tag
+from p2pkv.adapters.placement.chains import Chain
+from p2pkv.adapters.placement.directory import NOWHERE
+from p2pkv.adapters.placement.node_choice import NodeChoice
 from p2pkv.operations.routing import RoutingTable
 from p2pkv.types import Member
 
-BUSY = 2.5
-"""A full node begins to overflow at this many times the cluster's turnover.
-
-Long sessions make equal hosts differ by less for a while, and a block that has left its host then
-crosses the network with every later turn.
-"""
-IDLE = 0.25
-"""It also begins once another node has less than this fraction of the cluster's turnover."""
-LEVEL = 1.05
-"""A node that has begun to overflow is held at this many times the cluster's turnover.
-
-A prefix ends at its first evicted block, so the blocks that stay must live as long as the others.
-"""
-CALM = 1.0
-"""It stops once it has stayed below LEVEL while the cache was replaced this many times."""
-EMPTY = 1.2 * IDLE
-"""An empty node joins with this fraction of the cluster's turnover. Its own host thus has some time
-to fill it, before all others overflow to it."""
-HORIZON = 3.0
-"""Turnovers are averages over the time in which the cache is replaced this many times."""
-FULL = 0.9
-"""A node that uses this fraction of its memory is about to evict."""
+HOMES = range(1, OVERFLOW_HOME_MIN)
+OVERFLOW_HOMES = range(OVERFLOW_HOME_MIN, HOME_MAX + 1)
+SUCCESSORS_MAX = 3
+"""A run that more runs than these follow is a shared prefix. A conversation has a few too, since
+its next prompt may differ from what was generated."""
+RUNS_MAX = 1 << 12
+"""The successors of this many runs are remembered."""
 
 
-class MemoryUse(NamedTuple):
-    """What a node reports of its memory, or of a tenant's part of it. All are bytes."""
-
-    size: float
-    used: float
-    evicted: float
-    """The sum since the node's start."""
+def bucket_of_home(stem: bytes, home: int, table: RoutingTable) -> int:
+    return xxh3_64_intdigest(placed_tag(stem, home)) & (table.bucket_count - 1)
 
 
-class Turnovers:
-    """Follows the turnover of each node. Reports may come at different times for each."""
-
-    def __init__(self) -> None:
-        self._memory: dict[Member, MemoryUse] = {}
-        self._recent: dict[Member, float] = {}
-        self._calm_needed: dict[Member, float] = {}
-        """This has the nodes that have begun to overflow."""
-
-    def take(self, reports: Mapping[Member, MemoryUse], members: Collection[Member]) -> float:
-        """Takes reports, and forgets the nodes that are not among ``members``.
-
-        Returns the largest fraction of a node's memory that was filled since its previous report.
-        """
-        before = self._memory
-        self._memory = {n: m for n, m in {**before, **reports}.items() if n in members}
-        known = reports.keys() & before.keys() & self._memory.keys()
-        came = {node: _inflow(reports[node]) - _inflow(before[node]) for node in known}
-        used = sum(memory.used for memory in self._memory.values())
-        replaced = max(0.0, sum(came.values())) / max(1.0, used)
-        kept = math.exp(-replaced / HORIZON)
-        usual = sum(self._recent.values()) / max(1.0, sum(m.size for m in before.values()))
-        self._recent = {
-            node: max(0.0, self._recent[node] * kept + came.get(node, 0))
-            if node in before
-            else max(memory.used, usual * max(memory.used, EMPTY * memory.size))
-            for node, memory in self._memory.items()
-        }
-        self._note_overflow(replaced)
-        return max((size / reports[node].size for node, size in came.items()), default=0.0)
-
-    def _relative(self) -> dict[Member, float]:
-        """Returns each node's turnover over that of the cluster."""
-        size = sum(memory.size for memory in self._memory.values())
-        recent = max(1.0, sum(self._recent.values()))
-        return {n: self._recent[n] / recent * size / m.size for n, m in self._memory.items()}
-
-    def _note_overflow(self, replaced: float) -> None:
-        turnovers, before, self._calm_needed = self._relative(), self._calm_needed, {}
-        has_idle = min(turnovers.values(), default=1.0) < IDLE
-        for node, turnover in turnovers.items():
-            memory = self._memory[node]
-            is_full = memory.evicted or memory.used > FULL * memory.size
-            if is_full and turnover > (LEVEL if has_idle or node in before else BUSY):
-                self._calm_needed[node] = CALM
-            elif before.get(node, 0) > replaced:
-                self._calm_needed[node] = before[node] - replaced
-
-    def choice(self) -> NodeChoice:
-        turnovers = self._relative()
-        sizes = {node: memory.size for node, memory in self._memory.items()}
-        over = {node for node in self._calm_needed if turnovers[node] > LEVEL}
-        room = {n: sizes[n] * (LEVEL - t) for n, t in turnovers.items() if t < LEVEL}
-        return NodeChoice(sizes, over, room)
-
-
-def _inflow(memory: MemoryUse) -> float:
-    return memory.used + memory.evicted
-
-
-class NodeChoice(NamedTuple):
-    """Chooses nodes by the turnovers of one moment. ``run`` is any name of a run."""
-
-    sizes: Mapping[Member, float] = {}
-    overflowing: Collection[Member] = ()
-    room: Mapping[Member, float] = {}
-    """The nodes that take the blocks of other hosts, each with its weight."""
-
-    def own(self, run: bytes, local: Iterable[Member]) -> Member | None:
-        """Returns the node that all writers of a host prefer for a run, or None if it has none."""
-        return _drawn(run, {node: self.sizes[node] for node in local if node in self.sizes})
-
-    def node_for(
-        self, run: bytes, local: Iterable[Member], usable: Collection[Member], last: Member | None
-    ) -> Member | None:
-        """Returns the node for a run, or None if nothing is known of any ``usable`` one.
-
-        ``last`` has the blocks before it. A prompt on fewer nodes is broken by fewer deaths.
-        """
-        own = self.own(run, (node for node in local if node in usable))
-        if own is not None and own not in self.overflowing:
-            return own
-        if last in self.room and last in usable:
-            return last
-        with_room = {node: weight for node, weight in self.room.items() if node in usable}
-        return _drawn(run, with_room) or own or self.own(run, usable)
-
-
-def _drawn(run: bytes, weights: Mapping[Member, float]) -> Member | None:
-    """Draws by weighted rendezvous hashing, so that writers of the same run agree."""
-
-    def score(member: Member) -> float:
-        chance = ((xxh3_64_intdigest(run + member.node.encode()) >> 12) + 0.5) / (1 << 52)
-        return math.log(chance) / weights[member]
-
-    return max(weights, key=score, default=None)
-
-
-def home_on(node: Member | None, stem: bytes, table: RoutingTable) -> int:
-    """Returns the first home whose tag lies on the node, or HASHED if there is none."""
+def home_on(node: Member | None, stem: bytes, table: RoutingTable, homes: range = HOMES) -> int:
+    """Returns the first of the homes whose tag lies on the node, or HASHED if there is none."""
     if node is None or node not in table.endpoints:
         return HASHED
-    wanted, owners, mask = table.members.index(node), table.owners, table.bucket_count - 1
+    wanted, owners = table.members.index(node), table.owners
     if wanted not in owners:
         return HASHED
-    homes = range(1, HOME_MAX + 1)
-    fitting = (h for h in homes if owners[xxh3_64_intdigest(placed_tag(stem, h)) & mask] == wanted)
-    return next(fitting, HASHED)
+    return next((h for h in homes if owners[bucket_of_home(stem, h, table)] == wanted), HASHED)
+
+
+def home_in(bucket: int, stem: bytes, table: RoutingTable, homes: range = HOMES) -> int:
+    """Returns the first of the homes whose tag lies in the bucket, or HASHED if there is none."""
+    return _native.home_in(stem, homes, bucket, table.bucket_count)
+
+
+class OwnHomes(NamedTuple):
+    """The homes on the ``nodes`` of the engine's host, at one moment."""
+
+    table: RoutingTable | None = None
+    nodes: Collection[Member] = ()
+    choice: NodeChoice = NodeChoice()
+
+    def first(self, chain: Chain, position: int) -> int:
+        """Returns the first home of a block on this host, or HASHED if there is no node for it."""
+        if self.table is None:
+            return HASHED
+        node = self.choice.own(chain.first(position), self.nodes)
+        return home_on(node, chain.stem(position), self.table)
+
+    def home_in(self, bucket: int, stem: bytes) -> int:
+        return home_in(bucket, stem, self.table) if self.table else HASHED
+
+    def bucket_of(self, stem: bytes, home: int) -> int | None:
+        """Returns the bucket of a home if that is on this host."""
+        if self.table is None or home in (HASHED, NOWHERE):
+            return None
+        bucket = bucket_of_home(stem, home, self.table)
+        return bucket if self.table.owner(bucket) in self.nodes else None
+
+    def bucket_of_key(self, key: bytes) -> int | None:
+        """Returns the bucket of a key if that is on this host."""
+        if self.table is None:
+            return None
+        bucket = ring.bucket_of(key, self.table.bucket_count)
+        return bucket if self.table.owner(bucket) in self.nodes else None
+
+
+class Successors:
+    """Tells a conversation that goes on from a new prompt behind a shared prefix.
+
+    Otherwise all prompts of a host would follow their system prompt into one bucket. One thread at
+    a time may use it.
+    """
+
+    def __init__(self) -> None:
+        self._of: OrderedDict[bytes, list[bytes]] = OrderedDict()
+
+    def may_follow(self, previous: bytes, run: bytes) -> bool:
+        """Returns True if a run may join the bucket of the previous one. Both are stems."""
+        successors = self._of.setdefault(previous, [])
+        self._of.move_to_end(previous)
+        if len(self._of) > RUNS_MAX:
+            self._of.popitem(last=False)
+        if run not in successors and len(successors) < SUCCESSORS_MAX:
+            successors.append(run)
+        return run in successors

@@ -5,32 +5,42 @@ from __future__ import annotations
 import threading
 import time
 from bisect import bisect_left
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import compress, groupby
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 from p2pkv import clock
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.job_pool import Job
 from p2pkv.adapters.keys import HASHED
-from p2pkv.adapters.placement.chains import Chain, Whereabouts
-from p2pkv.adapters.placement.directory import NOWHERE, RUNS_BACK, DirectoryEntry, leads
-from p2pkv.adapters.placement.homes import home_on
+from p2pkv.adapters.placement.chains import Chain, Whereabouts, spare_keys
+from p2pkv.adapters.placement.directory import NOWHERE, RUNS_BACK, DirectoryEntry
+from p2pkv.adapters.placement.homes import (
+    HOMES,
+    OVERFLOW_HOMES,
+    OwnHomes,
+    Successors,
+    bucket_of_home,
+    home_in,
+    home_on,
+)
+from p2pkv.adapters.placement.probes import BlockProbe, ProbePlan, Search
 from p2pkv.adapters.placement.recent import RecentRuns
+from p2pkv.adapters.probing import TROUBLE, NotAsked
 from p2pkv.errors import P2PKVError
-from p2pkv.protocol.wire import COST_US_MAX
-from p2pkv.store.objects import extent_bytes
+from p2pkv.operations.routing import RoutingTable
 from p2pkv.types import Member
 
 PlacementOption = Literal["host", "hash"] | None
 
-GUESSED_RUNS = 2
-"""Blocks that no entry has seen are first looked for in only this many runs of a chain."""
-ENTRY_COST = 4
-"""An entry's bytes are declared this many times as costly as those of blocks. Eviction then keeps
-it for one more round, which it needs if its node is busier than that of its blocks."""
+ROUNDS_MAX = 4
+"""A lookup follows what its guesses have found for at most this many round trips."""
+REPLACING_NS, REPLACING_EVERY_NS = clock.seconds(0.5), clock.seconds(10)
+"""While its own node is away, an engine saves that node's blocks elsewhere only for so long in each
+such period. That is enough for a shared prefix, which nearly every prompt has."""
 
 
 def places_by_host(placement: PlacementOption, naming: str) -> bool:
@@ -38,32 +48,12 @@ def places_by_host(placement: PlacementOption, naming: str) -> bool:
     return placement == "host" or (placement is None and naming == "content")
 
 
-class Search(NamedTuple):
-    """Asks for some blocks of a chain."""
-
-    chain: Chain
-    blocks: range
-    into: Whereabouts
-    own: int | None = None
-    """If ``blocks`` are the whole chain, this may say how many of them the engine has itself."""
-
-
-class _Probe(NamedTuple):
-    """Asks whether consecutive blocks of one run are in one home."""
-
-    search: Search
-    start: int
-    stop: int
-    home: int
-    is_guess: bool
-
-
 class Placer:
     """Any thread may use it. Only ``find`` waits.
 
     Without ``by_host``, every block has its hashed place, and there is no directory. Without
-    ``overflows``, every block gets its usual home. With ``repairs``, a lookup writes the entries
-    of blocks that it has found on this host without one.
+    ``overflows``, every block gets its first home on this host. With ``repairs``, a lookup writes
+    the entries of blocks that it has found on this host without one.
     """
 
     def __init__(
@@ -76,37 +66,58 @@ class Placer:
         self._overflows = overflows
         self._repairs = repairs
         self._recent = RecentRuns()
+        self._successors = Successors()
+        self._replacing_since: int | None = None
         self._revision = 0
         self._lock = threading.Lock()
 
     # -- finding
 
-    def find(self, searches: Sequence[Search], *, from_start: bool = True, **options: Any) -> None:
-        """Reads the entries in one round trip, and asks for the blocks in a second.
+    def find(
+        self,
+        searches: Sequence[Search],
+        *,
+        from_start: bool = True,
+        recalls: bool = True,
+        **options: Any,
+    ) -> None:
+        """Reads the entries in one round trip, and asks for the blocks as ``probes`` describes.
 
-        A block that no entry has seen may be on this host or in its hashed place. ``from_start``
-        says that a hit has no gap, so that a miss at the first such blocks spares asking for the
-        others. ``options`` are those of ``Client.batch_exists``.
+        ``from_start`` says that a hit has no gap, so that a guess which fails spares the others.
+        With ``recalls``, the engine's own blocks are not asked for if a lookup has lately found
+        them. ``options`` are those of ``Client.batch_exists``.
         """
         table = self._cache.client.router.table
         if table is not None and table.revision != self._revision:  # A node may have died.
             self._revision = table.revision
             self.forget()
-        searches = list(map(self._without_recent, searches))
-        now: list[_Probe] = []
-        later: list[_Probe] = []
-        for search, entries in zip(searches, self._read_entries(searches), strict=True):
-            guessed: set[int] = set()
-            for probe in self._probes(search, entries):
-                if probe.is_guess and from_start and self.by_host:
-                    guessed.add(probe.start // search.chain.run)
-                (later if probe.is_guess and len(guessed) > GUESSED_RUNS else now).append(probe)
-        if self._ask(now, options) and later:
-            self._ask(later, options)
+        if recalls:
+            searches = list(map(self._without_recent, searches))
+        entries = list(self._read_entries(searches))
+        own, now_ns = self._own_homes(), time.time_ns()
+        plans = [ProbePlan(s, read, own, now_ns) for s, read in zip(searches, entries, strict=True)]
+        found: list[tuple[BlockProbe, list[int]]] = []
+        for _ in range(ROUNDS_MAX):
+            new = self._ask([probe for plan in plans for probe in plan.for_own_copies()], options)
+            if not new:
+                break
+            found += new
+        guesses_all, has_copies = not (from_start and self.by_host), bool(found)
+        for _ in range(ROUNDS_MAX):
+            probes = [probe for plan in plans for probe in plan.for_blocks(guesses_all=guesses_all)]
+            new = self._ask(probes, options)
+            found += new
+            has_guessed = self.by_host and any(probe.is_guess for probe, _ in new)
+            if not (has_guessed or has_copies):
+                break
+            # What a copy on this host lacks is asked for where the entries expect it.
+            guesses_all, has_copies = guesses_all or has_guessed, False
+        if self._repairs:
+            self._repair(found)
         with self._lock:
-            for chain, blocks, into, own in searches:
-                if own is not None:
-                    self._recent.note(chain, blocks, into, clock.monotonic())
+            for search in searches:
+                if search.own is not None:
+                    self._recent.note(search.chain, search.blocks, search.into, clock.monotonic())
 
     def _without_recent(self, search: Search) -> Search:
         if not search.own:
@@ -123,8 +134,14 @@ class Placer:
         values: list[Any] = []
         if self.by_host:
             self._cache.survey_soon()
-            values = self._cache.peek([k for s in searches for k in s.chain.entry_keys(s.blocks)])
-        for _, blocks, into, _ in searches:
+            keys = [key for search in searches for key in search.chain.entry_keys(search.blocks)]
+            values = self._cache.peek(keys)
+            if NotAsked in map(type, values):
+                away = [i for i, value in enumerate(values) if type(value) is NotAsked]
+                spares = self._cache.peek(self._spare_keys([keys[i] for i in away]))
+                for i, spare in zip(away, spares, strict=True):
+                    values[i] = spare if type(spare) is bytes else values[i]
+        for _, blocks, into, *_ in searches:
             own, values = list(zip(blocks, values, strict=False)), values[len(blocks) :]
             read = {at: DirectoryEntry.decode(v) for at, v in own if type(v) is bytes}
             into.entries.update(read)
@@ -133,49 +150,89 @@ class Placer:
             into.newest_ns = max([into.newest_ns, *[e.written_ns for e in entries.values()]])
             yield entries
 
-    def _probes(self, search: Search, entries: dict[int, DirectoryEntry]) -> Iterator[_Probe]:
-        """Yields the probes in the order of the blocks, and for each the preferred home first."""
-        for start, stop, named, is_certain in leads(entries, search.blocks, search.chain.run):
-            homes: Iterable[int] = named
-            if not is_certain:
-                homes = dict.fromkeys((self.usual_home(search.chain, start), *named, HASHED))
-            for home in homes:
-                yield _Probe(search, start, stop, home, home not in named)
+    def _spare_keys(self, keys: Sequence[bytes]) -> list[bytes]:
+        table = self._cache.client.router.table
+        return spare_keys(keys, table) if table else list(keys)
 
-    def _ask(self, probes: Sequence[_Probe], options: dict[str, Any]) -> bool:
-        """Notes what the probes find. Returns True if a guess has found a block."""
+    def _ask(
+        self, probes: Sequence[BlockProbe], options: dict[str, Any]
+    ) -> list[tuple[BlockProbe, list[int]]]:
+        """Notes what the probes find. Returns those that have found new blocks, with the blocks."""
         keys: list[bytes] = []
-        for search, start, stop, home, _ in probes:
-            keys += search.chain.keys(start, stop, home)
-        outcomes, end, has_guessed = self._cache.present(keys, **options) if keys else [], 0, False
+        for probe in probes:
+            keys += probe.search.chain.keys(probe.start, probe.stop, probe.home)
+        outcomes, end, found = self._cache.present(keys, **options) if keys else [], 0, []
         for probe in probes:
             begin, end = end, end + (probe.stop - probe.start) * len(probe.search.chain.shards)
-            new = _note(probe, outcomes[begin:end])
-            if new and probe.is_guess:
-                has_guessed = True
-                if self._repairs and probe.home != HASHED:
-                    self._publish(probe.search.chain, probe.search.into, {new[0], new[-1]})
-        return has_guessed
+            if new := _note(probe, outcomes[begin:end]):
+                found.append((probe, new))
+        return found
 
-    def usual_home(self, chain: Chain, position: int) -> int:
-        """Returns the home that this host gives to a block while its nodes have room."""
+    def _repair(self, found: Iterable[tuple[BlockProbe, list[int]]]) -> None:
+        """Writes entries for the blocks that other hosts would not find."""
+        chains: dict[Whereabouts, Chain] = {}
+        blocks: dict[Whereabouts, set[int]] = defaultdict(set)
+        for probe, new in found:
+            if probe.needs_entry:
+                chains[probe.search.into] = probe.search.chain
+                blocks[probe.search.into].update((new[0], new[-1]))
+        for known, chain in chains.items():
+            self._publish(chain, known, blocks[known])
+
+    def _own_homes(self) -> OwnHomes:
         if not self.by_host or (table := self._cache.client.router.table) is None:
-            return HASHED
+            return OwnHomes()
         survey = self._cache.survey
-        local = self._cache.host.nodes & survey.usable(table)
-        return home_on(survey.choice.own(chain.first(position), local), chain.stem(position), table)
+        return OwnHomes(table, self._cache.host.nodes & survey.usable(table), survey.choice)
+
+    def _usable(self, table: RoutingTable) -> frozenset[Member]:
+        return self._cache.survey.usable(table).difference(self._cache.failing_nodes)
+
+    def can_replace(self, errors: Iterable[P2PKVError]) -> bool:
+        """Returns True if blocks whose lookup has met these errors should be saved again.
+
+        They should if their node has failed often enough to count as away, and another can take
+        them. A single late answer must not make a busy cluster take whole prompts again.
+        """
+        kinds = set(map(type, errors))
+        if not kinds:
+            return True
+        table = self._cache.client.router.table
+        return kinds == {NotAsked} and self.by_host and bool(table and self._usable(table))
+
+    def waits_for_own_node(self, chain: Chain, known: Whereabouts) -> bool:
+        """Returns True if a prompt should not be saved, since its blocks lie on this host's node
+        and that is away.
+
+        The node is likely to return with them. If all its conversations were saved again meanwhile,
+        they would push the blocks of other hosts out of their full nodes.
+        """
+        lacking = {at: home for at, home in known.unanswered.items() if at in known.errors}
+        if not lacking or (table := self._cache.client.router.table) is None:
+            return False
+        local = self._cache.host.nodes
+        buckets = (bucket_of_home(chain.stem(at), home, table) for at, home in lacking.items())
+        if not local or not local.issubset(map(table.owner, buckets)):
+            return False
+        if not self.can_replace(known.errors[at] for at in lacking):
+            return True
+        now = clock.monotonic()
+        with self._lock:
+            if self._replacing_since is None or now - self._replacing_since > REPLACING_EVERY_NS:
+                self._replacing_since = now
+            return now - self._replacing_since > REPLACING_NS
 
     def spans(
         self, chain: Chain, known: Whereabouts, positions: Sequence[int]
     ) -> Iterator[tuple[list[int], int]]:
         """Cuts ascending positions where the run or the home changes. Yields each part with its
-        home, which is the usual one if none is known."""
+        home, which is the first one on this host if none is known."""
         for of_run in _by_run(positions, chain.run):
             end = 0
             for home, alike in groupby(known.homes(of_run)):
                 start, end = end, end + len(list(alike))
                 part = of_run[start:end]
-                yield part, self.usual_home(chain, part[0]) if home == NOWHERE else home
+                yield part, self._own_homes().first(chain, part[0]) if home == NOWHERE else home
 
     def keys(self, chain: Chain, known: Whereabouts, positions: Sequence[int]) -> list[bytes]:
         """Returns the keys of blocks, those of a block's shards side by side."""
@@ -192,12 +249,10 @@ class Placer:
 
     # -- saving
 
-    def place(
-        self, chain: Chain, known: Whereabouts, positions: Sequence[int], byte_cost_s: float = 0
-    ) -> None:
+    def place(self, chain: Chain, known: Whereabouts, positions: Sequence[int]) -> None:
         """Gives homes to blocks that are about to be saved, and has their entries written.
 
-        ``positions`` ascend, and a byte of a block takes ``byte_cost_s`` to compute.
+        ``positions`` ascend.
         """
         if not (self.by_host and positions):
             return
@@ -216,57 +271,66 @@ class Placer:
             marked.add(positions[-1])
             known.writing = None
         if marked:
-            self._publish(chain, known, marked, byte_cost_s)
+            self._publish(chain, known, marked)
 
-    def _publish(
-        self, chain: Chain, known: Whereabouts, blocks: set[int], byte_cost_s: float = 0
-    ) -> None:
+    def _publish(self, chain: Chain, known: Whereabouts, blocks: set[int]) -> None:
         stale = blocks & known.entries
         known.entries.update(blocks)
         keys = {at: chain.entry_keys(range(at, at + 1))[0] for at in blocks}
-        write = partial(self._write, keys, stale, known, chain.run, byte_cost_s)
+        write = partial(self._write, keys, stale, known, chain.run)
         self._cache.store_pool.submit(Job(write, lambda why: None), 0)
 
     def _choose(self, chain: Chain, known: Whereabouts, position: int) -> int:
         cache, table = self._cache, self._cache.client.router.table
         if table is None or not self._overflows:
-            return self.usual_home(chain, position)
-        usable = cache.survey.usable(table).difference(cache.failing_nodes)
-        last = self._node_of(chain, known, position - 1)
-        node = cache.survey.choice.node_for(chain.first(position), cache.host.nodes, usable, last)
-        if node is not None:
-            cache.survey.written.add(node)
-        return home_on(node, chain.stem(position), table)
+            return self._own_homes().first(chain, position)
+        stem, local = chain.stem(position), cache.host.nodes
+        (home_before,) = known.homes([position - 1])
+        bucket, last = None, None
+        if home_before not in (NOWHERE, HASHED):
+            bucket = bucket_of_home(chain.stem(position - 1), home_before, table)
+            last = table.owner(bucket)
+        node = cache.survey.choice.node_for(chain.first(position), local, self._usable(table), last)
+        if node is None:
+            return HASHED
+        cache.survey.written.add(node)
+        homes = HOMES if node in local else OVERFLOW_HOMES
+        follows = node == last and self._may_follow(chain.stem(position - 1), stem)
+        if follows and bucket is not None and (home := home_in(bucket, stem, table, homes)):
+            return home
+        return home_on(node, stem, table, homes)
 
-    def _node_of(self, chain: Chain, known: Whereabouts, position: int) -> Member | None:
-        (home,) = known.homes([position])
-        if home in (NOWHERE, HASHED):
-            return None
-        (place,) = self._cache.client.locate(chain.keys(position, position + 1, home)[:1])
-        return place.member if place else None
+    def _may_follow(self, previous: bytes, run: bytes) -> bool:
+        with self._lock:
+            return previous == run or self._successors.may_follow(previous, run)
 
-    def _write(
-        self, keys: dict[int, bytes], stale: set[int], known: Whereabouts, run: int, cost_s: float
-    ) -> None:
-        """Writes entries as write-once values, since only those are served by backups and hot
-        copies, and come back with a late node. So an earlier one has to be deleted."""
-        cache, now = self._cache, max(time.time_ns(), known.newest_ns + 1)
-        before = (range(max(0, at - RUNS_BACK * run), at + 1) for at in keys)
-        values = [DirectoryEntry.of(known.homes(blocks), now).encode() for blocks in before]
-        names, timeout = list(keys.values()), cache.config.transfer_timeout_s
-        size = extent_bytes(max(map(len, values)))
-        cost = min(max(1e-6, ENTRY_COST * cost_s * size), COST_US_MAX / 1e6)
+    def _write(self, keys: dict[int, bytes], stale: set[int], known: Whereabouts, run: int) -> None:
+        now = max(time.time_ns(), known.newest_ns + 1)
+        entries = {}
+        for at, key in keys.items():
+            described = range(max(0, at - RUNS_BACK * run), at + 1)
+            entries[key] = DirectoryEntry.of(known.homes(described), now).encode()
+        with suppress(P2PKVError):  # The save of the blocks meets the same error, and logs it.
+            if failed := self._put(entries, [keys[at] for at in stale]):
+                spares = self._spare_keys(failed)
+                self._put(dict(zip(spares, map(entries.__getitem__, failed), strict=True)), spares)
+
+    def _put(self, entries: dict[bytes, bytes], stale: list[bytes]) -> list[bytes]:
+        """Puts entries, and returns the keys whose node is in trouble.
+
+        They are write-once values, since only those are served by backups and hot copies, and come
+        back with a late node. So an earlier one has to be deleted.
+        """
+        cache, pairs = self._cache, list(entries.items())
 
         def put(items: Sequence[int]) -> list[int]:
-            pairs = [(names[i], values[i]) for i in items]
-            return cache.client.batch_put(
-                pairs, write_once=True, ttl=self._ttl_s, cost=cost, timeout=timeout
-            )
+            some, timeout = [pairs[i] for i in items], cache.config.transfer_timeout_s
+            return cache.client.batch_put(some, write_once=True, ttl=self._ttl_s, timeout=timeout)
 
-        with suppress(P2PKVError):  # The save of the blocks meets the same error, and logs it.
-            if stale:
-                cache.delete([keys[at] for at in stale])
-            cache.ask(names, put)
+        if stale:
+            cache.delete(stale)
+        outcomes = zip(entries, cache.ask(list(entries), put), strict=True)
+        return [key for key, outcome in outcomes if isinstance(outcome, TROUBLE)]
 
 
 def _by_run(positions: Sequence[int], run: int) -> Iterator[list[int]]:
@@ -276,9 +340,9 @@ def _by_run(positions: Sequence[int], run: int) -> Iterator[list[int]]:
         yield list(positions[start:end])
 
 
-def _note(probe: _Probe, outcomes: list[Any]) -> list[int]:
+def _note(probe: BlockProbe, outcomes: list[Any]) -> list[int]:
     """Notes and returns the blocks that have all their shards, unless they were found already."""
-    (chain, _, into, _), blocks = probe.search, range(probe.start, probe.stop)
+    (chain, _, into, *_), blocks = probe.search, range(probe.start, probe.stop)
     hits, shards = outcomes.count(True), len(chain.shards)
     whole: Iterable[int] = blocks if hits else ()
     if 0 < hits < len(outcomes):
@@ -289,6 +353,8 @@ def _note(probe: _Probe, outcomes: list[Any]) -> list[int]:
     if hits + outcomes.count(False) < len(outcomes):
         failed = {blocks[i // shards]: o for i, o in enumerate(outcomes) if type(o) is not bool}
         into.errors.update({at: error for at, error in failed.items() if at not in into.found})
+        if not probe.is_guess and probe.home != HASHED:
+            into.unanswered[min(failed)] = probe.home
     for at in new if into.errors else ():
         into.errors.pop(at, None)
     return new

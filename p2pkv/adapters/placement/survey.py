@@ -1,4 +1,4 @@
-"""Asks the nodes how full they are, for as long as an engine looks blocks up and saves them."""
+"""Asks the nodes for their reports, for as long as an engine looks blocks up and saves them."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 
 from p2pkv import clock
-from p2pkv.adapters.placement.homes import MemoryUse, NodeChoice, Turnovers
 from p2pkv.adapters.placement.hosts import ThisHost
+from p2pkv.adapters.placement.node_choice import MemoryReport, NodeChoice
 from p2pkv.client import Client
 from p2pkv.errors import P2PKVError
 from p2pkv.operations.routing import RoutingTable
@@ -31,7 +31,9 @@ class NodeSurvey:
         self._host = host
         self._timeout_s = timeout_s
         self._lock = threading.Lock()
-        self._turnovers = Turnovers()
+        self._reports: dict[Member, MemoryReport] = {}
+        self._zone = ""
+        """The zone of this host's nodes, which is still known while they are away."""
         self._asked_at: dict[Member, int] = {}
         self._silent: frozenset[Member] = frozenset()
         self._primaries: tuple[RoutingTable | None, frozenset[Member]] = None, frozenset()
@@ -80,24 +82,29 @@ class NodeSurvey:
     def take(self, stats: Mapping[str, NodeStats], asked: Collection[Member] = ()) -> None:
         """Takes the answers of the nodes that were ``asked``, and maybe of others."""
         table, now = self._client.router.table, clock.monotonic()
-        reports = {node.member: _memory(node.figures) for node in stats.values()}
+        reports = {node.member: MemoryReport.of(node) for node in stats.values()}
         members = table.endpoints if table else {}
         with self._lock:
             self._host.learn(stats.values())
             asked_at = self._asked_at | dict.fromkeys([*asked, *reports], now)
             self._asked_at = {member: at for member, at in asked_at.items() if member in members}
             self._silent = self._silent.union(asked).difference(reports).intersection(members)
-            filled = self._turnovers.take(reports, self.usable(table) if table else ())
-            self.choice = self._turnovers.choice()
+            filled = _most_filled(self._reports, reports)
+            self._reports = {m: r for m, r in (self._reports | reports).items() if m in members}
+            zones = [reports[member].zone for member in self._host.nodes & reports.keys()]
+            self._zone = min(zones, default=self._zone)
+            usable = self.usable(table) if table else frozenset()
+            known = {member: r for member, r in self._reports.items() if member in usable}
+            self.choice = NodeChoice.of(known, self._zone)
             fitting = int((now - self._last_ns) * FILLED / filled) if filled > 0 else PAUSE_MAX_NS
             self._pause_ns = max(PAUSE_MIN_NS, min(fitting, 2 * self._pause_ns, PAUSE_MAX_NS))
             is_whole = not table or self._asked_at.keys() >= set(table.reachable()) or not stats
             self._last_ns, self._due_ns = now, now + (self._pause_ns if is_whole else PAUSE_MIN_NS)
 
 
-def _memory(figures: Mapping[str, float]) -> MemoryUse:
-    """Reads the figures of a tenant or of a whole node. One of version 0.3 tells only its puts."""
-    size = figures.get("memory_max_bytes") or figures.get("memory_limit_bytes") or 1
-    used = figures.get("memory_bytes", figures.get("memory_used_bytes", 0))
-    evicted = figures.get("evicted_bytes_total", max(0, figures.get("put_bytes_total", 0) - used))
-    return MemoryUse(size, used, evicted)
+def _most_filled(
+    before: Mapping[Member, MemoryReport], after: Mapping[Member, MemoryReport]
+) -> float:
+    """Returns the largest fraction of a node's memory that was filled between two reports."""
+    pairs = [(before[member], after[member]) for member in before.keys() & after.keys()]
+    return max(((b.used + b.evicted - a.used - a.evicted) / b.size for a, b in pairs), default=0.0)

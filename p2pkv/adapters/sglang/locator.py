@@ -9,13 +9,14 @@ from __future__ import annotations
 import math
 import threading
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import BlockKeys
 from p2pkv.adapters.placement.chains import Chain, Whereabouts
-from p2pkv.adapters.placement.placer import Placer, Search
+from p2pkv.adapters.placement.placer import Placer
+from p2pkv.adapters.placement.probes import Search
 from p2pkv.adapters.sglang.identity import names, page_hash
 
 T = TypeVar("T")
@@ -50,21 +51,29 @@ class _LastSeen(NamedTuple):
     key: bytes
     is_there: bool
     is_retained: bool = False
-    """True if a hint waits for the value to appear in this host's usual home."""
+    """True if a hint waits for the value to appear in its first home on this host."""
+
+
+_Recall = Callable[[Sequence[PieceName]], list[_LastSeen | None]]
 
 
 class _SpanSearch:
     """The searches for a span's pieces. Their chains begin shortly before the span, so that a call
     takes no longer at the end of a long prompt than at its start."""
 
-    def __init__(self, span: PageSpan, run: int, runs_back: int) -> None:
+    def __init__(self, span: PageSpan, run: int, runs_back: int, recall: _Recall) -> None:
         start = max(0, len(span.ahead) // run - runs_back) * run
         cut = start - start % math.lcm(run, span.pieces[0].blocks_per_group)
         hashes = [page_hash(page) for page in (*span.ahead[cut:], *span.pages)]
         blocks = range(start - cut, len(hashes))
         self.positions = range(len(span.ahead) - cut, len(hashes))
+        before = span._replace(pages=span.ahead[start - 1 : start] if start else ())
+        seen = recall(before.piece_names()) or [None] * len(span.pieces)
         self.searches = [
-            Search(Chain([piece], hashes, run), blocks, Whereabouts()) for piece in span.pieces
+            Search(
+                Chain([piece], hashes, run), blocks, Whereabouts(), None, last.key if last else b""
+            )
+            for piece, last in zip(span.pieces, seen, strict=True)
         ]
 
     def keys(self, placer: Placer) -> list[bytes]:
@@ -94,7 +103,7 @@ class PageLocator:
         **options: Any,
     ) -> list[_SpanSearch]:  # fmt: skip
         run = max(1, RUN_TOKENS // self.page_tokens)
-        found = [_SpanSearch(span, run, runs_back) for span in spans]
+        found = [_SpanSearch(span, run, runs_back, self._recall) for span in spans]
         self._placer.find([s for f in found for s in f.searches], from_start=from_start, **options)
         return found
 
@@ -138,14 +147,16 @@ class PageLocator:
         """Returns the keys, and for each whether its value is stored already."""
         pieces = span.piece_names()
         seen = [last for last in self._recall(pieces) if last]
-        byte_cost_s = self._cache.note_computed([last.key for last in seen])
+        self._cache.note_computed([last.key for last in seen])
         if span.is_anchored:
             is_retained = any(last.is_retained for last in seen)
             placer = self._placer_of_retained if is_retained else self._placer
             (found,) = self._find([span], runs_back=1)  # New entries also tell of the run before.
+            if any(placer.waits_for_own_node(s.chain, s.into) for s in found.searches):
+                return found.keys(placer), [True] * len(pieces)
             for search in found.searches:
                 missing = [at for at in found.positions if at not in search.into.found]
-                placer.place(search.chain, search.into, missing, byte_cost_s)
+                placer.place(search.chain, search.into, missing)
             keys, outcomes = found.keys(placer), found.outcomes()
         else:
             keys = span.hashed_keys()

@@ -253,8 +253,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         done = saved if isinstance(saved, SavesDone) else SavesDone({})
         self._scheduler.arrived(connector_output.invalid_block_ids or (), done.counts, done.failed)
         self._scheduler.loads_ended(connector_output.finished_recving or ())
-        for blocks, size, seconds in done.loads:
-            self._scheduler.pace.loaded(blocks, size, seconds, clock.monotonic())
+        for blocks, size, seconds, local in done.loads:
+            self._scheduler.pace.loaded(blocks, size, seconds, clock.monotonic(), local)
             self._cache.savings.spent(seconds / len(self._hosts))  # They load side by side.
 
     def take_events(self) -> list[Any]:

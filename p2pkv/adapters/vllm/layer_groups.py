@@ -99,6 +99,15 @@ class LayerGroups:
         names = [name for part in parts for name in part.names]
         return Needed(names, [position for part in parts for position in part.positions])
 
+    def with_own(self, there: Presence, own_tokens: int) -> Presence:
+        """Counts the blocks before ``own_tokens`` as present, since the engine has what it needs
+        of them."""
+        rows = []
+        for group, names in zip(self.groups, there, strict=True):
+            own = min(len(names), own_tokens // self.name_tokens(group))
+            rows.append([*[True] * own, *names[own:]])
+        return rows
+
     def full_prefix(self, there: Presence) -> int:
         """Returns how far all groups of full attention have their blocks without a gap, in tokens
         of whole blocks of the sequence. A model without full attention has no such prefix."""

@@ -79,13 +79,13 @@ class SavesDone:
         self,
         counts: Mapping[int, int],
         failed: Iterable[int] = (),
-        loads: Iterable[tuple[int, int, float]] = (),
+        loads: Iterable[tuple[int, int, float, int]] = (),
     ) -> None:
         self.counts = Counter(counts)
         self.failed = set(failed)
         """The saves of which some block was not stored."""
         self.loads = list(loads)
-        """Blocks, bytes and seconds of the loads that have ended meanwhile."""
+        """The blocks, bytes, seconds and local blocks of each load that has ended meanwhile."""
 
     def aggregate(self, other: SavesDone) -> SavesDone:
         return SavesDone(

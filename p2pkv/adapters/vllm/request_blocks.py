@@ -7,7 +7,8 @@ from itertools import islice
 from typing import Any, TypeVar
 
 from p2pkv.adapters.placement.chains import Whereabouts
-from p2pkv.adapters.placement.placer import Placer, Search
+from p2pkv.adapters.placement.placer import Placer
+from p2pkv.adapters.placement.probes import Search
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerKind, Presence
 from p2pkv.adapters.vllm.metadata import Run
@@ -53,6 +54,13 @@ class RequestBlocks:
             for name, error in self._known[group.number].errors.items()
         }
 
+    def wait_for_own_node(self, hashes: Sequence[bytes]) -> bool:
+        """Returns True if nothing of the request should be saved; see ``waits_for_own_node``."""
+        return any(
+            self._placer.waits_for_own_node(self._keys.chain(g, hashes), self._known[g.number])
+            for g in self._layers.groups
+        )
+
     def keys(self, group: LayerGroup, hashes: Sequence[bytes], names: Sequence[int]) -> list[bytes]:
         """Returns the keys of these names of a group, those of a block's shards side by side."""
         return self._placer.keys(self._keys.chain(group, hashes), self._known[group.number], names)
@@ -76,6 +84,13 @@ class RequestBlocks:
     def are_local(self, keys: Sequence[bytes]) -> list[bool]:
         return self._placer.are_local(keys)
 
+    def local_blocks(self, hashes: Sequence[bytes], start: int, end: int) -> list[bool]:
+        """Returns for each block that the first group loads between these tokens whether it lies on
+        the engine's host."""
+        group = self._layers.groups[0]
+        keys = self.keys(group, hashes, self._layers.needed(group, start, end).names)
+        return self.are_local(keys[:: self._keys.shards(group)])
+
     def runs(self, group: LayerGroup, hashes: Sequence[bytes], blocks: Held) -> list[Run]:
         """Returns a plan's runs for blocks that lie where they were found or saved."""
         chain, known = self._keys.chain(group, hashes), self._known[group.number]
@@ -92,10 +107,8 @@ class RequestBlocks:
         """Notes where these names of a group are being saved for another request."""
         self._known[group.number].saved.update(homes)
 
-    def place(
-        self, group: LayerGroup, hashes: Sequence[bytes], blocks: Held, byte_cost_s: float
-    ) -> list[Run]:
+    def place(self, group: LayerGroup, hashes: Sequence[bytes], blocks: Held) -> list[Run]:
         """Chooses where blocks are saved, and returns a plan's runs for them."""
         chain, names = self._keys.chain(group, hashes), list(blocks)
-        self._placer.place(chain, self._known[group.number], names, byte_cost_s)
+        self._placer.place(chain, self._known[group.number], names)
         return self.runs(group, hashes, blocks)

@@ -40,6 +40,8 @@ class Question(NamedTuple):
     """The engine has so many tokens itself."""
     hinted_tokens: int = 0
     """A hint asks to fetch what a hit of so many tokens needs."""
+    asks_all: bool = False
+    """True if the engine's own blocks must be asked for, even if they were found lately."""
 
 
 class Found:
@@ -51,12 +53,18 @@ class Found:
         self.asked_at = now
         self.ready = threading.Event()
         self.tokens = 0
-        """The length of the hit."""
+        """Where the hit ends. It goes on from the engine's own blocks, if the store lacks those."""
         self.full_prefix = 0
-        """See ``LayerGroups.full_prefix``."""
+        """See ``LayerGroups.full_prefix``. It too goes on from the engine's own blocks."""
+        self.stored_tokens = self.stored_prefix = 0
+        """The same two lengths for an engine that has nothing itself."""
         self.there: Presence = ()
         self.complete = False
         """True if the blocks that were not found are known to be absent."""
+        self.saves_own = False
+        """True if those of the engine's own blocks that were not found are to be saved."""
+        self.waits_for_own_node = False
+        """True if nothing of the request is to be saved while this host's node is away."""
         self.early = False
         """True if the producer has yet to save some of the promised blocks."""
         self.uncounted: list[Any] | None = None
@@ -94,13 +102,16 @@ class Lookups:
         """
         name = question.request
         found = self._found.get(name)
-        if found is not None and question.own_tokens < found.question.own_tokens:
-            # The engine has evicted blocks for which the lookup may not have asked.
-            found, question = None, question._replace(own_tokens=0)
         if found is None:
             found = self._ahead.pop(name, None)
             if found is None or not _answers(found, question, now):
                 found = self._ask(question, now, ahead=False)
+            self._found[name] = found
+            found.ready.wait(self._wait_s)
+        if found.ready.is_set() and not _holds_with(found, question.own_tokens):
+            # An engine that evicts the request's blocks may evict more, so all are asked for.
+            asks_all = question.asks_all or question.own_tokens < found.question.own_tokens
+            found = self._ask(question._replace(asks_all=asks_all), now, ahead=False)
             self._found[name] = found
             found.ready.wait(self._wait_s)
         if not found.ready.is_set():
@@ -156,7 +167,7 @@ class Lookups:
             try:
                 self._look_up(found)
             except P2PKVError:
-                found.complete = False
+                found.complete = found.saves_own = False
             finally:
                 end()
 
@@ -171,12 +182,17 @@ class Lookups:
         # nor to be read from disk.
         within = question.within_s if layers.plain else None
         found.there = blocks.find(
-            question.hashes, question.own_tokens, prefetch=layers.plain, within=within
+            question.hashes,
+            question.own_tokens,
+            recalls=not question.asks_all,
+            prefetch=layers.plain,
+            within=within,
         )
-        found.tokens = layers.longest_hit(found.there, question.tokens_max)
-        found.full_prefix = layers.full_prefix(found.there)
-        errors = blocks.errors()
+        _measure(found)
+        errors, own = blocks.errors(), question.own_tokens // layers.block_tokens
         found.complete = not errors
+        found.saves_own = self._placer.can_replace(e for at, e in errors.items() if at < own)
+        found.waits_for_own_node = bool(errors) and blocks.wait_for_own_node(question.hashes)
         found.early = found.complete and found.tokens // layers.block_tokens < question.promised
         length = len(question.hashes) * layers.hash_tokens // layers.block_tokens
         hits = (found.full_prefix if layers.plain else found.tokens) // layers.block_tokens
@@ -191,6 +207,27 @@ class Lookups:
         self._cache.savings.spent(seconds)
         self._tally.add(lookups=1, lookups_unavailable=unavailable, lookup_seconds=seconds)
         found.ready.set()
+
+
+def _measure(found: Found) -> None:
+    """Works out the lengths of the hit from the blocks that are there."""
+    layers, limit, own = found.question.layers, found.question.tokens_max, found.question.own_tokens
+    found.tokens = found.stored_tokens = layers.longest_hit(found.there, limit)
+    found.full_prefix = found.stored_prefix = layers.full_prefix(found.there)
+    if found.stored_tokens < own:
+        there = layers.with_own(found.there, own - own % layers.block_tokens)
+        if (tokens := layers.longest_hit(there, limit)) > own:
+            found.tokens = tokens
+        if (full_prefix := layers.full_prefix(there)) > own:
+            found.full_prefix = full_prefix
+
+
+def _holds_with(found: Found, own_tokens: int) -> bool:
+    """Returns True if an answer is still right now that the engine has so many tokens itself."""
+    asked = found.question
+    if own_tokens < asked.own_tokens:
+        return asked.asks_all and found.tokens == found.stored_tokens
+    return own_tokens == asked.own_tokens or max(found.tokens, found.full_prefix) >= own_tokens
 
 
 def _answers(ahead: Found, question: Question, now: int) -> bool:

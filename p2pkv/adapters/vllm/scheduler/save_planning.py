@@ -117,8 +117,8 @@ class SavePlanner:
     def _transfer(
         self, name: str, chain: Sequence[bytes], wanted: Iterable[tuple[LayerGroup, Held]]
     ) -> Transfer:
-        place, byte_cost_s = self._blocks_of(name).place, self._pace.byte_cost_s
-        runs = [run for group, blocks in wanted for run in place(group, chain, blocks, byte_cost_s)]
+        place = self._blocks_of(name).place
+        runs = [run for group, blocks in wanted for run in place(group, chain, blocks)]
         return Transfer(self._saving.job(), name, runs, cost_s=self._pace.cost_s(0))
 
     def save_states(

@@ -214,11 +214,10 @@ class ConnectorScheduler:
         budget = self._budget_s(request, self._blocks(max(0, usable - own_tokens)))
         promised = min(self._promised(request), usable // self._block)
         _, hinted_tokens, _ = self._queued.pop(name, (request, 0, 0))
-        if self._hands_over:  # The consumer is promised these blocks too, so they are asked for.
-            own_tokens = 0
+        # A consumer is promised the engine's own blocks too, so they are asked for.
         return Question(
             name, self._layers, self._keys, chain, usable, budget, promised, own_tokens,
-            hinted_tokens,
+            hinted_tokens, asks_all=self._hands_over,
         )  # fmt: skip
 
     def matched(self, request: VllmRequest, computed_tokens: int, now: int) -> int | None:
@@ -240,9 +239,26 @@ class ConnectorScheduler:
             return 0
         if self._loads.should_wait(request, computed_tokens, computed_tokens + more):
             return None
-        pays = question.within_s is None or self.pace.pays(self._blocks(more), now)
-        self._declined[name] = 0 if pays else self._blocks(more)
-        return more if pays else 0
+        worth = (
+            more if question.within_s is None else self._worth(found, computed_tokens, more, now)
+        )
+        self._declined[name] = self._blocks(more) - self._blocks(worth)
+        return worth
+
+    def _worth(self, found: Found, own: int, more: int, now: int) -> int:
+        """Returns how many of ``more`` tokens load faster than they are computed."""
+        blocks = self._blocks(more)
+
+        def are_local() -> list[bool]:
+            local = found.blocks.local_blocks(found.question.hashes, own, own + more)
+            if self._layers.plain:
+                return local
+            # The start of such a hit is no hit, so only the fraction that is local counts.
+            remote = -(-blocks * local.count(False) // max(1, len(local)))
+            return [False] * remote + [True] * (blocks - remote)
+
+        worth = self.pace.worth_loading(blocks, are_local, now)
+        return min(more, worth * self._block) if worth >= self._options.load_blocks_min else 0
 
     def _usable(self, request: VllmRequest, chain: Sequence[bytes]) -> int:
         """Returns the longest hit that the request could have. Its last token must be computed."""
@@ -316,7 +332,7 @@ class ConnectorScheduler:
         own, found = self._own.pop(name, None), self._lookups.known(name)
         self._lookups.forget(name)
         if found is not None:
-            self._note_stored((request, found.blocks, 0, found.full_prefix // self._block))
+            self._note_stored((request, found.blocks, 0, found.stored_prefix // self._block))
         if own is None:
             return
         start = own * self._block
@@ -324,9 +340,11 @@ class ConnectorScheduler:
         # vLLM does not tell of a hit in its own cache that is shorter than a block.
         reuses = own > 0 or self._layers.hit_tokens < self._block
         tracked.origin = self._names.admit(request, reuses=reuses)
+        if found and found.waits_for_own_node and not self._hands_over:
+            tracked.origin = None
         tracked.there, tracked.last_state = (found.there, found.tokens) if found else ((), 0)
         # The engine may have blocks that the store has not, or has no more: they are saved then.
-        tracked.saved = found.tokens // self._block if found and found.complete else own
+        tracked.saved = found.stored_tokens // self._block if found and found.saves_own else own
         if external_tokens:
             self._load(tracked, tables, start, start + external_tokens)
 
@@ -335,7 +353,8 @@ class ConnectorScheduler:
         for computed."""
         request, layers = tracked.request, self._layers
         tracked.loaded_at = request.num_preemptions
-        tracked.saved = end // self._block
+        if tracked.saved >= start // self._block:  # Otherwise its own blocks wait to be saved.
+            tracked.saved = end // self._block
         # If its names were lost since the lookup, the load misses and the blocks are computed.
         chain = [*self._names.of(request), *[NO_NAME] * (end // layers.hash_tokens)]
         runs: list[Run] = []

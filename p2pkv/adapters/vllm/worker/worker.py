@@ -16,7 +16,7 @@ import time
 from collections import deque
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
-from itertools import groupby, product, zip_longest
+from itertools import compress, groupby, product, zip_longest
 from operator import attrgetter
 from queue import Empty
 from typing import Any
@@ -197,9 +197,18 @@ class ConnectorWorker:
         seconds = time.perf_counter() - begin
         self._tally.add(loaded_blocks=done, loaded_bytes=size, load_seconds=seconds)
         asked = sum(len(r.blocks) * self._groups[r.group].pages.block_bytes for r in load.runs)
+        local = self._local_length(keys, load)
         with self._lock:
-            self._saved.loads.append((load.length, asked, seconds))
+            self._saved.loads.append((load.length, asked, seconds, local))
         return done
+
+    def _local_length(self, keys: WorkerKeys, load: Transfer) -> int:
+        """Returns how much of a load's length lies on this host, going by one key of each run."""
+        runs = [run for run in load.runs if self._groups[run.group].pages.shards]
+        heads = (run._replace(hashes=run.hashes[:1]) for run in runs)
+        are_local = self._cache.host.has([keys.of(h, self._groups[h.group])[0] for h in heads])
+        lengths = [len(run.blocks) for run in runs]
+        return load.length * sum(compress(lengths, are_local)) // max(1, sum(lengths))
 
     def _load_all(
         self, keys: WorkerKeys, load: Transfer, begin: float, uploads: ExitStack
