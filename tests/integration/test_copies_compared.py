@@ -56,6 +56,7 @@ def objects_of(kv: Client) -> list[float]:
 
 
 @pytest.mark.timed
+@pytest.mark.slow
 @pytest.mark.isolated
 def test_copies_are_the_same_again_after_a_partition_and_want_of_room() -> None:
     with (

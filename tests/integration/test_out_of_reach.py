@@ -48,6 +48,7 @@ def test_what_was_written_once_is_read_when_a_node_dies_without_etcd() -> None:
 
 
 @pytest.mark.timed
+@pytest.mark.slow
 @pytest.mark.isolated
 def test_clients_get_by_a_node_whose_packets_are_dropped() -> None:
     with ExitStack() as stack:
