@@ -22,7 +22,7 @@ def make_certificates(directory: Path, host: str = "127.0.0.1") -> TlsFiles:
     ca_key, request, extensions = (directory / n for n in ("ca.key", "cert.csr", "cert.ext"))
     kind = "IP" if _is_address(host) else "DNS"
     extensions.write_text(f"subjectAltName={kind}:{host}\nextendedKeyUsage=serverAuth,clientAuth\n")
-    new_key = ["-newkey", "rsa:2048", "-nodes"]
+    new_key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
     _openssl("req", "-x509", *new_key, "-keyout", ca_key, "-out", files.ca, "-days", "1",
              "-subj", "/CN=p2pkv test authority")  # fmt: skip
     _openssl("req", *new_key, "-keyout", files.key, "-out", request, "-subj", "/CN=p2pkv")
