@@ -3,7 +3,8 @@
 - A bucket whose node was killed starts again empty. That is a delete of each of its keys, at some
   moment between the fault and the new record. So a value that was written later must stay, and no
   earlier one may return.
-- A read may fail while its bucket is on a node that is in trouble. Reads of other buckets may not.
+- A read may fail while its bucket is on a node that is in trouble, and until its client tries
+  that node again. Reads of other buckets may not.
 
 No fault excuses a stale or damaged value.
 """
@@ -14,6 +15,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from p2pkv import ring
+from p2pkv.operations.node_health import REST_MAX_NS
 from p2pkv.testing.history import Record
 from p2pkv.testing.judge import RESET
 from p2pkv.testing.linearizability import Kind
@@ -55,4 +57,5 @@ def _may_fail(record: Record, troubles: Sequence[Trouble]) -> bool:
     """Returns True for a read that got no answer, and met one of the troubles."""
     if record.kind is not Kind.GET or record.error in ("", "CorruptValue"):
         return False
-    return any(t.began_ns <= record.returned and record.called <= t.ended_ns for t in troubles)
+    called_ns = record.called - REST_MAX_NS
+    return any(t.began_ns <= record.returned and called_ns <= t.ended_ns for t in troubles)

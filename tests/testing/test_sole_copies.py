@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from test_judge import FAILED, get, if_absent, put
 
+from p2pkv.operations.node_health import REST_MAX_NS
 from p2pkv.ring import bucket_of
 from p2pkv.testing.failover import shortcomings
 from p2pkv.testing.faultplan import FaultKind
@@ -66,7 +67,9 @@ def test_a_read_may_fail_only_while_its_own_bucket_is_in_trouble() -> None:
     during = [written, get(None, 8, 11, key=BLOCK, **FAILED)]
     assert verdict(during, emptied=False).good
     assert verdict(during, emptied=False, elsewhere=True).failed_reads
-    assert verdict([written, get(None, 21, 22, key=BLOCK, **FAILED)], emptied=False).failed_reads
+    for called, is_excused in (20 + REST_MAX_NS, True), (21 + REST_MAX_NS, False):
+        after = [written, get(None, called, called + 1, key=BLOCK, **FAILED)]
+        assert verdict(after, emptied=False).good == is_excused
 
 
 def test_only_the_buckets_of_a_killed_node_may_start_again_empty() -> None:
