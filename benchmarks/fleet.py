@@ -34,9 +34,11 @@ event. Only tokens from the store count, and not those of an engine's own cache:
     after_local     the fraction of those tokens that came from the engine's host
     served_after_s  in place of these after a power cut: the time from when etcd and most nodes are
                     there until every bucket answers
-    failed          the requests without an answer 10 s after they were due. An engine that an
-                    event has stopped gets none
+    failed          the requests that an engine has not answered within 10 s. One that an event
+                    has stopped gets none
     wrong           the loaded blocks with a wrong byte
+    slowest_s       the longest time from when a request was due until its answer. An engine serves
+                    one at a time, so more than a few seconds mean that the machine was too busy
 
 The exit code is 1 if a request has failed, a block was wrong, or an event has not ended.
 """

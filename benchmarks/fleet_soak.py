@@ -93,7 +93,7 @@ def disturb(hosts: Hosts, player: Player, seconds: float, chance: Random) -> Ite
                 return
             victim = chance.choice([host for host in HOSTS if host not in SPARED_NODES])
             print(f"{began:5.0f} s: {event} ({victim})", flush=True)
-            catalog.EVENTS[event].happen(hosts, victim)
+            catalog.EVENTS[event](hosts, victim)
             restore(hosts, event, victim)
             yield event
 

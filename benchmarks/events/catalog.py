@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection
-from typing import NamedTuple
 
 from events.hosts import Hosts
 
@@ -115,19 +114,7 @@ def power_cut(hosts: Hosts, victim: str) -> float:
     return time.monotonic() - began
 
 
-class Event(NamedTuple):
-    happen: Callable[[Hosts, str], float | None]
-    seconds_max: float
-    """A control lasts long enough for an event of this length, on eight hosts."""
-
-
-EVENTS = {
-    "restart": Event(restart, 160),
-    "kill": Event(kill, 50),
-    "drain": Event(drain, 50),
-    "grow": Event(grow, 50),
-    "engine_restart": Event(engine_restart, 60),
-    "etcd_away": Event(etcd_away, 50),
-    "etcd_host_dies": Event(etcd_host_dies, 70),
-    "power_cut": Event(power_cut, 0),
+EVENTS: dict[str, Callable[[Hosts, str], float | None]] = {
+    event.__name__: event
+    for event in (restart, kill, drain, grow, engine_restart, etcd_away, etcd_host_dies, power_cut)
 }

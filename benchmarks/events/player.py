@@ -14,8 +14,8 @@ from events.engine import Answer, EngineFailed
 from events.hosts import Hosts
 from events.scores import Outcome
 
-LATE_MAX_S = 10.0
-"""A request has failed if its answer comes this long after it was due."""
+ANSWER_MAX_S = 10.0
+"""A request has failed if its engine takes longer, since it could wait an event out."""
 
 
 class Player:
@@ -79,9 +79,8 @@ class Player:
                 answer, failure = Answer(), str(e)
             if answer is None:
                 continue
-            took = self.now() - due
-            if took > LATE_MAX_S and not failure:
-                failure = f"the answer took {took:.0f} s"
-            asked = len(turn.names)
+            if self.now() - at > ANSWER_MAX_S and not failure:
+                failure = f"an engine took {self.now() - at:.0f} s for a request"
+            asked, took = len(turn.names), self.now() - due
             outcome = Outcome(number, host, turn.session, at, took, runs, asked, *answer, failure)
             self.outcomes.append(outcome)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
@@ -21,7 +22,7 @@ from events.hosts import Hosts
 from events.player import Player
 
 REQUESTS_PER_S = 16
-FILL = 0.125
+FILL = 0.16
 """This fraction of the trace fills the nodes before the clock begins."""
 BEFORE_S = 10.0
 AFTER_S = 40.0
@@ -62,6 +63,9 @@ def node_of_system_prompt(hosts: Hosts) -> str:
 
 def run(setting: Setting, arm: str, event: str, control_s: float = 0) -> Run:
     with ExitStack() as stack:
+        # An interrupt ends a run, but no idle worker, whose death would leave the pool locked.
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        stack.callback(signal.signal, signal.SIGINT, signal.SIG_IGN)
         if setting.logs:
             folder = setting.logs / f"{arm}-{event}"
             folder.mkdir(parents=True, exist_ok=True)
@@ -77,9 +81,9 @@ def run(setting: Setting, arm: str, event: str, control_s: float = 0) -> Run:
             victim, began = node_of_system_prompt(hosts), player.now()
             try:
                 if event == CONTROL:
-                    time.sleep(control_s)
+                    time.sleep(max(0.0, control_s))
                 else:
-                    served_after_s = EVENTS[event].happen(hosts, victim)
+                    served_after_s = EVENTS[event](hosts, victim)
             except TimeoutError as e:
                 trouble = str(e)
             ended = player.now()
@@ -145,18 +149,19 @@ def measure(
     setting: Setting, cases: Sequence[tuple[str, str]], jobs: int
 ) -> Iterator[dict[str, Any]]:
     """Yields a row for each pair of an arm and an event."""
-    control_s: dict[str, float] = {}
-    for arm, event in cases:
-        if seconds := EVENTS[event].seconds_max:
-            control_s[arm] = max(seconds, control_s.get(arm, 0))
     context = get_context("spawn")
     with ProcessPoolExecutor(jobs, context, _share, (context.Lock(),)) as pool:
         try:
-            controls = {a: pool.submit(run, setting, a, CONTROL, s) for a, s in control_s.items()}
-            longest_first = sorted(cases, key=lambda case: -EVENTS[case[1]].seconds_max)
+            longest_first = sorted(cases, key=lambda case: case[1] != "restart")
             runs = {case: pool.submit(run, setting, *case) for case in longest_first}
-            for arm, event in cases:
-                control = controls[arm].result() if EVENTS[event].seconds_max else None
-                yield row_of(arm, event, runs[arm, event].result(), control)
+            compared = [case for case in cases if case[1] != "power_cut"]
+            controls = {}
+            for arm in dict.fromkeys(arm for arm, _ in compared):
+                # A control must last as long as the longest run of its arm.
+                ended = max(runs[case].result().ended for case in compared if case[0] == arm)
+                controls[arm] = pool.submit(run, setting, arm, CONTROL, ended - BEFORE_S)
+            for case in cases:
+                control = controls[case[0]].result() if case in compared else None
+                yield row_of(*case, runs[case].result(), control)
         finally:
             pool.shutdown(cancel_futures=True)
