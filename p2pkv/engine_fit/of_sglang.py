@@ -84,12 +84,14 @@ _WRAPPED: list[FitRule] = [
     ),
     Uses(
         f"{_SRT}.mem_cache.unified_radix_cache:UnifiedRadixCache",
-        "hicache_storage_pass_prefix_keys tree_core get_prefix_hash_values(node_id)",
+        """hicache_storage_pass_prefix_keys tree_core get_prefix_hash_values(node_id) enable_storage
+        ongoing_write_through write_backup_storage(node_id)""",
     ),
     Uses(
         f"{_SRT}.mem_cache.unified_cache.unified_tree_core:UnifiedTreeCore",
-        "get_hash_values(node_id)",
+        "get_hash_values(node_id) collect_path_info(end_node_ids)",
     ),
+    Uses(f"{_SRT}.mem_cache.unified_cache.unified_tree_core_interface:TreePathNodeInfo", "node_id"),
     Contains(f"{_SCHEDULER}:Scheduler", ("tree_cache.get_prefix_hash_values(",)),
     Uses(f"{_SRT}.managers.io_struct", "PdRoleSwitchReqInput"),
     Contains(f"{_SRT}.constants:GPU_MEMORY_TYPE_WEIGHTS", ('"weights"',)),
@@ -99,7 +101,7 @@ _INSPECTED: list[FitRule] = [
     Uses(
         f"{_SCHEDULER}:Req",
         """extra_key lora_id input_embeds positional_embed_overrides multimodal_inputs
-        origin_input_ids""",
+        origin_input_ids last_host_node""",
     ),
     Uses(f"{_SCHEDULER}:SchedulerWeightUpdaterManager", "_session offload_tags"),
     Uses(f"{_SRT}.managers.tp_worker:TpModelWorker", "model_runner weight_update_runners()"),

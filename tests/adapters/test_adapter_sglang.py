@@ -28,6 +28,7 @@ from p2pkv.adapters.sglang.identity import (
     too_small,
 )
 from p2pkv.adapters.sglang.options import read
+from p2pkv.adapters.sglang.own_prefixes import OfferBudget
 from p2pkv.adapters.sglang.pages import buffers
 
 FACTS = PoolFacts("kv", "MHATokenToKVPoolHost", "bfloat16", "page_first/direct", 16, (4096, 4096))
@@ -335,3 +336,13 @@ def test_a_folder_with_weights_that_an_argument_names_is_found(tmp_path: Path) -
     experts = write_safetensors(tmp_path / "experts" / "m.safetensors", {"w": b"1"})
     arguments = {"a_path": str(experts), "b_path": str(tmp_path), "harmless_path": str(experts)}
     assert configuration.further_weights(arguments, {"a_path": "", "b_path": ""}) == [experts]
+
+
+@pytest.mark.parametrize(("nodes", "offers"), [([], 100), ([6, 128], 100), ([1280] * 2, 10)])
+def test_a_long_prefix_is_offered_less_often(nodes, offers):
+    budget, offered = OfferBudget(), 0
+    for _ in range(100):
+        if budget.allows_offer():
+            budget.offered(nodes)
+            offered += 1
+    assert offered == offers

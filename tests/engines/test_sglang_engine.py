@@ -170,6 +170,17 @@ def test_placed_pages_are_found_behind_those_that_the_engine_has(
     assert old.serve(LONGER) == (right, 4 * PAGE)
 
 
+def test_a_prefix_that_the_store_has_lost_is_saved_again_from_the_engines_own_cache(
+    old: Engine, twin: Engine, cluster: Cluster
+) -> None:
+    old.ask(PROMPT)
+    wait_for(lambda: len(stored(cluster)) >= WHOLE // PAGE, "the prefix is saved")
+    with cluster.client(timeout=60.0) as kv:
+        kv.delete_range("kv:")
+    assert old.serve(LONGER).loaded == 0
+    assert twin.serve(LONGER) == (twin.compute(LONGER), 10 * PAGE)
+
+
 def test_equal_weights_share_whatever_their_folder_name_and_harmless_settings(
     old: Engine, twin: Engine
 ) -> None:

@@ -25,6 +25,7 @@ from p2pkv.adapters.settings import digest_of
 from p2pkv.adapters.sglang import configuration, internals
 from p2pkv.adapters.sglang.identity import Content
 from p2pkv.adapters.sglang.options import Options
+from p2pkv.adapters.sglang.own_prefixes import OfferBudget
 from p2pkv.adapters.sglang.requests import RequestKeys
 from p2pkv.adapters.weights import Weights, unique, warn_of_memory
 
@@ -65,6 +66,8 @@ class Engine:
         """Each backend's callback, and whether it has asked for the legacy naming."""
         self._request_keys = RequestKeys(sampled=self._sampled)
         self._completes_keys = False
+        self._offers: OfferBudget | None = None
+        """This is None for a backend that copies its pages, since each offer would copy them."""
         self._is_off = False
         self._update_began_at: int | None = None
         """The scheduler's step at which the present update began, or None if there is none."""
@@ -175,8 +178,11 @@ class Engine:
 
     # -- for the backends
 
-    def attach(self, listener: Callable[[EngineState], None], options: Options) -> None:
+    def attach(
+        self, listener: Callable[[EngineState], None], options: Options, direct: bool = False
+    ) -> None:
         """Tells the listener the state, now and whenever it changes."""
+        self._offers = OfferBudget() if direct else None
         legacy = self._listeners[listener] = options.naming == "legacy"
         asked = options.naming != "content", options.harmless_settings
         if not legacy and asked != (self._sampled, self._harmless):
@@ -190,6 +196,8 @@ class Engine:
 
     def detach(self, listener: Callable[[EngineState], None]) -> None:
         self._listeners.pop(listener, None)
+        if not self._listeners:
+            self._offers = None
 
     def note_load(self) -> None:
         """Notes that pages are about to be loaded."""
@@ -266,6 +274,12 @@ class Engine:
         if self._completes_keys:  # Also when it is off, since all ranks must have the same keys.
             with self._guarded():
                 self._request_keys.complete(request)
+
+    def has_matched(self, request: internals.SGLangRequest) -> None:
+        # This also runs when nothing may be saved, since all ranks must offer the same pages.
+        if self._offers is not None and self._offers.allows_offer():
+            with self._guarded():
+                self._offers.offered(request.offer_own_pages())
 
     def _note_complete_loads(self) -> bool:
         """Returns True if the target model has loaded all its tensors anew."""

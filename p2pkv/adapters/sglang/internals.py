@@ -182,6 +182,7 @@ class SchedulerObserver(Protocol):
     def update_ends(self) -> None: ...
     def flushed(self) -> None: ...
     def admits(self, request: SGLangRequest) -> None: ...
+    def has_matched(self, request: SGLangRequest) -> None: ...
 
 
 class Scheduler:
@@ -271,6 +272,14 @@ class Scheduler:
         complete_prefixes(scheduler.tree_cache)
         _precede(scheduler, "_add_request_to_queue", admit)
         _precede(scheduler, "_prefetch_kvcache", admit)
+        prefetch = scheduler._prefetch_kvcache
+
+        def prefetch_and_tell(req: Any, *arguments: Any, **keywords: Any) -> Any:
+            result = prefetch(req, *arguments, **keywords)
+            observer.has_matched(SGLangRequest(req, scheduler))
+            return result
+
+        scheduler._prefetch_kvcache = prefetch_and_tell
 
 
 def scheduler_on_stack() -> Any:
@@ -317,7 +326,7 @@ def _precede(owner: Any, name: str, before: Callable[[Any], None]) -> None:
 
 
 class SGLangRequest:
-    """A request that has not met the radix cache yet.
+    """A request. Its key may be changed until it has met the radix cache.
 
     Its page hashes begin with its ``extra_key`` and its ``cache_salt``, and go on with its tokens.
     """
@@ -351,6 +360,25 @@ class SGLangRequest:
             return []
         hashes = [int(item.pad_value) for item in request.multimodal_inputs.mm_items]
         return [] if set(hashes) <= set(request.origin_input_ids) else hashes
+
+    def offer_own_pages(self) -> list[int]:
+        """Has SGLang save the pages in its host memory that the request has matched.
+
+        Returns the number of pages in each node of the tree. Nothing is offered while any copy from
+        the GPU is under way, since a node counts as being in host memory from that copy's start.
+        """
+        cache, last = self._scheduler.tree_cache, self._request.last_host_node
+        if not getattr(cache, "enable_storage", False) or last is None:
+            return []
+        if not hasattr(cache, "write_backup_storage") or cache.ongoing_write_through:
+            return []
+        (path,) = cache.tree_core.collect_path_info([last])
+        offered = []
+        for node in path:
+            if pages := len(cache.tree_core.get_hash_values(node.node_id)):
+                cache.write_backup_storage(node.node_id)
+                offered.append(pages)
+        return offered
 
     def lora(self) -> Any:
         """Returns its LoRA, as loaded into host memory."""

@@ -154,6 +154,10 @@ class PageLocator:
             (found,) = self._find([span], runs_back=1)  # New entries also tell of the run before.
             if any(placer.waits_for_own_node(s.chain, s.into) for s in found.searches):
                 return found.keys(placer), [True] * len(pieces)
+            was_stored = len(seen) == len(pieces) and all(last.is_there for last in seen)
+            errors = (outcome for outcome in found.outcomes() if type(outcome) is not bool)
+            if was_stored and not placer.can_replace(errors):
+                return [last.key for last in seen], [True] * len(seen)
             for search in found.searches:
                 missing = [at for at in found.positions if at not in search.into.found]
                 placer.place(search.chain, search.into, missing)

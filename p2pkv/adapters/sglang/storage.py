@@ -116,7 +116,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         self._engine = Engine.of_caller(options)
         self._ranks_per_host = self._engine.ranks_per_host if self._engine else 1
         if self._engine is not None:
-            self._engine.attach(self._follow, options)
+            self._engine.attach(self._follow, options, self._direct)
 
     def _by_host(self) -> bool:
         """Returns True if pages are placed by host. A read without a prefix is then at the start of
