@@ -46,8 +46,9 @@ class BlockProbe(NamedTuple):
     start: int
     stop: int
     home: int
-    is_guess: bool = False
-    needs_entry: bool = False
+    is_guess: bool
+    """True if no entry names the home."""
+    needs_entry: bool
     """True if other hosts would not find the blocks that this probe finds."""
 
 
@@ -80,36 +81,41 @@ class ProbePlan:
             return
         for lead, bucket in self._with_buckets_before():
             if lead in self._remote and lead.start not in self._search.into.found:
-                first = BlockProbe(
-                    self._search, lead.start, lead.start + 1, HASHED, True, self._is_settled(lead)
+                yield from self._new(
+                    self._for_copy(lead, h, 1) for h in self._own_homes(lead, bucket)
                 )
-                yield from self._new(first._replace(home=h) for h in self._own_homes(lead, bucket))
+
+    def _for_copy(self, lead: Lead, home: int, blocks: int) -> BlockProbe:
+        """Returns the probe for the first blocks of a lead in a home that no entry names."""
+        entries = (self._entries.get(at) for at in range(lead.start, lead.stop))
+        is_settled = all(entry.written_ns < self._settled_ns for entry in entries if entry)
+        return BlockProbe(self._search, lead.start, lead.start + blocks, home, True, is_settled)
 
     def for_blocks(self, *, guesses_all: bool) -> Iterator[BlockProbe]:
         """Yields the probes in the order of the blocks, and for each the preferred home first."""
-        search, guessed = self._search, (set[int](), set[int]())
+        search = self._search
+        guessed_own: set[int] = set()
+        guessed_beyond: set[int] = set()
         for lead, bucket in self._with_buckets_before():
             start, stop, named, is_certain = lead
             copy = search.into.found.get(start, NOWHERE) if lead in self._remote else NOWHERE
             if copy not in (NOWHERE, *named):
-                probe = BlockProbe(search, start, stop, copy, needs_entry=self._is_settled(lead))
-                if probes := list(self._new([probe])):
+                probes = list(self._new([self._for_copy(lead, copy, stop - start)]))
+                if probes:
                     yield from probes
                     continue
             if self._asked and all(map(search.into.found.__contains__, range(start, stop))):
                 continue
             homes = self._own_first(lead)
             if not is_certain:
-                runs = guessed[stop > (search.own or 0)]
+                runs = guessed_beyond if stop > (search.own or 0) else guessed_own
                 runs.add(start // search.chain.run)
                 if guesses_all or len(runs) <= GUESSED_RUNS:
                     homes = (*self._own_homes(lead, bucket), *homes, HASHED)
-            yield from self._new(
-                BlockProbe(
-                    search, start, stop, home, home not in named, home not in (*named, HASHED)
-                )
-                for home in homes
-            )
+            for home in homes:
+                is_guess = home not in named
+                needs_entry = is_guess and home != HASHED
+                yield from self._new([BlockProbe(search, start, stop, home, is_guess, needs_entry)])
 
     def _with_buckets_before(self) -> Iterator[tuple[Lead, int | None]]:
         """Yields each lead with the bucket of the last block before it that is on this host."""
@@ -131,10 +137,6 @@ class ProbePlan:
         if bucket_before is not None:
             homes.append(own.home_in(bucket_before, chain.stem(lead.start)))
         return [home for home in homes if home != HASHED]
-
-    def _is_settled(self, lead: Lead) -> bool:
-        entries = (self._entries.get(at) for at in range(lead.start, lead.stop))
-        return all(entry.written_ns < self._settled_ns for entry in entries if entry)
 
     def _new(self, probes: Iterable[BlockProbe]) -> Iterator[BlockProbe]:
         for probe in probes:
