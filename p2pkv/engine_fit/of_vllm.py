@@ -27,6 +27,9 @@ _IDENTITY: list[FitRule] = [
         "vllm_config get_model() reload_weights update_weights finish_weight_update",
     ),
     Uses("vllm.model_executor.model_loader:DefaultModelLoader", "load_model _prepare_weights"),
+    Uses(
+        "vllm.model_executor.model_loader:RunaiModelStreamerLoader", "load_model _prepare_weights"
+    ),
     Uses("vllm.v1.request:Request", "request_id block_hashes lora_request mm_features kv_hints"),
     Uses("vllm.lora.request:LoRARequest", "lora_name lora_int_id lora_path load_inplace"),
     Uses("vllm.multimodal.inputs:MultiModalFeatureSpec", "identifier mm_position"),

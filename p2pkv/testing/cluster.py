@@ -34,7 +34,7 @@ from p2pkv import ring
 from p2pkv.async_client import AsyncClient
 from p2pkv.chores.keying import tenant_versions
 from p2pkv.client import Client
-from p2pkv.config import ClientConfig, EtcdConfig, NodeConfig, build, default, replace
+from p2pkv.config import ClientConfig, EtcdConfig, NodeConfig, build, replace
 from p2pkv.errors import P2PKVError
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.host import SHM_DIRECTORY
@@ -544,9 +544,6 @@ def _reap(process: Process) -> None:
 def _toml(config: NodeConfig) -> str:
     """Returns a configuration file. JSON's strings, numbers, booleans and lists are TOML's too."""
     fields = msgspec.to_builtins(config)
-    for name in ("tune_memory", "read_threads_max"):  # A node of the previous release lacks these.
-        if fields[name] == default(NodeConfig, name):
-            del fields[name]
     tables = {name: value for name, value in fields.items() if isinstance(value, dict)}
     lines = _toml_lines({k: v for k, v in fields.items() if k not in tables})
     for name, table in tables.items():
