@@ -23,29 +23,29 @@ SEARCHED_MAX = 5000
 
 FOUND_BY = {
     "long": {
-        "hbonly": 3, "anyprimary": 39, "evictnew": 70, "sawleave": 0, "awaitholders": 16,
+        "hbonly": 3, "anyprimary": 39, "evictnew": 80, "sawleave": 0, "awaitholders": 16,
         "novoters": 2, "awaitrebuild": 0,
     },
     "lossless": {
         "voidunwanted": 6, "fencedgrants": 6, "anymemory": 30048, "unratified": 3227,
-        "dropunnamed": 23, "readstaged": 55, "earlyrefusal": 80, "keepsuffix": 45, "abandonok": 55,
+        "dropunnamed": 23, "readstaged": 55, "earlyrefusal": 81, "keepsuffix": 45, "abandonok": 55,
     },
     "races": {
-        "noepoch": 0, "servebeforerec": 0, "eagershrink": 0, "earlylearner": 7, "lateconfirm": 938,
+        "noepoch": 0, "servebeforerec": 0, "eagershrink": 0, "earlylearner": 7, "lateconfirm": 1070,
         "norevision": 0, "snapregress": 1, "staleafter": 0, "commitonce": 6, "nolease": 0,
         "leasefromack": 0, "nograce": 0, "norecheck": 0, "releasedbyany": 10, "takenback": 255,
         "eligiblenotasked": 4, "proposednotasked": 1, "promoteany": 3, "noboot": 1,
-        "backupcounts": 1, "sameepoch": 0, "forgetproposed": 19, "bootagain": 1, "lateexpand": 0,
+        "backupcounts": 1, "sameepoch": 0, "forgetproposed": 19, "bootagain": 1, "lateexpand": 1,
         "unconfirmed": 0, "commitsent": 0, "onlycommitted": 0, "norange": 15, "tellprepared": 0,
-        "gap": 2, "dropstaged": 6, "noorigins": 1, "nosid": 9, "bound": 4,
+        "gap": 2, "dropstaged": 6, "noorigins": 3, "nosid": 9, "bound": 4,
     },
     "links": {
         "primarywins": 4, "bothyield": 14, "noanswer": 44, "nosettle": 34, "comeback": 897,
         "refusalfirst": 196, "noping": 2, "nodetour": 1, "untried": 2,
     },
     "outages": {
-        "boundshrinks": 1, "boundserves": 18, "rashpromise": 1, "anyrecord": 1, "nomajority": 5,
-        "nohalf": 1, "noterm": 6, "promisedstale": 3,
+        "boundshrinks": 3, "boundserves": 19, "rashpromise": 3, "anyrecord": 1, "nomajority": 27,
+        "nohalf": 1, "noterm": 12, "promisedstale": 3,
     },
     "disks": {
         "anyheir": 94, "skippedepoch": 131, "earlynote": 3, "nodoubt": 42, "keepdoubted": 9,
