@@ -50,6 +50,9 @@ HASHED = 0
 HOME_MAX = 0xFFFE
 OVERFLOW_HOME_MIN = 10_000
 """A writer takes the homes from this one on for nodes of other hosts, which so know such blocks."""
+INTERIM_HOME_MIN = 40_000
+"""It takes those from this one on while its own node is away. Such blocks are saved again by the
+next engine that uses them and has a node."""
 PLACED = b"@host"
 """A tag ends in this if its writer has chosen the node. ``_native/engine_keys.h`` knows it."""
 

@@ -302,12 +302,18 @@ def test_a_restart_costs_other_hosts_no_hit_and_conversations_come_home(
     monkeypatch.setattr(placer, "REPLACING_NS", 0)
     cluster.wait(serves(a, of_a, 8, 28), "one conversation is saved on another host")
     assert not a.serve(prompt(4, "a2", another), 8).saved, "the others wait for their node"
-    assert len(a.serve(prompt(4, "new", system), 8).saved) == 4
+    new = prompt(32, "new", system)
+    assert len(a.serve(new, 8).saved) == 32
 
     cluster["a"].start()
     cluster.wait_settled()
     cluster.wait(lambda: loads(a, of_a)[:32] == "a" * 32, "the kept blocks are loaded at home")
     assert loads(engine(cluster, "a"), of_a)[:32] == "a" * 32, "also by an engine that is new"
+    served = a.serve(new, 8)
+    assert set(a.nodes(served.loaded)) & set("bc")
+    assert a.nodes(served.saved) == ["a"] * 32, "a conversation that began meanwhile comes home too"
+    assert loads(a, new) == "a" * 40
+    assert not a.serve(new, 8).saved
     monkeypatch.setattr(probes, "ENTRY_SETTLED_NS", 0)
     loads(a, of_a)
     other = engine(cluster, "elsewhere")

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from p2pkv import _native, ring
-from p2pkv.adapters.keys import HASHED, HOME_MAX, OVERFLOW_HOME_MIN, placed_tag
+from p2pkv.adapters.keys import HASHED, HOME_MAX, INTERIM_HOME_MIN, OVERFLOW_HOME_MIN, placed_tag
 from p2pkv.adapters.placement.chains import Chain
 from p2pkv.adapters.placement.directory import NOWHERE
 from p2pkv.adapters.placement.node_choice import NodeChoice
@@ -22,7 +22,8 @@ from p2pkv.operations.routing import RoutingTable
 from p2pkv.types import Member
 
 HOMES = range(1, OVERFLOW_HOME_MIN)
-OVERFLOW_HOMES = range(OVERFLOW_HOME_MIN, HOME_MAX + 1)
+OVERFLOW_HOMES = range(OVERFLOW_HOME_MIN, INTERIM_HOME_MIN)
+INTERIM_HOMES = range(INTERIM_HOME_MIN, HOME_MAX + 1)
 SUCCESSORS_MAX = 3
 """A run that more runs than these follow is a shared prefix. A conversation has a few too, since
 its next prompt may differ from what was generated."""

@@ -15,11 +15,12 @@ from typing import Any, Literal
 from p2pkv import clock
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.job_pool import Job
-from p2pkv.adapters.keys import HASHED
+from p2pkv.adapters.keys import HASHED, INTERIM_HOME_MIN
 from p2pkv.adapters.placement.chains import Chain, Whereabouts, spare_keys
 from p2pkv.adapters.placement.directory import NOWHERE, RUNS_BACK, DirectoryEntry
 from p2pkv.adapters.placement.homes import (
     HOMES,
+    INTERIM_HOMES,
     OVERFLOW_HOMES,
     OwnHomes,
     Successors,
@@ -222,6 +223,14 @@ class Placer:
                 self._replacing_since = now
             return now - self._replacing_since > REPLACING_NS
 
+    def to_bring_home(self, known: Whereabouts) -> list[int]:
+        """Returns the found blocks that have an interim home, if this host has room for them."""
+        if max(known.found.values(), default=HASHED) < INTERIM_HOME_MIN:
+            return []
+        if not self._staying_nodes().difference(self._cache.survey.choice.overflowing):
+            return []
+        return [at for at, home in known.found.items() if home in INTERIM_HOMES]
+
     def spans(
         self, chain: Chain, known: Whereabouts, positions: Sequence[int]
     ) -> Iterator[tuple[list[int], int]]:
@@ -294,11 +303,21 @@ class Placer:
         if node is None:
             return HASHED
         cache.survey.written.add(node)
-        homes = HOMES if node in local else OVERFLOW_HOMES
+        homes = HOMES if node in local else self._homes_elsewhere()
         follows = node == last and self._may_follow(chain.stem(position - 1), stem)
         if follows and bucket is not None and (home := home_in(bucket, stem, table, homes)):
             return home
         return home_on(node, stem, table, homes)
+
+    def _homes_elsewhere(self) -> range:
+        has_had_node = self._cache.survey.own_zone is not None
+        return INTERIM_HOMES if has_had_node and not self._staying_nodes() else OVERFLOW_HOMES
+
+    def _staying_nodes(self) -> set[Member]:
+        """Returns the nodes of this host that answer, and neither drain nor stop."""
+        cache, table = self._cache, self._cache.client.router.table
+        usable = self._usable(table) if table else ()
+        return cache.survey.choice.sizes.keys() & cache.host.nodes.intersection(usable)
 
     def _may_follow(self, previous: bytes, run: bytes) -> bool:
         with self._lock:

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import NamedTuple
 
+from p2pkv.adapters.keys import INTERIM_HOME_MIN
 from p2pkv.adapters.placement.chains import Chain, Whereabouts
-from p2pkv.adapters.placement.directory import NOWHERE
 from p2pkv.clock import SECOND_NS
 
 KEPT_NS = 30 * SECOND_NS
@@ -39,7 +39,7 @@ class RecentRuns:
             run = range(stop - chain.run, stop)
             name, homes = _name(chain, stop), found.homes(run)
             self._runs.pop(name, None)
-            if NOWHERE not in homes:
+            if max(homes) < INTERIM_HOME_MIN:  # NOWHERE is greater than that too.
                 self._runs[name] = _Run(now + KEPT_NS, homes, found.entries.intersection(run))
         while len(self._runs) > RUNS_MAX:
             self._runs.popitem(last=False)

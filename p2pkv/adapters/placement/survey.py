@@ -32,8 +32,8 @@ class NodeSurvey:
         self._timeout_s = timeout_s
         self._lock = threading.Lock()
         self._reports: dict[Member, MemoryReport] = {}
-        self._zone = ""
-        """The zone of this host's nodes, which is still known while they are away."""
+        self.own_zone: str | None = None
+        """The zone of this host's nodes, also while they are away, or None if it never had one."""
         self._asked_at: dict[Member, int] = {}
         self._silent: frozenset[Member] = frozenset()
         self._primaries: tuple[RoutingTable | None, frozenset[Member]] = None, frozenset()
@@ -92,10 +92,10 @@ class NodeSurvey:
             filled = _most_filled(self._reports, reports)
             self._reports = {m: r for m, r in (self._reports | reports).items() if m in members}
             zones = [reports[member].zone for member in self._host.nodes & reports.keys()]
-            self._zone = min(zones, default=self._zone)
+            self.own_zone = min(zones, default=self.own_zone)
             usable = self.usable(table) if table else frozenset()
             known = {member: r for member, r in self._reports.items() if member in usable}
-            self.choice = NodeChoice.of(known, self._zone)
+            self.choice = NodeChoice.of(known, self.own_zone or "")
             fitting = int((now - self._last_ns) * FILLED / filled) if filled > 0 else PAUSE_MAX_NS
             self._pause_ns = max(PAUSE_MIN_NS, min(fitting, 2 * self._pause_ns, PAUSE_MAX_NS))
             is_whole = not table or self._asked_at.keys() >= set(table.reachable()) or not stats

@@ -159,6 +159,9 @@ class PageLocator:
             if was_stored and not placer.can_replace(errors):
                 return [last.key for last in seen], [True] * len(seen)
             for search in found.searches:
+                for at in placer.to_bring_home(search.into):
+                    if at in found.positions:
+                        del search.into.found[at]
                 missing = [at for at in found.positions if at not in search.into.found]
                 placer.place(search.chain, search.into, missing)
             keys, outcomes = found.keys(placer), found.outcomes()

@@ -45,6 +45,17 @@ class RequestBlocks:
         self._placer.find(searches, from_start=groups[0].kind is LayerKind.FULL, **options)
         return [search.into.there(search.blocks) for search in searches]
 
+    def needing_no_save(self, there: Presence) -> Presence:
+        """Returns what was found, without the blocks that are to be saved on this host again."""
+        leaving = [self._placer.to_bring_home(self._known[g.number]) for g in self._layers.groups]
+        if not any(leaving):
+            return there
+        rows = [list(names) for names in there]
+        for row, positions in zip(rows, leaving, strict=True):
+            for position in positions:
+                row[position] = False
+        return rows
+
     def errors(self) -> dict[int, P2PKVError]:
         """Returns why ``find`` got no answer, by the block of the sequence."""
         layers = self._layers

@@ -59,6 +59,9 @@ class Found:
         self.stored_tokens = self.stored_prefix = 0
         """The same two lengths for an engine that has nothing itself."""
         self.there: Presence = ()
+        """What was found, and need not be saved."""
+        self.saved_tokens = 0
+        """No block before this token needs to be saved."""
         self.complete = False
         """True if the blocks that were not found are known to be absent."""
         self.saves_own = False
@@ -181,14 +184,17 @@ class Lookups:
         # A hit of a hybrid model needs few of these blocks. The others are not to count as used,
         # nor to be read from disk.
         within = question.within_s if layers.plain else None
-        found.there = blocks.find(
+        there = blocks.find(
             question.hashes,
             question.own_tokens,
             recalls=not question.asks_all,
             prefetch=layers.plain,
             within=within,
         )
-        _measure(found)
+        _measure(found, there)
+        found.there, found.saved_tokens = blocks.needing_no_save(there), found.stored_tokens
+        if found.there is not there:
+            found.saved_tokens = min(found.stored_tokens, layers.full_prefix(found.there))
         errors, own = blocks.errors(), question.own_tokens // layers.block_tokens
         found.complete = not errors
         found.saves_own = self._placer.can_replace(e for at, e in errors.items() if at < own)
@@ -209,13 +215,13 @@ class Lookups:
         found.ready.set()
 
 
-def _measure(found: Found) -> None:
+def _measure(found: Found, there: Presence) -> None:
     """Works out the lengths of the hit from the blocks that are there."""
     layers, limit, own = found.question.layers, found.question.tokens_max, found.question.own_tokens
-    found.tokens = found.stored_tokens = layers.longest_hit(found.there, limit)
-    found.full_prefix = found.stored_prefix = layers.full_prefix(found.there)
+    found.tokens = found.stored_tokens = layers.longest_hit(there, limit)
+    found.full_prefix = found.stored_prefix = layers.full_prefix(there)
     if found.stored_tokens < own:
-        there = layers.with_own(found.there, own - own % layers.block_tokens)
+        there = layers.with_own(there, own - own % layers.block_tokens)
         if (tokens := layers.longest_hit(there, limit)) > own:
             found.tokens = tokens
         if (full_prefix := layers.full_prefix(there)) > own:

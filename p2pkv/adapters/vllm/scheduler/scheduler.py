@@ -344,7 +344,7 @@ class ConnectorScheduler:
             tracked.origin = None
         tracked.there, tracked.last_state = (found.there, found.tokens) if found else ((), 0)
         # The engine may have blocks that the store has not, or has no more: they are saved then.
-        tracked.saved = found.stored_tokens // self._block if found and found.saves_own else own
+        tracked.saved = found.saved_tokens // self._block if found and found.saves_own else own
         if external_tokens:
             self._load(tracked, tables, start, start + external_tokens)
 
@@ -353,8 +353,6 @@ class ConnectorScheduler:
         for computed."""
         request, layers = tracked.request, self._layers
         tracked.loaded_at = request.num_preemptions
-        if tracked.saved >= start // self._block:  # Otherwise its own blocks wait to be saved.
-            tracked.saved = end // self._block
         # If its names were lost since the lookup, the load misses and the blocks are computed.
         chain = [*self._names.of(request), *[NO_NAME] * (end // layers.hash_tokens)]
         runs: list[Run] = []
