@@ -19,10 +19,10 @@ The killed node is that of median harm. With one copy, `after_kill_mean` and `af
 calculated for all eight from the blocks' places. `late_moves` counts the buckets that the balancer
 has moved in the trace's last quarter.
 
-With --events, something happens to the fleet while its engines run side by side and by the clock,
-at 16 requests a second in all. Nodes and engines have the timeouts that we ship. Sessions stay on
-their host, and every prompt begins with the same four blocks, the system prompt. An event that
-takes one node takes the one that has these. events/catalog.py tells each event, and when it ends.
+With --events, something happens to a fleet of six hosts while its engines run side by side and by
+the clock, at 16 requests a second in all. Nodes and engines have the timeouts that we ship.
+Sessions stay on their host, and every prompt begins with the same four blocks, the system prompt.
+An event that takes one node takes the one that has these. events/catalog.py tells each event.
 
 Each row has a new fleet with full nodes, and is a ratio to the same requests in a run without the
 event. Only tokens from the store count, and not those of an engine's own cache:
@@ -233,13 +233,13 @@ def rows_of_events(trace: Trace, args: argparse.Namespace) -> list[dict[str, Any
     for arm in args.arms or EVENTS_OF_ARMS:
         usual = EVENTS_OF_ARMS.get(arm, EVENTS_OF_ARMS["alone"])
         cases += [(arm, event) for event in args.events or usual]
-    node_blocks = blocks_of_a_node(trace, args.memory, len(HOSTS))
+    node_blocks = blocks_of_a_node(trace, args.memory, len(event_rows.HOSTS))
     shape = Shape(node_blocks, event_rows.longest_prompt(trace), BLOCK_BYTES)
-    setting = event_rows.Setting(trace, HOSTS, args.engines, shape, args.logs)
+    setting = event_rows.Setting(trace, args.engines, shape, args.logs)
     fields = "others_found", "after_found", "after_local", "served_after_s", "failed", "wrong"
     print(f"{'arm':8}{'event':15}", *(f"{name:>14}" for name in fields), flush=True)
     rows = []
-    jobs = min(max(1, args.jobs), len(os.sched_getaffinity(0)) + 1)  # A fleet needs half a core.
+    jobs = min(max(1, args.jobs), len(os.sched_getaffinity(0)) + 1)  # A fleet needs 0.4 cores.
     for row in event_rows.measure(setting, cases, jobs):
         cells = (f"{'-' if row.get(name) is None else row[name]:>14}" for name in fields)
         print(f"{row['arm']:8}{row['event']:15}", *cells, row["trouble"], flush=True)
@@ -264,12 +264,16 @@ def main() -> None:
     )
     add("--logs", type=Path, help="with --events: a folder for the logs and requests of each run")
     add("--memory", type=float, default=20, help="in percent of all distinct blocks")
-    add("--engines", type=int, default=8, choices=range(1, 9), help="the hosts that have one")
+    add("--engines", type=int, help="the hosts that have one (default: all)")
     add("--quick", action="store_true", help=f"only the first {QUICK_REQUESTS} requests")
     add("--jobs", type=int, default=4, help="the most rows that are measured at once")
     add("--json", action="store_true")
     args = parser.parse_args()
     has_events = args.events is not None
+    hosts = len(event_rows.HOSTS if has_events else HOSTS)
+    args.engines = hosts if args.engines is None else args.engines
+    if not 1 <= args.engines <= hosts:
+        parser.error(f"--engines {args.engines}: must be from 1 to {hosts}")
     if has_events and args.routers:
         parser.error("--routers: with --events, sessions stay on their host")
     if args.logs and not has_events:

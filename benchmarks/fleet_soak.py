@@ -37,12 +37,11 @@ from events.engine import EngineFailed, Shape
 from events.hosts import Hosts
 from events.player import Player
 from events.real_engine import RealEngine
-from events.rows import FILL, longest_prompt
+from events.rows import FILL, HOSTS, longest_prompt
 from fleet_traffic import COPIES, Trace, blocks_of_a_node, endless, read
 
 from p2pkv.errors import P2PKVError
 
-HOSTS = [f"n{number}" for number in range(6)]
 SPARED_NODES, SPARED_ENGINES, HOST_OF_VLLM = HOSTS[:1], HOSTS[:2], HOSTS[1]
 TENANTS = {
     "trusted": {"memory_min": 0.3, "disk_min": 0.3, "trusted": True},

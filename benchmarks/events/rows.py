@@ -21,6 +21,8 @@ from events.engine import Shape
 from events.hosts import Hosts
 from events.player import Player
 
+HOSTS = [f"n{number}" for number in range(6)]
+"""Each node probes all others, so eight would leave no time for a second fleet on the same core."""
 REQUESTS_PER_S = 16
 FILL = 0.16
 """This fraction of the trace fills the nodes before the clock begins."""
@@ -34,7 +36,6 @@ _setting_up: Any = None
 
 class Setting(NamedTuple):
     trace: Trace
-    hosts: list[str]
     engines: int
     shape: Shape
     logs: Path | None
@@ -96,9 +97,9 @@ def run(setting: Setting, arm: str, event: str, control_s: float = 0) -> Run:
 
 
 def _set_up(hosts: Hosts, setting: Setting) -> Player:
-    hosts.start_nodes(setting.hosts)
+    hosts.start_nodes(HOSTS)
     hosts.wait_settled()
-    for host in setting.hosts[: setting.engines]:
+    for host in HOSTS[: setting.engines]:
         # Over shared memory, the clients' reservations would take much of such small nodes.
         hosts.add_engine(host, path="tcp")
     hosts.start_engines(hosts.engines)
