@@ -251,8 +251,8 @@ def _unserved(seen: Observation) -> Findings:
     lost = sum(orphans.values()) if awaited else 0
     if lost:
         remedy = (
-            "they start again empty after `reset_after_s` if half of the nodes are left. Else, or "
-            "sooner, start the missing nodes again or, if they are dead, run "
+            "they start again empty after `reset_after_s` if half of the former nodes run. Else, "
+            "or sooner, start the missing nodes again or, if they are dead, run "
             + listed(f"`p2pkv forget {node}`" for node in awaited)
         )
         yield Finding(ERROR, "buckets", f"{_have(lost)} no copy on a running node", remedy)
@@ -271,7 +271,7 @@ def _provisional(seen: Observation) -> Findings:
     if waiting:
         absent = listed({m for record in waiting for m in copies(record)} - set(seen.alive))
         buckets = counted(sum(waiting.values()), "bucket waits", "buckets wait")
-        remedy = "they start again empty after `reset_after_s` if half of the nodes are left"
+        remedy = "they start again empty after `reset_after_s` if half of the former nodes run"
         yield Finding(ERROR, "buckets", f"{buckets} for {absent}, since etcd lost data", remedy)
 
 
