@@ -85,7 +85,7 @@ _WRAPPED: list[FitRule] = [
     Uses(
         f"{_SRT}.mem_cache.unified_radix_cache:UnifiedRadixCache",
         """hicache_storage_pass_prefix_keys tree_core get_prefix_hash_values(node_id) enable_storage
-        ongoing_write_through write_backup_storage(node_id)""",
+        pp_size ongoing_write_through write_backup_storage(node_id)""",
     ),
     Uses(
         f"{_SRT}.mem_cache.unified_cache.unified_tree_core:UnifiedTreeCore",

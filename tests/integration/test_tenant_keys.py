@@ -267,7 +267,9 @@ def test_statistics_have_only_the_tenants_own_figures(cluster, admin, a, b):
     for member, stats in admin.stats().items():
         own = {name.removeprefix("tenant/a/") for name in stats.figures if "/a/" in name}
         told = a.stats()[member]
-        assert told.figures.keys() == own | {"memory_limit_bytes", "load_ratio"}
+        of_node = {"memory_limit_bytes", "load_ratio", "uptime_s", "draining"}
+        of_node |= {"memory_lifetime_s", "memory_obtainable_bytes", "memory_overflow_ratio"}
+        assert told.figures.keys() == own | of_node
         assert told.labels.keys() == {
             "version",
             "endpoint",
@@ -275,6 +277,7 @@ def test_statistics_have_only_the_tenants_own_figures(cluster, admin, a, b):
             "zone",
             "ucx",
             "serving",
+            "stopping",
             "trusted",
         }
     assert None not in [part.load for part in a.locate_prefix(["counted"]).nodes.values()]

@@ -144,7 +144,7 @@ def test_a_load_that_must_wait_for_a_step_is_not_charged_with_it(
         rank.gpu.put_on(ENGINE_STREAM, lambda: steps.append(100.0))
         rank.worker.order_loads()
         assert (rank.load(), steps, limits) == ([], [100.0], {60.0})
-        assert rank.worker.take_saved().loads == [(1, PROMPT_BYTES, 0.0)]
+        assert rank.worker.take_saved().loads == [(1, PROMPT_BYTES, 0.0, 1)]
 
 
 def test_a_new_client_registers_its_hosts_node_without_a_request(cluster: Cluster) -> None:

@@ -299,6 +299,12 @@ class TestDirectory:
         assert left == [entries[0], *entries[1 - len(left) :]]
         assert MIB / 200 < 128 * len(left) <= MIB / 100
 
+    def test_entries_do_not_crowd_other_keys_out_of_the_index(self, make):
+        kv = make(MIB, metadata_limit_bytes=100 * METADATA_BYTES)
+        kv.fill(KEYS)
+        kv.fill(named(range(1000), "kv-directory:"), size=30)
+        assert kv.missing(KEYS) == []
+
     def test_blocks_from_other_hosts_are_counted(self, kv):
         homes = [1, 999, OVERFLOW_HOME_MIN - 1, OVERFLOW_HOME_MIN, HOME_MAX]
         kv.fill([b"kv:{%s}0.ab" % placed_tag(b"f.0", home) for home in homes], size=100)

@@ -119,12 +119,14 @@ static uint64_t quarters_since(const Store *store, uint32_t id) {
 }
 
 /* Beside very small blocks the allowance would last for less than one of their rounds, so an entry
- * always stays for that long. */
+ * stays for that long unless entries crowd other keys out of the index. */
 static bool directory_has_its_share(const Store *store, const struct account *account) {
     uint64_t used = account->used[METADATA], least = account->least[METADATA];
     uint64_t metadata = used > least ? used : least;
     bool is_over = account->directory[MEMORY] > memory_in(account) / DIRECTORY_PARTS ||
                    account->directory[METADATA] > metadata / DIRECTORY_KEY_PARTS;
+    if (account->directory[METADATA] > metadata / 2)
+        return true;
     return is_over && quarters_since(store, account->rings[DIRECTORY_RING].first) > 4;
 }
 

@@ -31,7 +31,7 @@ from p2pkv.adapters.placement.homes import (
 from p2pkv.adapters.placement.probes import BlockProbe, ProbePlan, Search
 from p2pkv.adapters.placement.recent import RecentRuns
 from p2pkv.adapters.probing import TROUBLE, NotAsked
-from p2pkv.errors import P2PKVError
+from p2pkv.errors import P2PKVError, Unreachable
 from p2pkv.operations.routing import RoutingTable
 from p2pkv.types import Member
 
@@ -215,7 +215,10 @@ class Placer:
         buckets = (bucket_of_home(chain.stem(at), home, table) for at, home in lacking.items())
         if not local or not local.issubset(map(table.owner, buckets)):
             return False
-        if not self.can_replace(known.errors[at] for at in lacking):
+        errors = [known.errors[at] for at in lacking]
+        if not all(isinstance(error, Unreachable) for error in errors):
+            return False  # The node was only late.
+        if not self.can_replace(errors):
             return True
         now = clock.monotonic()
         with self._lock:

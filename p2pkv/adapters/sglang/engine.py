@@ -86,7 +86,9 @@ class Engine:
             if scheduler is None:
                 raise LookupError("SGLang's scheduler is not found")
             self._inspect()
-            self._scheduler.observe(self, self._failed)
+        if scheduler is not None:  # A rank that is off must still do what the other ranks do.
+            with self._guarded():
+                self._scheduler.observe(self, self._failed)
 
     @classmethod
     def of_caller(cls, options: Options) -> Engine | None:

@@ -366,11 +366,14 @@ class SGLangRequest:
 
         Returns the number of pages in each node of the tree. Nothing is offered while any copy from
         the GPU is under way, since a node counts as being in host memory from that copy's start.
+        Stages of a pipeline offer nothing, since a difference between them would block one.
         """
         cache, last = self._scheduler.tree_cache, self._request.last_host_node
         if not getattr(cache, "enable_storage", False) or last is None:
             return []
-        if not hasattr(cache, "write_backup_storage") or cache.ongoing_write_through:
+        if not hasattr(cache, "write_backup_storage") or cache.pp_size > 1:
+            return []
+        if cache.ongoing_write_through:
             return []
         (path,) = cache.tree_core.collect_path_info([last])
         offered = []

@@ -78,8 +78,8 @@ class Found:
 class Lookups:
     """The lookups of requests, by the requests' ids. One thread calls it.
 
-    The first question of a request waits for its answer for up to ``wait_s``, which most answers
-    need less than; later ones do not wait at all.
+    A question that starts a lookup waits for its answer for up to ``wait_s``, which most answers
+    need less than; any other does not wait at all.
     """
 
     def __init__(
@@ -111,14 +111,15 @@ class Lookups:
                 found = self._ask(question, now, ahead=False)
             self._found[name] = found
             found.ready.wait(self._wait_s)
-        if found.ready.is_set() and not _holds_with(found, question.own_tokens):
+        if not found.ready.is_set():
+            return None
+        if not _holds_with(found, question.own_tokens):
             # An engine that evicts the request's blocks may evict more, so all are asked for.
             asks_all = question.asks_all or question.own_tokens < found.question.own_tokens
             found = self._ask(question._replace(asks_all=asks_all), now, ahead=False)
             self._found[name] = found
-            found.ready.wait(self._wait_s)
-        if not found.ready.is_set():
-            return None
+            if not found.ready.wait(self._wait_s):
+                return None
         if not found.early:
             self.accept(found)
         return found
