@@ -239,7 +239,7 @@ def rows_of_events(trace: Trace, args: argparse.Namespace) -> list[dict[str, Any
     fields = "others_found", "after_found", "after_local", "served_after_s", "failed", "wrong"
     print(f"{'arm':8}{'event':15}", *(f"{name:>14}" for name in fields), flush=True)
     rows = []
-    jobs = min(max(1, args.jobs), len(os.sched_getaffinity(0)) + 1)  # A fleet needs 0.4 cores.
+    jobs = min(max(1, args.jobs), len(os.sched_getaffinity(0)))  # A fleet needs most of a core.
     for row in event_rows.measure(setting, cases, jobs):
         cells = (f"{'-' if row.get(name) is None else row[name]:>14}" for name in fields)
         print(f"{row['arm']:8}{row['event']:15}", *cells, row["trouble"], flush=True)

@@ -187,13 +187,13 @@ def rolling_restart(rows: Sequence[Row]) -> Any:
         ):
             shares = [100 * step[field] / step["asked"] for step in steps]
             axes.plot(times, shares, color=color, label=label)
-        kept = f"{100 * row['others_found']:.0f} % of its hits"
+        kept = f"keeps {100 * row['others_found']:.0f} %"
         axes.set_title(f"{FLEET_ARMS[row['arm']]}: {kept}", loc="left", fontsize=11)
         axes.set_xlabel("seconds since the first node was stopped")
         axes.set_ylim(0, 100)
         axes.spines[["top", "right"]].set_visible(False)
     panels[0].set_ylabel("% of prompt tokens from the store,\non hosts whose node runs")
-    panels[0].legend(frameon=False, fontsize=9, loc="lower center")
+    panels[0].legend(fontsize=9, loc="upper left", framealpha=1)
     return figure
 
 

@@ -22,7 +22,7 @@ from events.hosts import Hosts
 from events.player import Player
 
 HOSTS = [f"n{number}" for number in range(6)]
-"""Each node probes all others, so eight would leave no time for a second fleet on the same core."""
+"""Each node probes all others, so eight would take too much of a core."""
 REQUESTS_PER_S = 16
 FILL = 0.16
 """This fraction of the trace fills the nodes before the clock begins."""
