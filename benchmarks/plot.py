@@ -31,8 +31,14 @@ PEERS = {"mooncake-shm": "#0b57d0", "mooncake-tcp": "#669df6", "redis-unix": "#1
          "memcached-pymemcache": "#9aa0a6"}  # fmt: skip
 LIMITS = {"memcpy": "#202124", "socket": "#bdc1c6"}
 COLORS = OURS | PEERS | LIMITS
-ARMS = {"none": ("#5f6368", "x"), "p2pkv": ("#b3261e", "o"), "p2pkv-tcp": ("#e8710a", "."),
-        "lmcache": ("#137333", "s"), "mooncake": ("#0b57d0", "^")}  # fmt: skip
+ARMS = {
+    "none": ("#5f6368", "x"),
+    "p2pkv": ("#b3261e", "o"),
+    "p2pkv-2": ("#8e24aa", "D"),
+    "p2pkv-tcp": ("#e8710a", "."),
+    "lmcache": ("#137333", "s"),
+    "mooncake": ("#0b57d0", "^"),
+}
 """The colour and the marker of each arm of ``engines.py``."""
 FLEET_ARMS = {
     "host": "writer's host, one copy",

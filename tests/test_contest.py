@@ -183,7 +183,6 @@ def test_the_plot_has_the_arms_that_ran(tmp_path):
 
 
 @pytest.mark.processes
-@pytest.mark.xfail(strict=True, reason="plot.py has no colour for p2pkv-2")
 def test_the_plot_has_a_colour_for_each_arm():
     pytest.importorskip("matplotlib")
     import plot
