@@ -1,0 +1,56 @@
+"""Finds NaNs and infinities in what an engine has computed, before that is saved.
+
+Values are written once and hits keep them, so one such block would spoil its prompt for every
+engine. Attention carries a NaN into all later layers, so callers check only the last layer of a
+block. The check reduces each row to its extremes, which is several times faster than ``isfinite``.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+NONFINITE_FROM = {"torch.float8_e4m3fn": 0x7F, "torch.float8_e5m2": 0x7C}
+"""Without its sign, a byte of these formats is a NaN or an infinity from this value on."""
+WITH_ONE_NAN = ("torch.float8_e4m3fnuz", "torch.float8_e5m2fnuz")
+"""AMD's formats have no infinity, and their NaN is the byte 0x80."""
+SIGN_BIT = 0x80
+
+
+def can_see(dtype: Any) -> bool:
+    """Returns False for integers and packed formats, in which no value stands for a fault."""
+    is_wide_float = dtype.is_floating_point and dtype.itemsize > 1
+    return bool(is_wide_float or str(dtype) in NONFINITE_FROM or str(dtype) in WITH_ONE_NAN)
+
+
+def finite_rows(rows: Any, dtype: Any = None) -> Any:
+    """Returns a tensor with a bool for each index of the first dimension, on the rows' device.
+
+    ``dtype`` is the format of the numbers, if the tensor has only their bytes. On a GPU the work is
+    queued on the current stream, and nothing waits for it.
+    """
+    import torch
+
+    dtype = dtype or rows.dtype
+    if not can_see(dtype) or not rows.numel():
+        return torch.ones(len(rows), dtype=torch.bool, device=rows.device)
+    if rows.dim() == 1:
+        rows = rows.unsqueeze(1)
+    within = tuple(range(1, rows.dim()))
+    if str(dtype) in WITH_ONE_NAN:
+        return rows.view(torch.int8).amin(within) > -SIGN_BIT
+    if str(dtype) in NONFINITE_FROM:
+        # The largest negative byte is the largest unsigned one.
+        limit = NONFINITE_FROM[str(dtype)]
+        positive, negative = rows.view(torch.int8).amax(within), rows.view(torch.uint8).amax(within)
+        return (positive < limit) & (negative < SIGN_BIT + limit)
+    numbers = rows.view(dtype)
+    return numbers.amax(within).isfinite() & numbers.amin(within).isfinite()
+
+
+def warning(count: int) -> str:
+    """Returns what the engine's log says when so many blocks were not saved."""
+    return (
+        f"{count} blocks were not saved because they hold NaNs or infinities, or follow such a "
+        "block. The engine's answers to those requests are probably wrong too: check this GPU, "
+        "and whether the model overflows in its number format"
+    )
