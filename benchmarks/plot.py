@@ -38,6 +38,7 @@ ARMS = {
     "p2pkv-tcp": ("#e8710a", "."),
     "lmcache": ("#137333", "s"),
     "mooncake": ("#0b57d0", "^"),
+    "offloading": ("#00838f", "v"),
 }
 """The colour and the marker of each arm of ``engines.py``."""
 FLEET_ARMS = {
@@ -137,7 +138,7 @@ def ratios(rows: Sequence[Row]) -> Any:
 
 def first_tokens(rows: Sequence[Row]) -> Any:
     """Draws a panel for each round, with a line for each arm through its requests."""
-    rounds = list(dict.fromkeys(row["round"] for row in rows))
+    rounds = list(dict.fromkeys(row["round"] for row in rows if row["ttfts_s"]))
     figure, (panels,) = pyplot.subplots(1, len(rounds), figsize=(14, 3.6), squeeze=False)
     for name, axes in zip(rounds, panels, strict=True):
         for row in [row for row in rows if row["round"] == name and row["ttfts_s"]]:
@@ -214,7 +215,9 @@ def plots_of(rows: Sequence[Row]) -> dict[str, Any]:
         return EVENT_PLOTS if any(row["event"] == "restart" for row in rows) else {}
     if "router" in rows[0]:
         return FLEET_PLOTS
-    return ENGINE_PLOTS if "arm" in rows[0] else PLOTS
+    if "arm" in rows[0]:
+        return ENGINE_PLOTS if any(row["ttfts_s"] for row in rows) else {}
+    return PLOTS
 
 
 def write(rows: Sequence[Row], directory: Path) -> list[Path]:

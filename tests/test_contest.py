@@ -1,5 +1,6 @@
 """The parts of ``benchmarks/engines.py`` that need no engine: prompts, rounds, rows, arguments."""
 
+import random
 import sys
 from contextlib import ExitStack
 from itertools import pairwise
@@ -11,10 +12,10 @@ import pytest
 sys.path.insert(0, str(Path(__file__).parent.parent / "benchmarks"))
 
 import engines
-from contest import arms, report, rounds, running
+from contest import arms, first_token, report, rounds, running, tight_memory, workloads
 from contest.conversations import BLOCK_TOKENS, Conversations
 from contest.models import OWN_CACHE_TOKENS, Model
-from contest.report import Answer
+from contest.report import Answer, Exchange
 from contest.running import Contest
 
 import p2pkv
@@ -170,6 +171,109 @@ def test_arguments_choose_arms_and_rounds_and_refuse_unknown_ones(capsys):
     with pytest.raises(SystemExit):
         engines.arguments(["--arms=redis"])
     assert "'redis' is not one of none, p2pkv" in capsys.readouterr().err
+
+
+def test_the_long_rounds_run_only_by_name_and_with_arms_of_their_own(capsys):
+    for words in ([], ["--quick"]):
+        usual = engines.arguments(words)
+        assert not {"first_token", "tight_memory"} & set(usual.rounds)
+        assert "offloading" not in usual.arms
+    named = engines.arguments(["--rounds=tight_memory,first_token"])
+    assert {"offloading", "p2pkv", "p2pkv-prompts"} < set(named.tight_arms)
+    assert named.first_token_arms == ["none", "p2pkv"]
+    assert named.workloads == ["windows", "thinking", "plain"]
+    with pytest.raises(SystemExit):
+        engines.arguments(["--rounds=tight_memory", "--arms=p2pkv-2"])
+    assert "p2pkv-2 takes no part in tight_memory" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("name", workloads.WORKLOADS)
+def test_a_turn_can_reuse_just_what_a_perfect_cache_would_have(name):
+    workload, block = workloads.WORKLOADS[name], workloads.BLOCK_TOKENS
+    turns = workloads.turns_of(workload, 6, seed=1)
+    histories, computed = {}, set()
+    for place, turn in enumerate(turns):
+        prompt = histories.get(turn.conversation, ()) + turn.new_tokens
+        ends = [end for end in range(block, len(prompt), block) if prompt[:end] in computed]
+        assert turn.reusable_tokens == max(ends, default=0)
+        answer = tuple((place, n) for n in range(workloads.ANSWER_TOKENS))
+        tokens = prompt + answer[:-1]
+        computed |= {tokens[:end] for end in range(block, len(tokens) + 1, block)}
+        histories[turn.conversation] = prompt + answer[workload.dropped_tokens :]
+    assert turns == workloads.turns_of(workload, 6, seed=1)
+    assert turns != workloads.turns_of(workload, 6, seed=2)
+
+
+def test_batches_keep_the_order_and_never_hold_two_turns_of_a_conversation():
+    turns = workloads.turns_of(workloads.WORKLOADS["plain"], workloads.CONVERSATIONS, seed=0)
+    batches = list(workloads.batches(turns))
+    assert [turn for batch in batches for turn in batch] == turns
+    assert max(map(len, batches)) == workloads.BATCH_MAX
+    assert all(len({turn.conversation for turn in batch}) == len(batch) for batch in batches)
+
+
+def test_conversations_need_the_system_prompt_once_and_one_window_each():
+    system, window = workloads.SYSTEM_TOKENS, 5 * workloads.WINDOW_TOKENS
+    left = [(0, system + 320), (1, system + 640), (0, 0), (1, 0)]
+    turns = [workloads.Turn(conversation, (), 0, tokens) for conversation, tokens in left]
+    first, second = 320 + window, 640 + window
+    mean = system + window + (first + (first + second) + second) // 4
+    assert workloads.needed_bytes(workloads.WORKLOADS["windows"], turns, 10) == 10 * mean
+
+
+def test_a_row_of_tight_memory_names_its_workload_and_counts_no_more_than_is_reusable():
+    exchanges = [Exchange((), (), 32), Exchange((), (), 96)]
+    row = report.counted("p2pkv", "tight_memory", exchanges, [64, 64], 1) | {"workload": "plain"}
+    assert (row["found_share"], row["unequal"]) == (0.75, 1)
+    assert "| tight_memory, plain | p2pkv | 75.0 % |" in report.table([row])
+
+
+def test_an_arm_that_cannot_serve_a_workload_has_a_row_with_the_reason(tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "mooncake", None)
+    monkeypatch.setattr(tight_memory, "TinyModel", lambda workload, at: at.mkdir(parents=True))
+    (row,) = tight_memory.run(["mooncake"], ["windows"], 48, 0, tmp_path, print)
+    assert (row["workload"], row["found_share"]) == ("windows", None)
+    assert row["memory_bytes"] == pytest.approx(row["needed_bytes"] / 2, rel=0.03)
+    assert "mooncake could not run windows: mooncake is not installed" in report.table([row])
+
+
+def test_the_delay_is_estimated_through_stalls_and_its_interval_holds_the_truth():
+    chance = random.Random(0)
+
+    def seconds(usual):
+        stall = 5 if chance.random() < 0.05 else 1
+        return usual * chance.lognormvariate(0, 0.05) * stall
+
+    found = [
+        first_token.estimate([seconds(1.03) / seconds(1) for _ in range(100)]) for _ in range(200)
+    ]
+    assert 180 <= sum(abs(ratio - 1.03) <= error for ratio, error in found) < 200
+    assert max(error for _, error in found) < 0.03
+
+
+class SteadyEngine(RememberingEngine):
+    """Takes 3 % longer with a store, and fails its tenth request then."""
+
+    def __init__(self, model, connection, folder):
+        self.has_store, self.prompts = bool(connection.connector), set()
+
+    def ask(self, prompt, timeout_s):
+        assert prompt[:BLOCK_TOKENS] not in self.prompts
+        self.prompts.add(prompt[:BLOCK_TOKENS])
+        if self.has_store and len(self.prompts) == 10:
+            return Answer(None)
+        return Answer("a", 1.03 if self.has_store else 1.0, 2.0, len(prompt))
+
+
+def test_the_first_token_is_measured_until_the_interval_is_narrow(tmp_path, monkeypatch):
+    monkeypatch.setattr(running, "Engine", SteadyEngine)
+    contest = Contest(*[Model("none", "float32", 1)] * 2, tokenize, rounds.QUICK, 0, print)
+    _, row = contest.first_token(["none", "offloading"], tmp_path, first_token.PAIRS_MAX)
+    assert (row["requests"], row["failed"]) == (first_token.PAIRS_MIN, 1)
+    assert row["ttft_ratio"] == pytest.approx(1.03)
+    assert not first_token.is_enough(500, 0.015, seconds=1)
+    assert first_token.is_enough(500, 0.015, seconds=first_token.PATIENCE_S)
+    assert not first_token.is_enough(500, 0.025, seconds=first_token.PATIENCE_S)
 
 
 @pytest.mark.processes

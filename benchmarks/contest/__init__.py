@@ -2,5 +2,8 @@
 
 ``rounds`` says what is sent and when a store is disturbed, ``conversations`` writes the prompts,
 ``arms`` starts the stores, ``serving`` starts and asks the engines, ``running`` lets the arms take
-turns, and ``report`` makes rows of the answers.
+turns, and ``report`` makes rows of the answers. ``first_token`` has the statistics of its round.
+
+The round ``tight_memory`` has a driver of its own. ``workloads`` writes its conversations, and
+``forked`` is its engine.
 """

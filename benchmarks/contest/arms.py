@@ -6,7 +6,7 @@ import importlib.util
 import json
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -18,6 +18,7 @@ from compare.work import MIB
 
 from p2pkv.testing.cluster import Cluster
 
+from . import workloads
 from .conversations import BLOCK_TOKENS
 from .report import BASELINE
 
@@ -32,6 +33,17 @@ class Connection(NamedTuple):
     environment: dict[str, str] | None = None
     stand_ins: tuple[str, ...] = ()
     """The functions of ``p2pkv.testing.vllm_cpu`` without which the connector needs a GPU."""
+
+    def transfer_config(self) -> dict[str, Any] | None:
+        """Returns vLLM's ``kv_transfer_config``, or None without a store."""
+        if not self.connector:
+            return None
+        return {
+            "kv_connector": self.connector,
+            "kv_role": "kv_both",
+            "kv_load_failure_policy": "recompute",
+            "kv_connector_extra_config": self.options,
+        }
 
 
 class Store(Protocol):
@@ -60,26 +72,45 @@ class NoStore:
         """There is nothing to restart."""
 
 
-class P2PKV:
-    """Nodes and connector as they are shipped in ``deploy/``, with one exception.
+class Offloading(NoStore):
+    """vLLM's own offloading to host memory. It has no process, and each engine has its own."""
 
-    Generated tokens are not saved, since the other connectors do not save them, and they are
-    rounded unlike those of a prompt. All nodes are on the engine's host, so each has a part of
-    its blocks.
+    def __init__(self, stack: ExitStack, folder: Path, memory_bytes: int) -> None:
+        self._memory_bytes = memory_bytes
+
+    def connection(self) -> Connection:
+        options = {
+            "cpu_bytes_to_use": self._memory_bytes,
+            "spec_name": "PlainCopiesSpec",
+            "spec_module_path": "contest.offloading",
+        }
+        return Connection("OffloadingConnector", options)
+
+
+class P2PKV:
+    """Nodes and connector as they are shipped in ``deploy/``. The connector also gets ``options``.
+
+    All nodes are on the engine's host, so each has a part of its blocks.
     """
 
     def __init__(
-        self, stack: ExitStack, folder: Path, memory_bytes: int, path: str = "auto", copies: int = 1
+        self,
+        stack: ExitStack,
+        folder: Path,
+        memory_bytes: int,
+        nodes: int = NODES,
+        copies: int = 1,
+        **options: Any,
     ) -> None:
-        settings = SHIPPED | {"memory_limit_bytes": memory_bytes // NODES}
-        cluster = Cluster(NODES, replication_factor=copies, on_stop="keep", **settings)
+        settings = SHIPPED | {"memory_limit_bytes": memory_bytes // nodes}
+        cluster = Cluster(nodes, replication_factor=copies, on_stop="keep", **settings)
         self._cluster = stack.enter_context(cluster)
-        self._path = path
+        self._options = options
 
     def connection(self) -> Connection:
         endpoints = ",".join(self._cluster.etcd.endpoints)
-        options = {"etcd_endpoints": endpoints, "cluster": self._cluster.name, "path": self._path}
-        return Connection("P2PKVConnector", options | {"save_generated": False})
+        options = {"etcd_endpoints": endpoints, "cluster": self._cluster.name}
+        return Connection("P2PKVConnector", options | self._options)
 
     def kill(self) -> None:
         next(iter(self._cluster)).kill()
@@ -99,8 +130,16 @@ class LMCache:
     """
 
     ENVIRONMENT = (("LMCACHE_TRACK_USAGE", "false"), ("LMCACHE_DISABLE_BANNER", "1"))
+    LATE_EVICTION = ("--eviction-trigger-watermark=0.95", "--eviction-ratio=0.05")
 
-    def __init__(self, stack: ExitStack, folder: Path, memory_bytes: int) -> None:
+    def __init__(
+        self,
+        stack: ExitStack,
+        folder: Path,
+        memory_bytes: int,
+        block_tokens: int = BLOCK_TOKENS,
+        eviction: Sequence[str] = LATE_EVICTION,
+    ) -> None:
         _need("lmcache")
         self._port, self._web = free_port(), free_port()
         segment = Path(f"/dev/shm/lmcache_l1_pool_contest_{os.getpid()}")
@@ -109,8 +148,8 @@ class LMCache:
         command = [
             sys.executable, "-m", "lmcache.cli.main", "server", "--host=127.0.0.1",
             f"--port={self._port}", "--http-host=127.0.0.1", f"--http-port={self._web}",
-            f"--chunk-size={BLOCK_TOKENS}", f"--l1-size-gb={memory_bytes / (1 << 30)}",
-            "--eviction-policy=LRU", "--eviction-trigger-watermark=0.95", "--eviction-ratio=0.05",
+            f"--chunk-size={block_tokens}", f"--l1-size-gb={memory_bytes / (1 << 30)}",
+            "--eviction-policy=LRU", *eviction,
             "--supported-transfer-mode=auto", "--no-l1-use-lazy", f"--shm-name={segment.name}",
         ]  # fmt: skip
         servers.start(command, **dict(self.ENVIRONMENT))
@@ -173,14 +212,28 @@ def _need(module: str) -> None:
         raise StoreFailed(f"{module} is not installed; see benchmarks/README.md")
 
 
-ARMS: dict[str, Callable[[ExitStack, Path, int], Store]] = {
+Arms = dict[str, Callable[[ExitStack, Path, int], Store]]
+
+# The other connectors save no generated tokens, and those are rounded unlike the ones of a prompt.
+_of_prompts = partial(P2PKV, save_generated=False)
+ARMS: Arms = {
     BASELINE: NoStore,
-    "p2pkv": P2PKV,
+    "p2pkv": _of_prompts,
     "lmcache": LMCache,
     "mooncake": Mooncake,
-    "p2pkv-tcp": partial(P2PKV, path="tcp"),
-    "p2pkv-2": partial(P2PKV, copies=2),
+    "p2pkv-tcp": partial(_of_prompts, path="tcp"),
+    "p2pkv-2": partial(_of_prompts, copies=2),
+    "offloading": Offloading,
 }
+ARMS_IN_TIGHT_MEMORY: Arms = {
+    BASELINE: NoStore,
+    "p2pkv": partial(P2PKV, nodes=1),
+    "p2pkv-prompts": partial(_of_prompts, nodes=1),
+    "offloading": Offloading,
+    "lmcache": partial(LMCache, block_tokens=workloads.BLOCK_TOKENS, eviction=()),
+    "mooncake": Mooncake,
+}
+"""In that round, each store saves and evicts as it does by default."""
 USUAL_ARMS = (BASELINE, "p2pkv", "lmcache", "mooncake", "p2pkv-2")
 ARMS_FOR_FAILURES = ("p2pkv-2",)
 """Unless ``--arms`` names them, these take part only in the rounds that disturb the stores."""

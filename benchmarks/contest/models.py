@@ -6,12 +6,18 @@ import shutil
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from .conversations import BLOCK_TOKENS, Tokenize
+from .conversations import BLOCK_TOKENS, Prompt, Tokenize
 from .rounds import LARGE_PROMPTS, LARGE_TOKENS
+from .workloads import VOCABULARY, WINDOW_TOKENS, Workload
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 OWN_CACHE_TOKENS = 3072
 """An engine's own cache holds so many tokens, which is less than two prompts."""
+TINY_HEADS, TINY_HEAD_SIZE = 2, 64
+TINY_LAYER_TOKEN_BYTES = 2 * TINY_HEADS * TINY_HEAD_SIZE * 4
+"""A layer of a tiny model has a key and a value in float32 for each token."""
+ROUNDING = 0.01
+"""Logits that are closer than this may come in either order."""
 
 
 class Model(NamedTuple):
@@ -61,6 +67,56 @@ def large_model(source: Path, folder: Path) -> Model:
     return _saved(LlamaForCausalLM(config), source, folder, "bfloat16")._replace(
         cache_tokens=one_prompt, baseline_cache_tokens=LARGE_PROMPTS * one_prompt, answer_tokens=1
     )
+
+
+class TinyModel:
+    """A random model with the layers of a workload, which is written to ``folder``.
+
+    Its weights are large, so that a wrong block changes the answer.
+    """
+
+    def __init__(self, workload: Workload, folder: Path) -> None:
+        import torch
+        import transformers
+
+        transformers.logging.disable_progress_bar()
+        torch.manual_seed(0)
+        sizes = {
+            "vocab_size": VOCABULARY,
+            "hidden_size": 64,
+            "intermediate_size": 64,
+            "num_hidden_layers": workload.window_layers + workload.full_layers,
+            "num_attention_heads": TINY_HEADS,
+            "num_key_value_heads": TINY_HEADS,
+            "head_dim": TINY_HEAD_SIZE,
+            "max_position_embeddings": 4096,
+            "initializer_range": 0.2,
+            "tie_word_embeddings": False,
+        }
+        if workload.window_layers:
+            kinds = ["sliding_attention"] * workload.window_layers
+            kinds += ["full_attention"] * workload.full_layers
+            config = transformers.Gemma3TextConfig(
+                layer_types=kinds, sliding_window=WINDOW_TOKENS, query_pre_attn_scalar=16, **sizes
+            )
+        else:
+            config = transformers.LlamaConfig(**sizes)
+        self._model = transformers.AutoModelForCausalLM.from_config(config).eval()
+        self._model.save_pretrained(folder)
+        self.folder = str(folder)
+        self._verdicts: dict[tuple[Prompt, Prompt], bool] = {}
+
+    def would_answer(self, prompt: Prompt, answer: Prompt) -> bool:
+        """Returns True if each token of the answer is the likeliest one without any cache."""
+        import torch
+
+        if (prompt, answer) not in self._verdicts:
+            with torch.inference_mode():
+                tokens = torch.tensor([prompt + answer[:-1]])
+                logits = self._model(tokens, use_cache=False, logits_to_keep=len(answer)).logits[0]
+            behind = logits.amax(1) - logits[range(len(answer)), list(answer)]
+            self._verdicts[prompt, answer] = bool(behind.max() < ROUNDING)
+        return self._verdicts[prompt, answer]
 
 
 def _saved(model: Any, source: Path, folder: Path, dtype: str) -> Model:

@@ -7,6 +7,8 @@ import statistics
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from .conversations import Prompt
+
 Row = dict[str, Any]
 BASELINE = "none"
 """The arm without a store."""
@@ -14,6 +16,7 @@ FIGURES = (
     "requests", "found_share", "ttft_median_s", "ttft_p99_s", "failed", "unequal", "ttft_p25_s",
     "ttft_p75_s", "tokens_per_s", "ttft_ratio", "ttft_ratio_error", "tokens_per_s_ratio",
     "tokens_per_s_ratio_error", "ttfts_s", "ttft_max_s", "ttft_beyond_s", "memcpy_s", "sockets_s",
+    "workload", "memory_bytes", "needed_bytes",
 )  # fmt: skip
 """Every row has these fields, which are None where there is nothing to tell."""
 P99_REQUESTS_MIN = 100
@@ -31,6 +34,25 @@ class Answer(NamedTuple):
     """Those of prompt and answer together."""
     found_tokens: int = 0
     """So many tokens of the prompt were not computed."""
+
+
+class Exchange(NamedTuple):
+    """A request whose answer is fed back, and which is not timed."""
+
+    prompt: Prompt
+    answer: Prompt
+    found_tokens: int
+
+
+def counted(
+    arm: str, round_name: str, exchanges: Sequence[Exchange], reusable: Sequence[int], unequal: int
+) -> Row:
+    """Returns a row without times. ``reusable`` has the tokens that each request could find."""
+    made: Row = {"arm": arm, "round": round_name, **dict.fromkeys(FIGURES), "reason": None}
+    # What is left of an answer may by chance begin like the part that was dropped.
+    found = sum(min(e.found_tokens, most) for e, most in zip(exchanges, reusable, strict=True))
+    made["found_share"] = found / sum(reusable)
+    return made | {"requests": len(exchanges), "failed": 0, "unequal": unequal}
 
 
 def absent(arm: str, round_name: str, reason: str) -> Row:
@@ -95,12 +117,21 @@ def _against_floors(row: Row) -> str:
     )
 
 
+def _title(row: Row) -> str:
+    return f"{row['round']}, {row['workload']}" if row["workload"] else row["round"]
+
+
+def _why_absent(row: Row) -> str:
+    what = f" {row['workload']}" if row["workload"] else ""
+    return f"\n{row['arm']} could not run{what}: {row['reason']}"
+
+
 def _cells(row: Row) -> list[str]:
     def shown(name: str, form: str, factor: int = 1) -> str:
         return "" if row[name] is None else form.format(factor * row[name])
 
     return [
-        row["round"], row["arm"], shown("found_share", "{:.1f} %", 100),
+        _title(row), row["arm"], shown("found_share", "{:.1f} %", 100),
         shown("ttft_median_s", "{:,.0f}", 1000),
         shown("ttft_p25_s", "{:,.0f} to ", 1000) + shown("ttft_p75_s", "{:,.0f}", 1000),
         shown("ttft_max_s", "{:,.0f}", 1000), _change(row, "ttft_ratio"),
@@ -117,5 +148,5 @@ def table(rows: Sequence[Row]) -> str:
     lines = [f"| {' | '.join(line)} |" for line in cells]
     lines.insert(1, "|---" * len(head) + "|")
     lines += [_against_floors(row) for row in rows if row["memcpy_s"] and row["ttft_beyond_s"]]
-    reasons = (f"\n{row['arm']} could not run: {row['reason']}" for row in rows if row["reason"])
+    reasons = (_why_absent(row) for row in rows if row["reason"])
     return "\n".join([*lines, *dict.fromkeys(reasons)])

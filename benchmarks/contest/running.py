@@ -3,18 +3,20 @@ slows all of them alike."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
+from random import Random
 from typing import NamedTuple
 
 from compare.processes import StoreFailed
 
 from p2pkv.errors import P2PKVError
 
-from . import report
+from . import first_token, report
 from .arms import ARMS, Store
 from .conversations import BLOCK_TOKENS, Conversations, Prompt, Request, Tokenize, conversation
 from .floors import Floors
@@ -84,6 +86,45 @@ class Contest(NamedTuple):
                     for arm in names:
                         if arm in reasons:
                             yield report.absent(arm, name, reasons[arm])
+
+    def first_token(self, arms: Sequence[str], folder: Path, pairs_max: int) -> list[Row]:
+        """Sends new prompts to all arms, until the delay by each store is known well enough.
+
+        The order of the arms is random, so that nothing periodic on the machine favours one.
+        """
+        name = first_token.NAME
+        chat, scale = self.chat._replace(answer_tokens=1), self.scale._replace(engines=1)
+        contest = self._replace(chat=chat, scale=scale)
+        with contest._started(arms, folder / name, is_large=False) as (running, reasons):
+            talks, chance = Conversations(self.seed, self.tokenize), Random(self.seed)
+            answers: dict[str, list[Answer]] = {arm: [] for arm in running}
+            estimates: dict[str, first_token.Estimate] = {}
+
+            def ask_all() -> dict[str, Answer]:
+                prompt = talks.random(first_token.PROMPT_TOKENS)
+                order = chance.sample(list(running), len(running))
+                return {arm: running[arm].engines[FILLER].ask(prompt, TIMEOUT_S) for arm in order}
+
+            for _ in range(first_token.WARM_UP_PROMPTS):
+                ask_all()
+            began = time.monotonic()
+            for pairs in range(1, pairs_max + 1):
+                for arm, answer in ask_all().items():
+                    answers[arm].append(answer)
+                if pairs % first_token.PAIRS_PER_LOOK and pairs < pairs_max:
+                    continue
+                estimates = first_token.estimates(answers)
+                for arm, (ratio, error) in estimates.items():
+                    self.say(f"{arm}, {pairs} pairs: {ratio - 1:+.2%} ± {error:.2%}")
+                error = max((each.error for each in estimates.values()), default=0.0)
+                if first_token.is_enough(pairs, error, time.monotonic() - began):
+                    break
+        rows = {
+            arm: report.row(arm, name, answers[arm], 0, answers.get(BASELINE)) for arm in answers
+        }
+        for arm, (ratio, error) in estimates.items():
+            rows[arm] |= {"ttft_ratio": ratio, "ttft_ratio_error": error}
+        return [*rows.values(), *(report.absent(arm, name, why) for arm, why in reasons.items())]
 
     @contextmanager
     def _started(

@@ -20,7 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, redirect_stdout, suppress
 from pathlib import Path
 
-from compare.processes import StoreFailed, free_port
+from compare.processes import BENCHMARKS, StoreFailed, free_port
 
 from p2pkv.testing.vllm_cpu import named_vllm
 
@@ -91,16 +91,12 @@ class Engine:
             "--max-num-seqs=1", f"--max-model-len={model.cache_tokens - BLOCK_TOKENS}",
             f"--kv-cache-memory-bytes={cache_tokens * model.token_bytes}",
         ]  # fmt: skip
-        if connection.connector:
-            transfer = {
-                "kv_connector": connection.connector, "kv_role": "kv_both",
-                "kv_load_failure_policy": "recompute",
-                "kv_connector_extra_config": connection.options,
-            }  # fmt: skip
+        if transfer := connection.transfer_config():
             command.append(f"--kv-transfer-config={json.dumps(transfer)}")
         variables = os.environ | ENVIRONMENT | (connection.environment or {})
         variables.pop("VLLM_CPU_KVCACHE_SPACE", None)
-        path = [named_vllm(folder, *connection.stand_ins), variables.get("PYTHONPATH", "")]
+        alias = named_vllm(folder, *connection.stand_ins)
+        path = [alias, variables.get("PYTHONPATH", ""), str(BENCHMARKS)]
         variables["PYTHONPATH"] = os.pathsep.join(filter(None, path))
         with self._log.open("w") as out:
             self._process = subprocess.Popen(
