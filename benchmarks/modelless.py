@@ -50,6 +50,8 @@ class Request:
     kv_transfer_params: Any = None
     lora_request: Any = None
     mm_features: Any = ()
+    prompt_is_token_ids: Any = None
+    pooling_params: Any = None
 
 
 class Served(NamedTuple):

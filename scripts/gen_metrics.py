@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-from p2pkv.adapters.vllm.tally import COUNTS, ENCODER_COUNTS
+from p2pkv.adapters.vllm.tally import COUNTS, ENCODER_COUNTS, TIER_COUNTS
 from p2pkv.monitoring.catalog import PREFIX, TOPICS, MetricDescription
 
 PAGE = Path(__file__).parent.parent / "docs" / "metrics.md"
@@ -56,7 +56,7 @@ def section(title: str, note: str, prefix: str, metrics: Iterable[MetricDescript
 def page() -> str:
     parts = [section(title, NOTES.get(title, ""), PREFIX, rows) for title, rows in TOPICS.items()]
     labels = ("model_name", "engine")
-    counts = COUNTS | ENCODER_COUNTS
+    counts = COUNTS | ENCODER_COUNTS | TIER_COUNTS
     vllm = [MetricDescription(f"{name}_total", f"{text}.", labels) for name, text in counts.items()]
     return "\n".join([INTRODUCTION, *parts, section("In vLLM", VLLM_NOTE, "vllm:p2pkv_", vllm)])
 

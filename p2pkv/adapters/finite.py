@@ -7,6 +7,7 @@ block. The check reduces each row to its extremes, which is several times faster
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 NONFINITE_FROM = {"torch.float8_e4m3fn": 0x7F, "torch.float8_e5m2": 0x7C}
@@ -20,6 +21,22 @@ def can_see(dtype: Any) -> bool:
     """Returns False for integers and packed formats, in which no value stands for a fault."""
     is_wide_float = dtype.is_floating_point and dtype.itemsize > 1
     return bool(is_wide_float or str(dtype) in NONFINITE_FROM or str(dtype) in WITH_ONE_NAN)
+
+
+def common_format(dtypes: Iterable[Any]) -> Any:
+    """Returns the format in which bytes of all these formats can be checked together, or None.
+
+    Four bytes of narrower floats make a float32 that is not finite only if the last of them is not.
+    That hides some of their NaNs, but a NaN fills whole vectors from the next layer on.
+    """
+    import torch
+
+    different = set(dtypes)
+    if not different or not all(map(can_see, different)):
+        return None
+    if len(different) == 1:
+        return different.pop()
+    return None if any(str(dtype) in WITH_ONE_NAN for dtype in different) else torch.float32
 
 
 def finite_rows(rows: Any, dtype: Any = None) -> Any:

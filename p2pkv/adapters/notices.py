@@ -8,6 +8,7 @@ from logging import Logger
 from typing import Any
 
 from p2pkv import clock
+from p2pkv.adapters import finite
 from p2pkv.errors import P2PKVError
 
 EVERY_NS = 60 * clock.SECOND_NS
@@ -69,6 +70,9 @@ class Notices:
     def tell_declined(self) -> None:
         way_out = "cache.compute_bytes_per_s = 0 loads them all the same"
         self.tell("hits are computed", "slow", f"loading has been slower of late; {way_out}")
+
+    def tell_nonfinite(self, blocks: int) -> None:
+        self.tell("save", "nonfinite", finite.warning(blocks))
 
     def tell_dropped(self, job: str, why: str) -> None:
         """Logs that a job was dropped."""

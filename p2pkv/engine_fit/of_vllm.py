@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from p2pkv.engine_fit.rules import FitRule, Implements, Uses
+from p2pkv.engine_fit.rules import ContainsOnly, FitRule, Implements, Uses
 
 _TRANSFER = "vllm.distributed.kv_transfer"
 _CONNECTORS = f"{_TRANSFER}.kv_connector.v1"
@@ -18,6 +18,7 @@ _IDENTITY: list[FitRule] = [
         """vllm_config model_executor scheduler request_block_hasher is_sleeping()
         add_request(request=, ...) collective_rpc(method=, ...) _reset_caches
         reset_prefix_cache(reset_running_requests=, reset_connector=, ...)
+        preprocess_add_request
         add_lora(lora_request=, ...) remove_lora(lora_id=, ...)""",
     ),
     Uses("vllm.v1.executor.abstract:Executor", "collective_rpc(method, args=)"),
@@ -31,9 +32,15 @@ _IDENTITY: list[FitRule] = [
         "vllm.model_executor.model_loader:RunaiModelStreamerLoader", "load_model _prepare_weights"
     ),
     Uses("vllm.v1.request:Request", "request_id block_hashes lora_request mm_features kv_hints"),
+    Uses("vllm.v1.request:Request", "prompt_is_token_ids pooling_params kv_transfer_params"),
+    Uses("vllm.pooling_params:PoolingParams", "extra_kwargs"),
+    Uses("vllm.multimodal.inputs:MultiModalFeatureSpec", "data modality"),
+    Uses("vllm.multimodal.inputs:MultiModalKwargsItem", "get_data()"),
+    Uses("vllm.multimodal.hasher:MultiModalHasher", "hash_kwargs(algorithm)"),
+    Uses("vllm.config:ECTransferConfig", "ec_connector is_ec_consumer"),
     Uses("vllm.lora.request:LoRARequest", "lora_name lora_int_id lora_path load_inplace"),
     Uses("vllm.multimodal.inputs:MultiModalFeatureSpec", "identifier mm_position"),
-    Uses("vllm.multimodal.inputs:PlaceholderRange", "offset"),
+    Uses("vllm.multimodal.inputs:PlaceholderRange", "offset length is_embed"),
     Uses("vllm.envs", "compile_factors()"),
     Uses("vllm.platforms.interface:Platform", "device_type fp8_dtype()"),
     Uses("vllm.v1.metrics.cache_hit_source:CacheHitSource", "P2P"),
@@ -50,7 +57,7 @@ _IDENTITY: list[FitRule] = [
         is_prefix_caching_supported get_total_num_kv_heads()""",
     ),
     Uses("vllm.config.model_arch:ModelArchitectureConfig", "rswa_window"),
-    Uses("vllm.config:MultiModalConfig", "mm_processor_cache_gb"),
+    Uses("vllm.config:MultiModalConfig", "mm_processor_cache_gb mm_hasher_algorithm"),
     Uses("vllm.config:CacheConfig", "cache_dtype enable_prefix_caching prefix_caching_hash_algo"),
     Uses(
         "vllm.config:ParallelConfig",
@@ -66,11 +73,57 @@ _IDENTITY: list[FitRule] = [
     ),
 ]
 
+_FIELD = r"(?m)^ {4}(\w+): "
+"""This finds a field of a class."""
+
+
+def _fields(owner: str, *, named: str = "", kept_out: str = "", harmless: str = "") -> FitRule:
+    """Lists all fields of a part of a request, so that a release with a new one is noticed.
+
+    A field is part of the blocks' names, or keeps its request out of the store, or changes no
+    block. ``adapters.vllm.identity.block_names`` acts on the first two kinds.
+    """
+    return ContainsOnly(owner, _FIELD, f"{named} {kept_out} {harmless}", since=(0, 36))
+
+
+# The fields of sampling_params act on the logits, and so only through the tokens that follow. The
+# exception is mrope_position_delta among its kv_transfer_params, which keeps a request out.
+_REQUEST_FIELDS: list[FitRule] = [
+    _fields(
+        "vllm.v1.engine:EngineCoreRequest",
+        named="prompt_token_ids prompt_embeds mm_features lora_request cache_salt block_hashes",
+        kept_out="prompt_is_token_ids",
+        harmless="""request_id external_req_id sampling_params pooling_params arrival_time priority
+        data_parallel_rank client_index current_wave trace_headers resumable reasoning_ended
+        reasoning_parser_kwargs abort_immediately session_id kv_hints""",
+    ),
+    _fields(
+        "vllm.multimodal.inputs:MultiModalFeatureSpec",
+        named="data modality mm_position",
+        kept_out="is_metadata_only",
+        harmless="""identifier mm_hash skip_mm_cache encoder_input_is_fallback
+        shm_encoder_input_source""",
+    ),
+    _fields("vllm.multimodal.inputs:PlaceholderRange", named="offset length is_embed"),
+    _fields(
+        "vllm.lora.request:LoRARequest",
+        named="lora_path is_3d_lora_weight",
+        harmless="lora_name lora_int_id base_model_name load_inplace",
+    ),
+    _fields(
+        "vllm.pooling_params:PoolingParams",
+        kept_out="extra_kwargs",
+        harmless="""use_activation dimensions step_tag_id returned_token_ids task output_kind
+        requires_token_ids skip_reading_prefix_cache late_interaction_params
+        late_chunking_params""",
+    ),
+]
+
 _SCHEDULER: list[FitRule] = [
     Uses(
         "vllm.v1.request:Request",
         """num_tokens num_prompt_tokens num_computed_tokens num_preemptions all_token_ids
-        kv_transfer_params shared_prefix_boundary status""",
+        cache_salt shared_prefix_boundary status""",
     ),
     Uses("vllm.v1.request:Request", "skip_reading_prefix_cache", before=(0, 34)),
     Uses("vllm.v1.request:Request", "skip_reading_external_kv", since=(0, 34)),
@@ -78,12 +131,13 @@ _SCHEDULER: list[FitRule] = [
     Uses(f"{_CORE}.sched.output:KVConnectorBlockState", "get_block_ids boundary_state_offloads"),
     Uses(
         "vllm.v1.outputs:KVConnectorOutput",
-        "invalid_block_ids finished_recving kv_connector_worker_meta",
+        "invalid_block_ids finished_recving failed_recving kv_connector_worker_meta",
     ),
     Uses(
         f"{_CORE}.sched.scheduler:Scheduler",
-        "kv_cache_manager failed_recving_kv_req_ids defer_block_free deferred_frees",
+        "connector kv_cache_manager failed_recving_kv_req_ids defer_block_free deferred_frees",
     ),
+    Uses("vllm.config:CacheConfig", "prefix_cache_retention_interval"),
     Uses("vllm.v1.request:RequestStatus", "WAITING_FOR_REMOTE_KVS"),
     Uses("vllm.v1.worker.gpu_worker:Worker", "synchronize_device()"),
     Uses(f"{_CORE}.kv_cache_manager:KVCacheManager", "block_pool coordinator free(request)"),
@@ -146,7 +200,7 @@ _WORKER: list[FitRule] = [
         """rank world_size tensor_parallel_size pipeline_parallel_size decode_context_parallel_size
         prefill_context_parallel_size""",
     ),
-    Uses("vllm.config:ModelConfig", "enable_sleep_mode"),
+    Uses("vllm.config:ModelConfig", "enable_sleep_mode get_total_num_hidden_layers()"),
 ]
 
 _CONNECTOR: list[FitRule] = [
@@ -174,7 +228,9 @@ _CONNECTOR: list[FitRule] = [
     Uses(f"{_CONNECTORS}.base:KVConnectorRole", "SCHEDULER"),
     Uses(f"{_CONNECTORS}.base:KVConnectorTransferResults", "failed_recving"),
     Uses(f"{_CONNECTORS}.base:KVCacheAccess", "REGISTERS", since=(0, 34)),
-    Uses(f"{_CONNECTORS}.multi_connector:MultiConnector", "sub_connectors"),
+    Uses(f"{_CONNECTORS}.multi_connector:MultiConnector", "sub_connectors _requests_to_connector"),
+    Uses(f"{_CONNECTORS}.multi_connector:MultiConnector", "_range_load _load_plans", since=(0, 36)),
+    Uses(f"{_CONNECTORS}.multi_connector:RequestLoadPlan", "connector_indices", since=(0, 36)),
     Implements(f"{_CONNECTORS}.metrics:KVConnectorStats", by="p2pkv.adapters.vllm.metrics:Stats"),
     Implements(
         f"{_CONNECTORS}.metrics:KVConnectorPromMetrics",
@@ -214,7 +270,11 @@ _TIER: list[FitRule] = [
     Uses(_TIERS, "ParentContext(lock=, kv_view=)", since=(0, 36)),
     Uses(f"{_TIERS}:TransferJob", "job_id req_context keys chunk_ids"),
     Uses(f"{_TIERS}:TransferJob", "materialize()", since=(0, 36)),
-    Uses(f"{_OFFLOAD}.base", "RequestOffloadingContext"),
+    Uses(f"{_OFFLOAD}.base", "RequestOffloadingContext OffloadingCounterMetadata(documentation=)"),
+    Uses(
+        f"{_CONNECTORS}.offloading.metrics:OffloadingConnectorStats",
+        "increase_counter(counter_name, counter_increase_value)",
+    ),
     Uses(f"{_OFFLOAD}.base:LookupResult", "HIT MISS RETRY"),
     Uses(f"{_OFFLOAD}.base:ReqContext", "req_id kv_hints get_offload_key_position(key)"),
     Uses(f"{_OFFLOAD}.base:OffloadingSpec", "config"),
@@ -257,22 +317,19 @@ _ENCODER: list[FitRule] = [
         f"{_CORE}.sched.output:SchedulerOutput", "scheduled_encoder_inputs free_encoder_mm_hashes"
     ),
     Uses("vllm.v1.request:Request", "cache_salt"),
-    Uses("vllm.multimodal.inputs:MultiModalFeatureSpec", "data modality"),
-    Uses("vllm.multimodal.inputs:MultiModalKwargsItem", "get_data()"),
-    Uses("vllm.multimodal.inputs:PlaceholderRange", "length get_num_embeds()"),
-    Uses("vllm.multimodal.hasher:MultiModalHasher", "hash_kwargs(algorithm)"),
+    Uses("vllm.multimodal.inputs:PlaceholderRange", "get_num_embeds()"),
     Uses("vllm.config:ECTransferConfig", "ec_connector ec_connector_extra_config"),
     Uses("vllm.config:ModelConfig", "is_encoder_decoder get_inputs_embeds_size()"),
     Uses(
         "vllm.config:MultiModalConfig",
-        """mm_hasher_algorithm mm_processor_cache_type mm_encoder_only
+        """mm_processor_cache_type mm_encoder_only
         is_multimodal_pruning_enabled()""",
     ),
     Uses("vllm.config:LoRAConfig", "enable_tower_connector_lora"),
 ]
 
 RELIED_ON = {
-    "P2PKVConnector": [*_CONNECTOR, *_SCHEDULER, *_WORKER, *_IDENTITY],
+    "P2PKVConnector": [*_CONNECTOR, *_SCHEDULER, *_WORKER, *_IDENTITY, *_REQUEST_FIELDS],
     "P2PKVEncoderConnector": [*_ENCODER, *_IDENTITY],
-    "P2PKVTier": [*_TIER, *_IDENTITY],
+    "P2PKVTier": [*_TIER, *_IDENTITY, *_REQUEST_FIELDS],
 }

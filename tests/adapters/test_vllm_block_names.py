@@ -45,7 +45,9 @@ def by_content(digests):
         blocks = asked._request.block_hashes[len(asked.block_hashes) :]
         return [asked.lora_request.lora_name.encode() + block for block in blocks]
 
-    return BlockNames(BLOCK, loras=ByContent(lambda lora: digests[lora.lora_name], hash_blocks))
+    return BlockNames(
+        BLOCK, by_content=ByContent(lambda lora: digests[lora.lora_name], hash_blocks)
+    )
 
 
 def with_lora(name="a", blocks=2):

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
+from vllmside import request
 
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.vllm.identity import engine, inspection
@@ -14,7 +15,7 @@ from p2pkv.adapters.vllm.options import Options, read
 from p2pkv.errors import ConfigError
 
 BY_NAME = Fingerprint(model="/llama@main", dtype="bfloat16", block_tokens=16, layout="vllm")
-REQUEST = SimpleNamespace(lora_request=None, mm_features=None, block_hashes=[b"1"])
+REQUEST = request(16)
 POD = {"environment.VLLM_P2P_SIDE_CHANNEL_HOST": "'10.0.0.1'", "load_config.load_format": "'auto'"}
 OF_VERSION_0_3 = "fb3a088af22ba5af"
 """The fingerprint of an engine with the settings POD, whose sample has the digest "sample"."""
@@ -27,7 +28,9 @@ class Started:
         self.digests, self.changes, self.questions = list(digests), 0, 0
         self._settings, self.cache, self.core = settings, mock.Mock(), mock.Mock()
         model = SimpleNamespace(architecture="Llama", multimodal_config=None)
-        self.core.config = SimpleNamespace(instance_id="1", model_config=model, lora_config=None)
+        self.core.config = SimpleNamespace(
+            instance_id="1", model_config=model, lora_config=None, ec_transfer_config=None
+        )
         self.core.ask_workers = self._ask
         self.identity = EngineIdentity(
             self.core, self.cache, BlockNaming(Options(**options)), BY_NAME, 16

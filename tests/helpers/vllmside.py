@@ -53,6 +53,10 @@ class Request:
     skip_reading_prefix_cache: bool = False
     shared_prefix_boundary: int = 0
     lora_request: Any = None
+    prompt_is_token_ids: list[bool] | None = None
+    pooling_params: Any = None
+    cache_salt: str | None = None
+    all_token_ids: Sequence[int] = range(1000)
     mm_features: list[Any] = field(default_factory=list)
 
 

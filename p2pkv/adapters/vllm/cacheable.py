@@ -74,7 +74,7 @@ def is_plain(caches: Any) -> bool:
     return [internals.kind_names(group) for group in caches.kv_cache_groups] == [{"FullAttention"}]
 
 
-def layer_groups(caches: Any, manager: Any, hash_tokens: int) -> LayerGroups:
+def layer_groups(caches: Any, manager: Any, hash_tokens: int, retention: int | None) -> LayerGroups:
     """Returns the groups of a model that has passed the check. ``manager``: the KVCacheManager.
 
     Raises ConfigError if vLLM's own names for its blocks cannot be trusted.
@@ -91,4 +91,7 @@ def layer_groups(caches: Any, manager: Any, hash_tokens: int) -> LayerGroups:
             (kind,) = {KINDS[name] for name in internals.kind_names(group)}
             groups.append(LayerGroup(number, kind, own.block_size, own.get_num_skipped_tokens))
     hit_tokens = managers[groups[0].number].cache_hit_alignment_tokens
-    return LayerGroups(groups, hash_tokens, hit_tokens, has_scratch=len(groups) < len(managers))
+    has_scratch = len(groups) < len(managers)
+    return LayerGroups(
+        groups, hash_tokens, hit_tokens, has_scratch=has_scratch, retention=retention
+    )

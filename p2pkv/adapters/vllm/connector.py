@@ -41,6 +41,7 @@ from p2pkv.adapters.vllm.options import Options, read
 from p2pkv.adapters.vllm.scheduler.events import Events
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
+from p2pkv.adapters.vllm.scheduler.neighbours import PROOF_PARAM, Neighbour
 from p2pkv.adapters.vllm.scheduler.scheduler import ConnectorScheduler
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker import reserve
@@ -98,6 +99,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._core = EngineCoreAccess.of_caller() if role == KVConnectorRole.SCHEDULER else None
         self._identity: EngineIdentity | None = None
         self._pausing = False
+        self._offloading: list[bool] = []
+        """Says for each member of a MultiConnector whether it offloads to the engine's memory."""
         self._cache = self._options.open(log)
         self._cache.counts_savings = False  # A worker sees shards, and not what becomes of a load.
         self._hosts: list[str] = []
@@ -132,18 +135,29 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             log.warning("nothing is loaded or saved: the scheduler has no EngineCore to ask")
             return
         _, hash_tokens = resolve_kv_cache_block_sizes(self._kv_cache_config, config)
-        layers = layer_groups(self._kv_cache_config, kv_cache_manager, hash_tokens)
+        retention = config.cache_config.prefix_cache_retention_interval
+        layers = layer_groups(self._kv_cache_config, kv_cache_manager, hash_tokens, retention)
         facts = core.ask_workers(_facts_of)
         self._hosts = [worker.host for worker in sorted(facts, key=lambda worker: worker.rank)]
         by_name = fingerprints.of_connector(config, layers, facts, DEFAULT_NONE_HASH_SEED, options)
         shape = fingerprints.across_ranks(by_name, facts)
         naming = BlockNaming(options)
-        identity = EngineIdentity(core, self._cache, naming, by_name, hash_tokens, shape=shape)
+        outermost = core.config.kv_transfer_config
+        members = outermost.kv_connector_extra_config.get("connectors", ())
+        self._offloading = [internals.offloads_to_own_memory(member) for member in members]
+        identity = EngineIdentity(
+            core,
+            self._cache,
+            naming,
+            by_name,
+            hash_tokens,
+            offloads=any(self._offloading),
+            shape=shape,
+        )
         self._identity = identity
         shards = [set[int]().union(*of) for of in zip(*(f.shards for f in facts), strict=True)]
         pool, transfer = kv_cache_manager.block_pool, config.kv_transfer_config
         # A member of a MultiConnector has a policy of its own, which vLLM ignores.
-        outermost = core.config.kv_transfer_config
         recomputes = outermost.kv_load_failure_policy == "recompute"
         if not recomputes:
             log.warning(
@@ -163,7 +177,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             self._cache.pace,
             writes=writes,
             hands_over=transfer.is_kv_producer and not transfer.is_kv_consumer,
-            alone=outermost.kv_connector == type(self).__name__,
+            loaders_of=None if outermost.kv_connector == type(self).__name__ else self._loaders_of,
             refused=_refused,
             recomputes=recomputes,
             caches_prefixes=config.cache_config.enable_prefix_caching,
@@ -173,6 +187,20 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         if medium := options.events_medium:
             watcher = Watcher(self._cache.client, options.events_blocks_max)
             self._events = Events(watcher, pool, layers, medium)
+
+    def _loaders_of(self, request: str) -> list[Neighbour]:
+        assert self._core is not None
+        multi = self._core.connector
+        members = list(getattr(multi, "sub_connectors", ()))
+        if self not in members or len(members) != len(self._offloading):
+            return [Neighbour.UNKNOWN]
+        is_only_other = self._offloading.count(False) == 2  # The second of these is ours.
+        other = Neighbour.ONLY_OTHER if is_only_other else Neighbour.UNKNOWN
+        return [
+            Neighbour.OWN_MEMORY if self._offloading[place] else other
+            for place in internals.loading_members(multi, request)
+            if members[place] is not self
+        ]
 
     def _follow_weights(self) -> None:
         if self._identity is not None and self._scheduler and self._identity.refresh():
@@ -252,7 +280,9 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         saved = connector_output.kv_connector_worker_meta
         done = saved if isinstance(saved, SavesDone) else SavesDone({})
         self._scheduler.arrived(connector_output.invalid_block_ids or (), done.counts, done.failed)
-        self._scheduler.loads_ended(connector_output.finished_recving or ())
+        self._scheduler.loads_ended(
+            connector_output.finished_recving or (), connector_output.failed_recving
+        )
         for blocks, size, seconds, local in done.loads:
             self._scheduler.pace.loaded(blocks, size, seconds, clock.monotonic(), local)
             self._cache.savings.spent(seconds / len(self._hosts))  # They load side by side.
@@ -273,8 +303,23 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         if (scheduler := self._scheduler) is None:
             return False, None
         scheduler.time_prefills((), clock.monotonic())  # The next step may be long in coming.
+        scheduler.save_last_window(request, block_ids)
         self._retention.finished(request.request_id, lambda: scheduler.keys_to_retain(request))
-        return False, scheduler.finished(request)
+        proof = scheduler.proof(request) if self._gives_proof(request) else None
+        params = scheduler.finished(request)
+        return False, ((params or {}) | {PROOF_PARAM: proof} if proof else params)
+
+    def _gives_proof(self, request: Any) -> bool:
+        """Returns True if another connector hands the request to a decode engine.
+
+        vLLM ends the engine if two members give the same parameter, so only our first one does.
+        """
+        assert self._core is not None
+        outermost = self._core.connector
+        is_handed_over = (request.kv_transfer_params or {}).get("do_remote_decode")
+        if outermost is self or not is_handed_over:
+            return False
+        return next(_our_connectors(outermost), None) is self
 
     def has_pending_push_work(self) -> bool:
         """Returns True while saves hold blocks, so that the engine goes on stepping."""
@@ -351,7 +396,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._worker = ConnectorWorker(
             self._cache, first.pages, first.first_shard, self._options, self._tally,
             writer=first.writer, more_groups=more, registers=not sleeps_unannounced,
-            rank=memory.facts.rank, replicas=first.replicas,
+            rank=memory.facts.rank, replicas=first.replicas, check=first.check,
         )  # fmt: skip
 
     def unregister_kv_caches(self) -> None:

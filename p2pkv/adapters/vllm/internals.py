@@ -3,7 +3,7 @@
 The interface of a connector does not show the model, does not tell of updated weights or LoRA
 adapters, and calls ``reset_cache`` for a sleep just as for a user's wish to clear the cache. vLLM's
 EngineCore knows all this. It makes the scheduler, and with it the connector or the tier, so it is
-found among their callers. Six methods of that one instance are wrapped.
+found among their callers. Seven methods of that one instance are wrapped.
 
 docs/vllm-reference.md lists them, and tests/engines/test_fit_vllm.py compares that list with a real
 core.
@@ -85,6 +85,11 @@ class EngineCoreAccess:
         return request.mm_features[index].identifier in cached
 
     @property
+    def connector(self) -> Any:
+        """Returns the scheduler's outermost connector, once the scheduler has been made."""
+        return self._core.scheduler.connector
+
+    @property
     def defers_frees(self) -> bool:
         """Returns True if a request's blocks get no new owner while one of its steps may run."""
         return bool(self._core.scheduler.defer_block_free)
@@ -120,8 +125,21 @@ class EngineCoreAccess:
         finally:
             scheduler.defer_block_free = defers
 
-    # -- The six wrapped methods. A hook makes its ``call`` and returns the result. If a method has
-    # several hooks, the one that was added last runs first.
+    # -- The seven wrapped methods. A hook that gets a ``call`` makes it and returns the result.
+    # If a method has several hooks, the one that was added last runs first.
+
+    def wrap_preprocess_add_request(self, hook: Callable[[Any], None]) -> None:
+        """Gives ``hook`` each new request on the thread that prepares it, beside the scheduler's.
+
+        Only then have its media got back the tensors that vLLM keeps in a cache.
+        """
+
+        def afterwards(call: Call, given: dict[str, Any]) -> Any:
+            prepared = call()
+            hook(prepared[0])
+            return prepared
+
+        self._wrap("preprocess_add_request", afterwards)
 
     def wrap_add_request(self, hook: Callable[[Call, Any], Any]) -> None:
         """Gives ``hook`` each new request, before the scheduler has it.
@@ -201,6 +219,54 @@ def model_layers(config: Any) -> Mapping[str, Any]:
     return layers
 
 
+def cached_numbers(layer: Any, cache: Any) -> list[tuple[Any, Any]]:
+    """Returns the tensors in a layer's ``cache``, each with the format of its numbers.
+
+    vLLM keeps float8 and recurrent states in tensors of bytes.
+    """
+    import torch
+    from vllm.platforms import current_platform
+
+    if isinstance(states := getattr(layer, "kv_cache", None), tuple):
+        return [(state, state.dtype) for state in states]
+    name = getattr(layer, "kv_cache_dtype", "") if cache.dtype == torch.uint8 else ""
+    if name in ("fp8", "fp8_e4m3"):
+        return [(cache, current_platform.fp8_dtype())]
+    if name == "fp8_e5m2":
+        is_amds = current_platform.fp8_dtype() == torch.float8_e4m3fnuz
+        return [(cache, torch.float8_e5m2fnuz if is_amds else torch.float8_e5m2)]
+    return [(cache, cache.dtype)]
+
+
+def cache_formats(worker: Any) -> list[str]:
+    """Runs in a worker. Returns torch's names for the formats of all numbers in its cache."""
+    formats: set[Any] = set()
+    for layer in model_layers(worker.vllm_config).values():
+        cache = getattr(layer, "kv_cache", None)
+        if cache is not None and len(cache):
+            formats.update(dtype for _, dtype in cached_numbers(layer, cache))
+    return [str(dtype).removeprefix("torch.") for dtype in formats]
+
+
+def draft_layers(config: Any) -> int:
+    """Returns how many layers the draft model of speculative decoding has, or 0."""
+    drafts = config.speculative_config
+    model = drafts and drafts.draft_model_config
+    if not model or model is drafts.target_model_config:
+        return 0
+    return int(model.get_total_num_hidden_layers())
+
+
+def offloads_to_own_memory(transfer: Any) -> bool:
+    """Returns True if a member of a MultiConnector, given by its JSON, keeps blocks only in the
+    engine's own host memory."""
+    extra = transfer.get("kv_connector_extra_config") or {}
+    return bool(
+        transfer.get("kv_connector") == "OffloadingConnector"
+        and extra.get("spec_name", "CPUOffloadingSpec") == "CPUOffloadingSpec"
+    )
+
+
 def group_managers(manager: Any) -> Sequence[Any]:
     """Returns the manager of each group of layers in a KVCacheManager."""
     managers: Sequence[Any] = manager.coordinator.single_type_managers
@@ -228,6 +294,18 @@ def skips_loads(request: Any) -> bool:
     """Returns True if a request must take nothing from a connector. The name is new in 0.34."""
     before = getattr(request, "skip_reading_prefix_cache", False)
     return bool(getattr(request, "skip_reading_external_kv", before))
+
+
+def loading_members(multi: Any, request: str) -> Sequence[int]:
+    """Returns the places of the members of a MultiConnector that it has chosen to load a request.
+
+    Later versions can divide a load among several.
+    """
+    if getattr(multi, "_range_load", False):
+        plan = multi._load_plans.get(request)
+        return plan.connector_indices if plan else ()
+    chosen = getattr(multi, "_requests_to_connector", {}).get(request)
+    return () if chosen is None else (chosen,)
 
 
 def layer_specs(group: Any) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -52,12 +52,13 @@ class LayerGroups:
 
     Each of vLLM's hashes adds ``hash_tokens`` tokens. Hits end at multiples of ``hit_tokens``, by
     default where a block of every group ends. ``has_scratch`` says that the model has further
-    groups, which vLLM leaves out of its prefix cache and which no hit needs.
+    groups, which vLLM leaves out of its prefix cache and which no hit needs. ``retention`` is
+    vLLM's interval: the tokens between the windows that it keeps, 0 for none, or None for all.
     """
 
     def __init__(
         self, groups: Sequence[LayerGroup], hash_tokens: int, hit_tokens: int | None = None,
-        *, has_scratch: bool = False,
+        *, has_scratch: bool = False, retention: int | None = None,
     ) -> None:  # fmt: skip
         self.groups = sorted(groups, key=lambda group: group.kind is not LayerKind.FULL)
         """The groups, with those of full attention first."""
@@ -68,6 +69,14 @@ class LayerGroups:
         self.recurrent = any(group.kind is LayerKind.RECURRENT for group in groups)
         self.plain = len(groups) == 1 and groups[0].kind is LayerKind.FULL and not has_scratch
         """True if a prefix of a hit is a hit too, and vLLM can keep the start of a failed load."""
+        # Only blocks of full attention tell a lookup where two prompts part.
+        is_dense = retention is None or (
+            not retention and self.groups[0].kind is not LayerKind.FULL
+        )
+        self.window_interval = self.block_tokens * (
+            1 if is_dense else -(-(retention or 0) // self.block_tokens)
+        )
+        """Windows are saved at each multiple of so many tokens, or at none if this is 0."""
 
     def describe(self) -> str:
         """Returns all that the names and keys of the groups' blocks depend on."""
@@ -92,12 +101,26 @@ class LayerGroups:
         whole = range((positions.start + 1) * each - 1, (positions.stop - 1) * each, each)
         return Needed([*whole, end // step - 1] if positions else [], positions)
 
-    def useful(self, group: LayerGroup, start: int, end: int) -> Needed:
-        """Returns the blocks between two ends of blocks of the sequence that some hit can need."""
-        step = end - start if group.kind is LayerKind.FULL else self.block_tokens
-        parts = [self.needed(group, low, low + step) for low in range(start, end, step or 1)]
-        names = [name for part in parts for name in part.names]
-        return Needed(names, [position for part in parts for position in part.positions])
+    def useful(self, group: LayerGroup, start: int, end: int, ends: Iterable[int] = ()) -> Needed:
+        """Returns the blocks between two ends of blocks of the sequence that are worth saving.
+
+        Of a window these are the blocks that a hit needs at one of the ``ends``, or at a multiple
+        of ``window_interval``. Such a hit may end behind ``end``.
+        """
+        if group.kind is LayerKind.FULL:
+            return self.needed(group, start, end)
+        size, block, step = group.block_tokens, self.block_tokens, self.window_interval
+        hits = {tokens - tokens % block for tokens in ends}
+        if step:  # The window of a later multiple reaches back no further than that of the next.
+            hits.update(range(start - start % step + step, end + step, step))
+        positions: list[int] = []
+        covered = start // size
+        for hit in sorted(hits):
+            stop = min(hit, end) // size
+            positions += range(max(covered, group.skipped(hit) // size), stop)
+            covered = max(covered, stop)
+        each = size // self.name_tokens(group)
+        return Needed([(position + 1) * each - 1 for position in positions], positions)
 
     def with_own(self, there: Presence, own_tokens: int) -> Presence:
         """Counts the blocks before ``own_tokens`` as present, since the engine has what it needs

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from itertools import islice
 from typing import Any, TypeVar
 
+from p2pkv.adapters.keys import HASHED
 from p2pkv.adapters.placement.chains import Whereabouts
 from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.placement.probes import Search
@@ -114,6 +115,10 @@ class RequestBlocks:
             for part, home in self._placer.spans(chain, known, names)
         ]  # fmt: skip
 
+    def saved(self, group: LayerGroup) -> Container[int]:
+        """Returns the names of a group that were saved since the lookup."""
+        return self._known[group.number].saved
+
     def note_saved(self, group: LayerGroup, homes: Mapping[int, int]) -> None:
         """Notes where these names of a group are being saved for another request."""
         self._known[group.number].saved.update(homes)
@@ -122,4 +127,6 @@ class RequestBlocks:
         """Chooses where blocks are saved, and returns a plan's runs for them."""
         chain, names = self._keys.chain(group, hashes), list(blocks)
         self._placer.place(chain, self._known[group.number], names)
+        if not self._placer.by_host:
+            self.note_saved(group, dict.fromkeys(names, HASHED))
         return self.runs(group, hashes, blocks)

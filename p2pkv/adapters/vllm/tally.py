@@ -31,6 +31,7 @@ COUNTS = {
     "saved_bytes": "Bytes of the blocks that were saved",
     "save_seconds": "Time spent saving blocks",
     "save_failed_blocks": "Blocks that the store refused, or that were dropped before saving",
+    "nonfinite_blocks": "Blocks that were not saved for NaNs or infinities in or before them",
     "staged_bytes": "Bytes of loads and saves that went through a worker's buffers in host memory",
     **RDMA_COUNTS,
     "rdma_refused_buffers": "Buffers on GPUs that no RDMA adapter has taken, so GPUDirect is off",
@@ -41,7 +42,9 @@ ENCODER_COUNTS = {
     "encoder_hits": "Media that were not encoded, because the store had their output",
     "encoder_misses": "Media that the engine has encoded itself",
     "encoder_loaded_bytes": "Bytes of the encoders' outputs that were loaded",
+    "encoder_nonfinite_outputs": "Outputs that were not saved, because of NaNs or infinities",
 }
+TIER_COUNTS = {"tier_nonfinite_blocks": "Chunks that the tier did not save, for NaNs or infinities"}
 
 
 class Tally:

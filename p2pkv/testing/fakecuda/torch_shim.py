@@ -27,6 +27,9 @@ _VIEWS = frozenset({
     "transpose", "unbind", "unflatten", "unsqueeze", "untyped_storage", "view",
 })  # fmt: skip
 _KERNELS = frozenset({"__setitem__", "index.Tensor_out", "index_put_", "zero_"})
+_SMALL_RESULTS = frozenset({"amax", "amin", "isfinite", "__and__", "gt", "lt"})
+"""These kernels allocate their results, which torch takes from its pool for small tensors."""
+_POOL_BYTES = 2 << 20
 
 
 def _bytes_at(address: int, size: int) -> Any:
@@ -63,6 +66,7 @@ class FakeTorchGpu:
     def __init__(self, gpu: FakeCuda, number: int = 0, *, readable: bool = False) -> None:
         self.gpu, self.device = gpu, torch.device("cuda", number)
         self.allocated_bytes = 0
+        self._pool, self._pool_end, self._pool_lock = 0, 0, threading.Lock()
         self._number, self._readable, self._current = number, readable, _Current()
         self._tensor_class: Any = type("GpuTensor", (torch.Tensor,), {
             "device": self.device, "is_cuda": True,
@@ -171,9 +175,37 @@ class FakeTorchGpu:
             self._launch(
                 call, self.contents(args), {k: self.contents(v) for k, v in kwargs.items()}
             )
+        elif name in _SMALL_RESULTS:
+            return self._compute(call, *args)
         else:
             raise DeviceError(f"the stand-in for a GPU has no operator {name}")
         return kwargs.get("out", args[0])
+
+    def _compute(self, call: Any, *args: Any) -> Any:
+        models = [
+            torch.empty(each.shape, dtype=each.dtype, device="meta")
+            if isinstance(each, torch.Tensor)
+            else each
+            for each in args
+        ]
+        model = call(*models)
+        result = self._from_pool(model.nbytes).view(model.dtype).view(model.shape)
+        inputs, output = self.contents(args), self.contents(result)
+
+        def kernel() -> None:
+            with torch.inference_mode():
+                output.copy_(call(*inputs))
+
+        self.gpu.library.launch(self._current.stream.cuda_stream, args[0].nbytes, kernel)
+        return result
+
+    def _from_pool(self, size: int) -> Any:
+        """Returns bytes that are given out again when the whole pool has been."""
+        with self._pool_lock:
+            self._pool = self._pool or self.gpu.allocate(_POOL_BYTES, self._number)
+            start = self._pool_end if self._pool_end + size <= _POOL_BYTES else 0
+            self._pool_end = start + -(-size // 512) * 512
+        return self.tensor_at(self._pool + start, size)
 
     def _launch(self, call: Any, args: Any, kwargs: dict[str, Any]) -> None:
         def kernel() -> None:

@@ -121,7 +121,8 @@ class P2PKVEncoderConnector(ECConnectorBase):
         plan = self._connector_metadata
         if self._uses_store and plan is not None and (key := plan.keys.get(mm_hash)):
             self._cache.usage.count_as(plan.fingerprint, tokens=False)
-            transfers.save(self._cache, key, encoder_cache[mm_hash], self._options.ttl_s)
+            output = encoder_cache[mm_hash]
+            transfers.save(self._cache, key, output, self._options.ttl_s, self._tally)
 
     def get_finished(self, finished_req_ids: set[str]) -> tuple[None, None]:
         """Lets a mere encoder wait for its saves, since its answer sends the request on."""

@@ -17,6 +17,7 @@ from p2pkv.adapters.vllm.identity import fingerprints
 from p2pkv.adapters.vllm.identity.block_names import NO_LORA
 from p2pkv.adapters.vllm.identity.engine import EngineIdentity
 from p2pkv.adapters.vllm.identity.harmless import HARMLESS_FOR_ENCODERS
+from p2pkv.adapters.vllm.identity.media import has_content, hash_of
 from p2pkv.adapters.vllm.identity.naming import BlockNaming
 from p2pkv.adapters.vllm.internals import EngineCoreAccess
 from p2pkv.adapters.vllm.options import EncoderOptions, Options
@@ -90,18 +91,15 @@ class EncoderNames:
         return named
 
     def _key(self, fingerprint: Fingerprint, lora: str, salt: str, medium: Any) -> str:
-        from vllm.multimodal.hasher import MultiModalHasher
-
-        algorithm = self._core.config.model_config.multimodal_config.mm_hasher_algorithm
         inputs = dict(sorted(medium.data.get_data().items()))
-        name = MultiModalHasher.hash_kwargs(
-            algorithm, inputs=inputs, modality=medium.modality, lora=lora, salt=salt
+        name = hash_of(
+            self._core.config, inputs=inputs, modality=medium.modality, lora=lora, salt=salt
         )
         return f"{PREFIX}{fingerprint.digest()}.{name}"
 
 
 def _has_inputs(medium: Any) -> bool:
-    """Returns False if the medium lies in vLLM's shared memory, or comes encoded already."""
-    fields = medium.data or ()
-    is_encoded = medium.modality.endswith("_embeds") or f"{medium.modality}_embeds" in fields
-    return bool(fields) and "address" not in fields and not is_encoded
+    """Returns False if the medium's tensors are not at hand, or it comes encoded already."""
+    modality = medium.modality
+    is_encoded = modality.endswith("_embeds") or f"{modality}_embeds" in (medium.data or ())
+    return has_content(medium) and not is_encoded

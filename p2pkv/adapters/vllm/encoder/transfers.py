@@ -6,11 +6,12 @@ from typing import Any
 
 import torch
 
-from p2pkv.adapters import logs
+from p2pkv.adapters import finite, logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.job_pool import Job
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.vllm.metadata import LOG
+from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.tensors import arrays
 from p2pkv.tensors.header import decode
 
@@ -25,7 +26,7 @@ def to_device(stored: bytes, device: str) -> Any:
     return arrays.host_array("torch", header, memoryview(elements)).to(device)
 
 
-def save(cache: Cache, key: str, output: Any, ttl_s: float | None) -> None:
+def save(cache: Cache, key: str, output: Any, ttl_s: float | None, tally: Tally) -> None:
     """Queues a put of the output. On a GPU, the step waits neither for its copy nor for the put."""
 
     def drop(why: str) -> None:
@@ -42,6 +43,10 @@ def save(cache: Cache, key: str, output: Any, ttl_s: float | None) -> None:
     def put() -> None:
         if copied is not None:
             copied.synchronize()
+        if not finite.finite_rows(on_host).all():
+            tally.add(encoder_nonfinite_outputs=1)
+            drop("an encoder's output holds NaNs or infinities: check this GPU")
+            return
         header, parts = arrays.host_parts(arrays.memory_of(on_host))
         value = [memoryview(header.encode()), *parts]
         _notices.tell_outcomes("put", cache.store([key], [value], ttl=ttl_s, write_once=True))

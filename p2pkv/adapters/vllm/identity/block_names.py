@@ -1,22 +1,27 @@
 """The names of a request's blocks within a fingerprint, and whether they may be saved. Pure.
 
 vLLM's own hashes name most blocks. But they were made for one process: they know a LoRA by its name
-and path, and may know a picture by a mere number. And the engine's own cache still holds blocks of
-the old weights after an update, until somebody resets it.
+and path, may know a picture by its caller's id, and leave out a few inputs. The engine's own cache
+confuses whatever these hashes do, and it still holds blocks of the old weights after an update.
+
+``engine_fit.of_vllm`` lists every field of a request, with what becomes of it here.
 """
 
 from __future__ import annotations
 
+import copy
 import re
 from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
+from p2pkv.adapters.vllm.identity.media import KnownIdentifiers, digest_of_medium
+
 MEDIA_HASH = re.compile(r"(.*:)?[0-9a-f]{64,}")
 """vLLM puts a tag, or the name of a LoRA, before the hash of a medium."""
 NO_LORA = ""
-FOREIGN_LOADS_MAX = 100_000
-"""This many loads by other connectors are remembered. Beyond it, no cached block is trusted."""
+DISTRUSTED_MAX = 100_000
+"""This many places of distrusted blocks are remembered. Beyond it, no cached block is trusted."""
 
 
 class Origin(NamedTuple):
@@ -29,26 +34,49 @@ class Origin(NamedTuple):
 
 
 class ByContent(NamedTuple):
-    """How to name the blocks of LoRA requests by the adapter's content."""
+    """How to name blocks by the content of a request's LoRA and media."""
 
     digest: Callable[[Any], str | None]
     """Gives the digest of a LoRARequest's adapter, or None."""
     hash_blocks: Callable[[Any], list[bytes]]
     """Gives vLLM's hashes of the full blocks of a request beyond those that it has."""
+    media: bool = False
+    """False if media keep vLLM's identifiers, as under the namings of earlier releases."""
 
 
 class _Rehashed:
-    """Looks like a request whose adapter has its digest for a name, for vLLM to hash."""
+    """Looks like a request whose adapter and media have their digests for names, for vLLM to
+    hash."""
 
-    def __init__(self, request: Any, digest: str) -> None:
+    def __init__(self, request: Any, lora: str, *, renames_media: bool) -> None:
         self._request = request
-        self.lora_request = SimpleNamespace(lora_name=digest, lora_path="")
+        self._renames_media = renames_media
+        self.lora = lora
+        self.lora_request = SimpleNamespace(lora_name=lora, lora_path="") if lora else None
+        self.mm_features: list[Any] = []
         self.block_hashes: list[bytes] = []
         self.made_from: list[bytes] = []
         """The request's own hashes that these stand for. A streaming request takes some back."""
 
+    def take_new_media(self) -> None:
+        for medium in (self._request.mm_features or [])[len(self.mm_features) :]:
+            self.mm_features.append(renamed := copy.copy(medium))
+            if self._renames_media:
+                renamed.identifier = digest_of_medium(medium) or ""
+
     def __getattr__(self, name: str) -> Any:
         return getattr(self._request, name)
+
+
+def unnamed_input(request: Any) -> str:
+    """Returns the name of an input that changes the request's blocks and not their hashes."""
+    if request.prompt_is_token_ids is not None:
+        return "prompt_is_token_ids"
+    if request.pooling_params is not None and request.pooling_params.extra_kwargs:
+        return "extra_kwargs for pooling"
+    if not request.mm_features and (request.kv_transfer_params or {}).get("mrope_position_delta"):
+        return "mrope_position_delta"
+    return ""
 
 
 class BlockNames:
@@ -56,8 +84,8 @@ class BlockNames:
 
     One of vLLM's hashes covers ``hash_tokens`` tokens. ``reusable`` is False for a model whose
     blocks must serve no other request, and ``media_hashed`` for an engine that numbers media.
-    Without ``loras``, LoRA blocks keep vLLM's hashes. ``warn`` is given each reason for not sharing
-    blocks, once.
+    Without ``by_content``, all blocks keep vLLM's hashes. ``warn`` is given each reason for not
+    sharing blocks, once.
     """
 
     def __init__(
@@ -66,16 +94,17 @@ class BlockNames:
         *,
         reusable: bool = True,
         media_hashed: bool = True,
-        loras: ByContent | None = None,
+        by_content: ByContent | None = None,
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
         self.weights_are_known = True
         """False while the digest of the weights is being made. No block has a name then, but what
         the engine computes meanwhile can be saved later, unless the weights change."""
-        self._hash_tokens = hash_tokens
+        self.hash_tokens = hash_tokens
         self._reusable = reusable
         self._media_hashed = media_hashed
-        self._loras = loras
+        self._by_content = by_content
+        self._renames_media = by_content is not None and by_content.media
         self._warn = warn
         self._warned: set[str] = set()
         self._updates = 0
@@ -83,17 +112,47 @@ class BlockNames:
         self._cached: dict[tuple[str, str] | None, Origin | None] = {}
         """What has computed the blocks in the engine's own cache, by the name and path of their
         LoRA. None stands for a mixture."""
-        self._foreign: set[bytes] = set()
-        """vLLM's hash of the first block of each load by another connector."""
+        self._identifiers = KnownIdentifiers()
+        self._distrusted: set[bytes] = set()
+        """From the blocks with these hashes on, vLLM may hold other bytes than the hashes say."""
+        self._to_distrust: dict[str, tuple[Any, int]] = {}
+        """The requests whose first such block has no hash yet, each with the place of that."""
 
     def of(self, request: Any) -> Sequence[bytes]:
         """Returns the names of the request's full blocks, up to the first that has none."""
         lora = self.origin(request).lora
-        if not self._reusable or not self.weights_are_known or lora is None:
+        if lora is None or not self._has_names(request):
             return ()
-        names = request.block_hashes if lora == NO_LORA else self._with_lora(request, lora)
-        unnamed = [m.mm_position.offset for m in request.mm_features or () if not self.is_hashed(m)]
-        return names[: min(unnamed) // self._hash_tokens] if unnamed else names
+        is_renamed = lora != NO_LORA or (self._renames_media and request.mm_features)
+        names = self._rehash(request, lora) if is_renamed else request.block_hashes
+        return self._before(names, [m for m in request.mm_features or () if not self._is_named(m)])
+
+    def is_named_whole(self, request: Any) -> bool:
+        """Returns True if each block of the request gets a name, once it is full."""
+        if self.origin(request).lora is None or not self._has_names(request):
+            return False
+        return all(map(self._is_named, request.mm_features or ()))
+
+    def _has_names(self, request: Any) -> bool:
+        if unnamed := unnamed_input(request):
+            self.warn_once(f"nothing is loaded or saved of a request with {unnamed}")
+        return self._reusable and self.weights_are_known and not unnamed
+
+    def _before(self, names: Sequence[bytes], media: Sequence[Any]) -> Sequence[bytes]:
+        """Returns the names of the blocks that end before all of these media."""
+        if not media:
+            return names
+        return names[: min(medium.mm_position.offset for medium in media) // self.hash_tokens]
+
+    def _is_named(self, medium: Any) -> bool:
+        if not self._renames_media:
+            return self.is_hashed(medium)
+        if digest_of_medium(medium) is None:
+            self.warn_once(
+                "nothing is loaded or saved from a medium on whose content the engine does not "
+                "see, as with --mm-processor-cache-type shm or another connector for encoders"
+            )
+        return digest_of_medium(medium) is not None
 
     def is_hashed(self, medium: Any) -> bool:
         """Returns False, and warns once, if vLLM knows a medium only by an id or a number."""
@@ -103,26 +162,26 @@ class BlockNames:
             why = "its caller gave it an id, which other callers may use for other media"
         else:
             return True
-        self._warn_once(f"nothing is loaded or saved from a medium without a hash on: {why}")
+        self.warn_once(f"nothing is loaded or saved from a medium without a hash on: {why}")
         return False
 
-    def _with_lora(self, request: Any, digest: str) -> list[bytes]:
-        assert self._loras is not None
+    def _rehash(self, request: Any, lora: str) -> list[bytes]:
+        assert self._by_content is not None
         own, known = request.block_hashes, self._rehashed.get(request.request_id)
-        if (
-            known is None
-            or known.lora_request.lora_name != digest
-            or known.made_from != own[: len(known.made_from)]
-        ):
-            known = self._rehashed[request.request_id] = _Rehashed(request, digest)
+        if known is None or known.lora != lora or known.made_from != own[: len(known.made_from)]:
+            known = _Rehashed(request, lora, renames_media=self._renames_media)
+            self._rehashed[request.request_id] = known
         if len(known.made_from) < len(own):
-            known.block_hashes += self._loras.hash_blocks(known)
+            known.take_new_media()
+            known.block_hashes += self._by_content.hash_blocks(known)
             del known.block_hashes[len(own) :]
             known.made_from = list(own)
         return known.block_hashes
 
     def finished(self, request_id: str) -> None:
         self._rehashed.pop(request_id, None)
+        self._note_distrusted()
+        self._to_distrust.pop(request_id, None)
 
     # -- whether blocks may be saved
 
@@ -130,14 +189,36 @@ class BlockNames:
         """Returns what computes the request now. Its blocks may be saved while this stays as
         ``admit`` has returned it."""
         lora = request.lora_request
-        digest = self._loras.digest(lora) if lora is not None and self._loras else NO_LORA
-        return Origin(self._updates, digest)
+        if lora is None or self._by_content is None:
+            return Origin(self._updates, NO_LORA)
+        return Origin(self._updates, self._by_content.digest(lora))
 
-    def admit(self, request: Any, *, reuses: bool) -> Origin | None:
+    def note_media(self, request: Any) -> None:
+        """Notes that the engine is about to compute the request's media."""
+        for medium in request.mm_features or ():
+            self._identifiers.note(medium)
+
+    def savable(self, request: Any) -> Sequence[bytes]:
+        """Returns the names up to the first medium that vLLM may have taken for another."""
+        mixed = list(filter(self._identifiers.is_mixed, request.mm_features or ()))
+        if mixed:
+            self.warn_once(
+                "callers have given different media the same id, which vLLM's own caches confuse: "
+                "nothing is saved from such a medium on"
+            )
+        return self._before(self.of(request), mixed)
+
+    def has_mixed_media(self, request: Any) -> bool:
+        return any(map(self._identifiers.is_mixed, request.mm_features or ()))
+
+    def admit(self, request: Any, *, reuses: bool, own_hashes: int = 0) -> Origin | None:
         """Notes that the engine starts a request, on top of its own cached blocks if it ``reuses``.
 
-        Returns the origin of its blocks, or None if they may stand on those of other weights.
+        It is known to compute none of its first ``own_hashes``. Returns the origin of its blocks,
+        or None if they may stand on those of other weights.
         """
+        if unnamed_input(request):
+            self.distrust(request, own_hashes)
         origin, lora = self.origin(request), request.lora_request
         kind = lora and (lora.lora_name, lora.lora_path)
         if self._cached.setdefault(kind, origin) == origin:
@@ -145,28 +226,34 @@ class BlockNames:
         self._cached[kind] = None
         if not reuses:
             return origin
-        self._warn_once(
+        self.warn_once(
             "vLLM's own cache may hold blocks of weights that it no longer has, so nothing that "
             "builds on it is saved: call reset_prefix_cache with reset_connector after an update"
         )
         return None
 
-    def foreign_load(self, request: Any, first_block: int) -> None:
-        """Notes that another connector loads a request's blocks from ``first_block`` on.
+    def distrust(self, request: Any, first_hash: int) -> None:
+        """Notes that the request's blocks from this one on may not be what their hashes say.
 
-        They may come from other weights, or turn out to have failed, and they stay in the engine's
-        own cache.
+        They stay in the engine's own caches, where other requests find them.
         """
-        if len(self._foreign) <= FOREIGN_LOADS_MAX:
-            self._foreign.update(request.block_hashes[first_block : first_block + 1])
-        self._warn_once("blocks that another connector loads are not saved, nor those behind them")
+        self._to_distrust[request.request_id] = request, first_hash
+        self._note_distrusted()
 
-    def builds_on_foreign(self, request: Any, own_blocks: int) -> bool:
-        """Returns True if the engine may have taken such blocks from its cache for the request."""
-        if len(self._foreign) > FOREIGN_LOADS_MAX:
-            return own_blocks > 0
-        return bool(self._foreign) and not self._foreign.isdisjoint(
-            request.block_hashes[:own_blocks]
+    def _note_distrusted(self) -> None:
+        for name, (request, first) in list(self._to_distrust.items()):
+            if first < len(request.block_hashes):
+                del self._to_distrust[name]
+                if len(self._distrusted) <= DISTRUSTED_MAX:
+                    self._distrusted.add(request.block_hashes[first])
+
+    def builds_on_distrusted(self, request: Any, reused_hashes: int) -> bool:
+        """Returns True if the engine may have taken such blocks from its caches for the request."""
+        self._note_distrusted()
+        if len(self._distrusted) > DISTRUSTED_MAX:
+            return reused_hashes > 0
+        return bool(self._distrusted) and not self._distrusted.isdisjoint(
+            request.block_hashes[:reused_hashes]
         )
 
     def weights_changed(self) -> None:
@@ -175,9 +262,9 @@ class BlockNames:
     def cache_cleared(self) -> None:
         """Notes that the engine's own cache is empty."""
         self._cached.clear()
-        self._foreign.clear()
+        self._distrusted.clear()
 
-    def _warn_once(self, text: str) -> None:
+    def warn_once(self, text: str) -> None:
         if text not in self._warned:
             self._warned.add(text)
             self._warn(text)

@@ -26,6 +26,7 @@ from p2pkv.adapters.vllm.identity.block_names import BlockNames, ByContent
 from p2pkv.adapters.vllm.identity.harmless import HARMLESS
 from p2pkv.adapters.vllm.identity.inspection import WeightsReport, WorkerReport
 from p2pkv.adapters.vllm.identity.loras import Loras
+from p2pkv.adapters.vllm.identity.media import MediaDigests
 from p2pkv.adapters.vllm.identity.naming import BlockNaming
 from p2pkv.adapters.vllm.internals import Call, EngineCoreAccess, PrefixCacheReset, started_ns
 from p2pkv.adapters.vllm.metadata import LOG
@@ -95,16 +96,19 @@ class EngineIdentity:
         not_reusable = max(report.not_reusable for report in reports)
         if not_reusable and hash_tokens:
             log.warning("nothing is loaded or saved: %s", not_reusable)
-        loras = ByContent(self._loras.digest, core.hash_blocks) if naming.digests_loras else None
+        by_content = ByContent(self._loras.digest, core.hash_blocks, naming.digests_media)
         self.names = BlockNames(
             hash_tokens or 1,
             reusable=not not_reusable,
             media_hashed=_hashes_media(config),
-            loras=loras,
+            by_content=by_content if naming.digests_loras else None,
             warn=lambda text: log.warning("%s", text),
         )
         cache.usage.model = by_name.model
         self._start()
+        self._media = MediaDigests(config)
+        if hash_tokens and not _takes_foreign_outputs(config):
+            core.wrap_preprocess_add_request(self._digest_media)
         core.wrap_add_request(self._add_request)
         core.wrap_collective_rpc(self._call_workers)
         core.wrap_reset_prefix_cache(self._reset_cache)
@@ -227,6 +231,14 @@ class EngineIdentity:
 
     # -- what the core is asked to do
 
+    def _digest_media(self, request: Any) -> None:
+        """Runs beside the core's thread, and so touches nothing else."""
+        try:
+            for medium in request.mm_features or ():
+                self._media.add_to(medium)
+        except Exception:  # The request must be served all the same.
+            log.exception("a medium cannot be hashed, so nothing is shared from it on")
+
     def _add_request(self, call: Call, request: Any) -> Any:
         if self._core.idle:
             self._doubt = max(self._doubt, Doubt.WAS_IDLE)
@@ -256,6 +268,14 @@ class EngineIdentity:
         removed = call()
         self._loras.removed(lora_id)
         return removed
+
+
+def _takes_foreign_outputs(config: Any) -> bool:
+    """Returns True if another connector brings the encoder's outputs, by vLLM's identifiers."""
+    encoders = config.ec_transfer_config
+    return bool(
+        encoders and encoders.is_ec_consumer and encoders.ec_connector != "P2PKVEncoderConnector"
+    )
 
 
 def _hashes_media(config: Any) -> bool:

@@ -53,6 +53,11 @@ class BlockNaming:
         """Returns True if a LoRA's blocks are named by its files, and not by vLLM's hashes."""
         return self._by_content
 
+    @property
+    def digests_media(self) -> bool:
+        """Returns True if blocks behind a medium are named by its tensors, and not by vLLM's id."""
+        return self._options.naming == "content"
+
     def counted_settings(self, settings: Mapping[str, str]) -> Mapping[str, str]:
         """Returns those of an engine's settings that are part of its fingerprint."""
         if not self._by_content:

@@ -1,17 +1,25 @@
-"""Which blocks and recurrent states of a request are saved in a step. Pure."""
+"""Which blocks and recurrent states of a request are saved in a step. Pure.
+
+Full attention is saved whole. A window serves only a hit that ends where it does, so it is saved
+only where a later prompt can go on: at the end of the prompt and of the answer, where the prompt
+has parted from another, and at vLLM's retention interval.
+"""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Sequence
 
 from p2pkv.adapters.pace import Pace
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
-from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
+from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind, Needed
 from p2pkv.adapters.vllm.metadata import Transfer
-from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.request_blocks import Held, RequestBlocks
 from p2pkv.adapters.vllm.scheduler.saving import Saving
 from p2pkv.adapters.vllm.scheduler.tracking import State, Tables, Tracked, VllmRequest, held
+
+LIMIT_PARAM = "max_offload_tokens"
+"""By this entry of its ``kv_transfer_params``, a request limits what is stored of it."""
 
 TablesOf = Callable[[str], Tables | None]
 """Gives the tables of a request. vLLM copies them for that, so they are asked for only at need."""
@@ -24,7 +32,6 @@ class SavePlanner:
 
     def __init__(
         self,
-        options: Options,
         layers: LayerGroups,
         blocks_of: Callable[[str], RequestBlocks],
         names: BlockNames,
@@ -32,7 +39,6 @@ class SavePlanner:
         pace: Pace,
     ) -> None:
         self._blocks_of = blocks_of
-        self._options = options
         self._layers = layers
         self._block = layers.block_tokens
         self._names = names
@@ -63,17 +69,33 @@ class SavePlanner:
         dropped, self._dropped = self._dropped, 0
         return dropped
 
+    def _limit(self, tracked: Tracked) -> int:
+        """Returns the tokens beyond which the request's blocks are not wanted in the store."""
+        request = tracked.request
+        limit = sys.maxsize if tracked.saves_answer else request.num_prompt_tokens
+        given: Any = (request.kv_transfer_params or {}).get(LIMIT_PARAM)
+        # Some proxies turn every number into a float.
+        if type(given) in (int, float) and given >= 0:
+            return int(min(limit, given))
+        if given is not None:
+            self._names.warn_once(f"{LIMIT_PARAM} is ignored unless it is a number from 0 on")
+        return limit
+
     def _savable(self, tracked: Tracked) -> tuple[Sequence[bytes], int]:
         """Returns the request's hashes, and the tokens up to which its blocks may be saved."""
         request = tracked.request
         if tracked.origin != self._names.origin(request):
             tracked.origin = None
             return (), 0
-        chain = self._names.of(request)
-        tokens = len(chain) * self._layers.hash_tokens
-        if not self._options.save_generated:
-            tokens = min(tokens, request.num_prompt_tokens)
-        return chain, tokens
+        chain = self._names.savable(request)
+        return chain, min(len(chain) * self._layers.hash_tokens, self._limit(tracked))
+
+    def _window_ends(self, tracked: Tracked) -> list[int]:
+        """Returns the tokens at which a later prompt can go on, as far as they are known ahead."""
+        request, limit = tracked.request, self._limit(tracked)
+        prompt = request.num_prompt_tokens
+        ends = prompt - 1, prompt, request.shared_prefix_boundary, tracked.parts_at
+        return [min(end, limit) for end in ends]
 
     def _unsaved(self, tracked: Tracked, group: LayerGroup, blocks: Held) -> Held:
         """Leaves out the blocks that the request's lookup has found."""
@@ -87,7 +109,7 @@ class SavePlanner:
         """
         name = tracked.request.request_id
         start, full = tracked.saved, (tracked.request.num_computed_tokens + tokens) // self._block
-        if full <= start:
+        if full <= start or tracked.origin is None or self._limit(tracked) // self._block <= start:
             return
         (chain, savable), tables = self._savable(tracked), tables_of(name)
         full = min(full, savable // self._block)
@@ -96,11 +118,12 @@ class SavePlanner:
         if not self._may_save():
             tracked.postponed = full
             return
-        tracked.saved = full
+        tracked.saved = tracked.computed = full
         wanted: list[tuple[LayerGroup, Held]] = []
+        ends = self._window_ends(tracked)
         for group in self._layers.groups:
             if group.kind is not LayerKind.RECURRENT:
-                useful = self._layers.useful(group, start * self._block, full * self._block)
+                useful = self._layers.useful(group, start * self._block, full * self._block, ends)
                 blocks = self._unsaved(
                     tracked, group, held(useful, tables[group.number], self._held_blocks.null_block)
                 )
@@ -113,6 +136,33 @@ class SavePlanner:
             note = tracked.request, self._blocks_of(name), start, full
             self._saving.add(save := self._transfer(name, chain, wanted), note)
             self._homes.update({block: run.home for run in save.runs for block in run.blocks})
+
+    def save_last_window(self, tracked: Tracked, tables: Tables) -> None:
+        """Saves the windows at the end of a request's answer, which is known only when it ends."""
+        request, layers = tracked.request, self._layers
+        groups = [group for group in layers.groups if group.kind is LayerKind.LOCAL]
+        end = min(tracked.computed, request.num_computed_tokens // self._block) * self._block
+        if not groups or end <= request.num_prompt_tokens:
+            return
+        chain, savable = self._savable(tracked)
+        if end > savable or not self._held_blocks.have_room:
+            return
+        wanted: list[tuple[LayerGroup, Held]] = []
+        for group in groups:
+            needed, saved = (
+                layers.needed(group, 0, end),
+                self._blocks_of(request.request_id).saved(group),
+            )
+            lacking = self._unsaved(tracked, group, dict(zip(*needed, strict=True)))
+            lacking = {name: at for name, at in lacking.items() if name not in saved}
+            places = Needed(list(lacking), list(lacking.values()))
+            blocks = held(places, tables[group.number], self._held_blocks.null_block)
+            if len(blocks) < len(lacking):
+                return  # vLLM has already freed the window's first block.
+            if blocks:
+                wanted.append((group, blocks))
+        if wanted:
+            self._saving.add_after_step(self._transfer(request.request_id, chain, wanted))
 
     def _transfer(
         self, name: str, chain: Sequence[bytes], wanted: Iterable[tuple[LayerGroup, Held]]

@@ -39,7 +39,7 @@ class Saving(Generic[Note]):
         """Plans a save that begins with the next step.
 
         vLLM moves recurrent states between blocks before and after it runs the model, and so partly
-        after its call to save.
+        after its call to save. And a request ends between two steps.
         """
         self.held_blocks.take(save.job, save.blocks, whole=False)
         self._later.append(save)

@@ -23,9 +23,17 @@ from p2pkv.adapters.vllm.layer_groups import LayerGroups
 from p2pkv.adapters.vllm.metadata import Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.request_blocks import RequestBlocks
+from p2pkv.adapters.vllm.scheduler.answers import AnswerHistory
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
 from p2pkv.adapters.vllm.scheduler.loads import LoadsUnderWay
 from p2pkv.adapters.vllm.scheduler.lookups import Found, Lookups, Question
+from p2pkv.adapters.vllm.scheduler.neighbours import (
+    PROOF_PARAM,
+    LoadersOf,
+    Neighbour,
+    is_proven,
+    proof,
+)
 from p2pkv.adapters.vllm.scheduler.prefills import PrefillTimes
 from p2pkv.adapters.vllm.scheduler.save_planning import InStore, SavePlanner, TablesOf
 from p2pkv.adapters.vllm.scheduler.saving import Saving
@@ -87,17 +95,18 @@ class ConnectorScheduler:
         *,
         writes: bool = True,
         hands_over: bool = False,
-        alone: bool = True,
+        loaders_of: LoadersOf | None = None,
         refused: Callable[[str, str], None] = lambda request, digest: None,
         recomputes: bool = False,
         caches_prefixes: bool = True,
     ) -> None:
         """Sets up the connector's scheduler.
 
-        ``hands_over`` says that another engine goes on with the requests of this one, and ``alone``
-        that the engine has no other connector. ``refused`` is told of requests whose producer has
-        another fingerprint. ``recomputes`` says that a failed load does not fail its request, so
-        that a slow one may be given up. ``caches_prefixes`` says that vLLM's prefix cache is on.
+        ``hands_over`` says that another engine goes on with the requests of this one. Without
+        ``loaders_of`` the engine has no other connector. ``refused`` is told of requests whose
+        producer has another fingerprint. ``recomputes`` says that a failed load does not fail its
+        request, so that a slow one may be given up. ``caches_prefixes`` says that vLLM's prefix
+        cache is on.
         """
         self.pace = pace
         self._recomputes = recomputes
@@ -110,7 +119,10 @@ class ConnectorScheduler:
         self._block = layers.block_tokens
         self._writes = writes
         self._hands_over = hands_over
-        self._alone = alone
+        self._loaders_of = loaders_of
+        self._proofs: dict[str, Any] = {}
+        """The proofs of the requests that another connector is to hand over."""
+        self._answers = AnswerHistory()
         self._keys_of = keys
         self._keys = keys(fingerprint)
         self._names = names
@@ -121,16 +133,16 @@ class ConnectorScheduler:
         """The requests that came since the last plan, with their hinted tokens and the time."""
         self._own: dict[str, int] = {}
         """Blocks that the engine has of requests that are not allocated yet."""
-        self._admitted: list[tuple[Tracked, int, int]] = []
+        self._admitted: list[tuple[Tracked, int, int, Tables]] = []
         """The requests that were allocated since the last plan, with the blocks that the engine
-        had of each, and the tokens that it has together with our load."""
+        had of each, the tokens that it has together with our load, and its tables."""
         self._handovers: dict[str, Handover] = {}
         self._loads = LoadsUnderWay(layers, shared=caches_prefixes)
         self._unsent: list[Transfer] = []
         """These loads go to the workers with the next plan."""
         self._loaded_tokens = 0
         self._in_store: list[InStore] = []
-        self._planner = SavePlanner(options, layers, self._blocks_of, names, self._saving, pace)
+        self._planner = SavePlanner(layers, self._blocks_of, names, self._saving, pace)
         self._refused = refused
 
     def move_to(self, fingerprint: Fingerprint) -> None:
@@ -198,6 +210,9 @@ class ConnectorScheduler:
         That step may tell which blocks the engine has. The ``fetches`` of the request's hints tell
         where a hit ends, and so which window it needs.
         """
+        params = request.kv_transfer_params or {}
+        if params.get("do_remote_prefill"):  # The connector that hands it over clears this later.
+            self._proofs[request.request_id] = params.get(PROOF_PARAM)
         named = hinted.named_hashes(request.block_hashes, fetches) if fetches else 0
         self._queued[request.request_id] = request, named * self._layers.hash_tokens, now
 
@@ -268,6 +283,9 @@ class ConnectorScheduler:
     def _blocks(self, tokens: int) -> int:
         return -(-tokens // self._block)
 
+    def _hashes(self, tokens: int) -> int:
+        return tokens // self._layers.hash_tokens
+
     def _ask_for_shared_state(
         self, request: VllmRequest, found: Found, own: int, usable: int
     ) -> None:
@@ -321,9 +339,13 @@ class ConnectorScheduler:
     def allocated(self, request: VllmRequest, tables: Tables, external_tokens: int) -> None:
         """Notes the blocks that a request was given, and plans the load of ``external_tokens``."""
         name = request.request_id
-        tracked = self._tracked.get(name)
-        if tracked is None:
-            tracked = self._tracked[name] = Tracked(request)
+        if is_new := name not in self._tracked:
+            returns = self._answers.will_return(request.block_hashes)
+            self._tracked[name] = Tracked(
+                request, saves_answer=self._options.save_generated and returns
+            )
+        tracked = self._tracked[name]
+        self._names.note_media(request)
         if load := self._loads.take(name):
             # vLLM has taken back the tokens that have failed, and those that it replays.
             self._loaded_tokens += max(0, min(load.end, request.num_computed_tokens) - load.start)
@@ -336,13 +358,18 @@ class ConnectorScheduler:
         if own is None:
             return
         start = own * self._block
-        self._admitted.append((tracked, own, start + external_tokens))
+        self._admitted.append((tracked, own, start + external_tokens, tables))
+        if is_new:
+            tracked.reused_tokens = max(start, found.full_prefix if found else 0)
         # vLLM does not tell of a hit in its own cache that is shorter than a block.
         reuses = own > 0 or self._layers.hit_tokens < self._block
-        tracked.origin = self._names.admit(request, reuses=reuses)
+        tracked.origin = self._names.admit(request, reuses=reuses, own_hashes=self._hashes(start))
+        if tracked.foreign_load_failed:
+            tracked.origin = None
         if found and found.waits_for_own_node and not self._hands_over:
             tracked.origin = None
         tracked.there, tracked.last_state = (found.there, found.tokens) if found else ((), 0)
+        tracked.computed, tracked.parts_at = 0, found.full_prefix if found else 0
         # The engine may have blocks that the store has not, or has no more: they are saved then.
         tracked.saved = found.saved_tokens // self._block if found and found.saves_own else own
         if external_tokens:
@@ -390,7 +417,7 @@ class ConnectorScheduler:
         loads, self._unsent = self._unsent, []
         for name in list(self._queued):
             self._look_ahead(name)
-        self._distrust_foreign_blocks()
+        self._check_admitted(scheduled)
         self._planner.begin_step()
         if self._writes:
             for name, offered in (states or {}).items():
@@ -401,23 +428,43 @@ class ConnectorScheduler:
                     self._planner.save_blocks(tracked, tokens, tables_of)
         return StepPlan(self._keys.fingerprint, loads, self._saving.of_step())
 
-    def _distrust_foreign_blocks(self) -> None:
-        """Marks requests that start with more tokens than were planned here.
+    def _check_admitted(self, scheduled: Collection[str]) -> None:
+        """Keeps new requests out of the store if they begin on blocks of unknown origin.
 
-        They have those from another member of a MultiConnector.
+        A request that begins with more tokens than were planned here has them from another member
+        of a MultiConnector.
         """
-        admitted, self._admitted = self._admitted, []
-        if self._alone:
-            return
-        hashes = self._block // self._layers.hash_tokens
-        unseen = self._layers.hit_tokens < self._block
-        for tracked, own, tokens in admitted:
-            if tracked.request.num_computed_tokens > tokens:
-                self._names.foreign_load(tracked.request, own * hashes)
+        admitted, self._admitted, names = self._admitted, [], self._names
+        for tracked, own, tokens, tables in admitted:
+            request = tracked.request
+            if self._loaders_of is None or request.num_computed_tokens <= tokens:
+                continue
+            # A load within a step tells of its failure only after that step's saves.
+            if request.request_id in scheduled or not self._is_of_own_weights(request):
+                names.warn_once("blocks of unknown origin are not saved, nor those behind them")
+                names.distrust(request, self._hashes(own * self._block))
                 tracked.origin = None
-        for tracked, own, _ in admitted:
-            if self._names.builds_on_foreign(tracked.request, (own + unseen) * hashes):
+            elif names.admit(request, reuses=True) is None:
                 tracked.origin = None
+            tracked.foreign_blocks = [block for table in tables for block in table]
+        # vLLM does not tell of a hit in its own cache that is shorter than a block.
+        unseen = self._block if self._layers.hit_tokens < self._block else 0
+        for tracked, own, _, _ in admitted:
+            reused = own * self._block + unseen
+            if tracked.foreign_blocks:
+                reused = max(reused, tracked.request.num_computed_tokens)
+            if names.builds_on_distrusted(tracked.request, self._hashes(reused)):
+                tracked.origin = None
+
+    def _is_of_own_weights(self, request: VllmRequest) -> bool:
+        assert self._loaders_of is not None
+        loaders = set(self._loaders_of(request.request_id))
+        if not loaders or Neighbour.UNKNOWN in loaders:
+            return False
+        if Neighbour.ONLY_OTHER not in loaders:
+            return True
+        given = self._proofs.pop(request.request_id, None)
+        return is_proven(request, given, self._keys.digest, self._names)
 
     def take_declined(self) -> int:
         """Blocks that were found and not worth loading, since the last call."""
@@ -445,8 +492,17 @@ class ConnectorScheduler:
             for tracked in self._tracked.values():
                 self._load_failed(tracked, failed)
 
-    def loads_ended(self, requests: Iterable[str]) -> None:
-        """Notes that all workers have ended the loads of these requests."""
+    def loads_ended(self, requests: Collection[str], failed: Iterable[str] = ()) -> None:
+        """Notes that all workers have ended the loads of these requests, of whichever connector.
+
+        Those of the ``failed`` ones have failed as a whole.
+        """
+        for tracked in map(self._tracked.get, failed):
+            if tracked and tracked.foreign_blocks:
+                tracked.origin, tracked.foreign_load_failed = None, True
+        for tracked in map(self._tracked.get, requests):
+            if tracked:
+                tracked.foreign_blocks = []
         self._loads.reported(requests)
 
     @staticmethod
@@ -456,6 +512,8 @@ class ConnectorScheduler:
         Only a model with one group of full attention keeps the start of a load. With any other,
         vLLM admits the request anew.
         """
+        if not failed.isdisjoint(tracked.foreign_blocks):
+            tracked.origin, tracked.foreign_load_failed = None, True
         for i, block in enumerate(tracked.load_blocks):
             if block in failed:
                 tracked.saved, tracked.there = min(tracked.saved, tracked.load_start + i), ()
@@ -480,10 +538,22 @@ class ConnectorScheduler:
                 stored.append(Stored(request, start, _by_block(keys, shards), local))
         return stored
 
+    def save_last_window(self, request: VllmRequest, tables: Tables) -> None:
+        """Takes the blocks of a request that has ended. ``finished`` comes later."""
+        if tracked := self._tracked.get(request.request_id):
+            self._planner.save_last_window(tracked, tables)
+
+    def proof(self, request: VllmRequest) -> str | None:
+        """Returns what tells a decode engine that it may save this prompt's blocks, if so."""
+        tracked, names = self._tracked.get(request.request_id), self._names
+        if not tracked or tracked.origin != names.origin(request) or names.has_mixed_media(request):
+            return None
+        return proof(request, request.num_prompt_tokens, self._keys.digest, names)
+
     def keys_to_retain(self, request: VllmRequest) -> list[bytes]:
         """Returns the keys that its session's next request can load. ``finished`` comes later."""
         tracked = self._tracked.get(request.request_id) or Tracked(request)
-        saved = request.num_computed_tokens if self._options.save_generated else 0
+        saved = request.num_computed_tokens if tracked.saves_answer else 0
         ends = hinted.ends_of_turn(
             self._layers, request.num_prompt_tokens, saved, tracked.last_state
         )
@@ -498,6 +568,7 @@ class ConnectorScheduler:
         name = request.request_id
         tracked = self._tracked.pop(name, None)
         self._queued.pop(name, None)
+        self._proofs.pop(name, None)
         self._own.pop(name, None)
         self._handovers.pop(name, None)
         self._declined.pop(name, None)
@@ -507,6 +578,8 @@ class ConnectorScheduler:
         if tracked is None:
             return None
         self._planner.finished(tracked)
+        prompt, reused = map(self._hashes, (request.num_prompt_tokens, tracked.reused_tokens))
+        self._answers.ended(request.block_hashes, prompt, reused)
         if not self._hands_over:
             return None
         blocks = tracked.saved

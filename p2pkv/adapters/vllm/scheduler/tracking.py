@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from p2pkv.adapters.vllm.identity.block_names import Origin
@@ -32,30 +33,35 @@ State = tuple[int, int, int]
 """A recurrent state that vLLM keeps: the number of its group, its block, the tokens before it."""
 
 
+@dataclass(slots=True, eq=False)
 class Tracked:
     """What is known of a request that was scheduled."""
 
-    __slots__ = (
-        "last_state", "load_blocks", "load_start", "loaded_at", "origin", "postponed", "request",
-        "saved", "there",
-    )  # fmt: skip
-
-    def __init__(self, request: VllmRequest) -> None:
-        self.request = request
-        self.origin: Origin | None = None
-        """What began to compute it; None: its blocks must not be saved."""
-        self.saved = 0
-        """Blocks from the start that are in the store, or on their way to it."""
-        self.postponed = 0
-        """The blocks that were full when a save last had to wait for room."""
-        self.there: Presence = ()
-        """What its lookup has found, which need not be saved."""
-        self.last_state = 0
-        """The tokens before the last recurrent states of its prompt that were found or saved."""
-        self.loaded_at = -1
-        """How often it had been preempted when it was loaded; -1: never."""
-        self.load_start = 0
-        self.load_blocks: list[int] = []
+    request: VllmRequest
+    origin: Origin | None = None
+    """What began to compute it; None: its blocks must not be saved."""
+    saves_answer: bool = True
+    reused_tokens: int = 0
+    """The tokens of its prompt that the engine or the store had when it first began."""
+    saved: int = 0
+    """Blocks from the start that are in the store, or on their way to it."""
+    computed: int = 0
+    """Its steps have completed and saved the blocks up to this one, since it last began."""
+    postponed: int = 0
+    """The blocks that were full when a save last had to wait for room."""
+    there: Presence = ()
+    """What its lookup has found, which need not be saved."""
+    parts_at: int = 0
+    """After so many tokens it parts from a stored prompt that has no window there."""
+    last_state: int = 0
+    """The tokens before the last recurrent states of its prompt that were found or saved."""
+    loaded_at: int = -1
+    """How often it had been preempted when it was loaded; -1: never."""
+    load_start: int = 0
+    load_blocks: list[int] = field(default_factory=list)
+    foreign_blocks: list[int] = field(default_factory=list)
+    """Another connector is loading into these blocks."""
+    foreign_load_failed: bool = False
 
 
 def held(blocks: Needed, table: Sequence[int], null: int) -> Held:

@@ -13,12 +13,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+import torch
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading.metrics import OffloadingConnectorStats
 from vllm.platforms import current_platform
-from vllm.v1.kv_offload.base import LookupResult
+from vllm.v1.kv_offload.base import LookupResult, OffloadingCounterMetadata
 from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager
 from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
-from p2pkv.adapters import logs
+from p2pkv.adapters import finite, logs
 from p2pkv.adapters.keys import BlockKeys
 from p2pkv.adapters.retention import Retention
 from p2pkv.adapters.vllm import internals
@@ -29,6 +31,7 @@ from p2pkv.adapters.vllm.identity.naming import BlockNaming
 from p2pkv.adapters.vllm.internals import Call, EngineCoreAccess
 from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.adapters.vllm.options import read
+from p2pkv.adapters.vllm.tally import TIER_COUNTS
 from p2pkv.adapters.vllm.tier.requests import TierRequest
 from p2pkv.adapters.vllm.tier.tiering import Tiering
 from p2pkv.errors import P2PKVError
@@ -94,7 +97,8 @@ class P2PKVTier(SecondaryTierManager):
             self._core.wrap_add_request(self._add_request)
             made = self._identity.fingerprint
         memory = self._primary_kv_view
-        self._tiering = Tiering(self._cache, memory, BlockKeys(made, 0, 1), chosen.ttl_s)
+        keys, dtype = BlockKeys(made, 0, 1), self._core and _format_of_rows(self._core)
+        self._tiering = Tiering(self._cache, memory, keys, chosen.ttl_s, dtype)
         self._loads: dict[int, dict[bytes, bytes]] = {}
         """By load, vLLM's keys of its chunks by their names."""
 
@@ -149,7 +153,7 @@ class P2PKVTier(SecondaryTierManager):
         request = self._requests.get(request_id)
         if request is None or (saving and (self._identity.may_be_updated or not request.may_save)):
             return [None] * len(chunks)
-        return request.names(chunks)
+        return request.names(chunks, saving=saving)
 
     # -- chunks
 
@@ -191,6 +195,20 @@ class P2PKVTier(SecondaryTierManager):
             results.append(JobResult(ended.job, whole, good or None, ended.seconds, ended.size))
         return results
 
+    @classmethod
+    def build_metric_definitions(cls, extra_config: dict[str, Any]) -> dict[str, Any]:
+        return {
+            f"vllm:p2pkv_{name}": OffloadingCounterMetadata(documentation=f"p2pkv: {text}.")
+            for name, text in TIER_COUNTS.items()
+        }
+
+    def get_stats(self) -> OffloadingConnectorStats | None:
+        if not (chunks := self._tiering.take_nonfinite()):
+            return None
+        stats = OffloadingConnectorStats()
+        stats.increase_counter("vllm:p2pkv_tier_nonfinite_blocks", chunks)
+        return stats
+
     def has_pending_work(self) -> bool:
         return self._tiering.busy
 
@@ -208,6 +226,12 @@ class P2PKVTier(SecondaryTierManager):
             self._cache.close()
         except P2PKVError as e:
             log.warning("shutdown: %s", e)
+
+
+def _format_of_rows(core: EngineCoreAccess) -> Any:
+    """Returns the format in which a row of vLLM's host memory is checked for NaNs, or None."""
+    names = set[str]().union(*core.ask_workers(internals.cache_formats))
+    return finite.common_format(getattr(torch, name) for name in names)
 
 
 def _rows(names: list[bytes | None], job: Any) -> dict[bytes, int]:

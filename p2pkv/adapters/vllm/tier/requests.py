@@ -19,6 +19,7 @@ class TierRequest:
         self._places: dict[bytes, int] = {}
         """The index of each block, by vLLM's hash."""
         self._chain: Sequence[bytes] = ()
+        self._savable = 0
         self._admitted = False
         self._origin: Origin | None = None
 
@@ -31,8 +32,12 @@ class TierRequest:
         origin = self._names.admit(self._request, reuses=True)
         if self._admitted and origin != self._origin:
             origin = None
+        if self._names.builds_on_distrusted(self._request, len(self._request.block_hashes)):
+            origin = None
         self._admitted, self._origin = True, origin
+        self._names.note_media(self._request)
         self._chain = self._names.of(self._request)
+        self._savable = len(self._names.savable(self._request))
 
     @property
     def may_save(self) -> bool:
@@ -47,9 +52,11 @@ class TierRequest:
         suffixes = [group.to_bytes(GROUP_BYTES, "big") for group in groups]
         return [block + suffix for block in hashes for suffix in suffixes]
 
-    def names(self, chunks: list[bytes]) -> list[bytes | None]:
+    def names(self, chunks: list[bytes], *, saving: bool = False) -> list[bytes | None]:
         """Returns the name of each chunk, or None for one that must not be shared."""
         own, chain = self._request.block_hashes, self._chain
+        if saving and self._savable < len(chain):
+            chain = chain[: self._savable]
         if chain is own:
             return list(chunks)
         if any(chunk[:-GROUP_BYTES] not in self._places for chunk in chunks):

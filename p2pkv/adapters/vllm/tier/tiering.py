@@ -13,8 +13,9 @@ from itertools import compress
 from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple
 
-from p2pkv.adapters import logs
-from p2pkv.adapters.cache import Cache
+from p2pkv.adapters import finite, logs
+from p2pkv.adapters.cache import Cache, attempt
+from p2pkv.adapters.job_pool import Job
 from p2pkv.adapters.keys import BlockKeys
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.vllm.metadata import LOG
@@ -49,11 +50,17 @@ class Tiering:
     """Calls come from one thread, vLLM's scheduler; none of them waits but ``drain``."""
 
     def __init__(
-        self, cache: Cache, memory: memoryview, keys: BlockKeys, ttl_s: float | None = None
+        self,
+        cache: Cache,
+        memory: memoryview,
+        keys: BlockKeys,
+        ttl_s: float | None = None,
+        dtype: Any = None,
     ) -> None:
         """Takes the rows of vLLM's host ``memory``, each of which holds one chunk.
 
-        Raises InvalidArgument if it is not writable and contiguous.
+        A row is stored only if it is finite as numbers of ``dtype``, unless that is None. Raises
+        InvalidArgument if the memory is not writable and contiguous.
         """
         if memory.ndim != 2 or not memory.c_contiguous or memory.readonly:
             raise InvalidArgument("memory: must be writable, contiguous, and have two dimensions")
@@ -63,6 +70,8 @@ class Tiering:
         self._row_bytes = memory.nbytes // memory.shape[0] if memory.shape else 0
         self._keys = keys
         self._ttl_s = ttl_s
+        self._dtype = dtype
+        self._nonfinite = 0
         self._chunks: dict[bytes, Chunk] = {}
         self._asked: dict[str, set[bytes]] = {}
         """Chunks by request."""
@@ -132,14 +141,54 @@ class Tiering:
 
     def store(self, job: int, chunks: Sequence[bytes], rows: Sequence[int]) -> None:
         """Copies rows of memory to the store. vLLM leaves them alone until the job has ended."""
+        keys, values = self.keys_of(chunks), [self._row(row) for row in rows]
 
         def submit(done: Callable[[list[Any]], None]) -> bool:
-            values = [self._row(row) for row in rows]
-            return self._cache.submit_store(
-                self.keys_of(chunks), values, done, write_once=True, ttl=self._ttl_s
-            )
+            def run() -> None:
+                outcomes: list[Any] = [None] * len(keys)
+                try:
+                    outcomes = attempt(keys, lambda: self._store_finite(keys, values))
+                finally:
+                    done(outcomes)
+
+            def drop(why: str) -> None:
+                self._notices.tell_dropped("save", why)
+                self._cache.usage.count(keys, dropped=len(keys))
+                done([None] * len(keys))
+
+            if not self._cache.store_pool.submit(Job(run, drop), len(keys) * self._row_bytes):
+                drop("too many were waiting")
+            return True
 
         self._start(job, list(chunks), submit, self._stored)
+
+    def _store_finite(self, keys: list[bytes], values: list[memoryview]) -> list[Any]:
+        """Returns the outcome of each put, and None for a row with a NaN or an infinity.
+
+        The tier does not know where a layer lies in a row, so it reads all of it.
+        """
+        good = [self._is_finite(value) for value in values]
+        if bad := good.count(False):
+            self._notices.tell_nonfinite(bad)
+            with self._lock:
+                self._nonfinite += bad
+        keys, values = list(compress(keys, good)), list(compress(values, good))
+        outcomes = iter(self._cache.store(keys, values, write_once=True, ttl=self._ttl_s))
+        return [next(outcomes) if is_good else None for is_good in good]
+
+    def _is_finite(self, row: memoryview) -> bool:
+        if self._dtype is None:
+            return True
+        import torch
+
+        numbers = torch.frombuffer(row, dtype=torch.uint8).unsqueeze(0)
+        return bool(finite.finite_rows(numbers, self._dtype))
+
+    def take_nonfinite(self) -> int:
+        """Returns how many chunks were not stored for their NaNs, since the last call."""
+        with self._lock:
+            chunks, self._nonfinite = self._nonfinite, 0
+        return chunks
 
     def _stored(self, outcomes: list[Any]) -> list[bool]:
         self._notices.tell_outcomes("save", outcomes)

@@ -20,6 +20,6 @@ For each load that the scheduler has planned:
 5. ``pages`` uploads a staged buffer, and scatters a buffer's blocks into the cache with a kernel.
 6. ``worker`` reports the blocks that did not arrive, and vLLM computes those.
 
-A save begins in ``start_saves``, and takes the same ways backwards. The client's own copies to and
-from a GPU know nothing of vLLM, and are in ``p2pkv.tensors``.
+A save begins in ``start_saves``, passes the ``finite_check``, and takes the same ways backwards.
+The client's own copies to and from a GPU know nothing of vLLM, and are in ``p2pkv.tensors``.
 """

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import BlockKeys, Fingerprint, of_run
 from p2pkv.adapters.vllm.metadata import Run
+from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
 from p2pkv.adapters.vllm.worker.pages import Pages, StagingBuffer
 
 
@@ -21,6 +22,8 @@ class GroupMemory(NamedTuple):
     """False if another worker has the same bytes, and saves them."""
     replicas: int = 1
     """So many consecutive ranks hold the same bytes."""
+    check: FiniteCheck | None = None
+    """None if the group's format shows no NaNs."""
 
 
 class BlockBatch(NamedTuple):

@@ -15,6 +15,7 @@ from p2pkv.adapters.vllm.metadata import WorkerFacts
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.worker import shards
 from p2pkv.adapters.vllm.worker.batches import GroupMemory
+from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
 from p2pkv.adapters.vllm.worker.pages import TorchPages, pages_by_head, pages_of
 from p2pkv.adapters.vllm.worker.shards import HeldShards
 from p2pkv.transport.shared_memory import host_id
@@ -62,7 +63,10 @@ class WorkerMemory:
         # A scratch group has no pages here, so nothing can touch its blocks.
         self.groups = [GroupMemory(TorchPages([]), 0, writer=False)] * len(every)
         for number, own_pages, shard in zip(kept, pages, held, strict=True):
-            self.groups[number] = GroupMemory(own_pages, shard.first, shard.writes, shard.replicas)
+            check = self._check(every[number])
+            self.groups[number] = GroupMemory(
+                own_pages, shard.first, shard.writes, shard.replicas, check
+            )
         ranges = [range(g.first_shard, g.first_shard + g.pages.shards) for g in self.groups]
         host = str(host_id() or platform.node())
         self.facts = WorkerFacts(ranges, layout, layout_by_head, self._rank, host)
@@ -70,6 +74,17 @@ class WorkerMemory:
     def _whole_pages(self, group: Any) -> TorchPages:
         sizes = {name: spec.page_size_bytes for name, spec in internals.layer_specs(group).items()}
         return pages_of(self._caches, group.layer_names, self._config.num_blocks, sizes)
+
+    def _check(self, group: Any) -> FiniteCheck | None:
+        """A draft model's layers come last, and may not depend on the last one of its target."""
+        layers = internals.model_layers(self._engine)
+        numbers: dict[tuple[int, int], tuple[Any, Any]] = {}
+        for name in group.layer_names:
+            # The second state of a recurrent layer sums up all tokens, and is written whole.
+            own = internals.cached_numbers(layers.get(name), self._caches[name])[:2][-1]
+            numbers.setdefault((own[0].data_ptr(), own[0].stride(0)), own)
+        last = 1 + internals.draft_layers(self._engine)
+        return FiniteCheck.of(list(numbers.values()), self._config.num_blocks, last)
 
     # -- by KV head
 

@@ -238,7 +238,7 @@ class TorchPages:
     def gather(self, blocks: Sequence[int], into: TorchStaging) -> None:
         import torch
 
-        with self._copying(into, self.save_stream):
+        with self.copying(into, self.save_stream):
             index, rows = into.upload(blocks, 0), self._rows(into, len(blocks))
             for stack in self._stacks:
                 columns = stack.columns(rows)
@@ -246,7 +246,7 @@ class TorchPages:
             into.download(len(blocks) * self.block_bytes)
 
     def scatter(self, source: TorchStaging, blocks: Sequence[int]) -> None:
-        with self._copying(source, self.load_stream):
+        with self.copying(source, self.load_stream):
             index = source.upload(blocks, len(blocks) * self.block_bytes)
             rows = self._rows(source, len(blocks))
             for stack in self._stacks:
@@ -258,7 +258,7 @@ class TorchPages:
         return rows.view(self._stacks[0].pages.dtype).view(blocks, self.shards, -1)
 
     @contextmanager
-    def _copying(self, buffer: TorchStaging, stream: Any) -> Iterator[None]:
+    def copying(self, buffer: TorchStaging, stream: Any) -> Iterator[None]:
         """Leaves a marker with the buffer behind all copies that were started, whatever happens."""
         with self._on_stream(stream):
             try:
@@ -414,6 +414,16 @@ def pages_by_head(
         layer = cache.unflatten(1, (shards, -1)).unflatten(0, (blocks, -1)).transpose(1, 2)
         layers.append(layer.view(blocks, shards, -1) if layer[0, 0].is_contiguous() else layer)
     return TorchPages(layers)
+
+
+def dense_bytes(cache: Any, blocks: int) -> Any:
+    """Returns a layer's bytes as (blocks, page), or None if a page has gaps between its numbers."""
+    parts, size = cache.shape[0] // blocks, cache.element_size()
+    page = cache[:parts].numel() * size
+    if not page or _extent(cache[:parts]) != page:
+        return None
+    stride = cache.stride(0) * parts * size
+    return _bytes_at(cache, cache.storage_offset() * size, (blocks, page), (stride, 1))
 
 
 def _distinct(caches: Mapping[str, Any], names: Sequence[str]) -> list[str]:

@@ -31,6 +31,7 @@ from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.batches import BlockBatch, Buffers, GroupMemory, WorkerKeys
 from p2pkv.adapters.vllm.worker.fetching import fetch_all
+from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
 from p2pkv.adapters.vllm.worker.pages import ROWS_MAX, Pages, StagingBuffer
 from p2pkv.adapters.vllm.worker.registered_pages import RegisteredPages
 from p2pkv.adapters.vllm.worker.shards import same_ranks
@@ -66,16 +67,17 @@ class ConnectorWorker:
         registers: bool = True,
         rank: int = 0,
         replicas: int = 1,
+        check: FiniteCheck | None = None,
     ) -> None:
         """Sets up the connector's worker.
 
-        ``pages``, ``first_shard``, ``writer`` and ``replicas`` are the GroupMemory of vLLM's first
-        group of layers, which for many models is the only one. Without ``registers``, all blocks
-        are staged.
+        ``pages``, ``first_shard``, ``writer``, ``replicas`` and ``check`` are the GroupMemory of
+        vLLM's first group of layers, which for many models is the only one. Without ``registers``,
+        all blocks are staged.
         """
         self._cache = cache
         self._notices = Notices(log)
-        self._groups = [GroupMemory(pages, first_shard, writer, replicas), *more_groups]
+        self._groups = [GroupMemory(pages, first_shard, writer, replicas, check), *more_groups]
         self._rank = rank
         self._hosts: Sequence[str] = ()
         self._largest = max((group.pages for group in self._groups), key=lambda p: p.block_bytes)
@@ -335,8 +337,12 @@ class ConnectorWorker:
         if now is not None:
             self._largest.wait_for(now)
         begin, saved, size, failed = time.perf_counter(), 0, 0, 0
-        groups = self._by_group(keys, save.runs)
-        batches = [batch for group in groups for batch in self._batches(*group, loads=False)]
+        batches: list[BlockBatch] = []
+        for number, blocks, names in self._by_group(keys, save.runs):
+            good = self._leading_finite(number, blocks)
+            failed += len(blocks) - good
+            names = names[: good * self._groups[number].pages.shards]
+            batches += self._batches(number, blocks[:good], names, loads=False) if good else ()
         with closing(self._with_values(batches)) as ready:
             for (pages, blocks, names, *_), values in ready:
                 outcomes = self._cache.store(
@@ -352,6 +358,23 @@ class ConnectorWorker:
         seconds = time.perf_counter() - begin
         self._tally.add(saved_blocks=saved, saved_bytes=size, save_seconds=seconds)
         return failed
+
+    def _leading_finite(self, number: int, blocks: list[int]) -> int:
+        """Returns how many of a group's blocks come before the first with a NaN or an infinity."""
+        if (check := self._groups[number].check) is None:
+            return len(blocks)
+        buffer = self._save_buffers.take()
+        try:
+            good = check.leading(blocks, buffer)
+        except BaseException:
+            self._save_buffers.give_back(buffer)
+            buffer.wait()  # The engine may reuse the blocks once this save has ended.
+            raise
+        self._save_buffers.give_back(buffer)
+        if bad := len(blocks) - good:
+            self._notices.tell_nonfinite(bad)
+            self._tally.add(nonfinite_blocks=bad)
+        return good
 
     def _with_values(
         self, batches: Sequence[BlockBatch]

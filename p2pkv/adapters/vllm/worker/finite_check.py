@@ -1,0 +1,53 @@
+"""Keeps blocks with NaNs or infinities out of a worker's saves. See ``adapters.finite``."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from p2pkv.adapters import finite
+from p2pkv.adapters.vllm.worker.pages import ROWS_MAX, TorchPages, dense_bytes
+
+
+class FiniteCheck:
+    """Reads the last layers of one group, on the engine's device. Any thread may use it."""
+
+    def __init__(self, layers: Sequence[Any], dtype: Any) -> None:
+        """Takes the bytes of each layer as (blocks, page), which hold numbers of ``dtype``."""
+        self._pages = TorchPages(layers)
+        self._dtype = dtype
+
+    @classmethod
+    def of(cls, layers: Sequence[tuple[Any, Any]], blocks: int, last: int) -> FiniteCheck | None:
+        """Checks the ``last`` of these layers in which a fault can be seen, if there are any.
+
+        Each layer is given as its tensor and the format of its numbers.
+        """
+        seen = [(dense_bytes(tensor, blocks), dtype) for tensor, dtype in layers]
+        seen = [(page, dtype) for page, dtype in seen if page is not None and finite.can_see(dtype)]
+        if not seen:
+            return None
+        chosen = seen[-last:]
+        common = finite.common_format([dtype for _, dtype in chosen])
+        return cls([page for page, _ in chosen], common) if common else None
+
+    def leading(self, blocks: Sequence[int], buffer: Any) -> int:
+        """Returns how many blocks come before the first that is not finite.
+
+        ``buffer`` is a staging buffer that has been waited for. The numbers stay in its mirror, and
+        only one byte for each block crosses the bus.
+        """
+        pages = self._pages
+        rows = min(ROWS_MAX, len(buffer.view) // pages.block_bytes)
+        buffer.is_mirrored = True
+        for start in range(0, len(blocks), rows):
+            some = blocks[start : start + rows]
+            pages.gather(some, buffer)
+            with pages.copying(buffer, pages.save_stream):
+                numbers = buffer.on_device[: len(some) * pages.block_bytes].view(len(some), -1)
+                answers = finite.finite_rows(numbers, self._dtype).view(numbers.dtype)
+                buffer.tensor[: len(some)].copy_(answers, non_blocking=True)
+            buffer.wait()
+            if (bad := bytes(buffer.view[: len(some)]).find(0)) >= 0:
+                return start + bad
+        return len(blocks)

@@ -1,0 +1,135 @@
+"""Real vLLM engines save what a later prompt can use, and little else."""
+
+import pytest
+import vllm_models
+from clusters import Cluster
+from vllm_forks import (
+    BLOCK,
+    WHOLE,
+    Engine,
+    connector,
+    end_saves,
+    greedy,
+    members,
+    prompt,
+    stored,
+    stored_blocks,
+    update,
+)
+
+pytestmark = pytest.mark.timeout(900)
+
+
+@pytest.fixture
+def cluster(etcd):
+    with Cluster(1, etcd=etcd) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def llama(tmp_path_factory):
+    return vllm_models.tiny(tmp_path_factory.mktemp("llama"))
+
+
+def tokens(seed, count):
+    return prompt(seed, count)["prompt_token_ids"]
+
+
+def as_prompt(ids):
+    return {"prompt_token_ids": ids}
+
+
+def with_parameters(engine, asked, parameters, count=8):
+    """Returns the answer, and the ``kv_transfer_params`` that come with it."""
+
+    def run(llm):
+        sampling = greedy(count)
+        sampling.extra_args = {"kv_transfer_params": parameters}
+        (output,) = llm.generate([asked], sampling, use_tqdm=False)
+        end_saves(llm)
+        return list(output.outputs[0].token_ids), output.kv_transfer_params
+
+    return engine.do(run)
+
+
+def test_windows_are_kept_only_where_a_later_prompt_goes_on(tmp_path, cluster):
+    model = vllm_models.tiny(tmp_path, "Ministral", head_dim=32, **vllm_models.SLIDING)
+    system = tokens(0, 10 * BLOCK + 5)
+    first, second, third = (system + tokens(seed, 5 * BLOCK) for seed in (1, 2, 3))
+    with Engine(model, connector(cluster, shards_per_block=1)) as engine:
+        answer = engine.ask(as_prompt(first), tokens=4 * BLOCK).tokens
+        assert len(stored(cluster)) == 19 + 2 + 2
+        asked = [first, first + answer + tokens(4, 9), second, third]
+        got = [engine.ask(as_prompt(ids)) for ids in asked]
+    assert [each.cached // BLOCK for each in got] == [15, 19, 0, 10]
+    with Engine(model) as plain:
+        assert [plain.ask(as_prompt(ids)).tokens for ids in asked] == [a.tokens for a in got]
+
+
+def test_thinking_that_does_not_come_back_is_saved_no_more(llama, cluster):
+    with Engine(llama, connector(cluster)) as engine:
+        first = tokens(0, 3 * BLOCK + 5)
+        engine.ask(as_prompt(first), tokens=3 * BLOCK)
+        assert len(stored_blocks(cluster)) == 6
+        second = first + tokens(1, 2 * BLOCK)
+        answer = engine.ask(as_prompt(second), tokens=3 * BLOCK).tokens
+        assert len(stored_blocks(cluster)) == 6 + 2
+        third = second + answer + tokens(2, BLOCK)
+        answer = engine.ask(as_prompt(third), tokens=3 * BLOCK).tokens
+        assert engine.ask(as_prompt(third + answer)).cached == 12 * BLOCK
+
+
+def test_a_request_limits_what_is_stored_of_it(llama, cluster):
+    with Engine(llama, connector(cluster)) as engine:
+        for seed, (limit, found) in enumerate([(0, 0), (70, 64), (None, WHOLE)]):
+            with_parameters(engine, prompt(seed), {"max_offload_tokens": limit})
+            assert engine.ask(prompt(seed)).cached == found
+
+
+def neighbour(name, **options):
+    return {
+        "kv_connector": name,
+        "kv_connector_module_path": "vllm_neighbours",
+        "kv_role": "kv_both",
+        "kv_connector_extra_config": options,
+    }
+
+
+def offloading():
+    options = {"cpu_bytes_to_use": 8 << 20}
+    return {
+        "kv_connector": "OffloadingConnector",
+        "kv_role": "kv_both",
+        "kv_connector_extra_config": options,
+    }
+
+
+def test_conversations_are_saved_behind_what_vllms_offloading_loads(llama, cluster, tmp_path):
+    def conversation(seed):
+        return as_prompt(tokens(0, 3 * BLOCK) + tokens(seed, 3 * BLOCK + 1))
+
+    transfer = members(offloading(), connector(cluster))
+    with Engine(llama, transfer, worker_cls="vllm_neighbours.WorkerThatOffloads") as engine:
+        engine.ask(conversation(1))
+        assert engine.ask(conversation(2)).cached == 3 * BLOCK
+        assert len(stored_blocks(cluster)) == 9
+        engine.do(update, vllm_models.tiny(tmp_path, seed=1))
+        before = stored(cluster)
+        assert engine.ask(conversation(3)).cached == 3 * BLOCK, "of the old weights"
+        assert stored(cluster) == before
+
+
+def test_a_handover_is_saved_only_if_it_has_come_from_the_same_weights(llama, cluster, tmp_path):
+    transfer = members(neighbour("Handover", folder=str(tmp_path)), connector(cluster))
+
+    def next_turn_finds(seed, change=lambda parameters: parameters):
+        _, parameters = with_parameters(prefill, prompt(seed), {"do_remote_decode": True}, 1)
+        answer, _ = with_parameters(decode, prompt(seed), change(parameters), 2 * BLOCK)
+        return decode.ask(as_prompt(prompt(seed)["prompt_token_ids"] + answer)).cached
+
+    with Engine(llama, transfer) as prefill, Engine(llama, transfer) as decode:
+        assert next_turn_finds(0) == WHOLE + 2 * BLOCK
+        assert next_turn_finds(1, lambda given: given | {"p2pkv_origin": None}) == WHOLE
+        assert next_turn_finds(2, lambda given: given | {"fails": True}) == WHOLE
+        prefill.do(update, vllm_models.tiny(tmp_path / "other", seed=1))
+        assert next_turn_finds(3) == 0
