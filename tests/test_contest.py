@@ -4,6 +4,7 @@ import random
 import sys
 from contextlib import ExitStack
 from itertools import pairwise
+from operator import attrgetter
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -204,10 +205,12 @@ def test_a_turn_can_reuse_just_what_a_perfect_cache_would_have(name):
     assert turns != workloads.turns_of(workload, 6, seed=2)
 
 
-def test_batches_keep_the_order_and_never_hold_two_turns_of_a_conversation():
+def test_batches_keep_the_order_of_a_conversation_and_never_hold_two_of_its_turns():
     turns = workloads.turns_of(workloads.WORKLOADS["plain"], workloads.CONVERSATIONS, seed=0)
     batches = list(workloads.batches(turns))
-    assert [turn for batch in batches for turn in batch] == turns
+    played = [turn for batch in batches for turn in batch]
+    conversation = attrgetter("conversation")
+    assert sorted(played, key=conversation) == sorted(turns, key=conversation)
     assert max(map(len, batches)) == workloads.BATCH_MAX
     assert all(len({turn.conversation for turn in batch}) == len(batch) for batch in batches)
 
@@ -222,8 +225,8 @@ def test_conversations_need_the_system_prompt_once_and_one_window_each():
 
 
 def test_a_row_of_tight_memory_names_its_workload_and_counts_no_more_than_is_reusable():
-    exchanges = [Exchange((), (), 32), Exchange((), (), 96)]
-    row = report.counted("p2pkv", "tight_memory", exchanges, [64, 64], 1) | {"workload": "plain"}
+    exchanges = [Exchange((), (), 32, 64), Exchange((), (), 96, 64)]
+    row = report.counted("p2pkv", "tight_memory", exchanges, 1) | {"workload": "plain"}
     assert (row["found_share"], row["unequal"]) == (0.75, 1)
     assert "| tight_memory, plain | p2pkv | 75.0 % |" in report.table([row])
 
@@ -231,7 +234,7 @@ def test_a_row_of_tight_memory_names_its_workload_and_counts_no_more_than_is_reu
 def test_an_arm_that_cannot_serve_a_workload_has_a_row_with_the_reason(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "mooncake", None)
     monkeypatch.setattr(tight_memory, "TinyModel", lambda workload, at: at.mkdir(parents=True))
-    (row,) = tight_memory.run(["mooncake"], ["windows"], 48, 0, tmp_path, print)
+    (row,) = tight_memory.run(["mooncake"], ["windows"], 128, 0, tmp_path, print)
     assert (row["workload"], row["found_share"]) == ("windows", None)
     assert row["memory_bytes"] == pytest.approx(row["needed_bytes"] / 2, rel=0.03)
     assert "mooncake could not run windows: mooncake is not installed" in report.table([row])

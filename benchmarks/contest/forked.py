@@ -6,6 +6,7 @@ A process imports this module once, and each engine is a fork of it, which start
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -65,8 +66,11 @@ class SteppedEngine:
 
         self._scheduler.schedule = counted
 
-    def ask(self, prompts: Sequence[Prompt]) -> list[Exchange]:
-        """Begins the requests one after the other, and returns when all their saves have ended."""
+    def ask(self, prompts: Sequence[Prompt]) -> list[tuple[Prompt, int]]:
+        """Begins the requests one after the other, and waits until all their saves have ended.
+
+        Returns each answer, and how many tokens of its prompt were not computed.
+        """
         deadline = time.monotonic() + STEPS_TIMEOUT_S
         self._answers.clear()
         self._computed.clear()
@@ -80,11 +84,11 @@ class SteppedEngine:
                 self._step(deadline)
         while self._scheduler.has_requests() or self._pool.get_usage():
             self._step(deadline)
-        exchanges = []
+        results = []
         for number, (prompt, name) in enumerate(zip(prompts, names, strict=True)):
             found = len(prompt) + ANSWER_TOKENS - 1 - self._computed[name]
-            exchanges.append(Exchange(prompt, self._answers[str(number)], max(0, found)))
-        return exchanges
+            results.append((self._answers[str(number)], max(0, found)))
+        return results
 
     def _step(self, deadline: float) -> None:
         if time.monotonic() > deadline:
@@ -112,13 +116,9 @@ def play(
     exchanges: list[Exchange] = []
     for batch in batches(turns):
         prompts = [histories.get(turn.conversation, ()) + turn.new_tokens for turn in batch]
-        for turn, exchange in zip(batch, engine.ask(prompts), strict=True):
-            kept = exchange.answer[workload.dropped_tokens :]
-            histories[turn.conversation] = exchange.prompt + kept
-            exchanges.append(exchange)
-            print(
-                f"conversation {turn.conversation}: found {exchange.found_tokens} of "
-                f"{turn.reusable_tokens} tokens",
-                flush=True,
-            )
+        for turn, prompt, (answer, found) in zip(batch, prompts, engine.ask(prompts), strict=True):
+            histories[turn.conversation] = prompt + answer[workload.dropped_tokens :]
+            exchanges.append(Exchange(prompt, answer, found, turn.reusable_tokens))
+            print(f"conversation {turn.conversation}: found {found} of {turn.reusable_tokens}")
+        sys.stdout.flush()
     return exchanges

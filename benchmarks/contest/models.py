@@ -13,9 +13,9 @@ from .workloads import VOCABULARY, WINDOW_TOKENS, Workload
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 OWN_CACHE_TOKENS = 3072
 """An engine's own cache holds so many tokens, which is less than two prompts."""
-TINY_HEADS, TINY_HEAD_SIZE = 2, 64
-TINY_LAYER_TOKEN_BYTES = 2 * TINY_HEADS * TINY_HEAD_SIZE * 4
-"""A layer of a tiny model has a key and a value in float32 for each token."""
+TINY_HEAD_SIZE = 64
+TINY_LAYER_TOKEN_BYTES = 2 * TINY_HEAD_SIZE * 4
+"""A layer of a tiny model has one head, with a key and a value in float32 for each token."""
 ROUNDING = 0.01
 """Logits that are closer than this may come in either order."""
 
@@ -80,14 +80,15 @@ class TinyModel:
         import transformers
 
         transformers.logging.disable_progress_bar()
+        torch.set_num_threads(1)
         torch.manual_seed(0)
         sizes = {
             "vocab_size": VOCABULARY,
             "hidden_size": 64,
             "intermediate_size": 64,
             "num_hidden_layers": workload.window_layers + workload.full_layers,
-            "num_attention_heads": TINY_HEADS,
-            "num_key_value_heads": TINY_HEADS,
+            "num_attention_heads": 1,
+            "num_key_value_heads": 1,
             "head_dim": TINY_HEAD_SIZE,
             "max_position_embeddings": 4096,
             "initializer_range": 0.2,
@@ -104,19 +105,28 @@ class TinyModel:
         self._model = transformers.AutoModelForCausalLM.from_config(config).eval()
         self._model.save_pretrained(folder)
         self.folder = str(folder)
-        self._verdicts: dict[tuple[Prompt, Prompt], bool] = {}
+        self._checked: list[tuple[Prompt, list[bool]]] = []
+        """Sequences, and whether each of their tokens after the first is the likeliest one."""
 
     def would_answer(self, prompt: Prompt, answer: Prompt) -> bool:
-        """Returns True if each token of the answer is the likeliest one without any cache."""
+        """Returns True if each token of the answer is the likeliest one without any cache.
+
+        A sequence that begins an earlier one is not computed again, so ask for later turns first.
+        """
+        tokens = prompt + answer
+        for longer, are_likeliest in self._checked:
+            if longer[: len(tokens)] == tokens:
+                return all(are_likeliest[len(prompt) - 1 : len(tokens) - 1])
+        self._checked.append((tokens, self._are_likeliest(tokens)))
+        return self.would_answer(prompt, answer)
+
+    def _are_likeliest(self, tokens: Prompt) -> list[bool]:
         import torch
 
-        if (prompt, answer) not in self._verdicts:
-            with torch.inference_mode():
-                tokens = torch.tensor([prompt + answer[:-1]])
-                logits = self._model(tokens, use_cache=False, logits_to_keep=len(answer)).logits[0]
-            behind = logits.amax(1) - logits[range(len(answer)), list(answer)]
-            self._verdicts[prompt, answer] = bool(behind.max() < ROUNDING)
-        return self._verdicts[prompt, answer]
+        with torch.inference_mode():
+            logits = self._model(torch.tensor([tokens[:-1]]), use_cache=False).logits[0]
+        behind = logits.amax(1) - logits[range(len(logits)), list(tokens[1:])]
+        return (behind < ROUNDING).tolist()
 
 
 def _saved(model: Any, source: Path, folder: Path, dtype: str) -> Model:

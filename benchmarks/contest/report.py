@@ -42,16 +42,15 @@ class Exchange(NamedTuple):
     prompt: Prompt
     answer: Prompt
     found_tokens: int
+    reusable_tokens: int
 
 
-def counted(
-    arm: str, round_name: str, exchanges: Sequence[Exchange], reusable: Sequence[int], unequal: int
-) -> Row:
-    """Returns a row without times. ``reusable`` has the tokens that each request could find."""
+def counted(arm: str, round_name: str, exchanges: Sequence[Exchange], unequal: int) -> Row:
+    """Returns a row without times."""
     made: Row = {"arm": arm, "round": round_name, **dict.fromkeys(FIGURES), "reason": None}
     # What is left of an answer may by chance begin like the part that was dropped.
-    found = sum(min(e.found_tokens, most) for e, most in zip(exchanges, reusable, strict=True))
-    made["found_share"] = found / sum(reusable)
+    found = sum(min(e.found_tokens, e.reusable_tokens) for e in exchanges)
+    made["found_share"] = found / sum(e.reusable_tokens for e in exchanges)
     return made | {"requests": len(exchanges), "failed": 0, "unequal": unequal}
 
 

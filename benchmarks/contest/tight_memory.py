@@ -60,9 +60,8 @@ def run(
                 say(f"{arm} cannot run {name}: {e}")
                 yield report.absent(arm, NAME, str(e)) | facts
                 continue
-            unequal = sum(not model.would_answer(e.prompt, e.answer) for e in exchanges)
-            reusable = [turn.reusable_tokens for turn in turns]
-            row = report.counted(arm, NAME, exchanges, reusable, unequal) | facts
+            unequal = sum(not model.would_answer(e.prompt, e.answer) for e in reversed(exchanges))
+            row = report.counted(arm, NAME, exchanges, unequal) | facts
             say(f"{name}, {arm}: found {row['found_share']:.3f}, and {unequal} answers are unequal")
             yield row
 

@@ -22,9 +22,10 @@ FIRST_QUESTION_TOKENS = range(256, 769)
 QUESTION_TOKENS = range(32, 97)
 WINDOW_TOKENS = 128
 VOCABULARY = 512
-CONVERSATIONS, TURNS = 48, 5
-BATCH_MAX = 8
-"""So many answers are generated side by side, which takes hardly longer than one."""
+CONVERSATIONS, TURNS = 128, 5
+"""With fewer conversations, chance alone can put 0.02 between two good orders of eviction."""
+BATCH_MAX = 16
+"""So many answers are generated side by side, which takes far fewer steps."""
 
 
 class Workload(NamedTuple):
@@ -80,14 +81,17 @@ def turns_of(workload: Workload, conversations: int, seed: int) -> list[Turn]:
 
 
 def batches(turns: Sequence[Turn]) -> Iterator[list[Turn]]:
-    """Keeps the order, and begins a new batch where a turn needs an answer of the current one."""
-    batch: list[Turn] = []
-    for turn in turns:
-        if len(batch) == BATCH_MAX or any(turn.conversation == t.conversation for t in batch):
-            yield batch
-            batch = []
-        batch.append(turn)
-    yield batch
+    """Keeps the order, except that a turn waits for the answer to the one before it."""
+    while turns:
+        batch: dict[int, Turn] = {}
+        waiting = []
+        for turn in turns:
+            if len(batch) == BATCH_MAX or turn.conversation in batch:
+                waiting.append(turn)
+            else:
+                batch[turn.conversation] = turn
+        yield list(batch.values())
+        turns = waiting
 
 
 def needed_bytes(workload: Workload, turns: Sequence[Turn], layer_token_bytes: int) -> int:
