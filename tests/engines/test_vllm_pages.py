@@ -92,7 +92,7 @@ def test_a_rank_holds_the_shards_of_its_heads() -> None:
 def test_mla_and_its_indexer_are_one_value_that_only_the_first_rank_saves() -> None:
     latent = {"max_tp_shards": 1}
     memory = memory_of({"attention": (1, 656, latent), "indexer": (1, 132, latent)})
-    ((group_pages, first_shard, writer, _),) = memory.groups
+    ((group_pages, first_shard, writer, *_),) = memory.groups
     assert (group_pages.block_bytes, first_shard, writer) == (16 * (656 + 132), 0, False)
     assert memory.facts.layout_by_head
 

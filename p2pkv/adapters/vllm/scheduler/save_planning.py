@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Sequence
+from typing import Any
 
 from p2pkv.adapters.pace import Pace
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
