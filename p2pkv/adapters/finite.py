@@ -7,8 +7,9 @@ block. The check reduces each row to its extremes, which is several times faster
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 NONFINITE_FROM = {"torch.float8_e4m3fn": 0x7F, "torch.float8_e5m2": 0x7C}
 """Without its sign, a byte of these formats is a NaN or an infinity from this value on."""
@@ -23,20 +24,29 @@ def can_see(dtype: Any) -> bool:
     return bool(is_wide_float or str(dtype) in NONFINITE_FROM or str(dtype) in WITH_ONE_NAN)
 
 
-def common_format(dtypes: Iterable[Any]) -> Any:
-    """Returns the format in which bytes of all these formats can be checked together, or None.
+class MixedFloats(NamedTuple):
+    """Stands for bytes of several formats, which are read as float32.
 
-    Four bytes of narrower floats make a float32 that is not finite only if the last of them is not.
-    That hides some of their NaNs, but a NaN fills whole vectors from the next layer on.
+    The last number of each four bytes is then the sign and the exponent. The others are not seen,
+    but a NaN fills whole vectors from the next layer on.
     """
-    import torch
 
+    limit: float
+    """A float32 has at least this size if that last number is a NaN or an infinity."""
+
+
+def common_format(dtypes: Iterable[Any]) -> Any:
+    """Returns the format in which bytes of all these formats can be checked together, or None."""
     different = set(dtypes)
+    names = set(map(str, different))
     if not different or not all(map(can_see, different)):
         return None
     if len(different) == 1:
         return different.pop()
-    return None if any(str(dtype) in WITH_ONE_NAN for dtype in different) else torch.float32
+    if names.intersection(WITH_ONE_NAN):
+        return None
+    # These are the float32 that begin with the bytes 0x7F and 0x7C.
+    return MixedFloats(2.0**127 if "torch.float8_e4m3fn" in names else 2.0**121)
 
 
 def finite_rows(rows: Any, dtype: Any = None) -> Any:
@@ -48,6 +58,9 @@ def finite_rows(rows: Any, dtype: Any = None) -> Any:
     import torch
 
     dtype = dtype or rows.dtype
+    limit = math.inf
+    if isinstance(dtype, MixedFloats):
+        dtype, limit = torch.float32, dtype.limit
     if not can_see(dtype) or not rows.numel():
         return torch.ones(len(rows), dtype=torch.bool, device=rows.device)
     if rows.dim() == 1:
@@ -57,11 +70,11 @@ def finite_rows(rows: Any, dtype: Any = None) -> Any:
         return rows.view(torch.int8).amin(within) > -SIGN_BIT
     if str(dtype) in NONFINITE_FROM:
         # The largest negative byte is the largest unsigned one.
-        limit = NONFINITE_FROM[str(dtype)]
+        first = NONFINITE_FROM[str(dtype)]
         positive, negative = rows.view(torch.int8).amax(within), rows.view(torch.uint8).amax(within)
-        return (positive < limit) & (negative < SIGN_BIT + limit)
+        return (positive < first) & (negative < SIGN_BIT + first)
     numbers = rows.view(dtype)
-    return numbers.amax(within).isfinite() & numbers.amin(within).isfinite()
+    return (numbers.amax(within) < limit) & (numbers.amin(within) > -limit)
 
 
 def warning(count: int) -> str:

@@ -6,7 +6,8 @@ from types import SimpleNamespace as Some
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from vllmside import BLOCK, FULL, PLAIN, Pool, Store, chain, request, scheduling_of
+from msgspec.structs import replace
+from vllmside import BLOCK, FINGERPRINT, FULL, PLAIN, Pool, Store, chain, request, scheduling_of
 
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.vllm.identity.block_names import BlockNames, ByContent
@@ -15,7 +16,7 @@ from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.scheduler.answers import AnswerHistory
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
-from p2pkv.adapters.vllm.scheduler.neighbours import PROOF_PARAM, Neighbour
+from p2pkv.adapters.vllm.scheduler.neighbours import PROOF_PARAM, Neighbour, Proofs
 from p2pkv.adapters.vllm.tally import Tally
 
 WINDOW = LayerGroup(1, LayerKind.LOCAL, BLOCK, lambda end: max(0, end - 2 * BLOCK + 1))
@@ -26,13 +27,21 @@ class Engine:
     """Gives every request the blocks of TABLES, and ends each save within its step."""
 
     def __init__(self, layers=PLAIN, options=None, names=None, loader=None):
-        self.store, self.loader = Store(), loader
+        self.store, self.loader, self.time_of_day = Store(), loader, 0
+        self.names = names = names or BlockNames(BLOCK)
+        proofs = Proofs(names, str(id(self)), lambda: self.time_of_day)
         lookups, loaders_of = (
             Lookups(self.store, 0.0, Tally()),
             loader and (lambda _: [self.loader]),
         )
         self.scheduling = scheduling_of(
-            lookups, options or Options(), Pool(64), layers, names=names, loaders_of=loaders_of
+            lookups,
+            options or Options(),
+            Pool(64),
+            layers,
+            names=names,
+            loaders_of=loaders_of,
+            proofs=proofs,
         )
 
     def admit(self, asking, own=0, foreign=0):
@@ -115,6 +124,18 @@ def test_a_last_window_that_lacks_a_block_is_not_saved():
     engine.admit(asking)
     freed = [TABLES[0], [Pool.null_block.block_id] * 9 + TABLES[1][9:]]
     assert windows(engine.answer(asking, chain(10), freed)) == [2, 3]
+
+
+def test_a_window_that_vllm_frees_within_a_block_is_saved_at_each_block_of_the_answer():
+    short = LayerGroup(1, LayerKind.LOCAL, 1, lambda end: max(0, end - 2))
+    engine = Engine(LayerGroups([FULL, short], 1, BLOCK, retention=0))
+    asking, hashes = request(BLOCK + 1), chain(4 * BLOCK)
+    asking.block_hashes = hashes
+    engine.admit(asking)
+    saved = engine.step(asking, BLOCK + 1)
+    for _ in range(2 * BLOCK):
+        saved += engine.step(asking, 1)
+    assert windows(saved) == [2, 3, 6, 7, 10, 11]
 
 
 def test_a_request_that_ends_while_it_is_loaded_again_saves_no_window():
@@ -222,7 +243,7 @@ def test_a_handover_from_the_same_weights_is_saved_with_its_answer(proof):
 
 
 @pytest.mark.parametrize(
-    "fault", ["weights", "prompt", "tokens", "none", "text", "store", "loader"]
+    "fault", ["weights", "prompt", "tokens", "none", "text", "store", "loader", "late"]
 )
 def test_a_handover_that_is_not_proven_is_not_saved_nor_what_builds_on_it(proof, fault):
     engine = Engine(loader=Neighbour.UNKNOWN if fault == "loader" else Neighbour.ONLY_OTHER)
@@ -233,12 +254,34 @@ def test_a_handover_that_is_not_proven_is_not_saved_nor_what_builds_on_it(proof,
         asking.block_hashes = chain(4, seed=1)
     elif fault == "tokens":
         asking.all_token_ids = [7] * 100
+    elif fault == "late":
+        engine.time_of_day = 11
     elif fault == "store":
         del asking.kv_transfer_params["do_remote_prefill"]
     whole = asking.block_hashes + chain(2, seed=2)
     assert engine.serve(asking, whole, foreign=16) == []
     assert engine.proof is None
     assert engine.serve(prompt(whole, "next"), own=2 * BLOCK) == []
+
+
+@pytest.mark.parametrize("is_equal", [True, False])
+@pytest.mark.parametrize("starting", ["prefill", "decode"])
+def test_a_handover_from_before_a_fingerprint_was_known_counts_later(starting, is_equal):
+    engines = {name: Engine(loader=Neighbour.ONLY_OTHER) for name in ("prefill", "decode")}
+    prefill, decode = engines.values()
+
+    def hand_over(hashes, own):
+        prefill.serve(prompt(hashes))
+        return decode.serve(handed_over(prefill.proof, hashes), own=own, foreign=16 - own)
+
+    def set_weights(model, *, are_known):
+        engines[starting].scheduling.move_to(replace(FINGERPRINT, model=model))
+        engines[starting].names.weights_are_known = are_known
+
+    set_weights("unknown", are_known=False)
+    assert hand_over(chain(4), own=0) == []
+    set_weights(FINGERPRINT.model if is_equal else "other", are_known=True)
+    assert hand_over(chain(2) + chain(2, seed=1), own=8) == ([0, 1, 2, 3] if is_equal else [])
 
 
 @pytest.mark.parametrize("as_a_whole", [False, True])

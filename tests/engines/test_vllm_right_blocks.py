@@ -47,7 +47,9 @@ def test_every_value_of_a_format_is_judged_as_torch_judges_it(dtype):
     assert torch.equal(finite.finite_rows(bits, dtype), right)
     assert not right.all()
     if mixed := finite.common_format([dtype, torch.bfloat16, torch.float32]):
-        assert finite.finite_rows(bits, mixed)[right].all()
+        for value, is_finite in ((float("nan"), False), (-448.0, True)):
+            vector = torch.full((1, 8), value).to(dtype).view(torch.uint8)
+            assert finite.finite_rows(vector, mixed).item() == is_finite
     assert finite.common_format([dtype, torch.uint8]) is None
 
 

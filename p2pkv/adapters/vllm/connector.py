@@ -8,8 +8,10 @@ one for all its members before vLLM 0.35.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from typing import Any
+from uuid import uuid4
 
 from vllm.distributed.kv_transfer import get_kv_transfer_group
 from vllm.distributed.kv_transfer.kv_connector.v1.base import (
@@ -41,7 +43,7 @@ from p2pkv.adapters.vllm.options import Options, read
 from p2pkv.adapters.vllm.scheduler.events import Events
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
-from p2pkv.adapters.vllm.scheduler.neighbours import PROOF_PARAM, Neighbour
+from p2pkv.adapters.vllm.scheduler.neighbours import PROOF_PARAM, Neighbour, Proofs
 from p2pkv.adapters.vllm.scheduler.scheduler import ConnectorScheduler
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker import reserve
@@ -178,6 +180,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             writes=writes,
             hands_over=transfer.is_kv_producer and not transfer.is_kv_consumer,
             loaders_of=None if outermost.kv_connector == type(self).__name__ else self._loaders_of,
+            proofs=Proofs(identity.names, uuid4().hex, time.time),
             refused=_refused,
             recomputes=recomputes,
             caches_prefixes=config.cache_config.enable_prefix_caching,

@@ -219,6 +219,10 @@ def model_layers(config: Any) -> Mapping[str, Any]:
     return layers
 
 
+def is_recurrent(layer: Any) -> bool:
+    return isinstance(getattr(layer, "kv_cache", None), tuple)
+
+
 def cached_numbers(layer: Any, cache: Any) -> list[tuple[Any, Any]]:
     """Returns the tensors in a layer's ``cache``, each with the format of its numbers.
 
@@ -227,8 +231,8 @@ def cached_numbers(layer: Any, cache: Any) -> list[tuple[Any, Any]]:
     import torch
     from vllm.platforms import current_platform
 
-    if isinstance(states := getattr(layer, "kv_cache", None), tuple):
-        return [(state, state.dtype) for state in states]
+    if is_recurrent(layer):
+        return [(state, state.dtype) for state in layer.kv_cache]
     name = getattr(layer, "kv_cache_dtype", "") if cache.dtype == torch.uint8 else ""
     if name in ("fp8", "fp8_e4m3"):
         return [(cache, current_platform.fp8_dtype())]

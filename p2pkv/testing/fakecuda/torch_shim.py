@@ -27,7 +27,7 @@ _VIEWS = frozenset({
     "transpose", "unbind", "unflatten", "unsqueeze", "untyped_storage", "view",
 })  # fmt: skip
 _KERNELS = frozenset({"__setitem__", "index.Tensor_out", "index_put_", "zero_"})
-_SMALL_RESULTS = frozenset({"amax", "amin", "isfinite", "__and__", "gt", "lt"})
+_SMALL_RESULTS = frozenset({"amax", "amin", "__and__", "gt", "lt"})
 """These kernels allocate their results, which torch takes from its pool for small tensors."""
 _POOL_BYTES = 2 << 20
 

@@ -74,7 +74,9 @@ def unnamed_input(request: Any) -> str:
         return "prompt_is_token_ids"
     if request.pooling_params is not None and request.pooling_params.extra_kwargs:
         return "extra_kwargs for pooling"
-    if not request.mm_features and (request.kv_transfer_params or {}).get("mrope_position_delta"):
+    # vLLM ignores a delta if it can work the positions out from a medium.
+    delta = (request.kv_transfer_params or {}).get("mrope_position_delta")
+    if delta and all(medium.modality == "prompt_embeds" for medium in request.mm_features or ()):
         return "mrope_position_delta"
     return ""
 
@@ -113,13 +115,18 @@ class BlockNames:
         """What has computed the blocks in the engine's own cache, by the name and path of their
         LoRA. None stands for a mixture."""
         self._identifiers = KnownIdentifiers()
-        self._distrusted: set[bytes] = set()
-        """From the blocks with these hashes on, vLLM may hold other bytes than the hashes say."""
-        self._to_distrust: dict[str, tuple[Any, int]] = {}
+        self._distrusted: dict[bytes, set[str]] = {}
+        """From the blocks with these hashes on, vLLM may hold other bytes than the hashes say.
+        Each has the sources of those bytes, with "" for an unknown one."""
+        self._to_distrust: dict[str, tuple[Any, int, str]] = {}
         """The requests whose first such block has no hash yet, each with the place of that."""
 
     def of(self, request: Any) -> Sequence[bytes]:
         """Returns the names of the request's full blocks, up to the first that has none."""
+        return self.for_any_weights(request) if self.weights_are_known else ()
+
+    def for_any_weights(self, request: Any) -> Sequence[bytes]:
+        """Works like ``of``, also while the weights are not known."""
         lora = self.origin(request).lora
         if lora is None or not self._has_names(request):
             return ()
@@ -136,7 +143,7 @@ class BlockNames:
     def _has_names(self, request: Any) -> bool:
         if unnamed := unnamed_input(request):
             self.warn_once(f"nothing is loaded or saved of a request with {unnamed}")
-        return self._reusable and self.weights_are_known and not unnamed
+        return self._reusable and not unnamed
 
     def _before(self, names: Sequence[bytes], media: Sequence[Any]) -> Sequence[bytes]:
         """Returns the names of the blocks that end before all of these media."""
@@ -232,29 +239,38 @@ class BlockNames:
         )
         return None
 
-    def distrust(self, request: Any, first_hash: int) -> None:
+    def distrust(self, request: Any, first_hash: int, source: str = "") -> None:
         """Notes that the request's blocks from this one on may not be what their hashes say.
 
         They stay in the engine's own caches, where other requests find them.
         """
-        self._to_distrust[request.request_id] = request, first_hash
+        self._to_distrust[request.request_id] = request, first_hash, source
         self._note_distrusted()
 
     def _note_distrusted(self) -> None:
-        for name, (request, first) in list(self._to_distrust.items()):
+        for name, (request, first, source) in list(self._to_distrust.items()):
             if first < len(request.block_hashes):
                 del self._to_distrust[name]
                 if len(self._distrusted) <= DISTRUSTED_MAX:
-                    self._distrusted.add(request.block_hashes[first])
+                    self._distrusted.setdefault(request.block_hashes[first], set()).add(source)
 
-    def builds_on_distrusted(self, request: Any, reused_hashes: int) -> bool:
-        """Returns True if the engine may have taken such blocks from its caches for the request."""
+    def builds_on_distrusted(
+        self,
+        request: Any,
+        reused_hashes: int,
+        is_trusted: Callable[[str], bool] = lambda source: False,
+    ) -> bool:
+        """Returns True if the engine may have taken such blocks from its caches for the request.
+
+        Blocks do not count if their source ``is_trusted`` by now.
+        """
         self._note_distrusted()
         if len(self._distrusted) > DISTRUSTED_MAX:
             return reused_hashes > 0
-        return bool(self._distrusted) and not self._distrusted.isdisjoint(
-            request.block_hashes[:reused_hashes]
-        )
+        if not self._distrusted:
+            return False
+        met = self._distrusted.keys() & request.block_hashes[:reused_hashes]
+        return not all(is_trusted(source) for block in met for source in self._distrusted[block])
 
     def weights_changed(self) -> None:
         self._updates += 1

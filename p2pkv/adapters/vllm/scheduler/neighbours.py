@@ -3,23 +3,31 @@
 They may if they are known to come from this engine's weights, in one of two ways:
 
 * vLLM's offloading to host memory holds only what this very engine has had in its cache.
-* A prefill engine that would have saved the prompt itself adds a *proof* to the request's
-  ``kv_transfer_params``. It is a digest of its fingerprint and of the prompt's names, which the
-  decode engine makes again from its own.
+* A prefill engine whose blocks are right adds a *proof* to the request's ``kv_transfer_params``. It
+  has a digest of the prompt's names, which the decode engine makes again, and the fingerprint.
+
+A new engine serves before it knows its fingerprint. Its first handovers bring the system prompt,
+on which everything builds, so they must count later. A proof therefore names its *source*, which
+stands for one engine with one state of its weights, and any later proof tells that source's
+fingerprint.
 """
 
 from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from p2pkv.adapters.settings import digest_of
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
 from p2pkv.adapters.vllm.identity.media import digest_of_medium
 
 PROOF_PARAM = "p2pkv_origin"
-"""It holds the prompt's tokens, a colon, and the digest."""
+PROOF_CHARACTERS_MAX = 200
+PROOF_AGE_MAX_S = 10
+"""NIXL keeps a prompt's blocks for 30 s unless the decode engine has the request by then. vLLM 0.32
+reads them even after that, when they may be those of another prompt."""
+SOURCES_MAX = 4096
 
 
 class Neighbour(enum.Enum):
@@ -32,28 +40,90 @@ LoadersOf = Callable[[str], Sequence[Neighbour]]
 """Gives the other connectors that take part in the load of a request."""
 
 
-def proof(request: Any, tokens: int, fingerprint: str, names: BlockNames) -> str | None:
-    """Returns the proof for the first tokens of a request, or None if they have no names."""
-    chain, whole = names.of(request), max(0, tokens // names.hash_tokens - 1)
-    if not names.is_named_whole(request) or whole > len(chain):
-        return None
-    # With speculative decoding, the last block of a prompt may have no hash yet.
-    rest = request.all_token_ids[whole * names.hash_tokens : tokens]
-    parts = {
-        "fingerprint": fingerprint,
-        "blocks": chain[whole - 1].hex() if whole else repr(request.cache_salt),
-        "rest": repr(list(map(int, rest))),
-        "lora": repr(names.origin(request).lora),
-        "media": repr([digest_of_medium(medium) for medium in request.mm_features or ()]),
-    }
-    return f"{tokens}:{digest_of(parts)}"
+class HandoverProof(NamedTuple):
+    tokens: int
+    issued_s: int
+    """The time of day."""
+    source: str
+    fingerprint: str
+    names: str
+    """The digest of all that the first ``tokens`` depend on, apart from the weights."""
+
+    def __str__(self) -> str:
+        return ":".join(map(str, self))
+
+    @classmethod
+    def parse(cls, given: Any) -> HandoverProof | None:
+        if not isinstance(given, str) or len(given) > PROOF_CHARACTERS_MAX:
+            return None
+        try:
+            tokens, issued_s, source, fingerprint, names = given.split(":")
+            return cls(int(tokens), int(issued_s), source, fingerprint, names)
+        except ValueError:
+            return None
 
 
-def is_proven(request: Any, given: Any, fingerprint: str, names: BlockNames) -> bool:
-    """Returns True if the ``given`` proof covers all tokens that the request is being handed."""
-    tokens = str(given).partition(":")[0][:12]
-    if not (tokens.isascii() and tokens.isdecimal()):
-        return False
-    if not request.num_computed_tokens <= int(tokens) <= request.num_prompt_tokens:
-        return False
-    return bool(given == proof(request, int(tokens), fingerprint, names))
+class Proofs:
+    """Gives and checks proofs. ``engine`` is a name that no other engine has."""
+
+    def __init__(self, names: BlockNames, engine: str, time_of_day: Callable[[], float]) -> None:
+        self._names = names
+        self._engine = engine
+        self._time_of_day = time_of_day
+        self._of_requests: dict[str, HandoverProof] = {}
+        self._fingerprints: dict[str, str] = {}
+        """The last fingerprint that each source has told."""
+
+    def give(self, request: Any, fingerprint: str) -> str | None:
+        """Returns the proof for a request whose blocks are right, or None if they have no names."""
+        tokens = request.num_prompt_tokens
+        if (digest := self._digest(request, tokens)) is None:
+            return None
+        source = f"{self._engine}.{self._names.origin(request).updates}"
+        return str(HandoverProof(tokens, int(self._time_of_day()), source, fingerprint, digest))
+
+    def arrived(self, request: Any) -> None:
+        """Takes the proof of a new request. The connector that hands it over clears its flag."""
+        params = request.kv_transfer_params or {}
+        proof = HandoverProof.parse(params.get(PROOF_PARAM))
+        if not (proof and params.get("do_remote_prefill")):
+            return
+        if abs(int(self._time_of_day()) - proof.issued_s) > PROOF_AGE_MAX_S:
+            self._names.warn_once(
+                f"a handover is not saved if it comes over {PROOF_AGE_MAX_S} s after its prefill: "
+                "check the proxy, and the clocks of both hosts"
+            )
+            return
+        self._of_requests[request.request_id] = proof
+        self._fingerprints.pop(proof.source, None)
+        self._fingerprints[proof.source] = proof.fingerprint
+        if len(self._fingerprints) > SOURCES_MAX:
+            del self._fingerprints[next(iter(self._fingerprints))]
+
+    def source_of(self, request: Any) -> str:
+        """Returns the source that has computed all tokens that the request is handed, or ""."""
+        proof = self._of_requests.pop(request.request_id, None)
+        if not (proof and request.num_computed_tokens <= proof.tokens <= request.num_prompt_tokens):
+            return ""
+        return proof.source if proof.names == self._digest(request, proof.tokens) else ""
+
+    def has_fingerprint(self, source: str, fingerprint: str) -> bool:
+        return bool(source) and self._fingerprints.get(source) == fingerprint
+
+    def finished(self, request: str) -> None:
+        self._of_requests.pop(request, None)
+
+    def _digest(self, request: Any, tokens: int) -> str | None:
+        names = self._names
+        # With speculative decoding, the last block of a prompt may have no hash yet.
+        chain, whole = names.for_any_weights(request), max(0, tokens // names.hash_tokens - 1)
+        if not names.is_named_whole(request) or whole > len(chain):
+            return None
+        rest = request.all_token_ids[whole * names.hash_tokens : tokens]
+        parts = {
+            "blocks": chain[whole - 1].hex() if whole else repr(request.cache_salt),
+            "rest": repr(list(map(int, rest))),
+            "lora": repr(names.origin(request).lora),
+            "media": repr([digest_of_medium(medium) for medium in request.mm_features or ()]),
+        }
+        return digest_of(parts)

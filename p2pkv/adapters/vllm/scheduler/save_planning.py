@@ -72,6 +72,8 @@ class SavePlanner:
 
     def _limit(self, tracked: Tracked) -> int:
         """Returns the tokens beyond which the request's blocks are not wanted in the store."""
+        if tracked.waits_for_own_node:
+            return 0
         request = tracked.request
         limit = sys.maxsize if tracked.saves_answer else request.num_prompt_tokens
         given: Any = (request.kv_transfer_params or {}).get(LIMIT_PARAM)
@@ -128,6 +130,10 @@ class SavePlanner:
                 blocks = self._unsaved(
                     tracked, group, held(useful, tables[group.number], self._held_blocks.null_block)
                 )
+                if group.kind is LayerKind.LOCAL:
+                    blocks = dict(
+                        sorted({**self._fleeting(tracked, group, tables), **blocks}.items())
+                    )
                 # A block that is held is being saved for another request that begins alike.
                 shared = {at: self._homes[b] for at, b in blocks.items() if b in self._held_blocks}
                 self._blocks_of(name).note_saved(group, shared)
@@ -137,6 +143,31 @@ class SavePlanner:
             note = tracked.request, self._blocks_of(name), start, full
             self._saving.add(save := self._transfer(name, chain, wanted), note)
             self._homes.update({block: run.home for run in save.runs for block in run.blocks})
+
+    def _lacking(self, tracked: Tracked, group: LayerGroup, window: Needed) -> Needed:
+        """Leaves out the blocks of a window that were found or saved."""
+        saved = self._blocks_of(tracked.request.request_id).saved(group)
+        places = self._unsaved(tracked, group, dict(zip(*window, strict=True)))
+        names = [name for name in places if name not in saved]
+        return Needed(names, [places[name] for name in names])
+
+    def _fleeting(self, tracked: Tracked, group: LayerGroup, tables: Tables) -> Held:
+        """Returns the start of the answer's present window, as far as vLLM will have freed it
+        before the next block of the sequence is full.
+
+        That is nothing for most models, whose windows consist of whole such blocks.
+        """
+        end = tracked.computed * self._block
+        if end <= tracked.request.num_prompt_tokens:
+            return {}
+        names, positions = self._layers.needed(group, 0, end)
+        freed = (
+            max(0, group.skipped(end + self._block - 2) // group.block_tokens - positions[0])
+            if positions
+            else 0
+        )
+        start = self._lacking(tracked, group, Needed(names[:freed], positions[:freed]))
+        return held(start, tables[group.number], self._held_blocks.null_block)
 
     def save_last_window(self, tracked: Tracked, tables: Tables) -> None:
         """Saves the windows at the end of a request's answer, which is known only when it ends."""
@@ -150,15 +181,9 @@ class SavePlanner:
             return
         wanted: list[tuple[LayerGroup, Held]] = []
         for group in groups:
-            needed, saved = (
-                layers.needed(group, 0, end),
-                self._blocks_of(request.request_id).saved(group),
-            )
-            lacking = self._unsaved(tracked, group, dict(zip(*needed, strict=True)))
-            lacking = {name: at for name, at in lacking.items() if name not in saved}
-            places = Needed(list(lacking), list(lacking.values()))
-            blocks = held(places, tables[group.number], self._held_blocks.null_block)
-            if len(blocks) < len(lacking):
+            lacking = self._lacking(tracked, group, layers.needed(group, 0, end))
+            blocks = held(lacking, tables[group.number], self._held_blocks.null_block)
+            if len(blocks) < len(lacking.names):
                 return  # vLLM has already freed the window's first block.
             if blocks:
                 wanted.append((group, blocks))

@@ -27,13 +27,7 @@ from p2pkv.adapters.vllm.scheduler.answers import AnswerHistory
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
 from p2pkv.adapters.vllm.scheduler.loads import LoadsUnderWay
 from p2pkv.adapters.vllm.scheduler.lookups import Found, Lookups, Question
-from p2pkv.adapters.vllm.scheduler.neighbours import (
-    PROOF_PARAM,
-    LoadersOf,
-    Neighbour,
-    is_proven,
-    proof,
-)
+from p2pkv.adapters.vllm.scheduler.neighbours import LoadersOf, Neighbour, Proofs
 from p2pkv.adapters.vllm.scheduler.prefills import PrefillTimes
 from p2pkv.adapters.vllm.scheduler.save_planning import InStore, SavePlanner, TablesOf
 from p2pkv.adapters.vllm.scheduler.saving import Saving
@@ -48,6 +42,9 @@ LOAD_MIN_S = 0.25
 
 NO_NAME = b"\0"
 """No block is saved under this name."""
+
+THIS_ENGINE = ":own"
+"""The source of offloaded blocks. No proof can name it, since it has a colon."""
 
 FINGERPRINT_PARAM, BLOCKS_PARAM = "p2pkv_fingerprint", "p2pkv_blocks"
 """The entries of ``kv_transfer_params`` by which a producer informs the consumer."""
@@ -96,6 +93,7 @@ class ConnectorScheduler:
         writes: bool = True,
         hands_over: bool = False,
         loaders_of: LoadersOf | None = None,
+        proofs: Proofs | None = None,
         refused: Callable[[str, str], None] = lambda request, digest: None,
         recomputes: bool = False,
         caches_prefixes: bool = True,
@@ -120,8 +118,7 @@ class ConnectorScheduler:
         self._writes = writes
         self._hands_over = hands_over
         self._loaders_of = loaders_of
-        self._proofs: dict[str, Any] = {}
-        """The proofs of the requests that another connector is to hand over."""
+        self._proofs = proofs or Proofs(names, "", lambda: 0.0)
         self._answers = AnswerHistory()
         self._keys_of = keys
         self._keys = keys(fingerprint)
@@ -210,9 +207,7 @@ class ConnectorScheduler:
         That step may tell which blocks the engine has. The ``fetches`` of the request's hints tell
         where a hit ends, and so which window it needs.
         """
-        params = request.kv_transfer_params or {}
-        if params.get("do_remote_prefill"):  # The connector that hands it over clears this later.
-            self._proofs[request.request_id] = params.get(PROOF_PARAM)
+        self._proofs.arrived(request)
         named = hinted.named_hashes(request.block_hashes, fetches) if fetches else 0
         self._queued[request.request_id] = request, named * self._layers.hash_tokens, now
 
@@ -366,8 +361,9 @@ class ConnectorScheduler:
         tracked.origin = self._names.admit(request, reuses=reuses, own_hashes=self._hashes(start))
         if tracked.foreign_load_failed:
             tracked.origin = None
-        if found and found.waits_for_own_node and not self._hands_over:
-            tracked.origin = None
+        tracked.waits_for_own_node = bool(
+            found and found.waits_for_own_node and not self._hands_over
+        )
         tracked.there, tracked.last_state = (found.there, found.tokens) if found else ((), 0)
         tracked.computed, tracked.parts_at = 0, found.full_prefix if found else 0
         # The engine may have blocks that the store has not, or has no more: they are saved then.
@@ -440,9 +436,10 @@ class ConnectorScheduler:
             if self._loaders_of is None or request.num_computed_tokens <= tokens:
                 continue
             # A load within a step tells of its failure only after that step's saves.
-            if request.request_id in scheduled or not self._is_of_own_weights(request):
+            source = "" if request.request_id in scheduled else self._source_of(request)
+            if not self._is_trusted(source):
                 names.warn_once("blocks of unknown origin are not saved, nor those behind them")
-                names.distrust(request, self._hashes(own * self._block))
+                names.distrust(request, self._hashes(own * self._block), source)
                 tracked.origin = None
             elif names.admit(request, reuses=True) is None:
                 tracked.origin = None
@@ -453,18 +450,19 @@ class ConnectorScheduler:
             reused = own * self._block + unseen
             if tracked.foreign_blocks:
                 reused = max(reused, tracked.request.num_computed_tokens)
-            if names.builds_on_distrusted(tracked.request, self._hashes(reused)):
+            if names.builds_on_distrusted(tracked.request, self._hashes(reused), self._is_trusted):
                 tracked.origin = None
 
-    def _is_of_own_weights(self, request: VllmRequest) -> bool:
+    def _source_of(self, request: VllmRequest) -> str:
+        """Returns the source of what other connectors load for a request, or "" if unknown."""
         assert self._loaders_of is not None
         loaders = set(self._loaders_of(request.request_id))
         if not loaders or Neighbour.UNKNOWN in loaders:
-            return False
-        if Neighbour.ONLY_OTHER not in loaders:
-            return True
-        given = self._proofs.pop(request.request_id, None)
-        return is_proven(request, given, self._keys.digest, self._names)
+            return ""
+        return self._proofs.source_of(request) if Neighbour.ONLY_OTHER in loaders else THIS_ENGINE
+
+    def _is_trusted(self, source: str) -> bool:
+        return source == THIS_ENGINE or self._proofs.has_fingerprint(source, self._keys.digest)
 
     def take_declined(self) -> int:
         """Blocks that were found and not worth loading, since the last call."""
@@ -548,7 +546,7 @@ class ConnectorScheduler:
         tracked, names = self._tracked.get(request.request_id), self._names
         if not tracked or tracked.origin != names.origin(request) or names.has_mixed_media(request):
             return None
-        return proof(request, request.num_prompt_tokens, self._keys.digest, names)
+        return self._proofs.give(request, self._keys.digest)
 
     def keys_to_retain(self, request: VllmRequest) -> list[bytes]:
         """Returns the keys that its session's next request can load. ``finished`` comes later."""
@@ -568,7 +566,7 @@ class ConnectorScheduler:
         name = request.request_id
         tracked = self._tracked.pop(name, None)
         self._queued.pop(name, None)
-        self._proofs.pop(name, None)
+        self._proofs.finished(name)
         self._own.pop(name, None)
         self._handovers.pop(name, None)
         self._declined.pop(name, None)

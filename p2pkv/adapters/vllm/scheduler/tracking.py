@@ -40,6 +40,8 @@ class Tracked:
     request: VllmRequest
     origin: Origin | None = None
     """What began to compute it; None: its blocks must not be saved."""
+    waits_for_own_node: bool = False
+    """Its blocks lie on this host's node, which is away, so none are saved elsewhere."""
     saves_answer: bool = True
     reused_tokens: int = 0
     """The tokens of its prompt that the engine or the store had when it first began."""

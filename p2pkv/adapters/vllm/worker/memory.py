@@ -81,8 +81,13 @@ class WorkerMemory:
         numbers: dict[tuple[int, int], tuple[Any, Any]] = {}
         for name in group.layer_names:
             # The second state of a recurrent layer sums up all tokens, and is written whole.
-            own = internals.cached_numbers(layers.get(name), self._caches[name])[:2][-1]
-            numbers.setdefault((own[0].data_ptr(), own[0].stride(0)), own)
+            layer = layers.get(name)
+            tensors = internals.cached_numbers(layer, self._caches[name])[:2]
+            # With drafts, the first one has columns that a prefill leaves as they were.
+            if self._engine.speculative_config and internals.is_recurrent(layer):
+                tensors = tensors[1:]
+            for tensor, dtype in tensors[-1:]:
+                numbers.setdefault((tensor.data_ptr(), tensor.stride(0)), (tensor, dtype))
         last = 1 + internals.draft_layers(self._engine)
         return FiniteCheck.of(list(numbers.values()), self._config.num_blocks, last)
 
