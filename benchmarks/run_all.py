@@ -36,9 +36,12 @@ SECTIONS = {
         f"peers.py --parts pieces --stores {OURS} --set-mib 64 --rounds 7 --seconds 0.15",
         "embedded.py",
     ],
-    "conversations": ["engines.py --quick --json --rounds nothing_to_reuse,killed"],
+    "conversations": ["engines.py --quick --json --rounds nothing_to_reuse,killed --requests 12"],
+    "first_token": ["engines.py --quick --json --rounds first_token"],
+    "tight_memory": ["engines.py --json --rounds tight_memory"],
     "large_hit": [
-        "engines.py --quick --json --rounds large_hit --arms none,p2pkv,p2pkv-tcp,lmcache,mooncake"
+        "engines.py --quick --json --rounds large_hit --requests 40 "
+        "--arms none,p2pkv,p2pkv-tcp,lmcache,mooncake"
     ],
     "placement": [
         f"fleet.py {trace} --quick --json {fewer}"

@@ -24,7 +24,7 @@ from .conversations import Prompt
 from .report import Exchange
 from .workloads import ANSWER_TOKENS, BLOCK_TOKENS, Turn, Workload, batches
 
-CACHE_BYTES = 256 << 20
+CACHE_BYTES = 64 << 20
 """The engine's own cache is so large that no request waits for another's blocks."""
 STEPS_TIMEOUT_S = 60.0
 IDLE_STEP_S = 0.001

@@ -29,7 +29,7 @@ class Scale(NamedTuple):
     large_hits: int
 
 
-QUICK = Scale(conversations=12, turns=1, layers=3, engines=1, large_hits=40)
+QUICK = Scale(conversations=6, turns=1, layers=3, engines=1, large_hits=20)
 FULL = Scale(conversations=24, turns=2, layers=30, engines=2, large_hits=200)
 LARGE_PROMPTS, LARGE_TOKENS = 2, 2048
 

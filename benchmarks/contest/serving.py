@@ -41,6 +41,8 @@ ENVIRONMENT = {
     "VLLM_CPU_OMP_THREADS_BIND": "nobind",
     "OMP_NUM_THREADS": "1",  # Stores and the load generator get the other cores.
 }
+UNWANTED_VARIABLES = ("VLLM_CPU_KVCACHE_SPACE", "PYTHONDONTWRITEBYTECODE")
+"""With the second, each engine would compile vLLM anew, which is installed without bytecode."""
 DIRECTLY = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
@@ -94,7 +96,8 @@ class Engine:
         if transfer := connection.transfer_config():
             command.append(f"--kv-transfer-config={json.dumps(transfer)}")
         variables = os.environ | ENVIRONMENT | (connection.environment or {})
-        variables.pop("VLLM_CPU_KVCACHE_SPACE", None)
+        for name in UNWANTED_VARIABLES:
+            variables.pop(name, None)
         alias = named_vllm(folder, *connection.stand_ins)
         path = [alias, variables.get("PYTHONPATH", ""), str(BENCHMARKS)]
         variables["PYTHONPATH"] = os.pathsep.join(filter(None, path))

@@ -23,7 +23,7 @@ from . import report
 from .arms import ARMS_IN_TIGHT_MEMORY
 from .models import TINY_LAYER_TOKEN_BYTES, TinyModel
 from .report import Exchange, Row
-from .serving import ENVIRONMENT
+from .serving import ENVIRONMENT, UNWANTED_VARIABLES
 from .workloads import WORKLOADS, needed_bytes, turns_of
 
 NAME = "tight_memory"
@@ -70,7 +70,8 @@ def _in_a_fork(*arguments: Any) -> list[Exchange]:
     """Returns the result of ``forked.play``. Raises StoreFailed."""
     forks = multiprocessing.get_context("forkserver")
     os.environ.update(ENVIRONMENT, TORCH_COMPILE_DISABLE="1")
-    os.environ.pop("VLLM_CPU_KVCACHE_SPACE", None)
+    for name in UNWANTED_VARIABLES:
+        os.environ.pop(name, None)
     # The process that forks finds its modules by this variable, and not by our own path.
     path = [str(BENCHMARKS), *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
     os.environ["PYTHONPATH"] = os.pathsep.join(dict.fromkeys(filter(None, path)))
