@@ -431,24 +431,22 @@ def question(colour, **more):
 
 
 @both_adapters
-def test_pictures_that_vllm_only_numbers_share_nothing_from_there_on(llava, cluster, adapter):
+def test_pictures_that_vllm_only_numbers_are_known_by_their_content(llava, cluster, adapter):
     numbering = PICTURES | {"enable_prefix_caching": False, "mm_processor_cache_gb": 0}
     red = once(llava, adapter(cluster), question("red"), **numbering)
     with Engine(llava, adapter(cluster), **numbering) as engine:
         blue = engine.ask(question("blue"))
-        engine.ask(question("blue"))
-        assert engine.log().count("from a medium without a hash on") == 1
+        assert engine.ask(question("red")) == (red.tokens, 4 * BLOCK)
     assert blue.cached == BLOCK
     assert blue.tokens != red.tokens
-    assert len(stored_blocks(cluster)) == 1
 
 
-def test_pictures_share_by_their_hashes_and_not_by_their_callers_ids(llava, cluster):
+def test_an_earlier_naming_shares_pictures_by_vllms_hashes_and_not_by_ids(llava, cluster):
     named = {"multi_modal_uuids": {"image": ["photo-1"]}}
-    with Engine(llava, connector(cluster), **PICTURES) as engine:
+    with Engine(llava, connector(cluster, naming="sampled"), **PICTURES) as engine:
         red = engine.ask(question("red"))
         assert engine.ask(question("red", **named)) == (red.tokens, BLOCK)
-    with Engine(llava, connector(cluster), **PICTURES) as engine:
+    with Engine(llava, connector(cluster, naming="sampled"), **PICTURES) as engine:
         assert engine.ask(question("red")) == (red.tokens, 4 * BLOCK)
         blue = engine.ask(question("blue"))
         assert blue.cached == BLOCK
