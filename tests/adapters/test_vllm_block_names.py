@@ -17,7 +17,7 @@ HASH = "0123456789abcdef" * 4
 
 
 def medium(identifier, offset):
-    return Some(identifier=identifier, mm_position=Some(offset=offset))
+    return Some(identifier=identifier, mm_position=Some(offset=offset), data=None)
 
 
 @pytest.mark.parametrize(

@@ -350,7 +350,11 @@ def test_nothing_is_saved_from_a_medium_whose_id_has_stood_for_another():
         return [medium.identifier.encode() + block for block in asked._request.block_hashes]
 
     def picture(digest, name="photo"):
-        medium = Some(identifier=name, mm_position=Some(offset=2 * BLOCK), **{DIGEST: digest})
+        place, data = (
+            Some(offset=2 * BLOCK, length=1, is_embed=None),
+            digest and Some(**{DIGEST: digest}),
+        )
+        medium = Some(identifier=name, mm_position=place, modality="image", data=data)
         return prompt(chain(4), mm_features=[medium])
 
     names = BlockNames(BLOCK, by_content=ByContent(lambda _: None, hash_blocks, media=True))

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-from p2pkv.adapters.vllm.identity.media import KnownIdentifiers, digest_of_medium
+from p2pkv.adapters.vllm.identity.media import KnownIdentifiers, digest_of_medium, has_digest
 
 MEDIA_HASH = re.compile(r"(.*:)?[0-9a-f]{64,}")
 """vLLM puts a tag, or the name of a LoRA, before the hash of a medium."""
@@ -154,12 +154,12 @@ class BlockNames:
     def _is_named(self, medium: Any) -> bool:
         if not self._renames_media:
             return self.is_hashed(medium)
-        if digest_of_medium(medium) is None:
+        if not has_digest(medium):
             self.warn_once(
                 "nothing is loaded or saved from a medium on whose content the engine does not "
                 "see, as with --mm-processor-cache-type shm or another connector for encoders"
             )
-        return digest_of_medium(medium) is not None
+        return has_digest(medium)
 
     def is_hashed(self, medium: Any) -> bool:
         """Returns False, and warns once, if vLLM knows a medium only by an id or a number."""

@@ -26,7 +26,7 @@ from p2pkv.adapters.vllm.identity.block_names import BlockNames, ByContent
 from p2pkv.adapters.vllm.identity.harmless import HARMLESS
 from p2pkv.adapters.vllm.identity.inspection import WeightsReport, WorkerReport
 from p2pkv.adapters.vllm.identity.loras import Loras
-from p2pkv.adapters.vllm.identity.media import MediaDigests
+from p2pkv.adapters.vllm.identity.media import add_digest
 from p2pkv.adapters.vllm.identity.naming import BlockNaming
 from p2pkv.adapters.vllm.internals import Call, EngineCoreAccess, PrefixCacheReset, started_ns
 from p2pkv.adapters.vllm.metadata import LOG
@@ -106,7 +106,6 @@ class EngineIdentity:
         )
         cache.usage.model = by_name.model
         self._start()
-        self._media = MediaDigests(config)
         if hash_tokens and not _takes_foreign_outputs(config):
             core.wrap_preprocess_add_request(self._digest_media)
         core.wrap_add_request(self._add_request)
@@ -235,7 +234,7 @@ class EngineIdentity:
         """Runs beside the core's thread, and so touches nothing else."""
         try:
             for medium in request.mm_features or ():
-                self._media.add_to(medium)
+                add_digest(self._core.config, medium)
         except Exception:  # The request must be served all the same.
             log.exception("a medium cannot be hashed, so nothing is shared from it on")
 

@@ -7,21 +7,29 @@ the tensors that the processor has made of it.
 
 from __future__ import annotations
 
-import weakref
 from collections import OrderedDict
+from hashlib import sha256
 from typing import Any
 
 DIGEST = "p2pkv_digest"
-"""A medium carries its digest in this attribute, and so keeps it when vLLM moves it to the session
-of a streaming request."""
+"""The tensors of a medium carry their digest in this attribute. vLLM's cache gives every turn of a
+conversation the same object, which is so hashed only once."""
 IDENTIFIERS_MAX = 200_000
 """The content of this many identifiers is remembered. An engine's caches hold far fewer media."""
-MIXED = "mixed"
+MIXED = None
+
+
+def has_digest(medium: Any) -> bool:
+    return hasattr(medium.data, DIGEST)
 
 
 def digest_of_medium(medium: Any) -> str | None:
-    """Returns None if the medium's content is not known."""
-    return getattr(medium, DIGEST, None)
+    """Returns a digest of all that the model gets of a medium, or None if that is not known."""
+    if not has_digest(medium):
+        return None
+    place = medium.mm_position
+    mask = "" if place.is_embed is None else sha256(bytes(place.is_embed.tolist())).hexdigest()
+    return f"{getattr(medium.data, DIGEST)}:{medium.modality}:{place.length}:{mask}"
 
 
 def has_content(medium: Any) -> bool:
@@ -40,25 +48,11 @@ def hash_of(config: Any, **parts: Any) -> str:
     )
 
 
-class MediaDigests:
-    """Gives media their digests, on the thread on which vLLM prepares new requests."""
-
-    def __init__(self, config: Any) -> None:
-        self._config = config
-        self._of_tensors: dict[int, str] = {}
-        """The digests by the id of the tensors. vLLM's cache gives every turn the same object."""
-
-    def add_to(self, medium: Any) -> None:
-        if digest_of_medium(medium) is not None or not has_content(medium):
-            return
-        data, place = medium.data, medium.mm_position
-        if (tensors := self._of_tensors.get(id(data))) is None:
-            tensors = hash_of(self._config, inputs=dict(sorted(data.get_data().items())))
-            weakref.finalize(data, self._of_tensors.pop, id(data), None)
-            self._of_tensors[id(data)] = tensors
-        mask = "" if place.is_embed is None else place.is_embed
-        parts = {"tensors": tensors, "modality": medium.modality, "length": place.length}
-        setattr(medium, DIGEST, hash_of(self._config, mask=mask, **parts))
+def add_digest(config: Any, medium: Any) -> None:
+    """Hashes a medium's tensors, so the scheduler's thread should not call it."""
+    if has_content(medium) and not has_digest(medium):
+        inputs = dict(sorted(medium.data.get_data().items()))
+        setattr(medium.data, DIGEST, hash_of(config, inputs=inputs))
 
 
 class KnownIdentifiers:
@@ -69,15 +63,15 @@ class KnownIdentifiers:
     """
 
     def __init__(self) -> None:
-        self._content: OrderedDict[str, str | None] = OrderedDict()
+        self._content: OrderedDict[str, int | None] = OrderedDict()
 
     def note(self, medium: Any) -> None:
         """Notes that the engine computes a request with this medium."""
-        digest = digest_of_medium(medium)
+        digest = hash(digest_of_medium(medium))
         before = self._content.pop(medium.identifier, digest)
         self._content[medium.identifier] = digest if before == digest else MIXED
         if len(self._content) > IDENTIFIERS_MAX:
             self._content.popitem(last=False)
 
     def is_mixed(self, medium: Any) -> bool:
-        return self._content.get(medium.identifier) == MIXED
+        return self._content.get(medium.identifier, 0) is MIXED
