@@ -30,8 +30,9 @@ install_packages() {
     if can_use_apt && ! type ip nft >/dev/null 2>&1; then
         (apt_install iproute2 nftables) || true # `suite` tells if it failed
     fi
-    if can_use_apt && ! { type c++ >/dev/null 2>&1 && [ -e /usr/include/openssl/sha.h ]; }; then
-        apt_install g++ libssl-dev # SGLang compiles its hash at the first use
+    need_cpp_compiler
+    if can_use_apt && [ ! -e /usr/include/openssl/sha.h ]; then
+        apt_install libssl-dev # SGLang compiles its hash at the first use
     fi
 }
 

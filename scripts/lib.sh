@@ -52,6 +52,12 @@ need_compiler() {
     apt_install gcc libc6-dev python3-dev
 }
 
+need_cpp_compiler() {
+    ! command -v c++ >/dev/null || return 0
+    can_use_apt || die "a C++ compiler is needed: apt-get install g++"
+    apt_install g++
+}
+
 need_venv() {
     ! "$1" -c 'import ensurepip, venv' 2>/dev/null || return 0
     can_use_apt || die "the module venv is missing: apt-get install python3-venv"

@@ -14,7 +14,7 @@ from p2pkv.engine_versions import SUPPORTED
 from p2pkv.etcd_server import EtcdCluster
 
 HERE = Path(__file__).parent
-ENGINES = (*SUPPORTED, "transformers", "dynamo")
+ENGINES = (*SUPPORTED, "transformers", "dynamo", "nixl")
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -5,6 +5,7 @@
 
 import json
 import shutil
+from functools import partial
 from typing import NamedTuple
 
 import pytest
@@ -130,15 +131,17 @@ def test_a_second_engine_takes_the_firsts_picture_behind_other_text(
 
 def test_other_weights_and_other_settings_of_the_processor_miss(model, right, cluster, tmp_path):
     other, raw = vllm_models.llava(tmp_path, seed=1), {"do_normalize": False}
-    with Viewer(model, encoder(cluster)) as engine:
+    # vLLM 0.36 would normalize on the device, and ignore what a request says about that.
+    start = partial(Viewer, mm_device_do_normalize=False)
+    with start(model, encoder(cluster)) as engine:
         assert [engine.see(question("red")).encoded for _ in "12"] == [1, 0]
         assert engine.see(question("red", mm_processor_kwargs=raw)).encoded == 1
-        with Viewer(other, encoder(cluster, "ec_consumer")) as stranger:
+        with start(other, encoder(cluster, "ec_consumer")) as stranger:
             of_other = stranger.see(question("red"))
             assert (of_other.encoded, len(outputs(cluster))) == (1, 2)
         engine.do(update, other)
         assert engine.see(question("red")) == of_other
-    with Viewer(model, encoder(cluster), mm_processor_kwargs={"image_mean": [0.1] * 3}) as engine:
+    with start(model, encoder(cluster), mm_processor_kwargs={"image_mean": [0.1] * 3}) as engine:
         assert engine.see(question("red")).encoded == 1
 
 

@@ -70,7 +70,7 @@ def test_blocks_with_nans_are_not_saved(tmp_path, cluster, adapter, name):
         assert engine.ask(prompt()) == (right.tokens, WHOLE)
         assert metric(engine, name) == WHOLE // BLOCK
         if adapter is connector:
-            spoil(engine, "model.layers.0.mlp", is_faulty=lambda output: len(output) == 1)
+            spoil(engine, "model.layers.0.mlp", is_faulty=lambda output: output.shape[-2] == 1)
             engine.ask(prompt(1), tokens=2 * BLOCK)
             assert len(stored_blocks(cluster)) == 2 * WHOLE // BLOCK, "only the prompt is saved"
 

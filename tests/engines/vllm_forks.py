@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
 
+import vllm_mixture
 from vllm_process import ANSWER_TIMEOUT_S, ENVIRONMENT, START_TIMEOUT_S
 
 BLOCK = 32
@@ -60,6 +61,7 @@ class Engine:
     """Raises Failed if vLLM does not start. ``variables`` are added to its environment."""
 
     def __init__(self, model, transfer=None, *, variables=None, **arguments):
+        vllm_mixture.skip_recurrent_model(model)
         self._log = tempfile.NamedTemporaryFile("w+")  # noqa: SIM115 - closed with the engine
         self._pipe, theirs = multiprocessing.Pipe()
         arguments = ARGUMENTS | {"model": str(model), "kv_transfer_config": transfer} | arguments
@@ -70,9 +72,10 @@ class Engine:
         theirs.close()
         try:
             self._result(START_TIMEOUT_S)
-        except BaseException:
+        except BaseException as error:
             print(self.log()[-8000:])
             self.close()
+            vllm_mixture.skip_refused_feature(error)
             raise
 
     def do(self, function, *arguments):
