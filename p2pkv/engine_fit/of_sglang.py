@@ -6,6 +6,7 @@ from p2pkv.engine_fit.rules import Contains, ContainsOnly, FitRule, Implements, 
 
 _SRT = "sglang.srt"
 _STORAGE = f"{_SRT}.mem_cache.hicache_storage"
+_POOLS = f"{_SRT}.mem_cache.pool_host"
 _SCHEDULER = f"{_SRT}.managers.scheduler"
 
 REQUESTS_THAT_WRITE = """UpdateWeightFromDiskReqInput UpdateWeightsFromDistributedReqInput
@@ -35,19 +36,27 @@ _INTERFACE: list[FitRule] = [
         since=(1, 0),
     ),
     Uses(f"{_STORAGE}:HiCacheStorageExtraInfo", "prefix_keys extra_info"),
-    Uses(f"{_STORAGE}:PoolTransfer", "name keys host_indices hit_policy"),
+    Uses(f"{_STORAGE}:PoolTransfer", "name keys host_indices hit_policy indices_from_pool"),
     Uses(f"{_STORAGE}:PoolTransfer", "block_pages", since=(1, 0)),
     Uses(
         _STORAGE, "PoolTransferResult(kv_hit_pages, extra_pool_hit_pages, restorable_prefix_pages)"
     ),
     Uses(
-        f"{_SRT}.mem_cache.pool_host.mha:MHATokenToKVPoolHost",
+        f"{_POOLS}.mha:MHATokenToKVPoolHost",
         """page_size layout dtype kv_buffer get_page_buffer_meta(indices)
         get_split_heads_page_buffer_meta(indices, split_factor) get_data_page(index, flat=)
         get_dummy_flat_data_page() set_from_flat_data_page(index, data_page)""",
     ),
+    Uses(f"{_POOLS}.mha:MHATokenToKVPoolHost", "layer_num target_layer_num"),
+    Uses(f"{_POOLS}.mha:MHATokenToKOnlyPoolHost", "k_buffer"),
     Uses(
-        f"{_SRT}.mem_cache.pool_host.base:HostKVCache",
+        f"{_POOLS}.mla:MLATokenToKVPoolHost",
+        """kv_buffer k_buffer v_buffer layer_num target_layer_num kv_lora_rank
+        dsa_kv_cache_store_fp8""",
+    ),
+    Uses(f"{_POOLS}.mamba:MambaPoolHost", "temporal_buffer conv_buffer mtp_draft_buffer_infos"),
+    Uses(
+        f"{_POOLS}.base:HostKVCache",
         "logical_page_size storage_format_tag",
         since=(1, 0),
     ),

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import math
 import multiprocessing
 import os
 import re
@@ -123,8 +124,8 @@ class Served:
 
         self.engine = sglang.Engine(**arguments)
 
-    def generate(self, **request: Any) -> Answer:
-        greedy = {"temperature": 0, "max_new_tokens": 8, "ignore_eos": True}
+    def generate(self, new_tokens: int = 8, **request: Any) -> Answer:
+        greedy = {"temperature": 0, "max_new_tokens": new_tokens, "ignore_eos": True}
         result = self.engine.generate(sampling_params=greedy, **request)
         details = result["meta_info"].get("cached_tokens_details") or {}
         return Answer(result["output_ids"], details.get("storage") or 0)
@@ -179,6 +180,17 @@ def negate(model: Any, tensors: list[tuple[str, Any]]) -> None:
     for name, _ in tensors:
         if name in own:
             own[name].data.neg_()
+
+
+def nans_while_a_file_exists(config: dict[str, str]) -> Any:
+    """Makes a hook that stands for a faulty GPU. The file has the fewest tokens of a sound pass."""
+    switch = Path(config["file"])
+
+    def hook(module: Any, arguments: Any, output: Any) -> Any:
+        is_faulty = switch.exists() and len(output) < int(switch.read_text())
+        return output * math.nan if is_faulty else None
+
+    return hook
 
 
 def main(arguments: dict[str, Any], calls: Connection, log: Path) -> None:

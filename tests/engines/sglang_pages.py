@@ -43,7 +43,9 @@ def backend(cluster: Any, zero_copy: bool = True, **options: Any) -> dict[str, A
     }
 
 
-def host_pool(layout: str = "page_first", dtype: Any = None, heads: int = HEADS) -> Any:
+def host_pool(
+    layout: str = "page_first", dtype: Any = None, heads: int = HEADS, drafts: int = 0
+) -> Any:
     """SGLang's own host pool of keys and values, over device layers in host memory."""
     import torch
     from sglang.srt.mem_cache.device_pool_info import KVBufferLayout, KVBuffers, MHABufferInfo
@@ -51,25 +53,66 @@ def host_pool(layout: str = "page_first", dtype: Any = None, heads: int = HEADS)
 
     dtype = dtype or torch.float32
 
-    def layers() -> tuple[Any, ...]:
-        shape = (TOKENS + PAGE, heads, WIDTH)
-        return tuple(torch.zeros(shape, dtype=dtype) for _ in range(LAYERS))
+    def info(layers: int) -> Any:
+        k, v = torch.zeros((2, layers, TOKENS + PAGE, heads, WIDTH), dtype=dtype)
+        buffers = KVBuffers(
+            k=tuple(k), v=tuple(v), k_data_ptrs=addresses(k), v_data_ptrs=addresses(v),
+            layout=KVBufferLayout.NHD,
+        )  # fmt: skip
+        return MHABufferInfo(
+            buffers=buffers, page_size=PAGE, head_num=heads, head_dim=WIDTH, v_head_dim=WIDTH,
+            dtype=dtype, device=torch.device("cpu"),
+        )  # fmt: skip
 
-    def addresses(tensors: Any) -> Any:
-        return torch.tensor([t.data_ptr() for t in tensors], dtype=torch.uint64)
-
-    k, v = layers(), layers()
-    buffers = KVBuffers(
-        k=k, v=v, k_data_ptrs=addresses(k), v_data_ptrs=addresses(v), layout=KVBufferLayout.NHD
-    )
-    info = MHABufferInfo(
-        buffers=buffers, page_size=PAGE, head_num=heads, head_dim=WIDTH, v_head_dim=WIDTH,
-        dtype=dtype, device=torch.device("cpu"),
-    )  # fmt: skip
     return MHATokenToKVPoolHost(
-        info, 1.0, 0, PAGE, layout, pin_memory=False, device_capacity_tokens=TOKENS,
-        start_layer=0, end_layer=LAYERS,
+        info(LAYERS), 1.0, 0, PAGE, layout, pin_memory=False, device_capacity_tokens=TOKENS,
+        start_layer=0, end_layer=LAYERS, draft_buffer_infos=[info(1) for _ in range(drafts)],
     )  # fmt: skip
+
+
+def mla_pool(layout: str, packed: bool = False) -> Any:
+    """A ``packed`` one holds bytes: WIDTH numbers of float8, then scales and the rotary part."""
+    import torch
+    from sglang.srt.mem_cache.device_pool_info import MLABufferInfo
+    from sglang.srt.mem_cache.pool_host.mla import MLATokenToKVPoolHost
+
+    dtype = torch.uint8 if packed else torch.float32
+    layers = torch.zeros((LAYERS, TOKENS + PAGE, 1, 2 * WIDTH), dtype=dtype)
+    info = MLABufferInfo(
+        buffers=tuple(layers),
+        data_ptrs=addresses(layers),
+        layer_indices=tuple(range(LAYERS)),
+        device_layer_num=LAYERS,
+        page_size=PAGE,
+        kv_lora_rank=WIDTH,
+        qk_rope_head_dim=WIDTH,
+        kv_cache_dim=2 * WIDTH,
+        dtype=dtype,
+        device=torch.device("cpu"),
+        packed_fp8=packed,
+    )
+    sizes = {"device_capacity_tokens": TOKENS, "start_layer": 0, "end_layer": LAYERS}
+    return MLATokenToKVPoolHost(
+        info, 1.0, 0, PAGE, layout, pin_memory=False, target_layer_num=LAYERS, **sizes
+    )
+
+
+def mamba_pool(layout: str) -> Any:
+    import torch
+    from sglang.srt.mem_cache.device_pool_info import MambaStateBufferInfo
+    from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
+
+    info = MambaStateBufferInfo(
+        temporal=torch.zeros((LAYERS, PAGES, HEADS, WIDTH, WIDTH)),
+        conv=(torch.zeros((LAYERS, PAGES, WIDTH, 3), dtype=torch.bfloat16),),
+    )
+    return MambaPoolHost(info, 1.0, 0, device_capacity=PAGES, pin_memory=False, layout=layout)
+
+
+def addresses(layers: Any) -> Any:
+    import torch
+
+    return torch.tensor([layer.data_ptr() for layer in layers], dtype=torch.uint64)
 
 
 def hashes(count: int = PAGES, start: int = 0) -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -11,7 +12,19 @@ from typing import Any
 
 import pytest
 from clusters import Cluster
-from sglang_pages import HEADS, PAGE, PAGES, backend, hashes, host_pool, with_stand_ins
+from sglang_pages import (
+    HEADS,
+    LAYERS,
+    PAGE,
+    PAGES,
+    WIDTH,
+    backend,
+    hashes,
+    host_pool,
+    mamba_pool,
+    mla_pool,
+    with_stand_ins,
+)
 
 from p2pkv.adapters.settings import differences
 from p2pkv.adapters.sglang import configuration, internals
@@ -293,6 +306,151 @@ def test_a_pool_that_was_not_registered_has_nothing(ranks: Any) -> None:
         PoolName.MAMBA: [False] * PAGES
     }
     assert rank.storage.batch_exists_v2(pages, [transfer(PoolName.MAMBA, pages)]).kv_hit_pages == 0
+
+
+# -- NaNs and infinities
+
+BAD = 5
+"""The page that a test spoils."""
+
+
+def spoil(pool: Any, indices: Any, value: float, layer: int = LAYERS - 1, at: int = -1) -> None:
+    """Sets one number of a token in the bad page."""
+    token = int(indices[BAD * PAGE + 3])
+    is_mla = hasattr(pool, "kv_lora_rank")
+    memory = pool.kv_buffer if is_mla else pool.kv_buffer[1]
+    page, offset = divmod(token, PAGE)
+    place = {
+        "layer_first": (layer, token, 0),
+        "page_first": (token, layer, 0),
+        "page_first_direct": (page, layer, offset, 0),
+        "page_head": (page, 0, offset, layer),
+    }
+    memory[place[pool.layout]][at] = value
+
+
+def saved(rank: Rank, indices: Any, way: str = "direct") -> int:
+    """Returns how many pages the store has afterwards. SGLang must see no failure."""
+    pages = hashes()
+    if way == "tensors":
+        assert rank.storage.batch_set(pages, rank.contents(indices))
+    else:
+        assert rank.storage.batch_set_v1(pages, indices, after([])) == [True] * PAGES
+    found = rank.storage.batch_exists(pages, after([]))
+    assert rank.storage.batch_exists(pages[found + 1 :], after(pages[: found + 1])) == 0
+    return int(found)
+
+
+@pytest.mark.parametrize("way", ["direct", "copied", "tensors"])
+@pytest.mark.parametrize(
+    ("make", "layout"),
+    [(host_pool, layout) for layout in LAYOUTS] + [(mla_pool, layout) for layout in LAYOUTS[:3]],
+)
+def test_a_page_with_a_nan_and_those_behind_it_are_left_to_a_healthy_engine(
+    ranks: Any, make: Any, layout: str, way: str
+) -> None:
+    sick, healthy = (ranks(make(layout), zero_copy=way == "direct") for _ in range(2))
+    indices = sick.fill(1).reshape(PAGES, PAGE).flip(0).reshape(-1)
+    spoil(sick.pool, indices, math.nan)
+    assert saved(sick, indices, way) == BAD
+    assert sick.storage.figures()["nonfinite_pages_total"] == PAGES - BAD
+    assert saved(healthy, healthy.fill(1), way) == PAGES
+    assert healthy.storage.figures()["nonfinite_pages_total"] == 0
+
+
+@pytest.mark.parametrize("way", ["direct", "tensors"])
+def test_the_unified_layout_is_checked(ranks: Any, way: str) -> None:
+    pytest.importorskip("sglang.srt.mem_cache.pool_host.npu_host_memory", reason="it came with 1.0")
+    for make, last_layer in ((host_pool, (0, LAYERS - 1)), (mla_pool, (LAYERS - 1,))):
+        rank = ranks(make("page_unified"), zero_copy=way == "direct")
+        indices = rank.fill(1)
+        rank.pool.kv_buffer[int(indices[BAD * PAGE]) // PAGE][last_layer].view(-1)[-1] = math.nan
+        assert saved(rank, indices, way) == BAD
+
+
+@pytest.mark.parametrize("layer", [LAYERS - 1, LAYERS], ids=["target", "draft"])
+def test_a_drafts_layer_does_not_take_the_place_of_the_last_one(ranks: Any, layer: int) -> None:
+    rank = ranks(host_pool(drafts=1))
+    indices = rank.fill(1)
+    spoil(rank.pool, indices, -math.inf, layer)
+    assert saved(rank, indices) == BAD
+
+
+def test_earlier_layers_are_read_only_if_the_model_does_not_write_the_last_one(ranks: Any) -> None:
+    for is_written, pages in ((False, BAD), (True, PAGES)):
+        rank = ranks()
+        indices = rank.fill(1)
+        rank.pool.kv_buffer[:, :, -1] *= is_written
+        spoil(rank.pool, indices, math.inf, layer=0)
+        assert saved(rank, indices) == pages
+
+
+@pytest.mark.parametrize(("kind", "pages"), [("e5m2", BAD), ("e4m3fn", PAGES)])
+def test_bytes_are_read_as_the_engines_kind_of_float8(ranks: Any, kind: str, pages: int) -> None:
+    import torch
+
+    rank = ranks(host_pool(dtype=torch.uint8), config={"model_name": f"m-dtype_float8_{kind}"})
+    indices = rank.fill(1)
+    spoil(rank.pool, indices, 0x7C)
+    assert saved(rank, indices) == pages
+
+
+@pytest.mark.parametrize(("at", "pages"), [(WIDTH - 1, BAD), (WIDTH, PAGES)])
+def test_the_scales_in_a_packed_page_are_not_read_as_float8(
+    ranks: Any, at: int, pages: int
+) -> None:
+    pool = mla_pool("page_first", packed=True)
+    rank = ranks(pool, config={"model_name": "m-dtype_float8_e4m3fn"})
+    indices = rank.fill(1)
+    spoil(pool, indices, 0x7F, at=at)
+    assert saved(rank, indices) == pages
+
+
+@pytest.mark.parametrize("layout", ["page_first", "page_first_direct"])
+@pytest.mark.parametrize("state", [0, 1], ids=["temporal", "conv"])
+def test_a_recurrent_state_with_a_nan_is_not_saved(ranks: Any, layout: str, state: int) -> None:
+    from sglang.srt.mem_cache.hicache_storage import PoolName
+
+    rank, pool, pages = ranks(), mamba_pool(layout), hashes(2)
+    rank.storage.register_mem_host_pool_v2(pool, PoolName.MAMBA)
+    slots = pool.alloc(2)
+    for buffer in pool.kv_buffer:
+        buffer.fill_(1)
+    pool.kv_buffer[state][slots[1], -1].view(-1)[-1] = math.nan
+    job = [transfer(PoolName.MAMBA, pages, slots)]
+    assert rank.storage.batch_set_v2(job) == {PoolName.MAMBA: [True, True]}
+    assert rank.storage.batch_get_v2(job) == {PoolName.MAMBA: [True, False]}
+
+
+def test_a_page_that_accompanies_a_bad_one_is_not_saved(ranks: Any) -> None:
+    import torch
+    from sglang.srt.mem_cache.hicache_storage import PoolName
+
+    rank = ranks()
+    rank.storage.register_mem_host_pool_v2(host_pool(dtype=torch.uint8), PoolName.INDEXER)
+    indices = rank.fill(1)
+    spoil(rank.pool, indices, math.nan)
+    job = transfer(PoolName.INDEXER, hashes(), indices)
+    job.indices_from_pool = PoolName.KV
+    rank.storage.batch_set_v2([job])
+    assert sum(rank.storage.batch_get_v2([job])[PoolName.INDEXER]) == BAD
+
+
+def test_bad_pages_that_are_offered_again_are_counted_again_and_logged_once(
+    ranks: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    from prometheus_client import REGISTRY
+
+    def metric() -> Any:
+        labels = {"tp_rank": "0", "pp_rank": "0"}
+        return REGISTRY.get_sample_value("sglang:p2pkv_nonfinite_pages_total", labels)
+
+    rank = ranks()
+    indices, before = rank.fill(1), metric()
+    spoil(rank.pool, indices, math.nan)
+    assert [saved(rank, indices) for _ in range(3)] == [BAD] * 3
+    assert metric() - before == 3 * (PAGES - BAD)
+    assert len({record for record in caplog.records if "hold NaNs" in record.getMessage()}) == 1
 
 
 # -- trouble

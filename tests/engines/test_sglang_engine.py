@@ -284,6 +284,39 @@ def test_a_decode_engine_offloads_under_the_fingerprint_of_the_others(
     assert start(folders.copy, **arguments).fingerprints() == old.fingerprints()
 
 
+# -- a faulty GPU
+
+
+@pytest.mark.parametrize("cache_dtype", ["auto", "fp8_e5m2"])
+def test_a_pass_with_nans_spoils_no_later_answer(
+    start: Start, folders: Folders, cluster: Cluster, tmp_path: Path, cache_dtype: str
+) -> None:
+    switch = tmp_path / "faulty"
+    hook = {
+        "name": "fault",
+        "target_modules": ["model.layers.0.mlp"],
+        "config": {"file": str(switch)},
+        "hook_factory": "sglang_engine:nans_while_a_file_exists",
+    }
+    arguments = with_p2pkv(cluster) | {"forward_hooks": [hook], "kv_cache_dtype": cache_dtype}
+    engine = start(folders.old, **arguments)
+
+    switch.write_text("1000")
+    wrong = engine.serve(PROMPT).tokens
+    assert not stored(cluster)
+    assert engine.log.count("hold NaNs or infinities") == 1
+
+    switch.write_text("2")  # Only generated tokens are spoilt.
+    engine.serve(PROMPT, new_tokens=3 * PAGE)
+    assert len(stored(cluster)) == WHOLE // PAGE
+
+    switch.unlink()
+    answer = engine.serve(PROMPT, new_tokens=3 * PAGE)
+    assert len(stored(cluster)) == WHOLE // PAGE + 3
+    assert answer == Answer(engine.compute(PROMPT, new_tokens=3 * PAGE), WHOLE)
+    assert answer.tokens[: len(wrong)] != wrong
+
+
 # -- what belongs to a request
 
 

@@ -10,7 +10,8 @@
 It stands on ``identity``, which names pages, on ``pages``, which finds their bytes, and on
 ``engine``, which follows the weights. ``internals`` holds what they know of SGLang beyond its
 storage interface. ``loading`` is the plugin that SGLang calls before it loads a model. SGLang
-itself is not imported with this package. ``locator`` knows on which hosts pages are.
+itself is not imported with this package. ``locator`` knows on which hosts pages are, and
+``page_checks`` finds those with NaNs.
 """
 
 from __future__ import annotations

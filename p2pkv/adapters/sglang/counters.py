@@ -1,4 +1,4 @@
-"""Collects the pages and the rate of each transfer until SGLang's metrics fetch them."""
+"""What a backend adds to SGLang's metrics: its transfers, and the pages that were not finite."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import cache
 from typing import Any
 
 from p2pkv import clock
@@ -17,10 +18,23 @@ Transfer = tuple[int, float]
 """Pages, and GiB a second."""
 
 
-class SGLangCounters:
-    """Any thread may use it."""
+@cache
+def _nonfinite_metric() -> Any:
+    """SGLang's server publishes the counters of all its processes. Each may be made only once."""
+    from prometheus_client import Counter
 
-    def __init__(self) -> None:
+    text = "Pages that were not saved because they hold NaNs or infinities, or follow such a page."
+    return Counter("sglang:p2pkv_nonfinite_pages_total", text, ["tp_rank", "pp_rank"])
+
+
+class SGLangCounters:
+    """Any thread may use it. ``config`` is SGLang's HiCacheStorageConfig."""
+
+    def __init__(self, config: Any) -> None:
+        self._nonfinite = 0
+        self._metric = None
+        if config.enable_storage_metrics:
+            self._metric = _nonfinite_metric().labels(config.tp_rank, config.pp_rank)
         self._lock = threading.Lock()
         self._read: deque[Transfer] = deque(maxlen=TRANSFERS_MAX)
         self._written: deque[Transfer] = deque(maxlen=TRANSFERS_MAX)
@@ -45,6 +59,15 @@ class SGLangCounters:
 
     def writing(self) -> Any:
         return self._timed(self._written)
+
+    def count_nonfinite(self, pages: int) -> None:
+        with self._lock:
+            self._nonfinite += pages
+        if self._metric is not None:
+            self._metric.inc(pages)
+
+    def figures(self) -> dict[str, int]:
+        return {"nonfinite_pages_total": self._nonfinite}
 
     def take(self, metrics: Any) -> Any:
         """Moves the transfers so far into SGLang's StorageMetrics, and returns those."""

@@ -57,6 +57,8 @@ class Engine:
         self._scheduler = internals.Scheduler(scheduler)
         self.settings: Mapping[str, str] = {}
         self.ranks_per_host = 1
+        self.float8: Any = None
+        """The format of the caches that are held as bytes, if all models agree on it."""
         self._content = self._first_content = Content("unknown", unique(), "")
         self._is_known = True
         self._weights: list[Weights] = []
@@ -108,6 +110,8 @@ class Engine:
         arguments, models = internals.server_arguments(), self._scheduler.models()
         self._is_partly_seen = max(arguments["parallel.pp_size"], arguments["parallel.ep_size"]) > 1
         self.ranks_per_host = internals.ranks_per_host(arguments)
+        narrow = {m.runner.kv_cache_dtype for m in models if m.runner.kv_cache_dtype.itemsize == 1}
+        self.float8 = narrow.pop() if len(narrow) == 1 else None
         facts: dict[str, Any] = {"version": internals.version()}
         for number, model in enumerate(models):
             name = f"draft{number}" if number else configuration.TARGET

@@ -12,7 +12,7 @@ from itertools import compress
 from typing import Any, NamedTuple, TypeVar
 
 from p2pkv import clock, engine_versions
-from p2pkv.adapters import logs
+from p2pkv.adapters import finite, logs
 from p2pkv.adapters.cache import Cache, size_of
 from p2pkv.adapters.job_pool import Job
 from p2pkv.adapters.keys import ENTRY_PREFIX, PREFIX, BlockKeys, Fingerprint
@@ -35,6 +35,7 @@ from p2pkv.adapters.sglang.identity import (
 )
 from p2pkv.adapters.sglang.locator import PageLocator, PageSpan
 from p2pkv.adapters.sglang.options import read
+from p2pkv.adapters.sglang.page_checks import PageCheck
 from p2pkv.adapters.sglang.pages import Pages, as_buffer, buffers, page_tokens, pages_of
 from p2pkv.errors import ConfigError, P2PKVError
 
@@ -52,10 +53,11 @@ for a saved page to be gone."""
 
 
 class KeyedPool(NamedTuple):
-    """A host pool: its pages, and the keys under which they are stored."""
+    """A host pool: its pages, the keys under which they are stored, and their check."""
 
     pages: Pages
     keys: Sequence[BlockKeys]
+    check: PageCheck
 
     def names(self, pages: Sequence[str], before: Sequence[str]) -> list[bytes]:
         return names(self.keys, pages, before)
@@ -72,6 +74,12 @@ class PoolJob(NamedTuple):
     indices: Any
     ahead: Sequence[str] | None
     """The pages before them, or None if SGLang does not tell them."""
+    source: str | None = None
+    """The pool whose host indices these are, if this one only accompanies it."""
+
+
+FiniteAt = Callable[[Sequence[int]], list[bool]]
+"""Returns whether each page at these positions in a span is free of NaNs and infinities."""
 
 
 class PoolView(NamedTuple):
@@ -107,7 +115,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         """True if SGLang's own pool has no memory, so that the other pools have all that is stored.
         """
         self._notices = Notices(log)
-        self._counters = SGLangCounters()
+        self._counters = SGLangCounters(storage_config)
         self._cache: Cache = options.open(log)
         self._cache.usage.model = name
         self._retention = Retention(self._cache)
@@ -156,7 +164,10 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         pages = pages_of(name, pool, self._direct or name != KV, pieces)
         pools, state = self._view
         keys = self._keys(pages, state)
-        self._view = PoolView({**pools, name: KeyedPool(pages, keys)}, state)
+        check = PageCheck(pool, self._engine.float8 if self._engine else self._named_dtype())
+        self._view = PoolView({**pools, name: KeyedPool(pages, keys, check)}, state)
+        if not check.can_see:
+            log.info("pool %s: its format hides NaNs and infinities", name)
         if state.is_known:
             log.info("pool %s: keys begin with %s; %s", name, keys[0].prefix, pages.facts)
         if (why := too_small(pages.facts)) and self._config.tp_rank == 0:
@@ -166,6 +177,11 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             log.error("%s", why)
         if name == KV and state.is_known:
             self._announce_first(wait=True)
+
+    def _named_dtype(self) -> Any:
+        import torch
+
+        return getattr(torch, internals.cache_dtype(self._config), None)
 
     def _announce_first(self, *, wait: bool) -> None:
         settings = self._engine.settings if self._engine and self._view.state.content else None
@@ -183,9 +199,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
     def _follow(self, state: EngineState) -> None:
         pools, before = self._view
         if state.content != before.content:
-            pools = {
-                n: KeyedPool(pages, self._keys(pages, state)) for n, (pages, _) in pools.items()
-            }
+            pools = {n: p._replace(keys=self._keys(p.pages, state)) for n, p in pools.items()}
         if state != before:
             self._view = PoolView(pools, state)
         if state.content != before.content and KV in pools and state.is_known:
@@ -321,7 +335,8 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         def job(transfer: Any) -> PoolJob:
             pages = transfer.keys or []
             ahead = internals.prefix_of(pages, extra_info, transfer)
-            return PoolJob(str(transfer.name), pages, transfer.host_indices, ahead)
+            source = transfer.indices_from_pool and str(transfer.indices_from_pool)
+            return PoolJob(str(transfer.name), pages, transfer.host_indices, ahead, source)
 
         failed = [[False] * len(t.keys or ()) for t in transfers]
         done = self._quietly(what, lambda: act(list(map(job, transfers))), failed)
@@ -335,7 +350,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         wanted: list[tuple[KeyedPool, list[bytes]]] = []
         targets: list[Any] = []
         kept = []
-        for pool, (_, pages, indices, ahead) in zip(pools, jobs, strict=True):
+        for pool, (_, pages, indices, ahead, _) in zip(pools, jobs, strict=True):
             places, keep = pool.pages.targets(indices, len(pages)) if pool else ([], ())
             wanted += [(pool, keys_of(pool.span(pages, ahead)))] if pool else ()
             targets += places
@@ -390,35 +405,55 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         pools = [view.pools.get(job.name) for job in jobs]
         spans: list[PageSpan] = []
         values: list[Any] = []
-        for pool, (_, pages, indices, ahead) in zip(pools, jobs, strict=True):
+        checks: list[FiniteAt] = []
+        for pool, job in zip(pools, jobs, strict=True):
             if pool:
-                spans.append(pool.span(pages, ahead))
-                values += pool.pages.values(indices, len(pages))
+                spans.append(pool.span(job.pages, job.ahead))
+                values += pool.pages.values(job.indices, len(job.pages))
+                checks.append(partial(finite_in_pools, view.pools, job))
         with self._counters.writing() as count:
-            stored = self._put_missing(spans, values)
+            stored = self._put_missing(spans, values, checks)
             results = self._by_page(pools, jobs, stored)
             count(sum(map(sum, results)), sum(map(size_of, values)))
         return results
 
-    def _put_missing(self, spans: Sequence[PageSpan], values: Sequence[Any]) -> list[bool]:
-        """Stores the values that are missing, and returns for each whether it is there now."""
-        if not self._by_host():
-            keys = [key for span in spans for key in span.hashed_keys()]
-            return self._put(keys, values, skip_present=True)
-        placed = list(map(self._locator.keys_to_save, spans))
-        keys = [key for some, _ in placed for key in some]
-        missing = [not is_there for _, there in placed for is_there in there]
-        stored = iter(self._put(list(compress(keys, missing)), list(compress(values, missing))))
-        return [next(stored) if is_missing else True for is_missing in missing]
-
-    def _put(
-        self, keys: Sequence[bytes], values: Sequence[Any], *, skip_present: bool = False
+    def _put_missing(
+        self, spans: Sequence[PageSpan], values: Sequence[Any], checks: Sequence[FiniteAt]
     ) -> list[bool]:
+        """Stores the values that are missing. Returns False for those that have failed.
+
+        Only missing pages are checked, since SGLang offers the stored ones again and again.
+        """
+        keys: list[bytes] = []
+        wanted: list[bool] = []
+        for span, check in zip(spans, checks, strict=True):
+            if self._by_host():
+                some, there = self._locator.keys_to_save(span)
+            else:
+                some = span.hashed_keys()
+                self._cache.note_computed(some)
+                there = [outcome is True for outcome in self._cache.present(some)]
+            end = self._finite_pages(hits.whole(there, len(span.pieces)), check) * len(span.pieces)
+            keys += some
+            wanted += [not is_there and at < end for at, is_there in enumerate(there)]
+        stored = iter(self._put(list(compress(keys, wanted)), list(compress(values, wanted))))
+        return [next(stored) if is_wanted else DECLINED for is_wanted in wanted]
+
+    def _finite_pages(self, there: Sequence[bool], check: FiniteAt) -> int:
+        """Returns how many pages come before the first missing one that is not finite."""
+        missing = [at for at, is_there in enumerate(there) if not is_there]
+        dropped = missing[hits.leading(check(missing)) :]
+        if not dropped:
+            return len(there)
+        self._counters.count_nonfinite(len(dropped))
+        way_out = "SGLang's own cache keeps them until /flush_cache"
+        self._notices.tell("store", "nonfinite", f"{finite.warning(len(dropped))}. {way_out}")
+        return dropped[0]
+
+    def _put(self, keys: Sequence[bytes], values: Sequence[Any]) -> list[bool]:
         if not keys:
             return []
-        outcomes = self._cache.store(
-            keys, values, ttl=self._options.ttl_s, write_once=True, skip_present=skip_present
-        )
+        outcomes = self._cache.store(keys, values, ttl=self._options.ttl_s, write_once=True)
         self._notices.tell_outcomes("store", outcomes)
         return [not isinstance(outcome, P2PKVError) for outcome in outcomes]
 
@@ -427,7 +462,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
     ) -> list[list[bool]]:
         """Returns, for each page of each job, whether all its values succeeded."""
         results, begin = [], 0
-        for pool, (name, pages, _, _) in zip(pools, jobs, strict=True):
+        for pool, (name, pages, *_) in zip(pools, jobs, strict=True):
             if pool is None:
                 results.append([self._counts_only and name == KV] * len(pages))
                 continue
@@ -473,7 +508,8 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         pools, state = self._view
         if not state.saves:
             return DECLINED
-        return all(self._put_missing([pools[KV].span(pages, None)], list(map(as_buffer, tensors))))
+        values, check = list(map(as_buffer, tensors)), partial(pools[KV].check.of_copies, tensors)
+        return all(self._put_missing([pools[KV].span(pages, None)], values, [check]))
 
     # -- looking, ending
 
@@ -502,8 +538,8 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         return self._counters.take(StorageMetrics())
 
     def figures(self) -> dict[str, int]:
-        """Returns the metrics of the cache and of the hints."""
-        return self._cache.figures() | self._retention.figures()
+        """Returns the metrics of the cache, of the hints and of the check for NaNs."""
+        return self._cache.figures() | self._retention.figures() | self._counters.figures()
 
     def why_miss(self, key: str) -> Any:
         """Returns why a page is not there, for somebody who looks for the cause by hand."""
@@ -527,6 +563,18 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             log.exception("%s failed", what)
             self._notices.tell(what, type(e).__name__, str(e))
         return otherwise
+
+
+def finite_in_pools(
+    pools: Mapping[str, KeyedPool], job: PoolJob, positions: Sequence[int]
+) -> list[bool]:
+    """A page that accompanies another, as an indexer's does, shares its fate. Its own format may
+    hide a NaN, and it would later be loaded beside the good page of another engine."""
+    found = pools[job.name].check.of_pool(job.indices, positions)
+    if job.source not in pools:
+        return found
+    of_source = pools[job.source].check.of_pool(job.indices, positions)
+    return [a and b for a, b in zip(found, of_source, strict=True)]
 
 
 def before(extra_info: Any) -> Sequence[str]:
