@@ -18,6 +18,73 @@ REQUESTS_THAT_DO_NOT_WRITE = """InitWeightsUpdateGroupReqInput DestroyWeightsUpd
     ReleaseMemoryOccupationReqInput ResumeMemoryOccupationReqInput"""
 """These control requests reach it too, and bring none."""
 
+FIELDS_THAT_KEEP_OUT = """input_embeds positional_embed_overrides multi_item_delimiter_indices
+    decision_layout"""
+"""The adapter loads and saves nothing for a request that has one of these. They replace embeddings,
+or change which tokens attend to which."""
+REQUEST_FIELDS = {
+    "kept out of the store": f"{FIELDS_THAT_KEEP_OUT} embed_overrides embed_override_token_id",
+    "kept out if they say that a decode engine gets no real pages": "bootstrap_host",
+    "in the name, by SGLang's hashes": "input_ids extra_key cache_salt bidir_prefix_len",
+    "in the name, by the adapter's part of the key": "lora_id token_type_ids mrope_positions",
+    "in the name, as the content of a medium": """mm_inputs mm_items modality format feature
+        precomputed_embeddings model_specific_data shm_model_specific_data identity
+        processor_fingerprint""",
+    "replaced by that content; SGLang 1.0 only adds them to it": """mm_hashes mm_content_hashes hash
+        pad_value pad_values padded_input_ids""",
+    "turned into tokens, media or a LoRA's id before the model runs": """text input_text lora_path
+        image_data video_data audio_data modalities use_audio_in_video video_config images_config
+        mm_processor_kwargs max_dynamic_patch min_dynamic_patch image_max_dynamic_patch
+        video_max_dynamic_patch is_cross_encoder_request embedding_truncate embedding_max_tokens
+        embedding_add_special_tokens offsets session_params id offset replace
+        drop_previous_output share_history""",
+    "derived from the tokens, the media and the model": """im_token_id im_start_id im_end_id
+        slice_start_id slice_end_id video_token_id audio_token_id audio_start_id audio_end_id
+        mrope_position_delta vision_position_ids media_nums_per_sample visible_frame_counts
+        has_causal_image_positions causal_media_prefix""",
+    # Only Unlimited-OCR v2 computes with custom_params, and SGLang reuses no prefix of that model.
+    "harmless: they choose the next token": """sampling_params watermark custom_logit_processor
+        require_reasoning max_thinking_tokens filler_seed max_new_tokens min_new_tokens n beam_width
+        temperature top_p top_k min_p frequency_penalty presence_penalty repetition_penalty
+        logit_bias sampling_seed custom_params json_schema regex ebnf ebnf_full_assistant
+        structural_tag ignore_eos stop stop_token_ids stop_regex stop_strs stop_regex_strs
+        stop_str_max_len stop_regex_max_len is_normalized""",
+    "harmless: they say what is returned": """stream stream_interval skip_special_tokens
+        spaces_between_special_tokens no_stop_trim return_logprob logprob_start_len
+        top_logprobs_num token_ids_logprob token_ids_logprob_rows sampling_logprobs_mode
+        return_sampling_mask return_text_in_logprobs return_flat_raw_top_logprobs
+        return_flat_raw_output_top_logprobs return_flat_raw_top_logprobs_b64
+        return_flat_raw_sampling_mask return_flat_raw_sampling_mask_b64 return_hidden_states
+        return_pooled_hidden_states return_routed_experts routed_experts_start_len
+        return_indexer_topk return_bytes return_entropy return_prompt_token_ids
+        token_indices_to_pool dimensions encoding_format""",
+    "harmless: they say where and when it runs": """rid session_id conversation_id priority
+        background routing_key routing_label mm_routing_labels routed_dp_rank data_parallel_rank
+        disagg_prefill_dp_rank bootstrap_port bootstrap_room bootstrap_pair_key decode_tp_size
+        need_wait_for_mm_inputs num_items_assigned encoder_urls encoder_handoff http_worker_ipc
+        keep_device_embedding kv_hints pp_prefetch_ticketed external_cache_hit_length
+        external_cache_store_start""",
+    "harmless: they are only reported": """lora_name no_logs log_metrics custom_labels time_stats
+        received_time external_trace_header""",
+}
+"""Every field of a request and of its parts, by what it means for the request's pages. A new field
+may change them, so a release that has one does not fit until the field is listed here."""
+_REQUEST_CLASSES = (
+    f"{_SRT}.managers.io_struct:BaseReq",
+    f"{_SRT}.managers.io_struct:GenerateReqInput",
+    f"{_SRT}.managers.io_struct:EmbeddingReqInput",
+    f"{_SRT}.managers.io_struct:TokenizedGenerateReqInput",
+    f"{_SRT}.managers.io_struct:TokenizedEmbeddingReqInput",
+    f"{_SRT}.managers.io_struct:SessionParams",
+    f"{_SRT}.sampling.sampling_params:SamplingParams",
+    f"{_SRT}.multimodal.processors.base_processor:MultimodalProcessorOutput",
+    f"{_SRT}.multimodal.processors.base_processor:MultimodalDataItem",
+)
+REQUESTS: list[FitRule] = [
+    ContainsOnly(each, pattern=r"(?m)^    ([a-z]\w*): ", known=" ".join(REQUEST_FIELDS.values()))
+    for each in _REQUEST_CLASSES
+]
+
 _INTERFACE: list[FitRule] = [
     Implements(
         f"{_STORAGE}:HiCacheStorage",
@@ -69,8 +136,11 @@ _WRAPPED: list[FitRule] = [
         f"{_SCHEDULER}:Scheduler",
         """tp_worker draft_worker tree_cache weight_updater forward_ct decode_offload_manager
         init_request_dispatcher _request_dispatcher _add_request_to_queue(req=, ...)
-        _prefetch_kvcache(req=, ...) _record_kv_event_lora_name(req, name)""",
+        _prefetch_kvcache(req=, ...) _record_kv_event_lora_name(req, name) disaggregation_mode
+        pad_input_ids_func _try_apply_padded_mm_input_ids(recv_req, req, image_inputs)""",
     ),
+    Contains(f"{_SCHEDULER}:Scheduler", ("self._try_apply_padded_mm_input_ids(",)),
+    Contains(f"{_SRT}.mem_cache.common", ("req.skip_radix_cache_insert",)),
     Contains(_SCHEDULER, ("\nclass Scheduler(",)),
     Contains(f"{_SCHEDULER}:Scheduler", ("self._request_dispatcher(",)),
     Contains(f"{_SCHEDULER}:Scheduler", ("self._add_request_to_queue(",)),
@@ -109,9 +179,16 @@ _WRAPPED: list[FitRule] = [
 _INSPECTED: list[FitRule] = [
     Uses(
         f"{_SCHEDULER}:Req",
-        """extra_key lora_id input_embeds positional_embed_overrides multimodal_inputs
-        origin_input_ids last_host_node""",
+        f"""extra_key lora_id multimodal_inputs token_type_ids origin_input_ids last_host_node
+        skip_radix_cache_insert {FIELDS_THAT_KEEP_OUT}""",
     ),
+    Uses(f"{_SCHEDULER}:MultimodalInputs", "mm_items padded_input_ids mrope_positions"),
+    Uses(
+        f"{_SRT}.multimodal.processors.base_processor:MultimodalDataItem",
+        """modality format feature precomputed_embeddings model_specific_data pad_value identity
+        set_identity(identity)""",
+    ),
+    Uses(f"{_SRT}.disaggregation.utils", "_is_fake_transfer(req)"),
     Uses(f"{_SCHEDULER}:SchedulerWeightUpdaterManager", "_session offload_tags"),
     Uses(f"{_SRT}.managers.tp_worker:TpModelWorker", "model_runner weight_update_runners()"),
     Uses(f"{_SRT}.speculative.base_spec_worker:BaseSpecWorker", "weight_update_runners()"),
@@ -127,7 +204,7 @@ _INSPECTED: list[FitRule] = [
     Uses(f"{_SRT}.configs.load_config:LoadConfig", "load_format download_dir"),
     Uses(
         f"{_SRT}.disaggregation.decode_kvcache_offload_manager:DecodeKVCacheOffloadManager",
-        "ongoing_backup",
+        "ongoing_backup offload_kv_cache(req)",
     ),
     Uses(f"{_SRT}.model_loader.loader", "maybe_add_mtp_safetensors"),
     Uses(f"{_SRT}.model_loader.loader:DefaultModelLoader", "load_model _prepare_weights"),
@@ -143,4 +220,4 @@ _INSPECTED: list[FitRule] = [
     Uses(f"{_SRT}.arg_groups.arg_utils", "namespace_of(cls)"),
 ]
 
-RELIED_ON = {"P2PKVStorage": [*_INTERFACE, *_WRAPPED, *_INSPECTED]}
+RELIED_ON = {"P2PKVStorage": [*_INTERFACE, *_WRAPPED, *_INSPECTED, *REQUESTS]}

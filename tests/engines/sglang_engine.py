@@ -58,6 +58,11 @@ class Answer(NamedTuple):
     """The tokens of the prompt that have come from the store."""
 
 
+def answer_of(result: dict[str, Any]) -> Answer:
+    details = result["meta_info"].get("cached_tokens_details") or {}
+    return Answer(result["output_ids"], details.get("storage") or 0)
+
+
 class Engine:
     """The test's side. The engine starts beside the test, and the first call waits for it."""
 
@@ -127,8 +132,19 @@ class Served:
     def generate(self, new_tokens: int = 8, **request: Any) -> Answer:
         greedy = {"temperature": 0, "max_new_tokens": new_tokens, "ignore_eos": True}
         result = self.engine.generate(sampling_params=greedy, **request)
-        details = result["meta_info"].get("cached_tokens_details") or {}
-        return Answer(result["output_ids"], details.get("storage") or 0)
+        return answer_of(result)
+
+    def generate_as_items(self, input_ids: list[int], delimiters: list[int]) -> Answer:
+        """Sets a field that only SGLang's server takes."""
+        from sglang.srt.managers.io_struct import GenerateReqInput
+
+        request = GenerateReqInput(
+            input_ids=input_ids,
+            sampling_params={"max_new_tokens": 1},
+            multi_item_delimiter_indices=delimiters,
+        )
+        results = self.engine.tokenizer_manager.generate_request(request, None)
+        return answer_of(self.engine.loop.run_until_complete(anext(results)))
 
     def flush(self) -> bool:
         return bool(self.engine.flush_cache().success)

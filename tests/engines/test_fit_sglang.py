@@ -11,6 +11,7 @@ import pkgutil
 from array import array
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from pathlib import Path
 from threading import Event
 from typing import Any
 
@@ -20,6 +21,9 @@ from envelopes import MEMORY_BYTES, action, as_json, envelope, flood, release, r
 from sglang_pages import HEADS, LAYERS, PAGE, TOKENS, WIDTH, backend, hashes
 
 from p2pkv.adapters.sglang import configuration, hits, internals
+from p2pkv.engine_fit import Sources, changes
+from p2pkv.engine_fit.of_sglang import REQUESTS
+from p2pkv.engine_versions import folder_of, version_of
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for
 
@@ -291,3 +295,18 @@ def test_a_policy_of_hits_that_sglang_has_is_known() -> None:
     for policy in of_sglang("mem_cache.hicache_storage:PoolHitPolicy"):
         transfer = of_sglang("mem_cache.hicache_storage:PoolTransfer")("swa", hit_policy=policy)
         assert hits.served([True], internals.wanted(transfer)) == {1}
+
+
+@pytest.mark.parametrize("rule", REQUESTS, ids=lambda rule: rule.owner.split(":")[1])
+def test_the_check_sees_every_field_of_a_request_and_a_new_one(rule: Any, tmp_path: Path) -> None:
+    module, name = rule.owner.split(":")
+    kind = pkgutil.resolve_name(rule.owner)
+    fields = getattr(kind, "__struct_fields__", None) or kind.__dataclass_fields__
+    assert set(fields) <= set(rule.known.split())
+
+    source = Sources({"sglang": folder_of("sglang")}).find(rule.owner).text
+    newer = tmp_path.joinpath(*module.split(".")[1:]).with_suffix(".py")
+    newer.parent.mkdir(parents=True)
+    newer.write_text(f"{source}\n    steering: list[float] | None = None\n")
+    found = changes([rule], Sources({"sglang": tmp_path}), version_of("sglang"))
+    assert found == [f"{name} has steering, which the adapter does not know"]

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -31,6 +32,7 @@ from p2pkv.adapters.sglang import configuration, internals
 from p2pkv.adapters.sglang.engine import EngineState
 from p2pkv.adapters.sglang.identity import Content
 from p2pkv.adapters.sglang.requests import RequestKeys
+from p2pkv.engine_fit.of_sglang import FIELDS_THAT_KEEP_OUT
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for
 
@@ -649,48 +651,119 @@ def test_a_variable_counts_unless_it_is_harmless(
 # -- the keys of requests
 
 
-def key_of(tokens: list[int], picture: Any = None, **arguments: Any) -> Any:
-    """Returns what the page hashes of one of SGLang's requests begin with."""
+TOKENS = [5, 9, 9, 6]
+"""A picture takes the place of the two in the middle."""
+
+
+def admitted(
+    picture: Any = None, *, pads: bool = True, sampled: bool = False, **arguments: Any
+) -> Any:
+    """Returns one of SGLang's requests, taken through the scheduler's steps and the adapter's."""
     from array import array
 
-    from sglang.srt.managers.scheduler import Req
+    from sglang.srt.disaggregation.utils import DisaggregationMode
+    from sglang.srt.managers.mm_utils import pad_mm_tokens
+    from sglang.srt.managers.scheduler import Req, Scheduler
     from sglang.srt.runtime_context import get_context
     from sglang.srt.sampling.sampling_params import SamplingParams
 
+    keys, tokens = RequestKeys(sampled=sampled), array("q", TOKENS)
+    scheduler = SimpleNamespace(
+        disaggregation_mode=DisaggregationMode.NULL, pad_input_ids_func=pad_mm_tokens
+    )
     with get_context().override_server_args():
-        request = Req("id", "", array("q", tokens), SamplingParams(), **arguments)
+        request = Req("id", "", tokens, SamplingParams(), **arguments)
         if picture is not None:
+            message = SimpleNamespace(input_ids=tokens, mm_inputs=picture)
+            keys.name_media(internals.NewMedia(message, picture, scheduler))
+            if pads and not Scheduler._try_apply_padded_mm_input_ids(message, request, picture):
+                request.origin_input_ids = pad_mm_tokens(tokens, picture)
             request.extend_image_inputs(picture)
-            getattr(request, "bind_multimodal_cache_namespace", lambda: None)()
-    RequestKeys().complete(internals.SGLangRequest(request, None))
-    return request.extra_key, request.cache_salt
+    keys.complete(internals.SGLangRequest(request, scheduler))
+    return request
 
 
-def picture(colour: float) -> Any:
+def name_of(picture: Any = None, **arguments: Any) -> Any:
+    """Returns what SGLang's radix cache and the page hashes know of a request."""
+    request = admitted(picture, **arguments)
+    assert not request.skip_radix_cache_insert
+    return request.extra_key, request.cache_salt, list(request.origin_input_ids)
+
+
+def picture(colour: float = 0.1, shape: Any = (4, 4), positions: Any = None, **fields: Any) -> Any:
     import torch
     from sglang.srt.managers.scheduler import MultimodalInputs
     from sglang.srt.multimodal.processors.base_processor import Modality, MultimodalDataItem
 
-    item = MultimodalDataItem(
-        modality=Modality.IMAGE, feature=torch.full((4, 4), colour), offsets=[(1, 2)]
-    )
+    fields = {"feature": torch.full(shape, colour), "offsets": [(1, 2)]} | fields
+    item = MultimodalDataItem(modality=Modality.IMAGE, **fields)
     item.set_pad_value()
-    return MultimodalInputs(mm_items=[item])
+    padded = [TOKENS[0], *item.padding_sequence(2), TOKENS[-1]]
+    inputs = MultimodalInputs(mm_items=[item], padded_input_ids=padded, im_token_id=TOKENS[1])
+    if positions:
+        item.format = type(item.format).PROCESSOR_OUTPUT
+        inputs.mrope_positions = torch.tensor([positions] * 3)
+    return inputs
 
 
-def test_a_picture_that_leaves_no_trace_in_the_tokens_is_named_by_its_hash() -> None:
-    red, again, blue = (key_of([5, 9, 9, 6], picture(colour)) for colour in (0.1, 0.1, 0.9))
+def test_plain_text_keeps_its_name() -> None:
+    assert name_of() == name_of(token_type_ids=[0] * 4) == (None, None, TOKENS)
+
+
+def test_a_picture_that_leaves_no_trace_in_the_tokens_is_named_by_its_content() -> None:
+    red, again, blue = (name_of(picture(c, hash=7), pads=False) for c in (0.1, 0.1, 0.9))
     assert red == again != blue
 
 
-def test_a_picture_whose_hash_is_among_the_tokens_needs_no_key() -> None:
-    red = picture(0.1)
-    assert key_of([5, *red.mm_items[0].padding_sequence(2), 6], red)[0] is None
+@pytest.mark.parametrize(
+    "other",
+    [{"colour": 0.9}, {"shape": (2, 8)}, {"model_specific_data": {"image_grid_thw": [1, 2, 8]}}],
+    ids=str,
+)
+@pytest.mark.parametrize("chosen", [None, 7])
+def test_a_picture_is_named_by_all_its_content_whatever_hash_a_caller_has_chosen(
+    other: dict[str, Any], chosen: int | None
+) -> None:
+    pictures = [picture(hash=chosen), picture(hash=chosen), picture(hash=chosen, **other)]
+    first, again, different = map(name_of, pictures)
+    assert first == again != different
+    assert first[:2] == (None, None), "the text before the picture is shared"
+    in_the_encoders_cache = [
+        getattr(each.mm_items[0], "cache_key", each.mm_items[0].hash) for each in pictures
+    ]
+    assert len(set(in_the_encoders_cache)) == 2
 
 
-def test_pages_of_a_callers_embeddings_are_out_of_every_other_requests_reach() -> None:
-    key, _ = key_of([1, 1], input_embeds=[[0.5], [0.5]])
-    assert key not in (key_of([1, 1])[0], key_of([1, 1], extra_key=key)[0])
+def test_sampled_naming_keeps_sglangs_names() -> None:
+    red = picture(positions=[0, 1, 1, 2])
+    padded = red.padded_input_ids
+    assert name_of(red, sampled=True, token_type_ids=[0, 1, 1, 0]) == (None, None, padded)
+
+
+def test_token_types_and_a_callers_positions_are_in_the_name() -> None:
+    assert name_of(token_type_ids=[0, 1, 1, 0]) != name_of(token_type_ids=[0, 0, 1, 1]) != name_of()
+    first, longer, other, shifted = (
+        name_of(picture(positions=positions))
+        for positions in ([0, 1, 1, 2], [0, 1, 1, 2, 3], [0, 1, 1, 3], [1, 2, 2, 3])
+    )
+    assert first == longer
+    assert first not in (other, shifted)
+
+
+@pytest.mark.parametrize("field", FIELDS_THAT_KEEP_OUT.split())
+def test_a_request_that_no_name_tells_of_is_out_of_every_others_reach(field: str) -> None:
+    request = admitted(**{field: [1]})
+    assert request.skip_radix_cache_insert
+    assert request.extra_key not in (None, name_of(extra_key=request.extra_key)[0])
+
+
+@pytest.mark.parametrize(
+    "fields", [{"feature": object()}, {"pad_value": TOKENS[1]}], ids=["unread", "padded"]
+)
+def test_a_picture_that_cannot_be_named_anew_keeps_its_request_out(fields: dict[str, Any]) -> None:
+    if picture().mm_items[0].identity:
+        pytest.skip("this SGLang names every medium by its content")
+    assert admitted(picture(hash=7, **fields)).skip_radix_cache_insert
 
 
 # -- SGLang's own backend for Mooncake

@@ -37,6 +37,8 @@ CHANGED = "model.layers.0.self_attn.o_proj.weight"
 """The one tensor in which the new weights differ."""
 LORAS = {"enable_lora": True, "lora_backend": "torch_native", "max_lora_rank": 4,
          "lora_target_modules": ["o_proj"]}  # fmt: skip
+NO_PREFILL_ENGINE = "2.2.2.2"
+"""SGLang's mark of a fake transfer, for which it makes no connection."""
 
 Start = Callable[..., Engine]
 
@@ -273,7 +275,7 @@ def test_a_draft_model_is_named_by_its_content(
     assert first.isdisjoint(other)
 
 
-def test_a_decode_engine_offloads_under_the_fingerprint_of_the_others(
+def test_a_decode_engine_has_the_fingerprint_of_the_others_and_offloads_no_fake_prompt(
     start: Start, folders: Folders, cluster: Cluster, old: Engine
 ) -> None:
     arguments = with_p2pkv(cluster) | {
@@ -281,13 +283,16 @@ def test_a_decode_engine_offloads_under_the_fingerprint_of_the_others(
         "disaggregation_transfer_backend": "fake",
         "disaggregation_decode_enable_offload_kvcache": True,
     }  # fmt: skip
-    assert start(folders.copy, **arguments).fingerprints() == old.fingerprints()
+    engine = start(folders.copy, **arguments)
+    assert engine.fingerprints() == old.fingerprints()
+    engine.serve(PROMPT, new_tokens=3 * PAGE, bootstrap_host=NO_PREFILL_ENGINE, bootstrap_room=1)
+    assert not stored(cluster)
 
 
 # -- a faulty GPU
 
 
-@pytest.mark.parametrize("cache_dtype", ["auto", "fp8_e5m2"])
+@pytest.mark.parametrize("cache_dtype", ["auto", "fp8_e4m3"])
 def test_a_pass_with_nans_spoils_no_later_answer(
     start: Start, folders: Folders, cluster: Cluster, tmp_path: Path, cache_dtype: str
 ) -> None:
@@ -337,6 +342,18 @@ def test_a_lora_is_named_by_its_content(old: Engine, twin: Engine, tmp_path: Pat
 def test_salts_keep_requests_apart(old: Engine, twin: Engine) -> None:
     old.serve(PROMPT, cache_salt="a")
     assert [twin.serve(PROMPT, cache_salt=s).loaded for s in (None, "b", "a")] == [0, 0, WHOLE]
+
+
+def test_a_request_that_no_name_tells_of_neither_loads_nor_saves(
+    old: Engine, cluster: Cluster
+) -> None:
+    right = old.serve(PROMPT).tokens
+    before = stored(cluster)
+    for _ in range(2):
+        assert old.call("generate_as_items", input_ids=LONGER, delimiters=[PAGE]).loaded == 0
+    old.flush()
+    assert stored(cluster) == before
+    assert old.serve(PROMPT) == Answer(right, WHOLE)
 
 
 # -- weights that change

@@ -11,7 +11,7 @@ It stands on ``identity``, which names pages, on ``pages``, which finds their by
 ``engine``, which follows the weights. ``internals`` holds what they know of SGLang beyond its
 storage interface. ``loading`` is the plugin that SGLang calls before it loads a model. SGLang
 itself is not imported with this package. ``locator`` knows on which hosts pages are, and
-``page_checks`` finds those with NaNs.
+``page_checks`` finds those with NaNs. ``requests`` and ``media`` complete the names of a request.
 """
 
 from __future__ import annotations

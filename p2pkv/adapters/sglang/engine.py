@@ -272,6 +272,11 @@ class Engine:
                 self._note_old_pages()
             self._publish()
 
+    def receives(self, media: internals.NewMedia) -> None:
+        if self._completes_keys:
+            with self._guarded():
+                self._request_keys.name_media(media)
+
     def admits(self, request: internals.SGLangRequest) -> None:
         if not self._is_known and not self._is_off and self._update_began_at is None:
             with self._guarded():

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, Protocol
 from p2pkv.adapters import checkpoints
 from p2pkv.adapters.loaders import WeightsSource
 from p2pkv.adapters.sglang import hits
+from p2pkv.engine_fit.of_sglang import FIELDS_THAT_KEEP_OUT
 
 SCHEDULER_MODULE = "sglang.srt.managers.scheduler"
 TOUCHES_WEIGHTS = re.compile("Weight|MemoryOccupation").search
@@ -181,6 +182,7 @@ class SchedulerObserver(Protocol):
     def update_begins(self, writes: bool) -> None: ...
     def update_ends(self) -> None: ...
     def flushed(self) -> None: ...
+    def receives(self, media: NewMedia) -> None: ...
     def admits(self, request: SGLangRequest) -> None: ...
     def has_matched(self, request: SGLangRequest) -> None: ...
 
@@ -272,6 +274,15 @@ class Scheduler:
         complete_prefixes(scheduler.tree_cache)
         _precede(scheduler, "_add_request_to_queue", admit)
         _precede(scheduler, "_prefetch_kvcache", admit)
+        if scheduler.decode_offload_manager is not None:
+            _offload_only_what_may_be_cached(scheduler.decode_offload_manager)
+        pad = scheduler._try_apply_padded_mm_input_ids
+
+        def tell_and_pad(message: Any, request: Any, inputs: Any) -> Any:
+            observer.receives(NewMedia(message, inputs, scheduler))
+            return pad(message, request, inputs)
+
+        scheduler._try_apply_padded_mm_input_ids = tell_and_pad
         prefetch = scheduler._prefetch_kvcache
 
         def prefetch_and_tell(req: Any, *arguments: Any, **keywords: Any) -> Any:
@@ -280,6 +291,12 @@ class Scheduler:
             return result
 
         scheduler._prefetch_kvcache = prefetch_and_tell
+
+
+def _offload_only_what_may_be_cached(offloads: Any) -> None:
+    """A decode engine saves pages past the radix cache, also those that are barred from it."""
+    offload = offloads.offload_kv_cache
+    offloads.offload_kv_cache = lambda req: not req.skip_radix_cache_insert and offload(req)
 
 
 def scheduler_on_stack() -> Any:
@@ -325,6 +342,34 @@ def _precede(owner: Any, name: str, before: Callable[[Any], None]) -> None:
 # -- requests
 
 
+class NewMedia(NamedTuple):
+    """The media of a request, just before SGLang writes their names into its tokens."""
+
+    message: Any
+    inputs: Any
+    scheduler: Any
+
+    def name_by(self, identity_of: Callable[[Any], bytes | None]) -> None:
+        """Gives an identity to each medium that has none, if SGLang can still pad the tokens anew.
+
+        SGLang makes identities only from content, and since 1.0 for every medium.
+        """
+        unnamed = [item for item in self.inputs.mm_items if item.identity is None]
+        if not unnamed:
+            return
+        if self.inputs.padded_input_ids is not None and not self.scheduler.pad_input_ids_func:
+            return
+        if not {item.pad_value for item in unnamed}.isdisjoint(self.message.input_ids or ()):
+            return
+        identities = list(map(identity_of, unnamed))
+        if None in identities:
+            return
+        for item, identity in zip(unnamed, identities, strict=True):
+            item.set_identity(identity)
+        # The message goes on to the next stage of a pipeline, with the same items.
+        self.inputs.padded_input_ids = self.message.mm_inputs.padded_input_ids = None
+
+
 class SGLangRequest:
     """A request. Its key may be changed until it has met the radix cache.
 
@@ -345,9 +390,38 @@ class SGLangRequest:
         return self._request.lora_id or None
 
     @property
-    def has_own_embeddings(self) -> bool:
+    def cannot_be_named(self) -> bool:
+        """Returns True if its pages depend on something that no name tells."""
         request = self._request
-        return request.input_embeds is not None or request.positional_embed_overrides is not None
+        if any(getattr(request, name) is not None for name in FIELDS_THAT_KEEP_OUT.split()):
+            return True
+        if self._scheduler.disaggregation_mode.name != "DECODE":
+            return False
+        # Warm-ups and benchmarks let a decode engine go on from a prompt that nobody has computed.
+        return bool(import_module("sglang.srt.disaggregation.utils")._is_fake_transfer(request))
+
+    @property
+    def has_unnamed_media(self) -> bool:
+        inputs = self._request.multimodal_inputs
+        return inputs is not None and any(item.identity is None for item in inputs.mm_items)
+
+    def token_types(self) -> list[tuple[int, int]]:
+        """Returns the place and the type of each token whose type is not 0."""
+        return [(at, kind) for at, kind in enumerate(self._request.token_type_ids or ()) if kind]
+
+    def own_positions(self) -> list[Any]:
+        """Returns where the positions leave their count, if a caller may have chosen them.
+
+        Only a caller who has run the media's processor can. Further text adds nothing to the list.
+        """
+        inputs = self._request.multimodal_inputs
+        if inputs is None or inputs.mrope_positions is None:
+            return []
+        if all(item.format.name == "NORMAL" for item in inputs.mm_items):
+            return []
+        positions = inputs.mrope_positions
+        steps = positions.diff(prepend=positions.new_full((*positions.shape[:-1], 1), -1))
+        return [(steps != 1).nonzero().tolist(), positions[steps != 1].tolist()]
 
     def media_beside_tokens(self) -> list[int]:
         """Returns the hashes of the media that neither the tokens nor the salt tell of.
@@ -382,6 +456,10 @@ class SGLangRequest:
                 cache.write_backup_storage(node.node_id)
                 offered.append(pages)
         return offered
+
+    def bar_from_caches(self) -> None:
+        """None of its pages will enter SGLang's radix cache, or leave the engine."""
+        self._request.skip_radix_cache_insert = True
 
     def lora(self) -> Any:
         """Returns its LoRA, as loaded into host memory."""

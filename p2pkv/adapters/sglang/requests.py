@@ -1,4 +1,8 @@
-"""Puts into a request's key what its pages depend on and SGLang's hashes leave out."""
+"""Puts into a request's names what its pages depend on and SGLang's hashes leave out.
+
+The names are changed before the request meets SGLang's own caches, so those tell apart the same
+requests as the store. ``REQUEST_FIELDS`` in ``p2pkv.engine_fit.of_sglang`` lists all fields.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +11,13 @@ from weakref import WeakKeyDictionary
 
 from p2pkv.adapters import checkpoints, sampling
 from p2pkv.adapters.settings import HARMLESS_IN_HF_CONFIG, digest_of, flatten
-from p2pkv.adapters.sglang import internals
+from p2pkv.adapters.sglang import internals, media
 from p2pkv.adapters.tensor_digests import loaded_digest
 
 MARK = "|p2pkv:"
 """Begins each part that is added to a key. A caller's own marks are escaped, so it forges none."""
+KEPT_OUT = f"{MARK}kept-out"
+"""No page is ever cached or saved under this key, so a request that has it finds none."""
 HARMLESS_IN_LORA_CONFIG = (
     *HARMLESS_IN_HF_CONFIG, "config.peft_version", "config.revision", "config.target_modules",
 )  # fmt: skip
@@ -21,23 +27,34 @@ HARMLESS_IN_LORA_CONFIG = (
 class RequestKeys:
     """Use it from the scheduler's thread. Every rank gives a request the same key.
 
-    ``sampled``: only a sample of a large LoRA counts.
+    ``sampled``: the names are those of p2pkv 0.3. Only a sample of a large LoRA counts, media keep
+    SGLang's hashes, and neither token types nor positions count.
     """
 
     def __init__(self, *, sampled: bool = False) -> None:
+        self._sampled = sampled
         self._budget = checkpoints.BUDGET_BYTES if sampled else sampling.WHOLE
         self._loras: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
         """The digest of each loaded LoRA. One that is loaded anew is another object."""
 
+    def name_media(self, new: internals.NewMedia) -> None:
+        if not self._sampled:
+            new.name_by(media.identity_of)
+
     def complete(self, request: internals.SGLangRequest) -> None:
+        if request.cannot_be_named or (request.has_unnamed_media and not self._sampled):
+            request.bar_from_caches()
+            request.set_key(KEPT_OUT)
+            return
         key = request.key.replace(MARK, f"{MARK}escaped:")
         if request.lora_id:
             key = f"{MARK}lora:{self._digest(request.lora())}".join(key.rsplit(request.lora_id, 1))
-        if media := request.media_beside_tokens():
-            key += f"{MARK}media:{digest_of({'media': str(media)})}"
-        if request.has_own_embeddings:
-            # No such request uses cached pages, but a decode engine offloads its pages by tokens.
-            key += f"{MARK}embeddings"
+        parts: dict[str, list[Any]] = {"media": request.media_beside_tokens()}
+        if not self._sampled:
+            parts |= {"types": request.token_types(), "positions": request.own_positions()}
+        for name, part in parts.items():
+            if part:
+                key += f"{MARK}{name}:{digest_of({name: str(part)})}"
         if key != request.key:
             request.set_key(key)
 

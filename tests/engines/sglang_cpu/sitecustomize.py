@@ -132,6 +132,19 @@ def define_operators() -> None:
             return  # they are there
 
 
+def define_operators_of_qwen3_5() -> None:
+    """The processor of all Qwen models imports this model, which looks its operators up at once."""
+    import torch
+
+    for name in (
+        "fused_sigmoid_mul",
+        "fused_qk_gemma_rmsnorm",
+        "fused_qk_gemma_rmsnorm_with_gate",
+        "fused_qkvzba_split_reshape_cat_contiguous",
+    ):
+        torch.library.define(f"sgl_kernel::{name}_cpu", "(Tensor a) -> Tensor")
+
+
 AFTER: dict[str, Callable[[ModuleType], None]] = {
     "sglang.kernels.ops.kvcache.cache_move": skip_moves_within_the_cache,
     "sglang.srt.speculative.draft_utils": skip_attention_of_drafts,
@@ -144,6 +157,7 @@ AFTER: dict[str, Callable[[ModuleType], None]] = {
 }
 BEFORE: dict[str, Callable[[], None]] = {
     "sglang.srt.mem_cache.cpp_utils.native_hash": find_ninja,
+    "sglang.srt.models.qwen3_5": define_operators_of_qwen3_5,
     "torchvision": define_operators,
 }
 

@@ -1,0 +1,60 @@
+"""Names a picture, a video or a sound by all that the model's encoder gets of it.
+
+SGLang 0.5.23 names a medium by a hash that a caller may choose, or else by its numbers without
+their shape. That name stands in the tokens, and is the key of the encoder's cache.
+"""
+
+from __future__ import annotations
+
+import enum
+import hashlib
+import os
+from collections.abc import Mapping
+from typing import Any
+
+from p2pkv.adapters import sampling
+from p2pkv.adapters.tensor_digests import loaded_digest
+
+TRANSPORT_PREFIX = "_sglang_"
+"""Begins the names of what SGLang notes on a medium about its way between processes."""
+BUFFER_VARIABLE = "SGLANG_MM_BUFFER_SIZE_MB"
+"""With this, SGLang hashes a medium on the GPU and does not wait for its copy back to the host."""
+
+
+class _Unreadable(Exception):
+    pass
+
+
+def identity_of(item: Any) -> bytes | None:
+    """Returns 32 bytes for a MultimodalDataItem, or None if its content is not at hand."""
+    import torch
+
+    if torch.cuda.is_initialized() and int(os.environ.get(BUFFER_VARIABLE) or 0):
+        torch.cuda.current_stream().synchronize()
+    if item.feature is None and item.precomputed_embeddings is None:
+        return None
+    data = {k: v for k, v in item.model_specific_data.items() if not k.startswith(TRANSPORT_PREFIX)}
+    try:
+        text = _text([item.modality, item.format, item.feature, item.precomputed_embeddings, data])
+    except _Unreadable:
+        return None
+    return hashlib.sha256(text.encode()).digest()
+
+
+def _text(value: Any) -> str:
+    import numpy as np
+    import torch
+
+    if value is None or isinstance(value, int | float | str | enum.Enum | np.generic):
+        return ascii(value)
+    if isinstance(value, torch.Tensor):
+        return loaded_digest(value, sampling.WHOLE)
+    if isinstance(value, np.ndarray) and not value.dtype.hasobject:
+        return sampling.tensor_digest(str(value.dtype), value.shape, [value.tobytes()])
+    if isinstance(value, bytes):
+        return sampling.tensor_digest("bytes", [len(value)], [value])
+    if isinstance(value, list | tuple):
+        return f"[{','.join(map(_text, value))}]"
+    if isinstance(value, Mapping):
+        return f"{{{','.join(sorted(map(_text, value.items())))}}}"
+    raise _Unreadable
