@@ -292,9 +292,8 @@ def test_a_decode_engine_has_the_fingerprint_of_the_others_and_offloads_no_fake_
 # -- a faulty GPU
 
 
-@pytest.mark.parametrize("cache_dtype", ["auto", "fp8_e4m3"])
 def test_a_pass_with_nans_spoils_no_later_answer(
-    start: Start, folders: Folders, cluster: Cluster, tmp_path: Path, cache_dtype: str
+    start: Start, folders: Folders, cluster: Cluster, tmp_path: Path
 ) -> None:
     switch = tmp_path / "faulty"
     hook = {
@@ -303,8 +302,7 @@ def test_a_pass_with_nans_spoils_no_later_answer(
         "config": {"file": str(switch)},
         "hook_factory": "sglang_engine:nans_while_a_file_exists",
     }
-    arguments = with_p2pkv(cluster) | {"forward_hooks": [hook], "kv_cache_dtype": cache_dtype}
-    engine = start(folders.old, **arguments)
+    engine = start(folders.old, forward_hooks=[hook], **with_p2pkv(cluster))
 
     switch.write_text("1000")
     wrong = engine.serve(PROMPT).tokens

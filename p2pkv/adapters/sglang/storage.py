@@ -571,7 +571,7 @@ def finite_in_pools(
     """A page that accompanies another, as an indexer's does, shares its fate. Its own format may
     hide a NaN, and it would later be loaded beside the good page of another engine."""
     found = pools[job.name].check.of_pool(job.indices, positions)
-    if job.source not in pools:
+    if job.source is None or job.source not in pools:
         return found
     of_source = pools[job.source].check.of_pool(job.indices, positions)
     return [a and b for a, b in zip(found, of_source, strict=True)]
