@@ -267,6 +267,8 @@ class Scheduler:
         def admit(request: Any) -> None:
             if not hasattr(request, "p2pkv_admitted"):  # A retracted request is queued again.
                 request.p2pkv_admitted = True
+                # SGLang 1.0 makes this manager after the dispatcher, so it is wrapped only now.
+                _offload_only_what_may_be_cached(scheduler.decode_offload_manager)
                 observer.admits(SGLangRequest(request, scheduler))
 
         scheduler._request_dispatcher = dispatch_and_tell
@@ -274,8 +276,6 @@ class Scheduler:
         complete_prefixes(scheduler.tree_cache)
         _precede(scheduler, "_add_request_to_queue", admit)
         _precede(scheduler, "_prefetch_kvcache", admit)
-        if scheduler.decode_offload_manager is not None:
-            _offload_only_what_may_be_cached(scheduler.decode_offload_manager)
         pad = scheduler._try_apply_padded_mm_input_ids
 
         def tell_and_pad(message: Any, request: Any, inputs: Any) -> Any:
@@ -295,6 +295,8 @@ class Scheduler:
 
 def _offload_only_what_may_be_cached(offloads: Any) -> None:
     """A decode engine saves pages past the radix cache, also those that are barred from it."""
+    if offloads is None or "offload_kv_cache" in vars(offloads):
+        return
     offload = offloads.offload_kv_cache
     offloads.offload_kv_cache = lambda req: not req.skip_radix_cache_insert and offload(req)
 
