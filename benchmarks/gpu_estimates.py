@@ -1,16 +1,21 @@
 """Estimates how fast one rank of vLLM loads a long prompt on an H100. Needs torch, but no GPU.
 
-    python benchmarks/gpu_estimates.py [--tokens 100000] [--staging-mib 128] [--json]
+    python benchmarks/gpu_estimates.py [--tokens 100000] [--saves] [--against COMMIT] [--json]
 
 The connector's worker loads from a real node on this host into the stand-in for a GPU, which moves
-no byte and adds up the costs in ``p2pkv/testing/fakecuda/costs.py``. The prompt repeats the blocks
-that a small node can hold.
+no byte and works out the costs in ``p2pkv/testing/fakecuda/costs.py``. Each kernel first waits
+0.5 ms, as for one of the engine's. The prompt repeats the blocks that a small node can hold.
 
-* ``gpu_s`` is the sum of those costs, and ``of_dma`` is the time of one large DMA over that.
+* ``gpu_s`` is the time by those costs, and ``of_dma`` is the time of one large DMA over that.
 * ``processor_s`` is measured: the least processor time of this process in some rounds, less what
   the stand-in's copies and operators have taken. A real driver and torch add their own.
+  ``processor_per_dma`` is that over the time of the DMA.
+* With ``--saves``, the stored blocks are also saved, and the figures scaled to the prompt.
+* With ``--against``, that commit's connector runs by turns with this one on the same stand-in.
+  ``processor_ratio`` has the median, the least and the greatest of the pairs.
 
-The exit code is 1 if the mirrored way has less than 0.8 of one large DMA.
+The exit code is 1 if a mirrored load has less than 0.8 of one large DMA, or needs the processor for
+more than half of its time.
 """
 
 from __future__ import annotations
@@ -18,10 +23,16 @@ from __future__ import annotations
 import argparse
 import hashlib
 import json
+import os
+import shutil
+import statistics
+import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Callable
+from pathlib import Path
 from random import Random
 from typing import Any
 
@@ -40,16 +51,19 @@ from p2pkv.testing.fakecuda.costs import BUS_BYTES_PER_S, GpuCosts
 from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
 from p2pkv.testing.waiting import wait_for
 
-BLOCK_TOKENS, RUN, STORED_BLOCKS = 16, 64, 128
-MODELS = {"Llama-3-70B, TP 8": (80, 8 << 10), "DeepSeek, MLA": (61, 18 << 10)}
-"""Each model has so many layers, and so many bytes of a block in each."""
-WAYS: dict[str, dict[str, Any]] = {
-    "mirrored": {},
-    "staged": {"gpu_registered_bytes_max": 0},
-    "direct": {"gpu_piece_bytes_min": 1},
+ROOT = Path(__file__).parents[1]
+RUN, STORED_BLOCKS = 64, 128
+MODELS = {
+    "Llama-3-70B, TP 8": (16, [8 << 10] * 80),
+    "DeepSeek V3, MLA": (16, [18 << 10] * 61),
+    "DeepSeek V3.2, two page sizes": (64, [656 * 64, 132 * 64] * 61),
 }
-OF_DMA_MIN = 0.8
-FINGERPRINT = Fingerprint(model="m", dtype="bfloat16", block_tokens=BLOCK_TOKENS, layout="vllm")
+"""Each model has so many tokens in a block, and these bytes of it in its layers."""
+WAYS: dict[str, dict[str, Any]] = {"mirrored": {}, "staged": {"gpu_registered_bytes_max": 0}}
+NODE_BYTES, CACHE_BYTES = 512 << 20, 40 << 30
+KERNEL_WAIT_S = 0.0005
+OF_DMA_MIN, PROCESSOR_PER_DMA_MAX = 0.8, 0.5
+FINGERPRINT = Fingerprint(model="m", dtype="bfloat16", block_tokens=16, layout="vllm")
 HASHES = [hashlib.sha256(b"%d" % i).digest() for i in range(STORED_BLOCKS)]
 
 
@@ -75,66 +89,135 @@ class StandInTime:
         return timed
 
 
-def load_of(blocks: int) -> StepPlan:
+def transfer_of(blocks: int) -> list[Transfer]:
     places, runs = Random(0).sample(range(blocks), blocks), []
     for start in range(0, blocks, RUN):
         some, first = places[start : start + RUN], start % STORED_BLOCKS
         runs.append(Run(HASHES[first], HASHES[first : first + len(some)], some))
-    return StepPlan(FINGERPRINT, [Transfer(1, "request", runs)], [])
+    return [Transfer(1, "request", runs)]
 
 
-def estimate(cache: Cache, model: str, options: Options, blocks: int, rounds: int) -> Any:
-    (layers, piece), plan, gpu = MODELS[model], load_of(blocks), FakeCuda()
+def estimate(
+    cache: Cache, model: str, way: str, tokens: int, rounds: int, *, saves: bool
+) -> dict[str, Any]:
+    (block_tokens, pieces), gpu = MODELS[model], FakeCuda()
+    blocks, keys = tokens // block_tokens, BlockKeys(FINGERPRINT, 0, RUN).of(HASHES)
+    moved = min(blocks, STORED_BLOCKS) if saves else blocks
     library: Any = gpu.library
     shim: Any = FakeTorchGpu(gpu)
     stand_in, spent, library.moves_bytes = StandInTime(), [], False
     library._copy, shim.dispatch = stand_in.of(library._copy), stand_in.of(shim.dispatch)
     with shim.installed():
-        pages = TorchPages(shim.layers(layers, blocks, piece))
-        worker = ConnectorWorker(cache, pages, 0, options, Tally())
+        of_cache = max(blocks, CACHE_BYTES // sum(pieces))
+        pages = TorchPages(shim.layers_of([(of_cache, piece) for piece in pieces]))
+        worker = ConnectorWorker(cache, pages, 0, Options(**WAYS[way]), Tally())
+        wait_for(lambda: way == "staged" or gpu.registered_bytes >= NODE_BYTES, "registering")
+        transfer = transfer_of(moved)
         for _ in range(rounds):
-            library.costs = costs = GpuCosts()
+            if saves:
+                cache.client.batch_delete(keys, timeout=60)
+            library.costs = costs = GpuCosts(kernel_wait_s=KERNEL_WAIT_S)
             stand_in.seconds, began = [], time.process_time()
-            worker.start_loads(plan)
+            if saves:
+                worker.start_saves(StepPlan(FINGERPRINT, [], transfer))
+            else:
+                worker.start_loads(StepPlan(FINGERPRINT, transfer, []))
             assert worker.settle(600)
             spent.append(time.process_time() - began - sum(stand_in.seconds))
-            assert worker.take_finished() == {"request": []}
+            assert not worker.take_saved().failed
+            assert not any(worker.take_finished().values())
         worker.release_memory(60)
-    rate = blocks * pages.block_bytes / costs.seconds
+    scale, dma_s = blocks / moved, moved * pages.block_bytes / BUS_BYTES_PER_S
     return {
-        "copies": costs.copies, "kernels": costs.kernels, "gpu_s": round(costs.seconds, 3),
-        "gb_per_s": round(rate / 1e9, 1), "of_dma": round(rate / BUS_BYTES_PER_S, 2),
-        "processor_s": round(min(spent), 3),
-    }  # fmt: skip
+        "model": model,
+        "way": f"{way} save" if saves else way,
+        "kernels": round(scale * costs.kernels),
+        "gpu_s": round(scale * costs.seconds, 3),
+        "of_dma": round(dma_s / costs.seconds, 2),
+        "processor_s": round(scale * min(spent), 4),
+        "processor_per_dma": round(min(spent) / dma_s, 2),
+    }
+
+
+def measure(tokens: int, ways: list[str], *, rounds: int, saves: bool) -> list[dict[str, Any]]:
+    torch.set_num_threads(1)
+    rows, keys = [], BlockKeys(FINGERPRINT, 0, RUN).of(HASHES)
+    with (
+        Cluster(1, memory_limit_bytes=NODE_BYTES, prefault=True) as cluster,
+        Cache(cluster.client(), CacheConfig(transfer_timeout_s=60.0), owned=True) as cache,
+    ):
+        cache.counts_savings = False  # As in the connector, whose scheduler counts them.
+        for model, (_, pieces) in MODELS.items():
+            cache.client.batch_delete(keys, timeout=60)
+            cache.client.batch_put(dict.fromkeys(keys, bytes(sum(pieces))), timeout=60)
+            wait_for(lambda: all(cache.client._ops.places(keys)), "the node's index is read")
+            for way in ways:
+                rows.append(estimate(cache, model, way, tokens, rounds, saves=False))
+                if saves:
+                    rows.append(estimate(cache, model, way, tokens, rounds, saves=True))
+    return rows
+
+
+def by_turns(commit: str, pairs: int, options: list[str]) -> list[dict[str, Any]]:
+    """Returns our rows, each with the figures of that commit beside its own."""
+
+    def run(root: Path) -> list[dict[str, Any]]:
+        command = [sys.executable, __file__, "--json", *options]
+        variables = os.environ | {"PYTHONPATH": str(root)}
+        done = subprocess.run(command, env=variables, cwd=root, stdout=subprocess.PIPE, check=False)
+        return json.loads(done.stdout)
+
+    with tempfile.TemporaryDirectory() as folder:
+        old, stand_in = Path(folder), "p2pkv/testing/fakecuda"
+        archive = subprocess.check_output(["git", "archive", commit, "p2pkv"], cwd=ROOT)
+        subprocess.run(["tar", "x"], input=archive, cwd=old, check=True)
+        shutil.copytree(ROOT / stand_in, old / stand_in, dirs_exist_ok=True)
+        subprocess.run(
+            [sys.executable, "p2pkv/_native/_build.py"], cwd=old, check=True, stdout=sys.stderr
+        )
+        runs = [list(zip(run(ROOT), run(old), strict=True)) for _ in range(pairs)]
+    rows = []
+    for of_row in zip(*runs, strict=True):
+        ratios = sorted(ours["processor_s"] / theirs["processor_s"] for ours, theirs in of_row)
+        spread = statistics.median(ratios), ratios[0], ratios[-1]
+        ours, theirs = (
+            min(side, key=lambda row: row["processor_s"]) for side in zip(*of_row, strict=True)
+        )
+        before = {f"{name}_before": theirs[name] for name in ("kernels", "of_dma", "processor_s")}
+        rows.append(ours | before | {"processor_ratio": [round(each, 3) for each in spread]})
+    return rows
 
 
 def main(given: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--tokens", type=int, default=100_000)
-    parser.add_argument("--staging-mib", type=int, default=Options().staging_bytes >> 20)
     parser.add_argument("--ways", nargs="+", choices=WAYS, default=list(WAYS))
+    parser.add_argument("--saves", action="store_true")
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--against", metavar="COMMIT")
+    parser.add_argument("--pairs", type=int, default=3)
     parser.add_argument("--json", action="store_true")
     arguments = parser.parse_args(given)
-    torch.set_num_threads(1)
-    rows, keys = [], BlockKeys(FINGERPRINT, 0, RUN).of(HASHES)
-    with (
-        Cluster(1, memory_limit_bytes=256 << 20, prefault=True) as cluster,
-        Cache(cluster.client(), CacheConfig(transfer_timeout_s=60.0), owned=True) as cache,
-    ):
-        cache.counts_savings = False  # As in the connector, whose scheduler counts them.
-        for model, (layers, piece) in MODELS.items():
-            cache.client.batch_delete(keys, timeout=60)
-            cache.client.batch_put(dict.fromkeys(keys, bytes(layers * piece)), timeout=60)
-            wait_for(lambda: all(cache.client._ops.places(keys)), "the node's index is read")
-            for way in arguments.ways:
-                options = Options(staging_bytes=arguments.staging_mib << 20, **WAYS[way])
-                blocks = arguments.tokens // BLOCK_TOKENS
-                figures = estimate(cache, model, options, blocks, arguments.rounds)
-                rows.append({"model": model, "way": way, **figures})
+    tokens, ways, rounds, saves = (
+        arguments.tokens,
+        arguments.ways,
+        arguments.rounds,
+        arguments.saves,
+    )
+    if arguments.against:
+        options = [f"--tokens={tokens}", f"--rounds={rounds}", "--ways", *ways]
+        rows = by_turns(
+            arguments.against, arguments.pairs, [*options, "--saves"] if saves else options
+        )
+    else:
+        rows = measure(tokens, ways, rounds=rounds, saves=saves)
     lines = ["  ".join(f"{name}={value}" for name, value in row.items()) for row in rows]
     print(json.dumps(rows) if arguments.json else "\n".join(lines))
-    return any(row["way"] == "mirrored" and row["of_dma"] < OF_DMA_MIN for row in rows)
+    return any(
+        row["of_dma"] < OF_DMA_MIN or row["processor_per_dma"] > PROCESSOR_PER_DMA_MAX
+        for row in rows
+        if row["way"] == "mirrored"
+    )
 
 
 if __name__ == "__main__":

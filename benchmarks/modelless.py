@@ -65,7 +65,7 @@ class Served(NamedTuple):
 class ArrayPages:
     """The engine's memory, in which a request's blocks are the first rows."""
 
-    on_gpu, load_stream, save_stream = False, None, None
+    on_gpu, rows_max = False, 512
 
     def __init__(self, blocks: int, block_bytes: int, shards: int = 1) -> None:
         self.block_bytes, self.shards = block_bytes, shards
@@ -78,7 +78,9 @@ class ArrayPages:
 
     def staging(self, rows: int) -> Any:
         array = np.zeros((rows, self.block_bytes // 8), np.uint64)
-        return SimpleNamespace(rows=array, view=memoryview(array).cast("B"), wait=lambda: None)
+        return SimpleNamespace(
+            rows=array, view=memoryview(array).cast("B"), wait=lambda: None, stream=None
+        )
 
     def gather(self, blocks: Sequence[int], into: Any) -> None:
         into.rows[: len(blocks)] = self.rows[blocks]

@@ -20,6 +20,7 @@ _MAP, _OPTIONS = Struct("@NNQq"), Struct("@II")
 _exists = builtin("p2pkv_py_exists")
 _get = builtin("p2pkv_py_get")
 _places = builtin("p2pkv_py_places")
+_place_rows = builtin("p2pkv_py_place_rows")
 
 acquire_fence = builtin("p2pkv_py_acquire_fence")
 """Call this between copying a value and checking its header. It does not release the GIL."""
@@ -75,6 +76,12 @@ class Reader:
         such a place are valid if the header before them still has this version afterwards.
         """
         result: list[tuple[int, int, int, int] | None] = _places(self._packed, keys)
+        return result
+
+    def place_rows(self, keys: list[Any]) -> bytes:
+        """Works like ``places``, and returns five 64-bit numbers for each key: the map's number or
+        -1, the offset, the key's hash, the size and the version."""
+        result: bytes = _place_rows(self._packed, keys)
         return result
 
     def get(

@@ -33,7 +33,7 @@ struct found {
     const struct map *map;
     /* This is true if the index that answered has the key, and false for a miss. */
     bool there;
-    uint64_t now;
+    uint64_t now, key_hash;
     /* The client copies `size` bytes of the value, from the offset `start` on. */
     uint64_t start, size;
 };
@@ -114,6 +114,7 @@ static void find_chunk(const struct maps *maps, PyObject *keys, Py_ssize_t first
         found[i].map = NULL;
         if (maps->count && key_of(PyList_GetItem(keys, first + i), maps->map->index, &chunk[i])) {
             found[i].map = map_for(maps, chunk[i].bucket);
+            found[i].key_hash = chunk[i].hash;
             __builtin_prefetch(chain_of(&found[i], &chunk[i]));
         }
     }
@@ -449,6 +450,21 @@ P2PKV_EXPORT PyObject *p2pkv_py_get(PyObject *self, PyObject *const *args, Py_ss
     return both;
 }
 
+/* Finds values that the caller will copy by itself, and counts them as read. Only those that are
+ * there keep their map. */
+static void find_places(const struct maps *maps, PyObject *keys, Py_ssize_t first, Py_ssize_t n,
+                        struct found *found) {
+    find_chunk(maps, keys, first, n, found);
+    keep_fresh(maps, found, n);
+    for (Py_ssize_t i = 0; i < n; i++)
+        if (!found[i].there)
+            found[i].map = NULL;
+    count_answers(maps, found, n, 1);
+    for (Py_ssize_t i = 0; i < n; i++)
+        if (found[i].map != NULL)
+            p2pkv_note_read(found[i].map->index, found[i].lookup.entry, found[i].now);
+}
+
 /* Returns (number of the map, offset, size, version) for each key's value, or None if its owner has
  * to be asked. A copy from there is valid if the value's header still has this version after it. */
 P2PKV_EXPORT PyObject *p2pkv_py_places(PyObject *self, PyObject *const *args, Py_ssize_t count) {
@@ -461,12 +477,7 @@ P2PKV_EXPORT PyObject *p2pkv_py_places(PyObject *self, PyObject *const *args, Py
     PyObject *result = PyList_New(n);
     for (Py_ssize_t first = 0; first < n && result != NULL; first += CHUNK) {
         Py_ssize_t some = n - first < CHUNK ? n - first : CHUNK;
-        find_chunk(&maps, keys, first, some, found);
-        keep_fresh(&maps, found, some);
-        for (Py_ssize_t i = 0; i < some; i++)
-            if (!found[i].there)
-                found[i].map = NULL;
-        count_answers(&maps, found, some, 1);
+        find_places(&maps, keys, first, some, found);
         for (Py_ssize_t i = 0; i < some && result != NULL; i++) {
             const struct map *map = found[i].map;
             const struct p2pkv_lookup_result *lookup = &found[i].lookup;
@@ -474,7 +485,6 @@ P2PKV_EXPORT PyObject *p2pkv_py_places(PyObject *self, PyObject *const *args, Py
             if (map == NULL) {
                 Py_INCREF(place);
             } else {
-                p2pkv_note_read(map->index, lookup->entry, found[i].now);
                 place = Py_BuildValue("nKKK", (Py_ssize_t)(map - maps.map),
                                       (unsigned long long)lookup->offset,
                                       (unsigned long long)lookup->size,
@@ -482,6 +492,35 @@ P2PKV_EXPORT PyObject *p2pkv_py_places(PyObject *self, PyObject *const *args, Py
             }
             if (place == NULL || PyList_SetItem(result, first + i, place))
                 Py_CLEAR(result);
+        }
+    }
+    return result;
+}
+
+/* Works like p2pkv_py_places, and returns a `struct place_row` for each key in one bytes object. */
+P2PKV_EXPORT PyObject *p2pkv_py_place_rows(PyObject *self, PyObject *const *args,
+                                           Py_ssize_t count) {
+    PyObject *packed = args[0], *keys = args[1];
+    struct maps maps;
+    struct found found[CHUNK];
+    struct place_row {
+        int64_t map;
+        uint64_t offset, key_hash, size, version;
+    } row;
+    Py_ssize_t n = PyList_Size(keys);
+    if (n < 0 || maps_of(packed, &maps))
+        return NULL;
+    PyObject *result = PyBytes_FromStringAndSize(NULL, n * (Py_ssize_t)sizeof row);
+    for (Py_ssize_t first = 0; first < n && result != NULL; first += CHUNK) {
+        Py_ssize_t some = n - first < CHUNK ? n - first : CHUNK;
+        find_places(&maps, keys, first, some, found);
+        for (Py_ssize_t i = 0; i < some; i++) {
+            const struct p2pkv_lookup_result *lookup = &found[i].lookup;
+            row = (struct place_row){.map = -1};
+            if (found[i].map != NULL)
+                row = (struct place_row){found[i].map - maps.map, lookup->offset, found[i].key_hash,
+                                         lookup->size, lookup->version};
+            memcpy(PyBytes_AsString(result) + (size_t)(first + i) * sizeof row, &row, sizeof row);
         }
     }
     return result;

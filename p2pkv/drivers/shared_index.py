@@ -91,6 +91,12 @@ class Published:
         new = tuple.__new__  # The constructor of a named tuple would be a Python call for each key.
         return [at and new(ValuePlace, (arenas[at[0]], *at[1:])) for at in reader.places(keys)]
 
+    def place_rows(self, keys: list[bytes]) -> tuple[list[SharedArena], bytes]:
+        """Returns the memory of each map, and the rows of ``Reader.place_rows``."""
+        with self._lock:
+            reader, arenas = self.reader, list(self._arenas.values())
+        return (arenas, reader.place_rows(keys)) if reader else ([], Reader([]).place_rows(keys))
+
     def memory_of(self, peer: Peer) -> SharedArena | None:
         """Returns the memory of a node whose index is being read, and otherwise None."""
         arena = self._arenas.get(peer)

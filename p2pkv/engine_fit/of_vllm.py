@@ -211,7 +211,6 @@ _CONNECTOR: list[FitRule] = [
         hooks_since={
             "unregister_kv_caches": (0, 33),
             "restore_kv_caches": (0, 33),
-            "kv_cache_access": (0, 34),
             "may_load_async": (0, 34),
             "supports_transfer_polling": (0, 35),
         },
@@ -227,7 +226,6 @@ _CONNECTOR: list[FitRule] = [
     ),
     Uses(f"{_CONNECTORS}.base:KVConnectorRole", "SCHEDULER"),
     Uses(f"{_CONNECTORS}.base:KVConnectorTransferResults", "failed_recving"),
-    Uses(f"{_CONNECTORS}.base:KVCacheAccess", "REGISTERS", since=(0, 34)),
     Uses(f"{_CONNECTORS}.multi_connector:MultiConnector", "sub_connectors _requests_to_connector"),
     Uses(f"{_CONNECTORS}.multi_connector:MultiConnector", "_range_load _load_plans", since=(0, 36)),
     Uses(f"{_CONNECTORS}.multi_connector:RequestLoadPlan", "connector_indices", since=(0, 36)),

@@ -242,6 +242,9 @@ class Reads(Protocol):
     def places(self, keys: list[bytes]) -> list[ValuePlace | None]:
         """Returns where each value lies, or None for a key whose node must be asked."""
 
+    def place_rows(self, keys: list[bytes]) -> tuple[list[Any], bytes]:
+        """Works like ``places``, and returns the nodes' memories and a row for each key."""
+
     def memory_of(self, peer: Peer) -> Any:
         """Returns the mapped memory of a node on this host, or None for any other node."""
 

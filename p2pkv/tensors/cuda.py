@@ -13,7 +13,7 @@ from __future__ import annotations
 import ctypes
 from array import array
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from itertools import chain, repeat
 from typing import Any, Protocol
 
@@ -31,6 +31,9 @@ _DISABLE_TIMING = 2
 _IN_STREAM_ORDER = (1, 0, 0, 0, 0, 0)
 """A ``CUmemcpyAttributes`` by which sources are read in the stream's order, with no flags."""
 _NOT_SUPPORTED = 801
+_USES_HOST_ADDRESSES = 91
+"""Without this attribute of a GPU, as under WSL 2, a batch of copies ruins its context."""
+_RELAXED_CAPTURE = 2
 _BATCH_MIN = 4
 """Fewer copies than these are started one by one."""
 
@@ -86,6 +89,17 @@ class GpuDriver(Protocol):
         """
         ...
 
+    def hold(self, size: int, device: int) -> Callable[[], None]:
+        """Takes memory of a GPU past any framework, and returns the function that frees it."""
+        ...
+
+    def beside_captures(self) -> AbstractContextManager[None]:
+        """Lets this thread allocate, register and wait while another captures a CUDA graph.
+
+        Those calls would otherwise fail, and spoil the capture.
+        """
+        ...
+
 
 class CudaDriver:
     """Calls this machine's NVIDIA driver. Making it raises ConfigError if there is none.
@@ -101,6 +115,7 @@ class CudaDriver:
         self._contexts: dict[int, int] = {}
         self._beside_legacy: dict[int, int] = {}
         """By GPU, a stream that is ordered with the legacy one."""
+        self._uses_host_addresses: dict[int, bool] = {}
         self.batches = hasattr(self._cuda, "cuMemcpyBatchAsync")
         """True if the driver starts many copies in one call, as it does since CUDA 12.8."""
         for name in ("cuMemcpyDtoHAsync_v2", "cuMemcpyHtoDAsync_v2"):
@@ -116,14 +131,15 @@ class CudaDriver:
 
     def pinned(self, size: int, device: int) -> memoryview:
         place = ctypes.c_void_p()
-        with self.on(device):
+        with self.beside_captures(), self.on(device):
             self._call("cuMemHostAlloc", ctypes.byref(place), ctypes.c_size_t(size), _PORTABLE)
         block: Any = (ctypes.c_char * size).from_address(place.value or 0)
         block.keep = _Owned(lambda: self._free(place, device))
         return memoryview(block).cast("B")
 
     def _free(self, place: ctypes.c_void_p, device: int) -> None:
-        with suppress(DeviceError), self.on(device):  # The driver may be gone at exit.
+        # The driver may be gone at exit.
+        with suppress(DeviceError), self.beside_captures(), self.on(device):
             self._call("cuMemFreeHost", place)
 
     def gather(self, device: int, runs: Runs, stream: int) -> None:
@@ -137,7 +153,7 @@ class CudaDriver:
     def _copy(self, name: str, device: int, columns: tuple[array[int], ...], stream: int) -> None:
         """Starts copies, given as their targets, sources and sizes, in one batch or by ``name``."""
         with self.on(device):
-            if self.batches and len(columns[0]) >= _BATCH_MIN:
+            if self.batches and len(columns[0]) >= _BATCH_MIN and self._takes_batches(device):
                 error = self._start_batch(device, columns, stream)
                 if error != _NOT_SUPPORTED:
                     self._check("cuMemcpyBatchAsync", error)
@@ -145,6 +161,14 @@ class CudaDriver:
                 self.batches = False
             errors = map(getattr(self._cuda, name), *columns, repeat(stream))
             self._check(name, next(filter(None, errors), 0))
+
+    def _takes_batches(self, device: int) -> bool:
+        if device not in self._uses_host_addresses:
+            number, value = ctypes.c_int(), ctypes.c_int()
+            self._call("cuDeviceGet", ctypes.byref(number), device)
+            self._call("cuDeviceGetAttribute", ctypes.byref(value), _USES_HOST_ADDRESSES, number)
+            self._uses_host_addresses[device] = bool(value.value)
+        return self._uses_host_addresses[device]
 
     def _start_batch(self, device: int, columns: tuple[array[int], ...], stream: int) -> int:
         """Calls ``cuMemcpyBatchAsync`` with CUDA 12.8's arguments, which later drivers take."""
@@ -177,7 +201,7 @@ class CudaDriver:
             self._call("cuEventRecord", event, ctypes.c_void_p(stream))
 
         def wait() -> None:
-            with self.on(device):
+            with self.beside_captures(), self.on(device):
                 self._call("cuEventSynchronize", event)
                 self._call("cuEventDestroy_v2", event)
 
@@ -185,15 +209,35 @@ class CudaDriver:
 
     def register_host(self, view: memoryview, device: int) -> Callable[[], None]:
         place = ctypes.c_void_p(address_of(view))
-        with self.on(device):
+        with self.beside_captures(), self.on(device):
             size = ctypes.c_size_t(len(view))
             self._call("cuMemHostRegister_v2", place, size, ctypes.c_uint(_PORTABLE | _MAPPED))
 
         def end() -> None:
-            with self.on(device):
+            with self.beside_captures(), self.on(device):
                 self._call("cuMemHostUnregister", place)
 
         return end
+
+    def hold(self, size: int, device: int) -> Callable[[], None]:
+        place = ctypes.c_uint64()
+        with self.beside_captures(), self.on(device):
+            self._call("cuMemAlloc_v2", ctypes.byref(place), ctypes.c_size_t(size))
+
+        def free() -> None:
+            with self.beside_captures(), self.on(device):
+                self._call("cuMemFree_v2", place)
+
+        return free
+
+    @contextmanager
+    def beside_captures(self) -> Iterator[None]:
+        mode = ctypes.c_int(_RELAXED_CAPTURE)
+        self._call("cuThreadExchangeStreamCaptureMode", ctypes.byref(mode))
+        try:
+            yield
+        finally:
+            self._call("cuThreadExchangeStreamCaptureMode", ctypes.byref(mode))
 
     @contextmanager
     def on(self, device: int) -> Iterator[None]:
@@ -299,6 +343,15 @@ def driver() -> GpuDriver:
     if _driver is None:
         _driver = CudaDriver()
     return _driver
+
+
+@contextmanager
+def beside_captures() -> Iterator[None]:
+    """Works like that of the driver, also for a framework's calls. Without one it does nothing."""
+    with ExitStack() as stack:
+        with suppress(ConfigError, DeviceError):
+            stack.enter_context(driver().beside_captures())
+        yield
 
 
 @contextmanager

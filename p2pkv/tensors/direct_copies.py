@@ -230,30 +230,6 @@ def fetch(
     return [item for some in (*reads.values(), *done) for item in some.unchanged(keys)]
 
 
-def fetch_whole(
-    keys: Sequence[bytes], places: Sequence[Any], targets: Sequence[tuple[int, int]], stream: Stream
-) -> bool:
-    """Works like ``fetch`` for values of one node on this host that each fill one (address, size).
-
-    Returns False if they are not such values, or have not all arrived unchanged. For a few dozen
-    values, the arrays of ``DeviceBuffers`` would take longer than the DMA.
-    """
-    if not places or None in places:
-        return False
-    memories, offsets, sizes, versions = zip(*places, strict=True)
-    if len(set(memories)) > 1 or list(sizes) != [size for _, size in targets]:
-        return False
-    reached, copies = gpu_arena.of(memories[0]), cuda.DeviceCopies()
-    if not reached.reach(zip(offsets, sizes, strict=True), stream[0]):
-        return False
-    try:
-        copies.on(stream)
-        reached.driver.scatter(stream[0], reached.whole_runs(offsets, targets), stream[1])
-    finally:
-        copies.wait()
-    return all(are_values(memories[0].headers(offsets), zip(keys, sizes, versions, strict=True)))
-
-
 def _read_remotely(reads: dict[Route, _Reads], deadline_ns: int) -> list[_Reads]:
     """Reads from all nodes at once, and then the headers. Returns the reads that succeeded."""
     retained = [route for route in reads if route.try_retain()]

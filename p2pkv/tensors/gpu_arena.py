@@ -4,37 +4,42 @@ CUDA does that with memory that is registered, which locks its pages unless the 
 page tables, as GH200 does. So a mapping is registered in chunks, each when the first copy touches
 it, once in a process for all its GPUs, and only as far as the node has taken the pages: others
 would be taken by this process, and be charged to it. Where CUDA refuses (some containers and
-hypervisors let nobody lock shared memory) everything goes through ``staging``.
+hypervisors let nobody lock shared memory) everything goes through ``staging`` until it agrees.
 
 In an engine, ``registrar`` registers the start of each mapping ahead instead, and no copy does.
 """
 
 from __future__ import annotations
 
+import ctypes
 import logging
+import math
 import mmap
 import os
 import threading
+import time
 import weakref
-from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from random import SystemRandom
 from tempfile import TemporaryFile
-from typing import Protocol
+from typing import Any, Protocol
 
 from p2pkv.errors import DeviceError
 from p2pkv.host import SHM_DIRECTORY
 from p2pkv.protocol.buffers import address_of
 from p2pkv.tensors import arrays, cuda
-from p2pkv.tensors.cuda import GpuDriver, Run, Runs
+from p2pkv.tensors.cuda import GpuDriver, Runs
 
 log = logging.getLogger(__name__)
 
 CHUNK_BYTES = 256 << 20
 """A mapping is registered in chunks of this size, each of which takes tens of milliseconds."""
-
-
+RETRY_FIRST_S, RETRY_LAST_S = 5.0, 600.0
+"""After a refusal, CUDA is asked again at intervals that double."""
 TRIAL_BYTES = 2 << 20
+_MADV_POPULATE_WRITE = 23
+_madvise = ctypes.CDLL(None).madvise
 
 
 class Mapped(Protocol):
@@ -49,6 +54,10 @@ class Mapped(Protocol):
         It does not hold ``self``.
         """
 
+    @property
+    def is_kept(self) -> Callable[[], bool]:
+        """Returns a function that tells whether the memory outlives its mappings."""
+
     def allow_writes(self) -> None:
         """Makes the mapping writable, since one registration serves both gets and puts."""
 
@@ -56,42 +65,61 @@ class Mapped(Protocol):
 class GpuArena:
     """Registers a mapping with CUDA as far as it is used. Any thread may use it."""
 
-    def __init__(self, view: memoryview, driver: GpuDriver, taken: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        view: memoryview,
+        driver: GpuDriver,
+        taken: Callable[[], int],
+        is_kept: Callable[[], bool] = lambda: False,
+    ) -> None:
         self.driver = driver
         self.address = address_of(view)
+        self.is_kept = is_kept
         self.refused = ""
-        """The reason why CUDA does not register the memory, or ""."""
+        """The reason why CUDA has refused the last registration, or ""."""
         self.covered = 0
         """So many leading bytes have been registered by ``extend``."""
         self._view = view
         self._taken = taken
         self._pid = os.getpid()
         self._lock = threading.Lock()
+        self._retry_at = self._pause_s = 0.0
         self._ends: dict[int, int] = {}
         """By chunk, the offset up to which it is registered."""
         self._parts: dict[int, Callable[[], None]] = {}
         """By start offset, the function that ends each registration."""
-        self._starts: list[int] = []
+        self.starts = arrays.numpy().array([0, 1 << 62])
+        """The addresses at which the registrations start, in order, between two outer ones."""
+
+    @property
+    def _must_wait(self) -> bool:
+        return bool(self.refused) and time.monotonic() < self._retry_at
 
     @property
     def reachable(self) -> int:
         """The number of leading bytes that copies may use."""
-        return 0 if self.refused else self.covered if _only_ahead else len(self._view)
+        if _only_ahead:
+            return self.covered
+        return 0 if self._must_wait else len(self._view)
 
-    def extend(self, bytes_max: int, device: int) -> bool:
-        """Registers up to ``bytes_max`` of the next chunk, as far as the node has taken its pages.
+    def prepare(self, bytes_max: int) -> int:
+        """Maps up to so many further pages that the node has taken, and returns their end or 0.
 
-        Returns False if there was nothing to register, or if CUDA refuses.
+        CUDA would otherwise map them while it holds its lock, which takes five times as long.
         """
+        start = self.covered
+        allowed = start + bytes_max // mmap.PAGESIZE * mmap.PAGESIZE
+        end = min((start // CHUNK_BYTES + 1) * CHUNK_BYTES, len(self._view), allowed, self._taken())
+        if self._must_wait or end <= start:
+            return 0
+        populate(self.address + start, end - start)
+        return end
+
+    def extend(self, end: int, device: int) -> None:
+        """Registers the pages up to an ``end`` from ``prepare``, unless CUDA refuses."""
         with self._lock:
-            chunk = self.covered // CHUNK_BYTES
-            allowed = self.covered + bytes_max // mmap.PAGESIZE * mmap.PAGESIZE
-            end = min((chunk + 1) * CHUNK_BYTES, len(self._view), allowed, self._taken())
-            if self.refused or end <= self.covered:
-                return False
-            if self._register(chunk, end, device, end):
+            if end > self.covered and self._register(self.covered // CHUNK_BYTES, end, device, end):
                 self.covered = end
-            return not self.refused
 
     def reach(self, places: Iterable[tuple[int, int]], device: int) -> bool:
         """Registers the (offset, size) places through this GPU, unless that is only done ahead.
@@ -105,10 +133,10 @@ class GpuArena:
             for chunk in range(offset // CHUNK_BYTES, -(-(offset + size) // CHUNK_BYTES)):
                 wanted[chunk] = max(wanted.get(chunk, 0), offset + size)
         with self._lock:
-            for chunk, end in sorted(wanted.items()):
-                if self.refused or not self._register(chunk, end, device, len(self._view)):
-                    return False
-        return not self.refused
+            return not self._must_wait and all(
+                self._register(chunk, end, device, len(self._view))
+                for chunk, end in sorted(wanted.items())
+            )
 
     def _register(self, chunk: int, needed: int, device: int, limit: int) -> bool:
         """Registers a chunk up to ``needed``, and on to ``limit`` as far as it has pages."""
@@ -121,59 +149,79 @@ class GpuArena:
         try:
             self._parts[start] = self.driver.register_host(self._view[start:end], device)
         except DeviceError as e:
-            self.refused = str(e)
-            log.warning(
-                "CUDA does not register the memory of a node on this host (%s): values of GPUs "
-                "are copied through page-locked memory instead", e,
-            )  # fmt: skip
+            self._note_refusal(str(e))
             return False
-        self._ends[chunk] = end
-        self._starts = sorted(self._parts)
+        self._ends[chunk], self.refused, address = end, "", self.address + start
+        np = arrays.numpy()
+        self.starts = np.insert(self.starts, self.starts.searchsorted(address), address)
         return True
+
+    def _note_refusal(self, reason: str) -> None:
+        if not self.refused:
+            log.warning(
+                "CUDA does not register more memory of a node on this host (%s): until it does, "
+                "values of GPUs are copied through page-locked memory instead",
+                reason,
+            )
+        self._pause_s = min(2 * self._pause_s, RETRY_LAST_S) if self.refused else RETRY_FIRST_S
+        self._retry_at = time.monotonic() + self._pause_s * SystemRandom().uniform(1.0, 1.5)
+        self.refused = reason
 
     def cut(self, runs: Runs) -> Runs:
         """Returns the copies, cut so that none crosses the end of a registration."""
-        np = arrays.numpy()
-        runs, starts = np.asarray(runs), np.array(self._starts) + self.address
-        begins, ends = runs[:, 0], runs[:, 0] + runs[:, 2]
-        crosses = starts.searchsorted(begins, "right") != starts.searchsorted(ends)
-        (crossing,) = crosses.nonzero()
-        pieces = [piece for run in runs[crossing].tolist() for piece in self._pieces(*run)]
-        return np.concatenate((runs[~crosses], pieces)) if pieces else runs
+        return cut_at(self.starts, runs)[0]
 
-    def whole_runs(self, offsets: Sequence[int], targets: Sequence[tuple[int, int]]) -> list[Run]:
-        """Returns the copies from ``offsets`` to (address, size) targets, cut as by ``cut``."""
-        starts, runs = self._starts, []
-        for at, (address, size) in zip(offsets, targets, strict=True):
-            if bisect_right(starts, at) == bisect_right(starts, at + size - 1):
-                runs.append((self.address + at, address, size))
-            else:
-                runs += self._pieces(self.address + at, address, size)
-        return runs
-
-    def _pieces(self, host: int, device: int, size: int) -> Iterator[Run]:
-        while size:
-            at = host - self.address
-            following = bisect_right(self._starts, at)
-            part = min(size, CHUNK_BYTES - at % CHUNK_BYTES)
-            if following < len(self._starts):
-                part = min(part, self._starts[following] - at)
-            yield host, device, part
-            host, device, size = host + part, device + part, size - part
+    def shrink(self) -> None:
+        """Ends the last registration of a mapping that nobody uses any more."""
+        with self._lock:
+            start, unregister = self._parts.popitem() if self._parts else (0, None)
+            self.covered = min(self.covered, start)
+        if unregister and os.getpid() == self._pid:  # A forked child has none to end.
+            with suppress(DeviceError):
+                unregister()
+        if not self._parts:
+            self.covered, self._view = 0, memoryview(b"")
+            with suppress(ValueError):
+                _ended.remove(self)
 
     def end(self) -> None:
-        """Ends all registrations, before the memory is unmapped. A forked child has none to end."""
-        with self._lock:
-            parts, self._parts = self._parts, {}
-            self.refused = self.refused or "the mapping is not used any more"
-        if os.getpid() == self._pid:
-            for unregister in parts.values():
-                with suppress(DeviceError):  # The driver may be gone at exit.
-                    unregister()
-        self._view = memoryview(b"")
+        """Ends all registrations, before the memory is unmapped."""
+        self.refused, self._retry_at = "the mapping is not used any more", math.inf
+        while self._view:
+            self.shrink()
+
+
+def cut_at(starts: Any, runs: Runs) -> tuple[Runs, Any]:
+    """Cuts copies wherever a registration starts within them.
+
+    Returns the pieces in order, and the place of each copy's first one, with their number last.
+    """
+    np = arrays.numpy()
+    runs = np.asarray(runs, np.int64)
+    begins, ends = runs[:, 0], runs[:, 0] + runs[:, 2]
+    following = starts.searchsorted(begins, "right")
+    counts = np.maximum(1, starts.searchsorted(ends) - following + 1)
+    places = np.concatenate(([0], counts.cumsum()))
+    if places[-1] == len(runs):
+        return runs, places
+    pieces = runs.repeat(counts, axis=0)
+    bounds = (following - places[:-1]).repeat(counts) + np.arange(len(pieces))
+    skipped = np.maximum(0, starts[bounds - 1] - pieces[:, 0])
+    pieces[:, 2] = np.minimum(pieces[:, 2], starts[bounds] - pieces[:, 0]) - skipped
+    pieces[:, :2] += skipped[:, None]
+    return pieces, places
+
+
+def populate(address: int, size: int) -> None:
+    """Maps pages into this process. A kernel before 5.14 refuses, and leaves that to CUDA."""
+    _madvise(ctypes.c_void_p(address), ctypes.c_size_t(size), _MADV_POPULATE_WRITE)
 
 
 _known: weakref.WeakKeyDictionary[Mapped, GpuArena] = weakref.WeakKeyDictionary()
+_ended: list[GpuArena] = []
+"""Nobody uses these any more, and a registrar ends their registrations step by step."""
+_deferring: list[int] = []
+"""This has the id of the process once for each registrar whose thread runs."""
 _only_ahead = False
 
 
@@ -183,10 +231,34 @@ def register_only_ahead() -> None:
     _only_ahead = True
 
 
+def defer_ends() -> None:
+    """Has unused mappings wait in ``ended``, since any thread may drop the last reference."""
+    _deferring.append(os.getpid())
+
+
+def stop_deferring_ends() -> None:
+    with suppress(ValueError):
+        _deferring.remove(os.getpid())
+    for arena in ended() if not _deferring else ():
+        arena.end()
+
+
+def ended() -> list[GpuArena]:
+    return list(_ended)
+
+
+def _unused(arena: GpuArena) -> None:
+    if os.getpid() in _deferring:
+        _ended.append(arena)
+    else:
+        arena.end()
+
+
 def covered_bytes() -> int:
     """Returns how much of all mappings has been registered ahead."""
     mappings = [reference() for reference in _known.keyrefs()]  # Other threads may add some.
-    return sum(arena.covered for each in mappings if each and (arena := _known.get(each)))
+    used = [arena for each in mappings if each and (arena := _known.get(each))]
+    return sum(arena.covered for arena in used + ended())
 
 
 def of(mapping: Mapped) -> GpuArena:
@@ -201,9 +273,10 @@ def of(mapping: Mapped) -> GpuArena:
     if known is not None:
         _known.pop(mapping).end()
     mapping.allow_writes()
+    new = GpuArena(mapping.view, driver, mapping.taken, mapping.is_kept)
     # Another thread may have come first, and CUDA registers memory only once.
-    made = _known.setdefault(mapping, GpuArena(mapping.view, driver, mapping.taken))
-    weakref.finalize(mapping, made.end)
+    if (made := _known.setdefault(mapping, new)) is new:
+        weakref.finalize(mapping, _unused, new).atexit = False  # The exit ends them much faster.
     return made
 
 
@@ -223,6 +296,6 @@ def forget() -> None:
     """Ends all registrations. Memory that is used again is registered again."""
     global _only_ahead
     _only_ahead = False
-    for known in list(_known.values()):
+    for known in [*_known.values(), *ended()]:
         known.end()
     _known.clear()

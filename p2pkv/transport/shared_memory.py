@@ -180,6 +180,14 @@ class SharedArena:
         """
         return partial(_taken, self._fd, self.size)
 
+    @property
+    def is_kept(self) -> Callable[[], bool]:
+        """Returns a function that tells whether the memory outlives its mappings.
+
+        It does not hold ``self``.
+        """
+        return partial(_is_file, self.path, os.fstat(self._fd))
+
     def holds(self, offset: int, size: int) -> bool:
         return HEADER_BYTES <= offset <= len(self.view) - size
 
@@ -324,6 +332,13 @@ def _user(uid: int) -> str:
         return pwd.getpwuid(uid).pw_name
     except KeyError:
         return f"user {uid}"
+
+
+def _is_file(path: str, status: os.stat_result) -> bool:
+    try:
+        return os.path.samestat(os.stat(path), status)
+    except OSError:
+        return False
 
 
 def _taken(fd: int, size: int) -> int:

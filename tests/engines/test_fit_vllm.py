@@ -301,7 +301,7 @@ def test_a_load_begins_while_the_batch_is_full_and_ends_without_a_step(old, clus
         return core_of(llm).vllm_config.kv_transfer_config.kv_cache_access().name
 
     with start(old, connector(cluster), max_num_seqs=1, max_num_inflight_kv_loads=2) as engine:
-        assert engine.do(access) == "REGISTERS"
+        assert engine.do(access) == "IN_PROCESS"
         engine.ask(prompt())
         assert engine.do(vllm_forks.clear_own_caches)
         assert engine.do(load_behind)

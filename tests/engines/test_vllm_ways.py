@@ -144,7 +144,7 @@ def test_a_value_is_a_shard_of_each_layer_and_only_its_block_is_written(
 def test_layers_share_kernels_and_neighbouring_pieces_are_merged(kind: str) -> None:
     make, kernels, pieces = LAYERS[kind]
     pages = TorchPages(make())
-    assert len(pages._stacks) == kernels
+    assert pages.kernels == kernels
     assert {table.pieces for table in pages.piece_tables()} == {pieces}
 
 

@@ -86,11 +86,12 @@ def on_fake_gpu(llm, seed):
     with FakeTorchGpu(FakeCuda(seed=seed)).installed() as shim, ExitStack() as stack:
         # The tiny model's values take the way of a real one's.
         stack.enter_context(mock.patch.object(registered_pages, "MIRRORED_VALUE_BYTES_MIN", 1))
+        free = shim.gpu.library.free_bytes
         worker = SimpleNamespace(device=shim.device, init_device=lambda: None)
         WorkerWrapperBase.init_device(
             SimpleNamespace(vllm_config=engine, worker=worker, _worker_extension_cls=None)
         )
-        reserved = shim.allocated_bytes
+        reserved = shim.allocated_bytes + free - shim.gpu.library.free_bytes
         if find_spec("vllm.v1.worker.extensible_kv_cache"):
             caches = stack.enter_context(extensible_caches(shim, engine, config))
         else:
@@ -102,7 +103,7 @@ def on_fake_gpu(llm, seed):
         before = shim.allocated_bytes
         hooks = ActiveKVConnector(*map(given.get, inspect.signature(ActiveKVConnector).parameters))
         assert not reserve._held
-        assert len(connector._worker._largest._stacks) == 1, "a batch takes one kernel"
+        assert connector._worker._largest.kernels == 1, "a batch takes one kernel"
         try:
             yield shim.gpu, hooks, [shim.contents(cache).numpy() for cache in caches.values()]
         finally:

@@ -28,7 +28,6 @@ SAVED, LOADED = list(range(0, 2 * BLOCKS, 2)), list(range(2 * BLOCKS - 1, 0, -2)
 DEVICE, ENGINE_STREAM = 3, 0
 WAYS: dict[str, dict[str, Any]] = {
     "mirrored": {},
-    "direct": {"gpu_piece_bytes_min": 1},
     "staged": {"gpu_registered_bytes_max": 0},
 }
 _prompts = count()
@@ -43,7 +42,7 @@ class Rank:
         self.pages, self._contents = TorchPages(layers), shim.contents(layers)
         buffers = 2 * max(2, cache.config.threads, cache.config.load_batches)
         staging_bytes = buffers * BLOCK_BYTES * BLOCKS // BATCHES
-        read = Options(staging_bytes=staging_bytes, **options)
+        read = Options(**{"staging_bytes": staging_bytes} | options)
         self.worker = ConnectorWorker(cache, self.pages, 0, read, self.tally)
         prompt, self._run = next(_prompts), read.blocks_per_group
         self._chain = [b"%16d%16d" % (block, prompt) for block in range(BLOCKS)]

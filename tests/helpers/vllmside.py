@@ -192,6 +192,8 @@ def scheduling_of(
 class Buffer:
     """A staging buffer of the slowest GPU, whose copies happen only when they are waited for."""
 
+    stream = None
+
     def __init__(self, size: int) -> None:
         self.view = memoryview(bytearray(size))
         self.copy: Callable[[], None] | None = None
@@ -209,7 +211,7 @@ class Memory:
 
     block_bytes = 8
     on_gpu = True
-    load_stream = save_stream = None
+    rows_max = 512
 
     def __init__(self, blocks: dict[int, bytes], shards: int = 1) -> None:
         self.blocks = blocks

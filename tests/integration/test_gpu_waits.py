@@ -22,11 +22,15 @@ import pytest
 
 pytest.importorskip("torch")
 
+import torch
 from clusters import Cluster
-from gpuside import LAYERS, LOADED, WAYS, a_rank, await_index
+from gpuside import BLOCKS, LAYERS, LOADED, WAYS, a_rank, await_index
 
+from p2pkv.adapters import finite
 from p2pkv.adapters.cache import Cache, CacheConfig
-from p2pkv.adapters.vllm.worker import batches, pages, worker
+from p2pkv.adapters.vllm.worker import batches, finite_check, pages, whole_loads, worker
+from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
+from p2pkv.adapters.vllm.worker.registered_pages import RegisteredPages
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.operations.routing import ValuePlace
 from p2pkv.tensors import arrays, cuda, device_buffers, direct_copies, gpu_arena, staging
@@ -37,7 +41,8 @@ from p2pkv.transport.rdma.remote_memory import RemoteArena
 from p2pkv.transport.rdma.routes import Route
 
 WAIT = re.compile(
-    r"\b(_?wait|wait_for|wait_event|_waits\.pop|_sleep_until|order_loads|earlier\.on)\b|ynchronize"
+    r"\b(_?wait|wait_for|wait_event|_waits\.pop|_sleep_until|order_loads|earlier\.on)\b"
+    r"|ynchronize|mark_and_wait"
 )
 STREAM, SIZE = 7, 4096
 
@@ -73,12 +78,39 @@ def a_load_follows_the_zeros_of_a_woken_engine(cache: Cache) -> None:
         rank.check_load()
 
 
-def failed_blocks_are_clear_when_they_are_reported(cache: Cache) -> None:
-    with a_rank(cache, **WAYS["direct"]) as rank:
+def blocks_arrive_in_batches(cache: Cache) -> None:
+    """The values of other hosts reach a mirror through the client's own copies."""
+    with mock.patch.object(RegisteredPages, "has_mirrors", return_value=False):
+        blocks_arrive_behind_the_engines_steps("mirrored", cache)
+
+
+def a_block_that_is_freed_during_its_dma_is_clear_when_reported(cache: Cache) -> None:
+    with a_rank(cache) as rank:
         rank.save()
-        cache.client.delete(rank.keys[0][0])
-        assert rank.load() == LOADED
-        assert not rank.holds(LOADED).any()
+        key = rank.keys[0][0]
+
+        def evict() -> None:
+            (place,) = cache.client._ops.places([key])
+            cache.client.delete(key)
+            wait_for(lambda: not place.memory.unchanged(key, *place[1:]), "the value is freed")
+
+        rank.gpu.library.before_copies = evict
+        with mock.patch.object(rank.worker, "_load_batches", return_value=0):
+            assert rank.load() == LOADED
+        assert not rank.holds(LOADED[:1]).any()
+
+
+def only_finite_blocks_are_saved(cache: Cache) -> None:
+    with a_rank(cache) as rank:
+        check = FiniteCheck([rank.pages._layers[-1].view(2 * BLOCKS, -1)], torch.float16)
+        rank.worker._groups[0] = rank.worker._groups[0]._replace(check=check)
+        rank.computed &= 0x3F
+        rank.computed[-1, 5, 1, 1] = 0xFF
+        rank.save()
+        assert rank.load() == LOADED[5:]
+        with mock.patch.object(finite, "finite_rows", side_effect=MemoryError):
+            rank.save()
+        assert not rank.gpu.library.copying
 
 
 def a_failed_save_leaves_no_copy_under_way(cache: Cache) -> None:
@@ -159,7 +191,8 @@ def a_value_that_is_freed_during_its_dma_is_a_miss(cache: Cache) -> None:
             wait_for(lambda: not place.memory.unchanged(key, *place[1:]), "the value is freed")
 
         rank.gpu.library.before_copies = evict
-        assert rank.load() == LOADED
+        with mock.patch.object(RegisteredPages, "has_mirrors", return_value=False):
+            assert rank.load() == LOADED
 
 
 Check = Callable[[Cache], None]
@@ -167,7 +200,8 @@ OF_WORKER: list[Check] = [
     partial(blocks_arrive_behind_the_engines_steps, "staged"),
     partial(blocks_arrive_behind_the_engines_steps, "mirrored"),
     a_load_follows_the_zeros_of_a_woken_engine,
-    failed_blocks_are_clear_when_they_are_reported,
+    a_block_that_is_freed_during_its_dma_is_clear_when_reported,
+    only_finite_blocks_are_saved,
     a_failed_save_leaves_no_copy_under_way,
 ]
 OF_STAGING: list[Check] = [
@@ -179,10 +213,10 @@ OF_STAGING: list[Check] = [
 OF_DIRECT_COPIES: list[Check] = [
     an_adapter_begins_behind_the_stream,
     a_value_that_is_freed_during_its_dma_is_a_miss,
-    partial(blocks_arrive_behind_the_engines_steps, "direct"),
+    blocks_arrive_in_batches,
 ]
 CHECKS = {
-    **dict.fromkeys((worker, batches, pages), OF_WORKER),
+    **dict.fromkeys((worker, batches, pages, whole_loads, finite_check), OF_WORKER),
     **dict.fromkeys((cuda, staging), OF_STAGING),
     direct_copies: OF_DIRECT_COPIES,
 }

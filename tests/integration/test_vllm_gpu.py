@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import runpy
 import threading
 from collections.abc import Iterator
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -29,12 +27,11 @@ from gpuside import (
 )
 
 from p2pkv.adapters.cache import Cache, CacheConfig
-from p2pkv.adapters.vllm.worker import reserve, worker
+from p2pkv.adapters.vllm.worker import worker
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.tensors import cuda, gpu_arena, registrar, staging
 from p2pkv.testing.fakecuda import FakeCuda, register_as_host
 from p2pkv.testing.fakecuda.costs import GpuCosts
-from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.rdma import ucx_library
 
@@ -81,6 +78,7 @@ def test_a_value_may_lie_in_two_registrations(
     cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gpu_arena, "CHUNK_BYTES", 256 << 10)
+    monkeypatch.setattr(registrar, "FIRST_STEPS", 300)
     with a_rank(cache) as rank:
         rank.save()
         rank.check_load()
@@ -127,7 +125,8 @@ def test_a_load_waits_neither_for_the_engine_nor_for_saves(cache: Cache, way: st
     with a_rank(cache, **WAYS[way]) as rank:
         rank.save()
         ran = list[bool]()
-        for stream in (ENGINE_STREAM, rank.pages.save_stream.cuda_stream):
+        of_saves = [buffer.stream.cuda_stream for buffer in rank.worker._save_buffers.on_gpu]
+        for stream in (ENGINE_STREAM, *of_saves):
             rank.gpu.put_on(stream, lambda: ran.append(True))
         assert (rank.load(), ran) == ([], [])
 
@@ -139,7 +138,7 @@ def test_a_load_that_must_wait_for_a_step_is_not_charged_with_it(
     clock = SimpleNamespace(perf_counter=lambda: sum(steps), monotonic=lambda: 0.0)
     monkeypatch.setattr(worker, "time", clock)
     monkeypatch.setattr(cache, "load", lambda *a, **k: limits.add(k["within"]) or load(*a, **k))
-    with a_rank(cache) as rank:
+    with a_rank(cache, **WAYS["staged"]) as rank:
         rank.save()
         rank.gpu.put_on(ENGINE_STREAM, lambda: steps.append(100.0))
         rank.worker.order_loads()
@@ -152,17 +151,16 @@ def test_a_new_client_registers_its_hosts_node_without_a_request(cluster: Cluste
         wait_for(lambda: rank.gpu.registered_bytes >= MEMORY, "the node's memory is registered")
 
 
-@pytest.mark.parametrize("way", ["mirrored", "direct"])
-def test_only_values_beyond_the_budget_are_staged(cache: Cache, way: str) -> None:
+def test_only_values_beyond_the_budget_are_staged(cache: Cache) -> None:
     with a_rank(cache) as first:
         first.save()
     places = cache.client._ops.places([key for keys in first.keys for key in keys])
     budget = (max(place.offset + place.size for place in places) - 1) // 4096 * 4096
-    with a_rank(cache, gpu_registered_bytes_max=budget, **WAYS[way]) as rank:
+    with a_rank(cache, gpu_registered_bytes_max=budget) as rank:
         rank._chain, rank.computed = first._chain, first.computed
         rank.check_load()
         assert rank.gpu.registered_bytes == budget
-        assert rank.staged_bytes() == (BLOCK_BYTES if way == "direct" else PROMPT_BYTES // BATCHES)
+        assert rank.staged_bytes() == BLOCK_BYTES
 
 
 def test_pages_that_a_node_takes_later_are_registered_outside_of_requests(
@@ -188,29 +186,18 @@ def test_pages_that_a_node_takes_later_are_registered_outside_of_requests(
 
 
 @pytest.mark.parametrize("lacks", ["NVIDIA's driver", "registration", "shared memory"])
-@pytest.mark.parametrize("way", ["mirrored", "direct"])
 def test_blocks_are_staged_through_torch_without(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, way: str, lacks: str
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, lacks: str
 ) -> None:
     if lacks == "NVIDIA's driver":
         monkeypatch.setattr(cuda, "driver", lambda: cuda.CudaDriver("libcuda.so.not"))
     with (
         cache_of(cluster, path="tcp" if lacks == "shared memory" else "auto") as cache,
-        a_rank(cache, FakeCuda(registers=lacks != "registration"), **WAYS[way]) as rank,
+        a_rank(cache, FakeCuda(registers=lacks != "registration")) as rank,
     ):
         rank.save()
         rank.check_load()
         assert rank.staged_bytes() == 2 * PROMPT_BYTES
-
-
-def test_the_reserve_has_the_mirrors_and_page_tables_of_our_connectors_only() -> None:
-    ours, other = {"kv_connector": "P2PKVConnector"}, {"kv_connector": "NixlConnector"}
-    with FakeTorchGpu(FakeCuda()).installed() as shim:
-        reserve.take(other, shim.device)
-        assert not shim.allocated_bytes
-        reserve.take({"kv_connector_extra_config": {"connectors": [other, ours]}}, shim.device)
-        assert shim.allocated_bytes == 256 << 20
-        reserve.release()
 
 
 def test_rdma_reaches_the_mirrors_or_the_log_and_the_metrics_say_that_it_does_not(
@@ -240,9 +227,3 @@ def test_rdma_reaches_the_mirrors_or_the_log_and_the_metrics_say_that_it_does_no
             rank.check_load()
             assert rank.staged_bytes() == 0
             assert client.rdma_metrics()["rdma_direct_bytes_total"] > before
-
-
-@pytest.mark.long
-def test_long_prompts_load_at_most_of_one_large_dma_by_the_stand_ins_costs() -> None:
-    script = Path(__file__).parents[2] / "benchmarks" / "gpu_estimates.py"
-    assert not runpy.run_path(str(script))["main"](["--ways", "mirrored", "--rounds", "1"])

@@ -456,6 +456,7 @@ def test_threads_that_come_to_a_mapping_at_once_share_its_registrations(gpu: Fak
     class Mapping:
         view = memoryview(mmap.mmap(-1, 32 * KIB))
         taken = staticmethod(lambda: 32 * KIB)
+        is_kept = staticmethod(lambda: False)
 
         def allow_writes(self) -> None:
             both.wait(10)

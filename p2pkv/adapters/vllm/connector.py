@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from typing import Any
 from uuid import uuid4
 
+from msgspec.structs import replace
 from vllm.distributed.kv_transfer import get_kv_transfer_group
 from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorBase_V1,
@@ -119,14 +120,6 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     def supports_transfer_polling(self) -> bool:
         """Returns True, since the ends of transfers are only taken from a list, at any time."""
         return True
-
-    @classmethod
-    def kv_cache_access(cls, kv_transfer_config: Any) -> Any:
-        """Returns that workers register the cache, so that vLLM gives each layer one allocation.
-
-        UCX can register no range of a GPU's memory that spans several allocations.
-        """
-        return type(super().kv_cache_access(kv_transfer_config)).REGISTERS
 
     # -- in the scheduler
 
@@ -391,13 +384,16 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         memory = WorkerMemory(kv_caches, self._kv_cache_config, self._vllm_config, self._options)
         self._facts = memory.facts
         first, *more = memory.groups
+        options = self._options
+        if options.gpu_registered_bytes_max is None:
+            options = replace(options, gpu_registered_bytes_max=reserve.registered_bytes_max())
         sleeps_unannounced = (
             self._vllm_config.model_config.enable_sleep_mode and not announces_sleep()
         )
         if sleeps_unannounced:
             log.info("blocks are staged, since this vLLM tells no connector when it sleeps")
         self._worker = ConnectorWorker(
-            self._cache, first.pages, first.first_shard, self._options, self._tally,
+            self._cache, first.pages, first.first_shard, options, self._tally,
             writer=first.writer, more_groups=more, registers=not sleeps_unannounced,
             rank=memory.facts.rank, replicas=first.replicas, check=first.check,
         )  # fmt: skip

@@ -73,18 +73,17 @@ class Options(VllmOptions, frozen=True, kw_only=True, forbid_unknown_fields=True
     """A consumer waits this long for the blocks that a producer said it was saving."""
     saving_share_max: Annotated[float, Limit(gt=0, le=0.9)] = 0.25
     """No save begins while unfinished saves alone hold this fraction of the engine's blocks."""
-    staging_bytes: Annotated[int, Limit(ge=1)] = 128 << 20
-    """Host memory of each worker through which staged blocks go, half of it for loads; and as much
-    on its GPU."""
+    staging_bytes: Annotated[int, Limit(ge=1)] = 512 << 20
+    """Each worker's buffers on its GPU have this size, half of it for loads. Each of them has up to
+    16 MiB of host memory too."""
     direct_piece_bytes_min: Annotated[int, Limit(ge=1)] = 4096
-    """Blocks go straight between the store and the engine's cache if their contiguous pieces have
-    this many bytes on average. Otherwise they are staged."""
+    """On a CPU, blocks go straight between the store and the engine's cache if their contiguous
+    pieces have this many bytes on average. Otherwise they are staged."""
     gpu_piece_bytes_min: Annotated[int, Limit(ge=1)] = 256 << 10
-    """On a GPU, pieces also need this many bytes to cross the bus one by one. Otherwise whole
-    values cross it, and a kernel scatters them."""
-    gpu_registered_bytes_max: Annotated[int, Limit(ge=0)] = 64 << 30
+    """This has no effect, since only whole values cross a GPU's bus."""
+    gpu_registered_bytes_max: Annotated[int, Limit(ge=0)] | None = None
     """Each worker registers at most this much memory of its host's nodes with CUDA, which takes
-    1/512 of it on the GPU. Values beyond it are staged."""
+    1/512 of it on the GPU. Values beyond it are staged. By default it is all of those nodes."""
     events_medium: Literal["CPU", "STORAGE", "by_host"] | None = None
     """The medium under which the store's blocks appear among vLLM's KV events, or None for none.
     With "by_host", it is CPU for those on the engine's host and STORAGE for the others."""

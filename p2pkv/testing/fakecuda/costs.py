@@ -1,4 +1,7 @@
-"""Estimates the time of an H100 on PCIe 5, as if none of its work overlapped. Pure.
+"""Estimates the time of an H100 on PCIe 5. Pure.
+
+Each stream has a timeline, and so has each direction of the bus and each thread of the host. Work
+begins when its thread has queued it and its stream has reached it, and a copy also needs the bus.
 
 The figures of copies fit those of vllm-project/vllm#42212 for batches of 10,000 to the GPU. That of
 registering is from vllm-project/vllm#51080. Those of launches and kernels are assumed.
@@ -6,8 +9,9 @@ registering is from vllm-project/vllm#51080. Those of launches and kernels are a
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections import defaultdict
+from collections.abc import Hashable, Sequence
+from dataclasses import dataclass, field
 
 BUS_BYTES_PER_S = 52e9
 """This is the rate of one large DMA."""
@@ -21,10 +25,13 @@ LAUNCH_S = 5e-6
 KERNEL_BYTES_PER_S = 500e9
 """A kernel reads and writes at this rate, which together is 0.3 of what the memory can do."""
 REGISTER_BYTES_PER_S = 10e9
+"""Ending a registration is assumed to take as long."""
 
 
 @dataclass
 class GpuCosts:
+    kernel_wait_s: float = 0.0
+    """Each kernel first waits this long, until one of the engine's leaves room on the GPU."""
     launches: int = 0
     """The calls that have started copies."""
     copies: int = 0
@@ -32,21 +39,48 @@ class GpuCosts:
     kernels: int = 0
     registered_bytes: int = 0
     """All host memory that was page-locked or registered, whether or not it still is."""
-    seconds: float = 0.0
+    holds_s: list[float] = field(default_factory=list)
+    """Each call that registers memory or ends that has kept all other calls waiting this long."""
+    _threads: dict[Hashable, float] = field(default_factory=lambda: defaultdict(float))
+    _streams: dict[int, float] = field(default_factory=lambda: defaultdict(float))
+    _buses: dict[bool, float] = field(default_factory=lambda: defaultdict(float))
 
-    def add_copies(self, sizes: Sequence[int]) -> None:
+    @property
+    def seconds(self) -> float:
+        """The time at which all copies and kernels have ended."""
+        return max(self._streams.values(), default=0.0)
+
+    def add_copies(
+        self, sizes: Sequence[int], stream: int = 0, thread: Hashable = 0, *, up: bool = True
+    ) -> None:
         self.launches += 1
         self.copies += len(sizes)
         self.copied_bytes += sum(sizes)
-        self.seconds += LAUNCH_S + sum(
+        seconds = sum(
             size / SMALL_BYTES_PER_S if size < SMALL_COPY_BYTES else COPY_S + size / BUS_BYTES_PER_S
             for size in sizes
         )
+        begin = max(self._launch(stream, thread), self._buses[up])
+        self._streams[stream] = self._buses[up] = begin + seconds
 
-    def add_kernel(self, size: int) -> None:
+    def add_kernel(self, size: int, stream: int = 0, thread: Hashable = 0) -> None:
         self.kernels += 1
-        self.seconds += LAUNCH_S + size / KERNEL_BYTES_PER_S
+        begin = self._launch(stream, thread) + self.kernel_wait_s
+        self._streams[stream] = begin + size / KERNEL_BYTES_PER_S
 
-    def add_registration(self, size: int) -> None:
-        self.registered_bytes += size
-        self.seconds += size / REGISTER_BYTES_PER_S
+    def _launch(self, stream: int, thread: Hashable) -> float:
+        self._threads[thread] += LAUNCH_S
+        return max(self._threads[thread], self._streams[stream])
+
+    def end_of(self, stream: int) -> float:
+        """Returns the time at which the work that is now on a stream ends."""
+        return self._streams[stream]
+
+    def wait_until(self, time: float, thread: Hashable) -> None:
+        self._threads[thread] = max(self._threads[thread], time)
+
+    def add_registration(self, size: int, *, ends: bool = False) -> float:
+        """Returns how long it holds the driver's lock."""
+        self.registered_bytes += 0 if ends else size
+        self.holds_s.append(size / REGISTER_BYTES_PER_S)
+        return self.holds_s[-1]

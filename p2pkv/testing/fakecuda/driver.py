@@ -61,7 +61,7 @@ class FakeCuda(CudaDriver):
     @property
     def page_locked_bytes(self) -> int:
         """The page-locked memory that has not been freed."""
-        return sum(each.end - each.begin for each in self.library.page_locked.all)
+        return self.library.page_locked.size
 
     @contextmanager
     def plain_memory(self, view: memoryview) -> Iterator[None]:
@@ -72,6 +72,15 @@ class FakeCuda(CudaDriver):
             yield
         finally:
             self.library.page_locked.remove(own)
+
+    @contextmanager
+    def capturing(self) -> Iterator[None]:
+        """Stands for a thread that captures a graph, as vLLM does at its start."""
+        self.library.is_capturing = True
+        try:
+            yield
+        finally:
+            self.library.is_capturing = False
 
     def put_on(self, stream: int, work: Callable[[], object]) -> None:
         """Queues work on a stream, after what is on it already."""

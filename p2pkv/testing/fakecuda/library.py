@@ -18,17 +18,19 @@ from typing import Any
 
 from p2pkv.protocol.buffers import address_of
 from p2pkv.testing.fakecuda.costs import GpuCosts
-from p2pkv.testing.fakecuda.memory import AddressRange, AddressRanges, is_mapped, zeros
+from p2pkv.testing.fakecuda.memory import AddressRange, AddressRanges, is_mapped, is_writable, zeros
 from p2pkv.testing.fakecuda.streams import FakeStream
 
 DEVICES = 8
 INVALID_VALUE, OUT_OF_MEMORY, INVALID_DEVICE, INVALID_CONTEXT = 1, 2, 101, 201
 INVALID_HANDLE, ILLEGAL_ADDRESS, ALREADY_REGISTERED, NOT_SUPPORTED = 400, 700, 712, 801
-UNKNOWN = 999
+CAPTURE_UNSUPPORTED, UNKNOWN = 900, 999
 LEGACY = 1
 _FIRST_HANDLE = 1 << 40
 """Handles do not fit 32 bits, so that one which is passed as an ``int`` is refused."""
-_DEVICE_ORDINAL, _DMA_BUF_SUPPORTED = 9, 124
+_DEVICE_ORDINAL, _USES_HOST_ADDRESSES, _DMA_BUF_SUPPORTED = 9, 91, 124
+_RELAXED_CAPTURE = 2
+BYTES_PER_TABLE_BYTE = 512
 
 
 class _Refusal(Exception):
@@ -49,6 +51,7 @@ class _Thread(threading.local):
         self.device = 0
         """The current GPU, which is the first on a new thread."""
         self.pushed: list[int] = []
+        self.capture_mode = 0
         self.reason = ctypes.create_string_buffer(256)
 
 
@@ -63,7 +66,15 @@ class FakeLibcuda:
         self.costs = GpuCosts()
         self.thread = _Thread()
         self.registers = self.takes_batches = self.has_dma_buf = True
+        self.uses_host_addresses = True
+        """Without this, as under WSL 2, a batch with registered memory is an illegal address."""
         self.registered_bytes_max = 1 << 62
+        self.free_bytes = 80 << 30
+        """The memory of a GPU, from which ``cuMemAlloc`` and the page tables take theirs."""
+        self.is_capturing = False
+        """True while a thread captures a graph in the global mode."""
+        self.while_registering: Callable[[float], None] | None = None
+        """This is given the cost of each registration, and all launches wait until it returns."""
         self.moves_bytes = True
         """Without this, copies and kernels are only checked and counted."""
         self.lost: set[int] = set()
@@ -72,9 +83,12 @@ class FakeLibcuda:
         """This is called once, before the next copy is carried out."""
         self.allocations, self.page_locked = AddressRanges(), AddressRanges()
         self.registered = AddressRanges()
+        self.unmapped = AddressRanges()
+        """These gaps lie within the addresses of ``allocations``, and have no memory."""
         self.copying: dict[int, list[tuple[int, int]]] = {}
         """The host addresses and sizes of each call whose copies are under way."""
         self.events: dict[int, tuple[int, Callable[[], None]]] = {}
+        self._held: dict[int, int] = {}
         self.streams: dict[int, FakeStream] = {}
         self._seed, self._order = seed, Random(seed or 0)
         self._handles = count(_FIRST_HANDLE + DEVICES)
@@ -90,6 +104,9 @@ class FakeLibcuda:
             cuCtxPushCurrent_v2=self._export("q", self._push),
             cuCtxPopCurrent_v2=self._export("q", self._pop),
             cuPointerGetAttribute=self._export("qiq", self._pointer_attribute),
+            cuThreadExchangeStreamCaptureMode=self._export("q", self._exchange_capture_mode),
+            cuMemAlloc_v2=self._export("qq", self._alloc),
+            cuMemFree_v2=self._export("q", self._free),
             cuMemHostAlloc=self._export("qqi", self._host_alloc),
             cuMemFreeHost=self._export("q", self._free_host),
             cuMemHostRegister_v2=self._export("qqi", self._register),
@@ -131,8 +148,12 @@ class FakeLibcuda:
         _numbers(device, kind=c_int)[0] = ordinal
 
     def _device_attribute(self, value: int, attribute: int, device: int) -> None:
-        _require(attribute == _DMA_BUF_SUPPORTED, INVALID_VALUE, "unknown attribute")
-        _numbers(value, kind=c_int)[0] = self.has_dma_buf
+        known = {
+            _DMA_BUF_SUPPORTED: self.has_dma_buf,
+            _USES_HOST_ADDRESSES: self.uses_host_addresses,
+        }
+        _require(attribute in known, INVALID_VALUE, "unknown attribute")
+        _numbers(value, kind=c_int)[0] = known[attribute]
 
     def _retain(self, context: int, device: int) -> None:
         self.contexts.add(device)
@@ -153,10 +174,44 @@ class FakeLibcuda:
         _require(self.thread.device not in self.lost, ILLEGAL_ADDRESS, "an illegal address")
         return self.thread.device
 
+    # -- captures
+
+    def _exchange_capture_mode(self, mode: int) -> None:
+        given = _numbers(mode, kind=c_int)
+        given[0], self.thread.capture_mode = self.thread.capture_mode, given[0]
+
+    def spoils_capture(self) -> bool:
+        """Notes a call that a capture forbids to every thread that is not in the relaxed mode."""
+        spoils = self.is_capturing and self.thread.capture_mode != _RELAXED_CAPTURE
+        if spoils:
+            self.faults.append(f"{threading.current_thread().name} has spoiled a graph's capture")
+        return spoils
+
+    def _outside_captures(self) -> None:
+        self._current()
+        _require(not self.spoils_capture(), CAPTURE_UNSUPPORTED, "not permitted while capturing")
+
     # -- memory
 
+    def _alloc(self, place: int, size: int) -> None:
+        self._outside_captures()
+        self._take(size)
+        handle = _numbers(place)[0] = next(self._handles)
+        self._held[handle] = size
+
+    def _free(self, handle: int) -> None:
+        self._outside_captures()
+        _require(handle in self._held, INVALID_VALUE, "no such memory")
+        self._take(-self._held.pop(handle))
+
+    def _take(self, size: int) -> None:
+        with self._lock:
+            _require(size <= self.free_bytes, OUT_OF_MEMORY, "out of memory")
+            self.free_bytes -= size
+
     def _allocation(self, address: int, size: int = 1) -> AddressRange:
-        if found := self.allocations.holding(address, size):
+        found = self.allocations.holding(address, size)
+        if found and not self.unmapped.overlap(address, size):
             return found
         raise _Refusal(INVALID_VALUE, f"{address:#x} is not on a GPU, or overruns its allocation")
 
@@ -165,7 +220,7 @@ class FakeLibcuda:
         _numbers(value, kind=c_int)[0] = self._allocation(address).device
 
     def _host_alloc(self, place: int, size: int, flags: int) -> None:
-        self._current()
+        self._outside_captures()
         _require(flags == 1, INVALID_VALUE, "the memory must be portable")
         memory = zeros(size)
         begin = _numbers(place)[0] = address_of(memoryview(memory))
@@ -179,33 +234,43 @@ class FakeLibcuda:
 
     @property
     def registered_bytes(self) -> int:
-        return sum(each.end - each.begin for each in self.registered.all)
+        return self.registered.size
 
     def _register(self, begin: int, size: int, flags: int) -> None:
-        self._current()
+        self._outside_captures()
         self.log.append(f"register {size}")
         _require(flags == 3, INVALID_VALUE, "the memory must be portable and mapped")
         _require(self.registers, NOT_SUPPORTED, "operation not supported")
         fits = self.registered_bytes + size <= self.registered_bytes_max
         _require(fits, OUT_OF_MEMORY, "out of memory")
-        is_new = all(begin >= old.end or old.begin >= begin + size for old in self.registered.all)
+        is_new = not self.registered.overlap(begin, size)
         _require(is_new, ALREADY_REGISTERED, "part of it is registered")
+        is_memory = not self.moves_bytes or is_writable(begin, size)
+        _require(is_memory, INVALID_VALUE, "the memory is read-only, or not mapped")
+        self._take(size // BYTES_PER_TABLE_BYTE)
         self._reach(self.registered, begin, size)
 
     def _unregister(self, begin: int) -> None:
         size = self._leave(self.registered, begin)
         self.log.append(f"unregister {size}")
+        self._take(-(size // BYTES_PER_TABLE_BYTE))
+        self._hold_lock(size, ends=True)
         if not is_mapped(begin, size):
             self.faults.append("memory was unmapped before its registration ended")
 
     def _reach(self, ranges: AddressRanges, begin: int, size: int) -> None:
         ranges.add(AddressRange(begin, begin + size))
+        self._hold_lock(size, ends=False)
+
+    def _hold_lock(self, size: int, *, ends: bool) -> None:
         with self._lock:
-            self.costs.add_registration(size)
+            seconds = self.costs.add_registration(size, ends=ends)
+            if self.while_registering is not None:
+                self.while_registering(seconds)
 
     def _leave(self, ranges: AddressRanges, begin: int) -> int:
         """Takes host memory away from the GPUs, and returns its size."""
-        self._current()
+        self._outside_captures()
         found = ranges.holding(begin, 0)
         if found is None or found.begin != begin:
             raise _Refusal(INVALID_VALUE, "no such memory")
@@ -229,6 +294,8 @@ class FakeLibcuda:
         given = attribute_count, _numbers(firsts)[0], _numbers(attributes, 6, c_int)[:]
         _require(given == (1, 0, [1, 0, 0, 0, 0, 0]), INVALID_VALUE, "not in the stream's order")
         targets, sources, sizes = (_numbers(column, number)[:] for column in columns)
+        if not self.uses_host_addresses and any(map(self.registered.holding, targets + sources)):
+            self.lost.add(self._current())
         if self._reaches(targets[0], 1):
             self._copy(False, targets, sources, sizes, stream)
         else:
@@ -249,7 +316,7 @@ class FakeLibcuda:
             real = address - allocation.shift
             moves.append((real, host, size) if up else (host, real, size))
         with self._lock:
-            self.costs.add_copies(sizes)
+            self.costs.add_copies(sizes, number, threading.get_ident(), up=up)
         if not self.moves_bytes:
             return
         self.log.extend([f"{'to_device' if up else 'to_host'} {n} on {number}" for n in sizes])
@@ -269,7 +336,7 @@ class FakeLibcuda:
     def launch(self, stream: int, size: int, kernel: Callable[[], object]) -> None:
         """Queues a kernel that moves ``size`` bytes within a GPU."""
         with self._lock:
-            self.costs.add_kernel(size)
+            self.costs.add_kernel(size, stream, threading.get_ident())
         if self.moves_bytes:
             self.log.append(f"kernel {size} on {stream}")
             self.stream(stream).put(kernel)
@@ -283,6 +350,17 @@ class FakeLibcuda:
             delays = None if self._seed is None else Random(f"{self._seed} {len(self.streams)}")
             self.streams.setdefault(number, FakeStream(delays, self.faults))
         return self.streams[number]
+
+    def mark(self, stream: int) -> Callable[[], None]:
+        """Returns a function that waits for the work that is on a stream now."""
+        costs, wait = self.costs, self.stream(stream).mark()
+        end = costs.end_of(stream)
+
+        def wait_and_count() -> None:
+            wait()
+            costs.wait_until(end, threading.get_ident())
+
+        return wait_and_count
 
     def new_stream(self, device: int) -> int:
         """Makes a stream that is not ordered with the legacy one, and returns its number."""
@@ -312,9 +390,10 @@ class FakeLibcuda:
 
     def _event_record(self, event: int, stream: int) -> None:
         self._event(event)
-        self.events[event] = self._own_stream(stream), self.stream(stream).mark()
+        self.events[event] = (own := self._own_stream(stream)), self.mark(own)
 
     def _event_synchronize(self, event: int) -> None:
+        self._outside_captures()
         stream, wait = self._event(event)
         self.log.append(f"wait for {stream}")
         wait()

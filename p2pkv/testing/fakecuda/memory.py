@@ -5,7 +5,9 @@ from __future__ import annotations
 import ctypes
 import mmap
 import threading
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
+from operator import attrgetter
+from pathlib import Path
 from typing import NamedTuple
 
 from p2pkv.protocol.buffers import address_of
@@ -27,23 +29,41 @@ class AddressRanges:
 
     def __init__(self) -> None:
         self.all: list[AddressRange] = []
+        """In order. A change replaces the list, so that readers need no lock."""
+        self.size = 0
         self._lock = threading.RLock()
 
     def add(self, new: AddressRange) -> None:
         """Adds a range in place of those that it overlaps, whose memory has been freed."""
-        with self._lock:
-            others = [old for old in self.all if old.begin >= new.end or old.end <= new.begin]
-            self.all = sorted([*others, new])
+        self._replace(new, [new])
 
     def remove(self, old: AddressRange) -> None:
+        self._replace(old, [])
+
+    def _replace(self, old: AddressRange, new: list[AddressRange]) -> None:
         with self._lock:
-            self.all = [each for each in self.all if each != old]
+            ranges = self.all.copy()
+            place = _overlapping(ranges, old.begin, old.end)
+            self.size -= sum(each.end - each.begin for each in ranges[place])
+            self.size += sum(each.end - each.begin for each in new)
+            ranges[place] = new
+            self.all = ranges
+
+    def overlap(self, address: int, size: int) -> bool:
+        """Returns True if some range has any of these bytes."""
+        place = _overlapping(self.all, address, address + size)
+        return bool(place.start < place.stop)
 
     def holding(self, address: int, size: int = 1) -> AddressRange | None:
         """Returns the one range that has all these bytes, or None."""
         ranges = self.all
         after = bisect_right(ranges, (address + 1,))
         return ranges[after - 1] if after and address + size <= ranges[after - 1].end else None
+
+
+def _overlapping(ranges: list[AddressRange], begin: int, end: int) -> slice:
+    first = bisect_right(ranges, begin, key=attrgetter("end"))
+    return slice(first, max(first, bisect_left(ranges, end, key=attrgetter("begin"))))
 
 
 def zeros(size: int) -> mmap.mmap:
@@ -58,6 +78,18 @@ def unreadable(size: int) -> tuple[mmap.mmap, int]:
     if _libc.mprotect(ctypes.c_void_p(address), ctypes.c_size_t(len(reserved)), 0):
         raise OSError(ctypes.get_errno(), "mprotect failed")
     return reserved, address
+
+
+def is_writable(begin: int, size: int) -> bool:
+    """Returns True if all these bytes are mapped, and may be written."""
+    for line in Path("/proc/self/maps").read_text(errors="replace").splitlines():
+        addresses, permissions = line.split(maxsplit=2)[:2]
+        low, high = (int(digits, 16) for digits in addresses.split("-"))
+        if low <= begin < high and "w" in permissions:
+            begin, size = high, begin + size - high
+            if size <= 0:
+                return True
+    return False
 
 
 def is_mapped(begin: int, size: int) -> bool:

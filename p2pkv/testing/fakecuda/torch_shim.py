@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import ctypes
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -20,6 +20,7 @@ import torch
 from p2pkv.errors import DeviceError
 from p2pkv.tensors import cuda, gpu_arena, staging
 from p2pkv.testing.fakecuda.driver import FakeCuda
+from p2pkv.testing.fakecuda.memory import AddressRange
 
 _VIEWS = frozenset({
     "__get__", "__getitem__", "__len__", "as_strided", "data_ptr", "dim", "element_size", "is_conj",
@@ -29,11 +30,19 @@ _VIEWS = frozenset({
 _KERNELS = frozenset({"__setitem__", "index.Tensor_out", "index_put_", "zero_"})
 _SMALL_RESULTS = frozenset({"amax", "amin", "__and__", "gt", "lt"})
 """These kernels allocate their results, which torch takes from its pool for small tensors."""
+GRANULE = 2 << 20
+"""vLLM rounds each layer of its extensible cache up to this size."""
 _POOL_BYTES = 2 << 20
 
 
 def _bytes_at(address: int, size: int) -> Any:
     return torch.frombuffer((ctypes.c_char * size).from_address(address), dtype=torch.uint8)
+
+
+def _indexes_of(arguments: Sequence[Any]) -> list[Any]:
+    """Returns the tensors by which a kernel indexes its first argument."""
+    given = arguments[1] if len(arguments) > 1 else ()
+    return list(given) if isinstance(given, list | tuple) else [given]
 
 
 class _Stream:
@@ -53,10 +62,11 @@ class _Event:
             gpu.faults.append("a thread would spin while it waits for an event")
 
     def record(self, stream: _Stream) -> None:
-        self._wait = self._gpu.library.stream(stream.cuda_stream).mark()
+        self._wait = self._gpu.library.mark(stream.cuda_stream)
 
     def synchronize(self) -> None:
         self._gpu.contexts.add(self._gpu.thread.device)
+        self._gpu.library.spoils_capture()
         self._wait()
 
 
@@ -123,10 +133,20 @@ class FakeTorchGpu:
         return _bytes_at(address, size).as_subclass(self._tensor_class)
 
     def layers(self, count: int, *shape: int) -> list[Any]:
-        """Returns bytes as in vLLM's extensible cache: a storage for each layer, with gaps."""
-        size = torch.Size(shape).numel()
-        start = self.gpu.allocate(2 * count * size, self._number, readable=self._readable)
-        return [self.tensor_at(start + 2 * i * size, size).view(shape) for i in range(count)]
+        return self.layers_of([shape] * count)
+
+    def layers_of(self, shapes: Sequence[Sequence[int]]) -> list[Any]:
+        """Returns bytes as in vLLM's extensible cache: a storage for each layer, in one range of
+        addresses. No memory lies between them."""
+        sizes = [torch.Size(shape).numel() for shape in shapes]
+        rooms = [(size // GRANULE + 1) * GRANULE for size in sizes]
+        start = self.gpu.allocate(sum(rooms), self._number, readable=self._readable)
+        layers = []
+        for shape, size, room in zip(shapes, sizes, rooms, strict=True):
+            layers.append(self.tensor_at(start, size).view(shape))
+            self.gpu.library.unmapped.add(AddressRange(start + size, start + room))
+            start += room
+        return layers
 
     def contents(self, value: Any) -> Any:
         """Returns views of what the GPU's tensors in a value hold now, without any wait."""
@@ -172,9 +192,8 @@ class FakeTorchGpu:
         if name == "copy_":
             self._copy(*args, **kwargs)
         elif name in _KERNELS:
-            self._launch(
-                call, self.contents(args), {k: self.contents(v) for k, v in kwargs.items()}
-            )
+            given = {k: self.contents(v) for k, v in kwargs.items()}
+            self._launch(call, args[0].data_ptr(), self.contents(args), given)
         elif name in _SMALL_RESULTS:
             return self._compute(call, *args)
         else:
@@ -207,13 +226,33 @@ class FakeTorchGpu:
             self._pool_end = start + -(-size // 512) * 512
         return self.tensor_at(self._pool + start, size)
 
-    def _launch(self, call: Any, args: Any, kwargs: dict[str, Any]) -> None:
+    def _launch(self, call: Any, address: int, args: Any, kwargs: dict[str, Any]) -> None:
         def kernel() -> None:
             with torch.inference_mode():
+                self._check_mapped(address, args[0], indexes)
                 call(*args, **kwargs)
 
+        library, stream = self.gpu.library, self._current.stream.cuda_stream
+        indexes = _indexes_of(args)
+        if len({index.stride() for index in torch.broadcast_tensors(*indexes)}) > 1:
+            for index in indexes:  # On a GPU, torch first makes such indexes contiguous.
+                library.launch(stream, index.nbytes, lambda: None)
         size = getattr(kwargs.get("out", args[-1]), "nbytes", 0)
-        self.gpu.library.launch(self._current.stream.cuda_stream, size, kernel)
+        library.launch(stream, size, kernel)
+
+    def _check_mapped(self, address: int, tensor: Any, indexes: Sequence[Any]) -> None:
+        """Notes a fault if an indexed kernel touches addresses that have no memory."""
+        steps = [tensor.element_size() * step for step in tensor.stride()]
+        within = zip(tensor.shape[len(indexes) :], steps[len(indexes) :], strict=True)
+        size = tensor.element_size() + sum((n - 1) * step for n, step in within)
+        starts = torch.as_tensor(
+            sum(index * step for index, step in zip(indexes, steps, strict=False))
+        )
+        if any(
+            self.gpu.library.unmapped.overlap(address + at, size)
+            for at in starts.flatten().tolist()
+        ):
+            self.gpu.faults.append("a kernel has touched an address that is not mapped")
 
     def _copy(self, target: Any, source: Any, non_blocking: bool = False) -> None:
         is_whole = target.is_contiguous() and source.is_contiguous()

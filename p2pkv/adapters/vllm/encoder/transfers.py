@@ -12,7 +12,7 @@ from p2pkv.adapters.job_pool import Job
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.tensors import arrays
+from p2pkv.tensors import arrays, cuda
 from p2pkv.tensors.header import decode
 
 _notices = Notices(logs.logger(LOG))
@@ -42,7 +42,8 @@ def save(cache: Cache, key: str, output: Any, ttl_s: float | None, tally: Tally)
 
     def put() -> None:
         if copied is not None:
-            copied.synchronize()
+            with cuda.beside_captures():
+                copied.synchronize()
         if not finite.finite_rows(on_host).all():
             tally.add(encoder_nonfinite_outputs=1)
             drop("an encoder's output holds NaNs or infinities: check this GPU")

@@ -1,6 +1,7 @@
 """The connector in each of vLLM's workers, which moves blocks between its cache and the store.
 
-docs/gpu.md draws the three ways by which a block reaches a GPU: direct, mirrored and staged.
+docs/gpu.md draws the ways by which a block reaches a GPU: mirrored and staged. On a CPU it goes
+directly into the cache.
 
 At the engine's start:
 
@@ -13,9 +14,10 @@ At the engine's start:
 For each load that the scheduler has planned:
 
 1. ``worker`` queues it in ``start_loads``, and another thread runs ``_load``. Begin reading there.
-2. The blocks are divided into ``batches``, of which ``fetching`` keeps several under way.
-3. ``registered_pages`` chooses the way of each batch.
-4. The client gets the values: straight into vLLM's cache (direct), into a buffer on the GPU
+2. On a GPU, ``whole_loads`` queues all blocks that lie in this host's registered memory.
+3. The others are divided into ``batches``, of which ``fetching`` keeps several under way.
+   ``registered_pages`` chooses the way of each.
+4. The client gets the values: straight into a CPU's cache (direct), into a buffer on the GPU
    (mirrored), or into a page-locked buffer on the host (staged).
 5. ``pages`` uploads a staged buffer, and scatters a buffer's blocks into the cache with a kernel.
 6. ``worker`` reports the blocks that did not arrive, and vLLM computes those.

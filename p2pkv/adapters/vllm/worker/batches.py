@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+from collections import deque
 from collections.abc import Sequence
 from queue import SimpleQueue
 from typing import Any, NamedTuple
@@ -26,6 +28,26 @@ class GroupMemory(NamedTuple):
     """None if the group's format shows no NaNs."""
 
 
+class LoadPart(NamedTuple):
+    """Blocks of one group that a load may fetch in any order."""
+
+    group: int
+    blocks: list[int]
+    keys: list[bytes]
+    """The keys of each block's shards, side by side."""
+    origins: Sequence[bytes] = ()
+    """The blocks' own keys, if ``keys`` may name copies that a relay has made."""
+
+    def some(self, places: Sequence[int], shards: int) -> LoadPart:
+        """Returns the part that has only the blocks at these places."""
+        if len(places) == len(self.blocks):
+            return self
+        values = [at * shards + shard for at in places for shard in range(shards)]
+        origins = [self.origins[at] for at in values] if self.origins else ()
+        blocks = [self.blocks[at] for at in places]
+        return LoadPart(self.group, blocks, [self.keys[at] for at in values], origins)
+
+
 class BlockBatch(NamedTuple):
     """The blocks of one group that one call of the client moves."""
 
@@ -34,7 +56,9 @@ class BlockBatch(NamedTuple):
     keys: list[bytes]
     """The keys of each block's shards, side by side."""
     places: list[Any] | None
-    """The engine's memory for each key, or None if the batch is staged."""
+    """The engine's memory for each key, or None if the batch goes through a buffer."""
+    is_mirrored: bool = False
+    """True if the client gets the buffer's mirror, and not its host memory."""
     origins: Sequence[bytes] = ()
     """The blocks' own keys, if ``keys`` may name copies that a relay has made."""
 
@@ -72,33 +96,55 @@ class Buffers:
     """Registered staging buffers, which are taken in turn.
 
     A thread that holds one never waits for another, so they are enough for any number of threads.
+    Whoever has waited longest gets the next, so that a long load cannot keep a short one out.
     Those of a GPU are allocated at once, because later the engine may have left no free memory.
-    Others are allocated when they are first taken, since a CPU usually stages nothing.
+    Others are allocated when they are first needed, since a CPU stages few blocks.
     """
 
     def __init__(self, cache: Cache, pages: Pages, count: int, rows: int) -> None:
         self._client, self._pages, self._rows = cache.client, pages, rows
-        self._free: SimpleQueue[StagingBuffer | None] = SimpleQueue()
         self.on_gpu = [self._allocate() for _ in range(count) if pages.on_gpu]
-        for number in range(count):
-            self._free.put(self.on_gpu[number] if self.on_gpu else None)
+        self._lock = threading.Lock()
+        self._free: deque[StagingBuffer | None] = deque(self.on_gpu)
+        self._free += [None] * (count - len(self.on_gpu))
+        self._waiting: deque[SimpleQueue[StagingBuffer | None]] = deque()
 
     def _allocate(self) -> StagingBuffer:
         buffer = self._pages.staging(self._rows)
         self._client.register_buffer(buffer.view)
         return buffer
 
-    def take(self, *, wait: bool = True) -> StagingBuffer:
-        """Returns a buffer whose last copy has ended. Raises Empty if none is free and ``wait``
-        is False."""
-        buffer = self._free.get(wait)
+    def take(self) -> StagingBuffer:
+        """Waits for a buffer whose last copy has ended."""
+        turn: SimpleQueue[StagingBuffer | None] = SimpleQueue()
+        with self._lock:
+            if self._free:
+                turn.put(self._free.popleft())
+            else:
+                self._waiting.append(turn)
+        return self._ready(turn.get())
+
+    def take_if_free(self) -> StagingBuffer | None:
+        with self._lock:
+            if not self._free:
+                return None
+            buffer = self._free.popleft()
+        return self._ready(buffer)
+
+    def _ready(self, buffer: StagingBuffer | None) -> StagingBuffer:
         try:
             buffer = buffer or self._allocate()
             buffer.wait()
         except BaseException:
-            self._free.put(buffer)
+            self.give_back(buffer)
             raise
         return buffer
 
-    def give_back(self, buffer: StagingBuffer) -> None:
-        self._free.put(buffer)
+    def give_back(self, buffer: StagingBuffer | None) -> None:
+        with self._lock:
+            if self._waiting:
+                self._waiting.popleft().put(buffer)
+            elif self.on_gpu:  # Its copies may still run, so it is the last to be taken.
+                self._free.append(buffer)
+            else:
+                self._free.appendleft(buffer)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from p2pkv.adapters import finite
-from p2pkv.adapters.vllm.worker.pages import ROWS_MAX, TorchPages, dense_bytes
+from p2pkv.adapters.vllm.worker.pages import TorchPages, dense_bytes
 
 
 class FiniteCheck:
@@ -38,12 +38,12 @@ class FiniteCheck:
         only one byte for each block crosses the bus.
         """
         pages = self._pages
-        rows = min(ROWS_MAX, len(buffer.view) // pages.block_bytes)
+        rows = min(pages.rows_max, buffer.size // pages.block_bytes)
         buffer.is_mirrored = True
         for start in range(0, len(blocks), rows):
             some = blocks[start : start + rows]
             pages.gather(some, buffer)
-            with pages.copying(buffer, pages.save_stream):
+            with pages.copying(buffer):
                 numbers = buffer.on_device[: len(some) * pages.block_bytes].view(len(some), -1)
                 answers = finite.finite_rows(numbers, self._dtype).view(numbers.dtype)
                 buffer.tensor[: len(some)].copy_(answers, non_blocking=True)

@@ -8,10 +8,11 @@ from typing import Any
 
 import torch
 
+from p2pkv.adapters import logs
 from p2pkv.adapters.settings import digest_of
 from p2pkv.adapters.vllm import internals
 from p2pkv.adapters.vllm.identity.naming import BlockNaming
-from p2pkv.adapters.vllm.metadata import WorkerFacts
+from p2pkv.adapters.vllm.metadata import LOG, WorkerFacts
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.worker import shards
 from p2pkv.adapters.vllm.worker.batches import GroupMemory
@@ -19,6 +20,8 @@ from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
 from p2pkv.adapters.vllm.worker.pages import TorchPages, pages_by_head, pages_of
 from p2pkv.adapters.vllm.worker.shards import HeldShards
 from p2pkv.transport.shared_memory import host_id
+
+log = logs.logger(LOG)
 
 BACKENDS_BY_HEAD = ("CPU_ATTN", "FLASH_ATTN", "FLASHINFER", "TRITON_ATTN")
 """These keep all that belongs to a KV head under that head's index in the cache's tensor."""
@@ -67,6 +70,8 @@ class WorkerMemory:
             self.groups[number] = GroupMemory(
                 own_pages, shard.first, shard.writes, shard.replicas, check
             )
+        if kernels := [each.kernels for each in pages if each.on_gpu]:
+            log.info("kernels for a batch of blocks, by group of layers: %s", kernels)
         ranges = [range(g.first_shard, g.first_shard + g.pages.shards) for g in self.groups]
         host = str(host_id() or platform.node())
         self.facts = WorkerFacts(ranges, layout, layout_by_head, self._rank, host)

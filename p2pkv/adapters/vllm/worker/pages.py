@@ -1,11 +1,12 @@
 """The engine's cache as pages of bytes, and the host memory through which they go.
 
 A block has a page in the memory of each layer of its group. A value in the store is one shard of
-those pages (see ``shards``), one layer after the other. On the direct way, the client reads and
-writes the pages themselves, which a ``PieceTable`` describes to it. On the staged way, blocks are
+those pages (see ``shards``), one layer after the other. On the direct way of a CPU, the client
+reads and writes the pages themselves, which a ``PieceTable`` describes to it. Otherwise blocks are
 gathered into rows of a staging buffer, each row with its values side by side, and are scattered
-from there. That takes one kernel for each ``LayerStack``, which usually has all layers. On a
-GPU those rows lie in the buffer's mirror, which on the mirrored way the client reads and writes.
+from there. That takes one kernel for each ``LayerStack``, which has all layers of one page size. On
+a GPU those rows lie in the buffer's mirror, and each buffer has a stream of its own, so that the
+bus serves one mirror while the kernel of another waits for the engine's.
 
 Between host and GPU only whole rows travel. One layer's columns are not contiguous, and torch would
 copy them through pageable memory and wait for each (``aten/src/ATen/native/cuda/Copy.cu``).
@@ -16,18 +17,19 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from typing import Any, NamedTuple, Protocol
 
 from p2pkv.errors import ConfigError
 from p2pkv.operations.piece_tables import PieceTable
+from p2pkv.tensors import arrays
 
 DEVICES = ("cpu", "cuda")
-ROWS_MAX = 512
-"""One ``gather`` or ``scatter`` takes at most this many blocks."""
-INDEX_BYTES = 8 * ROWS_MAX
-STEPS_MAX = 4096
-"""Layers of several allocations share a kernel if they lie within this many even steps."""
+STAGED_BYTES = 16 << 20
+"""A batch in host memory has at most this size, or one block. It then fits one message of the
+default size and one reservation of a node, and so the client's native call."""
+INDEX_BYTES = 1 << 20
+"""A buffer's index has eight bytes for each page that it names."""
 
 
 class StagingBuffer(Protocol):
@@ -39,6 +41,8 @@ class StagingBuffer(Protocol):
     is_mirrored: bool
     """While this is set, ``gather`` leaves the rows in the mirror, and ``scatter`` finds them
     there."""
+    stream: Any
+    """Its copies and kernels run on this stream, beside the engine's. It is None on a CPU."""
 
     def wait(self) -> None:
         """Waits until the last ``gather`` or ``scatter`` of this buffer has ended."""
@@ -69,10 +73,8 @@ class Pages(Protocol):
     """A block is so many values of equal size; 0 if this worker has no layer of the group."""
     on_gpu: bool
     device: Any
-    load_stream: Any
-    """The stream on which a GPU's loads run beside the engine's kernels, or None on a CPU."""
-    save_stream: Any
-    """Saves have a stream of their own, so that no load waits behind them."""
+    rows_max: int
+    """A buffer's index can name this many blocks."""
 
     def now(self) -> Any:
         """Returns a marker on the device's stream, by which all earlier work is done."""
@@ -99,40 +101,48 @@ class Pages(Protocol):
 
 
 class TorchStaging:
-    """Rows for blocks, behind an index that has the number of each row's block.
+    """Rows of ``size`` bytes for blocks, behind an index that tells where each row's pages are.
 
     The index lies in the same page-locked memory, so one transfer takes it and the rows to a GPU.
+    The host has only the first ``host_size`` bytes of the rows, if that is given.
     """
 
-    def __init__(self, size: int, device: Any, *, mirrored: bool) -> None:
+    def __init__(self, size: int, device: Any, *, mirrored: bool, host_size: int = 0) -> None:
         import torch
 
-        self._device = device
+        on_gpu, self._device = device.type == "cuda", device
+        self.size = size if mirrored else host_size or size
         self._host = torch.zeros(
-            INDEX_BYTES + size, dtype=torch.uint8, device="cpu", pin_memory=device.type == "cuda"
+            INDEX_BYTES + (host_size or size), dtype=torch.uint8, device="cpu", pin_memory=on_gpu
         )
         self._mirror = (
-            torch.empty(len(self._host), dtype=torch.uint8, device=device)
+            torch.empty(INDEX_BYTES + size, dtype=torch.uint8, device=device)
             if mirrored
             else self._host
         )
         """A copy on the engine's device if ``mirrored``, and otherwise the same tensor."""
         self._numbers = self._host[:INDEX_BYTES].view(torch.int64).numpy()
-        self._index = self._mirror[:INDEX_BYTES].view(torch.int64).unsqueeze(1)
+        self._index = self._mirror[:INDEX_BYTES].view(torch.int64)
         self.tensor = self._host[INDEX_BYTES:]
         self.on_device = self.tensor if self._mirror is self._host else self._mirror[INDEX_BYTES:]
+        self.address = self.on_device.data_ptr()
         self.view = memoryview(self.tensor.numpy())
         self.is_mirrored = False
+        # A request waits for a load's kernels, so they go ahead of the engine's.
+        self.stream: Any = torch.cuda.Stream(device, priority=-1) if on_gpu else None
         self.copied: Any = None
         """The marker behind the last copy that was started on a GPU."""
 
-    def upload(self, blocks: Sequence[int], size: int) -> Any:
+    def numbers(self, rows: int, layers: int) -> Any:
+        """Returns the host's array for an index, which ends where the rows begin."""
+        return self._numbers[-rows * layers :].reshape(rows, layers)
+
+    def upload(self, rows: int, layers: int, size: int) -> Any:
         """Starts to copy the index and ``size`` bytes of rows to the device. Returns the index."""
-        self._numbers[: len(blocks)] = blocks
         if self._mirror is not self._host:
-            end = INDEX_BYTES + (0 if self.is_mirrored else size)
-            self._mirror[:end].copy_(self._host[:end], non_blocking=True)
-        return self._index[: len(blocks)]
+            part = slice(INDEX_BYTES - 8 * rows * layers, INDEX_BYTES + size)
+            self._mirror[part].copy_(self._host[part], non_blocking=True)
+        return self._index[-rows * layers :].view(rows, layers)
 
     def download(self, size: int) -> None:
         """Starts to copy ``size`` bytes of rows from the device."""
@@ -142,28 +152,31 @@ class TorchStaging:
     def wait(self) -> None:
         _sleep_until(self.copied, self._device)
 
+    def mark_and_wait(self) -> None:
+        """Waits for all that is on the buffer's stream."""
+        _sleep_until(_marker(self.stream), self._device)
+
 
 class LayerStack:
-    """Layers that one kernel copies: they have one allocation and one shape, and their columns in a
+    """Layers that one kernel copies: they have one storage and one shape, and their columns in a
     row are evenly spaced.
 
-    The kernel gets the layers as an index and not as a stride. For CUDA, torch splits a kernel
-    whose strides span more than 2 GiB, but it computes indexed offsets in 64 bits.
+    One index names the pages of all blocks and layers. With two, torch would first copy both by
+    kernels of their own. And it would split a kernel whose strides span more than 2 GiB, while it
+    computes indexed offsets in 64 bits.
     """
 
     def __init__(self, layers: Sequence[Any], columns: Sequence[int]) -> None:
-        import torch
-
         first, offsets = layers[0], [layer.storage_offset() for layer in layers]
-        low = min(offsets)
-        step = math.gcd(*[offset - low for offset in offsets]) or 1
-        numbers = [(offset - low) // step for offset in offsets]
         (blocks, *shape), (block_stride, *strides) = first.shape, first.stride()
-        self.pages = first.as_strided(
-            (blocks, max(numbers) + 1, *shape), (block_stride, step, *strides), low
-        )
-        """The pages as (blocks, layers, shards, ...). Only those at ``layers`` are ours."""
-        self.layers = torch.tensor([numbers], dtype=torch.int64, device=first.device)
+        low = min(offsets)
+        step = math.gcd(block_stride, *[offset - low for offset in offsets]) or 1
+        self.layer_starts = [(offset - low) // step for offset in offsets]
+        self.block_step = block_stride // step
+        """A page has the number of its layer's start, and so much more for each block."""
+        count = max(self.layer_starts) + (blocks - 1) * self.block_step + 1
+        self.pages = first.as_strided((count, *shape), (step, *strides), low)
+        """The pages as (number, shards, ...). Only some numbers are those of pages."""
         self._shape = (len(layers), *shape)
         self._first_column = columns[0]
         self._column_step = columns[1] - columns[0] if len(columns) > 1 else 1
@@ -192,9 +205,15 @@ class TorchPages:
         self.shards = int(self._layers[0].shape[1]) if layers else 0
         self.block_bytes = sum(int(layer[0].numel()) for layer in layers)
         self._stacks = _stacks(_in_wide_numbers(_in_one_storage(self._layers)))
-        # A request waits for a load's kernels, so they go ahead of the engine's.
-        self.load_stream = torch.cuda.Stream(self.device, priority=-1) if self.on_gpu else None
-        self.save_stream = torch.cuda.Stream(self.device) if self.on_gpu else None
+        self.kernels = len(self._stacks)
+        """Each gather or scatter takes this many."""
+        self.rows_max = INDEX_BYTES // 8 // max(1, len(layers))
+        stacks, np = self._stacks, arrays.numpy()
+        self._starts = np.array([start for stack in stacks for start in stack.layer_starts])
+        self._steps = np.array([stack.block_step for stack in stacks for _ in stack.layer_starts])
+        ends = list(accumulate((len(stack.layer_starts) for stack in stacks), initial=0))
+        self._of_stacks = [slice(*pair) for pair in pairwise(ends)]
+        """The columns that each stack has in an index."""
 
     def now(self) -> Any:
         import torch
@@ -216,41 +235,63 @@ class TorchPages:
     def piece_tables(self) -> list[PieceTable]:
         return [PieceTable.of(_pieces(self._layers, shard)) for shard in range(self.shards)]
 
-    def clear(self, blocks: Sequence[int]) -> None:
+    def clear(self, blocks: Sequence[int], stream: Any = None) -> None:
         import torch
 
         try:
-            with self._on_stream(self.load_stream):
-                index = torch.tensor(blocks, dtype=torch.int64, device=self.device).unsqueeze(1)
-                for stack in self._stacks:
-                    stack.pages[index, stack.layers] = 0
+            with self.on_stream(stream):
+                for start in range(0, len(blocks), self.rows_max):
+                    numbers = self._page_numbers(blocks[start : start + self.rows_max])
+                    index = torch.tensor(numbers, dtype=torch.int64, device=self.device)
+                    for stack, own in zip(self._stacks, self._of_stacks, strict=True):
+                        stack.pages[index[:, own]] = 0
         finally:
-            self.wait_for(_marker(self.load_stream))
+            self.wait_for(_marker(stream))
 
-    # -- the staged way
+    # -- through a buffer
 
     def staging(self, rows: int) -> TorchStaging:
         import torch
 
+        size = rows * self.block_bytes
+        host_size = min(size, max(STAGED_BYTES, self.block_bytes))
         with torch.cuda.device(self.device) if self.on_gpu else nullcontext():
-            return TorchStaging(rows * self.block_bytes, self.device, mirrored=self.on_gpu)
+            return TorchStaging(size, self.device, mirrored=self.on_gpu, host_size=host_size)
 
     def gather(self, blocks: Sequence[int], into: TorchStaging) -> None:
         import torch
 
-        with self.copying(into, self.save_stream):
-            index, rows = into.upload(blocks, 0), self._rows(into, len(blocks))
-            for stack in self._stacks:
+        with self.copying(into):
+            index, rows = self.upload(blocks, into, 0), self._rows(into, len(blocks))
+            for stack, own in zip(self._stacks, self._of_stacks, strict=True):
                 columns = stack.columns(rows)
-                torch.ops.aten.index.Tensor_out(stack.pages, [index, stack.layers], out=columns)
+                torch.ops.aten.index.Tensor_out(stack.pages, [index[:, own]], out=columns)
             into.download(len(blocks) * self.block_bytes)
 
     def scatter(self, source: TorchStaging, blocks: Sequence[int]) -> None:
-        with self.copying(source, self.load_stream):
-            index = source.upload(blocks, len(blocks) * self.block_bytes)
-            rows = self._rows(source, len(blocks))
-            for stack in self._stacks:
-                stack.pages.index_put_((index, stack.layers), stack.columns(rows))
+        size = 0 if source.is_mirrored else len(blocks) * self.block_bytes
+        with self.copying(source):
+            self.scatter_rows(source, self.upload(blocks, source, size), len(blocks))
+
+    def upload(self, blocks: Sequence[int], buffer: TorchStaging, size: int) -> Any:
+        """Starts to copy the index of these blocks, and ``size`` bytes of rows, to the device.
+
+        Returns the index there. Call it on the stream of a buffer that has been waited for.
+        """
+        self._page_numbers(blocks, buffer.numbers(len(blocks), len(self._layers)))
+        return buffer.upload(len(blocks), len(self._layers), size)
+
+    def scatter_rows(self, source: TorchStaging, index: Any, blocks: int) -> None:
+        """Starts the kernels for the first rows on the device. Call it on the buffer's stream."""
+        rows = self._rows(source, blocks)
+        for stack, own in zip(self._stacks, self._of_stacks, strict=True):
+            stack.pages.index_put_((index[:, own],), stack.columns(rows))
+
+    def _page_numbers(self, blocks: Sequence[int], into: Any = None) -> Any:
+        np = arrays.numpy()
+        numbers = np.multiply(np.asarray(blocks, np.int64)[:, None], self._steps, out=into)
+        numbers += self._starts
+        return numbers
 
     def _rows(self, buffer: TorchStaging, blocks: int) -> Any:
         """Returns the first rows on the device, as (blocks, shards, numbers)."""
@@ -258,16 +299,16 @@ class TorchPages:
         return rows.view(self._stacks[0].pages.dtype).view(blocks, self.shards, -1)
 
     @contextmanager
-    def copying(self, buffer: TorchStaging, stream: Any) -> Iterator[None]:
+    def copying(self, buffer: TorchStaging) -> Iterator[None]:
         """Leaves a marker with the buffer behind all copies that were started, whatever happens."""
-        with self._on_stream(stream):
+        with self.on_stream(buffer.stream):
             try:
                 yield
             finally:
-                buffer.copied = _marker(stream)
+                buffer.copied = _marker(buffer.stream)
 
     @contextmanager
-    def _on_stream(self, stream: Any) -> Iterator[None]:
+    def on_stream(self, stream: Any) -> Iterator[None]:
         """Puts the thread's work on one of our streams.
 
         The thread stays on our GPU. A new thread is on GPU 0, and to leave a stream is to choose
@@ -299,12 +340,12 @@ def _sleep_until(marker: Any, device: Any) -> None:
     if marker is not None:
         import torch
 
-        torch.cuda.set_device(device)  # See ``TorchPages._on_stream``.
+        torch.cuda.set_device(device)  # See ``TorchPages.on_stream``.
         marker.synchronize()
 
 
 def _in_one_storage(layers: Sequence[Any]) -> Sequence[Any]:
-    """Returns a GPU's layers as views of one storage, if they lie evenly in a range of addresses.
+    """Returns a GPU's layers as views of one storage.
 
     vLLM's extensible cache gives each layer a storage of its own. The new storage owns nothing, and
     has no memory between the layers. An indexing kernel touches only the pages that it is given,
@@ -316,10 +357,9 @@ def _in_one_storage(layers: Sequence[Any]) -> Sequence[Any]:
     starts = set(map(_allocation, layers))
     if len(starts) < 2 or not layers[0].is_cuda or torch.are_deterministic_algorithms_enabled():
         return layers
-    low, firsts = min(starts), [layer.data_ptr() for layer in layers]
-    step = math.gcd(*[first - firsts[0] for first in firsts])
-    if storage_at is None or max(firsts) - min(firsts) > STEPS_MAX * step:
+    if storage_at is None:
         return layers
+    low = min(starts)
     size = max(layer.data_ptr() + _extent(layer) for layer in layers) - low
     storage = storage_at(low, layers[0].untyped_storage().device, size)
     whole = torch.empty(0, dtype=torch.uint8, device=layers[0].device).set_(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any
 
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
@@ -43,20 +42,20 @@ class RegisteredPages:
         self._registrar: ArenaRegistrar | None = None
         self._has_told_of_staging = False
         self.tables: dict[int, list[PieceTable]] = {}
-        """The table of each shard, by the number of each group whose pieces are large enough."""
+        """The table of each shard, by the number of each group that takes a CPU's direct way."""
         self._mirrored: list[Pages] = []
-        """The groups whose values cross a GPU's bus whole."""
+        """The groups whose values cross a GPU's bus without the processor."""
         small = []
         for number, pages in enumerate(groups):
-            if tables := pages.piece_tables():
-                piece_bytes = pages.block_bytes // sum(table.pieces for table in tables)
-                fills_bus = not pages.on_gpu or piece_bytes >= options.gpu_piece_bytes_min
-                if piece_bytes >= options.direct_piece_bytes_min and fills_bus:
-                    self.tables[number] = tables
-                elif not pages.on_gpu:
-                    small.append(piece_bytes)
-                elif pages.block_bytes // pages.shards >= MIRRORED_VALUE_BYTES_MIN:
+            if pages.on_gpu:
+                if pages.block_bytes // pages.shards >= MIRRORED_VALUE_BYTES_MIN:
                     self._mirrored.append(pages)
+            elif tables := pages.piece_tables():
+                piece_bytes = pages.block_bytes // sum(table.pieces for table in tables)
+                if piece_bytes >= options.direct_piece_bytes_min:
+                    self.tables[number] = tables
+                else:
+                    small.append(piece_bytes)
         if small:
             log.info(
                 "blocks are staged where their pieces have %d bytes, since direct_piece_bytes_min "
@@ -112,33 +111,20 @@ class RegisteredPages:
         """Returns how many buffers on the GPU the RDMA adapters have not taken."""
         return self._registrar.refused_buffers() if self._registrar else 0
 
-    def are_direct(self, group: int, keys: Sequence[bytes], *, loads: bool) -> list[bool]:
-        """Returns for each block whether it takes the direct way. ``keys`` has all their shards."""
-        pages = self._groups[group]
-        registered = bool(self._addresses) and group in self.tables
-        if not (registered and pages.on_gpu):
-            return [registered] * (len(keys) // pages.shards)
-        reached = iter(self._reached(keys, loads))
-        return list(map(all, zip(*[reached] * pages.shards, strict=True)))
+    def is_direct(self, group: int) -> bool:
+        """Returns True if the client reads and writes the pages of a group itself."""
+        return bool(self._addresses) and group in self.tables
 
-    def is_mirrored(self, pages: Pages, keys: Sequence[bytes], *, loads: bool) -> bool:
-        """Returns True if all values of a batch can go between their nodes and a mirror."""
-        return pages in self._mirrored and all(self._reached(keys, loads))
+    def has_mirrors(self, pages: Pages) -> bool:
+        """Returns True if the values of these pages may go between their nodes and a mirror."""
+        return self._registrar is not None and pages in self._mirrored
 
-    def get_into_mirror(
-        self, keys: Sequence[bytes], rows: Sequence[tuple[int, int]], **options: Any
-    ) -> list[Any]:
-        """Tries the registrar's read of the whole batch, and falls back on ``batch_get_into``."""
-        registrar = self._registrar
-        if registrar and registrar.read_whole(keys, rows, options["stream"].cuda_stream):
-            return [size for _, size in rows]
-        return self._client.batch_get_into(keys, rows, **options)
-
-    def _reached(self, keys: Sequence[bytes], loads: bool) -> list[bool]:
-        if (registrar := self._registrar) is None:
-            return [False] * len(keys)
+    def are_mirrored(self, pages: Pages, keys: Sequence[bytes], *, loads: bool) -> list[bool]:
+        """Returns for each block whether its values go that way now. ``keys`` has all shards."""
+        if (registrar := self._registrar) is None or pages not in self._mirrored:
+            return [False] * (len(keys) // pages.shards)
         reached = registrar.reads_directly(keys) if loads else self._client.reaches_directly(keys)
         if not (all(reached) or self._has_told_of_staging):
             self._has_told_of_staging = True
             log.info("blocks are staged if one of their nodes has no direct way to the GPU yet")
-        return reached
+        return list(map(all, zip(*[iter(reached)] * pages.shards, strict=True)))

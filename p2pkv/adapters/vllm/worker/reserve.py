@@ -6,16 +6,27 @@ then. So the plugin takes that part as soon as a worker has its GPU.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import wraps
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from p2pkv.adapters import logs
 from p2pkv.adapters.vllm.metadata import LOG
+from p2pkv.errors import ConfigError
+
+if TYPE_CHECKING:
+    from p2pkv.adapters.vllm.options import Options
 
 log = logs.logger(LOG)
 
+REGISTERED_BYTES_MIN = 64 << 30
+"""There is room for this much in any case, since a node may start later or come back larger."""
+INDEXES_BYTES = 16 << 20
+"""Each mirror also has an index, and torch rounds its allocation up."""
+
 _held: list[Any] = []
+_frees: list[Callable[[], None]] = []
+_registered_bytes_max = REGISTERED_BYTES_MIN
 
 
 def watch_workers() -> None:
@@ -45,14 +56,32 @@ def watch_workers() -> None:
 
 def take(transfer: Mapping[str, Any], device: Any) -> None:
     """Allocates as much as our connectors in a ``kv_transfer_config`` will need on a GPU."""
-    if getattr(device, "type", None) == "cuda" and (size := sum(_sizes_to_reserve(transfer))):
-        import torch
+    global _registered_bytes_max
+    if getattr(device, "type", None) != "cuda" or not (ours := list(_options_in(transfer))):
+        return
+    # An engine without the connector does not import the client.
+    import torch
 
-        _held[:] = [torch.empty(size, dtype=torch.uint8, device=device)]
+    from p2pkv.tensors import cuda
+    from p2pkv.tensors.registrar import BYTES_PER_TABLE_BYTE
+
+    mirrors = sum(options.staging_bytes + INDEXES_BYTES for options in ours)
+    _held[:] = [torch.empty(mirrors, dtype=torch.uint8, device=device)]
+    try:
+        driver = cuda.driver()
+    except ConfigError:  # Without NVIDIA's driver nothing is registered.
+        return
+    size = max(map(_memory_to_register, ours))
+    # vLLM lets torch keep all that torch has at its start, and page tables are not torch's.
+    if tables := size // BYTES_PER_TABLE_BYTE:
+        _frees.append(driver.hold(tables, device.index))
+    _registered_bytes_max = size
 
 
 def release() -> None:
     """Gives the memory back to the driver, from which buffers and page tables then take it."""
+    while _frees:
+        _frees.pop()()
     if _held:
         import torch
 
@@ -60,14 +89,26 @@ def release() -> None:
         torch.cuda.empty_cache()
 
 
-def _sizes_to_reserve(transfer: Mapping[str, Any]) -> Iterator[int]:
+def registered_bytes_max() -> int:
+    """Returns for how much memory of nodes the GPU has room for page tables."""
+    return _registered_bytes_max
+
+
+def _options_in(transfer: Mapping[str, Any]) -> Iterator[Options]:
     extra = transfer.get("kv_connector_extra_config") or {}
     if transfer.get("kv_connector") == "P2PKVConnector":
-        # An engine without the connector does not import the client.
         from p2pkv.adapters.vllm.options import read
-        from p2pkv.tensors.registrar import BYTES_PER_TABLE_BYTE
 
-        options = read(extra)
-        yield options.staging_bytes + options.gpu_registered_bytes_max // BYTES_PER_TABLE_BYTE
+        yield read(extra)
     for member in extra.get("connectors", ()):
-        yield from _sizes_to_reserve(member)
+        yield from _options_in(member)
+
+
+def _memory_to_register(options: Options) -> int:
+    """Returns the limit in the options, or else the size of this host's nodes."""
+    if options.gpu_registered_bytes_max is not None:
+        return options.gpu_registered_bytes_max
+    with options.open(log) as cache:
+        welcomes = [cache.client.router.welcomes.of.get(node) for node in cache.host.nodes]
+    size = sum(welcome.arena[1] for welcome in welcomes if welcome and welcome.arena)
+    return max(size, REGISTERED_BYTES_MIN)

@@ -1,9 +1,9 @@
 """The connector's worker, which moves blocks between the engine's memory and the store.
 
-Loads and saves run on the cache's threads, and move their blocks in batches. A direct batch names
-the engine's pages to the client. Any other goes through a buffer, and a GPU copies one buffer
-while the client is busy with the next. The client is given the buffer's mirror on the GPU where it
-reaches that directly, and otherwise its host memory.
+Loads and saves run on the cache's threads. A GPU loads what lies on its host in ``whole_loads``.
+The rest moves in batches. A direct batch names a CPU's pages to the client. Any other goes through
+a buffer, and a GPU copies one buffer while the client is busy with the next. The client is given
+the buffer's mirror on the GPU where it reaches that directly, and otherwise its host memory.
 
 Every load that was planned is reported as finished, and every save as done, whatever comes between:
 the engine holds memory until then. No copy of theirs is under way after that report.
@@ -15,10 +15,9 @@ import threading
 import time
 from collections import deque
 from collections.abc import Generator, Iterator, Sequence
-from contextlib import ExitStack, closing, suppress
-from itertools import compress, groupby, product, zip_longest
+from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
+from itertools import accumulate, compress, groupby, product, zip_longest
 from operator import attrgetter
-from queue import Empty
 from typing import Any
 
 from p2pkv.adapters import logs
@@ -29,24 +28,27 @@ from p2pkv.adapters.placement.relay import RankRelay
 from p2pkv.adapters.vllm.metadata import LOG, Run, SavesDone, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.worker.batches import BlockBatch, Buffers, GroupMemory, WorkerKeys
+from p2pkv.adapters.vllm.worker.batches import (
+    BlockBatch,
+    Buffers,
+    GroupMemory,
+    LoadPart,
+    WorkerKeys,
+)
 from p2pkv.adapters.vllm.worker.fetching import fetch_all
 from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
-from p2pkv.adapters.vllm.worker.pages import ROWS_MAX, Pages, StagingBuffer
+from p2pkv.adapters.vllm.worker.pages import STAGED_BYTES, Pages, StagingBuffer
 from p2pkv.adapters.vllm.worker.registered_pages import RegisteredPages
 from p2pkv.adapters.vllm.worker.shards import same_ranks
+from p2pkv.adapters.vllm.worker.whole_loads import WholeLoad
 from p2pkv.errors import P2PKVError
+from p2pkv.tensors import cuda
+from p2pkv.tensors.local_values import LocalValues
 
 log = logs.logger(LOG)
 
-DIRECT_LOAD_BYTES = 16 << 20
-"""A direct load's batches fit one message of the default size, and so the client's native call.
-They are small enough to keep all threads of a load busy until its end."""
 RELAYED_BYTES = 64 << 20
 """Ranks with the same bytes bring this much of a remote hit to their host at a time."""
-DIRECT_SAVE_BYTES = 16 << 20
-"""A direct save's batches fit a reservation of a node on this host, which the native call needs.
-Beyond that call, the client makes a Python object for each piece."""
 JOB_BYTES = 0
 """A job counts for no bytes in its queue, since the engine's memory bounds what can wait."""
 
@@ -142,26 +144,38 @@ class ConnectorWorker:
                 yield number, blocks, [key for run in own for key in keys.of(run, memory)]
 
     def _batches(
-        self, number: int, blocks: list[int], keys: list[bytes], origins: Sequence[bytes] = (),
-        *, loads: bool,
-    ) -> Iterator[BlockBatch]:  # fmt: skip
+        self,
+        number: int,
+        blocks: list[int],
+        keys: list[bytes],
+        origins: Sequence[bytes] = (),
+        *,
+        loads: bool,
+    ) -> Iterator[BlockBatch]:
         """Yields blocks of one group in batches, in their order."""
         pages, end = self._groups[number].pages, 0
-        direct_bytes = DIRECT_LOAD_BYTES if loads else DIRECT_SAVE_BYTES
-        for direct, alike in groupby(self._registered.are_direct(number, keys, loads=loads)):
+        tables = self._registered.tables[number] if self._registered.is_direct(number) else None
+        for is_mirrored, alike in groupby(self._registered.are_mirrored(pages, keys, loads=loads)):
             start, end = end, end + len(list(alike))
-            size = direct_bytes if direct else self._buffer_bytes
-            rows = min(max(1, size // pages.block_bytes), ROWS_MAX)
+            if tables:
+                size = STAGED_BYTES
+            else:
+                size = self._buffer_bytes if is_mirrored else min(self._buffer_bytes, STAGED_BYTES)
+            rows = min(max(1, size // pages.block_bytes), pages.rows_max)
             for low in range(start, end, rows):
                 high = min(low + rows, end)
                 some, values = blocks[low:high], slice(low * pages.shards, high * pages.shards)
-                places = list(product(some, self._registered.tables[number])) if direct else None
-                yield BlockBatch(pages, some, keys[values], places, origins[values])
+                places = list(product(some, tables)) if tables else None
+                yield BlockBatch(pages, some, keys[values], places, is_mirrored, origins[values])
 
-    def _choose_way(self, batch: BlockBatch, buffer: StagingBuffer, *, loads: bool) -> None:
-        buffer.is_mirrored = self._registered.is_mirrored(batch.pages, batch.keys, loads=loads)
-        if not buffer.is_mirrored:
+    def _choose_way(self, batch: BlockBatch, buffer: StagingBuffer) -> None:
+        buffer.is_mirrored = batch.is_mirrored
+        if not batch.is_mirrored:
             self._tally.add(staged_bytes=len(batch.blocks) * batch.pages.block_bytes)
+
+    def _beside_engine(self) -> AbstractContextManager[None]:
+        """Keeps this thread's waits from spoiling a CUDA graph that the engine captures."""
+        return cuda.beside_captures() if self._largest.on_gpu else nullcontext()
 
     def _blocks(self, runs: Sequence[Run]) -> list[int]:
         """Returns those of which this worker holds something."""
@@ -175,7 +189,8 @@ class ConnectorWorker:
         def run() -> None:
             loaded = 0
             try:
-                loaded = self._load(keys, load, now)
+                with self._beside_engine():
+                    loaded = self._load(keys, load, now)
             finally:
                 self._load_ended(load.request, blocks[loaded:])
 
@@ -191,64 +206,101 @@ class ConnectorWorker:
         if now is not None:  # This wait is the engine's time, and not the load's.
             self._largest.wait_for(now)
         begin, done, size = time.perf_counter(), 0, 0
+        deadline = begin + load.within_s if load.within_s else None
+        groups = [LoadPart(*group) for group in self._by_group(keys, load.runs)]
         with ExitStack() as uploads:
-            for batch, came in self._load_all(keys, load, begin, uploads):
-                done, size = done + came, size + came * batch.pages.block_bytes
-                if came < len(batch.blocks):
+            for part in self._parts(load, groups):
+                came = self._load_part(part, deadline, uploads)
+                done, size = done + came, size + came * self._groups[part.group].pages.block_bytes
+                if came < len(part.blocks):
                     break
         seconds = time.perf_counter() - begin
         self._tally.add(loaded_blocks=done, loaded_bytes=size, load_seconds=seconds)
         asked = sum(len(r.blocks) * self._groups[r.group].pages.block_bytes for r in load.runs)
-        local = self._local_length(keys, load)
+        local = self._local_length(load, groups)
         with self._lock:
             self._saved.loads.append((load.length, asked, seconds, local))
         return done
 
-    def _local_length(self, keys: WorkerKeys, load: Transfer) -> int:
+    def _local_length(self, load: Transfer, groups: Sequence[LoadPart]) -> int:
         """Returns how much of a load's length lies on this host, going by one key of each run."""
-        runs = [run for run in load.runs if self._groups[run.group].pages.shards]
-        heads = (run._replace(hashes=run.hashes[:1]) for run in runs)
-        are_local = self._cache.host.has([keys.of(h, self._groups[h.group])[0] for h in heads])
-        lengths = [len(run.blocks) for run in runs]
-        return load.length * sum(compress(lengths, are_local)) // max(1, sum(lengths))
+        heads, lengths = [], []
+        for group in groups:
+            shards = self._groups[group.group].pages.shards
+            own = [len(run.blocks) for run in load.runs if run.group == group.group and run.blocks]
+            heads += [group.keys[at * shards] for at in accumulate(own[:-1], initial=0) if own]
+            lengths += own
+        local = sum(compress(lengths, self._cache.host.has(heads)))
+        return load.length * local // max(1, sum(lengths))
 
-    def _load_all(
-        self, keys: WorkerKeys, load: Transfer, begin: float, uploads: ExitStack
-    ) -> Iterator[tuple[BlockBatch, int]]:
-        """Yields each batch in order, with how many of its blocks came without a gap."""
-
-        def fetch(number: int) -> bool:
-            batch = batches[number]
-            left = load.within_s and max(0.001, begin + load.within_s - time.perf_counter())
-            if batch.places is None:
-                came[number] = self._load_by_buffer(batch, left, uploads)
-            else:
-                came[number] = self._load_directly(batch, batch.places, left)
-            return came[number] == len(batch.blocks)
-
-        cache = self._cache
-        batches: list[BlockBatch]
-        came: list[int]
-        for batches in self._load_batches(keys, load):
-            came = [0] * len(batches)
-            places = cache.client.locate([batch.keys[len(batch.keys) // 2] for batch in batches])
-            nodes = [place and place.member for place in places]
-            fetch_all(fetch, nodes, cache.fetch_pool, cache.config.load_batches)
-            yield from zip(batches, came, strict=True)
-
-    def _load_batches(self, keys: WorkerKeys, load: Transfer) -> Iterator[list[BlockBatch]]:
-        """Yields the batches that may be fetched side by side. A relay brings them to this host
-        when they are asked for."""
-        for number, blocks, names in self._by_group(keys, load.runs):
+    def _parts(self, load: Transfer, groups: Sequence[LoadPart]) -> Iterator[LoadPart]:
+        """Yields the load's parts in order. A relay brings each to this host when it is due."""
+        for number, blocks, names, _ in groups:
             pages, relay = self._groups[number].pages, self._relay(number, load)
             if relay is None or all(self._cache.host.has(names)):
-                yield list(self._batches(number, blocks, names, loads=True))
+                yield LoadPart(number, blocks, names)
                 continue
             rows = max(self._groups[number].replicas, RELAYED_BYTES // pages.block_bytes)
             for low in range(0, len(blocks), rows):
                 some, own = blocks[low : low + rows], names[low : low + rows]  # It has one shard.
                 sources = relay.sources(own, pages.block_bytes, load.within_s)
-                yield list(self._batches(number, some, sources, own, loads=True))
+                yield LoadPart(number, some, sources, own)
+
+    def _load_part(self, part: LoadPart, deadline: float | None, uploads: ExitStack) -> int:
+        """Returns how many blocks came without a gap."""
+        pages: Any = self._groups[part.group].pages
+        if not self._registered.has_mirrors(pages):
+            return self._load_batches(part, deadline, uploads)
+        values = LocalValues(self._cache.client, part.keys, pages.block_bytes // pages.shards)
+        whole = WholeLoad(pages, part.blocks, values)
+        end = whole.run(self._load_buffers, deadline)
+        self._count_whole(part, whole, pages)
+        # A value that has changed may only have moved, or be a relay's copy that has expired.
+        others = [at for at in whole.others if at < end]
+        if deadline is None or time.perf_counter() < deadline:
+            others += range(end, len(part.blocks))
+            end = len(part.blocks)
+        came = self._load_batches(part.some(others, pages.shards), deadline, uploads)
+        return others[came] if came < len(others) else end
+
+    def _count_whole(self, part: LoadPart, whole: WholeLoad, pages: Pages) -> None:
+        """Tells the cluster's metrics of blocks that have not passed through ``Cache.load``."""
+        if not whole.loaded:
+            return
+        size = local = whole.loaded * pages.block_bytes
+        if part.origins:
+            local = size * sum(self._cache.host.has(part.origins)) // len(part.origins)
+        keys = whole.loaded * pages.shards
+        self._cache.usage.add_counts(
+            {"loaded_keys": keys, "loaded_bytes": size, "local_bytes": local}
+        )
+
+    def _load_batches(self, part: LoadPart, deadline: float | None, uploads: ExitStack) -> int:
+        """Fetches a part in batches, side by side. Returns how many blocks came without a gap."""
+        if not part.blocks:
+            return 0
+        cache, batches = self._cache, list(self._batches(*part, loads=True))
+        came = [0] * len(batches)
+
+        def fetch(number: int) -> bool:
+            batch = batches[number]
+            left = None if deadline is None else max(0.001, deadline - time.perf_counter())
+            with self._beside_engine():
+                if batch.places is None:
+                    came[number] = self._load_by_buffer(batch, left, uploads)
+                else:
+                    came[number] = self._load_directly(batch, batch.places, left)
+            return came[number] == len(batch.blocks)
+
+        places = cache.client.locate([batch.keys[len(batch.keys) // 2] for batch in batches])
+        nodes = [place and place.member for place in places]
+        fetch_all(fetch, nodes, cache.fetch_pool, cache.config.load_batches)
+        done = 0
+        for batch, blocks in zip(batches, came, strict=True):
+            done += blocks
+            if blocks < len(batch.blocks):
+                break
+        return done
 
     def _relay(self, number: int, load: Transfer) -> RankRelay | None:
         replicas, wait_s = self._groups[number].replicas, self._options.relay_wait_s
@@ -275,9 +327,8 @@ class ConnectorWorker:
         """Works like ``_load_directly``, but the blocks are there only when ``uploads`` ends."""
         buffer = self._load_buffers.take()
         try:
-            self._choose_way(batch, buffer, loads=True)
-            get = self._registered.get_into_mirror if buffer.is_mirrored else None
-            if came := self._fetch(batch, batch.rows(buffer), within, get):
+            self._choose_way(batch, buffer)
+            if came := self._fetch(batch, batch.rows(buffer), within, buffer.stream):
                 uploads.callback(buffer.wait)
                 batch.pages.scatter(buffer, batch.blocks[:came])
             return came
@@ -285,19 +336,19 @@ class ConnectorWorker:
             self._load_buffers.give_back(buffer)
 
     def _fetch(
-        self, batch: BlockBatch, targets: list[Any], within: float | None, get: Any = None
+        self, batch: BlockBatch, targets: list[Any], within: float | None, stream: Any = None
     ) -> int:
         """Returns how many blocks came whole before the first that did not."""
         size = batch.pages.block_bytes // batch.pages.shards
         sizes = [size] * len(targets)
         outcomes = self._cache.load(
             batch.keys, targets, within=within, size=size * len(targets),
-            stream=batch.pages.load_stream, origins=batch.origins, get=get,
+            stream=stream, origins=batch.origins,
         )  # fmt: skip
         if outcomes == sizes:
             return len(batch.blocks)
         if batch.origins and batch.origins != batch.keys:  # A copy was evicted, or has expired.
-            return self._fetch(batch._replace(keys=list(batch.origins)), targets, within)
+            return self._fetch(batch._replace(keys=list(batch.origins)), targets, within, stream)
         self._notices.tell_loads(outcomes, sizes)
         whole = next(i for i, outcome in enumerate(outcomes) if outcome != size)
         return whole // batch.pages.shards
@@ -319,7 +370,8 @@ class ConnectorWorker:
         def run() -> None:
             failed = blocks
             try:
-                failed = self._save(keys, save, now)
+                with self._beside_engine():
+                    failed = self._save(keys, save, now)
             finally:
                 self._save_ended(save.job, failed)
 
@@ -344,10 +396,10 @@ class ConnectorWorker:
             names = names[: good * self._groups[number].pages.shards]
             batches += self._batches(number, blocks[:good], names, loads=False) if good else ()
         with closing(self._with_values(batches)) as ready:
-            for (pages, blocks, names, *_), values in ready:
+            for (pages, blocks, names, *_), values, stream in ready:
                 outcomes = self._cache.store(
                     names, values, ttl=self._options.ttl_s, write_once=True,
-                    cost=save.cost_s and save.cost_s / pages.shards, stream=pages.save_stream,
+                    cost=save.cost_s and save.cost_s / pages.shards, stream=stream,
                 )  # fmt: skip
                 self._notices.tell_outcomes("save", outcomes)
                 bad = (i for i, o in enumerate(outcomes) if isinstance(o, P2PKVError) or not o)
@@ -378,14 +430,14 @@ class ConnectorWorker:
 
     def _with_values(
         self, batches: Sequence[BlockBatch]
-    ) -> Generator[tuple[BlockBatch, list[Any]]]:
-        """Yields each batch with its values, which stay valid until the next one is asked for.
+    ) -> Generator[tuple[BlockBatch, list[Any], Any]]:
+        """Yields each batch with its stream and its values, which last until the next is due.
 
         Meanwhile a GPU gathers the next staged batch, if a second buffer is free.
         """
         for batch in batches:
             if batch.places is not None:
-                yield batch, batch.places
+                yield batch, batch.places, None
         buffers, staged = self._save_buffers, [batch for batch in batches if batch.places is None]
         held: deque[StagingBuffer] = deque()
         try:
@@ -393,12 +445,11 @@ class ConnectorWorker:
                 if not held:
                     held.append(buffers.take())
                     self._gather(batch, held[0])
-                if following and following.pages.on_gpu:
-                    with suppress(Empty):
-                        held.append(buffers.take(wait=False))
-                        self._gather(following, held[1])
+                if following and following.pages.on_gpu and (second := buffers.take_if_free()):
+                    held.append(second)
+                    self._gather(following, second)
                 held[0].wait()
-                yield batch, batch.rows(held[0])
+                yield batch, batch.rows(held[0]), held[0].stream
                 buffers.give_back(held.popleft())
         finally:
             for buffer in held:
@@ -407,7 +458,7 @@ class ConnectorWorker:
                 buffer.wait()
 
     def _gather(self, batch: BlockBatch, buffer: StagingBuffer) -> None:
-        self._choose_way(batch, buffer, loads=False)
+        self._choose_way(batch, buffer)
         batch.pages.gather(batch.blocks, buffer)
 
     def _save_ended(self, job: int, failed: int) -> None:

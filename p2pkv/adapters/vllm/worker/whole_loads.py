@@ -1,0 +1,110 @@
+"""Loads the blocks that lie in registered memory of this host onto a GPU, at the rate of its bus.
+
+A batch of the client waits for its copies and checks them before a kernel may scatter them, and the
+Python of that takes longer than the copies. Here all of a *slice* is queued without any wait: each
+mirror gets copies and a kernel by turns, and the order of its own stream makes that safe. The
+headers are checked once, after the slice. Between two slices a shorter load can take a mirror.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from typing import Any
+
+from p2pkv.adapters.vllm.worker.batches import Buffers
+from p2pkv.adapters.vllm.worker.pages import TorchPages, TorchStaging
+from p2pkv.tensors import arrays
+from p2pkv.tensors.local_values import LocalValues
+
+ROUNDS = 4
+"""A slice fills each mirror this many times, which by default makes 1 GiB."""
+
+
+class WholeLoad:
+    """The blocks of one group in one load. ``values`` has the shards of each, side by side."""
+
+    def __init__(self, pages: TorchPages, blocks: Sequence[int], values: LocalValues) -> None:
+        np = arrays.numpy()
+        self._pages, self._values, self._blocks = pages, values, np.array(blocks, np.int64)
+        is_reached = values.reached.reshape(-1, pages.shards).all(axis=1)
+        self._own = is_reached.nonzero()[0]
+        self.others: list[int] = (~is_reached).nonzero()[0].tolist()
+        """The places of the blocks that have to come in another way."""
+        self.loaded = 0
+        """So many blocks have arrived unchanged."""
+
+    def run(self, buffers: Buffers, deadline: float | None) -> int:
+        """Returns the place of the first of its blocks that has not come, or the number of all.
+
+        No copy is under way when it ends. ``deadline`` is a time of ``perf_counter``.
+        """
+        left = self._own
+        while len(left):
+            if deadline is not None and self.loaded and time.perf_counter() > deadline:
+                return int(left[0])
+            with ExitStack() as held:
+                mirrors = self._take_mirrors(buffers, len(left), held)
+                rows = min(self._rows(mirrors[0]) * ROUNDS, self._pages.rows_max)
+                some, left = left[: rows * len(mirrors)], left[rows * len(mirrors) :]
+                changed = self._load_slice(some, mirrors)
+            self.loaded += len(some) - len(changed)
+            if len(changed):
+                return int(changed[0])
+        return len(self._blocks)
+
+    def _rows(self, mirror: TorchStaging) -> int:
+        return mirror.size // self._pages.block_bytes
+
+    def _take_mirrors(self, buffers: Buffers, blocks: int, held: ExitStack) -> list[Any]:
+        """Waits for one mirror, and takes those of the others that are free and of use."""
+        mirrors: list[Any] = []
+        mirror: Any = buffers.take()
+        while mirror is not None:
+            held.callback(buffers.give_back, mirror)
+            mirrors.append(mirror)
+            is_enough = len(mirrors) * self._rows(mirror) >= blocks
+            mirror = None if is_enough else buffers.take_if_free()
+        return mirrors
+
+    def _load_slice(self, places: Any, mirrors: Sequence[TorchStaging]) -> Any:
+        """Returns the places of the blocks that have changed meanwhile, and clears those.
+
+        They may hold any bytes, and a NaN behind a sequence's last token spoils some kernels.
+        """
+        changed = places
+        try:
+            self._copy(places, mirrors)
+            are_right = self._values.unchanged(self._values_of(places))
+            changed = places[~are_right.reshape(len(places), -1).all(axis=1)]
+        finally:
+            if len(changed):
+                self._pages.clear(self._blocks[changed], mirrors[0].stream)
+        return changed
+
+    def _copy(self, places: Any, mirrors: Sequence[TorchStaging]) -> None:
+        pages, rows, shards = self._pages, self._rows(mirrors[0]), self._pages.shards
+        copies = self._values.copies(self._values_of(places))
+        each = -(-len(places) // len(mirrors))
+        parts = list(zip(mirrors, range(0, len(places), each), strict=False))
+        with ExitStack() as waits:
+            indexes = []
+            for mirror, first in parts:
+                waits.callback(mirror.mark_and_wait)
+                with pages.on_stream(mirror.stream):
+                    blocks = self._blocks[places[first : first + each]]
+                    indexes.append(pages.upload(blocks, mirror, 0))
+            for done in range(0, each, rows):
+                for (mirror, first), index in zip(parts, indexes, strict=True):
+                    start, end = first + done, min(first + min(done + rows, each), len(places))
+                    if start < end:
+                        stream = pages.device.index, mirror.stream.cuda_stream
+                        copies.start(start * shards, end * shards, mirror.address, stream)
+                        with pages.on_stream(mirror.stream):
+                            pages.scatter_rows(mirror, index[done : done + rows], end - start)
+
+    def _values_of(self, places: Any) -> Any:
+        if (shards := self._pages.shards) == 1:
+            return places
+        return (places[:, None] * shards + arrays.numpy().arange(shards)).ravel()

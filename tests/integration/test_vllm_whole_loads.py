@@ -1,0 +1,272 @@
+"""A GPU loads what lies on its host whole, and never disturbs the engine meanwhile."""
+
+from __future__ import annotations
+
+import gc
+import mmap
+import runpy
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from queue import SimpleQueue
+from typing import Any
+
+import pytest
+
+pytest.importorskip("torch")
+
+import seeds
+import torch
+from clusters import Cluster
+from gpuside import BLOCK_BYTES, BLOCKS, DEVICE, LOADED, a_rank, await_index
+
+from p2pkv.adapters.cache import Cache, CacheConfig
+from p2pkv.adapters.vllm.worker import reserve, whole_loads
+from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
+from p2pkv.adapters.vllm.worker.pages import TorchPages
+from p2pkv.errors import DeviceError
+from p2pkv.etcd_server import EtcdCluster
+from p2pkv.protocol.buffers import address_of
+from p2pkv.tensors import cuda, gpu_arena, registrar
+from p2pkv.testing.fakecuda import FakeCuda
+from p2pkv.testing.fakecuda.costs import GpuCosts
+from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
+from p2pkv.testing.waiting import wait_for
+
+MEMORY = 64 << 20
+ONE_BLOCK_EACH = {"staging_bytes": 8 * BLOCK_BYTES}
+BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
+
+
+@pytest.fixture(scope="module")
+def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
+    with Cluster(2, etcd=etcd, memory_limit_bytes=MEMORY, prefault=True) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def cache(cluster: Cluster) -> Iterator[Cache]:
+    with Cache(cluster.client(), CacheConfig(transfer_timeout_s=60.0), owned=True) as cache:
+        cache.connect(60)
+        await_index(cache)
+        yield cache
+
+
+@pytest.mark.parametrize("rounds", [1, 2, 4])
+@pytest.mark.parametrize("runs_alone", [False, True], ids=["late", "seeded"])
+def test_mirrors_take_turns_for_values_of_several_nodes(
+    cache: Cache, monkeypatch: pytest.MonkeyPatch, rounds: int, runs_alone: bool
+) -> None:
+    monkeypatch.setattr(whole_loads, "ROUNDS", rounds)
+    gpu = FakeCuda(seed=seeds.RUN_SEED if runs_alone else None)
+    with a_rank(cache, gpu, blocks_per_group=1, **ONE_BLOCK_EACH) as rank:
+        rank.save()
+        monkeypatch.setattr(cache, "load", None)
+        rank.check_load()
+
+
+@pytest.mark.parametrize("comes_back", [False, True])
+def test_a_value_that_changes_during_its_copy_is_not_taken(cache: Cache, comes_back: bool) -> None:
+    with a_rank(cache) as rank:
+        rank.save()
+        key = rank.keys[1][7]
+        (place,), value = cache.client._ops.places([key]), cache.client.get(key)
+
+        def evict() -> None:
+            cache.client.delete(key)
+            wait_for(lambda: not place.memory.unchanged(key, *place[1:]), "the value is gone")
+            if comes_back:
+                cache.client.put(key, value, write_once=True)
+
+        rank.gpu.library.before_copies = evict
+        failed = rank.load()
+        came = BLOCKS if comes_back else 7
+        assert failed == LOADED[came:]
+        assert rank.holds(LOADED[:came]).equal(rank.computed[:, :came])
+        assert comes_back or not rank.holds(LOADED[7:8]).any()
+
+
+def test_a_load_that_waits_gets_a_mirror_before_the_long_one_takes_it_again(cache: Cache) -> None:
+    with a_rank(cache) as rank:
+        buffers, got = rank.worker._load_buffers, SimpleQueue[Any]()
+        held = [buffers.take() for _ in buffers.on_gpu]
+        threading.Thread(target=lambda: got.put(buffers.take())).start()
+        wait_for(lambda: buffers._waiting, "the short load waits")
+        buffers.give_back(held[0])
+        assert buffers.take_if_free() is None
+        assert got.get(timeout=60) is held[0]
+
+
+def test_a_load_ends_between_two_slices_when_its_time_is_up(
+    cache: Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(whole_loads, "ROUNDS", 1)
+    with a_rank(cache, **ONE_BLOCK_EACH) as rank:
+        rank.save()
+        (load,) = rank._transfers(LOADED)
+        monkeypatch.setattr(rank, "_transfers", lambda _: [load._replace(within_s=1e-9)])
+        assert rank.load() == LOADED[4:]
+
+
+def test_the_copies_of_one_mirror_overlap_the_kernels_of_another(cache: Cache) -> None:
+    with a_rank(cache, **ONE_BLOCK_EACH) as rank:
+        rank.save()
+        rank.gpu.library.costs = costs = GpuCosts(kernel_wait_s=1.0)
+        rank.check_load()
+    assert (costs.kernels, round(costs.seconds)) == (BLOCKS, BLOCKS // 4)
+
+
+@pytest.mark.parametrize("blocks", [230, 15_001])
+def test_two_page_sizes_take_two_kernels(blocks: int) -> None:
+    with FakeTorchGpu(FakeCuda()).installed() as shim:
+        layers = shim.layers_of([(blocks, 41_984), (blocks, 8448)] * 61)
+        pages = TorchPages(layers)
+        buffer = pages.staging(1)
+        for number, layer in enumerate(shim.contents(layers)):
+            layer[blocks - 1] = number
+        pages.gather([blocks - 1], buffer)
+        buffer.wait()
+        pages.scatter(buffer, [3])
+        buffer.wait()
+        assert all((layer[3] == n).all() for n, layer in enumerate(shim.contents(layers)))
+    assert (shim.gpu.library.costs.kernels, shim.gpu.faults) == (2 + 2, [])
+
+
+def test_the_stand_in_sees_a_kernel_that_touches_the_gap_between_layers() -> None:
+    with FakeTorchGpu(FakeCuda()).installed() as shim:
+        TorchPages(shim.layers(2, 4, 64))._stacks[0].pages[
+            torch.tensor([5], device=shim.device)
+        ] = 0
+    assert shim.gpu.faults == ["a kernel has touched an address that is not mapped"]
+
+
+@pytest.mark.parametrize("dtype", ["bfloat16", "float8_e4m3fn"])
+def test_nans_are_found_on_the_gpu_without_moving_the_block(dtype: str) -> None:
+    with FakeTorchGpu(FakeCuda()).installed() as shim:
+        layers = shim.layers(2, 8, 4096)
+        shim.contents(layers)[1][5, 100:102] = 0xFF
+        check, buffer = (
+            FiniteCheck(layers[1:], getattr(torch, dtype)),
+            TorchPages(layers).staging(1),
+        )
+        assert [check.leading(some, buffer) for some in ([0, 7, 3], [0, 7, 3, 5, 1])] == [3, 3]
+    assert shim.gpu.library.costs.copied_bytes < 100
+    assert shim.gpu.faults == []
+
+
+def test_a_gpu_that_cannot_use_the_hosts_addresses_gets_no_batches(cache: Cache) -> None:
+    gpu = FakeCuda()
+    gpu.library.uses_host_addresses = False
+    with a_rank(cache, gpu) as rank:
+        rank.save()
+        rank.check_load()
+        assert rank.staged_bytes() == 0
+
+
+# -- registering
+
+
+def test_none_of_our_threads_spoils_the_capture_of_a_graph(
+    cache: Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(registrar, "FIRST_STEPS", 0)
+    monkeypatch.setattr(registrar, "POLL_S", 0.01)
+    gpu = FakeCuda()
+    with gpu.capturing(), a_rank(cache, gpu) as rank:
+        wait_for(lambda: gpu.registered_bytes >= 2 * MEMORY, "the nodes are registered")
+        rank.save()
+        rank.check_load()
+        gpu_arena.forget()
+
+
+def test_a_refusal_keeps_what_is_registered_and_is_not_final(
+    cache: Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(gpu_arena, "RETRY_FIRST_S", 0.01)
+    monkeypatch.setattr(gpu_arena, "RETRY_LAST_S", 0.01)
+    monkeypatch.setattr(registrar, "POLL_S", 0.01)
+    gpu = FakeCuda()
+    gpu.library.free_bytes = registrar.STEP_BYTES // 512
+    with a_rank(cache, gpu) as rank:
+        arenas = list(map(gpu_arena.of, rank.worker._registered._registrar.mappings()))
+        assert sum(arena.reachable for arena in arenas) == registrar.STEP_BYTES
+        assert all("out of memory" in arena.refused for arena in arenas)
+        gpu.library.free_bytes = 1 << 30
+        wait_for(lambda: gpu.registered_bytes >= 2 * MEMORY, "the nodes are registered")
+        rank.save()
+        rank.check_load()
+        assert rank.staged_bytes() == 0
+
+
+def test_launches_wait_while_the_stand_in_registers() -> None:
+    gpu, launched, seen = FakeCuda(), threading.Event(), list[bool]()
+
+    def meanwhile(seconds: float) -> None:
+        threading.Thread(target=lambda: (gpu.library.launch(7, 1, int), launched.set())).start()
+        seen.append(launched.wait(0.05))
+
+    gpu.library.while_registering = meanwhile
+    gpu.register_host(memoryview(memory := mmap.mmap(-1, 4096)), 0)
+    assert (seen, launched.wait(60), len(memory)) == ([False], True, 4096)
+    with pytest.raises(DeviceError, match="read-only"):
+        gpu.register_host(memoryview(mmap.mmap(-1, 4096, prot=mmap.PROT_READ)), 0)
+
+
+@pytest.mark.parametrize("is_kept", [True, False])
+def test_the_memory_of_an_ended_node_is_unregistered_in_steps(cache: Cache, is_kept: bool) -> None:
+    class Mapping:
+        def __init__(self) -> None:
+            self.view = memoryview(mmap.mmap(-1, 3 * registrar.STEP_BYTES))
+            self.taken, self.is_kept = lambda: 1 << 40, lambda: is_kept
+
+        def allow_writes(self) -> None:
+            """It is writable already."""
+
+    gpu, mappings = FakeCuda(), [Mapping()]
+    address, costs = address_of(mappings[0].view), gpu.library.costs
+    own = registrar.ArenaRegistrar(cache.client, DEVICE, None, lambda: sum(costs.holds_s))
+    own.mappings = lambda: mappings
+    with cuda.using(gpu):
+        gpu_arena.defer_ends()
+        try:
+            rests = list(iter(own.step, None))
+            mappings.clear()
+            gc.collect()
+            assert gpu.library.registered.holding(address)
+            later = list(iter(own.step, None))
+        finally:
+            gpu_arena.stop_deferring_ends()
+    assert (len(later), gpu.registered_bytes, gpu.faults) == (3, 0, [])
+    assert (sum(later) == pytest.approx(sum(rests))) == (is_kept or own._gpus == 1)
+
+
+def test_the_reserve_has_our_mirrors_and_outside_of_torch_the_page_tables(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reserve, "REGISTERED_BYTES_MIN", 1)
+    monkeypatch.setattr(reserve, "_registered_bytes_max", 0)
+    where = {"cluster": cluster.name, "etcd_endpoints": list(cluster.etcd.endpoints)}
+    extra = where | {"connect_timeout_s": 60}
+    ours = {"kv_connector": "P2PKVConnector", "kv_connector_extra_config": extra}
+    other = {"kv_connector": "NixlConnector"}
+    with FakeTorchGpu(FakeCuda()).installed() as shim:
+        free = shim.gpu.library.free_bytes
+        reserve.take(other, shim.device)
+        assert not shim.allocated_bytes
+        reserve.take({"kv_connector_extra_config": {"connectors": [other, ours]}}, shim.device)
+        assert shim.allocated_bytes == (512 << 20) + reserve.INDEXES_BYTES
+        assert 2 * MEMORY <= reserve.registered_bytes_max() < 3 * MEMORY
+        assert free - shim.gpu.library.free_bytes == reserve.registered_bytes_max() // 512
+        reserve.release()
+        assert shim.gpu.library.free_bytes == free
+
+
+def test_a_node_beyond_64_gib_is_registered_whole_without_holding_up_the_engines() -> None:
+    assert not runpy.run_path(str(BENCHMARKS / "gpu_registering.py"))["main"](["--gib", "66"])
+
+
+@pytest.mark.long
+def test_long_prompts_load_at_most_of_one_large_dma_by_the_stand_ins_costs() -> None:
+    estimates = runpy.run_path(str(BENCHMARKS / "gpu_estimates.py"))
+    rows = estimates["measure"](100_000, ["mirrored"], rounds=1, saves=False)
+    assert min(row["of_dma"] for row in rows) >= estimates["OF_DMA_MIN"]
