@@ -57,10 +57,8 @@ def estimate(size: int, gpus: int) -> dict[str, Any]:
     ):
         own: Any = registrar.ArenaRegistrar(SimpleNamespace(_ops=None), 0, None, lambda: now[0])
         own.mappings = lambda: [node]
-        rest_s = own.first_steps()
-        while rest_s is not None:
+        for rest_s in iter(own.step, None):
             now[0] += rest_s
-            rest_s = own.step()
         holds, registered = list(gpu.library.costs.holds_s), gpu.registered_bytes
         gpu_arena.forget()
     begins, held = begins[: len(holds)], [0.0, *accumulate(holds)]

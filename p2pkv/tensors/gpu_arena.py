@@ -180,7 +180,7 @@ class GpuArena:
             with suppress(DeviceError):
                 unregister()
         if not self._parts:
-            self.covered, self._view = 0, memoryview(b"")
+            self.covered, self._view, self.is_kept = 0, memoryview(b""), lambda: False
             with suppress(ValueError):
                 _ended.remove(self)
 

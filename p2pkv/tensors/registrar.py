@@ -10,9 +10,11 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
+from statistics import median_high
 
 from p2pkv.tensors import gpu_arena, staging
 from p2pkv.tensors.device_calls import StepClient, reads_directly
@@ -22,6 +24,8 @@ log = logging.getLogger(__name__)
 POLL_S = 1.0
 """The thread looks this often for nodes that have started, or have taken more pages."""
 STEP_BYTES = 16 << 20
+STEP_MAX_S = 0.05
+"""A step that takes longer has stalled, and is not followed by a longer rest."""
 FIRST_STEPS = 16
 """The start makes this many steps itself, so that a small node is reached at once."""
 HELD_FRACTION = 0.3
@@ -53,6 +57,7 @@ class ArenaRegistrar:
         self._ops, self._device, self._timer = client._ops, device, timer
         self._bytes_max = (1 << 62) if bytes_max is None else bytes_max
         self._gpus = gpus_of_host()
+        self._steps_s: deque[float] = deque(maxlen=9)
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
         self._has_told_of_budget = False
@@ -61,11 +66,12 @@ class ArenaRegistrar:
         """Makes the first steps, and leaves the others to a thread. Raises DeviceError."""
         gpu_arena.register_only_ahead()
         staging.prepare_stages(self._device, self._ops.memory.rdma_register)
-        rest_s = self.first_steps()
+        for _ in range(FIRST_STEPS):
+            if (rest_s := self.step()) is None:
+                break
+            time.sleep(rest_s)
         gpu_arena.defer_ends()
-        self._thread = threading.Thread(
-            target=self._run, args=[rest_s], name="p2pkv-registrar", daemon=True
-        )
+        self._thread = threading.Thread(target=self._run, name="p2pkv-registrar", daemon=True)
         self._thread.start()
 
     def stop(self) -> None:
@@ -93,13 +99,9 @@ class ArenaRegistrar:
         made = [memory.registrations.get(pool.address) for pool in memory.device_pools]
         return sum([bool(each.error) for each in made if each])
 
-    def _run(self, rest_s: float) -> None:
-        while not self._stopped.wait(rest_s):
-            rest_s = self.step() or POLL_S
-
-    def first_steps(self) -> float:
-        """Makes some steps without a rest, and returns the rest that is due after them."""
-        return sum(self.step() or 0.0 for _ in range(FIRST_STEPS))
+    def _run(self) -> None:
+        while not self._stopped.is_set():
+            self._stopped.wait(self.step() or POLL_S)
 
     def step(self) -> float | None:
         """Registers or unregisters a little. Returns the rest in seconds, or None if idle."""
@@ -118,7 +120,10 @@ class ArenaRegistrar:
     def _paced(self, call: Callable[[], None], gpus: int) -> float:
         began = self._timer()
         call()
-        return max(1e-6, self._timer() - began) * (gpus / HELD_FRACTION - 1)
+        # One step that has waited for a lock, the driver's or the interpreter's, tells little.
+        self._steps_s.append(self._timer() - began)
+        step_s = min(max(1e-6, median_high(self._steps_s)), STEP_MAX_S)
+        return step_s * (gpus / HELD_FRACTION - 1)
 
     def _tell_of_budget(self, size: int) -> None:
         if size > self._bytes_max and not self._has_told_of_budget:

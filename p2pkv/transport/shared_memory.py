@@ -186,7 +186,7 @@ class SharedArena:
 
         It does not hold ``self``.
         """
-        return partial(_is_file, self.path, os.fstat(self._fd))
+        return _NamedFile(self._fd).has_name
 
     def holds(self, offset: int, size: int) -> bool:
         return HEADER_BYTES <= offset <= len(self.view) - size
@@ -334,11 +334,15 @@ def _user(uid: int) -> str:
         return f"user {uid}"
 
 
-def _is_file(path: str, status: os.stat_result) -> bool:
-    try:
-        return os.path.samestat(os.stat(path), status)
-    except OSError:
-        return False
+class _NamedFile:
+    """Follows a file that a node renames when it keeps its memory, and removes otherwise."""
+
+    def __init__(self, fd: int) -> None:
+        self._fd = os.dup(fd)
+        weakref.finalize(self, os.close, self._fd)
+
+    def has_name(self) -> bool:
+        return os.fstat(self._fd).st_nlink > 0
 
 
 def _taken(fd: int, size: int) -> int:

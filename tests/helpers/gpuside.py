@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import count
 from typing import Any
+from unittest import mock
 
 import torch
 from vllmside import FINGERPRINT, runs_of
@@ -17,6 +18,7 @@ from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.pages import TorchPages
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
+from p2pkv.tensors import registrar
 from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
 from p2pkv.testing.waiting import wait_for
@@ -93,7 +95,10 @@ class Rank:
 def a_rank(
     cache: Cache, gpu: FakeCuda | None = None, *, readable: bool = False, **options: Any
 ) -> Iterator[Rank]:
-    with FakeTorchGpu(gpu or FakeCuda(), DEVICE, readable=readable).installed() as shim:
+    with (
+        FakeTorchGpu(gpu or FakeCuda(), DEVICE, readable=readable).installed() as shim,
+        mock.patch.object(registrar, "gpus_of_host", return_value=1),
+    ):
         rank = Rank(cache, shim, **options)
         try:
             yield rank

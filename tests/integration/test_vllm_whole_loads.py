@@ -32,6 +32,7 @@ from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.fakecuda.costs import GpuCosts
 from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
 from p2pkv.testing.waiting import wait_for
+from p2pkv.transport.shared_memory import SharedArena
 
 MEMORY = 64 << 20
 ONE_BLOCK_EACH = {"staging_bytes": 8 * BLOCK_BYTES}
@@ -238,6 +239,16 @@ def test_the_memory_of_an_ended_node_is_unregistered_in_steps(cache: Cache, is_k
             gpu_arena.stop_deferring_ends()
     assert (len(later), gpu.registered_bytes, gpu.faults) == (3, 0, [])
     assert (sum(later) == pytest.approx(sum(rests))) == (is_kept or own._gpus == 1)
+
+
+def test_memory_counts_as_kept_while_its_file_has_any_name(tmp_path: Path) -> None:
+    (file := tmp_path / "arena").write_bytes(bytes(4096))
+    with file.open("r+b") as opened:
+        is_kept = SharedArena(mmap.mmap(opened.fileno(), 4096), opened.fileno(), str(file)).is_kept
+    file.rename(tmp_path / "kept")
+    assert is_kept()
+    (tmp_path / "kept").unlink()
+    assert not is_kept()
 
 
 def test_the_reserve_has_our_mirrors_and_outside_of_torch_the_page_tables(

@@ -6,13 +6,15 @@ then. So the plugin takes that part as soon as a worker has its GPU.
 
 from __future__ import annotations
 
+import mmap
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from functools import wraps
 from typing import TYPE_CHECKING, Any
 
 from p2pkv.adapters import logs
 from p2pkv.adapters.vllm.metadata import LOG
-from p2pkv.errors import ConfigError
+from p2pkv.errors import ConfigError, P2PKVError
 
 if TYPE_CHECKING:
     from p2pkv.adapters.vllm.options import Options
@@ -108,7 +110,9 @@ def _memory_to_register(options: Options) -> int:
     """Returns the limit in the options, or else the size of this host's nodes."""
     if options.gpu_registered_bytes_max is not None:
         return options.gpu_registered_bytes_max
-    with options.open(log) as cache:
+    welcomes = []
+    with suppress(P2PKVError), options.open(log) as cache:
         welcomes = [cache.client.router.welcomes.of.get(node) for node in cache.host.nodes]
-    size = sum(welcome.arena[1] for welcome in welcomes if welcome and welcome.arena)
-    return max(size, REGISTERED_BYTES_MIN)
+    sizes = [welcome.arena[1] for welcome in welcomes if welcome and welcome.arena]
+    # Memory is registered in whole pages.
+    return max(sum(size + mmap.PAGESIZE for size in sizes), REGISTERED_BYTES_MIN)
