@@ -98,7 +98,8 @@ def _preempt_last(scheduler):
     """Does what the scheduler does when its memory is full."""
     request = scheduler.running.pop()
     scheduler._preempt_request(request, time.monotonic())
-    scheduler.prev_step_scheduled_req_ids.discard(request.request_id)
+    if hasattr(scheduler, "prev_step_scheduled_req_ids"):  # vLLM 0.36 keeps no such set.
+        scheduler.prev_step_scheduled_req_ids.discard(request.request_id)
 
 
 def _answer(output):
