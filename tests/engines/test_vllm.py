@@ -23,6 +23,7 @@ import zmq
 from clusters import Cluster
 from vllm_process import Engine, engines
 
+from p2pkv.engine_versions import version_of
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for
 
@@ -36,6 +37,10 @@ TOKENS = 12
 LAYERS = 2
 BLOCK_BYTES = LAYERS * 2 * BLOCK * 2 * 32 * 4
 """Keys and values of 2 heads with 32 numbers of 4 bytes."""
+
+
+def only_with_vllm_0_32(reason: str) -> pytest.MarkDecorator:
+    return pytest.mark.skipif((version_of("vllm") or ()) >= (0, 33), reason=reason)
 
 
 def prompt(number: int, characters: int = 180) -> str:
@@ -385,6 +390,7 @@ def test_vllms_connector_for_mooncake_runs_on_p2pkv(
         assert loaded["tokens"] == computed["tokens"]
 
 
+@only_with_vllm_0_32("the installed LMCache imports names that vLLM 0.36 lacks")
 def test_lmcaches_server_behind_vllm_finds_its_chunks_in_p2pkv(
     etcd: EtcdCluster, model: Path, tmp_path: Path
 ) -> None:
@@ -498,10 +504,10 @@ def test_blocks_of_tensors_are_gathered_and_scattered_whole(parts: int) -> None:
     sizes = dict.fromkeys(source, PAGE)
     reader, writer = (pages_of(each, ["a", "b"], 6, sizes) for each in (source, target))
     staging = reader.staging(3)
-    reader.gather([4, 0], staging, reader.now())
+    reader.gather([4, 0], staging)
     page = source["a"].view(6, -1)[4].numpy().tobytes()
     assert bytes(staging.view[: 2 * PAGE]) == page + source["b"].view(6, -1)[4].numpy().tobytes()
-    writer.scatter(staging, [1, 5], writer.now())
+    writer.scatter(staging, [1, 5])
     for name in source:
         assert target[name].view(6, -1)[1].equal(source[name].view(6, -1)[4])
         assert target[name].view(6, -1)[5].equal(source[name].view(6, -1)[0])
@@ -525,6 +531,7 @@ def test_memory_in_which_blocks_do_not_lie_whole_is_refused() -> None:
         pages_of(caches, ["a"], 6, {"a": PAGE})
 
 
+@only_with_vllm_0_32("this test makes the tier and its jobs as vLLM 0.32 does")
 def test_the_tier_answers_as_vllm_asks(cluster: Cluster) -> None:
     from types import SimpleNamespace as Of
 
