@@ -17,6 +17,7 @@ x-node: &node
     P2PKV_CLUSTER: trial
     P2PKV_ETCD__ENDPOINTS: http://etcd:2379
     P2PKV_MEMORY_LIMIT_BYTES: 512MiB
+    P2PKV_PREFAULT: "true"  # as beside GPUs, which reach only pages that a node has taken
     P2PKV_ON_STOP: keep
   ipc: service:memory
   mem_limit: 1g  # includes what this container has taken of /dev/shm since its start

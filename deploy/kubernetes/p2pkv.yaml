@@ -42,6 +42,7 @@ data:
   P2PKV_HTTP_ADDRESS: "0.0.0.0:7405"
   P2PKV_MEMORY_LIMIT_BYTES: "64GiB"
   P2PKV_ON_STOP: "keep"
+  P2PKV_PREFAULT: "on"
   P2PKV_REPLICATION_PORT: "7404"
 ---
 apiVersion: apps/v1
@@ -67,7 +68,7 @@ spec:
         app.kubernetes.io/instance: p2pkv
         app.kubernetes.io/name: p2pkv
       annotations:
-        checksum/config: 3fa3c334f6a4a3e2826725f83d031d028129532c89b2aa76bfa01875812f13d1
+        checksum/config: cf6e9888f55a71f0c65411e425256e6f8d713743177b2aa812a980e40783f9ec
     spec:
       # This is longer than drain_timeout_s, which limits what a node does after SIGTERM.
       terminationGracePeriodSeconds: 346
@@ -122,11 +123,12 @@ spec:
           resources:
             requests: {memory: 75776Mi, cpu: "4"}
             limits: {memory: 75776Mi}
+          # A node answers once it has taken its memory, for which it gets 2 s for each GiB more.
           startupProbe:
             httpGet: {path: /live, port: http}
             periodSeconds: 5
             timeoutSeconds: 5
-            failureThreshold: 60
+            failureThreshold: 85
             terminationGracePeriodSeconds: 10
           # A node that is silent for 30 s is killed 10 s later, since it cannot drain anyway.
           # This does not depend on etcd.

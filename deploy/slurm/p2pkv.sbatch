@@ -19,6 +19,8 @@ on_each_host=(srun --overlap --nodes="$hosts" --ntasks="$hosts" --ntasks-per-nod
 export P2PKV_CLUSTER=job-$SLURM_JOB_ID
 export P2PKV_KEY_FILE=$private/key
 export P2PKV_MEMORY_LIMIT_BYTES=${P2PKV_MEMORY_LIMIT_BYTES:-64GiB}
+# The nodes take all of it before COMMAND starts, since GPUs reach only pages that they have.
+export P2PKV_PREFAULT=${P2PKV_PREFAULT:-true}
 # docs/sizing.md says when a second copy is worth its memory.
 export P2PKV_REPLICATION_FACTOR=${P2PKV_REPLICATION_FACTOR:-${P2PKV_MIN_IN_SYNC:-1}}
 # No node comes back after the job, so none may leave its memory to the host's next job.
@@ -52,7 +54,8 @@ start_nodes() {
         scripts/launch_node.sh --bind=0.0.0.0 --json >"$private/events" &
     nodes=$!
     until (($(grep -c '"ready"' "$private/events") == hosts)); do
-        if ((SECONDS > 300)) || ! kill -0 "$nodes" 2>/dev/null; then
+        # Taking a TiB of memory can last a quarter of an hour.
+        if ((SECONDS > 1800)) || ! kill -0 "$nodes" 2>/dev/null; then
             echo "not all of the $hosts nodes have started" >&2
             cat "$private/events" >&2
             exit 1

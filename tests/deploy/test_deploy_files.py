@@ -66,11 +66,12 @@ def chart(values):
     return documents(run(*command, input=json.dumps(values), env={}))
 
 
-def node_config(environ, kill_after_s, **flags):
+def node_config(environ, kill_after_s, shares_memory=True, **flags):
     """Checks what holds wherever a node is deployed."""
     assert environ.keys() - {"XDG_STATE_HOME"} <= KNOWN
     config = load(NodeConfig, flags, environ=environ)
     assert config.needs_key
+    assert config.prefault == shares_memory
     assert (config.replication_factor, config.on_stop) == (1, "keep")
     for copies in (1, 2):  # The cluster may exist already.
         assert not [w for w in joining.warnings(config, View(copies=copies)) if "no effect" in w]
@@ -112,7 +113,11 @@ def test_manifests_fit_the_schema(manifests):
 def test_a_pod_has_what_its_settings_need(manifests):
     pod = node_pod(manifests)
     (container,) = pod["containers"]
-    config = node_config(environment(pod, manifests), pod["terminationGracePeriodSeconds"])
+    environ, shares_memory = environment(pod, manifests), "hostPath" in pod["volumes"][0]
+    config = node_config(environ, pod["terminationGracePeriodSeconds"], shares_memory)
+    probe = container["startupProbe"]
+    taking_s = 2 * (config.memory_limit_bytes >> 30)
+    assert probe["periodSeconds"] * probe["failureThreshold"] > taking_s + 240
     assert pod["enableServiceLinks"] is False
     assert parse_size(container["resources"]["limits"]["memory"]) > shared_bytes(config)
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
@@ -171,6 +176,12 @@ def test_the_chart_keeps_the_copies_that_are_asked_for_or_needed(config, copies)
     manifests = chart({"etcd": {"endpoints": "http://etcd:2379"}, "config": config})
     environ = environment(node_pod(manifests), manifests)
     assert load(NodeConfig, {}, environ=environ).replication_factor == copies
+
+
+@pytest.mark.processes
+def test_a_pod_takes_its_memory_gradually_if_it_is_told_to():
+    manifests = chart({"etcd": {"endpoints": "http://etcd:2379"}, "config": {"prefault": False}})
+    assert not load(NodeConfig, {}, environ=environment(node_pod(manifests), manifests)).prefault
 
 
 def test_memory_is_freed_where_and_as_whom_the_nodes_keep_it():

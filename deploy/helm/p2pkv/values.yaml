@@ -40,6 +40,7 @@ cpu: 4
 drainSeconds: 0
 
 # host: the host's /dev/shm, in which engines that run as `user` read values without a request.
+#       The node takes all of its memory at its start, since GPUs reach only pages that it has.
 #       The values stay there when the pod is replaced.
 # pod:  one of its own; engines use TCP. Passes the Pod Security Standard "restricted".
 #       It ends with the pod, so a node without a disk drains whenever it stops.
@@ -52,7 +53,8 @@ ports: {control: 7400, data: 7401, gossip: 7403, replication: 7404, http: 7405}
 # Other fields of docs/configuration.md, by their names there, such as `etcd.session_ttl_s: 8`.
 # `encrypt: true` encrypts the data connections (docs/encryption.md).
 # Without hostNetwork set `network_bytes_per_s`: a pod's link passes for 10 Gbit/s.
-# The chart chooses `on_stop` unless it is set here. Raise `restart_timeout_s` if hosts boot slowly.
+# The chart chooses `on_stop` and `prefault` unless they are set here.
+# Raise `restart_timeout_s` if hosts boot slowly.
 # Tables do as well, such as `etcd: {session_ttl_s: 8}`. `etcd.password` is put into a Secret.
 # Without `replication_factor`, a new cluster keeps one copy of each value, or `min_in_sync` copies,
 # and an existing one keeps what it has. docs/sizing.md says when a second copy is worth its memory.

@@ -52,6 +52,8 @@
 {{- /* An emptyDir ends with its pod, so without a disk only a drain saves its values. */}}
 {{- $lasting := or (eq .Values.sharedMemory "host") (not (empty .Values.disk.paths)) }}
 {{- $_ := set $node "on_stop" (ternary "keep" "drain" $lasting) }}
+{{- /* GPUs reach only pages that the node has taken. */}}
+{{- $_ := set $node "prefault" (eq .Values.sharedMemory "host") }}
 {{- $_ := set $node "http_address" (print "0.0.0.0:" .Values.ports.http) }}
 # For nodes and engines.
 apiVersion: v1

@@ -80,11 +80,12 @@ spec:
           resources:
             requests: {memory: {{ $memoryMiB }}Mi, cpu: {{ quote .Values.cpu }}}
             limits: {memory: {{ $memoryMiB }}Mi}
+          # A node answers once it has taken its memory, for which it gets 2 s for each GiB more.
           startupProbe:
             httpGet: {path: /live, port: http}
             periodSeconds: 5
             timeoutSeconds: 5
-            failureThreshold: 60
+            failureThreshold: {{ add 60 (div (mul 2 .Values.memoryGiB) 5) }}
             terminationGracePeriodSeconds: 10
           # A node that is silent for 30 s is killed 10 s later, since it cannot drain anyway.
           # This does not depend on etcd.
