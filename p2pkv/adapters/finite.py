@@ -20,8 +20,7 @@ SIGN_BIT = 0x80
 
 def can_see(dtype: Any) -> bool:
     """Returns False for integers and packed formats, in which no value stands for a fault."""
-    is_wide_float = dtype.is_floating_point and dtype.itemsize > 1
-    return bool(is_wide_float or str(dtype) in NONFINITE_FROM or str(dtype) in WITH_ONE_NAN)
+    return bool(is_wide_float(dtype) or str(dtype) in NONFINITE_FROM or str(dtype) in WITH_ONE_NAN)
 
 
 class MixedFloats(NamedTuple):
@@ -75,6 +74,17 @@ def finite_rows(rows: Any, dtype: Any = None) -> Any:
         return (positive < first) & (negative < SIGN_BIT + first)
     numbers = rows.view(dtype)
     return (numbers.amax(within) < limit) & (numbers.amin(within) > -limit)
+
+
+def is_wide_float(dtype: Any) -> bool:
+    return (
+        not isinstance(dtype, MixedFloats) and bool(dtype.is_floating_point) and dtype.itemsize > 1
+    )
+
+
+def is_finite(numbers: Any) -> bool:
+    """Checks wide floats in host memory by a single kernel."""
+    return all(map(math.isfinite, numbers.aminmax()))
 
 
 def warning(count: int) -> str:

@@ -16,6 +16,9 @@ class FiniteCheck:
         """Takes the bytes of each layer as (blocks, page), which hold numbers of ``dtype``."""
         self._pages = TorchPages(layers)
         self._dtype = dtype
+        in_place = finite.is_wide_float(dtype) and not self._pages.on_gpu
+        self._in_place = [layer.view(dtype) for layer in layers] if in_place else []
+        """A CPU reads these layers where they are, which takes a fifth of the time."""
 
     @classmethod
     def of(cls, layers: Sequence[tuple[Any, Any]], blocks: int, last: int) -> FiniteCheck | None:
@@ -37,6 +40,11 @@ class FiniteCheck:
         ``buffer`` is a staging buffer that has been waited for. The numbers stay in its mirror, and
         only one byte for each block crosses the bus.
         """
+        if self._in_place:
+            for at, block in enumerate(blocks):
+                if not all(finite.is_finite(layer[block]) for layer in self._in_place):
+                    return at
+            return len(blocks)
         pages = self._pages
         rows = min(pages.rows_max, buffer.size // pages.block_bytes)
         buffer.is_mirrored = True
