@@ -108,6 +108,12 @@ def chosen_arms(
     return [arm for arm in named or usual if arm in known]
 
 
+def has_mooncake(options: argparse.Namespace) -> bool:
+    if options.rounds == [first_token.NAME]:
+        return "mooncake" in options.first_token_arms
+    return "mooncake" in options.arms
+
+
 def timed_rows(
     options: argparse.Namespace, scratch: Path, folder: Path, say: Say
 ) -> tuple[list[report.Row], dict[str, Any]]:
@@ -143,7 +149,7 @@ def main() -> None:
     def say(text: str) -> None:
         print(f"{time.monotonic() - began:4.0f} s  {text}", file=sys.stderr, flush=True)
 
-    if "mooncake" in options.arms and not isolation.inside():
+    if has_mooncake(options) and not isolation.inside():
         say("Mooncake's transfer ports listen on all interfaces; see benchmarks/README.md")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the servers are ended
     say(f"p2pkv is that of {Path(p2pkv.__file__).parent}")
