@@ -1,1 +1,4 @@
-"""Implements the subcommands of ``p2pkv``. Only ``p2pkv.cli`` imports this package."""
+"""Implements the subcommands of ``p2pkv``.
+
+Only ``p2pkv.cli`` imports this package, and the processes that ``doctor --gpu`` starts.
+"""

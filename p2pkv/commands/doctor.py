@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from msgspec.structs import replace
 
-from p2pkv.commands.output import FAILED, Failure, print_json, print_line, print_table, progress
+from p2pkv.commands.output import (
+    FAILED,
+    USAGE,
+    Failure,
+    print_json,
+    print_line,
+    print_table,
+    progress,
+)
 from p2pkv.commands.parameters import CONNECTION, Json, is_given, with_parameters
 from p2pkv.config import ClientConfig, GiB, NodeConfig, default, load, parse_size
 from p2pkv.errors import ClusterMismatch, P2PKVError
@@ -17,6 +26,7 @@ if TYPE_CHECKING:
     from p2pkv.commands.measure import PathMeasurement
 
 NODE_MEMORY = f"{default(NodeConfig, 'memory_limit_bytes') / GiB:g}GiB"
+_OF_GPUS = "GPUs"
 
 
 @with_parameters(CONNECTION, dict)
@@ -35,6 +45,29 @@ def doctor(
     measure: Annotated[
         bool, typer.Option(help="Measure each transport to each node, with 16 MiB of values.")
     ] = True,
+    gpu: Annotated[
+        bool,
+        typer.Option("--gpu", help="Check and time the GPUs instead.", rich_help_panel=_OF_GPUS),
+    ] = False,
+    report: Annotated[
+        str, typer.Option(metavar="FILE", help="Write the report here.", rich_help_panel=_OF_GPUS)
+    ] = "p2pkv-gpu-report.json",
+    largest: Annotated[
+        str,
+        typer.Option(
+            metavar="SIZE",
+            help="The largest transfer. Default: 1GiB, or 16MiB with --stand-in.",
+            rich_help_panel=_OF_GPUS,
+        ),
+    ] = "",
+    stand_in: Annotated[
+        bool,
+        typer.Option(
+            "--stand-in",
+            help="Use two emulated GPUs, which tests only the checks themselves.",
+            rich_help_panel=_OF_GPUS,
+        ),
+    ] = False,
     as_json: Json = False,
 ) -> None:
     """Check this machine, etcd and the nodes, and say how to fix each problem.
@@ -47,7 +80,18 @@ def doctor(
     With --json: {"checks": [{"check", "state", "found", "remedy"}], "paths": [{"node", "path",
     "chosen", "why", "round_trip_us", "get_bytes_per_s", "put_bytes_per_s", "error"}], "failed"}. A
     state is "ok", "note" (it works, but could be better) or "failed".
+
+    With --gpu it starts a node and an etcd of its own, checks and times all visible GPUs at once,
+    and writes one report. That needs torch or cupy, and takes some minutes. With --gpu and --seeds
+    it checks GPUDirect RDMA with that cluster instead, into which each GPU puts up to 500 MiB.
+    --json prints the report: {"right", "complete", "failed", "slow", "rows": [{"check", "bytes",
+    "right", "slow", "each", ...}], ...}.
     """
+    if gpu:
+        raise typer.Exit(_check_gpus(given, Path(report), largest, stand_in, as_json))
+    if any(is_given(context, name) for name in ("report", "largest", "stand_in")):
+        raise Failure("--report, --largest and --stand-in need --gpu", USAGE)
+
     from p2pkv.commands import as_tenant, survey
     from p2pkv.commands import checks as look
     from p2pkv.commands.connection import client_config
@@ -79,6 +123,28 @@ def doctor(
         _print_checks(checks)
     if failed:
         raise typer.Exit(FAILED)
+
+
+def _check_gpus(
+    given: dict[str, Any], report: Path, largest: str, stand_in: bool, as_json: bool
+) -> int:
+    from p2pkv.commands.connection import client_config
+    from p2pkv.commands.gpu import plan
+    from p2pkv.commands.gpu.run import check_gpus
+
+    size = parse_size(largest or ("16MiB" if stand_in else "1GiB"), "largest")
+    if size < 1:
+        raise Failure(f"largest = {largest!r}: must be at least 1", USAGE)
+    if given["seeds"]:
+        client_config(given)  # A wrong option is refused before anything starts.
+    elif given["etcd_endpoints"]:
+        raise Failure("--gpu starts its own etcd; name a cluster's nodes with --seeds", USAGE)
+    setup = plan.GpuSetup(
+        largest=size,
+        stand_in=plan.STAND_IN if stand_in else "",
+        connection=given if given["seeds"] else None,
+    )
+    return check_gpus(setup, report, as_json=as_json)
 
 
 def _check_cluster(config: ClientConfig, checks: list[DoctorCheck]) -> tuple[str, ...]:

@@ -1,0 +1,161 @@
+"""Serves a small random model with vLLM, and compares the tokens of a hit in the store.
+
+They are compared with those of a hit in vLLM's own cache, which runs the same kernels on the same
+shapes. A prompt that is computed whole rounds differently, and may get other tokens.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from importlib import import_module
+from pathlib import Path
+from random import Random
+from typing import Any, NamedTuple
+
+from p2pkv.adapters.gpu_checks.rank import GpuRank, comes_true
+from p2pkv.commands.gpu.plan import CLUSTER
+from p2pkv.errors import DeadlineExceeded
+
+LAYERS, HEADS, KV_HEADS, HEAD_SIZE, VOCABULARY = 4, 4, 2, 128, 512
+"""One head of a block of 16 tokens then has 32 KiB, which is enough for the mirrored way."""
+HIDDEN = HEADS * HEAD_SIZE
+WEIGHT_SPREAD = 0.1
+"""With weights this large, the tokens depend on the whole prompt."""
+PREFIX_TOKENS, TAIL_TOKENS, ANSWER_TOKENS = 512, 8, 16
+ROUNDS = 3
+HITS_S = 120.0
+"""An engine shares nothing until it has read its weights for the fingerprint."""
+VARIABLES = {
+    "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # A hang then shows the engine's own stacks.
+    "VLLM_NO_USAGE_STATS": "1",
+    "HF_HUB_OFFLINE": "1",
+}
+
+
+class _Answer(NamedTuple):
+    tokens: list[int]
+    cached: int
+
+
+def write_model(folder: Path) -> None:
+    """Writes a Llama with random weights, and without a tokenizer."""
+    torch, safetensors = import_module("torch"), import_module("safetensors.torch")
+    config = {
+        "architectures": ["LlamaForCausalLM"],
+        "model_type": "llama",
+        "torch_dtype": "bfloat16",
+        "vocab_size": VOCABULARY,
+        "hidden_size": HIDDEN,
+        "intermediate_size": HIDDEN,
+        "num_hidden_layers": LAYERS,
+        "num_attention_heads": HEADS,
+        "num_key_value_heads": KV_HEADS,
+        "head_dim": HEAD_SIZE,
+        "max_position_embeddings": 1024,
+        "tie_word_embeddings": False,
+    }
+    rows = {"model.embed_tokens": VOCABULARY, "lm_head": VOCABULARY}
+    norms = ["model.norm"]
+    for number in range(LAYERS):
+        layer = f"model.layers.{number}"
+        norms += [f"{layer}.input_layernorm", f"{layer}.post_attention_layernorm"]
+        for name in ("self_attn.q", "self_attn.o", "mlp.gate", "mlp.up", "mlp.down"):
+            rows[f"{layer}.{name}_proj"] = HIDDEN
+        for name in ("self_attn.k", "self_attn.v"):
+            rows[f"{layer}.{name}_proj"] = KV_HEADS * HEAD_SIZE
+    chance = torch.Generator().manual_seed(0)
+    weights = {name: torch.ones(HIDDEN) for name in norms}
+    for name, count in rows.items():
+        weights[name] = WEIGHT_SPREAD * torch.randn(count, HIDDEN, generator=chance)
+    folder.mkdir()
+    (folder / "config.json").write_text(json.dumps(config))
+    tensors = {f"{name}.weight": weight.bfloat16() for name, weight in weights.items()}
+    safetensors.save_file(tensors, folder / "model.safetensors", metadata={"format": "pt"})
+
+
+def _start(rank: GpuRank, *, on_gpu: bool) -> Any:
+    """On a GPU, vLLM keeps its defaults, so it captures graphs and sizes its cache as ever."""
+    write_model(folder := Path(rank.setup.folder) / "model")
+    if on_gpu:
+        of_device: dict[str, Any] = {"gpu_memory_utilization": 0.3}
+    else:
+        os.environ.setdefault("VLLM_CPU_OMP_THREADS_BIND", "nobind")
+        of_device = {
+            "enforce_eager": True,
+            "dtype": "float32",
+            "kv_cache_memory_bytes": 64 << 20,
+            "distributed_executor_backend": "uni",
+        }
+    transfer = {
+        "kv_connector": "P2PKVConnector",
+        "kv_connector_module_path": "p2pkv.adapters.vllm",
+        "kv_role": "kv_both",
+        "kv_load_failure_policy": "recompute",
+        "kv_connector_extra_config": {
+            "cluster": CLUSTER,
+            "seeds": rank.setup.endpoint,
+            # So small a model computes a prompt faster than any load.
+            "cache": {"compute_bytes_per_s": 0},
+        },
+    }
+    return import_module("vllm").LLM(
+        model=str(folder),
+        skip_tokenizer_init=True,
+        max_model_len=1024,
+        max_num_seqs=4,
+        enable_prefix_caching=True,
+        disable_log_stats=False,
+        kv_transfer_config=transfer,
+        **of_device,
+    )
+
+
+def _ask(llm: Any, prompt: list[int], tokens: int = ANSWER_TOKENS) -> _Answer:
+    sampling = import_module("vllm").SamplingParams(
+        temperature=0, max_tokens=tokens, ignore_eos=True, detokenize=False
+    )
+    (output,) = llm.generate([{"prompt_token_ids": prompt}], sampling, use_tqdm=False)
+    return _Answer(list(output.outputs[0].token_ids), output.num_cached_tokens or 0)
+
+
+def _forget(llm: Any) -> None:
+    """Empties vLLM's own cache. Saves hold their blocks until a later step has reported them."""
+    if not comes_true(lambda: _ask(llm, [3], 1) and llm.reset_prefix_cache()):
+        raise DeadlineExceeded("the engine's saves have not given their blocks back")
+
+
+def check_hit(rank: GpuRank) -> None:
+    os.environ.update(VARIABLES)
+    on_gpu = import_module("torch").cuda.device_count() > 0
+    llm, chance = _start(rank, on_gpu=on_gpu), Random(0)
+    hits, same, are_telling, end = 0, True, True, time.monotonic() + HITS_S
+    while hits < ROUNDS and time.monotonic() < end:
+        prefix, other = (chance.choices(range(3, VOCABULARY), k=PREFIX_TOKENS) for _ in range(2))
+        tail = chance.choices(range(3, VOCABULARY), k=TAIL_TOKENS)
+        _ask(llm, prefix + tail)
+        own = _ask(llm, prefix + tail)
+        _forget(llm)
+        # This overwrites the blocks that vLLM would give out first, and shows that they matter.
+        unrelated = _ask(llm, other + tail)
+        loaded = _ask(llm, prefix + tail)
+        if loaded.cached == own.cached > 0:
+            hits += 1
+            same = same and loaded.tokens == own.tokens
+            are_telling = are_telling and unrelated.tokens != own.tokens
+    rank.add(
+        "vLLM's tokens after a hit",
+        0,
+        device="GPU" if on_gpu else "CPU",
+        hits=hits,
+        same_tokens=same,
+        prefix_matters=are_telling,
+        metrics=_metrics(llm),
+        right=hits == ROUNDS and same and are_telling,
+    )
+
+
+def _metrics(llm: Any) -> dict[str, float]:
+    ours = [metric for metric in llm.get_metrics() if metric.name.startswith("vllm:p2pkv_")]
+    return {metric.name: metric.value for metric in ours if getattr(metric, "value", 0)}

@@ -1,0 +1,108 @@
+"""Checks how fast a node's memory is registered with CUDA, and what that costs an engine."""
+
+from __future__ import annotations
+
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+from p2pkv.adapters.gpu_checks.frameworks import as_engine
+from p2pkv.adapters.gpu_checks.rank import GpuRank, comes_true, on_new_thread
+from p2pkv.client import Client
+from p2pkv.commands.gpu.plan import GIB
+from p2pkv.errors import DeadlineExceeded
+from p2pkv.tensors import gpu_arena
+from p2pkv.tensors.registrar import ArenaRegistrar
+
+IDLE_S, REGISTERING_S = 0.5, 10.0
+"""Launches are watched for so long, unless the node is registered sooner."""
+LAUNCH_PAUSE_S = 0.0001
+HELD_S_MIN = 0.0005
+"""A launch takes some microseconds. One that takes this long counts as held up."""
+CAPTURE_STEPS = 4
+
+
+def _registrar(rank: GpuRank, kv: Client) -> ArenaRegistrar:
+    registrar = ArenaRegistrar(kv, rank.device, None)
+    if not comes_true(lambda: kv.get("warm") and registrar.mappings()):
+        raise DeadlineExceeded("the client does not read the node's index")
+    return registrar
+
+
+def register_all(rank: GpuRank, kv: Client) -> str:
+    """Makes all of an engine's steps without their rests. Returns CUDA's refusal, or ""."""
+    registrar = _registrar(rank, kv)
+    while registrar.step():
+        pass
+    return gpu_arena.of(registrar.mappings()[0]).refused
+
+
+def check_rate(rank: GpuRank) -> None:
+    rank.gpu.synchronize()
+    with rank.client() as kv:
+        size = len(_registrar(rank, kv).mappings()[0].view)
+        rank.together()
+        start = time.perf_counter()
+        refused = register_all(rank, kv)
+        rate = gpu_arena.covered_bytes() / (time.perf_counter() - start) / 1e9
+        rank.add("node's memory, registered", size, rate=rate, refused=refused or "no")
+
+
+def check_launches(rank: GpuRank) -> None:
+    """Times small launches while the processes of all GPUs register at an engine's pace."""
+    tensor, stop = rank.gpu.zeros((1,)), threading.Event()
+    rank.gpu.launch(tensor)  # This loads the kernel.
+    rank.gpu.synchronize()
+
+    def watch(seconds: float) -> list[float]:
+        times, end = list[float](), time.perf_counter() + seconds
+        while not times or (time.perf_counter() < end and not stop.wait(LAUNCH_PAUSE_S)):
+            start = time.perf_counter()
+            rank.gpu.launch(tensor)
+            times.append(time.perf_counter() - start)
+        return times
+
+    def register(registrar: ArenaRegistrar) -> None:
+        try:
+            while (rest_s := registrar.step()) and not stop.wait(rest_s):
+                pass
+        finally:
+            stop.set()
+
+    with rank.client() as kv, ThreadPoolExecutor(1) as thread:
+        registrar = _registrar(rank, kv)
+        rank.together()
+        idle = watch(IDLE_S)
+        rank.together()
+        began, registering = time.perf_counter(), thread.submit(register, registrar)
+        try:
+            busy = watch(REGISTERING_S)
+        finally:
+            stop.set()
+        registering.result()
+        seconds, size = time.perf_counter() - began, gpu_arena.covered_bytes()
+        figures = {
+            "longest_ms": 1000 * max(busy),
+            "longest_when_idle_ms": 1000 * max(idle),
+            "held_share": sum(each for each in busy if each >= HELD_S_MIN) / seconds,
+        }
+        if size:
+            figures["for_512_gib_minutes"] = 512 * GIB / size * seconds / 60
+        rank.add("launches beside registering", 0, **figures)
+        rank.together()  # Closing the client ends its registrations without any rest.
+
+
+def check_capture(rank: GpuRank) -> None:
+    """Another thread registers memory and ends that, while this one captures a graph."""
+    gpu = as_engine(rank.gpu)
+    with rank.client() as kv:
+        registrar, sizes = _registrar(rank, kv), []
+
+        def register() -> None:
+            for _ in range(CAPTURE_STEPS):
+                registrar.step()
+            sizes.append(gpu_arena.covered_bytes())
+            gpu_arena.forget()
+
+        works = gpu.captures(lambda: on_new_thread(register))
+        rank.add("capture beside registering", sizes[0], right=works and sizes[0] > 0)

@@ -1,0 +1,124 @@
+"""Joins the figures of all GPUs into rows, and marks those that miss their goals. Pure.
+
+A row has its ``check``, the ``bytes`` of one transfer, and figures. Rates are in GB/s for each GPU.
+A ratio compares a rate with one DMA of page-locked memory, which all GPUs make at once too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from fnmatch import fnmatchcase
+from typing import Any, NamedTuple
+
+from p2pkv.monitoring.formatting import size
+
+GpuRow = dict[str, Any]
+
+JUDGED_BYTES_MIN = 200 << 20
+"""A smaller transfer is bound by its latency, so its ratio is not judged."""
+_MORE_IS_WORSE = ("_ms", "_share", "_minutes", "kernels", "copied")
+_NOT_SHOWN = ("check", "bytes", "right", "slow", "each", "log", "metrics", "skipped")
+
+
+class GpuGoal(NamedTuple):
+    checks: str
+    figures: str
+    """Both are shell patterns."""
+    limit: float
+
+
+GOALS = (
+    GpuGoal("copy, registered shared", "*_ratio", 0.9),
+    GpuGoal("launches beside registering", "longest_ms", 5.0),
+    GpuGoal("launches beside registering", "held_share", 0.33),
+    GpuGoal("round trip, direct", "*_ratio", 0.8),
+    GpuGoal("cache of 64 KiB pages, direct", "*_ratio", 0.7),
+    GpuGoal("cache of 64 KiB pages, rdma", "*_ratio", 0.7),
+    GpuGoal("vLLM's blocks, mirrored*", "load_ratio", 0.8),
+    GpuGoal("vLLM's blocks, mirrored*", "save_ratio", 0.5),
+    GpuGoal("vLLM's blocks, mirrored*", "products_ratio", 0.8),
+    GpuGoal("vLLM's blocks, mirrored", "kernels", 1),
+    GpuGoal("vLLM's blocks, mirrored, two page sizes", "kernels", 2),
+    GpuGoal("*, staged", "*_ratio", 0.1),
+)
+"""These come from estimates for an H100 on PCIe 5, and no GPU has confirmed them."""
+
+
+def joined(found: Sequence[tuple[int, GpuRow]]) -> list[GpuRow]:
+    """Returns one row for each check and size, given the rows with the numbers of their GPUs.
+
+    It has the worst of each figure, the missed goals as ``slow``, and all figures as ``each``.
+    """
+    alike: dict[tuple[str, int], list[GpuRow]] = {}
+    for gpu, row in found:
+        figures = {name: value for name, value in row.items() if name not in ("check", "bytes")}
+        alike.setdefault((row["check"], row["bytes"]), []).append({"gpu": gpu, **figures})
+    rows = []
+    for (check, count), each in alike.items():
+        each.sort(key=lambda own: own["gpu"])
+        row = {"check": check, "bytes": count}
+        for name in dict.fromkeys(name for own in each for name in own if name != "gpu"):
+            row[name] = _worst(name, [own[name] for own in each if name in own])
+        rows.append(row | {"slow": missed_goals(row), "each": each})
+    return rows
+
+
+def _worst(name: str, values: list[Any]) -> Any:
+    first = values[0]
+    if isinstance(first, bool):
+        return all(values)
+    if isinstance(first, int | float):
+        return max(values) if name.endswith(_MORE_IS_WORSE) else min(values)
+    if isinstance(first, str):
+        return "; ".join(dict.fromkeys(values))
+    if name == "touched":
+        return sorted({number for numbers in values for number in numbers})
+    return first
+
+
+def missed_goals(row: Mapping[str, Any]) -> list[str]:
+    missed = []
+    if row.get("refused", "no") != "no":
+        missed.append("CUDA refuses to register shared memory, so values are staged")
+    for goal in GOALS:
+        if not fnmatchcase(row["check"], goal.checks):
+            continue
+        for name, value in row.items():
+            if not fnmatchcase(name, goal.figures):
+                continue
+            if name.endswith(_MORE_IS_WORSE):
+                if value > goal.limit:
+                    missed.append(f"{name} should be at most {goal.limit:g}")
+            elif value < goal.limit and row["bytes"] >= JUDGED_BYTES_MIN:
+                missed.append(f"{name} should be at least {goal.limit:g}")
+    return missed
+
+
+def failure(check: str, error: str, log: Sequence[str] = ()) -> GpuRow:
+    return {"check": check, "bytes": 0, "right": False, "error": error, "log": list(log)}
+
+
+def state_of(row: Mapping[str, Any]) -> str:
+    if not row.get("right", True):
+        return "FAILED"
+    if row.get("slow"):
+        return "SLOW"
+    return "skipped" if row.get("skipped") else "ok"
+
+
+def in_words(row: Mapping[str, Any]) -> str:
+    """Returns a line of the table."""
+    words = [f"{name} {_shown(value)}" for name, value in row.items() if name not in _NOT_SHOWN]
+    if wrong := [str(own["gpu"]) for own in row.get("each", ()) if not own.get("right", True)]:
+        words.append(f"(on GPU {', '.join(wrong)})")
+    words += [f"({missed})" for missed in row.get("slow", ())]
+    if "skipped" in row:
+        words.append(row["skipped"])
+    count = size(row["bytes"]) if row["bytes"] else ""
+    return f"{state_of(row):<8}{row['check']:<41}{count:>10}  {'  '.join(words)}".rstrip()
+
+
+def _shown(value: Any) -> str:
+    if isinstance(value, bool):
+        return "yes" if value else "NO"
+    return f"{value:.2f}" if isinstance(value, float) else str(value)

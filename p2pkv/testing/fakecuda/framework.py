@@ -1,0 +1,109 @@
+"""Takes the place of torch and of the driver in the checks of ``p2pkv doctor --gpu``.
+
+``adapters/gpu_checks/frameworks.py`` says what each method does.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from typing import Any
+
+import numpy as np
+
+from p2pkv.errors import DeviceError
+from p2pkv.tensors import cuda
+from p2pkv.testing.fakecuda.driver import FakeArray, FakeCuda, register_as_host
+
+PRODUCTS_S = 0.004
+
+_for_good = ExitStack()
+
+
+class FakeFramework:
+    """Making one makes the stand-in this process's driver for good."""
+
+    module = ""
+    count = 2
+    side = 7
+    driver_class: type[FakeCuda] = FakeCuda
+
+    def __init__(self, device: int) -> None:
+        self._fake = self.driver_class()
+        _for_good.enter_context(cuda.using(self._fake))
+        self._chance = np.random.default_rng(device)
+        self.choose(device)
+
+    def facts(self) -> dict[str, Any]:
+        return {"gpu": "a stand-in, whose times mean nothing"}
+
+    def choose(self, device: int) -> None:
+        self._fake.thread.device = device
+
+    def contexts(self) -> set[int]:
+        return set(self._fake.contexts)
+
+    def upload(self, array: Any, stream: int = cuda.LEGACY_STREAM) -> FakeArray:
+        return self._fake.array(array, self._fake.thread.device, stream)
+
+    def zeros(self, shape: tuple[int, ...]) -> FakeArray:
+        return self.upload(np.zeros(shape, np.uint8))
+
+    def random(self, shape: tuple[int, ...]) -> FakeArray:
+        return self.upload(self._chance.integers(0, 256, shape, np.uint8))
+
+    def part(self, tensor: FakeArray, block: int) -> FakeArray:
+        return self.upload(tensor.host[:, :, block])
+
+    def same(self, a: FakeArray, b: FakeArray) -> bool:
+        self.synchronize()
+        return bool(np.array_equal(a.host, b.host))
+
+    def late_copy(self, target: FakeArray, source: FakeArray) -> FakeArray:
+        seen = self.upload(target.host, self.side)
+        seen.write_later(source.host)
+        return seen
+
+    def on_side(self, call: Callable[[], object]) -> None:
+        call()
+
+    def launch(self, tensor: FakeArray) -> None:
+        self._fake.library.launch(cuda.LEGACY_STREAM, tensor.nbytes, lambda: None)
+
+    def place(self, tensor: FakeArray) -> tuple[int, int, int]:
+        return self._fake.device_of(tensor.address), tensor.address, cuda.LEGACY_STREAM
+
+    def wait_for_own_stream(self) -> None:
+        self._fake.mark(self._fake.thread.device, cuda.LEGACY_STREAM)()
+
+    def synchronize(self) -> None:
+        self.wait_for_own_stream()
+        self._fake.mark(self._fake.thread.device, self.side)()
+
+    def plain_memory(self, view: memoryview) -> AbstractContextManager[None]:
+        return self._fake.plain_memory(view)
+
+    def prepare_for_rdma(self, client: Any) -> None:
+        register_as_host(client)
+
+    def clean_up(self) -> None:
+        if self._fake.faults:
+            raise DeviceError("; ".join(self._fake.faults))
+
+    @contextmanager
+    def layers(self, shapes: Sequence[tuple[int, int]]) -> Iterator[tuple[list[Any], list[Any]]]:
+        from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
+
+        with FakeTorchGpu(self._fake, self._fake.thread.device, readable=True).installed() as shim:
+            layers = shim.layers_of(shapes)
+            yield layers, [layer.random_() for layer in shim.contents(layers)]
+
+    def captures(self, meanwhile: Callable[[], object]) -> bool:
+        with self._fake.capturing():
+            meanwhile()
+        return not self._fake.faults
+
+    def multiplier(self, device: int) -> Callable[[], None]:
+        """The stand-in has no cores to fill, so its products only take time."""
+        return lambda: time.sleep(PRODUCTS_S)
