@@ -23,20 +23,18 @@ from __future__ import annotations
 import argparse
 import hashlib
 import json
-import os
 import shutil
 import statistics
-import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections.abc import Callable
-from pathlib import Path
+from functools import partial
 from random import Random
 from typing import Any
 
 import torch
+from earlier import ROOT, output_with, package_of
 
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
@@ -51,7 +49,6 @@ from p2pkv.testing.fakecuda.costs import BUS_BYTES_PER_S, GpuCosts
 from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
 from p2pkv.testing.waiting import wait_for
 
-ROOT = Path(__file__).parents[1]
 RUN, STORED_BLOCKS = 64, 128
 MODELS = {
     "Llama-3-70B, TP 8": (16, [8 << 10] * 80),
@@ -160,21 +157,10 @@ def measure(tokens: int, ways: list[str], *, rounds: int, saves: bool) -> list[d
 
 def by_turns(commit: str, pairs: int, options: list[str]) -> list[dict[str, Any]]:
     """Returns our rows, each with the figures of that commit beside its own."""
-
-    def run(root: Path) -> list[dict[str, Any]]:
-        command = [sys.executable, __file__, "--json", *options]
-        variables = os.environ | {"PYTHONPATH": str(root)}
-        done = subprocess.run(command, env=variables, cwd=root, stdout=subprocess.PIPE, check=False)
-        return json.loads(done.stdout)
-
-    with tempfile.TemporaryDirectory() as folder:
-        old, stand_in = Path(folder), "p2pkv/testing/fakecuda"
-        archive = subprocess.check_output(["git", "archive", commit, "p2pkv"], cwd=ROOT)
-        subprocess.run(["tar", "x"], input=archive, cwd=old, check=True)
+    run = partial(output_with, script=__file__, options=["--json", *options])
+    with package_of(commit) as old:
+        stand_in = "p2pkv/testing/fakecuda"
         shutil.copytree(ROOT / stand_in, old / stand_in, dirs_exist_ok=True)
-        subprocess.run(
-            [sys.executable, "p2pkv/_native/_build.py"], cwd=old, check=True, stdout=sys.stderr
-        )
         runs = [list(zip(run(ROOT), run(old), strict=True)) for _ in range(pairs)]
     rows = []
     for of_row in zip(*runs, strict=True):

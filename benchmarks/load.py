@@ -23,7 +23,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from random import Random
 from statistics import quantiles
@@ -45,8 +45,10 @@ Read = Callable[[list[str], list[bytearray]], Any]
 
 
 @contextmanager
-def hosts(nodes: int, bits_per_s: int, **settings: Any) -> Iterator[tuple[Cluster, Namespaces]]:
-    """A cluster with each node behind a link of its own."""
+def hosts(
+    nodes: int, bits_per_s: int, wrapper: Sequence[str] = (), **settings: Any
+) -> Iterator[tuple[Cluster, Namespaces]]:
+    """A cluster with each node behind a link of its own. ``wrapper`` starts a node's command."""
     with (
         Namespaces() as network,
         EtcdCluster(1, host=network.etcd_address) as etcd,
@@ -55,7 +57,8 @@ def hosts(nodes: int, bits_per_s: int, **settings: Any) -> Iterator[tuple[Cluste
         for name in (f"n{i}" for i in range(nodes)):
             address = network.add(name)
             network.slow(name, bits_per_s)
-            cluster.add_node(name, wait=False, prefix=network.prefix(name), bind=address, host=name)
+            prefix = [*network.prefix(name), *wrapper]
+            cluster.add_node(name, wait=False, prefix=prefix, bind=address, host=name)
         cluster.wait_settled()
         cluster.wait_copied()
         yield cluster, network

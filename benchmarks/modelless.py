@@ -46,6 +46,7 @@ class Request:
     num_prompt_tokens: int
     num_computed_tokens: int = 0
     num_preemptions: int = 0
+    shared_prefix_boundary: int = 0
     skip_reading_prefix_cache: bool = False
     kv_transfer_params: Any = None
     lora_request: Any = None

@@ -43,6 +43,7 @@ from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.pace import Pace
 from p2pkv.adapters.placement.hosts import ThisHost
+from p2pkv.adapters.placement.relay_buffers import RelayBuffers
 from p2pkv.adapters.placement.survey import NodeSurvey
 from p2pkv.adapters.probing import TROUBLE, NotAsked, Peer, PeerGuard
 from p2pkv.adapters.savings import Savings
@@ -116,6 +117,7 @@ class Cache:
         self.config = config = config or CacheConfig()
         self.host = ThisHost(client, host)
         self.survey = NodeSurvey(client, self.host, config.probe_timeout_s)
+        self.relay_buffers = RelayBuffers(client)
         self.usage = Reporter(client)
         self.savings = Savings(self.usage)
         self.counts_savings = True

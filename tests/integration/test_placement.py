@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+import threading
 from contextlib import ExitStack, closing
 from pathlib import Path
 from unittest import mock
@@ -21,6 +22,7 @@ from p2pkv.adapters.placement.directory import DirectoryEntry
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.clock import SECOND_NS
+from p2pkv.protocol.buffers import address_of
 from p2pkv.testing.waiting import wait_for
 
 BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
@@ -255,8 +257,61 @@ def test_ranks_do_without_those_that_are_stopped(cluster, engine):
 
 def test_a_copy_that_is_gone_is_read_from_where_it_came(cluster, engine, monkeypatch):
     gone = lambda self, keys, *_: [b"gone" + key for key in keys]  # noqa: E731
-    monkeypatch.setattr(relay.RankRelay, "sources", gone)
-    assert load_on_ranks(cluster, engine, [0]) == 1
+    monkeypatch.setattr(relay.RankRelay, "await_parts", gone)
+    assert load_on_ranks(cluster, engine, [0]) == 1 + 1 / 8, "the rank has also fetched its part"
+
+
+def relaying(cluster, engine, **options):
+    """Returns two ranks on one host, and the plan for a hit that lies on two other hosts."""
+    engine(cluster, "a", 1).serve(prompt(32))
+    engine(cluster, "c", 1).serve(prompt(64), 32)
+    ranks = [engine(cluster, "b", 1, relay_wait_s=FOREVER_S, **options) for _ in range(2)]
+    return ranks, ranks[0].admit(prompt(64))[1]._replace(hosts="bb")
+
+
+def failed_blocks(ranks, plan):
+    workers = [
+        ConnectorWorker(one.cache, one.pages, 0, one.options, Tally(), rank=rank, replicas=2)
+        for rank, one in enumerate(ranks)
+    ]
+    for worker in workers:
+        worker.start_loads(plan)
+    return [list(*wait_for(each.take_finished, "the load ends").values()) for each in workers]
+
+
+def test_a_relay_fetches_from_all_nodes_into_registered_memory_while_it_loads(
+    cluster, engine, monkeypatch
+):
+    monkeypatch.setattr(relay, "TTL_S", FOREVER_S)
+    monkeypatch.setattr("p2pkv.adapters.vllm.worker.worker.PART_BYTES", 2 * BLOCK_BYTES)
+    ranks, plan = relaying(cluster, engine)
+    rank, client, at_once = ranks[0], ranks[0].cache.client, ranks[0].cache.config.load_batches
+    get, scatter, fetched = client.batch_get_into, rank.pages.scatter, []
+    together = threading.Barrier(at_once, timeout=30)
+
+    def get_together(keys, targets, **options):
+        if not keys[0].startswith(relay.PREFIX):
+            client._memory.view(address_of(targets[0]), BLOCK_BYTES)  # It must be registered.
+            fetched.append(rank.nodes(keys)[0])
+            together.wait()
+        return get(keys, targets, **options)
+
+    def scatter_late(*arguments):
+        wait_for(lambda: len(fetched) > at_once, "the next windows are fetched")
+        scatter(*arguments)
+
+    monkeypatch.setattr(client, "batch_get_into", get_together)
+    monkeypatch.setattr(rank.pages, "scatter", scatter_late)
+    assert failed_blocks(ranks, plan) == [[], []]
+    assert (len(fetched), set(fetched[:at_once])) == (16, {"a", "c"})
+    assert all((one.pages.rows[:64] == one.pages.content(prompt(64))).all() for one in ranks)
+    assert not [each for each in threading.enumerate() if each.name.startswith("p2pkv-relay")]
+
+
+def test_a_relay_waits_no_longer_than_its_load_may_take(cluster, engine):
+    ranks, plan = relaying(cluster, engine)
+    (load,) = plan.loads
+    failed_blocks(ranks[:1], plan._replace(loads=[load._replace(within_s=0.05)]))
 
 
 # -- with other features

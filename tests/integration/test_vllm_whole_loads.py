@@ -277,7 +277,10 @@ def test_a_node_beyond_64_gib_is_registered_whole_without_holding_up_the_engines
 
 
 @pytest.mark.long
-def test_long_prompts_load_at_most_of_one_large_dma_by_the_stand_ins_costs() -> None:
+def test_long_prompts_load_at_most_of_one_large_dma_by_the_stand_ins_costs(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.syspath_prepend(BENCHMARKS)
     estimates = runpy.run_path(str(BENCHMARKS / "gpu_estimates.py"))
     rows = estimates["measure"](100_000, ["mirrored"], rounds=1, saves=False)
     assert min(row["of_dma"] for row in rows) >= estimates["OF_DMA_MIN"]

@@ -12,5 +12,5 @@ puts into the tag for that is the *home* of the blocks.
     node_choice  on which node a run is saved
     homes        which home puts it there
     hosts        which nodes are on the engine's host
-    relay        brings a remote hit to a host once for all its ranks
+    relay        brings a remote hit to a host once for all its ranks, through ``relay_buffers``
 """

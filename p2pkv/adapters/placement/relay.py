@@ -7,6 +7,7 @@ rank that misses a part after a short wait reads it from where it came.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -21,6 +22,8 @@ from p2pkv.errors import P2PKVError
 PREFIX = b"kv-relay:"
 TTL_S = 4.0
 """A copy lives this long, which is too short for a disk to take it (``_native/store/tier.c``)."""
+GROWN_WAIT_MAX_S = 0.75 * TTL_S
+"""A longer wait for slow parts would let those expire that have come."""
 POLL_FIRST_S, POLL_LAST_S = 0.0002, 0.005
 
 
@@ -32,51 +35,64 @@ class SameRanks(NamedTuple):
 
 
 class RankRelay:
-    """One rank's part in one load, which all ranks know by the same ``name``."""
+    """One rank's part in one load, which all ranks know by the same ``name``.
+
+    Several threads may use it, each for other keys. All ranks pass the same lists of keys.
+    """
 
     def __init__(self, cache: Cache, name: str, ranks: SameRanks, wait_s: float) -> None:
         self._cache = cache
-        self._ranks = ranks
+        self.ranks = ranks
         self._wait_s = wait_s
+        """It grows with the time that this rank's own parts take."""
         self._late: set[int] = set()
         """These ranks have been waited for in vain, and are not waited for again."""
-        self._buffer = memoryview(b"")
         stem, table = xxh3_64_hexdigest(name.encode()).encode(), cache.client.router.table
         nodes = cache.host.nodes.difference(cache.failing_nodes)
         homes = {home_on(node, stem, table) for node in nodes} - {HASHED} if table else ()
         self._head = b"%s{%s}" % (PREFIX, placed_tag(stem, min(homes))) if homes else b""
+        self.works = bool(homes)
+        """False if no node of this host takes the copies."""
 
     def sources(self, keys: list[bytes], size: int, within: float | None) -> list[bytes]:
-        """Returns the key from which to read each value of ``size`` bytes: its copy's or its own.
+        """Returns the key from which to read each value of ``size`` bytes: its copy's or its
+        own."""
+        return self.await_parts(keys, self.copy_part(keys, size, within), within)
 
-        All ranks call this with the same keys.
-        """
+    def copy_part(self, keys: Sequence[bytes], size: int, within: float | None) -> list[int]:
+        """Brings this rank's part to the host. Returns the places of the keys of all parts."""
         remote = [i for i, is_local in enumerate(self._cache.host.has(keys)) if not is_local]
-        began, sources, (place, number) = time.monotonic(), list(keys), self._ranks
-        if self._head:
-            self._copy([keys[i] for i in remote if i % number == place], size, within)
-        if not (remote and self._head):
+        began, (place, number) = time.monotonic(), self.ranks
+        if self.works and (own := [keys[i] for i in remote if i % number == place]):
+            with self._cache.relay_buffers.borrowed(len(own) * size) as buffer:
+                self._copy(own, buffer, size, within)
+            # A link may serve the ranks one after the other.
+            all_parts_s = min(number * (time.monotonic() - began), GROWN_WAIT_MAX_S)
+            self._wait_s = max(self._wait_s, all_parts_s)
+        return remote
+
+    def await_parts(
+        self, keys: list[bytes], remote: list[int], within: float | None
+    ) -> list[bytes]:
+        """Waits for the other ranks, at most ``within`` seconds. Returns what ``sources`` does."""
+        if not (remote and self.works):
             return keys
-        now, pause = time.monotonic(), POLL_FIRST_S
-        deadline = now + max(self._wait_s, 2 * (now - began))
+        began, pause = time.monotonic(), POLL_FIRST_S
+        sources, (place, number) = list(keys), self.ranks
         while True:
             copies = [self._head + keys[i] for i in remote]
             for i, copy, there in zip(remote, copies, self._cache.present(copies), strict=True):
                 sources[i] = copy if there is True else keys[i]
             remote = [i for i in remote if sources[i] is keys[i]]
             awaited = {i % number for i in remote} - self._late - {place}
-            if not awaited or time.monotonic() >= deadline:
+            if not awaited or time.monotonic() - began >= min(self._wait_s, within or math.inf):
                 self._late |= awaited
                 return sources
             time.sleep(pause)
             pause = min(2 * pause, POLL_LAST_S)
 
-    def _copy(self, keys: Sequence[bytes], size: int, within: float | None) -> None:
-        if not keys:
-            return
-        if len(self._buffer) < len(keys) * size:
-            self._buffer = memoryview(bytearray(len(keys) * size))
-        rows = [self._buffer[i * size : (i + 1) * size] for i in range(len(keys))]
+    def _copy(self, keys: list[bytes], buffer: memoryview, size: int, within: float | None) -> None:
+        rows = [buffer[i * size : (i + 1) * size] for i in range(len(keys))]
         client, timeout = self._cache.client, self._cache.patience(len(keys) * size)
 
         def get(items: Sequence[int]) -> list[int | None]:
@@ -88,4 +104,4 @@ class RankRelay:
         try:  # As those of a batch job, the copies take at most a tenth of the node.
             client.batch_put(copies, write_once=True, batch=True, ttl=TTL_S, timeout=timeout)
         except P2PKVError:  # The other ranks meet the same, for example with a read-only key.
-            self._head = b""
+            self.works = False

@@ -25,6 +25,7 @@ from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.job_pool import Job
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.placement.relay import RankRelay
+from p2pkv.adapters.placement.relay_buffers import PART_BYTES
 from p2pkv.adapters.vllm.metadata import LOG, Run, SavesDone, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.tally import Tally
@@ -39,6 +40,7 @@ from p2pkv.adapters.vllm.worker.fetching import fetch_all
 from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
 from p2pkv.adapters.vllm.worker.pages import STAGED_BYTES, Pages, StagingBuffer
 from p2pkv.adapters.vllm.worker.registered_pages import RegisteredPages
+from p2pkv.adapters.vllm.worker.relayed_loads import Window, load_windows, windows_of
 from p2pkv.adapters.vllm.worker.shards import same_ranks
 from p2pkv.adapters.vllm.worker.whole_loads import WholeLoad
 from p2pkv.errors import P2PKVError
@@ -47,8 +49,6 @@ from p2pkv.tensors.local_values import LocalValues
 
 log = logs.logger(LOG)
 
-RELAYED_BYTES = 64 << 20
-"""Ranks with the same bytes bring this much of a remote hit to their host at a time."""
 JOB_BYTES = 0
 """A job counts for no bytes in its queue, since the engine's memory bounds what can wait."""
 
@@ -209,8 +209,11 @@ class ConnectorWorker:
         deadline = begin + load.within_s if load.within_s else None
         groups = [LoadPart(*group) for group in self._by_group(keys, load.runs)]
         with ExitStack() as uploads:
-            for part in self._parts(load, groups):
-                came = self._load_part(part, deadline, uploads)
+            for part in groups:
+                if relay := self._relay(part, load):
+                    came = self._load_relayed(part, relay, deadline, uploads)
+                else:
+                    came = self._load_part(part, deadline, uploads)
                 done, size = done + came, size + came * self._groups[part.group].pages.block_bytes
                 if came < len(part.blocks):
                     break
@@ -233,18 +236,36 @@ class ConnectorWorker:
         local = sum(compress(lengths, self._cache.host.has(heads)))
         return load.length * local // max(1, sum(lengths))
 
-    def _parts(self, load: Transfer, groups: Sequence[LoadPart]) -> Iterator[LoadPart]:
-        """Yields the load's parts in order. A relay brings each to this host when it is due."""
-        for number, blocks, names, _ in groups:
-            pages, relay = self._groups[number].pages, self._relay(number, load)
-            if relay is None or all(self._cache.host.has(names)):
-                yield LoadPart(number, blocks, names)
-                continue
-            rows = max(self._groups[number].replicas, RELAYED_BYTES // pages.block_bytes)
-            for low in range(0, len(blocks), rows):
-                some, own = blocks[low : low + rows], names[low : low + rows]  # It has one shard.
-                sources = relay.sources(own, pages.block_bytes, load.within_s)
-                yield LoadPart(number, some, sources, own)
+    def _relay(self, part: LoadPart, load: Transfer) -> RankRelay | None:
+        """Returns a relay if this host's ranks should fetch the part together."""
+        replicas, wait_s = self._groups[part.group].replicas, self._options.relay_wait_s
+        if replicas == 1 or not (wait_s and self._hosts):
+            return None
+        ranks = same_ranks(self._rank, replicas, self._hosts)
+        if ranks.number == 1 or all(self._cache.host.has(part.keys)):
+            return None
+        relay = RankRelay(self._cache, f"{load.job}/{load.request}", ranks, wait_s)
+        return relay if relay.works else None
+
+    def _load_relayed(
+        self, part: LoadPart, relay: RankRelay, deadline: float | None, uploads: ExitStack
+    ) -> int:
+        """Works like ``_load_part``. Ranks with the same bytes have one shard of each block."""
+        cache, size = self._cache, self._groups[part.group].pages.block_bytes
+
+        def fetch(window: Window) -> list[int]:
+            return relay.copy_part(part.some(window, 1).keys, size, _left(deadline))
+
+        def load(window: Window, remote: list[int]) -> int:
+            some = part.some(window, 1)
+            sources = relay.await_parts(some.keys, remote, _left(deadline))
+            copies = some._replace(keys=sources, origins=some.keys)
+            with self._beside_engine():
+                return self._load_part(copies, deadline, uploads)
+
+        nodes = [place and place.member for place in cache.client.locate(part.keys)]
+        windows = windows_of(nodes, relay.ranks.number * max(1, PART_BYTES // size))
+        return load_windows(windows, fetch, load, cache.config.load_batches)
 
     def _load_part(self, part: LoadPart, deadline: float | None, uploads: ExitStack) -> int:
         """Returns how many blocks came without a gap."""
@@ -283,8 +304,7 @@ class ConnectorWorker:
         came = [0] * len(batches)
 
         def fetch(number: int) -> bool:
-            batch = batches[number]
-            left = None if deadline is None else max(0.001, deadline - time.perf_counter())
+            batch, left = batches[number], _left(deadline)
             with self._beside_engine():
                 if batch.places is None:
                     came[number] = self._load_by_buffer(batch, left, uploads)
@@ -301,13 +321,6 @@ class ConnectorWorker:
             if blocks < len(batch.blocks):
                 break
         return done
-
-    def _relay(self, number: int, load: Transfer) -> RankRelay | None:
-        replicas, wait_s = self._groups[number].replicas, self._options.relay_wait_s
-        if replicas == 1 or not (wait_s and self._hosts):
-            return None
-        ranks, name = same_ranks(self._rank, replicas, self._hosts), f"{load.job}/{load.request}"
-        return RankRelay(self._cache, name, ranks, wait_s) if ranks.number > 1 else None
 
     def _load_directly(self, batch: BlockBatch, places: list[Any], within: float | None) -> int:
         """Loads a batch into its pages, and returns how many blocks came without a gap.
@@ -529,3 +542,8 @@ class ConnectorWorker:
     def close(self) -> None:
         """Ends the worker's own thread. Those of loads and saves end with the cache."""
         self._registered.stop_registrar()
+
+
+def _left(deadline: float | None) -> float | None:
+    """Returns the seconds until a time of ``perf_counter``. The client refuses 0."""
+    return None if deadline is None else max(0.001, deadline - time.perf_counter())

@@ -1,0 +1,55 @@
+"""The order in which a relayed load takes its windows, and how it ends."""
+
+import threading
+
+import pytest
+
+from p2pkv.adapters.vllm.worker.relayed_loads import load_windows, windows_of
+
+
+def test_the_nodes_take_turns():
+    assert windows_of("aaaaabbbca", 2) == [[0, 1], [5, 6], [8], [2, 3], [7], [4, 9]]
+
+
+def test_a_gap_spares_the_windows_behind_it_and_not_those_before_it():
+    loaded = []
+
+    def load(window, _):
+        loaded.extend(window)
+        return 1 if window == [20, 21] else len(window)
+
+    assert load_windows(windows_of("a" * 20 + "b" * 20, 2), len, load, 1) == 21
+    assert set(range(21)) <= set(loaded)
+
+
+def test_no_window_is_fetched_far_ahead_of_its_load():
+    """Its copies would expire."""
+    unread, most, both = set(), [], threading.Barrier(2, timeout=60)
+
+    def fetch(window):
+        unread.add(window[0])
+        most.append(len(unread))
+
+    def load(window, _):
+        both.wait()
+        unread.remove(window[0])
+        return 1
+
+    assert load_windows(windows_of("a" * 40, 1), fetch, load, 1) == 40
+    assert max(most) == 2
+
+
+def test_a_load_that_raises_ends_only_after_its_other_windows():
+    together, returned, ended = threading.Barrier(4, timeout=60), threading.Event(), []
+
+    def load(window, _):
+        together.wait()
+        if window == [0]:
+            raise RuntimeError("the device is lost")
+        ended.append(returned.wait(0.05))
+        return 1
+
+    with pytest.raises(RuntimeError):
+        load_windows(windows_of("abcd", 1), len, load, 2)
+    returned.set()
+    assert ended == [False] * 3
