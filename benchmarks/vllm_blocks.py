@@ -10,8 +10,8 @@ rank, in host memory and in vLLM's layout LBHNC. The two ways take turns. The co
 * Kernels and transfers are torch's operators that are no views. While they are counted, staging
   buffers have a second copy, as they have on a GPU.
 * Python calls are those of functions, comprehensions and generators on the thread of the load. The
-  calls of a batch reach from the connector down through the client. The others happen once a load,
-  and most of them make its keys.
+  calls of a batch reach from the connector down through the client. A direct load from this host
+  counts as one batch. The others happen once a load, and most of them make its keys.
 
 The exit code is 1 if a count misses its target.
 """
@@ -39,6 +39,7 @@ from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.vllm.metadata import Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.tally import Tally
+from p2pkv.adapters.vllm.worker.local_copies import copy_local
 from p2pkv.adapters.vllm.worker.pages import TorchPages, TorchStaging, pages_by_head
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.testing.cluster import Cluster
@@ -51,7 +52,10 @@ TOKEN_BYTES = 512
 DIRECT_COPIES_MAX, BATCH_CALLS_MAX = 1, 30
 PATIENT = CacheConfig(transfer_timeout_s=60.0)
 FINGERPRINT = Fingerprint(model="m", dtype="bfloat16", block_tokens=TOKENS, layout="vllm")
-BATCHES = (ConnectorWorker._load_directly.__code__, ConnectorWorker._load_by_buffer.__code__)
+BATCHES = [
+    each.__code__
+    for each in (copy_local, ConnectorWorker._load_directly, ConnectorWorker._load_by_buffer)
+]
 
 
 class Engine:

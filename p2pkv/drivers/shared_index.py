@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import threading
-from typing import Final
+from typing import Any, Final
 from weakref import WeakSet
 
 from p2pkv._native.index import Reader
@@ -96,6 +96,12 @@ class Published:
         with self._lock:
             reader, arenas = self.reader, list(self._arenas.values())
         return (arenas, reader.place_rows(keys)) if reader else ([], Reader([]).place_rows(keys))
+
+    def copy(self, keys: list[bytes], targets: list[Any], pools: Any, threads: int) -> list[Any]:
+        """Copies values into targets. Returns the size of each, or None if it has not come."""
+        if (reader := self.reader) is None:
+            return [None] * len(keys)
+        return reader.get(keys, self.bytes_max, targets, None, pools, threads)[0]
 
     def memory_of(self, peer: Peer) -> SharedArena | None:
         """Returns the memory of a node whose index is being read, and otherwise None."""

@@ -245,6 +245,9 @@ class Reads(Protocol):
     def place_rows(self, keys: list[bytes]) -> tuple[list[Any], bytes]:
         """Works like ``places``, and returns the nodes' memories and a row for each key."""
 
+    def copy(self, keys: list[bytes], targets: list[Any], pools: Any, threads: int) -> list[Any]:
+        """Copies values into targets. Returns the size of each, or None if it has not come."""
+
     def memory_of(self, peer: Peer) -> Any:
         """Returns the mapped memory of a node on this host, or None for any other node."""
 

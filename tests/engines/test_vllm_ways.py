@@ -3,25 +3,31 @@
 from __future__ import annotations
 
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from clusters import Cluster
 from vllmside import FINGERPRINT, chain, runs_of
 
+from p2pkv._native.index import Reader
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.keys import BlockKeys
 from p2pkv.adapters.vllm.metadata import StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.tally import Tally
+from p2pkv.adapters.vllm.worker import local_copies
 from p2pkv.adapters.vllm.worker.pages import TorchPages, TorchStaging, joined, pages_by_head
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.drivers import direct
+from p2pkv.drivers.shared_index import Published
 from p2pkv.errors import InvalidArgument
 from p2pkv.etcd_server import EtcdCluster
+from p2pkv.testing.waiting import wait_for
 
 SIZES = {"L": 5, "B": 12, "H": 4, "N": 4, "C": 16}
 """Layers, blocks, heads, tokens, and bytes of a token."""
@@ -172,6 +178,76 @@ def test_a_direct_load_leaves_only_zeros_in_the_blocks_that_failed(
     for layer, right in zip(layers, wanted, strict=True):
         right[LOADED[:2]], right[LOADED[2:]] = right[SAVED[:2]], 0
         assert layer.equal(right)
+
+
+@contextmanager
+def local_hit(cache: Cache) -> Iterator[tuple[ConnectorWorker, list[Any]]]:
+    """Gives a direct worker and its layers, once the nodes' indexes show what it has saved."""
+    layers, keys = LAYERS["LBHNC"][0](), [BlockKeys(FINGERPRINT, n).of(CHAIN)[0] for n in (0, 1)]
+    with worker_of(cache, layers, "direct") as worker:
+        save(worker)
+        wait_for(lambda: cache.get(keys) and all(cache.client._ops.places(keys)), "it is indexed")
+        yield worker, layers
+
+
+@pytest.mark.parametrize("cache", ["auto"], indirect=True)
+def test_a_local_hit_takes_one_native_call_and_is_counted(
+    cache: Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pkv.adapters.vllm.worker.worker.STAGED_BYTES", 1)
+    with (
+        local_hit(cache) as (worker, layers),
+        mock.patch.object(Reader, "get", autospec=True, side_effect=Reader.get) as get,
+        mock.patch.object(cache.usage, "add_counts") as counted,
+    ):
+        assert (load(worker), get.call_count) == ([], 1)
+    assert all(layer[LOADED].equal(layer[SAVED]) for layer in layers)
+    size = sum(layer[LOADED].nbytes for layer in layers)
+    counted.assert_called_once_with({"loaded_keys": 10, "loaded_bytes": size, "local_bytes": size})
+
+
+@pytest.mark.parametrize("cache", ["auto"], indirect=True)
+@pytest.mark.parametrize("is_gone", [False, True], ids=["moved", "gone"])
+def test_a_local_value_that_changes_is_fetched_again_or_ends_the_hit(
+    cache: Cache, monkeypatch: pytest.MonkeyPatch, is_gone: bool
+) -> None:
+    copy, changing = Published.copy, BlockKeys(FINGERPRINT, 1).of(CHAIN)[3]
+
+    def torn(self: Published, keys: list[bytes], *more: Any) -> list[Any]:
+        sizes = copy(self, keys, *more)
+        if changing in keys:
+            layers[0][LOADED[3], 1], sizes[keys.index(changing)] = 0xFF, None
+            if is_gone:
+                cache.client.delete(changing)
+        return sizes
+
+    monkeypatch.setattr(Published, "copy", torn)
+    with local_hit(cache) as (worker, layers):
+        monkeypatch.setattr(local_copies, "SLICE_BYTES", 2 * worker._largest.block_bytes)
+        end = 3 if is_gone else 5
+        assert load(worker) == LOADED[end:]
+    for layer in layers:
+        assert layer[LOADED[:end]].equal(layer[SAVED[:end]])
+        assert not layer[LOADED[end:]].any()
+
+
+@pytest.mark.parametrize("cache", ["auto"], indirect=True)
+def test_a_short_local_load_passes_a_long_one(
+    cache: Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    copy, passed = Published.copy, threading.Event()
+
+    def slow_if_long(self: Published, keys: list[bytes], *more: Any) -> list[Any]:
+        assert len(keys) == 2 or passed.wait(60)
+        return copy(self, keys, *more)
+
+    monkeypatch.setattr(Published, "copy", slow_if_long)
+    with local_hit(cache) as (worker, _):
+        short = transfer([6])._replace(request="short")
+        worker.start_loads(StepPlan(FINGERPRINT, [transfer(LOADED), short], []))
+        assert wait_for(worker.take_finished, "a load ends") == {"short": []}
+        passed.set()
+        assert wait_for(worker.take_finished, "the other ends") == {"r": []}
 
 
 def test_a_sleeping_engine_has_no_memory_registered(cache: Cache) -> None:

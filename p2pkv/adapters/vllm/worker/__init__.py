@@ -15,7 +15,8 @@ For each load that the scheduler has planned:
 
 1. ``worker`` queues it in ``start_loads``, and another thread runs ``_load``. Begin reading there.
    Ranks with the same bytes first bring a remote hit to their host, in ``relayed_loads``.
-2. On a GPU, ``whole_loads`` queues all blocks that lie in this host's registered memory.
+2. On a GPU, ``whole_loads`` queues all blocks that lie in this host's registered memory. On a CPU,
+   ``local_copies`` copies all that lie on this host.
 3. The others are divided into ``batches``, of which ``fetching`` keeps several under way.
    ``registered_pages`` chooses the way of each.
 4. The client gets the values: straight into a CPU's cache (direct), into a buffer on the GPU

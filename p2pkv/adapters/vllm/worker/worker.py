@@ -1,9 +1,10 @@
 """The connector's worker, which moves blocks between the engine's memory and the store.
 
-Loads and saves run on the cache's threads. A GPU loads what lies on its host in ``whole_loads``.
-The rest moves in batches. A direct batch names a CPU's pages to the client. Any other goes through
-a buffer, and a GPU copies one buffer while the client is busy with the next. The client is given
-the buffer's mirror on the GPU where it reaches that directly, and otherwise its host memory.
+Loads and saves run on the cache's threads. A GPU loads what lies on its host in ``whole_loads``,
+and a CPU in ``local_copies``. The rest moves in batches. A direct batch names a CPU's pages to the
+client. Any other goes through a buffer, and a GPU copies one buffer while the client is busy with
+the next. The client is given the buffer's mirror on the GPU where it reaches that directly, and
+otherwise its host memory.
 
 Every load that was planned is reported as finished, and every save as done, whatever comes between:
 the engine holds memory until then. No copy of theirs is under way after that report.
@@ -38,6 +39,7 @@ from p2pkv.adapters.vllm.worker.batches import (
 )
 from p2pkv.adapters.vllm.worker.fetching import fetch_all
 from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
+from p2pkv.adapters.vllm.worker.local_copies import are_readable, copy_local
 from p2pkv.adapters.vllm.worker.pages import STAGED_BYTES, Pages, StagingBuffer
 from p2pkv.adapters.vllm.worker.registered_pages import RegisteredPages
 from p2pkv.adapters.vllm.worker.relayed_loads import Window, load_windows, windows_of
@@ -269,13 +271,34 @@ class ConnectorWorker:
 
     def _load_part(self, part: LoadPart, deadline: float | None, uploads: ExitStack) -> int:
         """Returns how many blocks came without a gap."""
+        if self._registered.has_mirrors(self._groups[part.group].pages):
+            return self._load_to_gpu(part, deadline, uploads)
+        if self._registered.is_direct(part.group) and are_readable(self._cache):
+            return self._load_to_cpu(part, deadline, uploads)
+        return self._load_batches(part, deadline, uploads)
+
+    def _load_to_cpu(self, part: LoadPart, deadline: float | None, uploads: ExitStack) -> int:
+        """Copies what lies on this host, and fetches the rest in batches."""
+        pages, tables = self._groups[part.group].pages, self._registered.tables[part.group]
+        others = copy_local(self._cache, part, tables)
+        self._count_whole(part, len(part.blocks) - len(others))
+        # A value that has changed may only have moved, or be a relay's copy that has expired.
+        end = 0
+        try:
+            came = self._load_batches(part.some(others, pages.shards), deadline, uploads)
+            end = others[came] if came < len(others) else len(part.blocks)
+        finally:
+            if end < len(part.blocks):  # See ``_load_directly``. Some batches may not have begun.
+                pages.clear(part.blocks[end:])
+        return end
+
+    def _load_to_gpu(self, part: LoadPart, deadline: float | None, uploads: ExitStack) -> int:
+        """Queues what lies in registered memory, and fetches the rest in batches."""
         pages: Any = self._groups[part.group].pages
-        if not self._registered.has_mirrors(pages):
-            return self._load_batches(part, deadline, uploads)
         values = LocalValues(self._cache.client, part.keys, pages.block_bytes // pages.shards)
         whole = WholeLoad(pages, part.blocks, values)
         end = whole.run(self._load_buffers, deadline)
-        self._count_whole(part, whole, pages)
+        self._count_whole(part, whole.loaded)
         # A value that has changed may only have moved, or be a relay's copy that has expired.
         others = [at for at in whole.others if at < end]
         if deadline is None or time.perf_counter() < deadline:
@@ -284,14 +307,15 @@ class ConnectorWorker:
         came = self._load_batches(part.some(others, pages.shards), deadline, uploads)
         return others[came] if came < len(others) else end
 
-    def _count_whole(self, part: LoadPart, whole: WholeLoad, pages: Pages) -> None:
+    def _count_whole(self, part: LoadPart, blocks: int) -> None:
         """Tells the cluster's metrics of blocks that have not passed through ``Cache.load``."""
-        if not whole.loaded:
+        if not blocks:
             return
-        size = local = whole.loaded * pages.block_bytes
+        pages = self._groups[part.group].pages
+        size = local = blocks * pages.block_bytes
         if part.origins:
             local = size * sum(self._cache.host.has(part.origins)) // len(part.origins)
-        keys = whole.loaded * pages.shards
+        keys = blocks * pages.shards
         self._cache.usage.add_counts(
             {"loaded_keys": keys, "loaded_bytes": size, "local_bytes": local}
         )
