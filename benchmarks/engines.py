@@ -25,15 +25,18 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import ExitStack
+from functools import partial
 from importlib import metadata
 from pathlib import Path
 from typing import Any
 
 from contest import first_token, models, report, tight_memory
-from contest.arms import ARMS, ARMS_FOR_FAILURES, ARMS_IN_TIGHT_MEMORY, USUAL_ARMS
+from contest.arms import ARMS, ARMS_FOR_FAILURES, ARMS_IN_TIGHT_MEMORY, USUAL_ARMS, EarlierP2PKV
 from contest.rounds import FULL, QUICK, ROUNDS
 from contest.running import Contest, Say
 from contest.workloads import CONVERSATIONS, WORKLOADS
+from earlier import package_of
 
 import p2pkv
 from p2pkv.testing import isolation
@@ -78,6 +81,7 @@ def arguments(words: Sequence[str]) -> argparse.Namespace:
         metavar="N",
         help="so many conversations or large hits, or at most so many prompts in first_token",
     )
+    add("--against", metavar="COMMIT", help=f"adds the arm {report.EARLIER}, with that connector")
     add("--seed", type=int, default=0, help="another seed gives other prompts")
     add("--logs", type=Path, metavar="FOLDER", help="keep the servers' logs in this new folder")
     options = parser.parse_args(words)
@@ -125,8 +129,13 @@ def timed_rows(
     chat = models.chat_model(source, scratch / "chat", scale.layers)
     large = models.large_model(source, scratch / "large")
     contest = Contest(chat, large, tokenize, scale, options.seed, say)
-    rounds = [name for name in options.rounds if name in ROUNDS]
-    rows = list(contest.run(options.arms, rounds, folder, options.for_failures))
+    rounds, arms = [name for name in options.rounds if name in ROUNDS], options.arms
+    with ExitStack() as stack:
+        if options.against:
+            earlier = partial(EarlierP2PKV, stack.enter_context(package_of(options.against)))
+            contest = contest._replace(known_arms=ARMS | {report.EARLIER: earlier})
+            arms = [*arms, report.EARLIER]
+        rows = list(contest.run(arms, rounds, folder, options.for_failures))
     if first_token.NAME in options.rounds:
         pairs_max = options.requests or first_token.PAIRS_MAX
         rows += contest.first_token(options.first_token_arms, folder, pairs_max)

@@ -37,6 +37,17 @@ def requests_of(steps):
     return [request for step in steps for request in step.requests]
 
 
+def test_the_time_beyond_a_hit_is_compared_with_that_of_an_earlier_commit():
+    times = {"none": [1] * 8, "p2pkv": [2] * 6 + [4] * 2, report.EARLIER: [5] * 8}
+    answers = {arm: [Answer("a", s, s) for s in each] for arm, each in times.items()}
+    rows = [
+        report.row(arm, "large_hit", own, 0, answers["none"]) | {"memcpy_s": 1, "sockets_s": 1}
+        for arm, own in answers.items()
+    ]
+    assert "takes 0.25 of the time of p2pkv-before (0.25 to 0.75 in 4 parts" in report.table(rows)
+    assert "of the time of" not in report.table(rows[:2])
+
+
 def test_first_turns_share_nothing_and_later_ones_reuse_the_blocks_of_the_turn_before():
     first, second, third = map(requests_of, steps_of(*list(rounds.ROUNDS)[:3]))
     assert {request.reusable_tokens for request in first} == {0}
@@ -142,8 +153,8 @@ def test_an_arm_for_failures_joins_the_kill_with_all_that_the_others_have(
     names, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(running, "Engine", RememberingEngine)
-    monkeypatch.setattr(running, "ARMS", {"always": arms.NoStore, "late": arms.NoStore})
-    contest = Contest(*[Model("none", "float32", 1)] * 2, tokenize, rounds.QUICK, 0, print)
+    known = {"always": arms.NoStore, "late": arms.NoStore}
+    contest = Contest(*[Model("none", "float32", 1)] * 2, tokenize, rounds.QUICK, 0, print, known)
     rows = list(contest.run(["always", "late"], names, tmp_path, for_failures=["late"]))
     assert [row["round"] for row in rows if row["arm"] == "always"] == names
     (late,) = [row for row in rows if row["arm"] == "late"]

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, Protocol
 from compare.processes import Servers, StoreFailed, connects, free_port
 from compare.servers import SHIPPED, mooncake_environment, start_mooncake
 from compare.work import MIB
+from earlier import variables_for
 
 from p2pkv.testing.cluster import Cluster
 
@@ -121,6 +122,17 @@ class P2PKV:
         node.start()
         self._cluster.wait_settled()
         self._cluster.wait_copied()
+
+
+class EarlierP2PKV(P2PKV):
+    """The arm p2pkv, whose engines take the connector from the folder ``package``."""
+
+    def __init__(self, package: Path, stack: ExitStack, folder: Path, memory_bytes: int) -> None:
+        super().__init__(stack, folder, memory_bytes, save_generated=False)
+        self._package = package
+
+    def connection(self) -> Connection:
+        return super().connection()._replace(environment=variables_for(self._package))
 
 
 class LMCache:

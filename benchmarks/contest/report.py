@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Sequence
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 from .conversations import Prompt
@@ -12,6 +13,10 @@ from .conversations import Prompt
 Row = dict[str, Any]
 BASELINE = "none"
 """The arm without a store."""
+EARLIER = "p2pkv-before"
+"""The arm with the connector of an earlier commit."""
+PARTS = 4
+"""The spread of a comparison with that arm is that of so many parts of the round."""
 FIGURES = (
     "requests", "found_share", "ttft_median_s", "ttft_p99_s", "failed", "unequal", "ttft_p25_s",
     "ttft_p75_s", "tokens_per_s", "ttft_ratio", "ttft_ratio_error", "tokens_per_s_ratio",
@@ -116,6 +121,24 @@ def _against_floors(row: Row) -> str:
     )
 
 
+def _against_earlier(rows: Sequence[Row]) -> list[str]:
+    """Compares the time beyond a hit in the engine's own cache, if all three arms have it."""
+    times = {row["arm"]: row["ttfts_s"] for row in rows if row["memcpy_s"]}
+    arms = [times.get(arm, ()) for arm in (BASELINE, "p2pkv", EARLIER)]
+    turns = [turn for turn in zip(*arms, strict=False) if None not in turn]
+    if len(turns) < PARTS:
+        return []
+
+    def ratio(some: Sequence[tuple[float, ...]]) -> float:
+        before = statistics.median(earlier - plain for plain, _, earlier in some)
+        return statistics.median(now - plain for plain, now, _ in some) / (before or math.nan)
+
+    ends = [len(turns) * part // PARTS for part in range(PARTS + 1)]
+    parts = [ratio(turns[start:end]) for start, end in pairwise(ends)]
+    spread = f"{min(parts):.2f} to {max(parts):.2f} in {PARTS} parts of the round"
+    return [f"\np2pkv takes {ratio(turns):.2f} of the time of {EARLIER} ({spread})."]
+
+
 def _title(row: Row) -> str:
     return f"{row['round']}, {row['workload']}" if row["workload"] else row["round"]
 
@@ -147,5 +170,6 @@ def table(rows: Sequence[Row]) -> str:
     lines = [f"| {' | '.join(line)} |" for line in cells]
     lines.insert(1, "|---" * len(head) + "|")
     lines += [_against_floors(row) for row in rows if row["memcpy_s"] and row["ttft_beyond_s"]]
+    lines += _against_earlier(rows)
     reasons = (_why_absent(row) for row in rows if row["reason"])
     return "\n".join([*lines, *dict.fromkeys(reasons)])

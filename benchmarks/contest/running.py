@@ -17,7 +17,7 @@ from compare.processes import StoreFailed
 from p2pkv.errors import P2PKVError
 
 from . import first_token, report
-from .arms import ARMS, Store
+from .arms import ARMS, Arms, Store
 from .conversations import BLOCK_TOKENS, Conversations, Prompt, Request, Tokenize, conversation
 from .floors import Floors
 from .models import Model
@@ -59,6 +59,7 @@ class Contest(NamedTuple):
     scale: Scale
     seed: int
     say: Say
+    known_arms: Arms = ARMS
 
     def run(
         self,
@@ -154,7 +155,7 @@ class Contest(NamedTuple):
                 self.say(f"starting {name}")
                 (folder / name).mkdir(parents=True)
                 with or_left_out(name):
-                    stores[name] = ARMS[name](stacks[name], folder / name, memory_bytes)
+                    stores[name] = self.known_arms[name](stacks[name], folder / name, memory_bytes)
             for name, store in stores.items():
                 arms[name] = Arm(store, {})
                 for role in (FILLER, READER)[: 1 if name == BASELINE else self.scale.engines]:
