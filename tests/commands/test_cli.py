@@ -430,6 +430,7 @@ def test_doctor_has_advice_on_the_version_of_etcd(version: str, word: str) -> No
 
 
 @pytest.mark.parametrize(("registers", "state"), [(True, "ok"), (False, "note")])
+@pytest.mark.processes
 def test_doctor_says_whether_cuda_registers_shared_memory(registers: bool, state: str) -> None:
     gpu = FakeCuda(registers)
     with cuda.using(gpu):
