@@ -3,6 +3,7 @@
 import os
 import runpy
 import shlex
+import tempfile
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -12,32 +13,35 @@ from setuptools.command.build_ext import build_ext
 native = SimpleNamespace(**runpy.run_path("p2pkv/_native/_build.py"))
 ucx = SimpleNamespace(**runpy.run_path("p2pkv/_native/build_ucx.py"))
 LIBRARY = Extension("p2pkv._native.libp2pkv", sources=[])
+UCX = Extension("p2pkv._native._ucx", sources=[], py_limited_api=True)
 
 
 class BuildNative(build_ext):
-    """The library is no module of Python: it has a name and a build of its own."""
+    """Each part has a build of its own. The library is no module of Python, nor named like one."""
 
     def get_ext_filename(self, fullname):
         *package, name = fullname.split(".")
-        if name != "libp2pkv":
-            return super().get_ext_filename(fullname)
-        return os.path.join(*package, native.library_name())
+        return os.path.join(*package, ucx.FILE_NAME if name == "_ucx" else native.library_name())
 
-    def build_extension(self, ext):
-        if ext.name != LIBRARY.name:
-            super().build_extension(ext)
-            return
-        target = Path(self.get_ext_fullpath(ext.name))
-        target.parent.mkdir(parents=True, exist_ok=True)
+    def build_extensions(self):
+        library = Path(self.get_ext_fullpath(LIBRARY.name))
+        library.parent.mkdir(parents=True, exist_ok=True)
         flags = shlex.split(os.environ.get("CFLAGS", ""))
-        native.Build("release", Path(self.build_temp), flags).library(target)
+        native.Build("release", Path(self.build_temp), flags).library(library)
+        try:
+            ucx.build(native.compiler(), Path(self.get_ext_fullpath(UCX.name)))
+        except ucx.CannotBuild as e:
+            self.warn(f"p2pkv is built without RDMA: {e}")
+            self.extensions.remove(UCX)
 
 
-has_ucx = ucx.include_directory() is not None
-setup(
-    ext_modules=[LIBRARY],
-    cffi_modules=["p2pkv/_native/build_ucx.py:ffibuilder"] if has_ucx else [],
-    cmdclass={"build_ext": BuildNative},
-    # pip asks for these before it builds, and installs them for the build alone.
-    setup_requires=[] if native.system_compiler() else ["ziglang >= 0.13"],
-)
+# A wheel gets whatever lies in these two folders, so each build has new ones. Those below build/
+# would still hold the files that have been deleted since the last build.
+with tempfile.TemporaryDirectory() as scratch:
+    setup(
+        ext_modules=[LIBRARY, UCX],
+        cmdclass={"build_ext": BuildNative},
+        options={"build": {"build_lib": f"{scratch}/lib"}, "bdist": {"bdist_base": scratch}},
+        # pip asks for these before it builds, and installs them for the build alone.
+        setup_requires=[] if native.system_compiler() else ["ziglang >= 0.13"],
+    )

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Makes p2pkv/etcd/_etcd_pb2.py and .pyi from p2pkv/etcd/_etcd.proto.
 #
-# Generated code runs with the protobuf runtime of its own version or any later one, so the
-# generator is an old one on purpose: it sets the floor "protobuf >= 6.31.1" in setup.cfg.
-# Raise both together.
+# The engines decide which protobuf is installed. This generator (protobuf 5.26) is the last whose
+# code does not check the version at import, and so neither refuses nor warns of any. It needs Python
+# 3.12 or earlier. `scripts/test-versions protobuf` tries the oldest and the newest version.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-generator="grpcio-tools==1.74.0"
+generator="grpcio-tools==1.64.3"
 work="$(mktemp -d)"
 trap 'rm -rf "$work"' EXIT
 

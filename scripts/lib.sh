@@ -18,7 +18,7 @@ venv_of() {
 
 find_python() {
     local candidate
-    for candidate in ${P2PKV_PYTHON:-} python3 python3.13 python3.12 python3.11; do
+    for candidate in ${P2PKV_PYTHON:-} python3 python3.14 python3.13 python3.12 python3.11; do
         if command -v "$candidate" >/dev/null &&
             "$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
             command -v "$candidate"
@@ -100,7 +100,7 @@ test_python() {
     printf '%s\n' "${P2PKV_PYTHON:-$venv/bin/python}"
 }
 
-# The UCX part, built in the checkout: the package's own build does not see the wheel's headers.
+# The UCX part, built in the checkout: pip builds p2pkv before it installs the wheel's headers.
 build_ucx() {
     [ "$(cat "$1/ucx-stamp" 2>/dev/null)" != "$(ucx_digest)" ] || return 0
     "$1/bin/python" -m p2pkv._native.build_ucx >/dev/null ||

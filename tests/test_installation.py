@@ -1,9 +1,11 @@
-"""Building without a compiler, and choosing an etcd server."""
+"""Building the package and its module for UCX, and choosing an etcd server."""
 
+import importlib.util
 import os
 import shutil
 import subprocess
 import sys
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -45,6 +47,46 @@ def test_zig_is_asked_for_only_where_there_is_no_compiler(backend, tmp_path, has
     asked = backend("get_requires_for_build_wheel()", CC="", PATH=str(tmp_path))
     assert asked.returncode == 0, asked.stderr
     assert ("ziglang" in asked.stdout) != has_cc
+
+
+needs_ucx = pytest.mark.skipif(not importlib.util.find_spec("libucx"), reason="needs the extra ucx")
+
+
+def wheel_files(backend, folder, **variables):
+    """Builds a wheel with only one C file in its library, which saves half a minute."""
+    for source in (folder / "p2pkv/_native").rglob("*.c"):
+        if source.name != "python_builtin.c" and not source.name.startswith("ucx"):
+            source.unlink()
+    built = backend("build_wheel('dist')", CFLAGS="-O0", **variables)
+    assert built.returncode == 0, built.stderr
+    with zipfile.ZipFile(folder / "dist" / built.stdout.split()[-1]) as wheel:
+        return set(wheel.namelist())
+
+
+@needs_ucx
+@pytest.mark.slow
+def test_a_second_wheel_has_nothing_of_the_first(backend, tmp_path):
+    module, extension = "p2pkv/deleted.py", "p2pkv/_native/_ucx.abi3.so"
+    (tmp_path / module).touch()
+    first = wheel_files(backend, tmp_path)
+    assert {module, extension, "p2pkv/_native/libp2pkv.release.so"} < first
+    (tmp_path / module).unlink()
+    (tmp_path / "p2pkv/_native/rdma/ucx.h").write_text("#error The module cannot be built.\n")
+    assert wheel_files(backend, tmp_path) == first - {module, extension}
+
+
+@needs_ucx
+@pytest.mark.slow
+def test_the_module_for_ucx_is_built_in_place_without_setuptools(tmp_path):
+    shutil.copytree(ROOT / "p2pkv", tmp_path / "p2pkv", ignore=shutil.ignore_patterns("_ucx.*.so"))
+    older = tmp_path / f"p2pkv/_native/_ucx.{sys.implementation.cache_tag}.so"
+    older.touch()
+    for absent in ("setuptools", "distutils"):
+        (tmp_path / f"{absent}.py").write_text("raise ImportError")
+    environ = os.environ | {"CFLAGS": "-O0", "SETUPTOOLS_USE_DISTUTILS": "stdlib"}
+    for arguments in (["-m", "p2pkv._native.build_ucx"], ["-c", "import p2pkv._native._ucx"]):
+        subprocess.run([sys.executable, *arguments], cwd=tmp_path, env=environ, check=True)
+    assert [file.name for file in older.parent.glob("_ucx.*.so")] == ["_ucx.abi3.so"]
 
 
 @pytest.mark.parametrize(

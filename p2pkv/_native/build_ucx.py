@@ -1,31 +1,34 @@
-"""Builds ``p2pkv._native._ucx``, where the headers of UCX 1.12 or later are found.
+"""Builds ``p2pkv._native._ucx``, where the headers of UCX 1.12 or later and of Python are found.
 
-They are looked for in ``P2PKV_UCX_PREFIX`` (the directory that has ``include/ucp``), by
+Those of UCX are looked for in ``P2PKV_UCX_PREFIX`` (the directory that has ``include/ucp``), by
 ``pkg-config ucx``, and in the wheel ``libucx-cu12`` or ``libucx-cu13`` of this environment. Only
 headers are needed: libucp itself is found at run time, by ``p2pkv.transport.rdma.ucx_library``.
 
-The package's build makes the extension if it finds headers. A build in isolation does not see the
-wheels of the environment; where the headers are a wheel's, or came later, run
-``python -m p2pkv._native.build_ucx``, which builds it in place.
+The package's build makes the extension if it finds the headers. Where they came later,
+``python -m p2pkv._native.build_ucx`` builds it in place. It calls the compiler itself, because
+cffi would need setuptools for that, which environments of Python 3.12 and later lack.
 """
 
 from __future__ import annotations
 
 import importlib.util
 import os
+import shlex
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tempfile
-from collections.abc import Callable
+from collections.abc import Sequence
+from contextlib import redirect_stdout
 from pathlib import Path
 
 from cffi import FFI
 
-HERE = Path(__file__).parent
-SOURCES = sorted(path.relative_to(HERE) for path in HERE.glob("rdma/ucx*.c"))
-HEADERS = ["rdma/ucx.h", "rdma/ucx_api.h", "rdma/rdma_api.h", "clock.h"]
-FLAGS = ["-std=c11", "-D_GNU_SOURCE", "-O2", "-fvisibility=hidden", "-pthread"]
+HERE = Path(__file__).resolve().parent
+FILE_NAME = "_ucx.abi3.so"
+"""The code that cffi generates keeps to the stable ABI, so one build serves every Python."""
+FLAGS = ["-std=c11", "-D_GNU_SOURCE", "-O2", "-fPIC", "-fvisibility=hidden", "-pthread"]
 # Warnings about what is left unused are off, because the code that cffi generates causes them.
 STRICT = [
     *("-g", "-Wall", "-Wextra", "-Werror"),
@@ -40,99 +43,100 @@ PROBE = """
 """
 
 
-def include_directory() -> str | None:
-    """Returns the directory that has usable UCX headers.
+class CannotBuild(Exception):
+    """Headers are missing, or the compiler has failed."""
 
-    Returns "" if the compiler finds them by itself, and None if there are none.
-    """
-    prefix = os.environ.get("P2PKV_UCX_PREFIX")
-    if prefix:
-        directory = str(Path(prefix) / "include")
-        if not _compiles(directory):
+
+def build(compiler: Sequence[str], target: Path, verbose: bool = False) -> None:
+    """Builds the extension as the file ``target``. Raises CannotBuild."""
+    command = [*compiler, *FLAGS, *(STRICT if DEBUG else [])]
+    command += shlex.split(os.environ.get("CFLAGS", ""))
+    command += [*_ucx_headers(compiler), *_python_headers(compiler), "-iquote", str(HERE)]
+    ffi = FFI()
+    ffi.cdef((HERE / "rdma/ucx_api.h").read_text(encoding="utf-8"))
+    ffi.set_source("p2pkv._native._ucx", '#include "rdma/ucx.h"')
+    # The result is renamed, so that a process that has loaded the old file keeps it.
+    unfinished = target.with_name(f".{os.getpid()}.{target.name}")
+    with tempfile.TemporaryDirectory() as scratch:
+        bindings = Path(scratch, "_ucx.c")
+        with redirect_stdout(None):
+            ffi.emit_c_code(str(bindings))
+        sources = [bindings, *sorted(HERE.glob("rdma/ucx*.c"))]
+        command += ["-shared", *map(str, sources), "-ldl", "-o", str(unfinished)]
+        if verbose:
+            print(shlex.join(command), flush=True)
+        if subprocess.run(command).returncode:
+            raise CannotBuild(f"the C compiler ({compiler[0]}) could not make {target.name}")
+    unfinished.replace(target)
+
+
+def _ucx_headers(compiler: Sequence[str]) -> list[str]:
+    """Returns the flags with which the compiler finds usable headers of UCX."""
+    if prefix := os.environ.get("P2PKV_UCX_PREFIX"):
+        flags = ["-isystem", str(Path(prefix, "include"))]
+        if not _compiles([*compiler, *flags], PROBE):
+            # This ends an installation too, since whoever sets the variable wants the extension.
             raise SystemExit(f"P2PKV_UCX_PREFIX = {prefix!r}: no headers of UCX 1.12 or later")
-        return directory
-    candidates = [_from_pkg_config(), "", *_from_wheels()]
-    return next((d for d in candidates if d is not None and _compiles(d)), None)
+        return flags
+    for directory in (*_from_pkg_config(), "", *_from_wheels()):
+        flags = ["-isystem", directory] if directory else []
+        if _compiles([*compiler, *flags], PROBE):
+            return flags
+    raise CannotBuild(
+        "no headers of UCX 1.12 or later: install libucx-dev (Debian), ucx-devel (Red Hat) or "
+        "the wheel libucx-cu12, or set P2PKV_UCX_PREFIX"
+    )
 
 
-def _compiles(directory: str) -> bool:
-    compiler = os.environ.get("CC", "cc").split()
-    flags = [f"-I{directory}"] if directory else []
-    try:
-        run = subprocess.run(
-            [*compiler, *flags, "-fsyntax-only", "-xc", "-"],
-            input=PROBE.encode(),
-            capture_output=True,
-            timeout=60,
+def _python_headers(compiler: Sequence[str]) -> list[str]:
+    """Returns the flags with which the compiler finds the headers of this Python."""
+    flags = [f"-I{sysconfig.get_path(name)}" for name in ("include", "platinclude")]
+    if not _compiles([*compiler, *flags], "#include <Python.h>"):
+        raise CannotBuild(
+            "no headers of Python: install python3-dev (Debian) or python3-devel (Red Hat)"
         )
-    except (OSError, subprocess.TimeoutExpired):
-        return False
-    return run.returncode == 0
+    return flags
 
 
-def _from_pkg_config() -> str | None:
+def _compiles(command: Sequence[str], source: str) -> bool:
+    # Zig's compiler fails with -fsyntax-only, so this makes an object file.
+    with tempfile.TemporaryDirectory() as scratch:
+        probe = Path(scratch, "probe.c")
+        probe.write_text(f"{source}\n", encoding="utf-8")
+        arguments = ["-c", str(probe), "-o", str(probe.with_suffix(".o"))]
+        return subprocess.run([*command, *arguments], capture_output=True).returncode == 0
+
+
+def _from_pkg_config() -> list[str]:
     tool = shutil.which("pkg-config")
     if tool is None:
-        return None
+        return []
     command = [tool, "--variable=includedir", "ucx"]
-    run = subprocess.run(command, capture_output=True, text=True, timeout=60)
-    return run.stdout.strip() or None if run.returncode == 0 else None
+    return subprocess.run(command, capture_output=True, text=True, timeout=60).stdout.splitlines()
 
 
 def _from_wheels() -> list[str]:
     found = importlib.util.find_spec("libucx")
-    if found is None:
-        return []
-    return [str(Path(place) / "include") for place in found.submodule_search_locations or ()]
-
-
-def builder(include: str, place: Callable[[Path], str] = os.path.relpath) -> FFI:
-    """Returns the extension's builder. ``include`` is a result of ``include_directory``."""
-    ffi = FFI()
-    ffi.cdef((HERE / "rdma/ucx_api.h").read_text(encoding="utf-8"))
-    ffi.set_source(
-        "p2pkv._native._ucx",
-        '#include "rdma/ucx.h"',
-        sources=[place(HERE / name) for name in SOURCES],
-        depends=[place(HERE / name) for name in HEADERS],
-        include_dirs=[place(HERE)],
-        extra_compile_args=[
-            *FLAGS,
-            *(STRICT if DEBUG else []),
-            *(["-isystem", include] if include else []),
-        ],
-        extra_link_args=["-pthread"],
-        libraries=["dl"],
-        optional=not DEBUG,
-    )
-    return ffi
-
-
-def found() -> str:
-    """Returns the result of ``include_directory``, or exits if there are no headers."""
-    include = include_directory()
-    if include is None:
-        raise SystemExit(
-            "no headers of UCX 1.12 or later: install libucx-dev (Debian), ucx-devel (Red Hat) or "
-            "the wheel libucx-cu12, or set P2PKV_UCX_PREFIX"
-        )
-    return include
-
-
-def ffibuilder() -> FFI:
-    """Returns the builder for the package's build, which checks ``include_directory`` first."""
-    return builder(found())
+    places = list(found.submodule_search_locations or ()) if found else []
+    # While pip builds, it keeps the environment's packages from being imported.
+    places.append(os.path.join(sysconfig.get_path("platlib"), "libucx"))
+    return [os.path.join(place, "include") for place in places if os.path.isdir(place)]
 
 
 def main() -> None:
     """Builds the extension in place."""
-    include = found()
-    with tempfile.TemporaryDirectory() as scratch:
-        built = Path(builder(include, str).compile(tmpdir=scratch, verbose="-v" in sys.argv))
-        # An older build with another suffix could be imported instead of the new one.
-        for old in HERE.glob("_ucx.*.so"):
+    from p2pkv._native import _build  # setup.py runs this file before p2pkv can be imported.
+
+    target = HERE / FILE_NAME
+    try:
+        build(_build.compiler(), target, verbose="-v" in sys.argv)
+    except CannotBuild as e:
+        raise SystemExit(str(e)) from None
+    # An older build with another suffix would be imported instead of the new one.
+    for old in HERE.glob("_ucx.*.so"):
+        if old != target:
             old.unlink()
-        print(shutil.copy(built, HERE / built.name))
+    print(target)
 
 
 if __name__ == "__main__":
