@@ -1,6 +1,7 @@
-# A node, the commands and the etcd of the Helm chart, without UCX. From the top of the checkout:
+# A node, the commands and the etcd of the Helm chart. From the top of the checkout:
 #
 #   docker build -f deploy/Dockerfile -t p2pkv:0.5.0 .
+#   docker build -f deploy/Dockerfile -t p2pkv:0.5.0-ucx --build-arg UCX=true .     (for RDMA)
 FROM debian:trixie-slim AS base
 RUN apt-get update \
  && apt-get install -y --no-install-recommends python3 \
@@ -12,13 +13,20 @@ RUN apt-get update && cd /tmp && apt-get download etcd-server && dpkg -x etcd-se
  && mv usr/bin/etcd /usr/local/bin/
 
 FROM base AS build
-RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev python3-pip
+RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev libpython3-dev python3-pip
+# The module for UCX needs only headers, so every image has it, and uses whichever UCX is added.
+RUN cd /tmp && apt-get download libucx-dev && dpkg -x libucx-dev_*.deb /ucx
 COPY LICENSE README.md pyproject.toml setup.cfg setup.py /src/
 COPY p2pkv /src/p2pkv/
 RUN python3 -m venv --without-pip /opt/p2pkv \
- && pip --python /opt/p2pkv/bin/python install --no-cache-dir /src
+ && P2PKV_UCX_PREFIX=/ucx/usr pip --python /opt/p2pkv/bin/python install --no-cache-dir /src \
+ && /opt/p2pkv/bin/python -c "import p2pkv._native._ucx"
 
 FROM base
+ARG UCX=false
+RUN [ "$UCX" = false ] || { apt-get update \
+ && apt-get install -y --no-install-recommends libucx0 ibverbs-providers \
+ && rm -rf /var/lib/apt/lists/*; }
 # A new volume on /etc/p2pkv takes over its owner, so that `p2pkv keys new` can write there.
 RUN groupadd --gid 10001 p2pkv \
  && useradd --uid 10001 --gid 10001 --create-home --shell /usr/sbin/nologin p2pkv \

@@ -102,6 +102,9 @@ def build(file: Path, directory: Path) -> Image:
             case "ENV":
                 pairs = shlex.split(Template(rest).substitute(image.env))
                 image.env.update(pair.split("=", 1) for pair in pairs)
+            case "ARG":  # Each argument has its default.
+                name, _, default = rest.partition("=")
+                image.env[name] = default
             case "USER":
                 image.user = rest
             case "ENTRYPOINT" | "CMD":
