@@ -16,7 +16,7 @@ ORDER = """
     < placement < replication
     < drivers < replicas < server | tensors < chores | client
     < async_client | embedded_clients < lifecycle
-    < monitoring < node < node_thread < hosted | etcd_server < commands | etcd_member
+    < monitoring < node < node_thread < hosted | etcd_server < commands
     < cli | adapters | testing < __main__
 """
 """A module imports from its own package and from what stands before a ``<``."""

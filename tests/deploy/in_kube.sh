@@ -7,7 +7,12 @@ no_pod_on() { [[ -z $(pod_on "$1") ]]; }
 restarts_on() { kubectl get "$(pod_on "$1")" -o jsonpath='{.status.containerStatuses[0].restartCount}'; }
 all_ready() { [[ $(kubectl get pods -l $nodes --no-headers | grep -c '1/1 *Running') = "$LAB_HOSTS" ]]; }
 members=app.kubernetes.io/name=p2pkv-etcd
-etcd_whole() { [[ $(kubectl get pods -l $members --no-headers | grep -c '1/1 *Running') = 3 ]]; }
+etcd_ready() { [[ $(kubectl get pods -l $members --no-headers | grep -c '1/1 *Running') = "$1" ]]; }  # MEMBERS
+no_pods() { [[ -z $(kubectl get pods -o name) ]]; }
+in_node() { kubectl exec -i "$(pod_on host1)" -- "$@"; }
+node_processes() { kubectl get pods -l $nodes -o jsonpath='{..containerID}' | sha256sum; }
+records_are_back() { in_node python - <deploy/helm/p2pkv/files/wait_for_records.py >/dev/null; }
+no_default_class() { kubectl annotate storageclass lab storageclass.kubernetes.io/is-default-class- >/dev/null; }
 in_client() { kubectl exec -i "${client:-client}" -- "$@"; }
 upgrade() { helm upgrade p2pkv deploy/helm/p2pkv --reuse-values "$@" >/dev/null; }
 rolled_out() { kubectl rollout status daemonset/p2pkv --timeout="${1:-600}s" >/dev/null; }
@@ -16,6 +21,22 @@ show_state() {
     kubectl get pods -o wide
     kubectl get events --field-selector type=Warning | tail -n 15
     kubectl logs -l $nodes --prefix --tail=20
+    kubectl logs -l $members --prefix --tail=10
+}
+
+manual() {  # PAGE WORDS: runs the page's block of commands that has these words.
+    local block
+    block=$(awk -v RS='```' -v words="$2" 'NR % 2 == 0 && index($0, words)' "docs/$1" | tail -n +2)
+    [[ $block ]] || fail "docs/$1 has no commands with '$2'"
+    mkdir -p "$LAB/operator"
+    ln -sfn "$PWD/deploy" "$LAB/operator/deploy"
+    (cd "$LAB/operator" && bash -ec "$block") >"$LAB/manual" 2>&1 || fail "$(cat "$LAB/manual")"
+}
+
+etcd_without_certificate() {  # SCHEME: succeeds if etcd answers such a client.
+    local address
+    address=$(kubectl get pod p2pkv-etcd-0 -o jsonpath='{.status.podIP}')
+    curl -fskm 10 --noproxy '*' "$1://$address:2379/version" >/dev/null
 }
 
 create_key() {

@@ -28,8 +28,6 @@ from onduty import program
 from p2pkv import __version__
 from p2pkv.config import ClientConfig, NodeConfig, load, parse_size
 from p2pkv.config.config_sources import fields
-from p2pkv.etcd_member.addresses import Address
-from p2pkv.etcd_member.admin import NODES_USER
 from p2pkv.host import local_state
 from p2pkv.placement import joining
 from p2pkv.placement.records import View
@@ -42,6 +40,8 @@ OTHER_CHOICES = {
     "etcd": {"endpoints": ["https://a:1", "https://b:1"], "tlsSecret": "tls", "userSecret": "user"},
     "memoryGiB": 1024,
     "disk": {"paths": ["/mnt/a", "/mnt/b"], "limitGiB": 4000, "statePath": "/var/kv"},
+    "resources": {"requests": {"rdma/hca": 1}, "limits": {"rdma/hca": 1}},
+    "lockMemory": True,
     "sharedMemory": "pod",
     "user": 1000680000,
     "hostNetwork": True,
@@ -149,6 +149,9 @@ def test_the_charts_choices_arrive(other):
     assert (config.move_bytes_per_s, config.published_index) == (1 << 30, False)
     assert (len(config.etcd.endpoints), config.etcd.session_ttl_s) == (2, 8)
     assert config.zone == "rack-a"
+    (container,) = pod["containers"]
+    assert [amounts["rdma/hca"] for amounts in container["resources"].values()] == ["1", "1"]
+    assert container["securityContext"]["capabilities"] == {"drop": ["ALL"], "add": ["IPC_LOCK"]}
     assert (config.etcd.user, config.etcd.password) == ("username", "password")
     assert parse_size(pod["volumes"][0]["emptyDir"]["sizeLimit"]) == shared_bytes(config)
     assert [volume["hostPath"]["path"] for volume in pod["volumes"][-2:]] == [*config.disk_path]
@@ -198,6 +201,8 @@ def test_memory_is_freed_where_and_as_whom_the_nodes_keep_it():
     ("values", "named"),
     [
         ({"etcd": {"userSecret": "user"}}, "set etcd.endpoints"),
+        ({"etcd": {"endpoints": "http://a:1", "upgradeStep": 1}}, "upgrade without it"),
+        ({"resources": {"limits": {"memory": "1Gi"}}}, "memoryGiB"),
         ({"memoryGB": 8}, "memoryGB"),
         ({"config": {"memory_limit_bytes": "1TiB"}}, "config.memory_limit_bytes"),
         ({"config": {"etcd": {"endpoints": "http://a:1"}}}, "config.etcd.endpoints"),
@@ -230,10 +235,14 @@ def test_only_the_nodes_get_access_to_the_charts_etcd(defaults):
     etcd = load(NodeConfig, {}, environ=environ).etcd
     members = spec_of("StatefulSet", defaults)["template"]
     (stable,) = (m for m in defaults if m["kind"] == "Service" and "clusterIP" not in m["spec"])
-    hosts = [f"{stable['metadata']['name']}.default.svc"]
-    hosts += members["spec"]["containers"][0]["args"][-3:]
-    assert etcd.endpoints == tuple(Address(host).client_url for host in hosts)
-    assert (etcd.user, etcd.password) == (NODES_USER, "password")
+    assert etcd.endpoints == (
+        f"https://{stable['metadata']['name']}.default.svc:2379",
+        "https://p2pkv-other-etcd-0.p2pkv-other-etcd.default.svc:2379",
+    )
+    assert (etcd.user, etcd.cert_file) == ("", "/etc/p2pkv-etcd/tls.crt")
+    command = members["spec"]["containers"][0]["command"]
+    assert {"--client-cert-auth", "--peer-client-cert-auth"} < set(command)
+    assert "--listen-client-urls=https://0.0.0.0:2379" in command
     assert load(ClientConfig, {}, environ=environ).etcd == etcd
 
     (shared,) = (m["data"] for m in defaults if m["metadata"]["name"] == "p2pkv-other-client")
@@ -263,8 +272,47 @@ def test_the_charts_etcd_takes_volumes_and_secrets_that_it_is_given():
     assert not secrets_of(manifests)
     members = spec_of("StatefulSet", manifests)
     assert members["volumeClaimTemplates"][0]["spec"]["storageClassName"] == "fast"
-    assert "volumes" not in members["template"]["spec"]
+    assert "emptyDir" not in str(members["template"]["spec"]["volumes"])
     assert {"ports": [{"port": 2379}]} in spec_of("NetworkPolicy", manifests)["ingress"]
+
+
+@pytest.mark.processes
+def test_a_rendered_etcd_has_a_volume_unless_it_is_told_not_to(defaults):
+    (claim,) = spec_of("StatefulSet", defaults)["volumeClaimTemplates"]
+    assert "storageClassName" not in claim["spec"]
+    manifests = chart({"etcd": {"volume": False}})
+    test_manifests_fit_the_schema(manifests)
+    members = spec_of("StatefulSet", manifests)
+    assert "volumeClaimTemplates" not in members
+    assert members["updateStrategy"] == {"type": "OnDelete"}
+
+
+@pytest.mark.processes
+def test_three_members_take_no_data_of_one_and_restart_no_node(defaults):
+    three = chart({"etcd": {"members": 3}})
+    test_manifests_fit_the_schema(three)
+    assert len(environment(node_pod(three), three)["P2PKV_ETCD__ENDPOINTS"].split(",")) == 4
+    assert spec_of("DaemonSet", three) == spec_of("DaemonSet", defaults)
+    one_claim, other_claim = (
+        spec_of("StatefulSet", manifests)["volumeClaimTemplates"][0]["metadata"]["name"]
+        for manifests in (defaults, three)
+    )
+    assert one_claim != other_claim
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("values", "named"),
+    [
+        ({"members": 2}, "members"),
+        ({"members": 3, "volume": False}, "needs volumes"),
+        ({"storageClass": "fast", "volume": False}, "remove one of them"),
+    ],
+)
+def test_the_chart_refuses_for_its_etcd(values, named, capfd):
+    with pytest.raises(AssertionError):
+        chart({"etcd": values})
+    assert named in capfd.readouterr().err
 
 
 AS_PEOPLE_WRITE = """

@@ -12,8 +12,15 @@ keySecret: p2pkv-key  # has `key`; for Prometheus also `token`
 # Set false with `helm template` or Argo CD, which see no Secrets and would make new ones each time.
 generateSecrets: null
 etcd:
-  # Without endpoints, the chart runs an etcd of three members with these values.
-  storageClass: ""    # "": a member's data end with its pod. It cannot be changed later
+  # Without endpoints, the chart runs an etcd with these values. To change the first three later, see
+  # docs/kubernetes.md.
+  members: 1          # 3: on three hosts, each with a volume
+  # null: a volume if storageClass is set or the cluster has a default class, and otherwise an emptyDir.
+  # `helm template` and Argo CD see no classes, and ask for a volume unless this is false.
+  volume: null
+  storageClass: ""    # "": the cluster's default
+  image: ""           # default: etcdImage in Chart.yaml
+  upgradeStep: 0      # 1 and then 2, on the way from chart 0.4 (docs/upgrading.md)
   resources: {requests: {cpu: 100m, memory: 256Mi}}
   nodeSelector: {}
   tolerations: []     # default: those of the nodes
@@ -36,6 +43,10 @@ zone:
   byHost: {}
 # Requested. There is no limit: a throttled node misses heartbeats and loses its buckets.
 cpu: 4
+# Further resources of a node, such as an RDMA adapter: {limits: {rdma/hca_shared_devices_a: 1}}.
+resources: {}
+# Adds the capability IPC_LOCK, which lifts the limit of locked memory only with `user: 0`.
+lockMemory: false
 # 0: a minute, and twice what a full node needs at the default move_bytes_per_s.
 drainSeconds: 0
 

@@ -1,5 +1,5 @@
 # A release of the previous chart and image upgrades under traffic with the values that it has, and
-# keeps its etcd, its key and its two copies. The upgrade does not begin while etcd is away.
+# keeps its etcd, its key and its two copies. A change to the chart's etcd is refused.
 hosts=3
 source tests/deploy/in_kube.sh
 
@@ -8,10 +8,8 @@ generation() { kubectl get daemonset p2pkv -o jsonpath='{.metadata.generation}';
 
 load_previous_image
 create_key
-# The hook that asks etcd runs only for pods that can become unready again, as those of chart 0.3 can.
-cp -r "$LAB_PREVIOUS/deploy/helm/p2pkv" "$LAB/chart"
-sed -i 's/failureThreshold: 2147483647/failureThreshold: 3/' "$LAB/chart/templates/daemonset.yaml"
-chart=$LAB/chart install_chart --set 'etcd.endpoints={http://etcd:2379},image.tag=previous' \
+chart=$LAB_PREVIOUS/deploy/helm/p2pkv install_chart \
+    --set 'etcd.endpoints={http://etcd:2379},image.tag=previous' \
     --set config.replication_factor=2
 before=$(key)
 start_client client host1
@@ -19,12 +17,7 @@ within 180 settled
 values fill 300
 
 says 'two clusters' helm upgrade p2pkv deploy/helm/p2pkv --set memoryGiB=1
-kill -STOP "$(cat "$LAB/etcd.pid")"
-says p2pkv-etcd-answers upgrade
-kill -CONT "$(cat "$LAB/etcd.pid")"
-expect "generation after two refused upgrades" "$(generation)" = 1
-within 180 all_ready
-within 180 settled
+expect "generation after the refused upgrade" "$(generation)" = 1
 
 kubectl get daemonset p2pkv --watch -o jsonpath='{.status.numberReady}{"\n"}' >"$LAB/ready" &
 start_traffic 300

@@ -17,6 +17,19 @@ make_pause() {  # The image that holds a pod's namespaces.
     build commit -q --rm "$built" "docker-archive:$1:pause:lab"
 }
 
+make_etcd() {  # Debian's etcd, laid out as in the image of its makers, which has no shell either.
+    local built tree=$1.tree
+    rm -rf "$tree"
+    mmdebstrap --quiet --variant=extract --include=etcd-server,etcd-client trixie "$tree"
+    built=$(build from scratch)
+    build add -q "$built" "$tree"/usr/bin/etcd{,ctl,utl} /usr/local/bin/
+    build add -q "$built" "$tree/usr/lib/x86_64-linux-gnu/libc.so.6" /usr/lib/x86_64-linux-gnu/
+    build add -q "$built" "$tree/usr/lib/x86_64-linux-gnu/ld-linux-x86-64.so.2" /lib64/
+    rm -rf "$tree"
+    build config --cmd /usr/local/bin/etcd --env PATH=/usr/local/bin "$built"
+    build commit -q --rm "$built" "docker-archive:$1:etcd:lab"
+}
+
 make_compiled() {  # ARCHIVE [CHECKOUT [TAG]]: runs deploy/Dockerfile.
     local checkout=${2:-.} name=p2pkv:${3:-lab} trust=() built
     if ! build inspect --type image debian:trixie-slim >/dev/null 2>&1; then

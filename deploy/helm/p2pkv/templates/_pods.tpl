@@ -24,16 +24,16 @@ securityContext:
   seccompProfile: {type: RuntimeDefault}
 {{- end }}
 
-{{/* Prints the fields that their containers share. */}}
+{{/* Prints the fields that their containers share. It takes the capabilities that one needs. */}}
 {{- define "p2pkv.container" -}}
-{{- $tag := kindIs "invalid" .Values.image.tag | ternary "" (include "p2pkv.text" .Values.image.tag) -}}
-image: {{ .Values.image.repository }}:{{ $tag | default .Chart.AppVersion }}
-{{- with .Values.image.pullPolicy }}
-imagePullPolicy: {{ . }}
-{{- end }}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
-  capabilities: {drop: [ALL]}
+  capabilities: {drop: [ALL]{{ with . }}, add: {{ toJson . }}{{ end }}}
+{{- end }}
+
+{{/* Prints resources so that they continue a map in braces. */}}
+{{- define "p2pkv.furtherResources" }}
+{{- range $name, $amount := . }}, {{ quote $name }}: {{ include "p2pkv.text" $amount | quote }}{{ end }}
 {{- end }}

@@ -16,12 +16,14 @@
 {{- fail "etcd.tlsSecret, etcd.userSecret and config.etcd.password are for an etcd of your own: set etcd.endpoints, or remove them" }}
 {{- end }}
 {{- $_ := set $client "seeds" (printf "tcp://%s-nodes.%s.svc:%s" (include "p2pkv.shortName" .) .Release.Namespace (include "p2pkv.controlPort" .)) }}
-{{- $urls := list (printf "http://any-%s:2379" (include "p2pkv.etcdDomain" .)) }}
-{{- range include "p2pkv.etcdHosts" . | fromJsonArray }}{{ $urls = append $urls (printf "http://%s:2379" .) }}{{ end }}
-{{- $_ := set $node "etcd.endpoints" (join "," $urls) }}
-{{- $_ := set $node "etcd.user" "p2pkv" }}
+{{- $_ := set $node "etcd.endpoints" (include "p2pkv.etcdEndpoints" .) }}
+{{- range $field, $file := dict "ca" "ca.crt" "cert" "tls.crt" "key" "tls.key" }}
+{{- $_ := set $node (printf "etcd.%s_file" $field) (print "/etc/p2pkv-etcd/" $file) }}
+{{- end }}
 {{- /* Commands such as `drain` need etcd, and run in a node's pod. */}}
 {{- $_ := set $node "seeds" "" }}
+{{- else if .Values.etcd.upgradeStep }}
+{{- fail "etcd.upgradeStep is for the chart's etcd; with etcd.endpoints, upgrade without it" }}
 {{- else }}
 {{- $_ := set $client "etcd.endpoints" (join "," .Values.etcd.endpoints) }}
 {{- end }}

@@ -5,6 +5,13 @@
 {{- /* A MiB of index for each GiB of blocks of 64 KiB, and buffers for each drive. */}}
 {{- $memoryMiB = add $memoryMiB .Values.disk.limitGiB (mul 256 (len .Values.disk.paths)) }}
 {{- $zones := .Values.zone | default dict }}
+{{- $tag := kindIs "invalid" .Values.image.tag | ternary "" (include "p2pkv.text" .Values.image.tag) }}
+{{- $further := .Values.resources | default dict }}
+{{- if pick (merge (dict) ($further.requests | default dict) ($further.limits | default dict)) "cpu" "memory" }}
+{{- fail "resources: the chart sets cpu and memory, from the values cpu and memoryGiB; remove them" }}
+{{- end }}
+{{- /* Other members of etcd restart no node, since the nodes have to fill the new etcd. */}}
+{{- $settings := include (print .Template.BasePath "/config.yaml") . | replace (include "p2pkv.etcdEndpoints" .) "" }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -15,14 +22,14 @@ spec:
     matchLabels: {{- include "p2pkv.labels" . | nindent 6 }}
   minReadySeconds: {{ include "p2pkv.minReadySeconds" . }}
   updateStrategy:
-    type: RollingUpdate
+    type: {{ eq (int .Values.etcd.upgradeStep) 1 | ternary "OnDelete" "RollingUpdate" }}
     # No surge: two nodes cannot have one id.
     rollingUpdate: {maxUnavailable: 1, maxSurge: 0}
   template:
     metadata:
       labels: {{- include "p2pkv.strings" (merge (include "p2pkv.labels" . | fromYaml) (.Values.podLabels | default dict)) | nindent 8 }}
       annotations:
-        checksum/config: {{ include (print .Template.BasePath "/config.yaml") . | sha256sum }}
+        checksum/config: {{ sha256sum $settings }}
         {{- with .Values.podAnnotations }}{{ include "p2pkv.strings" . | nindent 8 }}{{ end }}
     spec:
       # This is longer than drain_timeout_s, which limits what a node does after SIGTERM.
@@ -43,7 +50,11 @@ spec:
               - matchExpressions: [{key: p2pkv/drain, operator: DoesNotExist}]
       containers:
         - name: node
-          {{- include "p2pkv.container" . | nindent 10 }}
+          image: {{ .Values.image.repository }}:{{ $tag | default .Chart.AppVersion }}
+          {{- with .Values.image.pullPolicy }}
+          imagePullPolicy: {{ . }}
+          {{- end }}
+          {{- include "p2pkv.container" (and .Values.lockMemory (list "IPC_LOCK")) | nindent 10 }}
           args: [node, --log-format=json]
           envFrom:
             - configMapRef: {name: {{ include "p2pkv.name" . }}-client}
@@ -64,9 +75,6 @@ spec:
             {{- if .Values.disk.statePath }}
             - {name: XDG_STATE_HOME, value: /var/lib}
             {{- end }}
-            {{- if include "p2pkv.ownEtcd" . }}
-            - {name: P2PKV_ETCD__PASSWORD, valueFrom: {secretKeyRef: {name: {{ include "p2pkv.etcdName" . }}, key: password}}}
-            {{- end }}
             {{- with .Values.etcd.userSecret }}
             - {name: P2PKV_ETCD__USER, valueFrom: {secretKeyRef: {name: {{ quote . }}, key: username}}}
             - {name: P2PKV_ETCD__PASSWORD, valueFrom: {secretKeyRef: {name: {{ quote . }}, key: password}}}
@@ -78,8 +86,8 @@ spec:
           # Values, index and process. All of /dev/shm that the node takes is charged here. What it
           # adopts stays charged to the pod before, but still needs the request.
           resources:
-            requests: {memory: {{ $memoryMiB }}Mi, cpu: {{ quote .Values.cpu }}}
-            limits: {memory: {{ $memoryMiB }}Mi}
+            requests: {memory: {{ $memoryMiB }}Mi, cpu: {{ quote .Values.cpu }}{{ include "p2pkv.furtherResources" $further.requests }}}
+            limits: {memory: {{ $memoryMiB }}Mi{{ include "p2pkv.furtherResources" $further.limits }}}
           # A node answers once it has taken its memory, for which it gets 2 s for each GiB more.
           startupProbe:
             httpGet: {path: /live, port: http}
@@ -109,7 +117,7 @@ spec:
             {{- if $zones.byHost }}
             - {name: zones, mountPath: /etc/p2pkv-zones, readOnly: true}
             {{- end }}
-            {{- if .Values.etcd.tlsSecret }}
+            {{- if or (include "p2pkv.ownEtcd" .) .Values.etcd.tlsSecret }}
             - {name: etcd, mountPath: /etc/p2pkv-etcd, readOnly: true}
             {{- end }}
             {{- if .Values.disk.statePath }}
@@ -131,6 +139,10 @@ spec:
         {{- if $zones.byHost }}
         - name: zones
           configMap: {name: {{ include "p2pkv.name" . }}-zones}
+        {{- end }}
+        {{- if include "p2pkv.ownEtcd" . }}
+        - name: etcd
+          secret: {{- include "p2pkv.etcdCertificates" . | nindent 12 }}
         {{- end }}
         {{- with .Values.etcd.tlsSecret }}
         - name: etcd

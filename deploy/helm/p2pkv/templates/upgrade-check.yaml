@@ -1,16 +1,16 @@
 {{- /*
-The pods of chart 0.3 become unready if a peer stops while etcd is away. They would then be replaced
-together, and lose their values. So this hook first asks etcd, with their image and settings.
+Before the nodes of chart 0.4 are replaced, this hook waits until they have filled the new etcd. A
+node that stopped sooner would lose its disk and its memory.
 */}}
-{{- if and (include "p2pkv.enabled" .) .Release.IsUpgrade }}
+{{- if and (include "p2pkv.enabled" .) (eq (int .Values.etcd.upgradeStep) 2) }}
 {{- with $running := lookup "apps/v1" "DaemonSet" .Release.Namespace (include "p2pkv.name" .) }}
 {{- $pod := $running.spec.template.spec }}
 {{- $node := first $pod.containers }}
-{{- if and (eq (int ($node.readinessProbe).failureThreshold) 3) (gt (int $running.status.numberReady) 1) }}
+{{- if eq $running.spec.updateStrategy.type "OnDelete" }}
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ include "p2pkv.etcdName" $ }}-answers
+  name: {{ include "p2pkv.etcdName" $ }}-filled
   labels: {{- include "p2pkv.labels" $ | nindent 4 }}
   annotations:
     helm.sh/hook: pre-upgrade
@@ -29,19 +29,7 @@ spec:
           resources:
             requests: {cpu: 10m}
             limits: {memory: 256Mi}
-          command:
-            - python
-            - -c
-            - |
-              import asyncio
-              from p2pkv.config import NodeConfig, load
-              from p2pkv.etcd.client import EtcdClient
-
-              async def ask(config):
-                  async with EtcdClient(config.etcd) as etcd:
-                      await etcd.get(f"/p2pkv/{config.cluster}/meta".encode())
-
-              asyncio.run(ask(load(NodeConfig, {})))
+          command: [python, -c, {{ $.Files.Get "files/wait_for_records.py" | quote }}]
 {{- end }}
 {{- end }}
 {{- end }}
