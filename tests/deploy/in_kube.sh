@@ -59,9 +59,9 @@ install() {  # HELM-ARGUMENTS...: with the lab's etcd, and with two copies if th
         --set config.replication_factor=$((LAB_HOSTS > 1 ? 2 : 1)) "$@"
 }
 
-load_previous_image() {  # Puts p2pkv:previous on the hosts.
+load_previous_image() {  # Puts p2pkv:previous on all hosts, since the previous etcd runs on any.
     local host
-    for host in $(seq -f host%g "$LAB_HOSTS"); do
+    for host in $(kubectl get nodes -o jsonpath='{.items[*].metadata.name}'); do
         on-host "$host" ctr --namespace k8s.io images import - <"$LAB_PREVIOUS/image.tar" >/dev/null
     done
 }
