@@ -21,7 +21,7 @@ show_state() {
     kubectl get pods -o wide
     kubectl get events --field-selector type=Warning | tail -n 15
     kubectl logs -l $nodes --prefix --tail=20
-    kubectl logs -l $members --prefix --tail=10
+    kubectl logs -l $members --prefix --tail=10 | cut -c -300
 }
 
 manual() {  # PAGE WORDS: runs the page's block of commands that has these words.

@@ -5,6 +5,7 @@ whose image may be that of p2pkv 0.4.
 import sys
 import time
 
+from p2pkv.commands.output import Failure
 from p2pkv.commands.survey import observe
 from p2pkv.config import ClientConfig, load
 from p2pkv.errors import P2PKVError
@@ -26,7 +27,7 @@ def main():
         try:
             if is_filled(observe(config).view):
                 return
-        except P2PKVError as error:
+        except (Failure, P2PKVError) as error:  # An empty etcd has no such cluster.
             print(error)
         time.sleep(2)
     sys.exit("the nodes have not written their records back; ask `p2pkv status` why")
