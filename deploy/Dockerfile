@@ -1,4 +1,4 @@
-# A node, the commands and the etcd of the Helm chart. From the top of the checkout:
+# A node and the commands. From the top of the checkout:
 #
 #   docker build -f deploy/Dockerfile -t p2pkv:0.5.0 .
 #   docker build -f deploy/Dockerfile -t p2pkv:0.5.0-ucx --build-arg UCX=true .     (for RDMA)
@@ -6,11 +6,6 @@ FROM debian:trixie-slim AS base
 RUN apt-get update \
  && apt-get install -y --no-install-recommends python3 \
  && rm -rf /var/lib/apt/lists/*
-
-# This is Debian's etcd. `--build-context etcd=docker-image://IMAGE` takes that of its makers' image.
-FROM base AS etcd
-RUN apt-get update && cd /tmp && apt-get download etcd-server && dpkg -x etcd-server_*.deb . \
- && mv usr/bin/etcd /usr/local/bin/
 
 FROM base AS build
 RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev libpython3-dev python3-pip
@@ -31,7 +26,6 @@ RUN [ "$UCX" = false ] || { apt-get update \
 RUN groupadd --gid 10001 p2pkv \
  && useradd --uid 10001 --gid 10001 --create-home --shell /usr/sbin/nologin p2pkv \
  && install -d -o p2pkv -g p2pkv /etc/p2pkv
-COPY --from=etcd /usr/local/bin/etcd /usr/local/bin/
 COPY --from=build /opt/p2pkv /opt/p2pkv/
 ENV PATH=/opt/p2pkv/bin:$PATH
 ENV P2PKV_CONTROL_PORT=7400 P2PKV_DATA_PORT=7401 P2PKV_GOSSIP_PORT=7403 P2PKV_REPLICATION_PORT=7404 \
