@@ -7,6 +7,24 @@ build() {
 
 make_base() { mmdebstrap --quiet --variant=minbase --format=tar trixie "$1"; }
 
+load_base() {
+    local built
+    ! build inspect --type image debian:trixie-slim >/dev/null 2>&1 || return 0
+    built=$(build from scratch)
+    build add -q "$built" "$LAB_CACHE/base.tar" /
+    build commit -q --rm "$built" debian:trixie-slim
+}
+
+run_dockerfile() {  # FILE NAME CHECKOUT [ARGUMENT...]
+    local trust=()
+    load_base
+    if [[ ${PIP_CERT:-} ]]; then  # The build's pip trusts what the caller's does.
+        printf '[global]\ncert = /run/pip.crt\n' >"$LAB_CACHE/pip.conf"
+        trust=(-v "$PIP_CERT:/run/pip.crt:ro" -v "$LAB_CACHE/pip.conf:/etc/pip.conf:ro")
+    fi
+    build build -q --layers --isolation chroot --pull-never "${trust[@]}" -f "$1" -t "$2" "${@:4}" "$3"
+}
+
 make_pause() {  # The image that holds a pod's namespaces.
     local built
     built=$(build from scratch)
@@ -31,18 +49,8 @@ make_etcd() {  # Debian's etcd, laid out as in the image of its makers, which ha
 }
 
 make_compiled() {  # ARCHIVE [CHECKOUT [TAG]]: runs deploy/Dockerfile.
-    local checkout=${2:-.} name=p2pkv:${3:-lab} trust=() built
-    if ! build inspect --type image debian:trixie-slim >/dev/null 2>&1; then
-        built=$(build from scratch)
-        build add -q "$built" "$LAB_CACHE/base.tar" /
-        build commit -q --rm "$built" debian:trixie-slim
-    fi
-    if [[ ${PIP_CERT:-} ]]; then  # The build's pip trusts what the caller's does.
-        printf '[global]\ncert = /run/pip.crt\n' >"$LAB_CACHE/pip.conf"
-        trust=(-v "$PIP_CERT:/run/pip.crt:ro" -v "$LAB_CACHE/pip.conf:/etc/pip.conf:ro")
-    fi
-    build build -q --layers --isolation chroot --pull-never "${trust[@]}" \
-        -f "$checkout/deploy/Dockerfile" -t "$name" "$checkout"
+    local checkout=${2:-.} name=p2pkv:${3:-lab}
+    run_dockerfile "$checkout/deploy/Dockerfile" "$name" "$checkout"
     build push -q "$name" "docker-archive:$1:$name"
 }
 
