@@ -26,8 +26,8 @@ DASHBOARD = json.loads(text("monitoring/dashboard.json"))
 
 
 def variables(name):
-    """Also those that are commented out."""
-    return dict(re.findall(r"(P2PKV_\w+)=(\S+)", text(name)))
+    """Also those that are commented out. Of a Dockerfile, only the last stage counts."""
+    return dict(re.findall(r"(P2PKV_\w+)=(\S+)", text(name).rpartition("\nFROM ")[2]))
 
 
 def spec_of(kind, manifests):
