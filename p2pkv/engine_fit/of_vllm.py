@@ -73,8 +73,8 @@ _IDENTITY: list[FitRule] = [
     ),
 ]
 
-_FIELD = r"(?m)^ {4}(\w+): "
-"""This finds a field of a class."""
+_FIELD = r"(?m)^ {4}([a-z_]\w*): "
+"""This finds a field of a class, and no heading of its docstring."""
 
 
 def _fields(owner: str, *, named: str = "", kept_out: str = "", harmless: str = "") -> FitRule:

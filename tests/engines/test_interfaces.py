@@ -85,6 +85,7 @@ LEFT_BY_THE_CONNECTOR = {
         get_mem_pool_context get_required_kvcache_layout set_host_xfer_buffer_ops""",
     "register_kv_caches registers the cache, and nothing else is prepared before the first "
     "request": "on_kv_cache_ready",
+    "only the mirrors are registered on a GPU, and never the cache": "kv_cache_access",
     "events come from the scheduler": "get_kv_connector_kv_cache_events",
     "every worker reports the end of every load": "get_finished_count",
 }
@@ -95,8 +96,7 @@ LEFT_BY_THE_TIER = {
     "the tier is ready once it is made": "allows_deferred_primary start_background_init is_ready",
     "all calls must come from the scheduler's thread": "tolerates_off_thread_polling",
     "other engines ask the store, and not this engine": "serve_external_requests report_demand",
-    "vLLM's metrics of jobs and the cluster's own are enough": """build_metric_definitions get_stats
-        config_info_keys config_info""",
+    "the tier's options are in the log": "config_info_keys config_info",
 }
 
 

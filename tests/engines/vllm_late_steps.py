@@ -15,6 +15,8 @@ from unittest import mock
 from vllm_forks import BLOCK, core_of, greedy
 from vllm_on_fake_gpu import on_fake_gpu
 
+from p2pkv.tensors.local_values import LocalValues
+
 TOKEN, FOLLOWER = 0, 1
 """A position of the cache holds its token, and the next one as a layer of MTP would."""
 REJECTED = 1
@@ -106,22 +108,32 @@ class Traffic:
 
     def run(self, wanted):
         scheduler, cache = self._scheduler, self._connector._cache
-        load, chance = cache.load, random.Random(0)
+        load, unchanged, chance = cache.load, LocalValues.unchanged, random.Random(0)
 
         def wants_more():
             # The threads of loads add names to ``seen``, so nothing may iterate over it.
             is_short = any(self.seen[name] < count for name, count in wanted.items())
             return is_short and self.seen["sent"] < REQUESTS_MAX
 
+        def some_change(values, places):
+            """Every third whole load meets a changed value, and goes on in batches."""
+            are_right = unchanged(values, places)
+            self.seen.update(loads=1, mirrored=1)
+            if self.seen["mirrored"] % 3 == 0:
+                are_right[chance.randrange(len(places))] = False
+            return are_right
+
         def load_or_fail(keys, targets, **options):
             outcomes = load(keys, targets, **options)
-            self.seen["loads"] += 1
-            self.seen["mirrored"] += isinstance(targets[0], tuple)
-            if self.seen["loads"] % 5 == 0:
+            self.seen.update(loads=1, batches=1)
+            if self.seen["batches"] % 2:
                 outcomes[chance.randrange(len(keys))] = None
             return outcomes
 
-        with mock.patch.object(cache, "load", load_or_fail):
+        with (
+            mock.patch.object(cache, "load", load_or_fail),
+            mock.patch.object(LocalValues, "unchanged", some_change),
+        ):
             while wants_more() or scheduler.has_requests() or self._under_way:
                 if wants_more() and len(scheduler.requests) < 5:
                     self._send()

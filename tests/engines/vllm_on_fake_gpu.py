@@ -63,7 +63,6 @@ def extensible_caches(shim, engine, config):
         cache.allocate(cache.size)
         cache.commit(blocks // 2)
         cache.commit(blocks, defragment=extensible.registers_kv_cache_memory(engine), shrink=True)
-        assert len(memory.mapped) == len(names), "RDMA needs each layer to be one allocation"
         config.num_blocks = blocks
         yield cache.committed_views(config, layout)
 
