@@ -1,4 +1,4 @@
-# vLLM engines that use the release named p2pkv, in the same namespace. Put in your image and model.
+# vLLM beside the release p2pkv, in its namespace. Put in a model, and an image by engine.Dockerfile.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
