@@ -45,6 +45,8 @@ def schedules(count: int, first: int = 0) -> range:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "seeds(*numbers): also runs with these seeds")
+    # conftest.py freezes the collector, so Hypothesis may not see who holds its own generator.
+    config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
     # By default Hypothesis fails an example that takes 200 ms, and a strategy that seems slow.
     settings.register_profile(
         "tests",
