@@ -87,8 +87,8 @@ SECTIONS = {
     "long_prompt": ["long_prompt.py --turns 2"],
     "vllm_blocks": ["vllm_blocks.py", "vllm_blocks.py --path ucx --rounds 0"],
     "gpu_estimates": [
-        "gpu_estimates.py --rounds 5",
-        "gpu_estimates.py --rounds 5 --ways mirrored --staging-mib 512",
+        "gpu_estimates.py --rounds 5 --saves",
+        "gpu_registering.py",
     ],
     "weights": ["weights.py --folder {out}"],
     "ucx": ["ucx_micro.py"],
