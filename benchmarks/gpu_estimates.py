@@ -178,6 +178,7 @@ def main(given: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--tokens", type=int, default=100_000)
     parser.add_argument("--ways", nargs="+", choices=WAYS, default=list(WAYS))
+    parser.add_argument("--staging-mib", type=int)
     parser.add_argument("--saves", action="store_true")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--against", metavar="COMMIT")
@@ -190,8 +191,12 @@ def main(given: list[str] | None = None) -> int:
         arguments.rounds,
         arguments.saves,
     )
+    if arguments.staging_mib:
+        for of_way in WAYS.values():
+            of_way["staging_bytes"] = arguments.staging_mib << 20
     if arguments.against:
         options = [f"--tokens={tokens}", f"--rounds={rounds}", "--ways", *ways]
+        options.append(f"--staging-mib={arguments.staging_mib or 0}")
         rows = by_turns(
             arguments.against, arguments.pairs, [*options, "--saves"] if saves else options
         )
