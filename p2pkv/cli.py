@@ -35,6 +35,7 @@ from p2pkv.commands import (
     trace,
     up,
 )
+from p2pkv.commands.hosts import commands as hosts
 from p2pkv.commands.output import EXIT_CODES, INTERRUPTED, command
 
 _EPILOG = "Exit codes: " + "; ".join(f"{code} {text}" for code, text in EXIT_CODES.items()) + "."
@@ -80,6 +81,9 @@ def _add(group: typer.Typer, name: str, function: Callable[..., None]) -> None:
 _COMMANDS: dict[str, Callable[..., None]] = {
     "up": up.up,
     "down": up.down,
+    "init": hosts.init,
+    "join": hosts.join,
+    "leave": hosts.leave,
     "node": node.node,
     "status": status.status,
     "top": top.top,

@@ -34,6 +34,7 @@ one file can serve them all:
 | environment | `P2PKV_ETCD__SESSION_TTL_S=8` |
 | TOML file, named by `--config` or `P2PKV_CONFIG` | `etcd.session_ttl_s = 8` |
 | the cluster that `p2pkv up` runs on this host | gives only `etcd.endpoints` |
+| [the host's cluster](#the-hosts-cluster) | gives clients `cluster`, `seeds` and `key_file` |
 | default | see below |
 
 Write a size as `4096`, `1e9`, `512Mi` or `1.5GiB`; units are powers of 1,024. Write a time as `5`
@@ -49,6 +50,15 @@ names.
 
 Each setting is for a *node*, a *client*, *both*, or an *engine*. An engine also reads those of a
 client, and takes its own in the adapter's [option `cache`](engines.md#common-options) too.
+
+## The host's cluster
+
+[`p2pkv init` and `join`](operations.md#one-command-on-each-host) write `client.toml`, with the
+cluster's name, seeds and key. A client takes it whole, and only if no argument, variable, named
+file or running `p2pkv up` gives it seeds, a setting of etcd, another cluster or another key. It
+looks in `P2PKV_DIRECTORY` if that is set, and otherwise in `~/.config/p2pkv` (`XDG_CONFIG_HOME`)
+and then `/etc/p2pkv`. For an engine in a container, mount the file and the key at the same paths.
+Nodes never read the file.
 """
 
 

@@ -12,6 +12,7 @@ from collections.abc import Generator
 
 import pytest
 
+from p2pkv.config import host_files
 from p2pkv.testing import isolation
 
 pytest_plugins = ["tiers", "seeds"]
@@ -20,6 +21,9 @@ collect_ignore = ["rdma", "engines", "upgrade"]
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    # If this machine has joined a cluster, no client of a test may find it.
+    if host_files.client_file():
+        os.environ[host_files.VARIABLE] = os.devnull
     # Linux shares out the processors by session (autogroup in sched(7)), and each node has one. In
     # a common session all workers together would get as much time as a single node.
     if hasattr(config, "workerinput"):

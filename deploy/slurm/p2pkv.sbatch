@@ -4,7 +4,7 @@
 #
 #   sbatch --nodes=4 deploy/slurm/p2pkv.sbatch srun --overlap python engine.py
 #
-# Without P2PKV_ETCD__ENDPOINTS the job runs its own etcd, which needs etcd and openssl on PATH.
+# Without P2PKV_ETCD__ENDPOINTS the job runs its own etcd, which needs a sound etcd and openssl.
 # Values are charged to the job, which therefore takes whole hosts.
 #SBATCH --job-name=p2pkv
 #SBATCH --exclusive
@@ -28,23 +28,16 @@ export P2PKV_ON_STOP=drain
 # Below Slurm's KillWait, since a killed node leaves its memory in /dev/shm.
 export P2PKV_DRAIN_TIMEOUT_S=10
 
-hand_out() { sbcast --preserve "$1.new" "$1"; }
+hand_out() { sbcast --preserve "$1" "$private/${1##*/}"; }
+own_etcd() { P2PKV_DIRECTORY=$private/first p2pkv "$@"; }
 
-# Other users reach its ports, so it admits only the job's certificate.
 start_etcd() {
-    local host crt=$private/etcd.crt key=$private/etcd.key
-    host=$(uname -n)
-    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 365 -subj /CN=p2pkv \
-        -addext "subjectAltName=DNS:$host,IP:127.0.0.1" -keyout "$key.new" -out "$crt.new"
-    hand_out "$crt"
-    hand_out "$key"
-    export P2PKV_ETCD__ENDPOINTS=https://$host:7479
-    export P2PKV_ETCD__CA_FILE=$crt P2PKV_ETCD__CERT_FILE=$crt P2PKV_ETCD__KEY_FILE=$key
-    etcd --data-dir="$private/etcd" --logger=zap --log-level=error --auto-compaction-retention=30m \
-        --listen-client-urls=https://0.0.0.0:7479 --advertise-client-urls="$P2PKV_ETCD__ENDPOINTS" \
-        --listen-peer-urls=https://127.0.0.1:7480 \
-        --{,peer-}client-cert-auth --{,peer-}{cert,trusted-ca}-file="$crt" --{,peer-}key-file="$key" &
-    etcd=$!
+    local file
+    own_etcd init --etcd-only --address "$(hostname -I | cut -d' ' -f1)" >/dev/null
+    for file in key etcd-ca.crt etcd.crt etcd.key; do hand_out "$private/first/$file"; done
+    P2PKV_ETCD__ENDPOINTS=$(source "$private/first/p2pkv.env" && echo "$P2PKV_ETCD__ENDPOINTS")
+    export P2PKV_ETCD__ENDPOINTS P2PKV_ETCD__CA_FILE=$private/etcd-ca.crt
+    export P2PKV_ETCD__CERT_FILE=$private/etcd.crt P2PKV_ETCD__KEY_FILE=$private/etcd.key
 }
 
 start_nodes() {
@@ -68,15 +61,18 @@ clean_up() {
     set +e
     # By scancel, since srun passes SIGTERM on as SIGKILL.
     [ -z "$nodes" ] || { scancel --signal=INT "$SLURM_JOB_ID"; wait "$nodes"; }
-    [ -z "$etcd" ] || { kill "$etcd"; wait "$etcd"; }
+    own_etcd leave --force >/dev/null
     "${on_each_host[@]}" rm -rf "$private" || rm -rf "$private" # a cancelled job starts no step
 }
 
-nodes='' etcd=''
+nodes=''
 trap clean_up EXIT
 "${on_each_host[@]}" mkdir -m 700 "$private"
-p2pkv keys new "$private/key.new" >/dev/null
-hand_out "$P2PKV_KEY_FILE"
-[ -n "${P2PKV_ETCD__ENDPOINTS:-}" ] || start_etcd
+if [ -z "${P2PKV_ETCD__ENDPOINTS:-}" ]; then
+    start_etcd
+else
+    p2pkv keys new "$private/new/key" >/dev/null
+    hand_out "$private/new/key"
+fi
 start_nodes
 "$@"

@@ -49,12 +49,7 @@ def drain(
     if NodeId(node) not in view.nodes:
         up = ", ".join(sorted(view.nodes)) or "none"
         raise Failure(f"node {node!r} is not up in cluster {config.cluster!r}; up: {up}", MISS)
-    try:
-        with open_client(config) as client:
-            client.drain(node, draining=not undo)
-    except (Unreachable, DeadlineExceeded, Indeterminate) as e:
-        say(f"{e}; requesting the change through etcd")
-        survey.change(config, lambda authority: authority.drain(NodeId(node), not undo))
+    request_drain(config, NodeId(node), draining=not undo)
     deadline = time.monotonic() + limit_s
     primary, copies = held(view, node)
     while follow and not undo:
@@ -86,6 +81,18 @@ def drain(
         print(f"{node} holds nothing; it can be stopped")
     if waited and left != 0:
         raise typer.Exit(FAILED)
+
+
+def request_drain(config: ClientConfig, node: NodeId, *, draining: bool) -> None:
+    """Tells the node to begin or end its drain, through etcd if it does not answer."""
+    from p2pkv.commands import survey
+
+    try:
+        with open_client(config) as client:
+            client.drain(node, draining=draining)
+    except (Unreachable, DeadlineExceeded, Indeterminate) as e:
+        say(f"{e}; requesting the change through etcd")
+        survey.change(config, lambda authority: authority.drain(node, draining))
 
 
 def _left_behind(config: ClientConfig, view: View, node: NodeId) -> int | None:

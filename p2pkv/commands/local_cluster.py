@@ -19,6 +19,7 @@ from p2pkv.config import (
     ClientConfig,
     NodeConfig,
     config_sources,
+    is_from_host_file,
     replace,
 )
 from p2pkv.config.config_sources import described
@@ -173,7 +174,7 @@ class LocalCluster:
             )
         if self.config.on_stop != "drain":
             yield f"{described(self.config, 'on_stop')} is not taken: `down` frees the memory"
-        if clients.seeds and not self.config.control_port:
+        if clients.seeds and not self.config.control_port and not is_from_host_file(clients):
             seeds = described(clients, "seeds")
             yield f"{seeds} leads clients there, and they will miss this cluster"
 

@@ -10,7 +10,7 @@ import typer
 
 from p2pkv.commands.output import USAGE, Failure
 from p2pkv.commands.parameters import with_connection
-from p2pkv.config import BY_DEFAULT, RUNS_HERE, ClientConfig, config_sources
+from p2pkv.config import BY_DEFAULT, JOINED, RUNS_HERE, ClientConfig, config_sources
 
 SHIM = Path(__file__).parent.parent / "adapters" / "shim"
 """This directory holds the stand-in package ``mooncake``."""
@@ -48,9 +48,9 @@ def mooncake_shim(
 def environment(config: ClientConfig) -> dict[str, str]:
     """Returns environment variables for the settings that were given explicitly.
 
-    The program works out the defaults, and the etcd of a local ``p2pkv up``, by itself.
+    The program works out the defaults, and which cluster runs on this host, by itself.
     """
     given = config_sources.given(config).items()
     return config_sources.variables(
-        {n: g for n, g in given if g.origin not in (RUNS_HERE, BY_DEFAULT)}
+        {n: g for n, g in given if g.origin not in (RUNS_HERE, JOINED, BY_DEFAULT)}
     )

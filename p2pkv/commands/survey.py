@@ -11,7 +11,15 @@ from typing import Self, TypeVar
 import msgspec
 
 from p2pkv.commands.output import MISS, USAGE, Failure
-from p2pkv.config import ClientConfig, EtcdConfig, NodeConfig, config_sources, load
+from p2pkv.config import (
+    ClientConfig,
+    EtcdConfig,
+    NodeConfig,
+    config_sources,
+    host_files,
+    is_from_host_file,
+    load,
+)
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.errors import AuthorityUnavailable, ClusterMismatch, ConfigError, Unreachable
 from p2pkv.host import local_state
@@ -61,6 +69,12 @@ def read_view(config: ClientConfig) -> View:
 
 
 async def _read_view(config: ClientConfig) -> View:
+    if is_from_host_file(config) and (file := host_files.client_file()):
+        raise Failure(
+            "this needs etcd, to which clients have no access: as the user who ran `p2pkv init` or "
+            f"`p2pkv join`, first run `set -a; . {file.parent}/p2pkv.env`",
+            USAGE,
+        )
     if config.etcd is None:
         raise Failure("this needs etcd: give --etcd-endpoints instead of --seeds", USAGE)
     origin = config_sources.origins(config).get("etcd.endpoints", "")

@@ -24,6 +24,7 @@ from p2pkv.commands.output import FAILED, MISS, OK, USAGE, Failure, print_json, 
 from p2pkv.commands.parameters import File, Json, LocalName, is_given, whole
 from p2pkv.config import (
     DEFAULT_CLUSTER,
+    JOINED,
     TRIAL_MEMORY,
     ClientConfig,
     NodeConfig,
@@ -330,7 +331,11 @@ def down(
     Also ends what is left of one whose `up` was killed. Exit code 3 if none runs here.
     With --json: {"cluster", "stopped"}.
     """
-    name = load(ClientConfig, {}, file).cluster if cluster is None else cluster
+    name = cluster
+    if name is None:
+        config = load(ClientConfig, {}, file)
+        is_joined = config_sources.origins(config).get("cluster") == JOINED
+        name = DEFAULT_CLUSTER if is_joined else config.cluster
     running = local_state.running(name)
     if running is not None:
         os.kill(running.pid, signal.SIGTERM)

@@ -7,8 +7,9 @@ A value is taken from the first of these that has it: an argument or a command's
 environment (``P2PKV_<FIELD>``), the TOML file that ``P2PKV_CONFIG`` names, the default. This holds
 for ``NodeConfig()``, ``ClientConfig()`` and ``CacheConfig()`` in a program as well as for commands
 and engines, so one file and one environment serve them all. If no source names an etcd, the etcd of
-the cluster that ``p2pkv up`` runs on this host is used. A wrong value raises ConfigError, which
-names the field, the value, its source, and what is allowed.
+the cluster that ``p2pkv up`` runs on this host is used. Without that, clients take the file that
+``p2pkv init`` or ``p2pkv join`` has written. A wrong value raises ConfigError, which names the
+field, the value, its source, and what is allowed.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ import msgspec
 from msgspec import Meta as Limit
 
 from p2pkv import types
-from p2pkv.config import config_sources, config_syntax, key_syntax
+from p2pkv.config import config_sources, config_syntax, host_files, key_syntax
 from p2pkv.config.config_sources import GivenValue, Source, refusal
 from p2pkv.errors import ConfigError
 from p2pkv.host import local_state
@@ -55,6 +56,8 @@ BY_DEFAULT = "the default"
 TENANT_FILE = "the tenant's key_file"
 RUNS_HERE = "the cluster that `p2pkv up` runs here"
 """The source that is reported for etcd's address when it was taken from a local ``p2pkv up``."""
+JOINED = f"this host's {host_files.CLIENT_FILE}"
+"""The source of the values that ``p2pkv init`` or ``p2pkv join`` has left for clients."""
 
 
 def default_copies(nodes: int) -> int:
@@ -767,7 +770,11 @@ def _compose(
     if "seeds" in fields and "key_file" in merged:
         merged = _from_tenant_file(merged, environ) | merged
     if "etcd.endpoints" in fields and not {"etcd.endpoints", "etcd", "seeds"} & merged.keys():
-        merged["etcd.endpoints"] = _usual_etcd(merged, environ)
+        usual = _usual_etcd(merged, environ)
+        joined: Source = {}
+        if "seeds" in fields and usual.origin == BY_DEFAULT:
+            joined = _from_host_file(kind, merged)
+        merged = joined | merged if joined else merged | {"etcd.endpoints": usual}
     return config_sources.convert(kind, merged)
 
 
@@ -802,6 +809,26 @@ def _from_tenant_file(merged: Source, environ: Mapping[str, str]) -> Source:
     if file.seeds and not located and not local_state.endpoints(file.cluster, environ):
         found["seeds"] = GivenValue(file.seeds, TENANT_FILE)
     return found
+
+
+def _from_host_file(kind: type[msgspec.Struct], merged: Source) -> Source:
+    """Returns all values of the host's file for clients, or none of them.
+
+    A client that names another cluster, another key or anything of etcd means another cluster.
+    """
+    path = host_files.client_file()
+    if path is None or any(name.startswith("etcd.") for name in merged):
+        return {}
+    found = config_sources.from_file(kind, path, _known())
+    for name in ("cluster", "key_file"):
+        if name in merged and merged[name].value != found.get(name, GivenValue(None)).value:
+            return {}
+    return {name: GivenValue(value, JOINED) for name, (value, _) in found.items()}
+
+
+def is_from_host_file(config: ClientConfig) -> bool:
+    """Returns true if only ``p2pkv init`` or ``p2pkv join`` has said where the cluster is."""
+    return config_sources.origins(config).get("seeds") == JOINED
 
 
 def _usual_etcd(merged: Source, environ: Mapping[str, str]) -> GivenValue:

@@ -31,7 +31,7 @@ _OURS = re.compile(r"^p2p[_-]?kv", re.IGNORECASE)
 """Matches the prefix of our variables, and near misspellings of it."""
 NO_FIELDS = frozenset(
     {"CONFIG", "ETCD", "UCX_LIBRARY", "HOME", "VENV", "PYTHON", "NATIVE_DEBUG", "SEED"}
-    | {"UCX_PREFIX", "MUTATED", "SCHEDULES", "UNTESTED_ENGINES"}
+    | {"UCX_PREFIX", "MUTATED", "SCHEDULES", "UNTESTED_ENGINES", "DIRECTORY"}
 )
 """These variables have our prefix but name no field. Commands, scripts and tests use them."""
 OF_SCRIPTS = ("TEST_", "RDMA_", "BENCH_")

@@ -171,6 +171,15 @@ def test_the_file_is_stronger_than_an_address_and_that_is_told(
     assert "hunter2" not in caplog.text
 
 
+def test_an_address_is_stronger_than_the_hosts_cluster(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Any
+) -> None:
+    (tmp_path / "client.toml").write_text('cluster = "joined"\nseeds = ["tcp://host:1"]')
+    monkeypatch.setenv("P2PKV_DIRECTORY", str(tmp_path))
+    config = options.find(options.read({**GOOD, "metadata_server": "etcd://other:2"}))
+    assert (config.cluster, config.seeds) == ("default", ())
+
+
 def test_the_environment_is_stronger_than_an_address(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("P2PKV_ETCD__ENDPOINTS", "http://e:1")
     monkeypatch.setenv("P2PKV_CLUSTER", "c")

@@ -60,7 +60,7 @@ def invoke(*arguments: str, **options: Any) -> Any:
 def own_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """No cluster and no setting of whoever runs the tests."""
     for name in list(os.environ):
-        if name.startswith("P2PKV_") and name != "P2PKV_ETCD":
+        if name.startswith("P2PKV_") and name not in ("P2PKV_ETCD", "P2PKV_DIRECTORY"):
             monkeypatch.delenv(name)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
 

@@ -19,7 +19,7 @@ on_each_host() {
 
 show_state() { on_each_host journal --lines 30; }
 
-install() {  # [COPIES]: as docs/operations.md says, but small. Several hosts get two copies by default.
+install() {  # [COPIES]: installs the unit by hand, but small. Several hosts get two copies by default.
     on sh -c '/opt/p2pkv/bin/p2pkv keys new /root/key >/dev/null 2>&1; cat /root/key' >"$LAB/key"
     on_each_host install_unit "${1:-$((LAB_HOSTS > 1 ? 2 : 1))}"
     on_each_host within 180 ready

@@ -451,7 +451,8 @@ def test_systemd_finds_no_fault(tmp_path):
 @pytest.mark.processes
 def test_the_slurm_script_parses_and_names_only_fields():
     run("bash", "-n", DEPLOY / "slurm/p2pkv.sbatch")
-    assert set() < set(re.findall(r"P2PKV_\w+", text("slurm/p2pkv.sbatch"))) <= KNOWN
+    names = set(re.findall(r"P2PKV_\w+", text("slurm/p2pkv.sbatch")))
+    assert set() < names - {"P2PKV_DIRECTORY"} <= KNOWN
 
 
 @pytest.mark.processes

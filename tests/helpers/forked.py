@@ -23,6 +23,7 @@ def prepare() -> ForkServer:
     """Starts the server once. The first call belongs on the main thread, with which it ends."""
     assert threading.current_thread() is threading.main_thread()
     environ = {name: value for name, value in os.environ.items() if not name.startswith("P2PKV_")}
+    environ["P2PKV_DIRECTORY"] = os.devnull  # No client may find a cluster of this machine.
     log = Path(tempfile.mkdtemp(prefix="p2pkv-forks-")) / "log"
     server = ForkServer(environ, log)
 

@@ -1011,6 +1011,7 @@ def test_programs_run_unchanged_behind_the_shim(
     """Also the processes that they spawn, and whether a package ``mooncake`` is there or not."""
     (tmp_path / "program.py").write_text(PROGRAM)
     environ = {k: v for k, v in os.environ.items() if not k.startswith("P2PKV_")}
+    environ["P2PKV_DIRECTORY"] = os.devnull
     if installed:
         package = tmp_path / "site" / "mooncake"
         package.mkdir(parents=True)

@@ -14,6 +14,7 @@ from p2pkv.config import (
     RUNS_HERE,
     ClientConfig,
     config_sources,
+    is_from_host_file,
     load,
     parse_size,
     replace,
@@ -139,7 +140,8 @@ def find(options: Options) -> ClientConfig:
     config = load(ClientConfig, {})
     unused = [address for address in options.addresses if address not in ("", NO_ADDRESS)]
     address = next(filter(_place, unused), "")
-    if address and config_sources.origins(config).get("etcd.endpoints") in (RUNS_HERE, BY_DEFAULT):
+    origin = config_sources.origins(config).get("etcd.endpoints")
+    if address and (origin in (RUNS_HERE, BY_DEFAULT) or is_from_host_file(config)):
         config = load(ClientConfig, _place(address))
         unused = [other for other in unused if other != address]
     for other in unused:

@@ -1,0 +1,6 @@
+"""``p2pkv init``, ``p2pkv join`` and ``p2pkv leave`` make a cluster of real hosts.
+
+``commands`` has their options, and ``joining`` and ``leaving`` have their steps. The other modules
+serve those steps: ``installation`` knows a host's files and accounts, ``settings`` writes the
+settings, and ``services`` runs etcd and the node, under systemd or in the background.
+"""

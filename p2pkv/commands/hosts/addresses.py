@@ -1,0 +1,98 @@
+"""Chooses a host's address and ports, and checks those of other hosts."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import socket
+import struct
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from p2pkv.commands.output import UNREACHABLE, USAGE, Failure
+from p2pkv.config import host_files
+
+CONNECT_S = 5.0
+_SIOCGIFADDR = 0x8915
+_PORTS_TRIED = 100
+
+
+def own_address() -> str:
+    """Returns this host's IPv4 address. Raises Failure if that is not obvious."""
+    addresses = {}
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        for _, name in socket.if_nameindex():
+            with suppress(OSError):  # The interface has no address.
+                answer = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("40s", name.encode()))
+                addresses[name] = socket.inet_ntoa(answer[20:24])
+    return choose_address(addresses, Path("/proc/net/route").read_text())
+
+
+def choose_address(by_interface: Mapping[str, str], routes: str) -> str:
+    """Returns the address of the default route's interface, or else the only one there is.
+
+    ``routes`` is the content of /proc/net/route, which lists the preferred default route first.
+    """
+    usable = {name: ip for name, ip in by_interface.items() if not ip.startswith("127.")}
+    for line in routes.splitlines()[1:]:
+        interface, _, _, _, _, _, _, mask, *_ = line.split()
+        if int(mask, 16) == 0 and interface in usable:
+            return usable[interface]
+    if len(usable) == 1:
+        return next(iter(usable.values()))
+    found = ", ".join(usable.values()) or "no IPv4 address but loopback"
+    raise Failure(f"give --address, at which the other hosts reach this one: it has {found}", USAGE)
+
+
+def with_port(address: str, port: int) -> str:
+    return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
+
+
+def free_port(address: str, usual: int, taken: set[int]) -> int:
+    """Returns the first free port from ``usual`` on, and adds it to ``taken``. Raises Failure."""
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    for port in range(usual, usual + _PORTS_TRIED):
+        if port in taken:
+            continue
+        try:
+            socket.create_server((address, port), family=family).close()
+        except OSError as e:
+            if e.errno == errno.EADDRINUSE:
+                continue
+            message = f"cannot listen on {address}: give an --address that this host has"
+            raise Failure(message, USAGE) from None
+        taken.add(port)
+        return port
+    raise Failure(f"no port from {usual} to {usual + _PORTS_TRIED - 1} is free on {address}")
+
+
+def require_own(address: str, settings: Path) -> None:
+    """Raises Failure if the settings are another host's, as in a home folder that hosts share."""
+    try:
+        free_port(address, 0, set())
+    except Failure:
+        raise Failure(
+            f"{settings} is for {address}, which this host does not have. If hosts share that "
+            f"folder, give each its own in {host_files.VARIABLE}. If the address has changed, run "
+            "`p2pkv leave --force`, and then start again.",
+            USAGE,
+        ) from None
+
+
+def reach(url: str, owner: str) -> str:
+    """Connects to a port of ``owner``, and returns this host's address on the way to it.
+
+    Raises Failure.
+    """
+    place = urlsplit(url)
+    try:
+        with socket.create_connection((place.hostname, place.port or 0), CONNECT_S) as connection:
+            return str(connection.getsockname()[0])
+    except OSError as e:
+        raise Failure(
+            f"cannot reach {owner} at {place.netloc} ({e.strerror or e}): see that it runs, and "
+            f"open TCP port {place.port} of {place.hostname} to this host",
+            UNREACHABLE,
+        ) from None

@@ -1,0 +1,127 @@
+"""Defines the options of ``p2pkv init``, ``p2pkv join`` and ``p2pkv leave``."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from p2pkv.commands.output import print_json
+from p2pkv.commands.parameters import Json, LocalName
+
+Memory = Annotated[
+    str | None,
+    typer.Option(metavar="SIZE", help="The node's memory, which it takes from /dev/shm at once."),
+]
+User = Annotated[
+    str | None,
+    typer.Option(metavar="NAME", help="The engines' user, as which the node runs. Root needs it."),
+]
+Address = Annotated[
+    str | None,
+    typer.Option(metavar="IP", help="This host's address in the cluster. By default it is chosen."),
+]
+
+
+def init(
+    *,
+    memory: Memory = None,
+    user: User = None,
+    address: Address = None,
+    cluster: LocalName = None,
+    replicas: Annotated[
+        str | None, typer.Option(metavar="N", help="Copies of each value. The default is 1.")
+    ] = None,
+    bucket_count: Annotated[
+        str | None, typer.Option(metavar="N", help="A power of two, at least 64 for each host.")
+    ] = None,
+    etcd: Annotated[
+        str | None,
+        typer.Option(
+            metavar="URL,...",
+            help="Use this etcd, and start none. P2PKV_ETCD__* give its certificates or its user.",
+        ),
+    ] = None,
+    etcd_only: Annotated[
+        bool, typer.Option("--etcd-only", help="Start no node on this host.")
+    ] = False,
+    renew: Annotated[
+        bool, typer.Option("--renew", help="Renew etcd's certificate, and the ticket with it.")
+    ] = False,
+    as_json: Json = False,
+) -> None:
+    """Make this host the first of a new cluster, with a key, certificates, an etcd and a node.
+
+    It writes a ticket, with which `p2pkv join` adds other hosts. Keep the ticket as secret as the
+    key. As root under systemd it installs units; elsewhere the processes run in the background.
+    Further settings of the node are taken from P2PKV_ variables. A second run starts what is not
+    running, and writes the ticket again if the key has changed.
+
+    With --json: {"cluster", "node", "endpoint", "http", "etcd_endpoints", "settings", "ticket"}.
+    """
+    from p2pkv.commands.hosts import joining
+
+    flags = {
+        "memory_limit_bytes": memory,
+        "bind": address,
+        "cluster": cluster,
+        "replication_factor": replicas,
+        "bucket_count": bucket_count,
+        "etcd.endpoints": etcd,
+    }
+    host = joining.init(flags, user, etcd_only=etcd_only, renew=renew)
+    joining.report(host, as_json)
+
+
+def join(
+    ticket: Annotated[
+        str, typer.Argument(metavar="TICKET", help="The file from `p2pkv init`, or - for stdin.")
+    ],
+    *,
+    memory: Memory = None,
+    user: User = None,
+    address: Address = None,
+    renew: Annotated[
+        bool, typer.Option("--renew", help="Take etcd's renewed certificate from the ticket.")
+    ] = False,
+    as_json: Json = False,
+) -> None:
+    """Add this host to the cluster that `p2pkv init` has made, and start its node.
+
+    It returns when the other nodes have reached this one. If it fails, it leaves nothing behind.
+    Further settings of the node are taken from P2PKV_ variables. A second run only starts the node
+    if that is not running.
+
+    With --json: {"cluster", "node", "endpoint", "http", "etcd_endpoints", "settings", "ticket"}.
+    """
+    from p2pkv.commands.hosts import joining
+    from p2pkv.commands.hosts.ticket import read_ticket
+
+    flags = {"memory_limit_bytes": memory, "bind": address}
+    host = joining.join(read_ticket(ticket), flags, user, renew=renew)
+    joining.report(host, as_json)
+
+
+def leave(
+    *,
+    force: Annotated[
+        bool,
+        typer.Option(
+            "--force", help="Do not drain. Also go without etcd, or take it from other nodes."
+        ),
+    ] = False,
+    as_json: Json = False,
+) -> None:
+    """Drain this host's node, and remove what `p2pkv init` or `p2pkv join` has made.
+
+    The host that runs etcd must leave last. With --json: {"left": the cluster's name, or null}.
+    """
+    from p2pkv.commands.hosts import leaving
+
+    cluster = leaving.leave(force=force)
+    if as_json:
+        print_json({"left": cluster})
+    elif cluster is None:
+        print("This host is in no cluster; nothing was changed.")
+    else:
+        print(f"This host has left cluster {cluster!r}.")

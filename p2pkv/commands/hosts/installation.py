@@ -1,0 +1,234 @@
+"""Knows the files and accounts that ``p2pkv init`` and ``p2pkv join`` make on a host."""
+
+from __future__ import annotations
+
+import grp
+import os
+import pwd
+import shutil
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+import typer
+
+from p2pkv.commands.hosts.programs import run
+from p2pkv.commands.output import USAGE, Failure
+from p2pkv.commands.secret_files import write_secret
+from p2pkv.config import host_files
+
+ETCD_ACCOUNT = "p2pkv-etcd"
+"""etcd runs as this user, and the node gets this group."""
+UNITS = Path("/etc/systemd/system")
+
+RECORD = "installed.json"
+NODE_SETTINGS = "p2pkv.env"
+ETCD_SETTINGS = "etcd.env"
+TICKET = "ticket"
+AUTHORITY_KEY = "etcd-ca.key"
+SHARED_FILES = {
+    "key_file": "key",
+    "etcd.ca_file": "etcd-ca.crt",
+    "etcd.cert_file": "etcd.crt",
+    "etcd.key_file": "etcd.key",
+}
+"""The files that a ticket carries, by the fields that name them."""
+_FILES = (
+    host_files.CLIENT_FILE,
+    NODE_SETTINGS,
+    ETCD_SETTINGS,
+    TICKET,
+    AUTHORITY_KEY,
+    *SHARED_FILES.values(),
+)
+
+
+class HostFolders(NamedTuple):
+    """Says where this user's installation lies."""
+
+    settings: Path
+    state: Path
+    is_system: bool
+    """True if the folders are the system's. The processes then run as other users than root."""
+
+    @classmethod
+    def find(cls) -> HostFolders:
+        if named := host_files.named_folder():
+            return cls(named, named / "state", False)
+        if os.geteuid() == 0:
+            return cls(host_files.SYSTEM, Path("/var/lib"), True)
+        home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+        return cls(host_files.user_folder(), Path(home, "p2pkv-host"), False)
+
+    @property
+    def node_state(self) -> Path:
+        return self.state / "p2pkv"
+
+    @property
+    def etcd_data(self) -> Path:
+        return self.state / "p2pkv-etcd"
+
+    @property
+    def background(self) -> Path:
+        """The folder for the logs and ids of processes that run without systemd."""
+        return self.state / "p2pkv-background"
+
+    @property
+    def has_systemd(self) -> bool:
+        return self.is_system and os.path.isdir("/run/systemd/system")
+
+    def shared_paths(self) -> dict[str, str]:
+        """Returns the paths of the files that a ticket can carry, by their fields."""
+        return {field: str(self.settings / name) for field, name in SHARED_FILES.items()}
+
+    def refuse_other_installation(self) -> None:
+        """Raises Failure if a file of ours exists already, since a failure would remove it."""
+        paths = [*(self.settings / name for name in _FILES), self.etcd_data]
+        if self.has_systemd:
+            paths += [UNITS / "p2pkv.service", UNITS / "p2pkv.service.d"]
+            paths += [UNITS / "p2pkv-etcd.service", UNITS / "system-p2pkv.slice"]
+        for path in paths:
+            if os.path.lexists(path):
+                raise Failure(
+                    f"{path} was not made by `p2pkv init` or `p2pkv join`, so nothing was changed: "
+                    "manage this host by hand, or move that installation away first",
+                    USAGE,
+                )
+
+
+class InstallRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """Notes what was installed, for a second run and for ``p2pkv leave``. It has no setting."""
+
+    is_first: bool
+    user: str
+    etcd_program: str = ""
+    """The etcd that this host runs, or "" if it runs none."""
+    has_node: bool = True
+    is_complete: bool = False
+    """False until all files are written. No process is started before that."""
+
+
+class Installation:
+    """The files and accounts of one host."""
+
+    def __init__(self, folders: HostFolders, record: InstallRecord) -> None:
+        self.folders = folders
+        self.record = record
+
+    @classmethod
+    def find(cls, folders: HostFolders) -> Installation | None:
+        """Returns the installation in these folders, or None. Raises Failure."""
+        path = folders.settings / RECORD
+        try:
+            return cls(folders, msgspec.json.decode(path.read_bytes(), type=InstallRecord))
+        except FileNotFoundError:
+            return None
+        except msgspec.DecodeError as e:
+            raise Failure(f"{path} is damaged ({e}): mend it, or restore it") from None
+
+    def path(self, name: str) -> Path:
+        return self.folders.settings / name
+
+    def begin(self) -> None:
+        """Writes the record first, so that the remains of a killed command are known as ours."""
+        if not self.folders.settings.exists():
+            self.folders.settings.mkdir(parents=True)
+            self.folders.settings.chmod(0o755 if self.folders.is_system else 0o700)
+        self.write(RECORD, msgspec.json.encode(self.record).decode())
+
+    def complete(self) -> None:
+        self.record = msgspec.structs.replace(self.record, is_complete=True)
+        self.write(RECORD, msgspec.json.encode(self.record).decode())
+
+    def write(self, name: str, content: str) -> None:
+        """Writes a file, unless it has this content. Only its owner can read a new file."""
+        path = self.path(name)
+        if not path.exists() or path.read_text() != content:
+            write_secret(str(path), content)
+
+    def write_shared(self, files: Mapping[str, str]) -> None:
+        """Writes the files of a ticket."""
+        for field, name in SHARED_FILES.items():
+            if field in files:
+                self.write(name, files[field])
+
+    def grant_access(self) -> None:
+        """Makes etcd's account, and lets the engines, the node and etcd read what each needs."""
+        if not self.folders.is_system:
+            return
+        if not _exists(ETCD_ACCOUNT):
+            options = ["--system", "--user-group", "--no-create-home", "--home-dir=/nonexistent"]
+            run("useradd", *options, "--shell=/bin/false", ETCD_ACCOUNT)
+        engines = pwd.getpwnam(self.record.user).pw_uid
+        etcd_group = grp.getgrnam(ETCD_ACCOUNT).gr_gid
+        # The key belongs to the user, because that user's group may have other members.
+        access = {
+            host_files.CLIENT_FILE: (0, 0, 0o644),
+            SHARED_FILES["key_file"]: (engines, 0, 0o600),
+            SHARED_FILES["etcd.ca_file"]: (0, 0, 0o644),
+            SHARED_FILES["etcd.cert_file"]: (0, etcd_group, 0o640),
+            SHARED_FILES["etcd.key_file"]: (0, etcd_group, 0o640),
+        }
+        for name, (owner, group, mode) in access.items():
+            if self.path(name).exists():
+                os.chown(self.path(name), owner, group)
+                self.path(name).chmod(mode)
+
+    def remove(self, *, keep_node_state: bool = False) -> None:
+        """Removes the files and etcd's account. The processes must have ended."""
+        folders = self.folders
+        state = [folders.etcd_data, folders.background]
+        if self.record.is_complete and not keep_node_state:
+            state.append(folders.node_state)
+        for folder in state:
+            if folder.exists():
+                shutil.rmtree(folder)
+        if folders.is_system and _exists(ETCD_ACCOUNT):
+            run("userdel", ETCD_ACCOUNT)
+            with suppress(Failure):  # Most systems have removed the group with its user.
+                run("groupdel", ETCD_ACCOUNT)
+        if self.path(RECORD).exists():
+            self.record = msgspec.structs.replace(self.record, is_complete=False)
+            self.begin()  # If this command is killed now, the next one removes the rest.
+        for name in (*_FILES, RECORD):
+            self.path(name).unlink(missing_ok=True)
+        parents = [folders.settings] if folders.is_system else [folders.state, folders.settings]
+        for folder in (folders.node_state, *parents):
+            with suppress(OSError):  # A folder that still has files stays.
+                folder.rmdir()
+
+
+def engines_user(folders: HostFolders, given: str | None) -> str:
+    """Returns the user as which the node will run. Root is asked for one. Raises Failure."""
+    if not folders.is_system:
+        own = str(os.geteuid())
+        with suppress(KeyError):  # A container's user may have no name.
+            own = pwd.getpwuid(os.geteuid()).pw_name
+        if given not in (None, own):
+            raise Failure(
+                f"--user {given}: run this as that user, or as root without {host_files.VARIABLE}",
+                USAGE,
+            )
+        return own
+    if given is None and sys.stdin.isatty():
+        given = str(typer.prompt("Which user runs the engines?", err=True))
+    if given is None:
+        raise Failure(
+            "give --user, the user that runs the engines (root is allowed): the node runs as that "
+            "user, since no other can open its shared memory",
+            USAGE,
+        )
+    if not _exists(given):
+        raise Failure(f"there is no user {given!r}: `useradd --system {given}` makes it", USAGE)
+    return given
+
+
+def _exists(user: str) -> bool:
+    try:
+        pwd.getpwnam(user)
+    except KeyError:
+        return False
+    return True

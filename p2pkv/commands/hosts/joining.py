@@ -1,0 +1,471 @@
+"""The steps of ``p2pkv init`` and ``p2pkv join``.
+
+Both check what they can, write the host's files, and then start its processes from those files. A
+second run does only the last of these. A first run that fails removes all that it has made.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import os
+import pwd
+import shutil
+import signal
+import tempfile
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from operator import attrgetter
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+from p2pkv.commands import survey
+from p2pkv.commands.drain import POLL_S, held
+from p2pkv.commands.hosts import addresses, certificates, leaving, settings
+from p2pkv.commands.hosts.installation import (
+    AUTHORITY_KEY,
+    ETCD_SETTINGS,
+    NODE_SETTINGS,
+    SHARED_FILES,
+    TICKET,
+    HostFolders,
+    Installation,
+    InstallRecord,
+    engines_user,
+)
+from p2pkv.commands.hosts.services import require_access, services_of
+from p2pkv.commands.hosts.ticket import JoinTicket
+from p2pkv.commands.output import UNREACHABLE, USAGE, Failure, print_json, progress, say, size
+from p2pkv.config import (
+    PORTS,
+    EtcdConfig,
+    NodeConfig,
+    config_sources,
+    host_files,
+    load,
+    replace,
+)
+from p2pkv.config.config_syntax import is_host_name
+from p2pkv.errors import AuthorityUnavailable, ConfigError
+from p2pkv.etcd.client import EtcdClient
+from p2pkv.etcd_server import ENVIRONMENT, VERSIONS_THAT_CORRUPT, find_etcd, is_sound, version_in
+from p2pkv.host import SHM_DIRECTORY
+from p2pkv.placement.records import View
+from p2pkv.transport import cluster_key
+from p2pkv.transport.zeromq import endpoint_of
+from p2pkv.types import NodeId
+
+ETCD_START_S = 120.0
+"""A new etcd may take this long from opening its port to its first answer."""
+FIRST_BUCKET_S = 60.0
+"""The other nodes have this long to reach a new node, and to hand it a bucket."""
+SEEDS_MAX = 4
+"""Clients get their own node as a seed, and others for the time that it is down."""
+_FIRST_LOGIN_USER = 1000
+
+Flags = Mapping[str, Any]
+"""The options of a command by the fields that they set. None stands for one that was not given."""
+
+
+def init(flags: Flags, user: str | None, *, etcd_only: bool, renew: bool) -> Installation:
+    """Makes this host the first of a new cluster. Raises Failure or ConfigError."""
+    if etcd_only and (flags["etcd.endpoints"] or flags["memory_limit_bytes"]):
+        raise Failure("--etcd-only goes neither with --etcd nor with --memory", USAGE)
+    folders = HostFolders.find()
+    host = _installed(folders, renew)
+    if host is None:
+        return _create(folders, flags, user, etcd_only)
+    if not host.record.is_first:
+        raise Failure("this host has joined a cluster: run `p2pkv leave` first", USAGE)
+    config = _unchanged(host, flags, user)
+    if renew and not host.record.etcd_program:
+        raise Failure(
+            f"this etcd is your own: replace its certificates in {folders.settings}, and run "
+            "`p2pkv init` without --renew to put them into the ticket",
+            USAGE,
+        )
+    if renew:
+        _issue_certificate(host, config)
+    host.write(TICKET, settings.ticket_for(config).encode())
+    _start(host, config)
+    return host
+
+
+def join(ticket: JoinTicket, flags: Flags, user: str | None, *, renew: bool) -> Installation:
+    """Adds this host to the ticket's cluster. Raises Failure or ConfigError."""
+    folders = HostFolders.find()
+    host = _installed(folders, renew)
+    if host is None:
+        return _add(folders, ticket, flags, user)
+    config = _unchanged(host, flags, user)
+    own_keys = cluster_key.ids(cluster_key.KeyFile(config.key_file).reload())
+    its_keys = cluster_key.ids(cluster_key.parse(ticket.files["key_file"].encode()))
+    if set(own_keys).isdisjoint(its_keys):
+        raise Failure(
+            "this host has another key than the ticket: run `p2pkv leave` first to change the "
+            "cluster, or get a current ticket from `p2pkv init` on the first host",
+            USAGE,
+        )
+    if renew:
+        _take_certificates(host, config, ticket)
+    _start(host, config)
+    return host
+
+
+# -- the first run --------------------------------------------------------------------------------
+
+
+def _create(folders: HostFolders, flags: Flags, user: str | None, etcd_only: bool) -> Installation:
+    program = "" if flags["etcd.endpoints"] else _sound_etcd()
+    if etcd_only and folders.is_system:
+        user = user or "root"
+    record = InstallRecord(
+        is_first=True,
+        user=engines_user(folders, user),
+        etcd_program=program,
+        has_node=not etcd_only,
+    )
+    host, paths = Installation(folders, record), folders.shared_paths()
+    address = _given_address(flags) or addresses.own_address()
+    chosen = {**flags, "bind": address, "key_file": paths["key_file"]}
+    files = {"key_file": cluster_key.render((cluster_key.Key.new(),))}
+    taken: set[int] = set()
+    if program:
+        address = load(NodeConfig, chosen).advertised
+        port = addresses.free_port(address, settings.ETCD_PORT, taken)
+        chosen["etcd.endpoints"] = f"https://{addresses.with_port(address, port)}"
+        chosen |= paths | {"etcd.user": "", "etcd.password": ""}
+    else:
+        given = load(NodeConfig, chosen)
+        _check_operators_etcd(given)
+        files |= settings.etcd_files(given)
+        chosen |= {field: paths[field] for field in files}
+    config = _node_settings(host, chosen, taken)
+    with _undone_on_failure(host, config):
+        host.write_shared(files)
+        if program:
+            _make_certificates(host, config)
+            host.write(ETCD_SETTINGS, settings.etcd_file(host, config, taken))
+        host.write(TICKET, settings.ticket_for(config).encode())
+        _write_settings(host, config, View())
+        _start(host, config)
+    return host
+
+
+def _add(folders: HostFolders, ticket: JoinTicket, flags: Flags, user: str | None) -> Installation:
+    host = Installation(folders, InstallRecord(is_first=False, user=engines_user(folders, user)))
+    endpoints = ticket.settings["etcd.endpoints"].split(",")
+    toward_etcd = _reach_etcd(endpoints)
+    address = _given_address(flags)
+    # A host that runs a member of etcd may resolve its own name to loopback.
+    has_names = is_host_name(str(urlsplit(endpoints[0]).hostname))
+    if not address and has_names and ipaddress.ip_address(toward_etcd).is_loopback:
+        address = addresses.own_address()
+    chosen: dict[str, Any] = {"etcd.user": "", "etcd.password": "", **ticket.settings}
+    for field, path in folders.shared_paths().items():
+        chosen[field] = path if field in ticket.files else ""
+    chosen |= {**flags, "bind": address or toward_etcd}
+    config = _node_settings(host, chosen, set())
+    with _undone_on_failure(host, config):
+        host.write_shared(ticket.files)
+        view = _read_with_ticket(config)
+        _check_nodes(config, view)
+        _write_settings(host, config, view)
+        _start(host, config)
+        if view.nodes and config.weight:
+            with progress("waiting for the other nodes"):
+                _await_first_bucket(config)
+    return host
+
+
+def _installed(folders: HostFolders, renew: bool) -> Installation | None:
+    """Returns what an earlier run has installed. It removes the remains of one that was killed."""
+    host = Installation.find(folders)
+    if host is not None and host.record.is_complete:
+        return host
+    if renew:
+        raise Failure("--renew: this host is in no cluster", USAGE)
+    if host is not None:
+        host.remove()
+    folders.refuse_other_installation()
+    return None
+
+
+@contextmanager
+def _undone_on_failure(host: Installation, config: NodeConfig) -> Iterator[None]:
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        host.begin()
+        yield
+    except BaseException:
+        if host.record.is_complete:
+            leaving.remove(host, config)
+        else:
+            host.remove()
+        raise
+
+
+def _given_address(flags: Flags) -> str | None:
+    return flags["bind"] or os.environ.get(config_sources.variable_of("bind"))
+
+
+def _node_settings(host: Installation, flags: Flags, taken: set[int]) -> NodeConfig:
+    config = settings.compose(flags, taken)
+    if not host.record.has_node:
+        return config
+    if "memory_limit_bytes" not in config_sources.origins(config):
+        raise Failure("give --memory, the size of this host's cache, such as 64GiB", USAGE)
+    needed = config.memory_limit_bytes + config.index_bytes
+    free = shutil.disk_usage(SHM_DIRECTORY).free
+    if needed > free:
+        raise Failure(
+            f"the node and its index need {size(needed)}, but {SHM_DIRECTORY} has {size(free)} "
+            f"free: lower --memory, or enlarge it with `mount -o remount,size=SIZE {SHM_DIRECTORY}`"
+            " and in /etc/fstab (a container gets more by --shm-size)",
+            USAGE,
+        )
+    return config
+
+
+def _write_settings(host: Installation, config: NodeConfig, view: View) -> None:
+    host.write(NODE_SETTINGS, settings.node_file(config))
+    if host.record.has_node:
+        seeds = [endpoint_of(config.advertised, config.control_port)]
+        seeds += [record.control[0] for _, record in sorted(view.nodes.items())]
+        host.write(host_files.CLIENT_FILE, settings.client_file(config, seeds[:SEEDS_MAX]))
+    host.complete()
+
+
+def _start(host: Installation, config: NodeConfig) -> None:
+    """Starts those of the host's processes that do not run, and waits until they serve."""
+    host.grant_access()
+    require_access(host)
+    services = services_of(host)
+    if host.record.etcd_program:
+        with progress("starting etcd"):
+            services.start_etcd(config)
+            _await_etcd(config)
+    if host.record.has_node:
+        with progress("starting the node, which takes its memory"):
+            services.start_node(config)
+
+
+# -- etcd -----------------------------------------------------------------------------------------
+
+
+def _sound_etcd() -> str:
+    """Returns the path of an etcd that is fit for production. Raises Failure."""
+    way_out = (
+        "Install one from github.com/etcd-io/etcd/releases, or with `apt-get install etcd-server` "
+        f"(Debian 12 or later). Put it on PATH, or its path into {ENVIRONMENT}. Or name a running "
+        "etcd with --etcd."
+    )
+    try:
+        program = find_etcd()
+    except ConfigError:
+        if os.environ.get(ENVIRONMENT):
+            raise
+        raise Failure(f"this host has no etcd. {way_out}", USAGE) from None
+    if not is_sound(program):
+        raise Failure(
+            f"{program} does not run, is older than 3.4, or is one of 3.5.0 to 3.5.2, which can "
+            f"corrupt their data (the extra `etcd` has such a one). {way_out}",
+            USAGE,
+        )
+    return os.path.abspath(program)
+
+
+def _await_etcd(config: NodeConfig) -> None:
+    """Waits for a first answer. etcd opens its port earlier, and its client takes a handshake that
+    nobody answers for a wrong setting."""
+    deadline = time.monotonic() + ETCD_START_S
+    while True:
+        try:
+            leaving.read_cluster(config)
+            return
+        except (AuthorityUnavailable, ConfigError):
+            if time.monotonic() > deadline:
+                raise
+        time.sleep(POLL_S)
+
+
+def _check_operators_etcd(config: NodeConfig) -> None:
+    _reach_etcd(config.etcd.endpoints)
+    version = asyncio.run(_version_of(config.etcd))
+    if version_in(version) in VERSIONS_THAT_CORRUPT:
+        raise Failure(f"etcd {version} can corrupt its data: upgrade it to 3.6.14 or later", USAGE)
+    if leaving.read_cluster(config).nodes:
+        raise Failure(
+            f"cluster {config.cluster!r} already runs with this etcd: use `p2pkv join`, or choose "
+            "another --cluster",
+            USAGE,
+        )
+
+
+async def _version_of(etcd: EtcdConfig) -> str:
+    async with EtcdClient(etcd, patient=False) as client:
+        return (await client.status()).version
+
+
+def _reach_etcd(endpoints: Sequence[str]) -> str:
+    """Returns this host's address on the way to the first member that answers. Raises Failure."""
+    for endpoint in endpoints[:-1]:
+        try:
+            return addresses.reach(endpoint, "etcd")
+        except Failure as e:
+            say(str(e))
+    return addresses.reach(endpoints[-1], "etcd")
+
+
+def _read_with_ticket(config: NodeConfig) -> View:
+    try:
+        return leaving.read_cluster(config)
+    except (AuthorityUnavailable, ConfigError) as e:
+        raise Failure(
+            f"etcd does not accept the ticket: {e}\nThe ticket may be that of an earlier cluster: "
+            "`p2pkv init` on the first host names the current one. Also check this host's clock.",
+            USAGE,
+        ) from None
+
+
+def _make_certificates(host: Installation, config: NodeConfig) -> None:
+    host.write(AUTHORITY_KEY, certificates.new_private_key())
+    authority = certificates.new_authority(host.path(AUTHORITY_KEY))
+    host.write_shared({"etcd.ca_file": authority, "etcd.key_file": certificates.new_private_key()})
+    _issue_certificate(host, config)
+
+
+def _issue_certificate(host: Installation, config: NodeConfig) -> None:
+    """Writes a new certificate. The private key stays, so that a running etcd never reads a pair
+    that does not match."""
+    etcd = config.etcd
+    address = str(urlsplit(etcd.endpoints[0]).hostname)
+    certificate = certificates.new_certificate(
+        Path(etcd.key_file), address, Path(etcd.ca_file), host.path(AUTHORITY_KEY)
+    )
+    host.write_shared({"etcd.cert_file": certificate})
+
+
+def _take_certificates(host: Installation, config: NodeConfig, ticket: JoinTicket) -> None:
+    """Replaces the host's certificates with the ticket's, once etcd has accepted those."""
+    files = {field: ticket.files[field] for field in SHARED_FILES if field in ticket.files}
+    del files["key_file"]
+    with tempfile.TemporaryDirectory() as folder:
+        for field, content in files.items():
+            Path(folder, field).write_text(content)
+        _read_with_ticket(replace(config, **{field: f"{folder}/{field}" for field in files}))
+    host.write_shared(files)
+
+
+# -- the other nodes ------------------------------------------------------------------------------
+
+
+def _check_nodes(config: NodeConfig, view: View) -> None:
+    if config.node_id in view.nodes:
+        raise Failure(
+            f"a node named {config.node_id!r} already runs in this cluster: set "
+            f"{config_sources.variable_of('node_id')} to another name",
+            USAGE,
+        )
+    for node, record in view.nodes.items():
+        for endpoints in (record.control, record.data, record.gossip, record.replication):
+            if endpoints:
+                addresses.reach(endpoints[0], f"node {node}")
+
+
+def _await_first_bucket(config: NodeConfig) -> None:
+    """Waits for the proof that the others reach this node's ports. Raises Failure."""
+    deadline = time.monotonic() + FIRST_BUCKET_S
+    while not any(held(view := leaving.read_cluster(config), config.node_id)):
+        others = view.nodes.keys() - {NodeId(config.node_id)}
+        is_due = len(view.buckets) >= len(view.nodes) and any(held(view, n)[0] for n in others)
+        if not is_due or view.restarting:
+            return  # No running node has a bucket to spare, or the moves may have to wait.
+        if time.monotonic() > deadline:
+            if _receives_values(config):
+                return  # Its first bucket is a large one.
+            raise Failure(
+                f"the other nodes have handed this one no bucket in {FIRST_BUCKET_S:.0f} s: open "
+                f"the TCP ports {_ports(config)} of {config.advertised} to them, or give another "
+                "--address",
+                UNREACHABLE,
+            )
+        time.sleep(POLL_S)
+
+
+def _receives_values(config: NodeConfig) -> bool:
+    endpoint = endpoint_of(config.advertised, config.control_port)
+    (answer,) = survey.ask_nodes(settings.as_operator(config), [endpoint]).values()
+    return bool(answer.metric("memory_used_bytes") or answer.metric("disk_blocks"))
+
+
+# -- a second run, and the report -----------------------------------------------------------------
+
+
+def _unchanged(host: Installation, flags: Flags, user: str | None) -> NodeConfig:
+    """Returns the installed settings. Raises Failure if the options ask for others."""
+    config = settings.installed(host)
+    addresses.require_own(config.bind, host.folders.settings)
+    given = {field: value for field, value in flags.items() if value is not None}
+    wanted = replace(config, **given)
+    for field in given:
+        if attrgetter(field)(wanted) != attrgetter(field)(config):
+            raise Failure(
+                f"this host already has {config_sources.described(config, field)}: edit "
+                f"{host.path(NODE_SETTINGS)} and restart the node, or run `p2pkv leave` first",
+                USAGE,
+            )
+    if user not in (None, host.record.user):
+        raise Failure(f"the node runs as {host.record.user}: run `p2pkv leave` first", USAGE)
+    return config
+
+
+def _ports(config: NodeConfig) -> str:
+    return ", ".join(str(getattr(config, name)) for name in PORTS)
+
+
+def report(host: Installation, as_json: bool) -> None:
+    """Prints what runs on this host, and how to go on."""
+    config, record = settings.installed(host), host.record
+    if as_json:
+        facts = {
+            "cluster": config.cluster,
+            "node": None,
+            "endpoint": None,
+            "http": None,
+            "etcd_endpoints": config.etcd.endpoints,
+            "settings": str(host.path(NODE_SETTINGS)),
+            "ticket": str(host.path(TICKET)) if record.is_first else None,
+        }
+        if record.has_node:
+            facts["node"] = config.node_id
+            facts["endpoint"] = endpoint_of(config.advertised, config.control_port)
+            facts["http"] = f"http://{config.http_address}" if config.http else None
+        print_json(facts)
+        return
+    print(f"This host is in cluster {config.cluster!r}.\n")
+    if record.has_node:
+        print(f"  node:      {config.node_id}, {size(config.memory_limit_bytes)}, as {record.user}")
+        print(f"  address:   {config.advertised}, TCP ports {_ports(config)}")
+        print(f"  metrics:   {config.http_address}")
+    print(f"  etcd:      {','.join(config.etcd.endpoints)}")
+    print(f"  settings:  {host.path(NODE_SETTINGS)}\n")
+    print(services_of(host).advice())
+    if record.has_node:
+        needs = f"only {host_files.VARIABLE}" if host_files.named_folder() else "no setting"
+        print(f"Engines that run here as {record.user} need {needs} to find the cluster.")
+    if record.is_first:
+        print("To add a host, give it the ticket, which is as secret as the key:\n")
+        options = "--memory SIZE"
+        if host.folders.is_system:
+            options += f" --user {record.user if record.has_node else 'USER'}"
+        print(f"  ssh HOST p2pkv join - {options} < {host.path(TICKET)}")
+    if ipaddress.ip_address(config.advertised).is_loopback:
+        say("No other host can reach this address.")
+    if host.folders.has_systemd and pwd.getpwnam(record.user).pw_uid >= _FIRST_LOGIN_USER:
+        say(
+            f"When {record.user} logs out, logind may remove the node's memory. Prevent that "
+            f"with `loginctl enable-linger {record.user}`."
+        )

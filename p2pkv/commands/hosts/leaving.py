@@ -1,0 +1,130 @@
+"""Takes a host out of its cluster: for ``p2pkv leave``, and after a failure to join."""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import suppress
+
+from p2pkv.commands import survey
+from p2pkv.commands.drain import POLL_S, held, request_drain
+from p2pkv.commands.hosts import addresses, settings
+from p2pkv.commands.hosts.installation import RECORD, HostFolders, Installation
+from p2pkv.commands.hosts.services import services_of
+from p2pkv.commands.output import MISS, UNREACHABLE, USAGE, Failure, progress, say
+from p2pkv.config import NodeConfig, host_files
+from p2pkv.errors import AuthorityUnavailable, ConfigError, P2PKVError
+from p2pkv.host.node_lock import remove_stale_locks
+from p2pkv.placement.records import View
+from p2pkv.store import arena, kept_memory
+from p2pkv.types import NodeId
+
+
+def leave(*, force: bool) -> str | None:
+    """Returns the name of the cluster that the host has left, or None if it was in none."""
+    folders = HostFolders.find()
+    host = Installation.find(folders)
+    if host is None:
+        if not host_files.named_folder() and os.path.exists(host_files.SYSTEM / RECORD):
+            raise Failure("root has added this host to its cluster, so run this as root", USAGE)
+        folders.refuse_other_installation()
+        return None
+    if not host.record.is_complete:
+        host.remove()
+        return None
+    config = settings.installed(host)
+    if not force:
+        addresses.require_own(config.bind, folders.settings)
+        try:
+            if host.record.etcd_program:
+                _refuse_unless_last(host, config)
+            elif host.record.has_node:
+                with progress("handing the values to the other nodes"):
+                    _drain(config)
+        except (AuthorityUnavailable, ConfigError) as e:
+            way_out = "start etcd, or give --force, which loses this node's values"
+            raise Failure(f"{e}\nNothing was removed: {way_out}.", UNREACHABLE) from None
+    remove(host, config)
+    if config.disk_path:
+        say(f"The disk tier stays; `p2pkv disk forget {' '.join(config.disk_path)}` empties it.")
+    return config.cluster
+
+
+def read_cluster(config: NodeConfig) -> View:
+    """Returns the cluster's records, which are empty until its first node has started."""
+    try:
+        return survey.read_view(settings.as_operator(config))
+    except Failure as e:
+        if e.code != MISS:
+            raise
+        return View()
+
+
+def _refuse_unless_last(host: Installation, config: NodeConfig) -> None:
+    view = read_cluster(config)
+    # A host that is only switched off is not registered, but may still have its buckets.
+    others = {*view.restarting, *survey.ring_parts(view)}
+    if host.record.has_node:
+        others.discard(NodeId(config.node_id))
+    elif not view.nodes and not view.restarting:
+        return  # The buckets of the last node that has left still name it.
+    if others:
+        raise Failure(
+            f"this host runs the cluster's etcd, which {', '.join(sorted(others))} still need: "
+            "run `p2pkv leave` there first, or give --force to end the cluster"
+        )
+
+
+def _drain(config: NodeConfig) -> None:
+    """Moves the node's buckets away, for as long as it runs and another node can take them."""
+    node = NodeId(config.node_id)
+    deadline = time.monotonic() + config.drain_timeout_s
+    while True:
+        view = read_cluster(config)
+        takers = [n for n, r in view.nodes.items() if n != node and r.weight and not r.draining]
+        if node not in view.nodes or not takers:
+            return
+        if not view.nodes[node].draining:
+            request_drain(settings.as_operator(config), node, draining=True)
+        if not any(held(view, node)):
+            return
+        if time.monotonic() > deadline:
+            raise Failure(
+                f"{node} still holds buckets after {config.drain_timeout_s:.0f} s, and goes on "
+                "draining: see `p2pkv status` and run this again, or give --force to lose them"
+            )
+        time.sleep(POLL_S)
+
+
+def remove(host: Installation, config: NodeConfig) -> None:
+    """Ends the host's processes, and removes their memory, units and files."""
+    services = services_of(host)
+    if host.record.has_node:
+        services.remove_node(config)
+        _free_memory(config)
+        if not host.record.etcd_program:
+            with suppress(P2PKVError, Failure):  # The cluster then gives the node up by itself.
+                _end_the_wait_for(config)
+    if host.record.etcd_program:
+        services.remove_etcd()
+    # The node's state says whether its drives have failed, so it stays as long as they do.
+    host.remove(keep_node_state=bool(config.disk_path))
+
+
+def _free_memory(config: NodeConfig) -> None:
+    for file in kept_memory.find_all():
+        if (file.cluster, file.node_id) == (config.cluster, config.node_id):
+            with suppress(FileNotFoundError, BlockingIOError):
+                kept_memory.free(file.path)
+    for path, node_id in arena.find_stale():
+        if node_id == config.node_id:
+            path.unlink(missing_ok=True)
+    remove_stale_locks()
+
+
+def _end_the_wait_for(config: NodeConfig) -> None:
+    """Tells the cluster that a node which was stopped without a drain will not come back."""
+    node, view = NodeId(config.node_id), read_cluster(config)
+    # A registered node is another host's of the same name, or was killed and announced nothing.
+    if node not in view.nodes and (node in view.restarting or any(held(view, node))):
+        survey.change(settings.as_operator(config), lambda authority: authority.forget(node))

@@ -1,0 +1,24 @@
+"""Runs the system's programs, such as openssl and systemctl."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+from p2pkv.commands.output import Failure
+
+
+def run(program: str, *arguments: str | Path) -> str:
+    """Returns the program's output. Raises Failure if it is missing or fails."""
+    # After `su`, root's PATH may lack the folders of useradd.
+    found = shutil.which(program, path=os.pathsep.join([*os.get_exec_path(), "/usr/sbin", "/sbin"]))
+    if found is None:
+        raise Failure(f"the program {program} is needed: install it, and run this again")
+    done = subprocess.run(
+        [found, *arguments], stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False
+    )
+    if done.returncode:
+        raise Failure(f"{program} {' '.join(map(str, arguments))}: {done.stderr.strip()}")
+    return done.stdout

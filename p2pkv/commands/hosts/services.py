@@ -1,0 +1,241 @@
+"""Runs a host's etcd and node, as units of systemd or as processes in the background."""
+
+from __future__ import annotations
+
+import grp
+import os
+import pwd
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from p2pkv.commands.hosts import settings, units
+from p2pkv.commands.hosts.addresses import reach
+from p2pkv.commands.hosts.installation import ETCD_ACCOUNT, ETCD_SETTINGS, UNITS, Installation
+from p2pkv.commands.hosts.programs import run
+from p2pkv.commands.local_cluster import tail
+from p2pkv.commands.output import USAGE, Failure
+from p2pkv.config import NodeConfig, config_sources
+from p2pkv.host.local_state import ProcessIdentity
+from p2pkv.host.processes import start_time
+from p2pkv.host.systemd import START_MAX_S
+
+NODE = "p2pkv"
+ETCD = "p2pkv-etcd"
+STOP_MARGIN_S = 30
+"""A process is killed if it has not ended this long after its drain_timeout_s."""
+_POLL_S = 0.1
+_NODE_COMMAND = (sys.executable, "-P", "-m", "p2pkv", "node")
+
+
+class SystemdServices:
+    """Installs, starts and removes the units."""
+
+    def __init__(self, host: Installation) -> None:
+        self._host = host
+
+    def start_etcd(self, config: NodeConfig) -> None:
+        command = _quoted([self._host.record.etcd_program])
+        text = units.ETCD.format(etcd_account=ETCD_ACCOUNT, command=command)
+        self._start(ETCD, {f"{ETCD}.service": text})
+
+    def start_node(self, config: NodeConfig) -> None:
+        on_this_host = units.NODE_ON_THIS_HOST.format(
+            user=self._host.record.user,
+            etcd_account=ETCD_ACCOUNT,
+            command=_quoted(_NODE_COMMAND),
+            stop_s=int(config.drain_timeout_s) + STOP_MARGIN_S,
+        )
+        if config.disk_path:  # An empty list would undo one that the operator adds to the unit.
+            on_this_host += f"ReadWritePaths={_quoted(config.disk_path)}\n"
+        files = {
+            f"{NODE}.service.d/host.conf": on_this_host,
+            f"{NODE}.service": units.NODE,
+            "system-p2pkv.slice": units.SLICE,
+        }
+        self._start(NODE, files)
+
+    def _start(self, name: str, files: Mapping[str, str]) -> None:
+        for file, text in files.items():
+            path = UNITS / file
+            if not path.exists():  # The operator may have edited it.
+                path.parent.mkdir(exist_ok=True)
+                path.write_text(text)
+                path.chmod(0o644)
+        began = f"@{int(time.time())}"
+        try:
+            run("systemctl", "enable", "--now", f"{name}.service")
+        except Failure as e:
+            log = str(e)
+            with suppress(Failure):
+                run("journalctl", "--sync")
+                options = ["--output=cat", "--lines=12", f"--since={began}"]
+                log = run("journalctl", f"--unit={name}", *options).strip() or log
+            raise Failure(f"{name} did not start. The end of its log:\n{log}") from None
+
+    def remove_node(self, config: NodeConfig) -> None:
+        self._remove(NODE, "system-p2pkv.slice")
+
+    def remove_etcd(self) -> None:
+        self._remove(ETCD)
+
+    def _remove(self, name: str, *other_units: str) -> None:
+        unit = UNITS / f"{name}.service"
+        if unit.exists():
+            run("systemctl", "disable", "--now", unit.name)
+            with suppress(Failure):  # systemd has already unloaded a unit that has not failed.
+                run("systemctl", "reset-failed", unit.name)
+        drop_ins = UNITS / f"{unit.name}.d"
+        for path in (unit, drop_ins / "host.conf", *(UNITS / other for other in other_units)):
+            path.unlink(missing_ok=True)
+        with suppress(OSError):  # A folder with the operator's own files stays.
+            drop_ins.rmdir()
+        run("systemctl", "daemon-reload")
+
+    def advice(self) -> str:
+        return "It runs under systemd, also after a reboot. `journalctl -u p2pkv` shows its log."
+
+
+def _quoted(words: Sequence[str]) -> str:
+    """Returns the words as a line of a unit."""
+    escaped = (word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%") for word in words)
+    return " ".join(f'"{word}"' for word in escaped)
+
+
+class BackgroundServices:
+    """Starts and stops processes in sessions of their own. Nothing restarts one that ends."""
+
+    def __init__(self, host: Installation) -> None:
+        self._host = host
+        self._folder = host.folders.background
+
+    def start_etcd(self, config: NodeConfig) -> None:
+        def listens(_: bytes) -> bool:
+            with suppress(Failure):
+                return bool(reach(config.etcd.endpoints[0], "etcd"))
+            return False
+
+        self._make_folder(self._host.folders.etcd_data, ETCD_ACCOUNT)
+        environ = {name: text for name, text in os.environ.items() if not name.startswith("ETCD_")}
+        environ |= settings.read_variables(self._host.path(ETCD_SETTINGS))
+        self._start(ETCD, [self._host.record.etcd_program], environ, ETCD_ACCOUNT, listens)
+
+    def start_node(self, config: NodeConfig) -> None:
+        user = self._host.record.user
+        self._make_folder(self._host.folders.node_state, user)
+        environ = config_sources.as_environment(config, os.environ)
+        environ["XDG_STATE_HOME"] = str(self._host.folders.state)
+        command = [*_NODE_COMMAND, "--json"]
+        self._start(NODE, command, environ, user, lambda log: b'"event":"ready"' in log)
+
+    def _make_folder(self, path: Path, user: str) -> None:
+        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if self._host.folders.is_system:
+            account = pwd.getpwnam(user)
+            os.chown(path, account.pw_uid, account.pw_gid)
+
+    def _start(
+        self,
+        name: str,
+        command: Sequence[str],
+        environ: Mapping[str, str],
+        user: str,
+        is_ready: Callable[[bytes], bool],
+    ) -> None:
+        """Starts the process unless it runs, and waits until ``is_ready`` accepts its log."""
+        if self._running(name):
+            return
+        self._folder.mkdir(mode=0o700, exist_ok=True)
+        log = self._folder / f"{name}.log"
+        with suppress(FileNotFoundError):
+            log.replace(log.with_suffix(".previous.log"))
+        account = as_user(user, ETCD_ACCOUNT) if self._host.folders.is_system else {}
+        with log.open("wb") as output:
+            process = subprocess.Popen(
+                command,
+                env=environ,
+                cwd="/",
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=subprocess.STDOUT,
+                start_new_session=True,
+                **account,
+            )
+        identity = ProcessIdentity(name, process.pid, start_time(process.pid) or 0, str(log))
+        (self._folder / f"{name}.json").write_bytes(msgspec.json.encode(identity))
+        deadline = time.monotonic() + START_MAX_S
+        while not is_ready(log.read_bytes()):
+            if process.poll() is not None or time.monotonic() > deadline:
+                raise Failure(f"{name} did not start. The end of its log:\n{tail(log)}")
+            time.sleep(_POLL_S)
+
+    def _running(self, name: str) -> ProcessIdentity | None:
+        try:
+            noted = (self._folder / f"{name}.json").read_bytes()
+            process = msgspec.json.decode(noted, type=ProcessIdentity)
+        except (FileNotFoundError, msgspec.DecodeError):
+            return None
+        return process if process.alive else None
+
+    def remove_node(self, config: NodeConfig) -> None:
+        self._stop(NODE, config.drain_timeout_s + STOP_MARGIN_S)
+
+    def remove_etcd(self) -> None:
+        self._stop(ETCD, STOP_MARGIN_S)
+
+    def _stop(self, name: str, timeout_s: float) -> None:
+        process = self._running(name)
+        if process is None:
+            return
+        deadline = time.monotonic() + timeout_s
+        with suppress(ProcessLookupError):
+            os.kill(process.pid, signal.SIGTERM)
+            while process.alive:
+                if time.monotonic() > deadline:
+                    os.kill(process.pid, signal.SIGKILL)
+                time.sleep(_POLL_S)
+
+    def advice(self) -> str:
+        return (
+            f"It runs in the background, with its logs and process ids in {self._folder}.\n"
+            "After a reboot or a crash, run this command again."
+        )
+
+
+def services_of(host: Installation) -> SystemdServices | BackgroundServices:
+    return SystemdServices(host) if host.folders.has_systemd else BackgroundServices(host)
+
+
+def as_user(user: str, *more_groups: str) -> dict[str, Any]:
+    """Returns the arguments with which root starts a process as ``user``."""
+    account = pwd.getpwnam(user)
+    groups = os.getgrouplist(user, account.pw_gid)
+    groups += [grp.getgrnam(name).gr_gid for name in more_groups]
+    return {"user": account.pw_uid, "group": account.pw_gid, "extra_groups": groups}
+
+
+def require_access(host: Installation) -> None:
+    """Raises Failure if root has p2pkv or etcd in a place that their users cannot reach."""
+    if not host.folders.is_system:
+        return
+    trials = {}
+    if host.record.has_node:
+        trials[host.record.user] = [sys.executable, "-P", "-c", "import p2pkv"]
+    if host.record.etcd_program:
+        trials[ETCD_ACCOUNT] = [host.record.etcd_program, "--version"]
+    for user, command in trials.items():
+        try:
+            subprocess.run(command, cwd="/", capture_output=True, check=True, **as_user(user))
+        except (PermissionError, subprocess.CalledProcessError):
+            raise Failure(
+                f"the user {user} cannot run {' '.join(command)}: install it where every user "
+                "can read it, such as in /opt or /usr/local",
+                USAGE,
+            ) from None

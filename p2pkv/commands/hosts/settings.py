@@ -1,0 +1,170 @@
+"""Composes, writes and reads the settings of a host's node, etcd and clients."""
+
+from __future__ import annotations
+
+import ipaddress
+import json
+import os
+import shlex
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from p2pkv.commands.hosts.addresses import free_port, with_port
+from p2pkv.commands.hosts.installation import NODE_SETTINGS, Installation
+from p2pkv.commands.hosts.ticket import JoinTicket
+from p2pkv.commands.output import Failure
+from p2pkv.config import ClientConfig, GiB, NodeConfig, build, config_sources, load, replace
+
+ADVICE = {"prefault": True, "on_stop": "keep", "restart_timeout_s": 600}
+"""Our advice for production. deploy/systemd/p2pkv.env has the same, and gives the reasons."""
+NODE_PORTS = {
+    "control_port": 7400,
+    "data_port": 7401,
+    "gossip_port": 7403,
+    "replication_port": 7404,
+}
+HTTP_PORT = 7405
+ETCD_PORT = 7479
+"""This is not etcd's usual port, since Debian's package starts an etcd of its own there."""
+ETCD_PEER_PORT = 7480
+DRAIN_S_MIN = 300
+DRAIN_S_PER_GIB = 4
+_OF_THE_CLUSTER = (
+    "cluster",
+    "bucket_count",
+    "replication_factor",
+    "min_in_sync",
+    "encrypt",
+    "rdma_trusted",
+    "etcd.endpoints",
+    "etcd.user",
+    "etcd.password",
+)
+"""A ticket carries these settings, if the first host has them."""
+
+
+def compose(flags: Mapping[str, Any], taken: set[int]) -> NodeConfig:
+    """Returns the settings of a new node. Those that ``flags`` and the environment leave open
+    are our advice, and free ports that are not in ``taken``."""
+    config = load(NodeConfig, flags, defaults=ADVICE)
+    given = config_sources.origins(config)
+    taken |= {getattr(config, name) for name in NODE_PORTS}
+    # Memory and disk belong to the id, so it must not change with the host's name.
+    chosen: dict[str, Any] = {"cluster": config.cluster, "node_id": config.node_id}
+    for name, usual in NODE_PORTS.items():
+        chosen[name] = getattr(config, name) or free_port(config.bind, usual, taken)
+    if "http_address" not in given:
+        port = free_port(config.bind, HTTP_PORT, taken)
+        chosen["http_address"] = with_port(config.bind, port)
+    if "drain_timeout_s" not in given:
+        gib = (config.memory_limit_bytes + config.disk_limit) // GiB
+        chosen["drain_timeout_s"] = max(DRAIN_S_MIN, DRAIN_S_PER_GIB * gib)
+    if config.disk_path:
+        chosen["disk_path"] = [os.path.abspath(path) for path in config.disk_path]
+    return replace(config, **chosen)
+
+
+def node_file(config: NodeConfig) -> str:
+    """Returns the content of p2pkv.env."""
+    source = {}
+    for name, (value, origin) in sorted(config_sources.given(config).items()):
+        if value != "":
+            source[name] = config_sources.GivenValue(_as_written(name, value), origin)
+    return _environment_file("this host's node", config_sources.variables(source))
+
+
+def _as_written(name: str, value: Any) -> Any:
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, float) and value.is_integer():
+        return int(value)
+    if config_sources.is_size(name) and value:
+        for unit, shift in (("GiB", 30), ("MiB", 20)):
+            if value % (1 << shift) == 0:
+                return f"{value >> shift}{unit}"
+    return value
+
+
+def etcd_file(host: Installation, config: NodeConfig, taken: set[int]) -> str:
+    """Returns the content of etcd.env, for a sole member that admits only our certificate."""
+    (client_url,) = config.etcd.endpoints
+    # Nobody uses the port for peers, but etcd always opens one.
+    loopback = config.bind if ipaddress.ip_address(config.bind).is_loopback else "127.0.0.1"
+    peer_url = f"https://{with_port(loopback, free_port(loopback, ETCD_PEER_PORT, taken))}"
+    variables = {
+        "ETCD_NAME": "p2pkv",
+        "ETCD_DATA_DIR": str(host.folders.etcd_data),
+        "ETCD_LISTEN_CLIENT_URLS": client_url,
+        "ETCD_ADVERTISE_CLIENT_URLS": client_url,
+        "ETCD_LISTEN_PEER_URLS": peer_url,
+        "ETCD_INITIAL_ADVERTISE_PEER_URLS": peer_url,
+        "ETCD_INITIAL_CLUSTER": f"p2pkv={peer_url}",
+        "ETCD_AUTO_COMPACTION_RETENTION": "30m",
+        "ETCD_SNAPSHOT_COUNT": "10000",
+        "ETCD_LOGGER": "zap",
+        "ETCD_LOG_LEVEL": "warn",
+    }
+    for prefix in ("ETCD_", "ETCD_PEER_"):
+        variables[f"{prefix}CLIENT_CERT_AUTH"] = "true"
+        variables[f"{prefix}TRUSTED_CA_FILE"] = config.etcd.ca_file
+        variables[f"{prefix}CERT_FILE"] = config.etcd.cert_file
+        variables[f"{prefix}KEY_FILE"] = config.etcd.key_file
+    return _environment_file("the cluster's etcd", variables)
+
+
+def client_file(config: NodeConfig, seeds: Sequence[str]) -> str:
+    """Returns the content of client.toml."""
+    lines = ["# Clients on this host use this file if nothing else says where their cluster is."]
+    fields = {"cluster": config.cluster, "seeds": seeds, "key_file": config.key_file}
+    lines += [f"{name} = {json.dumps(value, ensure_ascii=False)}" for name, value in fields.items()]
+    return "\n".join(lines) + "\n"
+
+
+def _environment_file(reader: str, variables: Mapping[str, str]) -> str:
+    lines = [f"# The settings of {reader}. A change takes effect at its next start."]
+    lines += [f"{name}={shlex.quote(value)}" for name, value in variables.items()]
+    return "\n".join(lines) + "\n"
+
+
+def read_variables(path: Path) -> dict[str, str]:
+    """Returns the variables in a file that systemd and a shell can read. Raises Failure."""
+    variables = {}
+    for number, line in enumerate(path.read_text().splitlines(), 1):
+        if line.strip() and not line.lstrip().startswith(("#", ";")):
+            name, _, value = line.partition("=")
+            try:
+                variables[name.strip()] = " ".join(shlex.split(value))
+            except ValueError as e:
+                raise Failure(f"{path}, line {number}: {e}") from None
+    return variables
+
+
+def installed(host: Installation) -> NodeConfig:
+    """Returns the settings of the host's node, with what the operator has edited since."""
+    return load(NodeConfig, {}, environ=read_variables(host.path(NODE_SETTINGS)))
+
+
+def as_operator(config: NodeConfig) -> ClientConfig:
+    """Returns the settings of a client that asks the node's etcd."""
+    fields = {"cluster": config.cluster, "etcd": config.etcd, "key_file": config.key_file}
+    # It moves no values, and root would be warned that it does not share the node's memory.
+    return build(ClientConfig, fields | {"path": "tcp"})
+
+
+def ticket_for(config: NodeConfig) -> JoinTicket:
+    """Returns the ticket for the cluster of this node, from the files as they are now."""
+    shared = {}
+    for name, (value, _) in config_sources.given(config).items():
+        if name in _OF_THE_CLUSTER and value != "":
+            shared[name] = ",".join(value) if isinstance(value, list | tuple) else str(value)
+    return JoinTicket(shared, etcd_files(config) | {"key_file": Path(config.key_file).read_text()})
+
+
+def etcd_files(config: NodeConfig) -> dict[str, str]:
+    """Returns the content of the certificate files that are set, by their fields."""
+    files = {}
+    for name in ("ca_file", "cert_file", "key_file"):
+        if path := getattr(config.etcd, name):
+            files[f"etcd.{name}"] = Path(path).expanduser().read_text()
+    return files

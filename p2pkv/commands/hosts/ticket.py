@@ -1,0 +1,65 @@
+"""Writes and reads the ticket, which holds all that a host needs to join a cluster.
+
+A ticket is a header, followed by a checksum and JSON in base64. No message quotes it, since it
+contains the cluster's key.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import sys
+from pathlib import Path
+
+import msgspec
+
+from p2pkv.commands.output import USAGE, Failure
+
+HEADER = b"p2pkv-ticket-1:"
+_BYTES_MAX = 1 << 20
+_CHECKSUM_BYTES = hashlib.sha256().digest_size
+_COPY_AGAIN = "copy it again from the first host, where `p2pkv init` says where it lies"
+
+
+class JoinTicket(msgspec.Struct, frozen=True):
+    """The content of a ticket."""
+
+    settings: dict[str, str]
+    """The settings that all nodes share, by the names of their fields."""
+    files: dict[str, str]
+    """The content of the key and of etcd's certificates, by the fields that name those files."""
+
+    def __repr__(self) -> str:
+        return "<ticket>"
+
+    def encode(self) -> str:
+        body = msgspec.json.encode(self, order="sorted")
+        return (HEADER + base64.b64encode(hashlib.sha256(body).digest() + body)).decode() + "\n"
+
+
+def read_ticket(path: str) -> JoinTicket:
+    """Reads a ticket from a file, or from stdin if ``path`` is "-". Raises Failure."""
+    if HEADER.decode() in path:
+        raise Failure("give the ticket's file, or - for stdin: all users see a command line", USAGE)
+    if path == "-":
+        return decode(sys.stdin.buffer.read(_BYTES_MAX), "stdin")
+    try:
+        with Path(path).open("rb") as file:
+            return decode(file.read(_BYTES_MAX), path)
+    except OSError as e:
+        raise Failure(f"cannot read the ticket {path}: {e.strerror}", USAGE) from None
+
+
+def decode(content: bytes, source: str) -> JoinTicket:
+    """Returns the ticket in ``content``, even if its line was wrapped. Raises Failure."""
+    content = b"".join(content.split())
+    if not content.startswith(HEADER):
+        raise Failure(f"{source} holds no ticket of this version of p2pkv: {_COPY_AGAIN}", USAGE)
+    try:
+        decoded = base64.b64decode(content.removeprefix(HEADER), validate=True)
+        checksum, body = decoded[:_CHECKSUM_BYTES], decoded[_CHECKSUM_BYTES:]
+        if hashlib.sha256(body).digest() == checksum:
+            return msgspec.json.decode(body, type=JoinTicket)
+    except (ValueError, msgspec.DecodeError):
+        pass
+    raise Failure(f"the ticket in {source} is damaged: {_COPY_AGAIN}", USAGE)

@@ -1,0 +1,105 @@
+"""The texts of the systemd units. A test keeps the files in deploy/systemd equal to them."""
+
+NODE = """\
+[Unit]
+Description=p2pkv node
+Wants=network-online.target
+# Units stop in the reverse order, and a node that stops needs both.
+After=network-online.target etcd.service
+# A node that finds no etcd ends: try again for as long as that lasts.
+StartLimitIntervalSec=0
+
+[Service]
+# `systemctl start` returns when the node serves. A node that is busy starting asks for more time.
+Type=notify
+# The engines' user, or they cannot share its memory. Make it a system user: when another logs out,
+# logind removes its files from /dev/shm.
+User=inference
+EnvironmentFile=/etc/p2pkv/p2pkv.env
+ExecStart=/opt/p2pkv/bin/p2pkv node
+# /var/lib/p2pkv, where a disk tier notes that its drive has failed.
+StateDirectory=p2pkv
+Environment=XDG_STATE_HOME=/var/lib
+Restart=on-failure
+RestartSec=5
+# A node whose event loop hangs for this long is replaced, and loses the values in its memory.
+WatchdogSec=40
+# The default, SIGABRT, would first write a core dump, which takes long and can contain the key.
+WatchdogSignal=SIGKILL
+# This is longer than drain_timeout_s, which limits what a node does after SIGTERM.
+TimeoutStopSec=330
+LimitNOFILE=65536
+LimitMEMLOCK=infinity
+MemorySwapMax=0
+Slice=system-p2pkv.slice
+# The kept memory in /dev/shm must outlive the process. DynamicUser would remove it too.
+RemoveIPC=no
+
+# Not PrivateDevices, which hides RDMA, nor LoadCredential, with which a new key needs a restart.
+CapabilityBoundingSet=
+NoNewPrivileges=yes
+PrivateTmp=yes
+ProtectControlGroups=yes
+ProtectHome=yes
+ProtectKernelModules=yes
+ProtectKernelTunables=yes
+ProtectSystem=strict
+#ReadWritePaths=/mnt/nvme0/p2pkv
+RestrictNamespaces=yes
+RestrictSUIDSGID=yes
+
+[Install]
+WantedBy=multi-user.target
+"""
+
+SLICE = """\
+# Shared memory stays charged to the cgroup that first took it. A restart removes the service's
+# cgroup, so only the limits of this slice go on applying to the memory that the node has kept.
+[Unit]
+Description=p2pkv node and the memory that it keeps
+
+[Slice]
+MemorySwapMax=0
+"""
+
+# What differs between hosts is in a file of its own, so that an upgrade can replace the unit.
+NODE_ON_THIS_HOST = """\
+[Unit]
+After=p2pkv-etcd.service
+
+[Service]
+User={user}
+# Only this group can read the key of etcd's certificate, and the engines are not in it.
+SupplementaryGroups={etcd_account}
+ExecStart=
+ExecStart={command}
+TimeoutStopSec={stop_s}
+ProtectHome=read-only
+"""
+
+ETCD = """\
+[Unit]
+Description=etcd of the p2pkv cluster
+Wants=network-online.target
+After=network-online.target
+StartLimitIntervalSec=0
+
+[Service]
+Type=notify
+User={etcd_account}
+EnvironmentFile=/etc/p2pkv/etcd.env
+ExecStart={command}
+StateDirectory=p2pkv-etcd
+StateDirectoryMode=0700
+Restart=on-failure
+RestartSec=5
+LimitNOFILE=65536
+CapabilityBoundingSet=
+NoNewPrivileges=yes
+PrivateTmp=yes
+ProtectHome=read-only
+ProtectSystem=strict
+
+[Install]
+WantedBy=multi-user.target
+"""

@@ -1,0 +1,32 @@
+"""Finds the folder into which ``p2pkv init`` and ``p2pkv join`` write a host's settings."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+VARIABLE = "P2PKV_DIRECTORY"
+"""This variable names a folder that replaces both usual ones."""
+SYSTEM = Path("/etc/p2pkv")
+CLIENT_FILE = "client.toml"
+
+
+def named_folder() -> Path | None:
+    """Returns the folder that the variable names, or None if it is not set."""
+    named = os.environ.get(VARIABLE)
+    return Path(os.path.abspath(named)) if named else None
+
+
+def user_folder() -> Path:
+    """Returns the folder of a user other than root."""
+    return Path(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "p2pkv")
+
+
+def client_file() -> Path | None:
+    """Returns the file that tells clients of this host's cluster, or None if there is none."""
+    named = named_folder()
+    for folder in [named] if named else [user_folder(), SYSTEM]:
+        # Unlike Path.is_file, this does not raise for a folder that the user may not enter.
+        if os.path.isfile(folder / CLIENT_FILE):
+            return folder / CLIENT_FILE
+    return None
