@@ -442,6 +442,7 @@ def test_doctor_says_whether_cuda_registers_shared_memory(registers: bool, state
     assert gpu.faults == []
 
 
+@pytest.mark.processes
 def test_doctor_says_what_this_machine_lacks() -> None:
     result = invoke("doctor", "--json", "--memory", "900t", "--etcd-endpoints", NOBODY,
                     "--timeout", "0.3")  # fmt: skip
@@ -455,6 +456,7 @@ def test_doctor_says_what_this_machine_lacks() -> None:
     assert said["failed"] == sum(check["state"] == "failed" for check in said["checks"])
 
 
+@pytest.mark.processes
 def test_doctor_does_not_count_a_running_node_s_memory_against_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -470,6 +472,7 @@ def test_doctor_does_not_count_a_running_node_s_memory_against_it(
     assert (state_for(False), state_for(True)) == ("note", "failed")
 
 
+@pytest.mark.processes
 def test_doctor_checks_the_memory_that_is_configured(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
