@@ -12,7 +12,7 @@ import typer
 from p2pkv.commands.output import USAGE, Failure, print_json, say
 from p2pkv.commands.parameters import File, Json
 from p2pkv.commands.secret_files import check_kind, write_secret
-from p2pkv.config import ClientConfig, load
+from p2pkv.config import ClientConfig, is_from_host_file, load
 from p2pkv.transport.cluster_key import KEYLESS, Key, KeyFile, Keys, ids, render
 
 group = typer.Typer(no_args_is_help=True, help="Create and change the cluster's key.")
@@ -26,7 +26,7 @@ _HAND_OUT = "Give the file to all nodes and clients as their key_file"
 
 def new(place: KeyPath = None, *, file: File = None, as_json: Json = False) -> None:
     """Create the key file of a new cluster. For a running cluster, use `p2pkv keys add`."""
-    path = _path(place, file)
+    path = _path(place, file, to_change=True)
     check_kind(path)
     if os.path.exists(path):
         raise Failure(f"{path} exists; `p2pkv keys add` changes its key", USAGE)
@@ -53,7 +53,7 @@ def add(
     Because the path may simply be mistyped, this needs --first in a terminal. Outside a terminal, a
     missing --first only causes a warning.
     """
-    path = _path(place, file)
+    path = _path(place, file, to_change=True)
     check_kind(path)
     if not first and not os.path.exists(path):
         missing = f"{path} does not exist: correct the path, or pass --first for a first key"
@@ -72,7 +72,7 @@ def require(place: KeyPath = None, *, file: File = None, as_json: Json = False) 
 
     Each tenant needs a new file from `p2pkv tenants key` before this step.
     """
-    path = _path(place, file)
+    path = _path(place, file, to_change=True)
     write_secret(path, render(_keys_in(path)[:1]))
     _report(path, as_json, f"{_HAND_OUT}; none needs a restart.")
 
@@ -101,8 +101,12 @@ def token(place: KeyPath = None, *, file: File = None, as_json: Json = False) ->
 COMMANDS = (new, add, require, show, token)
 
 
-def _path(place: str | None, file: str | None) -> str:
-    path = place or load(ClientConfig, {}, file).key_file
+def _path(place: str | None, file: str | None, *, to_change: bool = False) -> str:
+    path = place
+    if not path:
+        config = load(ClientConfig, {}, file)
+        # The key of a cluster that this host has joined is changed only if it is named.
+        path = "" if to_change and is_from_host_file(config) else config.key_file
     if not path:
         raise Failure("name the key file, or set key_file (P2PKV_KEY_FILE)", USAGE)
     return os.path.expanduser(path)

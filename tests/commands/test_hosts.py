@@ -4,6 +4,7 @@ Each host is a temporary folder and a loopback address. tests/deploy/systemd/ ha
 need root's folders, accounts and units.
 """
 
+import fcntl
 import json
 import os
 import shutil
@@ -20,7 +21,7 @@ from p2pkv import Client
 from p2pkv.cli import app
 from p2pkv.commands import mooncake
 from p2pkv.commands.hosts import addresses, settings, ticket, units
-from p2pkv.commands.hosts.installation import HostFolders, engines_user
+from p2pkv.commands.hosts.installation import HostFolders, Installation, InstallRecord, engines_user
 from p2pkv.commands.output import UNREACHABLE, USAGE, Failure
 from p2pkv.config import ClientConfig, NodeConfig, config_sources, host_files, load
 from p2pkv.etcd_server import find_etcd, is_sound
@@ -101,6 +102,10 @@ def test_a_command_that_needs_etcd_names_the_nodes_settings(joined, folder):
     assert f"{folder}/p2pkv.env" in CliRunner().invoke(app, ["drain", "n1"]).output
 
 
+def test_the_key_of_the_hosts_cluster_is_changed_only_if_it_is_named(joined):
+    assert "name the key file" in CliRunner().invoke(app, ["keys", "add"]).output
+
+
 def test_the_users_file_comes_before_the_systems(tmp_path, monkeypatch):
     monkeypatch.delenv(host_files.VARIABLE)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "user"))
@@ -163,6 +168,36 @@ def test_a_ticket_survives_wrapping_and_no_damage_goes_unnoticed():
         for damaged in (changed, text[:at]):
             with pytest.raises(Failure, match="copy it again"):
                 ticket.decode(damaged.encode(), "it")
+
+
+@pytest.mark.parametrize("more", [{"disk_path": "/etc"}, {"cluster": "a\nExecStartPre=b"}])
+def test_a_ticket_sets_nothing_but_what_all_nodes_share(more):
+    forged = ticket.JoinTicket(TICKET.settings | more, TICKET.files)
+    with pytest.raises(Failure, match="damaged"):
+        ticket.decode(forged.encode().encode(), "it")
+
+
+def test_a_folder_of_state_that_was_there_before_stays():
+    folders = HostFolders.find()
+    folders.node_state.mkdir(parents=True)
+    (folders.node_state / "mine").touch()
+    host = Installation.new(folders, InstallRecord(is_first=False, user="any"))
+    host.complete()
+    host.remove()
+    assert (folders.node_state / "mine").exists()
+
+
+@pytest.mark.parametrize("by", ["this host", "another"])
+def test_the_files_of_a_run_in_progress_are_left_alone(folder, by):
+    folder.mkdir()
+    record = {"is_first": False, "user": "any", "host": "" if by == "this host" else "elsewhere"}
+    (folder / "installed.json").write_text(json.dumps(record))
+    other = os.open(folder, os.O_RDONLY)
+    if by == "this host":
+        fcntl.flock(other, fcntl.LOCK_EX)
+    result = CliRunner().invoke(app, ["leave"])
+    os.close(other)
+    assert (result.exit_code, (folder / "installed.json").exists()) == (USAGE, True)
 
 
 def test_root_has_to_name_the_engines_user(folder):

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import fcntl
 import grp
 import os
+import platform
 import pwd
 import shutil
 import sys
@@ -88,7 +90,7 @@ class HostFolders(NamedTuple):
         """Raises Failure if a file of ours exists already, since a failure would remove it."""
         paths = [*(self.settings / name for name in _FILES), self.etcd_data]
         if self.has_systemd:
-            paths += [UNITS / "p2pkv.service", UNITS / "p2pkv.service.d"]
+            paths += [UNITS / "p2pkv.service", UNITS / "p2pkv.service.d/host.conf"]
             paths += [UNITS / "p2pkv-etcd.service", UNITS / "system-p2pkv.slice"]
         for path in paths:
             if os.path.lexists(path):
@@ -109,6 +111,11 @@ class InstallRecord(msgspec.Struct, frozen=True, kw_only=True):
     has_node: bool = True
     is_complete: bool = False
     """False until all files are written. No process is started before that."""
+    host: str = ""
+    """The name of the host that has begun it, since hosts may share a home folder."""
+    had_node_state: bool = False
+    had_etcd_account: bool = False
+    """What was there before is not removed."""
 
 
 class Installation:
@@ -122,12 +129,31 @@ class Installation:
     def find(cls, folders: HostFolders) -> Installation | None:
         """Returns the installation in these folders, or None. Raises Failure."""
         path = folders.settings / RECORD
+        _lock(folders.settings)
         try:
-            return cls(folders, msgspec.json.decode(path.read_bytes(), type=InstallRecord))
+            record = msgspec.json.decode(path.read_bytes(), type=InstallRecord)
         except FileNotFoundError:
             return None
         except msgspec.DecodeError as e:
             raise Failure(f"{path} is damaged ({e}): mend it, or restore it") from None
+        if not record.is_complete and record.host not in ("", platform.node()):
+            raise Failure(
+                f"{record.host!r} has begun to use {folders.settings}: give each host its own "
+                f"folder in {host_files.VARIABLE}, or remove this one if that host is gone",
+                USAGE,
+            )
+        return cls(folders, record)
+
+    @classmethod
+    def new(cls, folders: HostFolders, record: InstallRecord) -> Installation:
+        """Returns an installation that is yet to be made, and notes what is there already."""
+        record = msgspec.structs.replace(
+            record,
+            host=platform.node(),
+            had_node_state=folders.node_state.exists(),
+            had_etcd_account=_exists(ETCD_ACCOUNT),
+        )
+        return cls(folders, record)
 
     def path(self, name: str) -> Path:
         return self.folders.settings / name
@@ -137,6 +163,7 @@ class Installation:
         if not self.folders.settings.exists():
             self.folders.settings.mkdir(parents=True)
             self.folders.settings.chmod(0o755 if self.folders.is_system else 0o700)
+        _lock(self.folders.settings)
         self.write(RECORD, msgspec.json.encode(self.record).decode())
 
     def complete(self) -> None:
@@ -181,12 +208,12 @@ class Installation:
         """Removes the files and etcd's account. The processes must have ended."""
         folders = self.folders
         state = [folders.etcd_data, folders.background]
-        if self.record.is_complete and not keep_node_state:
+        if self.record.is_complete and not (keep_node_state or self.record.had_node_state):
             state.append(folders.node_state)
         for folder in state:
             if folder.exists():
                 shutil.rmtree(folder)
-        if folders.is_system and _exists(ETCD_ACCOUNT):
+        if folders.is_system and not self.record.had_etcd_account and _exists(ETCD_ACCOUNT):
             run("userdel", ETCD_ACCOUNT)
             with suppress(Failure):  # Most systems have removed the group with its user.
                 run("groupdel", ETCD_ACCOUNT)
@@ -196,9 +223,37 @@ class Installation:
         for name in (*_FILES, RECORD):
             self.path(name).unlink(missing_ok=True)
         parents = [folders.settings] if folders.is_system else [folders.state, folders.settings]
-        for folder in (folders.node_state, *parents):
+        if not self.record.had_node_state:
+            parents.insert(0, folders.node_state)
+        for folder in parents:
             with suppress(OSError):  # A folder that still has files stays.
                 folder.rmdir()
+
+
+_locked: set[tuple[int, int]] = set()
+
+
+def _lock(folder: Path) -> None:
+    """Keeps other commands out of a folder, if it exists, until this process ends.
+
+    They would take the files of a run in progress for those of a killed one. Raises Failure.
+    """
+    try:
+        descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    except OSError:
+        return
+    status = os.fstat(descriptor)
+    try:
+        if (status.st_dev, status.st_ino) not in _locked:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            _locked.add((status.st_dev, status.st_ino))
+            return
+    except BlockingIOError:
+        os.close(descriptor)
+        raise Failure(f"another p2pkv command is changing {folder}: wait for it", USAGE) from None
+    except OSError:  # Some network file systems lock no folders.
+        pass
+    os.close(descriptor)
 
 
 def engines_user(folders: HostFolders, given: str | None) -> str:

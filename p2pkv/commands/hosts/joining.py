@@ -127,7 +127,7 @@ def _create(folders: HostFolders, flags: Flags, user: str | None, etcd_only: boo
         etcd_program=program,
         has_node=not etcd_only,
     )
-    host, paths = Installation(folders, record), folders.shared_paths()
+    host, paths = Installation.new(folders, record), folders.shared_paths()
     address = _given_address(flags) or addresses.own_address()
     chosen = {**flags, "bind": address, "key_file": paths["key_file"]}
     files = {"key_file": cluster_key.render((cluster_key.Key.new(),))}
@@ -155,7 +155,9 @@ def _create(folders: HostFolders, flags: Flags, user: str | None, etcd_only: boo
 
 
 def _add(folders: HostFolders, ticket: JoinTicket, flags: Flags, user: str | None) -> Installation:
-    host = Installation(folders, InstallRecord(is_first=False, user=engines_user(folders, user)))
+    host = Installation.new(
+        folders, InstallRecord(is_first=False, user=engines_user(folders, user))
+    )
     endpoints = ticket.settings["etcd.endpoints"].split(",")
     toward_etcd = _reach_etcd(endpoints)
     address = _given_address(flags)
@@ -196,8 +198,8 @@ def _installed(folders: HostFolders, renew: bool) -> Installation | None:
 @contextmanager
 def _undone_on_failure(host: Installation, config: NodeConfig) -> Iterator[None]:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    host.begin()
     try:
-        host.begin()
         yield
     except BaseException:
         if host.record.is_complete:
@@ -296,7 +298,8 @@ def _check_operators_etcd(config: NodeConfig) -> None:
     version = asyncio.run(_version_of(config.etcd))
     if version_in(version) in VERSIONS_THAT_CORRUPT:
         raise Failure(f"etcd {version} can corrupt its data: upgrade it to 3.6.14 or later", USAGE)
-    if leaving.read_cluster(config).nodes:
+    view = leaving.read_cluster(config)
+    if view.nodes or view.restarting:
         raise Failure(
             f"cluster {config.cluster!r} already runs with this etcd: use `p2pkv join`, or choose "
             "another --cluster",
@@ -363,9 +366,9 @@ def _take_certificates(host: Installation, config: NodeConfig, ticket: JoinTicke
 
 
 def _check_nodes(config: NodeConfig, view: View) -> None:
-    if config.node_id in view.nodes:
+    if config.node_id in {*view.nodes, *view.restarting}:
         raise Failure(
-            f"a node named {config.node_id!r} already runs in this cluster: set "
+            f"a node named {config.node_id!r} runs or restarts in this cluster: set "
             f"{config_sources.variable_of('node_id')} to another name",
             USAGE,
         )

@@ -83,6 +83,12 @@ def _drain(config: NodeConfig) -> None:
         view = read_cluster(config)
         takers = [n for n, r in view.nodes.items() if n != node and r.weight and not r.draining]
         if node not in view.nodes or not takers:
+            could_hand_over = takers or set(view.restarting) - {node}
+            if could_hand_over and any(held(view, node)):
+                raise Failure(
+                    f"{node} holds buckets, but it or all other nodes are stopped: start them and "
+                    "run this again, or give --force to lose its values"
+                )
             return
         if not view.nodes[node].draining:
             request_drain(settings.as_operator(config), node, draining=True)

@@ -32,6 +32,7 @@ ETCD = "p2pkv-etcd"
 STOP_MARGIN_S = 30
 """A process is killed if it has not ended this long after its drain_timeout_s."""
 _POLL_S = 0.1
+_PASSED_ON = ("PATH", "LANG", "LC_", "TZ", "LD_LIBRARY_PATH", "PYTHON", "UCX_", "P2PKV_")
 _NODE_COMMAND = (sys.executable, "-P", "-m", "p2pkv", "node")
 
 
@@ -123,17 +124,23 @@ class BackgroundServices:
             return False
 
         self._make_folder(self._host.folders.etcd_data, ETCD_ACCOUNT)
-        environ = {name: text for name, text in os.environ.items() if not name.startswith("ETCD_")}
+        environ = {n: text for n, text in self._inherited().items() if not n.startswith("ETCD_")}
         environ |= settings.read_variables(self._host.path(ETCD_SETTINGS))
         self._start(ETCD, [self._host.record.etcd_program], environ, ETCD_ACCOUNT, listens)
 
     def start_node(self, config: NodeConfig) -> None:
         user = self._host.record.user
         self._make_folder(self._host.folders.node_state, user)
-        environ = config_sources.as_environment(config, os.environ)
+        environ = config_sources.as_environment(config, self._inherited())
         environ["XDG_STATE_HOME"] = str(self._host.folders.state)
         command = [*_NODE_COMMAND, "--json"]
         self._start(NODE, command, environ, user, lambda log: b'"event":"ready"' in log)
+
+    def _inherited(self) -> Mapping[str, str]:
+        """Returns our variables. Of root's, other users' processes get only those they need."""
+        if not self._host.folders.is_system:
+            return os.environ
+        return {name: text for name, text in os.environ.items() if name.startswith(_PASSED_ON)}
 
     def _make_folder(self, path: Path, user: str) -> None:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)

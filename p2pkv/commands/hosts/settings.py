@@ -12,8 +12,8 @@ from typing import Any
 
 from p2pkv.commands.hosts.addresses import free_port, with_port
 from p2pkv.commands.hosts.installation import NODE_SETTINGS, Installation
-from p2pkv.commands.hosts.ticket import JoinTicket
-from p2pkv.commands.output import Failure
+from p2pkv.commands.hosts.ticket import OF_THE_CLUSTER, JoinTicket
+from p2pkv.commands.output import USAGE, Failure
 from p2pkv.config import ClientConfig, GiB, NodeConfig, build, config_sources, load, replace
 
 ADVICE = {"prefault": True, "on_stop": "keep", "restart_timeout_s": 600}
@@ -30,18 +30,6 @@ ETCD_PORT = 7479
 ETCD_PEER_PORT = 7480
 DRAIN_S_MIN = 300
 DRAIN_S_PER_GIB = 4
-_OF_THE_CLUSTER = (
-    "cluster",
-    "bucket_count",
-    "replication_factor",
-    "min_in_sync",
-    "encrypt",
-    "rdma_trusted",
-    "etcd.endpoints",
-    "etcd.user",
-    "etcd.password",
-)
-"""A ticket carries these settings, if the first host has them."""
 
 
 def compose(flags: Mapping[str, Any], taken: set[int]) -> NodeConfig:
@@ -122,6 +110,9 @@ def client_file(config: NodeConfig, seeds: Sequence[str]) -> str:
 
 
 def _environment_file(reader: str, variables: Mapping[str, str]) -> str:
+    for name, value in variables.items():
+        if not value.isprintable():
+            raise Failure(f"{name} has a line break or a control character: remove it", USAGE)
     lines = [f"# The settings of {reader}. A change takes effect at its next start."]
     lines += [f"{name}={shlex.quote(value)}" for name, value in variables.items()]
     return "\n".join(lines) + "\n"
@@ -156,7 +147,7 @@ def ticket_for(config: NodeConfig) -> JoinTicket:
     """Returns the ticket for the cluster of this node, from the files as they are now."""
     shared = {}
     for name, (value, _) in config_sources.given(config).items():
-        if name in _OF_THE_CLUSTER and value != "":
+        if name in OF_THE_CLUSTER and value != "":
             shared[name] = ",".join(value) if isinstance(value, list | tuple) else str(value)
     return JoinTicket(shared, etcd_files(config) | {"key_file": Path(config.key_file).read_text()})
 

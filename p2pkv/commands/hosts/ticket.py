@@ -19,6 +19,18 @@ HEADER = b"p2pkv-ticket-1:"
 _BYTES_MAX = 1 << 20
 _CHECKSUM_BYTES = hashlib.sha256().digest_size
 _COPY_AGAIN = "copy it again from the first host, where `p2pkv init` says where it lies"
+OF_THE_CLUSTER = (
+    "cluster",
+    "bucket_count",
+    "replication_factor",
+    "min_in_sync",
+    "encrypt",
+    "rdma_trusted",
+    "etcd.endpoints",
+    "etcd.user",
+    "etcd.password",
+)
+"""A ticket carries these settings, if the first host has them, and no others."""
 
 
 class JoinTicket(msgspec.Struct, frozen=True):
@@ -50,6 +62,14 @@ def read_ticket(path: str) -> JoinTicket:
         raise Failure(f"cannot read the ticket {path}: {e.strerror}", USAGE) from None
 
 
+def _is_in_order(ticket: JoinTicket) -> bool:
+    """Anybody can make a checksum, and the settings end up in files that root's systemd reads."""
+    settings = ticket.settings
+    is_whole = "etcd.endpoints" in settings and "key_file" in ticket.files
+    are_known = settings.keys() <= set(OF_THE_CLUSTER)
+    return is_whole and are_known and all(value.isprintable() for value in settings.values())
+
+
 def decode(content: bytes, source: str) -> JoinTicket:
     """Returns the ticket in ``content``, even if its line was wrapped. Raises Failure."""
     content = b"".join(content.split())
@@ -59,7 +79,9 @@ def decode(content: bytes, source: str) -> JoinTicket:
         decoded = base64.b64decode(content.removeprefix(HEADER), validate=True)
         checksum, body = decoded[:_CHECKSUM_BYTES], decoded[_CHECKSUM_BYTES:]
         if hashlib.sha256(body).digest() == checksum:
-            return msgspec.json.decode(body, type=JoinTicket)
+            ticket = msgspec.json.decode(body, type=JoinTicket)
+            if _is_in_order(ticket):
+                return ticket
     except (ValueError, msgspec.DecodeError):
         pass
     raise Failure(f"the ticket in {source} is damaged: {_COPY_AGAIN}", USAGE)
