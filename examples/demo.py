@@ -62,15 +62,22 @@ def cluster(memory_bytes: int) -> Iterator[dict[str, Any]]:
     with tempfile.TemporaryDirectory(prefix="p2pkv-demo-") as state:
         up = subprocess.Popen(
             [
-                sys.executable, "-m", "p2pkv.cli", "up", "--json", f"--cluster={CLUSTER}",
-                f"--nodes={NODES}", f"--memory={memory_bytes}", f"--bucket-count={BUCKETS}",
+                sys.executable,
+                "-m",
+                "p2pkv.cli",
+                "up",
+                "--json",
+                f"--cluster={CLUSTER}",
+                f"--nodes={NODES}",
+                f"--memory={memory_bytes}",
+                f"--bucket-count={BUCKETS}",
             ],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
             env={**os.environ, "XDG_STATE_HOME": state},
             text=True,
-        )  # fmt: skip
+        )
         try:
             assert up.stdout is not None
             said = json.loads(up.stdout.readline() or "{}")

@@ -30,9 +30,12 @@ def endpoints(given: str | None, nodes: int = 2) -> Iterator[list[str]]:
         command = ["up", "--json", f"--nodes={nodes}", "--memory=256MiB", "--bucket-count=64"]
         up = subprocess.Popen(
             [sys.executable, "-m", "p2pkv.cli", *command],
-            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            text=True,
             env={**os.environ, "XDG_STATE_HOME": state},
-        )  # fmt: skip
+        )
         try:
             assert up.stdout is not None
             said = json.loads(up.stdout.readline() or "{}")

@@ -78,8 +78,10 @@ def go_on(kv: p2pkv.Client, images: list[np.ndarray]) -> None:
     sizes = kv.batch_get_into(keys, [*features, *blocks])
     seconds = time.perf_counter() - begin
     mib = sum(size or 0 for size in sizes) / (1 << 20)
-    print(f"{len(features)} images' features and {len(blocks)} blocks of text, {mib:.1f} MiB, in "
-          f"one batch from {', '.join(sorted(owners))}: {seconds * 1e3:.1f} ms")  # fmt: skip
+    print(
+        f"{len(features)} images' features and {len(blocks)} blocks of text, {mib:.1f} MiB, in "
+        f"one batch from {', '.join(sorted(owners))}: {seconds * 1e3:.1f} ms"
+    )
     truth = [encode_image(image) for image in images] + [compute_block(i) for i in range(BLOCKS)]
     if not all(map(np.array_equal, [*features, *blocks], truth)):
         raise SystemExit("what came is not what was stored")

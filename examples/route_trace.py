@@ -59,9 +59,15 @@ def made_up() -> Iterator[Request]:
 def stored(blocks: list[int], run: range, medium: str) -> dict[str, Any]:
     new, parent = blocks[run.start : run.stop], blocks[run.start - 1] if run.start else None
     return {
-        "type": "BlockStored", "block_hashes": new, "parent_block_hash": parent, "token_ids": new,
-        "block_size": 1, "lora_id": None, "medium": medium, "lora_name": None,
-    }  # fmt: skip
+        "type": "BlockStored",
+        "block_hashes": new,
+        "parent_block_hash": parent,
+        "token_ids": new,
+        "block_size": 1,
+        "lora_id": None,
+        "medium": medium,
+        "lora_name": None,
+    }
 
 
 def removed(blocks: Iterable[int], medium: str) -> dict[str, Any]:

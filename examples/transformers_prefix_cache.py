@@ -43,10 +43,16 @@ def make_model() -> Any:
     """The same weights in every process."""
     torch.manual_seed(0)
     config = LlamaConfig(
-        vocab_size=512, hidden_size=128, intermediate_size=256, num_hidden_layers=LAYERS,
-        num_attention_heads=4, num_key_value_heads=HEADS, head_dim=DIMENSION,
-        max_position_embeddings=4096, initializer_range=0.2,
-    )  # fmt: skip
+        vocab_size=512,
+        hidden_size=128,
+        intermediate_size=256,
+        num_hidden_layers=LAYERS,
+        num_attention_heads=4,
+        num_key_value_heads=HEADS,
+        head_dim=DIMENSION,
+        max_position_embeddings=4096,
+        initializer_range=0.2,
+    )
     return LlamaForCausalLM(config).eval()
 
 
@@ -100,8 +106,10 @@ def load(kv: Cache) -> None:
     came = kv.load(keys[:found], [block.numpy() for block in blocks])
     took = time.perf_counter() - begin
     usable = next((i for i, n in enumerate(came) if n != blocks[0].nbytes), found)
-    print(f"process {os.getpid()}: {usable} of {len(keys)} blocks found and fetched, "
-          f"{took * 1e3:.1f} ms")  # fmt: skip
+    print(
+        f"process {os.getpid()}: {usable} of {len(keys)} blocks found and fetched, "
+        f"{took * 1e3:.1f} ms"
+    )
     if not usable:
         raise SystemExit(f"nothing to reuse: {kv.why_miss(keys[0]).text}")
     tokens = usable * BLOCK
@@ -111,9 +119,11 @@ def load(kv: Cache) -> None:
     wrong = cache_of([torch.zeros(BLOCK_SHAPE)] * usable, model.config)
     zeroed = model(prompt[:, tokens:], past_key_values=wrong).logits
     difference = (mine - truth).abs().max().item()
-    print(f"logits of the other {PROMPT_TOKENS - tokens} tokens, with the fetched cache and all "
-          f"computed: largest difference {difference:.1e}; with a cache of zeros "
-          f"{(zeroed - truth).abs().max().item():.1f}")  # fmt: skip
+    print(
+        f"logits of the other {PROMPT_TOKENS - tokens} tokens, with the fetched cache and all "
+        f"computed: largest difference {difference:.1e}; with a cache of zeros "
+        f"{(zeroed - truth).abs().max().item():.1f}"
+    )
     if difference > CLOSE:
         raise SystemExit(f"the logits differ by more than {CLOSE}")
     print("equal")

@@ -138,9 +138,15 @@ class BaseClient:
         **fields: Any,
     ) -> None:
         config = client_config(
-            etcd_endpoints, seeds, etcd, timeout,
-            cluster=cluster, path=path, checksums=checksums, **fields,
-        )  # fmt: skip
+            etcd_endpoints,
+            seeds,
+            etcd,
+            timeout,
+            cluster=cluster,
+            path=path,
+            checksums=checksums,
+            **fields,
+        )
         self._setup(config, _router(config, near_cache_bytes))
         self._connect()
 
@@ -298,10 +304,21 @@ class Client(BaseClient, TensorCalls):
 
     # -- one key
 
-    def put(self, key: Key, value: Any, *, if_absent: bool = False, write_once: bool = False,
-            soft_pin: bool = False, hard_pin: bool = False, ttl: float | None = None,
-            min_replicas: int = 0, batch: bool = False, cost: float | None = None,
-            timeout: float | None = None) -> int:  # fmt: skip
+    def put(
+        self,
+        key: Key,
+        value: Any,
+        *,
+        if_absent: bool = False,
+        write_once: bool = False,
+        soft_pin: bool = False,
+        hard_pin: bool = False,
+        ttl: float | None = None,
+        min_replicas: int = 0,
+        batch: bool = False,
+        cost: float | None = None,
+        timeout: float | None = None,
+    ) -> int:
         """Store a value, replacing the old one. Returns the number of copies, or 0 if not stored.
 
         - ``if_absent`` stores the value only if the key does not exist.
@@ -336,11 +353,13 @@ class Client(BaseClient, TensorCalls):
     def get(self, key: Key, *, timeout: float | None = None) -> bytes | None: ...
 
     @overload
-    def get(self, key: Key, *, timeout: float | None = None,
-            zero_copy: bool) -> bytes | memoryview | None: ...  # fmt: skip
+    def get(
+        self, key: Key, *, timeout: float | None = None, zero_copy: bool
+    ) -> bytes | memoryview | None: ...
 
-    def get(self, key: Key, *, timeout: float | None = None,
-            zero_copy: bool = False) -> bytes | memoryview | None:  # fmt: skip
+    def get(
+        self, key: Key, *, timeout: float | None = None, zero_copy: bool = False
+    ) -> bytes | memoryview | None:
         """Return the value, or None if the key does not exist. ``batch_get`` explains
         ``zero_copy``."""
         if zero_copy:
@@ -350,10 +369,22 @@ class Client(BaseClient, TensorCalls):
             return done[0]  # type: ignore[no-any-return]
         return self._finish(done, self._ops.get(key, timeout, done))
 
-    def put_from(self, key: Key, parts: Any, *, if_absent: bool = False, write_once: bool = False,
-                 soft_pin: bool = False, hard_pin: bool = False, ttl: float | None = None,
-                 min_replicas: int = 0, batch: bool = False, cost: float | None = None,
-                 timeout: float | None = None, stream: Any = None) -> int:  # fmt: skip
+    def put_from(
+        self,
+        key: Key,
+        parts: Any,
+        *,
+        if_absent: bool = False,
+        write_once: bool = False,
+        soft_pin: bool = False,
+        hard_pin: bool = False,
+        ttl: float | None = None,
+        min_replicas: int = 0,
+        batch: bool = False,
+        cost: float | None = None,
+        timeout: float | None = None,
+        stream: Any = None,
+    ) -> int:
         """Store the concatenation of several buffers as one value, with the options of ``put``.
 
         ``parts`` is a contiguous buffer, an ``(address, length)`` pair, or a sequence of those.
@@ -370,8 +401,16 @@ class Client(BaseClient, TensorCalls):
             return done[0]  # type: ignore[no-any-return]
         return self._finish(done, self._ops.put_from(key, parts, options, timeout, done))
 
-    def get_into(self, key: Key, target: Any, *, offset: int = 0, length: int | None = None,
-                 timeout: float | None = None, stream: Any = None) -> int | None:  # fmt: skip
+    def get_into(
+        self,
+        key: Key,
+        target: Any,
+        *,
+        offset: int = 0,
+        length: int | None = None,
+        timeout: float | None = None,
+        stream: Any = None,
+    ) -> int | None:
         """Copy the value into a writable buffer. Returns the bytes copied, or None for a miss.
 
         ``target`` may be a sequence of buffers, which are filled one after the other. ``offset``
@@ -390,8 +429,9 @@ class Client(BaseClient, TensorCalls):
             return done[0]  # type: ignore[no-any-return]
         return self._finish(done, self._ops.get_into(key, target, timeout, offset, length, done))
 
-    def get_range(self, key: Key, offset: int, length: int | None = None, *,
-                  timeout: float | None = None) -> bytes | None:  # fmt: skip
+    def get_range(
+        self, key: Key, offset: int, length: int | None = None, *, timeout: float | None = None
+    ) -> bytes | None:
         """Return ``length`` bytes of the value from ``offset`` on, or None for a miss.
 
         A ``length`` of None means up to the value's end. Raises OutOfRange, with the value's size,
@@ -439,11 +479,20 @@ class Client(BaseClient, TensorCalls):
 
     # -- batches: one message per owner, all owners at once
 
-    def batch_put(self, items: Mapping[Any, Any] | Iterable[tuple[Any, Any]], *,
-                  if_absent: bool = False, write_once: bool = False, soft_pin: bool = False,
-                  hard_pin: bool = False, ttl: float | None = None, min_replicas: int = 0,
-                  batch: bool = False, cost: float | None = None,
-                  timeout: float | None = None) -> list[int]:  # fmt: skip
+    def batch_put(
+        self,
+        items: Mapping[Any, Any] | Iterable[tuple[Any, Any]],
+        *,
+        if_absent: bool = False,
+        write_once: bool = False,
+        soft_pin: bool = False,
+        hard_pin: bool = False,
+        ttl: float | None = None,
+        min_replicas: int = 0,
+        batch: bool = False,
+        cost: float | None = None,
+        timeout: float | None = None,
+    ) -> list[int]:
         """Store many values, given as a mapping or as pairs of key and value. Returns what ``put``
         would return for each, in order."""
         options = put_options(
@@ -465,8 +514,9 @@ class Client(BaseClient, TensorCalls):
     ) -> list[bytes | None]: ...
 
     @overload
-    def batch_get(self, keys: Iterable[Key], *, timeout: float | None = None,
-                  zero_copy: bool) -> Sequence[bytes | memoryview | None]: ...  # fmt: skip
+    def batch_get(
+        self, keys: Iterable[Key], *, timeout: float | None = None, zero_copy: bool
+    ) -> Sequence[bytes | memoryview | None]: ...
 
     def batch_get(
         self,
@@ -497,11 +547,22 @@ class Client(BaseClient, TensorCalls):
             return done
         return self._finish(done, self._ops.batch_get(keys, timeout, done, options))
 
-    def batch_put_from(self, keys: Iterable[Key], values: Iterable[Any], *, if_absent: bool = False,
-                       write_once: bool = False, soft_pin: bool = False, hard_pin: bool = False,
-                       ttl: float | None = None, min_replicas: int = 0, batch: bool = False,
-                       cost: float | None = None, timeout: float | None = None,
-                       stream: Any = None) -> list[int]:  # fmt: skip
+    def batch_put_from(
+        self,
+        keys: Iterable[Key],
+        values: Iterable[Any],
+        *,
+        if_absent: bool = False,
+        write_once: bool = False,
+        soft_pin: bool = False,
+        hard_pin: bool = False,
+        ttl: float | None = None,
+        min_replicas: int = 0,
+        batch: bool = False,
+        cost: float | None = None,
+        timeout: float | None = None,
+        stream: Any = None,
+    ) -> list[int]:
         """Store many values, each given as the parts that ``put_from`` takes. Returns the number of
         copies of each, in order. ``batch_get_into`` explains ``stream``."""
         options = put_options(
@@ -521,10 +582,16 @@ class Client(BaseClient, TensorCalls):
             return done
         return self._finish(done, self._ops.batch_put_from(keys, values, options, timeout, done))
 
-    def batch_get_into(self, keys: Iterable[Key], targets: Iterable[Any], *,
-                       ranges: Iterable[tuple[int, int | None]] | None = None,
-                       within: float | None = None, timeout: float | None = None,
-                       stream: Any = None) -> list[int | None]:  # fmt: skip
+    def batch_get_into(
+        self,
+        keys: Iterable[Key],
+        targets: Iterable[Any],
+        *,
+        ranges: Iterable[tuple[int, int | None]] | None = None,
+        within: float | None = None,
+        timeout: float | None = None,
+        stream: Any = None,
+    ) -> list[int | None]:
         """Copy many values into ``targets``, which has a buffer or a sequence of them for each key.
 
         Returns the number of bytes copied for each key, or None for a miss. ``ranges`` gives an
@@ -563,8 +630,13 @@ class Client(BaseClient, TensorCalls):
             done, self._ops.batch_get_into(keys, targets, timeout, ranges, done, options)
         )
 
-    def batch_get_range(self, keys: Iterable[Key], ranges: Iterable[tuple[int, int | None]], *,
-                        timeout: float | None = None) -> list[bytes | None]:  # fmt: skip
+    def batch_get_range(
+        self,
+        keys: Iterable[Key],
+        ranges: Iterable[tuple[int, int | None]],
+        *,
+        timeout: float | None = None,
+    ) -> list[bytes | None]:
         """Return a range of each value, as ``get_range`` does. ``ranges`` gives an ``(offset,
         length)`` for each key."""
         keys, ranges = key_list(keys), listed("ranges", ranges)
@@ -629,8 +701,9 @@ class Client(BaseClient, TensorCalls):
 
     # -- ranges
 
-    def scan(self, prefix: Key = b"", *, page: int = 256,
-             timeout: float | None = None) -> Iterator[tuple[bytes, bytes]]:  # fmt: skip
+    def scan(
+        self, prefix: Key = b"", *, page: int = 256, timeout: float | None = None
+    ) -> Iterator[tuple[bytes, bytes]]:
         """Yield every key that has the prefix, with its value, in no particular order.
 
         A key that exists throughout the scan is seen exactly once, even while buckets move. A key
@@ -643,8 +716,9 @@ class Client(BaseClient, TensorCalls):
                 if value is not None:
                     yield key, value
 
-    def scan_keys(self, prefix: Key = b"", *, page: int = 4096,
-                  timeout: float | None = None) -> Iterator[tuple[bytes, int]]:  # fmt: skip
+    def scan_keys(
+        self, prefix: Key = b"", *, page: int = 4096, timeout: float | None = None
+    ) -> Iterator[tuple[bytes, int]]:
         """Yield the same keys as ``scan``, each with the size of its value."""
         for keys in self._pages(prefix, page, timeout):
             yield from keys
@@ -728,8 +802,12 @@ class Client(BaseClient, TensorCalls):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None,
-                 trace: TracebackType | None) -> None:  # fmt: skip
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         self.close()
 
 

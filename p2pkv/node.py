@@ -176,8 +176,12 @@ class Node:
         await self.start()
         return self
 
-    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None,
-                        trace: TracebackType | None) -> None:  # fmt: skip
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         await self.stop()
 
     # -- the parts. A lambda refers to a part that is created after the part that calls it.
@@ -244,10 +248,18 @@ class Node:
         self._cluster_view.begin()
         self._clients = EmbeddedClients()
         return NodeParts(
-            self._cluster_view, self._replicas, self._sessions, self._handlers, self._driver,
-            self.liveness, self._rhythm, self._left_behind, self.stats, self._start_parts,
+            self._cluster_view,
+            self._replicas,
+            self._sessions,
+            self._handlers,
+            self._driver,
+            self.liveness,
+            self._rhythm,
+            self._left_behind,
+            self.stats,
+            self._start_parts,
             partial(self._close_parts, self._clients),
-        )  # fmt: skip
+        )
 
     def _compose_membership(self, member: Member) -> None:
         """Create the parts that know which nodes are alive, and whether this one may serve while
@@ -331,9 +343,13 @@ class Node:
             quorum_leased=self._quorum_leases.covers,
         )
         self._frontend = Frontend(
-            config, self._handlers, self._sessions, self._cluster_view, listeners.server,
+            config,
+            self._handlers,
+            self._sessions,
+            self._cluster_view,
+            listeners.server,
             self._welcome(member, arena),
-        )  # fmt: skip
+        )
         self._router = Router()
         self._driver = AsyncDriver(
             self._client_config(TIMEOUT_S),
@@ -373,11 +389,22 @@ class Node:
         )
         self._link_prober = LinkProber(member, self._link_monitor, driver, authority, self._random)
         self._replicator: Replicator = Replicator(
-            config, replicas, self._learning, self._cluster_view, driver, self._listeners.data,
-            self._listeners.control_messages, self._copier, self._link_prober, authority,
-            self._random, self._rhythm, self._publish_serving_deadlines, self._quorum_leases,
+            config,
+            replicas,
+            self._learning,
+            self._cluster_view,
+            driver,
+            self._listeners.data,
+            self._listeners.control_messages,
+            self._copier,
+            self._link_prober,
+            authority,
+            self._random,
+            self._rhythm,
+            self._publish_serving_deadlines,
+            self._quorum_leases,
             pulling,
-        )  # fmt: skip
+        )
         self._anti_entropy = AntiEntropy(
             config, self._journal, driver, self._random, has_disk=self._has_disk
         )
@@ -409,13 +436,22 @@ class Node:
 
     def _compose_hot_copies(self) -> None:
         self._hot_holder = HotHolder(
-            self._store, self._router, self._driver, self._reporter.ratio,
+            self._store,
+            self._router,
+            self._driver,
+            self._reporter.ratio,
             self._pulls.connect if self._fabric is not None else lambda _: None,
-        )  # fmt: skip
+        )
         self._hot_primary = HotPrimary(
-            self.config, self._replicas, self._cluster_view, self._router, self._driver,
-            self._reporter, self._contact_ns, self._random,
-        )  # fmt: skip
+            self.config,
+            self._replicas,
+            self._cluster_view,
+            self._router,
+            self._driver,
+            self._reporter,
+            self._contact_ns,
+            self._random,
+        )
 
     def _route_requests(self) -> None:
         """Register the handlers for the kinds of request that are not about keys."""

@@ -91,7 +91,7 @@ def asynchronous(source: str, method: ast.FunctionDef, awaited: set[str]) -> str
     text = b"".join(lines[first - 1 :])
     for begin, stop, new in sorted(edits, key=lambda edit: edit[0])[::-1]:
         text = text[: offset(begin)] + new.encode() + text[offset(stop) :]
-    return re.sub(r" *# fmt: skip", "", text.decode())
+    return text.decode()
 
 
 def generated(source: str, target: str) -> str:

@@ -77,51 +77,94 @@ class Task(NamedTuple):
 
 
 TASKS = [
-    Task("What to set first",
-         node="cluster node_id memory_limit_bytes bind advertise key_file on_stop disk_path "
-              "disk_limit replication_factor min_in_sync bucket_count",
-         both="etcd.endpoints"),
+    Task(
+        "What to set first",
+        node="cluster node_id memory_limit_bytes bind advertise key_file on_stop disk_path "
+        "disk_limit replication_factor min_in_sync bucket_count",
+        both="etcd.endpoints",
+    ),
     Task("Connecting a client", client="cluster seeds key_file timeout_s path batch"),
-    Task("Opening ports", "See [who must reach each port](operations.md#opening-the-ports).",
-         node="*_port http_address"),
-    Task("Protecting values", "See [security](security.md) and [encryption](encryption.md).",
-         node="encrypt insecure checksums", both="etcd.*_file etcd.user etcd.password",
-         client="encrypt checksums"),
-    Task("Restarting and removing nodes", "These go with `on_stop`. See [restarts](restarts.md).",
-         node="restart_timeout_s drain_timeout_s move_bytes_per_s rebuild_delay_s reset_after_s"),
-    Task("Spreading buckets and load", "See [load](load.md).",
-         node="zone host weight network_bytes_per_s balance_every_s hot_copies"),
-    Task("Sizing memory", "These go with `memory_limit_bytes`. See [sizing](sizing.md).",
-         node="metadata_limit_bytes hard_pin_quota prefault"),
-    Task("Using a disk", "These go with `disk_path` and `disk_limit`. See [disk](disk.md).",
-         node="disk_*"),
+    Task(
+        "Opening ports",
+        "See [who must reach each port](operations.md#opening-the-ports).",
+        node="*_port http_address",
+    ),
+    Task(
+        "Protecting values",
+        "See [security](security.md) and [encryption](encryption.md).",
+        node="encrypt insecure checksums",
+        both="etcd.*_file etcd.user etcd.password",
+        client="encrypt checksums",
+    ),
+    Task(
+        "Restarting and removing nodes",
+        "These go with `on_stop`. See [restarts](restarts.md).",
+        node="restart_timeout_s drain_timeout_s move_bytes_per_s rebuild_delay_s reset_after_s",
+    ),
+    Task(
+        "Spreading buckets and load",
+        "See [load](load.md).",
+        node="zone host weight network_bytes_per_s balance_every_s hot_copies",
+    ),
+    Task(
+        "Sizing memory",
+        "These go with `memory_limit_bytes`. See [sizing](sizing.md).",
+        node="metadata_limit_bytes hard_pin_quota prefault",
+    ),
+    Task(
+        "Using a disk",
+        "These go with `disk_path` and `disk_limit`. See [disk](disk.md).",
+        node="disk_*",
+    ),
     Task("Using RDMA", "See [RDMA](rdma.md).", node="ucx rdma_*", client="rdma_*"),
-    Task("Raising throughput", node="read_threads_max", client="lanes",
-         engine="threads load_batches jobs_bytes_max"),
-    Task("Tuning engines", "See [engines](engines.md) and [hints](hints.md).",
-         engine="lookup_timeout_s compute_bytes_per_s retain_*"),
-]  # fmt: skip
+    Task(
+        "Raising throughput",
+        node="read_threads_max",
+        client="lanes",
+        engine="threads load_batches jobs_bytes_max",
+    ),
+    Task(
+        "Tuning engines",
+        "See [engines](engines.md) and [hints](hints.md).",
+        engine="lookup_timeout_s compute_bytes_per_s retain_*",
+    ),
+]
 
 RARE = [
-    Task("Memory and threads",
-         node="tune_memory huge_pages published_index index_limit_bytes read_threads "
-              "ucx_quarantine_s"),
-    Task("Sessions and reads", node="session* *_deadline_s view_quota_bytes",
-         client="connections_max read near_cache_s ucx_reads"),
-    Task("Timeouts and queues of engines",
-         engine="transfer_* unsized_timeout_s failures_max open_* probe_timeout_s job* "
-                "history_keys_max requests_max"),
+    Task(
+        "Memory and threads",
+        node="tune_memory huge_pages published_index index_limit_bytes read_threads "
+        "ucx_quarantine_s",
+    ),
+    Task(
+        "Sessions and reads",
+        node="session* *_deadline_s view_quota_bytes",
+        client="connections_max read near_cache_s ucx_reads",
+    ),
+    Task(
+        "Timeouts and queues of engines",
+        engine="transfer_* unsized_timeout_s failures_max open_* probe_timeout_s job* "
+        "history_keys_max requests_max",
+    ),
     Task("Replication and failover", node="beacon_s lease_s slow_s compare_every_s moves_max"),
-    Task("Outages of etcd", node="etcd_loss fence_after_s peer_contact_s heartbeat_s",
-         both="etcd.*_s"),
-    Task("Limits", "Both nodes and clients enforce these limits, so change them on both.",
-         both="limits.*"),
-    Task("Failure detection",
-         "Nodes detect each other's failures by gossip (SWIM with Lifeguard). Choosing a preset\n"
-         "is usually enough. The other defaults are those of `local` / `lan` / `wan`, and N\n"
-         "stands for the number of nodes.",
-         node="swim.*"),
-]  # fmt: skip
+    Task(
+        "Outages of etcd",
+        node="etcd_loss fence_after_s peer_contact_s heartbeat_s",
+        both="etcd.*_s",
+    ),
+    Task(
+        "Limits",
+        "Both nodes and clients enforce these limits, so change them on both.",
+        both="limits.*",
+    ),
+    Task(
+        "Failure detection",
+        "Nodes detect each other's failures by gossip (SWIM with Lifeguard). Choosing a preset\n"
+        "is usually enough. The other defaults are those of `local` / `lan` / `wan`, and N\n"
+        "stands for the number of nodes.",
+        node="swim.*",
+    ),
+]
 
 STRUCTS = {
     "node": {"": config.NodeConfig, "swim.": config.SwimConfig},

@@ -171,8 +171,13 @@ def test_a_store_that_cannot_be_had_is_an_error_that_says_which() -> None:
 
 
 def test_a_table_compares_the_best_path_with_the_best_peer() -> None:
-    rows = [row("p2pkv-auto"), row("p2pkv-tcp", keys_per_s=1), row("memcpy", keys_per_s=9e9),
-            row("redis", keys_per_s=80_000), row("mooncake-shm", keys_per_s=160_000)]  # fmt: skip
+    rows = [
+        row("p2pkv-auto"),
+        row("p2pkv-tcp", keys_per_s=1),
+        row("memcpy", keys_per_s=9e9),
+        row("redis", keys_per_s=80_000),
+        row("mooncake-shm", keys_per_s=160_000),
+    ]
     assert table(rows).splitlines()[-1].endswith("| 2.00 |")
 
 

@@ -74,8 +74,13 @@ def test_the_environment_of_the_process_is_read(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_names_in_the_environment_that_are_no_fields_are_reported(caplog: Any) -> None:
-    environ = {"P2PKV_ETCD": "/bin/etcd", "P2PKV_ETCD_ENDPOINT": "x", "P2PKV_WEIGHT__X": "1",
-               "HOME": "/", "p2pkv_clusters": "x"}  # fmt: skip
+    environ = {
+        "P2PKV_ETCD": "/bin/etcd",
+        "P2PKV_ETCD_ENDPOINT": "x",
+        "P2PKV_WEIGHT__X": "1",
+        "HOME": "/",
+        "p2pkv_clusters": "x",
+    }
     assert load(NodeConfig, {}, None, environ) == build(NodeConfig, {})
     assert load(ClientConfig, SEEDS, None, environ) == build(ClientConfig, SEEDS)
     said = [record.getMessage() for record in caplog.records]
@@ -87,10 +92,15 @@ def test_names_in_the_environment_that_are_no_fields_are_reported(caplog: Any) -
 
 @pytest.mark.parametrize(
     ("variable", "value"),
-    [("P2PKV_CONTROL_PORT", "tcp://10.0.0.1:7000"), ("P2PKV_CONTROL_SERVICE_HOST", "10.0.0.1"),
-     ("P2PKV_CONTROL_PORT_7000_TCP_ADDR", "10.0.0.1"), ("P2PKV_SERVICE_PORT_DATA", "7000"),
-     ("P2PKV_PORT", "udp://10.0.0.1:7"), ("P2PKV_ETCD_PORT_2379_TCP", "tcp://10.0.0.1:2379")],
-)  # fmt: skip
+    [
+        ("P2PKV_CONTROL_PORT", "tcp://10.0.0.1:7000"),
+        ("P2PKV_CONTROL_SERVICE_HOST", "10.0.0.1"),
+        ("P2PKV_CONTROL_PORT_7000_TCP_ADDR", "10.0.0.1"),
+        ("P2PKV_SERVICE_PORT_DATA", "7000"),
+        ("P2PKV_PORT", "udp://10.0.0.1:7"),
+        ("P2PKV_ETCD_PORT_2379_TCP", "tcp://10.0.0.1:2379"),
+    ],
+)
 def test_what_kubernetes_sets_for_a_service_is_passed_over(
     variable: str, value: str, caplog: Any
 ) -> None:
@@ -127,9 +137,12 @@ def test_a_program_s_own_configurations_read_the_environment(
     assert ClientConfig(etcd=EtcdConfig()).seeds == ()
     assert CacheConfig().lookup_timeout_s == 2
     assert config_sources.origins(node) == {
-        "node_id": "", "weight": "P2PKV_WEIGHT", "zone": str(path),
-        "etcd.endpoints": str(path), "etcd.user": str(path),
-    }  # fmt: skip
+        "node_id": "",
+        "weight": "P2PKV_WEIGHT",
+        "zone": str(path),
+        "etcd.endpoints": str(path),
+        "etcd.user": str(path),
+    }
 
 
 def test_a_copy_knows_where_its_values_are_from() -> None:
@@ -192,8 +205,11 @@ def test_paths_and_numbers_of_numpy_are_values() -> None:
 
 
 def test_the_client_reads_the_same_environment() -> None:
-    environ = {"P2PKV_ETCD__ENDPOINTS": "http://a:1,http://b:2", "P2PKV_TIMEOUT_S": "1.5",
-               "P2PKV_BUCKET_COUNT": "8"}  # fmt: skip
+    environ = {
+        "P2PKV_ETCD__ENDPOINTS": "http://a:1,http://b:2",
+        "P2PKV_TIMEOUT_S": "1.5",
+        "P2PKV_BUCKET_COUNT": "8",
+    }
     config = load(ClientConfig, {}, None, environ)
     assert config.etcd is not None
     assert config.etcd.endpoints == ("http://a:1", "http://b:2")
@@ -211,8 +227,9 @@ def test_a_file_that_cannot_be_read_is_named(tmp_path: Path) -> None:
         load(NodeConfig, {}, tmp_path / "binary", {})
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be",
-                                      "utf-32", "cp1252"])  # fmt: skip
+@pytest.mark.parametrize(
+    "encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"]
+)
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
 def test_a_file_is_read_however_it_was_saved(tmp_path: Path, encoding: str, end: str) -> None:
     path = tmp_path / "p2pkv.toml"
@@ -223,12 +240,22 @@ def test_a_file_is_read_however_it_was_saved(tmp_path: Path, encoding: str, end:
 
 @pytest.mark.parametrize(
     ("field", "text", "value"),
-    [("drain_timeout_s", "2m", 120.0), ("slow_s", "500 ms", 0.5), ("slow_s", "1.5", 1.5),
-     ("insecure", "yes", True), ("insecure", "OFF", False), ("move_bytes_per_s", "1MiB/s", MiB),
-     ("zone", "on", "on"), ("bucket_count", " 64 ", 64), ("drain_timeout_s", "1d", 86400.0),
-     ("slow_s", ".5sec", 0.5), ("cluster", '"prod"', "prod"),
-     ("memory_limit_bytes", "'2g'", 2 * GiB), ("host", "'a' or 'b'", "'a' or 'b'")],
-)  # fmt: skip
+    [
+        ("drain_timeout_s", "2m", 120.0),
+        ("slow_s", "500 ms", 0.5),
+        ("slow_s", "1.5", 1.5),
+        ("insecure", "yes", True),
+        ("insecure", "OFF", False),
+        ("move_bytes_per_s", "1MiB/s", MiB),
+        ("zone", "on", "on"),
+        ("bucket_count", " 64 ", 64),
+        ("drain_timeout_s", "1d", 86400.0),
+        ("slow_s", ".5sec", 0.5),
+        ("cluster", '"prod"', "prod"),
+        ("memory_limit_bytes", "'2g'", 2 * GiB),
+        ("host", "'a' or 'b'", "'a' or 'b'"),
+    ],
+)
 def test_texts_as_people_write_them(field: str, text: str, value: Any) -> None:
     config = load(NodeConfig, {}, None, {f"P2PKV_{field.upper()}": text})
     assert getattr(config, field) == value
@@ -242,10 +269,15 @@ def test_a_list_is_not_taken_for_folders_with_odd_names(text: str) -> None:
 
 @pytest.mark.parametrize(
     ("variable", "value", "meant"),
-    [("P2PKV_ETCD", "http://a:2379", "ETCD__ENDPOINTS"), ("P2PKV_SEED", "tcp://a:1", "SEEDS"),
-     ("P2P_KV_CLUSTER", "c", "CLUSTER"), ("P2PKVCLUSTER", "c", "CLUSTER"),
-     ("P2PKV_REPLICAS", "2", "REPLICATION_FACTOR"), ("P2PKV_KEY", "k", "KEY_FILE")],
-)  # fmt: skip
+    [
+        ("P2PKV_ETCD", "http://a:2379", "ETCD__ENDPOINTS"),
+        ("P2PKV_SEED", "tcp://a:1", "SEEDS"),
+        ("P2P_KV_CLUSTER", "c", "CLUSTER"),
+        ("P2PKVCLUSTER", "c", "CLUSTER"),
+        ("P2PKV_REPLICAS", "2", "REPLICATION_FACTOR"),
+        ("P2PKV_KEY", "k", "KEY_FILE"),
+    ],
+)
 def test_a_variable_that_is_nearly_right_is_told_with_what_was_meant(
     caplog: Any, variable: str, value: str, meant: str
 ) -> None:
@@ -317,12 +349,28 @@ def test_lists_of_seeds(text: str) -> None:
 
 @pytest.mark.parametrize(
     ("text", "size"),
-    [("4096", 4096), ("0", 0), ("64MiB", 64 * MiB), ("64mb", 64 * MiB), ("1g", GiB),
-     ("2 KiB", 2 * KiB), ("1.5g", 3 * GiB // 2),
-     ("1t", 1024 * GiB), ("512Mi", 512 * MiB), ("64\u00a0MiB", 64 * MiB),
-     ("2Gi", 2 * GiB), ("7b", 7), (" 7 ", 7), ("0.5k", 512), (".5g", GiB // 2),
-     ("6.8719476736e+10", 64 * GiB), ("1e9", 10**9), ("2_000_000", 2 * 10**6), ("1Pi", 1 << 50)],
-)  # fmt: skip
+    [
+        ("4096", 4096),
+        ("0", 0),
+        ("64MiB", 64 * MiB),
+        ("64mb", 64 * MiB),
+        ("1g", GiB),
+        ("2 KiB", 2 * KiB),
+        ("1.5g", 3 * GiB // 2),
+        ("1t", 1024 * GiB),
+        ("512Mi", 512 * MiB),
+        ("64\u00a0MiB", 64 * MiB),
+        ("2Gi", 2 * GiB),
+        ("7b", 7),
+        (" 7 ", 7),
+        ("0.5k", 512),
+        (".5g", GiB // 2),
+        ("6.8719476736e+10", 64 * GiB),
+        ("1e9", 10**9),
+        ("2_000_000", 2 * 10**6),
+        ("1Pi", 1 << 50),
+    ],
+)
 def test_sizes(text: str, size: int) -> None:
     assert parse_size(text) == size
     if size >= MiB:
@@ -402,7 +450,7 @@ def test_switches(text: str, value: bool) -> None:
         ("advertise", "host.example", "must be an IPv4 or IPv6 address"),
         ("advertise", "::", "must be an address that others can connect to"),
     ],
-)  # fmt: skip
+)
 def test_a_value_that_is_not_allowed_is_refused_by_name(
     field: str, value: Any, allowed: str
 ) -> None:
@@ -485,9 +533,15 @@ def test_a_client_needs_either_seeds_or_etcd(tree: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("field", "value"), [("timeout_s", 0), ("timeout_s", 1e6), ("connections_max", 0),
-                         ("connections_max", 1025), ("cluster", "/")],
-)  # fmt: skip
+    ("field", "value"),
+    [
+        ("timeout_s", 0),
+        ("timeout_s", 1e6),
+        ("connections_max", 0),
+        ("connections_max", 1025),
+        ("cluster", "/"),
+    ],
+)
 def test_a_client_refuses_by_name(field: str, value: Any) -> None:
     with pytest.raises(ConfigError, match=f"^{field} = {value!r}: "):
         build(ClientConfig, {**SEEDS, field: value})

@@ -95,14 +95,26 @@ def test_large_hits_have_engines_of_their_own_and_never_repeat_the_last_prompt()
 
 def test_a_row_counts_failed_and_unequal_answers_apart():
     plain = [Answer(text, 4.0, 5.0, 100) for text in "abcd"]
-    ours = [Answer("a", 1.0, 2.0, 100, 80), Answer("x", 2.0, 3.0, 100, 80), Answer(None),
-            Answer("d", 3.0, 5.0, 100, 0)]  # fmt: skip
+    ours = [
+        Answer("a", 1.0, 2.0, 100, 80),
+        Answer("x", 2.0, 3.0, 100, 80),
+        Answer(None),
+        Answer("d", 3.0, 5.0, 100, 0),
+    ]
     row = report.row("p2pkv", "killed", ours, 320, plain)
     wanted = {
-        "arm": "p2pkv", "round": "killed", "found_share": 0.5, "ttft_median_s": 2.0,
-        "ttft_p99_s": None, "ttft_max_s": 3.0, "ttft_beyond_s": -2.0,
-        "failed": 1, "unequal": 1, "tokens_per_s": 30.0, "ttft_ratio": 0.5,
-    }  # fmt: skip
+        "arm": "p2pkv",
+        "round": "killed",
+        "found_share": 0.5,
+        "ttft_median_s": 2.0,
+        "ttft_p99_s": None,
+        "ttft_max_s": 3.0,
+        "ttft_beyond_s": -2.0,
+        "failed": 1,
+        "unequal": 1,
+        "tokens_per_s": 30.0,
+        "ttft_ratio": 0.5,
+    }
     assert {name: row[name] for name in wanted} == wanted
     assert "| killed | p2pkv | 50.0 % | 2,000 |" in report.table([row])
     assert report.row("p2pkv", "killed", ours, 320, None)["unequal"] is None

@@ -196,11 +196,20 @@ async def test_the_figures_are_named_by_unit_and_tell_what_was_done(etcd: EtcdCl
         stats.labels
     )
     expected = {
-        "puts_total": 1, "put_bytes_total": 5, "hits_total": 1, "misses_total": 1, "objects": 0,
-        "objects_deleted_total": 1, "requests_put_total": 1, "requests_get_total": 2,
-        "requests_delete_total": 1, "buckets_owned": 16, "memory_limit_bytes": 16 << 20,
-        "buckets_taken_away_total": 0, "allocations": 0,
-    }  # fmt: skip
+        "puts_total": 1,
+        "put_bytes_total": 5,
+        "hits_total": 1,
+        "misses_total": 1,
+        "objects": 0,
+        "objects_deleted_total": 1,
+        "requests_put_total": 1,
+        "requests_get_total": 2,
+        "requests_delete_total": 1,
+        "buckets_owned": 16,
+        "memory_limit_bytes": 16 << 20,
+        "buckets_taken_away_total": 0,
+        "allocations": 0,
+    }
     assert {name: stats.figures[name] for name in expected} == expected
     assert 0 <= stats.figures["etcd_contact_age_s"] < time.monotonic() - began
     counts = {"members_seen", "sessions", "pins", "objects", "allocations", "data_connections"}

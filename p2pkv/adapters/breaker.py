@@ -164,5 +164,7 @@ class Breakers(Generic[P]):
 
     def next_probe(self) -> int | None:
         """Returns the time of the next probe, or None if no breaker is open."""
-        return min((b.until for b in self._breakers.values() if b.state is not BreakerState.CLOSED),
-                   default=None)  # fmt: skip
+        return min(
+            (b.until for b in self._breakers.values() if b.state is not BreakerState.CLOSED),
+            default=None,
+        )

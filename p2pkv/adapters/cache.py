@@ -230,9 +230,12 @@ class Cache:
         return self.exists_by(lambda s: (keys, self._look_up(keys, s)), len(keys), request, within)
 
     def exists_by(
-        self, look_up: Callable[[float | None], tuple[Sequence[Key], list[Any]]], number: int,
-        request: Hashable = None, within: float | None = None,
-    ) -> list[Any]:  # fmt: skip
+        self,
+        look_up: Callable[[float | None], tuple[Sequence[Key], list[Any]]],
+        number: int,
+        request: Hashable = None,
+        within: float | None = None,
+    ) -> list[Any]:
         """Works like ``exists`` for a ``number`` of values whose keys only their lookup tells.
 
         ``look_up`` gets the seconds that a load may take, and returns the keys and their outcomes.
@@ -306,9 +309,13 @@ class Cache:
         return [refused.get(i) or next(answers) for i in range(len(keys))]
 
     def count(
-        self, outcomes: Sequence[Any], *, request: Hashable = None, keys: Sequence[Key] = (),
+        self,
+        outcomes: Sequence[Any],
+        *,
+        request: Hashable = None,
+        keys: Sequence[Key] = (),
         keys_of_one: Sequence[Key] = (),
-    ) -> tuple[int, int]:  # fmt: skip
+    ) -> tuple[int, int]:
         """Adds a lookup that was made by ``ask`` to the metrics and the log. True is a hit.
 
         There is an outcome for each block. Each block has equally many of the ``keys``, or keys
@@ -396,9 +403,13 @@ class Cache:
         return outcomes
 
     def _load(
-        self, keys: Sequence[Key], call: Callable[[Sequence[int]], Any], are_local: Sequence[bool],
-        origins: Sequence[Key] = (), began: int | None = None,
-    ) -> list[Any]:  # fmt: skip
+        self,
+        keys: Sequence[Key],
+        call: Callable[[Sequence[int]], Any],
+        are_local: Sequence[bool],
+        origins: Sequence[Key] = (),
+        began: int | None = None,
+    ) -> list[Any]:
         began, outcomes, now = began or clock.monotonic(), self.ask(keys, call), clock.monotonic()
         sizes, loaded = outcomes, len(keys)
         if set(map(type, outcomes)) != {int}:
@@ -417,9 +428,14 @@ class Cache:
         return outcomes
 
     def store(
-        self, keys: Sequence[Key], values: Sequence[Any], *, ttl: float | None = None,
-        skip_present: bool = False, **options: Any,
-    ) -> list[Any]:  # fmt: skip
+        self,
+        keys: Sequence[Key],
+        values: Sequence[Any],
+        *,
+        ttl: float | None = None,
+        skip_present: bool = False,
+        **options: Any,
+    ) -> list[Any]:
         """Puts values, each in one buffer or in several.
 
         Returns the number of copies of each, or 0 where ``if_absent`` found the key. With
@@ -552,9 +568,13 @@ class Cache:
         return self._submit(self._lookups, keys, 0, partial(self.ask, keys, call), done)
 
     def _submit(
-        self, pool: JobPool, keys: Sequence[Key], size: int, call: Callable[[], list[Any]],
+        self,
+        pool: JobPool,
+        keys: Sequence[Key],
+        size: int,
+        call: Callable[[], list[Any]],
         done: Done,
-    ) -> bool:  # fmt: skip
+    ) -> bool:
         def drop(why: str) -> None:
             self._notices.tell_dropped("read", why)
             done([NotAsked(f"not asked for: {why}")] * len(keys))
@@ -676,8 +696,12 @@ class Cache:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None,
-                 trace: TracebackType | None) -> None:  # fmt: skip
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         self.close()
 
 

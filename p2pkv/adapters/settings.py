@@ -46,9 +46,20 @@ HARMLESS_IN_HF_CONFIG = ("*_name_or_path", "*transformers_version", "*_commit_ha
 
 FIXED_ROPE_TYPES = ("default", "linear", "llama3", "yarn", "deepseek_yarn", "mrope")
 FIXED_MODEL_TYPES = (
-    "deepseek_v2", "deepseek_v3", "gemma2", "gemma3", "gemma3_text", "gpt_oss", "llama", "mistral",
-    "mixtral", "qwen2", "qwen2_moe", "qwen3", "qwen3_moe",
-)  # fmt: skip
+    "deepseek_v2",
+    "deepseek_v3",
+    "gemma2",
+    "gemma3",
+    "gemma3_text",
+    "gpt_oss",
+    "llama",
+    "mistral",
+    "mixtral",
+    "qwen2",
+    "qwen2_moe",
+    "qwen3",
+    "qwen3_moe",
+)
 """With these kinds of rotary tables and of models, the engine's maximum length changes no block."""
 
 

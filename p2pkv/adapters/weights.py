@@ -50,8 +50,9 @@ def warn_of_memory(why: UnknownWeights) -> None:
     """Tells the user what follows if the files do not identify the weights."""
     log.warning(
         "%s, so the weights in memory name the blocks: they are shared at most with engines that "
-        "have the same devices and parallelism", why,
-    )  # fmt: skip
+        "have the same devices and parallelism",
+        why,
+    )
 
 
 class _Loaded(NamedTuple):

@@ -75,8 +75,18 @@ def _plain(row: Any) -> dict[str, Any]:
 
 
 def _print_rows(rows: list[dict[str, Any]]) -> None:
-    columns = ("workload", "size>", "batch>", "clients>", "path", "ops/s>", "GB/s>", "p50 µs>",
-               "p99 µs>", "errors>")  # fmt: skip
+    columns = (
+        "workload",
+        "size>",
+        "batch>",
+        "clients>",
+        "path",
+        "ops/s>",
+        "GB/s>",
+        "p50 µs>",
+        "p99 µs>",
+        "errors>",
+    )
     print_table(
         "",
         columns,

@@ -21,8 +21,15 @@ from p2pkv.config import ClientConfig
 from p2pkv.errors import InvalidArgument, P2PKVError
 
 WORKLOADS = (
-    "put", "get", "get_into", "batch_put", "batch_get", "batch_get_into", "exists", "match",
-)  # fmt: skip
+    "put",
+    "get",
+    "get_into",
+    "batch_put",
+    "batch_get",
+    "batch_get_into",
+    "exists",
+    "match",
+)
 SIZES = (128, 4 << 10, 64 << 10, 256 << 10, 1 << 20, 4 << 20)
 WORKING_SET_BYTES = 256 << 20
 """All clients together cycle through this many bytes of values, for each value size."""
@@ -80,8 +87,13 @@ def run(
     return rows
 
 
-def _check(workloads: Sequence[str], sizes: Sequence[int], batch: int, clients: Sequence[int],
-           seconds: float) -> None:  # fmt: skip
+def _check(
+    workloads: Sequence[str],
+    sizes: Sequence[int],
+    batch: int,
+    clients: Sequence[int],
+    seconds: float,
+) -> None:
     unknown = [w for w in workloads if w not in WORKLOADS]
     if unknown:
         raise InvalidArgument(f"workload {unknown[0]!r}: must be one of {', '.join(WORKLOADS)}")
@@ -158,8 +170,9 @@ def _row(job: _Job, clients: int, path: str, reports: Sequence[tuple[list[int], 
 # --- in the client processes
 
 
-def _run_client(config: ClientConfig, jobs: list[_Job], who: int, barrier: Barrier,
-            results: Any) -> None:  # fmt: skip
+def _run_client(
+    config: ClientConfig, jobs: list[_Job], who: int, barrier: Barrier, results: Any
+) -> None:
     try:
         with Client.from_config(config) as kv:
             data = _Data(jobs[0], who)

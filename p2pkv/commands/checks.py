@@ -30,8 +30,19 @@ from p2pkv.placement.etcd_view import Keys
 ETCD_RECOMMENDED = (3, 6, 14)
 FILES_NEEDED = 8192
 CONNECT_S = 2.0
-LIBRARIES = ("pyzmq", "msgspec", "grpcio", "protobuf", "xxhash", "cffi", "typer", "rich", "h11",
-             "prometheus-client", "pynacl")  # fmt: skip
+LIBRARIES = (
+    "pyzmq",
+    "msgspec",
+    "grpcio",
+    "protobuf",
+    "xxhash",
+    "cffi",
+    "typer",
+    "rich",
+    "h11",
+    "prometheus-client",
+    "pynacl",
+)
 
 
 class DoctorCheck(msgspec.Struct, frozen=True):

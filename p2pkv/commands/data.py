@@ -90,8 +90,15 @@ def put(
     data = _value(value, file, config.limits.value_bytes_max)
     name = parse_key(key, is_hex)
     with open_client(config) as kv, progress(f"storing {len(data)} bytes"):
-        copies = kv.put(name, data, if_absent=if_absent, write_once=write_once,
-                        soft_pin=soft_pin, hard_pin=hard_pin, ttl=ttl_s)  # fmt: skip
+        copies = kv.put(
+            name,
+            data,
+            if_absent=if_absent,
+            write_once=write_once,
+            soft_pin=soft_pin,
+            hard_pin=hard_pin,
+            ttl=ttl_s,
+        )
     if as_json:
         print_json({**key_names(name), "bytes": len(data), "copies": copies})
     elif not copies:

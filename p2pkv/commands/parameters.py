@@ -110,37 +110,63 @@ def _connection(
 
 CONNECTION = [
     _connection(
-        "etcd_endpoints", str | None, "--etcd-endpoints", "URL,...",
+        "etcd_endpoints",
+        str | None,
+        "--etcd-endpoints",
+        "URL,...",
         "The etcd in which the nodes are found. Default: that of the cluster which `p2pkv up` "
-        f"runs here, else {EtcdConfig().endpoints[0]}.", "P2PKV_ETCD__ENDPOINTS",
+        f"runs here, else {EtcdConfig().endpoints[0]}.",
+        "P2PKV_ETCD__ENDPOINTS",
     ),
     _connection(
-        "seeds", str | None, "--seeds", "TCP,...",
-        "The control endpoints of some nodes, to use instead of etcd.", "P2PKV_SEEDS",
+        "seeds",
+        str | None,
+        "--seeds",
+        "TCP,...",
+        "The control endpoints of some nodes, to use instead of etcd.",
+        "P2PKV_SEEDS",
     ),
     _connection(
-        "cluster", str | None, "--cluster", "NAME",
-        f"The cluster's name. Default: {DEFAULT_CLUSTER}.", "P2PKV_CLUSTER",
+        "cluster",
+        str | None,
+        "--cluster",
+        "NAME",
+        f"The cluster's name. Default: {DEFAULT_CLUSTER}.",
+        "P2PKV_CLUSTER",
     ),
     _connection(
-        "key_file", str | None, "--key-file", "FILE",
-        "The file with the cluster's key, if it has one.", "P2PKV_KEY_FILE",
+        "key_file",
+        str | None,
+        "--key-file",
+        "FILE",
+        "The file with the cluster's key, if it has one.",
+        "P2PKV_KEY_FILE",
     ),
     _connection(
-        "timeout", str | None, "--timeout", "SECONDS",
+        "timeout",
+        str | None,
+        "--timeout",
+        "SECONDS",
         f"The timeout of each operation. Default: {default(ClientConfig, 'timeout_s'):g}.",
         "P2PKV_TIMEOUT_S",
     ),
     _connection(
-        "path", str | None, "--path", "auto|tcp|zmq|ucx",
+        "path",
+        str | None,
+        "--path",
+        "auto|tcp|zmq|ucx",
         "The transport for values. auto takes the best one, tcp avoids shared memory and UCX, "
         f"zmq uses only ZeroMQ, and ucx uses UCX. Default: {default(ClientConfig, 'path')}.",
         "P2PKV_PATH",
     ),
     _connection(
-        "config", str | None, "--config", "FILE", _FILE_HELP,
+        "config",
+        str | None,
+        "--config",
+        "FILE",
+        _FILE_HELP,
     ),
-]  # fmt: skip
+]
 
 
 def with_connection(function: _Function) -> _Function:

@@ -94,8 +94,15 @@ def _print(reports: Mapping[str, Scrubbed]) -> None:
         "Scrub",
         columns,
         (
-            (m, "running" if t.running else "done", t.objects, t.checked, size(t.checked_bytes),
-             t.without, t.corrupt)
+            (
+                m,
+                "running" if t.running else "done",
+                t.objects,
+                t.checked,
+                size(t.checked_bytes),
+                t.without,
+                t.corrupt,
+            )
             for m, t in reports.items()
         ),
-    )  # fmt: skip
+    )

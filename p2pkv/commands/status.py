@@ -121,10 +121,28 @@ def _in_words(seen_as: dict[str, int]) -> str:
     return ", ".join(f"{count} {status}" for status, count in sorted(seen_as.items()))
 
 
-_COLUMNS = ("member", "endpoint", "state", "seen as", "primary+backup>", "objects>", "memory>",
-            "hits>", "misses>", "etcd contact>")  # fmt: skip
-_OPTIONAL = ("etcd contact", "misses", "hits", "endpoint", "seen as", "objects", "primary+backup",
-             "memory")  # fmt: skip
+_COLUMNS = (
+    "member",
+    "endpoint",
+    "state",
+    "seen as",
+    "primary+backup>",
+    "objects>",
+    "memory>",
+    "hits>",
+    "misses>",
+    "etcd contact>",
+)
+_OPTIONAL = (
+    "etcd contact",
+    "misses",
+    "hits",
+    "endpoint",
+    "seen as",
+    "objects",
+    "primary+backup",
+    "memory",
+)
 """A narrow terminal leaves these columns out, in this order."""
 
 
@@ -176,8 +194,12 @@ def _print_status(report: dict[str, Any]) -> None:
 
 
 def _print_tenants(tenants: list[dict[str, Any]]) -> None:
-    sizes = {"memory": "memory_bytes", "guaranteed": "memory_min_bytes",
-             "at most": "memory_max_bytes", "metadata": "metadata_bytes"}  # fmt: skip
+    sizes = {
+        "memory": "memory_bytes",
+        "guaranteed": "memory_min_bytes",
+        "at most": "memory_max_bytes",
+        "metadata": "metadata_bytes",
+    }
     if any("disk_bytes" in tenant for tenant in tenants):
         sizes["disk"] = "disk_bytes"
     counts = ("hits", "misses", "evictions", "refusals")

@@ -20,8 +20,11 @@ if TYPE_CHECKING:
     from p2pkv.monitoring.reports import KeyTrace
     from p2pkv.protocol.wire import NodeStats
 
-_LEFT = {"evicted": "evicted to free memory", "dropped": "dropped with its bucket",
-         "corrupt": "dropped as corrupt"}  # fmt: skip
+_LEFT = {
+    "evicted": "evicted to free memory",
+    "dropped": "dropped with its bucket",
+    "corrupt": "dropped as corrupt",
+}
 
 
 @with_connection

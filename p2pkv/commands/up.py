@@ -231,9 +231,17 @@ def _announce(local: LocalCluster, as_json: bool) -> None:
     paths = ", ".join(local.config.disk_path)
     if as_json:
         processes = running.processes if running else ()
-        print_json({"event": "ready", "cluster": name, "etcd_endpoints": endpoints,
-                    "logs": str(logs), "http": http, "processes": processes,
-                    **({"disk_blocks": blocks} if paths else {})})  # fmt: skip
+        print_json(
+            {
+                "event": "ready",
+                "cluster": name,
+                "etcd_endpoints": endpoints,
+                "logs": str(logs),
+                "http": http,
+                "processes": processes,
+                **({"disk_blocks": blocks} if paths else {}),
+            }
+        )
         return
     print(
         _CONNECT.format(
@@ -315,8 +323,10 @@ def _detach(local: LocalCluster, file: str | None, as_json: bool) -> None:
             raise Failure(f"not ready after {DETACH_TIMEOUT_S:.0f} s; see {log}")
     _announce(local, as_json)
     if not as_json:
-        print(f"It runs in the background (process {process.pid}); `p2pkv down{_option(name)}` "
-              "stops it.")  # fmt: skip
+        print(
+            f"It runs in the background (process {process.pid}); `p2pkv down{_option(name)}` "
+            "stops it."
+        )
 
 
 def down(

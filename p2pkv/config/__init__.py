@@ -78,8 +78,14 @@ class _Composed(msgspec.StructMeta):
         return load(kind, given)
 
 
-class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True,
-                    dict=True, metaclass=_Composed):  # fmt: skip
+class Configuration(
+    msgspec.Struct,
+    frozen=True,
+    kw_only=True,
+    forbid_unknown_fields=True,
+    dict=True,
+    metaclass=_Composed,
+):
     """The base of the configurations. ``config_sources.origins`` returns each value's source."""
 
 

@@ -28,9 +28,25 @@ LOOKS_PER_SILENCE = 8
 class Call:
     """A request under way. ``on_answer`` is called once, with its outcome."""
 
-    __slots__ = ("_on_answer", "awaits", "cancel", "copying", "deadline_ns", "delivered", "ended",
-                 "ends_ns", "error", "flow", "message", "moved_ns", "outcome", "queued_until",
-                 "request", "start", "steps")  # fmt: skip
+    __slots__ = (
+        "_on_answer",
+        "awaits",
+        "cancel",
+        "copying",
+        "deadline_ns",
+        "delivered",
+        "ended",
+        "ends_ns",
+        "error",
+        "flow",
+        "message",
+        "moved_ns",
+        "outcome",
+        "queued_until",
+        "request",
+        "start",
+        "steps",
+    )
 
     def __init__(
         self,

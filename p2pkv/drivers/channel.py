@@ -268,9 +268,15 @@ class Channel:
         session = self._seed_session if isinstance(to, str) else self.session
         hello = wire.Hello(self.config.cluster, shared.member)
         link = ZmqLink(
-            shared.context, endpoint, session, hello, self.config.limits, self.router.welcomed,
-            shared.key_file, knows_tls=shared.member is None or bool(self.config.encrypt),
-        )  # fmt: skip
+            shared.context,
+            endpoint,
+            session,
+            hello,
+            self.config.limits,
+            self.router.welcomed,
+            shared.key_file,
+            knows_tls=shared.member is None or bool(self.config.encrypt),
+        )
         peer = self.peers[to] = NodePeer(to, link, self)
         return peer
 

@@ -23,9 +23,12 @@ class Parameters(NamedTuple):
         optional = positional[len(positional) - len(given.defaults) :]
         optional += [name for name, default in by_name.items() if default is not None]
         return cls(
-            tuple(positional[is_bound:]), tuple(by_name), frozenset(optional),
-            given.vararg is not None, given.kwarg is not None,
-        )  # fmt: skip
+            tuple(positional[is_bound:]),
+            tuple(by_name),
+            frozenset(optional),
+            given.vararg is not None,
+            given.kwarg is not None,
+        )
 
     @property
     def names(self) -> tuple[str, ...]:

@@ -214,8 +214,9 @@ class Keeping:
         stats = store.stats()
         log.info(
             "%d values of %d bytes are adopted from the memory that the last process has kept",
-            stats.dormant, stats.dormant_bytes,
-        )  # fmt: skip
+            stats.dormant,
+            stats.dormant_bytes,
+        )
         if freed := self.adopted.values - stats.dormant:
             log.warning(
                 "%d kept values are freed, because they do not fit this node's limits of memory, "

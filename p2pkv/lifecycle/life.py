@@ -223,9 +223,14 @@ class Lifecycle:
 
         # 4. It opens its disk and its store, whose values are dormant for now.
         disk = await asyncio.to_thread(
-            disk_of, config, meta.cluster_id, meta.bucket_count, testimony, may_wipe,
+            disk_of,
+            config,
+            meta.cluster_id,
+            meta.bucket_count,
+            testimony,
+            may_wipe,
             found.view.tenants,
-        )  # fmt: skip
+        )
         if disk:
             at_stop.callback(disk.close)
         store = starting.open_store(config, found, keeping, arena, disk, self._lineage)
@@ -245,9 +250,16 @@ class Lifecycle:
 
         # 6. Its parts are assembled around etcd's present records.
         resources = Resources(
-            authority, meta, member, keeping, fabric, store, listeners,
-            self._stopping, self._renewed,
-        )  # fmt: skip
+            authority,
+            meta,
+            member,
+            keeping,
+            fabric,
+            store,
+            listeners,
+            self._stopping,
+            self._renewed,
+        )
         self._view = await authority.load()
         farewell.parts = parts = assembler.compose(resources, self._view)
         at_stop.push_async_callback(farewell.close_parts)

@@ -431,6 +431,23 @@ def _disk(seen: Observation) -> Findings:
 
 
 _RULES = (
-    _silent, _dead, _restarting, _etcd, _fenced, _links, _unserved, _provisional, _copies, _slow,
-    _load, _memory, _kept_memory, _shared_memory, _disk, _values, _versions, _keys, _encryption,
-)  # fmt: skip
+    _silent,
+    _dead,
+    _restarting,
+    _etcd,
+    _fenced,
+    _links,
+    _unserved,
+    _provisional,
+    _copies,
+    _slow,
+    _load,
+    _memory,
+    _kept_memory,
+    _shared_memory,
+    _disk,
+    _values,
+    _versions,
+    _keys,
+    _encryption,
+)

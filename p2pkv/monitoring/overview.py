@@ -18,15 +18,33 @@ EVENTS_MAX = 30
 _DISK = ("disk_blocks", "disk_value_bytes", "disk_limit_bytes", "disk_loaded_total")
 _LOAD = ("hot_keys", "hot_copies", "hot_copies_bytes", "buckets_balanced_total")
 NODE_METRICS = (
-    "buckets_owned", "buckets_backed_up", "buckets_copying", "buckets_lacking_copies", "objects",
-    "memory_used_bytes", "memory_limit_bytes", "memory_missing_bytes", "metadata_bytes",
-    "metadata_limit_bytes", "hits_total", "misses_total", "etcd_contact_age_s", "uptime_s", *_DISK,
-    "load_ratio", *_LOAD,
-)  # fmt: skip
-_SUMMED = (
-    "objects", "memory_used_bytes", "memory_limit_bytes", "hits_total", "misses_total", *_DISK,
+    "buckets_owned",
+    "buckets_backed_up",
+    "buckets_copying",
+    "buckets_lacking_copies",
+    "objects",
+    "memory_used_bytes",
+    "memory_limit_bytes",
+    "memory_missing_bytes",
+    "metadata_bytes",
+    "metadata_limit_bytes",
+    "hits_total",
+    "misses_total",
+    "etcd_contact_age_s",
+    "uptime_s",
+    *_DISK,
+    "load_ratio",
     *_LOAD,
-)  # fmt: skip
+)
+_SUMMED = (
+    "objects",
+    "memory_used_bytes",
+    "memory_limit_bytes",
+    "hits_total",
+    "misses_total",
+    *_DISK,
+    *_LOAD,
+)
 RATES = ("hits", "misses", "puts", "get_bytes", "put_bytes", "evictions", "refused_puts")
 
 Overview = dict[str, Any]

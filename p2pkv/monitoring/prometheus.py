@@ -66,9 +66,13 @@ class _Families:
         self._values[name, scalar_type(name)]["", tuple(labels.items())] = value
 
     def histogram(
-        self, name: str, bounds: Sequence[tuple[int, str]], counts: Sequence[int], total: float,
+        self,
+        name: str,
+        bounds: Sequence[tuple[int, str]],
+        counts: Sequence[int],
+        total: float,
         **labels: str,
-    ) -> None:  # fmt: skip
+    ) -> None:
         values, pairs = self._values[name, "histogram"], tuple(labels.items())
         below = list(accumulate(counts))
         for index, bound in (*bounds, (-1, "+Inf")):

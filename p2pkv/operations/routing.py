@@ -98,7 +98,7 @@ class RoutingTable:
         "members",
         "owners",
         "revision",
-    )  # fmt: skip
+    )
 
     def __init__(self, body: wire.Table, trusted: bool = False) -> None:
         if not trusted:
@@ -376,8 +376,21 @@ class CallContext:
     no cluster.
     """
 
-    __slots__ = ("_limits", "attempt", "began", "brief", "bucket_count", "clock", "deadline",
-                 "mismatch", "random", "riders", "router", "silence_ns", "waits")  # fmt: skip
+    __slots__ = (
+        "_limits",
+        "attempt",
+        "began",
+        "brief",
+        "bucket_count",
+        "clock",
+        "deadline",
+        "mismatch",
+        "random",
+        "riders",
+        "router",
+        "silence_ns",
+        "waits",
+    )
 
     def __init__(
         self,

@@ -299,12 +299,15 @@ class EtcdAuthority:
         if done.succeeded:
             log.info(
                 "created the cluster %r with %d buckets and replication_factor = %d",
-                self._cluster, wanted.bucket_count, wanted.replication_factor,
-            )  # fmt: skip
+                self._cluster,
+                wanted.bucket_count,
+                wanted.replication_factor,
+            )
             log.info(
                 "a cluster that will have more nodes than %d is better made with %d buckets each",
-                max(1, wanted.bucket_count // BUCKETS_PER_NODE), BUCKETS_PER_NODE,
-            )  # fmt: skip
+                max(1, wanted.bucket_count // BUCKETS_PER_NODE),
+                BUCKETS_PER_NODE,
+            )
             return wanted
         return _joined(self._cluster, done.reads[0][0].value, wanted)
 

@@ -52,8 +52,18 @@ class Request:
     """
 
     __slots__ = (
-        "begun", "body", "id", "kind", "payload", "seal", "sent", "sink", "source", "to", "unsure",
-    )  # fmt: skip
+        "begun",
+        "body",
+        "id",
+        "kind",
+        "payload",
+        "seal",
+        "sent",
+        "sink",
+        "source",
+        "to",
+        "unsure",
+    )
 
     def __init__(
         self, to: Peer, kind: Kind, body: wire.Body, payload: Sequence[wire.Buffer] = ()

@@ -295,8 +295,11 @@ class AntiEntropy:
             log.error(
                 "bucket %d: the copy of %s has another write of %d objects, and %d that are not "
                 "here; they are being repaired",
-                bucket, member, len(found.stale), len(extra),
-            )  # fmt: skip
+                bucket,
+                member,
+                len(found.stale),
+                len(extra),
+            )
 
     # -- repairing
 

@@ -124,8 +124,11 @@ class LinkProber:
             log.warning(
                 "%s (this node, at %s) and %s (at %s) both run, but do not reach each other: look "
                 "at the network, the firewall, and their bind and advertise",
-                me, _ports(view, me), node, _ports(view, node),
-            )  # fmt: skip
+                me,
+                _ports(view, me),
+                node,
+                _ports(view, node),
+            )
         for node in sorted(self._logged_apart - apart):
             if node in view.nodes and me in view.nodes:
                 log.info("%s and %s reach each other again", me, node)

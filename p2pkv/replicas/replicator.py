@@ -205,9 +205,15 @@ class Replicator:
         if to not in self._senders:
             piece_bytes = self._config.limits.message_bytes_max // PIECES_PER_MESSAGE
             self._senders[to] = BatchSender(
-                to, self._replicas, self._driver, self._threads, group, self.wake, piece_bytes,
+                to,
+                self._replicas,
+                self._driver,
+                self._threads,
+                group,
+                self.wake,
+                piece_bytes,
                 self._pulling,
-            )  # fmt: skip
+            )
         return self._senders[to]
 
     # -- etcd

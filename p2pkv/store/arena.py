@@ -162,8 +162,9 @@ class Arena:
             log.warning(
                 "the node cannot spread its memory over the host's sockets (%s); give it "
                 "CAP_SYS_NICE, or let the host do it by `mount -o remount,mpol=interleave %s`",
-                e.strerror, SHM_DIRECTORY,
-            )  # fmt: skip
+                e.strerror,
+                SHM_DIRECTORY,
+            )
 
     def _begin(self, warned: bool) -> None:
         """Allocates the pages that are needed from the start. Raises OSError if that fails."""
@@ -273,9 +274,10 @@ def remove_stale(directory: str | Path = SHM_DIRECTORY) -> list[Path]:
 
 
 def gives_huge_pages(
-    directory: str | Path = SHM_DIRECTORY, switch: str | Path = THP_SWITCH,
+    directory: str | Path = SHM_DIRECTORY,
+    switch: str | Path = THP_SWITCH,
     mounts: str | Path = "/proc/self/mountinfo",
-) -> bool:  # fmt: skip
+) -> bool:
     """Returns True if files in the directory get huge pages on request.
 
     An option of its mount decides that. The kernel's switch can only force or deny it.

@@ -203,8 +203,10 @@ class PageReserve:
             log.warning(
                 "memory_limit_bytes = %d: only %d bytes could be taken so far (%s); the node goes "
                 "on with those, evicts sooner, and tries again now and then",
-                self.size, self.taken, why,
-            )  # fmt: skip
+                self.size,
+                self.taken,
+                why,
+            )
 
     def _take(self) -> None:
         """Allocates the pages of the next step. Raises OSError if there is no memory for them."""

@@ -214,5 +214,7 @@ class Recovery:
             log.info(
                 "%d %s are served again; %d were dropped, because their buckets went on without "
                 "them",
-                recovered, self._where, outdated,
-            )  # fmt: skip
+                recovered,
+                self._where,
+                outdated,
+            )

@@ -159,9 +159,12 @@ def _outcomes(operation: Operation[list[Any]]) -> Operation[list[Any]]:
 
 
 def _put_tensors(
-    client: StepClient, keys: list[Any], tensors: list[Any], options: PutOptions,
+    client: StepClient,
+    keys: list[Any],
+    tensors: list[Any],
+    options: PutOptions,
     timeout: float | None,
-) -> Steps[list[Any]]:  # fmt: skip
+) -> Steps[list[Any]]:
     ops = client._ops
     stored, values = ops.stored_keys(keys), [outgoing(tensor, ops.limits) for tensor in tensors]
     on_host = {i: tuple(value) for i, value in enumerate(values) if isinstance(value, list)}
@@ -173,9 +176,12 @@ def _put_tensors(
 
 
 def _get_tensors(
-    client: StepClient, keys: list[bytes], wanted: WantedTensors, timeout: float | None,
+    client: StepClient,
+    keys: list[bytes],
+    wanted: WantedTensors,
+    timeout: float | None,
     as_caller: Callable[..., Any] = call,
-) -> Steps[list[Any]]:  # fmt: skip
+) -> Steps[list[Any]]:
     """``as_caller`` runs a function under the frameworks' state of the calling thread."""
     ops = client._ops
     if wanted.device == HOST:
@@ -295,10 +301,20 @@ class TensorCalls:
         finally:
             steps.close()
 
-    def put_tensor(self, key: Key, tensor: Any, *, if_absent: bool = False,
-                   write_once: bool = False, soft_pin: bool = False, hard_pin: bool = False,
-                   ttl: float | None = None, batch: bool = False, cost: float | None = None,
-                   timeout: float | None = None) -> int:  # fmt: skip
+    def put_tensor(
+        self,
+        key: Key,
+        tensor: Any,
+        *,
+        if_absent: bool = False,
+        write_once: bool = False,
+        soft_pin: bool = False,
+        hard_pin: bool = False,
+        ttl: float | None = None,
+        batch: bool = False,
+        cost: float | None = None,
+        timeout: float | None = None,
+    ) -> int:
         """``put`` of a tensor with its dtype, shape and strides. Returns the copies; 0: not stored.
 
         Of numpy, torch, cupy, or anything with DLPack or an array interface; on the host or on a
@@ -311,11 +327,19 @@ class TensorCalls:
         )
         return int(only(self._run_steps(_put_tensors(self, [key], [tensor], options, timeout))))
 
-    def batch_put_tensor(self, items: Mapping[Any, Any] | Iterable[tuple[Any, Any]], *,
-                         if_absent: bool = False, write_once: bool = False, soft_pin: bool = False,
-                         hard_pin: bool = False, ttl: float | None = None, batch: bool = False,
-                         cost: float | None = None,
-                         timeout: float | None = None) -> list[int]:  # fmt: skip
+    def batch_put_tensor(
+        self,
+        items: Mapping[Any, Any] | Iterable[tuple[Any, Any]],
+        *,
+        if_absent: bool = False,
+        write_once: bool = False,
+        soft_pin: bool = False,
+        hard_pin: bool = False,
+        ttl: float | None = None,
+        batch: bool = False,
+        cost: float | None = None,
+        timeout: float | None = None,
+    ) -> list[int]:
         """``put_tensor`` of many (a mapping, or pairs). Returns the copies of each, in order.
 
         Tensors of GPUs that go through page-locked memory go in groups of 32 MiB, and ``timeout``
@@ -327,8 +351,16 @@ class TensorCalls:
         keys, tensors = pairs_of(items)
         return all_of(self._run_steps(_put_tensors(self, keys, tensors, options, timeout)))
 
-    def get_tensor(self, key: Key, *, out: Any = None, device: Any = None, like: Any = None,
-                   framework: str | None = None, timeout: float | None = None) -> Any:  # fmt: skip
+    def get_tensor(
+        self,
+        key: Key,
+        *,
+        out: Any = None,
+        device: Any = None,
+        like: Any = None,
+        framework: str | None = None,
+        timeout: float | None = None,
+    ) -> Any:
         """The tensor, or None if the key is not there.
 
         ``out``: the tensor into which it goes, and which is returned; contiguous or not. Else a new
@@ -341,9 +373,16 @@ class TensorCalls:
         outs = None if out is None else [out]
         return only(self._get_tensors([key], outs, device, like, framework, timeout))
 
-    def batch_get_tensor(self, keys: Iterable[Key], *, outs: Sequence[Any] | None = None,
-                         device: Any = None, like: Any = None, framework: str | None = None,
-                         timeout: float | None = None) -> list[Any]:  # fmt: skip
+    def batch_get_tensor(
+        self,
+        keys: Iterable[Key],
+        *,
+        outs: Sequence[Any] | None = None,
+        device: Any = None,
+        like: Any = None,
+        framework: str | None = None,
+        timeout: float | None = None,
+    ) -> list[Any]:
         """``get_tensor`` of many: one of ``outs`` for each key, or all made in the same way.
 
         Tensors of GPUs that go through page-locked memory come in groups of 32 MiB, and ``timeout``
@@ -422,10 +461,20 @@ class AsyncTensorCalls:
         except StopIteration as stop:
             return stop.value  # type: ignore[no-any-return]
 
-    async def put_tensor(self, key: Key, tensor: Any, *, if_absent: bool = False,
-                         write_once: bool = False, soft_pin: bool = False, hard_pin: bool = False,
-                         ttl: float | None = None, batch: bool = False, cost: float | None = None,
-                         timeout: float | None = None) -> int:  # fmt: skip
+    async def put_tensor(
+        self,
+        key: Key,
+        tensor: Any,
+        *,
+        if_absent: bool = False,
+        write_once: bool = False,
+        soft_pin: bool = False,
+        hard_pin: bool = False,
+        ttl: float | None = None,
+        batch: bool = False,
+        cost: float | None = None,
+        timeout: float | None = None,
+    ) -> int:
         """See ``Client.put_tensor``."""
         options = put_options(
             self._ops.config, if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch, cost
@@ -434,12 +483,19 @@ class AsyncTensorCalls:
             only(await self._run_steps(_put_tensors(self, [key], [tensor], options, timeout)))
         )
 
-    async def batch_put_tensor(self, items: Mapping[Any, Any] | Iterable[tuple[Any, Any]], *,
-                               if_absent: bool = False, write_once: bool = False,
-                               soft_pin: bool = False, hard_pin: bool = False,
-                               ttl: float | None = None, batch: bool = False,
-                               cost: float | None = None,
-                               timeout: float | None = None) -> list[int]:  # fmt: skip
+    async def batch_put_tensor(
+        self,
+        items: Mapping[Any, Any] | Iterable[tuple[Any, Any]],
+        *,
+        if_absent: bool = False,
+        write_once: bool = False,
+        soft_pin: bool = False,
+        hard_pin: bool = False,
+        ttl: float | None = None,
+        batch: bool = False,
+        cost: float | None = None,
+        timeout: float | None = None,
+    ) -> list[int]:
         """See ``Client.batch_put_tensor``."""
         options = put_options(
             self._ops.config, if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch, cost
@@ -447,16 +503,30 @@ class AsyncTensorCalls:
         keys, tensors = pairs_of(items)
         return all_of(await self._run_steps(_put_tensors(self, keys, tensors, options, timeout)))
 
-    async def get_tensor(self, key: Key, *, out: Any = None, device: Any = None, like: Any = None,
-                         framework: str | None = None,
-                         timeout: float | None = None) -> Any:  # fmt: skip
+    async def get_tensor(
+        self,
+        key: Key,
+        *,
+        out: Any = None,
+        device: Any = None,
+        like: Any = None,
+        framework: str | None = None,
+        timeout: float | None = None,
+    ) -> Any:
         """See ``Client.get_tensor``."""
         outs = None if out is None else [out]
         return only(await self._get_tensors([key], outs, device, like, framework, timeout))
 
-    async def batch_get_tensor(self, keys: Iterable[Key], *, outs: Sequence[Any] | None = None,
-                               device: Any = None, like: Any = None, framework: str | None = None,
-                               timeout: float | None = None) -> list[Any]:  # fmt: skip
+    async def batch_get_tensor(
+        self,
+        keys: Iterable[Key],
+        *,
+        outs: Sequence[Any] | None = None,
+        device: Any = None,
+        like: Any = None,
+        framework: str | None = None,
+        timeout: float | None = None,
+    ) -> list[Any]:
         """See ``Client.batch_get_tensor``."""
         return all_of(await self._get_tensors(keys, outs, device, like, framework, timeout))
 

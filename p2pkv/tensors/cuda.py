@@ -177,9 +177,13 @@ class CudaDriver:
         size = ctypes.c_size_t
         error: int = self._cuda.cuMemcpyBatchAsync(
             *[ctypes.c_void_p(column.buffer_info()[0]) for column in columns],
-            size(len(columns[0])), (ctypes.c_uint * 6)(*_IN_STREAM_ORDER), ctypes.byref(size(0)),
-            size(1), ctypes.byref(size()), ctypes.c_void_p(stream),
-        )  # fmt: skip
+            size(len(columns[0])),
+            (ctypes.c_uint * 6)(*_IN_STREAM_ORDER),
+            ctypes.byref(size(0)),
+            size(1),
+            ctypes.byref(size()),
+            ctypes.c_void_p(stream),
+        )
         return error
 
     def _stream_beside_legacy(self, device: int) -> int:

@@ -231,10 +231,13 @@ def of_parts(
         counts, places = blocks
     else:
         lists = [
-            value if value.__class__ is list else expanded(value)
-            if isinstance(value, (list, tuple)) and not is_place(value) else (value,)
+            value
+            if value.__class__ is list
+            else expanded(value)
+            if isinstance(value, (list, tuple)) and not is_place(value)
+            else (value,)
             for value in values
-        ]  # fmt: skip
+        ]
         counts, parts = list(map(len, lists)), list(chain.from_iterable(lists))
         if tuple not in (kinds := set(map(type, parts))):
             return None

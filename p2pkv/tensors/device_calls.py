@@ -221,9 +221,12 @@ def get_directly(
         remote = [
             i
             for i, (route, reachable, size) in enumerate(rows)
-            if route and reachable and size >= LOCATE_MIN and i not in found
+            if route
+            and reachable
+            and size >= LOCATE_MIN
+            and i not in found
             and i not in buffers.on_host
-        ]  # fmt: skip
+        ]
         if remote:
             locate = ops.batch_locate([keys[i] for i in remote], time.timeout(), time.options())
             for i, result in zip(remote, (yield client._driver.run(locate)), strict=True):

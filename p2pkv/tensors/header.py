@@ -30,11 +30,14 @@ FLOAT8 = ("e3m4", "e4m3", "e4m3b11fnuz", "e4m3fn", "e4m3fnuz", "e5m2", "e5m2fnuz
 """The formats of eight bits, in the order of DLPack's codes."""
 
 ITEMSIZES: dict[str, int] = {
-    "bool": 1, "bfloat16": 2, "complex64": 8, "complex128": 16,
+    "bool": 1,
+    "bfloat16": 2,
+    "complex64": 8,
+    "complex128": 16,
     **{f"{kind}{bits}": bits // 8 for kind in ("int", "uint") for bits in (8, 16, 32, 64)},
     **{f"float{bits}": bits // 8 for bits in (16, 32, 64)},
     **{f"float8_{name}": 1 for name in FLOAT8},
-}  # fmt: skip
+}
 """Bytes of an element of each dtype, by the names that numpy, ml_dtypes and torch share."""
 
 

@@ -86,9 +86,11 @@ class Layout(NamedTuple):
         length, outer = self._split()
         starts = [0]
         for dimension in outer:
-            steps = range(
-                0, self.shape[dimension] * self.strides[dimension], self.strides[dimension]
-            ) if self.strides[dimension] else [0] * self.shape[dimension]  # fmt: skip
+            steps = (
+                range(0, self.shape[dimension] * self.strides[dimension], self.strides[dimension])
+                if self.strides[dimension]
+                else [0] * self.shape[dimension]
+            )
             starts = [start + step for start in starts for step in steps]
         return length, starts
 

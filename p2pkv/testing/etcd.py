@@ -23,12 +23,37 @@ def make_certificates(directory: Path, host: str = "127.0.0.1") -> TlsFiles:
     kind = "IP" if _is_address(host) else "DNS"
     extensions.write_text(f"subjectAltName={kind}:{host}\nextendedKeyUsage=serverAuth,clientAuth\n")
     new_key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
-    _openssl("req", "-x509", *new_key, "-keyout", ca_key, "-out", files.ca, "-days", "1",
-             "-subj", "/CN=p2pkv test authority")  # fmt: skip
+    _openssl(
+        "req",
+        "-x509",
+        *new_key,
+        "-keyout",
+        ca_key,
+        "-out",
+        files.ca,
+        "-days",
+        "1",
+        "-subj",
+        "/CN=p2pkv test authority",
+    )
     _openssl("req", *new_key, "-keyout", files.key, "-out", request, "-subj", "/CN=p2pkv")
-    _openssl("x509", "-req", "-in", request, "-CA", files.ca, "-CAkey", ca_key,
-             "-CAcreateserial", "-out", files.cert, "-days", "1",
-             "-extfile", extensions)  # fmt: skip
+    _openssl(
+        "x509",
+        "-req",
+        "-in",
+        request,
+        "-CA",
+        files.ca,
+        "-CAkey",
+        ca_key,
+        "-CAcreateserial",
+        "-out",
+        files.cert,
+        "-days",
+        "1",
+        "-extfile",
+        extensions,
+    )
     return files
 
 
@@ -63,10 +88,15 @@ def _replace_data(cluster: EtcdCluster, backup: Path | None) -> None:
         shutil.rmtree(member.data)
         if backup is not None:
             cluster.ctl(
-                "snapshot", "restore", str(backup), f"--data-dir={member.data}",
-                f"--name={member.name}", f"--initial-advertise-peer-urls={member.peer_url}",
-                f"--initial-cluster={cluster.initial}", f"--initial-cluster-token={cluster.token}",
-            )  # fmt: skip
+                "snapshot",
+                "restore",
+                str(backup),
+                f"--data-dir={member.data}",
+                f"--name={member.name}",
+                f"--initial-advertise-peer-urls={member.peer_url}",
+                f"--initial-cluster={cluster.initial}",
+                f"--initial-cluster-token={cluster.token}",
+            )
     for member in cluster.members:
         cluster.respawn(member)
     cluster.wait(cluster.members, 30.0)

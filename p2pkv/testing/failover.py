@@ -171,9 +171,12 @@ class Watch:
 
 
 def run(
-    wanted: Plan, target: Target, cluster: str, directory: Path | None = None,
+    wanted: Plan,
+    target: Target,
+    cluster: str,
+    directory: Path | None = None,
     watch: Watch | None = None,
-) -> Report:  # fmt: skip
+) -> Report:
     """Injects the planned faults into a running cluster, and judges what its clients saw.
 
     ``directory`` keeps the history. Raises ConfigError for faults that make no sense, and
@@ -194,9 +197,14 @@ class HarnessRun:
     """One run."""
 
     def __init__(
-        self, wanted: Plan, target: Target, cluster: str, directory: Path, observer: EtcdObserver,
+        self,
+        wanted: Plan,
+        target: Target,
+        cluster: str,
+        directory: Path,
+        observer: EtcdObserver,
         watch: Watch,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._plan = wanted
         self._target = target
         self._cluster = cluster

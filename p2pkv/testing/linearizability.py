@@ -77,8 +77,9 @@ class Violation(NamedTuple):
     def __str__(self) -> str:
         start = self.window[0].called
         values = ", ".join(sorted(map(str, self.possible)))
-        lines = [f"{_line(op, start)}{'   <<<' if op is self.operation else ''}"
-                 for op in self.window]  # fmt: skip
+        lines = [
+            f"{_line(op, start)}{'   <<<' if op is self.operation else ''}" for op in self.window
+        ]
         head = f"not linearizable; before the marked operation the value could be: {values}"
         return "\n".join([head, *lines])
 

@@ -93,8 +93,12 @@ def quantiles(times_s: Collection[float]) -> dict[str, Any]:
     if not ordered:
         return {"p50": None, "p99": None, "max": None, "count": 0}
     rank = [ordered[math.ceil(q * len(ordered)) - 1] for q in (0.5, 0.99)]
-    return {"p50": round(rank[0], 4), "p99": round(rank[1], 4), "max": round(ordered[-1], 4),
-            "count": len(ordered)}  # fmt: skip
+    return {
+        "p50": round(rank[0], 4),
+        "p99": round(rank[1], 4),
+        "max": round(ordered[-1], 4),
+        "count": len(ordered),
+    }
 
 
 __all__ = ["PREFIX", "Probe", "keys_of_buckets", "quantiles"]

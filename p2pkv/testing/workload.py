@@ -64,8 +64,9 @@ class WorkloadJob(msgspec.Struct, frozen=True, kw_only=True):
 class ClientThread:
     """What one client thread does, from ``thread.start`` until ``stopped`` is set."""
 
-    def __init__(self, job: WorkloadJob, index: int, kv: Any, blocks: deque[str],
-                 stopped: threading.Event) -> None:  # fmt: skip
+    def __init__(
+        self, job: WorkloadJob, index: int, kv: Any, blocks: deque[str], stopped: threading.Event
+    ) -> None:
         name = f"{job.name}.{index}"
         self.name = name
         self.thread = threading.Thread(target=self._run, name=name, daemon=True)
@@ -86,10 +87,16 @@ class ClientThread:
         if self._job.keys:
             return [(self._get if self._index else self._put, 1)]
         return [
-            (self._get, 30), (self._put, 20), (self._put_if_absent, 8), (self._delete, 6),
-            (self._batch_get, 4), (self._batch_put, 4), (self._write_block, 10),
-            (self._read_block, 20), (self._read_blocks, 6),
-        ]  # fmt: skip
+            (self._get, 30),
+            (self._put, 20),
+            (self._put_if_absent, 8),
+            (self._delete, 6),
+            (self._batch_get, 4),
+            (self._batch_put, 4),
+            (self._write_block, 10),
+            (self._read_block, 20),
+            (self._read_blocks, 6),
+        ]
 
     def _run(self) -> None:
         acts = self._acts()

@@ -206,10 +206,17 @@ class ZmqLink:
     The keys of ``key_file`` are offered newest first, each by a connection of its own.
     """
 
-    def __init__(self, context: zmq.Context[Any], endpoint: str, session: ClientSession,
-                 hello: wire.Hello, limits: Limits,
-                 welcomed: Callable[[wire.Welcome], None] = lambda _: None,
-                 key_file: KeyFile | None = None, knows_tls: bool = True) -> None:  # fmt: skip
+    def __init__(
+        self,
+        context: zmq.Context[Any],
+        endpoint: str,
+        session: ClientSession,
+        hello: wire.Hello,
+        limits: Limits,
+        welcomed: Callable[[wire.Welcome], None] = lambda _: None,
+        key_file: KeyFile | None = None,
+        knows_tls: bool = True,
+    ) -> None:
         self.endpoint = endpoint
         self.session = session
         self.revision = 0

@@ -116,11 +116,17 @@ def with_header(header):
 @pytest.mark.parametrize(
     "content",
     [
-        b"", b"\xff" * 20, b"version https://git-lfs", with_header([]), with_header({"w": 1}),
-        *(with_header({"w": {"dtype": "U8", "shape": [1], "data_offsets": offsets}})
-          for offsets in ([0, 1 << 60], [-5, 0], [1, 0])),
+        b"",
+        b"\xff" * 20,
+        b"version https://git-lfs",
+        with_header([]),
+        with_header({"w": 1}),
+        *(
+            with_header({"w": {"dtype": "U8", "shape": [1], "data_offsets": offsets}})
+            for offsets in ([0, 1 << 60], [-5, 0], [1, 0])
+        ),
     ],
-)  # fmt: skip
+)
 def test_a_damaged_file_is_named(tmp_path, content):
     (tmp_path / "model.safetensors").write_bytes(content)
     with pytest.raises(UnknownWeights, match=f"the weights in '{tmp_path}' cannot be read"):

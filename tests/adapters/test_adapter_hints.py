@@ -25,11 +25,16 @@ KEYS = [bytes([i]) for i in range(20)]
 def test_actions_are_read_as_the_engines_read_them() -> None:
     given = parse(
         envelope(
-            retain("default"), retain("longest", 9), retain("longest", 2.5), retain("undone"),
-            release("undone"), release("anew"), action("cpu.retain", "1.7", lease_id="anew"),
+            retain("default"),
+            retain("longest", 9),
+            retain("longest", 2.5),
+            retain("undone"),
+            release("undone"),
+            release("anew"),
+            action("cpu.retain", "1.7", lease_id="anew"),
             fetch([0, 2**64 - 1]),
         )
-    )  # fmt: skip
+    )
     assert given.retains == {"default": 300, "longest": 9, "anew": 300}
     assert (given.releases, given.fetches) == (["undone", "anew"], {0, 2**64 - 1})
     assert given.ignored == []
@@ -37,16 +42,23 @@ def test_actions_are_read_as_the_engines_read_them() -> None:
 
 GOOD = retain("good")
 BAD_ACTIONS = [
-    None, {}, GOOD, action("gpu.retain", lease_id="a"), action("cpu.keep", lease_id="a"),
-    action("cpu.retain", "2.0", lease_id="a"), action("cpu.retain", 1, lease_id="a"),
-    action("cpu.retain", "1." + "0" * 999, lease_id="a"), action("cpu.release"),
+    None,
+    {},
+    GOOD,
+    action("gpu.retain", lease_id="a"),
+    action("cpu.keep", lease_id="a"),
+    action("cpu.retain", "2.0", lease_id="a"),
+    action("cpu.retain", 1, lease_id="a"),
+    action("cpu.retain", "1." + "0" * 999, lease_id="a"),
+    action("cpu.release"),
     SimpleNamespace(**vars(retain("a")) | {"payload": []}),
     *(retain(name) for name in ("", "a" * 257, 7, ["a"])),
     *(retain("a", ttl) for ttl in (0, -1, True, "5", [], math.inf, math.nan)),
     *(fetch(hashes) for hashes in ([], None, [-1], [2**64], [True], [1.0], [[]], [1] * 65537)),
-    fetch([1], mode="move"), fetch([1], no_retain=True),
+    fetch([1], mode="move"),
+    fetch([1], no_retain=True),
     action("kv.fetch", "1.1", block_hashes=[1]),
-]  # fmt: skip
+]
 
 
 @pytest.mark.parametrize("bad", BAD_ACTIONS)
@@ -59,10 +71,13 @@ def test_a_bad_action_is_ignored_and_the_others_count(bad: Any) -> None:
 @pytest.mark.parametrize(
     "bad",
     [
-        7, {}, envelope(GOOD, protocol_version="0.2"), envelope(actions="text"),
+        7,
+        {},
+        envelope(GOOD, protocol_version="0.2"),
+        envelope(actions="text"),
         envelope(*(retain(str(i)) for i in range(65))),
     ],
-)  # fmt: skip
+)
 def test_a_bad_envelope_is_ignored(bad: Any) -> None:
     given = parse(bad)
     assert (given.retains, len(given.ignored)) == ({}, 1)

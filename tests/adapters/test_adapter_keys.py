@@ -70,12 +70,18 @@ def test_different_runs_and_ranks_spread_over_the_buckets() -> None:
 @pytest.mark.parametrize(
     "change",
     [
-        {"model": "m@2"}, {"dtype": "float8_e4m3fn"}, {"block_tokens": 32},
-        {"tensor_parallel": 2}, {"pipeline_parallel": 2}, {"context_parallel": 2},
-        {"layout": "layer_first"}, {"hash_seed": "1"}, {"extra": (("lora", "x"),)},
+        {"model": "m@2"},
+        {"dtype": "float8_e4m3fn"},
+        {"block_tokens": 32},
+        {"tensor_parallel": 2},
+        {"pipeline_parallel": 2},
+        {"context_parallel": 2},
+        {"layout": "layer_first"},
+        {"hash_seed": "1"},
+        {"extra": (("lora", "x"),)},
     ],
     ids=lambda change: next(iter(change)),
-)  # fmt: skip
+)
 def test_whatever_differs_keeps_blocks_apart_and_is_named(change: dict[str, object]) -> None:
     other = msgspec.structs.replace(PRINT, **change)
     chain = chain_of(3)
@@ -127,7 +133,7 @@ def test_the_longest_hash_fits_into_a_key() -> None:
         (lambda: BlockKeys(msgspec.structs.replace(PRINT, model="")), "fingerprint: .*model"),
         (lambda: BlockKeys(msgspec.structs.replace(PRINT, block_tokens=0)), "block_tokens"),
     ],
-)  # fmt: skip
+)
 def test_bad_input_is_named_with_its_limit(call: object, message: str) -> None:
     with pytest.raises(InvalidArgument, match=message):
         call()  # type: ignore[operator]

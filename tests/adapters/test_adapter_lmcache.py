@@ -20,9 +20,12 @@ from p2pkv.types import KEY_BYTES_MAX
 
 def key(**changes: Any) -> Any:
     fields = {
-        "chunk_hash": b"\x01\x02", "model_name": "m", "kv_rank": 1, "object_group_id": 0,
+        "chunk_hash": b"\x01\x02",
+        "model_name": "m",
+        "kv_rank": 1,
+        "object_group_id": 0,
         "cache_salt": "",
-    }  # fmt: skip
+    }
     return SimpleNamespace(**fields | changes)
 
 

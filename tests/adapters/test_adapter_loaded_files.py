@@ -204,12 +204,16 @@ def replace_by(make):
 @pytest.mark.parametrize(
     "damage",
     [
-        swap, lambda entry, _: flip(entry, 20), lambda entry, _: os.truncate(entry, 30),
+        swap,
+        lambda entry, _: flip(entry, 20),
+        lambda entry, _: os.truncate(entry, 30),
         lambda entry, _: (os.truncate(entry, 0), os.truncate(entry, 1 << 40)),
-        replace_by(os.mkfifo), replace_by(os.mkdir), replace_by(lambda e: e.symlink_to("nowhere")),
+        replace_by(os.mkfifo),
+        replace_by(os.mkdir),
+        replace_by(lambda e: e.symlink_to("nowhere")),
     ],
     ids=["swapped", "flipped", "cut", "huge", "pipe", "folder", "link"],
-)  # fmt: skip
+)
 def test_a_damaged_entry_is_not_believed(model, cache, reads, damage):
     right = digest(model)
     damage(*sorted(cache.iterdir())[:2])

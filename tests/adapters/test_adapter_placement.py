@@ -120,9 +120,10 @@ def test_hosts_that_are_about_equally_busy_keep_all_their_blocks():
 
 
 @pytest.mark.parametrize(
-    "demands", [[20], [10] * 4, [10] * 7, [0] * 8 + [20]],
+    "demands",
+    [[20], [10] * 4, [10] * 7, [0] * 8 + [20]],
     ids=["one engine", "half", "one idle host", "no node on the host"],
-)  # fmt: skip
+)
 @pytest.mark.parametrize("sizes", [(200,) * 8, (100, 300) * 4], ids=["equal", "unequal"])
 def test_all_memory_is_used_while_a_host_is_idle(demands, sizes):
     moves = Hosts(sizes).write(demands)

@@ -29,8 +29,10 @@ def test_tokens_are_valued_once_the_engines_speed_is_known(savings, reported):
     savings.loaded(50, 0.01, 0)
     savings.loaded(10, 0.02, 0)
     assert reported == {
-        "loaded_tokens": 160, "avoided_microseconds": 1_700_000, "overhead_microseconds": 250_000
-    }  # fmt: skip
+        "loaded_tokens": 160,
+        "avoided_microseconds": 1_700_000,
+        "overhead_microseconds": 250_000,
+    }
     assert reported.keys() <= set(USAGE)
 
 

@@ -41,19 +41,28 @@ def test_every_field_counts_unless_it_is_named_harmless():
     config.added_next_month, config.itself = (1.5, "x"), config
     assert config.derived == 80
     assert flatten({"c": config}, ["*.port", "c.layers.1"]) == {
-        "c.backend": "FAST", "c.layers.0.window": "4", "c.kinds": "['a', 'b']",
-        "c.request.rank": "8", "c.added_next_month": "[1.5, 'x']",
-    }  # fmt: skip
+        "c.backend": "FAST",
+        "c.layers.0.window": "4",
+        "c.kinds": "['a', 'b']",
+        "c.request.rank": "8",
+        "c.added_next_month": "[1.5, 'x']",
+    }
 
 
 @pytest.mark.parametrize(
     ("one", "other"),
     [
-        (1, "1"), (None, "None"), (None, {}), (1, 1.0), (["a", "b"], ["a, b"]), ([1, 2], [2, 1]),
-        ("x" * 500 + "a", "x" * 500 + "b"), (numpy.eye(99)[50], numpy.eye(99)[51]),
+        (1, "1"),
+        (None, "None"),
+        (None, {}),
+        (1, 1.0),
+        (["a", "b"], ["a, b"]),
+        ([1, 2], [2, 1]),
+        ("x" * 500 + "a", "x" * 500 + "b"),
+        (numpy.eye(99)[50], numpy.eye(99)[51]),
         ("\ud800", "\ud801"),
     ],
-)  # fmt: skip
+)
 def test_other_values_have_other_digests(one, other):
     assert digest_of(flatten({"v": one}, [])) != digest_of(flatten({"v": other}, []))
 
@@ -73,9 +82,10 @@ def test_secrets_count_but_are_not_shown():
 
 def test_the_digest_of_settings_is_that_of_version_0_3():
     roots = {
-        "c": Config(), "additional_config": {"audit": {"pwd": "hunter2", "pin": 4711}},
+        "c": Config(),
+        "additional_config": {"audit": {"pwd": "hunter2", "pin": 4711}},
         "environment": {"API_KEY": "hunter2", "LONG": "x" * 61, "SHORT": "x" * 58},
-    }  # fmt: skip
+    }
     assert digest_of(flatten(roots, [])) == "6e104e04a3b631efd7a777bca846ecea"
 
 
@@ -120,19 +130,25 @@ def test_a_difference_reads_well_if_a_setting_is_missing_or_hidden():
     mine = shown(flatten({"a": 1, "b": "text", "c": None, "d": 1}, []))
     theirs = shown(flatten({"c": "text", "d": 2, "e": 3}, []))
     assert differences(mine, theirs) == [
-        "a: 1 here, not set there", "b: set here, not set there", "c: set to different values",
-        "d: 1, not 2", "e: not set here, 3 there",
-    ]  # fmt: skip
+        "a: 1 here, not set there",
+        "b: set here, not set there",
+        "c: set to different values",
+        "d: 1, not 2",
+        "e: not set here, 3 there",
+    ]
 
 
 @pytest.mark.parametrize(
     ("model", "rope", "depends"),
     [
-        ("llama", {"rope_type": "llama3"}, False), ("qwen2", None, False),
-        ("llama", {"rope_type": "longrope"}, True), ("llama", {"type": "dynamic"}, True),
-        ("gemma3", {"full": {"rope_type": "new"}}, True), ("llama4", None, True),
+        ("llama", {"rope_type": "llama3"}, False),
+        ("qwen2", None, False),
+        ("llama", {"rope_type": "longrope"}, True),
+        ("llama", {"type": "dynamic"}, True),
+        ("gemma3", {"full": {"rope_type": "new"}}, True),
+        ("llama4", None, True),
     ],
-)  # fmt: skip
+)
 def test_the_maximum_length_counts_unless_model_and_rope_are_known(model, rope, depends):
     settings = flatten({"hf": Some(model_type=model, rope_parameters=rope)}, [])
     assert rope_depends_on_length(settings) is depends

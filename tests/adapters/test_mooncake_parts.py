@@ -37,15 +37,24 @@ LEAVES = [
 @pytest.mark.parametrize(
     ("error", "code"),
     [
-        (errors.Miss(), -704), (errors.TooLarge(), -600), (NotSetUp(), -600), (InvalidKey(), -400),
-        (errors.OutOfMemory(), -200), (errors.QuotaExceeded(), -200),
-        (errors.DeadlineExceeded(), -901), (errors.Unreachable(), -900), (errors.Stalled(), -900),
-        (errors.Indeterminate(), -900), (errors.CorruptValue(), -801), (errors.Conflict(), -703),
+        (errors.Miss(), -704),
+        (errors.TooLarge(), -600),
+        (NotSetUp(), -600),
+        (InvalidKey(), -400),
+        (errors.OutOfMemory(), -200),
+        (errors.QuotaExceeded(), -200),
+        (errors.DeadlineExceeded(), -901),
+        (errors.Unreachable(), -900),
+        (errors.Stalled(), -900),
+        (errors.Indeterminate(), -900),
+        (errors.CorruptValue(), -801),
+        (errors.Conflict(), -703),
         (errors.NotEnoughReplicas(), -703),
-        (errors.DeviceError(), -800), (errors.P2PKVError(), -1),
+        (errors.DeviceError(), -800),
+        (errors.P2PKVError(), -1),
     ],
     ids=lambda value: type(value).__name__ if isinstance(value, Exception) else "",
-)  # fmt: skip
+)
 def test_each_error_has_its_code(error: errors.P2PKVError, code: int) -> None:
     assert code_of(error) == code
 
@@ -72,9 +81,16 @@ GOOD: dict[str, Any] = {"local_hostname": "h", "metadata_server": "m"}
 
 @pytest.mark.parametrize(
     ("size", "expected"),
-    [(0, 0), (16 << 20, 16 << 20), ("16MB", 16 << 20), ("16 MB", 16 << 20), ("1.5g", 3 << 29),
-     ("4096", 4096), (1e9, 1_000_000_000)],
-)  # fmt: skip
+    [
+        (0, 0),
+        (16 << 20, 16 << 20),
+        ("16MB", 16 << 20),
+        ("16 MB", 16 << 20),
+        ("1.5g", 3 << 29),
+        ("4096", 4096),
+        (1e9, 1_000_000_000),
+    ],
+)
 def test_sizes_in_bytes_and_for_people(size: Any, expected: int) -> None:
     assert options.read({**GOOD, "global_segment_size": size}).segment_bytes == expected
 
@@ -191,11 +207,16 @@ def test_the_environment_is_stronger_than_an_address(monkeypatch: pytest.MonkeyP
 @pytest.mark.parametrize(
     "given",
     [
-        {"etcd": {"endpoints": ["http://a:1", "http://b:2"], "user": "u", "password": "p"},
-         "cluster": "c", "path": "tcp", "timeout_s": 2.5, "limits": {"inflight_max": 7}},
+        {
+            "etcd": {"endpoints": ["http://a:1", "http://b:2"], "user": "u", "password": "p"},
+            "cluster": "c",
+            "path": "tcp",
+            "timeout_s": 2.5,
+            "limits": {"inflight_max": 7},
+        },
         {"seeds": ["tcp://a:1", "tcp://b:2"]},
     ],
-)  # fmt: skip
+)
 def test_a_program_behind_the_shim_has_the_whole_configuration(given: dict[str, Any]) -> None:
     config = build(ClientConfig, given)
     assert load(ClientConfig, {}, environ=environment(config)) == config
@@ -215,8 +236,10 @@ def test_a_cause_is_told_once_and_later_with_how_often_it_came(
     notices.tell("get", "Stalled", "fenced")
     notices.tell("put", "Unreachable", "no route")
     assert [r.getMessage() for r in caplog.records] == [
-        "get: no route", "get: fenced", "put: no route",
-    ]  # fmt: skip
+        "get: no route",
+        "get: fenced",
+        "put: no route",
+    ]
     now[0] += 100
     notices.tell("get", "Unreachable", "no route")
     assert (

@@ -23,10 +23,15 @@ def medium(identifier, offset):
 @pytest.mark.parametrize(
     ("identifier", "blocks"),
     [
-        (HASH, 5), (f"content:{HASH}", 5), (f"lora:{HASH}{HASH}", 5), ("renderer0-mm-1-image-0", 2),
-        ("uuid:photo", 2), (HASH[:32], 2), ("", 2),
+        (HASH, 5),
+        (f"content:{HASH}", 5),
+        (f"lora:{HASH}{HASH}", 5),
+        ("renderer0-mm-1-image-0", 2),
+        ("uuid:photo", 2),
+        (HASH[:32], 2),
+        ("", 2),
     ],
-)  # fmt: skip
+)
 def test_names_end_before_the_first_medium_without_a_hash(identifier, blocks):
     warnings = []
     names = BlockNames(BLOCK, warn=warnings.append)

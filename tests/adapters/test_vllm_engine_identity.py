@@ -144,11 +144,13 @@ def test_a_required_fingerprint_is_checked_later_if_need_be(monkeypatch, weights
 @pytest.mark.parametrize(
     "name",
     [
-        "environment.VLLM_P2P_SIDE_CHANNEL_HOST", "environment.VLLM_EC_SIDE_CHANNEL_HOST",
-        "environment.MOONCAKE_REQUESTER_LOCAL_HOSTNAME", "environment.VLLM_MAX_N_SEQUENCES",
+        "environment.VLLM_P2P_SIDE_CHANNEL_HOST",
+        "environment.VLLM_EC_SIDE_CHANNEL_HOST",
+        "environment.MOONCAKE_REQUESTER_LOCAL_HOSTNAME",
+        "environment.VLLM_MAX_N_SEQUENCES",
         "load_config.model_loader_extra_config.num_threads",
     ],
-)  # fmt: skip
+)
 def test_what_differs_between_pods_counts_only_as_in_version_0_3(name):
     def shared(**options):
         return len({Started("all", settings={name: n}, **options).digest for n in "12"}) == 1

@@ -47,9 +47,13 @@ class Bench:
     """The scheduler's half, in front of a store with the first ``stored`` blocks of a sequence."""
 
     def __init__(
-        self, stored: int = 0, ranks: int = 1, pool: int = 64, options: Options = OPTIONS,
+        self,
+        stored: int = 0,
+        ranks: int = 1,
+        pool: int = 64,
+        options: Options = OPTIONS,
         **roles: Any,
-    ) -> None:  # fmt: skip
+    ) -> None:
         keys = [BlockKeys(FINGERPRINT, rank, 2) for rank in range(ranks)]
         self.store = Store(key for k in keys for key in k.of(chain(stored)))
         self.pool = Pool(pool)
@@ -586,18 +590,27 @@ def engine(**changes: Any) -> Any:
     return Fields(
         model_config=part(model="llama", revision=None, dtype="bfloat16", quantization=None),
         parallel_config=part(
-            tensor_parallel_size=1, pipeline_parallel_size=1, decode_context_parallel_size=1,
+            tensor_parallel_size=1,
+            pipeline_parallel_size=1,
+            decode_context_parallel_size=1,
             prefill_context_parallel_size=1,
         ),
         cache_config=part(cache_dtype="auto", prefix_caching_hash_algo="sha256"),
-    )  # fmt: skip
+    )
 
 
 FACTS = [WorkerFacts([range(1)], "cpu,LBHNC")]
 
 
-def made(options: Options = OPTIONS, seed: str = "s", facts: Any = FACTS, tokens: int = 16,
-         weights: str = "w", settings: Any = None, **changes: Any) -> Fingerprint:  # fmt: skip
+def made(
+    options: Options = OPTIONS,
+    seed: str = "s",
+    facts: Any = FACTS,
+    tokens: int = 16,
+    weights: str = "w",
+    settings: Any = None,
+    **changes: Any,
+) -> Fingerprint:
     layers = LayerGroups([FULL._replace(block_tokens=tokens)], tokens)
     by_name = fingerprints.of_connector(engine(**changes), layers, facts, seed, options)
     shape = fingerprints.across_ranks(by_name, facts)
@@ -607,14 +620,23 @@ def made(options: Options = OPTIONS, seed: str = "s", facts: Any = FACTS, tokens
 @pytest.mark.parametrize(
     "other",
     [
-        {"weights": "v2"}, {"settings": {"a": "1"}}, {"dtype": "float16"}, {"quantization": "fp8"},
-        {"tensor_parallel_size": 2}, {"pipeline_parallel_size": 2}, {"cache_dtype": "fp8"},
-        {"decode_context_parallel_size": 2}, {"prefix_caching_hash_algo": "sha256_cbor"},
-        {"seed": "t"}, {"tokens": 32}, {"facts": [WorkerFacts([range(1)], "cuda,LBHNC")]},
-        {"options": Options(namespace="n")}, {"options": Options(model="m")},
+        {"weights": "v2"},
+        {"settings": {"a": "1"}},
+        {"dtype": "float16"},
+        {"quantization": "fp8"},
+        {"tensor_parallel_size": 2},
+        {"pipeline_parallel_size": 2},
+        {"cache_dtype": "fp8"},
+        {"decode_context_parallel_size": 2},
+        {"prefix_caching_hash_algo": "sha256_cbor"},
+        {"seed": "t"},
+        {"tokens": 32},
+        {"facts": [WorkerFacts([range(1)], "cuda,LBHNC")]},
+        {"options": Options(namespace="n")},
+        {"options": Options(model="m")},
     ],
     ids=str,
-)  # fmt: skip
+)
 def test_engines_that_differ_do_not_share(other: dict[str, Any]) -> None:
     assert made().digest() == made().digest()
     assert made(**other).digest() != made().digest()

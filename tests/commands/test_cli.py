@@ -374,8 +374,13 @@ def test_an_unreadable_state_file_is_as_none() -> None:
 
 def record(primary: str, assigned: str) -> Versioned:
     member = Member.parse(primary)
-    changed = BucketRecord(epoch=Epoch(1), generation=1, primary=member, in_sync=(member,),
-                           assigned=(NodeId(assigned),))  # fmt: skip
+    changed = BucketRecord(
+        epoch=Epoch(1),
+        generation=1,
+        primary=member,
+        in_sync=(member,),
+        assigned=(NodeId(assigned),),
+    )
     return Versioned(changed, Revision(1))
 
 
@@ -419,10 +424,16 @@ def test_ring_parts_tell_what_arrives_and_leaves() -> None:
 
 @pytest.mark.parametrize(
     ("version", "word"),
-    [("3.6.14", ""), ("3.7.0", ""), ("3.6.13", "3.6.14 or later is recommended"),
-     ("3.4.23", "answer a read from the past"), ("3.5.1", "corrupt"), ("3.5.28", "3.6.14"),
-     ("unknown", "not known here")],
-)  # fmt: skip
+    [
+        ("3.6.14", ""),
+        ("3.7.0", ""),
+        ("3.6.13", "3.6.14 or later is recommended"),
+        ("3.4.23", "answer a read from the past"),
+        ("3.5.1", "corrupt"),
+        ("3.5.28", "3.6.14"),
+        ("unknown", "not known here"),
+    ],
+)
 def test_doctor_has_advice_on_the_version_of_etcd(version: str, word: str) -> None:
     advice = checks.etcd_advice(version)
     assert word in advice
@@ -444,8 +455,9 @@ def test_doctor_says_whether_cuda_registers_shared_memory(registers: bool, state
 
 @pytest.mark.processes
 def test_doctor_says_what_this_machine_lacks() -> None:
-    result = invoke("doctor", "--json", "--memory", "900t", "--etcd-endpoints", NOBODY,
-                    "--timeout", "0.3")  # fmt: skip
+    result = invoke(
+        "doctor", "--json", "--memory", "900t", "--etcd-endpoints", NOBODY, "--timeout", "0.3"
+    )
     assert result.exit_code == 1
     said = json.loads(result.stdout)
     found = {check["check"]: check for check in said["checks"]}
@@ -511,9 +523,18 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]
     """Two nodes, in the foreground of a process of its own."""
     home = tmp_path_factory.mktemp("state")
     command = Command(
-        "up", "--json", "--nodes", "2", "--memory", "32MiB", "--bucket-count", "16", "--cluster",
-        "shared", environ=PATIENT | {"XDG_STATE_HOME": str(home)},
-    )  # fmt: skip
+        "up",
+        "--json",
+        "--nodes",
+        "2",
+        "--memory",
+        "32MiB",
+        "--bucket-count",
+        "16",
+        "--cluster",
+        "shared",
+        environ=PATIENT | {"XDG_STATE_HOME": str(home)},
+    )
     try:
         ready = command.line()
         ready["home"] = str(home)
@@ -622,10 +643,19 @@ def test_up_finds_its_disks_again_or_says_why_not(tmp_path: Path) -> None:
     assert again.line()["disk_blocks"] >= 139
     with Client(cluster=name, timeout=TIMEOUT_S) as kv:
         assert {key: kv.get(key) for key in values} == values | {"k0": None}
-        extra = Command("node", f"--cluster={name}", "--node-id=x", "--bucket-count=16",
-                        "--memory-limit-bytes=2MiB", "--http-address=off")  # fmt: skip
-        wait_for(lambda: any(s.figures["buckets_owned"] for s in kv.stats().values()
-                               if s.member.node == "x"))  # fmt: skip
+        extra = Command(
+            "node",
+            f"--cluster={name}",
+            "--node-id=x",
+            "--bucket-count=16",
+            "--memory-limit-bytes=2MiB",
+            "--http-address=off",
+        )
+        wait_for(
+            lambda: any(
+                s.figures["buckets_owned"] for s in kv.stats().values() if s.member.node == "x"
+            )
+        )
     assert again.end(signal.SIGINT) == 0
     assert again.said("the oldest blocks that no longer fit are lost")
     extra.end(signal.SIGKILL)
@@ -788,9 +818,18 @@ def etcd() -> Iterator[EtcdCluster]:
 
 def node(etcd: EtcdCluster, cluster: str, node_id: str, *more: str) -> Command:
     return Command(
-        "node", "--json", "--cluster", cluster, "--node-id", node_id, "--memory-limit-bytes",
-        "32MiB", "--etcd-endpoints", etcd.endpoints[0], *more,
-    )  # fmt: skip
+        "node",
+        "--json",
+        "--cluster",
+        cluster,
+        "--node-id",
+        node_id,
+        "--memory-limit-bytes",
+        "32MiB",
+        "--etcd-endpoints",
+        etcd.endpoints[0],
+        *more,
+    )
 
 
 def owned(etcd: EtcdCluster, cluster: str) -> dict[str, int]:
@@ -861,15 +900,26 @@ def test_a_node_takes_file_environment_and_options_in_this_order(
         'memory_limit_bytes = "16MiB"\n[etcd]\nendpoints = ["http://127.0.0.1:1"]\n'
     )
     command = Command(
-        "node", "--json", "--config", str(file), "--node-id", "from-option", "--cluster", "order",
-        environ={"P2PKV_HOST": "from environment", "P2PKV_NODE_ID": "from-environment",
-                 "P2PKV_ETCD__ENDPOINTS": etcd.endpoints[0]},
-    )  # fmt: skip
+        "node",
+        "--json",
+        "--config",
+        str(file),
+        "--node-id",
+        "from-option",
+        "--cluster",
+        "order",
+        environ={
+            "P2PKV_HOST": "from environment",
+            "P2PKV_NODE_ID": "from-environment",
+            "P2PKV_ETCD__ENDPOINTS": etcd.endpoints[0],
+        },
+    )
     try:
         ready = command.line()
         assert ready["member"] == "from-option@1"
-        status = json.loads(invoke("status", "--json", "--seeds", ready["endpoint"], "--cluster",
-                                   "order").stdout)  # fmt: skip
+        status = json.loads(
+            invoke("status", "--json", "--seeds", ready["endpoint"], "--cluster", "order").stdout
+        )
         (shown,) = status["nodes"]
         assert (shown["host"], shown["zone"]) == ("from environment", "from file")
         assert shown["memory_limit_bytes"] == 16 << 20
@@ -955,10 +1005,18 @@ def launch(home: str, *arguments: str, **environ: str) -> subprocess.Popen[str]:
 @pytest.mark.processes
 def test_the_wrapper_names_the_host_and_becomes_the_node(etcd: EtcdCluster) -> None:
     process = launch(
-        sys.prefix, "--json", "--cluster", "launched", "--etcd-endpoints", etcd.endpoints[0],
-        "--memory-limit-bytes", "16MiB", SLURMD_NODENAME="rack1-7", SLURM_NTASKS_PER_NODE="2",
+        sys.prefix,
+        "--json",
+        "--cluster",
+        "launched",
+        "--etcd-endpoints",
+        etcd.endpoints[0],
+        "--memory-limit-bytes",
+        "16MiB",
+        SLURMD_NODENAME="rack1-7",
+        SLURM_NTASKS_PER_NODE="2",
         SLURM_LOCALID="1",
-    )  # fmt: skip
+    )
     with process:
         try:
             assert process.stdout is not None
@@ -992,9 +1050,14 @@ def run(cluster: dict[str, Any], *arguments: str, **options: Any) -> Any:
 def test_status_shows_every_node(cluster: dict[str, Any]) -> None:
     said = json.loads(run(cluster, "status", "--json").stdout)
     assert said["buckets"] == {
-        "total": 16, "without_owner": 0, "moving": 0, "lost_owner": 0, "short_of_copies": 0,
-        "reset": 0, "restarting": 0,
-    }  # fmt: skip
+        "total": 16,
+        "without_owner": 0,
+        "moving": 0,
+        "lost_owner": 0,
+        "short_of_copies": 0,
+        "reset": 0,
+        "restarting": 0,
+    }
     assert [n["member"] for n in said["nodes"]] == ["n1@1", "n2@1"]
     for shown in said["nodes"]:
         assert shown["reachable"]
@@ -1022,8 +1085,14 @@ def test_ring_show_tells_each_bucket(cluster: dict[str, Any]) -> None:
     said = json.loads(run(cluster, "ring", "show", "--buckets", "--json").stdout)
     assert sum(n["owned"] for n in said["nodes"]) == 16
     assert [b["bucket"] for b in said["buckets"]] == list(range(16))
-    assert set(said["buckets"][0]) == {"bucket", "epoch", "generation", "primary", "assigned",
-                                       "moving"}  # fmt: skip
+    assert set(said["buckets"][0]) == {
+        "bucket",
+        "epoch",
+        "generation",
+        "primary",
+        "assigned",
+        "moving",
+    }
     assert "buckets" not in json.loads(run(cluster, "ring", "show", "--json").stdout)
     assert "arriving" in run(cluster, "ring", "show").stdout
 
@@ -1047,8 +1116,12 @@ def test_values_come_from_argument_stdin_and_file(cluster: dict[str, Any], tmp_p
 def test_get_in_json_has_the_value_and_tells_a_miss(cluster: dict[str, Any]) -> None:
     run(cluster, "put", "j", "")
     assert json.loads(run(cluster, "get", "j", "--json").stdout) == {
-        "key": "j", "key_hex": "6a", "found": True, "bytes": 0, "value_base64": "",
-    }  # fmt: skip
+        "key": "j",
+        "key_hex": "6a",
+        "found": True,
+        "bytes": 0,
+        "value_base64": "",
+    }
     miss = run(cluster, "get", "nope", "--json")
     assert (miss.exit_code, json.loads(miss.stdout)["found"]) == (3, False)
     assert run(cluster, "get", "nope").exit_code == 3
@@ -1152,9 +1225,14 @@ def test_doctor_does_not_measure_when_told_not_to(cluster: dict[str, Any]) -> No
 
 @pytest.mark.parametrize(
     ("path", "host", "word"),
-    [("shm", "here", ""), ("ucx", "elsewhere", ""), ("tcp", "here", "--ipc=host"),
-     ("tcp", "elsewhere", "RDMA"), ("zmq", "elsewhere", "firewall")],
-)  # fmt: skip
+    [
+        ("shm", "here", ""),
+        ("ucx", "elsewhere", ""),
+        ("tcp", "here", "--ipc=host"),
+        ("tcp", "elsewhere", "RDMA"),
+        ("zmq", "elsewhere", "firewall"),
+    ],
+)
 def test_doctor_says_what_would_make_a_better_path(
     path: str, host: str, word: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -1221,13 +1299,34 @@ def test_forget_lets_a_dead_node_s_buckets_start_again(etcd: EtcdCluster) -> Non
 
 @pytest.mark.processes
 def test_bench_prints_rows(cluster: dict[str, Any]) -> None:
-    result = run(cluster, "bench", "--sizes", "4KiB", "--workloads", "put,batch_get_into",
-                 "--batch", "8", "--seconds", "0.1", "--json")  # fmt: skip
+    result = run(
+        cluster,
+        "bench",
+        "--sizes",
+        "4KiB",
+        "--workloads",
+        "put,batch_get_into",
+        "--batch",
+        "8",
+        "--seconds",
+        "0.1",
+        "--json",
+    )
     assert result.exit_code == 0, result.output
     rows = json.loads(result.stdout)["rows"]
     assert [r["workload"] for r in rows] == ["put", "batch_get_into"]
-    assert set(rows[0]) == {"workload", "size_bytes", "batch", "clients", "path", "ops_per_s",
-                            "gb_per_s", "p50_us", "p99_us", "errors"}  # fmt: skip
+    assert set(rows[0]) == {
+        "workload",
+        "size_bytes",
+        "batch",
+        "clients",
+        "path",
+        "ops_per_s",
+        "gb_per_s",
+        "p50_us",
+        "p99_us",
+        "errors",
+    }
     assert all(r["errors"] == 0 and r["ops_per_s"] > 0 for r in rows)
 
 

@@ -33,8 +33,15 @@ from p2pkv.testing.waiting import until
 from p2pkv.transport.stream import message
 from p2pkv.types import BootId, Member, NodeId
 
-LIMITS = Limits(key_bytes_max=64, value_bytes_max=64 * MIB, batch_keys_max=256, scan_keys_max=256,
-                head_bytes_max=64 * KIB, message_bytes_max=16 * MIB, inflight_max=16)  # fmt: skip
+LIMITS = Limits(
+    key_bytes_max=64,
+    value_bytes_max=64 * MIB,
+    batch_keys_max=256,
+    scan_keys_max=256,
+    head_bytes_max=64 * KIB,
+    message_bytes_max=16 * MIB,
+    inflight_max=16,
+)
 
 
 def values_of(id: int, body: wire.Values, payload: bytes) -> bytes:

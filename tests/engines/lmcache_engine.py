@@ -81,9 +81,13 @@ def engine_of(kv: torch.Tensor, extra: dict[str, Any], **changes: Any) -> Any:
         chunk_size=CHUNK,
     )
     engine = LMCacheEngineBuilder.get_or_create(
-        INSTANCE, config, metadata, HostConnector(kv), mock_up_broadcast_fn,
+        INSTANCE,
+        config,
+        metadata,
+        HostConnector(kv),
+        mock_up_broadcast_fn,
         mock_up_broadcast_object_fn,
-    )  # fmt: skip
+    )
     engine.post_init()
     return engine
 

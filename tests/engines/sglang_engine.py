@@ -25,21 +25,35 @@ from sglang_pages import PAGE, backend, with_stand_ins
 from p2pkv.testing.waiting import wait_for
 
 ON_A_CPU = {
-    "device": "cpu", "dtype": "float32", "attention_backend": "torch_native",
-    "sampling_backend": "pytorch", "disable_overlap_schedule": True, "mem_fraction_static": 0.7,
-    "max_total_tokens": 4096, "context_length": 1024, "page_size": PAGE,
-    "skip_tokenizer_init": True, "log_level": "info", "sleep_on_idle": True,
-}  # fmt: skip
+    "device": "cpu",
+    "dtype": "float32",
+    "attention_backend": "torch_native",
+    "sampling_backend": "pytorch",
+    "disable_overlap_schedule": True,
+    "mem_fraction_static": 0.7,
+    "max_total_tokens": 4096,
+    "context_length": 1024,
+    "page_size": PAGE,
+    "skip_tokenizer_init": True,
+    "log_level": "info",
+    "sleep_on_idle": True,
+}
 """max_total_tokens bounds the cache. A small fraction fails if other processes grow meanwhile."""
 HICACHE = {
-    "enable_hierarchical_cache": True, "hicache_io_backend": "direct", "hicache_ratio": 2.0,
-    "hicache_mem_layout": "page_first_direct", "hicache_write_policy": "write_through",
+    "enable_hierarchical_cache": True,
+    "hicache_io_backend": "direct",
+    "hicache_ratio": 2.0,
+    "hicache_mem_layout": "page_first_direct",
+    "hicache_write_policy": "write_through",
     "hicache_storage_prefetch_policy": "wait_complete",
-}  # fmt: skip
+}
 ENVIRONMENT = {
-    "SGLANG_USE_CPU_ENGINE": "1", "HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1",
-    "GLOO_SOCKET_IFNAME": "lo", "SGLANG_HOST_IP": "127.0.0.1",
-}  # fmt: skip
+    "SGLANG_USE_CPU_ENGINE": "1",
+    "HF_HUB_OFFLINE": "1",
+    "OMP_NUM_THREADS": "1",
+    "GLOO_SOCKET_IFNAME": "lo",
+    "SGLANG_HOST_IP": "127.0.0.1",
+}
 PRELOADED = ["sglang.srt.entrypoints.engine", "sglang.srt.models.registry"]
 
 
@@ -169,9 +183,11 @@ class Served:
         ]
         for bucket in filter(None, (tensors[::2], tensors[1::2])):
             self.method(
-                "update_weights_from_tensor", named_tensors=bucket, load_format=loader,
+                "update_weights_from_tensor",
+                named_tensors=bucket,
+                load_format=loader,
                 flush_cache=False,
-            )  # fmt: skip
+            )
 
     def attach(self, extra: str) -> bool:
         """Returns False while the engine is not idle."""

@@ -17,9 +17,13 @@ from typing import Any
 LAYERS, HEADS, WIDTH, PAGE, TOKENS = 2, 4, 16, 16, 512
 PAGES = 24
 MOONCAKE = {
-    "master_server_address": "unused:1", "metadata_server": "P2PHANDSHAKE", "protocol": "tcp",
-    "local_hostname": "localhost", "global_segment_size": 0, "check_server": False,
-}  # fmt: skip
+    "master_server_address": "unused:1",
+    "metadata_server": "P2PHANDSHAKE",
+    "protocol": "tcp",
+    "local_hostname": "localhost",
+    "global_segment_size": 0,
+    "check_server": False,
+}
 STAND_INS = Path(__file__).parent / "sglang_cpu"
 PATIENCE = {"lookup_timeout_s": 5.0, "transfer_timeout_s": 10.0, "compute_bytes_per_s": 0}
 
@@ -56,18 +60,34 @@ def host_pool(
     def info(layers: int) -> Any:
         k, v = torch.zeros((2, layers, TOKENS + PAGE, heads, WIDTH), dtype=dtype)
         buffers = KVBuffers(
-            k=tuple(k), v=tuple(v), k_data_ptrs=addresses(k), v_data_ptrs=addresses(v),
+            k=tuple(k),
+            v=tuple(v),
+            k_data_ptrs=addresses(k),
+            v_data_ptrs=addresses(v),
             layout=KVBufferLayout.NHD,
-        )  # fmt: skip
+        )
         return MHABufferInfo(
-            buffers=buffers, page_size=PAGE, head_num=heads, head_dim=WIDTH, v_head_dim=WIDTH,
-            dtype=dtype, device=torch.device("cpu"),
-        )  # fmt: skip
+            buffers=buffers,
+            page_size=PAGE,
+            head_num=heads,
+            head_dim=WIDTH,
+            v_head_dim=WIDTH,
+            dtype=dtype,
+            device=torch.device("cpu"),
+        )
 
     return MHATokenToKVPoolHost(
-        info(LAYERS), 1.0, 0, PAGE, layout, pin_memory=False, device_capacity_tokens=TOKENS,
-        start_layer=0, end_layer=LAYERS, draft_buffer_infos=[info(1) for _ in range(drafts)],
-    )  # fmt: skip
+        info(LAYERS),
+        1.0,
+        0,
+        PAGE,
+        layout,
+        pin_memory=False,
+        device_capacity_tokens=TOKENS,
+        start_layer=0,
+        end_layer=LAYERS,
+        draft_buffer_infos=[info(1) for _ in range(drafts)],
+    )
 
 
 def mla_pool(layout: str, packed: bool = False) -> Any:
@@ -130,10 +150,18 @@ def main(mode: str) -> None:
 
     pool = host_pool()
     config = HiCacheStorageConfig(
-        tp_rank=0, tp_size=1, pp_rank=0, pp_size=1, attn_cp_rank=0, attn_cp_size=1,
-        is_mla_model=False, enable_storage_metrics=False, is_page_first_layout=True,
-        model_name="tiny", extra_config=MOONCAKE,
-    )  # fmt: skip
+        tp_rank=0,
+        tp_size=1,
+        pp_rank=0,
+        pp_size=1,
+        attn_cp_rank=0,
+        attn_cp_size=1,
+        is_mla_model=False,
+        enable_storage_metrics=False,
+        is_page_first_layout=True,
+        model_name="tiny",
+        extra_config=MOONCAKE,
+    )
     storage = StorageBackendFactory.create_backend("mooncake", config, pool)
     storage.register_mem_pool_host(pool)
     indices = pool.alloc(PAGES * PAGE)

@@ -122,9 +122,13 @@ def stored(kv: Client) -> list[bytes]:
 
 
 SETTINGS = {
-    "local_hostname": "localhost", "metadata_server": "P2PHANDSHAKE", "protocol": "tcp",
-    "master_server_address": "unused:1", "global_segment_size": 0, "local_buffer_size": 1 << 20,
-}  # fmt: skip
+    "local_hostname": "localhost",
+    "metadata_server": "P2PHANDSHAKE",
+    "protocol": "tcp",
+    "master_server_address": "unused:1",
+    "global_segment_size": 0,
+    "local_buffer_size": 1 << 20,
+}
 
 
 @pytest.fixture
@@ -181,10 +185,18 @@ def test_sglang_saves_finds_and_loads_pages(kv: Client) -> None:
 
     pool, hashes = host_pool(), ["first", "second", "third"]
     config = HiCacheStorageConfig(
-        tp_rank=0, tp_size=1, pp_rank=0, pp_size=1, attn_cp_rank=0, attn_cp_size=1,
-        is_mla_model=False, enable_storage_metrics=False, is_page_first_layout=True,
-        model_name="tiny", extra_config={**SETTINGS, "check_server": False},
-    )  # fmt: skip
+        tp_rank=0,
+        tp_size=1,
+        pp_rank=0,
+        pp_size=1,
+        attn_cp_rank=0,
+        attn_cp_size=1,
+        is_mla_model=False,
+        enable_storage_metrics=False,
+        is_page_first_layout=True,
+        model_name="tiny",
+        extra_config={**SETTINGS, "check_server": False},
+    )
     storage = StorageBackendFactory.create_backend("mooncake", config, pool)
     with closing(storage.store):
         storage.register_mem_pool_host(pool)

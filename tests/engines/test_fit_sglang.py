@@ -60,15 +60,25 @@ class Tree:
             TOKENS, PAGE, torch.float32, "cpu", self.device, False
         )
         parameters = CacheInitParams(
-            disable=False, req_to_token_pool=ReqToTokenPool(4, TOKENS, "cpu", False),
-            token_to_kv_pool_allocator=self.slots, page_size=PAGE,
+            disable=False,
+            req_to_token_pool=ReqToTokenPool(4, TOKENS, "cpu", False),
+            token_to_kv_pool_allocator=self.slots,
+            page_size=PAGE,
             tp_cache_group=torch.distributed.group.WORLD,
-        )  # fmt: skip
+        )
         without_host_memory = TreeCacheBuildContext(
-            server_args=server_args, params=parameters, is_hybrid_swa=False, is_hybrid_ssm=False,
-            enable_hierarchical_cache=False, disable_radix_cache=False, tp_worker=None,
-            model_config=None, tp_size=1, tp_rank=0, tp_group=None,
-        )  # fmt: skip
+            server_args=server_args,
+            params=parameters,
+            is_hybrid_swa=False,
+            is_hybrid_ssm=False,
+            enable_hierarchical_cache=False,
+            disable_radix_cache=False,
+            tp_worker=None,
+            model_config=None,
+            tp_size=1,
+            tp_rank=0,
+            tp_group=None,
+        )
         self.cache = create_unified_radix_cache(without_host_memory)
         self.cache.init_hicache(server_args, parameters)
         internals.complete_prefixes(self.cache)
@@ -166,11 +176,18 @@ def trees(cluster: Cluster, zero_copy: bool) -> Iterator[tuple[Tree, Tree]]:
     hashes(1)  # SGLang compiles its hash function at the first use, which may outlast a wait.
     extra = backend(cluster, zero_copy) | {"prefetch_threshold": PAGE}
     arguments = get_context().override_server_args(
-        device="cpu", page_size=PAGE, served_model_name="tiny", enable_hierarchical_cache=True,
-        hicache_ratio=2.0, hicache_io_backend="direct", hicache_mem_layout="page_first_direct",
-        hicache_write_policy="write_through", hicache_storage_prefetch_policy="wait_complete",
-        hicache_storage_backend="dynamic", hicache_storage_backend_extra_config=json.dumps(extra),
-    )  # fmt: skip
+        device="cpu",
+        page_size=PAGE,
+        served_model_name="tiny",
+        enable_hierarchical_cache=True,
+        hicache_ratio=2.0,
+        hicache_io_backend="direct",
+        hicache_mem_layout="page_first_direct",
+        hicache_write_policy="write_through",
+        hicache_storage_prefetch_policy="wait_complete",
+        hicache_storage_backend="dynamic",
+        hicache_storage_backend_extra_config=json.dumps(extra),
+    )
     with ExitStack() as stack:
         publish(stack.enter_context(arguments), role="scheduler", ranks=SpawnRanks(0))
         torch.distributed.init_process_group(
@@ -283,10 +300,16 @@ def test_the_arguments_that_the_adapter_reads_exist() -> None:
         arguments = internals.server_arguments()
     assert {name.rpartition(".")[0] for name in arguments} >= set(configuration.HARMLESS_ARGUMENTS)
     assert set(arguments) >= {
-        "parallel.pp_size", "parallel.ep_size", "model.trust_remote_code",
-        "model.weight_cache_mode", "exec.moe.enable_eplb", "parallel.tp_size",
-        "parallel.nnodes", "model.load_format", "memory.hicache_storage_backend_extra_config",
-    }  # fmt: skip
+        "parallel.pp_size",
+        "parallel.ep_size",
+        "model.trust_remote_code",
+        "model.weight_cache_mode",
+        "exec.moe.enable_eplb",
+        "parallel.tp_size",
+        "parallel.nnodes",
+        "model.load_format",
+        "memory.hicache_storage_backend_extra_config",
+    }
     assert set(internals.FILES_OF_LOADERS) <= set(of_sglang("configs.load_config:LoadFormat"))
     assert internals.version()
 

@@ -40,9 +40,11 @@ BLOCKS = 20
 
 def start(model, transfer, **arguments):
     usual = {
-        "worker_cls": "vllm_stand_ins.WorkerWithoutKernels", "async_scheduling": False,
-        "num_gpu_blocks_override": BLOCKS, "max_model_len": 512,
-    }  # fmt: skip
+        "worker_cls": "vllm_stand_ins.WorkerWithoutKernels",
+        "async_scheduling": False,
+        "num_gpu_blocks_override": BLOCKS,
+        "max_model_len": 512,
+    }
     return vllm_forks.Engine(model, transfer, **usual | arguments)
 
 
@@ -363,9 +365,11 @@ def test_the_reset_after_an_update_to_equal_weights_deletes_nothing(old, cluster
 
 def neighbour(**options):
     return {
-        "kv_connector": "Neighbour", "kv_connector_module_path": "vllm_stand_ins",
-        "kv_role": "kv_both", "kv_connector_extra_config": options,
-    }  # fmt: skip
+        "kv_connector": "Neighbour",
+        "kv_connector_module_path": "vllm_stand_ins",
+        "kv_role": "kv_both",
+        "kv_connector_extra_config": options,
+    }
 
 
 def takes_places_of_early_loads(llm):

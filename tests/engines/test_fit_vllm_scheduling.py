@@ -20,9 +20,11 @@ BLOCKS = 64
 
 def start(model, transfer, **arguments):
     usual = {
-        "worker_cls": "vllm_stand_ins.WorkerWithoutKernels", "async_scheduling": False,
-        "num_gpu_blocks_override": BLOCKS, "max_num_seqs": 8,
-    }  # fmt: skip
+        "worker_cls": "vllm_stand_ins.WorkerWithoutKernels",
+        "async_scheduling": False,
+        "num_gpu_blocks_override": BLOCKS,
+        "max_num_seqs": 8,
+    }
     return vllm_forks.Engine(model, transfer, **usual | arguments)
 
 
@@ -147,8 +149,10 @@ def test_asynchronous_scheduling_changes_no_answer(model, cluster, lookahead):
         pytest.skip("vLLM's hashes look ahead since 0.33")
     arguments = {
         "scheduler_cls": "vllm.v1.core.sched.async_scheduler.AsyncScheduler",
-        "num_gpu_blocks_override": 28, "max_model_len": 512, "max_num_batched_tokens": 96,
-    }  # fmt: skip
+        "num_gpu_blocks_override": 28,
+        "max_model_len": 512,
+        "max_num_batched_tokens": 96,
+    }
     if lookahead:
         arguments["worker_cls"] = "vllm_layouts.WorkerWithLookahead"
     with start(model, connector(cluster), **arguments) as engine:

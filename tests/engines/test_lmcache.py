@@ -77,24 +77,35 @@ class Level2:
         memory = self.pool if pool is None else pool
         shape = torch.Size([size])
         metadata = MemoryObjMetadata(
-            shape=shape, dtype=torch.uint8, address=index * CHUNK_BYTES, phy_size=size,
-            fmt=MemoryFormat.BINARY, ref_count=1, shapes=[shape], dtypes=[torch.uint8],
-        )  # fmt: skip
+            shape=shape,
+            dtype=torch.uint8,
+            address=index * CHUNK_BYTES,
+            phy_size=size,
+            fmt=MemoryFormat.BINARY,
+            ref_count=1,
+            shapes=[shape],
+            dtypes=[torch.uint8],
+        )
         raw = memory[index * CHUNK_BYTES : index * CHUNK_BYTES + size]
         return TensorMemoryObj(raw, metadata, None)
 
     def stored(self, task: int, timeout_s: float = 20.0) -> Any:
         """As LMCache's controller does: wait at the descriptor, then fetch."""
         results: dict[int, Any] = {}
-        self._wait(self.adapter.get_store_event_fd(), timeout_s, lambda: results.update(
-            self.adapter.pop_completed_store_tasks()) or task in results)  # fmt: skip
+        self._wait(
+            self.adapter.get_store_event_fd(),
+            timeout_s,
+            lambda: results.update(self.adapter.pop_completed_store_tasks()) or task in results,
+        )
         return results[task]
 
     def found(self, task: int, timeout_s: float = 20.0) -> list[bool]:
         return self._bits(
             self.adapter.get_lookup_and_lock_event_fd(),
-            self.adapter.query_lookup_and_lock_result, task, timeout_s,
-        )  # fmt: skip
+            self.adapter.query_lookup_and_lock_result,
+            task,
+            timeout_s,
+        )
 
     def loaded(self, task: int, timeout_s: float = 20.0) -> list[bool]:
         return self._bits(
@@ -294,12 +305,24 @@ def test_lmcache_s_own_bench_stores_loads_and_verifies(cluster: Cluster) -> None
     }
     done = subprocess.run(
         [
-            str(Path(sys.executable).parent / "lmcache"), "bench", "l2", "--l2-adapter",
-            json.dumps(spec), "--num-keys", "16", "--data-size-kb", "64", "--rounds", "2",
+            str(Path(sys.executable).parent / "lmcache"),
+            "bench",
+            "l2",
+            "--l2-adapter",
+            json.dumps(spec),
+            "--num-keys",
+            "16",
+            "--data-size-kb",
+            "64",
+            "--rounds",
+            "2",
             "--no-skip-verify",
         ],
-        env={**os.environ, **QUIET}, capture_output=True, text=True, timeout=150,
-    )  # fmt: skip
+        env={**os.environ, **QUIET},
+        capture_output=True,
+        text=True,
+        timeout=150,
+    )
     said = done.stdout
     assert done.returncode == 0, said[-3000:] + done.stderr[-3000:]
     assert said.count("Total success:                                                32") == 2, said
@@ -312,11 +335,17 @@ def engine(cluster: Cluster, mode: str, namespace: str, extra: Any = None, **cha
     config = {"p2pkv": params(cluster, namespace=namespace), **(extra or {})}
     done = subprocess.run(
         [
-            sys.executable, str(HERE / "lmcache_engine.py"), mode, json.dumps(config),
+            sys.executable,
+            str(HERE / "lmcache_engine.py"),
+            mode,
+            json.dumps(config),
             json.dumps(changes),
         ],
-        env={**os.environ, **QUIET}, capture_output=True, text=True, timeout=150,
-    )  # fmt: skip
+        env={**os.environ, **QUIET},
+        capture_output=True,
+        text=True,
+        timeout=150,
+    )
     lines = [line for line in done.stdout.splitlines() if line.startswith("SAID ")]
     assert len(lines) == 1, (done.stdout + done.stderr)[-5000:]
     return json.loads(lines[0].removeprefix("SAID "))

@@ -65,19 +65,31 @@ class Rank:
     """A rank's pool and storage, made by SGLang's factory from its JSON."""
 
     def __init__(
-        self, cluster: Cluster, pool: Any = None, zero_copy: bool = True, config: Any = None,
+        self,
+        cluster: Cluster,
+        pool: Any = None,
+        zero_copy: bool = True,
+        config: Any = None,
         **options: Any,
-    ) -> None:  # fmt: skip
+    ) -> None:
         from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig
         from sglang.srt.mem_cache.storage import StorageBackendFactory
 
         self.pool = host_pool() if pool is None else pool
         extra = backend(cluster, zero_copy, **options)
         fields = {
-            "tp_rank": 0, "tp_size": 1, "pp_rank": 0, "pp_size": 1, "attn_cp_rank": 0,
-            "attn_cp_size": 1, "is_mla_model": False, "enable_storage_metrics": True,
-            "is_page_first_layout": True, "model_name": "tiny", "extra_config": extra,
-        } | (config or {})  # fmt: skip
+            "tp_rank": 0,
+            "tp_size": 1,
+            "pp_rank": 0,
+            "pp_size": 1,
+            "attn_cp_rank": 0,
+            "attn_cp_size": 1,
+            "is_mla_model": False,
+            "enable_storage_metrics": True,
+            "is_page_first_layout": True,
+            "model_name": "tiny",
+            "extra_config": extra,
+        } | (config or {})
         self.storage: Any = StorageBackendFactory.create_backend(
             "dynamic", HiCacheStorageConfig(**fields), self.pool
         )
@@ -168,10 +180,12 @@ def test_engines_with_another_tensor_parallelism_share_groups_of_heads(ranks: An
     split = {"tp_lcm_size": 2, "should_split_heads": True}
     whole = ranks(host_pool("page_head"), config=split)
     half = [
-        ranks(host_pool("page_head", heads=HEADS // 2),
-              config={"tp_size": 2, "tp_rank": rank, "tp_lcm_size": 2})
+        ranks(
+            host_pool("page_head", heads=HEADS // 2),
+            config={"tp_size": 2, "tp_rank": rank, "tp_lcm_size": 2},
+        )
         for rank in range(2)
-    ]  # fmt: skip
+    ]
     pages, mine = hashes(), whole.fill(5)
     assert whole.storage.batch_set_v1(pages, mine) == [True] * PAGES
     for number, rank in enumerate(half):
@@ -282,10 +296,12 @@ def test_the_usable_prefix_is_one_that_every_pool_can_serve(ranks: Any) -> None:
     mine = rank.fill(12)
     rank.storage.batch_set_v1(pages[:20], mine[: 20 * PAGE])
     windows = [*range(4, 8), *range(14, 18)]
-    rank.storage.batch_set_v2([
-        transfer(PoolName.INDEXER, pages[:16], mine[: 16 * PAGE]),
-        transfer(PoolName.SWA, [pages[i] for i in windows], mine[: 8 * PAGE]),
-    ])  # fmt: skip
+    rank.storage.batch_set_v2(
+        [
+            transfer(PoolName.INDEXER, pages[:16], mine[: 16 * PAGE]),
+            transfer(PoolName.SWA, [pages[i] for i in windows], mine[: 8 * PAGE]),
+        ]
+    )
     asked = [
         transfer(PoolName.INDEXER, pages),
         transfer(PoolName.SWA, pages[-2:], policy="trailing_pages"),
@@ -294,8 +310,10 @@ def test_the_usable_prefix_is_one_that_every_pool_can_serve(ranks: Any) -> None:
     assert found.restorable_prefix_pages == [6, 7, 8, 16]
     assert found.kv_hit_pages == 16
     assert found.extra_pool_hit_pages == {
-        PoolName.KV: 20, PoolName.INDEXER: 16, PoolName.SWA: 18,
-    }  # fmt: skip
+        PoolName.KV: 20,
+        PoolName.INDEXER: 16,
+        PoolName.SWA: 18,
+    }
 
 
 def test_a_pool_that_was_not_registered_has_nothing(ranks: Any) -> None:
@@ -485,8 +503,12 @@ def test_nodes_that_stand_still_are_misses_and_never_an_exception(
 
 
 def test_without_a_cluster_an_engine_starts_and_finds_nothing(ranks: Any) -> None:
-    rank = ranks(etcd_endpoints=None, seeds="tcp://127.0.0.1:1", connect_timeout_s=0.2,
-                 cache={"lookup_timeout_s": 0.1, "transfer_timeout_s": 0.1})  # fmt: skip
+    rank = ranks(
+        etcd_endpoints=None,
+        seeds="tcp://127.0.0.1:1",
+        connect_timeout_s=0.2,
+        cache={"lookup_timeout_s": 0.1, "transfer_timeout_s": 0.1},
+    )
     assert rank.storage.batch_exists(hashes()) == 0
     assert rank.storage.batch_get_v1(hashes(), rank.fill(15)) == [False] * PAGES
 
@@ -785,8 +807,10 @@ def through_mooncake(cluster: Cluster, mode: str) -> dict[str, Any]:
     done = subprocess.run(
         [sys.executable, "-m", "p2pkv.cli", "mooncake-shim", *where, "--", *program],
         env=with_stand_ins() | PATIENT,
-        capture_output=True, text=True, timeout=600,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=600,
+    )
     said = [line for line in done.stdout.splitlines() if line.startswith("SAID ")]
     assert len(said) == 1, (done.stdout + done.stderr)[-5000:]
     answer: dict[str, Any] = json.loads(said[0].removeprefix("SAID "))

@@ -35,8 +35,12 @@ WHOLE = 6 * PAGE
 """So many tokens of the prompt fill pages."""
 CHANGED = "model.layers.0.self_attn.o_proj.weight"
 """The one tensor in which the new weights differ."""
-LORAS = {"enable_lora": True, "lora_backend": "torch_native", "max_lora_rank": 4,
-         "lora_target_modules": ["o_proj"]}  # fmt: skip
+LORAS = {
+    "enable_lora": True,
+    "lora_backend": "torch_native",
+    "max_lora_rank": 4,
+    "lora_target_modules": ["o_proj"],
+}
 NO_PREFILL_ENGINE = "2.2.2.2"
 """SGLang's mark of a fake transfer, for which it makes no connection."""
 
@@ -129,11 +133,17 @@ def old(start_for_all: Start, folders: Folders, cluster: Cluster) -> Engine:
 def updatable(start_for_all: Start, folders: Folders, cluster: Cluster, old: Engine) -> Engine:
     """It starts when ``old`` has read its LoRA, and finds another one under that name and path."""
     harmless = {
-        "served_model_name": "other", "random_seed": 7, "max_total_tokens": 2048,
-        "context_length": 512, "max_running_requests": 3, "chunked_prefill_size": 4 * PAGE,
-        "log_requests": True, "hicache_ratio": 3.0, "watchdog_timeout": 999,
+        "served_model_name": "other",
+        "random_seed": 7,
+        "max_total_tokens": 2048,
+        "context_length": 512,
+        "max_running_requests": 3,
+        "chunked_prefill_size": 4 * PAGE,
+        "log_requests": True,
+        "hicache_ratio": 3.0,
+        "watchdog_timeout": 999,
         "lora_paths": [f"style={write_lora(folders.lora, seed=2)}"],
-    }  # fmt: skip
+    }
     return start_for_all(folders.copy, **LORAS, **with_p2pkv(cluster) | harmless)
 
 
@@ -264,9 +274,11 @@ def test_a_draft_model_is_named_by_its_content(
     start: Start, folders: Folders, cluster: Cluster
 ) -> None:
     arguments = with_p2pkv(cluster) | {
-        "speculative_algorithm": "STANDALONE", "speculative_num_steps": 1,
-        "speculative_eagle_topk": 1, "speculative_num_draft_tokens": 2,
-    }  # fmt: skip
+        "speculative_algorithm": "STANDALONE",
+        "speculative_num_steps": 1,
+        "speculative_eagle_topk": 1,
+        "speculative_num_draft_tokens": 2,
+    }
     first, equal, other = (
         start(folders.old, speculative_draft_model_path=str(draft), **arguments).fingerprints()
         for draft in (folders.old, folders.copy, folders.new)
@@ -279,10 +291,11 @@ def test_a_decode_engine_has_the_fingerprint_of_the_others_and_offloads_no_fake_
     start: Start, folders: Folders, cluster: Cluster, old: Engine
 ) -> None:
     arguments = with_p2pkv(cluster) | {
-        "enable_hierarchical_cache": False, "disaggregation_mode": "decode",
+        "enable_hierarchical_cache": False,
+        "disaggregation_mode": "decode",
         "disaggregation_transfer_backend": "fake",
         "disaggregation_decode_enable_offload_kvcache": True,
-    }  # fmt: skip
+    }
     engine = start(folders.copy, **arguments)
     assert engine.fingerprints() == old.fingerprints()
     engine.serve(PROMPT, new_tokens=3 * PAGE, bootstrap_host=NO_PREFILL_ENGINE, bootstrap_room=1)
@@ -442,9 +455,11 @@ def test_a_stage_leaves_its_fingerprint_when_another_stage_may_have_changed(
     before = stored(cluster)
     engine.call("method", name_of_method="begin_weight_update")
     engine.call(
-        "method", name_of_method="update_weights_from_tensor", load_format=loader,
+        "method",
+        name_of_method="update_weights_from_tensor",
+        load_format=loader,
         named_tensors=[(CHANGED, torch.empty(0))],
-    )  # fmt: skip
+    )
     engine.call("method", name_of_method="end_weight_update")
     engine.serve(PROMPT)
     assert len(stored(cluster)) == 2 * len(before)
@@ -531,11 +546,18 @@ def test_legacy_naming_has_the_released_keys_until_the_weights_change(
         PAGE * tiny_model.LAYERS * tiny_model.HIDDEN * tiny_model.KV_HEADS // tiny_model.HEADS * 4
     )
     released = Fingerprint(
-        model="tiny", dtype="float32", block_tokens=PAGE, hash_seed="sha256",
+        model="tiny",
+        dtype="float32",
+        block_tokens=PAGE,
+        hash_seed="sha256",
         layout="sglang/page_first_direct/direct",
-        extra=(("bytes", f"{half}+{half}"), ("kind", "MHATokenToKVPoolHost"), ("namespace", ""),
-               ("pool", "kv")),
-    )  # fmt: skip
+        extra=(
+            ("bytes", f"{half}+{half}"),
+            ("kind", "MHATokenToKVPoolHost"),
+            ("namespace", ""),
+            ("pool", "kv"),
+        ),
+    )
     prefix = BlockKeys(released).prefix.encode()
     before = stored(cluster)
     assert {key[: len(prefix)] for key in before} == {prefix}

@@ -25,9 +25,12 @@ EXAMPLE = Path(__file__).parent.parent.parent / "examples" / "transformers_prefi
 
 def test_another_process_gets_the_logits_from_the_stored_prefix() -> None:
     done = subprocess.run(
-        [sys.executable, str(EXAMPLE)], capture_output=True, text=True, timeout=280,
+        [sys.executable, str(EXAMPLE)],
+        capture_output=True,
+        text=True,
+        timeout=280,
         env={**os.environ, "OMP_NUM_THREADS": "1"},
-    )  # fmt: skip
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     assert "10 of 10 blocks found and fetched" in done.stdout
     assert done.stdout.splitlines()[-1] == "equal"

@@ -101,8 +101,10 @@ def events(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
 @pytest.fixture(scope="module")
 def pair(cluster: Cluster, model: Path, events: dict[str, str]) -> Iterator[list[Engine]]:
     """A producer, which publishes events, and a consumer."""
-    each = [{"model": str(model), "transfer": transfer(cluster, f"kv_{role}")}
-            for role in ("producer", "consumer")]  # fmt: skip
+    each = [
+        {"model": str(model), "transfer": transfer(cluster, f"kv_{role}")}
+        for role in ("producer", "consumer")
+    ]
     each[0] |= {"events": events, "transfer": transfer(cluster, "kv_producer", events_medium="CPU")}
     with engines(*each) as pair:
         yield pair
@@ -299,10 +301,9 @@ def test_two_copies_outlive_a_node_that_dies_under_an_engine(
 ) -> None:
     # By sockets: what a stopped node holds could still be read from its memory on this host.
     with (
-        Cluster(3, etcd=etcd, replication_factor=2)
-        as cluster,
+        Cluster(3, etcd=etcd, replication_factor=2) as cluster,
         engines({"model": str(model), "transfer": transfer(cluster, path="tcp")}) as (engine,),
-    ):  # fmt: skip
+    ):
         numbers = range(10, 16)
         computed = [ask(engine, prompt(n)) for n in numbers]
         wait_saved(cluster, len(numbers) * (whole() // BLOCK))
@@ -369,9 +370,13 @@ def test_vllms_connector_for_mooncake_runs_on_p2pkv(
     etcd: EtcdCluster, model: Path, tmp_path: Path
 ) -> None:
     settings = {
-        "mode": "standalone-store", "global_segment_size": 0, "local_buffer_size": "16MB",
-        "protocol": "tcp", "metadata_server": "P2PHANDSHAKE", "master_server_address": "unused:1",
-    }  # fmt: skip
+        "mode": "standalone-store",
+        "global_segment_size": 0,
+        "local_buffer_size": "16MB",
+        "protocol": "tcp",
+        "metadata_server": "P2PHANDSHAKE",
+        "master_server_address": "unused:1",
+    }
     (tmp_path / "mooncake.json").write_text(json.dumps(settings))
     with Cluster(2, etcd=etcd) as cluster:
         option = {
@@ -403,9 +408,10 @@ def test_lmcaches_server_behind_vllm_finds_its_chunks_in_p2pkv(
                     "model": str(model),
                     "environment": LMCACHE,
                     "transfer": {
-                        "kv_connector": "LMCacheMPConnector", "kv_connector_extra_config": where,
+                        "kv_connector": "LMCacheMPConnector",
+                        "kv_connector_extra_config": where,
                     },
-                }  # fmt: skip
+                }
                 with engines(option) as (engine,):
                     answer = ask(engine, prompt(1))
                     wait_saved(cluster, whole() // chunk, "lmc-l2:")
@@ -423,20 +429,30 @@ LMCACHE = {"LMCACHE_TRACK_USAGE": "false", "LMCACHE_DISABLE_BANNER": "1", "PYTHO
 def lmcache_server(cluster: Cluster, chunk: int, log: Path) -> Iterator[int]:
     """A server with p2pkv as its second level: its port."""
     where = {
-        "etcd_endpoints": ",".join(cluster.etcd.endpoints), "cluster": cluster.name,
+        "etcd_endpoints": ",".join(cluster.etcd.endpoints),
+        "cluster": cluster.name,
         "cache": {"lookup_timeout_s": 5.0, "transfer_timeout_s": 5.0},
-    }  # fmt: skip
+    }
     level2 = {
-        "type": "plugin", "module_path": "p2pkv.adapters.lmcache", "class_name": "P2PKVL2Adapter",
+        "type": "plugin",
+        "module_path": "p2pkv.adapters.lmcache",
+        "class_name": "P2PKVL2Adapter",
         "adapter_params": where,
-    }  # fmt: skip
+    }
     port, web, figures = free_ports(3)
     command = [
-        str(Path(sys.executable).parent / "lmcache"), "server", f"--port={port}",
-        f"--http-port={web}", f"--prometheus-port={figures}", f"--chunk-size={chunk}",
-        "--l1-size-gb=0.25", "--eviction-policy=LRU", "--supported-transfer-mode=auto",
-        "--l2-adapter", json.dumps(level2),
-    ]  # fmt: skip
+        str(Path(sys.executable).parent / "lmcache"),
+        "server",
+        f"--port={port}",
+        f"--http-port={web}",
+        f"--prometheus-port={figures}",
+        f"--chunk-size={chunk}",
+        "--l1-size-gb=0.25",
+        "--eviction-policy=LRU",
+        "--supported-transfer-mode=auto",
+        "--l2-adapter",
+        json.dumps(level2),
+    ]
     with log.open("w+") as out:
         server = subprocess.Popen(command, env=os.environ | LMCACHE, stdout=out, stderr=out)
         try:
@@ -540,14 +556,16 @@ def test_the_tier_answers_as_vllm_asks(cluster: Cluster) -> None:
     from vllm.v1.kv_offload.tiering.base import TransferJob
     from vllm.v1.kv_offload.tiering.factory import SecondaryTierFactory
 
-    parallel = Of(
-        tp_size=2, pp_size=1, pcp_size=1, dcp_size=1, is_parallelism_agnostic=False
-    )  # fmt: skip
+    parallel = Of(tp_size=2, pp_size=1, pcp_size=1, dcp_size=1, is_parallelism_agnostic=False)
     config = Of(
-        model=Of(name="m", dtype="float16"), cache=Of(tokens_per_hash=16, blocks_per_chunk=2),
-        parallel=parallel, replicated_layout=False, canonical_layout=False, kv_cache_layout="LBHNC",
+        model=Of(name="m", dtype="float16"),
+        cache=Of(tokens_per_hash=16, blocks_per_chunk=2),
+        parallel=parallel,
+        replicated_layout=False,
+        canonical_layout=False,
+        kv_cache_layout="LBHNC",
         groups=[Of(group_id=0, tokens_per_block=16, layer_names=("a",))],
-    )  # fmt: skip
+    )
     where = transfer(cluster)["kv_connector_extra_config"]
     memory = bytearray(b"".join(bytes([row]) * 512 for row in range(8)))
     tier = SecondaryTierFactory.create_secondary_tier(

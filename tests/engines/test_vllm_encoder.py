@@ -19,8 +19,10 @@ from p2pkv.testing.waiting import wait_for
 pytestmark = pytest.mark.timeout(900)
 
 PICTURES = {
-    "skip_tokenizer_init": False, "limit_mm_per_prompt": {"image": 2}, "skip_mm_profiling": True,
-}  # fmt: skip
+    "skip_tokenizer_init": False,
+    "limit_mm_per_prompt": {"image": 2},
+    "skip_mm_profiling": True,
+}
 
 
 class Seen(NamedTuple):
@@ -210,10 +212,11 @@ def test_a_lora_on_the_encoder_counts_by_its_weights(model, cluster, tmp_path):
 
     loras = None, lora(1, seed=1), lora(2, seed=2), lora(3, seed=1)
     arguments = {
-        "enable_lora": True, "enable_tower_connector_lora": True,
+        "enable_lora": True,
+        "enable_tower_connector_lora": True,
         "worker_cls": "vllm_stand_ins.WorkerWithTowerLora",
         "lora_target_modules": ["linear_2"],  # vLLM miscounts the tokens within CLIP.
-    }  # fmt: skip
+    }
     with Viewer(model, encoder(cluster), **arguments) as engine:
         seen = [engine.see(question("red"), lora_request=each) for each in loras]
     assert [each.encoded for each in seen] == [1, 1, 1, 0]

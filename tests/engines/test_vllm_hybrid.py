@@ -42,19 +42,29 @@ BFLOAT = {"dtype": "bfloat16"}
 WINDOWS = {"SlidingWindow", "FullAttention"}
 STATES = {"Mamba", "FullAttention"}
 QWEN = {
-    "head_dim": 32, "layer_types": ["linear_attention", "full_attention"],
-    "linear_key_head_dim": 128, "linear_value_head_dim": 128, "linear_num_key_heads": 2,
+    "head_dim": 32,
+    "layer_types": ["linear_attention", "full_attention"],
+    "linear_key_head_dim": 128,
+    "linear_value_head_dim": 128,
+    "linear_num_key_heads": 2,
     "linear_num_value_heads": 4,
-}  # fmt: skip
+}
 LLAMA_4 = {
-    "head_dim": 32, "attention_chunk_size": 96, "no_rope_layers": [1, 0], "moe_layers": [],
-    "interleave_moe_layer_step": 4, "intermediate_size_mlp": 256, "num_local_experts": 1,
-}  # fmt: skip
+    "head_dim": 32,
+    "attention_chunk_size": 96,
+    "no_rope_layers": [1, 0],
+    "moe_layers": [],
+    "interleave_moe_layer_step": 4,
+    "intermediate_size_mlp": 256,
+    "num_local_experts": 1,
+}
 CHUNKS = {"VLLM_ALLOW_CHUNKED_LOCAL_ATTN_WITH_HYBRID_KV_CACHE": "1"}
 GEMMA_4 = SLIDING | {
-    "head_dim": 32, "global_head_dim": 64, "hidden_size_per_layer_input": 0,
+    "head_dim": 32,
+    "global_head_dim": 64,
+    "hidden_size_per_layer_input": 0,
     "tie_word_embeddings": False,
-}  # fmt: skip
+}
 FAMILIES = {
     "Gemma 3": Family(
         "Gemma3", SLIDING | {"head_dim": 32, "tie_word_embeddings": False}, {}, WINDOWS

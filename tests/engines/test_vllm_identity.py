@@ -93,17 +93,25 @@ def test_equal_engines_share_whatever_their_paths_names_and_sizes(
     peer.ask(prompt())
     elsewhere = shutil.copytree(old, tmp_path / "elsewhere")
     harmless = {
-        "served_model_name": "chat", "max_model_len": 2048, "max_num_seqs": 2, "seed": 7,
-        "kv_cache_memory_bytes": 32 << 20, "max_num_batched_tokens": 256,
-        "enable_prefix_caching": False, "distributed_executor_backend": "mp",
-        "load_format": "safetensors", "additional_config": {"pod": {"name": "b"}},
+        "served_model_name": "chat",
+        "max_model_len": 2048,
+        "max_num_seqs": 2,
+        "seed": 7,
+        "kv_cache_memory_bytes": 32 << 20,
+        "max_num_batched_tokens": 256,
+        "enable_prefix_caching": False,
+        "distributed_executor_backend": "mp",
+        "load_format": "safetensors",
+        "additional_config": {"pod": {"name": "b"}},
         "model_loader_extra_config": {"enable_multithread_load": True, "num_threads": 2},
         "variables": {
-            "VLLM_NIXL_SIDE_CHANNEL_PORT": "5601", "VLLM_LOGGING_COLOR": "0",
-            "VLLM_P2P_SIDE_CHANNEL_HOST": "127.0.0.3", "VLLM_MAX_N_SEQUENCES": "9",
+            "VLLM_NIXL_SIDE_CHANNEL_PORT": "5601",
+            "VLLM_LOGGING_COLOR": "0",
+            "VLLM_P2P_SIDE_CHANNEL_HOST": "127.0.0.3",
+            "VLLM_MAX_N_SEQUENCES": "9",
             "MOONCAKE_REQUESTER_LOCAL_HOSTNAME": "127.0.0.3",
         },
-    }  # fmt: skip
+    }
     consumer = connector(cluster, harmless_settings=["additional_config.pod"]) | {
         "kv_role": "kv_consumer"
     }
@@ -182,7 +190,7 @@ YARN = {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 
         ({"variables": {"VLLM_FLOAT32_MATMUL_PRECISION": "high"}}, "VLLM_FLOAT32_MATMUL_PRECISION"),
     ],
     ids=["overrides", "unknown", "variable"],
-)  # fmt: skip
+)
 def test_other_settings_share_nothing_and_the_log_names_them(old, cluster, arguments, named):
     once(old, connector(cluster), prompt())
     with Engine(old, connector(cluster), **arguments) as other:
@@ -193,9 +201,13 @@ def test_other_settings_share_nothing_and_the_log_names_them(old, cluster, argum
 
 def test_the_maximum_length_counts_where_the_rotary_tables_depend_on_it(cluster, tmp_path):
     rope = {
-        "rope_type": "longrope", "rope_theta": 1e4, "original_max_position_embeddings": 512,
-        "short_factor": [1.0] * 16, "long_factor": [4.0] * 16, "factor": 8.0,
-    }  # fmt: skip
+        "rope_type": "longrope",
+        "rope_theta": 1e4,
+        "original_max_position_embeddings": 512,
+        "short_factor": [1.0] * 16,
+        "long_factor": [4.0] * 16,
+        "factor": 8.0,
+    }
     folder = vllm_models.tiny(tmp_path, rope_parameters=rope)
     short = once(folder, connector(cluster), prompt(), max_model_len=512)
     long = once(folder, connector(cluster), prompt(), max_model_len=1024)
@@ -211,10 +223,13 @@ def test_the_names_and_the_fingerprint_of_the_last_release_still_work(old, of_ol
         r"cpu,\w+,CPU_ATTN/\w+,\(2, 32, 64\)/\(.*\)/torch.float32,2x32768,.*", memory
     )
     released = Fingerprint(
-        model=f"{old}@main", dtype="torch.float32/auto", block_tokens=BLOCK, layout="vllm",
+        model=f"{old}@main",
+        dtype="torch.float32/auto",
+        block_tokens=BLOCK,
+        layout="vllm",
         hash_seed="sha256:vllm-none-hash",
         extra=(("namespace", ""), ("quantization", "None"), ("memory", memory)),
-    )  # fmt: skip
+    )
     assert {key[:21].decode() for key in stored(cluster)} == {BlockKeys(released).prefix}
     required = {"fingerprint": released.digest()}
     assert once(old, connector(cluster, **required), prompt()) == (of_old, 0)
@@ -409,8 +424,10 @@ def test_a_lora_whose_files_change_under_an_engine_shares_nothing_until_it_is_lo
 
 
 PICTURES = {
-    "skip_tokenizer_init": False, "limit_mm_per_prompt": {"image": 1}, "skip_mm_profiling": True,
-}  # fmt: skip
+    "skip_tokenizer_init": False,
+    "limit_mm_per_prompt": {"image": 1},
+    "skip_mm_profiling": True,
+}
 
 
 @pytest.fixture(scope="module")

@@ -67,7 +67,9 @@ def memory_of(layers: dict[str, tuple[int, int, dict[str, Any]]], **engine: Any)
     backend = Fields(get_name=lambda: engine.get("backend", "FLASH_ATTN"))
     config = Fields(
         parallel_config=Fields(
-            rank=1, tensor_parallel_size=2, world_size=engine.get("world_size", 2),
+            rank=1,
+            tensor_parallel_size=2,
+            world_size=engine.get("world_size", 2),
             decode_context_parallel_size=1,
             pipeline_parallel_size=engine.get("world_size", 2) // 2,
         ),
@@ -78,7 +80,7 @@ def memory_of(layers: dict[str, tuple[int, int, dict[str, Any]]], **engine: Any)
         compilation_config=Fields(
             static_forward_context=dict.fromkeys(layers, Fields(get_attn_backend=lambda: backend))
         ),
-    )  # fmt: skip
+    )
     options = Options(naming=engine.get("naming", "content"))
     return WorkerMemory(caches, Fields(kv_cache_groups=[group], num_blocks=3), config, options)
 

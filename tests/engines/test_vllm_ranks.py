@@ -20,10 +20,15 @@ pytestmark = pytest.mark.timeout(900)
 TWO_RANKS = {"tensor_parallel_size": 2, "distributed_executor_backend": "mp"}
 HEADS = {"num_attention_heads": 8, "num_key_value_heads": 4, "head_dim": 32}
 LATENT = {
-    "num_key_value_heads": 4, "first_k_dense_replace": 2, "q_lora_rank": 64, "kv_lora_rank": 512,
-    "qk_rope_head_dim": 64, "qk_nope_head_dim": 128, "v_head_dim": 128,
+    "num_key_value_heads": 4,
+    "first_k_dense_replace": 2,
+    "q_lora_rank": 64,
+    "kv_lora_rank": 512,
+    "qk_rope_head_dim": 64,
+    "qk_nope_head_dim": 128,
+    "v_head_dim": 128,
     "initializer_range": 0.06,  # MLA runs only in bfloat16, whose rounding large weights blow up
-}  # fmt: skip
+}
 MODELS = {
     "windows and full attention": ("Ministral", HEADS | vllm_models.SLIDING, {}, 2 * 4),
     "MLA": ("DeepseekV3", LATENT, {"dtype": "bfloat16", "block_size": 16}, 1),

@@ -28,9 +28,10 @@ class Model(torch.nn.Module):
 def tensors(seed):
     torch.manual_seed(seed)
     return {
-        "large": torch.randn(301, 70).bfloat16(), "scale": torch.randn(()),
+        "large": torch.randn(301, 70).bfloat16(),
+        "scale": torch.randn(()),
         "float8": torch.randn(8, 8).to(torch.float8_e4m3fn),
-    }  # fmt: skip
+    }
 
 
 @pytest.fixture

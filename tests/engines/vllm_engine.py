@@ -26,10 +26,16 @@ def engine(options: dict[str, Any]) -> Any:
     from vllm.config import KVEventsConfig
 
     arguments: dict[str, Any] = {
-        "model": options["model"], "enforce_eager": True, "max_model_len": 1024, "max_num_seqs": 4,
-        "dtype": options.get("dtype", "float32"), "block_size": BLOCK_TOKENS, "seed": 0,
-        "disable_log_stats": False, "tensor_parallel_size": options.get("ranks", 1),
-    }  # fmt: skip
+        "model": options["model"],
+        "enforce_eager": True,
+        "max_model_len": 1024,
+        "max_num_seqs": 4,
+        "dtype": options.get("dtype", "float32"),
+        "block_size": BLOCK_TOKENS,
+        "seed": 0,
+        "disable_log_stats": False,
+        "tensor_parallel_size": options.get("ranks", 1),
+    }
     if arguments["tensor_parallel_size"] == 1:
         arguments["distributed_executor_backend"] = "uni"
     if transfer := options.get("transfer"):
@@ -67,9 +73,12 @@ def generate(llm: Any, order: dict[str, Any]) -> dict[str, Any]:
 
     params = order.get("params")
     sampling = SamplingParams(
-        temperature=0, max_tokens=order.get("tokens", 12), logprobs=1, ignore_eos=True,
+        temperature=0,
+        max_tokens=order.get("tokens", 12),
+        logprobs=1,
+        ignore_eos=True,
         extra_args={"kv_transfer_params": params} if params else None,
-    )  # fmt: skip
+    )
     outputs = llm.generate(order["prompts"], sampling, use_tqdm=False)
     return {
         "tokens": [list(o.outputs[0].token_ids) for o in outputs],

@@ -24,10 +24,16 @@ PROMPT_TOKENS = 200
 WHOLE = PROMPT_TOKENS // BLOCK * BLOCK
 """The tokens of a prompt that can be loaded."""
 ARGUMENTS = {
-    "enforce_eager": True, "max_model_len": 1024, "max_num_seqs": 4, "dtype": "float32",
-    "block_size": BLOCK, "skip_tokenizer_init": True, "kv_cache_memory_bytes": 16 << 20,
-    "distributed_executor_backend": "uni", "disable_log_stats": False,
-}  # fmt: skip
+    "enforce_eager": True,
+    "max_model_len": 1024,
+    "max_num_seqs": 4,
+    "dtype": "float32",
+    "block_size": BLOCK,
+    "skip_tokenizer_init": True,
+    "kv_cache_memory_bytes": 16 << 20,
+    "distributed_executor_backend": "uni",
+    "disable_log_stats": False,
+}
 
 
 @cache
@@ -36,9 +42,12 @@ def forks():
     context.set_forkserver_preload(["vllm_stand_ins"])
     variables = ENVIRONMENT | {
         "PYTHONPATH": os.pathsep.join([str(Path(__file__).parent), os.getenv("PYTHONPATH", "")]),
-        "VLLM_TARGET_DEVICE": "cpu", "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
-        "VLLM_HOST_IP": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo", "TORCH_COMPILE_DISABLE": "1",
-    }  # fmt: skip
+        "VLLM_TARGET_DEVICE": "cpu",
+        "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
+        "VLLM_HOST_IP": "127.0.0.1",
+        "GLOO_SOCKET_IFNAME": "lo",
+        "TORCH_COMPILE_DISABLE": "1",
+    }
     with mock.patch.dict(os.environ, variables):
         os.environ.pop("VLLM_CPU_KVCACHE_SPACE")
         from multiprocessing import forkserver
@@ -141,39 +150,45 @@ def _options(cluster, options):
 def connector(cluster, **options):
     """Returns a ``kv_transfer_config`` that names the connector, and not its module."""
     return {
-        "kv_connector": "P2PKVConnector", "kv_role": "kv_both",
+        "kv_connector": "P2PKVConnector",
+        "kv_role": "kv_both",
         "kv_load_failure_policy": "recompute",
         "kv_connector_extra_config": _options(cluster, options),
-    }  # fmt: skip
+    }
 
 
 def encoder(cluster, role="ec_both", **options):
     """Returns an ``ec_transfer_config`` that names the encoder's connector, and not its module."""
     return {
-        "ec_connector": "P2PKVEncoderConnector", "ec_role": role,
+        "ec_connector": "P2PKVEncoderConnector",
+        "ec_role": role,
         "ec_connector_extra_config": _options(cluster, {"wait_s": 60} | options),
-    }  # fmt: skip
+    }
 
 
 def tier(cluster, **options):
     """Returns a ``kv_transfer_config`` with the tier below vLLM's offload to host memory."""
     ours = {"type": "P2PKVTier", "module_path": "p2pkv.adapters.vllm"}
     return {
-        "kv_connector": "OffloadingConnector", "kv_role": "kv_both",
+        "kv_connector": "OffloadingConnector",
+        "kv_role": "kv_both",
         "kv_connector_extra_config": {
-            "spec_name": "HostOffloadingSpec", "spec_module_path": "vllm_stand_ins",
-            "cpu_bytes_to_use": 8 << 20, "secondary_tiers": [ours | _options(cluster, options)],
+            "spec_name": "HostOffloadingSpec",
+            "spec_module_path": "vllm_stand_ins",
+            "cpu_bytes_to_use": 8 << 20,
+            "secondary_tiers": [ours | _options(cluster, options)],
         },
-    }  # fmt: skip
+    }
 
 
 def members(*connectors):
     """Returns a ``kv_transfer_config`` with a MultiConnector."""
     return {
-        "kv_connector": "MultiConnector", "kv_role": "kv_both",
+        "kv_connector": "MultiConnector",
+        "kv_role": "kv_both",
         "kv_load_failure_policy": "recompute",
         "kv_connector_extra_config": {"connectors": list(connectors)},
-    }  # fmt: skip
+    }
 
 
 def stored(cluster):

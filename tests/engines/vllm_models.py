@@ -6,15 +6,28 @@ Their weights are large, so that a wrong cache gives other tokens.
 import json
 
 SIZES = {
-    "vocab_size": 512, "hidden_size": 128, "intermediate_size": 256, "num_hidden_layers": 2,
-    "num_attention_heads": 4, "num_key_value_heads": 2, "max_position_embeddings": 4096,
-    "bos_token_id": 0, "eos_token_id": 1, "pad_token_id": 1, "initializer_range": 0.2,
-}  # fmt: skip
+    "vocab_size": 512,
+    "hidden_size": 128,
+    "intermediate_size": 256,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "max_position_embeddings": 4096,
+    "bos_token_id": 0,
+    "eos_token_id": 1,
+    "pad_token_id": 1,
+    "initializer_range": 0.2,
+}
 SLIDING = {"sliding_window": 64, "layer_types": ["sliding_attention", "full_attention"]}
 NEMOTRON = {
-    "hybrid_override_pattern": "M*", "head_dim": 32, "mamba_num_heads": 8, "mamba_head_dim": 32,
-    "ssm_state_size": 16, "n_groups": 1, "chunk_size": 64,
-}  # fmt: skip
+    "hybrid_override_pattern": "M*",
+    "head_dim": 32,
+    "mamba_num_heads": 8,
+    "mamba_head_dim": 32,
+    "ssm_state_size": 16,
+    "n_groups": 1,
+    "chunk_size": 64,
+}
 PICTURE_TOKEN = 511
 
 
@@ -82,12 +95,16 @@ def llava(folder, seed=0):
     ).save_pretrained(folder)
     config = transformers.LlavaConfig(
         vision_config=transformers.CLIPVisionConfig(
-            hidden_size=64, intermediate_size=64, num_hidden_layers=2, num_attention_heads=2,
-            image_size=64, patch_size=8,
+            hidden_size=64,
+            intermediate_size=64,
+            num_hidden_layers=2,
+            num_attention_heads=2,
+            image_size=64,
+            patch_size=8,
         ),
         text_config=transformers.LlamaConfig(**SIZES, architectures=["LlamaForCausalLM"]),
         image_token_index=PICTURE_TOKEN,
-    )  # fmt: skip
+    )
     torch.manual_seed(seed)
     transformers.LlavaForConditionalGeneration(config).save_pretrained(folder)
     # vLLM expects the names that older versions of transformers gave to the vision tower.

@@ -41,9 +41,12 @@ class Engine:
         self._errors = tempfile.TemporaryFile("w+")  # noqa: SIM115 - closed with the engine
         self._process = subprocess.Popen(
             [*before, sys.executable, str(HERE / "vllm_engine.py"), json.dumps(options)],
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=self._errors, text=True,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=self._errors,
+            text=True,
             env={**os.environ, **ENVIRONMENT, **environment},
-        )  # fmt: skip
+        )
         self._lines: SimpleQueue[str] = SimpleQueue()
         self._printed: list[str] = []
         self._listener = threading.Thread(target=self._listen, daemon=True)

@@ -21,8 +21,9 @@ from p2pkv.types import BootId, Member, NodeId
 
 A, B, C = (Member(NodeId(n), BootId(1)) for n in "abc")
 BUCKETS = 8
-SMALL = Limits(key_bytes_max=16, value_bytes_max=200, batch_keys_max=4, message_bytes_max=40,
-               scan_keys_max=100)  # fmt: skip
+SMALL = Limits(
+    key_bytes_max=16, value_bytes_max=200, batch_keys_max=4, message_bytes_max=40, scan_keys_max=100
+)
 
 LATE = Lost("no answer", deadline=True)
 BROKEN = Lost("connection lost")

@@ -181,11 +181,14 @@ class Host:
     def compare(self, arriving: Checksums) -> None:
         """New handlers, which compare such values with their checksums."""
         self.handlers = Handlers(
-            self.journal, self.sessions, self.limits, self.BUCKETS,
+            self.journal,
+            self.sessions,
+            self.limits,
+            self.BUCKETS,
             lambda now: not self.fenced,
             {Kind.STATS: lambda *_: (Kind.NODE_STATS, wire.NodeStats(A, {}, {"x": 1.0}), ())},
             arriving,
-        )  # fmt: skip
+        )
 
     def find(self, key: bytes) -> Object | None:
         return self.store.find(ring.bucket_of(key, self.BUCKETS), key, self.now)
@@ -237,8 +240,13 @@ class Host:
             request = self.requests
         return self.handlers.handle(session or self.session, kind, request, body, frames, self.now)
 
-    def statuses(self, kind: Kind, body: Any, frames: Sequence[wire.Buffer] = (),
-                 session: Session | None = None) -> list[Status]:  # fmt: skip
+    def statuses(
+        self,
+        kind: Kind,
+        body: Any,
+        frames: Sequence[wire.Buffer] = (),
+        session: Session | None = None,
+    ) -> list[Status]:
         statuses = answered(self.ask(kind, body, frames, session), Kind.STATUSES).statuses
         return [Status(s) for s in statuses]
 

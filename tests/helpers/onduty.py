@@ -35,11 +35,19 @@ class Browser:
 
     def __init__(self, directory):
         command = [
-            "sh", "-c", 'exec "$@" 3<&0 4>&1 >&2', "-", program("chromium-headless-shell"),
-            "--remote-debugging-pipe", f"--user-data-dir={directory}", "--no-sandbox",
-            "--disable-gpu", "--disable-background-networking", "--no-proxy-server",
+            "sh",
+            "-c",
+            'exec "$@" 3<&0 4>&1 >&2',
+            "-",
+            program("chromium-headless-shell"),
+            "--remote-debugging-pipe",
+            f"--user-data-dir={directory}",
+            "--no-sandbox",
+            "--disable-gpu",
+            "--disable-background-networking",
+            "--no-proxy-server",
             "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
-        ]  # fmt: skip
+        ]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         buses = ("DBUS_SYSTEM_BUS_ADDRESS", "DBUS_SESSION_BUS_ADDRESS")
         environ = os.environ | dict.fromkeys(buses, f"unix:path={directory}/no-bus")

@@ -57,9 +57,13 @@ class Node:
         settings = Settings(me=self.me, min_in_sync=min_in_sync, timing=timing)
         pace = ReplicaPace(beacon_ns=BEACON_NS, copies_max=4, log=LogOptions(traced=True))
         self.replicas = Replicas(
-            settings, pace, LEASE_NS, self.objects,
-            cluster.registered.get, lambda now: not self.fenced,
-        )  # fmt: skip
+            settings,
+            pace,
+            LEASE_NS,
+            self.objects,
+            cluster.registered.get,
+            lambda now: not self.fenced,
+        )
 
     @property
     def replica(self) -> Replica:

@@ -55,9 +55,13 @@ class Node:
         self.cluster = cluster
         self.store = make_store(arena, **store)
         self.sessions = Sessions(
-            self.store, ttl_ns=1 << 60, alloc_ns=1 << 60, read_ns=1 << 60, sessions_max=9,
+            self.store,
+            ttl_ns=1 << 60,
+            alloc_ns=1 << 60,
+            read_ns=1 << 60,
+            sessions_max=9,
             answers_max=99,
-        )  # fmt: skip
+        )
         self.fenced = False
         self.wake = lambda: None
         """What the journal calls, for tests that listen."""
@@ -84,9 +88,14 @@ class Node:
             self.replicas, lambda: self.contact_ns, lambda now: not self.fenced, AWAY_NS, TERM_NS
         )
         self.handlers = Handlers(
-            self.journal, self.sessions, LIMITS, BUCKETS, lambda now: not self.fenced,
-            {Kind.SNAPSHOT: self._snapshot}, quorum_leased=self.quorum_leases.covers,
-        )  # fmt: skip
+            self.journal,
+            self.sessions,
+            LIMITS,
+            BUCKETS,
+            lambda now: not self.fenced,
+            {Kind.SNAPSHOT: self._snapshot},
+            quorum_leased=self.quorum_leases.covers,
+        )
         self.client = self.session(b"client")
         self._requests = 0
 
@@ -100,8 +109,14 @@ class Node:
 
     # -- requests of a client
 
-    def ask(self, kind: Kind, body: Any, frames: Sequence[wire.Buffer] = (),
-            session: Session | None = None, request: int = 0) -> Response | Deferred:  # fmt: skip
+    def ask(
+        self,
+        kind: Kind,
+        body: Any,
+        frames: Sequence[wire.Buffer] = (),
+        session: Session | None = None,
+        request: int = 0,
+    ) -> Response | Deferred:
         """Over the wire to the handlers."""
         if not request:
             self._requests += 1
@@ -194,9 +209,16 @@ class Writing:
 class Cluster:
     """Nodes a, b, c. ``members`` of them that are connected exchange everything; etcd is a dict."""
 
-    def __init__(self, stack: ExitStack, *, min_in_sync: int = 1, arena_bytes: int = MIB,
-                 sizes: dict[Member, int] | None = None, log: LogOptions = LOG,
-                 **store: Any) -> None:  # fmt: skip
+    def __init__(
+        self,
+        stack: ExitStack,
+        *,
+        min_in_sync: int = 1,
+        arena_bytes: int = MIB,
+        sizes: dict[Member, int] | None = None,
+        log: LogOptions = LOG,
+        **store: Any,
+    ) -> None:
         self.log = log
         self.now = 100 * S
         self.members = (A, B, C)
@@ -286,9 +308,9 @@ class Cluster:
         return self.send(node, batch.to, Kind.REPLICATE, batch.body, values)
 
     def _stage(self, node: Node, batch: Batch) -> bool:
-        return self.send_staged(node, batch, lambda body, frames: self.send(
-            node, batch.to, Kind.STAGE, body, frames
-        ))  # fmt: skip
+        return self.send_staged(
+            node, batch, lambda body, frames: self.send(node, batch.to, Kind.STAGE, body, frames)
+        )
 
     def send_staged(
         self, node: Node, batch: Batch, exchange: Callable[[wire.Stage, list[bytes]], Any]
@@ -297,10 +319,13 @@ class Cluster:
         [prepare], [value] = batch.body.prepares, batch.payload
         bucket, seq = prepare.bucket, prepare.first
         sending = send_staged(
-            batch.to, prepare, value, PIECE_OF_LARGE,
+            batch.to,
+            prepare,
+            value,
+            PIECE_OF_LARGE,
             lambda filled: node.replicas.note_staged(batch.to, bucket, seq, filled, self.now),
             lambda: self.now,
-        )  # fmt: skip
+        )
         result: Any = None
         try:
             while True:

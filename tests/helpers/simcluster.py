@@ -50,9 +50,20 @@ LIMITS = Limits(
 class Mishaps:
     """How likely each mishap is: of each message, or (``ring``, ``stall``) before each exchange."""
 
-    def __init__(self, *, refused: float = 0, lost: float = 0, answer_lost: float = 0,
-                 late: float = 0, silence: float = 0, twice: float = 0, ring: float = 0,
-                 crash: float = 0, stall: float = 0, forget: float = 0) -> None:  # fmt: skip
+    def __init__(
+        self,
+        *,
+        refused: float = 0,
+        lost: float = 0,
+        answer_lost: float = 0,
+        late: float = 0,
+        silence: float = 0,
+        twice: float = 0,
+        ring: float = 0,
+        crash: float = 0,
+        stall: float = 0,
+        forget: float = 0,
+    ) -> None:
         self.refused = refused
         """No connection: the message certainly did not leave."""
         self.lost = lost

@@ -24,13 +24,13 @@ MARKS = {
 }
 ELSEWHERE = {"engines", "upgrade"}
 TIERS = {
-    "quick": lambda marks: not marks & {"long", *ELSEWHERE} and (
-        "quick" in marks or "processes" not in marks
+    "quick": lambda marks: (
+        not marks & {"long", *ELSEWHERE} and ("quick" in marks or "processes" not in marks)
     ),
     "untimed": lambda marks: not marks & {"timed", "long", *ELSEWHERE},
     "timed": lambda marks: "timed" in marks and not marks & {"long", *ELSEWHERE},
     "long": lambda marks: "long" in marks and not marks & ELSEWHERE,
-}  # fmt: skip
+}
 """The last three have each test once. The suite consists of ``untimed`` and ``timed``."""
 _STARTS = {"subprocess.Popen", "os.fork", "os.posix_spawn", "os.system"}
 

@@ -138,9 +138,15 @@ class Store:
         return outcomes
 
     def store(
-        self, keys: Sequence[bytes], rows: Sequence[memoryview], *, ttl: float | None,
-        write_once: bool, cost: float | None, stream: Any,
-    ) -> list[Any]:  # fmt: skip
+        self,
+        keys: Sequence[bytes],
+        rows: Sequence[memoryview],
+        *,
+        ttl: float | None,
+        write_once: bool,
+        cost: float | None,
+        stream: Any,
+    ) -> list[Any]:
         assert write_once
         self._wait()
         if self.down:
@@ -175,9 +181,15 @@ class Pool:
 
 
 def scheduling_of(
-    lookups: Lookups, options: Options, pool: Pool, layers: LayerGroups = PLAIN, ranks: int = 1,
-    names: BlockNames | None = None, pace: Pace | None = None, **roles: Any,
-) -> ConnectorScheduler:  # fmt: skip
+    lookups: Lookups,
+    options: Options,
+    pool: Pool,
+    layers: LayerGroups = PLAIN,
+    ranks: int = 1,
+    names: BlockNames | None = None,
+    pace: Pace | None = None,
+    **roles: Any,
+) -> ConnectorScheduler:
     def keys(fingerprint: Fingerprint) -> SequenceKeys:
         shards = [range(ranks)] * len(layers.groups)
         return SequenceKeys(fingerprint, layers, shards, options.blocks_per_group)

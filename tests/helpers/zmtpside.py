@@ -38,8 +38,9 @@ class Listener:
     def _take(self, session: bytes, frames: list[wire.Buffer]) -> None:
         self.messages.append((session, [bytes(f) for f in frames]))
 
-    async def peer(self, context: zmq.Context[Any], name: bytes = b"peer", rcvhwm: int = 1000
-                   ) -> zmq.Socket[bytes]:  # fmt: skip
+    async def peer(
+        self, context: zmq.Context[Any], name: bytes = b"peer", rcvhwm: int = 1000
+    ) -> zmq.Socket[bytes]:
         """A raw DEALER whose connection is up."""
         dealer: zmq.Socket[bytes] = context.socket(zmq.DEALER)
         self.peers.append(dealer)

@@ -144,8 +144,15 @@ class Caller(threading.Thread):
         self._version = 0
 
     def run(self) -> None:
-        acts = [self._put, self._get, self._batch_put, self._batch_get, self._exists, self._delete,
-                self._large]  # fmt: skip
+        acts = [
+            self._put,
+            self._get,
+            self._batch_put,
+            self._batch_get,
+            self._exists,
+            self._delete,
+            self._large,
+        ]
         weights = [8, 12, 2, 4, 4, 2, 1]
         try:
             while not self._stopped.is_set():

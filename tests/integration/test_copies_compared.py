@@ -67,9 +67,13 @@ def test_copies_are_the_same_again_after_a_partition_and_want_of_room() -> None:
         for name, memory in (("n0", LARGE), ("n1", SMALL)):
             address = network.add(name)
             cluster.add_node(
-                name, wait=False, prefix=network.prefix(name), bind=address, insecure=True,
+                name,
+                wait=False,
+                prefix=network.prefix(name),
+                bind=address,
+                insecure=True,
                 memory_limit_bytes=memory,
-            )  # fmt: skip
+            )
         cluster.wait_settled()
         cluster.wait_copied()
         with cluster.client(timeout=30.0) as kv:

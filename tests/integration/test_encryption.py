@@ -32,8 +32,7 @@ MARKER = b"a-marker-of-a-prompt"
 KEY = MARKER.decode()
 BOUND, TAPPED = "127.0.0.3", "127.0.0.2"
 """The nodes bind the first address, and advertise the second, where taps listen on their ports."""
-OWN_MEMORY = ("unshare", "--mount", "sh", "-c",
-              'mount -t tmpfs none /dev/shm && exec "$@"', "sh")  # fmt: skip
+OWN_MEMORY = ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs none /dev/shm && exec "$@"', "sh")
 """A node with this prefix sends its values to the others, as from another host."""
 
 

@@ -44,9 +44,11 @@ def works(cache: Cache) -> bool:
 
 
 def test_an_engine_goes_on_with_the_next_cluster_that_up_starts(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
     request: pytest.FixtureRequest,
-) -> None:  # fmt: skip
+) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(announcing, "RENEW_S", 3600.0)
     caplog.set_level(logging.INFO, "p2pkv")

@@ -33,8 +33,9 @@ def forked_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2pkv.testing.cluster.Cluster._node_class", NodeProcess)
 
 
-def hurt(faults: str, *, seconds: float = 4.0, replicas: int = 1, partitions: bool = False,
-         **fields: Any) -> Report:  # fmt: skip
+def hurt(
+    faults: str, *, seconds: float = 4.0, replicas: int = 1, partitions: bool = False, **fields: Any
+) -> Report:
     plan = Plan(
         faults=parse(faults),
         seconds=seconds,
@@ -150,13 +151,25 @@ def test_an_operator_s_cluster_is_hurt_by_its_own_commands(theirs: Cluster, tmp_
 
     done = subprocess.run(
         [
-            sys.executable, SCRIPT, "--json", "--seconds=2", "--faults=stop=2,kill=1",
-            f"--etcd={theirs.etcd.endpoints[0]}", f"--cluster={theirs.name}", "--nodes=n1",
-            f"--stop-command={signal('STOP')}", f"--resume-command={signal('CONT')}",
-            "--rate=300", f"--longest={FAULT_S_MAX}", f"--history={tmp_path / 'history'}",
+            sys.executable,
+            SCRIPT,
+            "--json",
+            "--seconds=2",
+            "--faults=stop=2,kill=1",
+            f"--etcd={theirs.etcd.endpoints[0]}",
+            f"--cluster={theirs.name}",
+            "--nodes=n1",
+            f"--stop-command={signal('STOP')}",
+            f"--resume-command={signal('CONT')}",
+            "--rate=300",
+            f"--longest={FAULT_S_MAX}",
+            f"--history={tmp_path / 'history'}",
         ],
-        capture_output=True, text=True, timeout=120, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
     report = json.loads(done.stdout)
     assert report["faults"] == {"stop": 2}
     assert "no commands were given" in report["skipped"]["kill"]

@@ -23,9 +23,13 @@ from p2pkv.host import local_state
 
 MIB = 1 << 20
 LIMITS = {
-    "message_bytes_max": MIB, "value_bytes_max": 8 * MIB, "batch_keys_max": 16, "inflight_max": 4,
-    "scan_keys_max": 16, "head_bytes_max": 64 << 10,
-}  # fmt: skip
+    "message_bytes_max": MIB,
+    "value_bytes_max": 8 * MIB,
+    "batch_keys_max": 16,
+    "inflight_max": 4,
+    "scan_keys_max": 16,
+    "head_bytes_max": 64 << 10,
+}
 both = pytest.mark.parametrize("kind", KINDS)
 
 

@@ -155,13 +155,15 @@ BAD_REQUESTS: dict[str, tuple[Kind, wire.Body, Sequence[bytes]]] = {
     "sizes for fewer keys": (Kind.PUT, wire.Put([b"bad", b"b"], [1], wire.PutOptions()), (b"x",)),
     "sizes for more keys": (Kind.PUT, wire.Put([b"bad"], [1, 1], wire.PutOptions()), (b"xx",)),
     "an alloc over value_bytes_max": (
-        Kind.ALLOC, wire.Alloc([b"bad"], [(1 << 30) + 1], wire.PutOptions()), (),
+        Kind.ALLOC,
+        wire.Alloc([b"bad"], [(1 << 30) + 1], wire.PutOptions()),
+        (),
     ),
     "an alloc without a size": (Kind.ALLOC, wire.Alloc([b"bad"], [], wire.PutOptions()), ()),
     "an answer as a request": (Kind.VALUES, wire.Values(b"", [], []), ()),
     "a kind that nobody serves": (Kind.PONG, wire.Empty(), ()),
     "operations of somebody who is no node": (Kind.REPLICATE, wire.Replicate([]), ()),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("name", BAD_REQUESTS)

@@ -24,8 +24,7 @@ MESSAGE = 1 << 20
 LIMITS = {"message_bytes_max": MESSAGE}
 VALUE = bytes(range(256)) * (3 * MESSAGE // 256)
 HUGE = 96 * MESSAGE
-OWN_MEMORY = ("unshare", "--mount", "sh", "-c",
-              'mount -t tmpfs none /dev/shm && exec "$@"', "sh")  # fmt: skip
+OWN_MEMORY = ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs none /dev/shm && exec "$@"', "sh")
 """What comes after it has a /dev/shm of its own, as on another host."""
 DYING_NODE = f"""
 import signal

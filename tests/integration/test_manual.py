@@ -30,9 +30,14 @@ def shell(tmp_path):
 
     def run(command, typed=""):
         done = subprocess.run(
-            command, shell=True, input=typed, env=environ, cwd=checkout,
-            capture_output=True, text=True,
-        )  # fmt: skip
+            command,
+            shell=True,
+            input=typed,
+            env=environ,
+            cwd=checkout,
+            capture_output=True,
+            text=True,
+        )
         assert done.returncode == 0, done.stderr
         return done.stdout.strip()
 

@@ -114,10 +114,16 @@ def test_human_readable_sizes() -> None:
 @pytest.mark.parametrize(
     "fields",
     [
-        config("50%"), config(buffer="-1"), config(-1), config(tenant_id="a/b"), config(True),
-        {"local_hostname": "localhost"}, {"metadata_server": "x"}, {},
+        config("50%"),
+        config(buffer="-1"),
+        config(-1),
+        config(tenant_id="a/b"),
+        config(True),
+        {"local_hostname": "localhost"},
+        {"metadata_server": "x"},
+        {},
     ],
-)  # fmt: skip
+)
 def test_unsupported_percentage_size_and_other_bad_fields(fields: dict[str, Any]) -> None:
     store = MooncakeDistributedStore()
     assert store.setup(fields) == INVALID
@@ -141,10 +147,12 @@ def test_setup_by_place_and_by_name() -> None:
 @pytest.mark.parametrize(
     ("args", "more"),
     [
-        (("localhost", "x"), {}), ((), {"nonsense": 1}), (("a",) * 15, {}),
+        (("localhost", "x"), {}),
+        ((), {"nonsense": 1}),
+        (("a",) * 15, {}),
         (("a",) * 7, {"protocol": "tcp"}),
     ],
-)  # fmt: skip
+)
 def test_arguments_that_setup_does_not_have_are_a_type_error(args: Any, more: Any) -> None:
     """Callers try a dictionary and fall back on this."""
     store = MooncakeDistributedStore()
@@ -293,10 +301,15 @@ def test_get_after_remove_and_remove_of_nothing(store: MooncakeDistributedStore)
 @pytest.mark.parametrize(
     ("key", "value", "code"),
     [
-        ("", b"x", INVALID), ("k", b"", INVALID), ("k", "text", INVALID), ("k", None, INVALID),
-        ("k" * 1020, b"x", -400), ("\ud800", b"x", -400), (7, b"x", -400),
+        ("", b"x", INVALID),
+        ("k", b"", INVALID),
+        ("k", "text", INVALID),
+        ("k", None, INVALID),
+        ("k" * 1020, b"x", -400),
+        ("\ud800", b"x", -400),
+        (7, b"x", -400),
     ],
-)  # fmt: skip
+)
 def test_bad_keys_and_values_have_codes(
     store: MooncakeDistributedStore, key: Any, value: Any, code: int
 ) -> None:
@@ -586,8 +599,9 @@ def test_get_into_ranges_operations(store: MooncakeDistributedStore) -> None:
     snapshot = store.prepare_get_into_ranges_snapshot(["two"])
     ranges = [b.ptr], [["two"]], [[[0]]], [[[17]]], [[[3]]]
     assert (store.get_into_ranges_from_snapshot(snapshot, *ranges), b[0:4]) == ([[[3]]], b"rst_")
-    assert store.get_into_ranges([a.ptr], [["one", "two"]], [[[0], []]], [[[0, 1], []]],
-                                 [[[4, 4], []]]) == [[[INVALID, INVALID], []]]  # fmt: skip
+    assert store.get_into_ranges(
+        [a.ptr], [["one", "two"]], [[[0], []]], [[[0, 1], []]], [[[4, 4], []]]
+    ) == [[[INVALID, INVALID], []]]
     assert store.get_into_ranges([a.ptr], [["one"]], [[[0]]], [[[19]]], [[[4]]]) == [[[INVALID]]]
     assert store.get_into_ranges([a.ptr], [["one"]], [[[31]]], [[[0]]], [[[4]]]) == [[[INVALID]]]
     assert store.get_into_ranges([a.ptr], [["one"]], [[[0]]], [[[-1]]], [[[4]]]) == [[[INVALID]]]

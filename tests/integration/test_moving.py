@@ -81,8 +81,12 @@ def test_what_moves_keeps_its_value_its_ttl_its_pin_and_write_once(etcd: EtcdClu
         cluster.add_node()
         assert cluster["n0"].terminate() == 0
         assert kv.batch_get(["plain", "empty", "once", "timed", "hard"]) == [
-            b"plain", b"", b"first", b"timed", b"hard",
-        ]  # fmt: skip
+            b"plain",
+            b"",
+            b"first",
+            b"timed",
+            b"hard",
+        ]
         assert kv.get("large") == large
         kv.put("once", b"second", write_once=True)
         assert kv.get("once") == b"first"

@@ -48,9 +48,16 @@ def settled(kv: Client, keys: Iterable[str]) -> dict[str, float]:
         return total(kv, "read_asks_total") == before
 
     wait_for(all_there, "all is published and may be read")
-    names = ("read_values_total", "read_flags_total", "read_asks_total", "requests_get_total",
-             "requests_exists_total", "requests_match_total", "read_requests_total",
-             "read_value_bytes_total")  # fmt: skip
+    names = (
+        "read_values_total",
+        "read_flags_total",
+        "read_asks_total",
+        "requests_get_total",
+        "requests_exists_total",
+        "requests_match_total",
+        "read_requests_total",
+        "read_value_bytes_total",
+    )
     return {name: total(kv, name) for name in names}
 
 

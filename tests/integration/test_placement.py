@@ -67,9 +67,13 @@ def stack():
 def engine(stack):
     def start(cluster, host, shards=2, **options):
         made = ModellessEngine(
-            ArrayPages(65, BLOCK_BYTES, shards), cluster=cluster.name, host=host,
-            seeds=[cluster.endpoint(node) for node in "abc"], blocks_per_group=RUN, **options,
-        )  # fmt: skip
+            ArrayPages(65, BLOCK_BYTES, shards),
+            cluster=cluster.name,
+            host=host,
+            seeds=[cluster.endpoint(node) for node in "abc"],
+            blocks_per_group=RUN,
+            **options,
+        )
         return stack.enter_context(closing(made))
 
     return start
@@ -142,9 +146,10 @@ def test_no_single_entry_is_needed_and_the_writers_host_restores_all(cluster, en
 
 
 @pytest.mark.parametrize(
-    "value", [b"", b"\xff" * 15, b"\1" * 100_000, DirectoryEntry(1 << 63, [(99, 9999)]).encode()],
+    "value",
+    [b"", b"\xff" * 15, b"\1" * 100_000, DirectoryEntry(1 << 63, [(99, 9999)]).encode()],
     ids=["empty", "other format", "huge", "wrong and from the future"],
-)  # fmt: skip
+)
 def test_a_bad_entry_is_a_miss_until_the_blocks_are_saved_again(cluster, engine, value):
     a, b, c = (engine(cluster, host) for host in "abc")
     a.serve(prompt(7))

@@ -415,8 +415,11 @@ class TestViewsOfAnEventLoop:
             opened = figure(kv, "requests_open_total")
             views = await other.batch_get(["a", "none", "b", "c"], zero_copy=True)
             assert [v if v is None else bytes(v) for v in views] == [
-                b"1" * 100, None, b"", b"3" * 300,
-            ]  # fmt: skip
+                b"1" * 100,
+                None,
+                b"",
+                b"3" * 300,
+            ]
             assert figure(kv, "requests_open_total") == opened + 1
 
     async def test_views_give_the_memory_back_also_after_their_client_is_closed(

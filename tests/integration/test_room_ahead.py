@@ -60,8 +60,10 @@ def writer(cluster: Cluster, etcd: EtcdCluster) -> Iterator[subprocess.Popen[str
     """A client that stands in the middle of its copy until a line comes."""
     process = subprocess.Popen(
         [sys.executable, "-c", WRITER, etcd.endpoints[0], cluster.name],
-        stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
-    )  # fmt: skip
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    )
     assert process.stdout is not None
     assert process.stdout.readline() == "half\n"
     yield process

@@ -156,10 +156,14 @@ class World:
             case inspect.EnumType(cls=cls):
                 return next(iter(cls))
         simple = {
-            inspect.BytesType: self.key, inspect.StrType: "n0", inspect.IntType: 1,
-            inspect.FloatType: 1.0, inspect.BoolType: True, inspect.DictType: {},
+            inspect.BytesType: self.key,
+            inspect.StrType: "n0",
+            inspect.IntType: 1,
+            inspect.FloatType: 1.0,
+            inspect.BoolType: True,
+            inspect.DictType: {},
             inspect.VarTupleType: (),
-        }[type(kind)]  # fmt: skip
+        }[type(kind)]
         return aims[name] if type(aims.get(name)) is type(simple) else simple
 
     def denials(self, name):

@@ -121,13 +121,25 @@ CALLS = {
     "delete_range": (lambda kv, k: kv.delete_range(k), 1, None),
 }
 TESTED_BELOW = {
-    "locate", "reaches_directly", "put_tensor", "batch_put_tensor", "get_tensor",
-    "batch_get_tensor", "removals", "stats", "report_usage",
-}  # fmt: skip
+    "locate",
+    "reaches_directly",
+    "put_tensor",
+    "batch_put_tensor",
+    "get_tensor",
+    "batch_get_tensor",
+    "removals",
+    "stats",
+    "report_usage",
+}
 WITHOUT_KEYS = {
-    "close", "drain", "scrub", "from_config", "rdma_metrics", "register_buffer",
+    "close",
+    "drain",
+    "scrub",
+    "from_config",
+    "rdma_metrics",
+    "register_buffer",
     "unregister_buffer",
-}  # fmt: skip
+}
 
 
 def test_every_public_call_is_tried_with_a_tenants_key():

@@ -239,10 +239,16 @@ def test_a_key_of_any_buffer_is_its_bytes(kv: Any) -> None:
 
 @pytest.mark.parametrize(
     ("key", "error"),
-    [("", InvalidArgument), (b"", InvalidArgument), (b"k" * 1025, TooLarge), ("ä" * 513, TooLarge),
-     (5, InvalidArgument), (None, InvalidArgument)],
+    [
+        ("", InvalidArgument),
+        (b"", InvalidArgument),
+        (b"k" * 1025, TooLarge),
+        ("ä" * 513, TooLarge),
+        (5, InvalidArgument),
+        (None, InvalidArgument),
+    ],
     ids=["empty str", "empty bytes", "1025 bytes", "1026 bytes of UTF-8", "int", "None"],
-)  # fmt: skip
+)
 def test_a_key_out_of_limits_is_refused_and_nothing_is_sent(kv: Any, key: Any, error: type) -> None:
     before = figure(kv, "requests_put_total")
     with pytest.raises(error, match="key"):
@@ -285,9 +291,16 @@ def test_a_scan_of_a_tag_asks_one_node_once(kv: Any) -> None:
 
 @pytest.mark.parametrize(
     ("call", "kinds"),
-    [("batch_put", "put filled"), ("batch_get", "get"), ("batch_exists", "exists"),
-     ("match_prefix", "match"), ("batch_delete", "delete"), ("pin", "pin"), ("unpin", "unpin")],
-)  # fmt: skip
+    [
+        ("batch_put", "put filled"),
+        ("batch_get", "get"),
+        ("batch_exists", "exists"),
+        ("match_prefix", "match"),
+        ("batch_delete", "delete"),
+        ("pin", "pin"),
+        ("unpin", "unpin"),
+    ],
+)
 def test_a_batch_of_a_thousand_keys_is_one_message_for_each_owner(
     kv: Any, remote: Any, call: str, kinds: str
 ) -> None:
@@ -309,9 +322,13 @@ def test_a_batch_of_a_thousand_keys_is_one_message_for_each_owner(
 
 
 SMALL = Limits(
-    key_bytes_max=16, value_bytes_max=3 * MiB, batch_keys_max=100, message_bytes_max=MiB,
-    scan_keys_max=10, inflight_max=4,
-)  # fmt: skip
+    key_bytes_max=16,
+    value_bytes_max=3 * MiB,
+    batch_keys_max=100,
+    message_bytes_max=MiB,
+    scan_keys_max=10,
+    inflight_max=4,
+)
 
 
 @pytest.fixture(scope="module")

@@ -186,8 +186,9 @@ def test_an_engine_leaves_a_record_and_tells_in_what_others_differ(
     (line,) = [record.message for record in caplog.records if record.module == "announcing"]
     assert line == f"p2pkv: blocks of {other.digest()} are not shared: dtype: 'f', not 'half'"
     records = dict(cache.client.scan(RECORDS))
-    assert records.keys() == {RECORDS.encode() + f.digest().encode()
-                              for f in (other, stranger, FINGERPRINT)}  # fmt: skip
+    assert records.keys() == {
+        RECORDS.encode() + f.digest().encode() for f in (other, stranger, FINGERPRINT)
+    }
 
 
 @pytest.mark.usefixtures("patient_records")

@@ -53,9 +53,12 @@ class Life(Keyed):
         with ExitStack() as failing, self.keeping.earlier() as earlier:
             failing.callback(self.keeping.close)
             self.store = Store(
-                self.arena, bucket_count=1, lineage=lambda: Lineage(mark, 0), earlier=earlier,
+                self.arena,
+                bucket_count=1,
+                lineage=lambda: Lineage(mark, 0),
+                earlier=earlier,
                 **limits,
-            )  # fmt: skip
+            )
             failing.pop_all()
         self.keeping.log_adoption(self.store)
         self.store.validate()
@@ -309,9 +312,12 @@ def test_memory_of_format_1_is_adopted():
         empty.store.close()
         earlier = Earlier(rows, kept.version, kept.notes, S, arena.address, kept.backed_bytes)
         empty.store = Store(
-            arena, bucket_count=1, metadata_limit_bytes=MIB, lineage=lambda: Lineage("", 0),
+            arena,
+            bucket_count=1,
+            metadata_limit_bytes=MIB,
+            lineage=lambda: Lineage("", 0),
             earlier=earlier,
-        )  # fmt: skip
+        )
         empty.store.open_bucket(0, 2)
         assert (empty.get(b"pinned"), empty.get(b"ends")) == (b"one", b"two")
         pinned, ends = empty.find(b"pinned", b"ends")
@@ -466,9 +472,12 @@ def test_a_malformed_inventory_leaves_a_sound_store(start, seed):
     notes, arena = first.store.dormant.notes, first.arena
     earlier = Earlier(bytes(rows), inventory.version, notes, first.now, arena.address, MEMORY)
     first.store = Store(
-        arena, bucket_count=1, metadata_limit_bytes=MIB, lineage=lambda: Lineage("", 0),
+        arena,
+        bucket_count=1,
+        metadata_limit_bytes=MIB,
+        lineage=lambda: Lineage("", 0),
         earlier=earlier,
-    )  # fmt: skip
+    )
     assert len(first.serve(2).missing(KEYS)) <= PAGES  # `missing` compares the bytes of the others.
     first.fill(named(range(2 * PAGES), "new"))
     first.store.validate()

@@ -93,12 +93,21 @@ def test_a_bad_key_is_refused_by_every_call(desk: Desk, bad: Any, complaint: str
     ops, good = desk.ops, b"good"
     pairs = [(good, b""), (bad, b"")]
     calls = [
-        ops.get(bad), ops.get_into(bad, bytearray(1)), ops.put(bad, b"", PLAIN), ops.exists(bad),
-        ops.delete(bad), ops.expire(bad, 1), ops.batch_get([good, bad]),
-        ops.batch_get_into([good, bad], [bytearray(1)] * 2), ops.batch_put(pairs, PLAIN),
-        ops.batch_exists([good, bad]), ops.batch_delete([good, bad]), ops.pin([good, bad], 1),
-        ops.unpin([good, bad]), ops.match_prefix([good, bad]),
-    ]  # fmt: skip
+        ops.get(bad),
+        ops.get_into(bad, bytearray(1)),
+        ops.put(bad, b"", PLAIN),
+        ops.exists(bad),
+        ops.delete(bad),
+        ops.expire(bad, 1),
+        ops.batch_get([good, bad]),
+        ops.batch_get_into([good, bad], [bytearray(1)] * 2),
+        ops.batch_put(pairs, PLAIN),
+        ops.batch_exists([good, bad]),
+        ops.batch_delete([good, bad]),
+        ops.pin([good, bad], 1),
+        ops.unpin([good, bad]),
+        ops.match_prefix([good, bad]),
+    ]
     for call in calls:
         assert refuses(call).startswith(complaint)
 
@@ -143,9 +152,19 @@ def test_a_bad_value_is_refused(small: Desk, bad: Any, complaint: str) -> None:
 
 @pytest.mark.parametrize(
     "value",
-    [b"abc", bytearray(b"abc"), array.array("d", [1, 2]), np.arange(6).reshape(2, 3), np.float32(2),
-     np.zeros(0), np.zeros((0, 3)), np.zeros(2, ">i4"), np.zeros(2, "c8"), memoryview(b"")],
-)  # fmt: skip
+    [
+        b"abc",
+        bytearray(b"abc"),
+        array.array("d", [1, 2]),
+        np.arange(6).reshape(2, 3),
+        np.float32(2),
+        np.zeros(0),
+        np.zeros((0, 3)),
+        np.zeros(2, ">i4"),
+        np.zeros(2, "c8"),
+        memoryview(b""),
+    ],
+)
 def test_any_contiguous_buffer_is_a_value(value: Any) -> None:
     view = encode_value(value, LIMITS)
     assert (view.format, view.ndim) == ("B", 1)
@@ -178,10 +197,16 @@ def test_items_must_be_pairs(desk: Desk, items: Any) -> None:
 def test_a_bad_timeout_is_refused_by_every_call(desk: Desk, bad: Any) -> None:
     ops = desk.ops
     calls: list[Any] = [
-        ops.get("k", bad), ops.get_into("k", bytearray(1), bad), ops.put("k", b"", PLAIN, bad),
-        ops.batch_exists(["k"], bad), ops.delete("k", bad), ops.match_prefix(["k"], bad),
-        ops.scan_page(ScanCursor(b"", 1), bad), ops.delete_range("", bad), ops.stats(bad),
-    ]  # fmt: skip
+        ops.get("k", bad),
+        ops.get_into("k", bytearray(1), bad),
+        ops.put("k", b"", PLAIN, bad),
+        ops.batch_exists(["k"], bad),
+        ops.delete("k", bad),
+        ops.match_prefix(["k"], bad),
+        ops.scan_page(ScanCursor(b"", 1), bad),
+        ops.delete_range("", bad),
+        ops.stats(bad),
+    ]
     for call in calls:
         assert refuses(call) == (
             f"timeout = {bad!r}: must be more than 0 and less than 1e+06 seconds"
@@ -197,8 +222,11 @@ def test_a_bad_ttl_is_refused(desk: Desk, bad: Any) -> None:
 
 def test_a_ttl_is_a_millisecond_at_least() -> None:
     assert [milliseconds("ttl", s) for s in (1e-9, 0.0014, 60, 999_999_999)] == [
-        1, 1, 60_000, 999_999_999_000,
-    ]  # fmt: skip
+        1,
+        1,
+        60_000,
+        999_999_999_000,
+    ]
 
 
 @pytest.mark.parametrize("bad", [5, None, 10**12])
@@ -623,9 +651,13 @@ def test_a_large_put_whose_writing_fails_begins_again(small: Desk, answer: Any) 
 
 @pytest.mark.parametrize(
     "answer",
-    [statuses(Status.CONFLICT), statuses(Status.NOT_PRIMARY), statuses(Status.MOVING),
-     statuses(Status.STALLED)],
-)  # fmt: skip
+    [
+        statuses(Status.CONFLICT),
+        statuses(Status.NOT_PRIMARY),
+        statuses(Status.MOVING),
+        statuses(Status.STALLED),
+    ],
+)
 def test_a_commit_that_did_not_happen_begins_again(small: Desk, answer: Reply) -> None:
     script = written(start_put(small)).answer(answer)
     while isinstance(script.effect, Pause) or script.request.kind == Kind.ROUTES:
@@ -685,9 +717,13 @@ def test_a_large_put_is_refused_by_name(small: Desk) -> None:
 
 @pytest.mark.parametrize(
     ("answer", "kind"),
-    [(allocated(0, Status.MOVING), Stalled), (BROKEN, Unreachable), (LATE, DeadlineExceeded),
-     (refused(Fault.NOT_READY), Unreachable)],
-)  # fmt: skip
+    [
+        (allocated(0, Status.MOVING), Stalled),
+        (BROKEN, Unreachable),
+        (LATE, DeadlineExceeded),
+        (refused(Fault.NOT_READY), Unreachable),
+    ],
+)
 def test_a_large_put_that_nobody_takes_changes_nothing(
     small: Desk, answer: Any, kind: type[P2PKVError]
 ) -> None:
@@ -803,9 +839,12 @@ def test_a_piece_that_makes_no_sense(small: Desk, nonsense: Reply) -> None:
 
 @pytest.mark.parametrize(
     ("answer", "kind"),
-    [(opened(0, 0, Status.CORRUPT), P2PKVError), (statuses(), ProtocolError),
-     (reply(wire.Opened(b"", [], [])), ProtocolError)],
-)  # fmt: skip
+    [
+        (opened(0, 0, Status.CORRUPT), P2PKVError),
+        (statuses(), ProtocolError),
+        (reply(wire.Opened(b"", [], [])), ProtocolError),
+    ],
+)
 def test_an_open_that_fails(small: Desk, answer: Reply, kind: type[P2PKVError]) -> None:
     assert isinstance(start_get(small).answer(answer).error, kind)
 
@@ -912,9 +951,16 @@ def test_a_scan_waits_for_an_owner_until_its_deadline() -> None:
 
 @pytest.mark.parametrize(
     "nonsense",
-    [page(), page(finished=9), page(K1, finished=0), page(status=Status.EXISTS), statuses(),
-     refused(Fault.BAD_REQUEST), reply(wire.Page([K0], [], 1, 0))],
-)  # fmt: skip
+    [
+        page(),
+        page(finished=9),
+        page(K1, finished=0),
+        page(status=Status.EXISTS),
+        statuses(),
+        refused(Fault.BAD_REQUEST),
+        reply(wire.Page([K0], [], 1, 0)),
+    ],
+)
 def test_a_page_that_makes_no_sense_ends_the_scan(desk: Desk, nonsense: Reply) -> None:
     script = start_scan(desk, ScanCursor(b"", 9)).answer(nonsense)
     assert isinstance(script.error, ProtocolError)

@@ -83,8 +83,10 @@ def test_results_come_in_the_order_of_the_keys() -> None:
     script = desk.start(desk.ops.batch_get([K1, K0, K2]))
     assert [r.to for r in script.requests] == [B, A]
     assert outcomes(script.answer(values(b"one"), values(b"zero", b"two"))) == [
-        b"one", b"zero", b"two",
-    ]  # fmt: skip
+        b"one",
+        b"zero",
+        b"two",
+    ]
 
 
 def test_a_batch_of_no_keys_sends_nothing() -> None:

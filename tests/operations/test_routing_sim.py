@@ -40,8 +40,14 @@ SCHEDULES = int(os.environ.get("P2PKV_SCHEDULES", "400"))
 """The long run has this many schedules for each test."""
 ENDS = (Unreachable, DeadlineExceeded, Stalled, Indeterminate)
 
-NETWORK = {"refused": 0.05, "lost": 0.05, "answer_lost": 0.05, "late": 0.05, "silence": 0.02,
-           "twice": 0.05}  # fmt: skip
+NETWORK = {
+    "refused": 0.05,
+    "lost": 0.05,
+    "answer_lost": 0.05,
+    "late": 0.05,
+    "silence": 0.02,
+    "twice": 0.05,
+}
 RING = {"ring": 0.2, "stall": 0.05}
 EVERYTHING = {**NETWORK, **RING, "crash": 0.03, "forget": 0.02}
 
@@ -249,10 +255,19 @@ def run_schedule(seed: int, trouble: Mishaps, calls: int, timeout_s: float = 3.0
     print(f"seed {seed}")
     caller = Caller(seed, trouble, timeout_s)
     kinds: list[Callable[[], None]] = [
-        caller.put, caller.put, caller.put, caller.get, caller.get, caller.get_one,
-        caller.get_range, caller.delete, caller.exists, caller.match, caller.delete_range,
+        caller.put,
+        caller.put,
+        caller.put,
+        caller.get,
+        caller.get,
+        caller.get_one,
+        caller.get_range,
+        caller.delete,
+        caller.exists,
+        caller.match,
+        caller.delete_range,
         caller.scan,
-    ]  # fmt: skip
+    ]
     for _ in range(calls):
         caller.random.choice(kinds)()
     return caller

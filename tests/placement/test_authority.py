@@ -413,10 +413,18 @@ async def test_malformed_records_are_counted_and_passed_over(
     root = f"/p2pkv/{cluster}/"
     await authority.update_buckets([change(3, 0, bucket())])
     garbage = {
-        "buckets/3": b"garbage", "buckets/03": b"x", "buckets/65536": b"x", "buckets/-1": b"x",
-        "nodes/n1": b'{"boot":1}', "nodes/a b": b"{}", "boots/n1": b"x", "planner": b'["n1"]',
-        "strange": b"", "meta": b"[]", "nodes/\udcff": b"",
-    }  # fmt: skip
+        "buckets/3": b"garbage",
+        "buckets/03": b"x",
+        "buckets/65536": b"x",
+        "buckets/-1": b"x",
+        "nodes/n1": b'{"boot":1}',
+        "nodes/a b": b"{}",
+        "boots/n1": b"x",
+        "planner": b'["n1"]',
+        "strange": b"",
+        "meta": b"[]",
+        "nodes/\udcff": b"",
+    }
     async with following(authority) as follower:
         for name, value in garbage.items():
             await etcd.put(root.encode() + name.encode(errors="surrogateescape"), value)

@@ -54,8 +54,12 @@ class Host:
     def _changed(self) -> None:
         self.changes += 1
 
-    def delta(self, revision: int, buckets: dict[BucketId, Versioned | None] | None = None,
-              nodes: dict[NodeId, NodeRecord | None] | None = None) -> None:  # fmt: skip
+    def delta(
+        self,
+        revision: int,
+        buckets: dict[BucketId, Versioned | None] | None = None,
+        nodes: dict[NodeId, NodeRecord | None] | None = None,
+    ) -> None:
         self.cluster_view.take_delta(
             Delta(revision=Revision(revision), buckets=buckets or {}, nodes=nodes or {})
         )
@@ -144,21 +148,25 @@ def test_in_any_order_of_news_the_newest_record_wins_and_none_before_it_comes_ba
 
 
 def test_what_it_owns_and_what_it_holds_a_copy_of_are_counted() -> None:
-    host = Host({
-        BucketId(0): at(9, record(B, A)),
-        BucketId(1): at(9, record(A, B)),
-        BucketId(2): at(9, record(A, C)),
-    })  # fmt: skip
+    host = Host(
+        {
+            BucketId(0): at(9, record(B, A)),
+            BucketId(1): at(9, record(A, B)),
+            BucketId(2): at(9, record(A, C)),
+        }
+    )
     assert (host.cluster_view.owned, host.cluster_view.held) == (1, 2)
 
 
 def test_affirmations_are_the_records_of_what_it_has_a_copy_of_as_they_are() -> None:
     mine, shared, other = K, BucketId(1), BucketId(2)
-    host = Host({
-        mine: at(9, record(B, A)),
-        shared: at(10, record(A, B)),
-        other: at(11, record(A)),
-    })  # fmt: skip
+    host = Host(
+        {
+            mine: at(9, record(B, A)),
+            shared: at(10, record(A, B)),
+            other: at(11, record(A)),
+        }
+    )
     changes = host.cluster_view.affirmations()
     assert [(c.bucket, c.expected, c.record) for c in changes] == [
         (

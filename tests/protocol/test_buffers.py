@@ -42,15 +42,30 @@ class Either(ctypes.Union):
 @pytest.mark.parametrize(
     "value",
     [
-        b"abc", bytearray(b"abc"), mmap.mmap(-1, 3), array("d", [1, 2]), (ctypes.c_int * 2)(3, 4),
-        ctypes.c_int(5), (Plain * 2)(), PlainPacked(1, 2), (PlainPacked * 3)(), np.float32(1),
-        np.array([True, False]), np.ones((2, 3), "f2"), np.ones(2, "c8"), np.ones(2, "c16"),
-        np.ones(2, [("O", "i4"), ("b", "f8", (2,))]), np.array(["ab"]), np.ones(2, ">i4"),
-        np.array(["2026-01-01"], "M8[s]"), np.array(7, "m8[s]"), np.ones(2, [("t", "M8[s]")]),
+        b"abc",
+        bytearray(b"abc"),
+        mmap.mmap(-1, 3),
+        array("d", [1, 2]),
+        (ctypes.c_int * 2)(3, 4),
+        ctypes.c_int(5),
+        (Plain * 2)(),
+        PlainPacked(1, 2),
+        (PlainPacked * 3)(),
+        np.float32(1),
+        np.array([True, False]),
+        np.ones((2, 3), "f2"),
+        np.ones(2, "c8"),
+        np.ones(2, "c16"),
+        np.ones(2, [("O", "i4"), ("b", "f8", (2,))]),
+        np.array(["ab"]),
+        np.ones(2, ">i4"),
+        np.array(["2026-01-01"], "M8[s]"),
+        np.array(7, "m8[s]"),
+        np.ones(2, [("t", "M8[s]")]),
         np.ones((0, 3)),
     ],
     ids=lambda value: getattr(getattr(value, "dtype", None), "str", type(value).__name__),
-)  # fmt: skip
+)
 def test_all_plain_values_have_bytes(value: Any) -> None:
     view = bytes_of(value, "value")
     assert (view.format, view.ndim, view.itemsize) == ("B", 1, 1)
@@ -63,10 +78,18 @@ def test_all_plain_values_have_bytes(value: Any) -> None:
         *[
             (value, "refer to other memory")
             for value in (
-                np.array([None]), np.array([], object), np.zeros(2, [("a", "i4"), ("b", "O")]),
-                (ctypes.py_object * 2)(), (ctypes.c_void_p * 2)(), (ctypes.c_char_p * 2)(),
-                (ctypes.c_wchar_p * 2)(), (ctypes.POINTER(ctypes.c_int) * 2)(),
-                (ctypes.CFUNCTYPE(None) * 2)(), Pointing(), PointingPacked(), Either(),
+                np.array([None]),
+                np.array([], object),
+                np.zeros(2, [("a", "i4"), ("b", "O")]),
+                (ctypes.py_object * 2)(),
+                (ctypes.c_void_p * 2)(),
+                (ctypes.c_char_p * 2)(),
+                (ctypes.c_wchar_p * 2)(),
+                (ctypes.POINTER(ctypes.c_int) * 2)(),
+                (ctypes.CFUNCTYPE(None) * 2)(),
+                Pointing(),
+                PointingPacked(),
+                Either(),
                 (Either * 2)(),
             )
         ],
@@ -75,7 +98,7 @@ def test_all_plain_values_have_bytes(value: Any) -> None:
         (np.zeros(5, "M8[s]")[::2], "must be contiguous"),
         ("text", "must offer its bytes as a buffer, not str"),
     ],
-)  # fmt: skip
+)
 def test_references_and_pointers_are_no_bytes(value: Any, says: str) -> None:
     with pytest.raises(InvalidArgument, match=f"value: .*{says}"):
         bytes_of(value, "value")

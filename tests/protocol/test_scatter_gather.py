@@ -328,8 +328,10 @@ def test_an_address_in_registered_memory_stands_for_a_buffer(kv: Any) -> None:
         kv.batch_put({"p1": (address, 1), "p2": b"plain"})
         kv.batch_put_from(["p3"], [[(address + 100, 50), b"-", (address + 7, 3)]])
         assert kv.batch_get(["p1", "p2", "p3"]) == [
-            pool[:1], b"plain", pool[100:150] + b"-" + pool[7:10],
-        ]  # fmt: skip
+            pool[:1],
+            b"plain",
+            pool[100:150] + b"-" + pool[7:10],
+        ]
         assert kv.get_into("by-address", (address + 1000, 20)) == 20
         assert pool[1000:1020] == pool[10:30]
         target = [(address + 2000, 5), (address + 3000, 100)]

@@ -203,7 +203,7 @@ def test_a_head_over_its_limit_is_refused_by_its_size_alone() -> None:
         (Kind.HELLO, ["c" * 257], "length <= 256"),
         (Kind.ERROR, [1, "m" * 1025], "length <= 1024"),
     ],
-)  # fmt: skip
+)
 def test_a_body_that_breaks_a_limit_or_a_type_is_refused(
     kind: Kind, body: Any, complaint: str
 ) -> None:
@@ -324,9 +324,15 @@ def test_noise_is_refused_or_decoded_but_never_raises_anything_else(frame: bytes
 
 def test_what_must_not_run_twice_are_requests_that_change_something() -> None:
     assert {
-        Kind.PUT, Kind.FILLED, Kind.DELETE, Kind.COMMIT, Kind.DELETE_RANGE, Kind.PIN, Kind.UNPIN,
+        Kind.PUT,
+        Kind.FILLED,
+        Kind.DELETE,
+        Kind.COMMIT,
+        Kind.DELETE_RANGE,
+        Kind.PIN,
+        Kind.UNPIN,
         Kind.EXPIRE,
-    } == wire.MUTATING  # fmt: skip
+    } == wire.MUTATING
 
 
 def test_the_members_of_a_hello_go_through() -> None:

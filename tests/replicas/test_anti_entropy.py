@@ -65,8 +65,7 @@ class Compared(Cluster):
     def __init__(self, stack: ExitStack, **options: Any) -> None:
         super().__init__(stack, **options)
         self.peers = {me: Peers(self, me) for me in self.members}
-        config = NodeConfig(cluster="c", node_id="a", beacon_s=0.004,
-                            limits=LIMITS)  # fmt: skip
+        config = NodeConfig(cluster="c", node_id="a", beacon_s=0.004, limits=LIMITS)
         self.disks: set[Member] = set()
         self.sides = {
             me: AntiEntropy(

@@ -45,9 +45,7 @@ class Setting:
         self.peer = RawPeer(self._answer)
         self.before: Callable[[wire.Snapshot], Answer | None] = lambda body: None
         router = Router()
-        router.install(
-            wire.Table("f", 1, 1, [A, B], [(), (self.peer.endpoint,)], [0], [0])
-        )  # fmt: skip
+        router.install(wire.Table("f", 1, 1, [A, B], [(), (self.peer.endpoint,)], [0], [0]))
         self.driver = AsyncDriver(
             ClientConfig(seeds=(self.peer.endpoint,), limits=LIMITS), router, member=A
         )

@@ -38,9 +38,18 @@ class Learner:
     def revision(self) -> int:
         return int(self.cluster.records[K].mod_revision)
 
-    def takes(self, *entries: Entry, nonce: int = 1, seq: int = 0, last: bool = False,
-              source: Member | None = A, epoch: int = 1, bucket: int = K, base: int = 0,
-              revision: int = 0) -> Status:  # fmt: skip
+    def takes(
+        self,
+        *entries: Entry,
+        nonce: int = 1,
+        seq: int = 0,
+        last: bool = False,
+        source: Member | None = A,
+        epoch: int = 1,
+        bucket: int = K,
+        base: int = 0,
+        revision: int = 0,
+    ) -> Status:
         """``nonce``: counted by the primary; the record that it knows is part of it, too."""
         number = ((revision or self.revision) << 20) + nonce
         body = Snapshot(bucket, epoch, number, seq, list(entries), last, base)

@@ -30,11 +30,14 @@ class Outage:
         cluster.settle()
         self.view = View(
             meta=Meta(
-                bucket_count=BUCKETS, hash_scheme="", replication_factor=2, min_in_sync=1,
+                bucket_count=BUCKETS,
+                hash_scheme="",
+                replication_factor=2,
+                min_in_sync=1,
                 cluster_id="",
             ),
             nodes={m.node: NodeRecord(boot=m.boot, control=()) for m in cluster.members},
-        )  # fmt: skip
+        )
         self.with_etcd: set[Member] = set()
         self.silent: set[Member] = set()
         for node in cluster.nodes.values():

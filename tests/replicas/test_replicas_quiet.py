@@ -58,8 +58,9 @@ class Pair:
 
     def _replicas(self, me: Member, arena: Arena) -> Replicas:
         store = make_store(arena)
-        sessions = Sessions(store, ttl_ns=30 * S, alloc_ns=10 * S, read_ns=10 * S,
-                            sessions_max=4, answers_max=8)  # fmt: skip
+        sessions = Sessions(
+            store, ttl_ns=30 * S, alloc_ns=10 * S, read_ns=10 * S, sessions_max=4, answers_max=8
+        )
         return make_replicas(store, sessions, me)[1]
 
     def run(self, seconds: float, alive: tuple[Member, ...] = (A, B)) -> None:

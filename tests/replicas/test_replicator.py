@@ -99,10 +99,22 @@ def replicator_of(node: Node, view: View) -> Iterator[Replicator]:
     link_monitor = LinkMonitor(node.replicas, LinkTimeouts.within(2 * 10**9, 10**8), lambda: 0, 0)
     link_prober = LinkProber(A, link_monitor, driver, silent, random.Random(1))
     yield Replicator(
-        NodeConfig(), node.replicas, node.learning, ClusterView(A, view, "f"), driver,
-        DataServer(0, 1, 1), sockets, copier, link_prober, silent, random.Random(1),
-        Rhythm(1, object), lambda: None, node.quorum_leases, PullingPeers(driver),
-    )  # fmt: skip
+        NodeConfig(),
+        node.replicas,
+        node.learning,
+        ClusterView(A, view, "f"),
+        driver,
+        DataServer(0, 1, 1),
+        sockets,
+        copier,
+        link_prober,
+        silent,
+        random.Random(1),
+        Rhythm(1, object),
+        lambda: None,
+        node.quorum_leases,
+        PullingPeers(driver),
+    )
     driver.close()
     sockets.close()
     context.term()

@@ -517,8 +517,14 @@ class Learner:
         self.store: Store = make_store(arena, [BUCKET])
         self.incoming = Incoming(self.store, BUCKET, A, SyncSession(1, 1), check)
 
-    def take(self, seq: int, *entries: Entry, frames: tuple[bytes, ...] = (), last: bool = False,
-             now: int = 1) -> Status:  # fmt: skip
+    def take(
+        self,
+        seq: int,
+        *entries: Entry,
+        frames: tuple[bytes, ...] = (),
+        last: bool = False,
+        now: int = 1,
+    ) -> Status:
         body = Snapshot(BUCKET, 1, 1, seq, list(entries), last)
         try:
             return self.incoming.take(body, frames, now)

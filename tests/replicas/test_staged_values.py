@@ -287,10 +287,14 @@ def test_pieces_are_taken_in_order_and_repeats_change_nothing(cluster: Cluster) 
 @pytest.mark.parametrize(
     "fields",
     [
-        {"epoch": 0}, {"epoch": 2}, {"bucket": 3}, {"seq": 1 << 20}, {"bucket": 2},
+        {"epoch": 0},
+        {"epoch": 2},
+        {"bucket": 3},
+        {"seq": 1 << 20},
+        {"bucket": 2},
     ],
     ids=["past epoch", "unknown epoch", "unknown bucket", "far ahead", "bucket of another"],
-)  # fmt: skip
+)
 def test_what_is_not_in_step_gets_no_memory(cluster: Cluster, fields: dict[str, int]) -> None:
     assert take(cluster, piece(0, **fields)).status == CONFLICT
     assert staged_here(cluster) == 0

@@ -509,8 +509,11 @@ async def test_values_of_a_primary_land_where_they_are_kept(backup: DataNode) ->
         assert [acked((await raw.receive())[0]) for _ in range(2)] == [[4], [5]]
         backup.host.replicas.tick(monotonic())
         assert {o.key: o.size for o in objects(backup)} == {
-            b"1": 50_000, b"2": 0, b"3": 9, b"4": 100
-        }  # fmt: skip
+            b"1": 50_000,
+            b"2": 0,
+            b"3": 9,
+            b"4": 100,
+        }
         assert bytes(backup.store.value(objects(backup)[0])) == b"1" * 50_000
         assert backup.natively(Kind.REPLICATE) == 3
         backup.server.drop_stalled(monotonic() + STALL_NS + MS)

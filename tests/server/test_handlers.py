@@ -452,8 +452,11 @@ def test_an_open_value_is_read_unchanged_whatever_becomes_of_its_key(
     elif fate == "dropped":
         host.store.drop_bucket(ring.bucket_of(b"k", Host.BUCKETS))
     for key in range(3):
-        host.statuses(Kind.PUT, wire.Put([b"%d" % key], [LIMITS.value_bytes_max // 2], PLAIN),
-                      [b"\xff" * (LIMITS.value_bytes_max // 2)])  # fmt: skip
+        host.statuses(
+            Kind.PUT,
+            wire.Put([b"%d" % key], [LIMITS.value_bytes_max // 2], PLAIN),
+            [b"\xff" * (LIMITS.value_bytes_max // 2)],
+        )
     for offset in (0, 12345, len(LARGE) - length):
         assert read(host, token, offset, length) == LARGE[offset : offset + length]
     assert host.statuses(Kind.RELEASE, wire.Release([token])) == []
@@ -575,9 +578,10 @@ def test_a_value_with_bytes_missing_cannot_be_committed(
 
 
 @pytest.mark.parametrize(
-    "pieces", [[(0, 10)], [(0, 6), (3, 7)], [(8, 2), (0, 3), (4, 2), (2, 7)], [(0, 10), (0, 10)]],
+    "pieces",
+    [[(0, 10)], [(0, 6), (3, 7)], [(8, 2), (0, 3), (4, 2), (2, 7)], [(0, 10), (0, 10)]],
     ids=str,
-)  # fmt: skip
+)
 def test_overlapping_pieces_that_cover_the_value_are_enough(
     host: Host, pieces: list[tuple[int, int]]
 ) -> None:
@@ -681,9 +685,11 @@ def test_a_commit_is_refused_once_the_bucket_may_not_be_served(host: Host, fate:
         host.store.open_bucket(2)
         replicas.served.add(2)
     expected = {
-        "moving": Status.MOVING, "gone": Status.NOT_PRIMARY, "fenced": Status.STALLED,
+        "moving": Status.MOVING,
+        "gone": Status.NOT_PRIMARY,
+        "fenced": Status.STALLED,
         "gone and back": CONFLICT,
-    }  # fmt: skip
+    }
     assert commit(host, id) == [expected[fate]]
     assert host.store.stats().allocated == 0
     host.fenced = False
@@ -787,8 +793,9 @@ def test_answers_belong_to_their_session(host: Host) -> None:
 # -- ranges
 
 
-def page(host: Host, buckets: list[int], after: bytes = b"", prefix: bytes = b"", limit: int = 8
-         ) -> wire.Page:  # fmt: skip
+def page(
+    host: Host, buckets: list[int], after: bytes = b"", prefix: bytes = b"", limit: int = 8
+) -> wire.Page:
     body = wire.Scan(buckets, after, prefix, limit)
     result: wire.Page = answered(host.ask(Kind.SCAN, body), Kind.PAGE)
     return result
@@ -991,9 +998,13 @@ def test_a_failure_in_a_handler_is_not_an_answer(host: Host) -> None:
         raise OSError("broken")
 
     handlers = Handlers(
-        host.journal, host.sessions, LIMITS, 4, lambda now: True,
+        host.journal,
+        host.sessions,
+        LIMITS,
+        4,
+        lambda now: True,
         {Kind.ROUTES: fails},
-    )  # fmt: skip
+    )
     with pytest.raises(OSError, match="broken"):
         handlers.handle(host.session, Kind.ROUTES, 1, wire.Routes(0), (), 1)
 

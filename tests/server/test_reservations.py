@@ -72,9 +72,12 @@ class Client:
             at += extent_bytes(len(value))
 
     def filled(
-        self, values: dict[bytes, bytes], options: PutOptions = PLAIN, next: int = ROOM,
+        self,
+        values: dict[bytes, bytes],
+        options: PutOptions = PLAIN,
+        next: int = ROOM,
         sums: Sequence[int] = (),
-    ) -> wire.Filled:  # fmt: skip
+    ) -> wire.Filled:
         """The message for values that it has written."""
         self.write(list(values.values()))
         sizes = [len(value) for value in values.values()]
@@ -237,11 +240,14 @@ def test_a_small_room_has_place_for_several_puts_of_the_like(client: Client, hos
 @pytest.mark.parametrize(
     "change",
     [
-        {"start": 64}, {"sizes": [1, 2]}, {"sizes": [ROOM]}, {"checksums": [1, 2]},
+        {"start": 64},
+        {"sizes": [1, 2]},
+        {"sizes": [ROOM]},
+        {"checksums": [1, 2]},
         {"sizes": [LIMITS.value_bytes_max + 1]},
     ],
     ids=str,
-)  # fmt: skip
+)
 def test_puts_that_do_not_fit_their_room_are_refused(
     client: Client, host: Host, change: dict[str, Any]
 ) -> None:

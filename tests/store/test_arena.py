@@ -194,9 +194,11 @@ def test_a_way_out_is_named_where_not_even_a_beginning_can_be_had(
 
 @pytest.mark.parametrize("prefault", [False, True])
 def test_more_than_is_free_now_is_a_warning_unless_it_is_to_be_taken_at_once(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
     prefault: bool,
-) -> None:  # fmt: skip
+) -> None:
     real = os.statvfs(tmp_path)
     blocks = 8 * MIB // real.f_frsize
 
@@ -292,9 +294,13 @@ def test_other_threads_run_while_memory_is_prefaulted(monkeypatch: pytest.Monkey
 
 @pytest.mark.parametrize(
     ("chosen", "option", "given"),
-    [("never", ",huge=advise", True), ("advise", "", False), ("force", "", True),
-     ("deny", ",huge=always", False)],
-)  # fmt: skip
+    [
+        ("never", ",huge=advise", True),
+        ("advise", "", False),
+        ("force", "", True),
+        ("deny", ",huge=always", False),
+    ],
+)
 def test_the_mount_decides_on_huge_pages(tmp_path, chosen, option, given) -> None:
     switch, mounts, device = tmp_path / "switch", tmp_path / "mounts", tmp_path.stat().st_dev
     switch.write_text(f"always [{chosen}] within_size")

@@ -54,13 +54,14 @@ def digest_of(store: Store) -> int:
 
 STEPS = st.lists(
     st.tuples(
-        st.sampled_from(["put", "ttl", "delete", "expire", "last", "range",
-                         "restamp", "corrupt", "reap"]),
+        st.sampled_from(
+            ["put", "ttl", "delete", "expire", "last", "range", "restamp", "corrupt", "reap"]
+        ),
         st.sampled_from(KEYS),
         st.integers(1, 99),
     ),
     max_size=40,
-)  # fmt: skip
+)
 
 
 @settings(max_examples=50, deadline=None)

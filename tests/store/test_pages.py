@@ -229,8 +229,14 @@ def test_pages_that_a_thread_uses_up_are_taken_again(arena, make, monkeypatch) -
     assert not kv.missing(named(range(3)))
 
 
-OWN_MEMORY = ("unshare", "--mount", "sh", "-c",
-              'mount -t tmpfs -o size=96m none /dev/shm && exec "$@"', "sh")  # fmt: skip
+OWN_MEMORY = (
+    "unshare",
+    "--mount",
+    "sh",
+    "-c",
+    'mount -t tmpfs -o size=96m none /dev/shm && exec "$@"',
+    "sh",
+)
 """What comes after it has a small /dev/shm of its own."""
 
 

@@ -54,9 +54,21 @@ needs_torch = pytest.mark.skipif(torch is None, reason="torch is not installed")
 needs_ml_dtypes = pytest.mark.skipif(ml_dtypes is None, reason="ml_dtypes is not installed")
 
 NUMPY_DTYPES = [
-    "bool", "int8", "int16", "int32", "int64", "uint8", "uint16", "uint32", "uint64",
-    "float16", "float32", "float64", "complex64", "complex128",
-]  # fmt: skip
+    "bool",
+    "int8",
+    "int16",
+    "int32",
+    "int64",
+    "uint8",
+    "uint16",
+    "uint32",
+    "uint64",
+    "float16",
+    "float32",
+    "float64",
+    "complex64",
+    "complex128",
+]
 SMALL_FLOATS = ["bfloat16", "float8_e4m3fn", "float8_e4m3fnuz", "float8_e5m2", "float8_e5m2fnuz"]
 
 
@@ -276,9 +288,16 @@ def test_the_options_of_a_put_apply_to_tensors(one: Any) -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("out", [np.zeros((2, 4), np.float32), np.zeros((2, 3), np.int32),
-                                 np.zeros((2, 2), np.float32), np.zeros(6, np.float32),
-                                 np.zeros((2, 3), np.float64)[::-1]])  # fmt: skip
+@pytest.mark.parametrize(
+    "out",
+    [
+        np.zeros((2, 4), np.float32),
+        np.zeros((2, 3), np.int32),
+        np.zeros((2, 2), np.float32),
+        np.zeros(6, np.float32),
+        np.zeros((2, 3), np.float64)[::-1],
+    ],
+)
 def test_another_dtype_or_shape_is_an_error_that_names_both(kv: Any, out: Any) -> None:
     kv.put_tensor("mismatch", numbers((2, 3)))
     wanted = f"{out.dtype}{list(out.shape)}".replace("[", r"\[")
@@ -621,9 +640,19 @@ def test_groups_overlap_and_stages_are_not_reused_too_early(
     copies = [line.partition(" ")[0] for line in gpu.log]
     ahead = ["to_host"] * 2
     assert copies == [
-        "pinned", *ahead, "wait", "pinned", *ahead, "wait", *ahead, "wait", *ahead, "wait",
-        "to_host", "wait",
-    ]  # fmt: skip
+        "pinned",
+        *ahead,
+        "wait",
+        "pinned",
+        *ahead,
+        "wait",
+        *ahead,
+        "wait",
+        *ahead,
+        "wait",
+        "to_host",
+        "wait",
+    ]
     gpu.log.clear()
     outs = [gpu.array(np.zeros_like(d), stream=4) for d in data]
     far.batch_get_tensor(keys, outs=outs)

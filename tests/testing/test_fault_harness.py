@@ -90,8 +90,11 @@ def test_each_cut_drops_the_packets_that_it_says() -> None:
     assert directions(Cut.NODE_TO_NODE, "a", "b", nodes) == [("a", "b")]
     assert directions(Cut.NODE_FROM_NODE, "a", "b", nodes) == [("a", "b"), ("b", "a")]
     assert directions(Cut.NODE_FROM_ETCD, "a", "b", nodes) == [("a", "etcd"), ("etcd", "a")]
-    away = {receiver for sender, receiver in directions(Cut.NODE_FROM_ALL, "a", "b", nodes)
-            if sender == "a"}  # fmt: skip
+    away = {
+        receiver
+        for sender, receiver in directions(Cut.NODE_FROM_ALL, "a", "b", nodes)
+        if sender == "a"
+    }
     assert away == {"b", "c", "etcd", "clients"}
     among = {name for pair in directions(Cut.NODE_FROM_NODES, "a", "b", nodes) for name in pair}
     assert among == {"a", "b", "c"}
@@ -196,8 +199,14 @@ def test_quantiles_are_by_nearest_rank() -> None:
 
 def test_a_bucket_is_unavailable_from_its_first_failure_to_its_next_success() -> None:
     def asked(called: int, returned: int, error: str = "") -> Record:
-        return Record(client="c", kind=Kind.GET, key="k", called=called * 10**9,
-                      returned=returned * 10**9, error=error)  # fmt: skip
+        return Record(
+            client="c",
+            kind=Kind.GET,
+            key="k",
+            called=called * 10**9,
+            returned=returned * 10**9,
+            error=error,
+        )
 
     records = [
         asked(0, 1),
@@ -249,9 +258,12 @@ def test_faults_without_commands_are_refused() -> None:
 
 def script(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, str(SCRIPT), *arguments], capture_output=True, text=True, timeout=60,
+        [sys.executable, str(SCRIPT), *arguments],
+        capture_output=True,
+        text=True,
+        timeout=60,
         check=False,
-    )  # fmt: skip
+    )
 
 
 @pytest.mark.processes

@@ -47,9 +47,11 @@ LOST = {
     "a delete that was not done": [put("a", 0, 1), delete(2, 3, False, **FAILED), get(None, 4, 5)],
     "a delete that came later": [put("a", 0, 1), get(None, 2, 3), delete(4, 5)],
     "an older value at the end": [
-        put("a", 0, 1), put("b", 2, 3), get("a", 4, 5, client=AUDITOR),
+        put("a", 0, 1),
+        put("b", 2, 3),
+        get("a", 4, 5, client=AUDITOR),
     ],
-}  # fmt: skip
+}
 NOT_LOST = {
     "found": [put("a", 0, 1), get("a", 2, 3)],
     "never acknowledged": [put("a", 0, 1, **UNKNOWN), get(None, 2, 3)],
@@ -60,7 +62,7 @@ NOT_LOST = {
     "perhaps deleted long ago": [delete(0, 1, **UNKNOWN), put("a", 2, 3), get(None, 4, 5)],
     "a read that failed": [put("a", 0, 1), get(None, 2, 3, **FAILED)],
     "a conditional put that was refused": [if_absent("a", 0, 1, False), get(None, 2, 3)],
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("records", LOST.values(), ids=LOST.keys())

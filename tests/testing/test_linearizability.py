@@ -45,23 +45,38 @@ LINEARIZABLE = {
     "what touches is concurrent": [put(1, 0, 5), get(None, 5, 6)],
     "of two conditional puts one wins": [if_absent(1, True, 0, 9), if_absent(2, False, 1, 8)],
     "deleted and put again": [
-        put(1, 0, 1), delete(True, 2, 3), if_absent(2, True, 4, 5), get(2, 6, 7),
+        put(1, 0, 1),
+        delete(True, 2, 3),
+        if_absent(2, True, 4, 5),
+        get(2, 6, 7),
     ],
     "an unknown conditional put after a delete": [
-        put(1, 0, 1), if_absent(2, True, 2, None), delete(True, 3, 4), get(2, 5, 6),
+        put(1, 0, 1),
+        if_absent(2, True, 2, None),
+        delete(True, 3, 4),
+        get(2, 5, 6),
     ],
-}  # fmt: skip
+}
 
 VIOLATIONS = {
     "a lost write": [put(1, 0, 1), get(None, 2, 3)],
     "a stale read": [put(1, 0, 1), put(2, 2, 3), get(1, 4, 5)],
     "a value from nowhere": [get(7, 0, 1)],
     "a value before it is written": [get(1, 0, 1), put(1, 2, 3)],
-    "back to the old value": [put(1, 0, 10), put(2, 1, 9), get(1, 11, 12), get(2, 13, 14),
-                              get(1, 15, 16)],
+    "back to the old value": [
+        put(1, 0, 10),
+        put(2, 1, 9),
+        get(1, 11, 12),
+        get(2, 13, 14),
+        get(1, 15, 16),
+    ],
     "an unknown write taken back": [put(1, 0, None), get(1, 2, 3), get(None, 4, 5)],
     "an unknown write done twice": [
-        put(1, 0, None), get(1, 2, 3), put(2, 4, 5), get(2, 6, 7), get(1, 8, 9),
+        put(1, 0, None),
+        get(1, 2, 3),
+        put(2, 4, 5),
+        get(2, 6, 7),
+        get(1, 8, 9),
     ],
     "a deleted value comes back": [put(1, 0, 1), delete(True, 2, 3), get(1, 4, 5)],
     "two conditional puts both win": [if_absent(1, True, 0, 9), if_absent(2, True, 1, 8)],
@@ -69,9 +84,13 @@ VIOLATIONS = {
     "a delete finds nothing": [put(1, 0, 1), delete(False, 2, 3)],
     "a delete finds what is not there": [delete(True, 0, 1)],
     "reads that see writes in opposite orders": [
-        put(1, 0, 20), put(2, 0, 20), get(1, 1, 2), get(2, 3, 4), get(1, 5, 6),
+        put(1, 0, 20),
+        put(2, 0, 20),
+        get(1, 1, 2),
+        get(2, 3, 4),
+        get(1, 5, 6),
     ],
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("history", LINEARIZABLE.values(), ids=LINEARIZABLE.keys())
@@ -93,10 +112,12 @@ NOT_EXPLAINED_BY_EVICTION = {
     "a value that comes back after a miss": [put(1, 0, 1), get(None, 2, 3), get(1, 4, 5)],
     "a stale read": [put(1, 0, 1), put(2, 2, 3), get(1, 4, 5)],
     "a value that two conditional puts stored": [
-        if_absent(1, True, 0, 1), if_absent(2, True, 2, 3), get(1, 4, 5)
+        if_absent(1, True, 0, 1),
+        if_absent(2, True, 2, 3),
+        get(1, 4, 5),
     ],
     "a put refused by nothing": [if_absent(1, False, 0, 1)],
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize(
@@ -215,8 +236,9 @@ def test_agrees_with_brute_force(history: list[Operation], evictions: bool) -> N
 # -- histories of a real register
 
 
-def executed(rng: random.Random, operations: int, clients: int, unknown: float = 0.0,
-             values: int = 0) -> list[Operation]:  # fmt: skip
+def executed(
+    rng: random.Random, operations: int, clients: int, unknown: float = 0.0, values: int = 0
+) -> list[Operation]:
     """What clients of one register see that takes their operations one at a time.
 
     Each value is put once, or is one of ``values``. ``unknown``: the share of the operations

@@ -113,8 +113,14 @@ async def test_what_is_no_message_of_this_cluster_is_refused_and_counted(
     raw: zmq.Socket[bytes] = context.socket(zmq.PUSH)
     raw.setsockopt(zmq.LINGER, 0)
     raw.connect(b.endpoint)
-    bad = [[b"cluster"], [b"cluster", KIND], [b"cluster", KIND, b"1", b""], [b"", KIND, b"1"],
-           [b"cluster", b"other", b"1"], [b"cluster", KIND, b"nonsense"]]  # fmt: skip
+    bad = [
+        [b"cluster"],
+        [b"cluster", KIND],
+        [b"cluster", KIND, b"1", b""],
+        [b"", KIND, b"1"],
+        [b"cluster", b"other", b"1"],
+        [b"cluster", KIND, b"nonsense"],
+    ]
     for frames in bad:
         raw.send_multipart(frames)
     await until(lambda: b.gossip.refused == len(bad), "all refusals")

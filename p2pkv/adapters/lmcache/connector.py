@@ -35,9 +35,12 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
     """Stores LMCache's chunks in p2pkv. Bad options raise ConfigError; trouble later is a miss."""
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, local_cpu_backend: Any, config: Any,
+        self,
+        loop: asyncio.AbstractEventLoop,
+        local_cpu_backend: Any,
+        config: Any,
         metadata: Any = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(config, metadata or local_cpu_backend.metadata)
         self._options = options = Options.read_section(config.extra_config or {})
         options.warn_unused(["lock_ttl_s"], "outside of LMCache's server")
@@ -158,9 +161,9 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
         if other.get_size() != chunk.length:
             other.ref_count_down()
             raise ValueError(f"{chunk.length} bytes, and its shape needs {other.get_size()}")
-        memoryview(other.byte_array).cast("B")[:] = (
-            memoryview(object_.byte_array).cast("B")[: chunk.length]
-        )  # fmt: skip
+        memoryview(other.byte_array).cast("B")[:] = memoryview(object_.byte_array).cast("B")[
+            : chunk.length
+        ]
         object_.ref_count_down()
         return other
 
@@ -186,9 +189,13 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
                 done(outcomes)
 
             return self._cache.submit_store(
-                names, values, take,
-                ttl=self._options.ttl_s, write_once=True, skip_present=True,
-            )  # fmt: skip
+                names,
+                values,
+                take,
+                ttl=self._options.ttl_s,
+                write_once=True,
+                skip_present=True,
+            )
 
         if await self._later(submit, lambda _: None) is None:
             _release(memory_objs)

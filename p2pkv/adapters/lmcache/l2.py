@@ -88,9 +88,13 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
 
         values = self._memory(objects)
         if values is None or not self._cache.submit_store(
-            list(map(self._names.of, keys)), values, done,
-            ttl=self._options.ttl_s, write_once=True, skip_present=True,
-        ):  # fmt: skip
+            list(map(self._names.of, keys)),
+            values,
+            done,
+            ttl=self._options.ttl_s,
+            write_once=True,
+            skip_present=True,
+        ):
             self._stores.finish(task, L2StoreResult(False, 0))
         return task
 

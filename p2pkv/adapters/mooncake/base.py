@@ -22,9 +22,14 @@ Call = Callable[[Cache, list[bytes], list[Any]], Sequence[Any]]
 
 NOTHING: Sequence[Any] = ()
 WITHOUT_EFFECT = (
-    "dfs_replica_num", "group_ids", "nof_replica_num", "prefer_alloc_in_same_node",
-    "preferred_nof_segments", "preferred_segments", "soft_pin_ttl_ms",
-)  # fmt: skip
+    "dfs_replica_num",
+    "group_ids",
+    "nof_replica_num",
+    "prefer_alloc_in_same_node",
+    "preferred_nof_segments",
+    "preferred_segments",
+    "soft_pin_ttl_ms",
+)
 """Fields of ReplicateConfig."""
 
 

@@ -77,8 +77,6 @@ def put_codes(outcomes: Iterable[Any], if_absent: bool) -> list[int]:
 def sizes(outcomes: Iterable[Any]) -> list[int]:
     """Returns each outcome's number of bytes, or the code of its miss or error."""
     return [
-        o if isinstance(o, int)
-        else int(ErrorCode.OBJECT_NOT_FOUND) if o is None
-        else code_of(o)
+        o if isinstance(o, int) else int(ErrorCode.OBJECT_NOT_FOUND) if o is None else code_of(o)
         for o in outcomes
-    ]  # fmt: skip
+    ]

@@ -25,25 +25,47 @@ from p2pkv.types import NAME, NAME_IN_WORDS
 log = logs.logger("p2pkv.adapters.mooncake")
 
 FIELDS = (
-    "local_hostname", "metadata_server", "global_segment_size", "local_buffer_size", "protocol",
-    "rdma_devices", "master_server_addr", "engine", "enable_ssd_offload", "ssd_offload_path",
-    "tenant_id", "enable_client_http_server", "client_http_port", "enable_embedded_master",
-)  # fmt: skip
+    "local_hostname",
+    "metadata_server",
+    "global_segment_size",
+    "local_buffer_size",
+    "protocol",
+    "rdma_devices",
+    "master_server_addr",
+    "engine",
+    "enable_ssd_offload",
+    "ssd_offload_path",
+    "tenant_id",
+    "enable_client_http_server",
+    "client_http_port",
+    "enable_embedded_master",
+)
 """The arguments of ``setup`` in their positional order. The first seven are required."""
 REQUIRED = 7
 DICT_ONLY_WITHOUT_EFFECT = (
-    "ipc_socket_path", "enable_egm_store_pool", "egm_numa_nodes", "enable_ssd_prefetch",
-    "ssd_prefetch_cooldown_sec", "ssd_prefetch_dedup_ttl_sec",
-)  # fmt: skip
+    "ipc_socket_path",
+    "enable_egm_store_pool",
+    "egm_numa_nodes",
+    "enable_ssd_prefetch",
+    "ssd_prefetch_cooldown_sec",
+    "ssd_prefetch_dedup_ttl_sec",
+)
 DICT_ONLY = (*DICT_ONLY_WITHOUT_EFFECT, "device_name")
 ALL_DEVICES = "auto-discovery"
 """Mooncake takes this, like an empty text, for all RDMA devices."""
 LMCACHE_MASTER = "master_server_address"
 """LMCache's name for ``master_server_addr``, which it passes on in the dictionary."""
 WITHOUT_EFFECT = (
-    "protocol", "engine", "enable_ssd_offload", "ssd_offload_path", "enable_client_http_server",
-    "client_http_port", "local_buffer_size", "enable_embedded_master", *DICT_ONLY_WITHOUT_EFFECT,
-)  # fmt: skip
+    "protocol",
+    "engine",
+    "enable_ssd_offload",
+    "ssd_offload_path",
+    "enable_client_http_server",
+    "client_http_port",
+    "local_buffer_size",
+    "enable_embedded_master",
+    *DICT_ONLY_WITHOUT_EFFECT,
+)
 NO_ADDRESS = "none"
 TENANT = re.compile(NAME)
 

@@ -123,11 +123,12 @@ class PointerCalls(ValueCalls):
     ) -> list[int]:
         options = self._options(config)
         outcomes = self._batch(
-            what, keys, (buffer_ptrs, sizes), self._source,
-            lambda cache, names, values: cache.store(
-                names, values, if_absent=if_absent, **options
-            ),
-        )  # fmt: skip
+            what,
+            keys,
+            (buffer_ptrs, sizes),
+            self._source,
+            lambda cache, names, values: cache.store(names, values, if_absent=if_absent, **options),
+        )
         return put_codes(outcomes, if_absent)
 
     def batch_get_into(
@@ -140,9 +141,12 @@ class PointerCalls(ValueCalls):
         self, what: str, keys: Sequence[str], buffer_ptrs: Sequence[Any], room: Sequence[Any]
     ) -> list[int]:
         outcomes = self._batch(
-            what, keys, (buffer_ptrs, room), self._target,
+            what,
+            keys,
+            (buffer_ptrs, room),
+            self._target,
             lambda cache, names, targets: cache.load(names, targets),
-        )  # fmt: skip
+        )
         return sizes(outcomes)
 
     # -- several buffers a key
@@ -250,11 +254,14 @@ class PointerCalls(ValueCalls):
             return self._memory.view(*place), source
 
         outcomes = self._batch(
-            what, keys, (places, sources), prepare,
+            what,
+            keys,
+            (places, sources),
+            prepare,
             lambda cache, names, prepared: cache.load(
                 names, [target for target, _ in prepared], ranges=[r for _, r in prepared]
             ),
-        )  # fmt: skip
+        )
         return sizes(outcomes)
 
 
@@ -267,12 +274,14 @@ def _frame(
     """Returns an error code for each range, as the first result. The longest list counts."""
     return [
         [
-            [_BAD] * max((len(each[b][k]) for each in lists if b < len(each) and k < len(each[b])),
-                         default=0)
+            [_BAD]
+            * max(
+                (len(each[b][k]) for each in lists if b < len(each) and k < len(each[b])), default=0
+            )
             for k in range(len(keys))
         ]
         for b, keys in enumerate(all_keys)
-    ]  # fmt: skip
+    ]
 
 
 def _ranges(

@@ -187,9 +187,12 @@ class MooncakeTensorCalls(SessionCalls):
         replace: bool,
     ) -> list[int]:
         outcomes = self._batch(
-            what, keys, (buffer_ptrs, sizes), self._encoded_tensor,
+            what,
+            keys,
+            (buffer_ptrs, sizes),
+            self._encoded_tensor,
             lambda cache, names, values: cache.store(names, values, if_absent=not replace),
-        )  # fmt: skip
+        )
         return put_codes(outcomes, not replace)
 
     def _encoded_tensor(self, address: int, size: int) -> memoryview:
@@ -213,28 +216,41 @@ class MooncakeTensorCalls(SessionCalls):
         return self.pub_tensor_with_tp(key, tensor, None, tp_rank, tp_size, split_dim)
 
     def batch_put_tensor_with_tp(
-        self, base_keys: Sequence[str], tensors_list: Sequence[Any], tp_rank: int = 0,
-        tp_size: int = 1, split_dim: int = 0,
-    ) -> list[int]:  # fmt: skip
+        self,
+        base_keys: Sequence[str],
+        tensors_list: Sequence[Any],
+        tp_rank: int = 0,
+        tp_size: int = 1,
+        split_dim: int = 0,
+    ) -> list[int]:
         """Runs ``put_tensor_with_tp`` for many keys."""
         return self.batch_pub_tensor_with_tp(
             base_keys, tensors_list, None, tp_rank, tp_size, split_dim
         )
 
     def pub_tensor_with_tp(
-        self, key: str, tensor: Any, config: ReplicateConfig | None = None, tp_rank: int = 0,
-        tp_size: int = 1, split_dim: int = 0,
-    ) -> int:  # fmt: skip
+        self,
+        key: str,
+        tensor: Any,
+        config: ReplicateConfig | None = None,
+        tp_rank: int = 0,
+        tp_size: int = 1,
+        split_dim: int = 0,
+    ) -> int:
         """Works like ``put_tensor_with_tp``, with a configuration."""
         return self.batch_pub_tensor_with_tp([key], [tensor], config, tp_rank, tp_size, split_dim)[
             0
         ]
 
     def batch_pub_tensor_with_tp(
-        self, base_keys: Sequence[str], tensors_list: Sequence[Any],
-        config: ReplicateConfig | None = None, tp_rank: int = 0, tp_size: int = 1,
+        self,
+        base_keys: Sequence[str],
+        tensors_list: Sequence[Any],
+        config: ReplicateConfig | None = None,
+        tp_rank: int = 0,
+        tp_size: int = 1,
         split_dim: int = 0,
-    ) -> list[int]:  # fmt: skip
+    ) -> list[int]:
         """Runs ``pub_tensor_with_tp`` for many keys."""
         what, results = "put_tensor_with_tp", list[int]()
         if len(base_keys) != len(tensors_list):
@@ -262,16 +278,25 @@ class MooncakeTensorCalls(SessionCalls):
         return self.batch_get_tensor([shard_key(key, tp_rank, tp_size) for key in base_keys])
 
     def get_tensor_with_tp_into(
-        self, key: str, buffer_ptr: int, size: int, tp_rank: int = 0, tp_size: int = 1,
+        self,
+        key: str,
+        buffer_ptr: int,
+        size: int,
+        tp_rank: int = 0,
+        tp_size: int = 1,
         split_dim: int = 0,
-    ) -> Any:  # fmt: skip
+    ) -> Any:
         """Runs ``get_tensor_into`` for a rank's shard."""
         return self.get_tensor_into(shard_key(key, tp_rank, tp_size), buffer_ptr, size)
 
     def batch_get_tensor_with_tp_into(
-        self, base_keys: Sequence[str], buffer_ptrs: Sequence[int], sizes: Sequence[int],
-        tp_rank: int = 0, tp_size: int = 1,
-    ) -> list[Any]:  # fmt: skip
+        self,
+        base_keys: Sequence[str],
+        buffer_ptrs: Sequence[int],
+        sizes: Sequence[int],
+        tp_rank: int = 0,
+        tp_size: int = 1,
+    ) -> list[Any]:
         """Runs ``get_tensor_with_tp_into`` for many keys."""
         names = [shard_key(key, tp_rank, tp_size) for key in base_keys]
         return self.batch_get_tensor_into(names, buffer_ptrs, sizes)

@@ -55,11 +55,22 @@ class ReplicateConfig:
     """
 
     __slots__ = (
-        "data_type", "dfs_replica_num", "group_ids", "nof_replica_num",
-        "per_key_preferred_hca_names", "prefer_alloc_in_same_node", "preferred_hca_names",
-        "preferred_nof_segments", "preferred_segments", "replica_num", "residency_affinity_ids",
-        "session_ids", "soft_pin_action", "soft_pin_ttl_ms", "with_hard_pin",
-    )  # fmt: skip
+        "data_type",
+        "dfs_replica_num",
+        "group_ids",
+        "nof_replica_num",
+        "per_key_preferred_hca_names",
+        "prefer_alloc_in_same_node",
+        "preferred_hca_names",
+        "preferred_nof_segments",
+        "preferred_segments",
+        "replica_num",
+        "residency_affinity_ids",
+        "session_ids",
+        "soft_pin_action",
+        "soft_pin_ttl_ms",
+        "with_hard_pin",
+    )
 
     def __init__(self) -> None:
         self.replica_num = 1

@@ -71,22 +71,30 @@ class ValueCalls(Base):
         """Stores many values, and returns the code of each."""
         options = self._options(config)
         outcomes = self._batch(
-            what, keys, (values,), self._value,
+            what,
+            keys,
+            (values,),
+            self._value,
             lambda cache, names, parts: cache.store(names, parts, if_absent=if_absent, **options),
-        )  # fmt: skip
+        )
         return put_codes(outcomes, if_absent)
 
     def _put_parts(
-        self, what: str, key: str, parts: Sequence[Any], config: ReplicateConfig | None,
+        self,
+        what: str,
+        key: str,
+        parts: Sequence[Any],
+        config: ReplicateConfig | None,
         if_absent: bool = False,
-    ) -> int:  # fmt: skip
+    ) -> int:
         options = self._options(config)
         outcomes = self._batch(
-            what, [key], ([parts],), self._parts,
-            lambda cache, names, values: cache.store(
-                names, values, if_absent=if_absent, **options
-            ),
-        )  # fmt: skip
+            what,
+            [key],
+            ([parts],),
+            self._parts,
+            lambda cache, names, values: cache.store(names, values, if_absent=if_absent, **options),
+        )
         return put_codes(outcomes, if_absent)[0]
 
     # -- reading

@@ -58,9 +58,14 @@ class Placer:
     """
 
     def __init__(
-        self, cache: Cache, *, by_host: bool, ttl_s: float | None = None, overflows: bool = True,
+        self,
+        cache: Cache,
+        *,
+        by_host: bool,
+        ttl_s: float | None = None,
+        overflows: bool = True,
         repairs: bool = False,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._cache = cache
         self.by_host = by_host
         self._ttl_s = ttl_s

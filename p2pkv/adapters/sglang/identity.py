@@ -172,6 +172,16 @@ def names(keys: Sequence[BlockKeys], pages: Sequence[str], before: Sequence[str]
 
 
 __all__ = [
-    "KV", "Content", "Naming", "PoolFacts", "model_name", "names", "never_loaded", "page_hash",
-    "page_keys", "same_ranks", "tensor_rank", "too_small",
-]  # fmt: skip
+    "KV",
+    "Content",
+    "Naming",
+    "PoolFacts",
+    "model_name",
+    "names",
+    "never_loaded",
+    "page_hash",
+    "page_keys",
+    "same_ranks",
+    "tensor_rank",
+    "too_small",
+]

@@ -33,11 +33,18 @@ SWITCHES_ROLE = "PdRoleSwitchReqInput"
 SAFETENSORS = ("*.safetensors",)
 FILES_OF_LOADERS = {
     "auto": ("*.safetensors", "*.bin", "*.pt"),
-    "safetensors": SAFETENSORS, "fastsafetensors": SAFETENSORS, "instanttensor": SAFETENSORS,
-    "runai_streamer": SAFETENSORS, "sharded_state": SAFETENSORS, "layered": SAFETENSORS,
-    "bitsandbytes": SAFETENSORS, "flash_rl": SAFETENSORS,
-    "mistral": ("consolidated*.safetensors",), "pt": ("*.pt",), "gguf": ("*.gguf",),
-}  # fmt: skip
+    "safetensors": SAFETENSORS,
+    "fastsafetensors": SAFETENSORS,
+    "instanttensor": SAFETENSORS,
+    "runai_streamer": SAFETENSORS,
+    "sharded_state": SAFETENSORS,
+    "layered": SAFETENSORS,
+    "bitsandbytes": SAFETENSORS,
+    "flash_rl": SAFETENSORS,
+    "mistral": ("consolidated*.safetensors",),
+    "pt": ("*.pt",),
+    "gguf": ("*.gguf",),
+}
 """The files that each ``--load-format`` reads. Any other loader has its weights from elsewhere."""
 
 

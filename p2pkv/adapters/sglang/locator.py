@@ -99,9 +99,13 @@ class PageLocator:
         self._seen: OrderedDict[PieceName, _LastSeen] = OrderedDict()
 
     def _find(
-        self, spans: Sequence[PageSpan], runs_back: int = 0, *, from_start: bool = False,
+        self,
+        spans: Sequence[PageSpan],
+        runs_back: int = 0,
+        *,
+        from_start: bool = False,
         **options: Any,
-    ) -> list[_SpanSearch]:  # fmt: skip
+    ) -> list[_SpanSearch]:
         run = max(1, RUN_TOKENS // self.page_tokens)
         found = [_SpanSearch(span, run, runs_back, self._recall) for span in spans]
         self._placer.find([s for f in found for s in f.searches], from_start=from_start, **options)

@@ -19,8 +19,11 @@ MARK = "|p2pkv:"
 KEPT_OUT = f"{MARK}kept-out"
 """No page is ever cached or saved under this key, so a request that has it finds none."""
 HARMLESS_IN_LORA_CONFIG = (
-    *HARMLESS_IN_HF_CONFIG, "config.peft_version", "config.revision", "config.target_modules",
-)  # fmt: skip
+    *HARMLESS_IN_HF_CONFIG,
+    "config.peft_version",
+    "config.revision",
+    "config.target_modules",
+)
 """PEFT writes the target modules in a random order, and the names of the tensors tell them too."""
 
 

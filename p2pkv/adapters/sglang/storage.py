@@ -329,9 +329,12 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         return self._each("batch_set_v2", transfers, extra_info, self._store)
 
     def _each(
-        self, what: str, transfers: Sequence[Any], extra_info: Any,
+        self,
+        what: str,
+        transfers: Sequence[Any],
+        extra_info: Any,
         act: Callable[[Sequence[PoolJob]], list[list[bool]]],
-    ) -> dict[Any, list[bool]]:  # fmt: skip
+    ) -> dict[Any, list[bool]]:
         def job(transfer: Any) -> PoolJob:
             pages = transfer.keys or []
             ahead = internals.prefix_of(pages, extra_info, transfer)
@@ -377,9 +380,11 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         return relay.sources(keys, sum(facts.page_bytes), None)
 
     def _get(
-        self, view: PoolView, wanted: Sequence[tuple[KeyedPool, list[bytes]]],
+        self,
+        view: PoolView,
+        wanted: Sequence[tuple[KeyedPool, list[bytes]]],
         targets: Sequence[Any],
-    ) -> list[bool]:  # fmt: skip
+    ) -> list[bool]:
         """Returns for each value whether it has come whole, and is of the present weights."""
         keys = [key for _, some in wanted for key in some]
         if not keys or not view.state.loads:
@@ -498,9 +503,12 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         return self.batch_set([key], [value])
 
     def batch_set(
-        self, keys: list[str], values: Any = None, target_locations: Any = None,
+        self,
+        keys: list[str],
+        values: Any = None,
+        target_locations: Any = None,
         target_sizes: Any = None,
-    ) -> bool:  # fmt: skip
+    ) -> bool:
         """Stores the tensors, and returns True if all are stored."""
         return self._quietly("batch_set", lambda: self._put_tensors(keys, list(values)), False)
 

@@ -393,10 +393,18 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         if sleeps_unannounced:
             log.info("blocks are staged, since this vLLM tells no connector when it sleeps")
         self._worker = ConnectorWorker(
-            self._cache, first.pages, first.first_shard, options, self._tally,
-            writer=first.writer, more_groups=more, registers=not sleeps_unannounced,
-            rank=memory.facts.rank, replicas=first.replicas, check=first.check,
-        )  # fmt: skip
+            self._cache,
+            first.pages,
+            first.first_shard,
+            options,
+            self._tally,
+            writer=first.writer,
+            more_groups=more,
+            registers=not sleeps_unannounced,
+            rank=memory.facts.rank,
+            replicas=first.replicas,
+            check=first.check,
+        )
 
     def unregister_kv_caches(self) -> None:
         """Lets go of the engine's memory, before the engine sleeps (vLLM 0.33)."""
@@ -530,8 +538,10 @@ def _end_transfers(worker: Any) -> bool:
 def _refused(request: str, digest: str) -> None:
     log.warning(
         "request %s was prefilled by an engine with fingerprint %s, which differs from this one's: "
-        "nothing of it is loaded", request, digest,
-    )  # fmt: skip
+        "nothing of it is loaded",
+        request,
+        digest,
+    )
 
 
 __all__ = ["P2PKVConnector"]

@@ -57,9 +57,14 @@ class LayerGroups:
     """
 
     def __init__(
-        self, groups: Sequence[LayerGroup], hash_tokens: int, hit_tokens: int | None = None,
-        *, has_scratch: bool = False, retention: int | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        groups: Sequence[LayerGroup],
+        hash_tokens: int,
+        hit_tokens: int | None = None,
+        *,
+        has_scratch: bool = False,
+        retention: int | None = None,
+    ) -> None:
         self.groups = sorted(groups, key=lambda group: group.kind is not LayerKind.FULL)
         """The groups, with those of full attention first."""
         self.hash_tokens = hash_tokens

@@ -109,11 +109,15 @@ class RequestBlocks:
         names, ids = list(blocks), iter(blocks.values())
         return [
             Run(
-                chain.first(part[0]), picked(chain.names, part),
-                list(islice(ids, len(part))), group.number, self._keys.first_shard(group), home,
+                chain.first(part[0]),
+                picked(chain.names, part),
+                list(islice(ids, len(part))),
+                group.number,
+                self._keys.first_shard(group),
+                home,
             )
             for part, home in self._placer.spans(chain, known, names)
-        ]  # fmt: skip
+        ]
 
     def saved(self, group: LayerGroup) -> Container[int]:
         """Returns the names of a group that were saved since the lookup."""

@@ -101,10 +101,16 @@ class Kind(IntEnum):
 
 MUTATING = frozenset(
     {
-        Kind.PUT, Kind.FILLED, Kind.DELETE, Kind.COMMIT, Kind.DELETE_RANGE, Kind.PIN, Kind.UNPIN,
+        Kind.PUT,
+        Kind.FILLED,
+        Kind.DELETE,
+        Kind.COMMIT,
+        Kind.DELETE_RANGE,
+        Kind.PIN,
+        Kind.UNPIN,
         Kind.EXPIRE,
     }
-)  # fmt: skip
+)
 """These requests must not run twice, so the node keeps their answers for a retry."""
 
 

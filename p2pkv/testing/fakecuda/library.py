@@ -305,9 +305,13 @@ class FakeLibcuda:
         return bool(self.registered.holding(host, size) or self.page_locked.holding(host, size))
 
     def _copy(
-        self, up: bool, hosts: Sequence[int], addresses: Sequence[int], sizes: Sequence[int],
+        self,
+        up: bool,
+        hosts: Sequence[int],
+        addresses: Sequence[int],
+        sizes: Sequence[int],
         stream: int,
-    ) -> None:  # fmt: skip
+    ) -> None:
         device, number, moves = self._current(), self._own_stream(stream), []
         for host, address, size in zip(hosts, addresses, sizes, strict=True):
             allocation = self._allocation(address, size)

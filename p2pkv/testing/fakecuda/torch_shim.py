@@ -22,11 +22,32 @@ from p2pkv.tensors import cuda, gpu_arena, staging
 from p2pkv.testing.fakecuda.driver import FakeCuda
 from p2pkv.testing.fakecuda.memory import AddressRange
 
-_VIEWS = frozenset({
-    "__get__", "__getitem__", "__len__", "as_strided", "data_ptr", "dim", "element_size", "is_conj",
-    "is_contiguous", "is_neg", "numel", "permute", "set_", "size", "storage_offset", "stride",
-    "transpose", "unbind", "unflatten", "unsqueeze", "untyped_storage", "view",
-})  # fmt: skip
+_VIEWS = frozenset(
+    {
+        "__get__",
+        "__getitem__",
+        "__len__",
+        "as_strided",
+        "data_ptr",
+        "dim",
+        "element_size",
+        "is_conj",
+        "is_contiguous",
+        "is_neg",
+        "numel",
+        "permute",
+        "set_",
+        "size",
+        "storage_offset",
+        "stride",
+        "transpose",
+        "unbind",
+        "unflatten",
+        "unsqueeze",
+        "untyped_storage",
+        "view",
+    }
+)
 _KERNELS = frozenset({"__setitem__", "index.Tensor_out", "index_put_", "zero_"})
 _SMALL_RESULTS = frozenset({"amax", "amin", "__and__", "gt", "lt"})
 """These kernels allocate their results, which torch takes from its pool for small tensors."""
@@ -78,11 +99,16 @@ class FakeTorchGpu:
         self.allocated_bytes = 0
         self._pool, self._pool_end, self._pool_lock = 0, 0, threading.Lock()
         self._number, self._readable, self._current = number, readable, _Current()
-        self._tensor_class: Any = type("GpuTensor", (torch.Tensor,), {
-            "device": self.device, "is_cuda": True,
-            "__repr__": lambda tensor: f"<tensor {tuple(tensor.shape)} on {tensor.device}>",
-            "__torch_function__": classmethod(lambda _, *a, **k: self.dispatch(*a, **k)),
-        })  # fmt: skip
+        self._tensor_class: Any = type(
+            "GpuTensor",
+            (torch.Tensor,),
+            {
+                "device": self.device,
+                "is_cuda": True,
+                "__repr__": lambda tensor: f"<tensor {tuple(tensor.shape)} on {tensor.device}>",
+                "__torch_function__": classmethod(lambda _, *a, **k: self.dispatch(*a, **k)),
+            },
+        )
 
     @contextmanager
     def installed(self) -> Iterator[FakeTorchGpu]:

@@ -15,11 +15,14 @@ from p2pkv.testing.sim.running import Order, make_replayable, run_many
 from p2pkv.testing.sim.simulation import ScheduleVerdict
 
 WITH = {
-    "links": "failing links", "disks": "disks", "races": "aimed faults",
-    "outages": "faults while etcd is away", "lossless": "no eviction of the clients' values",
+    "links": "failing links",
+    "disks": "disks",
+    "races": "aimed faults",
+    "outages": "faults while etcd is away",
+    "lossless": "no eviction of the clients' values",
     "kept": "memory and disks that outlast stops and long absences",
     "rolling": "nodes that stop in order to come back",
-}  # fmt: skip
+}
 MEANS = "acknowledged committed records generations evicted rests quorum_leased recovered"
 
 

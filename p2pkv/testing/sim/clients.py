@@ -24,8 +24,13 @@ ONCE = 1 << 30
 """The write-once values begin with this number, which no other value reaches."""
 
 WEIGHTS = {
-    "get": 8, "put": 8, "put_if_absent": 3, "delete": 3, "delete_range": 1, "expire": 1,
-}  # fmt: skip
+    "get": 8,
+    "put": 8,
+    "put_if_absent": 3,
+    "delete": 3,
+    "delete_range": 1,
+    "expire": 1,
+}
 KINDS = [kind for kind, weight in WEIGHTS.items() for _ in range(weight)]
 CALLS = list(itertools.product(KINDS, range(measures.BUCKETS), range(measures.KEYS)))
 GETS = [call for call in CALLS if call[0] == "get"]
@@ -272,9 +277,10 @@ def check_histories(records: Records, evictions: bool = False) -> None:
     """Raises Violation if what clients saw of a key cannot be explained by one register."""
     for place, operations in records.operations().items():
         known = [
-            op for op in operations
+            op
+            for op in operations
             if op.returned is not None or op.kind in (Kind.PUT, Kind.DELETE, Kind.PUT_IF_ABSENT)
-        ]  # fmt: skip
+        ]
         violation = check(known, evictions=evictions)
         if violation is not None:
             raise InvariantViolation(f"history: bucket, generation, key {place}: {violation}")

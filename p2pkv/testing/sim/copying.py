@@ -93,9 +93,15 @@ class SimCopier:
         self._index += 1
         self._tries = 0
         self._piece = SnapshotPiece(
-            self.life.me, self.to, self.bucket, self.session, self._index,
-            {key: store.get(key) for key in keys}, base, self._revision,
-        )  # fmt: skip
+            self.life.me,
+            self.to,
+            self.bucket,
+            self.session,
+            self._index,
+            {key: store.get(key) for key in keys},
+            base,
+            self._revision,
+        )
         self._send()
 
     def _send(self) -> None:

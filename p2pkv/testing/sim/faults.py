@@ -14,10 +14,21 @@ if TYPE_CHECKING:
     from p2pkv.testing.sim.node import SimNode, Surroundings
 
 WEIGHTS = {
-    "partition": 5, "bridge": 1, "one_way": 3, "etcd_cut": 4, "etcd_down": 1, "pause": 5,
-    "crash": 4, "rumour": 4, "drain": 2, "link": 5,
-    "restore": 1, "empty": 1, "stall": 2, "restart": 0,
-}  # fmt: skip
+    "partition": 5,
+    "bridge": 1,
+    "one_way": 3,
+    "etcd_cut": 4,
+    "etcd_down": 1,
+    "pause": 5,
+    "crash": 4,
+    "rumour": 4,
+    "drain": 2,
+    "link": 5,
+    "restore": 1,
+    "empty": 1,
+    "stall": 2,
+    "restart": 0,
+}
 
 
 class Faults:

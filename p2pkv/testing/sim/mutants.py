@@ -245,8 +245,10 @@ def leasefromack() -> list[Patch]:
 
 @mutant("what was granted need not lapse, neither before promotion nor before serving (I8)")
 def nograce() -> list[Patch]:
-    return [(ReadLeases, "lapsed", lambda self, bucket, now: True),
-            (ReadLeases, "granted_ns", lambda self, bucket: -(1 << 62))]  # fmt: skip
+    return [
+        (ReadLeases, "lapsed", lambda self, bucket, now: True),
+        (ReadLeases, "granted_ns", lambda self, bucket: -(1 << 62)),
+    ]
 
 
 @mutant("what was granted is not looked at again when the primary begins to serve (I8)")
@@ -297,8 +299,10 @@ def proposednotasked() -> list[Patch]:
 
 @mutant("a learner may be promoted (I6)")
 def promoteany() -> list[Patch]:
-    return [(Replica, "_named", lambda self, record: bool(self.synced)),
-            (Replica, "_rank", lambda self, record: 0)]  # fmt: skip
+    return [
+        (Replica, "_named", lambda self, record: bool(self.synced)),
+        (Replica, "_rank", lambda self, record: 0),
+    ]
 
 
 @mutant("a fenced node grants")

@@ -50,12 +50,16 @@ from p2pkv.types import BucketId, Member, NodeId, Revision
 LOG = LogOptions(entries_max=3, batch_bytes=4 * VALUE_BYTES, traced=True)
 
 WAY_OF = {
-    "take_control_message": CONTROL_MESSAGES, "take_lease_message": CONTROL_MESSAGES,
+    "take_control_message": CONTROL_MESSAGES,
+    "take_lease_message": CONTROL_MESSAGES,
     "take_heartbeat": CONTROL_MESSAGES,
-    "take_batch": REQUESTS, "take_piece": REQUESTS,
-    "take_acks": REPLIES, "take_piece_ack": REPLIES,
-    "take_request": REQUESTS, "take_reply": REPLIES,
-}  # fmt: skip
+    "take_batch": REQUESTS,
+    "take_piece": REQUESTS,
+    "take_acks": REPLIES,
+    "take_piece_ack": REPLIES,
+    "take_request": REQUESTS,
+    "take_reply": REPLIES,
+}
 WATCHED = "nodes", "boots", "buckets", "links", "restarts"
 NUMBERS = {f"n{number}": number for number in range(10)}
 LINK_TIMEOUTS = replace(
@@ -237,9 +241,13 @@ class Life:
         )
         pace = ReplicaPace(beacon_ns=measures.BEACON_NS, log=LOG, copies_max=2)
         self.replicas = Replicas(
-            settings, pace, measures.LEASE_NS, self.objects, self._member_of,
+            settings,
+            pace,
+            measures.LEASE_NS,
+            self.objects,
+            self._member_of,
             lambda now: not self.fenced(now),
-        )  # fmt: skip
+        )
         self.cluster_view = ClusterView(
             me,
             around.etcd.snapshot(),
@@ -257,9 +265,12 @@ class Life:
             self.replicas, SimProber(self), self._rhythm, measures.BEACON_NS / 1e9
         )
         self.quorum_leases = QuorumLeases(
-            self.replicas, lambda: self.contact_ns, lambda now: not self.fenced(now),
-            measures.AWAY_NS, measures.TERM_NS,
-        )  # fmt: skip
+            self.replicas,
+            lambda: self.contact_ns,
+            lambda now: not self.fenced(now),
+            measures.AWAY_NS,
+            measures.TERM_NS,
+        )
         self._beliefs = Beliefs(self, self.auditor)
         self._echoes: dict[int, dict[object, tuple[Any, ...]]] = {}
         """By bucket the last message of each kind, sender and session."""

@@ -62,9 +62,13 @@ class SimObjects:
     ) -> None:
         arena, earlier = kept or (_arena(), None)
         self.store = Store(
-            arena, bucket_count=buckets, metadata_limit_bytes=ARENA_BYTES, tier=tier,
-            lineage=lineage, earlier=earlier,
-        )  # fmt: skip
+            arena,
+            bucket_count=buckets,
+            metadata_limit_bytes=ARENA_BYTES,
+            tier=tier,
+            lineage=lineage,
+            earlier=earlier,
+        )
         self.close = weakref.finalize(self, _spare.append, self.store)
         self.traced: list[Traced] = []
 

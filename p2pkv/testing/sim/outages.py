@@ -22,9 +22,15 @@ class Outages(Simulation):
     @staticmethod
     def draw(rng: Random, seed: int) -> measures.SchedulePlan:
         return replace(
-            measures.draw(rng, seed), nodes=rng.choice([3, 3, 4, 5]), plain=0, clients=4,
-            readers=2, late_joiners=0, lull=range(0), ambushes=False,
-        )  # fmt: skip
+            measures.draw(rng, seed),
+            nodes=rng.choice([3, 3, 4, 5]),
+            plain=0,
+            clients=4,
+            readers=2,
+            late_joiners=0,
+            lull=range(0),
+            ambushes=False,
+        )
 
     def go_wrong(self) -> None:
         for node in self.nodes:

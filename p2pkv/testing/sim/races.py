@@ -24,9 +24,17 @@ class Races(Simulation):
     def draw(rng: Random, seed: int) -> measures.SchedulePlan:
         nodes = rng.choice([2, 3])
         return replace(
-            measures.draw(rng, seed), nodes=nodes, replication_factor=nodes, plain=nodes, clients=3,
-            late_joiners=0, lull=range(0), evictions=False, echoes=True, ambushes=False,
-        )  # fmt: skip
+            measures.draw(rng, seed),
+            nodes=nodes,
+            replication_factor=nodes,
+            plain=nodes,
+            clients=3,
+            late_joiners=0,
+            lull=range(0),
+            evictions=False,
+            echoes=True,
+            ambushes=False,
+        )
 
     def go_wrong(self) -> None:
         rng = self.world.rng

@@ -26,10 +26,18 @@ class RollingRestarts(Simulation):
         plan, nodes = measures.draw(rng, seed), rng.choice([2, 3, 3, 4])
         factor = min(nodes, rng.choice([1, 2, 2, 3]))
         return replace(
-            plan, nodes=nodes, replication_factor=factor, min_in_sync=min(plan.min_in_sync, factor),
-            plain=0, clients=2, late_joiners=0, lull=range(0), evictions=False, ambushes=False,
+            plan,
+            nodes=nodes,
+            replication_factor=factor,
+            min_in_sync=min(plan.min_in_sync, factor),
+            plain=0,
+            clients=2,
+            late_joiners=0,
+            lull=range(0),
+            evictions=False,
+            ambushes=False,
             rebuild_ns=measures.SLOW_NS,
-        )  # fmt: skip
+        )
 
     def go_wrong(self) -> None:
         faults = self.network.loss, self.network.twice, self.network.straggling

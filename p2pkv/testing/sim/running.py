@@ -25,9 +25,15 @@ from p2pkv.testing.sim.simulation import Lossless, ScheduleVerdict, Simulation
 from p2pkv.types import Member
 
 KINDS = {
-    "long": UsualFaults, "lossless": Lossless, "links": BadLinks, "disks": Disks, "races": Races,
-    "outages": Outages, "kept": KeptMemory, "rolling": RollingRestarts,
-}  # fmt: skip
+    "long": UsualFaults,
+    "lossless": Lossless,
+    "links": BadLinks,
+    "disks": Disks,
+    "races": Races,
+    "outages": Outages,
+    "kept": KeptMemory,
+    "rolling": RollingRestarts,
+}
 
 
 class Order(NamedTuple):

@@ -199,12 +199,18 @@ class Simulation:
             violation = f"{type(e).__name__}: {e} ({where})"
         generations = sum(v.record.generation - 1 for v in self.etcd.view.buckets.values())
         return ScheduleVerdict(
-            self.seed, violation, self.records.acknowledged, self.auditor.committed,
+            self.seed,
+            violation,
+            self.records.acknowledged,
+            self.auditor.committed,
             sum(v.record.epoch for v in self.etcd.view.buckets.values()),
-            sum(life.replicas.promotions for life in self.lives()), generations, self.healed_ns,
-            len(self.auditor.evicted), sum(node.rests for node in self.nodes),
+            sum(life.replicas.promotions for life in self.lives()),
+            generations,
+            self.healed_ns,
+            len(self.auditor.evicted),
+            sum(node.rests for node in self.nodes),
             self.records.quorum_leased,
-        )  # fmt: skip
+        )
 
 
 class Lossless(Simulation):

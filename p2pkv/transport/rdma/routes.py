@@ -388,9 +388,16 @@ class Rdma:
             return
         address, length, chunk, ends, keys = route.arena
         _ucx().p2pkv_ucx_route_probe(
-            self._mover, route.address, route.ucx_address, address, length, chunk, keys, list(ends),
+            self._mover,
+            route.address,
+            route.ucx_address,
+            address,
+            length,
+            chunk,
+            keys,
+            list(ends),
             len(ends),
-        )  # fmt: skip
+        )
         route.health.probed(monotonic())
 
     def _bring_up(self, route: Route) -> None:

@@ -16,9 +16,20 @@ from contextlib import suppress
 from types import ModuleType
 from typing import Any
 
-TORCHVISION = ("roi_align", "_roi_align_backward", "ps_roi_align", "_ps_roi_align_backward",
-               "roi_pool", "_roi_pool_backward", "ps_roi_pool", "_ps_roi_pool_backward",
-               "deform_conv2d", "_deform_conv2d_backward", "nms", "qnms")  # fmt: skip
+TORCHVISION = (
+    "roi_align",
+    "_roi_align_backward",
+    "ps_roi_align",
+    "_ps_roi_align_backward",
+    "roi_pool",
+    "_roi_pool_backward",
+    "ps_roi_pool",
+    "_ps_roi_pool_backward",
+    "deform_conv2d",
+    "_deform_conv2d_backward",
+    "nms",
+    "qnms",
+)
 
 
 def copy_tokens(

@@ -118,7 +118,8 @@ def _seed(algorithm: str, default: str) -> str:
     if seed is None and algorithm.startswith("xxhash"):
         log.warning(
             "block hashes by %s have a random seed: nothing is shared with other engines. Set "
-            "PYTHONHASHSEED, or take sha256", algorithm,
-        )  # fmt: skip
+            "PYTHONHASHSEED, or take sha256",
+            algorithm,
+        )
         return RANDOM
     return default if seed is None else seed

@@ -25,9 +25,19 @@ from p2pkv.adapters.weights import Weights, unique, warn_of_memory
 log = logs.logger(LOG)
 
 FILE_LOADERS = (
-    "auto", "bitsandbytes", "fastsafetensors", "gguf", "hf", "instanttensor", "mistral", "pt",
-    "runai_streamer", "runai_streamer_sharded", "safetensors", "sharded_state",
-)  # fmt: skip
+    "auto",
+    "bitsandbytes",
+    "fastsafetensors",
+    "gguf",
+    "hf",
+    "instanttensor",
+    "mistral",
+    "pt",
+    "runai_streamer",
+    "runai_streamer_sharded",
+    "safetensors",
+    "sharded_state",
+)
 """These loaders read the weights from the model's folder. Others may take them from anywhere."""
 PLAIN_LOADERS = ("auto", "fastsafetensors", "hf", "instanttensor", "runai_streamer", "safetensors")
 """These loaders make the same model of the same files."""
@@ -273,9 +283,12 @@ def _draft(config: Any, sampled: bool) -> dict[str, Any] | None:
             weights = loaders.sample_of(None, _draft_source(config)).digest()
     draft = speculation.draft_model_config
     return {
-        "method": speculation.method, "hf_config": draft.hf_config, "weights": weights,
-        "quantization": draft.quantization, "kv_cache_dtype": speculation.kv_cache_dtype,
-    }  # fmt: skip
+        "method": speculation.method,
+        "hf_config": draft.hf_config,
+        "weights": weights,
+        "quantization": draft.quantization,
+        "kv_cache_dtype": speculation.kv_cache_dtype,
+    }
 
 
 def _has_draft_model(config: Any) -> bool:

@@ -27,10 +27,15 @@ SAMPLE_BYTES = 128 << 20
 WEIGHT_FILES = ("adapter_model.safetensors", "adapter_model.bin", "adapter_model.pt")
 CONFIG_FILE = "adapter_config.json"
 HARMLESS = (
-    "request.lora_name", "request.lora_int_id", "request.lora_path", "request.base_model_name",
-    "request.load_inplace", "config.base_model_name_or_path", "config.revision",
+    "request.lora_name",
+    "request.lora_int_id",
+    "request.lora_path",
+    "request.base_model_name",
+    "request.load_inplace",
+    "config.base_model_name_or_path",
+    "config.revision",
     "config.peft_version",
-)  # fmt: skip
+)
 
 Stamp = tuple[tuple[int, int, int] | None, ...]
 """Inode, size and ctime of each file of an adapter, or None for one that it does not have."""

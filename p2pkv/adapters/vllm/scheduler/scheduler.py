@@ -226,9 +226,17 @@ class ConnectorScheduler:
         _, hinted_tokens, _ = self._queued.pop(name, (request, 0, 0))
         # A consumer is promised the engine's own blocks too, so they are asked for.
         return Question(
-            name, self._layers, self._keys, chain, usable, budget, promised, own_tokens,
-            hinted_tokens, asks_all=self._hands_over,
-        )  # fmt: skip
+            name,
+            self._layers,
+            self._keys,
+            chain,
+            usable,
+            budget,
+            promised,
+            own_tokens,
+            hinted_tokens,
+            asks_all=self._hands_over,
+        )
 
     def matched(self, request: VllmRequest, computed_tokens: int, now: int) -> int | None:
         """Tokens that can be loaded beyond those that the engine has; None: ask again later."""

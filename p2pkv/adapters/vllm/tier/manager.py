@@ -39,11 +39,19 @@ from p2pkv.errors import P2PKVError
 log = logs.logger(LOG)
 
 OF_THE_CONNECTOR = (
-    "placement", "relay_wait_s",
-    "blocks_per_group", "load_blocks_min", "save_generated", "lookup_wait_s", "handover_timeout_s",
-    "saving_share_max", "staging_bytes", "shutdown_timeout_s",
-    "events_medium", "events_blocks_max",
-)  # fmt: skip
+    "placement",
+    "relay_wait_s",
+    "blocks_per_group",
+    "load_blocks_min",
+    "save_generated",
+    "lookup_wait_s",
+    "handover_timeout_s",
+    "saving_share_max",
+    "staging_bytes",
+    "shutdown_timeout_s",
+    "events_medium",
+    "events_blocks_max",
+)
 
 
 class P2PKVTier(SecondaryTierManager):

@@ -28,9 +28,20 @@ BACKENDS_BY_HEAD = ("CPU_ATTN", "FLASH_ATTN", "FLASHINFER", "TRITON_ATTN")
 QUANTIZATIONS_BY_HEAD = ("NONE", "FP8_PER_TENSOR")
 """These keep no scales in the cache."""
 ALL_LAYERS_ALIKE = (
-    "gemma2", "gemma3_text", "glm4_moe", "gpt_oss", "llama", "llama4_text", "ministral", "mistral",
-    "mixtral", "qwen2", "qwen2_moe", "qwen3", "qwen3_moe",
-)  # fmt: skip
+    "gemma2",
+    "gemma3_text",
+    "glm4_moe",
+    "gpt_oss",
+    "llama",
+    "llama4_text",
+    "ministral",
+    "mistral",
+    "mixtral",
+    "qwen2",
+    "qwen2_moe",
+    "qwen3",
+    "qwen3_moe",
+)
 """In these kinds of models every layer has the same number of KV heads."""
 
 

@@ -33,9 +33,12 @@ class RegisteredPages:
     """
 
     def __init__(
-        self, cache: Cache, groups: Sequence[Pages], buffers: Sequence[StagingBuffer],
+        self,
+        cache: Cache,
+        groups: Sequence[Pages],
+        buffers: Sequence[StagingBuffer],
         options: Options,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._cache, self._client, self._options = cache, cache.client, options
         self._groups, self._buffers = groups, buffers
         self._addresses: list[int] = []
@@ -60,8 +63,9 @@ class RegisteredPages:
             log.info(
                 "blocks are staged where their pieces have %d bytes, since direct_piece_bytes_min "
                 "is %d; VLLM_KV_CACHE_LAYOUT=LBHNC keeps each KV head in one piece",
-                min(small), options.direct_piece_bytes_min,
-            )  # fmt: skip
+                min(small),
+                options.direct_piece_bytes_min,
+            )
 
     def register(self) -> None:
         """Registers the memory. If the client refuses any, all blocks are staged from then on."""

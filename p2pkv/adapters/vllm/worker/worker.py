@@ -379,9 +379,13 @@ class ConnectorWorker:
         size = batch.pages.block_bytes // batch.pages.shards
         sizes = [size] * len(targets)
         outcomes = self._cache.load(
-            batch.keys, targets, within=within, size=size * len(targets),
-            stream=stream, origins=batch.origins,
-        )  # fmt: skip
+            batch.keys,
+            targets,
+            within=within,
+            size=size * len(targets),
+            stream=stream,
+            origins=batch.origins,
+        )
         if outcomes == sizes:
             return len(batch.blocks)
         if batch.origins and batch.origins != batch.keys:  # A copy was evicted, or has expired.
@@ -435,9 +439,13 @@ class ConnectorWorker:
         with closing(self._with_values(batches)) as ready:
             for (pages, blocks, names, *_), values, stream in ready:
                 outcomes = self._cache.store(
-                    names, values, ttl=self._options.ttl_s, write_once=True,
-                    cost=save.cost_s and save.cost_s / pages.shards, stream=stream,
-                )  # fmt: skip
+                    names,
+                    values,
+                    ttl=self._options.ttl_s,
+                    write_once=True,
+                    cost=save.cost_s and save.cost_s / pages.shards,
+                    stream=stream,
+                )
                 self._notices.tell_outcomes("save", outcomes)
                 bad = (i for i, o in enumerate(outcomes) if isinstance(o, P2PKVError) or not o)
                 lost = len({i // pages.shards for i in bad})
