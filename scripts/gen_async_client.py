@@ -7,7 +7,6 @@ are kept by hand. Writing needs ruff, which formats the result. The check compar
 from __future__ import annotations
 
 import ast
-import re
 import subprocess
 import sys
 from collections.abc import Iterator
