@@ -28,10 +28,10 @@ from unittest import mock
 
 import xxhash
 
-from p2pkv.adapters import digest_cache
-from p2pkv.adapters.checkpoints import READ_BYTES_MAX, THREADS
-from p2pkv.adapters.loaded_files import LoadedFiles
-from p2pkv.adapters.weights import Weights
+from p2pkv.adapters.fingerprint import digest_cache
+from p2pkv.adapters.fingerprint.checkpoints import READ_BYTES_MAX, THREADS
+from p2pkv.adapters.fingerprint.loaded_files import LoadedFiles
+from p2pkv.adapters.fingerprint.weights import Weights
 
 TENSORS_PER_FILE = 128
 POLL_S = 0.002

@@ -29,7 +29,7 @@ from local import endpoints
 from router import OWN, SHARED, Feed, choose, prefixes, work
 
 from p2pkv import Client
-from p2pkv.adapters.watching import Watcher
+from p2pkv.adapters.events.watching import Watcher
 
 BLOCK_TOKENS = 512
 LOOK_EVERY = 100

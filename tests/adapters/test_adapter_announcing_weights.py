@@ -1,6 +1,6 @@
 """The log names the engines that only their weights keep apart."""
 
-from p2pkv.adapters.announcing import SETTINGS, WEIGHTS, with_other_weights
+from p2pkv.adapters.fingerprint.announcing import SETTINGS, WEIGHTS, with_other_weights
 from p2pkv.adapters.keys import Fingerprint
 
 

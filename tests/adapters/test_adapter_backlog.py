@@ -5,8 +5,8 @@ import threading
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pkv.adapters.backlog import Backlog, BacklogLimits
-from p2pkv.adapters.job_pool import Job, JobPool
+from p2pkv.adapters.cache.backlog import Backlog, BacklogLimits
+from p2pkv.adapters.cache.job_pool import Job, JobPool
 
 LIMITS = BacklogLimits(jobs_max=3, bytes_max=100, age_max_ns=10)
 

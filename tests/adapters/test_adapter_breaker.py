@@ -5,7 +5,7 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pkv.adapters.breaker import Breaker, BreakerPolicy, Breakers, BreakerState
+from p2pkv.adapters.cache.breaker import Breaker, BreakerPolicy, Breakers, BreakerState
 
 MS = 1_000_000
 POLICY = BreakerPolicy(

@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from safetensorside import write_safetensors
 
-from p2pkv.adapters import checkpoints, sampling
-from p2pkv.adapters.checkpoints import UnknownWeights
+from p2pkv.adapters.fingerprint import checkpoints, sampling
+from p2pkv.adapters.fingerprint.checkpoints import UnknownWeights
 
 TENSORS = {
     f"layer.{n}": random.Random(n).randbytes(size) for n, size in enumerate([0, 9, 70_000] * 4)

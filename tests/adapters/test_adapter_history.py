@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from p2pkv.adapters.history import KeyHistory, KeyNote, KeyOutcome, Reason, explain, with_disk
-from p2pkv.adapters.hits import REPORT_NS, HitCounter
+from p2pkv.adapters.cache.history import KeyHistory, KeyNote, KeyOutcome, Reason, explain, with_disk
+from p2pkv.adapters.cache.hits import REPORT_NS, HitCounter
 
 S = 1_000_000_000
 

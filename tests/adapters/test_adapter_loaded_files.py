@@ -14,10 +14,10 @@ from safetensorside import write_safetensors
 from untimed import FOREVER_S
 from weight_locks import being_read
 
-from p2pkv.adapters import checkpoints, digest_cache, loaded_files, loaders, sampling
-from p2pkv.adapters.checkpoints import UnknownWeights
-from p2pkv.adapters.digest_cache import FileStamp
-from p2pkv.adapters.loaded_files import LoadedFiles
+from p2pkv.adapters.fingerprint import checkpoints, digest_cache, loaded_files, loaders, sampling
+from p2pkv.adapters.fingerprint.checkpoints import UnknownWeights
+from p2pkv.adapters.fingerprint.digest_cache import FileStamp
+from p2pkv.adapters.fingerprint.loaded_files import LoadedFiles
 from p2pkv.testing.waiting import wait_for
 
 TENSOR_BYTES, TENSORS, FILES = 20_000, 5, 3

@@ -1,6 +1,6 @@
 """When a hit is worth loading."""
 
-from p2pkv.adapters.pace import LOAD_KEPT_NS, Pace
+from p2pkv.adapters.cache.pace import LOAD_KEPT_NS, Pace
 from p2pkv.clock import SECOND_NS
 
 

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from p2pkv.adapters.hits import REPORT_NS
-from p2pkv.adapters.savings import Savings
+from p2pkv.adapters.cache.hits import REPORT_NS
+from p2pkv.adapters.cache.savings import Savings
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.protocol.wire import USAGE
 

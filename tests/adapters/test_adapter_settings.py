@@ -10,9 +10,15 @@ import msgspec
 import numpy
 import pytest
 
-from p2pkv.adapters.announcing import SETTINGS, WEIGHTS, others_of_model
+from p2pkv.adapters.fingerprint.announcing import SETTINGS, WEIGHTS, others_of_model
+from p2pkv.adapters.fingerprint.settings import (
+    differences,
+    digest_of,
+    flatten,
+    rope_depends_on_length,
+    shown,
+)
 from p2pkv.adapters.keys import Fingerprint
-from p2pkv.adapters.settings import differences, digest_of, flatten, rope_depends_on_length, shown
 
 
 class Backend(enum.Enum):

@@ -5,8 +5,8 @@ import threading
 import pytest
 from untimed import FOREVER_S
 
-from p2pkv.adapters.backlog import BacklogLimits
-from p2pkv.adapters.job_pool import JobPool
+from p2pkv.adapters.cache.backlog import BacklogLimits
+from p2pkv.adapters.cache.job_pool import JobPool
 from p2pkv.adapters.vllm.worker.fetching import BatchOrder, fetch_all
 from p2pkv.clock import seconds
 

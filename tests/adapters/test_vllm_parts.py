@@ -23,7 +23,7 @@ from vllmside import (
     scheduling_of,
 )
 
-from p2pkv.adapters.announcing import check_same, others_of_model
+from p2pkv.adapters.fingerprint.announcing import check_same, others_of_model
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.adapters.vllm.cacheable import check_launcher
 from p2pkv.adapters.vllm.identity import fingerprints

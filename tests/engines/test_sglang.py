@@ -27,7 +27,7 @@ from sglang_pages import (
     with_stand_ins,
 )
 
-from p2pkv.adapters.settings import differences
+from p2pkv.adapters.fingerprint.settings import differences
 from p2pkv.adapters.sglang import configuration, internals
 from p2pkv.adapters.sglang.engine import EngineState
 from p2pkv.adapters.sglang.identity import Content

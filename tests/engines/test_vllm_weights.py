@@ -2,10 +2,10 @@
 
 import pytest
 
-from p2pkv.adapters import checkpoints, digest_cache, tensor_digests
-from p2pkv.adapters import weights as weights_module
-from p2pkv.adapters.loaded_files import LoadedFiles
-from p2pkv.adapters.weights import Weights
+from p2pkv.adapters.fingerprint import checkpoints, digest_cache, tensor_digests
+from p2pkv.adapters.fingerprint import weights as weights_module
+from p2pkv.adapters.fingerprint.loaded_files import LoadedFiles
+from p2pkv.adapters.fingerprint.weights import Weights
 from p2pkv.testing.waiting import wait_for
 
 torch = pytest.importorskip("torch")

@@ -8,14 +8,14 @@ from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any
 
-from p2pkv.adapters.backlog import BacklogLimits
 from p2pkv.adapters.cache import CacheConfig
-from p2pkv.adapters.job_pool import Job, JobPool
+from p2pkv.adapters.cache.backlog import BacklogLimits
+from p2pkv.adapters.cache.job_pool import Job, JobPool
+from p2pkv.adapters.cache.pace import Pace
+from p2pkv.adapters.cache.savings import Savings
+from p2pkv.adapters.cache.usage import Reporter
 from p2pkv.adapters.keys import Fingerprint
-from p2pkv.adapters.pace import Pace
 from p2pkv.adapters.placement.placer import Placer
-from p2pkv.adapters.savings import Savings
-from p2pkv.adapters.usage import Reporter
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind

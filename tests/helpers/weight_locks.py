@@ -3,7 +3,7 @@
 import threading
 from contextlib import ExitStack, contextmanager
 
-from p2pkv.adapters import digest_cache
+from p2pkv.adapters.fingerprint import digest_cache
 
 
 @contextmanager

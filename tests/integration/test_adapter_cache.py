@@ -12,8 +12,7 @@ from timeouts import PATIENT, with_timeouts
 from untimed import FOREVER_S
 
 from p2pkv import Client, ClosedClient, InvalidArgument
-from p2pkv.adapters import usage
-from p2pkv.adapters.cache import Cache, CacheConfig, NotAsked, Reason
+from p2pkv.adapters.cache import Cache, CacheConfig, NotAsked, Reason, usage
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.errors import DeadlineExceeded, P2PKVError, Unreachable
 from p2pkv.etcd_server import EtcdCluster

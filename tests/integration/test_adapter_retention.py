@@ -15,7 +15,7 @@ from envelopes import MEMORY_BYTES, action, envelope, flood, release, retain
 from untimed import FOREVER_S
 
 from p2pkv.adapters.cache import Cache, CacheConfig
-from p2pkv.adapters.retention import Retention
+from p2pkv.adapters.hints.retention import Retention
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for
 
@@ -123,7 +123,7 @@ import os, signal, sys, time
 from types import SimpleNamespace as Fields
 from p2pkv import Client
 from p2pkv.adapters.cache import Cache, CacheConfig
-from p2pkv.adapters.retention import Retention
+from p2pkv.adapters.hints.retention import Retention
 
 config = CacheConfig(unsized_timeout_s=60, retain_ttl_max_s=2)
 client = Client(cluster=sys.argv[1], etcd={"endpoints": sys.argv[2]})

@@ -13,8 +13,9 @@ import pytest
 from clusters import Cluster
 from vllmside import FINGERPRINT
 
-from p2pkv.adapters import announcing, logs
+from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.fingerprint import announcing
 from p2pkv.adapters.options import ClusterOptions
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for

@@ -14,10 +14,10 @@ from msgspec.structs import replace
 from vllmside import FINGERPRINT
 
 from p2pkv import Client
-from p2pkv.adapters import announcing
-from p2pkv.adapters.announcing import RECORDS, SETTINGS, SETTINGS_RECORDS, Announcer
+from p2pkv.adapters.fingerprint import announcing
+from p2pkv.adapters.fingerprint.announcing import RECORDS, SETTINGS, SETTINGS_RECORDS, Announcer
+from p2pkv.adapters.fingerprint.settings import digest_of, flatten
 from p2pkv.adapters.keys import Fingerprint
-from p2pkv.adapters.settings import digest_of, flatten
 from p2pkv.etcd_server import EtcdCluster
 
 WORD = "made-up-4711"
@@ -44,7 +44,7 @@ def kv(
 ) -> Iterator[Client]:
     monkeypatch.setattr(announcing, "TIMEOUT_S", 60.0)
     monkeypatch.setattr(announcing, "RENEW_S", 3600.0)
-    caplog.set_level(logging.INFO, "p2pkv.adapters.announcing")
+    caplog.set_level(logging.INFO, "p2pkv.adapters.fingerprint.announcing")
     with client_with(cluster, cluster.files[0]) as kv:
         kv.delete_range("kv-")
         yield kv

@@ -186,7 +186,7 @@ def test_ranges_and_what_was_prefetched_come_from_the_near_cache(
 def test_a_cache_declines_hits_that_are_slower_than_its_engine(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, speed: int, hits: int
 ) -> None:
-    monkeypatch.setattr("p2pkv.adapters.pace.MARGIN_S", 0)
+    monkeypatch.setattr("p2pkv.adapters.cache.pace.MARGIN_S", 0)
     config = CacheConfig(lookup_timeout_s=20.0, compute_bytes_per_s=speed)
     with Cache(cluster.client(), config, owned=True) as cache:
         cache.client.put("k", bytes(100))
@@ -211,7 +211,7 @@ def test_a_cache_prefetches_from_disk_and_tells_what_that_would_bring_too_late(
             cluster.wait(lambda: not figure(cache.client, "disk_writes_waiting"), "all is written")
         assert cache.match(keys[:1]) == 1
         cluster.wait(lambda: figure(cache.client, "disk_loaded_total"), "it comes up without a get")
-        monkeypatch.setattr("p2pkv.adapters.pace.Pace.budget_s", lambda *_: 0.001)
+        monkeypatch.setattr("p2pkv.adapters.cache.pace.Pace.budget_s", lambda *_: 0.001)
         why = cache.why_miss(keys[cache.match(keys)])
         assert (why.reason, "on disk" in why.text) == (Reason.LATE, True)
         assert "neither memory nor disk" in cache.why_miss("other").text

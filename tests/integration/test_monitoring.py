@@ -129,7 +129,7 @@ def test_a_node_exports_exactly_the_metrics_of_the_catalog_with_their_help(etcd,
 
 
 def test_an_engines_tokens_count_once_however_many_ranks_it_has(cluster, monkeypatch):
-    monkeypatch.setattr("p2pkv.adapters.usage.TIMEOUT_S", 60)  # A late report may be lost.
+    monkeypatch.setattr("p2pkv.adapters.cache.usage.TIMEOUT_S", 60)  # A late report may be lost.
     engine = Fingerprint(model=ODD_NAME, dtype="f16", block_tokens=16, layout="x")
     chain = [bytes([i]) for i in range(5)]
     ranks = [BlockKeys(engine, rank).of(chain) for rank in (0, 1)]

@@ -16,9 +16,9 @@ from typer.testing import CliRunner
 from ways import Blocking
 
 from p2pkv import AsyncClient, Client
-from p2pkv.adapters import ledger
+from p2pkv.adapters.events import ledger
+from p2pkv.adapters.events.watching import Watcher
 from p2pkv.adapters.mooncake.store import MooncakeDistributedStore
-from p2pkv.adapters.watching import Watcher
 from p2pkv.cli import app
 from p2pkv.errors import Miss, PermissionDenied, ProtocolError, TooLarge
 from p2pkv.monitoring.engines import TENANT_KEPT_MAX

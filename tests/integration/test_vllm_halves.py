@@ -13,8 +13,8 @@ from clusters import Cluster
 from timeouts import with_timeouts
 from vllmside import FINGERPRINT, Memory, Pool, chain, request, runs_of, scheduling_of
 
-from p2pkv.adapters.announcing import RECORDS
 from p2pkv.adapters.cache import Cache, CacheConfig
+from p2pkv.adapters.fingerprint.announcing import RECORDS
 from p2pkv.adapters.keys import BlockKeys
 from p2pkv.adapters.vllm.metadata import StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
@@ -170,7 +170,7 @@ def test_stopped_nodes_end_lookups_loads_and_saves(cluster: Cluster, cache: Cach
 
 @pytest.fixture
 def patient_records(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("p2pkv.adapters.announcing.TIMEOUT_S", TIMEOUT_S)
+    monkeypatch.setattr("p2pkv.adapters.fingerprint.announcing.TIMEOUT_S", TIMEOUT_S)
 
 
 @pytest.mark.usefixtures("patient_records")

@@ -3,8 +3,8 @@
 from clusters import Cluster
 from keyside import NEW, key_file
 
-from p2pkv.adapters import ledger
-from p2pkv.adapters.watching import Watcher
+from p2pkv.adapters.events import ledger
+from p2pkv.adapters.events.watching import Watcher
 from p2pkv.operations.removals import RemovalCursor, key_hash
 
 

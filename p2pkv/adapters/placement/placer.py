@@ -14,7 +14,8 @@ from typing import Any, Literal
 
 from p2pkv import clock
 from p2pkv.adapters.cache import Cache
-from p2pkv.adapters.job_pool import Job
+from p2pkv.adapters.cache.job_pool import Job
+from p2pkv.adapters.cache.probing import TROUBLE, NotAsked
 from p2pkv.adapters.keys import HASHED, INTERIM_HOME_MIN
 from p2pkv.adapters.placement.chains import Chain, Whereabouts, spare_keys
 from p2pkv.adapters.placement.directory import NOWHERE, RUNS_BACK, DirectoryEntry
@@ -30,7 +31,6 @@ from p2pkv.adapters.placement.homes import (
 )
 from p2pkv.adapters.placement.probes import BlockProbe, ProbePlan, Search
 from p2pkv.adapters.placement.recent import RecentRuns
-from p2pkv.adapters.probing import TROUBLE, NotAsked
 from p2pkv.errors import P2PKVError, Unreachable
 from p2pkv.operations.routing import RoutingTable
 from p2pkv.types import Member

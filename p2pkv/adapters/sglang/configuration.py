@@ -8,8 +8,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from p2pkv.adapters import checkpoints, harmless
-from p2pkv.adapters.settings import HARMLESS_IN_HF_CONFIG, flatten, rope_depends_on_length
+from p2pkv.adapters.fingerprint import checkpoints, harmless
+from p2pkv.adapters.fingerprint.settings import (
+    HARMLESS_IN_HF_CONFIG,
+    flatten,
+    rope_depends_on_length,
+)
 
 HARMLESS_ARGUMENTS = {
     # These groups say how requests come in and what is reported of them.

@@ -17,17 +17,18 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-from p2pkv.adapters import checkpoints, loaders, logs
-from p2pkv.adapters.checkpoints import Checkpoint, UnknownWeights
-from p2pkv.adapters.loaded_files import LoadedFiles
-from p2pkv.adapters.loaders import WeightsSource
-from p2pkv.adapters.settings import digest_of
+from p2pkv.adapters import logs
+from p2pkv.adapters.fingerprint import checkpoints, loaders
+from p2pkv.adapters.fingerprint.checkpoints import Checkpoint, UnknownWeights
+from p2pkv.adapters.fingerprint.loaded_files import LoadedFiles
+from p2pkv.adapters.fingerprint.loaders import WeightsSource
+from p2pkv.adapters.fingerprint.settings import digest_of
+from p2pkv.adapters.fingerprint.weights import Weights, unique, warn_of_memory
 from p2pkv.adapters.sglang import configuration, internals
 from p2pkv.adapters.sglang.identity import Content
 from p2pkv.adapters.sglang.options import Options
 from p2pkv.adapters.sglang.own_prefixes import OfferBudget
 from p2pkv.adapters.sglang.requests import RequestKeys
-from p2pkv.adapters.weights import Weights, unique, warn_of_memory
 
 log = logs.logger("p2pkv.adapters.sglang")
 

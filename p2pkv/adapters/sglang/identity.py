@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from p2pkv.adapters.announcing import SETTINGS, WEIGHTS
+from p2pkv.adapters.fingerprint.announcing import SETTINGS, WEIGHTS
 from p2pkv.adapters.keys import HASH_BYTES_MAX, BlockKeys, Fingerprint
 from p2pkv.adapters.sglang import internals
 from p2pkv.errors import ConfigError

@@ -17,8 +17,8 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, NamedTuple, Protocol
 
-from p2pkv.adapters import checkpoints
-from p2pkv.adapters.loaders import WeightsSource
+from p2pkv.adapters.fingerprint import checkpoints
+from p2pkv.adapters.fingerprint.loaders import WeightsSource
 from p2pkv.adapters.sglang import hits
 from p2pkv.engine_fit.of_sglang import FIELDS_THAT_KEEP_OUT
 

@@ -1,4 +1,4 @@
-"""Has SGLang's loaders tell which files they read. See ``adapters.loaders``."""
+"""Has SGLang's loaders tell which files they read. See ``adapters.fingerprint.loaders``."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from p2pkv.adapters import loaders
+from p2pkv.adapters.fingerprint import loaders
 from p2pkv.adapters.sglang import internals
 
 LOADER_MODULE = "sglang.srt.model_loader.loader"

@@ -12,8 +12,8 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
-from p2pkv.adapters import sampling
-from p2pkv.adapters.tensor_digests import loaded_digest
+from p2pkv.adapters.fingerprint import sampling
+from p2pkv.adapters.fingerprint.tensor_digests import loaded_digest
 
 TRANSPORT_PREFIX = "_sglang_"
 """Begins the names of what SGLang notes on a medium about its way between processes."""

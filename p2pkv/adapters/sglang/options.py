@@ -7,8 +7,8 @@ from typing import Annotated, Any
 
 from msgspec import Meta as Limit
 
-from p2pkv.adapters.harmless import Patterns
-from p2pkv.adapters.loaders import NamingOption
+from p2pkv.adapters.fingerprint.harmless import Patterns
+from p2pkv.adapters.fingerprint.loaders import NamingOption
 from p2pkv.adapters.options import ClusterOptions
 from p2pkv.adapters.placement.placer import PlacementOption
 from p2pkv.config import Duration, Positive

@@ -9,10 +9,10 @@ from __future__ import annotations
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from p2pkv.adapters import checkpoints, sampling
-from p2pkv.adapters.settings import HARMLESS_IN_HF_CONFIG, digest_of, flatten
+from p2pkv.adapters.fingerprint import checkpoints, sampling
+from p2pkv.adapters.fingerprint.settings import HARMLESS_IN_HF_CONFIG, digest_of, flatten
+from p2pkv.adapters.fingerprint.tensor_digests import loaded_digest
 from p2pkv.adapters.sglang import internals, media
-from p2pkv.adapters.tensor_digests import loaded_digest
 
 MARK = "|p2pkv:"
 """Begins each part that is added to a key. A caller's own marks are escaped, so it forges none."""

@@ -14,12 +14,12 @@ from typing import Any, NamedTuple, TypeVar
 from p2pkv import clock, engine_versions
 from p2pkv.adapters import finite, logs
 from p2pkv.adapters.cache import Cache, size_of
-from p2pkv.adapters.job_pool import Job
+from p2pkv.adapters.cache.job_pool import Job
+from p2pkv.adapters.hints.retention import Retention
 from p2pkv.adapters.keys import ENTRY_PREFIX, PREFIX, BlockKeys, Fingerprint
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.placement.placer import places_by_host
 from p2pkv.adapters.placement.relay import RankRelay, SameRanks
-from p2pkv.adapters.retention import Retention
 from p2pkv.adapters.sglang import hits, internals
 from p2pkv.adapters.sglang.counters import SGLangCounters
 from p2pkv.adapters.sglang.engine import OUTSIDE_AN_ENGINE, Engine, EngineState

@@ -27,10 +27,11 @@ from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from p2pkv import clock
 from p2pkv.adapters import logs
-from p2pkv.adapters.cache import CLOSE_TIMEOUT_S
+from p2pkv.adapters.cache.cache import CLOSE_TIMEOUT_S
+from p2pkv.adapters.events.watching import Watcher
+from p2pkv.adapters.hints.retention import Retention
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.placement.placer import Placer, places_by_host
-from p2pkv.adapters.retention import Retention
 from p2pkv.adapters.vllm import internals, register
 from p2pkv.adapters.vllm.cacheable import check_cacheable, check_launcher, is_plain, layer_groups
 from p2pkv.adapters.vllm.identity import fingerprints
@@ -50,7 +51,6 @@ from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker import reserve
 from p2pkv.adapters.vllm.worker.memory import WorkerMemory
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
-from p2pkv.adapters.watching import Watcher
 from p2pkv.errors import P2PKVError
 
 log = logs.logger(LOG)

@@ -7,11 +7,11 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta as Limit
 
-from p2pkv.adapters.harmless import Patterns
-from p2pkv.adapters.loaders import NamingOption
+from p2pkv.adapters.events.watching import BLOCKS_MAX
+from p2pkv.adapters.fingerprint.harmless import Patterns
+from p2pkv.adapters.fingerprint.loaders import NamingOption
 from p2pkv.adapters.options import ClusterOptions
 from p2pkv.adapters.placement.placer import PlacementOption
-from p2pkv.adapters.watching import BLOCKS_MAX
 from p2pkv.config import Duration, Positive
 from p2pkv.errors import ConfigError
 

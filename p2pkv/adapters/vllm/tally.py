@@ -6,7 +6,8 @@ import threading
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
-from p2pkv.adapters import retention, savings
+from p2pkv.adapters.cache import savings
+from p2pkv.adapters.hints import retention
 
 RDMA_COUNTS = {
     "rdma_direct_bytes": "Bytes that workers moved by RDMA straight to or from their memory",

@@ -13,7 +13,7 @@ from functools import partial
 from p2pkv import clock
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
-from p2pkv.adapters.job_pool import Job
+from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.vllm.encoder.names import NamedMedium
 from p2pkv.adapters.vllm.metadata import LOG

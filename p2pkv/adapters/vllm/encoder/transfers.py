@@ -8,7 +8,7 @@ import torch
 
 from p2pkv.adapters import finite, logs
 from p2pkv.adapters.cache import Cache
-from p2pkv.adapters.job_pool import Job
+from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.adapters.vllm.tally import Tally

@@ -19,8 +19,9 @@ from typing import Any
 from p2pkv import clock
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.fingerprint.settings import digest_of, flatten
+from p2pkv.adapters.fingerprint.weights import unique
 from p2pkv.adapters.keys import Fingerprint
-from p2pkv.adapters.settings import digest_of, flatten
 from p2pkv.adapters.vllm.identity import fingerprints, inspection
 from p2pkv.adapters.vllm.identity.block_names import BlockNames, ByContent
 from p2pkv.adapters.vllm.identity.harmless import HARMLESS
@@ -30,7 +31,6 @@ from p2pkv.adapters.vllm.identity.media import add_digest
 from p2pkv.adapters.vllm.identity.naming import BlockNaming
 from p2pkv.adapters.vllm.internals import Call, EngineCoreAccess, PrefixCacheReset, started_ns
 from p2pkv.adapters.vllm.metadata import LOG
-from p2pkv.adapters.weights import unique
 from p2pkv.errors import ConfigError
 
 log = logs.logger(LOG)

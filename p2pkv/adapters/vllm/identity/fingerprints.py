@@ -16,7 +16,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from p2pkv.adapters import logs
-from p2pkv.adapters.announcing import WEIGHTS
+from p2pkv.adapters.fingerprint.announcing import WEIGHTS
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.vllm.layer_groups import LayerGroups
 from p2pkv.adapters.vllm.metadata import LOG, WorkerFacts

@@ -7,7 +7,7 @@ that were made with it, and ``naming = "sampled"`` finds their blocks. Add to ``
 
 from __future__ import annotations
 
-from p2pkv.adapters.settings import HARMLESS_IN_HF_CONFIG
+from p2pkv.adapters.fingerprint.settings import HARMLESS_IN_HF_CONFIG
 
 
 def _below(section: str, names: str) -> list[str]:

@@ -12,15 +12,16 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from p2pkv.adapters import checkpoints, loaders, logs
-from p2pkv.adapters.checkpoints import Checkpoint, UnknownWeights
-from p2pkv.adapters.loaded_files import LoadedFiles
-from p2pkv.adapters.loaders import WeightsSource
-from p2pkv.adapters.settings import flatten, rope_depends_on_length
+from p2pkv.adapters import logs
+from p2pkv.adapters.fingerprint import checkpoints, loaders
+from p2pkv.adapters.fingerprint.checkpoints import Checkpoint, UnknownWeights
+from p2pkv.adapters.fingerprint.loaded_files import LoadedFiles
+from p2pkv.adapters.fingerprint.loaders import WeightsSource
+from p2pkv.adapters.fingerprint.settings import flatten, rope_depends_on_length
+from p2pkv.adapters.fingerprint.weights import Weights, unique, warn_of_memory
 from p2pkv.adapters.vllm.identity.harmless import HARMLESS, MAXIMUM_LENGTH
 from p2pkv.adapters.vllm.internals import model_layers
 from p2pkv.adapters.vllm.metadata import LOG
-from p2pkv.adapters.weights import Weights, unique, warn_of_memory
 
 log = logs.logger(LOG)
 

@@ -1,11 +1,12 @@
-"""Has vLLM's loaders tell which files they read. See ``adapters.loaders``."""
+"""Has vLLM's loaders tell which files they read. See ``adapters.fingerprint.loaders``."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from p2pkv.adapters import loaders, logs
+from p2pkv.adapters import logs
+from p2pkv.adapters.fingerprint import loaders
 from p2pkv.adapters.vllm.metadata import LOG
 
 log = logs.logger(LOG)

@@ -15,9 +15,10 @@ from typing import Any
 
 import msgspec
 
-from p2pkv.adapters import checkpoints, logs, sampling
-from p2pkv.adapters.checkpoints import UnknownWeights
-from p2pkv.adapters.settings import digest_of, flatten
+from p2pkv.adapters import logs
+from p2pkv.adapters.fingerprint import checkpoints, sampling
+from p2pkv.adapters.fingerprint.checkpoints import UnknownWeights
+from p2pkv.adapters.fingerprint.settings import digest_of, flatten
 from p2pkv.adapters.vllm.metadata import LOG
 
 log = logs.logger(LOG)

@@ -12,14 +12,15 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from p2pkv.adapters import harmless, logs
-from p2pkv.adapters.announcing import SETTINGS, WEIGHTS
+from p2pkv.adapters import logs
+from p2pkv.adapters.fingerprint import harmless
+from p2pkv.adapters.fingerprint.announcing import SETTINGS, WEIGHTS
+from p2pkv.adapters.fingerprint.settings import digest_of
+from p2pkv.adapters.fingerprint.weights import unique
 from p2pkv.adapters.keys import Fingerprint
-from p2pkv.adapters.settings import digest_of
 from p2pkv.adapters.vllm.identity.harmless import ALSO_HARMLESS
 from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.weights import unique
 from p2pkv.errors import ConfigError
 
 log = logs.logger(LOG)

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from p2pkv.adapters.cache import Cache
-from p2pkv.adapters.job_pool import Job
+from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.vllm import hinted
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys

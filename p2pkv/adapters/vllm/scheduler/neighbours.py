@@ -18,7 +18,7 @@ import enum
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from p2pkv.adapters.settings import digest_of
+from p2pkv.adapters.fingerprint.settings import digest_of
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
 from p2pkv.adapters.vllm.identity.media import digest_of_medium
 

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Container, Iterable
 from dataclasses import dataclass
 
-from p2pkv.adapters.pace import Pace
+from p2pkv.adapters.cache.pace import Pace
 from p2pkv.adapters.vllm.scheduler.tracking import VllmRequest
 from p2pkv.clock import SECOND_NS
 

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from p2pkv.adapters.pace import Pace
+from p2pkv.adapters.cache.pace import Pace
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind, Needed
 from p2pkv.adapters.vllm.metadata import Transfer

@@ -14,8 +14,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from p2pkv.adapters.cache.pace import Pace
 from p2pkv.adapters.keys import Fingerprint
-from p2pkv.adapters.pace import Pace
 from p2pkv.adapters.vllm import hinted, internals
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys

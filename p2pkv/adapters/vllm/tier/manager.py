@@ -21,8 +21,8 @@ from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager
 from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from p2pkv.adapters import finite, logs
+from p2pkv.adapters.hints.retention import Retention
 from p2pkv.adapters.keys import BlockKeys
-from p2pkv.adapters.retention import Retention
 from p2pkv.adapters.vllm import internals
 from p2pkv.adapters.vllm.cacheable import check_launcher
 from p2pkv.adapters.vllm.identity import fingerprints

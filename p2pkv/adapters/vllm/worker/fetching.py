@@ -9,7 +9,7 @@ import threading
 from collections import Counter, deque
 from collections.abc import Callable, Hashable, Sequence
 
-from p2pkv.adapters.job_pool import Job, JobPool
+from p2pkv.adapters.cache.job_pool import Job, JobPool
 
 
 class BatchOrder:

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from p2pkv.adapters import logs
-from p2pkv.adapters.settings import digest_of
+from p2pkv.adapters.fingerprint.settings import digest_of
 from p2pkv.adapters.vllm import internals
 from p2pkv.adapters.vllm.identity.naming import BlockNaming
 from p2pkv.adapters.vllm.metadata import LOG, WorkerFacts

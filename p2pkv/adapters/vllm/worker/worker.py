@@ -23,7 +23,7 @@ from typing import Any
 
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
-from p2pkv.adapters.job_pool import Job
+from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.placement.relay import RankRelay
 from p2pkv.adapters.placement.relay_buffers import PART_BYTES

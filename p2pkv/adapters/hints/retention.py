@@ -11,9 +11,10 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from p2pkv import clock
-from p2pkv.adapters import hints, logs
-from p2pkv.adapters.cache import CLOSE_TIMEOUT_S, Cache, attempt
-from p2pkv.adapters.hints import Hints, PendingRetains, PinLease, PinLeases
+from p2pkv.adapters import logs
+from p2pkv.adapters.cache.cache import CLOSE_TIMEOUT_S, Cache, attempt
+from p2pkv.adapters.hints import hints
+from p2pkv.adapters.hints.hints import Hints, PendingRetains, PinLease, PinLeases
 from p2pkv.adapters.notices import Notices
 from p2pkv.errors import QuotaExceeded
 

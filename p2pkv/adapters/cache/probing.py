@@ -10,7 +10,7 @@ from typing import Any
 
 from p2pkv import clock
 from p2pkv.adapters import logs
-from p2pkv.adapters.breaker import BreakerPolicy, Breakers, PeerTrouble
+from p2pkv.adapters.cache.breaker import BreakerPolicy, Breakers, PeerTrouble
 from p2pkv.adapters.notices import REMIND_NS, Notices
 from p2pkv.client import Client
 from p2pkv.errors import (

@@ -19,11 +19,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from p2pkv.adapters import logs, sampling
-from p2pkv.adapters.checkpoints import Checkpoint, UnknownWeights
-from p2pkv.adapters.loaded_files import LoadedFiles
-from p2pkv.adapters.settings import digest_of
-from p2pkv.adapters.tensor_digests import (
+from p2pkv.adapters import logs
+from p2pkv.adapters.fingerprint import sampling
+from p2pkv.adapters.fingerprint.checkpoints import Checkpoint, UnknownWeights
+from p2pkv.adapters.fingerprint.loaded_files import LoadedFiles
+from p2pkv.adapters.fingerprint.settings import digest_of
+from p2pkv.adapters.fingerprint.tensor_digests import (
     UNREADABLE,
     is_patch,
     loaded_digest,

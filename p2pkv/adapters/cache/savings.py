@@ -10,8 +10,8 @@ import threading
 from collections import Counter
 
 from p2pkv.adapters import logs
-from p2pkv.adapters.hits import REPORT_NS
-from p2pkv.adapters.usage import Reporter
+from p2pkv.adapters.cache.hits import REPORT_NS
+from p2pkv.adapters.cache.usage import Reporter
 from p2pkv.monitoring.formatting import savings_in_words
 
 log = logs.logger(__name__)

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from p2pkv import clock
 from p2pkv.adapters import logs
-from p2pkv.adapters.backlog import Backlog, BacklogLimits
+from p2pkv.adapters.cache.backlog import Backlog, BacklogLimits
 
 log = logs.logger(__name__)
 

@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from p2pkv import clock
-from p2pkv.adapters import checkpoints, digest_cache, sampling
-from p2pkv.adapters.checkpoints import Checkpoint, TensorPlace, UnknownWeights
-from p2pkv.adapters.digest_cache import DigestEntry, FileStamp
+from p2pkv.adapters.fingerprint import checkpoints, digest_cache, sampling
+from p2pkv.adapters.fingerprint.checkpoints import Checkpoint, TensorPlace, UnknownWeights
+from p2pkv.adapters.fingerprint.digest_cache import DigestEntry, FileStamp
 
 POLL_S = 0.05
 """A rank looks at this interval whether the others have ended the files that it still lacks."""

@@ -24,10 +24,9 @@ from typing import Any, Self
 
 from p2pkv import clock
 from p2pkv.adapters import logs
-from p2pkv.adapters.announcing import Announcer
-from p2pkv.adapters.backlog import BacklogLimits
-from p2pkv.adapters.breaker import BreakerPolicy
-from p2pkv.adapters.history import (
+from p2pkv.adapters.cache.backlog import BacklogLimits
+from p2pkv.adapters.cache.breaker import BreakerPolicy
+from p2pkv.adapters.cache.history import (
     KeyHistory,
     KeyNote,
     KeyOutcome,
@@ -37,17 +36,18 @@ from p2pkv.adapters.history import (
     explain_present,
     with_disk,
 )
-from p2pkv.adapters.hits import HitCounter
-from p2pkv.adapters.job_pool import Job, JobPool
+from p2pkv.adapters.cache.hits import HitCounter
+from p2pkv.adapters.cache.job_pool import Job, JobPool
+from p2pkv.adapters.cache.pace import Pace
+from p2pkv.adapters.cache.probing import TROUBLE, NotAsked, Peer, PeerGuard
+from p2pkv.adapters.cache.savings import Savings
+from p2pkv.adapters.cache.usage import Reporter
+from p2pkv.adapters.fingerprint.announcing import Announcer
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.notices import Notices
-from p2pkv.adapters.pace import Pace
 from p2pkv.adapters.placement.hosts import ThisHost
 from p2pkv.adapters.placement.relay_buffers import RelayBuffers
 from p2pkv.adapters.placement.survey import NodeSurvey
-from p2pkv.adapters.probing import TROUBLE, NotAsked, Peer, PeerGuard
-from p2pkv.adapters.savings import Savings
-from p2pkv.adapters.usage import Reporter
 from p2pkv.client import Client
 from p2pkv.config import CacheConfig
 from p2pkv.errors import (
@@ -786,6 +786,3 @@ def _name(key: Key) -> bytes:
 
 def _ns(seconds: float) -> int:
     return round(seconds * clock.SECOND_NS)
-
-
-__all__ = ["Cache", "CacheConfig", "NotAsked", "Reason", "WhyMiss", "size_of"]

@@ -14,8 +14,8 @@ from typing import Annotated, BinaryIO, NamedTuple
 import msgspec
 import xxhash
 
-from p2pkv.adapters import sampling
-from p2pkv.adapters.settings import digest_of
+from p2pkv.adapters.fingerprint import sampling
+from p2pkv.adapters.fingerprint.settings import digest_of
 
 BUDGET_BYTES = 512 << 20
 """The sample of a checkpoint has at most this many bytes. A smaller checkpoint is read whole."""

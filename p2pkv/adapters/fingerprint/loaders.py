@@ -16,9 +16,10 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 from weakref import WeakKeyDictionary
 
-from p2pkv.adapters import checkpoints, logs
-from p2pkv.adapters.checkpoints import Checkpoint
-from p2pkv.adapters.loaded_files import LoadedFiles
+from p2pkv.adapters import logs
+from p2pkv.adapters.fingerprint import checkpoints
+from p2pkv.adapters.fingerprint.checkpoints import Checkpoint
+from p2pkv.adapters.fingerprint.loaded_files import LoadedFiles
 
 log = logs.logger(__name__)
 

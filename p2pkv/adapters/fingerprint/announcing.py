@@ -19,9 +19,9 @@ from typing import TypeVar
 import msgspec
 
 from p2pkv.adapters import logs
+from p2pkv.adapters.fingerprint.settings import differences, shown
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.notices import REMIND_NS, Notices
-from p2pkv.adapters.settings import differences, shown
 from p2pkv.client import Client
 from p2pkv.errors import ConfigError, P2PKVError, PermissionDenied
 

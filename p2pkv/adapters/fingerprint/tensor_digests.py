@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Any
 
-from p2pkv.adapters import sampling
-from p2pkv.adapters.settings import digest_of
+from p2pkv.adapters.fingerprint import sampling
+from p2pkv.adapters.fingerprint.settings import digest_of
 
 COPY_BYTES_MAX = 64 << 20
 """A tensor on a GPU comes to the host in parts of this size."""

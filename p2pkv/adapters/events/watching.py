@@ -1,0 +1,119 @@
+"""Keeps an engine's ledger true to the cluster, for its cache events (docs/routers.md)."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from itertools import groupby
+from random import SystemRandom
+
+from p2pkv import clock
+from p2pkv.adapters.events.ledger import Keys, Ledger
+from p2pkv.client import Client
+from p2pkv.errors import BatchError, P2PKVError
+from p2pkv.operations.removals import RemovalCursor, RemovedKeys
+
+BLOCKS_MAX = 1 << 18
+EVERY_S = 0.5
+TIMEOUT_S = 1.0
+CHUNK = 1024
+"""This many blocks or hashes are handled at once, under the lock that the engine needs too."""
+SWEEP_CHUNKS = 8
+"""One ``look`` sweeps this many chunks of blocks."""
+
+
+class Watcher:
+    """Finds the stores and removals that routers must hear of.
+
+    Only ``look`` waits for the cluster.
+    """
+
+    def __init__(self, client: Client, blocks_max: int = BLOCKS_MAX) -> None:
+        self._client = client
+        self._ledger = Ledger(blocks_max, client.tenant_prefix)
+        self._cursor = RemovalCursor()
+        self._lock = threading.Lock()
+        self._closed = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="p2pkv-watcher", daemon=True)
+
+    def stored(
+        self,
+        blocks: Sequence[bytes],
+        keys: Sequence[Keys],
+        start: int = 0,
+        media: Sequence[str] = (),
+    ) -> list[range]:
+        """Notes blocks that were saved or found, from ``start`` of a chain on.
+
+        Returns the new runs. If ``media`` names the medium of each block, no run mixes two media.
+        """
+        media = media or [""] * len(blocks)
+        with self._lock:
+            news = self._ledger.add(blocks, keys, media)
+        runs = []
+        for (new, _), alike in groupby(zip(news, media, strict=True)):
+            stop = start + len(list(alike))
+            if new:
+                runs.append(range(start, stop))
+            start = stop
+        return runs
+
+    def take_removed(self) -> set[bytes]:
+        """Returns the blocks that were announced as stored and have gone since the last call."""
+        return set().union(*self.take_removed_by_medium().values())
+
+    def take_removed_by_medium(self) -> dict[str, set[bytes]]:
+        """Does what ``take_removed`` does, for a caller that names media."""
+        with self._lock:
+            return self._ledger.take_gone()
+
+    def remove_all(self) -> None:
+        with self._lock:
+            self._ledger.remove_all()
+
+    def look(self) -> None:
+        """Asks the nodes what has left, and checks the unverified blocks.
+
+        Only one thread may call it.
+        """
+        with suppress(P2PKVError):  # Without a ring, the next answer counts as a gap.
+            hashes, gap = self._client.removals(self._cursor, timeout=TIMEOUT_S)
+            for at in range(0, len(hashes) + 1, CHUNK):
+                with self._lock:
+                    self._ledger.mark_unverified(RemovedKeys(hashes[at : at + CHUNK], gap))
+        for _ in range(SWEEP_CHUNKS):
+            with self._lock:
+                self._ledger.sweep(CHUNK, clock.monotonic())
+        for _ in range(0, self._ledger.unverified, CHUNK):
+            if not self._closed.is_set():
+                self._check()
+
+    def _check(self) -> None:
+        with self._lock:
+            asked = self._ledger.ask(CHUNK)
+        there = self._exists([key for keys in asked.values() for key in keys])
+        with self._lock:
+            self._ledger.answered(there, clock.monotonic())
+
+    def _exists(self, keys: list[bytes]) -> Mapping[bytes, object]:
+        """Looks keys up past the Cache, since these lookups must not count or open a breaker."""
+        try:
+            return dict(zip(keys, self._client.batch_exists(keys, timeout=TIMEOUT_S), strict=True))
+        except BatchError as e:
+            return dict(zip(keys, e.results, strict=True))
+        except P2PKVError:
+            return {}
+
+    def start(self) -> None:
+        """Starts a thread that calls ``look`` until ``close``."""
+        self._thread.start()
+
+    def _run(self) -> None:
+        while not self._closed.wait(EVERY_S * SystemRandom().uniform(0.5, 1.0)):
+            self.look()
+
+    def close(self) -> None:
+        self._closed.set()
+        if self._thread.is_alive():
+            self._thread.join(2 * TIMEOUT_S)

@@ -1,0 +1,1 @@
+"""Decides which engines may share blocks, by their weights and their settings."""
