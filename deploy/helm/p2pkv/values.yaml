@@ -30,10 +30,10 @@ etcd:
   clientCertificate: true  # false: tlsSecret has only ca.crt
   userSecret: ""      # has username and password
 
-# For values, on each host. The pod's memory, /dev/shm and the time to drain follow from it.
+# The memory for values on each host. The pod's memory, /dev/shm and the time to drain follow from it.
 memoryGiB: 64
-# Folders of the host, one on each drive, that `user` may write to; the limit is for all together.
-# statePath: one more, on another drive, where the node notes that these have failed.
+# paths: directories of the host, one on each drive, that `user` may write to. limitGiB is for all of
+# them together. statePath: a directory on another drive, where the node records that these have failed.
 disk: {paths: [], limitGiB: 0, statePath: ""}
 # The copies of a value go to different zones. Give one of these; a change needs a restart of the pod.
 zone:
@@ -41,13 +41,14 @@ zone:
   fromPodLabel: ""
   # Such as {gpu-1: rack-a, gpu-2: rack-b}. On a host that is missing here the node does not start.
   byHost: {}
-# Requested. There is no limit: a throttled node misses heartbeats and loses its buckets.
+# The cores that a node requests. There is no limit: a throttled node misses heartbeats and loses its buckets.
 cpu: 4
-# Further resources of a node, such as an RDMA adapter: {limits: {rdma/hca_shared_devices_a: 1}}.
+# Further resources of a node, such as an RDMA NIC: {limits: {rdma/hca_shared_devices_a: 1}}.
 resources: {}
 # Adds the capability IPC_LOCK, which lifts the limit of locked memory only with `user: 0`.
 lockMemory: false
-# 0: a minute, and twice what a full node needs at the default move_bytes_per_s.
+# The time allowed for a drain. 0: a minute plus twice what a full node needs at the default
+# move_bytes_per_s.
 drainSeconds: 0
 
 # host: the host's /dev/shm, in which engines that run as `user` read values without a request.
@@ -63,17 +64,18 @@ ports: {control: 7400, data: 7401, gossip: 7403, replication: 7404, http: 7405}
 
 # Other fields of docs/configuration.md, by their names there, such as `etcd.session_ttl_s: 8`.
 # `encrypt: true` encrypts the data connections (docs/encryption.md).
-# Without hostNetwork set `network_bytes_per_s`: a pod's link passes for 10 Gbit/s.
+# Without hostNetwork set `network_bytes_per_s`: a pod's interface always reports 10 Gbit/s.
 # The chart chooses `on_stop` and `prefault` unless they are set here.
 # Raise `restart_timeout_s` if hosts boot slowly.
-# Tables do as well, such as `etcd: {session_ttl_s: 8}`. `etcd.password` is put into a Secret.
+# You can also nest them, as in `etcd: {session_ttl_s: 8}`. `etcd.password` is put into a Secret.
 # Without `replication_factor`, a new cluster keeps one copy of each value, or `min_in_sync` copies,
 # and an existing one keeps what it has. docs/sizing.md says when a second copy is worth its memory.
 config: {}
 
-# Of the disruption budget: your hosts less one; 0: none. A DaemonSet's cannot say maxUnavailable.
+# Set this to the number of hosts minus one. It goes into a PodDisruptionBudget, which cannot use
+# maxUnavailable for a DaemonSet. With 0, the chart creates no budget.
 minAvailable: 2
-# In an upgrade, from one node being ready until the next is stopped.
+# The pause in an upgrade between one node becoming ready and the next being stopped.
 # A node is ready only when it has its copies again, so it needs no such pause.
 minReadySeconds: 0
 
@@ -89,4 +91,4 @@ monitoring:
   podMonitor: false  # for the Prometheus Operator
   alerts: false      # likewise; one release's alerts cover all clusters
   dashboard: false   # a ConfigMap for Grafana's sidecar
-  labels: {}         # by which they are found, such as {release: kube-prometheus-stack}
+  labels: {}         # by which Prometheus and Grafana find these, such as {release: kube-prometheus-stack}
