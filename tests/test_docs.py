@@ -33,12 +33,21 @@ def code_blocks(text: str, language: str) -> list[str]:
 
 
 def test_the_sample_file_serves_a_node_and_its_clients(tmp_path: Path) -> None:
-    (sample,) = code_blocks(read("docs/operations.md"), "toml")
+    (sample,) = code_blocks(read("docs/manual-setup.md"), "toml")
     file = tmp_path / "p2pkv.toml"
     file.write_text(sample)
     node, client = (load(kind, {}, file, {}) for kind in (NodeConfig, ClientConfig))
     assert (client.cluster, client.etcd) == ("prod", node.etcd)
     assert all(getattr(node, port) for port in PORTS)
+
+
+def test_there_is_one_trial() -> None:
+    (trial,) = [block for block in code_blocks(read("README.md"), "sh") if "p2pkv up" in block]
+    assert trial in code_blocks(read("docs/vllm.md"), "sh")
+    (start,) = [line for line in trial.splitlines() if "p2pkv up" in line]
+    for page in ROOT.glob("docs/*.md"):
+        for command in re.findall(r"(?:\w+=\w+ )?p2pkv up --nodes[^`\n]*", page.read_text()):
+            assert command == start, page.name
 
 
 def test_the_kubernetes_page_shows_the_engines_deployment_as_it_is() -> None:

@@ -47,7 +47,7 @@ _BUCKET_COUNT = str(default(NodeConfig, "bucket_count"))
 _BLOCK_METRICS = ("disk_blocks", "disk_dormant_blocks")
 
 _CONNECT = """\
-{count} nodes serve cluster {cluster!r}, with replication_factor = {copies}.
+{nodes_serve} cluster {cluster!r}, with replication_factor = {copies}.
 
   etcd endpoints: {endpoints}
   status page:    {page}
@@ -245,7 +245,7 @@ def _announce(local: LocalCluster, as_json: bool) -> None:
         return
     print(
         _CONNECT.format(
-            count=local.count,
+            nodes_serve="1 node serves" if local.count == 1 else f"{local.count} nodes serve",
             copies=local.config.replication_factor,
             cluster=name,
             endpoints=",".join(endpoints),

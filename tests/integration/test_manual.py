@@ -10,11 +10,6 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-DOWN = "$ p2pkv down"
-
-
-def blocks(page):
-    return re.findall(r"```(console|python)\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
 
 
 @pytest.fixture
@@ -45,22 +40,14 @@ def shell(tmp_path):
     run("p2pkv down || true")
 
 
-def run_session(shell, session):
-    for step in session.split("$ ")[1:]:
-        command, _, shown = step.partition("\n")
-        pattern = ".*".join(map(re.escape, shown.strip().split("...")))
-        assert re.fullmatch(pattern, shell(command), re.DOTALL), command
-
-
 def run_program(shell, program):
     shown = re.findall(r"print\(.*\)  # (.*)", program)
     assert shown
     assert shell("python -", program).splitlines() == shown
 
 
-def test_the_readme_and_the_python_page_run_block_by_block(shell):
-    *first, last = blocks("README.md")
-    assert last[1].startswith(DOWN)
-    page = ("python", "\n".join(text for _, text in blocks("docs/python.md")))
-    for language, text in (*first, page, last):
-        (run_session if language == "console" else run_program)(shell, text)
+def test_the_python_page_runs_block_by_block_against_the_trial(shell):
+    (start,) = re.findall(r"^.*p2pkv up .*$", (ROOT / "README.md").read_text(), re.MULTILINE)
+    assert shell(start.replace("4GiB", "256MiB")).startswith("1 node serves cluster 'default'")
+    page = (ROOT / "docs/python.md").read_text()
+    run_program(shell, "\n".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL)))
