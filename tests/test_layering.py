@@ -77,8 +77,9 @@ def test_imports_point_one_way(graph):
 
 def test_imports_point_one_way_within_the_vllm_adapter(graph):
     order = """
-        internals | options | metadata | layer_groups | tally < cacheable | identity | metrics
-        < request_blocks < hinted < scheduler | worker | tier | encoder < connector
+        internals | configured | options | metadata | layer_groups | tally < patches
+        < cacheable | identity | metrics < request_blocks < hinted
+        < scheduler | worker | tier | encoder < plugin | connector
     """
     level = {
         name.strip(): n for n, names in enumerate(order.split("<")) for name in names.split("|")

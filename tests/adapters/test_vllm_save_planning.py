@@ -11,9 +11,9 @@ from vllmside import BLOCK, FINGERPRINT, FULL, PLAIN, Pool, Store, chain, reques
 
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.vllm.identity.block_names import BlockNames, ByContent
-from p2pkv.adapters.vllm.identity.media import DIGEST
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.adapters.vllm.options import Options
+from p2pkv.adapters.vllm.patches import DIGEST
 from p2pkv.adapters.vllm.scheduler.answers import AnswerHistory
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
 from p2pkv.adapters.vllm.scheduler.neighbours import PROOF_PARAM, Neighbour, Proofs

@@ -25,6 +25,12 @@ class Model(torch.nn.Module):
         return "loaded"
 
 
+def followed(model, checkpoint, **more):
+    weights = Weights(model, checkpoint, **more)
+    model.load_weights = weights.following(model.load_weights)
+    return weights
+
+
 def tensors(seed):
     torch.manual_seed(seed)
     return {
@@ -47,7 +53,7 @@ def starting(tmp_path_factory, monkeypatch):
         save_file(tensors(seed), file)
         files.add([file])
         model = Model(tensors(seed))
-        return model, Weights(model, files, **more), files
+        return model, followed(model, files, **more), files
 
     return start
 
@@ -217,7 +223,7 @@ def test_samples_give_the_digests_of_version_0_3(tmp_path):
     first = {"w": torch.arange(30_000.0).reshape(300, 100), "b": torch.ones(3)}
     save_file(first, tmp_path / "model.safetensors")
     model = Model(first)
-    weights = Weights(model, checkpoints.read(tmp_path, budget=10_000), sampled=True)
+    weights = followed(model, checkpoints.read(tmp_path, budget=10_000), sampled=True)
     model.load_weights([("w", -first["w"])])
     assert weights.digest() == "fad54294c205aaeb62f6228686ffa99d"
 

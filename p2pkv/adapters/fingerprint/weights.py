@@ -73,7 +73,8 @@ class Weights:
     ``moves``: tells by its name whether the engine rearranges a parameter as it serves.
     ``sampled``: only samples count, which gives the digests of p2pkv 0.3.
     ``in_part``: other ranks hold the rest of the model, and their digests are not joined to this.
-    ``follows_loads``: ``load_weights`` is wrapped, which a single digest does not need.
+
+    Unless it needs only a single digest, the caller wraps ``load_weights`` with ``following``.
     """
 
     def __init__(
@@ -84,7 +85,6 @@ class Weights:
         moves: Callable[[str], bool] = lambda name: False,
         sampled: bool = False,
         in_part: bool = False,
-        follows_loads: bool = True,
     ) -> None:
         self.changes = 0
         """Rises when a digest finds that the weights may have changed, also if it returns None."""
@@ -120,8 +120,6 @@ class Weights:
         if not isinstance(checkpoint, LoadedFiles):
             self._start_from(checkpoint)
         self._choose_spots()
-        if follows_loads:
-            self._follow_loads()
 
     def digest(self) -> str | None:
         """Returns the digest of the weights. Reads every parameter."""
@@ -226,10 +224,8 @@ class Weights:
 
     # -- the loads
 
-    def _follow_loads(self) -> None:
-        load = getattr(self._model, "load_weights", None)
-        if load is None:
-            return
+    def following(self, load: Callable[..., Any]) -> Callable[..., Any]:
+        """Returns a wrapper for the model's ``load_weights``, which notes what passes it."""
 
         def load_weights(weights: Iterable[Any], *arguments: Any, **keywords: Any) -> Any:
             self._begin_load()
@@ -244,7 +240,7 @@ class Weights:
             self._note_if_complete()
             return result
 
-        self._model.load_weights = load_weights
+        return load_weights
 
     def _begin_load(self) -> None:
         if self._files is not None and not self._all_names:

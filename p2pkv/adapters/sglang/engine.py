@@ -150,13 +150,16 @@ class Engine:
         experts_move = bool(arguments["exec.moe.enable_eplb"])
         # Each rank makes its own fingerprint, but its pages depend on the weights of all ranks.
         has_peers = self._is_partly_seen or arguments["parallel.tp_size"] > 1
-        return Weights(
+        weights = Weights(
             model.module,
             checkpoint,
             moves=lambda name: experts_move and "experts" in name,
             sampled=self._sampled,
             in_part=has_peers and not self._sampled,
         )
+        if (load := getattr(model.module, "load_weights", None)) is not None:
+            model.module.load_weights = weights.following(load)
+        return weights
 
     def _checkpoint_of(
         self, model: internals.Model, arguments: Mapping[str, Any]

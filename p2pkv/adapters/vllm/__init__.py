@@ -11,15 +11,16 @@ lies below vLLM's own offload to host memory instead. Both take the names of the
 ``identity``. ``P2PKVEncoderConnector``, in ``encoder``, shares the outputs of a model's encoder.
 vLLM itself is imported with these three classes only.
 
-docs/gpu.md follows one block through these modules.
+vLLM runs ``plugin`` in each of its processes. ``patches`` has all that we change in vLLM, and
+``internals`` what we read of it. docs/design.md follows one block through these modules.
 """
 
 from __future__ import annotations
 
-from contextlib import suppress
 from importlib import import_module
 from typing import Any
 
+from p2pkv.adapters.vllm.plugin import register
 from p2pkv.engine_versions import importing
 
 _FOUND_IN = {
@@ -34,28 +35,6 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     with importing("vllm", name):
         return getattr(import_module(_FOUND_IN[name]), name)
-
-
-def register() -> None:
-    """Makes the connectors known to vLLM by name. vLLM calls this as a plugin, in every process.
-
-    The connector is imported only when an engine asks for it. That is after the model is loaded,
-    so the loaders and the workers are wrapped here.
-    """
-    from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
-
-    from p2pkv.adapters.vllm.identity.loading import watch_loaders
-    from p2pkv.adapters.vllm.worker.reserve import watch_workers
-
-    watch_loaders()
-    watch_workers()
-    with suppress(ValueError):  # it is registered already
-        KVConnectorFactory.register_connector("P2PKVConnector", __name__, "P2PKVConnector")
-    with suppress(ValueError, ImportError):  # A later vLLM must start, wherever it moves this.
-        from vllm.distributed.ec_transfer.ec_connector.factory import ECConnectorFactory
-
-        name = "P2PKVEncoderConnector"
-        ECConnectorFactory.register_connector(name, __name__, name)
 
 
 __all__ = ["P2PKVConnector", "P2PKVEncoderConnector", "P2PKVTier", "register"]

@@ -38,10 +38,10 @@ from p2pkv.adapters.vllm.identity import fingerprints
 from p2pkv.adapters.vllm.identity.engine import EngineIdentity
 from p2pkv.adapters.vllm.identity.naming import BlockNaming
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
-from p2pkv.adapters.vllm.internals import Call, EngineCoreAccess, PrefixCacheReset, announces_sleep
 from p2pkv.adapters.vllm.metadata import LOG, SavesDone, StepPlan, WorkerFacts
 from p2pkv.adapters.vllm.metrics import PromMetrics, Stats
 from p2pkv.adapters.vllm.options import Options, read
+from p2pkv.adapters.vllm.patches import Call, PatchableCore, PrefixCacheReset
 from p2pkv.adapters.vllm.scheduler.events import Events
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
@@ -99,7 +99,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._failed_blocks: set[int] = set()
         self._scheduler: ConnectorScheduler | None = None
         self._facts: WorkerFacts | None = None
-        self._core = EngineCoreAccess.of_caller() if role == KVConnectorRole.SCHEDULER else None
+        self._core = PatchableCore.of_caller() if role == KVConnectorRole.SCHEDULER else None
         self._identity: EngineIdentity | None = None
         self._pausing = False
         self._offloading: list[bool] = []
@@ -388,7 +388,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         if options.gpu_registered_bytes_max is None:
             options = replace(options, gpu_registered_bytes_max=reserve.registered_bytes_max())
         sleeps_unannounced = (
-            self._vllm_config.model_config.enable_sleep_mode and not announces_sleep()
+            self._vllm_config.model_config.enable_sleep_mode and not internals.announces_sleep()
         )
         if sleeps_unannounced:
             log.info("blocks are staged, since this vLLM tells no connector when it sleeps")

@@ -1,47 +1,27 @@
-"""The adapter's access to vLLM's insides, and all that differs between its supported versions.
+"""What the adapter reads of vLLM's insides, and all that differs between its supported versions.
 
 The interface of a connector does not show the model, does not tell of updated weights or LoRA
 adapters, and calls ``reset_cache`` for a sleep just as for a user's wish to clear the cache. vLLM's
 EngineCore knows all this. It makes the scheduler, and with it the connector or the tier, so it is
-found among their callers. Seven methods of that one instance are wrapped.
+found among their callers.
 
-docs/vllm-reference.md lists them, and tests/engines/test_fit_vllm.py compares that list with a real
-core.
+Nothing here changes vLLM's objects: ``patches`` does that.
 Every name that is used here is listed in ``p2pkv.engine_fit.of_vllm``, which is checked.
 """
 
 from __future__ import annotations
 
-import inspect
 import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from functools import wraps
+from collections.abc import Callable, Mapping, Sequence
 from types import FrameType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Self, TypeVar
 
 T = TypeVar("T")
 
-Call = Callable[[], Any]
-"""Runs a wrapped method with the arguments of its caller, and returns its result."""
-
-READ_ONLY_CALLS = ("has_incomplete_weight_update", "compute_weight_checksums", "synchronize_device")
-"""These methods of a worker change no weights. Health checks call the first one all the time."""
-UPDATE_CALLS = ("reload_weights", "update_weights", "finish_weight_update")
-"""vLLM updates the weights itself by these methods of a worker."""
 FULL_ATTENTION = ("FullAttentionSpec", "FullAttentionManager")
 """The base class that stands for full attention: up to 0.34 a layer's spec tells its kind, and
 since 0.35 the manager of its group does."""
-
-
-class PrefixCacheReset(NamedTuple):
-    """What a call of ``reset_prefix_cache`` asks for beside the reset of vLLM's own cache."""
-
-    running_requests: bool
-    """True if running requests are preempted, which would otherwise make the reset fail."""
-    connector: bool
-    """True if the connector's cache is reset too."""
 
 
 class EngineCoreAccess:
@@ -52,7 +32,7 @@ class EngineCoreAccess:
         self.config = core.vllm_config
 
     @classmethod
-    def of_caller(cls) -> EngineCoreAccess | None:
+    def of_caller(cls) -> Self | None:
         """Returns the core that is constructing the caller, or None if there is none."""
         frame: FrameType | None = sys._getframe()
         while frame is not None:
@@ -93,112 +73,6 @@ class EngineCoreAccess:
     def defers_frees(self) -> bool:
         """Returns True if a request's blocks get no new owner while one of its steps may run."""
         return bool(self._core.scheduler.defer_block_free)
-
-    def undo_load(self, request: Any) -> None:
-        """Frees the blocks of a request that waits with a load which no worker runs any more.
-
-        The request begins anew as after a load that has failed whole, once that is reported.
-        """
-        scheduler = self._core.scheduler
-        scheduler.kv_cache_manager.free(request)
-        request.num_computed_tokens = 0
-        if request.status.name == "WAITING_FOR_REMOTE_KVS":
-            scheduler.failed_recving_kv_req_ids.add(request.request_id)
-
-    @contextmanager
-    def freeing_at_once(self) -> Iterator[None]:
-        """Waits for the steps under way, so that blocks can be freed without delay meanwhile.
-
-        With a connector and overlapping steps, vLLM frees a request's blocks only when it has heard
-        of the request's last step. A forced reset would fail for that.
-        """
-        scheduler = self._core.scheduler
-        defers = scheduler.defer_block_free
-        if defers:
-            self._core.model_executor.collective_rpc("synchronize_device")
-            while scheduler.deferred_frees:
-                _, blocks = scheduler.deferred_frees.popleft()
-                scheduler.kv_cache_manager.block_pool.free_blocks(reversed(blocks))
-        scheduler.defer_block_free = False
-        try:
-            yield
-        finally:
-            scheduler.defer_block_free = defers
-
-    # -- The seven wrapped methods. A hook that gets a ``call`` makes it and returns the result.
-    # If a method has several hooks, the one that was added last runs first.
-
-    def wrap_preprocess_add_request(self, hook: Callable[[Any], None]) -> None:
-        """Gives ``hook`` each new request on the thread that prepares it, beside the scheduler's.
-
-        Only then have its media got back the tensors that vLLM keeps in a cache.
-        """
-
-        def afterwards(call: Call, given: dict[str, Any]) -> Any:
-            prepared = call()
-            hook(prepared[0])
-            return prepared
-
-        self._wrap("preprocess_add_request", afterwards)
-
-    def wrap_add_request(self, hook: Callable[[Call, Any], Any]) -> None:
-        """Gives ``hook`` each new request, before the scheduler has it.
-
-        A trainer may have written to the weights while the engine was idle. Also, vLLM shows a tier
-        neither the LoRA nor the media of a request.
-        """
-        self._wrap("add_request", lambda call, given: hook(call, given["request"]))
-
-    def wrap_collective_rpc(self, hook: Callable[[Call, bool], Any]) -> None:
-        """Gives ``hook`` each call to the workers that may change their weights.
-
-        Its second argument is True if the call is one of vLLM's own ways to update them.
-        """
-
-        def unless_read_only(call: Call, given: dict[str, Any]) -> Any:
-            method = given["method"]
-            return call() if method in READ_ONLY_CALLS else hook(call, method in UPDATE_CALLS)
-
-        self._wrap("collective_rpc", unless_read_only)
-
-    def wrap_reset_prefix_cache(self, hook: Callable[[Call, PrefixCacheReset], Any]) -> None:
-        """Gives ``hook`` each reset of vLLM's own cache, which usually follows an update.
-
-        vLLM tells a connector only of some resets, and refuses one while saves hold blocks.
-        """
-
-        def with_request(call: Call, given: dict[str, Any]) -> Any:
-            running, connector = given.get("reset_running_requests"), given.get("reset_connector")
-            return hook(call, PrefixCacheReset(bool(running), bool(connector)))
-
-        self._wrap("reset_prefix_cache", with_request)
-
-    def wrap_reset_caches(self, hook: Callable[[Call], Any]) -> None:
-        """Gives ``hook`` the reset that belongs to a pause or a sleep.
-
-        To a connector it looks like a user's wish to delete the stored blocks.
-        """
-        self._wrap("_reset_caches", lambda call, given: hook(call))
-
-    def wrap_add_lora(self, hook: Callable[[Call, Any], Any]) -> None:
-        """Gives ``hook`` each LoRARequest whose files the workers are about to read."""
-        self._wrap("add_lora", lambda call, given: hook(call, given["lora_request"]))
-
-    def wrap_remove_lora(self, hook: Callable[[Call, int], Any]) -> None:
-        """Gives ``hook`` the id of each LoRA that is unloaded, whose files may then change."""
-        self._wrap("remove_lora", lambda call, given: hook(call, given["lora_id"]))
-
-    def _wrap(self, name: str, hook: Callable[[Call, dict[str, Any]], Any]) -> None:
-        """Replaces a method of the core by ``hook``, which gets the given arguments by name."""
-        method = getattr(self._core, name)
-        signature = inspect.signature(method)
-
-        @wraps(method)  # vLLM converts the arguments of a remote call by their annotations
-        def hooked(*positional: Any, **keywords: Any) -> Any:
-            arguments = signature.bind(*positional, **keywords).arguments
-            return hook(lambda: method(*positional, **keywords), arguments)
-
-        setattr(self._core, name, hooked)
 
 
 # -- Other objects that are no part of a connector's interface.
@@ -277,9 +151,9 @@ def group_managers(manager: Any) -> Sequence[Any]:
     return managers
 
 
-def queued_events(pool: Any) -> list[Any]:
-    """Returns the list in which a block pool keeps the KV events that vLLM has yet to publish."""
-    events: list[Any] = pool.kv_event_queue
+def queued_events(pool: Any) -> Sequence[Any]:
+    """Returns the KV events of a block pool that vLLM has yet to publish."""
+    events: Sequence[Any] = pool.kv_event_queue
     return events
 
 

@@ -17,14 +17,14 @@ from p2pkv import clock
 from p2pkv.adapters import logs
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.vllm.cacheable import check_launcher
+from p2pkv.adapters.vllm.configured import naming_of
 from p2pkv.adapters.vllm.encoder import transfers
 from p2pkv.adapters.vllm.encoder.fetches import OutputFetches
 from p2pkv.adapters.vllm.encoder.names import EncoderNames, model_name
-from p2pkv.adapters.vllm.identity.loading import naming_of
-from p2pkv.adapters.vllm.internals import EngineCoreAccess
 from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.adapters.vllm.metrics import EncoderPromMetrics, Stats
 from p2pkv.adapters.vllm.options import EncoderOptions
+from p2pkv.adapters.vllm.patches import PatchableCore
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.errors import ConfigError, P2PKVError
 
@@ -66,7 +66,7 @@ class P2PKVEncoderConnector(ECConnectorBase):
             self._cache.usage.model = model_name(vllm_config, options)
         if not is_scheduler:
             return
-        if (core := EngineCoreAccess.of_caller()) is None:
+        if (core := PatchableCore.of_caller()) is None:
             raise ConfigError("P2PKVEncoderConnector needs an EngineCore to ask for the weights")
         self._names = EncoderNames(core, self._cache, options)
         width, itemsize = model.get_inputs_embeds_size(), model.dtype.itemsize

@@ -19,8 +19,8 @@ from p2pkv.adapters.vllm.identity.engine import EngineIdentity
 from p2pkv.adapters.vllm.identity.harmless import HARMLESS_FOR_ENCODERS
 from p2pkv.adapters.vllm.identity.media import has_content, hash_of
 from p2pkv.adapters.vllm.identity.naming import BlockNaming
-from p2pkv.adapters.vllm.internals import EngineCoreAccess
 from p2pkv.adapters.vllm.options import EncoderOptions, Options
+from p2pkv.adapters.vllm.patches import PatchableCore
 
 PREFIX = "encoder:"
 
@@ -45,7 +45,7 @@ def model_name(config: Any, options: EncoderOptions) -> str:
 class EncoderNames:
     """Follows an engine's weights, and names its requests' media. Raises ConfigError."""
 
-    def __init__(self, core: EngineCoreAccess, cache: Cache, options: EncoderOptions) -> None:
+    def __init__(self, core: PatchableCore, cache: Cache, options: EncoderOptions) -> None:
         config, model = core.config, core.config.model_config
         by_name = Fingerprint(
             model=model_name(config, options),

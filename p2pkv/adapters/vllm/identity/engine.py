@@ -29,8 +29,9 @@ from p2pkv.adapters.vllm.identity.inspection import WeightsReport, WorkerReport
 from p2pkv.adapters.vllm.identity.loras import Loras
 from p2pkv.adapters.vllm.identity.media import add_digest
 from p2pkv.adapters.vllm.identity.naming import BlockNaming
-from p2pkv.adapters.vllm.internals import Call, EngineCoreAccess, PrefixCacheReset, started_ns
+from p2pkv.adapters.vllm.internals import started_ns
 from p2pkv.adapters.vllm.metadata import LOG
+from p2pkv.adapters.vllm.patches import Call, PatchableCore, PrefixCacheReset
 from p2pkv.errors import ConfigError
 
 log = logs.logger(LOG)
@@ -67,7 +68,7 @@ class EngineIdentity:
 
     def __init__(
         self,
-        core: EngineCoreAccess,
+        core: PatchableCore,
         cache: Cache,
         naming: BlockNaming,
         by_name: Fingerprint,

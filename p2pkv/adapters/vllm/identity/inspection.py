@@ -19,9 +19,11 @@ from p2pkv.adapters.fingerprint.loaded_files import LoadedFiles
 from p2pkv.adapters.fingerprint.loaders import WeightsSource
 from p2pkv.adapters.fingerprint.settings import flatten, rope_depends_on_length
 from p2pkv.adapters.fingerprint.weights import Weights, unique, warn_of_memory
+from p2pkv.adapters.vllm import patches
 from p2pkv.adapters.vllm.identity.harmless import HARMLESS, MAXIMUM_LENGTH
 from p2pkv.adapters.vllm.internals import model_layers
 from p2pkv.adapters.vllm.metadata import LOG
+from p2pkv.adapters.vllm.patches import INSPECTION_ATTRIBUTE
 
 log = logs.logger(LOG)
 
@@ -42,8 +44,6 @@ FILE_LOADERS = (
 """These loaders read the weights from the model's folder. Others may take them from anywhere."""
 PLAIN_LOADERS = ("auto", "fastsafetensors", "hf", "instanttensor", "runai_streamer", "safetensors")
 """These loaders make the same model of the same files."""
-INSPECTION_ATTRIBUTE = "_p2pkv_inspection"
-"""The model holds its ``_Inspection`` under this name, so both end together."""
 
 
 class WeightsReport(NamedTuple):
@@ -97,8 +97,9 @@ class _Inspection:
                 (balances_experts and "experts" in name) or (swaps_layers and "layers" in name)
             ),
             sampled=sampled,
-            follows_loads=follows_loads,
         )
+        if follows_loads:
+            patches.wrap_load_weights(model, self.weights.following)
 
     def report(self, digest: str | None) -> WeightsReport:
         if self._draft is not None:
@@ -116,13 +117,13 @@ def report(worker: Any, started_ns: int | None, sampled: bool, once: bool = Fals
     ``sampled``: as p2pkv 0.3 did. ``once``: later calls of ``weights_now`` do not follow from it.
     """
     try:
-        config, attributes = worker.vllm_config, vars(worker.get_model())
-        inspection = None if once else attributes.get(INSPECTION_ATTRIBUTE)
+        config, model = worker.vllm_config, worker.get_model()
+        inspection = None if once else vars(model).get(INSPECTION_ATTRIBUTE)
         if inspection is None:
             checkpoint = _checkpoint_or_none(worker, started_ns, sampled)
             inspection = _Inspection(worker, checkpoint, sampled=sampled, follows_loads=not once)
         if not once:
-            attributes[INSPECTION_ATTRIBUTE] = inspection
+            patches.attach_inspection(model, inspection)
         weights = inspection.report(inspection.weights.last_digest())
         return WorkerReport(weights, _settings(config, sampled), _not_reusable(config))
     except Exception as error:
@@ -134,10 +135,10 @@ def report(worker: Any, started_ns: int | None, sampled: bool, once: bool = Fals
 def weights_now(worker: Any, thorough: bool) -> WeightsReport:
     """Reads every parameter if ``thorough``, and otherwise makes a spot check."""
     try:
-        attributes = vars(worker.get_model())
-        if INSPECTION_ATTRIBUTE not in attributes:  # Somebody has put another model in its place.
-            attributes[INSPECTION_ATTRIBUTE] = _Inspection(worker, None)
-        inspection: _Inspection = attributes[INSPECTION_ATTRIBUTE]
+        model = worker.get_model()
+        if INSPECTION_ATTRIBUTE not in vars(model):  # Somebody has put another model in its place.
+            patches.attach_inspection(model, _Inspection(worker, None))
+        inspection: _Inspection = vars(model)[INSPECTION_ATTRIBUTE]
         weights = inspection.weights
         return inspection.report(weights.digest() if thorough else weights.spot_check())
     except Exception:

@@ -11,9 +11,8 @@ from collections import OrderedDict
 from hashlib import sha256
 from typing import Any
 
-DIGEST = "p2pkv_digest"
-"""The tensors of a medium carry their digest in this attribute. vLLM's cache gives every turn of a
-conversation the same object, which is so hashed only once."""
+from p2pkv.adapters.vllm.patches import DIGEST, attach_digest
+
 IDENTIFIERS_MAX = 200_000
 """The content of this many identifiers is remembered. An engine's caches hold far fewer media."""
 MIXED = None
@@ -52,7 +51,7 @@ def add_digest(config: Any, medium: Any) -> None:
     """Hashes a medium's tensors, so the scheduler's thread should not call it."""
     if has_content(medium) and not has_digest(medium):
         inputs = dict(sorted(medium.data.get_data().items()))
-        setattr(medium.data, DIGEST, hash_of(config, inputs=inputs))
+        attach_digest(medium, hash_of(config, inputs=inputs))
 
 
 class KnownIdentifiers:

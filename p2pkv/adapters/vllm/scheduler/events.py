@@ -13,7 +13,7 @@ from vllm.distributed.kv_events import AllBlocksCleared, BlockRemoved, BlockStor
 from vllm.v1.core import kv_cache_utils as hashing
 
 from p2pkv.adapters.events.watching import Watcher
-from p2pkv.adapters.vllm import internals
+from p2pkv.adapters.vllm import internals, patches
 from p2pkv.adapters.vllm.layer_groups import LayerGroups, LayerKind
 from p2pkv.adapters.vllm.scheduler.scheduler import Stored
 from p2pkv.errors import ConfigError
@@ -42,7 +42,7 @@ class Events:
         self._block = layers.block_tokens
         self._medium = medium
         # Nobody else would take back what an engine told under this name before a restart.
-        internals.queued_events(pool).append(AllBlocksCleared())
+        patches.queue_event(pool, AllBlocksCleared())
         watcher.start()
 
     def begin_step(self) -> None:

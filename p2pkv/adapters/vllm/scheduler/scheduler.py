@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from p2pkv.adapters.cache.pace import Pace
 from p2pkv.adapters.keys import Fingerprint
-from p2pkv.adapters.vllm import hinted, internals
+from p2pkv.adapters.vllm import hinted, internals, patches
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroups
@@ -298,7 +298,7 @@ class ConnectorScheduler:
         """
         shared = min(found.full_prefix, usable)
         if self._layers.recurrent and self._writes and shared > max(found.tokens, own):
-            request.shared_prefix_boundary = max(request.shared_prefix_boundary, shared)
+            patches.keep_state_after(request, shared)
 
     def _budget_s(self, request: VllmRequest, blocks: int) -> float | None:
         """Returns how long a load may take. Blocks that a producer hands over may take any time."""

@@ -28,9 +28,9 @@ from p2pkv.adapters.vllm.cacheable import check_launcher
 from p2pkv.adapters.vllm.identity import fingerprints
 from p2pkv.adapters.vllm.identity.engine import EngineIdentity
 from p2pkv.adapters.vllm.identity.naming import BlockNaming
-from p2pkv.adapters.vllm.internals import Call, EngineCoreAccess
 from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.adapters.vllm.options import read
+from p2pkv.adapters.vllm.patches import Call, PatchableCore
 from p2pkv.adapters.vllm.tally import TIER_COUNTS
 from p2pkv.adapters.vllm.tier.requests import TierRequest
 from p2pkv.adapters.vllm.tier.tiering import Tiering
@@ -78,7 +78,7 @@ class P2PKVTier(SecondaryTierManager):
         super().__init__(offloading_spec, parent, tier_type, backpressure_detector, **theirs)
         chosen, config = read(options), offloading_spec.config
         chosen.warn_unused(OF_THE_CONNECTOR, "in P2PKVTier")
-        self._core = EngineCoreAccess.of_caller()
+        self._core = PatchableCore.of_caller()
         if self._core is not None:
             check_launcher(self._core.config)
         by_name = fingerprints.of_tier(
@@ -236,7 +236,7 @@ class P2PKVTier(SecondaryTierManager):
             log.warning("shutdown: %s", e)
 
 
-def _format_of_rows(core: EngineCoreAccess) -> Any:
+def _format_of_rows(core: PatchableCore) -> Any:
     """Returns the format in which a row of vLLM's host memory is checked for NaNs, or None."""
     names = set[str]().union(*core.ask_workers(internals.cache_formats))
     return finite.common_format(getattr(torch, name) for name in names)

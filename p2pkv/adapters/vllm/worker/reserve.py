@@ -9,7 +9,6 @@ from __future__ import annotations
 import mmap
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from functools import wraps
 from typing import TYPE_CHECKING, Any
 
 from p2pkv.adapters import logs
@@ -29,31 +28,6 @@ INDEXES_BYTES = 16 << 20
 _held: list[Any] = []
 _frees: list[Callable[[], None]] = []
 _registered_bytes_max = REGISTERED_BYTES_MIN
-
-
-def watch_workers() -> None:
-    """Has each worker call ``take`` when it has chosen its device. It never raises."""
-    try:
-        from vllm.v1.worker.worker_base import WorkerWrapperBase
-
-        original = WorkerWrapperBase.init_device
-    except Exception as error:  # Every vLLM beside which p2pkv is installed gets here.
-        log.debug("vLLM's workers cannot be watched: %r", error)
-        return
-
-    @wraps(original)
-    def init_device(wrapper: Any, *arguments: Any, **keywords: Any) -> Any:
-        result = original(wrapper, *arguments, **keywords)
-        try:
-            if (transfer := wrapper.vllm_config.kv_transfer_config) is not None:
-                take(vars(transfer), wrapper.worker.device)
-        except Exception as error:  # The connector reports wrong options when it is made.
-            log.warning("no memory of the GPU is set aside for the connector: %s", error)
-        return result
-
-    if not hasattr(original, "reserves_for_p2pkv"):
-        vars(init_device)["reserves_for_p2pkv"] = True
-        WorkerWrapperBase.init_device = init_device
 
 
 def take(transfer: Mapping[str, Any], device: Any) -> None:

@@ -1,26 +1,9 @@
-"""Has vLLM's loaders tell which files they read. See ``adapters.fingerprint.loaders``."""
+"""Finds p2pkv's adapters in vLLM's configuration, also within a MultiConnector. Pure."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from typing import Any
-
-from p2pkv.adapters import logs
-from p2pkv.adapters.fingerprint import loaders
-from p2pkv.adapters.vllm.metadata import LOG
-
-log = logs.logger(LOG)
-
-
-def watch_loaders() -> None:
-    """Wraps the loaders that choose among the files of a folder. It never raises."""
-    try:
-        from vllm.model_executor import model_loader
-
-        for loader in (model_loader.DefaultModelLoader, model_loader.RunaiModelStreamerLoader):
-            loaders.watch(loader, naming_of)
-    except Exception as error:  # Every vLLM beside which p2pkv is installed gets here.
-        log.debug("vLLM's loaders cannot be watched: %r", error)
 
 
 def naming_of(vllm_config: Any, *arguments: Any, **keywords: Any) -> str | None:

@@ -1,0 +1,263 @@
+"""All that p2pkv changes in vLLM outside of its interfaces. No other module does that.
+
+These are added to vLLM, or take the place of one of its methods. A wrapper calls that method.
+
+| patch                                       | in engines with | serves                      |
+|---------------------------------------------|-----------------|-----------------------------|
+| `KVConnectorFactory.P2PKVConnector`         | the plugin      | ``plugin``                  |
+| `ECConnectorFactory.P2PKVEncoderConnector`  | the plugin      | ``plugin``                  |
+| `WorkerWrapperBase.init_device`             | the plugin      | ``plugin``                  |
+| `BaseModelLoader.load_model`                | the plugin      | ``fingerprint.loaders``     |
+| `DefaultModelLoader._prepare_weights`       | the plugin      | ``fingerprint.loaders``     |
+| `RunaiModelStreamerLoader._prepare_weights` | the plugin      | ``fingerprint.loaders``     |
+| `model.load_weights`                        | any adapter     | ``fingerprint.weights``     |
+| `model._p2pkv_inspection`                   | any adapter     | ``identity.inspection``     |
+| `EngineCore.collective_rpc`                 | any adapter     | ``identity.engine``         |
+| `EngineCore.add_request`                    | any adapter     | the same, and ``tier``      |
+| `EngineCore.reset_prefix_cache`             | any adapter     | the same, and ``connector`` |
+| `EngineCore.add_lora`                       | any adapter     | ``identity.engine``         |
+| `EngineCore.remove_lora`                    | any adapter     | ``identity.engine``         |
+| `EngineCore.preprocess_add_request`         | connector, tier | ``identity.engine``         |
+| `MultiModalKwargsItem.p2pkv_digest`         | connector, tier | ``identity.media``          |
+| `EngineCore._reset_caches`                  | connector       | ``connector``               |
+
+The connector also writes to these fields of vLLM while it serves.
+
+| field                                 | in                    |
+|---------------------------------------|-----------------------|
+| `Request.shared_prefix_boundary`      | ``keep_state_after``  |
+| `BlockPool.kv_event_queue`            | ``queue_event``       |
+| `Request.num_computed_tokens`         | ``undo_load``         |
+| `Scheduler.failed_recving_kv_req_ids` | ``undo_load``         |
+| `Scheduler.defer_block_free`          | ``freeing_at_once``   |
+| `Scheduler.deferred_frees`            | ``freeing_at_once``   |
+
+docs/vllm-patches.md gives the reasons. Tests compare that page with these tables, and with what
+differs in real engines. Every name of vLLM that is used here is in ``p2pkv.engine_fit.of_vllm``.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import wraps
+from typing import Any, NamedTuple
+
+from p2pkv.adapters.vllm.internals import EngineCoreAccess
+
+Call = Callable[[], Any]
+"""Runs a wrapped method with the arguments of its caller, and returns its result."""
+
+READ_ONLY_CALLS = ("has_incomplete_weight_update", "compute_weight_checksums", "synchronize_device")
+"""These methods of a worker change no weights. Health checks call the first one all the time."""
+UPDATE_CALLS = ("reload_weights", "update_weights", "finish_weight_update")
+"""vLLM updates the weights itself by these methods of a worker."""
+INSPECTION_ATTRIBUTE = "_p2pkv_inspection"
+"""A model holds what is known of its weights under this name, so both end together."""
+DIGEST = "p2pkv_digest"
+"""The tensors of a medium carry their digest in this attribute. vLLM's cache gives every turn of a
+conversation the same object, which is so hashed only once."""
+
+
+# -- vLLM's classes, in each of its processes
+
+
+def register_connector(name: str, module: str) -> None:
+    """Has vLLM find a connector's class in a module. Raises ValueError if the name is taken."""
+    from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+
+    KVConnectorFactory.register_connector(name, module, name)
+
+
+def register_encoder_connector(name: str, module: str) -> None:
+    """Does the same for a connector that shares the outputs of encoders."""
+    from vllm.distributed.ec_transfer.ec_connector.factory import ECConnectorFactory
+
+    ECConnectorFactory.register_connector(name, module, name)
+
+
+def wrap_init_device(hook: Callable[[Call, Any], Any]) -> None:
+    """Gives ``hook`` the wrapper of each worker that is about to choose its device.
+
+    The wrapper has the engine's ``vllm_config`` by then, and the model is not loaded yet. Only the
+    first call of this function has an effect.
+    """
+    from vllm.v1.worker.worker_base import WorkerWrapperBase
+
+    original = WorkerWrapperBase.init_device
+    if hasattr(original, "p2pkv_wrapped"):
+        return
+
+    @wraps(original)
+    def init_device(wrapper: Any, *arguments: Any, **keywords: Any) -> Any:
+        return hook(lambda: original(wrapper, *arguments, **keywords), wrapper)
+
+    vars(init_device)["p2pkv_wrapped"] = True
+    WorkerWrapperBase.init_device = init_device
+
+
+def wrap_loaders(naming_of: Callable[..., str | None]) -> None:
+    """Has the loaders that choose among the files of a folder tell which ones they read.
+
+    SGLang's loaders have the same methods, so the wrappers are those of ``loaders.watch``.
+    """
+    from vllm.model_executor import model_loader
+
+    from p2pkv.adapters.fingerprint import loaders
+
+    for loader in (model_loader.DefaultModelLoader, model_loader.RunaiModelStreamerLoader):
+        loaders.watch(loader, naming_of)
+
+
+# -- a worker's model
+
+
+def wrap_load_weights(model: Any, following: Callable[[Any], Any]) -> None:
+    """Replaces the model's ``load_weights``, if it has one, by what ``following`` makes of it."""
+    if (load := getattr(model, "load_weights", None)) is not None:
+        model.load_weights = following(load)
+
+
+def attach_inspection(model: Any, inspection: object) -> None:
+    vars(model)[INSPECTION_ATTRIBUTE] = inspection
+
+
+# -- requests and events
+
+
+def attach_digest(medium: Any, digest: str) -> None:
+    setattr(medium.data, DIGEST, digest)
+
+
+def keep_state_after(request: Any, tokens: int) -> None:
+    """Has vLLM keep the request's recurrent state after so many tokens, or where it already keeps
+    a later one."""
+    request.shared_prefix_boundary = max(request.shared_prefix_boundary, tokens)
+
+
+def queue_event(pool: Any, event: Any) -> None:
+    """Has vLLM publish a KV event as if its block pool had made it."""
+    pool.kv_event_queue.append(event)
+
+
+# -- the core of one engine
+
+
+class PrefixCacheReset(NamedTuple):
+    """What a call of ``reset_prefix_cache`` asks for beside the reset of vLLM's own cache."""
+
+    running_requests: bool
+    """True if running requests are preempted, which would otherwise make the reset fail."""
+    connector: bool
+    """True if the connector's cache is reset too."""
+
+
+class PatchableCore(EngineCoreAccess):
+    """Adds to ``EngineCoreAccess`` all that changes the core or its scheduler."""
+
+    def undo_load(self, request: Any) -> None:
+        """Frees the blocks of a request that waits with a load which no worker runs any more.
+
+        The request begins anew as after a load that has failed whole, once that is reported.
+        """
+        scheduler = self._core.scheduler
+        scheduler.kv_cache_manager.free(request)
+        request.num_computed_tokens = 0
+        if request.status.name == "WAITING_FOR_REMOTE_KVS":
+            scheduler.failed_recving_kv_req_ids.add(request.request_id)
+
+    @contextmanager
+    def freeing_at_once(self) -> Iterator[None]:
+        """Waits for the steps under way, so that blocks can be freed without delay meanwhile.
+
+        With a connector and overlapping steps, vLLM frees a request's blocks only when it has heard
+        of the request's last step. A forced reset would fail for that.
+        """
+        scheduler = self._core.scheduler
+        defers = scheduler.defer_block_free
+        if defers:
+            self._core.model_executor.collective_rpc("synchronize_device")
+            while scheduler.deferred_frees:
+                _, blocks = scheduler.deferred_frees.popleft()
+                scheduler.kv_cache_manager.block_pool.free_blocks(reversed(blocks))
+        scheduler.defer_block_free = False
+        try:
+            yield
+        finally:
+            scheduler.defer_block_free = defers
+
+    # -- The seven wrapped methods. A hook that gets a ``call`` makes it and returns the result.
+    # If a method has several hooks, the one that was added last runs first.
+
+    def wrap_preprocess_add_request(self, hook: Callable[[Any], None]) -> None:
+        """Gives ``hook`` each new request on the thread that prepares it, beside the scheduler's.
+
+        Only then have its media got back the tensors that vLLM keeps in a cache.
+        """
+
+        def afterwards(call: Call, given: dict[str, Any]) -> Any:
+            prepared = call()
+            hook(prepared[0])
+            return prepared
+
+        self._wrap("preprocess_add_request", afterwards)
+
+    def wrap_add_request(self, hook: Callable[[Call, Any], Any]) -> None:
+        """Gives ``hook`` each new request, before the scheduler has it.
+
+        A trainer may have written to the weights while the engine was idle. Also, vLLM shows a tier
+        neither the LoRA nor the media of a request.
+        """
+        self._wrap("add_request", lambda call, given: hook(call, given["request"]))
+
+    def wrap_collective_rpc(self, hook: Callable[[Call, bool], Any]) -> None:
+        """Gives ``hook`` each call to the workers that may change their weights.
+
+        Its second argument is True if the call is one of vLLM's own ways to update them.
+        """
+
+        def unless_read_only(call: Call, given: dict[str, Any]) -> Any:
+            method = given["method"]
+            return call() if method in READ_ONLY_CALLS else hook(call, method in UPDATE_CALLS)
+
+        self._wrap("collective_rpc", unless_read_only)
+
+    def wrap_reset_prefix_cache(self, hook: Callable[[Call, PrefixCacheReset], Any]) -> None:
+        """Gives ``hook`` each reset of vLLM's own cache, which usually follows an update.
+
+        vLLM tells a connector only of some resets, and refuses one while saves hold blocks.
+        """
+
+        def with_request(call: Call, given: dict[str, Any]) -> Any:
+            running, connector = given.get("reset_running_requests"), given.get("reset_connector")
+            return hook(call, PrefixCacheReset(bool(running), bool(connector)))
+
+        self._wrap("reset_prefix_cache", with_request)
+
+    def wrap_reset_caches(self, hook: Callable[[Call], Any]) -> None:
+        """Gives ``hook`` the reset that belongs to a pause or a sleep.
+
+        To a connector it looks like a user's wish to delete the stored blocks.
+        """
+        self._wrap("_reset_caches", lambda call, given: hook(call))
+
+    def wrap_add_lora(self, hook: Callable[[Call, Any], Any]) -> None:
+        """Gives ``hook`` each LoRARequest whose files the workers are about to read."""
+        self._wrap("add_lora", lambda call, given: hook(call, given["lora_request"]))
+
+    def wrap_remove_lora(self, hook: Callable[[Call, int], Any]) -> None:
+        """Gives ``hook`` the id of each LoRA that is unloaded, whose files may then change."""
+        self._wrap("remove_lora", lambda call, given: hook(call, given["lora_id"]))
+
+    def _wrap(self, name: str, hook: Callable[[Call, dict[str, Any]], Any]) -> None:
+        """Replaces a method of the core by ``hook``, which gets the given arguments by name."""
+        method = getattr(self._core, name)
+        signature = inspect.signature(method)
+
+        @wraps(method)  # vLLM converts the arguments of a remote call by their annotations
+        def hooked(*positional: Any, **keywords: Any) -> Any:
+            arguments = signature.bind(*positional, **keywords).arguments
+            return hook(lambda: method(*positional, **keywords), arguments)
+
+        setattr(self._core, name, hooked)
