@@ -27,6 +27,7 @@ _IDENTITY: list[FitRule] = [
         "vllm.v1.worker.gpu_worker:Worker",
         "vllm_config get_model() reload_weights update_weights finish_weight_update",
     ),
+    Uses("vllm.v1.worker.worker_base:WorkerWrapperBase", "init_device() vllm_config worker"),
     Uses("vllm.model_executor.model_loader:DefaultModelLoader", "load_model _prepare_weights"),
     Uses(
         "vllm.model_executor.model_loader:RunaiModelStreamerLoader", "load_model _prepare_weights"
@@ -180,7 +181,6 @@ _WORKER: list[FitRule] = [
         """num_blocks kv_cache_groups prefix_cacheable_group_ids kv_cache_layout kv_tp_replicas
         needs_kv_cache_zeroing""",
     ),
-    Uses("vllm.v1.worker.worker_base:WorkerWrapperBase", "init_device() vllm_config worker"),
     Uses(
         "vllm.v1.kv_cache_interface:KVCacheGroupSpec", "layer_names kv_cache_spec", before=(0, 35)
     ),

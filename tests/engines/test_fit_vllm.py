@@ -3,14 +3,13 @@
 The worker never runs the model, so neither a GPU nor a build for CPUs is needed.
 """
 
-import re
 import threading
-from pathlib import Path
 from unittest import mock
 
 import pytest
 import vllm_forks
 import vllm_models
+import vllm_patches
 from clusters import Cluster
 from envelopes import MEMORY_BYTES, action, as_json, envelope, fetch, flood, release, retain
 from untimed import FOREVER_S
@@ -36,6 +35,18 @@ pytestmark = pytest.mark.timeout(900)
 
 BLOCKS = 20
 """The size of an engine's cache: two prompts fit, but not with 200 more tokens each."""
+PLUGINS_MODULES = {
+    "p2pkv",
+    "p2pkv._version",
+    "p2pkv.errors",
+    "p2pkv.adapters",
+    "p2pkv.adapters.logs",
+    "p2pkv.adapters.vllm",
+    "p2pkv.adapters.vllm.configured",
+    "p2pkv.adapters.vllm.internals",
+    "p2pkv.adapters.vllm.patches",
+    "p2pkv.adapters.vllm.plugin",
+}
 
 
 def start(model, transfer, **arguments):
@@ -228,15 +239,35 @@ def test_a_fetch_is_sent_to_the_store_when_its_request_arrives(cluster, engine):
     engine.do(queue, as_json(envelope(fetch(hashes))), stored(cluster))
 
 
-def test_the_manual_lists_the_methods_of_the_core_that_are_wrapped(adapter, engine):
-    def wrapped(llm):
-        core = core_of(llm)
-        return {name for name in vars(core) if callable(getattr(type(core), name, None))}
+def test_the_manual_lists_what_is_patched(adapter, engine):
+    engines = vllm_patches.OF_THE_CONNECTOR if adapter is connector else vllm_patches.OF_THE_TIER
+    assert engine.do(vllm_patches.made) == vllm_patches.listed(engines) - {vllm_patches.ON_INPUTS}
 
-    page = (Path(__file__).parents[2] / "docs/vllm-reference.md").read_text()
-    section = page.partition("## What the adapter wraps in vLLM")[2].partition("\n#")[0]
-    listed = set(re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE))
-    assert engine.do(wrapped) == (listed if adapter is connector else listed - {"_reset_caches"})
+
+def test_the_loaders_tell_their_files(engine):
+    def is_watched(llm):
+        from p2pkv.adapters.fingerprint import loaders
+
+        return loaders.was_watched(core_of(llm).model_executor.driver_worker.get_model())
+
+    assert engine.do(is_watched)
+
+
+def test_an_engine_with_another_connector_gets_only_the_plugin(old):
+    with start(old, members(neighbour())) as engine:
+        engine.ask(prompt())
+        assert engine.do(vllm_patches.made) == vllm_patches.listed(vllm_patches.OF_THE_PLUGIN)
+        assert engine.do(vllm_patches.imported) == PLUGINS_MODULES
+        assert "p2pkv: " not in engine.log()
+
+
+def test_an_engine_without_a_connector_gets_only_the_plugin(plain):
+    assert plain.do(vllm_patches.made) == vllm_patches.listed(vllm_patches.OF_THE_PLUGIN)
+
+
+def test_an_engine_without_the_plugin_is_not_patched(old):
+    with start(old, None, variables={"VLLM_PLUGINS": ""}) as engine:
+        assert engine.do(vllm_patches.made) == set()
 
 
 def test_a_save_that_does_not_end_delays_a_shutdown_only_by_its_timeout(old, cluster):
@@ -386,10 +417,12 @@ def neighbour_is_greeted(llm):
 def test_the_connector_works_in_a_multi_connector_in_either_order(old, cluster, plain):
     right, ours = plain.ask(prompt()).tokens, connector(cluster)
     del ours["kv_load_failure_policy"]  # that of the MultiConnector counts
+    patches = vllm_patches.listed(vllm_patches.OF_THE_CONNECTOR) - {vllm_patches.ON_INPUTS}
     for order, cached in (((ours, neighbour()), 0), ((neighbour(), ours), WHOLE)):
         with start(old, members(*order)) as engine:
             assert engine.ask(prompt()) == (right, cached)
             assert engine.do(neighbour_is_greeted)
+            assert engine.do(vllm_patches.made) == patches
             assert not engine.do(takes_places_of_early_loads)
             assert "a failed load fails its request" not in engine.log()
 

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import pytest
 import vllm_models
+import vllm_patches
 from clusters import Cluster
 from keyside import NEW, key_file
 from vllm_forks import Engine, Failed, connector, core_of, encoder, generate, prompt, update
@@ -129,6 +130,16 @@ def test_a_second_engine_takes_the_firsts_picture_behind_other_text(
         assert sorted(outputs(cluster)) == sorted(stored)
         for colour in "red", "blue":
             assert second.see(named(colour, "a" * 64)).tokens == right[colour]
+
+
+def test_the_manual_lists_what_is_patched(model, cluster):
+    for blocks, engines in (
+        (None, vllm_patches.OF_THE_ENCODER),
+        (connector(cluster), vllm_patches.OF_THE_CONNECTOR),
+    ):
+        with Viewer(model, encoder(cluster), blocks) as engine:
+            engine.see(question("red"))
+            assert engine.do(vllm_patches.made) == vllm_patches.listed(engines)
 
 
 def test_other_weights_and_other_settings_of_the_processor_miss(model, right, cluster, tmp_path):

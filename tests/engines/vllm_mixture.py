@@ -5,10 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.engine_versions import folder_of
-
 
 def is_installed():
+    # Each engine imports this module, and a test looks at what else it has imported of p2pkv.
+    from p2pkv.engine_versions import folder_of
+
     return (folder_of("vllm") / "missing_operators.so").exists()
 
 

@@ -21,7 +21,6 @@ from importlib import import_module
 from typing import Any
 
 from p2pkv.adapters.vllm.plugin import register
-from p2pkv.engine_versions import importing
 
 _FOUND_IN = {
     "P2PKVConnector": "p2pkv.adapters.vllm.connector",
@@ -33,6 +32,8 @@ _FOUND_IN = {
 def __getattr__(name: str) -> Any:
     if name not in _FOUND_IN:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from p2pkv.engine_versions import importing  # Every engine imports this package.
+
     with importing("vllm", name):
         return getattr(import_module(_FOUND_IN[name]), name)
 

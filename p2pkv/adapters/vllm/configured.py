@@ -8,18 +8,26 @@ from typing import Any
 
 def naming_of(vllm_config: Any, *arguments: Any, **keywords: Any) -> str | None:
     """Returns the ``naming`` by which an engine's weights are read, or None without p2pkv."""
-    encoders = getattr(vllm_config.ec_transfer_config, "ec_connector", None)
-    otherwise = "content" if encoders == "P2PKVEncoderConnector" else None
-    transfer = vllm_config.kv_transfer_config
-    ours = _our_options(vars(transfer)) if transfer is not None else ()
-    return next((str(options.get("naming", "content")) for options in ours), otherwise)
+    if (transfer := vllm_config.kv_transfer_config) is not None:
+        for name, options in _connectors_in(vars(transfer)):
+            if name == "P2PKVConnector":
+                return str(options.get("naming", "content"))
+            for tier in options.get("secondary_tiers", ()):
+                if tier["type"] == "P2PKVTier":
+                    return str(tier.get("naming", "content"))
+    if getattr(vllm_config.ec_transfer_config, "ec_connector", None) == "P2PKVEncoderConnector":
+        return "content"
+    return None
 
 
-def _our_options(transfer: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
-    """Yields the options of our connectors and tiers in a ``kv_transfer_config``."""
-    extra = transfer.get("kv_connector_extra_config") or {}
-    if transfer.get("kv_connector") == "P2PKVConnector":
-        yield extra
-    yield from (tier for tier in extra.get("secondary_tiers", ()) if tier["type"] == "P2PKVTier")
-    for member in extra.get("connectors", ()):
-        yield from _our_options(member)
+def connector_options(transfer: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    """Returns the options of each P2PKVConnector in a ``kv_transfer_config``."""
+    return [options for name, options in _connectors_in(transfer) if name == "P2PKVConnector"]
+
+
+def _connectors_in(transfer: Mapping[str, Any]) -> Iterator[tuple[str | None, Mapping[str, Any]]]:
+    """Yields the name and the options of a connector, and then those of all its members."""
+    options = transfer.get("kv_connector_extra_config") or {}
+    yield transfer.get("kv_connector"), options
+    for member in options.get("connectors", ()):
+        yield from _connectors_in(member)

@@ -1,15 +1,16 @@
 """All that p2pkv changes in vLLM outside of its interfaces. No other module does that.
 
 These are added to vLLM, or take the place of one of its methods. A wrapper calls that method.
+"The plugin" means every engine beside which p2pkv is installed, so this module imports little.
 
 | patch                                       | in engines with | serves                      |
 |---------------------------------------------|-----------------|-----------------------------|
 | `KVConnectorFactory.P2PKVConnector`         | the plugin      | ``plugin``                  |
 | `ECConnectorFactory.P2PKVEncoderConnector`  | the plugin      | ``plugin``                  |
 | `WorkerWrapperBase.init_device`             | the plugin      | ``plugin``                  |
-| `BaseModelLoader.load_model`                | the plugin      | ``fingerprint.loaders``     |
-| `DefaultModelLoader._prepare_weights`       | the plugin      | ``fingerprint.loaders``     |
-| `RunaiModelStreamerLoader._prepare_weights` | the plugin      | ``fingerprint.loaders``     |
+| `BaseModelLoader.load_model`                | any adapter     | ``fingerprint.loaders``     |
+| `DefaultModelLoader._prepare_weights`       | any adapter     | ``fingerprint.loaders``     |
+| `RunaiModelStreamerLoader._prepare_weights` | any adapter     | ``fingerprint.loaders``     |
 | `model.load_weights`                        | any adapter     | ``fingerprint.weights``     |
 | `model._p2pkv_inspection`                   | any adapter     | ``identity.inspection``     |
 | `EngineCore.collective_rpc`                 | any adapter     | ``identity.engine``         |
@@ -60,7 +61,7 @@ DIGEST = "p2pkv_digest"
 conversation the same object, which is so hashed only once."""
 
 
-# -- vLLM's classes, in each of its processes
+# -- vLLM's classes
 
 
 def register_connector(name: str, module: str) -> None:

@@ -1,47 +1,64 @@
-"""What vLLM runs of p2pkv in each of its processes, whether or not the engine uses p2pkv."""
+"""What vLLM runs of p2pkv in each of its processes, whether or not the engine uses p2pkv.
+
+A plugin is not told the engine's configuration, and a forked worker does not run it again. The
+adapters are made too late, when the model is loaded and vLLM has sized its cache. So one method of
+every worker is wrapped, which runs in between and decides whether anything more is done.
+
+An engine without p2pkv must not fail here, and imports nothing beyond the top of this module.
+"""
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from p2pkv.adapters import logs
 from p2pkv.adapters.vllm import configured, patches
-from p2pkv.adapters.vllm.metadata import LOG
 
-log = logs.logger(LOG)
+log = logs.logger("vllm.p2pkv")  # This is ``metadata.LOG``, whose import would bring in more.
 
 MODULE = "p2pkv.adapters.vllm"
 """vLLM imports a connector from here when an engine asks for it."""
 
 
 def register() -> None:
-    """Makes the connectors known to vLLM by name. vLLM calls this as a plugin, in every process.
-
-    The connector is imported only when an engine asks for it. That is after the model is loaded,
-    so the loaders and the workers are wrapped here.
-    """
-    try:
-        patches.wrap_loaders(configured.naming_of)
-    except Exception as error:  # Every vLLM beside which p2pkv is installed gets here.
-        log.debug("vLLM's loaders cannot be watched: %r", error)
-    try:
-        patches.wrap_init_device(_init_device)
-    except Exception as error:
-        log.debug("vLLM's workers cannot be watched: %r", error)
-    with suppress(ValueError):  # it is registered already
+    """Makes the connectors known to vLLM by name, and wraps its workers. It never raises."""
+    with _trying("register the connector"):
         patches.register_connector("P2PKVConnector", MODULE)
-    with suppress(ValueError, ImportError):  # A later vLLM must start, wherever it moves this.
+    with _trying("register the encoder connector"):
         patches.register_encoder_connector("P2PKVEncoderConnector", MODULE)
+    with _trying("wrap vLLM's workers"):
+        patches.wrap_init_device(_init_device)
+
+
+@contextmanager
+def _trying(what: str) -> Iterator[None]:
+    """Lets any vLLM start. If it has changed what an adapter needs, that adapter says so."""
+    try:
+        yield
+    except Exception as error:
+        log.debug("the plugin did not %s: %r", what, error)
 
 
 def _init_device(call: patches.Call, wrapper: Any) -> Any:
-    from p2pkv.adapters.vllm.worker import reserve
-
+    uses_p2pkv = False
+    with _trying("read the engine's configuration"):
+        uses_p2pkv = configured.naming_of(wrapper.vllm_config) is not None
+    if not uses_p2pkv:
+        return call()
+    with _trying("wrap vLLM's loaders"):
+        patches.wrap_loaders(configured.naming_of)
     result = call()
+    _reserve_memory(wrapper)
+    return result
+
+
+def _reserve_memory(wrapper: Any) -> None:
     try:
+        from p2pkv.adapters.vllm.worker import reserve
+
         if (transfer := wrapper.vllm_config.kv_transfer_config) is not None:
             reserve.take(vars(transfer), wrapper.worker.device)
     except Exception as error:  # The connector reports wrong options when it is made.
         log.warning("no memory of the GPU is set aside for the connector: %s", error)
-    return result

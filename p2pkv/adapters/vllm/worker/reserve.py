@@ -7,11 +7,12 @@ then. So the plugin takes that part as soon as a worker has its GPU.
 from __future__ import annotations
 
 import mmap
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from p2pkv.adapters import logs
+from p2pkv.adapters.vllm import configured
 from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.errors import ConfigError, P2PKVError
 
@@ -33,14 +34,17 @@ _registered_bytes_max = REGISTERED_BYTES_MIN
 def take(transfer: Mapping[str, Any], device: Any) -> None:
     """Allocates as much as our connectors in a ``kv_transfer_config`` will need on a GPU."""
     global _registered_bytes_max
-    if getattr(device, "type", None) != "cuda" or not (ours := list(_options_in(transfer))):
+    given = configured.connector_options(transfer)
+    if getattr(device, "type", None) != "cuda" or not given:
         return
-    # An engine without the connector does not import the client.
+    # The workers of an engine that has only the tier do not import the client.
     import torch
 
+    from p2pkv.adapters.vllm.options import read
     from p2pkv.tensors import cuda
     from p2pkv.tensors.registrar import BYTES_PER_TABLE_BYTE
 
+    ours = [read(options) for options in given]
     mirrors = sum(options.staging_bytes + INDEXES_BYTES for options in ours)
     _held[:] = [torch.empty(mirrors, dtype=torch.uint8, device=device)]
     try:
@@ -68,16 +72,6 @@ def release() -> None:
 def registered_bytes_max() -> int:
     """Returns for how much memory of nodes the GPU has room for page tables."""
     return _registered_bytes_max
-
-
-def _options_in(transfer: Mapping[str, Any]) -> Iterator[Options]:
-    extra = transfer.get("kv_connector_extra_config") or {}
-    if transfer.get("kv_connector") == "P2PKVConnector":
-        from p2pkv.adapters.vllm.options import read
-
-        yield read(extra)
-    for member in extra.get("connectors", ()):
-        yield from _options_in(member)
 
 
 def _memory_to_register(options: Options) -> int:

@@ -1,0 +1,127 @@
+"""The plugin in a vLLM that it does not know, and the list of patches.
+
+tests/engines/test_fit_vllm.py compares that list with real engines.
+"""
+
+import ast
+import re
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+
+from p2pkv.adapters.vllm import configured, patches, register
+
+ROOT = Path(__file__).parents[2]
+WORKERS = "vllm.v1.worker.worker_base"
+FACTORIES = (
+    "vllm.distributed.kv_transfer.kv_connector.factory",
+    "vllm.distributed.ec_transfer.ec_connector.factory",
+)
+VLLMS_OBJECTS = {"request", "medium", "worker", "model", "core", "scheduler", "pool", "config"}
+"""The adapter's variables have these names if they hold an object of vLLM."""
+
+
+def engine_with(name, **options):
+    transfer = SimpleNamespace(kv_connector=name, kv_connector_extra_config=options)
+    return SimpleNamespace(kv_transfer_config=transfer, ec_transfer_config=None)
+
+
+def member(name, **options):
+    return {"kv_connector": name, "kv_connector_extra_config": options}
+
+
+@pytest.fixture
+def start_worker(monkeypatch):
+    """Runs the plugin twice in a vLLM that has only workers, and returns a way to start one."""
+
+    class WorkerWrapperBase:
+        worker = SimpleNamespace(device=None)
+
+        def init_device(self):
+            return "started"
+
+    monkeypatch.setitem(sys.modules, WORKERS, SimpleNamespace(WorkerWrapperBase=WorkerWrapperBase))
+    for name in FACTORIES:
+        monkeypatch.setitem(sys.modules, name, None)
+    register()
+    register()
+
+    def start(config):
+        wrapper = WorkerWrapperBase()
+        wrapper.vllm_config = config
+        return wrapper.init_device()
+
+    return start
+
+
+@pytest.mark.parametrize("module", [None, SimpleNamespace()], ids=["gone", "empty"])
+def test_a_vllm_that_has_moved_everything_starts(monkeypatch, module):
+    for name in (WORKERS, *FACTORIES):
+        monkeypatch.setitem(sys.modules, name, module)
+    register()
+
+
+@pytest.mark.parametrize(
+    "config",
+    [
+        SimpleNamespace(),
+        SimpleNamespace(kv_transfer_config=None, ec_transfer_config=None),
+        engine_with("Other", connectors=3),
+        engine_with("Other", secondary_tiers=["disk"]),
+        engine_with("MultiConnector", connectors=[member("Other")]),
+    ],
+)
+def test_a_worker_without_p2pkv_is_left_alone_whatever_its_options(start_worker, config, caplog):
+    with mock.patch.object(patches, "wrap_loaders") as wrap_loaders, caplog.at_level("INFO"):
+        assert start_worker(config) == "started"
+    assert (wrap_loaders.called, caplog.messages) == (False, [])
+
+
+TIER = {"secondary_tiers": [{"type": "fs"}, {"type": "P2PKVTier", "naming": "sampled"}]}
+ENCODERS = SimpleNamespace(ec_connector="P2PKVEncoderConnector")
+
+
+@pytest.mark.parametrize(
+    ("config", "naming"),
+    [
+        (engine_with("P2PKVConnector"), "content"),
+        (engine_with("OffloadingConnector", **TIER), "sampled"),
+        (engine_with("MultiConnector", connectors=[member("Other", **TIER)]), "sampled"),
+        (engine_with("MultiConnector", connectors=[{}, member("P2PKVConnector")]), "content"),
+        (SimpleNamespace(kv_transfer_config=None, ec_transfer_config=ENCODERS), "content"),
+    ],
+)
+def test_each_adapter_has_the_loaders_wrapped_and_starts_without_them(start_worker, config, naming):
+    assert configured.naming_of(config) == naming
+    with mock.patch.object(patches, "wrap_loaders", side_effect=ImportError) as wrap_loaders:
+        assert start_worker(config) == "started"
+    wrap_loaders.assert_called_once()
+
+
+def test_the_manual_and_the_module_list_the_same():
+    def rows(text):
+        return re.findall(r"^\| `([\w.]+)` +\| (?:(.*?) +\| )?.* \|$", text, re.MULTILINE)
+
+    assert len(rows(patches.__doc__)) > 20
+    assert rows((ROOT / "docs/vllm-patches.md").read_text()) == rows(patches.__doc__)
+
+
+def changes_in(source):
+    """Yields the calls and assignments by which a module may change an object of vLLM."""
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Call):
+            if re.fullmatch(r"setattr|wraps|loaders\.watch.*", ast.unparse(node.func)):
+                yield ast.unparse(node.func)
+        elif isinstance(node, ast.Attribute | ast.Subscript) and isinstance(node.ctx, ast.Store):
+            first = re.match(r"\w+", ast.unparse(node))[0]
+            is_vllms = first in VLLMS_OBJECTS and isinstance(node, ast.Attribute)
+            if is_vllms or first == "vars" or first[0].isupper():
+                yield ast.unparse(node)
+
+
+def test_no_other_module_changes_vllms_objects():
+    files = (ROOT / "p2pkv/adapters/vllm").rglob("*.py")
+    assert [file.name for file in files if any(changes_in(file.read_text()))] == ["patches.py"]
