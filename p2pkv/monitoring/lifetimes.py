@@ -1,6 +1,6 @@
 """Estimates how long a value of each tenant would stay in this node's memory. Pure.
 
-Engines choose nodes by this (``adapters/placement/node_choice.py``). The node keeps the history,
+Engines choose nodes by this (``adapters/nodes/node_choice.py``). The node keeps the history,
 so an engine that has just started decides as well as any other.
 
 A lifetime is the memory over the rate at which it is filled. The rate is measured over a number of

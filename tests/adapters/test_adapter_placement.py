@@ -12,10 +12,10 @@ from vllmside import FINGERPRINT
 
 from p2pkv import _native, ring
 from p2pkv.adapters.keys import BlockKeys, placed_tag
+from p2pkv.adapters.nodes.node_choice import MemoryReport, NodeChoice
 from p2pkv.adapters.placement.chains import Chain
 from p2pkv.adapters.placement.directory import HOMES_MAX, NOWHERE, DirectoryEntry, leads
 from p2pkv.adapters.placement.homes import HOMES, OVERFLOW_HOMES, SUCCESSORS_MAX, Successors
-from p2pkv.adapters.placement.node_choice import MemoryReport, NodeChoice
 from p2pkv.adapters.placement.placer import places_by_host
 from p2pkv.adapters.vllm.worker.shards import same_ranks
 from p2pkv.clock import SECOND_NS

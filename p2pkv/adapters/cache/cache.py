@@ -44,10 +44,10 @@ from p2pkv.adapters.cache.savings import Savings
 from p2pkv.adapters.cache.usage import Reporter
 from p2pkv.adapters.fingerprint.announcing import Announcer
 from p2pkv.adapters.keys import Fingerprint
+from p2pkv.adapters.nodes.hosts import ThisHost
+from p2pkv.adapters.nodes.survey import NodeSurvey
 from p2pkv.adapters.notices import Notices
-from p2pkv.adapters.placement.hosts import ThisHost
 from p2pkv.adapters.placement.relay_buffers import RelayBuffers
-from p2pkv.adapters.placement.survey import NodeSurvey
 from p2pkv.client import Client
 from p2pkv.config import CacheConfig
 from p2pkv.errors import (

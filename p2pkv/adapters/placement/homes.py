@@ -15,9 +15,9 @@ from xxhash import xxh3_64_intdigest
 
 from p2pkv import _native, ring
 from p2pkv.adapters.keys import HASHED, HOME_MAX, INTERIM_HOME_MIN, OVERFLOW_HOME_MIN, placed_tag
+from p2pkv.adapters.nodes.node_choice import NodeChoice
 from p2pkv.adapters.placement.chains import Chain
 from p2pkv.adapters.placement.directory import NOWHERE
-from p2pkv.adapters.placement.node_choice import NodeChoice
 from p2pkv.operations.routing import RoutingTable
 from p2pkv.types import Member
 

@@ -7,8 +7,8 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 
 from p2pkv import clock
-from p2pkv.adapters.placement.hosts import ThisHost
-from p2pkv.adapters.placement.node_choice import MemoryReport, NodeChoice
+from p2pkv.adapters.nodes.hosts import ThisHost
+from p2pkv.adapters.nodes.node_choice import MemoryReport, NodeChoice
 from p2pkv.client import Client
 from p2pkv.errors import P2PKVError
 from p2pkv.operations.routing import RoutingTable

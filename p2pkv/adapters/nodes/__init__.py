@@ -1,0 +1,8 @@
+"""What an engine knows of the cluster's nodes. Both ``cache`` and ``placement`` rely on it.
+
+Each ``Cache`` has one ``ThisHost`` and one ``NodeSurvey``, which all placers of its process share.
+
+    survey       asks the nodes for their reports, on a thread of its own, and tells the other two
+    hosts        which nodes are on the engine's host
+    node_choice  on which node a run of blocks is saved, by how full and how busy each one is
+"""
