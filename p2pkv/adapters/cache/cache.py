@@ -47,7 +47,6 @@ from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.nodes.hosts import ThisHost
 from p2pkv.adapters.nodes.survey import NodeSurvey
 from p2pkv.adapters.notices import Notices
-from p2pkv.adapters.placement.relay_buffers import RelayBuffers
 from p2pkv.client import Client
 from p2pkv.config import CacheConfig
 from p2pkv.errors import (
@@ -117,7 +116,6 @@ class Cache:
         self.config = config = config or CacheConfig()
         self.host = ThisHost(client, host)
         self.survey = NodeSurvey(client, self.host, config.probe_timeout_s)
-        self.relay_buffers = RelayBuffers(client)
         self.usage = Reporter(client)
         self.savings = Savings(self.usage)
         self.counts_savings = True
@@ -150,12 +148,9 @@ class Cache:
         """Lookups have their own threads, so that a short answer never waits behind gigabytes."""
         self._prefetches = JobPool("p2pkv-prefetches", config.threads, _backlog_limits(config))
         """Prefetches have their own threads, so that a due lookup never waits behind them."""
-        self._surveys = JobPool("p2pkv-survey", 1, _backlog_limits(config))
         pools = self.store_pool, self.load_pool, self._lookups, self._prefetches
         self._parts = (*pools, self.fetch_pool, self._guard, self._announcer, self.usage)
-        end = partial(
-            _close, self._parts, self._surveys, client if owned else None, CLOSE_TIMEOUT_S
-        )
+        end = partial(_close, self._parts, self.survey, client if owned else None, CLOSE_TIMEOUT_S)
         self._watch = watch(self, partial(aside, end))
 
     def connect(self, timeout_s: float) -> None:
@@ -175,9 +170,7 @@ class Cache:
 
     def survey_soon(self) -> None:
         """Has the nodes asked for their reports, if that is due."""
-        survey = self.survey
-        if survey.claim() and not self._surveys.submit(Job(survey.ask, survey.give_up), 0):
-            survey.give_up()
+        self.survey.ask_soon()
 
     @property
     def failing_nodes(self) -> list[Peer]:
@@ -691,7 +684,7 @@ class Cache:
     def close(self, timeout_s: float = CLOSE_TIMEOUT_S) -> None:
         """Drops the queued work and stops the threads. Raises DeadlineExceeded if one goes on."""
         self._watch.detach()
-        _close(self._parts, self._surveys, self.client if self._owned else None, timeout_s)
+        _close(self._parts, self.survey, self.client if self._owned else None, timeout_s)
 
     def __enter__(self) -> Self:
         return self
@@ -707,13 +700,13 @@ class Cache:
 
 def _close(
     parts: Iterable[JobPool | PeerGuard | Announcer | Reporter],
-    surveys: JobPool,
+    survey: NodeSurvey,
     client: Client | None,
     timeout_s: float,
 ) -> None:
     end = time.monotonic() + timeout_s
     ended = [part.close(max(0.0, end - time.monotonic())) for part in parts]
-    surveys.close(min(timeout_s, 1.0))  # One that waits for a dead node may end by itself later.
+    survey.close(min(timeout_s, 1.0))  # One that waits for a dead node may end by itself later.
     if client is not None:
         client.close()
     if not all(ended):

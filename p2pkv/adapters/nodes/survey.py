@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 
 from p2pkv import clock
+from p2pkv.adapters import logs
 from p2pkv.adapters.nodes.hosts import ThisHost
 from p2pkv.adapters.nodes.node_choice import MemoryReport, NodeChoice
 from p2pkv.client import Client
@@ -14,6 +15,8 @@ from p2pkv.errors import P2PKVError
 from p2pkv.operations.routing import RoutingTable
 from p2pkv.protocol.wire import NodeStats
 from p2pkv.types import Member
+
+log = logs.logger(__name__)
 
 PAUSE_MIN_NS, PAUSE_MAX_NS = clock.seconds(0.05), clock.seconds(5)
 FILLED = 0.1
@@ -24,7 +27,7 @@ answers equally often in a cluster of any size."""
 
 
 class NodeSurvey:
-    """Any thread may use it. Only ``ask`` waits."""
+    """Any thread may use it. Only ``ask`` and ``close`` wait."""
 
     def __init__(self, client: Client, host: ThisHost, timeout_s: float) -> None:
         self._client = client
@@ -39,7 +42,11 @@ class NodeSurvey:
         self._primaries: tuple[RoutingTable | None, frozenset[Member]] = None, frozenset()
         self._last_ns = self._due_ns = 0
         self._pause_ns = PAUSE_MIN_NS
-        self._is_claimed = False
+        self._is_wanted = False
+        """True from when a round is ordered until it has ended."""
+        self._is_closed = False
+        self._changed = threading.Condition(self._lock)
+        self._thread: threading.Thread | None = None
         self.written: set[Member] = set()
         """Writers add the nodes that they have chosen."""
         self.choice = NodeChoice()
@@ -52,25 +59,44 @@ class NodeSurvey:
             self._primaries, self._due_ns = (table, primaries), self._last_ns + PAUSE_MIN_NS
         return primaries - self._silent
 
-    def claim(self) -> bool:
-        """Returns True if a round is due. The caller then calls ``ask`` or ``give_up``."""
+    def ask_soon(self) -> None:
+        """Has the thread ask the nodes, if a round is due. The first round starts that thread."""
         with self._lock:
-            if self._is_claimed or clock.monotonic() < self._due_ns:
-                return False
-            self._is_claimed = True
-            return True
+            if self._is_wanted or self._is_closed or clock.monotonic() < self._due_ns:
+                return
+            self._is_wanted = True
+            if self._thread is None:
+                self._thread = threading.Thread(target=self._run, name="p2pkv-survey", daemon=True)
+                self._thread.start()
+            self._changed.notify()
 
-    def give_up(self, why: str = "") -> None:
-        self._is_claimed = False
+    def _run(self) -> None:
+        while True:
+            with self._changed:
+                self._changed.wait_for(lambda: self._is_wanted or self._is_closed)
+                if self._is_closed:
+                    return
+            try:
+                self.ask()
+            except Exception:  # Without this thread, blocks would be placed by stale reports.
+                log.exception("asking the nodes for their reports failed")
+            with self._lock:
+                self._is_wanted = False
+
+    def close(self, timeout_s: float) -> None:
+        """Ends the thread. If that waits for a dead node, it may end after this call."""
+        with self._changed:
+            self._is_closed = True
+            self._changed.notify()
+        if self._thread is not None:
+            self._thread.join(timeout_s)
 
     def ask(self) -> None:
-        try:
-            asked, stats = self._next_round(), {}
-            with suppress(P2PKVError):
-                stats = self._client.stats(nodes=[m.node for m in asked], timeout=self._timeout_s)
-            self.take(stats, asked if stats else ())
-        finally:
-            self.give_up()
+        """Makes one round."""
+        asked, stats = self._next_round(), {}
+        with suppress(P2PKVError):
+            stats = self._client.stats(nodes=[m.node for m in asked], timeout=self._timeout_s)
+        self.take(stats, asked if stats else ())
 
     def _next_round(self) -> set[Member]:
         table, asked_at = self._client.router.table, self._asked_at

@@ -17,6 +17,7 @@ from xxhash import xxh3_64_hexdigest
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import HASHED, placed_tag
 from p2pkv.adapters.placement.homes import home_on
+from p2pkv.adapters.placement.relay_buffers import RelayBuffers
 from p2pkv.errors import P2PKVError
 
 PREFIX = b"kv-relay:"
@@ -40,8 +41,11 @@ class RankRelay:
     Several threads may use it, each for other keys. All ranks pass the same lists of keys.
     """
 
-    def __init__(self, cache: Cache, name: str, ranks: SameRanks, wait_s: float) -> None:
+    def __init__(
+        self, cache: Cache, buffers: RelayBuffers, name: str, ranks: SameRanks, wait_s: float
+    ) -> None:
         self._cache = cache
+        self._buffers = buffers
         self.ranks = ranks
         self._wait_s = wait_s
         """It grows with the time that this rank's own parts take."""
@@ -64,7 +68,7 @@ class RankRelay:
         remote = [i for i, is_local in enumerate(self._cache.host.has(keys)) if not is_local]
         began, (place, number) = time.monotonic(), self.ranks
         if self.works and (own := [keys[i] for i in remote if i % number == place]):
-            with self._cache.relay_buffers.borrowed(len(own) * size) as buffer:
+            with self._buffers.borrowed(len(own) * size) as buffer:
                 self._copy(own, buffer, size, within)
             # A link may serve the ranks one after the other.
             all_parts_s = min(number * (time.monotonic() - began), GROWN_WAIT_MAX_S)

@@ -20,6 +20,7 @@ from p2pkv.adapters.keys import ENTRY_PREFIX, PREFIX, BlockKeys, Fingerprint
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.placement.placer import places_by_host
 from p2pkv.adapters.placement.relay import RankRelay, SameRanks
+from p2pkv.adapters.placement.relay_buffers import RelayBuffers
 from p2pkv.adapters.sglang import hits, internals
 from p2pkv.adapters.sglang.counters import SGLangCounters
 from p2pkv.adapters.sglang.engine import OUTSIDE_AN_ENGINE, Engine, EngineState
@@ -119,6 +120,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         self._cache: Cache = options.open(log)
         self._cache.usage.model = name
         self._retention = Retention(self._cache)
+        self._relay_buffers = RelayBuffers(self._cache.client)
         self._locator = PageLocator(self._cache, options.ttl_s)
         self._may_place = self._direct and places_by_host(options.placement, options.naming)
         self._engine = Engine.of_caller(options)
@@ -376,7 +378,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         ranks = SameRanks(*same_ranks(self._config, facts, self._ranks_per_host))
         if ranks.number == 1 or not (keys and wait_s and self._by_host()):
             return keys
-        relay = RankRelay(self._cache, keys[0].decode(), ranks, wait_s)
+        relay = RankRelay(self._cache, self._relay_buffers, keys[0].decode(), ranks, wait_s)
         return relay.sources(keys, sum(facts.page_bytes), None)
 
     def _get(

@@ -26,7 +26,7 @@ from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.placement.relay import RankRelay
-from p2pkv.adapters.placement.relay_buffers import PART_BYTES
+from p2pkv.adapters.placement.relay_buffers import PART_BYTES, RelayBuffers
 from p2pkv.adapters.vllm.metadata import LOG, Run, SavesDone, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.tally import Tally
@@ -97,6 +97,7 @@ class ConnectorWorker:
         writes = any(group.writer for group in self._groups)
         self._load_buffers = Buffers(cache, self._largest, count, rows)
         self._save_buffers = Buffers(cache, self._largest, count if writes else 0, rows)
+        self._relay_buffers = RelayBuffers(cache.client)
         buffers = self._load_buffers.on_gpu + self._save_buffers.on_gpu
         self._registered = RegisteredPages(cache, [g.pages for g in self._groups], buffers, options)
         self._registers = registers
@@ -246,7 +247,8 @@ class ConnectorWorker:
         ranks = same_ranks(self._rank, replicas, self._hosts)
         if ranks.number == 1 or all(self._cache.host.has(part.keys)):
             return None
-        relay = RankRelay(self._cache, f"{load.job}/{load.request}", ranks, wait_s)
+        name = f"{load.job}/{load.request}"
+        relay = RankRelay(self._cache, self._relay_buffers, name, ranks, wait_s)
         return relay if relay.works else None
 
     def _load_relayed(
