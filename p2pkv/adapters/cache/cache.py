@@ -15,10 +15,8 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from itertools import compress, repeat
-from operator import index, is_
 from types import TracebackType
 from typing import Any, Self
 
@@ -27,20 +25,17 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.cache.backlog import BacklogLimits
 from p2pkv.adapters.cache.breaker import BreakerPolicy
 from p2pkv.adapters.cache.history import (
-    KeyHistory,
-    KeyNote,
-    KeyOutcome,
     Reason,
     WhyMiss,
-    explain,
-    explain_present,
-    with_disk,
 )
 from p2pkv.adapters.cache.hits import HitCounter
 from p2pkv.adapters.cache.job_pool import Job, JobPool
+from p2pkv.adapters.cache.misses import MissExplainer, as_bytes
+from p2pkv.adapters.cache.outcomes import attempt, hits_from_start, outcomes_of
 from p2pkv.adapters.cache.pace import Pace
 from p2pkv.adapters.cache.probing import TROUBLE, NotAsked, Peer, PeerGuard
 from p2pkv.adapters.cache.savings import Savings
+from p2pkv.adapters.cache.sizes import size_of
 from p2pkv.adapters.cache.usage import Reporter
 from p2pkv.adapters.fingerprint.announcing import Announcer
 from p2pkv.adapters.keys import Fingerprint
@@ -50,7 +45,6 @@ from p2pkv.adapters.notices import Notices
 from p2pkv.client import Client
 from p2pkv.config import CacheConfig
 from p2pkv.errors import (
-    BatchError,
     DeadlineExceeded,
     InvalidArgument,
     OutOfRange,
@@ -59,9 +53,6 @@ from p2pkv.errors import (
 )
 from p2pkv.host.finalizers import aside, watch
 from p2pkv.operations.arguments import OFFSET_MAX, Key
-from p2pkv.operations.piece_tables import is_block
-from p2pkv.operations.registered_memory import is_place
-from p2pkv.protocol.buffers import bytes_of
 from p2pkv.protocol.wire import COST_US_MAX
 
 log = logs.logger(__name__)
@@ -123,13 +114,11 @@ class Cache:
         tells ``savings`` itself."""
         self._owned = owned
         self._notices = Notices(log)
+        self._misses = MissExplainer(client, config.history_keys_max)
         self._announcer = Announcer(client)
         self._guard = PeerGuard(client, _policy(config), self._announcer.renew_soon)
         self._lock = threading.Lock()
-        """Guards the history, the pace and the counts."""
-        self._history = KeyHistory(config.history_keys_max)
-        self._late = KeyHistory(config.history_keys_max)
-        """The keys that their last lookup may have missed for lack of time."""
+        """Guards the pace and the counts of hits."""
         self._hits = HitCounter(config.requests_max)
         self.pace = Pace(config.compute_bytes_per_s)
         """Decides whether a hit is loaded. ``exists``, ``load`` and ``store`` use it under a lock.
@@ -215,7 +204,7 @@ class Cache:
 
         It works like ``exists``.
         """
-        return _prefix(self._exists(keys, request))
+        return hits_from_start(self._exists(keys, request))
 
     def _exists(
         self, keys: Sequence[Key], request: Hashable, within: float | None = None
@@ -241,23 +230,19 @@ class Cache:
         if self.counts_savings and self.usage.counts_tokens:
             self.savings.spent((now - began) / clock.SECOND_NS)
         self.count(outcomes, request=request, keys=keys)
-        found, missed = (
-            [key for key, there in zip(keys, outcomes, strict=True) if there is wanted]
-            for wanted in (True, False)
-        )
+        found = [key for key, there in zip(keys, outcomes, strict=True) if there is True]
+        missed = [key for key, there in zip(keys, outcomes, strict=True) if there is False]
         with self._lock:
             if self._measures:
                 self.pace.missed(missed, now)
-            if within:
-                self._late.note(map(_name, missed), KeyNote(KeyOutcome.NOT_IN_TIME, now))
             worth = self.pace.worth_loading(len(found), partial(self.host.has, found), now)
-            self._late.forget(map(_name, found[:worth]))
-            if worth == len(found):
-                return outcomes
-            self._late.note(map(_name, found[worth:]), KeyNote(KeyOutcome.DECLINED, now))
+        hits, declined = found[:worth], found[worth:]
+        self._misses.looked_up(hits, declined, missed if within else (), now)
+        if not declined:
+            return outcomes
         self._notices.tell_declined()
-        loaded = set(map(_name, found[:worth]))
-        return [_name(key) in loaded for key in keys]
+        loaded = set(map(as_bytes, hits))
+        return [as_bytes(key) in loaded for key in keys]
 
     def note_computed(self, keys: Sequence[Key]) -> float:
         """Notes that missed values have been computed, which may be stored under other keys.
@@ -295,7 +280,7 @@ class Cache:
         timeout, values = self.config.lookup_timeout_s, list[Any]()
         get = partial(self.client.batch_get, within=timeout, timeout=timeout)
         for start in range(0, len(asked), LOOKUP_KEYS_MAX):
-            values += _outcomes(get, asked[start : start + LOOKUP_KEYS_MAX])
+            values += outcomes_of(get, asked[start : start + LOOKUP_KEYS_MAX])
         if not refused:
             return values
         answers = iter(values)
@@ -315,7 +300,7 @@ class Cache:
         like the ``keys_of_one``. Returns the hits and misses that were counted, which are those
         that are new for this ``request``.
         """
-        hits = _prefix(outcomes)
+        hits = hits_from_start(outcomes)
         unavailable = sum([isinstance(o, TROUBLE) for o in outcomes[hits:] if o is not False])
         with self._lock:
             found, missed = self._hits.resolved(request, hits, len(outcomes) - hits, unavailable)
@@ -450,7 +435,7 @@ class Cache:
                 _of(keys, i), _of(values, i), ttl=ttl, timeout=timeout, **options
             ),
         )
-        self._remember(keys, outcomes, 0 if ttl is None else _ns(ttl))
+        self._misses.stored(keys, outcomes, 0 if ttl is None else _ns(ttl))
         failed = sum([isinstance(outcome, P2PKVError) for outcome in outcomes])
         self.usage.count(keys, saved=len(keys) - failed - outcomes.count(0), dropped=failed)
         return outcomes
@@ -470,9 +455,7 @@ class Cache:
         """Deletes keys, and returns for each whether it was there."""
         timeout = self.config.transfer_timeout_s
         outcomes = self.ask(keys, lambda i: self.client.batch_delete(_of(keys, i), timeout=timeout))
-        done = [_name(k) for k, o in zip(keys, outcomes, strict=True) if o is True]
-        with self._lock:
-            self._history.note(done, KeyNote(KeyOutcome.DELETED, clock.monotonic()))
+        self._misses.deleted([k for k, o in zip(keys, outcomes, strict=True) if o is True])
         return outcomes
 
     # -- later, by threads of the cache
@@ -587,13 +570,13 @@ class Cache:
         """
         refused = self._guard.refused(keys) if self._guard else {}
         if not refused:
-            results = _outcomes(call, range(len(keys)))
+            results = outcomes_of(call, range(len(keys)))
             self._guard.learn(keys, results)
             return results
         asked = [i for i in range(len(keys)) if i not in refused]
         results = [refused.get(i) for i in range(len(keys))]
         if asked:
-            some = _outcomes(call, asked)
+            some = outcomes_of(call, asked)
             self._guard.learn(_of(keys, asked), some)
             for i, outcome in zip(asked, some, strict=True):
                 results[i] = outcome
@@ -605,31 +588,10 @@ class Cache:
 
     # -- what became of keys
 
-    def _remember(self, keys: Sequence[Key], outcomes: Sequence[Any], ttl_ns: int) -> None:
-        now = clock.monotonic()
-        places = self.client.locate(keys)
-        notes: dict[Any, list[bytes]] = {}
-        for key, outcome, place in zip(keys, outcomes, places, strict=True):
-            what: Any = place.generation if place else -1
-            if isinstance(outcome, P2PKVError):
-                what = f"{type(outcome).__name__}: {outcome}"
-            notes.setdefault(what, []).append(_name(key))
-        with self._lock:
-            for what, names in notes.items():
-                failed = isinstance(what, str)
-                note = (
-                    KeyNote(KeyOutcome.FAILED, now, detail=what)
-                    if failed
-                    else KeyNote(KeyOutcome.STORED, now, ttl_ns, what)
-                )
-                self._history.note(names, note)
-
     def _dropped(self, keys: Sequence[Key], why: str) -> None:
         self.usage.count(keys, dropped=len(keys))
         self._notices.tell_dropped("put", why)
-        note = KeyNote(KeyOutcome.DROPPED, clock.monotonic(), detail=why)
-        with self._lock:
-            self._history.note([_name(key) for key in keys], note)
+        self._misses.dropped(keys, why)
 
     def why_miss(self, key: Key) -> WhyMiss:
         """Returns why a key is not there. It may take twice ``lookup_timeout_s``.
@@ -644,17 +606,7 @@ class Cache:
         (there,) = self.ask([key], lambda _: self.client.batch_exists([key], timeout=timeout))
         if isinstance(there, P2PKVError):
             return WhyMiss(Reason.UNREACHABLE, f"{type(there).__name__}: {there}")
-        stats = {}
-        with suppress(P2PKVError):  # A new primary's index may answer before the ring names it.
-            stats = self.client.stats(timeout=timeout)
-        (place,) = self.client.locate([key])
-        generation = place.generation if place is not None else -1
-        owner = next((s.figures for s in stats.values() if place and s.member == place.member), {})
-        with self._lock:
-            note, forgotten = self._history.of(_name(key)), self._history.forgotten_total
-            if there:
-                return explain_present(self._late.of(_name(key)), note, owner)
-        return with_disk(explain(note, generation, forgotten, clock.monotonic()), owner)
+        return self._misses.why(key, there, timeout)
 
     def figures(self) -> dict[str, int]:
         """Returns the cache's metrics by name.
@@ -713,23 +665,6 @@ def _close(
         raise DeadlineExceeded(f"a thread of the cache did not end within {timeout_s} s")
 
 
-def attempt(keys: Sequence[Key], call: Callable[[], list[Any]]) -> list[Any]:
-    """Returns an outcome for each key, also where the call raises."""
-    try:
-        return call()
-    except P2PKVError as e:
-        return [e] * len(keys)
-
-
-def _outcomes(call: Callable[[Sequence[Any]], Sequence[Any]], items: Sequence[Any]) -> list[Any]:
-    try:
-        return list(call(items))
-    except BatchError as e:
-        return e.results
-    except TROUBLE as e:
-        return [e] * len(items)
-
-
 def _check_pairs(name: str, values: Sequence[Any], keys: Sequence[Key]) -> None:
     if len(values) != len(keys):
         raise InvalidArgument(f"{name}: {len(values)} for {len(keys)} keys")
@@ -737,44 +672,6 @@ def _check_pairs(name: str, values: Sequence[Any], keys: Sequence[Key]) -> None:
 
 def _of(values: Sequence[Any], items: Sequence[int]) -> list[Any]:
     return list(values) if len(items) == len(values) else [values[i] for i in items]
-
-
-def _prefix(outcomes: Sequence[Any]) -> int:
-    """Returns how many outcomes from the start are True."""
-    return [*map(is_, outcomes, repeat(True)), False].index(False)
-
-
-def size_of(value: Any) -> int:
-    """Returns the bytes of a value or target: a buffer, an (address, length), several of them, or
-    a (block, table).
-    """
-    if value.__class__ is memoryview:
-        return int(value.nbytes)
-    if is_block(value):
-        return value[1].value_bytes
-    if is_place(value):
-        return int(value[1])
-    if isinstance(value, (list, tuple)):
-        return _size_of_parts(value)
-    try:
-        return bytes_of(value, "value").nbytes
-    except InvalidArgument:
-        return 0  # the client's call says what is wrong with it
-
-
-def _size_of_parts(parts: Sequence[Any]) -> int:
-    """Returns the bytes of all parts. The usual kinds of parts cost no Python call each."""
-    kinds = set(map(type, parts))
-    if kinds == {memoryview}:
-        return sum([part.nbytes for part in parts])
-    if kinds == {tuple}:
-        with suppress(TypeError, ValueError):
-            return sum([index(length) for _, length in parts])
-    return sum(map(size_of, parts))
-
-
-def _name(key: Key) -> bytes:
-    return key.encode() if isinstance(key, str) else bytes(key)
 
 
 def _ns(seconds: float) -> int:

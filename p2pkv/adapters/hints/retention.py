@@ -12,7 +12,8 @@ from typing import Any, NamedTuple
 
 from p2pkv import clock
 from p2pkv.adapters import logs
-from p2pkv.adapters.cache.cache import CLOSE_TIMEOUT_S, Cache, attempt
+from p2pkv.adapters.cache.cache import CLOSE_TIMEOUT_S, Cache
+from p2pkv.adapters.cache.outcomes import attempt
 from p2pkv.adapters.hints import hints
 from p2pkv.adapters.hints.hints import Hints, PendingRetains, PinLease, PinLeases
 from p2pkv.adapters.notices import Notices

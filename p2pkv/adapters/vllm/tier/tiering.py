@@ -14,8 +14,9 @@ from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple
 
 from p2pkv.adapters import finite, logs
-from p2pkv.adapters.cache.cache import Cache, attempt
+from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import Job
+from p2pkv.adapters.cache.outcomes import attempt
 from p2pkv.adapters.keys import BlockKeys
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.vllm.metadata import LOG

@@ -1,0 +1,94 @@
+"""Notes what a cache does with keys, and asks their nodes, in order to say why one is a miss.
+
+``history`` holds the notes and draws the conclusions.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+from p2pkv import clock
+from p2pkv.adapters.cache.history import (
+    KeyHistory,
+    KeyNote,
+    KeyOutcome,
+    WhyMiss,
+    explain,
+    explain_present,
+    with_disk,
+)
+from p2pkv.client import Client
+from p2pkv.errors import P2PKVError
+from p2pkv.operations.arguments import Key
+
+
+class MissExplainer:
+    """Knows the last ``keys_max`` keys. Any thread may use it, and only ``why`` waits."""
+
+    def __init__(self, client: Client, keys_max: int) -> None:
+        self._client = client
+        self._lock = threading.Lock()
+        self._writes = KeyHistory(keys_max)
+        self._late = KeyHistory(keys_max)
+        """The keys that their last lookup may have missed for lack of time."""
+
+    def stored(self, keys: Sequence[Key], outcomes: Sequence[Any], ttl_ns: int) -> None:
+        """Notes the outcomes of puts."""
+        now = clock.monotonic()
+        # Keys with the same fate share one note.
+        by_error: dict[str, list[bytes]] = {}
+        by_generation: dict[int, list[bytes]] = {}
+        for key, outcome, place in zip(keys, outcomes, self._client.locate(keys), strict=True):
+            if isinstance(outcome, P2PKVError):
+                error = f"{type(outcome).__name__}: {outcome}"
+                by_error.setdefault(error, []).append(as_bytes(key))
+            else:
+                generation = place.generation if place else -1
+                by_generation.setdefault(generation, []).append(as_bytes(key))
+        with self._lock:
+            for generation, names in by_generation.items():
+                self._writes.note(names, KeyNote(KeyOutcome.STORED, now, ttl_ns, generation))
+            for error, names in by_error.items():
+                self._writes.note(names, KeyNote(KeyOutcome.FAILED, now, detail=error))
+
+    def dropped(self, keys: Sequence[Key], why: str) -> None:
+        """Notes puts that were never sent."""
+        note = KeyNote(KeyOutcome.DROPPED, clock.monotonic(), detail=why)
+        with self._lock:
+            self._writes.note(map(as_bytes, keys), note)
+
+    def deleted(self, keys: Sequence[Key]) -> None:
+        with self._lock:
+            self._writes.note(map(as_bytes, keys), KeyNote(KeyOutcome.DELETED, clock.monotonic()))
+
+    def looked_up(
+        self, hits: Sequence[Key], declined: Sequence[Key], maybe_late: Sequence[Key], now: int
+    ) -> None:
+        """Notes a lookup. The keys that are ``maybe_late`` were missed under a time limit."""
+        with self._lock:
+            if maybe_late:
+                self._late.note(map(as_bytes, maybe_late), KeyNote(KeyOutcome.NOT_IN_TIME, now))
+            self._late.forget(map(as_bytes, hits))
+            if declined:
+                self._late.note(map(as_bytes, declined), KeyNote(KeyOutcome.DECLINED, now))
+
+    def why(self, key: Key, is_there: bool, timeout_s: float) -> WhyMiss:
+        """Returns why a key is or was a miss, although its primary answers."""
+        stats = {}
+        with suppress(P2PKVError):  # A new primary's index may answer before the ring names it.
+            stats = self._client.stats(timeout=timeout_s)
+        (place,) = self._client.locate([key])
+        generation = place.generation if place is not None else -1
+        owner = next((s.figures for s in stats.values() if place and s.member == place.member), {})
+        with self._lock:
+            note, forgotten = self._writes.of(as_bytes(key)), self._writes.forgotten_total
+            if is_there:
+                return explain_present(self._late.of(as_bytes(key)), note, owner)
+        return with_disk(explain(note, generation, forgotten, clock.monotonic()), owner)
+
+
+def as_bytes(key: Key) -> bytes:
+    return key.encode() if isinstance(key, str) else bytes(key)

@@ -1,0 +1,35 @@
+"""Turns what a call of the client returns or raises into one *outcome* for each key."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import repeat
+from operator import is_
+from typing import Any
+
+from p2pkv.adapters.cache.probing import TROUBLE
+from p2pkv.errors import BatchError, P2PKVError
+from p2pkv.operations.arguments import Key
+
+
+def attempt(keys: Sequence[Key], call: Callable[[], list[Any]]) -> list[Any]:
+    """Returns an outcome for each key, also where the call raises."""
+    try:
+        return call()
+    except P2PKVError as e:
+        return [e] * len(keys)
+
+
+def outcomes_of(call: Callable[[Sequence[Any]], Sequence[Any]], items: Sequence[Any]) -> list[Any]:
+    """Returns an outcome for each item. Only errors that are the caller's own are raised."""
+    try:
+        return list(call(items))
+    except BatchError as e:
+        return e.results
+    except TROUBLE as e:
+        return [e] * len(items)
+
+
+def hits_from_start(outcomes: Sequence[Any]) -> int:
+    """Returns how many outcomes from the start are True."""
+    return [*map(is_, outcomes, repeat(True)), False].index(False)
