@@ -24,10 +24,7 @@ from p2pkv import clock
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache.backlog import BacklogLimits
 from p2pkv.adapters.cache.breaker import BreakerPolicy
-from p2pkv.adapters.cache.history import (
-    Reason,
-    WhyMiss,
-)
+from p2pkv.adapters.cache.history import Reason, WhyMiss
 from p2pkv.adapters.cache.hits import HitCounter
 from p2pkv.adapters.cache.job_pool import Job, JobPool
 from p2pkv.adapters.cache.misses import MissExplainer, as_bytes
@@ -44,13 +41,7 @@ from p2pkv.adapters.nodes.survey import NodeSurvey
 from p2pkv.adapters.notices import Notices
 from p2pkv.client import Client
 from p2pkv.config import CacheConfig
-from p2pkv.errors import (
-    DeadlineExceeded,
-    InvalidArgument,
-    OutOfRange,
-    P2PKVError,
-    Unreachable,
-)
+from p2pkv.errors import DeadlineExceeded, InvalidArgument, OutOfRange, P2PKVError, Unreachable
 from p2pkv.host.finalizers import aside, watch
 from p2pkv.operations.arguments import OFFSET_MAX, Key
 from p2pkv.protocol.wire import COST_US_MAX
@@ -92,6 +83,18 @@ class Cache:
 
     ``measures``: an engine computes what lookups miss and then stores it, which tells its speed.
     ``host`` is the label of the nodes that count as this host's, if not those on its kernel.
+
+    These names are for any program, and most programs need only the first two groups:
+
+        begin, end  ``connect``, ``announce``, ``announce_update``, ``flush``, ``close``
+        blocks      ``match``, ``exists``, ``finished``, ``load``, ``store``, ``get``, ``sizes``,
+                    ``delete``
+        later       ``submit_exists``, ``submit_presence``, ``submit_prefetch``, ``submit_load``,
+                    ``submit_store``
+        own calls   ``ask``, ``submit_ask``, ``count``, ``patience``, ``client``, ``config``
+        insight     ``why_miss``, ``figures``, ``usage``
+
+    Every other name is meant for p2pkv's own adapters.
     """
 
     def __init__(
@@ -105,14 +108,30 @@ class Cache:
     ) -> None:
         self.client = client
         self.config = config = config or CacheConfig()
+        self.usage = Reporter(client)
+
+        # These are meant for p2pkv's own adapters.
         self.host = ThisHost(client, host)
         self.survey = NodeSurvey(client, self.host, config.probe_timeout_s)
-        self.usage = Reporter(client)
         self.savings = Savings(self.usage)
         self.counts_savings = True
         """An adapter that knows better what its loads have spared the engine turns this off, and
         tells ``savings`` itself."""
+        self.pace = Pace(config.compute_bytes_per_s)
+        """Decides whether a hit is loaded. ``exists``, ``load`` and ``store`` use it under a lock.
+
+        An adapter that calls none of them may instead time its engine and decide on one thread.
+        """
+        limits = _backlog_limits(config)
+        self.store_pool = JobPool("p2pkv-stores", config.threads, limits)
+        """The threads of ``submit_store``. An adapter may give them jobs of its own."""
+        self.load_pool = JobPool("p2pkv-loads", config.threads, limits)
+        """The threads of ``submit_load``. An adapter may give them jobs of its own."""
+        self.fetch_pool = JobPool("p2pkv-fetches", max(1, config.load_batches - 1), limits)
+        """These threads help an adapter's loads with their batches."""
+
         self._owned = owned
+        self._measures = measures
         self._notices = Notices(log)
         self._misses = MissExplainer(client, config.history_keys_max)
         self._announcer = Announcer(client)
@@ -120,22 +139,9 @@ class Cache:
         self._lock = threading.Lock()
         """Guards the pace and the counts of hits."""
         self._hits = HitCounter(config.requests_max)
-        self.pace = Pace(config.compute_bytes_per_s)
-        """Decides whether a hit is loaded. ``exists``, ``load`` and ``store`` use it under a lock.
-
-        An adapter that calls none of them may instead time its engine and decide on one thread.
-        """
-        self._measures = measures
-        self.store_pool = JobPool("p2pkv-stores", config.threads, _backlog_limits(config))
-        """The threads of ``submit_store``. An adapter may give them jobs of its own."""
-        self.load_pool = JobPool("p2pkv-loads", config.threads, _backlog_limits(config))
-        """The threads of ``submit_load``. An adapter may give them jobs of its own."""
-        helpers = max(1, config.load_batches - 1)
-        self.fetch_pool = JobPool("p2pkv-fetches", helpers, _backlog_limits(config))
-        """These threads help an adapter's loads with their batches."""
-        self._lookups = JobPool("p2pkv-lookups", config.threads, _backlog_limits(config))
+        self._lookups = JobPool("p2pkv-lookups", config.threads, limits)
         """Lookups have their own threads, so that a short answer never waits behind gigabytes."""
-        self._prefetches = JobPool("p2pkv-prefetches", config.threads, _backlog_limits(config))
+        self._prefetches = JobPool("p2pkv-prefetches", config.threads, limits)
         """Prefetches have their own threads, so that a due lookup never waits behind them."""
         pools = self.store_pool, self.load_pool, self._lookups, self._prefetches
         self._parts = (*pools, self.fetch_pool, self._guard, self._announcer, self.usage)
@@ -156,15 +162,6 @@ class Cache:
             self._guard.await_cluster(e)
             raise
         self.survey.take(stats)
-
-    def survey_soon(self) -> None:
-        """Has the nodes asked for their reports, if that is due."""
-        self.survey.ask_soon()
-
-    @property
-    def failing_nodes(self) -> list[Peer]:
-        """Returns the nodes that are not asked for now."""
-        return self._guard.failing if self._guard else []
 
     def announce(
         self,
@@ -211,80 +208,8 @@ class Cache:
     ) -> list[Any]:
         return self.exists_by(lambda s: (keys, self._look_up(keys, s)), len(keys), request, within)
 
-    def exists_by(
-        self,
-        look_up: Callable[[float | None], tuple[Sequence[Key], list[Any]]],
-        number: int,
-        request: Hashable = None,
-        within: float | None = None,
-    ) -> list[Any]:
-        """Works like ``exists`` for a ``number`` of values whose keys only their lookup tells.
-
-        ``look_up`` gets the seconds that a load may take, and returns the keys and their outcomes.
-        This returns the outcomes, of which True is a hit.
-        """
-        with self._lock:
-            within = within or self.pace.budget_s(number)
-        began = clock.monotonic()
-        (keys, outcomes), now = look_up(within), clock.monotonic()
-        if self.counts_savings and self.usage.counts_tokens:
-            self.savings.spent((now - began) / clock.SECOND_NS)
-        self.count(outcomes, request=request, keys=keys)
-        found = [key for key, there in zip(keys, outcomes, strict=True) if there is True]
-        missed = [key for key, there in zip(keys, outcomes, strict=True) if there is False]
-        with self._lock:
-            if self._measures:
-                self.pace.missed(missed, now)
-            worth = self.pace.worth_loading(len(found), partial(self.host.has, found), now)
-        hits, declined = found[:worth], found[worth:]
-        self._misses.looked_up(hits, declined, missed if within else (), now)
-        if not declined:
-            return outcomes
-        self._notices.tell_declined()
-        loaded = set(map(as_bytes, hits))
-        return [as_bytes(key) in loaded for key in keys]
-
-    def note_computed(self, keys: Sequence[Key]) -> float:
-        """Notes that missed values have been computed, which may be stored under other keys.
-
-        Returns the seconds that a byte takes to compute, or 0 if that is unknown.
-        """
-        with self._lock:
-            self.pace.stored(keys, clock.monotonic())
-            return self.pace.byte_cost_s
-
     def _look_up(self, keys: Sequence[Key], within: float | None = None) -> list[Any]:
         return self.present(keys, prefetch=True, within=within)
-
-    def present(self, keys: Sequence[Key], **options: Any) -> list[Any]:
-        """Returns the outcomes of ``Client.batch_exists``, and counts nothing."""
-        exists, timeout = self.client.batch_exists, self.config.lookup_timeout_s
-
-        def ask(part: Sequence[Key]) -> list[Any]:
-            return self.ask(
-                part, lambda items: exists(_of(part, items), timeout=timeout, **options)
-            )
-
-        outcomes = ask(keys[:LOOKUP_KEYS_MAX])
-        while (done := len(outcomes)) < len(keys):
-            outcomes += ask(keys[done : done + LOOKUP_KEYS_MAX])
-        return outcomes
-
-    def peek(self, keys: Sequence[Key]) -> list[Any]:
-        """Returns small values that a lookup can do without, or None for those that come late.
-
-        A late value looks like a miss, so the breakers learn nothing from this call.
-        """
-        refused = self._guard.refused(keys) if self._guard else {}
-        asked = [key for i, key in enumerate(keys) if i not in refused] if refused else keys
-        timeout, values = self.config.lookup_timeout_s, list[Any]()
-        get = partial(self.client.batch_get, within=timeout, timeout=timeout)
-        for start in range(0, len(asked), LOOKUP_KEYS_MAX):
-            values += outcomes_of(get, asked[start : start + LOOKUP_KEYS_MAX])
-        if not refused:
-            return values
-        answers = iter(values)
-        return [refused.get(i) or next(answers) for i in range(len(keys))]
 
     def count(
         self,
@@ -515,19 +440,6 @@ class Cache:
         keys = list(keys)
         return self._submit(self._lookups, keys, 0, partial(self.present, keys), done)
 
-    def submit_lookup(self, job: Job, *, ahead: bool = False) -> None:
-        """Queues an adapter's own lookup, among the prefetches if nobody waits for it yet.
-
-        The job is dropped at once if the queue is full.
-        """
-
-        def drop(why: str) -> None:
-            self._notices.tell_dropped("read", why)
-            job.drop(why)
-
-        if not (self._prefetches if ahead else self._lookups).submit(Job(job.run, drop), 0):
-            drop("too many were waiting")
-
     def submit_prefetch(self, keys: Sequence[Key]) -> bool:
         """Queues marking the keys as used and loading them from disk.
 
@@ -626,6 +538,102 @@ class Cache:
             **{f"lookups_{name}": n for name, n in self._lookups.figures().items()},
             **{f"prefetches_{name}": n for name, n in self._prefetches.figures().items()},
         }
+
+    # -- for p2pkv's own adapters
+
+    def exists_by(
+        self,
+        look_up: Callable[[float | None], tuple[Sequence[Key], list[Any]]],
+        number: int,
+        request: Hashable = None,
+        within: float | None = None,
+    ) -> list[Any]:
+        """Works like ``exists`` for a ``number`` of values whose keys only their lookup tells.
+
+        ``look_up`` gets the seconds that a load may take, and returns the keys and their outcomes.
+        This returns the outcomes, of which True is a hit.
+        """
+        with self._lock:
+            within = within or self.pace.budget_s(number)
+        began = clock.monotonic()
+        (keys, outcomes), now = look_up(within), clock.monotonic()
+        if self.counts_savings and self.usage.counts_tokens:
+            self.savings.spent((now - began) / clock.SECOND_NS)
+        self.count(outcomes, request=request, keys=keys)
+        found = [key for key, there in zip(keys, outcomes, strict=True) if there is True]
+        missed = [key for key, there in zip(keys, outcomes, strict=True) if there is False]
+        with self._lock:
+            if self._measures:
+                self.pace.missed(missed, now)
+            worth = self.pace.worth_loading(len(found), partial(self.host.has, found), now)
+        hits, declined = found[:worth], found[worth:]
+        self._misses.looked_up(hits, declined, missed if within else (), now)
+        if not declined:
+            return outcomes
+        self._notices.tell_declined()
+        loaded = set(map(as_bytes, hits))
+        return [as_bytes(key) in loaded for key in keys]
+
+    def note_computed(self, keys: Sequence[Key]) -> float:
+        """Notes that missed values have been computed, which may be stored under other keys.
+
+        Returns the seconds that a byte takes to compute, or 0 if that is unknown.
+        """
+        with self._lock:
+            self.pace.stored(keys, clock.monotonic())
+            return self.pace.byte_cost_s
+
+    def present(self, keys: Sequence[Key], **options: Any) -> list[Any]:
+        """Returns the outcomes of ``Client.batch_exists``, and counts nothing."""
+        exists, timeout = self.client.batch_exists, self.config.lookup_timeout_s
+
+        def ask(part: Sequence[Key]) -> list[Any]:
+            return self.ask(
+                part, lambda items: exists(_of(part, items), timeout=timeout, **options)
+            )
+
+        outcomes = ask(keys[:LOOKUP_KEYS_MAX])
+        while (done := len(outcomes)) < len(keys):
+            outcomes += ask(keys[done : done + LOOKUP_KEYS_MAX])
+        return outcomes
+
+    def peek(self, keys: Sequence[Key]) -> list[Any]:
+        """Returns small values that a lookup can do without, or None for those that come late.
+
+        A late value looks like a miss, so the breakers learn nothing from this call.
+        """
+        refused = self._guard.refused(keys) if self._guard else {}
+        asked = [key for i, key in enumerate(keys) if i not in refused] if refused else keys
+        timeout, values = self.config.lookup_timeout_s, list[Any]()
+        get = partial(self.client.batch_get, within=timeout, timeout=timeout)
+        for start in range(0, len(asked), LOOKUP_KEYS_MAX):
+            values += outcomes_of(get, asked[start : start + LOOKUP_KEYS_MAX])
+        if not refused:
+            return values
+        answers = iter(values)
+        return [refused.get(i) or next(answers) for i in range(len(keys))]
+
+    def submit_lookup(self, job: Job, *, ahead: bool = False) -> None:
+        """Queues an adapter's own lookup, among the prefetches if nobody waits for it yet.
+
+        The job is dropped at once if the queue is full.
+        """
+
+        def drop(why: str) -> None:
+            self._notices.tell_dropped("read", why)
+            job.drop(why)
+
+        if not (self._prefetches if ahead else self._lookups).submit(Job(job.run, drop), 0):
+            drop("too many were waiting")
+
+    def survey_soon(self) -> None:
+        """Has the nodes asked for their reports, if that is due."""
+        self.survey.ask_soon()
+
+    @property
+    def failing_nodes(self) -> list[Peer]:
+        """Returns the nodes that are not asked for now."""
+        return self._guard.failing if self._guard else []
 
     # -- life
 
