@@ -20,7 +20,33 @@ ORDER = """
     < cli | adapters | testing < __main__
 """
 """A module imports from its own package and from what stands before a ``<``."""
-LEVEL = {name.strip(): n for n, names in enumerate(ORDER.split("<")) for name in names.split("|")}
+ORDER_WITHIN = {
+    "adapters": """
+        keys | logs | finite < notices < fingerprint | nodes | events < cache | watching
+        < options | placement | hints < vllm | sglang | lmcache | mooncake < shim | gpu_checks
+    """,
+    "adapters.cache": """
+        backlog | breaker | history | hits | pace | sizes | usage
+        < job_pool | misses | probing | savings < outcomes < cache
+    """,
+    "adapters.events": "ledger < watching",
+    "adapters.fingerprint": """
+        sampling | settings | harmless | digest_cache < announcing | checkpoints | tensor_digests
+        < loaded_files < loaders | weights
+    """,
+    "adapters.hints": "hints < retention",
+    "adapters.nodes": "hosts | node_choice < survey",
+    "adapters.placement": """
+        directory | relay_buffers < chains < homes | recent < probes | relay < placer
+    """,
+    "adapters.vllm": """
+        internals | options | metadata | layer_groups | tally < cacheable | identity | metrics
+        < request_blocks < hinted < scheduler | worker | tier | encoder < connector
+    """,
+}
+"""The same for the parts of these packages. A package's ``__init__.py`` may import all of them."""
+MAPPED = [package for package in ORDER_WITHIN if package != "adapters.vllm"]
+"""The first comment of these packages names each of their parts."""
 
 IMPURE = {"asyncio", "os", "random", "selectors", "socket", "ssl", "subprocess", "threading"}
 IMPURE |= {"time", "uvloop", "zmq", "grpc", "multiprocessing", "concurrent", "secrets", "signal"}
@@ -61,17 +87,36 @@ def package_of(module):
     return module.partition(".")[0]
 
 
-def test_every_package_has_its_place_in_the_order(trees):
-    assert set(map(package_of, trees)) == set(LEVEL)
+def levels(order):
+    return {
+        name.strip(): n for n, names in enumerate(order.split("<")) for name in names.split("|")
+    }
 
 
-def test_imports_point_one_way(graph):
-    wrong = [
-        f"{module} imports {other}"
-        for module, others in graph.items()
-        for other in others
-        if (low := package_of(other)) != (high := package_of(module)) and LEVEL[low] >= LEVEL[high]
-    ]
+def parts_of(package, modules):
+    """For each module below the package, the file or folder in that package which holds it."""
+    prefix = f"{package}." if package else ""
+    return {m: package_of(m.removeprefix(prefix)) for m in modules if m.startswith(prefix)}
+
+
+ORDERS = pytest.mark.parametrize(
+    ("package", "order"), [("", ORDER), *ORDER_WITHIN.items()], ids=["p2pkv", *ORDER_WITHIN]
+)
+
+
+@ORDERS
+def test_every_part_has_its_place_in_the_order(trees, package, order):
+    assert set(parts_of(package, trees).values()) == set(levels(order))
+
+
+@ORDERS
+def test_imports_point_one_way(graph, package, order):
+    level, part = levels(order), parts_of(package, graph)
+    wrong = []
+    for module in part:
+        for other in graph[module] & part.keys():
+            if part[other] != part[module] and level[part[other]] >= level[part[module]]:
+                wrong.append(f"{module} imports {other}")
     assert not wrong, "\n".join(sorted(wrong))
 
 

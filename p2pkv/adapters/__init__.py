@@ -1,5 +1,29 @@
 """The store as inference engines want it: a cache that never makes them wait.
 
-``cache`` is what every adapter is built on; ``keys`` names blocks so that prefixes lie together;
-``mooncake`` offers the interface of another store to programs that were written for it.
+Each adapter fits p2pkv into one program:
+
+    vllm         the connector, the tier below vLLM's own offload, and the connector for encoders
+    sglang       the storage behind SGLang's HiCache
+    lmcache      a second level for LMCache's server, and a remote connector for its engine
+    mooncake     the interface of Mooncake Store; ``shim`` makes ``import mooncake`` find it
+
+The adapters share these folders, each of which begins with a map. Begin reading in ``cache``.
+
+    placement    saves blocks on the host that computed them, and finds them there
+    hints        pins the blocks that a request asks to keep
+    events       finds out which blocks an engine must report to routers
+    cache        a client whose failures are misses, with the threads for lookups, loads and saves
+    nodes        which nodes are on the engine's host, and which have room
+    fingerprint  which engines may share blocks, by their weights and their settings
+
+These modules belong to no one subject:
+
+    keys         the keys of blocks, made of a fingerprint and the blocks' hashes
+    options      the options that all adapters have, and the ``Cache`` that they open
+    finite       finds NaNs and infinities in blocks before they are saved
+    logs         sends p2pkv's lines to the engine's log
+    notices      logs each kind of trouble once a minute at most
+
+``watching`` is the public path of a class in ``events``. ``gpu_checks`` has the checks of
+``p2pkv doctor --gpu``, which use vLLM's adapter. ``tests/test_layering.py`` says who imports whom.
 """
