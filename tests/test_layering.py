@@ -40,8 +40,9 @@ ORDER_WITHIN = {
         directory | relay_buffers < chains < homes | recent < probes | relay < placer
     """,
     "adapters.vllm": """
-        internals | options | metadata | layer_groups | tally < cacheable | identity | metrics
-        < request_blocks < hinted < scheduler | worker | tier | encoder < connector
+        internals | configured | options | metadata | layer_groups | tally < patches
+        < cacheable | identity | metrics < request_blocks < hinted
+        < scheduler | worker | tier | encoder < plugin | connector
     """,
 }
 """The same for the parts of these packages. A package's ``__init__.py`` may import all of them."""
