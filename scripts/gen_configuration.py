@@ -48,17 +48,20 @@ If a file or the environment names both `seeds` and etcd, clients use the seeds.
 argument `etcd=EtcdConfig(…)` sets all of etcd's fields, while `etcd={…}` sets only those that it
 names.
 
-Each setting is for a *node*, a *client*, *both*, or an *engine*. An engine also reads those of a
-client, and takes its own in the adapter's [option `cache`](engines.md#common-options) too.
+Each setting is for a *node*, a *client*, *both*, or an *engine*. An engine reads the settings of a
+client too. You can also give the *engine* settings in the adapter's
+[option `cache`](engines.md#common-options).
 
 ## The host's cluster
 
 [`p2pkv init` and `join`](operations.md#one-command-on-each-host) write `client.toml`, with the
-cluster's name, seeds and key. A client takes it whole, and only if no argument, variable, named
-file or running `p2pkv up` gives it seeds, a setting of etcd, another cluster or another key. It
-looks in `P2PKV_DIRECTORY` if that is set, and otherwise in `~/.config/p2pkv` (`XDG_CONFIG_HOME`)
-and then `/etc/p2pkv`. For an engine in a container, mount the file and the key at the same paths.
-Nodes never read the file.
+cluster's name, seeds and key file. Engines and commands on that host therefore need no settings.
+They look for the file in `P2PKV_DIRECTORY` if that is set, and otherwise in `~/.config/p2pkv`
+(`XDG_CONFIG_HOME`) and then `/etc/p2pkv`. For an engine in a container, mount the file and the key
+at the same paths.
+
+A client ignores the whole file if you give it seeds, a setting of etcd, another cluster's name or
+another key, or while `p2pkv up` runs on the host. Nodes never read the file.
 """
 
 
@@ -102,7 +105,7 @@ TASKS = [
         node="restart_timeout_s drain_timeout_s move_bytes_per_s rebuild_delay_s reset_after_s",
     ),
     Task(
-        "Spreading buckets and load",
+        "Assigning buckets and balancing load",
         "See [load](load.md).",
         node="zone host weight network_bytes_per_s balance_every_s hot_copies",
     ),

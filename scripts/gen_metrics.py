@@ -31,6 +31,7 @@ NOTES = {
         "Clients on a node's host look keys up in this index without asking the node. A node\n"
         "exports these metrics unless `published_index` is off."
     ),
+    "Replication": "Most of these metrics stay at 0 with one copy, which is the default.",
     "The disk tier": "A node exports these metrics only if it has a [disk tier](disk.md).",
     "Tenants": (
         "A node exports these metrics only if the cluster has tenants, whose [shares](shares.md)\n"

@@ -277,11 +277,11 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     """The node's part of the buckets, relative to the other nodes. Give a node with twice the
     memory twice the weight. A node with weight 0 gets no buckets."""
     host: str = msgspec.field(default_factory=socket.gethostname)
-    """The name of the machine that the node runs on. The copies of a bucket are placed on different
-    hosts. Set it if the host name is that of a container."""
+    """The name of the machine that the node runs on. The copies of a bucket are assigned to
+    different hosts. Set it if the host name is that of a container."""
     zone: str = ""
-    """The name of the node's rack, room or availability zone. The copies of a bucket are placed in
-    different zones. Set it so that values survive the loss of a whole zone."""
+    """The name of the node's rack, room or availability zone. The copies of a bucket are assigned
+    to different zones. Set it so that values with two copies survive the loss of a whole zone."""
 
     # -- Set when the cluster is created
     bucket_count: BucketCount = 1024
@@ -292,7 +292,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     replication_factor: Copies = default_copies(nodes=1)
     """How many copies of each value the cluster keeps, on different hosts if there are enough.
     With 1, a node that dies takes its values with it, so **set it to 2 for data that cannot be
-    recomputed**, and for adapters that place blocks by hash. That halves what the memory holds.
+    recomputed**, and for blocks that are spread by hash. That halves what the memory holds.
     (``p2pkv up`` uses 2 for two or more nodes.) The first node sets it. Later nodes cannot change
     it, but ``p2pkv replicas`` can."""
     min_in_sync: Copies = 1
@@ -315,20 +315,21 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     """Asks for huge pages even without ``tune_memory``, and logs a warning if there are none. They
     need ``mount -o remount,huge=advise /dev/shm``."""
     tune_memory: bool = True
-    """Spreads the node's memory over the sockets of its cores, and takes huge pages where /dev/shm
-    gives them. A memory policy from ``numactl`` or systemd is left as it is."""
+    """Spreads the node's memory over the NUMA nodes of its cores, and uses huge pages if /dev/shm
+    offers them. A memory policy from ``numactl`` or systemd is left as it is."""
     prefault: bool = False
-    """Takes all of ``memory_limit_bytes`` at the start instead of gradually. Set it to claim the
-    memory before other processes can; the node then takes longer to start."""
+    """Takes all of ``memory_limit_bytes`` at the start instead of gradually. Set it on hosts with
+    GPUs, because a GPU can copy directly only from memory that the node has taken. The node then
+    takes longer to start, and does not start if the memory is not available."""
     ucx: Annotated[str, Limit(pattern=r"^(auto|on|off)\Z")] = "auto"
     """Controls whether clients on other hosts may access the node's memory through UCX, which locks
     that memory. ``auto`` allows it if the host has an RDMA device that UCX can use, and ``off``
     never does. ``on`` allows any transport of UCX, and the node refuses to start without UCX.
     Without RDMA, use ``on`` only in tests, because a client that dies may crash the node."""
     rdma_devices: tuple[RdmaDevice, ...] = ()
-    """Names the RDMA adapters to use, such as ``mlx5_0`` or, with a port, ``mlx5_0:1``. Each
-    connection spreads its transfers over up to four of them. By default UCX may use all adapters,
-    and takes the best two for each connection."""
+    """The RDMA NICs to use, such as ``mlx5_0`` or, with a port, ``mlx5_0:1``. Each connection
+    spreads its transfers over up to four of them. By default UCX may use all NICs, and takes the
+    best two for each connection."""
     ucx_quarantine_s: Positive = 30.0
     """How long the node leaves memory unused after a client has abandoned an RDMA write to it,
     because the write may still arrive. Raise it if your network can delay a write for longer."""
@@ -345,9 +346,9 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     """The fewest native threads that answer reads and writes on data connections. With 0 there are
     none, and the node's event loop answers everything."""
     read_threads_max: Annotated[int, Limit(ge=1, le=64)] = 8
-    """The most native threads that answer reads and writes on data connections. The node starts one
-    for all but one of the cores that its affinity and its cgroups allow. Raise it if the node is
-    saturated while its network is not."""
+    """The most native threads that answer reads and writes on data connections. Up to this limit,
+    the node starts one thread less than it has cores. Raise it if the node is saturated while its
+    network is not."""
 
     # -- Disk
     disk_path: tuple[str, ...] = ()
@@ -383,15 +384,16 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     committed for this long."""
     read_deadline_s: Positive = 30.0
     """The node cancels a read that a client has opened but has not continued for this long, so that
-    the value can be evicted again. A tenant's slow transfers may exceed its share for this long."""
+    the value can be evicted again. The node also ends a tenant's oldest transfers once they have
+    exceeded the tenant's share of memory for this long."""
     sessions_max: Annotated[int, Limit(ge=1)] = 4096
-    """The most sessions that the node accepts at the same time. A client needs one for each of its
-    threads that call at the same time. A tenant gets its equal part even beyond this limit."""
+    """The most sessions that the node accepts at the same time. A client needs one for each thread
+    that is in a call. Half of the sessions are divided equally among the tenants and the cluster
+    key, and a tenant gets its part even beyond this limit."""
 
     view_quota_bytes: Bytes = 0
     """The most bytes that one connection may hold as ``zero_copy`` views. A client has one
-    connection for each of its threads that call at the same time. 0 means 1/4 of
-    ``memory_limit_bytes``."""
+    connection for each thread that is in a call. 0 means 1/4 of ``memory_limit_bytes``."""
 
     # -- Checksums
     checksums: Policy = "demand"
@@ -409,17 +411,19 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     on_stop: Annotated[str, Limit(pattern=r"^(drain|keep)\Z")] = "drain"
     """Chooses what the node does at SIGTERM. With ``drain`` it moves its values to other nodes.
     With ``keep`` it leaves them in shared memory and on its disk for the next process with this
-    ``node_id``, and the cluster waits for that process. The systemd unit and the Helm chart set
-    ``keep``."""
+    ``node_id``, and the cluster waits for that process. ``p2pkv init``, ``p2pkv join``, the systemd
+    unit and the Helm chart set ``keep``."""
     restart_timeout_s: Annotated[float, Limit(ge=1, le=7 * 86400)] = 600.0
-    """How long the cluster waits for a node that has stopped with ``on_stop = keep``, before it
-    rebuilds or resets the node's buckets. With one copy, those buckets are not served meanwhile."""
+    """How long the cluster waits for a node that has stopped with ``on_stop = keep``. With one
+    copy, the node's buckets are not served meanwhile, and then start again empty on other nodes.
+    With more copies, they are then rebuilt."""
     drain_timeout_s: Positive = 120.0
     """How long the node may spend handing its buckets over after SIGTERM. At the default
     ``move_bytes_per_s``, allow 4 s for each GiB of memory and disk."""
     balance_every_s: Duration = 5.0
     """The time between two rounds of load balancing, which moves buckets away from busy nodes. 0
-    switches it off, so that only ``weight`` places buckets. Use the same value on all nodes."""
+    switches it off, so that buckets are assigned by ``weight`` alone. Use the same value on all
+    nodes."""
     network_bytes_per_s: Bytes = 0
     """The bandwidth of the node's network in each direction, from which the node computes its load.
     0 means the speed of the host's fastest link. Set it if the node gets less than that, as in a
@@ -441,9 +445,10 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     """A backup that acknowledges nothing for this long stops counting as in sync, so that writes no
     longer wait for it."""
     rebuild_delay_s: Positive = 10.0
-    """How long the cluster waits for a lost node to return before it rebuilds that node's copies
-    elsewhere. A node that has stopped with ``on_stop = keep`` is awaited for ``restart_timeout_s``
-    instead, so raise this only if nodes with a disk take longer to return from a crash."""
+    """How long a cluster with two or more copies waits for a lost node to return before it rebuilds
+    that node's copies elsewhere. A node that has stopped with ``on_stop = keep`` is awaited for
+    ``restart_timeout_s`` instead. Raise this only if nodes with a disk take longer to return from a
+    crash."""
     compare_every_s: Annotated[float, Limit(ge=0, lt=1e6)] = 1.0
     """The time between two rounds of anti-entropy, which finds and repairs differences between a
     primary and its backups. A round compares one bucket, and up to three more that are suspected to
@@ -452,13 +457,13 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     # -- Outages of etcd
     fence_after_s: Positive = 10.0
     """After this long without etcd, the node serves only while a majority of the nodes confirm that
-    they have lost etcd too, so that nobody can replace it. Otherwise it is fenced, which means that
-    it stops serving. If you change it, see the rules for ``reset_after_s`` and
-    ``peer_contact_s``."""
+    they have lost etcd too. Otherwise it is fenced, which means that it stops serving.
+    ``reset_after_s`` must be at least 1.1 times this, and ``peer_contact_s`` at most this minus 4
+    times ``heartbeat_s``."""
     peer_contact_s: Positive = 5.0
-    """How recent a peer's heartbeat, and the contact with etcd that it reports, must be to count in
-    the decision about fencing. It must be at least 4 times ``heartbeat_s``, and at most
-    ``fence_after_s`` minus 4 times ``heartbeat_s``."""
+    """When a node decides whether it is fenced, it ignores other nodes' heartbeats, and their
+    reports of contact with etcd, that are older than this. It must be at least 4 times
+    ``heartbeat_s``, and at most ``fence_after_s`` minus 4 times ``heartbeat_s``."""
     reset_after_s: Positive = 20.0
     """How long the cluster waits before buckets that have lost all their copies start again empty.
     It must be at least 1.1 times ``fence_after_s``, so that a node that is only cut off has stopped
@@ -577,12 +582,11 @@ class ClientConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fiel
     that it finds. Without RDMA, use ``ucx`` only in tests, because a node that dies may crash the
     client."""
     ucx_reads: Annotated[str, Limit(pattern=r"^(auto|read|write)\Z")] = "auto"
-    """Has no effect, and is accepted for older programs. A client always reads the node's memory by
-    itself."""
+    """Has no effect. It is accepted so that programs which set it keep working."""
     rdma_devices: tuple[RdmaDevice, ...] = ()
-    """Names the RDMA adapters to use, such as ``mlx5_0`` or, with a port, ``mlx5_0:1``. Each
-    connection spreads its transfers over up to four of them. By default UCX may use all adapters,
-    and takes the best two for each connection."""
+    """The RDMA NICs to use, such as ``mlx5_0`` or, with a port, ``mlx5_0:1``. Each connection
+    spreads its transfers over up to four of them. By default UCX may use all NICs, and takes the
+    best two for each connection."""
     read: Annotated[str, Limit(pattern=r"^(any|primary)\Z")] = "any"
     """Chooses who may answer a get when a bucket's primary is slow or silent. With ``any``, a
     backup may answer for ``write_once`` values, whose content cannot differ between copies. With
@@ -596,13 +600,13 @@ class ClientConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fiel
     """The most threads that may call one Client at the same time. Further threads wait, in no
     particular order. The limit is lower while the process is short of file descriptors."""
     lanes: Annotated[int, Limit(ge=1, le=16)] = 1
-    """The number of parallel streams over which a Client receives one ``batch_get_into`` from
-    another host. Each stream carries at least 4 MiB, and counts towards ``connections_max``. Raise
-    it if one connection does not fill the network."""
+    """The number of parallel TCP streams over which a ``Client`` receives one ``batch_get_into``
+    from another host. Each stream carries at least 4 MiB, and counts towards ``connections_max``.
+    Raise it if one connection does not fill the network."""
     batch: bool = False
     """Marks the client as an offline job. Its values are limited to a tenth of a node's memory
-    while other clients need the rest. Set it so that a bulk job does not evict interactive traffic.
-    """
+    while other clients need the rest. Set it so that a bulk job does not evict the blocks of
+    interactive traffic."""
     near_cache_s: Positive = 60.0
     """How long the client's near cache may go on serving a value that has expired or that another
     client has deleted."""
@@ -630,35 +634,35 @@ class CacheConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_field
     """How long the engine waits to learn which keys are in the store. Keys without an answer by
     then count as misses. Raise it if the nodes are far away."""
     transfer_timeout_s: Positive = 1.0
-    """The timeout of a load or a store. The time that its bytes take at
-    ``transfer_bytes_per_s_min`` is added to it."""
+    """The timeout of a load or a save. The time that its bytes take at ``transfer_bytes_per_s_min``
+    is added to it."""
     unsized_timeout_s: Positive = 5.0
     """The timeout of a load whose size is not known beforehand."""
     transfer_bytes_per_s_min: Annotated[int, Limit(ge=1)] = 64 << 20
     """The slowest rate that a transfer's timeout allows for. Lower it on a slow network."""
     failures_max: Annotated[int, Limit(ge=1, le=1000)] = 2
-    """After this many failures in a row, a node's circuit breaker opens, and the engine stops
-    asking that node."""
+    """After this many failures in a row, the engine stops asking a node until it answers a probe.
+    This is known as a circuit breaker."""
     open_first_s: Positive = 0.5
-    """How long an open circuit breaker waits before it first probes its node. The wait doubles
-    after each failed probe, with jitter."""
+    """How long an engine that has stopped asking a node (see ``failures_max``) waits before it
+    first probes that node. The wait doubles after each failed probe."""
     open_last_s: Positive = 10.0
-    """The longest wait of an open circuit breaker between two probes."""
+    """The longest wait between two probes of a node that the engine has stopped asking."""
     probe_timeout_s: Positive = 1.0
-    """The timeout of a circuit breaker's probe."""
+    """The timeout of a probe of a node that the engine has stopped asking."""
     jobs_max: Annotated[int, Limit(ge=1, le=1 << 20)] = 1024
-    """The most stores that may be queued or running. Loads have a limit of the same size. Further
+    """The most saves that may be queued or running. Loads have a limit of the same size. Further
     ones are dropped."""
     jobs_bytes_max: Annotated[int, Limit(ge=1)] = 1 << 30
-    """The most bytes of the stores that are queued or running. Loads have a limit of the same size.
-    Raise it if bursts of stores are dropped."""
+    """The most bytes of saves that may be queued or running. Loads have a limit of the same size.
+    Raise it if the log says that saves were dropped."""
     job_age_max_s: Positive = 30.0
-    """A store or load that has been queued for longer than this is dropped."""
+    """A save or load that has been queued for longer than this is dropped."""
     threads: Annotated[int, Limit(ge=1, le=64)] = 2
-    """The number of threads for stores. Loads, lookups and prefetches each get as many."""
+    """The number of threads that save blocks. Loads, lookups and prefetches each get as many."""
     load_batches: Annotated[int, Limit(ge=1, le=64)] = 4
-    """The batches that one load of vLLM's connector keeps under way, each on its own thread and
-    connections. Raise it if loads fill neither the network nor the cores."""
+    """How many batches one load of vLLM's connector fetches in parallel, each with its own thread
+    and connections. Raise it if loads fill neither the network nor the cores."""
     history_keys_max: Annotated[int, Limit(ge=0)] = 32768
     """The number of recent keys whose history is kept, so that ``why_miss`` can explain a miss."""
     requests_max: Annotated[int, Limit(ge=1)] = 8192

@@ -49,22 +49,24 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "or `ucx`.",
            labels=("operation", "transport")),
         _M("request_keys_total",
-           "Keys in the requests that `requests_total` counts.",
+           "Keys in the requests that the node has served.",
            labels=("operation", "transport")),
         _M("request_bytes_total",
-           "Value bytes that the requests in `requests_total` have read or written.",
+           "Value bytes that requests have read or written.",
            labels=("operation", "transport")),
         _M("request_duration_seconds",
            "Time from the arrival of a request at the node to its answer. The operation `read` "
            "is not timed.",
            labels=("operation", "transport"), histogram=True),
         _M("hits_total",
-           "Keys that gets found. An engine gets only what its lookup has found, so take its hit "
-           "rate from `engine_tokens_total`."),
-        _M("misses_total", "Keys that gets did not find."),
+           "Keys that were found by gets. This is not the engines' hit rate, because an engine "
+           "gets only what its lookup has found. Use `engine_tokens_total` for that."),
+        _M("misses_total", "Keys that were not found by gets."),
         _M("puts_total",
            "Values that this node stored, including those that it stored as a backup."),
-        _M("put_bytes_total", "Bytes of the values that `puts_total` counts."),
+        _M("put_bytes_total",
+           "Bytes of the values that this node stored, including those that it stored as a "
+           "backup."),
         _M("messages_total",
            "Requests from clients and other nodes, by their kind in the wire protocol.",
            labels=("kind",)),
@@ -86,27 +88,28 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "A node exports its 50 busiest fingerprints.",
            labels=("fingerprint", "model", "outcome")),
         _M("engine_tokens_total",
-           "Tokens that engines have reported, with the same outcomes as `engine_keys_total`. "
-           "The hit rate is found / (found + missed). The LMCache and Mooncake adapters report "
-           "no tokens.",
+           "Tokens that engines have `found` or `missed` in lookups, `loaded`, `saved`, or "
+           "`dropped` instead of saving. The hit rate is found / (found + missed), summed over "
+           "the nodes. The LMCache and Mooncake adapters report no tokens.",
            labels=("fingerprint", "model", "outcome")),
         _M("engine_loaded_bytes_total", "Bytes that engines have loaded.",
            labels=("fingerprint", "model")),
         _M("engine_local_bytes_total",
-           "The part of `engine_loaded_bytes_total` that came from a node on the engine's host.",
+           "Bytes that engines have loaded from a node on their own host. Divide by "
+           "`engine_loaded_bytes_total` to get the fraction of local bytes.",
            labels=("fingerprint", "model")),
         _M("engine_avoided_seconds_total",
            "The time that engines would have needed to compute the tokens that they loaded, as "
            "they estimate it.",
            labels=("fingerprint", "model")),
         _M("engine_overhead_seconds_total",
-           "The time of engines' lookups and loads. Subtract it from "
-           "`engine_avoided_seconds_total` to get the time that the store has saved.",
+           "Time that engines have spent in lookups and loads. Subtract it from "
+           "`engine_avoided_seconds_total` to get the time that p2pkv has saved.",
            labels=("fingerprint", "model")),
     ],
     "Values in memory": [
         _M("objects", "Values in this node's memory, including those that it holds as a backup."),
-        _M("value_bytes", "Bytes of the values that `objects` counts."),
+        _M("value_bytes", "Bytes of the values in this node's memory."),
         _M("objects_removed_total",
            "Values that left memory because they were `evicted`, `expired`, `deleted`, "
            "`overwritten`, `dropped` with their bucket, or `corrupt`.",
@@ -114,14 +117,17 @@ TOPICS: dict[str, list[MetricDescription]] = {
         _M("evicted_bytes_total",
            "Bytes of the values that were evicted from memory."),
         _M("memory_lifetime_seconds",
-           "How long a value that is put now with the cluster's key, and never read, is expected "
-           "to stay in memory. Engines choose nodes by it. A tenant is told its own."),
+           "How long a new value is expected to stay in memory if nobody reads it. Engines use "
+           "this to decide when to save on another host. With tenants, it applies to the cluster "
+           "key's values."),
         _M("memory_obtainable_bytes",
-           "The memory that values with the cluster's key could take beside those of the tenants."),
+           "The memory that the cluster key's values could take, given what the tenants use and "
+           "are guaranteed."),
         _M("memory_overflow_ratio",
-           "The fraction of the recent values that engines of other hosts have placed here."),
+           "The fraction of the recently stored values that engines on other hosts have saved "
+           "here."),
         _M("objects_removed_bytes_total",
-           "Bytes of the values that `objects_removed_total` counts.",
+           "Bytes of the values that left memory, by the reason for which they did.",
            labels=("reason",)),
         _M("objects_removed_age_seconds",
            "The age of values when they left memory. If evicted values are young, the node has "
@@ -154,23 +160,25 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "The fraction of the free memory that lies outside its largest contiguous piece."),
         _M("memory_retiring_bytes", "Memory of removed values that cannot be reused yet."),
         _M("memory_rooms_bytes",
-           "Memory that clients have reserved to write their next values into."),
+           "Memory that clients on this host have reserved for their next puts."),
         _M("memory_batch_bytes",
            "Memory taken by the values of offline jobs, which are clients with `batch` set."),
         _M("memory_dormant_values",
-           "Values that were kept over a restart, and wait for their buckets to come back."),
-        _M("memory_dormant_bytes", "The size of those values."),
+           "Values that were kept in memory over a restart, and are not served until the node "
+           "holds their bucket again."),
+        _M("memory_dormant_bytes",
+           "Bytes of the values that were kept in memory over a restart, and are not served yet."),
         _M("memory_recovered_total", "Values kept in memory over a restart that are served again."),
         _M("memory_outdated_total",
            "Values kept in memory over a restart that were dropped, because their keys may have "
            "changed."),
         _M("memory_not_kept",
-           "1 if the node has come back without the values of its last process, though it was to "
-           "keep them."),
+           "1 if the node has lost the values in its memory over a restart that should have kept "
+           "them. `p2pkv status` gives the reason."),
         _M("memory_file_removed", "1 if somebody has removed the node's file from `/dev/shm`."),
         _M("memory_stranded_bytes",
-           "Kept memory on this host that a former user of this node has left, or that no node "
-           "has come back for within an hour."),
+           "Kept memory on this host that no node uses: this node ran as another user before, or "
+           "a stopped node has not come back within an hour. `p2pkv memory --free` frees it."),
         _M("memory_lent_bytes",
            "Memory that stays unused, because clients of the node's earlier processes may still "
            "access it."),
@@ -230,7 +238,7 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "Value bytes that this node has received by TCP: as a backup, in copies of buckets, and "
            "for hot copies."),
         _M("backups_pulling_by_rdma",
-           "Nodes that are set to pull this node's writes by RDMA, as their route to it is up."),
+           "Nodes that fetch this node's writes by RDMA instead of TCP."),
         _M("values_staged", "Large values that are held outside the replication log now."),
         _M("staged_bytes_total", "Bytes of large values that arrived outside the replication log."),
         _M("copies_dropped_total",
@@ -254,7 +262,8 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "Values that a backup held and the primary lacked, without a known cause."),
         _M("copies_resent_total",
            "Values that this primary has sent to its backups again to repair them."),
-        _M("copies_resent_bytes_total", "Bytes of the values that `copies_resent_total` counts."),
+        _M("copies_resent_bytes_total",
+           "Bytes that this primary has sent to its backups again to repair them."),
         _M("copies_restored_total", "Values that this primary has fetched back from a backup."),
     ],
     "Load": [
@@ -296,7 +305,8 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "state `seen` counts all that are alive or suspected, including this one.",
            labels=("state",)),
         _M("nodes_restarting",
-           "Nodes of the cluster that have stopped in order to come back, and are still awaited."),
+           "Nodes that have stopped with `on_stop = keep`, and for which the cluster is still "
+           "waiting."),
         _M("gossip_awareness",
            "How much the failure detector doubts this node's own health. It is 0 on a healthy "
            "node; a higher value lengthens the node's probe timeouts."),
@@ -338,8 +348,8 @@ TOPICS: dict[str, list[MetricDescription]] = {
     "RDMA (UCX)": [
         _M("ucx_clients", "Sessions of clients and other nodes that were given access by UCX."),
         _M("ucx_workers",
-           "UCX workers that serve clients. There are several only on emulated devices, while "
-           "replaced ones still have clients."),
+           "UCX workers that serve clients. There is more than one only on Soft-RoCE and other "
+           "emulated NICs."),
         _M("ucx_workers_replaced_total",
            "UCX workers that were replaced, to free the queue pairs of clients that have gone."),
         _M("rdma_routes_up", "Other nodes whose memory this node's process can read by RDMA."),
@@ -354,17 +364,18 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "Bytes that this node's process moved by RDMA through a staging buffer, because their "
            "memory was not registered."),
         _M("ucx_values_held_total",
-           "Values whose place the node has told a client, for it to read them by UCX."),
+           "Values whose address the node has given to a client for a read by UCX."),
         _M("ucx_values_allocated_total",
            "Values that the node has allocated for a client to write by UCX."),
-        _M("ucx_pushes_total", "Always 0, since no node writes to a client's memory."),
-        _M("ucx_pushed_bytes_total", "Always 0, since no node writes to a client's memory."),
-        _M("ucx_push_failures_total", "Always 0, since no node writes to a client's memory."),
+        _M("ucx_pushes_total", "Always 0. It is kept for dashboards that use it."),
+        _M("ucx_pushed_bytes_total", "Always 0. It is kept for dashboards that use it."),
+        _M("ucx_push_failures_total", "Always 0. It is kept for dashboards that use it."),
         _M("ucx_quarantine_bytes",
            "Memory that is kept unused because a late RDMA write of a lost client may still "
            "reach it."),
         _M("ucx_quarantine_unproven_bytes",
-           "The part of the quarantined memory that stays unused until the node ends."),
+           "Memory that stays unused until the node restarts, because a client vanished during an "
+           "RDMA write to it."),
     ],
     "The disk tier": [
         _M("disk_errno", "The error number that switched the disk tier off, or 0 while it works."),
@@ -375,7 +386,7 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "otherwise."),
         _M("disk_uring", "1 if the disk tier reads through io_uring, and 0 otherwise."),
         _M("disk_blocks", "Values on disk, including those that the node holds as a backup."),
-        _M("disk_value_bytes", "Bytes of the values that `disk_blocks` counts."),
+        _M("disk_value_bytes", "Bytes of the values on disk."),
         _M("disk_dormant_blocks",
            "Values on disk that cannot be read because this node does not hold their bucket now."),
         _M("disk_index_bytes", "Memory taken by the disk tier's index."),
@@ -394,9 +405,10 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "Reads that were sent to the drives. Neighbouring values are joined into one read."),
         _M("disk_read_bytes_total", "Bytes that were read from the drives."),
         _M("disk_loaded_total", "Values that were loaded from disk into memory."),
-        _M("disk_loaded_bytes_total", "Bytes of the values that `disk_loaded_total` counts."),
+        _M("disk_loaded_bytes_total", "Bytes that were loaded from disk into memory."),
         _M("disk_joined_total",
-           "Loads that were saved because another reader was already loading the same value."),
+           "Loads that needed no read, because another request was already loading the same "
+           "value."),
         _M("disk_late_total",
            "Values on disk that were reported as misses because they could not be loaded in "
            "time."),
@@ -406,8 +418,8 @@ TOPICS: dict[str, list[MetricDescription]] = {
         _M("disk_corrupt_total", "Values on disk that did not match their checksum."),
         _M("disk_recovered_total", "Values on disk that were found valid after a restart."),
         _M("disk_outdated_total",
-           "Dormant values that were dropped because their bucket had moved on without this "
-           "node."),
+           "Values found on disk that were dropped, because their keys may have changed while the "
+           "node did not hold their bucket."),
         _M("disk_dirty_buckets_dropped_total",
            "Buckets whose values on disk were dropped because the host went down before a change "
            "was flushed."),
@@ -421,9 +433,10 @@ TOPICS: dict[str, list[MetricDescription]] = {
         _M("tenant_evictions_total",
            "Values of the tenant that were evicted from memory.", labels=("tenant",)),
         _M("tenant_evicted_bytes_total",
-           "Bytes of the values that `tenant_evictions_total` counts.", labels=("tenant",)),
+           "Bytes of the tenant's values that were evicted from memory.",
+           labels=("tenant",)),
         _M("tenant_overflow_bytes_total",
-           "Bytes of the tenant's blocks that engines of other hosts have placed here.",
+           "Bytes of the tenant's blocks that engines on other hosts have saved here.",
            labels=("tenant",)),
         _M("tenant_refusals_total",
            "Values and requests of the tenant that the node refused. A value is refused for lack "
