@@ -114,11 +114,11 @@ def verdict(engine: str, adapter: str = "") -> EngineVerdict:
     if version < supported.oldest:
         return EngineVerdict(False, True, f"{name} does not fit: p2pkv supports {supported}")
     newer = f"{name} is newer than the tested {supported}"
-    broken = [
-        f"what {each} relies on ({_listed(found)})"
-        for each in ([adapter] if adapter else RELIED_ON[engine])
-        if (found := changes_in(engine, each))
-    ]
+    adapters = [adapter] if adapter else RELIED_ON[engine]
+    broken = []
+    for each in adapters:
+        if found := changes_in(engine, each):
+            broken.append(f"what {each} relies on ({_listed(found)})")
     if broken:
         return EngineVerdict(False, True, f"{newer}, and has changed {' and '.join(broken)}")
     return EngineVerdict(False, False, f"{newer}, but has all that the adapter relies on")
@@ -162,7 +162,8 @@ def importing(engine: str, adapter: str = "") -> Iterator[None]:
     if is_refused and not _may_try_untested():
         raise ConfigError(f"{text}: {way_out(engine)}")
     if not is_tested:
-        _warn_once(f"{text}: this untested version is used{' all the same' * is_refused}")
+        anyway = " all the same" if is_refused else ""
+        _warn_once(f"{text}: this untested version is used{anyway}")
     try:
         yield
     except ImportError as e:

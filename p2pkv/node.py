@@ -521,7 +521,7 @@ class Node:
         self._http.start(self._site.respond)
         at_rest = self._rhythm.for_chores
         eager = self.config.compare_every_s < default(NodeConfig, "compare_every_s")
-        return [
+        jobs = [
             self._rhythm.run(),
             self._follow(),
             self._keep_house(),
@@ -542,8 +542,10 @@ class Node:
             self.liveness.run(),
             self._link_prober.run(),
             self._monitor.run(self._rhythm.for_events(MONITOR_STRETCH, CHORES_STRETCH)),
-            *([self._handlers.disk.run()] if self._handlers.disk else []),
         ]
+        if self._handlers.disk:
+            jobs.append(self._handlers.disk.run())
+        return jobs
 
     async def _close_parts(self, clients: EmbeddedClients) -> None:
         clients.close()

@@ -181,10 +181,11 @@ class Placement:
         """
         _check(nodes, replication_factor)
         takers = {name: nodes[name] for name in sorted(nodes) if nodes[name].weight > 0}
-        self._weights, to_lead = (
-            {name: spec.weight * factors.get(name, (1, 1))[role] for name, spec in takers.items()}
-            for role in (0, 1)
-        )
+        self._weights, to_lead = {}, {}
+        for name, spec in takers.items():
+            holding, leading = factors.get(name, (1, 1))
+            self._weights[name] = spec.weight * holding
+            to_lead[name] = spec.weight * leading
         yield from self._keep(_Spread(takers, min(replication_factor, len(takers))))
         if takers:
             parts = self._spread.parts(self._weights, len(self.table))

@@ -486,7 +486,7 @@ class Transfer(asyncio.Future[int]):
         """Starts cancelling the transfer. Returns False if it is done already."""
         if self.done():
             return False
-        self._give_up(asyncio.CancelledError(*([] if msg is None else [msg])))
+        self._give_up(asyncio.CancelledError() if msg is None else asyncio.CancelledError(msg))
         return True
 
     def __str__(self) -> str:

@@ -49,7 +49,9 @@ class CannotBuild(Exception):
 
 def build(compiler: Sequence[str], target: Path, verbose: bool = False) -> None:
     """Builds the extension as the file ``target``. Raises CannotBuild."""
-    command = [*compiler, *FLAGS, *(STRICT if DEBUG else [])]
+    command = [*compiler, *FLAGS]
+    if DEBUG:
+        command += STRICT
     command += shlex.split(os.environ.get("CFLAGS", ""))
     command += [*_ucx_headers(compiler), *_python_headers(compiler), "-iquote", str(HERE)]
     ffi = FFI()

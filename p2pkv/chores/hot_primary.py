@@ -117,7 +117,9 @@ class HotPrimary:
             key: [(self._me, copied.fractions[self._me.node])] for key, copied in hot.items()
         }
         for member, peer in self._peers.items():
-            for key in peer.renewal.reads if now - peer.renewed_ns < HOT_LEASE_NS else ():
+            if now - peer.renewed_ns >= HOT_LEASE_NS:
+                continue
+            for key in peer.renewal.reads:
                 if key in hot and member.node in hot[key].fractions:
                     holders[key].append((member, hot[key].fractions[member.node]))
         return Kind.HOT_HOLDERS, wire.HotHolders(holders), ()

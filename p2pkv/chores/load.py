@@ -95,11 +95,9 @@ class LoadReporter:
         self._report = LoadReport()
         self._refused = False
         """True if etcd has refused the last report."""
-        self._counters, self._busy_s, self._at_ns = (
-            store.stats().counters,
-            self._busy(),
-            monotonic(),
-        )
+        self._counters = store.stats().counters
+        self._busy_s = self._busy()
+        self._at_ns = monotonic()
         self._still_at: int | None = None
         """The revision at which a sample has left the report as it was."""
 
@@ -170,12 +168,14 @@ class LoadReporter:
             evicted = whole_seconds = 0
         memory = max(1, stats.size_bytes - stats.hard_pinned_bytes)
         capacity = max(memory, self._config.disk_limit)  # on disk, blocks last that much longer
+        led = {}
+        for bucket, record in records.items():
+            if me in record.in_sync:
+                led[bucket] = len(record.in_sync) if record.primary == me else 0
         return Sample(
             seconds=seconds,
             carried=carried,
-            led={
-                b: len(r.in_sync) * (r.primary == me) for b, r in records.items() if me in r.in_sync
-            },
+            led=led,
             disk_bytes=self._disk_bytes(),
             moving=any(in_flight(record, record.assigned) for record in records.values()),
             hot_bytes=self._store.take_hot_carried().read_bytes,

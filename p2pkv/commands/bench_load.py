@@ -82,7 +82,7 @@ def run(
         for size in sizes:
             keys = max(2 * batch, min(KEYS_MAX, WORKING_SET_BYTES // count // max(size, 1)))
             jobs = [_Job(w, size, _batch_of(w, batch), seconds, keys) for w in workloads]
-            progress(f"{size} B, {count} client{'s' * (count > 1)}")
+            progress(f"{size} B, {count} {'clients' if count > 1 else 'client'}")
             rows += _run_size(config, jobs, count)
     return rows
 

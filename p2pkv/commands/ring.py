@@ -64,8 +64,8 @@ def show(
         return
     title = f"cluster {config.cluster}: {view.meta.bucket_count} buckets"
     columns = ("node", "registered", "owned>", "assigned>", "arriving>", "leaving>")
-    rows = [("yes" if v is True else "no" if v is False else v for v in n.values()) for n in nodes]
-    print_table(title, columns, [tuple(row) for row in rows])
+    rows = [node | {"registered": "yes" if node["registered"] else "no"} for node in nodes]
+    print_table(title, columns, [tuple(row.values()) for row in rows])
     if buckets:
         names = ("bucket>", "epoch>", "generation>", "primary", "assigned", "moving")
         print_table("", names, [_record_row(r) for r in records])

@@ -87,10 +87,8 @@ def _hits(shown: Overview) -> str:
 
     Engines get only what a lookup has found, so their gets always hit.
     """
-    found, missed = (
-        sum(engine.counts[name] for engine in shown["engines"])
-        for name in ("found_keys", "missed_keys")
-    )
+    found = sum(engine.counts["found_keys"] for engine in shown["engines"])
+    missed = sum(engine.counts["missed_keys"] for engine in shown["engines"])
     if found + missed:
         return f"{_percentage(found, missed)} of engines' lookups"
     rates, totals = shown["rates"], shown["totals"]
@@ -101,8 +99,12 @@ def _hits(shown: Overview) -> str:
 
 
 def _node(node: dict[str, Any]) -> Sequence[str | Text]:
-    level = "ok" if node["state"] == "serving" else "warning" if node["serving"] else "error"
-    level = "note" if node["state"] == "restarting" else level
+    if node["state"] == "serving":
+        level = "ok"
+    elif node["state"] == "restarting":
+        level = "note"
+    else:
+        level = "warning" if node["serving"] else "error"
     who = node["member"] or node["endpoint"], Text(node["state"], _STYLES[level])
     if not node["reachable"]:
         return who

@@ -77,14 +77,12 @@ def _status_of_tenant(config: ClientConfig, tenant: str, as_json: bool) -> None:
 
     with progress("asking the nodes"):
         seen = as_tenant.observe(config)
-    nodes = [
-        {"member": who, "endpoint": endpoint, "state": seen.state_of(who)}
-        | {
-            name: seen.stats[who].labels[name] if who in seen.stats else ""
-            for name in ("host", "zone", "version")
-        }
-        for who, endpoint in seen.endpoints.items()
-    ]
+    nodes = []
+    for who, endpoint in seen.endpoints.items():
+        node = {"member": who, "endpoint": endpoint, "state": seen.state_of(who)}
+        for name in ("host", "zone", "version"):
+            node[name] = seen.stats[who].labels[name] if who in seen.stats else ""
+        nodes.append(node)
     tenants = summed(
         {figure_name(tenant, name): n for name, n in stats.figures.items() if name not in _OF_NODES}
         for stats in seen.stats.values()
@@ -165,7 +163,7 @@ def _print_status(report: dict[str, Any]) -> None:
         print_line(f"{member} {absent}, and seen as {_in_words(seen_as) or 'dead'}")
     if buckets is not None:
         troubles = (buckets.without_owner, buckets.moving, buckets.lost_owner, buckets.restarting)
-        waiting = f"{buckets.restarting} waiting for a restart, " * bool(buckets.restarting)
+        waiting = f"{buckets.restarting} waiting for a restart, " if buckets.restarting else ""
         print(
             f"{buckets.total} buckets: {buckets.total - sum(troubles)} in place, {waiting}"
             f"{buckets.moving} moving, {buckets.without_owner} without owner, "
@@ -203,14 +201,12 @@ def _print_tenants(tenants: list[dict[str, Any]]) -> None:
     if any("disk_bytes" in tenant for tenant in tenants):
         sizes["disk"] = "disk_bytes"
     counts = ("hits", "misses", "evictions", "refusals")
-    rows = [
-        (
-            tenant["name"],
-            *(size(tenant[name]) if name in tenant else "" for name in sizes.values()),
-            *(tenant[f"{name}_total"] for name in counts),
-        )
-        for tenant in tenants
-    ]
+    rows = []
+    for tenant in tenants:
+        row = [tenant["name"]]
+        row += [size(tenant[name]) if name in tenant else "" for name in sizes.values()]
+        row += [tenant[f"{name}_total"] for name in counts]
+        rows.append(row)
     columns = ("tenant", *(f"{name}>" for name in (*sizes, *counts)))
     print()
     print_table("tenants", columns, rows, optional=("metadata", "at most", "misses", "evictions"))

@@ -230,19 +230,19 @@ def _announce(local: LocalCluster, as_json: bool) -> None:
     blocks = int(sum(said.metric(kind) for said in answers for kind in _BLOCK_METRICS))
     paths = ", ".join(local.config.disk_path)
     if as_json:
-        processes = running.processes if running else ()
-        print_json(
-            {
-                "event": "ready",
-                "cluster": name,
-                "etcd_endpoints": endpoints,
-                "logs": str(logs),
-                "http": http,
-                "processes": processes,
-                **({"disk_blocks": blocks} if paths else {}),
-            }
-        )
+        ready: dict[str, object] = {
+            "event": "ready",
+            "cluster": name,
+            "etcd_endpoints": endpoints,
+            "logs": str(logs),
+            "http": http,
+            "processes": running.processes if running else (),
+        }
+        if paths:
+            ready["disk_blocks"] = blocks
+        print_json(ready)
         return
+    disks = f"\n  disks:          {paths} ({blocks:,} blocks and copies found)" if paths else ""
     print(
         _CONNECT.format(
             nodes_serve="1 node serves" if local.count == 1 else f"{local.count} nodes serve",
@@ -252,7 +252,7 @@ def _announce(local: LocalCluster, as_json: bool) -> None:
             endpoints_list=list(endpoints),
             page=http[0] if http else "off",
             logs=logs,
-            disks=paths and f"\n  disks:          {paths} ({blocks:,} blocks and copies found)",
+            disks=disks,
             option=_option(name),
         ),
         flush=True,
@@ -299,7 +299,8 @@ def _detach(local: LocalCluster, file: str | None, as_json: bool) -> None:
             f"--disk-path={','.join(config.disk_path)}",
             f"--disk-limit={config.disk_limit}",
         ]
-        command += ["--disk-wipe"] * config.disk_wipe
+        if config.disk_wipe:
+            command += ["--disk-wipe"]
     if file is not None:
         command += [f"--config={file}"]
     with local_state.create(name, log.name, "wb") as output:

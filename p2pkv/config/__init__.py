@@ -803,7 +803,8 @@ def _seeds_or_etcd(sources: Sequence[Source]) -> list[Source]:
         if way or (number and seeds):
             put_aside = "etcd" if (way or "seeds") == "seeds" else "seeds"
             source = {n: g for n, g in source.items() if n.partition(".")[0] != put_aside}
-        way = way or ("seeds" if seeds else "etcd" if etcd else "")
+        if not way and (seeds or etcd):
+            way = "seeds" if seeds else "etcd"
         kept.append(source)
     return kept
 

@@ -99,9 +99,11 @@ def nearest(name: str, known: Collection[str]) -> str:
     """Returns the known name that ``name`` probably means, or "" if none is similar."""
     bare = {_bare(k): k for k in sorted(known, reverse=True)}
     wanted = _SYNONYMS.get(_bare(name), _bare(name))
+    if wanted in bare:
+        return bare[wanted]
     longer = [b for b in bare if len(wanted) > 3 and (b.startswith(wanted) or b.endswith(wanted))]
     close = difflib.get_close_matches(wanted, longer or list(bare), 1, 0.0 if longer else 0.7)
-    return bare[wanted] if wanted in bare else bare[close[0]] if close else ""
+    return bare[close[0]] if close else ""
 
 
 def _bare(name: str) -> str:

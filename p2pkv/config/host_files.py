@@ -25,7 +25,8 @@ def user_folder() -> Path:
 def client_file() -> Path | None:
     """Returns the file that tells clients of this host's cluster, or None if there is none."""
     named = named_folder()
-    for folder in [named] if named else [user_folder(), SYSTEM]:
+    folders = [named] if named else [user_folder(), SYSTEM]
+    for folder in folders:
         # Unlike Path.is_file, this does not raise for a folder that the user may not enter.
         if os.path.isfile(folder / CLIENT_FILE):
             return folder / CLIENT_FILE

@@ -345,12 +345,13 @@ class Disk:
         metrics = DiskMetrics(*(getattr(native, name) for name in DiskMetrics.__struct_fields__))
         if (state := (metrics.error, metrics.unrecorded)) > self._reported:
             self._reported = state
+            forget = "run `p2pkv disk forget` so that old values cannot return, "
             log.error(
                 "the disk tier in %s is off and its blocks are lost: %s. The node still serves "
                 "from memory. Fix the drive, %sthen restart the node",
                 self.name,
                 "the drive hangs" if metrics.error == ETIMEDOUT else os.strerror(metrics.error),
-                "run `p2pkv disk forget` so that old values cannot return, " * metrics.unrecorded,
+                forget if metrics.unrecorded else "",
             )
         if metrics.full and not self._reported_full:
             log.warning(

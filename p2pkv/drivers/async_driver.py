@@ -176,7 +176,8 @@ class AsyncDriver:
             self._queued = 0
         else:  # The call's task is about to wait, which lets other tasks run.
             self._queued += 1
-            self._time_slice_ends_ns = self._time_slice_ends_ns and monotonic() + TIME_SLICE_NS
+            if self._time_slice_ends_ns:
+                self._time_slice_ends_ns = monotonic() + TIME_SLICE_NS
         return outcome
 
     # -- operations

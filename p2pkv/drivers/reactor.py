@@ -66,7 +66,11 @@ class Reactor:
         self._watch(fd)
 
     def _watch(self, fd: int) -> None:
-        events = select.POLLIN * (fd in self._readers) | select.POLLOUT * (fd in self._writers)
+        events = 0
+        if fd in self._readers:
+            events |= select.POLLIN
+        if fd in self._writers:
+            events |= select.POLLOUT
         self._poll.register(fd, events)
         if not events:
             self._poll.unregister(fd)

@@ -13,7 +13,9 @@ def python_command(module: str) -> list[str]:
     user's ``random.py``.
     """
     found_here = Path(__file__).resolve().parents[2] == Path(".").resolve()
-    return [sys.executable, *([] if found_here else ["-P"]), "-m", module]
+    if found_here:
+        return [sys.executable, "-m", module]
+    return [sys.executable, "-P", "-m", module]
 
 
 def start_time(pid: int) -> int | None:

@@ -83,12 +83,11 @@ class LateReturn:
         # The plan has kept this node's place in these. It may have served them for another node.
         placed = {bucket for bucket, found in view.buckets.items() if me in found.record.assigned}
         placed.update(map(BucketId, self._store.buckets))
-        wanted = {
-            BucketId(bucket): epoch
-            for recovery in self._store.recoveries
-            for bucket in range(self._store.bucket_count)
-            if bucket not in placed and (epoch := recovery.last_served(bucket))
-        }
+        wanted = {}
+        for recovery in self._store.recoveries:
+            for bucket in range(self._store.bucket_count):
+                if bucket not in placed and (epoch := recovery.last_served(bucket)):
+                    wanted[BucketId(bucket)] = epoch
         for _ in range(ROUNDS):
             try:
                 await self._reclaim(wanted)

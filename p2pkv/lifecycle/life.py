@@ -166,7 +166,7 @@ class Lifecycle:
                 "%d values were not handed over: others had no space or no disk for them", left
             )
             return End.LEFT_VALUES
-        but = ", but for what is on disk if this node is back in time" * bool(config.disk_path)
+        but = ", but for what is on disk if this node is back in time" if config.disk_path else ""
         log.warning("%d buckets were not handed over; what they held is lost%s", held, but)
         return End.GAVE_UP if time.monotonic() >= deadline - TIMER_SLACK_S else End.STOPPED
 

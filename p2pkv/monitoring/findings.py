@@ -308,10 +308,12 @@ def _short_of_copies(seen: Observation, factor: int) -> int:
 
 
 def _values(seen: Observation) -> Findings:
-    in_use, found, missing, objects = (
-        sum(said.metric(name) for _, said in _each(seen))
-        for name in ("copies_in_use_missing", "copies_found_missing", "copies_missing", "objects")
-    )
+
+    def total(name: str) -> float:
+        return sum(said.metric(name) for _, said in _each(seen))
+
+    in_use, found = total("copies_in_use_missing"), total("copies_found_missing")
+    missing, objects = total("copies_missing"), total("objects")
     remedy = "a failover loses them; give all nodes the same `memory_limit_bytes`, or more"
     if in_use:
         message = (

@@ -55,7 +55,7 @@ def overview(seen: Observation) -> Overview:
     heard_of = {*seen.opinions, *map(str, seen.witness.dead)} - seen.restarting.keys()
     totals = {name: int(sum(said.metric(name) for said in answers)) for name in _SUMMED}
     tenants = tenant_figures.summed(said.stats.figures for said in answers if said.stats)
-    return {
+    shown: Overview = {
         "cluster": seen.cluster,
         "health": next((f.level for f in found if f.level != NOTE), "ok"),
         "findings": found,
@@ -75,8 +75,10 @@ def overview(seen: Observation) -> Overview:
         "local_share": local_fraction(seen.engines),
         "sizing": sizing(seen),
         "events": _events(seen),
-        **({"tenants": tenants} if tenants else {}),
     }
+    if tenants:
+        shown["tenants"] = tenants
+    return shown
 
 
 def disk_in_words(totals: dict[str, int]) -> str:
@@ -128,7 +130,9 @@ def _state(said: NodeAnswer, draining: bool) -> str:
         return "another key" if said.wants_key else "unreachable"
     if said.label("serving") != "true":
         return "not serving"
-    return "draining" if draining else "without etcd" if said.report.without_etcd else "serving"
+    if draining:
+        return "draining"
+    return "without etcd" if said.report.without_etcd else "serving"
 
 
 def _plain(name: str, value: float | None) -> float | int | None:

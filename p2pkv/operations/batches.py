@@ -99,14 +99,15 @@ class GetBatch(Keyed):
         """Returns where each value of an answer goes. One that does not fit is discarded."""
         check_number("values", len(body.sizes), len(items))
         targets, capacities = self.targets or (), self.capacities
-        return [
-            targets[i]
-            if size == capacities[i]
-            else cut(targets[i], 0, size)
-            if size < capacities[i]
-            else memoryview(bytearray(size))
-            for i, size in zip(items, body.sizes, strict=True)
-        ]
+        sinks: list[Parts] = []
+        for i, size in zip(items, body.sizes, strict=True):
+            if size == capacities[i]:
+                sinks.append(targets[i])
+            elif size < capacities[i]:
+                sinks.append(cut(targets[i], 0, size))
+            else:
+                sinks.append(memoryview(bytearray(size)))
+        return sinks
 
     def absorb(self, items: Sequence[int], reply: Reply) -> bytes:
         body: wire.Values = expect(reply, Kind.VALUES)

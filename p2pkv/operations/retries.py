@@ -294,7 +294,8 @@ class _Run:
                 homeless = items
                 self.why.update(dict.fromkeys(items, "no owner"))
                 continue
-            for part in _parts(items, op.sizes, self.ctx.limits) if len(items) > 1 else (items,):
+            parts = _parts(items, op.sizes, self.ctx.limits) if len(items) > 1 else (items,)
+            for part in parts:
                 sent.append(SentRequest(op.request(table.members[owner], part), part, table))
         self.pending, self.unanswered, self.disturbed = list(homeless), [], bool(homeless)
         return sent
@@ -419,8 +420,12 @@ class _Run:
         self.disturbed = True
         if self.op.mutating and (one.unsure or one.request.sent):
             one.unsure = True
-            one.losses += LOSSES_MAX if answer.unconnected else 0 if answer.deadline else 1
-            one.why = one.why if answer.deadline else answer.reason
+            if answer.unconnected:
+                one.losses += LOSSES_MAX
+            elif not answer.deadline:
+                one.losses += 1
+            if not answer.deadline:
+                one.why = answer.reason
             if not answer.deadline and (excess := self._excess(one)):
                 self._fail(one.items, f"{answer.reason}: {excess}")
             else:

@@ -159,7 +159,7 @@ class RoutingTable:
         owners = self.owners
         if len(items) == 1:
             return {owners[buckets[items[0]]]: [items[0]]}
-        if len(items) == len(buckets):
+        if len(items) == len(buckets):  # For a whole batch, the loop can stay in C.
             of_all = set(map(owners.__getitem__, buckets))
         else:
             of_all = {owners[buckets[item]] for item in items}
@@ -527,12 +527,12 @@ class CallContext:
         """Returns the last failure of each cut-off peer that was tried too recently to
         try again.
         """
-        return {
-            request.to: Lost(absence.reason, unconnected=True)
-            for request in requests
-            if (absence := self.cut_off(request.to)) and absence.rests(self.clock())
-            if not request.begun
-        }
+        spared = {}
+        for request in requests:
+            absence = self.cut_off(request.to)
+            if absence and absence.rests(self.clock()) and not request.begun:
+                spared[request.to] = Lost(absence.reason, unconnected=True)
+        return spared
 
     def _note(
         self,

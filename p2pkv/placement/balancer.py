@@ -223,10 +223,11 @@ class _Round:
         if bucket in self._moved or bucket not in placement.held[name]:
             return
         nodes = self._planner.target[bucket]
-        for backup in nodes[1:] if nodes[0] == name else ():
-            if backup in self._nodes and self._may_take(self._nodes[backup], goal):
-                wanted = (backup, *(n for n in nodes if n != backup))
-                yield _Move(bucket, wanted, self._nodes[backup], 0, (offer.serving, 0))
+        if nodes[0] == name:
+            for backup in nodes[1:]:
+                if backup in self._nodes and self._may_take(self._nodes[backup], goal):
+                    wanted = (backup, *(n for n in nodes if n != backup))
+                    yield _Move(bucket, wanted, self._nodes[backup], 0, (offer.serving, 0))
         amount = offer.serving + offer.holding, offer.inflow
         for target in targets:
             wanted = tuple(target.name if n == name else n for n in nodes)

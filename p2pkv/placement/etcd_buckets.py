@@ -146,7 +146,9 @@ async def _settle(
 
 def _guard(expected: Revision, history: EtcdHistory) -> int:
     """Returns etcd's own number for the expected revision, or -1 if no record can have it."""
-    return expected - history.base if expected > history.base else -1 if expected else 0
+    if expected > history.base:
+        return expected - history.base
+    return -1 if expected else 0
 
 
 def unknown(changes: Iterable[BucketChange]) -> dict[BucketId, ChangeOutcome]:

@@ -168,7 +168,8 @@ class Meter:
             if bucket is None or bucket.led != led:
                 self._buckets[number] = _Bucket(led, row.size)
                 continue
-            serving = row.read_bytes + row.reads * KEY_BYTES + (led and led - 1) * row.put_bytes
+            backups = max(0, led - 1)
+            serving = row.read_bytes + row.reads * KEY_BYTES + backups * row.put_bytes
             more_serving = serving / seconds - bucket.serving
             more_holding = (row.put_bytes + row.puts * KEY_BYTES) / seconds - bucket.holding
             more_inflow = (row.size - bucket.size + row.evicted_bytes) / seconds - bucket.inflow

@@ -164,7 +164,7 @@ class AntiEntropy:
         ) & replicas.served:
             replica = replicas.by_bucket[bucket]
             in_sync = replica.record.in_sync if replica.record else ()
-            members = tuple(filter(replica.followers.__contains__, in_sync))
+            members = tuple(member for member in in_sync if member in replica.followers)
             if members and len(members) + 1 >= replica.min_in_sync:
                 found[bucket] = members
         return found

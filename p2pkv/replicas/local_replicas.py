@@ -524,7 +524,8 @@ class Replicas:
             if self._covering.get(primary) is leased:
                 continue
             if orphans := buckets.difference(leased):
-                yield from map(self.by_bucket.__getitem__, orphans)
+                for bucket in orphans:
+                    yield self.by_bucket[bucket]
             else:
                 self._covering[primary] = leased
 

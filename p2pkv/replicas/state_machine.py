@@ -195,7 +195,7 @@ class Journal:
         rows = [(item.bucket, item.key, item.ref, item.checksum) for item in items]
         self._submit(Op(OpKind.PUT, b""), rows, at, outcome, now)
         if Status.STALLED in outcome.statuses:
-            results = zip(items, map(outcome.statuses.__getitem__, at), strict=True)
+            results = zip(items, [outcome.statuses[i] for i in at], strict=True)
             self.store.abort_batch(item for item, status in results if status == Status.STALLED)
 
     def delete(

@@ -51,6 +51,8 @@ def check_sums(sums: Sequence[int], keys: int) -> None:
 
 def note_sums(items: Sequence[Object | Status], sums: Sequence[int]) -> None:
     """Attaches to each allocated object the checksum that came with its value."""
-    for item, checksum in zip(items, sums, strict=True) if sums else ():
+    if not sums:
+        return
+    for item, checksum in zip(items, sums, strict=True):
         if isinstance(item, Object):
             item.checksum = checksum

@@ -283,16 +283,14 @@ class DataServer:
 
     def _held_by_tenants(self) -> list[Held]:
         rows = _HELD.decode(_held(self._server)) if self._of_tenants else []
-        return [
-            Held(
-                slot_of_session(self._of_tenants[id].session),
-                weight_of(size + self._peers[id].bytes_beside_ranges(), values),
-                since,
-                None if shares else partial(_drop_unless_sharing, self._server, id),
-            )
-            for id, size, values, since, shares in rows
-            if id in self._of_tenants
-        ]
+        held = []
+        for id, size, values, since, shares in rows:
+            if id in self._of_tenants:
+                slot = slot_of_session(self._of_tenants[id].session)
+                weight = weight_of(size + self._peers[id].bytes_beside_ranges(), values)
+                end = None if shares else partial(_drop_unless_sharing, self._server, id)
+                held.append(Held(slot, weight, since, end))
+        return held
 
     def transfers(self) -> list[tuple[bytes, int]]:
         """Returns the sessions that are in the middle of a message, and when bytes last moved."""

@@ -190,17 +190,12 @@ class DiskRequests:
         if not late:
             return answer
         if kind == Kind.MATCH:
-            return (
-                answer_kind,
-                wire.Matched([key in late for key in keys].index(True), Status.MISS),
-                (),
-            )
-        rows = zip(keys, content.statuses or bytes(len(keys)), strict=True)
-        return (
-            answer_kind,
-            wire.Statuses(bytes(s or Status.MISS * (key in late) for key, s in rows)),
-            (),
-        )
+            first_late = [key in late for key in keys].index(True)
+            return answer_kind, wire.Matched(first_late, Status.MISS), ()
+        statuses = bytearray()
+        for key, status in zip(keys, content.statuses or bytes(len(keys)), strict=True):
+            statuses.append(Status.MISS if status == Status.OK and key in late else status)
+        return answer_kind, wire.Statuses(bytes(statuses)), ()
 
     # -- ranges, for which the keys must be read
 

@@ -88,14 +88,18 @@ class Holdings:
             self._by_slot[tenant.slot] += held.weight
 
     def remove(self, ids: Iterable[int]) -> None:
-        for id in ids if self._by_id else ():
+        if not self._by_id:
+            return
+        for id in ids:
             if id not in self._shared and (held := self._by_id.pop(id, None)):
                 self._by_slot[held.slot] -= held.weight
 
     def share(self, ids: Iterable[int]) -> None:
         """Counts allocations that their client fills by itself until ``unshare``, since their
         memory outlasts their deadline and their session."""
-        for id in ids if self._by_id else ():
+        if not self._by_id:
+            return
+        for id in ids:
             if held := self._by_id.get(id):
                 self._by_id[id] = held._replace(end=None)
                 self._shared.add(id)

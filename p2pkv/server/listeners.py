@@ -96,9 +96,8 @@ class Listeners:
         try:
             return self._endpoint(bind(self._config.bind, getattr(self._config, field)))
         except ConfigError as e:
-            port, address = (
-                config_sources.described(self._config, name) for name in (field, "bind")
-            )
+            port = config_sources.described(self._config, field)
+            address = config_sources.described(self._config, "bind")
             raise ConfigError(f"{e}: correct {port} or {address}", field) from None
 
     def _endpoint(self, port: int) -> str:

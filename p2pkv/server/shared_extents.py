@@ -99,15 +99,14 @@ class Sharing:
             statuses = bytearray()
             viewed: list[tuple[int, Object]] = []
             for i, item in zip(items, found, strict=True):
-                fits = (
-                    item is not None and item.extent_bytes <= quota_left and len(shared) < VIEWS_MAX
-                )
-                if item is not None and fits:
+                if item is None:
+                    statuses.append(Status.MISS)
+                elif item.extent_bytes <= quota_left and len(shared) < VIEWS_MAX:
                     quota_left -= item.extent_bytes
                     viewed.append((i, item))
-                statuses.append(
-                    Status.MISS if item is None else Status.OK if fits else Status.QUOTA
-                )
+                    statuses.append(Status.OK)
+                else:
+                    statuses.append(Status.QUOTA)
             self._store.acquire_batch([item for _, item in viewed])
             self._store.release_batch(filter(None, found))
             for (i, item), id in zip(viewed, self._sessions.numbers(len(viewed)), strict=True):

@@ -343,10 +343,11 @@ def _check_space(size_bytes: int, index_bytes: int, root: Path, at_once: bool, t
 def _no_space(size_bytes: int, index_bytes: int, root: Path, more: str = "") -> ConfigError:
     usage = os.statvfs(root)
     beside = f" and an index of {index_bytes}" if index_bytes else ""
+    ending = f"; {more}" if more else ""
     return ConfigError(
         f"memory_limit_bytes = {size_bytes}{beside}: {root} has "
         f"{usage.f_bavail * usage.f_frsize} bytes free of "
-        f"{usage.f_blocks * usage.f_frsize}{more and '; '}{more}"
+        f"{usage.f_blocks * usage.f_frsize}{ending}"
     )
 
 

@@ -84,10 +84,10 @@ class DormantValues:
     def confirm(self, bucket: int, entries: Sequence[Entry], now: int) -> None:
         """Serves the dormant values that are these writes of the primary, with their pins and
         times to live."""
-        rows = [
-            (bucket, e.key, e.stamp, e.ttl_ms and now + e.ttl_ms * MILLISECOND_NS, e.flags)
-            for e in entries
-        ]
+        rows = []
+        for entry in entries:
+            expires = now + entry.ttl_ms * MILLISECOND_NS if entry.ttl_ms else 0
+            rows.append((bucket, entry.key, entry.stamp, expires, entry.flags))
         self.recovery.recovered += sum(self._call("confirm", rows))
 
     def note(self, bucket: int) -> bytes:

@@ -43,7 +43,8 @@ class MissRatioCurve(msgspec.Struct, frozen=True):
         loaded = min(loaded, read)  # A prefetched block may never be read.
         read -= loaded
         reads, puts = by_step[: STEPS + 1], by_step[STEPS + 1 :]
-        lru = list(accumulate(map(float.__add__, reads, puts), initial=read - sum(reads)))
+        both = [of_reads + of_puts for of_reads, of_puts in zip(reads, puts, strict=False)]
+        lru = list(accumulate(both, initial=read - sum(reads)))
         less = [min(max(found, 0.0), read) for found in lru[1:PRESENT]]
         more = [min(max(found, read), read + put) for found in lru[PRESENT + 1 : STEPS + 1]]
         return cls(read + put, [0.0, *less, read, *more], sampled, squares, min(loaded, put))

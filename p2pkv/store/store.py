@@ -682,7 +682,8 @@ class Store:
         """Sets each key's time to live from now, with 0 for no expiry. Returns OK or MISS for
         each."""
         rows = list(zip(buckets, keys, strict=True))
-        statuses: list[Status] = self._call("expire", max(0, now), ttl_ns and now + ttl_ns, rows)
+        expires = now + ttl_ns if ttl_ns else 0
+        statuses: list[Status] = self._call("expire", max(0, now), expires, rows)
         return statuses
 
     def restamp(self, item: Object, stamp: int) -> None:

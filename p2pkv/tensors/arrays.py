@@ -193,9 +193,9 @@ def _dtype_of_typestr(text: str) -> str:
     kinds = {"b": "bool", "i": "int", "u": "uint", "f": "float", "c": "complex"}
     order, kind, size = text[:1], kinds.get(text[1:2], ""), text[2:]
     native = "<" if sys.byteorder == "little" else ">"
-    if order not in ("|", native) or not size.isdigit():
-        kind = ""
-    return known_dtype("bool" if kind == "bool" else f"{kind}{8 * int(size)}" if kind else text)
+    if not kind or order not in ("|", native) or not size.isdigit():
+        return known_dtype(text)
+    return known_dtype("bool" if kind == "bool" else f"{kind}{8 * int(size)}")
 
 
 # --- host memory
@@ -380,8 +380,10 @@ def place_of(device: Any, like: Any, framework: str | None) -> tuple[str, int]:
     Raises InvalidArgument.
     """
     if framework is None:
-        asked_torch = type(device).__module__.partition(".")[0] == "torch"
-        framework = "torch" if asked_torch else "numpy" if like is None else framework_of(like)
+        if type(device).__module__.partition(".")[0] == "torch":
+            framework = "torch"
+        else:
+            framework = "numpy" if like is None else framework_of(like)
     if framework not in FRAMEWORKS:
         raise InvalidArgument(f"framework = {framework!r}: must be one of {', '.join(FRAMEWORKS)}")
     if device is not None:

@@ -159,6 +159,7 @@ class CudaDriver:
                     self._check("cuMemcpyBatchAsync", error)
                     return
                 self.batches = False
+            # There may be a copy for each page, so the loop stays in C. It ends at the first error.
             errors = map(getattr(self._cuda, name), *columns, repeat(stream))
             self._check(name, next(filter(None, errors), 0))
 

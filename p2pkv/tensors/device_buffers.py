@@ -57,7 +57,7 @@ class DeviceBuffers:
         """By item, the memory of each value that has no piece on a GPU."""
         self._keep = keep
         self._allocations = np.asarray(allocations, np.int64)
-        self._owners = np.array(list(map(numbers.__getitem__, streams)))[self._allocations]
+        self._owners = np.array([numbers[stream] for stream in streams])[self._allocations]
         self._addresses, self._lengths = np.asarray(places, np.int64).reshape(-1, 2).T
         self._counts = np.array(counts)
         bounds = np.array([0, *counts]).cumsum()
@@ -134,7 +134,8 @@ def start_copies(
     for stream, some in runs.items():
         if stream == ON_HOST:
             for base, own, length in some.tolist():
-                ctypes.memmove(*((own, base) if to_device else (base, own)), length)
+                target, source = (own, base) if to_device else (base, own)
+                ctypes.memmove(target, source, length)
         else:
             copies.on(stream)
             start = driver.scatter if to_device else driver.gather
@@ -230,14 +231,14 @@ def of_parts(
     if blocks := _places_of_blocks(values, np):
         counts, places = blocks
     else:
-        lists = [
-            value
-            if value.__class__ is list
-            else expanded(value)
-            if isinstance(value, (list, tuple)) and not is_place(value)
-            else (value,)
-            for value in values
-        ]
+        lists: list[Sequence[Any]] = []
+        for value in values:
+            if value.__class__ is list:
+                lists.append(value)
+            elif isinstance(value, (list, tuple)) and not is_place(value):
+                lists.append(expanded(value))
+            else:
+                lists.append((value,))
         counts, parts = list(map(len, lists)), list(chain.from_iterable(lists))
         if tuple not in (kinds := set(map(type, parts))):
             return None
@@ -265,7 +266,9 @@ def of_parts(
     buffers = DeviceBuffers(counts, places, found, streams, (pools, views))
     first = 0
     for item, count in enumerate(counts):
-        own = range(first, first := first + count)
+        own = range(first, first + count)
+        first += count
+        # A value may have a part for each layer, so these loops stay in C.
         if all(map(views.__contains__, own)):
             buffers.on_host[item] = tuple(map(views.__getitem__, own))
     return buffers

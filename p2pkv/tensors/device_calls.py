@@ -109,7 +109,7 @@ def reaches_directly(ops: Operations, keys: list[bytes]) -> list[bool]:
     by_rdma = len(memory.rdma_device_pools()) == len(memory.device_pools)
     memories = _memories(ops, keys, [by_rdma] * len(keys))
     usable = set(filter(is_usable, set(memories) - {None}))
-    return list(map(usable.__contains__, memories))
+    return [each in usable for each in memories]
 
 
 def reads_directly(ops: Operations, keys: list[bytes]) -> list[bool]:
@@ -218,15 +218,12 @@ def get_directly(
     found: dict[int, Any] = {i: place for i, place in enumerate(places) if place}
     if len(found) < len(keys) and any(by_rdma := _reachable_by_rdma(ops, buffers)):
         rows = zip(ops.routes(keys), by_rdma, buffers.sizes, strict=True)
-        remote = [
-            i
-            for i, (route, reachable, size) in enumerate(rows)
-            if route
-            and reachable
-            and size >= LOCATE_MIN
-            and i not in found
-            and i not in buffers.on_host
-        ]
+        remote = []
+        for i, (route, reachable, size) in enumerate(rows):
+            if i in found or i in buffers.on_host:
+                continue
+            if route and reachable and size >= LOCATE_MIN:
+                remote.append(i)
         if remote:
             locate = ops.batch_locate([keys[i] for i in remote], time.timeout(), time.options())
             for i, result in zip(remote, (yield client._driver.run(locate)), strict=True):

@@ -87,7 +87,7 @@ class DeviceValues:
     ) -> None:
         items, sizes = [self._items[i] for i in made], [self.sizes[i] for i in made]
         if isinstance(memory, RemoteArena):
-            if all(map(self._by_rdma.__getitem__, items)):
+            if all(self._by_rdma[item] for item in items):
                 self._write_remotely(memory, self._buffers.runs(items, offsets, sizes))
             else:  # The key's bucket has moved to another host since the put began.
                 values = self.staged()
@@ -196,7 +196,7 @@ class _Reads:
 
     def unchanged(self, keys: Sequence[bytes]) -> Iterator[int]:
         """Returns the items whose values were still in their places when ``headers`` were read."""
-        values = zip(map(keys.__getitem__, self._items), self._totals, self._versions, strict=True)
+        values = zip([keys[i] for i in self._items], self._totals, self._versions, strict=True)
         return compress(self._items, are_values(self.headers, values))
 
 

@@ -239,8 +239,9 @@ def defer_ends() -> None:
 def stop_deferring_ends() -> None:
     with suppress(ValueError):
         _deferring.remove(os.getpid())
-    for arena in ended() if not _deferring else ():
-        arena.end()
+    if not _deferring:
+        for arena in ended():
+            arena.end()
 
 
 def ended() -> list[GpuArena]:

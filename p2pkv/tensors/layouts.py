@@ -86,11 +86,8 @@ class Layout(NamedTuple):
         length, outer = self._split()
         starts = [0]
         for dimension in outer:
-            steps = (
-                range(0, self.shape[dimension] * self.strides[dimension], self.strides[dimension])
-                if self.strides[dimension]
-                else [0] * self.shape[dimension]
-            )
+            count, stride = self.shape[dimension], self.strides[dimension]
+            steps = range(0, count * stride, stride) if stride else [0] * count
             starts = [start + step for start in starts for step in steps]
         return length, starts
 

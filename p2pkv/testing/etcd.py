@@ -23,37 +23,11 @@ def make_certificates(directory: Path, host: str = "127.0.0.1") -> TlsFiles:
     kind = "IP" if _is_address(host) else "DNS"
     extensions.write_text(f"subjectAltName={kind}:{host}\nextendedKeyUsage=serverAuth,clientAuth\n")
     new_key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
-    _openssl(
-        "req",
-        "-x509",
-        *new_key,
-        "-keyout",
-        ca_key,
-        "-out",
-        files.ca,
-        "-days",
-        "1",
-        "-subj",
-        "/CN=p2pkv test authority",
-    )
+    authority = ["-keyout", str(ca_key), "-out", str(files.ca), "-subj", "/CN=p2pkv test authority"]
+    _openssl("req", "-x509", *new_key, *authority, "-days", "1")
     _openssl("req", *new_key, "-keyout", files.key, "-out", request, "-subj", "/CN=p2pkv")
-    _openssl(
-        "x509",
-        "-req",
-        "-in",
-        request,
-        "-CA",
-        files.ca,
-        "-CAkey",
-        ca_key,
-        "-CAcreateserial",
-        "-out",
-        files.cert,
-        "-days",
-        "1",
-        "-extfile",
-        extensions,
-    )
+    signer = ["-CA", str(files.ca), "-CAkey", str(ca_key), "-CAcreateserial", "-days", "1"]
+    _openssl("x509", "-req", "-in", request, *signer, "-out", files.cert, "-extfile", extensions)
     return files
 
 

@@ -144,9 +144,11 @@ def failover(
             theirs = _operated(etcd, cluster, _ids(nodes), commands)
             report = run(wanted, theirs, cluster, _made(history), watch)
         else:
+            if replicas is None:
+                replicas = 2 if hosts else 1
             own = OwnCluster(
                 hosts or _count(nodes),
-                replicas=(2 if hosts else 1) if replicas is None else replicas,
+                replicas=replicas,
                 etcd_members=etcd_members,
                 partitions=apart,
                 fast=fast,

@@ -61,7 +61,9 @@ class Operation(NamedTuple):
 
     def __str__(self) -> str:
         value = f" {self.value}" if self.kind in (Kind.PUT, Kind.PUT_IF_ABSENT) else ""
-        outcome = "?" if self.returned is None else "ok" if self.kind is Kind.PUT else self.result
+        outcome = "ok" if self.kind is Kind.PUT else self.result
+        if self.returned is None:
+            outcome = "?"
         return f"{self.client or '-':>8}  {self.kind.value}{value} -> {outcome}"
 
 
@@ -250,9 +252,13 @@ class _Search:
         return _Configuration(value, done, used)
 
     def _violation(self, index: int, before: Iterable[_Configuration]) -> Violation:
-        possible = tuple({c.value for c in before})
-        shown = tuple("nothing" if v is None else v[0] if v is _UNREAD else v for v in possible)
-        return Violation(self._history[index], shown, _window(self._history, index))
+        shown: list[Hashable] = []
+        for value in {c.value for c in before}:
+            if value is None:
+                shown.append("nothing")
+            else:
+                shown.append(value[0] if value is _UNREAD else value)
+        return Violation(self._history[index], tuple(shown), _window(self._history, index))
 
 
 def _events(history: Sequence[Operation]) -> list[tuple[int, int]]:

@@ -88,7 +88,8 @@ class OwnCluster:
         self._names = [f"n{i}" for i in range(nodes)]
         self._etcd_members = etcd_members
         self._partitions = partitions
-        self._config = {**({} if fast else _defaults()), "replication_factor": replicas, **config}
+        timers = {} if fast else _defaults()
+        self._config = {**timers, "replication_factor": replicas, **config}
         self._fast = fast
         self._stack = ExitStack()
         self._network: Namespaces | None = None
@@ -169,7 +170,10 @@ class OwnCluster:
 
     def etcd_down(self, kind: FaultKind) -> None:
         for member in self._etcd.members:
-            member.kill() if kind is FaultKind.ETCD_KILL else member.pause()
+            if kind is FaultKind.ETCD_KILL:
+                member.kill()
+            else:
+                member.pause()
 
     def etcd_up(self, kind: FaultKind) -> None:
         for member in self._etcd.members:

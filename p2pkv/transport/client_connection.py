@@ -60,7 +60,9 @@ class ClientConnection:
         self.awaited[id] = None
         if self.arriving is not None and self.arriving[0] == id:
             whole, rest = divmod(sum(map(len, self._targets)), len(_scratch))
-            self._targets = [_scratch] * whole + ([_scratch[:rest]] if rest else [])
+            self._targets = [_scratch] * whole
+            if rest:
+                self._targets.append(_scratch[:rest])
 
     def close(self) -> None:
         """Drops all references to the callers' memory."""

@@ -92,7 +92,7 @@ def obstacle(welcome: wire.Welcome, required: bool) -> str:
     if not is_offered(welcome):
         return "encrypt = true, but that node does not encrypt" if required else ""
     why = lack() if welcome.abilities.encrypt >= wire.Encryption.REQUIRED else ""
-    return why and f"that node requires encryption, but {why}"
+    return f"that node requires encryption, but {why}" if why else ""
 
 
 def state_of(sock: socket.socket) -> Any:

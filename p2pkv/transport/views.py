@@ -138,7 +138,9 @@ class Lessor:
             self._opening = 0
             return
         self._opening = 0
-        for token in reply.body.tokens if reply.kind == Kind.OPENED else ():
+        if reply.kind != Kind.OPENED:
+            return
+        for token in reply.body.tokens:
             if token and token not in self._live:
                 self._live[token] = None
                 self._gone.append(token)

@@ -472,7 +472,7 @@ class _GuardedPeer(_Peer):
             if flags & COMMAND:  # its size was not counted
                 raise ProtocolError("a command in the clear")
             data, more, is_command = self._curve.open(data)
-            flags = more * MORE | is_command * COMMAND
+            flags = (MORE if more else 0) | (COMMAND if is_command else 0)
             if is_command and not self._frames:
                 self._has_message()
         super()._take_frame(flags, data)

@@ -16,7 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from functools import partial
-from itertools import compress, repeat
+from itertools import compress
 from types import TracebackType
 from typing import Any, Self
 
@@ -289,7 +289,8 @@ class Cache:
         if ranges is not None:
             _check_pairs("ranges", ranges, keys)
         size = sum(map(size_of, targets)) if size is None else size
-        timeout, began = self.patience(size), began or clock.monotonic()
+        timeout = self.patience(size)
+        began = began or clock.monotonic()
         get = get or self.client.batch_get_into
         get = partial(get, within=within, timeout=timeout, stream=stream)
 
@@ -300,7 +301,8 @@ class Cache:
             return get(_of(keys, items), _of(targets, items), ranges=some)
 
         local = self.host.has(origins or keys)
-        outcomes, now = self._load(keys, call, local, origins, began), clock.monotonic()
+        outcomes = self._load(keys, call, local, origins, began)
+        now = clock.monotonic()
         with self._lock:
             self.pace.loaded(len(keys), size, (now - began) / clock.SECOND_NS, now, sum(local))
         return outcomes
@@ -313,11 +315,13 @@ class Cache:
         origins: Sequence[Key] = (),
         began: int | None = None,
     ) -> list[Any]:
-        began, outcomes, now = began or clock.monotonic(), self.ask(keys, call), clock.monotonic()
-        sizes, loaded = outcomes, len(keys)
-        if set(map(type, outcomes)) != {int}:
-            sizes = [len(o) if type(o) is bytes else o if type(o) is int else 0 for o in outcomes]
-            loaded = sum(map(isinstance, outcomes, repeat((bytes, int))))
+        began = began or clock.monotonic()
+        outcomes = self.ask(keys, call)
+        now = clock.monotonic()
+        if set(map(type, outcomes)) == {int}:  # The usual load needs no loop over its keys.
+            sizes, loaded = outcomes, len(keys)
+        else:
+            sizes, loaded = _arrived(outcomes)
         if loaded:
             local = sum(compress(sizes, are_local))
             counts = {"loaded_keys": loaded, "loaded_bytes": sum(sizes), "local_bytes": local}
@@ -326,7 +330,7 @@ class Cache:
             with self._lock:
                 key_s = self.pace.measured_s
             self.savings.spent((now - began) / clock.SECOND_NS)
-            token_s = key_s and key_s * len(keys) / tokens
+            token_s = None if key_s is None else key_s * len(keys) / tokens
             self.savings.loaded(tokens * loaded // len(keys), token_s, now)
         return outcomes
 
@@ -556,7 +560,8 @@ class Cache:
         with self._lock:
             within = within or self.pace.budget_s(number)
         began = clock.monotonic()
-        (keys, outcomes), now = look_up(within), clock.monotonic()
+        keys, outcomes = look_up(within)
+        now = clock.monotonic()
         if self.counts_savings and self.usage.counts_tokens:
             self.savings.spent((now - began) / clock.SECOND_NS)
         self.count(outcomes, request=request, keys=keys)
@@ -604,7 +609,8 @@ class Cache:
         """
         refused = self._guard.refused(keys) if self._guard else {}
         asked = [key for i, key in enumerate(keys) if i not in refused] if refused else keys
-        timeout, values = self.config.lookup_timeout_s, list[Any]()
+        timeout = self.config.lookup_timeout_s
+        values: list[Any] = []
         get = partial(self.client.batch_get, within=timeout, timeout=timeout)
         for start in range(0, len(asked), LOOKUP_KEYS_MAX):
             values += outcomes_of(get, asked[start : start + LOOKUP_KEYS_MAX])
@@ -671,6 +677,18 @@ def _close(
         client.close()
     if not all(ended):
         raise DeadlineExceeded(f"a thread of the cache did not end within {timeout_s} s")
+
+
+def _arrived(outcomes: Sequence[Any]) -> tuple[list[int], int]:
+    """Returns the bytes that have come for each key, and for how many keys a value has come."""
+    sizes, loaded = [], 0
+    for outcome in outcomes:
+        if isinstance(outcome, (bytes, int)):
+            sizes.append(outcome if isinstance(outcome, int) else len(outcome))
+            loaded += 1
+        else:
+            sizes.append(0)
+    return sizes, loaded
 
 
 def _check_pairs(name: str, values: Sequence[Any], keys: Sequence[Key]) -> None:

@@ -52,7 +52,9 @@ class KeyHistory:
             self.forgotten_total += 1
 
     def forget(self, keys: Iterable[bytes]) -> None:
-        for key in keys if self._notes else ():
+        if not self._notes:
+            return
+        for key in keys:
             self._notes.pop(key, None)
 
     def of(self, key: bytes) -> KeyNote | None:

@@ -32,4 +32,5 @@ def outcomes_of(call: Callable[[Sequence[Any]], Sequence[Any]], items: Sequence[
 
 def hits_from_start(outcomes: Sequence[Any]) -> int:
     """Returns how many outcomes from the start are True."""
+    # A long prompt has thousands of outcomes, so this loop stays in C.
     return [*map(is_, outcomes, repeat(True)), False].index(False)

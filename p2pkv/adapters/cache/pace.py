@@ -77,17 +77,21 @@ class Pace:
     def byte_cost_s(self) -> float:
         """Returns the seconds that a byte takes to compute, or 0 if unknown."""
         size = self._block_bytes
-        return size and (self.cost_s(size) or 0.0) / size
+        if not size:
+            return 0.0
+        return (self.cost_s(size) or 0.0) / size
 
     @property
     def measured_s(self) -> float | None:
         """Returns the seconds that a block has been seen to take, or None if unknown."""
-        return median(self._computed) or None if len(self._computed) >= SAMPLES_MIN else None
+        if len(self._computed) < SAMPLES_MIN:
+            return None
+        return median(self._computed) or None
 
     def budget_s(self, blocks: int) -> float | None:
         """Returns the seconds that loading these blocks may take, or None for no limit."""
         cost = None if self._given == 0 else self.cost_s(self._block_bytes)
-        return cost and blocks * cost + MARGIN_S
+        return None if cost is None else blocks * cost + MARGIN_S
 
     def pays(self, blocks: int, now: int, local: int = 0) -> bool:
         """Returns True unless recent loads show that computing these blocks is faster.
@@ -120,6 +124,8 @@ class Pace:
             self._missed.popitem(last=False)
 
     def stored(self, keys: Iterable[Hashable], now: int) -> None:
-        for key in keys if self._missed else ():
+        if not self._missed:
+            return
+        for key in keys:
             if miss := self._missed.pop(key, None):
                 self.computed(miss[0], (now - miss[1]) / SECOND_NS)

@@ -102,6 +102,7 @@ class PeerGuard:
         prompt ends in misses, so an open breaker would lose just the hits that the copies keep.
         """
         kinds = set(map(type, results))
+        # Every call comes here, and the usual one should cost no loop in Python.
         if not self._breakers.failing and not any(map(issubclass, kinds, repeat(TROUBLE))):
             return
         failed = [i for i, r in enumerate(results) if isinstance(r, TROUBLE)]

@@ -54,7 +54,7 @@ class Reporter:
         """
         blocks = self._blocks(keys) if any(outcomes.values()) else 0
         for outcome, number in outcomes.items():
-            self.add(outcome, number, blocks and blocks * number // len(keys))
+            self.add(outcome, number, blocks * number // len(keys) if blocks else 0)
 
     @property
     def counts_tokens(self) -> bool:

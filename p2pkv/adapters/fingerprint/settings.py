@@ -188,12 +188,15 @@ def differences(mine: Mapping[str, str], theirs: Mapping[str, str]) -> list[str]
 
 def _difference(mine: str | None, theirs: str | None) -> str:
     """Leaves out digests, which would tell a reader nothing."""
-    here, there = (
-        "not set" if text is None else "set" if text.startswith(HIDDEN) else text
-        for text in (mine, theirs)
-    )
+    here, there = _in_words(mine), _in_words(theirs)
     if mine is None or theirs is None:
         return f"{here} here, {there} there"
     if mine.startswith(HIDDEN) or theirs.startswith(HIDDEN):
         return "set to different values"
     return f"{here}, not {there}"
+
+
+def _in_words(text: str | None) -> str:
+    if text is None:
+        return "not set"
+    return "set" if text.startswith(HIDDEN) else text

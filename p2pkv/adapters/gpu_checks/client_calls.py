@@ -109,12 +109,15 @@ def _check_cache(rank: GpuRank, kv: Client, page_bytes: int, blocks: int, way: s
     """Checks blocks of a registered cache, which are named by their addresses."""
     gpu, keys = rank.gpu, [f"{rank.prefix}{i}" for i in range(blocks)]
     shape, size = (LAYERS, blocks, page_bytes), LAYERS * blocks * page_bytes
-    source, target, limits = gpu.random(shape), gpu.zeros(shape), dma_rates(rank, size)
+    source, target = gpu.random(shape), gpu.zeros(shape)
+    limits = dma_rates(rank, size)
     starts = np.arange(0, size, page_bytes).reshape(LAYERS, blocks).T.tolist()
-    sources, targets = (
-        [[(address + start, page_bytes) for start in block] for block in starts]
-        for address in map(kv.register_buffer, (source, target))
-    )
+
+    def registered(cache: Any) -> list[list[tuple[int, int]]]:
+        address = kv.register_buffer(cache)
+        return [[(address + start, page_bytes) for start in block] for block in starts]
+
+    sources, targets = registered(source), registered(target)
     direct = way != "staged" and is_direct(kv, keys)
     forget = partial(kv.batch_delete, keys)
     put = rank.rate(size, lambda: kv.batch_put_from(keys, sources), before=forget)

@@ -43,7 +43,9 @@ class _Blocks:
         self, rank: GpuRank, cache: Cache, way: str, layers: list[Any], contents: list[Any]
     ) -> None:
         self._rank, self._client, self._way, self._contents = rank, cache.client, way, contents
-        self._pages, self._tally, count = TorchPages(layers), Tally(), len(layers[0]) // 2
+        self._pages = TorchPages(layers)
+        self._tally = Tally()
+        count = len(layers[0]) // 2
         self.size = count * self._pages.block_bytes
         self._hashes = [os.urandom(32) for _ in range(count)]
         self._keys = BlockKeys(FINGERPRINT, 0, OPTIONS.blocks_per_group).of(self._hashes)

@@ -139,10 +139,11 @@ class PendingRetains:
 
         Those of its own envelope are spared, since that comes once for each sample of a prompt.
         """
-        for other in self._by_request.values() if hints.releases else ():
-            if other.message_id != hints.message_id:
-                for lease in hints.releases:
-                    other.retains.pop(lease, None)
+        if hints.releases:
+            for other in self._by_request.values():
+                if other.message_id != hints.message_id:
+                    for lease in hints.releases:
+                        other.retains.pop(lease, None)
         if hints.retains:
             self._by_request[request] = hints
 

@@ -161,9 +161,8 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
         if other.get_size() != chunk.length:
             other.ref_count_down()
             raise ValueError(f"{chunk.length} bytes, and its shape needs {other.get_size()}")
-        memoryview(other.byte_array).cast("B")[:] = memoryview(object_.byte_array).cast("B")[
-            : chunk.length
-        ]
+        source = memoryview(object_.byte_array).cast("B")
+        memoryview(other.byte_array).cast("B")[:] = source[: chunk.length]
         object_.ref_count_down()
         return other
 

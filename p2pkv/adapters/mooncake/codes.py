@@ -71,12 +71,23 @@ def codes(outcomes: Iterable[Any]) -> list[int]:
 def put_codes(outcomes: Iterable[Any], if_absent: bool) -> list[int]:
     """Returns the codes of puts. Failing to replace a write-once value counts as an error."""
     kept = 0 if if_absent else int(ErrorCode.OBJECT_ALREADY_EXISTS)
-    return [code_of(o) if isinstance(o, P2PKVError) else kept if o == 0 else 0 for o in outcomes]
+    results = []
+    for outcome in outcomes:
+        if isinstance(outcome, P2PKVError):
+            results.append(code_of(outcome))
+        else:
+            results.append(kept if outcome == 0 else 0)
+    return results
 
 
 def sizes(outcomes: Iterable[Any]) -> list[int]:
     """Returns each outcome's number of bytes, or the code of its miss or error."""
-    return [
-        o if isinstance(o, int) else int(ErrorCode.OBJECT_NOT_FOUND) if o is None else code_of(o)
-        for o in outcomes
-    ]
+    results = []
+    for outcome in outcomes:
+        if isinstance(outcome, int):
+            results.append(outcome)
+        elif outcome is None:
+            results.append(int(ErrorCode.OBJECT_NOT_FOUND))
+        else:
+            results.append(code_of(outcome))
+    return results

@@ -272,16 +272,15 @@ def _frame(
     all_keys: Sequence[Any], *lists: Sequence[Sequence[Sequence[int]]]
 ) -> list[list[list[int]]]:
     """Returns an error code for each range, as the first result. The longest list counts."""
-    return [
-        [
-            [_BAD]
-            * max(
-                (len(each[b][k]) for each in lists if b < len(each) and k < len(each[b])), default=0
-            )
-            for k in range(len(keys))
-        ]
-        for b, keys in enumerate(all_keys)
-    ]
+    frame = []
+    for b, keys in enumerate(all_keys):
+        of_buffer = [each[b] for each in lists if b < len(each)]
+        rows = []
+        for k in range(len(keys)):
+            ranges = max((len(each[k]) for each in of_buffer if k < len(each)), default=0)
+            rows.append([_BAD] * ranges)
+        frame.append(rows)
+    return frame
 
 
 def _ranges(

@@ -59,4 +59,4 @@ class ThisHost:
             return [bool(buckets)] * len(keys)
         tenant = self._router.tenant
         stored = [tenant + (key.encode() if isinstance(key, str) else key) for key in keys]
-        return list(map(buckets.__contains__, ring.buckets_of(stored, table.bucket_count)))
+        return [bucket in buckets for bucket in ring.buckets_of(stored, table.bucket_count)]

@@ -125,7 +125,8 @@ class NodeSurvey:
             fitting = int((now - self._last_ns) * FILLED / filled) if filled > 0 else PAUSE_MAX_NS
             self._pause_ns = max(PAUSE_MIN_NS, min(fitting, 2 * self._pause_ns, PAUSE_MAX_NS))
             is_whole = not table or self._asked_at.keys() >= set(table.reachable()) or not stats
-            self._last_ns, self._due_ns = now, now + (self._pause_ns if is_whole else PAUSE_MIN_NS)
+            self._last_ns = now
+            self._due_ns = now + (self._pause_ns if is_whole else PAUSE_MIN_NS)
 
 
 def _most_filled(

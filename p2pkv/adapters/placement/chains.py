@@ -91,7 +91,7 @@ class Whereabouts:
         """The first name of the run that was saved to last, its entry's position, and its home."""
 
     def there(self, blocks: range) -> list[bool]:
-        return list(map(self.found.__contains__, blocks))
+        return [at in self.found for at in blocks]
 
     def homes(self, blocks: Sequence[int]) -> list[int]:
         """Returns the home of each block, or NOWHERE."""

@@ -105,5 +105,7 @@ def _positions(
 
 
 def cut_at_runs(blocks: range, run: int) -> Iterator[range]:
-    for first in range(blocks.start - blocks.start % run, blocks.stop, run) if blocks else ():
+    if not blocks:
+        return
+    for first in range(blocks.start - blocks.start % run, blocks.stop, run):
         yield range(max(first, blocks.start), min(first + run, blocks.stop))

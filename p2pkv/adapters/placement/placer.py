@@ -146,9 +146,12 @@ class Placer:
                 away = [i for i, value in enumerate(values) if type(value) is NotAsked]
                 spares = self._cache.peek(self._spare_keys([keys[i] for i in away]))
                 for i, spare in zip(away, spares, strict=True):
-                    values[i] = spare if type(spare) is bytes else values[i]
-        for _, blocks, into, *_ in searches:
-            own, values = list(zip(blocks, values, strict=False)), values[len(blocks) :]
+                    if type(spare) is bytes:
+                        values[i] = spare
+        for search in searches:
+            blocks, into = search.blocks, search.into
+            own = list(zip(blocks, values, strict=False))
+            values = values[len(blocks) :]
             read = {at: DirectoryEntry.decode(v) for at, v in own if type(v) is bytes}
             into.entries.update(read)
             into.errors.update({at: v for at, v in own if v and type(v) is not bytes})
@@ -167,7 +170,8 @@ class Placer:
         keys: list[bytes] = []
         for probe in probes:
             keys += probe.search.chain.keys(probe.start, probe.stop, probe.home)
-        outcomes, end, found = self._cache.present(keys, **options) if keys else [], 0, []
+        outcomes = self._cache.present(keys, **options) if keys else []
+        end, found = 0, []
         for probe in probes:
             begin, end = end, end + (probe.stop - probe.start) * len(probe.search.chain.shards)
             if new := _note(probe, outcomes[begin:end]):
@@ -249,7 +253,9 @@ class Placer:
             for home, alike in groupby(known.homes(of_run)):
                 start, end = end, end + len(list(alike))
                 part = of_run[start:end]
-                yield part, self._own_homes().first(chain, part[0]) if home == NOWHERE else home
+                if home == NOWHERE:
+                    home = self._own_homes().first(chain, part[0])
+                yield part, home
 
     def keys(self, chain: Chain, known: Whereabouts, positions: Sequence[int]) -> list[bytes]:
         """Returns the keys of blocks, those of a block's shards side by side."""
@@ -340,7 +346,8 @@ class Placer:
         with suppress(P2PKVError):  # The save of the blocks meets the same error, and logs it.
             if failed := self._put(entries, [keys[at] for at in stale]):
                 spares = self._spare_keys(failed)
-                self._put(dict(zip(spares, map(entries.__getitem__, failed), strict=True)), spares)
+                again = {spare: entries[key] for spare, key in zip(spares, failed, strict=True)}
+                self._put(again, spares)
 
     def _put(self, entries: dict[bytes, bytes], stale: list[bytes]) -> list[bytes]:
         """Puts entries, and returns the keys whose node is in trouble.
@@ -369,7 +376,8 @@ def _by_run(positions: Sequence[int], run: int) -> Iterator[list[int]]:
 
 def _note(probe: BlockProbe, outcomes: list[Any]) -> list[int]:
     """Notes and returns the blocks that have all their shards, unless they were found already."""
-    (chain, _, into, *_), blocks = probe.search, range(probe.start, probe.stop)
+    chain, into = probe.search.chain, probe.search.into
+    blocks = range(probe.start, probe.stop)
     hits, shards = outcomes.count(True), len(chain.shards)
     whole: Iterable[int] = blocks if hits else ()
     if 0 < hits < len(outcomes):
@@ -382,6 +390,7 @@ def _note(probe: BlockProbe, outcomes: list[Any]) -> list[int]:
         into.errors.update({at: error for at, error in failed.items() if at not in into.found})
         if not probe.is_guess and probe.home != HASHED:
             into.unanswered[min(failed)] = probe.home
-    for at in new if into.errors else ():
-        into.errors.pop(at, None)
+    if into.errors:
+        for at in new:
+            into.errors.pop(at, None)
     return new

@@ -104,6 +104,7 @@ class ProbePlan:
                 if probes:
                     yield from probes
                     continue
+            # A generator would cost a call for each block of a long prompt.
             if self._asked and all(map(search.into.found.__contains__, range(start, stop))):
                 continue
             homes = self._own_first(lead)

@@ -51,9 +51,11 @@ class RankRelay:
         """It grows with the time that this rank's own parts take."""
         self._late: set[int] = set()
         """These ranks have been waited for in vain, and are not waited for again."""
-        stem, table = xxh3_64_hexdigest(name.encode()).encode(), cache.client.router.table
-        nodes = cache.host.nodes.difference(cache.failing_nodes)
-        homes = {home_on(node, stem, table) for node in nodes} - {HASHED} if table else ()
+        stem = xxh3_64_hexdigest(name.encode()).encode()
+        homes: set[int] = set()
+        if table := cache.client.router.table:
+            nodes = cache.host.nodes.difference(cache.failing_nodes)
+            homes = {home_on(node, stem, table) for node in nodes} - {HASHED}
         self._head = b"%s{%s}" % (PREFIX, placed_tag(stem, min(homes))) if homes else b""
         self.works = bool(homes)
         """False if no node of this host takes the copies."""
@@ -66,7 +68,8 @@ class RankRelay:
     def copy_part(self, keys: Sequence[bytes], size: int, within: float | None) -> list[int]:
         """Brings this rank's part to the host. Returns the places of the keys of all parts."""
         remote = [i for i, is_local in enumerate(self._cache.host.has(keys)) if not is_local]
-        began, (place, number) = time.monotonic(), self.ranks
+        began = time.monotonic()
+        place, number = self.ranks
         if self.works and (own := [keys[i] for i in remote if i % number == place]):
             with self._buffers.borrowed(len(own) * size) as buffer:
                 self._copy(own, buffer, size, within)
@@ -82,7 +85,8 @@ class RankRelay:
         if not (remote and self.works):
             return keys
         began, pause = time.monotonic(), POLL_FIRST_S
-        sources, (place, number) = list(keys), self.ranks
+        sources = list(keys)
+        place, number = self.ranks
         while True:
             copies = [self._head + keys[i] for i in remote]
             for i, copy, there in zip(remote, copies, self._cache.present(copies), strict=True):

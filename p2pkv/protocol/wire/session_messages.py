@@ -133,7 +133,9 @@ class Encryption(IntEnum):
     @classmethod
     def of(cls, setting: bool | str) -> Encryption:
         """Returns the meaning of the setting ``encrypt``."""
-        return cls.REQUIRED if setting is True else cls.ACCEPTED if setting else cls.OFF
+        if setting is True:
+            return cls.REQUIRED
+        return cls.ACCEPTED if setting else cls.OFF
 
 
 class Cancel(Body, frozen=True):

@@ -102,7 +102,7 @@ class LoadWorld:
                 for holder, fraction in copied.fractions.items():
                     hot[holder] += fraction * self._rate(key)
         for name, node in self.nodes.items():
-            node.hot_demand, node.inflow = hot[name], sum(map(self.puts.__getitem__, node.led))
+            node.hot_demand, node.inflow = hot[name], sum(self.puts[b] for b in node.led)
             reads = sum([self.reads[bucket] for bucket, led in node.led.items() if led])
             node.demand = reads + node.hot_demand + node.inflow
 
@@ -126,9 +126,10 @@ class LoadWorld:
             ends = {record.primary.node, *_learners(record)}
             size = min(left, MOVE_BYTES_PER_S - sent[record.primary.node])
             size = min(size, *(int(self.nodes[n].speed) - sent[n] for n in ends))
-            for name in ends if size > 0 else ():
-                sent[name] += size
-                self.nodes[name].copied_bytes += size
+            if size > 0:
+                for name in ends:
+                    sent[name] += size
+                    self.nodes[name].copied_bytes += size
             self._left_bytes[bucket] -= max(0, size)
             if not left:  # handing over takes one more second
                 del self._left_bytes[bucket]

@@ -169,7 +169,9 @@ class Auditor:
         prepared: dict[int, LogEntry] = {}
         for member in self.lives.keys() & copies(record):
             replica = self.lives[member].replicas.get(bucket)
-            for entry in replica.log.entries() if replica else ():
+            if not replica:
+                continue
+            for entry in replica.log.entries():
                 if prepared.setdefault(entry.seq, entry) != entry:
                     raise InvariantViolation(
                         f"suffix: {member} has {entry}, another {prepared[entry.seq]}"

@@ -35,13 +35,14 @@ class Beliefs:
                 self.check_leases(replica)
                 if replica.copying:
                     self._check_learner(replica, replica.copying)
-                for member in replica.followers if replica.log else ():
-                    progress = replica.log.progress(member)
-                    self.check_acked(replica, member, progress)
-                    if member not in verdicts and self._is_stuck(replica, progress):
-                        raise InvariantViolation(
-                            f"stuck: {replica.me} still waits for {member} (I14)"
-                        )
+                if replica.log:
+                    for member in replica.followers:
+                        progress = replica.log.progress(member)
+                        self.check_acked(replica, member, progress)
+                        if member not in verdicts and self._is_stuck(replica, progress):
+                            raise InvariantViolation(
+                                f"stuck: {replica.me} still waits for {member} (I14)"
+                            )
 
     def _check_grace(self, replica: Replica) -> None:
         bucket, leases = replica.bucket, replica.leases

@@ -300,7 +300,8 @@ class Disks(Simulation):
 
     def verdict(self) -> ScheduleVerdict:
         verdict = super().verdict()
-        for life in self.lives() if verdict.violation else ():
-            with suppress(Exception):  # a disk must be closed while its device is there
-                life.end()
+        if verdict.violation:
+            for life in self.lives():
+                with suppress(Exception):  # a disk must be closed while its device is there
+                    life.end()
         return dataclasses.replace(verdict, recovered=sum(node.recovered for node in self._disks))

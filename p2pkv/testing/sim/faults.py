@@ -216,7 +216,8 @@ class Faults:
     def _restart(self, duration: float) -> None:
         """One node, or all at once, stop in order to come back. They may come too late."""
         rng = self.world.rng
-        for node in self.nodes if rng.random() < 0.15 else [rng.choice(self.nodes)]:
+        chosen = self.nodes if rng.random() < 0.15 else [rng.choice(self.nodes)]
+        for node in chosen:
             if node.life is not None and not node.paused:
                 timeout_ns = rng.choice([200, 2000]) * MILLISECOND_NS
                 may_stop = partial(self.is_remembered_without, node)

@@ -44,7 +44,9 @@ class KeepingLife(DiskLife):
         audited = {bucket: found for bucket, found in records if bucket not in self.node.unaudited}
         confirm_successions(self.objects.store, self.me.node, audited)
         super().start()
-        for recovery in [] if self.over else self.objects.store.recoveries:
+        if self.over:
+            return
+        for recovery in self.objects.store.recoveries:
             for bucket in set(range(measures.BUCKETS)) - self.objects.store.buckets:
                 if recovery.last_served(bucket) and self.world.now < measures.FAULTS_NS:
                     self._reclaim(BucketId(bucket))
@@ -166,7 +168,8 @@ class KeptMemory(Disks):
 
     def _stop_some(self) -> None:
         rng = self.world.rng
-        for node in self._keepers if rng.random() < 0.15 else [rng.choice(self._keepers)]:
+        chosen = self._keepers if rng.random() < 0.15 else [rng.choice(self._keepers)]
+        for node in chosen:
             node.stop_in_order(self._may_stop)
 
     def _may_stop(self, node: KeepingNode) -> bool:

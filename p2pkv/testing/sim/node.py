@@ -423,9 +423,10 @@ class Life:
             return
         self._audit()
         replicas = self.replicas
-        for member in replicas.due if replicas.shared else ():
-            while batch := replicas.logs.next_batch(member, self.now):
-                self._send_batch(batch)
+        if replicas.shared:
+            for member in replicas.due:
+                while batch := replicas.logs.next_batch(member, self.now):
+                    self._send_batch(batch)
         if not (replicas.control_messages or replicas.proposals or replicas.copies):
             return
         for control_message in replicas.drain_control_messages():
@@ -535,7 +536,9 @@ class Life:
         if to != self.me:
             return
         self.replicas.take_prepare_acks(sender, acks, self.now)
-        for ack in acks if self.plan.echoes else ():
+        if not self.plan.echoes:
+            return
+        for ack in acks:
             self._keep_echo(ack.bucket, (sender, ack.session), self.take_acks, sender, to, [ack])
             if sender in (replica := self.replicas.by_bucket[ack.bucket]).followers:
                 self._beliefs.check_acked(replica, sender, replica.log.progress(sender))

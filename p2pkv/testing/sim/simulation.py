@@ -199,17 +199,17 @@ class Simulation:
             violation = f"{type(e).__name__}: {e} ({where})"
         generations = sum(v.record.generation - 1 for v in self.etcd.view.buckets.values())
         return ScheduleVerdict(
-            self.seed,
-            violation,
-            self.records.acknowledged,
-            self.auditor.committed,
-            sum(v.record.epoch for v in self.etcd.view.buckets.values()),
-            sum(life.replicas.promotions for life in self.lives()),
-            generations,
-            self.healed_ns,
-            len(self.auditor.evicted),
-            sum(node.rests for node in self.nodes),
-            self.records.quorum_leased,
+            seed=self.seed,
+            violation=violation,
+            acknowledged=self.records.acknowledged,
+            committed=self.auditor.committed,
+            records=sum(v.record.epoch for v in self.etcd.view.buckets.values()),
+            promotions=sum(life.replicas.promotions for life in self.lives()),
+            generations=generations,
+            healed_ns=self.healed_ns,
+            evicted=len(self.auditor.evicted),
+            rests=sum(node.rests for node in self.nodes),
+            quorum_leased=self.records.quorum_leased,
         )
 
 
