@@ -1,5 +1,6 @@
 """The calls of AsyncClient are generated from those of Client."""
 
+import re
 import runpy
 import subprocess
 import sys
@@ -18,7 +19,10 @@ def test_the_generated_calls_are_up_to_date() -> None:
 
 def test_a_new_option_of_the_blocking_client_reaches_the_asyncio_client() -> None:
     script = runpy.run_path(str(SCRIPT))
-    source = script["SOURCE"].read_text().replace("def put(self, ", "def put(self, tenant: str, ")
-    assert "async def put(self, tenant: str, " in script["generated"](
-        source, script["TARGET"].read_text()
+    source, changes = re.subn(
+        r"def put\(\s*self,", "def put(self, tenant: str,", script["SOURCE"].read_text()
+    )
+    assert changes == 1
+    generated = script["generated"](source, script["TARGET"].read_text())
+    assert re.search(r"async def put\(\s*self,\s*tenant: str,", generated
     )
