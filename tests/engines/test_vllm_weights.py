@@ -5,7 +5,7 @@ import pytest
 from p2pkv.adapters.fingerprint import checkpoints, digest_cache, tensor_digests
 from p2pkv.adapters.fingerprint import weights as weights_module
 from p2pkv.adapters.fingerprint.loaded_files import LoadedFiles
-from p2pkv.adapters.fingerprint.weights import Weights
+from p2pkv.adapters.fingerprint.weights import UpdateState, Weights
 from p2pkv.testing.waiting import wait_for
 
 torch = pytest.importorskip("torch")
@@ -226,6 +226,63 @@ def test_samples_give_the_digests_of_version_0_3(tmp_path):
     weights = followed(model, checkpoints.read(tmp_path, budget=10_000), sampled=True)
     model.load_weights([("w", -first["w"])])
     assert weights.digest() == "fad54294c205aaeb62f6228686ffa99d"
+
+
+# -- the states of an update
+
+EVENTS = {
+    "expect_load": lambda model, weights: weights.expect_load(),
+    "partial load": lambda model, weights: model.load_weights([("scale", torch.ones(()))]),
+    "complete load": lambda model, weights: model.load_weights(tensors(1).items()),
+    "update_ended": lambda model, weights: weights.update_ended(),
+    "digest": lambda model, weights: weights.digest(),
+}
+WAYS_TO = {
+    UpdateState.SETTLED: [],
+    UpdateState.ANNOUNCED: ["expect_load"],
+    UpdateState.PARTIAL: ["partial load"],
+    UpdateState.COMPLETE: ["complete load"],
+    UpdateState.ENDED: ["complete load", "update_ended"],
+}
+
+
+def documented_state_after(state, event):
+    lines = [line for line in weights_module.__doc__.splitlines() if line.startswith("| ")]
+    head, *rows = ([cell.strip() for cell in line.strip("|").split("|")] for line in lines)
+    assert head[1:] == list(EVENTS)
+    (row,) = (row for row in rows if row[0] == state.name)
+    cell = row[head.index(event)]
+    return state if cell == "." else UpdateState[cell]
+
+
+@pytest.mark.parametrize("event", EVENTS)
+@pytest.mark.parametrize("state", UpdateState)
+def test_each_event_leads_to_the_state_in_the_table(started, state, event):
+    model, weights = started(0)
+    for earlier in WAYS_TO[state]:
+        EVENTS[earlier](model, weights)
+    assert weights._state is state
+    EVENTS[event](model, weights)
+    after = documented_state_after(state, event)
+    assert weights._state is after
+
+    changes = weights.changes
+    assert weights.update_ended() == (after is UpdateState.COMPLETE)
+    weights.spot_check()
+    assert weights.changes - changes == (0 if after is UpdateState.SETTLED else 1)
+    assert weights._state is UpdateState.SETTLED
+
+
+def test_a_load_that_fails_after_all_tensors_is_partial(started):
+    def failing():
+        yield from tensors(1).items()
+        raise ConnectionError
+
+    model, weights = started(0)
+    with pytest.raises(ConnectionError):
+        model.load_weights(failing())
+    assert weights._state is UpdateState.PARTIAL
+    assert weights.spot_check() != started(1)[1].digest()
 
 
 # -- updates that cannot be read whole

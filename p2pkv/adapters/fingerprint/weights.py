@@ -10,10 +10,27 @@ engine that has loaded a new checkpoint shares blocks with one that was started 
 both go into the digest, and the engine shares with those that were changed in the same way. If some
 of the memory is *hidden*, a change that has not passed ``load_weights`` cannot be read whole, and
 the engine shares with nobody.
+
+``UpdateState`` says what has happened since the last digest. Each event leads to the state in its
+column, and a dot means that the state stays:
+
+| state     | expect_load | partial load | complete load | update_ended | digest  |
+|-----------|-------------|--------------|---------------|--------------|---------|
+| SETTLED   | ANNOUNCED   | PARTIAL      | COMPLETE      | .            | .       |
+| ANNOUNCED | .           | PARTIAL      | COMPLETE      | .            | SETTLED |
+| PARTIAL   | .           | .            | COMPLETE      | .            | SETTLED |
+| COMPLETE  | .           | PARTIAL      | .             | ENDED        | SETTLED |
+| ENDED     | .           | PARTIAL      | COMPLETE      | .            | SETTLED |
+
+A load is a call of ``load_weights``. It is complete if all tensors of the checkpoint have then
+passed whole since the last digest, complete load or load that could not be read. Any other load is
+partial, also one that fails. In every state but SETTLED, a spot check makes a new digest, and that
+digest counts as a change.
 """
 
 from __future__ import annotations
 
+import enum
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -56,6 +73,23 @@ def warn_of_memory(why: UnknownWeights) -> None:
     )
 
 
+class UpdateState(enum.Enum):
+    """How far an update of the weights has come. The module's comment has the transitions."""
+
+    SETTLED = enum.auto()
+    """No update is known of. Only the memory can show a change."""
+    ANNOUNCED = enum.auto()
+    """The engine was told to update the weights, but nothing has passed ``load_weights``. If it
+    stays so and some memory is hidden, nobody knows what the model holds."""
+    PARTIAL = enum.auto()
+    """Some tensors were loaded. The next digest takes the memory for their result, unless it had
+    been changed in another way before."""
+    COMPLETE = enum.auto()
+    """All tensors were loaded anew, and the engine may still be packing them."""
+    ENDED = enum.auto()
+    """The update that loaded all tensors is over, so a later change of the memory is no packing."""
+
+
 class _Loaded(NamedTuple):
     """A tensor that has passed ``load_weights``."""
 
@@ -88,6 +122,7 @@ class Weights:
     ) -> None:
         self.changes = 0
         """Rises when a digest finds that the weights may have changed, also if it returns None."""
+        self._state = UpdateState.SETTLED
         self._model = model
         self._moves = moves
         self._memory_budget = SAMPLED_MEMORY_BYTES if sampled else sampling.WHOLE
@@ -110,10 +145,6 @@ class Weights:
         """Part of the digest while a model with hidden memory differs from ``_memory_of_loads``."""
         self._complete_load: tuple[str, str] | None = None
         """The digests of tensors and memory after the last complete load."""
-        self._just_loaded = False
-        """True from a complete load until the end of the update that has made it."""
-        self._has_loaded = self._has_loaded_in_part = self._expects_load = False
-        """What has happened since the last digest."""
         self._digest: str | None = None
         self._files = checkpoint if isinstance(checkpoint, LoadedFiles) else None
         """The files of the checkpoint, until they are read."""
@@ -124,13 +155,14 @@ class Weights:
     def digest(self) -> str | None:
         """Returns the digest of the weights. Reads every parameter."""
         memory = self._read_memory()
-        if self._expects_load and not self._has_loaded and self._hidden:
+        if self._state is UpdateState.ANNOUNCED and self._hidden:
             self._distrust("it has not passed load_weights")
-        if self._has_loaded_in_part and self._memory == self._memory_of_loads:
+        if self._state is UpdateState.PARTIAL and self._memory == self._memory_of_loads:
             self._memory_of_loads = memory
-        self.changes += self._has_loaded or self._expects_load or memory != self._memory
+        if self._state is not UpdateState.SETTLED or memory != self._memory:
+            self.changes += 1
         self._memory, self._digest = memory, None
-        self._just_loaded = self._has_loaded = self._has_loaded_in_part = self._expects_load = False
+        self._state = UpdateState.SETTLED
         self._loaded_names.clear()
         self._choose_spots()
         return self.last_digest()
@@ -140,7 +172,7 @@ class Weights:
 
         That notices a trainer that writes to the model's memory without telling the engine.
         """
-        if self._has_loaded or self._expects_load or self._read_spots() != self._spots_digest:
+        if self._state is not UpdateState.SETTLED or self._read_spots() != self._spots_digest:
             return self.digest()
         return self.last_digest()
 
@@ -157,7 +189,8 @@ class Weights:
 
     def expect_load(self) -> None:
         """Notes that the engine was told to update the weights, in whatever way it does that."""
-        self._expects_load = True
+        if self._state is UpdateState.SETTLED:
+            self._state = UpdateState.ANNOUNCED
 
     def update_ended(self, *, by_engine: bool = True) -> bool:
         """Returns True if the update has loaded all tensors anew. May be called at any time.
@@ -165,10 +198,12 @@ class Weights:
         ``by_engine``: the engine has made the update itself, so all that it did to the memory
         after the load was to pack the weights. Any other caller may have changed them.
         """
-        complete, self._just_loaded = self._just_loaded, False
-        if complete and by_engine:
+        if self._state is not UpdateState.COMPLETE:
+            return False
+        self._state = UpdateState.ENDED
+        if by_engine:
             self._note_complete_load()
-        return complete
+        return True
 
     # -- the checkpoint
 
@@ -246,7 +281,7 @@ class Weights:
         if self._files is not None and not self._all_names:
             with suppress(UnknownWeights):  # No load counts as complete then.
                 self._all_names = self._files.tensor_names()
-        self._just_loaded, self._has_loaded, self._has_loaded_in_part = False, True, True
+        self._state = UpdateState.PARTIAL
 
     def _passing(self, weights: Iterable[Any]) -> Iterator[Any]:
         for item in weights:
@@ -276,7 +311,8 @@ class Weights:
             self._apply_loads()
             self._tensors = {name: self._tensors[name] for name in self._loaded_names}
             self._loaded_names.clear()
-            self._doubt, self._just_loaded, self._has_loaded_in_part = "", True, False
+            self._doubt = ""
+            self._state = UpdateState.COMPLETE
             self._note_complete_load()
 
     def _note_complete_load(self) -> None:
