@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import cProfile
 import pickle
+import weakref
 from collections.abc import Callable
 from typing import Any
 from unittest import mock
@@ -135,6 +136,38 @@ def test_plans_travel_between_processes() -> None:
 
 def test_saves_of_several_workers_add_up() -> None:
     assert SavesDone({1: 1, 2: 1}).aggregate(SavesDone({1: 1})).counts == {1: 2, 2: 1}
+
+
+# -- the record of a request
+
+
+@pytest.mark.parametrize("stage", ["queued", "matched", "allocated"])
+def test_nothing_is_kept_of_a_request_that_ends(stage: str) -> None:
+    bench, r = Bench(stored=3), request(20)
+    bench.scheduling.queued(r)
+    if stage == "matched":
+        bench.matched(r)
+    if stage == "allocated":
+        bench.admit(r)
+        bench.run(r)
+    asked, kept = bench.store.asked, weakref.ref(r)
+    bench.scheduling.finished(r)
+    del r
+    bench.scheduling.plan({}, lambda _: None)
+    assert (kept(), bench.store.asked) == (None, asked)
+
+
+def test_only_a_request_that_has_had_its_turn_keeps_an_engine_with_a_load_busy() -> None:
+    bench, other = Bench(stored=3), request(2, request_id="other")
+    bench.admit(request(20))
+    bench.scheduling.queued(other)
+    assert bench.scheduling.only_loads
+    bench.matched(other)
+    assert not bench.scheduling.only_loads
+    bench.admit(other)
+    assert not bench.scheduling.only_loads
+    bench.scheduling.finished(other)
+    assert bench.scheduling.only_loads
 
 
 # -- loads

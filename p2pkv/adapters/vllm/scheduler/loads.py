@@ -3,20 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import NamedTuple
 
 from p2pkv.adapters.vllm.layer_groups import LayerGroups, LayerKind
-from p2pkv.adapters.vllm.scheduler.tracking import VllmRequest
-
-
-class RequestLoad(NamedTuple):
-    """A request whose blocks between two of its tokens are loaded."""
-
-    request: VllmRequest
-    start: int
-    end: int
-    first: bytes
-    """vLLM's first hash behind ``start``."""
+from p2pkv.adapters.vllm.scheduler.tracking import RequestLoad, Tracked, VllmRequest
 
 
 class LoadsUnderWay:
@@ -33,8 +22,6 @@ class LoadsUnderWay:
         self._unreported: set[str] = set()
         self._aborted: set[str] = set()
         """These requests have ended, and vLLM keeps their blocks until their loads are reported."""
-        self._awaited: dict[str, RequestLoad] = {}
-        """The load of another request for which each request has last waited."""
 
     def add(self, request: VllmRequest, start: int, end: int) -> None:
         name = request.request_id
@@ -66,9 +53,17 @@ class LoadsUnderWay:
     def __bool__(self) -> bool:
         return bool(self._loads)
 
-    def are_unreported(self, names: Iterable[str]) -> bool:
-        """Returns True if some load is under way, and one of each of these requests."""
-        return bool(self._unreported) and all(name in self._unreported for name in names)
+    def hold_up_all(self, requests: Iterable[Tracked]) -> bool:
+        """Returns True if some load is under way, and every request that has had its turn waits
+        for its own."""
+        if not self._unreported:
+            return False
+        for tracked in requests:
+            if tracked.own_blocks is not None:
+                return False
+            if tracked.is_allocated and tracked.request.request_id not in self._unreported:
+                return False
+        return True
 
     def reported(self, names: Iterable[str]) -> None:
         """Notes that all workers have ended the loads of these requests."""
@@ -79,13 +74,12 @@ class LoadsUnderWay:
 
     def finished(self, name: str) -> None:
         """Notes that a request has ended."""
-        self._awaited.pop(name, None)
         if name in self._unreported:
             self._aborted.add(name)
         else:
             self.take(name)
 
-    def should_wait(self, request: VllmRequest, start: int, end: int) -> bool:
+    def should_wait(self, tracked: Tracked, start: int, end: int) -> bool:
         """Returns True if another request is loading the start of what this one would load.
 
         vLLM shares a loaded block only when the load has ended. A request waits for one load at
@@ -93,12 +87,12 @@ class LoadsUnderWay:
         """
         if not (self._shared and self._loads):
             return False
-        awaited = self._awaited.get(request.request_id)
+        request, awaited = tracked.request, tracked.awaited
         if awaited is not None and awaited.start == start:
             return self._is_running(awaited)
         for load in self._by_first.get(self._hash_behind(request, start), {}).values():
             if self._is_running(load) and self._serves(load, request, end):
-                self._awaited[request.request_id] = load
+                tracked.awaited = load
                 return True
         return False
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -75,8 +76,30 @@ class Found:
     later one. It is None once ``Lookups.accept`` has counted them."""
 
 
+@dataclass(slots=True)
+class RequestLookups:
+    """The part of a request's record that ``Lookups`` writes."""
+
+    ahead: Found | None = None
+    """The lookup that was begun before the request's turn."""
+    at_turn: Found | None = None
+    """The lookup that serves the request's turn."""
+    blocks: RequestBlocks | None = None
+    """Where the request's blocks lie, as far as its last lookup and its saves tell."""
+
+    @property
+    def answer(self) -> Found | None:
+        """Returns the lookup of the request's turn if it is ready, and asks nothing."""
+        found = self.at_turn
+        return found if found is not None and found.ready.is_set() else None
+
+    def forget_answers(self) -> None:
+        """Has the request's next question asked anew."""
+        self.ahead = self.at_turn = None
+
+
 class Lookups:
-    """The lookups of requests, by the requests' ids. One thread calls it.
+    """Looks requests up, and keeps the answers in each one's ``record``. One thread calls it.
 
     A question that starts a lookup waits for its answer for up to ``wait_s``, which most answers
     need less than; any other does not wait at all.
@@ -89,35 +112,31 @@ class Lookups:
         self._wait_s = wait_s
         self._tally = tally
         self._placer = placer or Placer(cache, by_host=False)
-        self._ahead: dict[str, Found] = {}
-        self._found: dict[str, Found] = {}
-        self._blocks: dict[str, RequestBlocks] = {}
 
-    def queued(self, question: Question, now: int) -> None:
+    def queued(self, record: RequestLookups, question: Question, now: int) -> None:
         """Looks a request up ahead of its turn, which marks its blocks and brings them up from
         disk."""
-        self._ahead[question.request] = self._ask(question, now, ahead=True)
+        record.ahead = self._ask(record, question, now, ahead=True)
 
-    def found(self, question: Question, now: int) -> Found | None:
+    def found(self, record: RequestLookups, question: Question, now: int) -> Found | None:
         """Starts the request's lookup unless it has a fresh one.
 
         Returns its answer, or None if that has not come.
         """
-        name = question.request
-        found = self._found.get(name)
+        found = record.at_turn
         if found is None:
-            found = self._ahead.pop(name, None)
+            found, record.ahead = record.ahead, None
             if found is None or not _answers(found, question, now):
-                found = self._ask(question, now, ahead=False)
-            self._found[name] = found
+                found = self._ask(record, question, now, ahead=False)
+            record.at_turn = found
             found.ready.wait(self._wait_s)
         if not found.ready.is_set():
             return None
         if not _holds_with(found, question.own_tokens):
             # An engine that evicts the request's blocks may evict more, so all are asked for.
             asks_all = question.asks_all or question.own_tokens < found.question.own_tokens
-            found = self._ask(question._replace(asks_all=asks_all), now, ahead=False)
-            self._found[name] = found
+            found = self._ask(record, question._replace(asks_all=asks_all), now, ahead=False)
+            record.at_turn = found
             if not found.ready.wait(self._wait_s):
                 return None
         if not found.early:
@@ -136,34 +155,23 @@ class Lookups:
         hits, misses = self._cache.count(outcomes, request=request, keys_of_one=sample)
         self._tally.add(hit_blocks=hits, missed_blocks=misses)
 
-    def known(self, request: str) -> Found | None:
-        """Returns the answer to the request's lookup if there is one, and asks nothing."""
-        found = self._found.get(request)
-        return found if found is not None and found.ready.is_set() else None
+    def blocks(self, record: RequestLookups, keys: SequenceKeys) -> RequestBlocks:
+        """Returns where the request's blocks lie, also if it was never looked up."""
+        if record.blocks is None:
+            record.blocks = RequestBlocks(self._placer, keys)
+        return record.blocks
 
-    def blocks(self, request: str, keys: SequenceKeys) -> RequestBlocks:
-        """Returns where the request's blocks lie, as far as its last lookup and its saves tell."""
-        if request not in self._blocks:
-            self._blocks[request] = RequestBlocks(self._placer, keys)
-        return self._blocks[request]
-
-    def forget(self, request: str) -> None:
-        """Forgets the request's answer, so that its next question is asked anew."""
-        self._ahead.pop(request, None)
-        self._found.pop(request, None)
-
-    def forget_all(self) -> None:
-        for known in (self._ahead, self._found, self._blocks):
-            known.clear()
+    def forget_all(self, records: Iterable[RequestLookups]) -> None:
+        for record in records:
+            record.forget_answers()
+            record.blocks = None
         self._placer.forget()
 
     def finished(self, request: str) -> None:
-        self.forget(request)
-        self._blocks.pop(request, None)
         self._cache.finished(request)
 
-    def _ask(self, question: Question, now: int, *, ahead: bool) -> Found:
-        blocks = self._blocks[question.request] = RequestBlocks(self._placer, question.keys)
+    def _ask(self, record: RequestLookups, question: Question, now: int, *, ahead: bool) -> Found:
+        blocks = record.blocks = RequestBlocks(self._placer, question.keys)
         found = Found(question._replace(hashes=list(question.hashes)), blocks, now)
         end = partial(self._end, found, time.perf_counter())
 

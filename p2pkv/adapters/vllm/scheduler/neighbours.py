@@ -70,7 +70,6 @@ class Proofs:
         self._names = names
         self._engine = engine
         self._time_of_day = time_of_day
-        self._of_requests: dict[str, HandoverProof] = {}
         self._fingerprints: dict[str, str] = {}
         """The last fingerprint that each source has told."""
 
@@ -82,36 +81,32 @@ class Proofs:
         source = f"{self._engine}.{self._names.origin(request).updates}"
         return str(HandoverProof(tokens, int(self._time_of_day()), source, fingerprint, digest))
 
-    def arrived(self, request: Any) -> None:
-        """Takes the proof of a new request. The connector that hands it over clears its flag."""
+    def arrived(self, request: Any) -> HandoverProof | None:
+        """Returns the proof of a new request. The connector that hands it over clears its flag."""
         params = request.kv_transfer_params or {}
         proof = HandoverProof.parse(params.get(PROOF_PARAM))
         if not (proof and params.get("do_remote_prefill")):
-            return
+            return None
         if abs(int(self._time_of_day()) - proof.issued_s) > PROOF_AGE_MAX_S:
             self._names.warn_once(
                 f"a handover is not saved if it comes over {PROOF_AGE_MAX_S} s after its prefill: "
                 "check the proxy, and the clocks of both hosts"
             )
-            return
-        self._of_requests[request.request_id] = proof
+            return None
         self._fingerprints.pop(proof.source, None)
         self._fingerprints[proof.source] = proof.fingerprint
         if len(self._fingerprints) > SOURCES_MAX:
             del self._fingerprints[next(iter(self._fingerprints))]
+        return proof
 
-    def source_of(self, request: Any) -> str:
+    def source_of(self, request: Any, proof: HandoverProof | None) -> str:
         """Returns the source that has computed all tokens that the request is handed, or ""."""
-        proof = self._of_requests.pop(request.request_id, None)
         if not (proof and request.num_computed_tokens <= proof.tokens <= request.num_prompt_tokens):
             return ""
         return proof.source if proof.names == self._digest(request, proof.tokens) else ""
 
     def has_fingerprint(self, source: str, fingerprint: str) -> bool:
         return bool(source) and self._fingerprints.get(source) == fingerprint
-
-    def finished(self, request: str) -> None:
-        self._of_requests.pop(request, None)
 
     def _digest(self, request: Any, tokens: int) -> str | None:
         names = self._names

@@ -6,11 +6,11 @@ Steps overlap, so their own times would make the engine seem faster than it is.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Container, Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from p2pkv.adapters.cache.pace import Pace
-from p2pkv.adapters.vllm.scheduler.tracking import VllmRequest
+from p2pkv.adapters.vllm.scheduler.tracking import Tracked, VllmRequest
 from p2pkv.clock import SECOND_NS
 
 SAMPLES_MAX = 64
@@ -45,7 +45,7 @@ class PrefillTimes:
         tokens = sum(tokens for tokens, _ in self._samples)
         return sum(ns for _, ns in self._samples) / SECOND_NS / tokens if tokens else None
 
-    def step(self, scheduled: Iterable[VllmRequest], alive: Container[str], now: int) -> None:
+    def step(self, scheduled: Iterable[str], alive: Mapping[str, Tracked], now: int) -> None:
         """Notes the requests that the next step computes. ``alive`` has those that go on."""
         tokens = sum(prefill.tokens for prefill in self._running.values())
         for name, prefill in list(self._running.items()):
@@ -54,13 +54,14 @@ class PrefillTimes:
             if has_ended:
                 self._pace.computed(prefill.tokens / self._block, (now - prefill.since) / SECOND_NS)
                 self._samples.append((prefill.tokens, prefill.own_ns))
-            if has_ended or name not in alive:
+            if has_ended or name not in alive or not alive[name].is_allocated:
                 del self._running[name]
         self._last = now
-        for request in scheduled:
+        for name in alive.keys() & scheduled:
+            request = alive[name].request
             left = request.num_tokens - request.num_computed_tokens
-            if left > self._block and request.request_id not in self._running:
-                self._running[request.request_id] = Prefill(request, request.num_tokens, left, now)
+            if left > self._block and name not in self._running:
+                self._running[name] = Prefill(request, request.num_tokens, left, now)
 
     def forget_running(self) -> None:
         """Forgets the prefills under way, whose times would include a pause."""

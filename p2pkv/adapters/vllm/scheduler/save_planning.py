@@ -34,7 +34,7 @@ class SavePlanner:
     def __init__(
         self,
         layers: LayerGroups,
-        blocks_of: Callable[[str], RequestBlocks],
+        blocks_of: Callable[[Tracked], RequestBlocks],
         names: BlockNames,
         saving: Saving[InStore],
         pace: Pace,
@@ -136,17 +136,17 @@ class SavePlanner:
                     )
                 # A block that is held is being saved for another request that begins alike.
                 shared = {at: self._homes[b] for at, b in blocks.items() if b in self._held_blocks}
-                self._blocks_of(name).note_saved(group, shared)
+                self._blocks_of(tracked).note_saved(group, shared)
                 if own := {at: block for at, block in blocks.items() if at not in shared}:
                     wanted.append((group, own))
         if wanted:
-            note = tracked.request, self._blocks_of(name), start, full
-            self._saving.add(save := self._transfer(name, chain, wanted), note)
+            note = tracked.request, self._blocks_of(tracked), start, full
+            self._saving.add(save := self._transfer(tracked, chain, wanted), note)
             self._homes.update({block: run.home for run in save.runs for block in run.blocks})
 
     def _lacking(self, tracked: Tracked, group: LayerGroup, window: Needed) -> Needed:
         """Leaves out the blocks of a window that were found or saved."""
-        saved = self._blocks_of(tracked.request.request_id).saved(group)
+        saved = self._blocks_of(tracked).saved(group)
         places = self._unsaved(tracked, group, dict(zip(*window, strict=True)))
         names = [name for name in places if name not in saved]
         return Needed(names, [places[name] for name in names])
@@ -188,12 +188,12 @@ class SavePlanner:
             if blocks:
                 wanted.append((group, blocks))
         if wanted:
-            self._saving.add_after_step(self._transfer(request.request_id, chain, wanted))
+            self._saving.add_after_step(self._transfer(tracked, chain, wanted))
 
     def _transfer(
-        self, name: str, chain: Sequence[bytes], wanted: Iterable[tuple[LayerGroup, Held]]
+        self, tracked: Tracked, chain: Sequence[bytes], wanted: Iterable[tuple[LayerGroup, Held]]
     ) -> Transfer:
-        place = self._blocks_of(name).place
+        name, place = tracked.request.request_id, self._blocks_of(tracked).place
         runs = [run for group, blocks in wanted for run in place(group, chain, blocks)]
         return Transfer(self._saving.job(), name, runs, cost_s=self._pace.cost_s(0))
 
@@ -226,7 +226,7 @@ class SavePlanner:
                 self._dropped += 1
                 continue
             if wanted:
-                self._saving.add_after_step(self._transfer(name, chain, wanted))
+                self._saving.add_after_step(self._transfer(tracked, chain, wanted))
             tracked.last_state = max(tracked.last_state, end)
 
 

@@ -31,12 +31,16 @@ from p2pkv.adapters.vllm.scheduler.neighbours import LoadersOf, Neighbour, Proof
 from p2pkv.adapters.vllm.scheduler.prefills import PrefillTimes
 from p2pkv.adapters.vllm.scheduler.save_planning import InStore, SavePlanner, TablesOf
 from p2pkv.adapters.vllm.scheduler.saving import Saving
-from p2pkv.adapters.vllm.scheduler.tracking import State, Tables, Tracked, VllmRequest, held
+from p2pkv.adapters.vllm.scheduler.tracking import (
+    Handover,
+    State,
+    Tables,
+    Tracked,
+    VllmRequest,
+    held,
+)
 from p2pkv.clock import SECOND_NS
 
-HANDOVER_FIRST_NS = 5_000_000
-HANDOVER_LAST_NS = 100_000_000
-"""Between two lookups of a consumer that waits for blocks; doubled each time."""
 LOAD_MIN_S = 0.25
 """No load is given up sooner: TCP takes about so long to send a lost packet again."""
 
@@ -59,21 +63,6 @@ class Stored(NamedTuple):
     """Each entry holds the keys of all shards of one block in the first group of layers."""
     local: list[bool]
     """Says for each block whether all of these keys lie on the engine's host."""
-
-
-class Handover:
-    """A consumer's waiting for what a producer is saving."""
-
-    __slots__ = ("deadline", "next_at", "pause")
-
-    def __init__(self, now: int, timeout_ns: int) -> None:
-        self.deadline = now + timeout_ns
-        self.pause = HANDOVER_FIRST_NS
-        self.next_at = now + self.pause
-
-    def again(self, now: int) -> None:
-        self.pause = min(2 * self.pause, HANDOVER_LAST_NS)
-        self.next_at = now + self.pause
 
 
 class ConnectorScheduler:
@@ -109,7 +98,6 @@ class ConnectorScheduler:
         self.pace = pace
         self._recomputes = recomputes
         self.prefills = PrefillTimes(pace, layers.block_tokens)
-        self._declined: dict[str, int] = {}
         self._declined_blocks = 0
         self._lookups = lookups
         self._options = options
@@ -126,14 +114,12 @@ class ConnectorScheduler:
         self._held_blocks = held_blocks
         self._saving: Saving[InStore] = Saving(held_blocks)
         self._tracked: dict[str, Tracked] = {}
-        self._queued: dict[str, tuple[VllmRequest, int, int]] = {}
-        """The requests that came since the last plan, with their hinted tokens and the time."""
-        self._own: dict[str, int] = {}
-        """Blocks that the engine has of requests that are not allocated yet."""
+        """The record of each request, from the first call that names it until ``finished``."""
+        self._arrived: list[str] = []
+        """These requests came since the last plan."""
         self._admitted: list[tuple[Tracked, int, int, Tables]] = []
         """The requests that were allocated since the last plan, with the blocks that the engine
         had of each, the tokens that it has together with our load, and its tables."""
-        self._handovers: dict[str, Handover] = {}
         self._loads = LoadsUnderWay(layers, shared=caches_prefixes)
         self._unsent: list[Transfer] = []
         """These loads go to the workers with the next plan."""
@@ -147,12 +133,24 @@ class ConnectorScheduler:
         self._keys = self._keys_of(fingerprint)
         self.forget_stored()
 
-    def _blocks_of(self, name: str) -> RequestBlocks:
-        return self._lookups.blocks(name, self._keys)
+    def _track(self, request: VllmRequest) -> Tracked:
+        """Returns the request's record, which is made if there is none."""
+        tracked = self._tracked.get(request.request_id)
+        if tracked is None:
+            tracked = self._tracked[request.request_id] = Tracked(request)
+        return tracked
+
+    def _allocated(self, name: str) -> Tracked | None:
+        """Returns the record of a request that has been given blocks, and has not ended."""
+        tracked = self._tracked.get(name)
+        return tracked if tracked is not None and tracked.is_allocated else None
+
+    def _blocks_of(self, tracked: Tracked) -> RequestBlocks:
+        return self._lookups.blocks(tracked.lookups, self._keys)
 
     def forget_stored(self) -> None:
         """Forgets what was found or saved so far, since it is no longer in the store."""
-        self._lookups.forget_all()
+        self._lookups.forget_all(tracked.lookups for tracked in self._tracked.values())
         self._saving.forget()
         self._in_store.clear()
 
@@ -183,7 +181,7 @@ class ConnectorScheduler:
     @property
     def only_loads(self) -> bool:
         """Returns True if every request that has had its turn waits for its load."""
-        return not self._own and self._loads.are_unreported(self._tracked)
+        return self._loads.hold_up_all(self._tracked.values())
 
     @property
     def frees_blocks_soon(self) -> bool:
@@ -207,26 +205,31 @@ class ConnectorScheduler:
         That step may tell which blocks the engine has. The ``fetches`` of the request's hints tell
         where a hit ends, and so which window it needs.
         """
-        self._proofs.arrived(request)
-        named = hinted.named_hashes(request.block_hashes, fetches) if fetches else 0
-        self._queued[request.request_id] = request, named * self._layers.hash_tokens, now
+        tracked = self._track(request)
+        tracked.queued_at = now
+        tracked.proof = self._proofs.arrived(request)
+        if fetches:
+            named = hinted.named_hashes(request.block_hashes, fetches)
+            tracked.hinted_tokens = named * self._layers.hash_tokens
+        self._arrived.append(request.request_id)
 
-    def _look_ahead(self, name: str, own_tokens: int = 0) -> None:
+    def _look_ahead(self, tracked: Tracked, own_tokens: int = 0) -> None:
         """Begins a lookup that nobody waits for, which marks blocks and brings them from disk."""
-        if name in self._queued:
-            request, _, now = self._queued[name]
-            question = self._question(request, self._names.of(request), own_tokens)
+        if (queued_at := tracked.queued_at) is not None:
+            question = self._question(tracked, self._names.of(tracked.request), own_tokens)
             if question.hashes:
-                self._lookups.queued(question, now)
+                self._lookups.queued(tracked.lookups, question, queued_at)
 
-    def _question(self, request: VllmRequest, chain: Sequence[bytes], own_tokens: int) -> Question:
-        name, usable = request.request_id, self._usable(request, chain)
+    def _question(self, tracked: Tracked, chain: Sequence[bytes], own_tokens: int) -> Question:
+        request = tracked.request
+        usable = self._usable(request, chain)
         budget = self._budget_s(request, self._blocks(max(0, usable - own_tokens)))
         promised = min(self._promised(request), usable // self._block)
-        _, hinted_tokens, _ = self._queued.pop(name, (request, 0, 0))
+        hinted_tokens = tracked.hinted_tokens
+        tracked.queued_at, tracked.hinted_tokens = None, 0
         # A consumer is promised the engine's own blocks too, so they are asked for.
         return Question(
-            name,
+            request.request_id,
             self._layers,
             self._keys,
             chain,
@@ -240,27 +243,27 @@ class ConnectorScheduler:
 
     def matched(self, request: VllmRequest, computed_tokens: int, now: int) -> int | None:
         """Tokens that can be loaded beyond those that the engine has; None: ask again later."""
-        name, chain = request.request_id, self._names.of(request)
+        tracked, chain = self._track(request), self._names.of(request)
         usable = self._usable(request, chain)
-        self._loads.take(name)  # If it had a load, that has failed as a whole.
-        self._own[name] = computed_tokens // self._block
-        if not self._may_load(request) or computed_tokens >= usable:
-            self._look_ahead(name, computed_tokens)
+        self._loads.take(request.request_id)  # If it had a load, that has failed as a whole.
+        tracked.own_blocks = computed_tokens // self._block
+        if not self._may_load(tracked) or computed_tokens >= usable:
+            self._look_ahead(tracked, computed_tokens)
             return 0
-        question = self._question(request, chain, computed_tokens)
-        found = self._lookups.found(question, now)
-        if found is None or self._waits(request, found, now):
+        question = self._question(tracked, chain, computed_tokens)
+        found = self._lookups.found(tracked.lookups, question, now)
+        if found is None or self._waits(tracked, found, now):
             return None
         self._ask_for_shared_state(request, found, computed_tokens, usable)
         more = min(found.tokens, usable) - computed_tokens
         if more <= 0 or self._blocks(more) < self._options.load_blocks_min:
             return 0
-        if self._loads.should_wait(request, computed_tokens, computed_tokens + more):
+        if self._loads.should_wait(tracked, computed_tokens, computed_tokens + more):
             return None
         worth = (
             more if question.within_s is None else self._worth(found, computed_tokens, more, now)
         )
-        self._declined[name] = self._blocks(more) - self._blocks(worth)
+        tracked.declined_blocks = self._blocks(more) - self._blocks(worth)
         return worth
 
     def _worth(self, found: Found, own: int, more: int, now: int) -> int:
@@ -304,11 +307,11 @@ class ConnectorScheduler:
         """Returns how long a load may take. Blocks that a producer hands over may take any time."""
         return None if self._promised(request) else self.pace.budget_s(blocks)
 
-    def _may_load(self, request: VllmRequest) -> bool:
+    def _may_load(self, tracked: Tracked) -> bool:
+        request = tracked.request
         if internals.skips_loads(request):
             return False  # prompt_logprobs and pooling need each token's output, which no block has
-        tracked = self._tracked.get(request.request_id)
-        if tracked is not None and tracked.loaded_at == request.num_preemptions:
+        if tracked.loaded_at == request.num_preemptions:
             return False
         digest = (request.kv_transfer_params or {}).get(FINGERPRINT_PARAM)
         if digest is not None and digest != self._keys.digest:
@@ -322,40 +325,39 @@ class ConnectorScheduler:
         blocks = (request.kv_transfer_params or {}).get(BLOCKS_PARAM, 0)
         return blocks if isinstance(blocks, int) else 0
 
-    def _waits(self, request: VllmRequest, found: Found, now: int) -> bool:
+    def _waits(self, tracked: Tracked, found: Found, now: int) -> bool:
         """Returns True if the lookup is to be repeated later, since the producer is not done."""
-        name = request.request_id
         if not found.early:
             return False
-        timeout_ns = round(self._options.handover_timeout_s * SECOND_NS)
-        handover = self._handovers.setdefault(name, Handover(now, timeout_ns))
+        if tracked.handover is None:
+            tracked.handover = Handover(now, round(self._options.handover_timeout_s * SECOND_NS))
+        handover = tracked.handover
         if now >= handover.deadline:
             self._lookups.accept(found)
             return False
         if now >= handover.next_at:
             handover.again(now)
-            self._lookups.forget(name)
+            tracked.lookups.forget_answers()
         return True
 
     # -- blocks were allocated
 
     def allocated(self, request: VllmRequest, tables: Tables, external_tokens: int) -> None:
         """Notes the blocks that a request was given, and plans the load of ``external_tokens``."""
-        name = request.request_id
-        if is_new := name not in self._tracked:
+        tracked = self._track(request)
+        is_new = not tracked.is_allocated
+        if is_new:
             returns = self._answers.will_return(request.block_hashes)
-            self._tracked[name] = Tracked(
-                request, saves_answer=self._options.save_generated and returns
-            )
-        tracked = self._tracked[name]
+            tracked.saves_answer = self._options.save_generated and returns
+            tracked.is_allocated = True
         self._names.note_media(request)
-        if load := self._loads.take(name):
+        if load := self._loads.take(request.request_id):
             # vLLM has taken back the tokens that have failed, and those that it replays.
             self._loaded_tokens += max(0, min(load.end, request.num_computed_tokens) - load.start)
-        self._handovers.pop(name, None)
-        self._declined_blocks += self._declined.pop(name, 0)
-        own, found = self._own.pop(name, None), self._lookups.known(name)
-        self._lookups.forget(name)
+        self._declined_blocks += tracked.declined_blocks
+        own, found = tracked.own_blocks, tracked.lookups.answer
+        tracked.own_blocks, tracked.declined_blocks, tracked.handover = None, 0, None
+        tracked.lookups.forget_answers()
         if found is not None:
             self._note_stored((request, found.blocks, 0, found.stored_prefix // self._block))
         if own is None:
@@ -389,7 +391,7 @@ class ConnectorScheduler:
         runs: list[Run] = []
         for group in layers.groups:
             every = layers.needed(group._replace(skipped=lambda tokens: 0), start, end)
-            runs += self._blocks_of(request.request_id).runs(
+            runs += self._blocks_of(tracked).runs(
                 group, chain, held(every, tables[group.number], self._held_blocks.null_block)
             )
         length = self._blocks(end - start)
@@ -404,8 +406,7 @@ class ConnectorScheduler:
 
     def time_prefills(self, scheduled: Iterable[str], now: int) -> None:
         """Notes that the next step computes these requests, and times the prefills."""
-        requests = (self._tracked[name].request for name in self._tracked.keys() & scheduled)
-        self.prefills.step(requests, self._tracked, now)
+        self.prefills.step(scheduled, self._tracked, now)
 
     def plan(
         self,
@@ -419,8 +420,10 @@ class ConnectorScheduler:
         ``states`` at its end.
         """
         loads, self._unsent = self._unsent, []
-        for name in list(self._queued):
-            self._look_ahead(name)
+        arrived, self._arrived = self._arrived, []
+        for name in arrived:
+            if tracked := self._tracked.get(name):
+                self._look_ahead(tracked)
         self._check_admitted(scheduled)
         self._planner.begin_step()
         if self._writes:
@@ -444,7 +447,7 @@ class ConnectorScheduler:
             if self._loaders_of is None or request.num_computed_tokens <= tokens:
                 continue
             # A load within a step tells of its failure only after that step's saves.
-            source = "" if request.request_id in scheduled else self._source_of(request)
+            source = "" if request.request_id in scheduled else self._source_of(tracked)
             if not self._is_trusted(source):
                 names.warn_once("blocks of unknown origin are not saved, nor those behind them")
                 names.distrust(request, self._hashes(own * self._block), source)
@@ -461,13 +464,16 @@ class ConnectorScheduler:
             if names.builds_on_distrusted(tracked.request, self._hashes(reused), self._is_trusted):
                 tracked.origin = None
 
-    def _source_of(self, request: VllmRequest) -> str:
+    def _source_of(self, tracked: Tracked) -> str:
         """Returns the source of what other connectors load for a request, or "" if unknown."""
         assert self._loaders_of is not None
-        loaders = set(self._loaders_of(request.request_id))
+        loaders = set(self._loaders_of(tracked.request.request_id))
         if not loaders or Neighbour.UNKNOWN in loaders:
             return ""
-        return self._proofs.source_of(request) if Neighbour.ONLY_OTHER in loaders else THIS_ENGINE
+        if Neighbour.ONLY_OTHER not in loaders:
+            return THIS_ENGINE
+        proof, tracked.proof = tracked.proof, None
+        return self._proofs.source_of(tracked.request, proof)
 
     def _is_trusted(self, source: str) -> bool:
         return source == THIS_ENGINE or self._proofs.has_fingerprint(source, self._keys.digest)
@@ -535,7 +541,7 @@ class ConnectorScheduler:
         stored, first = [], self._layers.groups[0]
         for request, blocks, start, stop in noted:
             chain = self._names.of(request)
-            if request.request_id not in self._tracked:
+            if not self._allocated(request.request_id):
                 self._names.finished(request.request_id)
             if start < stop <= len(chain):
                 keys = blocks.keys(first, chain, range(start, stop))
@@ -546,24 +552,24 @@ class ConnectorScheduler:
 
     def save_last_window(self, request: VllmRequest, tables: Tables) -> None:
         """Takes the blocks of a request that has ended. ``finished`` comes later."""
-        if tracked := self._tracked.get(request.request_id):
+        if tracked := self._allocated(request.request_id):
             self._planner.save_last_window(tracked, tables)
 
     def proof(self, request: VllmRequest) -> str | None:
         """Returns what tells a decode engine that it may save this prompt's blocks, if so."""
-        tracked, names = self._tracked.get(request.request_id), self._names
+        tracked, names = self._allocated(request.request_id), self._names
         if not tracked or tracked.origin != names.origin(request) or names.has_mixed_media(request):
             return None
         return self._proofs.give(request, self._keys.digest)
 
     def keys_to_retain(self, request: VllmRequest) -> list[bytes]:
         """Returns the keys that its session's next request can load. ``finished`` comes later."""
-        tracked = self._tracked.get(request.request_id) or Tracked(request)
+        tracked = self._track(request)
         saved = request.num_computed_tokens if tracked.saves_answer else 0
         ends = hinted.ends_of_turn(
             self._layers, request.num_prompt_tokens, saved, tracked.last_state
         )
-        blocks, chain = self._blocks_of(request.request_id), self._names.of(request)
+        blocks, chain = self._blocks_of(tracked), self._names.of(request)
         return blocks.entry_keys(chain) + hinted.keys_of_hits(blocks, self._layers, chain, ends)
 
     def finished(self, request: VllmRequest) -> dict[str, Any] | None:
@@ -573,15 +579,10 @@ class ConnectorScheduler:
         """
         name = request.request_id
         tracked = self._tracked.pop(name, None)
-        self._queued.pop(name, None)
-        self._proofs.finished(name)
-        self._own.pop(name, None)
-        self._handovers.pop(name, None)
-        self._declined.pop(name, None)
         self._loads.finished(name)
         self._lookups.finished(name)
         self._names.finished(name)
-        if tracked is None:
+        if tracked is None or not tracked.is_allocated:
             return None
         self._planner.finished(tracked)
         prompt, reused = map(self._hashes, (request.num_prompt_tokens, tracked.reused_tokens))

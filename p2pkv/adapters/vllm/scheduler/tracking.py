@@ -1,15 +1,26 @@
-"""Holds the scheduler's state of a request, which its loads and saves need. Pure."""
+"""``Tracked`` is the scheduler's one record of a request, from its arrival to its end. Pure.
+
+``ConnectorScheduler.finished`` drops it. What may outlive a request is not part of it: a load
+(``loads``), a save (``saving``) and the time of a prefill (``prefills``). Neither are the names of
+its blocks, which the tier needs too (``identity.block_names``).
+"""
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from p2pkv.adapters.vllm.identity.block_names import Origin
 from p2pkv.adapters.vllm.layer_groups import Needed, Presence
 from p2pkv.adapters.vllm.request_blocks import Held, picked
+from p2pkv.adapters.vllm.scheduler.lookups import RequestLookups
+from p2pkv.adapters.vllm.scheduler.neighbours import HandoverProof
+
+HANDOVER_FIRST_NS = 5_000_000
+HANDOVER_LAST_NS = 100_000_000
+"""Between two lookups of a consumer that waits for blocks; doubled each time."""
 
 
 class VllmRequest(Protocol):
@@ -33,18 +44,80 @@ State = tuple[int, int, int]
 """A recurrent state that vLLM keeps: the number of its group, its block, the tokens before it."""
 
 
-@dataclass(slots=True, eq=False)
-class Tracked:
-    """What is known of a request that was scheduled."""
+class Handover:
+    """A consumer's waiting for what a producer is saving."""
+
+    __slots__ = ("deadline", "next_at", "pause")
+
+    def __init__(self, now: int, timeout_ns: int) -> None:
+        self.deadline = now + timeout_ns
+        self.pause = HANDOVER_FIRST_NS
+        self.next_at = now + self.pause
+
+    def again(self, now: int) -> None:
+        self.pause = min(2 * self.pause, HANDOVER_LAST_NS)
+        self.next_at = now + self.pause
+
+
+class RequestLoad(NamedTuple):
+    """A request whose blocks between two of its tokens are loaded."""
 
     request: VllmRequest
+    start: int
+    end: int
+    first: bytes
+    """vLLM's first hash behind ``start``."""
+
+
+@dataclass(slots=True, eq=False)
+class Tracked:
+    """What the scheduler knows of a request."""
+
+    request: VllmRequest
+
+    # -- while it waits for blocks, which it does again after a preemption
+    queued_at: int | None = None
+    """When it arrived. None once its first lookup has been considered."""
+    hinted_tokens: int = 0
+    """Its hints ask to fetch what a hit of so many tokens needs. Only the first lookup does so."""
+    lookups: RequestLookups = field(default_factory=RequestLookups)
+    """The answers of the store, and where its blocks lie."""
+    own_blocks: int | None = None
+    """The engine has so many of its blocks. None unless it has had its turn and still waits."""
+    declined_blocks: int = 0
+    """So many blocks of its last hit are not worth loading. They count when it gets its blocks."""
+    handover: Handover | None = None
+    """Its waiting for the blocks that a producer has promised."""
+    awaited: RequestLoad | None = None
+    """The load of another request for which it has last waited."""
+    proof: HandoverProof | None = None
+    """What its prefill engine has told of the blocks that another connector brings. Used once."""
+
+    # -- from the time when it first gets blocks
+    is_allocated: bool = False
+    """True from that time on."""
+    reused_tokens: int = 0
+    """The tokens of its prompt that the engine or the store had when it first began."""
+
+    # -- its loads
+    loaded_at: int = -1
+    """How often it had been preempted when it was loaded; -1: never."""
+    load_start: int = 0
+    """Its last load began with this block of the sequence."""
+    load_blocks: list[int] = field(default_factory=list)
+    """That load went into these blocks of the engine."""
+    foreign_blocks: list[int] = field(default_factory=list)
+    """Another connector is loading into these blocks."""
+    foreign_load_failed: bool = False
+    """True if such a load has failed, after which nothing of the request is saved."""
+
+    # -- its saves
     origin: Origin | None = None
     """What began to compute it; None: its blocks must not be saved."""
     waits_for_own_node: bool = False
     """Its blocks lie on this host's node, which is away, so none are saved elsewhere."""
     saves_answer: bool = True
-    reused_tokens: int = 0
-    """The tokens of its prompt that the engine or the store had when it first began."""
+    """False if only the blocks of its prompt are saved."""
     saved: int = 0
     """Blocks from the start that are in the store, or on their way to it."""
     computed: int = 0
@@ -57,13 +130,6 @@ class Tracked:
     """After so many tokens it parts from a stored prompt that has no window there."""
     last_state: int = 0
     """The tokens before the last recurrent states of its prompt that were found or saved."""
-    loaded_at: int = -1
-    """How often it had been preempted when it was loaded; -1: never."""
-    load_start: int = 0
-    load_blocks: list[int] = field(default_factory=list)
-    foreign_blocks: list[int] = field(default_factory=list)
-    """Another connector is loading into these blocks."""
-    foreign_load_failed: bool = False
 
 
 def held(blocks: Needed, table: Sequence[int], null: int) -> Held:
