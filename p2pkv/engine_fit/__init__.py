@@ -24,7 +24,9 @@ RELIED_ON: Mapping[str, Mapping[str, Sequence[FitRule]]] = {
 
 def changes(rules: Sequence[FitRule], sources: Sources, version: Version) -> list[str]:
     """Returns a phrase for each thing that the rules ask of this version and the sources lack."""
-    found = (change for rule in rules for change in rule.changes(sources, version))
+    found: list[str] = []
+    for rule in rules:
+        found += rule.changes(sources, version)
     return list(dict.fromkeys(found))
 
 

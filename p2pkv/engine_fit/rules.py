@@ -103,9 +103,11 @@ class Implements(FitRule):
         """Returns the engine's hooks and the adapter's, by their names."""
 
         def public(*paths: str) -> dict[str, Definition]:
-            classes = filter(None, map(sources.find, paths))
-            members = (pair for each in classes for pair in sources.members(each).items())
-            return {name: member for name, member in members if not name.startswith("_")}
+            members: dict[str, Definition] = {}
+            for path in paths:
+                if owner := sources.find(path):
+                    members |= sources.members(owner)
+            return {name: each for name, each in members.items() if not name.startswith("_")}
 
         return public(*self.also, self.owner), public(self.by)
 

@@ -112,11 +112,11 @@ class Sources:
 
     def members(self, owner: Definition) -> dict[str, Definition]:
         """Returns all that the bodies of a class and of its bases define."""
-        return {
-            name: self._defined(each.file, node, is_member=True)
-            for each in reversed(self.with_bases(owner))
-            for name, node in each.bindings.items()
-        }
+        members = {}
+        for each in reversed(self.with_bases(owner)):
+            for name, node in each.bindings.items():
+                members[name] = self._defined(each.file, node, is_member=True)
+        return members
 
     def with_bases(self, owner: Definition) -> list[Definition]:
         """Returns a class, and then those of its bases that the same package defines."""
@@ -217,7 +217,9 @@ def _bound_names(node: ast.AST) -> list[str]:
         return [each.asname or each.name.partition(".")[0] for each in node.names]
     if isinstance(node, ast.Assign | ast.AnnAssign):
         targets = node.targets if isinstance(node, ast.Assign) else [node.target]
-        parts = (part for target in targets for part in getattr(target, "elts", [target]))
+        parts: list[ast.expr] = []
+        for target in targets:
+            parts += getattr(target, "elts", [target])
         return [part.id for part in parts if isinstance(part, ast.Name)]
     return []
 

@@ -31,6 +31,7 @@ digest counts as a change.
 from __future__ import annotations
 
 import enum
+import math
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -233,12 +234,14 @@ class Weights:
         parameters = self._parameters()
         quota = sampling.quota((p.nbytes for p in parameters.values()), self._memory_budget)
         digests = memory_digests(parameters, quota)
-        self._hidden |= UNREADABLE in digests.values()
+        if UNREADABLE in digests.values():
+            self._hidden = True
         return digest_of(digests)
 
     def _choose_spots(self) -> None:
         large = [name for name, p in self._parameters().items() if p.dim() > 1 and p.numel()]
-        self._spots = large[:: -(-len(large) // SPOT_CHECK_TENSORS) or 1]
+        step = max(1, math.ceil(len(large) / SPOT_CHECK_TENSORS))
+        self._spots = large[::step]
         self._spots_digest = self._read_spots()
 
     def _read_spots(self) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -76,8 +76,15 @@ HARMLESS_IN_MODEL_CONFIG = """model_path model_weights revision sampling_default
     model_override_args hf_generation_config hf_eos_token_id *think_* *context_len"""
 """Shell patterns of the fields of SGLang's ModelConfig. Overrides count by their effect."""
 
+
+def _harmless_arguments() -> Iterator[str]:
+    for group, names in HARMLESS_ARGUMENTS.items():
+        for name in names.split():
+            yield f"{group}.{name}"
+
+
 HARMLESS = (
-    *(f"{group}.{name}" for group, names in HARMLESS_ARGUMENTS.items() for name in names.split()),
+    *_harmless_arguments(),
     *(f"environment.SGLANG_{name}" for name in HARMLESS_VARIABLES.split()),
     *(f"*.config.{name}" for name in HARMLESS_IN_MODEL_CONFIG.split()),
     *HARMLESS_IN_HF_CONFIG,
@@ -117,7 +124,9 @@ def settings_of(
         settings["context_length"] = str(facts[TARGET]["config"].context_len)
     if not sampled and arguments.get(LOADER) in PLAIN_LOADERS:
         settings[LOADER] = "plain"
-    return harmless.without(settings, (*(() if sampled else ALSO_HARMLESS), *also_harmless))
+    if not sampled:
+        also_harmless = (*ALSO_HARMLESS, *also_harmless)
+    return harmless.without(settings, tuple(also_harmless))
 
 
 def further_weights(arguments: Mapping[str, Any], settings: Mapping[str, str]) -> list[Path]:

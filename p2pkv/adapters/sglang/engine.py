@@ -226,7 +226,8 @@ class Engine:
         saves = loads and not self._holds_old_pages
         for listener, legacy in list(self._listeners.items()):
             by_name = legacy and self._content == self._first_content
-            self._completes_keys |= not by_name
+            if not by_name:
+                self._completes_keys = True
             content = None if by_name else self._content
             listener(EngineState(content, loads, saves, self._is_known))
 
@@ -298,8 +299,11 @@ class Engine:
 
     def _note_complete_loads(self) -> bool:
         """Returns True if the target model has loaded all its tensors anew."""
-        target, *_ = [weights.update_ended() for weights in self._weights]
-        return target
+        target, *drafts = self._weights
+        is_complete = target.update_ended()
+        for draft in drafts:
+            draft.update_ended()
+        return is_complete
 
     def _read_weights(self, read: Callable[[Weights], str | None]) -> bool:
         """Returns True if they have changed. It is no change that their digest becomes known."""

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple, TypeVar
 
 from p2pkv.adapters.fingerprint.announcing import SETTINGS, WEIGHTS
 from p2pkv.adapters.keys import HASH_BYTES_MAX, BlockKeys, Fingerprint
 from p2pkv.adapters.sglang import internals
 from p2pkv.errors import ConfigError
+
+T = TypeVar("T")
 
 KV = "kv"
 """SGLang's name of the pool that all models have."""
@@ -167,8 +169,15 @@ def names(keys: Sequence[BlockKeys], pages: Sequence[str], before: Sequence[str]
     group = keys[0].blocks_per_group
     known = before[len(before) - len(before) % group :] if group > 1 else ()
     chain = [page_hash(page) for page in (*known, *pages)]
-    columns = [key.of(chain, len(known)) for key in keys]
-    return [name for row in zip(*columns, strict=True) for name in row]
+    return side_by_side(key.of(chain, len(known)) for key in keys)
+
+
+def side_by_side(columns: Iterable[Sequence[T]]) -> list[T]:
+    """Returns the first items of all columns, then the second ones, and so on."""
+    items: list[T] = []
+    for row in zip(*columns, strict=True):
+        items += row
+    return items
 
 
 __all__ = [

@@ -233,7 +233,10 @@ class Scheduler:
     def models(self) -> list[Model]:
         """Returns the target model, and then the drafts."""
         workers = filter(None, (self._scheduler.tp_worker, self._scheduler.draft_worker))
-        return [Model(runner) for each in workers for _, runner in each.weight_update_runners()]
+        models: list[Model] = []
+        for worker in workers:
+            models += [Model(runner) for _, runner in worker.weight_update_runners()]
+        return models
 
     def forget_encoded_media(self) -> None:
         """Clears the vision encoder's cache, which SGLang 0.5.23 keeps through a flush or an

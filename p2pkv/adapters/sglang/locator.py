@@ -9,17 +9,15 @@ from __future__ import annotations
 import math
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
-from typing import Any, NamedTuple, TypeVar
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
 
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import BlockKeys
 from p2pkv.adapters.placement.chains import Chain, Whereabouts
 from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.placement.probes import Search
-from p2pkv.adapters.sglang.identity import names, page_hash
-
-T = TypeVar("T")
+from p2pkv.adapters.sglang.identity import names, page_hash, side_by_side
 
 RUN_TOKENS = 1024
 """A run has about this many tokens. The keys of placed pages depend on it."""
@@ -44,7 +42,10 @@ class PageSpan(NamedTuple):
         return names(self.pieces, self.pages, self.ahead)
 
     def piece_names(self) -> list[PieceName]:
-        return [(piece.digest, piece.rank, page) for page in self.pages for piece in self.pieces]
+        pieces: list[PieceName] = []
+        for page in self.pages:
+            pieces += [(piece.digest, piece.rank, page) for piece in self.pieces]
+        return pieces
 
 
 class _LastSeen(NamedTuple):
@@ -77,13 +78,14 @@ class _SpanSearch:
         ]
 
     def keys(self, placer: Placer) -> list[bytes]:
-        return _side_by_side(placer.keys(s.chain, s.into, self.positions) for s in self.searches)
+        return side_by_side(placer.keys(s.chain, s.into, self.positions) for s in self.searches)
 
     def outcomes(self) -> list[Any]:
-        return _side_by_side(
-            [at in s.into.found or s.into.errors.get(at, False) for at in self.positions]
-            for s in self.searches
-        )
+        columns = []
+        for search in self.searches:
+            found, errors = search.into.found, search.into.errors
+            columns.append([at in found or errors.get(at, False) for at in self.positions])
+        return side_by_side(columns)
 
 
 class PageLocator:
@@ -108,7 +110,10 @@ class PageLocator:
     ) -> list[_SpanSearch]:
         run = max(1, RUN_TOKENS // self.page_tokens)
         found = [_SpanSearch(span, run, runs_back, self._recall) for span in spans]
-        self._placer.find([s for f in found for s in f.searches], from_start=from_start, **options)
+        searches: list[Search] = []
+        for each in found:
+            searches += each.searches
+        self._placer.find(searches, from_start=from_start, **options)
         return found
 
     def look_up(
@@ -116,13 +121,19 @@ class PageLocator:
     ) -> tuple[list[bytes], list[Any]]:
         """Returns the keys and their outcomes. A missing value keeps the key that it had last."""
         found = self._find(spans, from_start=from_start, prefetch=True, within=within)
-        pieces = [name for span in spans for name in span.piece_names()]
-        keys = [key for each in found for key in each.keys(self._placer)]
-        outcomes = [outcome for each in found for outcome in each.outcomes()]
-        seen = [
-            last._replace(is_there=False) if last and o is not True else _LastSeen(key, o is True)
-            for key, o, last in zip(keys, outcomes, self._recall(pieces), strict=True)
-        ]
+        pieces: list[PieceName] = []
+        keys: list[bytes] = []
+        outcomes: list[Any] = []
+        for span, search in zip(spans, found, strict=True):
+            pieces += span.piece_names()
+            keys += search.keys(self._placer)
+            outcomes += search.outcomes()
+        seen = []
+        for key, outcome, last in zip(keys, outcomes, self._recall(pieces), strict=True):
+            if last and outcome is not True:
+                seen.append(last._replace(is_there=False))
+            else:
+                seen.append(_LastSeen(key, outcome is True))
         self._remember(pieces, seen)
         return [each.key for each in seen], outcomes
 
@@ -191,7 +202,3 @@ class PageLocator:
                 self._seen.move_to_end(name)
             while len(self._seen) > REMEMBERED_MAX:
                 self._seen.popitem(last=False)
-
-
-def _side_by_side(columns: Iterable[Sequence[T]]) -> list[T]:
-    return [item for row in zip(*columns, strict=True) for item in row]

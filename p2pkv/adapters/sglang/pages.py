@@ -62,20 +62,19 @@ class DirectPages:
                 f"host_indices: {len(indices)} for {pages} pages of {self.page_tokens} tokens"
             )
         pool = self._pool
-        addresses, sizes = (
-            pool.get_page_buffer_meta(indices)
-            if self.pieces == 1
-            else pool.get_split_heads_page_buffer_meta(indices, self.pieces)
-        )
+        if self.pieces == 1:
+            addresses, sizes = pool.get_page_buffer_meta(indices)
+        else:
+            addresses, sizes = pool.get_split_heads_page_buffer_meta(indices, self.pieces)
         places = [list(_parts(a, s)) for a, s in zip(addresses, sizes, strict=True)]
         values = pages * self.pieces
         each, rest = divmod(len(places), values)
         if rest or not each:
             raise InvalidArgument(f"host pool: {len(places)} addresses for {values} values")
-        return [
-            [part for places_ in places[i : i + each] for part in places_]
-            for i in range(0, len(places), each)
-        ]
+        of_values: list[list[Place]] = [[] for _ in range(values)]
+        for number, parts in enumerate(places):
+            of_values[number // each] += parts
+        return of_values
 
 
 class FlatPages:
@@ -141,8 +140,10 @@ def facts(name: str, pool: Any, way: str, sizes: tuple[int, ...]) -> PoolFacts:
 
 def buffers(pool: Any) -> list[Place]:
     """Returns the memory of a pool, with overlapping pieces merged."""
-    found = getattr(pool, "get_hybrid_pool_buffer", None)
-    tensors = [*(found() if found is not None else ()), *_listed(getattr(pool, "kv_buffer", None))]
+    tensors: list[Any] = []
+    if (hybrid_buffers := getattr(pool, "get_hybrid_pool_buffer", None)) is not None:
+        tensors += hybrid_buffers()
+    tensors += _listed(getattr(pool, "kv_buffer", None))
     spans = sorted((int(t.data_ptr()), _bytes(t)) for t in tensors if t is not None and _bytes(t))
     merged: list[Place] = []
     for address, size in spans:

@@ -155,7 +155,8 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             self._locator.page_tokens = page_tokens(pool)
         memory = buffers(pool)
         if not memory:
-            self._counts_only |= name == KV
+            if name == KV:
+                self._counts_only = True
             return
         for place in memory:  # pools may share it
             if place not in self._memory:
@@ -229,7 +230,10 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             pools, state = self._view
             chain = [*before(extra_info), *pages] if state.loads else []
             keys_of = self._locator.keys_to_retain if self._by_host() else PageSpan.hashed_keys
-            return [key for pool in pools.values() for key in keys_of(pool.span(chain, ()))]
+            retained: list[bytes] = []
+            for pool in pools.values():
+                retained += keys_of(pool.span(chain, ()))
+            return retained
 
         self._quietly("kv_hints", lambda: self._retention.apply(envelope, keys), None)
 
@@ -258,7 +262,10 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
 
     def _exists(self, spans: Sequence[PageSpan], *, from_start: bool) -> list[bool]:
         if not self._by_host():
-            return self._cache.exists([key for span in spans for key in span.hashed_keys()])
+            hashed: list[bytes] = []
+            for span in spans:
+                hashed += span.hashed_keys()
+            return self._cache.exists(hashed)
         look_up = partial(self._locator.look_up, spans, from_start=from_start)
         number = sum(len(span.pages) * len(span.pieces) for span in spans)
         return [outcome is True for outcome in self._cache.exists_by(look_up, number)]
@@ -296,7 +303,9 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         if not state.loads:
             return hits.NOTHING
         wanted = list(map(internals.wanted, transfers))
-        asked = [KV] * (KV in pools) + [w.name for w in wanted if w.name in pools]
+        asked = [w.name for w in wanted if w.name in pools]
+        if KV in pools:
+            asked.insert(0, KV)
         spans = [pools[name].span(pages, ahead) for name in asked]
         there = self._exists(spans, from_start=all(w.policy == hits.ALL_PAGES for w in wanted))
         rows, end = {}, 0
@@ -388,13 +397,17 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         targets: Sequence[Any],
     ) -> list[bool]:
         """Returns for each value whether it has come whole, and is of the present weights."""
-        keys = [key for _, some in wanted for key in some]
+        keys: list[bytes] = []
+        for _, some in wanted:
+            keys += some
         if not keys or not view.state.loads:
             return [False] * len(keys)
         if self._engine is not None:
             self._engine.note_load()
         sizes, began = list(map(size_of, targets)), clock.monotonic()
-        sources = [source for pool, some in wanted for source in self._sources(pool, some)]
+        sources: list[bytes] = []
+        for pool, some in wanted:
+            sources += self._sources(pool, some)
         outcomes = self._cache.load(sources, targets, origins=keys, began=began)
         # A copy may expire or be evicted before it is read.
         if lost := [i for i, o in enumerate(outcomes) if o != sizes[i] and sources[i] != keys[i]]:
@@ -532,7 +545,10 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             return True
 
         def act() -> bool:
-            for prefix in {k.prefix for pool in self._view.pools.values() for k in pool.keys}:
+            prefixes: set[str] = set()
+            for pool in self._view.pools.values():
+                prefixes.update(keys.prefix for keys in pool.keys)
+            for prefix in prefixes:
                 for each in (prefix, ENTRY_PREFIX + prefix.removeprefix(PREFIX)):
                     self._cache.client.delete_range(each, timeout=CLEAR_TIMEOUT_S)
             return True

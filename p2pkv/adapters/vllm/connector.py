@@ -9,7 +9,7 @@ one for all its members before vLLM 0.35.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 from uuid import uuid4
 
@@ -150,7 +150,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             shape=shape,
         )
         self._identity = identity
-        shards = [set[int]().union(*of) for of in zip(*(f.shards for f in facts), strict=True)]
+        shards = _held_shards(facts)
         pool, transfer = kv_cache_manager.block_pool, config.kv_transfer_config
         # A member of a MultiConnector has a policy of its own, which vLLM ignores.
         recomputes = outermost.kv_load_failure_policy == "recompute"
@@ -303,7 +303,9 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._retention.finished(request.request_id, lambda: scheduler.keys_to_retain(request))
         proof = scheduler.proof(request) if self._gives_proof(request) else None
         params = scheduler.finished(request)
-        return False, ((params or {}) | {PROOF_PARAM: proof} if proof else params)
+        if proof:
+            params = (params or {}) | {PROOF_PARAM: proof}
+        return False, params
 
     def _gives_proof(self, request: Any) -> bool:
         """Returns True if another connector hands the request to a decode engine.
@@ -516,6 +518,15 @@ def _our_connectors(connector: Any) -> Iterator[P2PKVConnector]:
         yield connector
     for member in getattr(connector, "sub_connectors", ()):
         yield from _our_connectors(member)
+
+
+def _held_shards(facts: Sequence[WorkerFacts]) -> list[set[int]]:
+    """Returns the shards that some worker holds, by the number of the group of layers."""
+    held: list[set[int]] = [set() for _ in facts[0].shards]
+    for worker in facts:
+        for of_group, own in zip(held, worker.shards, strict=True):
+            of_group.update(own)
+    return held
 
 
 def _facts_of(worker: Any) -> WorkerFacts:

@@ -31,7 +31,12 @@ def keys_of_hits(
     hits = {min(end, named) // layers.hit_tokens * layers.hit_tokens for end in ends}
     wanted = [max(hits)] if layers.plain else sorted(hits)
     lists = [blocks.keys_of_hit(chain, end) for end in wanted if end]
-    return lists[0] if len(lists) == 1 else list({key: None for some in lists for key in some})
+    if len(lists) == 1:
+        return lists[0]
+    keys: list[bytes] = []
+    for some in lists:
+        keys += some
+    return list(dict.fromkeys(keys))
 
 
 def ends_of_turn(layers: LayerGroups, prompt: int, saved: int, last_state: int) -> list[int]:

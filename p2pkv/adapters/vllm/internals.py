@@ -208,12 +208,13 @@ def kind_names(group: Any) -> set[str]:
     else:  # not by its layers, of which a pipeline stage may have none
         whole = group.kv_cache_spec
         kinds = set(map(type, getattr(whole, "kv_cache_specs", {"": whole}).values()))
-    return {
-        "FullAttention"
-        if any(base.__name__ in FULL_ATTENTION for base in kind.__mro__)
-        else kind.__name__.removesuffix("Spec").removesuffix("Manager")
-        for kind in kinds
-    }
+    names = set()
+    for kind in kinds:
+        if any(base.__name__ in FULL_ATTENTION for base in kind.__mro__):
+            names.add("FullAttention")
+        else:
+            names.add(kind.__name__.removesuffix("Spec").removesuffix("Manager"))
+    return names
 
 
 def misnames_states(manager: Any) -> bool:

@@ -133,7 +133,7 @@ class LayerGroups:
         rows = []
         for group, names in zip(self.groups, there, strict=True):
             own = min(len(names), own_tokens // self.name_tokens(group))
-            rows.append([*[True] * own, *names[own:]])
+            rows.append([True] * own + list(names[own:]))
         return rows
 
     def full_prefix(self, there: Presence) -> int:
@@ -155,8 +155,10 @@ class LayerGroups:
             for group, names in zip(self.groups, there, strict=True)
         ]
         limit = min(limit, *((len(n) + 1) * self.name_tokens(g) - 1 for g, n, _ in rows))
-        ends = range(limit - limit % self.hit_tokens, 0, -self.hit_tokens)
-        return next((end for end in ends if all(self._continues(*row, end) for row in rows)), 0)
+        for end in range(limit - limit % self.hit_tokens, 0, -self.hit_tokens):
+            if all(self._continues(*row, end) for row in rows):
+                return end
+        return 0
 
     def _continues(
         self, group: LayerGroup, there: Sequence[bool], counts: Sequence[int], end: int

@@ -59,12 +59,11 @@ class RequestBlocks:
 
     def errors(self) -> dict[int, P2PKVError]:
         """Returns why ``find`` got no answer, by the block of the sequence."""
-        layers = self._layers
-        return {
-            name * layers.name_tokens(group) // layers.block_tokens: error
-            for group in layers.groups
-            for name, error in self._known[group.number].errors.items()
-        }
+        layers, errors = self._layers, {}
+        for group in layers.groups:
+            for name, error in self._known[group.number].errors.items():
+                errors[name * layers.name_tokens(group) // layers.block_tokens] = error
+        return errors
 
     def wait_for_own_node(self, hashes: Sequence[bytes]) -> bool:
         """Returns True if nothing of the request should be saved; see ``waits_for_own_node``."""

@@ -270,7 +270,10 @@ class BlockNames:
         if not self._distrusted:
             return False
         met = self._distrusted.keys() & request.block_hashes[:reused_hashes]
-        return not all(is_trusted(source) for block in met for source in self._distrusted[block])
+        sources: set[str] = set()
+        for block in met:
+            sources |= self._distrusted[block]
+        return not all(map(is_trusted, sources))
 
     def weights_changed(self) -> None:
         self._updates += 1

@@ -246,7 +246,8 @@ class EngineIdentity:
 
     def _call_workers(self, call: Call, by_engine: bool) -> Any:
         self._doubt = Doubt.WORKERS_CALLED
-        self._was_updated |= by_engine
+        if by_engine:
+            self._was_updated = True
         result = call()
         self._core.ask_workers(inspection.update_ended, by_engine)
         return result
@@ -302,8 +303,8 @@ def _combined(reports: Sequence[WeightsReport]) -> WeightsReport:
 
 
 def _merged(of_workers: Sequence[dict[str, str]]) -> dict[str, str]:
-    names = {name for settings in of_workers for name in settings}
-    return {
-        name: " | ".join(dict.fromkeys(settings.get(name, "not set") for settings in of_workers))
-        for name in names
-    }
+    merged = {}
+    for name in set[str]().union(*of_workers):
+        values = [settings.get(name, "not set") for settings in of_workers]
+        merged[name] = " | ".join(dict.fromkeys(values))
+    return merged

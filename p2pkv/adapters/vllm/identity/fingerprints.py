@@ -45,6 +45,13 @@ def of_connector(
     algorithm = cache.prefix_caching_hash_algo
     context = int(getattr(parallel, "decode_context_parallel_size", 1))
     context *= int(getattr(parallel, "prefill_context_parallel_size", 1))
+    extra = [
+        ("namespace", options.namespace),
+        ("quantization", str(model.quantization)),
+        ("memory", "|".join(sorted({fact.layout for fact in facts}))),
+    ]
+    if not layers.plain:
+        extra.append(("groups", layers.describe()))
     return Fingerprint(
         model=model_name(model, options),
         dtype=f"{model.dtype}/{cache.cache_dtype}",
@@ -54,12 +61,7 @@ def of_connector(
         pipeline_parallel=parallel.pipeline_parallel_size,
         context_parallel=context,
         hash_seed=f"{algorithm}:{_seed(algorithm, seed)}",
-        extra=(
-            ("namespace", options.namespace),
-            ("quantization", str(model.quantization)),
-            ("memory", "|".join(sorted({fact.layout for fact in facts}))),
-            *([] if layers.plain else [("groups", layers.describe())]),
-        ),
+        extra=tuple(extra),
     )
 
 

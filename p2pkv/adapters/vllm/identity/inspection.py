@@ -322,9 +322,9 @@ def _not_reusable(config: Any) -> str:
     The flag itself does not tell them from those in which a user has turned it off.
     """
     model = config.model_config
-    layers = model_layers(config).values()
-    classes = [base.__name__ for layer in layers for base in type(layer).__mro__]
-    classes.append(str(config.scheduler_config.scheduler_cls))
+    classes = [str(config.scheduler_config.scheduler_cls)]
+    for layer in model_layers(config).values():
+        classes += [base.__name__ for base in type(layer).__mro__]
     reads_both_ways = config.attention_config.use_non_causal or any(
         "PrefixLM" in c for c in classes
     )

@@ -37,13 +37,10 @@ class SequenceKeys:
             g.number: blocks_per_run * g.block_tokens // layers.name_tokens(g)
             for g in layers.groups
         }
-        self._keys = {
-            number: [
-                BlockKeys(fingerprint, first + shard, self._names_per_run[number])
-                for shard in sorted(set(shards[number]))
-            ]
-            for number, first in self._first_shard.items()
-        }
+        self._keys: dict[int, list[BlockKeys]] = {}
+        for number, first in self._first_shard.items():
+            held, run = sorted(set(shards[number])), self._names_per_run[number]
+            self._keys[number] = [BlockKeys(fingerprint, first + shard, run) for shard in held]
         any_keys = BlockKeys(fingerprint)
         self.prefix, self.digest = any_keys.prefix, any_keys.digest
 

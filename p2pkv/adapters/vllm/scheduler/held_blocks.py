@@ -59,7 +59,10 @@ class HeldBlocks:
 
     def _held_alone(self) -> Iterator[int]:
         pool = self._pool.blocks
-        return (b for blocks, _ in self._held.values() for b in blocks if pool[b].ref_cnt == 1)
+        for blocks, _ in self._held.values():
+            for block in blocks:
+                if pool[block].ref_cnt == 1:
+                    yield block
 
     def release_all(self) -> None:
         """Releases all blocks, since no worker reads them any more. Later reports are ignored."""

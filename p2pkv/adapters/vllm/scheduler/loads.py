@@ -48,7 +48,10 @@ class LoadsUnderWay:
         return load
 
     def take_all(self) -> list[RequestLoad]:
-        return [load for name in list(self._loads) if (load := self.take(name))]
+        loads = list(self._loads.values())
+        for name in list(self._loads):
+            self.take(name)
+        return loads
 
     def __bool__(self) -> bool:
         return bool(self._loads)

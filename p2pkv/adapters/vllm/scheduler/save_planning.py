@@ -14,7 +14,7 @@ from typing import Any
 from p2pkv.adapters.cache.pace import Pace
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind, Needed
-from p2pkv.adapters.vllm.metadata import Transfer
+from p2pkv.adapters.vllm.metadata import Run, Transfer
 from p2pkv.adapters.vllm.request_blocks import Held, RequestBlocks
 from p2pkv.adapters.vllm.scheduler.saving import Saving
 from p2pkv.adapters.vllm.scheduler.tracking import State, Tables, Tracked, VllmRequest, held
@@ -141,8 +141,10 @@ class SavePlanner:
                     wanted.append((group, own))
         if wanted:
             note = tracked.request, self._blocks_of(tracked), start, full
-            self._saving.add(save := self._transfer(tracked, chain, wanted), note)
-            self._homes.update({block: run.home for run in save.runs for block in run.blocks})
+            save = self._transfer(tracked, chain, wanted)
+            self._saving.add(save, note)
+            for run in save.runs:
+                self._homes.update(dict.fromkeys(run.blocks, run.home))
 
     def _lacking(self, tracked: Tracked, group: LayerGroup, window: Needed) -> Needed:
         """Leaves out the blocks of a window that were found or saved."""
@@ -161,11 +163,10 @@ class SavePlanner:
         if end <= tracked.request.num_prompt_tokens:
             return {}
         names, positions = self._layers.needed(group, 0, end)
-        freed = (
-            max(0, group.skipped(end + self._block - 2) // group.block_tokens - positions[0])
-            if positions
-            else 0
-        )
+        freed = 0
+        if positions:
+            first_kept = group.skipped(end + self._block - 2) // group.block_tokens
+            freed = max(0, first_kept - positions[0])
         start = self._lacking(tracked, group, Needed(names[:freed], positions[:freed]))
         return held(start, tables[group.number], self._held_blocks.null_block)
 
@@ -194,7 +195,9 @@ class SavePlanner:
         self, tracked: Tracked, chain: Sequence[bytes], wanted: Iterable[tuple[LayerGroup, Held]]
     ) -> Transfer:
         name, place = tracked.request.request_id, self._blocks_of(tracked).place
-        runs = [run for group, blocks in wanted for run in place(group, chain, blocks)]
+        runs: list[Run] = []
+        for group, blocks in wanted:
+            runs += place(group, chain, blocks)
         return Transfer(self._saving.job(), name, runs, cost_s=self._pace.cost_s(0))
 
     def save_states(

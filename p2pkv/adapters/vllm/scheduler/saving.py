@@ -58,8 +58,11 @@ class Saving(Generic[Note]):
         """
         for job in failed:
             self._notes.pop(job, None)
-        done = [job for job, workers in saves.items() if self.held_blocks.done(job, workers)]
-        return [self._notes.pop(job) for job in done if job in self._notes]
+        stored = []
+        for job, workers in saves.items():
+            if self.held_blocks.done(job, workers) and job in self._notes:
+                stored.append(self._notes.pop(job))
+        return stored
 
     def forget(self) -> None:
         """Gives up the saves that no worker knows of, because the keys have changed or were

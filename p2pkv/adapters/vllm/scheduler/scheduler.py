@@ -260,9 +260,9 @@ class ConnectorScheduler:
             return 0
         if self._loads.should_wait(tracked, computed_tokens, computed_tokens + more):
             return None
-        worth = (
-            more if question.within_s is None else self._worth(found, computed_tokens, more, now)
-        )
+        worth = more
+        if question.within_s is not None:
+            worth = self._worth(found, computed_tokens, more, now)
         tracked.declined_blocks = self._blocks(more) - self._blocks(worth)
         return worth
 
@@ -374,10 +374,15 @@ class ConnectorScheduler:
         tracked.waits_for_own_node = bool(
             found and found.waits_for_own_node and not self._hands_over
         )
-        tracked.there, tracked.last_state = (found.there, found.tokens) if found else ((), 0)
-        tracked.computed, tracked.parts_at = 0, found.full_prefix if found else 0
-        # The engine may have blocks that the store has not, or has no more: they are saved then.
-        tracked.saved = found.saved_tokens // self._block if found and found.saves_own else own
+        tracked.computed, tracked.saved = 0, own
+        if found is None:
+            tracked.there, tracked.last_state, tracked.parts_at = (), 0, 0
+        else:
+            tracked.there, tracked.last_state = found.there, found.tokens
+            tracked.parts_at = found.full_prefix
+            # The engine may have blocks that the store has not, or has no more: they are saved.
+            if found.saves_own:
+                tracked.saved = found.saved_tokens // self._block
         if external_tokens:
             self._load(tracked, tables, start, start + external_tokens)
 
@@ -387,7 +392,7 @@ class ConnectorScheduler:
         request, layers = tracked.request, self._layers
         tracked.loaded_at = request.num_preemptions
         # If its names were lost since the lookup, the load misses and the blocks are computed.
-        chain = [*self._names.of(request), *[NO_NAME] * (end // layers.hash_tokens)]
+        chain = list(self._names.of(request)) + [NO_NAME] * (end // layers.hash_tokens)
         runs: list[Run] = []
         for group in layers.groups:
             every = layers.needed(group._replace(skipped=lambda tokens: 0), start, end)
@@ -454,7 +459,9 @@ class ConnectorScheduler:
                 tracked.origin = None
             elif names.admit(request, reuses=True) is None:
                 tracked.origin = None
-            tracked.foreign_blocks = [block for table in tables for block in table]
+            tracked.foreign_blocks = []
+            for table in tables:
+                tracked.foreign_blocks += table
         # vLLM does not tell of a hit in its own cache that is shorter than a block.
         unseen = self._block if self._layers.hit_tokens < self._block else 0
         for tracked, own, _, _ in admitted:
@@ -597,4 +604,6 @@ class ConnectorScheduler:
 
 
 def _by_block(of_shards: Iterable[Any], shards: int) -> list[tuple[Any, ...]]:
+    """Cuts the items into tuples of ``shards``. A loop would take longer for each block, on the
+    scheduler's thread."""
     return list(zip(*[iter(of_shards)] * shards, strict=True))

@@ -136,8 +136,6 @@ def held(blocks: Needed, table: Sequence[int], null: int) -> Held:
     """Returns those of the blocks that the engine has in a table."""
     within = blocks.positions[: bisect_left(blocks.positions, len(table))]
     ids = dict(zip(blocks.names, picked(table, within), strict=False))
-    return (
-        {name: block for name, block in ids.items() if block != null}
-        if null in ids.values()
-        else ids
-    )
+    if null not in ids.values():
+        return ids
+    return {name: block for name, block in ids.items() if block != null}

@@ -50,7 +50,10 @@ class TierRequest:
         if fetches is not None:
             hashes = hashes[: named_hashes(hashes, fetches)]
         suffixes = [group.to_bytes(GROUP_BYTES, "big") for group in groups]
-        return [block + suffix for block in hashes for suffix in suffixes]
+        chunks: list[bytes] = []
+        for block in hashes:
+            chunks += [block + suffix for suffix in suffixes]
+        return chunks
 
     def names(self, chunks: list[bytes], *, saving: bool = False) -> list[bytes | None]:
         """Returns the name of each chunk, or None for one that must not be shared."""
@@ -61,8 +64,8 @@ class TierRequest:
             return list(chunks)
         if any(chunk[:-GROUP_BYTES] not in self._places for chunk in chunks):
             self._places = {block: index for index, block in enumerate(own)}
-        places = (self._places.get(chunk[:-GROUP_BYTES], len(chain)) for chunk in chunks)
-        return [
-            chain[place] + chunk[-GROUP_BYTES:] if place < len(chain) else None
-            for place, chunk in zip(places, chunks, strict=True)
-        ]
+        names: list[bytes | None] = []
+        for chunk in chunks:
+            place = self._places.get(chunk[:-GROUP_BYTES], len(chain))
+            names.append(chain[place] + chunk[-GROUP_BYTES:] if place < len(chain) else None)
+        return names

@@ -91,7 +91,10 @@ class Tiering:
 
     def keys_of(self, chunks: Iterable[bytes]) -> list[bytes]:
         """Returns each chunk's key. Each is a run of its own, since its neighbours are unknown."""
-        return [name for chunk in chunks for name in self._keys.of_group(chunk, [chunk])]
+        keys: list[bytes] = []
+        for chunk in chunks:
+            keys += self._keys.of_group(chunk, [chunk])
+        return keys
 
     # -- whether chunks are there
 

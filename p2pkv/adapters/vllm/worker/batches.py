@@ -42,7 +42,9 @@ class LoadPart(NamedTuple):
         """Returns the part that has only the blocks at these places."""
         if len(places) == len(self.blocks):
             return self
-        values = [at * shards + shard for at in places for shard in range(shards)]
+        values: list[int] = []
+        for at in places:
+            values += range(at * shards, (at + 1) * shards)
         origins = [self.origins[at] for at in values] if self.origins else ()
         blocks = [self.blocks[at] for at in places]
         return LoadPart(self.group, blocks, [self.keys[at] for at in values], origins)

@@ -115,12 +115,10 @@ class TorchStaging:
         self._host = torch.zeros(
             INDEX_BYTES + (host_size or size), dtype=torch.uint8, device="cpu", pin_memory=on_gpu
         )
-        self._mirror = (
-            torch.empty(INDEX_BYTES + size, dtype=torch.uint8, device=device)
-            if mirrored
-            else self._host
-        )
+        self._mirror = self._host
         """A copy on the engine's device if ``mirrored``, and otherwise the same tensor."""
+        if mirrored:
+            self._mirror = torch.empty(INDEX_BYTES + size, dtype=torch.uint8, device=device)
         self._numbers = self._host[:INDEX_BYTES].view(torch.int64).numpy()
         self._index = self._mirror[:INDEX_BYTES].view(torch.int64)
         self.tensor = self._host[INDEX_BYTES:]
@@ -209,8 +207,12 @@ class TorchPages:
         """Each gather or scatter takes this many."""
         self.rows_max = INDEX_BYTES // 8 // max(1, len(layers))
         stacks, np = self._stacks, arrays.numpy()
-        self._starts = np.array([start for stack in stacks for start in stack.layer_starts])
-        self._steps = np.array([stack.block_step for stack in stacks for _ in stack.layer_starts])
+        starts: list[int] = []
+        steps: list[int] = []
+        for stack in stacks:
+            starts += stack.layer_starts
+            steps += [stack.block_step] * len(stack.layer_starts)
+        self._starts, self._steps = np.array(starts), np.array(steps)
         ends = list(accumulate((len(stack.layer_starts) for stack in stacks), initial=0))
         self._of_stacks = [slice(*pair) for pair in pairwise(ends)]
         """The columns that each stack has in an index."""
@@ -381,7 +383,11 @@ def _stacks(layers: Sequence[Any]) -> list[LayerStack]:
             run = last_of_kind[kind] = []
             runs.append(run)
         run.append(i)
-    return [LayerStack([layers[i] for i in run], [columns[i] for i in run]) for run in runs]
+    stacks = []
+    for run in runs:
+        own_layers, own_columns = [layers[i] for i in run], [columns[i] for i in run]
+        stacks.append(LayerStack(own_layers, own_columns))
+    return stacks
 
 
 def _pieces(layers: Sequence[Any], shard: int) -> list[list[int]]:
@@ -407,7 +413,9 @@ def _runs(page: Any) -> tuple[list[int], int]:
     while axes and axes[-1][1] == length:
         length *= axes.pop()[0]
     for count, stride in axes:
-        offsets = [offset + i * stride for offset in offsets for i in range(count)]
+        outer, offsets = offsets, []
+        for offset in outer:
+            offsets += [offset + i * stride for i in range(count)]
     return offsets, length
 
 

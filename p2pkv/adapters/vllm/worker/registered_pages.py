@@ -12,7 +12,7 @@ from p2pkv.adapters.keys import placed_tag
 from p2pkv.adapters.placement.homes import home_on
 from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.worker.pages import Pages, StagingBuffer, joined
+from p2pkv.adapters.vllm.worker.pages import Extent, Pages, StagingBuffer, joined
 from p2pkv.errors import P2PKVError
 from p2pkv.operations.piece_tables import PieceTable
 from p2pkv.tensors.registrar import ArenaRegistrar
@@ -71,7 +71,9 @@ class RegisteredPages:
         """Registers the memory. If the client refuses any, all blocks are staged from then on."""
         if self._addresses:
             return
-        extents = [extent for number in self.tables for extent in self._groups[number].extents()]
+        extents: list[Extent] = []
+        for number in self.tables:
+            extents += self._groups[number].extents()
         mirrors = [buffer.on_device for buffer in self._buffers if self._mirrored]
         try:
             for memory in [extent.memory() for extent in joined(extents)] + mirrors:
@@ -131,4 +133,5 @@ class RegisteredPages:
         if not (all(reached) or self._has_told_of_staging):
             self._has_told_of_staging = True
             log.info("blocks are staged if one of their nodes has no direct way to the GPU yet")
+        # This takes the shards of each block together, without a loop in Python on a load's way.
         return list(map(all, zip(*[iter(reached)] * pages.shards, strict=True)))

@@ -14,7 +14,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from itertools import zip_longest
 from typing import TypeVar
 
 T = TypeVar("T")
@@ -27,8 +26,10 @@ def windows_of(nodes: Sequence[Hashable], rows: int) -> list[Window]:
     of_node: dict[Hashable, list[int]] = {}
     for place, node in enumerate(nodes):
         of_node.setdefault(node, []).append(place)
-    cut = [[own[at : at + rows] for at in range(0, len(own), rows)] for own in of_node.values()]
-    return [window for turn in zip_longest(*cut) for window in turn if window]
+    windows: list[Window] = []
+    for at in range(0, len(nodes), rows):
+        windows += [own[at : at + rows] for own in of_node.values() if at < len(own)]
+    return windows
 
 
 def load_windows(

@@ -141,10 +141,15 @@ class ConnectorWorker:
     ) -> Iterator[tuple[int, list[int], list[bytes]]]:
         """Yields the number of each group, with its blocks in these runs and their keys."""
         for number, of_group in groupby(runs, attrgetter("group")):
-            memory, own = self._groups[number], list(of_group)
-            if memory.pages.shards:
-                blocks = [block for run in own for block in run.blocks]
-                yield number, blocks, [key for run in own for key in keys.of(run, memory)]
+            memory = self._groups[number]
+            if not memory.pages.shards:
+                continue
+            blocks: list[int] = []
+            names: list[bytes] = []
+            for run in of_group:
+                blocks += run.blocks
+                names += keys.of(run, memory)
+            yield number, blocks, names
 
     def _batches(
         self,
@@ -182,7 +187,11 @@ class ConnectorWorker:
 
     def _blocks(self, runs: Sequence[Run]) -> list[int]:
         """Returns those of which this worker holds something."""
-        return [b for run in runs if self._groups[run.group].pages.shards for b in run.blocks]
+        blocks: list[int] = []
+        for run in runs:
+            if self._groups[run.group].pages.shards:
+                blocks += run.blocks
+        return blocks
 
     # -- loads
 
@@ -420,7 +429,9 @@ class ConnectorWorker:
 
         def drop(why: str) -> None:
             self._notices.tell_dropped("save", why)
-            names = [key for run in save.runs for key in keys.of(run, self._groups[run.group])]
+            names: list[bytes] = []
+            for each in save.runs:
+                names += keys.of(each, self._groups[each.group])
             self._cache.usage.count(names, dropped=len(names))
             self._save_ended(save.job, blocks)
 
