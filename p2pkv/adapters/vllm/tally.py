@@ -27,21 +27,21 @@ COUNTS = {
     "load_failed_blocks": "Blocks that were found but could not be loaded, and were recomputed",
     "loaded_tokens": "Tokens of prompts that were loaded instead of computed",
     "avoided_seconds": "The estimated time that computing the loaded tokens would have taken",
-    "overhead_seconds": "The time of lookups and loads, which stands against avoided_seconds",
+    "overhead_seconds": "Time spent in lookups and loads; subtract it from avoided_seconds",
     "saved_blocks": "Blocks that were saved, counted once for each worker",
     "saved_bytes": "Bytes of the blocks that were saved",
     "save_seconds": "Time spent saving blocks",
     "save_failed_blocks": "Blocks that the store refused, or that were dropped before saving",
-    "nonfinite_blocks": "Blocks that were not saved for NaNs or infinities in or before them",
+    "nonfinite_blocks": "Blocks not saved because they or earlier blocks had NaNs or infinities",
     "staged_bytes": "Bytes of loads and saves that went through a worker's buffers in host memory",
     **RDMA_COUNTS,
-    "rdma_refused_buffers": "Buffers on GPUs that no RDMA adapter has taken, so GPUDirect is off",
+    "rdma_refused_buffers": "GPU buffers that no RDMA NIC could register, so GPUDirect is off",
     **retention.COUNTS,
 }
 """Each with what it counts."""
 ENCODER_COUNTS = {
-    "encoder_hits": "Media that were not encoded, because the store had their output",
-    "encoder_misses": "Media that the engine has encoded itself",
+    "encoder_hits": "Multimodal inputs that were not encoded, because the store had their output",
+    "encoder_misses": "Multimodal inputs that the engine has encoded itself",
     "encoder_loaded_bytes": "Bytes of the encoders' outputs that were loaded",
     "encoder_nonfinite_outputs": "Outputs that were not saved, because of NaNs or infinities",
 }
