@@ -68,8 +68,11 @@ def compare(path: str, seconds: float, rounds: int) -> None:
                     found[policy].append(rate(put if name == "put" else get, count, seconds))
             base = max(found["never"])
             ratios = {p: max(found[p]) / base for p in POLICIES[1:]}
-            print(f"{path:5} {name} {count:4} x {size:8}: {base:9.0f} keys/s",
-                  *(f"{p} {r:.2f}" for p, r in ratios.items()), flush=True)  # fmt: skip
+            print(
+                f"{path:5} {name} {count:4} x {size:8}: {base:9.0f} keys/s",
+                *(f"{p} {r:.2f}" for p, r in ratios.items()),
+                flush=True,
+            )
     for policy, cluster in clusters.items():
         clients[policy].close()
         cluster.stop()

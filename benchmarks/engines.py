@@ -63,11 +63,19 @@ def arguments(words: Sequence[str]) -> argparse.Namespace:
     add = parser.add_argument
     add("--quick", action="store_true", help="a smaller model, and fewer requests")
     add("--json", action="store_true", help="print the rows as JSON in the last line")
-    add("--arms", type=some_of(ALL_ARMS), metavar="A,B",
-        help=f"of {', '.join(ALL_ARMS)} (default: {','.join(USUAL_ARMS)})")  # fmt: skip
-    add("--rounds", type=some_of(ALL_ROUNDS), metavar="A,B",
+    add(
+        "--arms",
+        type=some_of(ALL_ARMS),
+        metavar="A,B",
+        help=f"of {', '.join(ALL_ARMS)} (default: {','.join(USUAL_ARMS)})",
+    )
+    add(
+        "--rounds",
+        type=some_of(ALL_ROUNDS),
+        metavar="A,B",
         help=f"of {', '.join(ALL_ROUNDS)} (default: all but the last two; with --quick, also "
-        "without restarted)")  # fmt: skip
+        "without restarted)",
+    )
     add(
         "--workloads",
         type=some_of(WORKLOADS),

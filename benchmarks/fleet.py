@@ -124,9 +124,13 @@ class Fleet:
             cluster.wait_copied()
         # Over shared memory, the clients' reservations would take much of such small nodes.
         start = partial(
-            ModellessEngine, ArrayPages(longest + 1, BLOCK_BYTES), etcd_endpoints=etcd.endpoints,
-            path="tcp", blocks_per_group=RUN_BLOCKS, placement="host" if arm == "host" else "hash",
-        )  # fmt: skip
+            ModellessEngine,
+            ArrayPages(longest + 1, BLOCK_BYTES),
+            etcd_endpoints=etcd.endpoints,
+            path="tcp",
+            blocks_per_group=RUN_BLOCKS,
+            placement="host" if arm == "host" else "hash",
+        )
         self.engines = [
             stack.enter_context(closing(start(cluster=cluster.name, host=host)))
             for host, cluster in self._cluster_of.items()

@@ -109,9 +109,15 @@ class ModellessEngine:
             blocks=pages.rows, null_block=SimpleNamespace(block_id=-1), touch=len, free_blocks=len
         )
         self._scheduler = ConnectorScheduler(
-            Lookups(cache, TIMEOUT_S, Tally(), placer), read, LAYERS, lambda _: keys, FINGERPRINT,
-            HeldBlocks(pool, 1, 1.0), BlockNames(BLOCK_TOKENS), cache.pace,
-        )  # fmt: skip
+            Lookups(cache, TIMEOUT_S, Tally(), placer),
+            read,
+            LAYERS,
+            lambda _: keys,
+            FINGERPRINT,
+            HeldBlocks(pool, 1, 1.0),
+            BlockNames(BLOCK_TOKENS),
+            cache.pace,
+        )
         self.tally = Tally()
         self._worker = ConnectorWorker(cache, pages, 0, read, self.tally)
 

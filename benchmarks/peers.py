@@ -40,8 +40,14 @@ from p2pkv.etcd_server import EtcdCluster
 ALL = ("calls", "sequences", "pieces", "clients", "spin", "asyncio", "copies", "cluster")
 PARTS = (*ALL, "puts")
 """``puts`` is a short extract of ``calls``."""
-IN_A_CROWD = ("p2pkv-auto", "p2pkv-tcp", "mooncake-tcp", "mooncake-shm", "redis",
-              "memcached-pylibmc")  # fmt: skip
+IN_A_CROWD = (
+    "p2pkv-auto",
+    "p2pkv-tcp",
+    "mooncake-tcp",
+    "mooncake-shm",
+    "redis",
+    "memcached-pylibmc",
+)
 
 
 def say(text: str) -> None:
@@ -101,18 +107,42 @@ def chosen(allowed: tuple[str, ...]) -> Callable[[str], list[str]]:
 def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--json", metavar="FILE", help="write machine and rows there")
-    parser.add_argument("--parts", type=chosen(PARTS), default=list(ALL), metavar="A,B",
-                        help=f"of {', '.join(PARTS)} (default: all but puts)")  # fmt: skip
-    parser.add_argument("--stores", type=chosen(NAMES), default=list(NAMES), metavar="A,B",
-                        help=f"of {', '.join(NAMES)} (default: all that are there)")  # fmt: skip
-    parser.add_argument("--mooncake-python", default=os.environ.get("MOONCAKE_PYTHON", ""),
-                        metavar="PATH", help="of the environment that has its wheel")  # fmt: skip
+    parser.add_argument(
+        "--parts",
+        type=chosen(PARTS),
+        default=list(ALL),
+        metavar="A,B",
+        help=f"of {', '.join(PARTS)} (default: all but puts)",
+    )
+    parser.add_argument(
+        "--stores",
+        type=chosen(NAMES),
+        default=list(NAMES),
+        metavar="A,B",
+        help=f"of {', '.join(NAMES)} (default: all that are there)",
+    )
+    parser.add_argument(
+        "--mooncake-python",
+        default=os.environ.get("MOONCAKE_PYTHON", ""),
+        metavar="PATH",
+        help="of the environment that has its wheel",
+    )
     parser.add_argument("--seconds", type=float, default=Scale().seconds, help="of calls per turn")
     parser.add_argument("--rounds", type=int, default=Scale().rounds, help="turns of each store")
-    parser.add_argument("--set-mib", type=int, default=Scale().set_bytes // MIB,
-                        help="values that a client cycles through")  # fmt: skip
-    parser.add_argument("--clients", type=int, nargs="+", default=Scale().crowds, metavar="N",
-                        help="for the part clients; cluster takes the largest")  # fmt: skip
+    parser.add_argument(
+        "--set-mib",
+        type=int,
+        default=Scale().set_bytes // MIB,
+        help="values that a client cycles through",
+    )
+    parser.add_argument(
+        "--clients",
+        type=int,
+        nargs="+",
+        default=Scale().crowds,
+        metavar="N",
+        help="for the part clients; cluster takes the largest",
+    )
     parser.add_argument("--quick", action="store_true", help="to see that it works; no figures")
     return parser.parse_args(arguments)
 
@@ -121,9 +151,14 @@ def scale_of(options: argparse.Namespace) -> Scale:
     if options.quick:
         return QUICK
     set_bytes = options.set_mib * MIB
-    return Scale(options.seconds, options.rounds, set_bytes, tuple(options.clients),
-                 crowd_seconds=5 * options.seconds,
-                 server_bytes=12 * max(set_bytes, 64 * MIB))  # fmt: skip
+    return Scale(
+        options.seconds,
+        options.rounds,
+        set_bytes,
+        tuple(options.clients),
+        crowd_seconds=5 * options.seconds,
+        server_bytes=12 * max(set_bytes, 64 * MIB),
+    )
 
 
 def main() -> None:

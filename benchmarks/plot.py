@@ -24,11 +24,20 @@ from matplotlib import pyplot
 
 Row = dict[str, Any]
 IMAGES = Path(__file__).parent.parent / "docs" / "images"
-OURS = {"p2pkv-auto": "#b3261e", "p2pkv-tcp": "#e8710a", "p2pkv-zmq": "#e8b30a",
-        "p2pkv-ucx": "#8e24aa"}  # fmt: skip
-PEERS = {"mooncake-shm": "#0b57d0", "mooncake-tcp": "#669df6", "redis-unix": "#137333",
-         "redis": "#5bb974", "memcached-pylibmc": "#5f6368",
-         "memcached-pymemcache": "#9aa0a6"}  # fmt: skip
+OURS = {
+    "p2pkv-auto": "#b3261e",
+    "p2pkv-tcp": "#e8710a",
+    "p2pkv-zmq": "#e8b30a",
+    "p2pkv-ucx": "#8e24aa",
+}
+PEERS = {
+    "mooncake-shm": "#0b57d0",
+    "mooncake-tcp": "#669df6",
+    "redis-unix": "#137333",
+    "redis": "#5bb974",
+    "memcached-pylibmc": "#5f6368",
+    "memcached-pymemcache": "#9aa0a6",
+}
 LIMITS = {"memcpy": "#202124", "socket": "#bdc1c6"}
 COLORS = OURS | PEERS | LIMITS
 ARMS = {
@@ -74,8 +83,16 @@ def lines(axes: Any, found: dict[str, dict[int, float]], label: str) -> None:
         sizes = sorted(found[store])
         style = "--" if store in LIMITS else "-"
         width = 2.4 if is_ours(store) else 1.4
-        axes.plot(sizes, [found[store][s] for s in sizes], style, color=COLORS[store],
-                  linewidth=width, marker="o", markersize=4, label=store)  # fmt: skip
+        axes.plot(
+            sizes,
+            [found[store][s] for s in sizes],
+            style,
+            color=COLORS[store],
+            linewidth=width,
+            marker="o",
+            markersize=4,
+            label=store,
+        )
     every = sorted({size for sizes in found.values() for size in sizes})
     axes.set_xscale("log", base=2)
     axes.set_xticks(every, [human(size) for size in every])
@@ -144,8 +161,15 @@ def first_tokens(rows: Sequence[Row]) -> Any:
         for row in [row for row in rows if row["round"] == name and row["ttfts_s"]]:
             color, marker = ARMS[row["arm"]]
             times = row["ttfts_s"]
-            axes.plot(range(1, len(times) + 1), times, color=color, marker=marker, markersize=5,
-                      label=row["arm"], zorder=3 if is_ours(row["arm"]) else 2)  # fmt: skip
+            axes.plot(
+                range(1, len(times) + 1),
+                times,
+                color=color,
+                marker=marker,
+                markersize=5,
+                label=row["arm"],
+                zorder=3 if is_ours(row["arm"]) else 2,
+            )
         axes.set_title(name.replace("_", " "))
         axes.set_xlabel("request")
         axes.set_ylim(bottom=0)
@@ -159,10 +183,16 @@ def first_tokens(rows: Sequence[Row]) -> Any:
 
 
 def placements(rows: Sequence[Row]) -> Any:
-    routers = {"sticky": ("sessions stay", "#b3261e"), "moving": ("a tenth move", "#e8a00a"),
-               "any": ("any host", "#9aa0a6")}  # fmt: skip
-    titles = {"found": "tokens not computed", "network": "bytes on the network, of the prompts'",
-              "after_kill": "still loadable after a node is killed"}  # fmt: skip
+    routers = {
+        "sticky": ("sessions stay", "#b3261e"),
+        "moving": ("a tenth move", "#e8a00a"),
+        "any": ("any host", "#9aa0a6"),
+    }
+    titles = {
+        "found": "tokens not computed",
+        "network": "bytes on the network, of the prompts'",
+        "after_kill": "still loadable after a node is killed",
+    }
     figure, panels = pyplot.subplots(1, len(titles), figsize=(12, 3.4), sharey=True)
     for (name, text), axes in zip(titles.items(), panels, strict=True):
         for offset, (router, (label, color)) in enumerate(routers.items(), -1):

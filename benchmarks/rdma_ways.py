@@ -116,9 +116,12 @@ def batches_of(kv: Client, node: Member, work: Load, registered: bool) -> Iterat
 
 
 def measure(
-    way: str, batches: list[Batch], call: Callable[[Batch], None], work: Load,
+    way: str,
+    batches: list[Batch],
+    call: Callable[[Batch], None],
+    work: Load,
     counted: Callable[[], float],
-) -> Row:  # fmt: skip
+) -> Row:
     """Measures one way. ``counted`` returns the bytes that have taken this way so far."""
 
     def takes_the_way() -> bool:

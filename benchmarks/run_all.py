@@ -122,8 +122,13 @@ def main(arguments: list[str] | None = None) -> int:
     )
     add = parser.add_argument
     add("folder", type=Path, help="takes the outputs")
-    add("--sections", type=chosen(tuple(SECTIONS)), default=list(SECTIONS), metavar="A,B",
-        help=f"of {', '.join(SECTIONS)} (default: all, which takes hours)")  # fmt: skip
+    add(
+        "--sections",
+        type=chosen(tuple(SECTIONS)),
+        default=list(SECTIONS),
+        metavar="A,B",
+        help=f"of {', '.join(SECTIONS)} (default: all, which takes hours)",
+    )
     add("--traces", type=Path, default=Path(), help="the folder of the traces that --list names")
     add("--contest-python", type=Path, default=CONTEST_PYTHON, help="has vLLM and Mooncake")
     add("--list", action="store_true", help="only print the commands")

@@ -126,9 +126,15 @@ class Mixture:
         self.values = [os.urandom(SIZES[i % len(SIZES)]) for i in range(KEYS)]
         self.buffer = bytearray(max(SIZES))
         self.kinds: tuple[Callable[[int], Any], ...] = (
-            self.put, self.get, self.get_into, self.view, self.get, self.batch, self.absent,
+            self.put,
+            self.get,
+            self.get_into,
+            self.view,
+            self.get,
+            self.batch,
+            self.absent,
             self.delete_and_put,
-        )  # fmt: skip
+        )
         kv.batch_put(zip(self.keys, self.values, strict=True))
 
     def operation(self, i: int) -> None:

@@ -87,9 +87,13 @@ def to_store(workload: str, size: int, keys: int, store: str, limit: str) -> Mea
 
 
 def to_peers(
-    workload: str, size: int, keys: int, store: str, peers: Sequence[str] = PEERS,
+    workload: str,
+    size: int,
+    keys: int,
+    store: str,
+    peers: Sequence[str] = PEERS,
     theirs: Sequence[str] = (),
-) -> Measured:  # fmt: skip
+) -> Measured:
     """The rate over that of the best peer, by any of its calls for the same purpose."""
     calls = theirs or READS.get(workload, (workload,))
     return lambda r: ratio(r.rate(workload, size, keys, store), r.best(calls, size, keys, peers))

@@ -72,8 +72,14 @@ def row(store: str, kind: str, clients: int, turns: list[Row]) -> Row:
 
 @contextlib.contextmanager
 def p2pkv_cluster(names: Sequence[str], etcd: EtcdCluster, node_bytes: int) -> Iterator[list[Spec]]:
-    with Cluster(NODES, etcd=etcd, memory_limit_bytes=node_bytes, prefault=True,
-                 replication_factor=1, **SHIPPED) as cluster:  # fmt: skip
+    with Cluster(
+        NODES,
+        etcd=etcd,
+        memory_limit_bytes=node_bytes,
+        prefault=True,
+        replication_factor=1,
+        **SHIPPED,
+    ) as cluster:
         where = {"endpoints": list(etcd.endpoints), "cluster": cluster.name}
         paths = [path for path in ("auto", "tcp") if f"p2pkv-{path}" in names]
         yield [Spec(f"p2pkv-{path}", "p2pkv_store:P2PKV", path=path, **where) for path in paths]
@@ -96,8 +102,17 @@ def redis_cluster(servers: Servers) -> list[int]:
     ports, buses = [], []
     for i in range(NODES):
         buses.append(free_port())
-        ports.append(start_redis(servers, "--cluster-enabled", "yes", "--cluster-port",
-                                 str(buses[i]), "--cluster-config-file", f"{i}.conf"))  # fmt: skip
+        ports.append(
+            start_redis(
+                servers,
+                "--cluster-enabled",
+                "yes",
+                "--cluster-port",
+                str(buses[i]),
+                "--cluster-config-file",
+                f"{i}.conf",
+            )
+        )
     import redis
 
     nodes = [redis.Redis("127.0.0.1", port) for port in ports]

@@ -144,9 +144,13 @@ class Servers:
         command, environment = self._launches[number]
         with (self.directory / f"{Path(command[0]).name}-{number}.log").open("ab") as out:
             return subprocess.Popen(
-                command, stdout=out, stderr=out, stdin=subprocess.DEVNULL,
-                cwd=self.directory, env={**os.environ, **environment},
-            )  # fmt: skip
+                command,
+                stdout=out,
+                stderr=out,
+                stdin=subprocess.DEVNULL,
+                cwd=self.directory,
+                env={**os.environ, **environment},
+            )
 
     def restart(self, number: int, port: int) -> None:
         """Stops the server that was started as this one in turn, and starts it again.

@@ -25,8 +25,11 @@ def table(rows: Sequence[Row]) -> str:
         here = {r["store"]: r for r in rows if place_of(r) == place}
         cells = [cell(here[n]) if n in here else "–" for n in names]
         ratio = against_peers(list(here.values()))
-        lines.append(f"| {title(*place)} | {' | '.join(cells)} | {ratio:.2f} |" if ratio else
-                     f"| {title(*place)} | {' | '.join(cells)} | – |")  # fmt: skip
+        lines.append(
+            f"| {title(*place)} | {' | '.join(cells)} | {ratio:.2f} |"
+            if ratio
+            else f"| {title(*place)} | {' | '.join(cells)} | – |"
+        )
     return "\n".join(lines)
 
 

@@ -70,9 +70,13 @@ def p2pkv_nodes(servers: Servers, etcd: EtcdCluster, wanted: Wanted) -> Iterator
         kind = "P2PKVOnHost" if path == "auto" else "P2PKV"
         cluster = "bench-ucx" if path == "ucx" else "bench"
         yield Spec(
-            f"p2pkv-{path}", f"p2pkv_store:{kind}", endpoints=list(etcd.endpoints), path=path,
-            cluster=cluster, pids=[pids[cluster]],
-        )  # fmt: skip
+            f"p2pkv-{path}",
+            f"p2pkv_store:{kind}",
+            endpoints=list(etcd.endpoints),
+            path=path,
+            cluster=cluster,
+            pids=[pids[cluster]],
+        )
 
 
 def require_ucx() -> None:
@@ -122,10 +126,20 @@ def start_redis(servers: Servers, *more: str) -> int:
     if not (program and find_spec("redis")):
         raise StoreFailed("redis: needs redis-server and redis-py")
     return servers.start_on_port(
-        lambda port: [program, "--port", str(port), "--bind", "127.0.0.1", "--save", "",
-                      "--appendonly", "no", *more],
+        lambda port: [
+            program,
+            "--port",
+            str(port),
+            "--bind",
+            "127.0.0.1",
+            "--save",
+            "",
+            "--appendonly",
+            "no",
+            *more,
+        ],
         MALLOC_CONF="dirty_decay_ms:-1,muzzy_decay_ms:-1",
-    )  # fmt: skip
+    )
 
 
 def start_memcached(servers: Servers, memory_bytes: int) -> int:
@@ -135,9 +149,24 @@ def start_memcached(servers: Servers, memory_bytes: int) -> int:
         raise StoreFailed("memcached: not on PATH")
     user = "root" if os.getuid() == 0 else str(os.getuid())
     return servers.start_on_port(
-        lambda port: [program, "-l", "127.0.0.1", "-p", str(port), "-U", "0", "-u", user,
-                      "-m", str(memory_bytes // MIB), "-I", "16m", "-c", "1024"],
-    )  # fmt: skip
+        lambda port: [
+            program,
+            "-l",
+            "127.0.0.1",
+            "-p",
+            str(port),
+            "-U",
+            "0",
+            "-u",
+            user,
+            "-m",
+            str(memory_bytes // MIB),
+            "-I",
+            "16m",
+            "-c",
+            "1024",
+        ],
+    )
 
 
 def memcached(servers: Servers, etcd: EtcdCluster, wanted: Wanted) -> Iterator[Spec]:
@@ -147,8 +176,9 @@ def memcached(servers: Servers, etcd: EtcdCluster, wanted: Wanted) -> Iterator[S
         return
     port = start_memcached(servers, wanted.memory_bytes)
     for name in names:
-        yield Spec(f"memcached-{name}", f"memcached_store:{libraries[name]}", port=port,
-                   pids=[servers.pid])  # fmt: skip
+        yield Spec(
+            f"memcached-{name}", f"memcached_store:{libraries[name]}", port=port, pids=[servers.pid]
+        )
 
 
 class MooncakeServers(NamedTuple):
@@ -180,19 +210,29 @@ def start_mooncake(
     """Starts a master and a storage process from the environment that ``python`` belongs to."""
     tools = Path(python).parent
     master = servers.start_on_port(
-        lambda port: [str(tools / "mooncake_master"), "--rpc_address=127.0.0.1",
-                      f"--rpc_port={port}", "--metrics_host=127.0.0.1",
-                      f"--metrics_port={free_port()}"],
+        lambda port: [
+            str(tools / "mooncake_master"),
+            "--rpc_address=127.0.0.1",
+            f"--rpc_port={port}",
+            "--metrics_host=127.0.0.1",
+            f"--metrics_port={free_port()}",
+        ],
         **environment,
-    )  # fmt: skip
+    )
     master_pid = servers.pid
     storage = servers.start_on_port(
-        lambda port: [str(tools / "mooncake_client"), "--host=127.0.0.1", f"--port={port}",
-                      f"--global_segment_size={memory_bytes // MIB} MB",
-                      f"--master_server_address=127.0.0.1:{master}",
-                      "--metadata_server=P2PHANDSHAKE", "--protocol=tcp", "--threads=1"],
+        lambda port: [
+            str(tools / "mooncake_client"),
+            "--host=127.0.0.1",
+            f"--port={port}",
+            f"--global_segment_size={memory_bytes // MIB} MB",
+            f"--master_server_address=127.0.0.1:{master}",
+            "--metadata_server=P2PHANDSHAKE",
+            "--protocol=tcp",
+            "--threads=1",
+        ],
         **environment,
-    )  # fmt: skip
+    )
     return MooncakeServers(master, storage, [master_pid, servers.pid])
 
 
@@ -205,18 +245,35 @@ def mooncake(servers: Servers, etcd: EtcdCluster, wanted: Wanted) -> Iterator[Sp
     small: dict[str, Any] = {"staging_bytes": 64 * MIB}
     if "mooncake-tcp" in wanted.names:
         yield Spec(
-            "mooncake-tcp", "mooncake_store:Mooncake", master=master,
-            python=python, environment=environment, pids=pids, crowd=small,
-        )  # fmt: skip
+            "mooncake-tcp",
+            "mooncake_store:Mooncake",
+            master=master,
+            python=python,
+            environment=environment,
+            pids=pids,
+            crowd=small,
+        )
     if "mooncake-shm" in wanted.names:
         yield Spec(
-            "mooncake-shm", "mooncake_store:MooncakeOnHost", port=storage,
-            pool_bytes=wanted.memory_bytes // 2, python=python, environment=environment,
-            pids=pids, crowd={**small, "pool_bytes": 64 * MIB},
-        )  # fmt: skip
+            "mooncake-shm",
+            "mooncake_store:MooncakeOnHost",
+            port=storage,
+            pool_bytes=wanted.memory_bytes // 2,
+            python=python,
+            environment=environment,
+            pids=pids,
+            crowd={**small, "pool_bytes": 64 * MIB},
+        )
 
 
 NAMES = (
-    *(f"p2pkv-{path}" for path in PATHS), "mooncake-shm", "mooncake-tcp", "redis-unix", "redis",
-    "memcached-pylibmc", "memcached-pymemcache", "socket", "memcpy",
-)  # fmt: skip
+    *(f"p2pkv-{path}" for path in PATHS),
+    "mooncake-shm",
+    "mooncake-tcp",
+    "redis-unix",
+    "redis",
+    "memcached-pylibmc",
+    "memcached-pymemcache",
+    "socket",
+    "memcpy",
+)

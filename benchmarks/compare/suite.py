@@ -260,13 +260,23 @@ def copies(path: str, etcd: EtcdCluster, scale: Scale, say: Say) -> list[Row]:
         taking = stack.enter_context(turns([], 0, scale, say))
         for name, (nodes, replicas) in CLUSTERS.items():
             cluster = stack.enter_context(
-                Cluster(nodes, etcd=etcd, memory_limit_bytes=scale.server_bytes // 6, prefault=True,
-                        replication_factor=replicas, min_in_sync=replicas, swim={"preset": "lan"})
-            )  # fmt: skip
+                Cluster(
+                    nodes,
+                    etcd=etcd,
+                    memory_limit_bytes=scale.server_bytes // 6,
+                    prefault=True,
+                    replication_factor=replicas,
+                    min_in_sync=replicas,
+                    swim={"preset": "lan"},
+                )
+            )
             spec = Spec(
-                name, "p2pkv_store:P2PKV", endpoints=list(etcd.endpoints), path=path,
+                name,
+                "p2pkv_store:P2PKV",
+                endpoints=list(etcd.endpoints),
+                path=path,
                 cluster=cluster.name,
-            )  # fmt: skip
+            )
             taking.add(spec, stack.enter_context(WorkerProcess(spec, out_bytes(places))))
         rows = [row for place in places for row in taking.place(place)]
     return [row | {"workload": f"{row['workload']}+copies"} for row in rows]

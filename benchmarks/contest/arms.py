@@ -158,12 +158,22 @@ class LMCache:
         stack.callback(segment.unlink, missing_ok=True)
         servers = self._servers = stack.enter_context(Servers(folder))
         command = [
-            sys.executable, "-m", "lmcache.cli.main", "server", "--host=127.0.0.1",
-            f"--port={self._port}", "--http-host=127.0.0.1", f"--http-port={self._web}",
-            f"--chunk-size={block_tokens}", f"--l1-size-gb={memory_bytes / (1 << 30)}",
-            "--eviction-policy=LRU", *eviction,
-            "--supported-transfer-mode=auto", "--no-l1-use-lazy", f"--shm-name={segment.name}",
-        ]  # fmt: skip
+            sys.executable,
+            "-m",
+            "lmcache.cli.main",
+            "server",
+            "--host=127.0.0.1",
+            f"--port={self._port}",
+            "--http-host=127.0.0.1",
+            f"--http-port={self._web}",
+            f"--chunk-size={block_tokens}",
+            f"--l1-size-gb={memory_bytes / (1 << 30)}",
+            "--eviction-policy=LRU",
+            *eviction,
+            "--supported-transfer-mode=auto",
+            "--no-l1-use-lazy",
+            f"--shm-name={segment.name}",
+        ]
         servers.start(command, **dict(self.ENVIRONMENT))
         servers.wait(lambda: connects(self._web), "lmcache server")
         with segment.open("r+b") as pool:  # It has its memory, as after its first minutes.
@@ -171,9 +181,11 @@ class LMCache:
 
     def connection(self) -> Connection:
         options = {
-            "lmcache.mp.host": "tcp://127.0.0.1", "lmcache.mp.port": self._port,
-            "lmcache.mp.heartbeat_interval": 2.0, "lmcache.mp.mq_timeout": 10.0,
-        }  # fmt: skip
+            "lmcache.mp.host": "tcp://127.0.0.1",
+            "lmcache.mp.port": self._port,
+            "lmcache.mp.heartbeat_interval": 2.0,
+            "lmcache.mp.mq_timeout": 10.0,
+        }
         stand_ins = ("make_llvmlite_plain",)
         return Connection("LMCacheMPConnector", options, dict(self.ENVIRONMENT), stand_ins)
 
@@ -198,10 +210,13 @@ class Mooncake:
         started = start_mooncake(servers, sys.executable, memory_bytes, self._environment)
         self._ports = started.master_port, started.storage_port
         settings = {
-            "mode": "standalone-store", "global_segment_size": 0, "local_buffer_size": "128MB",
-            "protocol": "tcp", "metadata_server": "P2PHANDSHAKE",
+            "mode": "standalone-store",
+            "global_segment_size": 0,
+            "local_buffer_size": "128MB",
+            "protocol": "tcp",
+            "metadata_server": "P2PHANDSHAKE",
             "master_server_address": f"127.0.0.1:{started.master_port}",
-        }  # fmt: skip
+        }
         self._settings = folder / "mooncake.json"
         self._settings.write_text(json.dumps(settings))
 

@@ -44,10 +44,15 @@ def conversation(seed: str, tokenize: Tokenize) -> Iterator[Prompt]:
 
     def facts() -> list[Fact]:
         return [
-            Fact(chance.randrange(1000, 10000), chance.choice(NAMES), chance.randrange(2, 100),
-                 chance.choice(GOODS), chance.choice(TOWNS))
+            Fact(
+                chance.randrange(1000, 10000),
+                chance.choice(NAMES),
+                chance.randrange(2, 100),
+                chance.choice(GOODS),
+                chance.choice(TOWNS),
+            )
             for _ in range(FACTS_PER_TURN)
-        ]  # fmt: skip
+        ]
 
     def system() -> Message:
         return {"role": "system", "content": f"You keep this ledger. {' '.join(map(str, ledger))}"}

@@ -60,9 +60,15 @@ def large_model(source: Path, folder: Path) -> Model:
 
     torch.manual_seed(0)
     config = LlamaConfig(
-        vocab_size=49152, hidden_size=16, intermediate_size=32, num_hidden_layers=32,
-        num_attention_heads=8, num_key_value_heads=8, head_dim=128, max_position_embeddings=8192,
-    )  # fmt: skip
+        vocab_size=49152,
+        hidden_size=16,
+        intermediate_size=32,
+        num_hidden_layers=32,
+        num_attention_heads=8,
+        num_key_value_heads=8,
+        head_dim=128,
+        max_position_embeddings=8192,
+    )
     one_prompt = LARGE_TOKENS + 2 * BLOCK_TOKENS  # Its last token takes a block, and vLLM another.
     return _saved(LlamaForCausalLM(config), source, folder, "bfloat16")._replace(
         cache_tokens=one_prompt, baseline_cache_tokens=LARGE_PROMPTS * one_prompt, answer_tokens=1

@@ -18,11 +18,28 @@ EARLIER = "p2pkv-before"
 PARTS = 4
 """The spread of a comparison with that arm is that of so many parts of the round."""
 FIGURES = (
-    "requests", "found_share", "ttft_median_s", "ttft_p99_s", "failed", "unequal", "ttft_p25_s",
-    "ttft_p75_s", "tokens_per_s", "ttft_ratio", "ttft_ratio_error", "tokens_per_s_ratio",
-    "tokens_per_s_ratio_error", "ttfts_s", "ttft_max_s", "ttft_beyond_s", "memcpy_s", "sockets_s",
-    "workload", "memory_bytes", "needed_bytes",
-)  # fmt: skip
+    "requests",
+    "found_share",
+    "ttft_median_s",
+    "ttft_p99_s",
+    "failed",
+    "unequal",
+    "ttft_p25_s",
+    "ttft_p75_s",
+    "tokens_per_s",
+    "ttft_ratio",
+    "ttft_ratio_error",
+    "tokens_per_s_ratio",
+    "tokens_per_s_ratio_error",
+    "ttfts_s",
+    "ttft_max_s",
+    "ttft_beyond_s",
+    "memcpy_s",
+    "sockets_s",
+    "workload",
+    "memory_bytes",
+    "needed_bytes",
+)
 """Every row has these fields, which are None where there is nothing to tell."""
 P99_REQUESTS_MIN = 100
 """With fewer requests, a p99 would be the slowest."""
@@ -65,9 +82,12 @@ def absent(arm: str, round_name: str, reason: str) -> Row:
 
 
 def row(
-    arm: str, round_name: str, answers: Sequence[Answer], reusable_tokens: int,
+    arm: str,
+    round_name: str,
+    answers: Sequence[Answer],
+    reusable_tokens: int,
     baseline: Sequence[Answer] | None,
-) -> Row:  # fmt: skip
+) -> Row:
     """``baseline`` has the answers to the same prompts without a store, if that arm has run."""
     good = [answer for answer in answers if answer.text is not None]
     made: Row = {"arm": arm, "round": round_name, **dict.fromkeys(FIGURES), "reason": None}
@@ -153,19 +173,35 @@ def _cells(row: Row) -> list[str]:
         return "" if row[name] is None else form.format(factor * row[name])
 
     return [
-        _title(row), row["arm"], shown("found_share", "{:.1f} %", 100),
+        _title(row),
+        row["arm"],
+        shown("found_share", "{:.1f} %", 100),
         shown("ttft_median_s", "{:,.0f}", 1000),
         shown("ttft_p25_s", "{:,.0f} to ", 1000) + shown("ttft_p75_s", "{:,.0f}", 1000),
-        shown("ttft_max_s", "{:,.0f}", 1000), _change(row, "ttft_ratio"),
-        shown("tokens_per_s", "{:,.0f}"), _change(row, "tokens_per_s_ratio"),
-        f"{row['failed']} of {row['requests']}", shown("unequal", "{}"),
-    ]  # fmt: skip
+        shown("ttft_max_s", "{:,.0f}", 1000),
+        _change(row, "ttft_ratio"),
+        shown("tokens_per_s", "{:,.0f}"),
+        _change(row, "tokens_per_s_ratio"),
+        f"{row['failed']} of {row['requests']}",
+        shown("unequal", "{}"),
+    ]
 
 
 def table(rows: Sequence[Row]) -> str:
     """Returns Markdown, followed by the reason of each arm that could not run."""
-    head = ["round", "arm", "found", "first token, median ms", "quartiles", "slowest",
-            "against none", "tokens/s", "against none", "failed", "unequal"]  # fmt: skip
+    head = [
+        "round",
+        "arm",
+        "found",
+        "first token, median ms",
+        "quartiles",
+        "slowest",
+        "against none",
+        "tokens/s",
+        "against none",
+        "failed",
+        "unequal",
+    ]
     cells = [head, *(_cells(row) for row in rows if not row["reason"])]
     lines = [f"| {' | '.join(line)} |" for line in cells]
     lines.insert(1, "|---" * len(head) + "|")

@@ -86,13 +86,23 @@ class Engine:
         self._url, self._log = f"http://127.0.0.1:{port}", folder / "vllm.log"
         self._deadline = time.monotonic() + START_TIMEOUT_S
         command = [
-            sys.executable, "-m", "vllm.entrypoints.cli.main", "serve", model.folder,
-            f"--served-model-name={MODEL}", "--host=127.0.0.1", f"--port={port}",
-            f"--dtype={model.dtype}", "--enforce-eager", "--distributed-executor-backend=uni",
-            f"--block-size={BLOCK_TOKENS}", f"--max-num-batched-tokens={BLOCK_TOKENS}",
-            "--max-num-seqs=1", f"--max-model-len={model.cache_tokens - BLOCK_TOKENS}",
+            sys.executable,
+            "-m",
+            "vllm.entrypoints.cli.main",
+            "serve",
+            model.folder,
+            f"--served-model-name={MODEL}",
+            "--host=127.0.0.1",
+            f"--port={port}",
+            f"--dtype={model.dtype}",
+            "--enforce-eager",
+            "--distributed-executor-backend=uni",
+            f"--block-size={BLOCK_TOKENS}",
+            f"--max-num-batched-tokens={BLOCK_TOKENS}",
+            "--max-num-seqs=1",
+            f"--max-model-len={model.cache_tokens - BLOCK_TOKENS}",
             f"--kv-cache-memory-bytes={cache_tokens * model.token_bytes}",
-        ]  # fmt: skip
+        ]
         if transfer := connection.transfer_config():
             command.append(f"--kv-transfer-config={json.dumps(transfer)}")
         variables = os.environ | ENVIRONMENT | (connection.environment or {})
@@ -138,9 +148,12 @@ class Engine:
         # vLLM counts a hit before it is loaded, and tells of a failed load only in its log.
         lost = sum(map(int, re.findall(r"\((\d+) tokens affected\)", self._log_since(logged))))
         return Answer(
-            result["generated_texts"][0], result["ttfts"][0], result["latencies"][0],
-            len(prompt) + self._answer_tokens, max(0, cached - lost),
-        )  # fmt: skip
+            result["generated_texts"][0],
+            result["ttfts"][0],
+            result["latencies"][0],
+            len(prompt) + self._answer_tokens,
+            max(0, cached - lost),
+        )
 
     async def _bench(self, prompt: Prompt) -> dict:
         """Calls the function behind ``vllm bench serve``. The command takes ten seconds to start,
@@ -152,15 +165,30 @@ class Engine:
         logging.getLogger("asyncio").setLevel(logging.CRITICAL)
         with _quiet:
             return await benchmark(
-                task_type=TaskType.GENERATION, endpoint_type="vllm", base_url=self._url,
-                api_url=f"{self._url}/v1/completions", model_id=MODEL, model_name=MODEL,
+                task_type=TaskType.GENERATION,
+                endpoint_type="vllm",
+                base_url=self._url,
+                api_url=f"{self._url}/v1/completions",
+                model_id=MODEL,
+                model_name=MODEL,
                 input_requests=[SampleRequest(list(prompt), len(prompt), self._answer_tokens)],
-                extra_body={"temperature": 0}, ignore_eos=True, max_concurrency=1,
-                request_rate=float("inf"), burstiness=1.0, num_warmups=0, ready_check_timeout_sec=0,
-                tokenizer=None, logprobs=None, lora_modules=None, extra_headers=None, profile=False,
-                disable_tqdm=True, selected_percentile_metrics=[], selected_percentiles=[],
+                extra_body={"temperature": 0},
+                ignore_eos=True,
+                max_concurrency=1,
+                request_rate=float("inf"),
+                burstiness=1.0,
+                num_warmups=0,
+                ready_check_timeout_sec=0,
+                tokenizer=None,
+                logprobs=None,
+                lora_modules=None,
+                extra_headers=None,
+                profile=False,
+                disable_tqdm=True,
+                selected_percentile_metrics=[],
+                selected_percentiles=[],
                 goodput_config_dict={},
-            )  # fmt: skip
+            )
 
     @contextmanager
     def _calling(self, call: Callable[[], None] | None, logged: int) -> Iterator[None]:
