@@ -3,8 +3,8 @@
     python benchmarks/checksums.py [--seconds 0.4] [--rounds 5]
 
 Prints keys per second under ``never`` (as under ``demand``) and, for the other policies of client
-and node, the ratio to it: of the best of rounds in which all policies take turns. First the
-native functions alone.
+and node, the ratio to it, as the median and range of rounds in which all policies take turns. The
+rates of the native functions alone come first.
 """
 
 from __future__ import annotations
@@ -14,6 +14,9 @@ import os
 import time
 from collections.abc import Callable
 from functools import partial
+from statistics import median
+
+from compare.report import with_spread
 
 from p2pkv import Client, _native
 from p2pkv.testing.cluster import Cluster
@@ -66,13 +69,11 @@ def compare(path: str, seconds: float, rounds: int) -> None:
                     put = partial(kv.batch_put, items)
                     get = partial(kv.batch_get_into, keys, targets)
                     found[policy].append(rate(put if name == "put" else get, count, seconds))
-            base = max(found["never"])
-            ratios = {p: max(found[p]) / base for p in POLICIES[1:]}
-            print(
-                f"{path:5} {name} {count:4} x {size:8}: {base:9.0f} keys/s",
-                *(f"{p} {r:.2f}" for p, r in ratios.items()),
-                flush=True,
-            )
+            cells = [f"{median(found['never']):9.0f} keys/s"]
+            for policy in POLICIES[1:]:
+                pairs = zip(found[policy], found["never"], strict=True)
+                cells.append(f"{policy} {with_spread([ours / base for ours, base in pairs])}")
+            print(f"{path:5} {name} {count:4} x {size:8}:", *cells, flush=True)
     for policy, cluster in clusters.items():
         clients[policy].close()
         cluster.stop()

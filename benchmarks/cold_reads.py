@@ -3,8 +3,8 @@
     python benchmarks/cold_reads.py FOLDER [--block 256KiB] [--paths auto tcp] [--rounds 3]
 
 16 processes get prefixes of 32 blocks at once, or one gets block after block. Prints JSON for each
-path, medians of the rounds: GB/s, the cores that the node took, and the share of the blocks that it
-read from disk. Needs 2 GiB below FOLDER.
+path, medians of the rounds: GB/s with its range, the cores that the node took, and the share of the
+blocks that it read from disk. Needs 2 GiB below FOLDER.
 """
 
 from __future__ import annotations
@@ -111,6 +111,9 @@ def main() -> None:
                 way: {k: round(median(r[way][k] for r in rounds), 2) for k in rounds[0][way]}
                 for way in WAYS
             }
+            for way in WAYS:
+                rates = [round(r[way]["gb_per_s"], 2) for r in rounds]
+                row[way]["gb_per_s_range"] = [min(rates), max(rates)]
             ratio = row["prefixes"]["gb_per_s"] / row["one_at_a_time"]["gb_per_s"]
             print(json.dumps({"path": path, **row, "ratio": round(ratio, 1)}), flush=True)
 

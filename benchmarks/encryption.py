@@ -2,9 +2,9 @@
 
     python benchmarks/encryption.py [--seconds 0.5] [--rounds 5]
 
-Both nodes and ``openssl speed`` take turns, and the best round of each counts. Rates are in GB/s,
-of elapsed time and of the processor time of the busier end. That is the rate with a free core for
-each end, which a loaded machine cannot show in elapsed time.
+Both nodes and ``openssl speed`` take turns. Prints the median and the range of the rounds. Rates are
+in GB/s, of elapsed time and of the processor time of the busier end. That is the rate with a free
+core for each end, which a loaded machine cannot show in elapsed time.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from functools import partial
 from pathlib import Path
 
 import psutil
+from compare.report import with_spread
 
 from p2pkv.testing.cluster import Cluster
 from p2pkv.transport.cluster_key import Key, render
@@ -69,17 +70,21 @@ def main() -> None:
             jobs["put", encrypt] = partial(rates, partial(kv.batch_put, items), node)
             get = partial(kv.batch_get_into, list(items), targets)
             jobs["get", encrypt] = partial(rates, get, node)
-        found, cipher = defaultdict(list), 0.0
+        found, cipher = defaultdict(list), []
         for _ in range(given.rounds):
-            cipher = max(cipher, openssl_speed())
+            cipher.append(openssl_speed())
             for name, job in jobs.items():
                 found[name].append(job(given.seconds))
-    print(f"openssl speed: {cipher:.2f} GB/s on one core")
+    print(f"openssl speed: {with_spread(cipher)} GB/s on one core")
     for call in "put", "get":
         for i, clock in enumerate(("elapsed", "processor")):
-            plain, by_tls = (max(each[i] for each in found[call, e]) for e in (False, True))
-            shares = f"{by_tls / plain:.2f} of plain, {by_tls / cipher:.2f} of openssl"
-            print(f"{call}, {clock:9} time: plain {plain:.2f}, TLS {by_tls:.2f} GB/s: {shares}")
+            plain = [each[i] for each in found[call, False]]
+            by_tls = [each[i] for each in found[call, True]]
+            ratios = [tls / without for tls, without in zip(by_tls, plain, strict=True)]
+            print(
+                f"{call}, {clock:9} time: plain {with_spread(plain)} GB/s, "
+                f"TLS {with_spread(by_tls)} GB/s, TLS over plain {with_spread(ratios)}"
+            )
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ Starts etcd, p2pkv nodes, and each peer whose server and client library are foun
 redis-server (or ``$REDIS_SERVER``) with redis-py and hiredis, memcached (or ``$MEMCACHED``) with
 pylibmc and pymemcache, Mooncake Store's wheel in an environment of its own. Each store has one
 client process with one call at a time (``clients``, ``cluster``: many); they take turns at a
-workload, and the figure is the median call of the best turn. Puts go to keys that are not there.
+workload, and the figure is the median call of the median turn. Puts go to keys that are not there.
 After each workload a batch is compared byte by byte.
 
 ``memcpy`` and ``socket`` are what the machine itself can do with the same bytes: a copy by one

@@ -14,7 +14,7 @@ CLUSTER_FIGURES = {"keys_per_s": "blocks a second", "mean_us": "mean µs", "p99_
 
 
 def table(rows: Sequence[Row]) -> str:
-    """Median microseconds of a call, in brackets GB/s, or calls a second where clients are many.
+    """Each cell has the microseconds of a call, as median and range of the turns, and then GB/s.
 
     The last column is the best p2pkv over the best peer in rates: above 1, p2pkv is faster.
     """
@@ -71,8 +71,8 @@ def human(size: int) -> str:
 
 
 def cell(row: Row) -> str:
-    speed = f" ({row['gb_per_s']:.2f})" if row["gb_per_s"] else ""
-    return f"{row['p50_us']:.{1 if row['p50_us'] < 10 else 0}f}{speed}"
+    times = with_spread([turn["p50_us"] for turn in row.get("turns", [row])])
+    return f"{times}; {row['gb_per_s']:.2f}" if row["gb_per_s"] else times
 
 
 def against_peers(here: Sequence[Row]) -> float | None:

@@ -1,8 +1,8 @@
 """What is measured: parts of a run, each a list of rows.
 
 All stores take turns with each workload, several times over, and the figure is the median call of
-the best turn, so that a busy moment of the machine does not decide. A row also keeps its
-``turns``, from which ``targets.py`` takes ratios and their spread.
+the median turn, so that neither a busy nor a lucky moment decides. A row also keeps its ``turns``,
+from which the tables and ``targets.py`` take the range.
 """
 
 from __future__ import annotations
@@ -94,10 +94,11 @@ def out_bytes(places: Sequence[Place]) -> int:
 # -- turns
 
 
-def best_of(turns: Sequence[Row]) -> Row:
-    """The row of the best turn, with the figures of all."""
-    best = max(turns, key=lambda row: row["keys_per_s"])
-    return best | {"turns": [{name: row[name] for name in BY_TURN} for row in turns]}
+def median_of(turns: Sequence[Row]) -> Row:
+    """Returns the row of the median turn, or the slower of two, with the figures of all turns."""
+    by_rate = sorted(turns, key=lambda row: row["keys_per_s"])
+    median = by_rate[(len(turns) - 1) // 2]
+    return median | {"turns": [{name: row[name] for name in BY_TURN} for row in turns]}
 
 
 class Turns:
@@ -141,16 +142,16 @@ class Turns:
                     if found := self._try(name, partial(self._turn, name, workload, spun)):
                         row = self._row(place, workload, name, spun, found)
                         taken.setdefault((name, spun), []).append(row)
-        best = {key: best_of(rows) for key, rows in taken.items()}
-        for name in {n for n, _ in best}:
-            self._finish(name, workload, base, best)
-        return list(best.values())
+        medians = {key: median_of(rows) for key, rows in taken.items()}
+        for name in {n for n, _ in medians}:
+            self._finish(name, workload, base, medians)
+        return list(medians.values())
 
     def _turn(self, name: str, workload: str, spin: bool) -> Row:
         seconds = self._scale.seconds
         return self._workers[name].ask("measure", workload=workload, seconds=seconds, spin=spin)
 
-    def _finish(self, name: str, workload: str, base: str, best: dict[Any, Row]) -> None:
+    def _finish(self, name: str, workload: str, base: str, medians: dict[Any, Row]) -> None:
         """Have all keys there for what comes next, and compare bytes: wrong ones are no figures."""
         worker = self._workers.get(name)
         if worker is None or self._specs[name].limit:
@@ -159,11 +160,11 @@ class Turns:
             self._try(name, partial(worker.ask, "fill"))
         if base not in ("exists", "match"):
             checked = self._try(name, partial(worker.ask, "verify", workload=workload))
-            for key in [k for k in best if k[0] == name]:
+            for key in [k for k in medians if k[0] == name]:
                 if checked is None:
-                    del best[key]
+                    del medians[key]
                 else:
-                    best[key]["verified"] = checked["values"]
+                    medians[key]["verified"] = checked["values"]
 
     def _row(self, place: Place, workload: str, name: str, spin: bool, figures: Row) -> Row:
         base, _, count = workload.partition(":")
@@ -243,7 +244,7 @@ def pieces(specs: Sequence[Spec], scale: Scale, say: Say) -> list[Row]:
     with turns(stores, out_bytes([place]), scale._replace(rounds=1), say) as taking:
         for row in taking.place(place._replace(workloads=place.workloads * scale.rounds)):
             taken.setdefault((row["workload"], row["store"]), []).append(row)
-    return [best_of(rows) for rows in taken.values()]
+    return [median_of(rows) for rows in taken.values()]
 
 
 def spinning(specs: Sequence[Spec], scale: Scale, say: Say) -> list[Row]:
@@ -305,7 +306,7 @@ def crowds(
                     taken.setdefault((workload, count, spec.name), []).append(row)
         for left in workers.values():
             together(left, "clear")
-    return [best_of(rows) for rows in taken.values()]
+    return [median_of(rows) for rows in taken.values()]
 
 
 @contextlib.contextmanager
