@@ -201,7 +201,7 @@ def in_own_clusters(work: Load) -> Iterator[Row]:
             with cluster.client(path="ucx", timeout=TIMEOUT_S) as kv:
                 yield from client_ways(kv, owner_in(kv), work, puts=True)
         # With a /dev/shm of its own, the backup counts as another host. The client reaches the
-        # primary through shared memory, so that only the copies cross the adapter.
+        # primary through shared memory, so that only the copies cross the NIC.
         apart = ("unshare", *(["--map-root-user"] if os.geteuid() else []), *OWN_SHM)
         if subprocess.call(["env", *apart, "true"]):
             raise SystemExit("replication needs `unshare --mount` on one host, or else --existing")
@@ -227,7 +227,7 @@ def line_of(row: Row, baseline: float | None) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--existing", action="store_true", help="use the environment's cluster")
-    parser.add_argument("--small", action="store_true", help="move little, for emulated adapters")
+    parser.add_argument("--small", action="store_true", help="move little, for emulated NICs")
     for verb in ("get", "put"):
         parser.add_argument(f"--perftest-{verb}", type=float, metavar="MIB_PER_S")
     parser.add_argument("--json", action="store_true")

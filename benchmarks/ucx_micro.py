@@ -7,7 +7,7 @@
 
 Batches of 16 pieces each (fewer from 4 MiB on, so that a batch has at most 64 MiB), medians of the
 runs; the bytes are verified after each size. ``--device cuda`` has this side's memory on a GPU (by
-cupy). ``--small`` takes only the smallest size, for emulated adapters. ``--json`` for machines. The
+cupy). ``--small`` takes only the smallest size, for emulated NICs. ``--json`` for machines. The
 serving side answers anyone who can connect: keep it among machines that you trust, for the minute
 that it takes.
 """

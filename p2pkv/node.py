@@ -731,7 +731,7 @@ class Node:
 
     def client(self, timeout: float = TIMEOUT_S) -> AsyncClient:
         """Return a client of this node's cluster, with the node's key, limits, checksum policy and
-        RDMA adapters.
+        RDMA NICs.
 
         Calls with the same ``timeout`` share one client. The node closes it when it stops, so the
         client's own ``close`` does nothing. Raises ClosedClient unless the node is running.

@@ -94,7 +94,7 @@ class UcxConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """The deadline of a batch that is given no other."""
     chunk_bytes: Annotated[int, Limit(ge=4096)] = CHUNK_BYTES
     """Memory is registered in chunks of at most this size: one that cannot be registered is named,
-    and no adapter has to take a whole arena as one region."""
+    and no NIC has to take a whole arena as one region."""
     pieces_max: Annotated[int, Limit(ge=1, le=1 << 20)] = 16384
     """The most pieces in one batch."""
     batches_max: Annotated[int, Limit(ge=1, le=1 << 20)] = 1024

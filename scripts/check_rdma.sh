@@ -13,10 +13,10 @@
 #
 #   P2PKV_PYTHON        a Python that has p2pkv with its UCX extension; default: .venv's, else python3
 #   P2PKV_UCX_LIBRARY   a libucp to use and no other
-#   P2PKV_RDMA_TLS      UCX_TLS for RDMA; default rc (with an adapter that has it, also try dc)
+#   P2PKV_RDMA_TLS      UCX_TLS for RDMA; default rc (with a NIC that has it, also try dc)
 #   P2PKV_RDMA_DEVICE   UCX_NET_DEVICES, such as mlx5_0:1; default: UCX chooses
 #   P2PKV_RDMA_GPU=1    this side's memory on a GPU as well (needs cupy; proves GPUDirect)
-#   P2PKV_RDMA_SMALL=1  move only a few MiB, for an emulated adapter, whose rates mean nothing
+#   P2PKV_RDMA_SMALL=1  move only a few MiB, for an emulated NIC, whose rates mean nothing
 #
 # Exit status: 0 if RDMA moved bytes, 1 if not, 2 if it could not be tried. The serving side answers
 # anyone who can connect, and its ucx_perftest listens on all addresses, so serve only in a network
@@ -69,7 +69,7 @@ check_devices() {
         done
     done
     if [ -z "$found" ]; then
-        bad "the kernel knows no RDMA device (/sys/class/infiniband): adapter and driver (mlx5_ib, irdma, efa, rdma_rxe) needed"
+        bad "the kernel knows no RDMA device (/sys/class/infiniband): NIC and driver (mlx5_ib, irdma, efa, rdma_rxe) needed"
     elif ! compgen -G '/dev/infiniband/uverbs*' >/dev/null; then
         bad "/dev/infiniband/uverbs* is missing: load ib_uverbs; in a container pass --device=/dev/infiniband"
     else
@@ -89,7 +89,7 @@ check_limits() {
         note "locked memory is limited to $limit KiB: LimitMEMLOCK=infinity (systemd), --ulimit memlock=-1 (containers), /etc/security/limits.conf"
     fi
     if [ -e /sys/module/nvidia_peermem ] || [ -e /sys/module/nv_peer_mem ]; then
-        good "GPU memory can be reached by the adapter (nvidia_peermem)"
+        good "GPU memory can be reached by the NIC (nvidia_peermem)"
     elif [ -e /proc/driver/nvidia/version ]; then
         note "a GPU without nvidia_peermem: modprobe nvidia_peermem, unless kernel and driver have dma-buf"
     fi

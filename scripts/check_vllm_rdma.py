@@ -6,7 +6,7 @@
         $python scripts/check_vllm_rdma.py /tmp/model
 
 It needs root and etcd, since it starts a node with a /dev/shm of its own, which counts as another
-host. The last line is JSON. It has what the client, the RDMA adapters and the loopback device have
+host. The last line is JSON. It has what the client, the RDMA NICs and the loopback device have
 counted during a save and during a load. The exit code is 1 if a check fails.
 """
 
@@ -42,7 +42,7 @@ BLOCKS_BYTES = BLOCKS * vllm_engine.BLOCK_TOKENS * TOKEN_BYTES
 PACKET_BYTES_MAX = 4096
 PATIENCE_S = 600.0
 COUNTER_LAG_S = 0.02
-"""The kernel serves an adapter's counters from a cache that is up to 10 ms old."""
+"""The kernel serves a NIC's counters from a cache that is up to 10 ms old."""
 OWN_SHM = ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs tmpfs /dev/shm && exec "$@"', "sh")
 CACHE = {"lookup_timeout_s": 60, "transfer_timeout_s": 60, "compute_bytes_per_s": 0}
 
@@ -79,7 +79,7 @@ def failures(saved: dict[str, Any], loaded: dict[str, Any]) -> list[str]:
         checks |= {
             f"the {name} went directly": counted["direct_bytes"] >= BLOCKS_BYTES,
             f"the {name} copied nothing": counted["copied_bytes"] == counted["fallbacks"] == 0,
-            f"an adapter carried the {name}": (
+            f"a NIC carried the {name}": (
                 counted["adapter_packets"] * PACKET_BYTES_MAX >= BLOCKS_BYTES
             ),
             f"no socket carried the {name}": counted["loopback_bytes"] < BLOCKS_BYTES,

@@ -24,5 +24,4 @@ def test_a_new_option_of_the_blocking_client_reaches_the_asyncio_client() -> Non
     )
     assert changes == 1
     generated = script["generated"](source, script["TARGET"].read_text())
-    assert re.search(r"async def put\(\s*self,\s*tenant: str,", generated
-    )
+    assert re.search(r"async def put\(\s*self,\s*tenant: str,", generated)

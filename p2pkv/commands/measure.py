@@ -256,7 +256,7 @@ def _slower_than_tcp(way: PathMeasurement, by_tcp: PathMeasurement | None) -> st
         return ""
     return (
         f"RDMA is slower than TCP for {' and '.join(slower)}: check the fabric with "
-        "scripts/check_rdma.sh, name faster adapters in rdma_devices, or set path = 'tcp'"
+        "scripts/check_rdma.sh, name faster NICs in rdma_devices, or set path = 'tcp'"
     )
 
 
@@ -274,7 +274,7 @@ def _remedy(way: PathMeasurement, host: str) -> str:
         return "only a tenant that the operator has marked --trusted gets shared memory and RDMA"
     if way.why.startswith(NO_RDMA):
         return (
-            "see whether the adapters of both hosts reach each other (scripts/check_rdma.sh), and "
+            "see whether the NICs of both hosts reach each other (scripts/check_rdma.sh), and "
             "name those that do in rdma_devices"
         )
     if way.why.startswith(ON_THIS_HOST):
@@ -285,7 +285,7 @@ def _remedy(way: PathMeasurement, host: str) -> str:
             "and in containers with one /dev/shm (--ipc=host, or a shared volume)"
         )
     advice = "; ".join(ucx_library.doctor().advice)
-    return f"for RDMA both hosts need an adapter and UCX with verbs (docs/rdma.md): {advice}"
+    return f"for RDMA both hosts need a NIC and UCX with verbs (docs/rdma.md): {advice}"
 
 
 __all__ = ["PathMeasurement", "check_of", "ways"]

@@ -196,7 +196,7 @@ class Keeping:
             except ConfigError:  # The store checks its limits before it adopts anything.
                 self._untouched = contents
                 raise
-        # No page of the arena is freed, since an RDMA adapter would go on using it.
+        # No page of the arena is freed, since an RDMA NIC would go on using it.
         self._free_unlent(arena.fd, arena.size + BEHIND_BYTES, self._found_bytes)
 
     def _put_back(self, fd: int, found: Contents) -> None:
@@ -271,7 +271,7 @@ class Keeping:
             self.close()
 
     def close(self) -> None:
-        """Closes the arena, once the store is closed and no adapter can write to it.
+        """Closes the arena, once the store is closed and no NIC can write to it.
 
         The memory is kept if its values are listed, or if a failed start has not touched it.
         """

@@ -69,10 +69,10 @@ class DevicePool(NamedTuple):
 
 
 class RdmaRegistration(Protocol):
-    """Memory that RDMA adapters may reach, once it is ``ready`` and until it is closed."""
+    """Memory that RDMA NICs may reach, once it is ``ready`` and until it is closed."""
 
     error: str
-    """The reason why the adapters have not taken the memory, or ""."""
+    """The reason why the NICs have not taken the memory, or ""."""
 
     @property
     def ready(self) -> bool: ...
@@ -165,7 +165,7 @@ class RegisteredMemory:
             self.pools = Pools.of(starts[:i] + starts[i + 1 :], views[:i] + views[i + 1 :])
 
     def rdma_device_pools(self) -> list[DevicePool]:
-        """Returns the pools on GPUs that RDMA adapters reach at the moment."""
+        """Returns the pools on GPUs that RDMA NICs reach at the moment."""
         found = self.registrations.get
         return [pool for pool in self.device_pools if (one := found(pool.address)) and one.ready]
 
@@ -176,7 +176,7 @@ class RegisteredMemory:
             self._register_for_rdma(start, len(view), "host", not view.readonly)
 
     def close_registrations(self) -> None:
-        """Takes all pools away from the adapters for good, since their owner may now free them.
+        """Takes all pools away from the NICs for good, since their owner may now free them.
 
         A registration that outlived its memory would send later values to pages that nobody reads.
         """

@@ -1,7 +1,7 @@
 """Keeps memory unused that a client on another host may still write to. No network, no clock.
 
 A client that writes by one-sided access is given extents, and says when it is done. Where it does
-not, nothing that the node knows of its own stops a write that is under way: the adapter goes on
+not, nothing that the node knows of its own stops a write that is under way: the NIC goes on
 while the client is stopped, and a client that wakes may begin one. So such an extent waits:
 
 * After the client said that it has let go of its writes, or its kernel closed its connection (it

@@ -125,7 +125,7 @@ def reads_directly(ops: Operations, keys: list[bytes]) -> list[bool]:
 
 
 def _reachable_by_rdma(ops: Operations, buffers: DeviceBuffers) -> list[bool]:
-    """Returns for each value whether RDMA adapters reach its pieces on GPUs."""
+    """Returns for each value whether RDMA NICs reach its pieces on GPUs."""
     pools = ops.memory.rdma_device_pools()
     return buffers.within(pools) if pools else [False] * len(buffers.sizes)
 

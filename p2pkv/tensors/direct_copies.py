@@ -5,7 +5,7 @@ in the node's index or asks for its place, copies from there, waits, and then ch
 value's header still has the version that was found. That is the rule of ``shared_memory``.
 Everything else goes through ``staging``.
 
-A DMA is queued on the caller's stream. An adapter knows no streams, so the thread waits for the
+A DMA is queued on the caller's stream. A NIC knows no streams, so the thread waits for the
 stream before it posts. Whatever goes wrong in a put, all copies that were started end before the
 allocation is given back.
 """
@@ -49,7 +49,7 @@ def _rdma_pieces(runs: dict[Stream, Runs]) -> dict[bool, bytes]:
 class DeviceValues:
     """Some values of a ``DeviceBuffers``, as the ``Source`` of a request.
 
-    ``by_rdma`` says for each value of the buffers whether adapters reach it.
+    ``by_rdma`` says for each value of the buffers whether NICs reach it.
     """
 
     def __init__(
@@ -215,7 +215,7 @@ def fetch(
     remote = {route: reads.pop(route) for route in far}
     earlier, copies, done = cuda.DeviceCopies(), cuda.DeviceCopies(), []
     try:
-        if remote:  # The mark comes first, so that the adapters work during the DMA.
+        if remote:  # The mark comes first, so that the NICs work during the DMA.
             for stream in set(buffers.streams) - {ON_HOST}:
                 earlier.on(stream)
             earlier.mark()

@@ -94,7 +94,7 @@ class ArenaRegistrar:
         return reads_directly(self._ops, self._ops.stored_keys(list(keys)))
 
     def refused_buffers(self) -> int:
-        """Returns how many of the client's buffers on GPUs the RDMA adapters have not taken."""
+        """Returns how many of the client's buffers on GPUs the RDMA NICs have not taken."""
         memory = self._ops.memory
         made = [memory.registrations.get(pool.address) for pool in memory.device_pools]
         return sum([bool(each.error) for each in made if each])

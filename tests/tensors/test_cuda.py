@@ -121,7 +121,7 @@ def test_gpudirect_needs_an_adapter_and_a_way_through_the_kernel(
     library, adapters, module = FakeCuda().library, list[str](), tmp_path / "version"
     monkeypatch.setattr(ucx_library, "rdma_devices", lambda: adapters)
     monkeypatch.setattr(registrations, "PEER_MEMORY_FILES", [module])
-    with pytest.raises(ucx_library.UcxUnavailable, match="no RDMA adapter"):
+    with pytest.raises(ucx_library.UcxUnavailable, match="no RDMA NIC"):
         registrations.require_gpudirect(library.functions)
     adapters.append("mlx5_0")
     registrations.require_gpudirect(library.functions)

@@ -43,7 +43,7 @@ typedef struct p2pkv_route {
     uint64_t arena_bytes;
     /* These count the bytes that the route moved without a copy, and through a staging slot. */
     uint64_t direct_bytes, copied_bytes;
-    /* While the route is down, transfers take this one, which uses a single adapter. Python sets it
+    /* While the route is down, transfers take this one, which uses a single NIC. Python sets it
      * to NULL only when nobody uses the route. */
     struct p2pkv_route *spare;
     /* The extension sets the remaining fields before the route first comes up. */

@@ -180,7 +180,7 @@ static inline int inside(uint64_t address, uint64_t length, uint64_t base, uint6
  * `likely` is tried first, unless it is NULL. The caller holds context->lock. */
 p2pkv_ucx_region *p2pkv_ucx_region_find(const p2pkv_ucx_context *context, uint64_t address,
                                         uint64_t length, p2pkv_ucx_region *likely);
-/* Takes the memory away from the adapters at once, whichever batches use it. Those batches must
+/* Takes the memory away from the NICs at once, whichever batches use it. Those batches must
  * never be polled again. */
 void p2pkv_ucx_region_revoke(p2pkv_ucx_region *region);
 void p2pkv_ucx_region_free(p2pkv_ucx_region *region);

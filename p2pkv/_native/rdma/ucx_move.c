@@ -1,7 +1,7 @@
 /*
  * Moves pieces to or from several nodes at once, and returns when nothing accesses their memory any
  * more. Pieces in registered memory go directly. The others go through two slots in turn, so that
- * the adapter works on one while the processor copies the other.
+ * the NIC works on one while the processor copies the other.
  *
  * Only a few megabytes are in flight for each node. A move that runs out of time therefore stops
  * posting, and usually ends without harm to the link, which other threads share. If the requests in

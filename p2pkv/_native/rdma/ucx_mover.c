@@ -207,7 +207,7 @@ void p2pkv_ucx_mover_poll(p2pkv_ucx_mover *mover, int64_t wait_ns) {
 /* -- Routes */
 
 /* Posts the read that tests a route. It is long enough to need packets of the largest size, and to
- * be spread over all adapters. */
+ * be spread over all NICs. */
 static int post_probe(p2pkv_ucx_mover *mover, p2pkv_ucx_link *link) {
     const struct remote *arena = link->remotes[0];
     const p2pkv_ucx_piece piece = {(uintptr_t)mover->memory + SLOTS * SLOT_BYTES, 0, arena->address,

@@ -1,6 +1,6 @@
 /*
  * Compaction joins holes by moving the values between them. Only committed values without
- * references move, and never memory that a client, a GPU or an adapter may still write to. Hard
+ * references move, and never memory that a client, a GPU or a NIC may still write to. Hard
  * pins move like any other value, since a pin guarantees that its value stays, but not where.
  */
 

@@ -59,7 +59,7 @@ class Tally:
         self.add(**self._gains(metrics, RDMA_COUNTS))
 
     def follow_refusals(self, buffers: int) -> None:
-        """Adds the buffers that RDMA adapters have refused since the last call."""
+        """Adds the buffers that RDMA NICs have refused since the last call."""
         self.add(**self._gains({"rdma_refused_buffers_total": buffers}, ["rdma_refused_buffers"]))
 
     def follow_savings(self, figures: Mapping[str, int]) -> None:

@@ -135,7 +135,7 @@ class Installation:
         except FileNotFoundError:
             return None
         except msgspec.DecodeError as e:
-            raise Failure(f"{path} is damaged ({e}): mend it, or restore it") from None
+            raise Failure(f"{path} is damaged ({e}): fix it, or restore it") from None
         if not record.is_complete and record.host not in ("", platform.node()):
             raise Failure(
                 f"{record.host!r} has begun to use {folders.settings}: give each host its own "

@@ -8,7 +8,7 @@ This folder::
     routes           the routes of a process, and the thread that probes them; begin here
     route_health     when a route is probed
     remote_memory    which pieces a get or a put moves, and how a copy is proved whole
-    registrations    the buffers, of the host or a GPU, that the adapters may reach
+    registrations    the buffers, of the host or a GPU, that the NICs may reach
     worker_rotation  which of a node's UCX workers serves a client
     ucx_library      finding libucp, its options, and what it can do on this host
     ucx_memory       a UCX context and its registered regions

@@ -1,4 +1,4 @@
-"""The buffers that a process wants its RDMA adapters to reach, and their regions in UCX."""
+"""The buffers that a process wants its RDMA NICs to reach, and their regions in UCX."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ PEER_MEMORY_FILES = (
     "/sys/module/nvidia_peermem/version",
     "/sys/module/nv_peer_mem/version",
 )
-"""One of these exists if a module of the kernel lets adapters reach the memory of GPUs."""
+"""One of these exists if a module of the kernel lets NICs reach the memory of GPUs."""
 _DMA_BUF_SUPPORTED = 124
 
 
 def require_gpudirect(libcuda: Any = None) -> None:
-    """Raises UcxUnavailable if no adapter can take the memory of a GPU.
+    """Raises UcxUnavailable if no NIC can take the memory of a GPU.
 
     UCX would report such memory as registered, and copy each piece through buffers of its own.
     """
     if not ucx_library.rdma_devices():
-        raise ucx_library.UcxUnavailable("this host has no RDMA adapter to take a GPU's memory")
+        raise ucx_library.UcxUnavailable("this host has no RDMA NIC to take a GPU's memory")
     if not (any(map(os.path.exists, PEER_MEMORY_FILES)) or _has_dma_buf(libcuda)):
         raise ucx_library.UcxUnavailable(
-            "no adapter can take a GPU's memory: load the module nvidia-peermem, or use NVIDIA's "
+            "no NIC can take a GPU's memory: load the module nvidia-peermem, or use NVIDIA's "
             "open kernel modules, which have dma-buf"
         )
 

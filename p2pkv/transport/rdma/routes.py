@@ -4,8 +4,8 @@ No call waits for any of this. A thread in the background opens UCX, probes each
 the clients' buffers, and only then lets the route come up. A failed transfer takes its route down,
 and the thread probes it again. ``_native/rdma/ucx_move.c`` moves the bytes.
 
-UCX fails a whole connection if one of its adapters is dead, and chooses adapters only for a whole
-context. So a route that stays down gets *spare* routes, each in a context with a single adapter,
+UCX fails a whole connection if one of its NICs is dead, and chooses NICs only for a whole
+context. So a route that stays down gets *spare* routes, each in a context with a single NIC,
 one after the other until one comes up. Values take that one while the route itself is down.
 """
 
@@ -177,7 +177,7 @@ def move_all(verb: int, pieces: Mapping[Route, Buffer], limits: Any) -> dict[Rou
 class Rdma:
     """See the module. ``rdma_of`` makes it, and any thread may use it.
 
-    One with a ``main`` has the spare routes of that one over a single adapter.
+    One with a ``main`` has the spare routes of that one over a single NIC.
     """
 
     def __init__(self, options: Mapping[str, str], main: Rdma | None = None) -> None:
@@ -351,12 +351,12 @@ class Rdma:
             self._probe(route)
 
     def _tend_spares(self, route: Route) -> None:
-        """Has a route that is down use a spare that is up, or tries the next adapter for it."""
+        """Has a route that is down use a spare that is up, or tries the next NIC for it."""
         if route.up or not (route.references and route.health.why and self._context):
             return
         if spare := next((spare for spare in route.spares if spare.up), None):
             route.native.spare = spare.native
-            log.info("%s: values travel by RDMA again, over one adapter", route.name)
+            log.info("%s: values travel by RDMA again, over one NIC", route.name)
             return
         devices, now = ucx_library.devices_of(self._context.transports), monotonic()
         last = (route.spares or [route])[-1].health

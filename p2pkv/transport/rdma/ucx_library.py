@@ -46,7 +46,7 @@ ONE_SIDED: Final = ("rc", "dc", "srd", "ugni_rdma")
 GPU_VERSION_MIN: Final = (1, 19)
 """Earlier versions support one-sided access to the memory of GPUs only in part."""
 RAILS, RAILS_MAX = 2, 4
-"""A connection uses this many adapters unless devices are named, and at most this many."""
+"""A connection uses this many NICs unless devices are named, and at most this many."""
 
 _TEXT: Final = 1024
 _DIRECTORIES: Final = (
@@ -294,7 +294,7 @@ def options_for(wanted: str, devices: Sequence[str] = ()) -> dict[str, str]:
 
     "auto" is without TCP, over which UCX emulates one-sided access: there the side that answers
     may be aborted when the other dies. So where two hosts have RDMA, but not with each other, the
-    endpoint fails, and sockets are used. UCX spreads a transfer over several adapters only if it is
+    endpoint fails, and sockets are used. UCX spreads a transfer over several NICs only if it is
     told to. Its variables in the environment win over these defaults, but not over ``devices``,
     which is the setting ``rdma_devices``.
     """
@@ -370,7 +370,7 @@ def open_context(options: Mapping[str, str]) -> Any:
     ffi, lib = extension()
     options = {**_NO_CACHE, **options}
     if int(library.version.split(".")[1]) < 14:
-        options.pop("MAX_RMA_RAILS", None)  # These versions take one adapter for each connection.
+        options.pop("MAX_RMA_RAILS", None)  # These versions take one NIC for each connection.
         options |= _NO_TIMEOUT if rdma_devices() else {}
     if not has_verbs(library.file):  # Such a UCX refuses the options of transports that it lacks.
         options = {name: v for name, v in options.items() if not name.startswith(("IB_", "UD_"))}
@@ -424,7 +424,7 @@ def _judge_rdma(
         return True, "RDMA by " + ", ".join(found), _memlock_advice(memlock)
     if not devices:
         reason = "the kernel knows no RDMA device"
-        return False, reason, (f"{INFINIBAND} is empty: an RDMA adapter and its driver are needed",)
+        return False, reason, (f"{INFINIBAND} is empty: an RDMA NIC and its driver are needed",)
     names = ", ".join(devices)
     if not has_verbs(library):
         return (

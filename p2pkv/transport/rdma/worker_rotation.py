@@ -1,6 +1,6 @@
 """Decides which of a node's UCX workers serves each client, and when one is replaced. Pure.
 
-UCX destroys the queue pair of a client that has gone only after the adapter has sent the event
+UCX destroys the queue pair of a client that has gone only after the NIC has sent the event
 LAST_WQE_REACHED. The Soft-RoCE of Linux 6.1 never sends it, so there the queue pairs stay until
 their UCX worker is destroyed. A UCX worker that enough clients have left is therefore retired: it
 takes no new clients, and is destroyed when its last session has ended. No client is ever cut off

@@ -63,7 +63,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has lost etcd, without which nothing fails over"
           description: >-
-            Mend etcd, or the link or credentials that the node's log names, and restart no node
+            Fix etcd, or the link or credentials that the node's log names, and restart no node
             until then.
 
       - alert: P2pkvHiddenFromClients
@@ -84,7 +84,7 @@ groups:
         annotations:
           summary: "{{ $value }} buckets of {{ $labels.job }} have too few copies"
           description: >-
-            Start the nodes or mend the links that `p2pkv status` names, and stop no other node.
+            Start the nodes or fix the links that `p2pkv status` names, and stop no other node.
 
       - alert: P2pkvCopiesMissing
         # Some unread values always lack a copy, since each node evicts at its own pace.
@@ -140,7 +140,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has come back without the values in its memory"
           description: >-
-            The cache refills by itself; mend the cause that `p2pkv status` names before you restart
+            The cache refills by itself; fix the cause that `p2pkv status` names before you restart
             other nodes.
 
       - alert: P2pkvTooManyKeys

@@ -22,7 +22,7 @@ available. It refuses the upgrade if several nodes run without being ready.
 {{- end }}
 {{- end }}
 {{- if gt (len $unready) 1 }}
-{{- fail (printf "the nodes on %s run but are not ready, so Kubernetes would stop them together. Wait, or mend what `p2pkv status` names. If only this upgrade can mend it, first stop them by `kubectl label node HOST p2pkv/drain=`" (join ", " $unready)) }}
+{{- fail (printf "the nodes on %s run but are not ready, so Kubernetes would stop them together. Wait, or fix what `p2pkv status` names. If only this upgrade can mend it, first stop them by `kubectl label node HOST p2pkv/drain=`" (join ", " $unready)) }}
 {{- end }}
 {{- $seconds }}
 {{- end }}

@@ -163,12 +163,13 @@ def _check(config: Any) -> None:
         )
     if media.mm_processor_cache_type == "shm":
         raise ConfigError(
-            "mm_processor_cache_type = 'shm' hides the media from P2PKVEncoderConnector: use 'lru'"
+            "mm_processor_cache_type = 'shm' hides the multimodal inputs from "
+            "P2PKVEncoderConnector: use 'lru'"
         )
     if not (media.mm_processor_cache_gb or config.cache_config.enable_prefix_caching):
         raise ConfigError(
             "mm_processor_cache_gb = 0: an engine without a prefix cache, such as a mere encoder, "
-            "then hashes no media, so nothing could be shared: leave that cache on"
+            "then hashes no inputs, so nothing could be shared: leave that cache on"
         )
     if media.mm_encoder_only and media.is_multimodal_pruning_enabled():
         raise ConfigError(

@@ -84,7 +84,7 @@ class OutputFetches:
                 if fetch.key:
                     keys[identifier] = fetch.key
                 else:
-                    self._notices.tell_dropped("put", "its medium was not hashed within wait_s")
+                    self._notices.tell_dropped("put", "its input was not hashed within wait_s")
         return keys
 
     def _begin(self, medium: NamedMedium, now: int) -> OutputFetch:

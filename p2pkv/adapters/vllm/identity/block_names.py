@@ -45,7 +45,7 @@ class ByContent(NamedTuple):
 
 
 class _Rehashed:
-    """Looks like a request whose adapter and media have their digests for names, for vLLM to
+    """Looks like a request whose LoRA and media have their digests for names, for vLLM to
     hash."""
 
     def __init__(self, request: Any, lora: str, *, renames_media: bool) -> None:
@@ -156,8 +156,9 @@ class BlockNames:
             return self.is_hashed(medium)
         if not has_digest(medium):
             self.warn_once(
-                "nothing is loaded or saved from a medium on whose content the engine does not "
-                "see, as with --mm-processor-cache-type shm or another connector for encoders"
+                "nothing is loaded or saved at or after a multimodal input whose content the "
+                "engine does not see, as with --mm-processor-cache-type shm or another connector "
+                "for encoders"
             )
         return has_digest(medium)
 
@@ -166,10 +167,12 @@ class BlockNames:
         if not self._media_hashed:
             why = "vLLM hashes none with --no-enable-prefix-caching and --mm-processor-cache-gb 0"
         elif not MEDIA_HASH.fullmatch(medium.identifier):
-            why = "its caller gave it an id, which other callers may use for other media"
+            why = "its caller gave it an id, which other callers may use for other inputs"
         else:
             return True
-        self.warn_once(f"nothing is loaded or saved from a medium without a hash on: {why}")
+        self.warn_once(
+            f"nothing is loaded or saved at or after a multimodal input without a hash: {why}"
+        )
         return False
 
     def _rehash(self, request: Any, lora: str) -> list[bytes]:
@@ -210,8 +213,8 @@ class BlockNames:
         mixed = list(filter(self._identifiers.is_mixed, request.mm_features or ()))
         if mixed:
             self.warn_once(
-                "callers have given different media the same id, which vLLM's own caches confuse: "
-                "nothing is saved from such a medium on"
+                "callers have given different multimodal inputs the same id, which vLLM's own "
+                "caches confuse: nothing is saved at or after such an input"
             )
         return self._before(self.of(request), mixed)
 

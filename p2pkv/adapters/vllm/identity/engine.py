@@ -237,7 +237,7 @@ class EngineIdentity:
             for medium in request.mm_features or ():
                 add_digest(self._core.config, medium)
         except Exception:  # The request must be served all the same.
-            log.exception("a medium cannot be hashed, so nothing is shared from it on")
+            log.exception("a multimodal input cannot be hashed, so nothing is shared from there on")
 
     def _add_request(self, call: Call, request: Any) -> Any:
         if self._core.idle:

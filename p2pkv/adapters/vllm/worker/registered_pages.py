@@ -114,7 +114,7 @@ class RegisteredPages:
             registrar.stop()
 
     def refused_buffers(self) -> int:
-        """Returns how many buffers on the GPU the RDMA adapters have not taken."""
+        """Returns how many buffers on the GPU the RDMA NICs have not taken."""
         return self._registrar.refused_buffers() if self._registrar else 0
 
     def is_direct(self, group: int) -> bool:
