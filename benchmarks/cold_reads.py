@@ -22,7 +22,7 @@ from multiprocessing.pool import Pool
 from statistics import median
 from tempfile import TemporaryDirectory
 
-from nodes import cpu_s
+from compare.processes import cpu_seconds
 
 from p2pkv import Client, ClientConfig
 from p2pkv.config import MiB, parse_size
@@ -72,12 +72,13 @@ def measure(
     prefixes = list(islice(turn, total // size // PREFIX_BLOCKS))
     config = cluster.client_config(path=path, timeout_s=30)
     jobs = [(config, size, prefixes[n::readers], at_once) for n in range(readers)]
+    pids = [cluster["n0"].pid]
     time.sleep(1)  # virtual drives allow bursts, which one way must not use up for the next
     with cluster.client() as kv:
-        loaded, cpu = figure(kv, "disk_loaded_total"), cpu_s(cluster["n0"])
+        loaded, cpu = figure(kv, "disk_loaded_total"), cpu_seconds(pids)
         began = time.perf_counter()
         pool.starmap(read, jobs, chunksize=1)
-        seconds, cpu = time.perf_counter() - began, cpu_s(cluster["n0"]) - cpu
+        seconds, cpu = time.perf_counter() - began, cpu_seconds(pids) - cpu
         loaded = figure(kv, "disk_loaded_total") - loaded
     cold = loaded * size / total
     return {"gb_per_s": total / seconds / 1e9, "node_cores": cpu / seconds, "from_disk": cold}

@@ -31,7 +31,6 @@ NEEDS = {"kv_read": "batch_get", "kv_mixed": "batch_get"}
 CALLS_MIN = 5
 WARM_UPS = 3
 OVERWRITES_EVERY = 10
-KEYS_ASKED = (100, 1000)
 
 Call = Callable[[int], Any]
 
