@@ -58,7 +58,7 @@ _CONNECT = """\
       kv.put("greeting", b"hello")
       print(kv.get("greeting"))
 
-On this machine clients, and commands such as `p2pkv status{option}`, need no endpoints.
+On this machine, engines, clients and commands such as `p2pkv status{option}` need no endpoints.
 """
 
 

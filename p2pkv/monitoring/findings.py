@@ -290,8 +290,11 @@ def _copies(seen: Observation) -> Findings:
     elif factor > 1 and (short := _short_of_copies(seen, factor)):
         yield Finding(WARNING, "copies", f"{_have(short)} fewer than {factor} copies", remedy)
     if reset := seen.buckets.reset:
-        message = f"{_have(reset)} started again empty since the cluster was created"
-        message += ", or from what a restarted node had kept"
+        # The records do not say which of the two has happened.
+        message = (
+            f"{_have(reset)} restarted since the cluster was created, with the values that "
+            "their node had kept if it came back, and otherwise empty"
+        )
         yield Finding(NOTE, "buckets", message)
     if factor == 1 < len(seen.alive):
         remedy = (

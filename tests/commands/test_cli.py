@@ -985,7 +985,7 @@ def test_a_drain_that_fails_and_the_buckets_that_it_loses_are_told(etcd: EtcdClu
     second.process.send_signal(signal.SIGCONT)
     assert invoke("forget", "a", "--yes", *where).exit_code == 0
     wait_for(lambda: second.said("buckets start again empty: their values were lost with a@1"))
-    wait_for(lambda: "5 buckets have started again empty" in invoke("status", *where).stdout)
+    wait_for(lambda: "5 buckets have restarted since" in invoke("status", *where).stdout)
     assert second.end(signal.SIGINT) == 0
     assert invoke("status", *where).exit_code == 4
 

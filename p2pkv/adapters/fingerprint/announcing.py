@@ -42,7 +42,11 @@ UPDATE_TTL_S = 600.0
 """The record of updated weights ends after this time unless its engine still has them. A trainer
 makes a new fingerprint in each step."""
 DIFFERENCES_SHOWN_MAX = 8
-ADVICE = "If a setting changes no block, name it in the option harmless_settings of both engines."
+ADVICE = (
+    "This engine's values come first. To share blocks, make the settings equal, or name one that "
+    "changes no block in the option harmless_settings of both engines. The other engine may have "
+    "stopped since."
+)
 RECORDS_MAX = 256
 """An engine compares its fingerprint with at most this many others."""
 RECORD_BYTES_MAX = 1 << 20
