@@ -290,11 +290,8 @@ def _copies(seen: Observation) -> Findings:
     elif factor > 1 and (short := _short_of_copies(seen, factor)):
         yield Finding(WARNING, "copies", f"{_have(short)} fewer than {factor} copies", remedy)
     if reset := seen.buckets.reset:
-        # The records do not say which of the two has happened.
-        message = (
-            f"{_have(reset)} restarted since the cluster was created, with the values that "
-            "their node had kept if it came back, and otherwise empty"
-        )
+        # The records do not say whether a bucket has started empty, so the nodes' counts must.
+        message = f"{_have(reset)} restarted since the cluster was created, and {_came_back(seen)}"
         yield Finding(NOTE, "buckets", message)
     if factor == 1 < len(seen.alive):
         remedy = (
@@ -302,6 +299,18 @@ def _copies(seen: Observation) -> Findings:
             "`p2pkv advise` says what that costs"
         )
         yield Finding(NOTE, "copies", "there is one copy of each value", remedy)
+
+
+def _came_back(seen: Observation) -> str:
+    """Says how many values the running nodes have brought back from their last restart."""
+    parts = []
+    for metric, place in (
+        ("memory_recovered_total", "in memory"),
+        ("disk_recovered_total", "on disk"),
+    ):
+        if values := sum(said.metric(metric) for _, said in _each(seen)):
+            parts.append(f"{counted(values, 'value', 'values')} {place}")
+    return f"the running nodes have come back with {' and '.join(parts) or 'no values'}"
 
 
 def _short_of_copies(seen: Observation, factor: int) -> int:

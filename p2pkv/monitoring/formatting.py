@@ -30,7 +30,7 @@ def savings_in_words(counts: Mapping[str, int]) -> str:
     tokens = f"{counts['loaded_tokens']:,} prompt tokens were loaded instead of computed"
     avoided, overhead = counts["avoided_microseconds"], counts["overhead_microseconds"]
     if not avoided:
-        return f"{tokens}; no computed prompt shows yet how much time that saved"
+        return f"{tokens}; the time that this saved is not known yet"
     net = (avoided - overhead) / 1e6
     time = duration(abs(net)) if abs(net) >= 1 else f"{abs(net):.2g} s"
     return f"{tokens}, which {'saved' if net >= 0 else 'cost'} about {time} after lookups and loads"

@@ -53,6 +53,8 @@ def test_the_log_tells_of_the_first_load_and_then_once_a_minute(savings, caplog)
         savings.spent(2.75)
         savings.loaded(1, 0.001, 2 * REPORT_NS)
     unknown, saved, lost = caplog.messages
-    assert "1,000 prompt tokens were loaded instead of computed; no computed prompt" in unknown
+    assert (
+        "1,000 prompt tokens were loaded instead of computed; the time that this saved" in unknown
+    )
     assert "3,000 prompt tokens were loaded instead of computed, which saved about 2.5 s" in saved
     assert "which cost about 0.25 s after lookups and loads" in lost

@@ -115,7 +115,9 @@ def test_equal_engines_share_whatever_their_paths_names_and_sizes(
     consumer = connector(cluster, harmless_settings=["additional_config.pod"]) | {
         "kv_role": "kv_consumer"
     }
-    assert once(elsewhere, consumer, prompt(), **harmless) == (of_old, WHOLE)
+    with Engine(elsewhere, consumer, **harmless) as engine:
+        assert engine.ask(prompt()) == (of_old, WHOLE)
+        assert "this engine loads blocks and saves none" in engine.log()
 
 
 def test_a_checkpoint_with_one_other_number_under_the_same_path_shares_nothing(cluster, tmp_path):

@@ -136,6 +136,27 @@ def test_findings(cluster, expected):
         assert finding.remedy
 
 
+@pytest.mark.parametrize(
+    ("figures", "ending"),
+    [
+        ({}, "no values"),
+        ({"memory_recovered_total": 100}, "200 values in memory"),
+        (
+            {"memory_recovered_total": 1, "disk_recovered_total": 4},
+            "2 values in memory and 8 values on disk",
+        ),
+    ],
+)
+def test_the_note_on_restarted_buckets_says_what_has_come_back(figures, ending):
+    view = a_view()
+    view.buckets[0] = record("ab", generation=2)
+    (note,) = findings(seen(view, a=figures, b=figures))
+    assert str(note) == (
+        "1 bucket has restarted since the cluster was created, "
+        f"and the running nodes have come back with {ending}"
+    )
+
+
 def test_disks_are_summed_where_nodes_have_them():
     disk = {"disk_limit_bytes": 400, "disk_value_bytes": 30, "disk_blocks": 2}
     shown = overview(seen(a=disk, b=disk))

@@ -160,6 +160,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             )
         by_host = places_by_host(options.placement, options.naming)
         writes = transfer.is_kv_producer
+        if not writes:
+            log.info("kv_role is %r, so this engine loads blocks and saves none", transfer.kv_role)
         placer = Placer(self._cache, by_host=by_host, ttl_s=options.ttl_s, repairs=writes)
         self._scheduler = ConnectorScheduler(
             Lookups(self._cache, options.lookup_wait_s, self._tally, placer),
