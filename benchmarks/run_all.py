@@ -23,76 +23,45 @@ CONTEST_PYTHON = HERE.parent / ".venv-engines/layers/contest/bin/python"
 TRACES = CONVERSATION, SYNTHETIC, AGENTIC = [
     f"--trace {{traces}}/{name}_trace.jsonl.xz" for name in ("conversation", "synthetic", "agentic")
 ]
-OURS = "p2pkv-auto,p2pkv-tcp"
+STORES = "p2pkv-auto,p2pkv-tcp,redis,memcached-pylibmc,mooncake-shm,mooncake-tcp,memcpy,socket"
 RESTART = f"restart.py {CONVERSATION} --folder {{out}}"
-ROLLING = f"{RESTART} --rows rolling --on-stop"
-LARGE_DISK = "--disk 12GiB --disk-block-bytes 1MiB"
 SECTIONS = {
-    "stores": [
-        "peers.py --parts calls --seconds 0.08 --json calls.json --mooncake-python {contest} "
-        f"--stores {OURS},redis,memcached-pylibmc,mooncake-shm,mooncake-tcp,memcpy,socket",
-        f"peers.py --parts asyncio,copies,clients --clients 32 --seconds 0.1 --stores {OURS},redis",
-        "peers.py --parts cluster",
-        f"peers.py --parts pieces --stores {OURS} --set-mib 64 --rounds 7 --seconds 0.15",
-        "embedded.py",
-    ],
-    "conversations": ["engines.py --quick --json --rounds nothing_to_reuse,killed --requests 12"],
-    "first_token": ["engines.py --quick --json --rounds first_token"],
-    "tight_memory": ["engines.py --json --rounds tight_memory"],
     "large_hit": [
         "engines.py --quick --json --rounds large_hit --requests 40 "
         "--arms none,p2pkv,p2pkv-tcp,lmcache,mooncake"
     ],
-    "placement": [
-        f"fleet.py {trace} --quick --json {fewer}"
-        for trace in (AGENTIC, CONVERSATION)
-        for fewer in ("", *(f"--arms host --routers sticky --engines {n}" for n in (4, 1)))
+    "first_token": ["engines.py --quick --json --rounds first_token"],
+    "conversations": ["engines.py --quick --json --rounds nothing_to_reuse,killed --requests 12"],
+    "tight_memory": ["engines.py --json --rounds tight_memory --arms p2pkv,offloading"],
+    "placement": [f"fleet.py {AGENTIC} --quick --json"],
+    "events": [f"fleet.py {AGENTIC} --events --arms host --quick --json"],
+    "stores": [
+        "peers.py --parts calls --seconds 0.08 --rounds 5 --json calls.json "
+        f"--mooncake-python {{contest}} --stores {STORES}",
+        "peers.py --parts cluster --rounds 5",
     ],
-    "events": [f"fleet.py {AGENTIC} --events --quick --json"],
-    "scale": ["scale.py --rounds 3"],
     "replay": [f"replay.py {trace} --kill --folder {{out}}" for trace in TRACES],
-    "disk": [
-        "disk.py {out} --block 64KiB --parts reads",
-        "disk.py {out}",
-        "cold_reads.py {out} --block 64KiB",
-        "cold_reads.py {out}",
-        "busy_disk.py {out}",
-    ],
-    "nodes": [
-        "nodes.py --parts start,planner",
-        "nodes.py --parts idle --copies 2",
-        "nodes.py --parts trickle --copies 1",
-    ],
-    "load": ["load.py"],
-    "copies": ["copies.py --clients 1 --seconds 0.4 --turns 3"],
-    "lost_node": [
-        f"lost_node.py {trace} --disk-times {n} --folder {{out}}"
-        for trace in TRACES
-        for n in (0, 3)
-    ],
-    "tenants": [f"tenants.py {trace}" for trace in TRACES],
+    "disk": ["cold_reads.py {out} --rounds 5"],
     "restarts": [
-        f"{ROLLING} keep --disks no",
-        f"{ROLLING} keep --disks yes {LARGE_DISK}",
-        f"{ROLLING} keep --disks yes --disk 256MiB --disk-block-bytes 16KiB --buckets 256",
-        f"{ROLLING} drain --disks no",
         f"{RESTART} --rows start",
-        f"{RESTART} --rows away {LARGE_DISK} --read-only",
-        f"{RESTART} --rows away {LARGE_DISK} --absences late",
+        f"{RESTART} --rows rolling --on-stop keep,drain --disks no --copies 1",
+        f"{RESTART} --rows rolling --on-stop keep --disks no --copies 2",
     ],
-    "monitoring": ["monitoring.py --objects 2000000 --turns 30"],
-    "checksums": ["checksums.py --seconds 0.1"],
-    "encryption": ["encryption.py"],
-    "prefix": ["prefix.py", "prefix.py --path auto"],
-    "long_prompt": ["long_prompt.py --turns 2"],
-    "vllm_blocks": ["vllm_blocks.py", "vllm_blocks.py --path ucx --rounds 0"],
-    "gpu_estimates": [
-        "gpu_estimates.py --rounds 5 --saves",
-        "gpu_registering.py",
+    "failover": ["../scripts/failover.py --hosts 5 --rounds 15 --within 3 --rate 300"],
+    "lost_node": [f"lost_node.py {AGENTIC} --folder {{out}}"],
+    "load": [
+        "load.py --parts hot --mbits 80",
+        "load.py --parts sick --batches 300 --clients blocking unhedged",
     ],
+    "tenants": [f"tenants.py {CONVERSATION}"],
+    "checksums": ["checksums.py --seconds 0.2 --rounds 7"],
+    "encryption": ["encryption.py --rounds 7"],
+    "long_prompt": [
+        "long_prompt.py --parts scheduler relay --mbits 200",
+        "long_prompt.py --parts links",
+    ],
+    "gpu_estimates": ["gpu_estimates.py --saves --ways mirrored --rounds 5", "gpu_registering.py"],
     "weights": ["weights.py --folder {out}"],
-    "ucx": ["ucx_micro.py"],
-    "failover": ["../scripts/failover.py --hosts 5 --rounds 30 --within 3 --rate 300"],
 }
 
 
@@ -127,7 +96,7 @@ def main(arguments: list[str] | None = None) -> int:
         type=chosen(tuple(SECTIONS)),
         default=list(SECTIONS),
         metavar="A,B",
-        help=f"of {', '.join(SECTIONS)} (default: all, which takes hours)",
+        help=f"of {', '.join(SECTIONS)} (default: all, which takes over an hour)",
     )
     add("--traces", type=Path, default=Path(), help="the folder of the traces that --list names")
     add("--contest-python", type=Path, default=CONTEST_PYTHON, help="has vLLM and Mooncake")
