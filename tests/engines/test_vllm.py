@@ -548,6 +548,7 @@ def test_memory_in_which_blocks_do_not_lie_whole_is_refused() -> None:
 
 
 @only_with_vllm_0_32("this test makes the tier and its jobs as vLLM 0.32 does")
+@pytest.mark.filterwarnings("default")  # torch warns if this test is the first to import it.
 def test_the_tier_answers_as_vllm_asks(cluster: Cluster) -> None:
     from types import SimpleNamespace as Of
 
