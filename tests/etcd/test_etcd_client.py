@@ -26,6 +26,7 @@ from p2pkv import etcd_server
 from p2pkv.clock import monotonic, seconds
 from p2pkv.config import EtcdConfig
 from p2pkv.errors import AuthorityUnavailable, ConfigError, InvalidArgument
+from p2pkv.etcd import _etcd_pb2 as pb
 from p2pkv.etcd import channels
 from p2pkv.etcd import client as etcd_module
 from p2pkv.etcd.client import (
@@ -38,6 +39,7 @@ from p2pkv.etcd.client import (
     if_value,
     put,
 )
+from p2pkv.etcd.watch import WatchStream
 from p2pkv.testing.etcd import (
     EtcdCluster,
     enable_auth,
@@ -348,7 +350,8 @@ async def test_a_watch_needs_a_start(client: EtcdClient, prefix: bytes) -> None:
 
 @pytest.mark.processes
 async def test_large_revisions_arrive_whole(client: EtcdClient, prefix: bytes) -> None:
-    """A catch-up of 4.8 MB comes in fragments, cut without regard for revisions."""
+    """etcd cuts a catch-up of 4.8 MB into fragments, without regard for revisions. It sends one
+    message if it has found the events before it has confirmed the watch."""
     value = bytes(600 * 1024)
     revisions = []
     for i in range(4):
@@ -358,8 +361,24 @@ async def test_large_revisions_arrive_whole(client: EtcdClient, prefix: bytes) -
     await until(lambda: len(follower.revisions) == 8)
     await follower.stop()
     assert follower.revisions == [r for r in revisions for _ in range(2)]
-    assert len(follower.batches) > 1
     assert all(len(batch) % 2 == 0 for batch in follower.batches)
+
+
+async def test_a_revision_that_is_cut_into_fragments_waits_for_its_rest() -> None:
+    def response(*revisions: int, fragment: bool) -> pb.WatchResponse:
+        events = [{"kv": {"mod_revision": revision}} for revision in revisions]
+        return pb.WatchResponse(events=events, fragment=fragment)
+
+    responses = [
+        response(1, 1, 2, fragment=True),
+        response(2, fragment=True),
+        response(2, 3, 3, fragment=False),
+    ]
+    channel = mock.Mock()
+    channel.stream_stream()().read = mock.AsyncMock(side_effect=responses)
+    stream = WatchStream(channel, (), EtcdConfig())
+    for expected in ([1, 1], [2, 2, 2, 3, 3]):
+        assert [event.kv.mod_revision for event in await stream.next_batch()] == expected
 
 
 @pytest.mark.timed
