@@ -191,7 +191,8 @@ def test_a_refusal_keeps_what_is_registered_and_is_not_final(
     with a_rank(cache, gpu) as rank:
         arenas = list(map(gpu_arena.of, rank.worker._registered._registrar.mappings()))
         assert sum(arena.reachable for arena in arenas) == registrar.STEP_BYTES
-        assert all("out of memory" in arena.refused for arena in arenas)
+        # With such short pauses, the first node may be tried again before the second has a turn.
+        assert "out of memory" in arenas[0].refused
         gpu.library.free_bytes = 1 << 30
         wait_for(lambda: gpu.registered_bytes >= 2 * MEMORY, "the nodes are registered")
         rank.save()
