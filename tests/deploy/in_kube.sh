@@ -59,10 +59,13 @@ install() {  # HELM-ARGUMENTS...: with the lab's etcd, and with two copies if th
         --set config.replication_factor=$((LAB_HOSTS > 1 ? 2 : 1)) "$@"
 }
 
-load_previous_image() {  # Puts p2pkv:previous on all hosts, since the previous etcd runs on any.
-    local host
+load_releases() {  # VERSION...: puts their images on all hosts, since the etcd of chart 0.4 runs on any.
+    local host version
     for host in $(kubectl get nodes -o jsonpath='{.items[*].metadata.name}'); do
-        on-host "$host" ctr --namespace k8s.io images import - <"$LAB_PREVIOUS/image.tar" >/dev/null
+        for version; do
+            on-host "$host" ctr --namespace k8s.io images import - \
+                <"$LAB_RELEASES/release-$version/image.tar" >/dev/null
+        done
     done
 }
 

@@ -1,7 +1,7 @@
-# What the scenarios share that upgrade a cluster whose etcd is that of the previous chart.
+# What the scenarios share that upgrade a cluster whose etcd is that of chart 0.4.
 source tests/deploy/in_kube.sh
 
-previous_chart=$LAB_PREVIOUS/deploy/helm/p2pkv
+chart_0_4=$LAB_RELEASES/release-0.4.0/deploy/helm/p2pkv
 as_team() { in_client env P2PKV_KEY_FILE=/dev/shm/team.key p2pkv "$@"; }
 generations() { kubectl get daemonsets,statefulsets -o jsonpath='{..metadata.generation}'; }
 in_memory() { in_node p2pkv status --json | python3 -c 'import json, sys
@@ -15,7 +15,7 @@ prepare_hosts() {  # Also writes the values of a cluster with disks into $LAB/op
     cat >"$my_values" <<END
 memoryGiB: 1
 cpu: 100m
-image: {tag: previous}
+image: {tag: 0.4.0}
 disk: {paths: [/var/lib/volumes/disk], limitGiB: 1}
 END
 }
@@ -30,7 +30,7 @@ fill_cluster() {
 }
 
 check_cluster() {
-    says "p2pkv:$LAB_VERSION" kubectl get pods -l $nodes -o jsonpath='{..image}'
+    says p2pkv:0.5.0 kubectl get pods -l $nodes -o jsonpath='{..image}'
     within 300 settled
     expect "values in memory" "$(in_memory)" -ge 101
     expect "values" "$(values count 100)" = 100

@@ -1,14 +1,14 @@
-# A cluster that was rendered from the previous chart upgrades with the manual's steps for that. Its etcd
+# A cluster that was rendered from chart 0.4 upgrades with the manual's steps for that. Its etcd
 # gets a volume, and it keeps its tenants, disks and memory.
 hosts=2
 source tests/deploy/previous_etcd.sh
 
-load_previous_image
+load_releases 0.4.0 0.5.0
 prepare_hosts
 echo 'generateSecrets: false' >>"$my_values"
 create_key
 kubectl create secret generic p2pkv-etcd --from-literal=password=one --from-literal=rootPassword=two >/dev/null
-helm template p2pkv "$previous_chart" -f "$my_values" | kubectl apply -f - >/dev/null
+helm template p2pkv "$chart_0_4" -f "$my_values" | kubectl apply -f - >/dev/null
 within 600 all_ready
 fill_cluster
 

@@ -1,4 +1,4 @@
-# A cluster whose etcd is the previous chart's, with volumes, upgrades to three members under traffic.
+# A cluster whose etcd is that of chart 0.4, with volumes, upgrades to three members under traffic.
 # It keeps its tenants, disks and memory. Each upgrade that skips a step is refused, and changes nothing.
 hosts=3
 source tests/deploy/previous_etcd.sh
@@ -10,9 +10,9 @@ refused() {  # PATTERN HELM-ARGUMENTS...
     [[ $(generations) = "$before" ]] || fail "the refused upgrade has changed something"
 }
 
-load_previous_image
+load_releases 0.4.0 0.5.0
 prepare_hosts
-chart=$previous_chart install_chart -f "$my_values" --set etcd.storageClass=lab
+chart=$chart_0_4 install_chart -f "$my_values" --set etcd.storageClass=lab
 fill_cluster
 processes=$(node_processes)
 start_traffic 100

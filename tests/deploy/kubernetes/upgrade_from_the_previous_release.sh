@@ -6,10 +6,10 @@ source tests/deploy/in_kube.sh
 key() { kubectl get secret p2pkv-key -o jsonpath='{.data}'; }
 generation() { kubectl get daemonset p2pkv -o jsonpath='{.metadata.generation}'; }
 
-load_previous_image
+load_releases "$LAB_PREVIOUS"
 create_key
-chart=$LAB_PREVIOUS/deploy/helm/p2pkv install_chart \
-    --set 'etcd.endpoints={http://etcd:2379},image.tag=previous' \
+chart=$LAB_RELEASES/release-$LAB_PREVIOUS/deploy/helm/p2pkv install_chart \
+    --set "etcd.endpoints={http://etcd:2379},image.tag=$LAB_PREVIOUS" \
     --set config.replication_factor=2
 before=$(key)
 start_client client host1

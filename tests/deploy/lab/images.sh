@@ -76,16 +76,18 @@ prepare_image() {
     once "$LAB_IMAGE" make_image
 }
 
-make_previous() {  # The checkout of the previous release, with its image in image.tar.
+make_release() {  # The checkout of an earlier release, with its image in image.tar.
     mkdir "$1"
-    git archive "$release" | tar -xC "$1"
-    make_compiled "$1/image.tar" "$1" previous
+    git archive "$commit" | tar -xC "$1"
+    make_compiled "$1/image.tar" "$1" "$version"
 }
 
 prepare_previous() {
-    local release
-    release=$(sed -n 's/^release=//p' scripts/test-upgrade)
-    git cat-file -e "$release^{commit}" || fail "commit $release is needed: git fetch --unshallow"
-    export LAB_PREVIOUS=$LAB_CACHE/release-$release
-    once "release-$release" make_previous
+    local release version commit
+    for release in 0.4.0=8dee293 0.5.0=e05b62b; do
+        version=${release%=*} commit=${release#*=}
+        git cat-file -e "$commit^{commit}" || fail "commit $commit is needed: git fetch --unshallow"
+        once "release-$version" make_release
+    done
+    export LAB_RELEASES=$LAB_CACHE LAB_PREVIOUS=$version
 }
