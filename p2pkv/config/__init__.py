@@ -655,7 +655,7 @@ class CacheConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_field
     ones are dropped."""
     jobs_bytes_max: Annotated[int, Limit(ge=1)] = 1 << 30
     """The most bytes of saves that may be queued or running. Loads have a limit of the same size.
-    Raise it if the log says that saves were dropped."""
+    It does not limit vLLM's connector, which has ``saving_share_max`` for its saves."""
     job_age_max_s: Positive = 30.0
     """A save or load that has been queued for longer than this is dropped."""
     threads: Annotated[int, Limit(ge=1, le=64)] = 2
