@@ -39,6 +39,7 @@ from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.vllm.metadata import Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.tally import Tally
+from p2pkv.adapters.vllm.worker.loads import Loader
 from p2pkv.adapters.vllm.worker.local_copies import copy_local
 from p2pkv.adapters.vllm.worker.pages import TorchPages, TorchStaging, pages_by_head
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
@@ -52,10 +53,7 @@ TOKEN_BYTES = 512
 DIRECT_COPIES_MAX, BATCH_CALLS_MAX = 1, 30
 PATIENT = CacheConfig(transfer_timeout_s=60.0)
 FINGERPRINT = Fingerprint(model="m", dtype="bfloat16", block_tokens=TOKENS, layout="vllm")
-BATCHES = [
-    each.__code__
-    for each in (copy_local, ConnectorWorker._load_directly, ConnectorWorker._load_by_buffer)
-]
+BATCHES = [each.__code__ for each in (copy_local, Loader._load_directly, Loader._load_by_buffer)]
 
 
 class Engine:
@@ -181,13 +179,13 @@ def count_calls(cache: Cache, engine: Engine, way: str) -> dict[str, float]:
     def counted_load(*arguments: Any) -> int:
         sys.setprofile(count)
         try:
-            return ConnectorWorker._load(worker, *arguments)
+            return Loader._load(worker._loader, *arguments)
         finally:
             sys.setprofile(None)
 
     with worker_of(cache, engine.pages(), engine.options(way)) as worker:
         engine.load(worker)
-        worker._load = counted_load  # type: ignore[assignment,method-assign]
+        worker._loader._load = counted_load  # type: ignore[assignment,method-assign]
         with mock.patch.object(cache.fetch_pool, "submit"):  # One thread fetches all batches.
             engine.load(worker)
     return {

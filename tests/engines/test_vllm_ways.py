@@ -194,7 +194,7 @@ def local_hit(cache: Cache) -> Iterator[tuple[ConnectorWorker, list[Any]]]:
 def test_a_local_hit_takes_one_native_call_and_is_counted(
     cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pkv.adapters.vllm.worker.worker.STAGED_BYTES", 1)
+    monkeypatch.setattr("p2pkv.adapters.vllm.worker.batches.STAGED_BYTES", 1)
     with (
         local_hit(cache) as (worker, layers),
         mock.patch.object(Reader, "get", autospec=True, side_effect=Reader.get) as get,

@@ -28,7 +28,15 @@ from gpuside import BLOCKS, LAYERS, LOADED, WAYS, a_rank, await_index
 
 from p2pkv.adapters import finite
 from p2pkv.adapters.cache import Cache, CacheConfig
-from p2pkv.adapters.vllm.worker import batches, finite_check, pages, whole_loads, worker
+from p2pkv.adapters.vllm.worker import (
+    batches,
+    finite_check,
+    loads,
+    pages,
+    saves,
+    whole_loads,
+    worker,
+)
 from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
 from p2pkv.adapters.vllm.worker.registered_pages import RegisteredPages
 from p2pkv.etcd_server import EtcdCluster
@@ -95,7 +103,7 @@ def a_block_that_is_freed_during_its_dma_is_clear_when_reported(cache: Cache) ->
             wait_for(lambda: not place.memory.unchanged(key, *place[1:]), "the value is freed")
 
         rank.gpu.library.before_copies = evict
-        with mock.patch.object(rank.worker, "_load_batches", return_value=0):
+        with mock.patch.object(rank.worker._loader, "_load_batches", return_value=0):
             assert rank.load() == LOADED
         assert not rank.holds(LOADED[:1]).any()
 
@@ -216,7 +224,7 @@ OF_DIRECT_COPIES: list[Check] = [
     blocks_arrive_in_batches,
 ]
 CHECKS = {
-    **dict.fromkeys((worker, batches, pages, whole_loads, finite_check), OF_WORKER),
+    **dict.fromkeys((worker, loads, saves, batches, pages, whole_loads, finite_check), OF_WORKER),
     **dict.fromkeys((cuda, staging), OF_STAGING),
     direct_copies: OF_DIRECT_COPIES,
 }

@@ -288,7 +288,7 @@ def test_a_relay_fetches_from_all_nodes_into_registered_memory_while_it_loads(
     cluster, engine, monkeypatch
 ):
     monkeypatch.setattr(relay, "TTL_S", FOREVER_S)
-    monkeypatch.setattr("p2pkv.adapters.vllm.worker.worker.PART_BYTES", 2 * BLOCK_BYTES)
+    monkeypatch.setattr("p2pkv.adapters.vllm.worker.loads.PART_BYTES", 2 * BLOCK_BYTES)
     ranks, plan = relaying(cluster, engine)
     rank, client, at_once = ranks[0], ranks[0].cache.client, ranks[0].cache.config.load_batches
     get, scatter, fetched = client.batch_get_into, rank.pages.scatter, []

@@ -27,7 +27,7 @@ from gpuside import (
 )
 
 from p2pkv.adapters.cache import Cache, CacheConfig
-from p2pkv.adapters.vllm.worker import worker
+from p2pkv.adapters.vllm.worker import loads
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.tensors import cuda, gpu_arena, registrar, staging
 from p2pkv.testing.fakecuda import FakeCuda, register_as_host
@@ -136,7 +136,7 @@ def test_a_load_that_must_wait_for_a_step_is_not_charged_with_it(
 ) -> None:
     steps, limits, load = list[float](), set[float](), cache.load
     clock = SimpleNamespace(perf_counter=lambda: sum(steps), monotonic=lambda: 0.0)
-    monkeypatch.setattr(worker, "time", clock)
+    monkeypatch.setattr(loads, "time", clock)
     monkeypatch.setattr(cache, "load", lambda *a, **k: limits.add(k["within"]) or load(*a, **k))
     with a_rank(cache, **WAYS["staged"]) as rank:
         rank.save()

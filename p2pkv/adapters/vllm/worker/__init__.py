@@ -13,7 +13,7 @@ At the engine's start:
 
 For each load that the scheduler has planned:
 
-1. ``worker`` queues it in ``start_loads``, and another thread runs ``_load``. Begin reading there.
+1. ``loads`` queues it in ``start``, and another thread runs ``_load``. Begin reading there.
    Ranks with the same bytes first bring a remote hit to their host, in ``relayed_loads``.
 2. On a GPU, ``whole_loads`` queues all blocks that lie in this host's registered memory. On a CPU,
    ``local_copies`` copies all that lie on this host.
@@ -22,8 +22,8 @@ For each load that the scheduler has planned:
 4. The client gets the values: straight into a CPU's cache (direct), into a buffer on the GPU
    (mirrored), or into a page-locked buffer on the host (staged).
 5. ``pages`` uploads a staged buffer, and scatters a buffer's blocks into the cache with a kernel.
-6. ``worker`` reports the blocks that did not arrive, and vLLM computes those.
+6. ``loads`` reports the blocks that did not arrive, and vLLM computes those.
 
-A save begins in ``start_saves``, passes the ``finite_check``, and takes the same ways backwards.
+A save begins in ``saves``, passes the ``finite_check``, and takes the same ways backwards.
 The client's own copies to and from a GPU know nothing of vLLM, and are in ``p2pkv.tensors``.
 """

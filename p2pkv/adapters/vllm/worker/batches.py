@@ -4,15 +4,24 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from itertools import groupby, product
+from operator import attrgetter
 from queue import SimpleQueue
 from typing import Any, NamedTuple
 
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import BlockKeys, Fingerprint, of_run
 from p2pkv.adapters.vllm.metadata import Run
+from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
-from p2pkv.adapters.vllm.worker.pages import Pages, StagingBuffer
+from p2pkv.adapters.vllm.worker.pages import STAGED_BYTES, Pages, StagingBuffer
+from p2pkv.adapters.vllm.worker.registered_pages import RegisteredPages
+from p2pkv.tensors import cuda
+
+JOB_BYTES = 0
+"""A job counts for no bytes in its queue, since the engine's memory bounds what can wait."""
 
 
 class GroupMemory(NamedTuple):
@@ -92,6 +101,80 @@ class WorkerKeys:
         if shard not in self._of_shard:
             self._of_shard[shard] = BlockKeys(self.fingerprint, shard, self._blocks_per_run)
         return self._of_shard[shard]
+
+
+class Batcher:
+    """Divides the blocks of loads and saves into batches. Any thread may ask."""
+
+    def __init__(
+        self, groups: Sequence[GroupMemory], registered: RegisteredPages, rows: int, tally: Tally
+    ) -> None:
+        """A staging buffer has ``rows`` of the largest blocks."""
+        self.groups, self.registered, self._tally = groups, registered, tally
+        self.largest = largest_pages(groups)
+        self._buffer_bytes = rows * self.largest.block_bytes
+
+    def by_group(
+        self, keys: WorkerKeys, runs: Sequence[Run]
+    ) -> Iterator[tuple[int, list[int], list[bytes]]]:
+        """Yields the number of each group, with its blocks in these runs and their keys."""
+        for number, of_group in groupby(runs, attrgetter("group")):
+            memory = self.groups[number]
+            if not memory.pages.shards:
+                continue
+            blocks: list[int] = []
+            names: list[bytes] = []
+            for run in of_group:
+                blocks += run.blocks
+                names += keys.of(run, memory)
+            yield number, blocks, names
+
+    def batches(
+        self,
+        number: int,
+        blocks: list[int],
+        keys: list[bytes],
+        origins: Sequence[bytes] = (),
+        *,
+        loads: bool,
+    ) -> Iterator[BlockBatch]:
+        """Yields blocks of one group in batches, in their order."""
+        pages, end = self.groups[number].pages, 0
+        tables = self.registered.tables[number] if self.registered.is_direct(number) else None
+        for is_mirrored, alike in groupby(self.registered.are_mirrored(pages, keys, loads=loads)):
+            start, end = end, end + len(list(alike))
+            if tables:
+                size = STAGED_BYTES
+            else:
+                size = self._buffer_bytes if is_mirrored else min(self._buffer_bytes, STAGED_BYTES)
+            rows = min(max(1, size // pages.block_bytes), pages.rows_max)
+            for low in range(start, end, rows):
+                high = min(low + rows, end)
+                some, values = blocks[low:high], slice(low * pages.shards, high * pages.shards)
+                places = list(product(some, tables)) if tables else None
+                yield BlockBatch(pages, some, keys[values], places, is_mirrored, origins[values])
+
+    def choose_way(self, batch: BlockBatch, buffer: StagingBuffer) -> None:
+        buffer.is_mirrored = batch.is_mirrored
+        if not batch.is_mirrored:
+            self._tally.add(staged_bytes=len(batch.blocks) * batch.pages.block_bytes)
+
+    def beside_engine(self) -> AbstractContextManager[None]:
+        """Keeps this thread's waits from spoiling a CUDA graph that the engine captures."""
+        return cuda.beside_captures() if self.largest.on_gpu else nullcontext()
+
+    def blocks(self, runs: Sequence[Run]) -> list[int]:
+        """Returns those of which this worker holds something."""
+        blocks: list[int] = []
+        for run in runs:
+            if self.groups[run.group].pages.shards:
+                blocks += run.blocks
+        return blocks
+
+
+def largest_pages(groups: Sequence[GroupMemory]) -> Pages:
+    """Returns the pages with the largest blocks, whose staging buffers serve all groups."""
+    return max((group.pages for group in groups), key=attrgetter("block_bytes"))
 
 
 class Buffers:
