@@ -13,14 +13,14 @@ import os
 from struct import Struct
 from typing import Final
 
-_FLOCK: Final = Struct("@hhqqi0q")
+FLOCK: Final = Struct("@hhqqi0q")
 _UNSUPPORTED: Final = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP)
 
 
 def hold(fd: int, boot: int) -> None:
     """Takes the lock. Raises OSError, unless the kernel has no such locks for anybody."""
     try:
-        fcntl.fcntl(fd, fcntl.F_OFD_SETLK, _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, boot, 1, 0))
+        fcntl.fcntl(fd, fcntl.F_OFD_SETLK, FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, boot, 1, 0))
     except OSError as e:
         if e.errno not in _UNSUPPORTED:
             raise
@@ -28,8 +28,8 @@ def hold(fd: int, boot: int) -> None:
 
 def is_held(fd: int, boot: int) -> bool:
     """Returns True if somebody has the lock, or if the kernel does not tell."""
-    asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, boot, 1, 0)
+    asked = FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, boot, 1, 0)
     try:
-        return bool(_FLOCK.unpack(fcntl.fcntl(fd, fcntl.F_OFD_GETLK, asked))[0] != fcntl.F_UNLCK)
+        return bool(FLOCK.unpack(fcntl.fcntl(fd, fcntl.F_OFD_GETLK, asked))[0] != fcntl.F_UNLCK)
     except OSError:
         return True

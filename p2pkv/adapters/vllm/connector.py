@@ -422,8 +422,10 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     def bind_connector_metadata(self, connector_metadata: Any) -> None:
         """Takes the loads' marker, since vLLM starts them only behind the step's forward pass."""
         super().bind_connector_metadata(connector_metadata)
-        if self._worker is not None and connector_metadata.orders_loads:
-            self._worker.order_loads()
+        if self._worker is not None:
+            self._worker.note_step()
+            if connector_metadata.orders_loads:
+                self._worker.order_loads()
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
         if self._worker is not None:

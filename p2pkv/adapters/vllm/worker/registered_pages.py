@@ -15,6 +15,7 @@ from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.worker.pages import Extent, Pages, StagingBuffer, joined
 from p2pkv.errors import P2PKVError
 from p2pkv.operations.piece_tables import PieceTable
+from p2pkv.tensors.host_ranks import HostRanks
 from p2pkv.tensors.registrar import ArenaRegistrar
 
 log = logs.logger(LOG)
@@ -43,6 +44,7 @@ class RegisteredPages:
         self._groups, self._buffers = groups, buffers
         self._addresses: list[int] = []
         self._registrar: ArenaRegistrar | None = None
+        self._ranks = HostRanks() if any(pages.on_gpu for pages in groups) else None
         self._has_told_of_staging = False
         self.tables: dict[int, list[PieceTable]] = {}
         """The table of each shard, by the number of each group that takes a CPU's direct way."""
@@ -112,6 +114,10 @@ class RegisteredPages:
         registrar, self._registrar = self._registrar, None
         if registrar is not None:
             registrar.stop()
+
+    def note_step(self) -> None:
+        if self._ranks is not None:
+            self._ranks.note_step()
 
     def refused_buffers(self) -> int:
         """Returns how many buffers on the GPU the RDMA NICs have not taken."""

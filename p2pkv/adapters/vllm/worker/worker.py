@@ -81,6 +81,10 @@ class ConnectorWorker:
 
     # -- a step
 
+    def note_step(self) -> None:
+        """Tells the host's ranks that the engine computes, so that they register memory slowly."""
+        self._registered.note_step()
+
     def order_loads(self) -> None:
         """Makes the loads that start from now on wait for the work that the engine has queued."""
         self._before_loads = self._largest.now()
@@ -92,6 +96,7 @@ class ConnectorWorker:
 
     def start_saves(self, plan: StepPlan) -> None:
         """Starts the planned saves, whose blocks are complete."""
+        self.note_step()  # The forward pass may have taken long.
         if plan.saves:
             self._saver.start(self._keys_for(plan), plan.saves)
 

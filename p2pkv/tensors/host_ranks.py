@@ -1,0 +1,78 @@
+"""Tells the ranks of all engines on a host how many they are, and whether any of them computes.
+
+They use read locks on bytes of the directory ``/dev/shm``, which all who map a node's memory share.
+That needs no file and no common user, and the kernel ends the locks of a killed process. A rank
+that computes locks the bytes whose offsets are the next seconds of Unix time, so its claim expires
+without a thread. Where the kernel has no such locks, a rank knows only of itself.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import secrets
+import time
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+
+from p2pkv.host import SHM_DIRECTORY
+from p2pkv.host.mapping_locks import FLOCK
+
+IDLE_AFTER_S = 3
+"""An engine counts as computing for at least this long after each step."""
+_RANKS = range(1 << 61, 1 << 62)
+"""Each rank that registers memory locks a random byte in this range."""
+
+
+class HostRanks:
+    """One rank's view of all. One thread notes steps, and any may ask."""
+
+    def __init__(self, unix_time: Callable[[], float] = time.time) -> None:
+        self._unix_time = unix_time
+        self._claimed = range(0)
+        self._own_byte = secrets.choice(_RANKS)
+        self._fd: int | None = None
+        with suppress(OSError):
+            self._fd = os.open(SHM_DIRECTORY, os.O_RDONLY | os.O_CLOEXEC)
+            weakref.finalize(self, os.close, self._fd)
+
+    def note_step(self) -> None:
+        """Says that this rank's engine computes. It calls the kernel once in a second."""
+        if (now := int(self._unix_time())) != self._claimed.start:
+            self._claimed = range(now, now + IDLE_AFTER_S + 1)
+            self._lock(fcntl.F_RDLCK, self._claimed)
+            self._lock(fcntl.F_UNLCK, range(now - 1))
+
+    def any_computes(self) -> bool:
+        claimed, now = self._claimed, int(self._unix_time())
+        return now in claimed or bool(self._lock_within(range(now, now + 1)))
+
+    def join(self) -> None:
+        """Lets the others count this rank, for as long as this object lives."""
+        self._lock(fcntl.F_RDLCK, range(self._own_byte, self._own_byte + 1))
+
+    def count(self) -> int:
+        """Returns the number of ranks that have joined, with this one in any case."""
+        ranks, unsearched = 1, [_RANKS]
+        while unsearched:
+            if (part := unsearched.pop()) and (found := self._lock_within(part)):
+                ranks += 1
+                unsearched += [range(part.start, found.start), range(found.stop, part.stop)]
+        return ranks
+
+    def _lock(self, kind: int, part: range) -> None:
+        self._call(fcntl.F_OFD_SETLK, kind, part)
+
+    def _lock_within(self, part: range) -> range:
+        """Returns the bytes of any other rank's lock that overlaps the part, or an empty range."""
+        return self._call(fcntl.F_OFD_GETLK, fcntl.F_WRLCK, part)
+
+    def _call(self, command: int, kind: int, part: range) -> range:
+        if self._fd is not None:
+            with suppress(OSError):
+                asked = FLOCK.pack(kind, os.SEEK_SET, part.start, len(part), 0)
+                kind, _, start, length, _ = FLOCK.unpack(fcntl.fcntl(self._fd, command, asked))
+                if kind != fcntl.F_UNLCK:
+                    return range(start, start + length)
+        return range(0)
