@@ -152,6 +152,8 @@ _SCHEDULER: list[FitRule] = [
         f"{_CORE}.block_pool:BlockPool",
         "blocks null_block kv_event_queue touch(blocks) free_blocks(ordered_blocks)",
     ),
+    Uses(f"{_CORE}.single_type_kv_cache_manager:FullAttentionManager", "block_pool"),
+    Uses(f"{_CORE}.block_pool:BlockPool", "get_cached_block(block_hash, kv_cache_group_ids)"),
     Uses(f"{_CORE}.block_pool:BlockPool", "num_hash_lookahead_tokens", since=(0, 33)),
     Uses(
         f"{_CORE}.block_pool:BlockPool",

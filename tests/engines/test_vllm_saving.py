@@ -133,3 +133,22 @@ def test_a_handover_is_saved_only_if_it_has_come_from_the_same_weights(llama, cl
         assert next_turn_finds(2, lambda given: given | {"fails": True}) == WHOLE
         prefill.do(update, vllm_models.tiny(tmp_path / "other", seed=1))
         assert next_turn_finds(3) == 0
+
+
+def test_a_handover_without_a_proof_stops_saves_only_until_it_is_evicted(llama, cluster, tmp_path):
+    transfer = members(neighbour("Handover", folder=str(tmp_path)), connector(cluster))
+
+    def saves_answer(system, seed, **changes):
+        asked = as_prompt(tokens(system, 100) + tokens(seed, 100))
+        _, parameters = with_parameters(prefill, asked, {"do_remote_decode": True}, 1)
+        before = stored(cluster)
+        with_parameters(decode, asked, parameters | changes, 2 * BLOCK)
+        return stored(cluster) > before
+
+    small = {"num_gpu_blocks_override": 20, "max_model_len": 512}
+    with Engine(llama, transfer) as prefill, Engine(llama, transfer, **small) as decode:
+        assert not saves_answer(0, 10, p2pkv_origin=None)
+        assert not saves_answer(0, 11)
+        assert all(saves_answer(system, 12) for system in (1, 2, 3))
+        assert saves_answer(0, 13)
+        assert saves_answer(0, 14)

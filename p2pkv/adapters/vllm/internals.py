@@ -59,6 +59,13 @@ class EngineCoreAccess:
         """Returns the hashes of a request's full blocks beyond those that it has."""
         return list(self._core.request_block_hasher(request))
 
+    def is_cached(self, block_hash: bytes) -> bool:
+        """Returns True if vLLM's prefix cache has a block with this hash in any group of layers."""
+        for number, group in enumerate(group_managers(self._core.scheduler.kv_cache_manager)):
+            if group.block_pool.get_cached_block(block_hash, [number]):
+                return True
+        return False
+
     def has_encoded(self, request: Any, index: int) -> bool:
         """Returns True if the engine's own cache has the output for a medium of the request."""
         cached = self._core.scheduler.encoder_cache_manager.cached

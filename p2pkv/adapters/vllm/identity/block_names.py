@@ -15,13 +15,12 @@ from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
+from p2pkv.adapters.vllm.identity.distrust import DistrustedBlocks, IsCached
 from p2pkv.adapters.vllm.identity.media import KnownIdentifiers, digest_of_medium, has_digest
 
 MEDIA_HASH = re.compile(r"(.*:)?[0-9a-f]{64,}")
 """vLLM puts a tag, or the name of a LoRA, before the hash of a medium."""
 NO_LORA = ""
-DISTRUSTED_MAX = 100_000
-"""This many places of distrusted blocks are remembered. Beyond it, no cached block is trusted."""
 
 
 class Origin(NamedTuple):
@@ -87,7 +86,7 @@ class BlockNames:
     One of vLLM's hashes covers ``hash_tokens`` tokens. ``reusable`` is False for a model whose
     blocks must serve no other request, and ``media_hashed`` for an engine that numbers media.
     Without ``by_content``, all blocks keep vLLM's hashes. ``warn`` is given each reason for not
-    sharing blocks, once.
+    sharing blocks, once. Without ``is_cached``, a distrusted block stays so until a reset.
     """
 
     def __init__(
@@ -98,6 +97,7 @@ class BlockNames:
         media_hashed: bool = True,
         by_content: ByContent | None = None,
         warn: Callable[[str], None] = lambda text: None,
+        is_cached: IsCached | None = None,
     ) -> None:
         self.weights_are_known = True
         """False while the digest of the weights is being made. No block has a name then, but what
@@ -115,11 +115,7 @@ class BlockNames:
         """What has computed the blocks in the engine's own cache, by the name and path of their
         LoRA. None stands for a mixture."""
         self._identifiers = KnownIdentifiers()
-        self._distrusted: dict[bytes, set[str]] = {}
-        """From the blocks with these hashes on, vLLM may hold other bytes than the hashes say.
-        Each has the sources of those bytes, with "" for an unknown one."""
-        self._to_distrust: dict[str, tuple[Any, int, str]] = {}
-        """The requests whose first such block has no hash yet, each with the place of that."""
+        self._distrusted = DistrustedBlocks(is_cached)
 
     def of(self, request: Any) -> Sequence[bytes]:
         """Returns the names of the request's full blocks, up to the first that has none."""
@@ -188,10 +184,13 @@ class BlockNames:
             known.made_from = list(own)
         return known.block_hashes
 
+    def arrived(self, request: Any) -> None:
+        """Notes a new request, which the scheduler has yet to see."""
+        self._distrusted.forget_evicted(request)
+
     def finished(self, request_id: str) -> None:
         self._rehashed.pop(request_id, None)
-        self._note_distrusted()
-        self._to_distrust.pop(request_id, None)
+        self._distrusted.finished(request_id)
 
     # -- whether blocks may be saved
 
@@ -247,15 +246,7 @@ class BlockNames:
 
         They stay in the engine's own caches, where other requests find them.
         """
-        self._to_distrust[request.request_id] = request, first_hash, source
-        self._note_distrusted()
-
-    def _note_distrusted(self) -> None:
-        for name, (request, first, source) in list(self._to_distrust.items()):
-            if first < len(request.block_hashes):
-                del self._to_distrust[name]
-                if len(self._distrusted) <= DISTRUSTED_MAX:
-                    self._distrusted.setdefault(request.block_hashes[first], set()).add(source)
+        self._distrusted.add(request, first_hash, source)
 
     def builds_on_distrusted(
         self,
@@ -267,16 +258,7 @@ class BlockNames:
 
         Blocks do not count if their source ``is_trusted`` by now.
         """
-        self._note_distrusted()
-        if len(self._distrusted) > DISTRUSTED_MAX:
-            return reused_hashes > 0
-        if not self._distrusted:
-            return False
-        met = self._distrusted.keys() & request.block_hashes[:reused_hashes]
-        sources: set[str] = set()
-        for block in met:
-            sources |= self._distrusted[block]
-        return not all(map(is_trusted, sources))
+        return not all(map(is_trusted, self._distrusted.reuse(request, reused_hashes)))
 
     def weights_changed(self) -> None:
         self._updates += 1

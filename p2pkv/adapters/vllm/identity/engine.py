@@ -104,6 +104,7 @@ class EngineIdentity:
             media_hashed=_hashes_media(config),
             by_content=by_content if naming.digests_loras else None,
             warn=lambda text: log.warning("%s", text),
+            is_cached=None if offloads else core.is_cached,
         )
         cache.usage.model = by_name.model
         self._start()
@@ -240,6 +241,7 @@ class EngineIdentity:
             log.exception("a multimodal input cannot be hashed, so nothing is shared from there on")
 
     def _add_request(self, call: Call, request: Any) -> Any:
+        self.names.arrived(request)
         if self._core.idle:
             self._doubt = max(self._doubt, Doubt.WAS_IDLE)
         return call()

@@ -1,0 +1,100 @@
+"""Remembers the blocks in the engine's own caches that may not be what their hashes say. Pure.
+
+Such a block comes from a *source*, such as a prefill engine, or from "" if that is unknown. All
+blocks that are computed behind it are in doubt too, and vLLM may evict them in any order.
+
+While a request lives, its first such block stands for all of them, since a request that reuses a
+later one has that hash too. When it ends, each of its blocks gets a mark, which goes once vLLM has
+evicted the block. If the engine's caches cannot be seen, marks stay, and so the first is enough.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from typing import Any
+
+IsCached = Callable[[bytes], bool]
+"""Returns False if no cache of the engine has a block with this hash."""
+
+LASTING_MARKS_MAX = 100_000
+"""Beyond this many marks that cannot go, no cached block is trusted."""
+CHECKS_PER_MARK = 2
+"""This many old marks are checked for each new one, so that their number stays in proportion to the
+size of vLLM's cache."""
+
+
+class DistrustedBlocks:
+    def __init__(self, is_cached: IsCached | None = None) -> None:
+        self._is_cached = is_cached
+        self._live: dict[str, tuple[Any, dict[str, int]]] = {}
+        """Each unfinished request with such blocks, and by source the index of its first hash."""
+        self._marks: OrderedDict[bytes, frozenset[str]] = OrderedDict()
+        """The sources of each block. The mark that is checked next comes first."""
+        self._checks_due = 0
+
+    def __len__(self) -> int:
+        return len(self._marks)
+
+    def add(self, request: Any, first_hash: int, source: str) -> None:
+        """Notes that the request's blocks from this one on depend on the source."""
+        _, firsts = self._live.setdefault(request.request_id, (request, {}))
+        firsts[source] = min(first_hash, firsts.get(source, first_hash))
+
+    def reuse(self, request: Any, reused_hashes: int) -> Iterable[str]:
+        """Notes that a request begins on cached blocks, and returns the sources among them."""
+        if self._is_full:
+            return [""] if reused_hashes else []
+        if not (self._marks or self._live):
+            return []
+        reused = request.block_hashes[:reused_hashes]
+        met: dict[str, int] = {}
+        for index, block in enumerate(reused):
+            for source in self._marks.get(block, ()):
+                met.setdefault(source, index)
+        for other, firsts in self._live.values():
+            for source, index in firsts.items():
+                is_earlier = index < met.get(source, len(reused))
+                if is_earlier and other.block_hashes[index : index + 1] == [reused[index]]:
+                    met[source] = index
+        if self._is_cached is not None:
+            for source, index in met.items():
+                self.add(request, index, source)
+        return met
+
+    def finished(self, request_id: str) -> None:
+        if (ended := self._live.pop(request_id, None)) is None or self._is_full:
+            return
+        request, firsts = ended
+        before = len(self._marks)
+        for source, first in firsts.items():
+            alone = frozenset([source])
+            for block in request.block_hashes[first : None if self._is_cached else first + 1]:
+                if source not in self._marks.setdefault(block, alone):
+                    self._marks[block] |= alone
+        self._checks_due += CHECKS_PER_MARK * (len(self._marks) - before)
+
+    def forget_evicted(self, request: Any) -> None:
+        """Drops the marks of evicted blocks: all of a new request's, and some of the oldest.
+
+        Call it between two steps, before the request can bring those hashes into the cache again.
+        """
+        if self._is_cached is None or not self._marks:
+            return
+        for block in request.block_hashes:
+            if block in self._marks and not self._is_cached(block):
+                del self._marks[block]
+        for _ in range(min(self._checks_due, len(self._marks))):
+            block, sources = self._marks.popitem(last=False)
+            if self._is_cached(block):
+                self._marks[block] = sources
+        self._checks_due = 0
+
+    def clear(self) -> None:
+        """Notes that the engine's caches are empty. Unfinished requests are admitted again."""
+        self._marks.clear()
+        self._live.clear()
+
+    @property
+    def _is_full(self) -> bool:
+        return self._is_cached is None and len(self._marks) > LASTING_MARKS_MAX

@@ -1,0 +1,85 @@
+"""Blocks of unknown origin stay distrusted for as long as vLLM may hold them, and no longer."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from p2pkv.adapters.vllm.identity import distrust
+from p2pkv.adapters.vllm.identity.distrust import DistrustedBlocks
+
+
+def request(text):
+    """Each letter is a block, whose hash is the text up to it."""
+    hashes = [text[: end + 1].encode() for end in range(len(text))]
+    return SimpleNamespace(request_id=text, block_hashes=hashes)
+
+
+def hand_over(blocks, text, first=0, source=""):
+    blocks.forget_evicted(request(text))
+    blocks.add(request(text), first, source)
+    blocks.finished(text)
+
+
+def sources(blocks, text):
+    """Serves a request that reuses all but its last block."""
+    blocks.forget_evicted(request(text))
+    met = set(blocks.reuse(request(text), len(text) - 1))
+    blocks.finished(text)
+    return met
+
+
+@pytest.fixture
+def cached():
+    return set()
+
+
+@pytest.fixture
+def blocks(cached):
+    return DistrustedBlocks(cached.__contains__)
+
+
+def test_a_mark_goes_with_its_block(blocks, cached):
+    cached.update(request("abc").block_hashes)
+    hand_over(blocks, "abc", 1, "one")
+    hand_over(blocks, "abc", 2, "two")
+    met = [sources(blocks, text) for text in ("ax", "abx", "abcx")]
+    assert met == [set(), {"one"}, {"one", "two"}]
+    cached.clear()
+    assert not sources(blocks, "abcx")
+
+
+def test_what_was_computed_behind_a_block_stays_distrusted_without_it(blocks, cached):
+    cached.update(request("abc").block_hashes)
+    hand_over(blocks, "ab")
+    assert sources(blocks, "abc")
+    cached -= {b"a", b"ab"}
+    assert not sources(blocks, "abx")
+    assert sources(blocks, "abcx")
+
+
+def test_a_block_that_is_still_loading_or_not_yet_full_is_distrusted(blocks):
+    blocks.add(loading := request("a"), 1, "")
+    assert not sources(blocks, "abx")
+    loading.block_hashes.append(b"ab")
+    assert sources(blocks, "abx")
+    assert not sources(blocks, "acx")
+
+
+def test_marks_do_not_pile_up(blocks, cached):
+    cached.update(request("system prompt").block_hashes)
+    for number in range(1000):
+        hand_over(blocks, f"system prompt{number:03}")
+        assert len(blocks) <= 3 * len(cached)
+
+
+def test_marks_stay_in_an_engine_whose_caches_cannot_be_seen(monkeypatch):
+    monkeypatch.setattr(distrust, "LASTING_MARKS_MAX", 1)
+    blocks = DistrustedBlocks()
+    hand_over(blocks, "abc")
+    assert sources(blocks, "abcx")
+    assert not sources(blocks, "zx")
+    for text in "def":
+        hand_over(blocks, text)
+    assert (sources(blocks, "fx"), len(blocks)) == ({""}, 2)
+    blocks.clear()
+    assert not sources(blocks, "abcx")
