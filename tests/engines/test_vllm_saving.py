@@ -119,6 +119,13 @@ def test_conversations_are_saved_behind_what_vllms_offloading_loads(llama, clust
         assert stored(cluster) == before
 
 
+@pytest.mark.parametrize("is_named", [True, False])
+def test_the_log_tells_if_the_flag_for_offloading_replaces_the_connector(llama, cluster, is_named):
+    flags = {"kv_offloading_size": 0.01, "worker_cls": "vllm_neighbours.WorkerThatOffloads"}
+    with Engine(llama, connector(cluster) if is_named else None, **flags) as engine:
+        assert ("remove --kv-offloading-size" in engine.log()) == is_named
+
+
 def test_a_handover_is_saved_only_if_it_has_come_from_the_same_weights(llama, cluster, tmp_path):
     transfer = members(neighbour("Handover", folder=str(tmp_path)), connector(cluster))
 

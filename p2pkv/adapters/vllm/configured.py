@@ -20,6 +20,17 @@ def naming_of(vllm_config: Any, *arguments: Any, **keywords: Any) -> str | None:
     return None
 
 
+def may_be_replaced(vllm_config: Any) -> bool:
+    """Returns True if ``--kv-offloading-size`` seems to have overwritten a connector's name.
+
+    The name is lost, but the flag leaves the policy that our manual asks for, and never sets it.
+    """
+    return bool(
+        vllm_config.cache_config.kv_offloading_size is not None
+        and vllm_config.kv_transfer_config.kv_load_failure_policy == "recompute"
+    )
+
+
 def connector_options(transfer: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     """Returns the options of each P2PKVConnector in a ``kv_transfer_config``."""
     return [options for name, options in _connectors_in(transfer) if name == "P2PKVConnector"]

@@ -45,6 +45,11 @@ def _init_device(call: patches.Call, wrapper: Any) -> Any:
     uses_p2pkv = False
     with _trying("read the engine's configuration"):
         uses_p2pkv = configured.naming_of(wrapper.vllm_config) is not None
+        if not uses_p2pkv and configured.may_be_replaced(wrapper.vllm_config):
+            log.warning(
+                "this engine does not use p2pkv: --kv-offloading-size replaces any connector of "
+                "--kv-transfer-config. If that names P2PKVConnector, remove --kv-offloading-size"
+            )
     if not uses_p2pkv:
         return call()
     with _trying("wrap vLLM's loaders"):
