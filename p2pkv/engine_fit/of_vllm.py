@@ -21,6 +21,8 @@ _IDENTITY: list[FitRule] = [
         preprocess_add_request
         add_lora(lora_request=, ...) remove_lora(lora_id=, ...)""",
     ),
+    Uses("vllm.v1.engine.core:EngineCoreProc", "input_queue"),
+    Uses("vllm.v1.engine:EngineCoreRequestType", "WAKEUP"),
     Uses("vllm.v1.executor.abstract:Executor", "collective_rpc(method, args=)"),
     Uses(f"{_CORE}.sched.scheduler:Scheduler", "get_num_unfinished_requests()"),
     Uses(

@@ -174,3 +174,15 @@ def test_a_user_names_further_harmless_settings(pattern):
 def test_patterns_that_name_nothing_or_everything_are_refused(patterns):
     with pytest.raises(ConfigError, match="harmless_settings"):
         read({"harmless_settings": patterns})
+
+
+def test_an_idle_engine_steps_once_for_a_question_and_not_in_a_pause_or_an_update(monkeypatch):
+    monkeypatch.setattr(engine, "ASK_EVERY_NS", 3600 * 10**9)
+    idle, paused, updating = engines = [Started(None) for _ in range(3)]
+    for each in engines:
+        each.core.paused = each is paused
+    updating.call_workers()
+    assert [each.identity.wants_step for each in engines] == [True, False, False]
+    idle.identity.refresh()
+    assert not idle.identity.wants_step
+    idle.core.wake_after.assert_called_once_with(3600)

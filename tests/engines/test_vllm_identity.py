@@ -3,7 +3,6 @@
 "Right" is the answer of an engine that has computed everything itself.
 """
 
-import itertools
 import json
 import re
 import shutil
@@ -151,15 +150,14 @@ def test_an_engine_serves_without_the_store_until_its_weights_are_read(
         assert stored(cluster) == before
         end()
 
-        seeds = itertools.count(2)
+        def logs_its_fingerprint_while_idle():
+            engine.do(end_saves)
+            return "is on record" in engine.log()
 
-        def saves_what_it_has_computed_before():
-            more = prompt(next(seeds), BLOCK)["prompt_token_ids"]
-            longer = {"prompt_token_ids": prompt(1)["prompt_token_ids"] + more}
-            assert engine.ask(longer, forget=False, tokens=1).cached == WHOLE
-            return stored(cluster) > before
-
-        wait_for(saves_what_it_has_computed_before, "the engine saves nothing", 120.0)
+        wait_for(logs_its_fingerprint_while_idle, "the engine logs no fingerprint", 120.0)
+        longer = prompt(1)["prompt_token_ids"] + prompt(2, BLOCK)["prompt_token_ids"]
+        assert engine.ask({"prompt_token_ids": longer}, forget=False, tokens=1).cached == WHOLE
+        assert stored(cluster) > before
         assert engine.ask(prompt()) == (of_old, WHOLE)
         # vLLM offers a tier each chunk only once.
         assert engine.ask(prompt(1)) == (early.tokens, WHOLE if adapter is connector else 0)

@@ -11,6 +11,7 @@ from clusters import Cluster
 from test_vllm import free_ports
 from vllm_forks import connector, stored
 from vllm_servers import BLOCK, CPU_FLAGS, cached_tokens, environment_for_vllm, serving
+from weight_locks import being_read
 
 from p2pkv.testing.waiting import wait_for
 
@@ -44,6 +45,7 @@ def test_a_second_server_loads_the_blocks_of_the_first_and_both_answer_as_withou
     snapshot = snapshot_download(MODEL, allow_patterns=["*.json", "*.safetensors", "merges.txt"])
     copy = shutil.copytree(snapshot, tmp_path / "copy")
     with Cluster(2, etcd=etcd, memory_limit_bytes=128 << 20) as cluster, ExitStack() as stack:
+        end_reading = stack.enter_context(being_read(copy / "model.safetensors"))
         roles = [(MODEL, None), (MODEL, connector(cluster)), (copy, connector(cluster))]
         plain, first, second = servers = [
             stack.enter_context(vllm_serve(model, transfer, port, tmp_path))
@@ -51,6 +53,10 @@ def test_a_second_server_loads_the_blocks_of_the_first_and_both_answer_as_withou
         ]
         for server in servers:
             server.wait_started()
+        assert "the weights are being read" in second.log.read_text()
+        end_reading()
+        first.wait_for_fingerprints()
+        second.wait_for_fingerprints()
         response = plain.post("/v1/chat/completions", CHAT)
         right = response["choices"][0]["token_ids"]
         blocks = (response["usage"]["prompt_tokens"] - 1) // BLOCK

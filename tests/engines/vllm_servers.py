@@ -30,6 +30,12 @@ class Server:
     def wait_started(self):
         wait_for(self._is_up, "a server does not start", START_TIMEOUT_S)
 
+    def wait_for_fingerprints(self, engines=1):
+        def are_logged():
+            return self.log.read_text().count("is on record") >= engines
+
+        wait_for(are_logged, "an engine logs no fingerprint", 300)
+
     def _is_up(self):
         assert self.process.poll() is None, self.log.read_text()[-8000:]
         with suppress(OSError), DIRECTLY.open(f"{self.url}/health", timeout=60):

@@ -241,6 +241,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         if scheduled:
             self._follow_weights()
             self._identity.end_update()
+        elif self._identity.wants_step:
+            self._follow_weights()
         if self._events is not None:
             self._events.begin_step()
         now = clock.monotonic()
@@ -322,7 +324,9 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         return next(_our_connectors(outermost), None) is self
 
     def has_pending_push_work(self) -> bool:
-        """Returns True while saves hold blocks, so that the engine goes on stepping."""
+        """Returns True if the engine must step for its saves, or to learn its fingerprint."""
+        if self._identity is not None and self._identity.wants_step:
+            return True
         return self._scheduler is not None and self._scheduler.busy
 
     def has_pending_block_frees(self) -> bool:

@@ -55,6 +55,15 @@ class EngineCoreAccess:
     def idle(self) -> bool:
         return not self._core.scheduler.get_num_unfinished_requests()
 
+    def wake_after(self, seconds: float) -> None:
+        """Lets the idle loop of a server look for work again. Without one it does nothing."""
+        from vllm.v1.engine import EngineCoreRequestType
+
+        if (queue := getattr(self._core, "input_queue", None)) is not None:
+            timer = threading.Timer(seconds, queue.put, [(EngineCoreRequestType.WAKEUP, None)])
+            timer.daemon = True
+            timer.start()
+
     def hash_blocks(self, request: Any) -> list[bytes]:
         """Returns the hashes of a request's full blocks beyond those that it has."""
         return list(self._core.request_block_hasher(request))

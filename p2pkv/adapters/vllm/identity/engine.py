@@ -37,7 +37,7 @@ from p2pkv.errors import ConfigError
 log = logs.logger(LOG)
 
 ASK_EVERY_NS = clock.SECOND_NS
-"""While the workers read the model's files, a busy engine asks them at this interval."""
+"""While the workers read the model's files, the engine asks them at this interval."""
 DIGEST_TIMEOUT_S = 240.0
 """A start with a required fingerprint waits this long for the digest. vLLM gives a start 600 s."""
 DIGEST_POLL_S = 0.1
@@ -170,8 +170,7 @@ class EngineIdentity:
         A paused engine may have given their memory away, so call this only if it is not paused, or
         computes all the same.
         """
-        is_due = self._first_weights is None and clock.monotonic() >= self._next_question_ns
-        if self._is_refused or not (self._doubt or is_due):
+        if self._is_refused or not (self._doubt or self._is_question_due()):
             return False
         thorough, self._doubt = self._doubt > Doubt.WAS_IDLE, Doubt.NONE
         before, self._weights = self._weights, self._ask(thorough=thorough)
@@ -189,6 +188,19 @@ class EngineIdentity:
         self._cache.announce_update(self.fingerprint)
         return True
 
+    def _is_question_due(self) -> bool:
+        return self._first_weights is None and clock.monotonic() >= self._next_question_ns
+
+    @property
+    def wants_step(self) -> bool:
+        """Returns True if even an idle engine should make a step that calls ``refresh``.
+
+        One step answers the wish, so it holds up neither a pause nor a shutdown.
+        """
+        return self._is_question_due() and not (
+            self._is_refused or self.may_be_updated or self._core.paused
+        )
+
     def _ask(self, *, thorough: bool) -> WeightsReport:
         try:
             return _combined(self._core.ask_workers(inspection.weights_now, thorough))
@@ -203,6 +215,7 @@ class EngineIdentity:
             self.names.weights_changed()
             self._must_compare = False  # Only the first weights need the required fingerprint.
         if self._weights.digest is None:
+            self._core.wake_after(ASK_EVERY_NS / clock.SECOND_NS)
             return False
         try:
             self._begin_to_share(is_serving=True)

@@ -150,9 +150,12 @@ class P2PKVTier(SecondaryTierManager):
         request = self._requests.get(request_id)
         if request is None or self._identity is None or self._core is None or self._core.paused:
             return
-        if self._identity.refresh():
-            self._tiering.move_to(BlockKeys(self._identity.fingerprint, 0, 1))
+        self._follow_weights()
         request.update()
+
+    def _follow_weights(self) -> None:
+        if self._identity is not None and self._identity.refresh():
+            self._tiering.move_to(BlockKeys(self._identity.fingerprint, 0, 1))
 
     def _names(self, chunks: list[bytes], request_id: str, *, saving: bool) -> list[bytes | None]:
         """Returns the name of each chunk, or None for one that must not be shared."""
@@ -218,11 +221,13 @@ class P2PKVTier(SecondaryTierManager):
         return stats
 
     def has_pending_work(self) -> bool:
-        return self._tiering.busy
+        return self._tiering.busy or (self._identity is not None and self._identity.wants_step)
 
     def on_schedule_end(self, context: Any) -> None:
         self._looked_up.clear()
         self._tiering.step_ended()
+        if self._identity is not None and self._identity.wants_step:
+            self._follow_weights()
 
     def drain_jobs(self) -> None:
         self._tiering.drain()
