@@ -199,6 +199,15 @@ def test_other_settings_share_nothing_and_the_log_names_them(old, cluster, argum
     assert named in line
 
 
+def test_the_log_names_a_difference_in_blocks_per_group(old, cluster):
+    with (
+        Engine(old, connector(cluster)) as one,
+        Engine(old, connector(cluster, blocks_per_group=2)) as other,
+    ):
+        assert fingerprint_of(one) == fingerprint_of(other)
+        assert "not shared: blocks_per_group: 2, not 64" in other.log()
+
+
 def test_the_maximum_length_counts_where_the_rotary_tables_depend_on_it(cluster, tmp_path):
     rope = {
         "rope_type": "longrope",

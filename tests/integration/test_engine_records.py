@@ -56,10 +56,12 @@ def engine(epsilon: float = 1e-5, **more: object) -> tuple[Fingerprint, dict[str
 
 
 @contextmanager
-def started(kv: Client, fingerprint: Fingerprint, settings: dict[str, str]) -> Iterator[Announcer]:
+def started(
+    kv: Client, fingerprint: Fingerprint, settings: dict[str, str], group: int | None = None
+) -> Iterator[Announcer]:
     announcer = Announcer(kv)
     try:
-        announcer.announce(fingerprint, settings)
+        announcer.announce(fingerprint, settings, blocks_per_group=group)
         yield announcer
     finally:
         assert announcer.close(60.0)
@@ -94,6 +96,21 @@ def test_the_texts_that_version_0_3_stores_are_compared_but_not_logged(
         ]
     assert WORD not in caplog.text
     assert not kv.exists(SETTINGS_RECORDS + digest_of(settings)), "0.3 would compare its texts"
+
+
+def test_blocks_per_group_is_compared_and_changes_no_record_of_version_0_5(
+    kv: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    def older_records() -> list[tuple[bytes, bytes]]:
+        return sorted([*kv.scan(RECORDS), *kv.scan(SETTINGS_RECORDS)])
+
+    with started(kv, *engine()):
+        before = older_records()
+    with started(kv, *engine(), 64), started(kv, *engine(), 64):
+        assert reasons(caplog) == []
+    with started(kv, *engine(), 8):
+        assert reasons(caplog) == [f"blocks_per_group: 8, not 64. {announcing.GROUP_ADVICE}"]
+    assert older_records() == before
 
 
 def test_an_engine_with_a_read_only_key_is_told_once_why_it_misses(

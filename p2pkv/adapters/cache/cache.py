@@ -169,16 +169,18 @@ class Cache:
         *,
         settings: Mapping[str, str] | None = None,
         wait: bool = True,
+        blocks_per_group: int | None = None,
     ) -> None:
         """Records this engine's fingerprint in the cluster, and logs how others of its model
         differ.
 
         ``settings`` are those whose digest is in the fingerprint, so that the log can name them.
+        ``blocks_per_group`` is compared too, although it is not in the fingerprint.
         Raises ConfigError if the digest already stands for another fingerprint. Without ``wait``,
         which is for an engine that serves already, that is logged instead.
         """
         self.usage.count_as(fingerprint)
-        self._announcer.announce(fingerprint, settings or {}, wait)
+        self._announcer.announce(fingerprint, settings or {}, wait, blocks_per_group)
 
     def announce_update(self, fingerprint: Fingerprint) -> None:
         """Records the new fingerprint of an engine whose weights have changed. It does not wait."""

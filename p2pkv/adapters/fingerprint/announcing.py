@@ -33,6 +33,9 @@ RECORDS = "kv-engines/"
 """The prefix of the keys that hold fingerprints. The digest follows it."""
 SETTINGS_RECORDS = "kv-settings/"
 """The prefix of the keys that list settings. Their digest follows it."""
+GROUP_RECORDS = "kv-groups/"
+"""The prefix of the keys that hold ``blocks_per_group``. A fingerprint's digest and the value
+follow it. The option changes keys but no fingerprint, and engines before 0.6 do not record it."""
 SHOWN = "/shown"
 """The key of settings that have passed ``shown`` ends in this. Version 0.3 stores its texts without
 the suffix, and would take every digest that it read there for a difference."""
@@ -47,6 +50,7 @@ ADVICE = (
     "changes no block in the option harmless_settings of both engines. The other engine may have "
     "stopped since."
 )
+GROUP_ADVICE = "Give all engines the same value. The other engine may have stopped since."
 RECORDS_MAX = 256
 """An engine compares its fingerprint with at most this many others."""
 RECORD_BYTES_MAX = 1 << 20
@@ -64,6 +68,7 @@ class Announcer:
         self._client = client
         self._notices = Notices(log, REMIND_NS)
         self._settings: Mapping[str, str] = {}
+        self._blocks_per_group: int | None = None
         self._updated = False
         self._compared = False
         self._may_write = True
@@ -73,10 +78,17 @@ class Announcer:
         self._thread: threading.Thread | None = None
         self._closed = False
 
-    def announce(self, mine: Fingerprint, settings: Mapping[str, str], wait: bool = True) -> None:
+    def announce(
+        self,
+        mine: Fingerprint,
+        settings: Mapping[str, str],
+        wait: bool = True,
+        blocks_per_group: int | None = None,
+    ) -> None:
         """See ``Cache.announce``."""
         log.info("fingerprint %s: %s", mine.digest(), mine)
         self._mine, self._settings, self._compared = mine, shown(settings), False
+        self._blocks_per_group = blocks_per_group
         self._told = set()
         if wait:
             self._renew()
@@ -121,6 +133,7 @@ class Announcer:
                 return
             records = self._read()
             settings = self._read_settings(_with_same_weights(mine, records).values())
+            groups = self._read_other_groups(mine)
         except P2PKVError as e:
             self._compared = False
             self._notices.tell("fingerprints cannot be compared for now", type(e).__name__, str(e))
@@ -128,6 +141,12 @@ class Announcer:
         self._compared = True
         check_same(mine, records.get(mine.digest()))
         lines = dict.fromkeys(others_of_model(mine, records, settings), logging.WARNING)
+        for theirs in groups:
+            line = (
+                f"blocks of another engine with this fingerprint are not shared: blocks_per_group: "
+                f"{self._blocks_per_group}, not {theirs}. {GROUP_ADVICE}"
+            )
+            lines[line] = logging.WARNING
         if others := with_other_weights(mine, records):
             lines[f"engines that differ only in their weights: {', '.join(others)}"] = logging.INFO
         self._tell({self._standing(mine, records): logging.INFO} | lines)
@@ -158,6 +177,8 @@ class Announcer:
             if self._settings:
                 settings_key = SETTINGS_RECORDS + _extra(mine, SETTINGS) + SHOWN
                 put(settings_key, msgspec.json.encode(self._settings))
+            if (group := self._blocks_per_group) and not self._updated:
+                put(f"{GROUP_RECORDS}{mine.digest()}/{group}", msgspec.json.encode(group))
             was_missing = put(key, msgspec.json.encode(mine), ttl=ttl) > 0
         except PermissionDenied:
             self._may_write = False
@@ -167,6 +188,13 @@ class Announcer:
 
     def _read(self) -> dict[str, Fingerprint]:
         return self._records(RECORDS, Fingerprint, lambda digest: True)
+
+    def _read_other_groups(self, mine: Fingerprint) -> list[int]:
+        """Returns the other values of ``blocks_per_group`` among engines with this fingerprint."""
+        if self._blocks_per_group is None:
+            return []
+        prefix, own = f"{GROUP_RECORDS}{mine.digest()}/", str(self._blocks_per_group)
+        return sorted(self._records(prefix, int, lambda value: value != own).values())
 
     def _read_settings(self, others: Iterable[Fingerprint]) -> dict[str, Mapping[str, str]]:
         """Returns what may be shown of this engine's settings and the others', by their digests."""

@@ -188,7 +188,8 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
 
     def _announce_first(self, *, wait: bool) -> None:
         settings = self._engine.settings if self._engine and self._view.state.content else None
-        self._announce(partial(self._cache.announce, settings=settings, wait=wait))
+        announce = partial(self._cache.announce, blocks_per_group=self._naming.blocks_per_group)
+        self._announce(partial(announce, settings=settings, wait=wait))
 
     def _keys(self, pages: Pages, state: EngineState) -> Sequence[BlockKeys]:
         return page_keys(self._config, pages.facts, self._naming, pages.pieces, state.content)

@@ -148,6 +148,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             hash_tokens,
             offloads=any(self._offloading),
             shape=shape,
+            blocks_per_group=options.blocks_per_group,
         )
         self._identity = identity
         shards = _held_shards(facts)

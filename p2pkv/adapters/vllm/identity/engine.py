@@ -64,6 +64,7 @@ class EngineIdentity:
     ``hash_tokens``: see ``BlockNames``. It is None for an encoder, which has no blocks.
     ``offloads``: the engine keeps blocks in a connector, which a plain reset does not clear.
     ``shape``: see ``BlockNaming.unchecked_fingerprint``.
+    ``blocks_per_group``: see ``Cache.announce``.
     """
 
     def __init__(
@@ -76,7 +77,9 @@ class EngineIdentity:
         *,
         offloads: bool = False,
         shape: Fingerprint | None = None,
+        blocks_per_group: int | None = None,
     ) -> None:
+        self._blocks_per_group = blocks_per_group
         self._core, self._cache, self._offloads = core, cache, offloads
         self._naming, config = naming, core.config
         reports = core.ask_workers(inspection.report, started_ns(config), naming.samples)
@@ -159,7 +162,9 @@ class EngineIdentity:
         self._first_weights = self._weights.digest
         self.names.weights_are_known = True
         settings = self._naming.counted_settings(self._settings | self._weights.settings)
-        self._cache.announce(made, settings=settings, wait=not is_serving)
+        self._cache.announce(
+            made, settings=settings, wait=not is_serving, blocks_per_group=self._blocks_per_group
+        )
 
     # -- the weights
 
