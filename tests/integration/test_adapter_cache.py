@@ -157,6 +157,21 @@ def test_a_node_whose_backups_answer_for_its_hits_is_still_asked(cache: Cache) -
     assert cache.figures()["breakers_opened_total"] == 1
 
 
+def test_the_shared_index_of_a_stopped_node_answers_no_probe(etcd: EtcdCluster) -> None:
+    config = CacheConfig(open_first_s=0.01, open_last_s=0.01)
+    with Cluster(1, etcd=etcd) as cluster, Cache(cluster.client(), config, owned=True) as cache:
+        kv = cache.client
+        kv.put("k", b"v", write_once=True)
+        wait_for(lambda: kv.get("k") and all(kv._ops.places([b"k"])), "the index is read")
+        cluster["n0"].pause()
+        for _ in range(config.failures_max):
+            assert cache.match(["k"]) == 0
+        wait_for(lambda: " 0 probes failed" not in cache.why_miss("k").text, "a probe has ended")
+        assert cache.figures()["peers_refused"] == cache.figures()["breakers_opened_total"] == 1
+        cluster["n0"].resume()
+        wait_for(lambda: not cache.failing_nodes, "the node is asked again")
+
+
 def test_a_store_that_was_never_there_is_a_miss_within_the_deadline() -> None:
     with Cache(Client(seeds=["tcp://127.0.0.1:9"]), HASTY, owned=True) as cache:
         sent = lookups_of(cache)

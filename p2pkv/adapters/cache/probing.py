@@ -173,7 +173,8 @@ class PeerGuard:
 
     def _ask(self, keys: list[bytes]) -> Sequence[Any]:
         try:
-            return self._client.batch_exists(keys, timeout=self._timeout_s)
+            # A prefetch needs a reply. The shared index would answer for a node that stands still.
+            return self._client.batch_exists(keys, prefetch=True, timeout=self._timeout_s)
         except BatchError as e:
             return e.results
         except P2PKVError as e:
