@@ -69,6 +69,11 @@ class Reader:
         result: bytes = _exists(self._packed, keys)
         return result
 
+    def peek(self, keys: list[Any]) -> bytes:
+        """Works like ``exists``, but does not show in the nodes' metrics."""
+        result: bytes = _exists(self._packed, keys, None)
+        return result
+
     def places(self, keys: list[Any]) -> list[tuple[int, int, int, int] | None]:
         """Returns for each key its map's number, and the value's offset, size and version.
 

@@ -180,7 +180,7 @@ static void count_answers(const struct maps *maps, const struct found *found, Py
 enum { ABSENT, THERE, ASK };
 
 /* Looks up a list of keys in the indexes of this host's nodes. Returns a byte for each key: ABSENT,
- * THERE, or ASK if only its primary can tell. */
+ * THERE, or ASK if only its primary can tell. With a third argument, the nodes count nothing. */
 P2PKV_EXPORT PyObject *p2pkv_py_exists(PyObject *self, PyObject *const *args, Py_ssize_t count) {
     PyObject *packed = args[0], *keys = args[1];
     struct maps maps;
@@ -196,7 +196,8 @@ P2PKV_EXPORT PyObject *p2pkv_py_exists(PyObject *self, PyObject *const *args, Py
         Py_ssize_t some = n - first < CHUNK ? n - first : CHUNK;
         find_chunk(&maps, keys, first, some, found);
         keep_fresh(&maps, found, some);
-        count_answers(&maps, found, some, 0);
+        if (count < 3)
+            count_answers(&maps, found, some, 0);
         for (Py_ssize_t i = 0; i < some; i++)
             flags[first + i] = found[i].map == NULL ? ASK : found[i].there ? THERE : ABSENT;
     }

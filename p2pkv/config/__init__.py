@@ -659,7 +659,8 @@ class CacheConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_field
     job_age_max_s: Positive = 30.0
     """A save or load that has been queued for longer than this is dropped."""
     threads: Annotated[int, Limit(ge=1, le=64)] = 2
-    """The number of threads that save blocks. Loads, lookups and prefetches each get as many."""
+    """The number of threads that save blocks. Loads from the host's memory, other loads, lookups
+    and prefetches each get as many."""
     load_batches: Annotated[int, Limit(ge=1, le=64)] = 4
     """How many batches one load of vLLM's connector fetches in parallel, each with its own thread
     and connections. Raise it if loads fill neither the network nor the cores."""

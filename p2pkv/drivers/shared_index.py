@@ -13,7 +13,7 @@ from weakref import WeakSet
 
 from p2pkv._native.index import Reader
 from p2pkv.config import ClientConfig
-from p2pkv.operations.routing import ValuePlace
+from p2pkv.operations.routing import THERE, ValuePlace
 from p2pkv.protocol.checksums import READING
 from p2pkv.protocol.requests import Peer
 from p2pkv.protocol.wire import Checksums
@@ -81,6 +81,12 @@ class Published:
 
     def __len__(self) -> int:
         return len(self._arenas)
+
+    def in_memory(self, keys: list[bytes]) -> list[bool]:
+        """Returns for each key whether an index has its value. That counts as no lookup or use."""
+        if (reader := self.reader) is None:
+            return [False] * len(keys)
+        return list(map(THERE.__eq__, reader.peek(keys)))
 
     def places(self, keys: list[bytes]) -> list[ValuePlace | None]:
         """Returns where each value lies, or None for a key whose owner must be asked."""

@@ -239,6 +239,9 @@ def known_flags(there: bytes) -> tuple[list[Any], list[int]]:
 class Reads(Protocol):
     """Reads the keys of nodes on this host from their shared index, without a message."""
 
+    def in_memory(self, keys: list[bytes]) -> list[bool]:
+        """Returns for each key whether an index has its value. That counts as no lookup or use."""
+
     def places(self, keys: list[bytes]) -> list[ValuePlace | None]:
         """Returns where each value lies, or None for a key whose node must be asked."""
 

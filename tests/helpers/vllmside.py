@@ -11,6 +11,7 @@ from typing import Any
 from p2pkv.adapters.cache import CacheConfig
 from p2pkv.adapters.cache.backlog import BacklogLimits
 from p2pkv.adapters.cache.job_pool import Job, JobPool
+from p2pkv.adapters.cache.load_pool import LoadPool
 from p2pkv.adapters.cache.pace import Pace
 from p2pkv.adapters.cache.savings import Savings
 from p2pkv.adapters.cache.usage import Reporter
@@ -95,13 +96,14 @@ class Store:
         self.values: dict[bytes, bytes] = dict.fromkeys(keys, b"")
         self.config = CacheConfig(threads=1, load_batches=1)
         limits = BacklogLimits(self.config.jobs_max, self.config.jobs_bytes_max, 600 * SECOND_NS)
-        self.load_pool, self.store_pool = JobPool("loads", 1, limits), JobPool("stores", 1, limits)
+        self.load_pool, self.store_pool = LoadPool(1, limits), JobPool("stores", 1, limits)
         self.fetch_pool = JobPool("fetches", 1, limits)
         self.client = SimpleNamespace(
             register_buffer=RegisteredMemory().register, locate=lambda keys: [None] * len(keys)
         )
         self.client.router = SimpleNamespace(table=None)
         self.host = SimpleNamespace(label="", has=lambda keys: [False] * len(keys))
+        self.host.has_in_memory = lambda keys: self.host.has(keys)
         self.asked = 0
         self.down = False
         self.late: list[Callable[[], None]] | None = None

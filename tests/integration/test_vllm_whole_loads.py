@@ -9,6 +9,7 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 from queue import SimpleQueue
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -21,7 +22,7 @@ from clusters import Cluster
 from gpuside import BLOCK_BYTES, BLOCKS, DEVICE, LOADED, a_rank, await_index
 
 from p2pkv.adapters.cache import Cache, CacheConfig
-from p2pkv.adapters.vllm.worker import reserve, whole_loads
+from p2pkv.adapters.vllm.worker import loads, reserve, whole_loads
 from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
 from p2pkv.adapters.vllm.worker.pages import TorchPages
 from p2pkv.errors import DeviceError
@@ -104,9 +105,11 @@ def test_a_load_ends_between_two_slices_when_its_time_is_up(
     monkeypatch.setattr(whole_loads, "ROUNDS", 1)
     with a_rank(cache, **ONE_BLOCK_EACH) as rank:
         rank.save()
-        (load,) = rank._transfers(LOADED)
-        monkeypatch.setattr(rank, "_transfers", lambda _: [load._replace(within_s=1e-9)])
-        assert rank.load() == LOADED[4:]
+        clock = SimpleNamespace(perf_counter=lambda: 0.0)
+        monkeypatch.setattr(loads, "time", clock)
+        monkeypatch.setattr(whole_loads, "time", clock)
+        rank.gpu.library.before_copies = lambda: setattr(clock, "perf_counter", lambda: 100.0)
+        assert rank.load() == LOADED[5:]
 
 
 def test_the_copies_of_one_mirror_overlap_the_kernels_of_another(cache: Cache) -> None:

@@ -27,6 +27,7 @@ from p2pkv.adapters.cache.breaker import BreakerPolicy
 from p2pkv.adapters.cache.history import Reason, WhyMiss
 from p2pkv.adapters.cache.hits import HitCounter
 from p2pkv.adapters.cache.job_pool import Job, JobPool
+from p2pkv.adapters.cache.load_pool import LoadPool
 from p2pkv.adapters.cache.misses import MissExplainer, as_bytes
 from p2pkv.adapters.cache.outcomes import attempt, hits_from_start, outcomes_of
 from p2pkv.adapters.cache.pace import Pace
@@ -125,7 +126,7 @@ class Cache:
         limits = _backlog_limits(config)
         self.store_pool = JobPool("p2pkv-stores", config.threads, limits)
         """The threads of ``submit_store``. An adapter may give them jobs of its own."""
-        self.load_pool = JobPool("p2pkv-loads", config.threads, limits)
+        self.load_pool = LoadPool(config.threads, limits)
         """The threads of ``submit_load``. An adapter may give them jobs of its own."""
         self.fetch_pool = JobPool("p2pkv-fetches", max(1, config.load_batches - 1), limits)
         """These threads help an adapter's loads with their batches."""
@@ -302,11 +303,11 @@ class Cache:
             some = None if ranges is None else _of(ranges, items)
             return get(_of(keys, items), _of(targets, items), ranges=some)
 
-        local = self.host.has(origins or keys)
-        outcomes = self._load(keys, call, local, origins, began)
+        local = sum(self.host.has_in_memory(origins or keys))  # The load brings them into memory.
+        outcomes = self._load(keys, call, self.host.has(origins or keys), origins, began)
         now = clock.monotonic()
         with self._lock:
-            self.pace.loaded(len(keys), size, (now - began) / clock.SECOND_NS, now, sum(local))
+            self.pace.loaded(len(keys), size, (now - began) / clock.SECOND_NS, now, local)
         return outcomes
 
     def _load(
@@ -425,7 +426,8 @@ class Cache:
         keys, targets = list(keys), list(targets)
         size = sum(map(size_of, targets))
         load = partial(self.load, keys, targets, **options)
-        return self._submit(self.load_pool, keys, size, load, done)
+        pool = self.load_pool.pool_for(is_local=all(self.host.has_in_memory(keys)))
+        return self._submit(pool, keys, size, load, done)
 
     def submit_exists(
         self,
@@ -572,7 +574,9 @@ class Cache:
         with self._lock:
             if self._measures:
                 self.pace.missed(missed, now)
-            worth = self.pace.worth_loading(len(found), partial(self.host.has, found), now)
+            worth = self.pace.worth_loading(
+                len(found), partial(self.host.has_in_memory, found), now
+            )
         hits, declined = found[:worth], found[worth:]
         self._misses.looked_up(hits, declined, missed if within else (), now)
         if not declined:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Sequence
+from operator import and_
 
 from p2pkv import ring
 from p2pkv.client import Client
@@ -57,6 +58,20 @@ class ThisHost:
         table, buckets = self._router.table, self._look()[1]
         if table is None or len(buckets) in (0, table.bucket_count):
             return [bool(buckets)] * len(keys)
+        of_keys = ring.buckets_of(self._stored(keys), table.bucket_count)
+        return [bucket in buckets for bucket in of_keys]
+
+    def has_in_memory(self, keys: Sequence[Key]) -> list[bool]:
+        """Works like ``has``, but returns False for values that are on a disk or gone.
+
+        Only a shared index tells that. Unless the client reads those of all this host's nodes,
+        their values are taken to be in memory.
+        """
+        are_here, published = self.has(keys), self._router.published
+        if not (published and any(are_here) and all(map(published.memory_of, self.nodes))):
+            return are_here
+        return list(map(and_, are_here, published.in_memory(self._stored(keys))))
+
+    def _stored(self, keys: Sequence[Key]) -> list[bytes]:
         tenant = self._router.tenant
-        stored = [tenant + (key.encode() if isinstance(key, str) else key) for key in keys]
-        return [bucket in buckets for bucket in ring.buckets_of(stored, table.bucket_count)]
+        return [tenant + (key.encode() if isinstance(key, str) else key) for key in keys]

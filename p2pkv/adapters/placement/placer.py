@@ -270,6 +270,9 @@ class Placer:
     def are_local(self, keys: Sequence[bytes]) -> list[bool]:
         return self._cache.host.has(keys)
 
+    def are_in_local_memory(self, keys: Sequence[bytes]) -> list[bool]:
+        return self._cache.host.has_in_memory(keys)
+
     # -- saving
 
     def place(self, chain: Chain, known: Whereabouts, positions: Sequence[int]) -> None:

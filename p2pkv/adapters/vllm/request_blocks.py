@@ -96,11 +96,11 @@ class RequestBlocks:
         return self._placer.are_local(keys)
 
     def local_blocks(self, hashes: Sequence[bytes], start: int, end: int) -> list[bool]:
-        """Returns for each block that the first group loads between these tokens whether it lies on
-        the engine's host."""
+        """Returns for each block that the first group loads between these tokens whether it lies in
+        the memory of the engine's host."""
         group = self._layers.groups[0]
         keys = self.keys(group, hashes, self._layers.needed(group, start, end).names)
-        return self.are_local(keys[:: self._keys.shards(group)])
+        return self._placer.are_in_local_memory(keys[:: self._keys.shards(group)])
 
     def runs(self, group: LayerGroup, hashes: Sequence[bytes], blocks: Held) -> list[Run]:
         """Returns a plan's runs for blocks that lie where they were found or saved."""

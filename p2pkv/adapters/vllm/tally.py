@@ -23,7 +23,7 @@ COUNTS = {
     "declined_blocks": "Blocks that were found but recomputed, because that is faster than loading",
     "loaded_blocks": "Blocks that were loaded, counted once for each worker",
     "loaded_bytes": "Bytes of the blocks that were loaded",
-    "load_seconds": "Time spent loading blocks",
+    "load_seconds": "Time spent loading blocks, including the queue",
     "load_failed_blocks": "Blocks that were found but could not be loaded, and were recomputed",
     "loaded_tokens": "Tokens of prompts that were loaded instead of computed",
     "avoided_seconds": "The estimated time that computing the loaded tokens would have taken",

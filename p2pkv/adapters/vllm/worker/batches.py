@@ -182,6 +182,7 @@ class Buffers:
 
     A thread that holds one never waits for another, so they are enough for any number of threads.
     Whoever has waited longest gets the next, so that a long load cannot keep a short one out.
+    Threads that wait for a link or a disk with their buffers never hold all of them.
     Those of a GPU are allocated at once, because later the engine may have left no free memory.
     Others are allocated when they are first needed, since a CPU stages few blocks.
     """
@@ -192,22 +193,29 @@ class Buffers:
         self._lock = threading.Lock()
         self._free: deque[StagingBuffer | None] = deque(self.on_gpu)
         self._free += [None] * (count - len(self.on_gpu))
-        self._waiting: deque[SimpleQueue[StagingBuffer | None]] = deque()
+        self._waiting: list[tuple[SimpleQueue[StagingBuffer | None], bool]] = []
+        self._slow_left = count - 1
+        """So many more buffers may be taken for slow transfers."""
 
     def _allocate(self) -> StagingBuffer:
         buffer = self._pages.staging(self._rows)
         self._client.register_buffer(buffer.view)
         return buffer
 
-    def take(self) -> StagingBuffer:
-        """Waits for a buffer whose last copy has ended."""
+    def take(self, *, is_slow: bool = False) -> StagingBuffer:
+        """Waits for a buffer whose last copy has ended. Give it back with the same ``is_slow``."""
         turn: SimpleQueue[StagingBuffer | None] = SimpleQueue()
         with self._lock:
-            if self._free:
+            self._waiting.append((turn, is_slow))
+            self._hand_out()
+        return self._ready(turn.get(), is_slow)
+
+    def _hand_out(self) -> None:
+        for turn, is_slow in list(self._waiting):
+            if self._free and (self._slow_left or not is_slow):
+                self._waiting.remove((turn, is_slow))
+                self._slow_left -= is_slow
                 turn.put(self._free.popleft())
-            else:
-                self._waiting.append(turn)
-        return self._ready(turn.get())
 
     def take_if_free(self) -> StagingBuffer | None:
         with self._lock:
@@ -216,20 +224,20 @@ class Buffers:
             buffer = self._free.popleft()
         return self._ready(buffer)
 
-    def _ready(self, buffer: StagingBuffer | None) -> StagingBuffer:
+    def _ready(self, buffer: StagingBuffer | None, is_slow: bool = False) -> StagingBuffer:
         try:
             buffer = buffer or self._allocate()
             buffer.wait()
         except BaseException:
-            self.give_back(buffer)
+            self.give_back(buffer, is_slow=is_slow)
             raise
         return buffer
 
-    def give_back(self, buffer: StagingBuffer | None) -> None:
+    def give_back(self, buffer: StagingBuffer | None, *, is_slow: bool = False) -> None:
         with self._lock:
-            if self._waiting:
-                self._waiting.popleft().put(buffer)
-            elif self.on_gpu:  # Its copies may still run, so it is the last to be taken.
+            self._slow_left += is_slow
+            if self.on_gpu:  # Its copies may still run, so it is the last to be taken.
                 self._free.append(buffer)
             else:
                 self._free.appendleft(buffer)
+            self._hand_out()

@@ -1,4 +1,8 @@
-"""Runs a worker's loads on the cache's threads."""
+"""Runs a worker's loads on the cache's threads.
+
+One thread waits for the engine's earlier work, and sees where a load's values lie. It then queues
+the load among those from this host's memory, or among those that need a link or a disk.
+"""
 
 from __future__ import annotations
 
@@ -6,12 +10,13 @@ import threading
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack
-from itertools import accumulate, compress
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
-from p2pkv.adapters.cache.job_pool import Job
+from p2pkv.adapters.cache.job_pool import Job, JobPool
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.placement.relay import RankRelay
 from p2pkv.adapters.placement.relay_buffers import PART_BYTES, RelayBuffers
@@ -35,6 +40,35 @@ from p2pkv.tensors.local_values import LocalValues
 
 log = logs.logger(LOG)
 
+LATE = "it had waited for as long as its blocks take to compute"
+
+
+@dataclass(eq=False)
+class QueuedLoad:
+    """A load from the moment at which it could begin. Times are those of ``perf_counter``."""
+
+    transfer: Transfer
+    parts: list[LoadPart]
+    local_share: float
+    """This share of its values was in this host's memory when it was queued."""
+    queued_at: float
+    deadline: float | None
+    uploads: ExitStack = field(default_factory=ExitStack)
+    """Closing this waits for the copies that the load has started."""
+
+    @property
+    def is_slow(self) -> bool:
+        return self.local_share < 1
+
+    @property
+    def is_late(self) -> bool:
+        return self.deadline is not None and time.perf_counter() >= self.deadline
+
+    @property
+    def left_s(self) -> float | None:
+        """Returns the seconds until the deadline, but never 0, which the client refuses."""
+        return None if self.deadline is None else max(0.001, self.deadline - time.perf_counter())
+
 
 class Loader:
     """Reports every load as finished, whatever comes between, and only after its last copy."""
@@ -55,6 +89,8 @@ class Loader:
         self._registered, self._rank = batcher.registered, rank
         self._relay_buffers = RelayBuffers(cache.client)
         self._hosts: Sequence[str] = ()
+        self._queued: set[QueuedLoad] = set()
+        """Whoever takes a load out of this set has to report it."""
         self._finished: dict[str, Sequence[int]] = {}
         self._timings: list[tuple[int, int, float, int]] = []
 
@@ -63,12 +99,17 @@ class Loader:
         if self._cache.host.label:  # Only its stats tell the label of a new node.
             self._cache.survey_soon()
         self._hosts = plan.hosts
-        for load in plan.loads:
-            self._start_load(keys, load, marker)
+        for transfer in plan.loads:
+            job = Job(
+                partial(self._dispatch, keys, transfer, marker), partial(self._drop, transfer)
+            )
+            _submit(self._cache.load_pool.dispatcher, job)
 
     def take_finished(self) -> dict[str, Sequence[int]]:
         """Returns the requests whose load has ended since the last call, each with the blocks that
         were not loaded."""
+        if self._queued:
+            self._drop_late_loads()
         with self._lock:
             finished, self._finished = self._finished, {}
         return finished
@@ -84,58 +125,100 @@ class Loader:
             timings, self._timings = self._timings, []
         return timings
 
-    def _start_load(self, keys: WorkerKeys, load: Transfer, now: Any) -> None:
-        blocks = self._batcher.blocks(load.runs)
+    # -- the queues
 
-        def run() -> None:
+    def _dispatch(self, keys: WorkerKeys, transfer: Transfer, marker: Any) -> None:
+        try:
+            parts = [LoadPart(*group) for group in self._batcher.by_group(keys, transfer.runs)]
+            if marker is not None:  # This wait is the engine's time, and not the load's.
+                with self._batcher.beside_engine():
+                    self._batcher.largest.wait_for(marker)
+            share, now = self._local_share(parts), time.perf_counter()
+        except BaseException:
+            self._report(transfer, 0)
+            raise
+        deadline = now + transfer.within_s if transfer.within_s else None
+        load = QueuedLoad(transfer, parts, share, now, deadline)
+        with self._lock:
+            self._queued.add(load)
+        job = Job(partial(self._run, load), partial(self._drop_queued, load))
+        _submit(self._cache.load_pool.pool_for(is_local=not load.is_slow), job)
+
+    def _local_share(self, parts: Sequence[LoadPart]) -> float:
+        are_local: list[bool] = []
+        for part in parts:
+            are_local += self._cache.host.has_in_memory(part.keys)
+        return sum(are_local) / len(are_local) if are_local else 1.0
+
+    def _dequeue(self, load: QueuedLoad) -> bool:
+        """Returns False if another thread has begun or dropped the load."""
+        with self._lock:
+            was_queued = load in self._queued
+            self._queued.discard(load)
+        return was_queued
+
+    def _drop_late_loads(self) -> None:
+        """Ends the queued loads whose time is up, since the threads may be busy for much longer."""
+        now = time.perf_counter()
+        with self._lock:
+            late = [load for load in self._queued if load.deadline and load.deadline <= now]
+        for load in late:
+            self._drop_queued(load, LATE)
+
+    def _drop_queued(self, load: QueuedLoad, why: str) -> None:
+        if self._dequeue(load):
+            self._tally.add(load_seconds=time.perf_counter() - load.queued_at)
+            self._drop(load.transfer, why)
+
+    def _drop(self, transfer: Transfer, why: str) -> None:
+        self._notices.tell_dropped("load", why)
+        self._report(transfer, 0)
+
+    def _run(self, load: QueuedLoad) -> None:
+        if load.is_late:
+            self._drop_queued(load, LATE)
+        elif self._dequeue(load):
             loaded = 0
             try:
                 with self._batcher.beside_engine():
-                    loaded = self._load(keys, load, now)
+                    loaded = self._load(load)
             finally:
-                self._load_ended(load.request, blocks[loaded:])
+                self._report(load.transfer, loaded)
 
-        def drop(why: str) -> None:
-            self._notices.tell_dropped("load", why)
-            self._load_ended(load.request, blocks)
+    def _report(self, transfer: Transfer, loaded: int) -> None:
+        failed = self._batcher.blocks(transfer.runs)[loaded:]
+        self._tally.add(load_failed_blocks=len(failed))
+        with self._lock:
+            self._finished[transfer.request] = failed
 
-        if not self._cache.load_pool.submit(Job(run, drop), JOB_BYTES):
-            drop("too many were waiting")
+    # -- one load
 
-    def _load(self, keys: WorkerKeys, load: Transfer, now: Any) -> int:
+    def _load(self, load: QueuedLoad) -> int:
         """Runs one load, and returns how many blocks came without a gap."""
-        if now is not None:  # This wait is the engine's time, and not the load's.
-            self._batcher.largest.wait_for(now)
         begin, done, size = time.perf_counter(), 0, 0
-        deadline = begin + load.within_s if load.within_s else None
-        groups = [LoadPart(*group) for group in self._batcher.by_group(keys, load.runs)]
-        with ExitStack() as uploads:
-            for part in groups:
-                if relay := self._relay(part, load):
-                    came = self._load_relayed(part, relay, deadline, uploads)
+        with load.uploads:
+            for part in load.parts:
+                if relay := self._relay(part, load.transfer):
+                    came = self._load_relayed(part, relay, load)
                 else:
-                    came = self._load_part(part, deadline, uploads)
+                    came = self._load_part(part, load)
                 done, size = done + came, size + came * self._groups[part.group].pages.block_bytes
                 if came < len(part.blocks):
                     break
-        seconds = time.perf_counter() - begin
-        self._tally.add(loaded_blocks=done, loaded_bytes=size, load_seconds=seconds)
-        asked = sum(len(r.blocks) * self._groups[r.group].pages.block_bytes for r in load.runs)
-        local = self._local_length(load, groups)
-        with self._lock:
-            self._timings.append((load.length, asked, seconds, local))
+        self._count(load, begin, done, size)
         return done
 
-    def _local_length(self, load: Transfer, groups: Sequence[LoadPart]) -> int:
-        """Returns how much of a load's length lies on this host, going by one key of each run."""
-        heads, lengths = [], []
-        for group in groups:
-            shards = self._groups[group.group].pages.shards
-            own = [len(run.blocks) for run in load.runs if run.group == group.group and run.blocks]
-            heads += [group.keys[at * shards] for at in accumulate(own[:-1], initial=0) if own]
-            lengths += own
-        local = sum(compress(lengths, self._cache.host.has(heads)))
-        return load.length * local // max(1, sum(lengths))
+    def _count(self, load: QueuedLoad, begin: float, blocks: int, size: int) -> None:
+        """Counts what has come. The scheduler learns the time of the transfer without the queue."""
+        end, length = time.perf_counter(), load.transfer.length
+        seconds, with_queue_s = end - begin, end - load.queued_at
+        self._tally.add(loaded_blocks=blocks, loaded_bytes=size, load_seconds=with_queue_s)
+        asked = sum(len(p.blocks) * self._groups[p.group].pages.block_bytes for p in load.parts)
+        if size < asked and load.is_late:
+            # A load that the queue has left little time must not pass for a fast one.
+            seconds = min(seconds * asked / max(1, size), with_queue_s)
+        with self._lock:
+            self._timings.append((length, asked, seconds, int(length * load.local_share)))
 
     def _relay(self, part: LoadPart, load: Transfer) -> RankRelay | None:
         """Returns a relay if this host's ranks should fetch the part together."""
@@ -149,35 +232,33 @@ class Loader:
         relay = RankRelay(self._cache, self._relay_buffers, name, ranks, wait_s)
         return relay if relay.works else None
 
-    def _load_relayed(
-        self, part: LoadPart, relay: RankRelay, deadline: float | None, uploads: ExitStack
-    ) -> int:
+    def _load_relayed(self, part: LoadPart, relay: RankRelay, load: QueuedLoad) -> int:
         """Works like ``_load_part``. Ranks with the same bytes have one shard of each block."""
         cache, size = self._cache, self._groups[part.group].pages.block_bytes
 
         def fetch(window: Window) -> list[int]:
-            return relay.copy_part(part.some(window, 1).keys, size, _left(deadline))
+            return relay.copy_part(part.some(window, 1).keys, size, load.left_s)
 
-        def load(window: Window, remote: list[int]) -> int:
+        def load_window(window: Window, remote: list[int]) -> int:
             some = part.some(window, 1)
-            sources = relay.await_parts(some.keys, remote, _left(deadline))
+            sources = relay.await_parts(some.keys, remote, load.left_s)
             copies = some._replace(keys=sources, origins=some.keys)
             with self._batcher.beside_engine():
-                return self._load_part(copies, deadline, uploads)
+                return self._load_part(copies, load)
 
         nodes = [place and place.member for place in cache.client.locate(part.keys)]
         windows = windows_of(nodes, relay.ranks.number * max(1, PART_BYTES // size))
-        return load_windows(windows, fetch, load, cache.config.load_batches)
+        return load_windows(windows, fetch, load_window, cache.config.load_batches)
 
-    def _load_part(self, part: LoadPart, deadline: float | None, uploads: ExitStack) -> int:
+    def _load_part(self, part: LoadPart, load: QueuedLoad) -> int:
         """Returns how many blocks came without a gap."""
         if self._registered.has_mirrors(self._groups[part.group].pages):
-            return self._load_to_gpu(part, deadline, uploads)
+            return self._load_to_gpu(part, load)
         if self._registered.is_direct(part.group) and are_readable(self._cache):
-            return self._load_to_cpu(part, deadline, uploads)
-        return self._load_batches(part, deadline, uploads)
+            return self._load_to_cpu(part, load)
+        return self._load_batches(part, load)
 
-    def _load_to_cpu(self, part: LoadPart, deadline: float | None, uploads: ExitStack) -> int:
+    def _load_to_cpu(self, part: LoadPart, load: QueuedLoad) -> int:
         """Copies what lies on this host, and fetches the rest in batches."""
         pages, tables = self._groups[part.group].pages, self._registered.tables[part.group]
         others = copy_local(self._cache, part, tables)
@@ -185,26 +266,26 @@ class Loader:
         # A value that has changed may only have moved, or be a relay's copy that has expired.
         end = 0
         try:
-            came = self._load_batches(part.some(others, pages.shards), deadline, uploads)
+            came = self._load_batches(part.some(others, pages.shards), load)
             end = others[came] if came < len(others) else len(part.blocks)
         finally:
             if end < len(part.blocks):  # See ``_load_directly``. Some batches may not have begun.
                 pages.clear(part.blocks[end:])
         return end
 
-    def _load_to_gpu(self, part: LoadPart, deadline: float | None, uploads: ExitStack) -> int:
+    def _load_to_gpu(self, part: LoadPart, load: QueuedLoad) -> int:
         """Queues what lies in registered memory, and fetches the rest in batches."""
         pages: Any = self._groups[part.group].pages
         values = LocalValues(self._cache.client, part.keys, pages.block_bytes // pages.shards)
         whole = WholeLoad(pages, part.blocks, values)
-        end = whole.run(self._buffers, deadline)
+        end = whole.run(self._buffers, load.deadline)
         self._count_whole(part, whole.loaded)
         # A value that has changed may only have moved, or be a relay's copy that has expired.
         others = [at for at in whole.others if at < end]
-        if deadline is None or time.perf_counter() < deadline:
+        if not load.is_late:
             others += range(end, len(part.blocks))
             end = len(part.blocks)
-        came = self._load_batches(part.some(others, pages.shards), deadline, uploads)
+        came = self._load_batches(part.some(others, pages.shards), load)
         return others[came] if came < len(others) else end
 
     def _count_whole(self, part: LoadPart, blocks: int) -> None:
@@ -220,7 +301,7 @@ class Loader:
             {"loaded_keys": keys, "loaded_bytes": size, "local_bytes": local}
         )
 
-    def _load_batches(self, part: LoadPart, deadline: float | None, uploads: ExitStack) -> int:
+    def _load_batches(self, part: LoadPart, load: QueuedLoad) -> int:
         """Fetches a part in batches, side by side. Returns how many blocks came without a gap."""
         if not part.blocks:
             return 0
@@ -228,12 +309,12 @@ class Loader:
         came = [0] * len(batches)
 
         def fetch(number: int) -> bool:
-            batch, left = batches[number], _left(deadline)
+            batch = batches[number]
             with self._batcher.beside_engine():
                 if batch.places is None:
-                    came[number] = self._load_by_buffer(batch, left, uploads)
+                    came[number] = self._load_by_buffer(batch, load)
                 else:
-                    came[number] = self._load_directly(batch, batch.places, left)
+                    came[number] = self._load_directly(batch, batch.places, load)
             return came[number] == len(batch.blocks)
 
         places = cache.client.locate([batch.keys[len(batch.keys) // 2] for batch in batches])
@@ -246,7 +327,7 @@ class Loader:
                 break
         return done
 
-    def _load_directly(self, batch: BlockBatch, places: list[Any], within: float | None) -> int:
+    def _load_directly(self, batch: BlockBatch, places: list[Any], load: QueuedLoad) -> int:
         """Loads a batch into its pages, and returns how many blocks came without a gap.
 
         The other blocks are cleared. A value that was evicted while it was read leaves arbitrary
@@ -254,34 +335,37 @@ class Loader:
         """
         came = 0
         try:
-            came = self._fetch(batch, places, within)
+            came = self._fetch(batch, places, load)
         finally:
             if came < len(batch.blocks):
                 batch.pages.clear(batch.blocks[came:])
         return came
 
-    def _load_by_buffer(self, batch: BlockBatch, within: float | None, uploads: ExitStack) -> int:
-        """Works like ``_load_directly``, but the blocks are there only when ``uploads`` ends."""
-        buffer = self._buffers.take()
+    def _load_by_buffer(self, batch: BlockBatch, load: QueuedLoad) -> int:
+        """Works like ``_load_directly``, but the blocks arrive only with ``load.uploads``."""
+        buffer = self._buffers.take(is_slow=load.is_slow)
         try:
             self._batcher.choose_way(batch, buffer)
-            if came := self._fetch(batch, batch.rows(buffer), within, buffer.stream):
-                uploads.callback(buffer.wait)
+            if came := self._fetch(batch, batch.rows(buffer), load, buffer.stream):
+                load.uploads.callback(buffer.wait)
                 batch.pages.scatter(buffer, batch.blocks[:came])
             return came
         finally:
-            self._buffers.give_back(buffer)
+            self._buffers.give_back(buffer, is_slow=load.is_slow)
 
     def _fetch(
-        self, batch: BlockBatch, targets: list[Any], within: float | None, stream: Any = None
+        self, batch: BlockBatch, targets: list[Any], load: QueuedLoad, stream: Any = None
     ) -> int:
         """Returns how many blocks came whole before the first that did not."""
+        if load.is_slow and load.is_late:  # A node would send the batch, although nobody waits.
+            self._notices.tell_dropped("load", LATE)
+            return 0
         size = batch.pages.block_bytes // batch.pages.shards
         sizes = [size] * len(targets)
         outcomes = self._cache.load(
             batch.keys,
             targets,
-            within=within,
+            within=load.left_s,
             size=size * len(targets),
             stream=stream,
             origins=batch.origins,
@@ -289,17 +373,12 @@ class Loader:
         if outcomes == sizes:
             return len(batch.blocks)
         if batch.origins and batch.origins != batch.keys:  # A copy was evicted, or has expired.
-            return self._fetch(batch._replace(keys=list(batch.origins)), targets, within, stream)
+            return self._fetch(batch._replace(keys=list(batch.origins)), targets, load, stream)
         self._notices.tell_loads(outcomes, sizes)
         whole = next(i for i, outcome in enumerate(outcomes) if outcome != size)
         return whole // batch.pages.shards
 
-    def _load_ended(self, request: str, failed: Sequence[int]) -> None:
-        self._tally.add(load_failed_blocks=len(failed))
-        with self._lock:
-            self._finished[request] = failed
 
-
-def _left(deadline: float | None) -> float | None:
-    """Returns the seconds until a time of ``perf_counter``. The client refuses 0."""
-    return None if deadline is None else max(0.001, deadline - time.perf_counter())
+def _submit(pool: JobPool, job: Job) -> None:
+    if not pool.submit(job, JOB_BYTES):
+        job.drop("too many were waiting")

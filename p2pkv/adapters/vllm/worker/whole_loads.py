@@ -19,7 +19,7 @@ from p2pkv.tensors import arrays
 from p2pkv.tensors.local_values import LocalValues
 
 ROUNDS = 4
-"""A slice fills each mirror this many times, which by default makes 1 GiB."""
+"""A slice fills each mirror this many times, which by default makes 1.25 GiB."""
 
 
 class WholeLoad:

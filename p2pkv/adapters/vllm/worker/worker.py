@@ -64,11 +64,14 @@ class ConnectorWorker:
         self._options = options
         self._tally = tally
         self._keys: WorkerKeys | None = None
-        count = max(2, cache.config.threads, cache.config.load_batches)
-        rows = max(1, options.staging_bytes // (2 * count) // self._largest.block_bytes)
+        # Each thread has a buffer. One more is kept for loads from this host's memory, and with
+        # another a save gathers its next batch.
+        for_loads = max(cache.config.threads, cache.config.load_batches) + 1
+        for_saves = cache.config.threads + 1
+        rows = max(1, options.staging_bytes // (for_loads + for_saves) // self._largest.block_bytes)
         writes = any(group.writer for group in self._groups)
-        self._load_buffers = Buffers(cache, self._largest, count, rows)
-        self._save_buffers = Buffers(cache, self._largest, count if writes else 0, rows)
+        self._load_buffers = Buffers(cache, self._largest, for_loads, rows)
+        self._save_buffers = Buffers(cache, self._largest, for_saves if writes else 0, rows)
         buffers = self._load_buffers.on_gpu + self._save_buffers.on_gpu
         self._registered = RegisteredPages(cache, [g.pages for g in self._groups], buffers, options)
         batcher = Batcher(self._groups, self._registered, rows, tally)

@@ -1,0 +1,44 @@
+"""The threads of loads. A load from this host's memory never waits for a link or a disk."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable
+
+from p2pkv.adapters.cache.backlog import BacklogLimits
+from p2pkv.adapters.cache.job_pool import JobPool
+
+
+class LoadPool(JobPool):
+    """Runs the loads that may be slow, and owns the pools for the others."""
+
+    def __init__(self, threads: int, limits: BacklogLimits) -> None:
+        super().__init__("p2pkv-loads", threads, limits)
+        self._local = JobPool("p2pkv-local-loads", threads, limits)
+        self.dispatcher = JobPool("p2pkv-dispatch", 1, limits)
+        """This thread may choose the pools of loads, if that would take their caller too long.
+        There is only one, so that all ranks of an engine queue their loads in the same order."""
+
+    def pool_for(self, *, is_local: bool) -> JobPool:
+        """Returns the pool of a load. It is local if all its values lie in this host's memory."""
+        return self._local if is_local else self
+
+    def idle(self, timeout_s: float) -> bool:
+        return _all_within(timeout_s, self.dispatcher.idle, self._local.idle, super().idle)
+
+    def close(self, timeout_s: float) -> bool:
+        return _all_within(timeout_s, self.dispatcher.close, super().close, self._local.close)
+
+    def figures(self) -> dict[str, int]:
+        figures = Counter(super().figures())
+        figures.update(self._local.figures())
+        figures.update(self.dispatcher.figures() | {"done_total": 0})  # It ends no load.
+        return dict(figures)
+
+
+def _all_within(timeout_s: float, *waits: Callable[[float], bool]) -> bool:
+    """Calls each function with the time that is left, and returns True if all of them did."""
+    end = time.monotonic() + timeout_s
+    ended = [wait(max(0.0, end - time.monotonic())) for wait in waits]
+    return all(ended)
