@@ -17,7 +17,13 @@ ROOT = Path(__file__).resolve().parents[1]
 
 @contextmanager
 def package_of(commit: str) -> Iterator[Path]:
-    """Gives a folder that has the commit's ``p2pkv``, with its native library built."""
+    """Gives a folder that has the commit's ``p2pkv``, with its native library built.
+
+    ``commit`` may also be the folder of a checkout, which is used as it is.
+    """
+    if (Path(commit) / "p2pkv").is_dir():
+        yield Path(commit).absolute()
+        return
     with tempfile.TemporaryDirectory() as folder:
         archive = subprocess.check_output(["git", "archive", commit, "p2pkv"], cwd=ROOT)
         subprocess.run(["tar", "x"], input=archive, cwd=folder, check=True)

@@ -80,12 +80,17 @@ class Offloading(NoStore):
         self._memory_bytes = memory_bytes
 
     def connection(self) -> Connection:
-        options = {
-            "cpu_bytes_to_use": self._memory_bytes,
-            "spec_name": "PlainCopiesSpec",
-            "spec_module_path": "contest.offloading",
-        }
-        return Connection("OffloadingConnector", options)
+        return offloading_connection(self._memory_bytes, "PlainCopiesSpec")
+
+
+def offloading_connection(memory_bytes: int, spec: str) -> Connection:
+    """``spec`` names a class of the module ``offloading``."""
+    options = {
+        "cpu_bytes_to_use": memory_bytes,
+        "spec_name": spec,
+        "spec_module_path": "contest.offloading",
+    }
+    return Connection("OffloadingConnector", options)
 
 
 class P2PKV:

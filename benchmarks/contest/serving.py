@@ -26,6 +26,7 @@ from p2pkv.testing.vllm_cpu import named_vllm
 
 from .arms import Connection
 from .conversations import BLOCK_TOKENS, Prompt
+from .load_generator import bench_serve
 from .models import MODEL, Model
 from .report import Answer
 
@@ -156,39 +157,10 @@ class Engine:
         )
 
     async def _bench(self, prompt: Prompt) -> dict:
-        """Calls the function behind ``vllm bench serve``. The command takes ten seconds to start,
-        which is too long for arms that take turns request by request."""
-        from vllm.benchmarks.datasets import SampleRequest
-        from vllm.benchmarks.serve import TaskType, benchmark
-
         # A request that is given up leaves its HTTP session open, which asyncio would report.
         logging.getLogger("asyncio").setLevel(logging.CRITICAL)
         with _quiet:
-            return await benchmark(
-                task_type=TaskType.GENERATION,
-                endpoint_type="vllm",
-                base_url=self._url,
-                api_url=f"{self._url}/v1/completions",
-                model_id=MODEL,
-                model_name=MODEL,
-                input_requests=[SampleRequest(list(prompt), len(prompt), self._answer_tokens)],
-                extra_body={"temperature": 0},
-                ignore_eos=True,
-                max_concurrency=1,
-                request_rate=float("inf"),
-                burstiness=1.0,
-                num_warmups=0,
-                ready_check_timeout_sec=0,
-                tokenizer=None,
-                logprobs=None,
-                lora_modules=None,
-                extra_headers=None,
-                profile=False,
-                disable_tqdm=True,
-                selected_percentile_metrics=[],
-                selected_percentiles=[],
-                goodput_config_dict={},
-            )
+            return await bench_serve(self._url, MODEL, [(prompt, self._answer_tokens)])
 
     @contextmanager
     def _calling(self, call: Callable[[], None] | None, logged: int) -> Iterator[None]:

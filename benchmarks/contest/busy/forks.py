@@ -1,0 +1,153 @@
+"""A process that imports vLLM once, and forks for each engine and each load generator.
+
+Each line of its input names a function of this module, a log and the function's arguments, as JSON.
+It answers with the id of the new process. Its own argument is a folder, where it writes the model.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import importlib
+import json
+import mmap
+import multiprocessing
+import os
+import signal
+import sys
+import time
+import traceback
+from pathlib import Path
+from typing import Any, NoReturn
+
+from ..load_generator import bench_serve
+from . import steps, workloads
+
+PRELOADED = (
+    "vllm.entrypoints.cli.main",
+    "vllm.entrypoints.cli.serve",
+    "vllm.entrypoints.cli.run_batch",
+    "vllm.entrypoints.cli.benchmark.main",
+    "vllm.benchmarks.serve",
+    "vllm.model_executor.models.transformers",
+    "vllm.v1.core.sched.scheduler",
+    "vllm.v1.worker.cpu_worker",
+)
+RESULT_FIELDS = ("output_lens", "start_times", "latencies", "itls", "errors")
+
+
+def write_model(folder: str) -> None:
+    import torch
+    from transformers import LlamaConfig, LlamaForCausalLM
+
+    torch.manual_seed(0)
+    config = LlamaConfig(
+        vocab_size=workloads.VOCABULARY,
+        hidden_size=32,
+        intermediate_size=32,
+        num_hidden_layers=workloads.LAYERS,
+        num_attention_heads=workloads.KV_HEADS,
+        num_key_value_heads=workloads.KV_HEADS,
+        head_dim=workloads.HEAD_SIZE,
+        max_position_embeddings=workloads.MODEL_TOKENS_MAX,
+    )
+    LlamaForCausalLM(config).to(torch.bfloat16).save_pretrained(folder)
+
+
+def serve(counters_file: str, arguments: list[str]) -> None:
+    """Runs the command ``vllm serve``."""
+    from vllm.entrypoints.cli.main import main
+    from vllm.model_executor.models import registry
+
+    # vLLM would start new Pythons to look at the model's class, and for the engine's core.
+    registry._run_in_subprocess = lambda look: look()
+    forking = multiprocessing.get_context("fork")
+    multiprocessing.get_context = lambda method=None: forking
+    with open(counters_file, "r+b") as file:
+        _replace_layers(steps.StepCounters.from_buffer(mmap.mmap(file.fileno(), 0)))
+    sys.argv = ["vllm", "serve", *arguments]
+    main()
+
+
+def _replace_layers(counters: steps.StepCounters) -> None:
+    """Replaces the model's layers by the sleep, and has the steps counted."""
+    from vllm.v1.core.sched.scheduler import Scheduler
+    from vllm.v1.worker.cpu_worker import CPUWorker
+
+    schedule, update = Scheduler.schedule, Scheduler.update_from_output
+    load = CPUWorker.load_model
+    scheduled: list[int] = []  # On a CPU, vLLM has only one step under way.
+
+    def load_model(worker: Any, *arguments: Any, **keywords: Any) -> None:
+        load(worker, *arguments, **keywords)
+        type(worker.get_model()).forward = forward
+        counters.pid = os.getpid()
+
+    def begin_step(scheduler: Any, *arguments: Any, **keywords: Any) -> Any:
+        step = schedule(scheduler, *arguments, **keywords)
+        scheduled[:] = step.num_scheduled_tokens.values()
+        return step
+
+    def forward(model: Any, input_ids: Any, **_: Any) -> Any:
+        if scheduled and not counters.skips_sleep:
+            end = time.thread_time() + steps.PYTHON_S
+            while time.thread_time() < end:
+                sum(range(1000))
+            time.sleep(steps.sleep_s(steps.prefill_tokens(scheduled)))
+        return model.embed_input_ids(input_ids)
+
+    def end_step(scheduler: Any, *arguments: Any, **keywords: Any) -> Any:
+        outputs = update(scheduler, *arguments, **keywords)
+        counters.step_ended(scheduled, bool(scheduler.running), time.perf_counter())
+        return outputs
+
+    Scheduler.schedule, Scheduler.update_from_output = begin_step, end_step
+    CPUWorker.load_model = load_model
+
+
+def bench(result_file: str, urls: list[str], setup: list[Any], seed: int) -> None:
+    """Sends each engine its requests, and writes the result of each to the file."""
+    requests = workloads.requests_of(workloads.Setup(*setup), seed)
+    gc.disable()  # A collection in the client would count as inter-token latency.
+
+    async def send() -> list[dict[str, Any]]:
+        each = zip(urls, requests, strict=True)
+        return await asyncio.gather(*(bench_serve(url, workloads.MODEL, own) for url, own in each))
+
+    results = [{name: result[name] for name in RESULT_FIELDS} for result in asyncio.run(send())]
+    Path(result_file).write_text(json.dumps(results))
+
+
+def _run_forked(function: str, log: str, *arguments: Any) -> NoReturn:
+    try:
+        os.setsid()
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        with open(log, "a") as out:
+            os.dup2(out.fileno(), 1)
+            os.dup2(out.fileno(), 2)
+        {"serve": serve, "bench": bench}[function](*arguments)
+    except Exception:
+        traceback.print_exc()
+    finally:
+        sys.stdout.flush()
+        os._exit(0)
+
+
+def main(model_folder: str) -> None:
+    answers = os.dup(1)
+    os.dup2(2, 1)  # vLLM logs to the standard output.
+    for name in PRELOADED:
+        importlib.import_module(name)
+    write_model(model_folder)
+    gc.freeze()  # vLLM collects garbage several times while it starts.
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # The kernel then reaps the forks.
+    for line in sys.stdin:
+        sys.stdout.flush()
+        if not (pid := os.fork()):
+            os.close(answers)
+            _run_forked(*json.loads(line))
+        os.write(answers, b"%d\n" % pid)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,206 @@
+"""Makes the rows of the round, and compares p2pkv with the other arms pair by pair. Pure."""
+
+from __future__ import annotations
+
+import operator
+import re
+import statistics
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from ..report import BASELINE, Row, percentile
+from . import NAME
+from .steps import FORMULA, StepCounters
+from .workloads import OUR_ARMS, WORKLOADS, Request, Run
+
+SHOWN = {
+    "found_share": "{:.3f}",
+    "tokens_per_s": "{:,.0f}",
+    "itl_p99_s": "{:.3f}",
+    "stall_s": "{:.3f}",
+    "engine_cpu_s": "{:.1f}",
+    "node_cpu_s": "{:.1f}",
+    "seconds": "{:.1f}",
+    "preemptions": "{:.0f}",
+    "failed": "{:.0f}",
+}
+"""The table has these figures, in these formats."""
+FIELDS = (
+    *SHOWN,
+    "requests",
+    "itl_median_s",
+    "stall_at_s",
+    "steps",
+    "prefill_tokens",
+    "link_bytes_per_s",
+    "metrics",
+    "reason",
+)
+"""Every row has these fields, which are None where there is nothing to tell."""
+RELATIONS = {"over": operator.truediv, "less": operator.sub}
+BOUNDS = {"at least": operator.ge, "at most": operator.le, "above": operator.gt}
+
+
+class Comparison(NamedTuple):
+    """A figure of p2pkv over that of its rival, or less it, and the bound that it should keep."""
+
+    figure: str
+    relation: str
+    bound: str = ""
+    limit: float = 0.0
+    own_workload: str = ""
+    """If this is given, p2pkv's own row of that workload takes the rival's place."""
+    in_every_pair: bool = False
+    """Otherwise the bound is for the median."""
+
+
+STALL = Comparison("stall_s", "less", "at most", 0.1, in_every_pair=True)
+COMPARISONS = {
+    "prefixes": [
+        Comparison("found_share", "less", "at least", -0.01),
+        Comparison("tokens_per_s", "over", "at least", 0.97),
+    ],
+    "decode": [
+        Comparison("tokens_per_s", "over", "at least", 0.97),
+        Comparison("itl_p99_s", "over", "at most", 1.1),
+    ],
+    "slow_link": [Comparison("tokens_per_s", "over", "at least", 0.85)],
+    "pauses": [
+        Comparison("found_share", "over", "at least", 0.7, own_workload="prefixes"),
+        Comparison("tokens_per_s", "over", "at least", 1.0),
+    ],
+    "two_engines": [Comparison("tokens_per_s", "over", "above", 1.0)],
+    "two_engines_sticky": [Comparison("tokens_per_s", "over")],
+}
+
+
+def counters_in(exposition: str) -> dict[str, float]:
+    """Returns vLLM's counters on a page of metrics, each summed over its labels."""
+    counts: Counter[str] = Counter()
+    for name, value in re.findall(r"^vllm:(\w+)_total\{.*\} (\S+)$", exposition, re.MULTILINE):
+        counts[name] += float(value)
+    return counts
+
+
+def figures_of(
+    requests: Sequence[Sequence[Request]],
+    results: Sequence[Mapping[str, Any]],
+    counters: Sequence[StepCounters],
+    counts: Counter[str],
+) -> Row:
+    """Takes the requests, the load generator's result and the step counters of each engine.
+
+    ``counts`` says how much the CPU times and vLLM's counters have grown.
+    """
+
+    def joined(field: str) -> list[Any]:
+        return [value for result in results for value in result[field]]
+
+    sent = [request for own in requests for request in own]
+    lengths = zip(sent, joined("output_lens"), strict=True)
+    answered = [request for request, length in lengths if length == request.answer_tokens]
+    began = min(joined("start_times"))
+    seconds = max(map(operator.add, joined("start_times"), joined("latencies"))) - began
+    latencies = sorted(latency for own in joined("itls") for latency in own)
+    # vLLM's count of cached tokens includes failed loads, and ignores what a preemption costs.
+    prefilled = sum(own.prefill_tokens for own in counters)
+    stalled = max(counters, key=operator.attrgetter("stall_s"))
+    figures = {"requests": len(sent), "failed": len(sent) - len(answered)}
+    if not answered:
+        return figures | {"reason": f"every request has failed: {joined('errors')[0]}"}
+    return figures | {
+        "found_share": max(0.0, 1 - prefilled / sum(len(request.prompt) for request in sent)),
+        "tokens_per_s": sum(len(prompt) + answer for prompt, answer in answered) / seconds,
+        "itl_p99_s": percentile(latencies, 99),
+        "itl_median_s": percentile(latencies, 50),
+        "stall_s": stalled.stall_s,
+        "stall_at_s": stalled.stall_ended - began,
+        "engine_cpu_s": counts["engine_cpu_s"],
+        "node_cpu_s": counts["node_cpu_s"],
+        "seconds": seconds,
+        "preemptions": round(counts["num_preemptions"]),
+        "steps": sum(own.steps for own in counters),
+        "prefill_tokens": prefilled,
+        "metrics": {name: count for name, count in counts.items() if name.startswith("p2pkv_")},
+    }
+
+
+def rows_of(run: Run, figures: Row) -> list[Row]:
+    memory_bytes = 0 if run.arm == BASELINE else run.setup.memory_bytes
+    rest = {"pair": run.pair, "memory_bytes": memory_bytes} | dict.fromkeys(FIELDS) | figures
+    return [{"arm": run.arm, "round": NAME, "workload": name} | rest for name in run.workloads]
+
+
+def line(row: Row) -> str:
+    title = f"{row['workload']}, {row['arm']}, pair {row['pair']}"
+    if row["reason"]:
+        return f"{title} could not run: {row['reason']}"
+    return f"{title}: " + ", ".join(f"{n} {form.format(row[n])}" for n, form in SHOWN.items())
+
+
+def _grouped(rows: Iterable[Row]) -> dict[tuple[str, str], dict[int, Row]]:
+    """Returns the rows that have figures, by workload and arm, and then by pair."""
+    groups: dict[tuple[str, str], dict[int, Row]] = {}
+    for row in sorted(rows, key=lambda row: list(WORKLOADS).index(row["workload"])):
+        if not row["reason"]:
+            groups.setdefault((row["workload"], row["arm"]), {})[row["pair"]] = row
+    return groups
+
+
+def comparisons(rows: Sequence[Row]) -> Iterator[Row]:
+    """Yields each comparison for which both sides have run, with a value for each pair."""
+    groups = _grouped(rows)
+    for (workload, arm), ours in groups.items():
+        if arm not in OUR_ARMS:
+            continue
+        rival = WORKLOADS[workload].rival
+        for wanted in [*COMPARISONS[workload], STALL]:
+            figure, relation, bound, limit, own_workload, in_every_pair = wanted
+            theirs = groups.get((own_workload, arm) if own_workload else (workload, rival), {})
+            pairs = [(ours[pair][figure], theirs[pair][figure]) for pair in ours if pair in theirs]
+            if not (values := [RELATIONS[relation](*pair) for pair in pairs]):
+                continue
+            judged = values if in_every_pair else [statistics.median(values)]
+            yield {
+                "workload": workload,
+                "arm": arm,
+                "what": f"{figure} {relation} that of {own_workload or rival}",
+                "values": values,
+                "wanted": f"{bound} {limit:g}" if bound else "",
+                "met": all(BOUNDS[bound](value, limit) for value in judged) if bound else None,
+            }
+
+
+def _spread(values: Sequence[float], form: str) -> str:
+    median, low, high = (form.format(of(values)) for of in (statistics.median, min, max))
+    return median if low == high else f"{median} ({low} to {high})"
+
+
+def _markdown(head: Sequence[str], body: Iterable[Sequence[str]]) -> str:
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in [head, ["---"] * len(head), *body])
+
+
+def tables(rows: Sequence[Row]) -> str:
+    """Returns the figures and the comparisons as Markdown, and names the runs that went wrong."""
+    figures = [
+        [*names, *(_spread([row[n] for row in own.values()], form) for n, form in SHOWN.items())]
+        for names, own in _grouped(rows).items()
+    ]
+    verdicts = {True: "yes", False: "NO", None: ""}
+    compared = [
+        [
+            *(each[name] for name in ("workload", "arm", "what")),
+            _spread(each["values"], "{:.3f}"),
+            each["wanted"],
+            verdicts[each["met"]],
+        ]
+        for each in comparisons(rows)
+    ]
+    parts = [
+        _markdown(["workload", "arm", *SHOWN], figures),
+        _markdown(["workload", "arm", "comparison", "value", "wanted", "met"], compared),
+        f"A figure is the median of the pairs, with their range. {FORMULA}",
+    ]
+    failures = [line(row) for row in rows if row["reason"] or row["failed"]]
+    return "\n\n".join([*parts, *(failures or ["No request has failed."])])

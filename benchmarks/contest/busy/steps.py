@@ -1,0 +1,56 @@
+"""The time that a step of the engine takes, and the counters of its steps. Pure."""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Iterable
+
+PYTHON_S = 0.005
+"""Each step spends this much CPU time in Python, so that a store's threads compete with it."""
+STEP_S = 0.025
+PREFILL_TOKEN_S = 70e-6
+FORMULA = (
+    f"A sleep stands for the GPU in all arms: {STEP_S * 1e3:.0f} ms for each step, and "
+    f"{PREFILL_TOKEN_S * 1e6:.0f} µs for each prefill token. Each step also spends "
+    f"{PYTHON_S * 1e3:.0f} ms in Python, beyond vLLM's own work."
+)
+
+
+def prefill_tokens(scheduled: Iterable[int]) -> int:
+    """Takes the number of tokens of each request in a step. A request with one token decodes."""
+    return sum(tokens for tokens in scheduled if tokens > 1)
+
+
+def sleep_s(prefilled: int) -> float:
+    return STEP_S + prefilled * PREFILL_TOKEN_S
+
+
+class StepCounters(ctypes.Structure):
+    """The engine writes these to a mapped file, which the benchmark uses while it is idle."""
+
+    _fields_ = (
+        ("pid", ctypes.c_int64),
+        ("skips_sleep", ctypes.c_bool),
+        ("steps", ctypes.c_int64),
+        ("prefill_tokens", ctypes.c_int64),
+        ("stall_s", ctypes.c_double),
+        ("stall_ended", ctypes.c_double),
+        ("waiting_since", ctypes.c_double),  # This is 0 while no request runs.
+    )
+
+    def reset(self) -> None:
+        self.steps = self.prefill_tokens = 0
+        self.stall_s = self.stall_ended = self.waiting_since = 0.0
+
+    def step_ended(self, scheduled: list[int], has_running: bool, now: float) -> None:
+        """Counts a step. One that computes nothing does not end the running requests' wait."""
+        prefilled = prefill_tokens(scheduled)
+        stall_s = now - self.waiting_since - (sleep_s(prefilled) if scheduled else 0.0)
+        if self.waiting_since and stall_s > self.stall_s:
+            self.stall_s, self.stall_ended = stall_s, now
+        if scheduled:
+            self.steps += 1
+            self.prefill_tokens += prefilled
+            self.waiting_since = now
+        if not has_running:
+            self.waiting_since = 0.0

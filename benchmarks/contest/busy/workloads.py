@@ -1,0 +1,120 @@
+"""The model's sizes, the requests of each workload, and the order of the runs. Pure."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Collection, Iterator, Sequence
+from typing import NamedTuple
+
+from ..report import BASELINE, EARLIER
+from .steps import PREFILL_TOKEN_S
+
+MODEL = "busy"
+VOCABULARY = 512
+LAYERS, KV_HEADS, HEAD_SIZE = 2, 8, 128
+TOKEN_BYTES = 2 * LAYERS * KV_HEADS * HEAD_SIZE * 2
+"""Each head of each layer has a key and a value in bfloat16."""
+BLOCK_TOKENS = 32
+MODEL_TOKENS_MAX = 8192
+
+REQUESTS = 200
+PREFIXES, PREFIX_TOKENS = 25, 8000
+LONG_ANSWER_TOKENS = 512
+LINK_BYTES_PER_S = TOKEN_BYTES / PREFILL_TOKEN_S / 3
+PAUSE_S, PAUSE_EVERY_S = 1.0, 5.0
+
+OFFLOADING = "offloading"
+OUR_ARMS = ("p2pkv", EARLIER)
+ARMS = (BASELINE, OFFLOADING, "p2pkv")
+PAIRS = 5
+
+
+class Request(NamedTuple):
+    prompt: list[int]
+    answer_tokens: int
+
+
+class Setup(NamedTuple):
+    """All that a run depends on, apart from its arm and its seed."""
+
+    has_prefixes: bool = True
+    cache_tokens: int = 8 * PREFIX_TOKENS + 21 * BLOCK_TOKENS
+    """An engine's own cache admits eight prefixes, and is then too small for the answers."""
+    memory_bytes: int = 2 << 30
+    """The store has this much memory for all engines together."""
+    engines: int = 1
+    is_sticky: bool = False
+    has_slow_link: bool = False
+    has_pauses: bool = False
+
+
+class Workload(NamedTuple):
+    rival: str
+    """The arm that p2pkv is compared with."""
+    setup: Setup
+
+
+_TWO = Setup(engines=2, memory_bytes=round(1.2 * PREFIXES * PREFIX_TOKENS * TOKEN_BYTES))
+WORKLOADS = {
+    "prefixes": Workload(OFFLOADING, Setup()),
+    "decode": Workload(BASELINE, Setup(has_prefixes=False, cache_tokens=112_000)),
+    "slow_link": Workload(BASELINE, Setup(has_slow_link=True)),
+    "pauses": Workload(BASELINE, Setup(has_pauses=True)),
+    "two_engines": Workload(OFFLOADING, _TWO),
+    "two_engines_sticky": Workload(OFFLOADING, _TWO._replace(is_sticky=True)),
+}
+
+
+class Run(NamedTuple):
+    arm: str
+    setup: Setup
+    pair: int
+    workloads: list[str]
+    """The run gives a row for each of these."""
+
+
+def runs(
+    workloads: Sequence[str], arms: Collection[str] | None, pairs: int, has_earlier: bool = False
+) -> Iterator[Run]:
+    """Yields the runs, in the opposite order in every other pair.
+
+    Without ``arms``, a workload has p2pkv and its rival. What happens to the node does not concern
+    an arm without one, so such an arm runs once for workloads that differ in nothing else.
+    """
+    shared: dict[tuple[str, Setup], list[str]] = {}
+    for name in workloads:
+        rival, setup = WORKLOADS[name]
+        undisturbed = setup._replace(has_slow_link=False, has_pauses=False)
+        for arm in [*(arms or ("p2pkv", rival)), *[EARLIER] * has_earlier]:
+            shared.setdefault((arm, setup if arm in OUR_ARMS else undisturbed), []).append(name)
+    for pair in range(pairs):
+        for arm, setup in reversed(shared) if pair % 2 else shared:
+            yield Run(arm, setup, pair, shared[arm, setup])
+
+
+def random_tokens(seed: str, count: int) -> list[int]:
+    return random.Random(seed).choices(range(VOCABULARY), k=count)
+
+
+def prefixes_of(seed: int) -> list[list[int]]:
+    return [random_tokens(f"prefix {seed} {n}", PREFIX_TOKENS) for n in range(PREFIXES)]
+
+
+def requests_of(setup: Setup, seed: int) -> list[list[Request]]:
+    """Returns the requests of each engine.
+
+    Their lengths vary, so that they do not all fill a block or end in the same step.
+    """
+    chance, prefixes = random.Random(seed), prefixes_of(seed)
+    order = [number % PREFIXES for number in range(REQUESTS)]
+    chance.shuffle(order)
+    by_engine: list[list[Request]] = [[] for _ in range(setup.engines)]
+    for number, prefix in enumerate(order):
+        own_tokens = chance.randint(32, 96) if setup.has_prefixes else chance.randint(64, 192)
+        own = random_tokens(f"request {seed} {number}", own_tokens)
+        if setup.has_prefixes:
+            request = Request(prefixes[prefix] + own, chance.randint(8, 24))
+        else:
+            request = Request(own, LONG_ANSWER_TOKENS)
+        by_engine[(prefix if setup.is_sticky else number) % setup.engines].append(request)
+    return by_engine
