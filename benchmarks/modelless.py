@@ -46,6 +46,8 @@ class Request:
     num_prompt_tokens: int
     num_computed_tokens: int = 0
     num_preemptions: int = 0
+    max_tokens: int = 1 << 30
+    priority: int = 0
     shared_prefix_boundary: int = 0
     skip_reading_prefix_cache: bool = False
     kv_transfer_params: Any = None
@@ -106,7 +108,11 @@ class ModellessEngine:
         keys = SequenceKeys(FINGERPRINT, LAYERS, [range(pages.shards)], read.blocks_per_group)
         placer = Placer(cache, by_host=places_by_host(read.placement, read.naming), repairs=True)
         pool = SimpleNamespace(
-            blocks=pages.rows, null_block=SimpleNamespace(block_id=-1), touch=len, free_blocks=len
+            blocks=pages.rows,
+            null_block=SimpleNamespace(block_id=-1),
+            touch=len,
+            free_blocks=len,
+            get_num_free_blocks=lambda: len(pages.rows),
         )
         self._scheduler = ConnectorScheduler(
             Lookups(cache, TIMEOUT_S, Tally(), placer),

@@ -126,11 +126,14 @@ _SCHEDULER: list[FitRule] = [
     Uses(
         "vllm.v1.request:Request",
         """num_tokens num_prompt_tokens num_computed_tokens num_preemptions all_token_ids
-        cache_salt shared_prefix_boundary status""",
+        cache_salt shared_prefix_boundary status max_tokens priority""",
     ),
     Uses("vllm.v1.request:Request", "skip_reading_prefix_cache", before=(0, 34)),
     Uses("vllm.v1.request:Request", "skip_reading_external_kv", since=(0, 34)),
-    Uses(f"{_CORE}.sched.output:SchedulerOutput", "num_scheduled_tokens kv_connector_block_state"),
+    Uses(
+        f"{_CORE}.sched.output:SchedulerOutput",
+        "num_scheduled_tokens preempted_req_ids kv_connector_block_state",
+    ),
     Uses(f"{_CORE}.sched.output:KVConnectorBlockState", "get_block_ids boundary_state_offloads"),
     Uses(
         "vllm.v1.outputs:KVConnectorOutput",
@@ -152,7 +155,8 @@ _SCHEDULER: list[FitRule] = [
     ),
     Uses(
         f"{_CORE}.block_pool:BlockPool",
-        "blocks null_block kv_event_queue touch(blocks) free_blocks(ordered_blocks)",
+        """blocks null_block kv_event_queue touch(blocks) free_blocks(ordered_blocks)
+        get_num_free_blocks()""",
     ),
     Uses(f"{_CORE}.single_type_kv_cache_manager:FullAttentionManager", "block_pool"),
     Uses(f"{_CORE}.block_pool:BlockPool", "get_cached_block(block_hash, kv_cache_group_ids)"),

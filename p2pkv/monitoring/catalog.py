@@ -103,8 +103,8 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "they estimate it.",
            labels=("fingerprint", "model")),
         _M("engine_overhead_seconds_total",
-           "Time that engines have spent in lookups and loads. Subtract it from "
-           "`engine_avoided_seconds_total` to get the time that p2pkv has saved.",
+           "The summed time of the engines' lookups and loads. These overlap with each other and "
+           "with the engines' steps, so it is not time that an engine has lost.",
            labels=("fingerprint", "model")),
     ],
     "Values in memory": [

@@ -28,12 +28,11 @@ def duration(seconds: float) -> str:
 def savings_in_words(counts: Mapping[str, int]) -> str:
     """Says what loads have saved, by the counts that engines report."""
     tokens = f"{counts['loaded_tokens']:,} prompt tokens were loaded instead of computed"
-    avoided, overhead = counts["avoided_microseconds"], counts["overhead_microseconds"]
+    avoided = counts["avoided_microseconds"] / 1e6
     if not avoided:
         return f"{tokens}; the time that this saved is not known yet"
-    net = (avoided - overhead) / 1e6
-    time = duration(abs(net)) if abs(net) >= 1 else f"{abs(net):.2g} s"
-    return f"{tokens}, which {'saved' if net >= 0 else 'cost'} about {time} after lookups and loads"
+    time = duration(avoided) if avoided >= 1 else f"{avoided:.2g} s"
+    return f"{tokens}, which saved about {time} of prefill"
 
 
 def local_fraction_in_words(fraction: float) -> str:

@@ -311,22 +311,24 @@ def test_an_aborted_request_holds_blocks_until_its_load_is_reported() -> None:
 def test_only_tokens_that_the_engine_keeps_count_as_loaded(valid: int, counted: int) -> None:
     bench, r = Bench(stored=3, ranks=2), request(20)
     bench.admit(r, own_blocks=1)
-    assert bench.scheduling.take_loaded() == 0
+    assert bench.scheduling.take_loaded() == []
     r.num_computed_tokens = valid
     bench.run(r)
-    assert bench.scheduling.take_loaded() == counted
+    assert bench.scheduling.take_loaded() == [counted]
 
 
 def test_prefills_that_run_together_share_the_engines_time() -> None:
     bench, both = Bench(), [request(10, request_id="a"), request(30, request_id="b")]
-    assert bench.scheduling.prefills.token_s is None
+    assert bench.scheduling.prefills.token_s(40) is None
     for each in both:
         bench.admit(each)
     bench.scheduling.time_prefills("ab", SECOND_NS)
     for each in both:
         each.num_tokens += 1
     bench.scheduling.time_prefills((), 3 * SECOND_NS)
-    assert bench.scheduling.prefills.token_s == pytest.approx(2 / 40)
+    assert bench.scheduling.prefills.token_s(40) == pytest.approx(2 / 40)
+    assert bench.scheduling.pace.block_s == pytest.approx(BLOCK * 2 / 40)
+    assert bench.scheduling.prefills.token_s(8000) is None, "short prompts tell nothing of it"
 
 
 # -- saves
@@ -344,7 +346,7 @@ def test_blocks_are_saved_in_the_step_that_fills_them() -> None:
 def test_blocks_of_generated_tokens_are_saved_as_well_if_wanted() -> None:
     for wanted in (True, False):
         bench = Bench(options=Options(blocks_per_group=2, save_generated=wanted))
-        r = request(7)
+        r = request(7, max_tokens=2)
         bench.admit(r)
         bench.compute(r, 7)
         r.num_tokens, r.block_hashes = 8, chain(2)
@@ -576,6 +578,7 @@ def test_only_the_last_lookup_of_a_consumer_is_counted(saved: int) -> None:
     while bench.matched(r) is None:
         bench.now += SECOND_NS // 10
     assert bench.matched(r) == saved * BLOCK
+    bench.admit(r)
     assert bench.store.count.call_count == 1
     assert bench.store.counted == [True] * saved + [False] * (5 - saved)
 
@@ -584,7 +587,7 @@ def test_a_miss_counts_as_unanswered_only_if_a_node_of_that_block_is_silent() ->
     bench, silent = Bench(ranks=2), Unreachable()
     outcomes = [True, True, True, False, False, silent, True, True]
     bench.store.present = lambda keys, **_: outcomes  # type: ignore[method-assign]
-    assert bench.matched(request(17)) == BLOCK
+    assert hashes(bench.admit(request(17)).loads) == chain(1)
     assert bench.store.counted == [True, False, silent, False]
 
 

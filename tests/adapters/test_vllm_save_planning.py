@@ -95,7 +95,7 @@ def windowed(retention=0):
 
 @pytest.mark.parametrize(
     ("retention", "kept"),
-    [(0, [8, 9, 14, 15]), (6 * BLOCK, [4, 5, 8, 9, 10, 11, 14, 15]), (None, list(range(16)))],
+    [(0, [7, 8, 9, 14, 15]), (6 * BLOCK, [4, 5, 7, 8, 9, 10, 11, 14, 15]), (None, list(range(16)))],
 )
 def test_windows_are_saved_at_the_ends_of_prompt_and_answer_and_at_the_interval(retention, kept):
     saved = Engine(windowed(retention)).serve(prompt(chain(10)), chain(16))
@@ -116,26 +116,7 @@ def test_a_window_is_saved_where_a_prompt_parts_from_a_stored_one_or_from_the_en
     engine = Engine(windowed())
     engine.store.values = dict.fromkeys(engine.scheduling._keys.of(FULL, chain(4)), b"")
     asking = prompt(chain(12), shared_prefix_boundary=7 * BLOCK)
-    assert windows(engine.serve(asking)) == [2, 3, 5, 6, 10, 11]
-
-
-def test_a_last_window_that_lacks_a_block_is_not_saved():
-    engine, asking = Engine(windowed()), prompt(chain(4))
-    engine.admit(asking)
-    freed = [TABLES[0], [Pool.null_block.block_id] * 9 + TABLES[1][9:]]
-    assert windows(engine.answer(asking, chain(10), freed)) == [2, 3]
-
-
-def test_a_window_that_vllm_frees_within_a_block_is_saved_at_each_block_of_the_answer():
-    short = LayerGroup(1, LayerKind.LOCAL, 1, lambda end: max(0, end - 2))
-    engine = Engine(LayerGroups([FULL, short], 1, BLOCK, retention=0))
-    asking, hashes = request(BLOCK + 1), chain(4 * BLOCK)
-    asking.block_hashes = hashes
-    engine.admit(asking)
-    saved = engine.step(asking, BLOCK + 1)
-    for _ in range(2 * BLOCK):
-        saved += engine.step(asking, 1)
-    assert windows(saved) == [2, 3, 6, 7, 10, 11]
+    assert windows(engine.serve(asking)) == [2, 3, 5, 6, 9, 10, 11]
 
 
 def test_a_request_that_ends_while_it_is_loaded_again_saves_no_window():

@@ -78,6 +78,7 @@ LEFT_BY_THE_CONNECTOR = {
         get_external_cache_hit_sources""",
     "a save holds its blocks, so neither a preemption nor a request's end frees them": """
         handle_preemptions""",
+    "running requests would stand still while vLLM waits for a save": "has_pending_block_frees",
     "only the states that vLLM offers within a step are saved": "register_finished_partial_tail",
     "nothing runs within a forward pass or a CUDA graph": """finish_forward reset_capture_state
         requires_piecewise_for_cudagraph""",

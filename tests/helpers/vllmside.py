@@ -49,6 +49,8 @@ class Request:
     num_computed_tokens: int = 0
     num_preemptions: int = 0
     num_prompt_tokens: int = 0
+    max_tokens: int = 1 << 30
+    priority: int = 0
     block_hashes: list[bytes] = field(default_factory=list)
     kv_transfer_params: dict[str, Any] | None = None
     skip_reading_prefix_cache: bool = False
@@ -172,6 +174,9 @@ class Pool:
     @property
     def held(self) -> list[int]:
         return [block.ref_cnt for block in self.blocks]
+
+    def get_num_free_blocks(self) -> int:
+        return self.held.count(0)
 
     def touch(self, blocks: Iterable[Any]) -> None:
         for block in blocks:

@@ -161,7 +161,7 @@ def test_what_loads_have_saved_is_in_the_metrics_and_the_status(etcd):
         total = scrape(cluster)
         assert total("engine_avoided_seconds_total", fingerprint="f") == 4.5
         assert total("engine_overhead_seconds_total", fingerprint="f") == 0.5
-        words = "1,920 prompt tokens were loaded instead of computed, which saved about 4 s"
+        words = "1,920 prompt tokens were loaded instead of computed, which saved about 4.5 s"
         assert words in run(cluster, "status").stdout
 
 
@@ -332,7 +332,7 @@ def test_the_open_page_tells_of_a_death_and_of_the_healing(etcd, tmp_path):
         shows("#tiles", "2.5M")
         shows("#tiles", r"Local loads\s+75")
         shows("#engines", r"75(\.0)?%")
-        shows("#engines", "2,500,000 prompt tokens were loaded .* saved about 60 s")
+        shows("#engines", "2,500,000 prompt tokens were loaded .* saved about 70 s")
         shows("#nodes", r"\d% busy")
         shows("#sizing", "too little traffic")
         with cluster.client() as kv:

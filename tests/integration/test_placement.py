@@ -27,7 +27,7 @@ from p2pkv.testing.waiting import wait_for
 
 BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
 sys.path.insert(0, str(BENCHMARKS))
-from modelless import FINGERPRINT, PATIENT, ArrayPages, ModellessEngine  # noqa: E402
+from modelless import BLOCK_TOKENS, FINGERPRINT, PATIENT, ArrayPages, ModellessEngine, Request  # noqa: E402
 
 RUN, BLOCK_BYTES = 4, 32 << 10
 
@@ -102,6 +102,27 @@ def test_blocks_lie_on_their_writers_host_and_two_round_trips_find_them(cluster,
     assert set(b.nodes(of_own_host.args[0])) == {"b"}
     assert len(of_own_host.args[0]) <= 2 * 14, "one block of each run is enough"
     assert len(plan.loads[0].blocks) == 50
+
+
+@pytest.mark.parametrize("is_saved", [True, False])
+def test_a_next_turn_on_another_host_waits_a_moment_for_the_end_of_the_answer(
+    cluster, engine, is_saved
+):
+    a, b, turn, tables = engine(cluster, "a"), engine(cluster, "b"), prompt(15), [range(16)]
+    answering, _ = a.admit(turn[:5])
+    a._save(answering)
+    answering.block_hashes, answering.num_tokens = turn, 15 * BLOCK_TOKENS + 1
+    assert a._save(answering) == []
+    following = Request("next", prompt(17), *[17 * BLOCK_TOKENS + 1] * 2)
+    assert b._scheduler.matched(following, 0, 0) is None
+    assert loads(b, prompt(3, "another answer", turn[:5])) == "a" * 5
+    if is_saved:
+        answering.num_computed_tokens = answering.num_tokens
+        a._scheduler.save_last_window(answering, tables)
+        a.finish(answering)
+        assert len(a._save(answering)) == 10
+    assert b._scheduler.matched(following, 0, SECOND_NS // 10) is None
+    assert b._scheduler.matched(following, 0, SECOND_NS) == (15 if is_saved else 5) * BLOCK_TOKENS
 
 
 def test_prompts_may_part_and_change_hosts_within_a_run(cluster, engine):

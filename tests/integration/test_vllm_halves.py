@@ -128,7 +128,7 @@ def test_the_log_the_cluster_and_vllm_count_the_same_hits(
     with caplog.at_level("INFO"):
         for _ in range(2):  # A request is looked up again after a preemption.
             assert scheduler.matched(r, 0, monotonic()) == 4 * 3
-            scheduler._tracked[r.request_id].lookups.forget_answers()
+            scheduler.allocated(r, [[0]], 0)
     assert cache.usage.close(60.0)
     counts = tally.take()
     assert (counts["hit_blocks"], counts["missed_blocks"]) == (3, 2)

@@ -18,6 +18,12 @@ LOAD_KEPT_NS = 30 * SECOND_NS
 MARGIN_S = 0.02
 """A load may be this much slower than computing, since a smaller difference is noise."""
 MISSES_MAX = 1024
+MUCH_LONGER = 4
+"""A short prefill's time is mostly that of a step. So it is no evidence beside one that was so many
+times as long, and faster for each block."""
+UNTIMED_MAX_S = 0.5
+"""A hit that loads for longer than this is computed while the engine's speed is unknown. An engine
+that only ever hits would otherwise never learn that its link is slower."""
 
 
 class _LoadTimes:
@@ -44,13 +50,27 @@ class Pace:
     def __init__(self, compute_bytes_per_s: int | None = None) -> None:
         self._given = compute_bytes_per_s
         self._block_bytes = 0.0
-        self._computed: deque[float] = deque(maxlen=SAMPLES_MAX)
+        self._computed: list[tuple[float, float]] = []
+        """The blocks of each recent prefill, and its seconds for one of them."""
+        self._prefills = 0
+        self.block_s: float | None = None
+        """The median of those seconds, however few they are."""
+        self.longest_prefill = 0.0
+        """The most blocks that a timed prefill has had."""
         self._local, self._remote = _LoadTimes(), _LoadTimes()
         self._missed: OrderedDict[Hashable, tuple[int, int]] = OrderedDict()
 
     def computed(self, blocks: float, seconds: float) -> None:
-        if blocks >= 1:
-            self._computed.append(seconds / blocks)
+        if blocks < 1:
+            return
+        self._prefills += 1
+        self.longest_prefill = max(self.longest_prefill, blocks)
+        each = seconds / blocks
+        if any(n >= MUCH_LONGER * blocks and s < each for n, s in self._computed):
+            return
+        kept = [(n, s) for n, s in self._computed if MUCH_LONGER * n > blocks or s <= each]
+        self._computed = [*kept, (blocks, each)][-SAMPLES_MAX:]
+        self.block_s = median(s for _, s in self._computed) or None
 
     def loaded(self, blocks: int, size: int, seconds: float, now: int, local: int = 0) -> None:
         """Notes a load, of whose blocks ``local`` came from the engine's host.
@@ -84,33 +104,36 @@ class Pace:
     @property
     def measured_s(self) -> float | None:
         """Returns the seconds that a block has been seen to take, or None if unknown."""
-        if len(self._computed) < SAMPLES_MIN:
-            return None
-        return median(self._computed) or None
+        return self.block_s if self._prefills >= SAMPLES_MIN else None
 
     def budget_s(self, blocks: int) -> float | None:
         """Returns the seconds that loading these blocks may take, or None for no limit."""
         cost = None if self._given == 0 else self.cost_s(self._block_bytes)
         return None if cost is None else blocks * cost + MARGIN_S
 
-    def pays(self, blocks: int, now: int, local: int = 0) -> bool:
+    def pays(self, blocks: int, now: int, local: int = 0, telling: float = 0) -> bool:
         """Returns True unless recent loads show that computing these blocks is faster.
 
-        ``local`` of them lie on the engine's host.
+        ``local`` of them lie on the engine's host. If ``telling`` is given, the engine's speed
+        counts as unknown until a prefill of so many blocks has been timed.
         """
-        budget, remote = self.budget_s(blocks), blocks - local
-        expected_s = self._local.expected_s(local, now) + self._remote.expected_s(remote, now)
-        return budget is None or expected_s <= budget
+        budget, remote_s = self.budget_s(blocks), self._remote.expected_s(blocks - local, now)
+        is_untimed = telling and (budget is None or self.longest_prefill < telling)
+        if is_untimed and self._given is None and remote_s > UNTIMED_MAX_S:
+            return False
+        return budget is None or self._local.expected_s(local, now) + remote_s <= budget
 
-    def worth_loading(self, blocks: int, are_local: Callable[[], list[bool]], now: int) -> int:
+    def worth_loading(
+        self, blocks: int, are_local: Callable[[], list[bool]], now: int, telling: float = 0
+    ) -> int:
         """Returns how many of a hit's blocks are loaded: all, the local ones that lead, or none.
 
         ``are_local`` is called only if the answer depends on it.
         """
-        if self.pays(blocks, now) and self.pays(blocks, now, local=blocks):
+        if self.pays(blocks, now, 0, telling) and self.pays(blocks, now, local=blocks):
             return blocks
         local = are_local()
-        if self.pays(blocks, now, sum(local)):
+        if self.pays(blocks, now, sum(local), telling):
             return blocks
         leading = [*local, False].index(False)
         return leading if self.pays(leading, now, local=leading) else 0
@@ -128,4 +151,5 @@ class Pace:
             return
         for key in keys:
             if miss := self._missed.pop(key, None):
-                self.computed(miss[0], (now - miss[1]) / SECOND_NS)
+                # Another request may have stored the key, so a long miss counts for no more.
+                self.computed(1, (now - miss[1]) / SECOND_NS / miss[0])

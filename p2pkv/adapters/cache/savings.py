@@ -1,7 +1,8 @@
 """Estimates what the store is worth to an engine, for its log and metrics and the cluster's.
 
 Loaded tokens are valued at the time that the engine has lately needed for a token of a prompt. The
-time of lookups and loads stands against that, also of those that have found nothing.
+time of lookups and loads is counted but not subtracted, since they run beside each other and beside
+the engine's steps.
 """
 
 from __future__ import annotations

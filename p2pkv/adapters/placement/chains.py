@@ -74,7 +74,17 @@ class Whereabouts:
     A lookup's thread may fill in what it finds while another thread notes saves.
     """
 
-    __slots__ = ("entries", "errors", "found", "newest_ns", "saved", "unanswered", "writing")
+    __slots__ = (
+        "announced",
+        "entries",
+        "errors",
+        "found",
+        "newest_ns",
+        "promised",
+        "saved",
+        "unanswered",
+        "writing",
+    )
 
     def __init__(self) -> None:
         self.found: dict[int, int] = {}
@@ -84,6 +94,10 @@ class Whereabouts:
         """An entry has named these homes for the blocks, and their nodes have not answered."""
         self.entries: set[int] = set()
         """These blocks have an entry in the directory, which may be damaged."""
+        self.announced: set[int] = set()
+        """The entries of these blocks say that an engine has lately set out to save them."""
+        self.promised: int | None = None
+        """This engine has announced this block, and has not saved it yet."""
         self.newest_ns = 0
         """The latest time in any of these entries."""
         self.saved: dict[int, int] = {}

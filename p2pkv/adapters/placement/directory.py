@@ -8,6 +8,9 @@ within a run, and runs that another host finishes, get entries of their own. An 
   a lost one;
 * that the rest of the run may have the same home as this block.
 
+An answer is saved long after its first block is full. That block gets its entry at once, which
+*announces* it, so that a next turn knows that the rest is worth a short wait.
+
 Entries only tell where to ask. A block's key has its whole name and fingerprint, so no entry can
 cause more than a miss.
 """
@@ -30,6 +33,8 @@ SPANS_MAX = 48
 HOMES_MAX = 4
 """A block is looked for in at most this many homes that entries name."""
 FORMAT = 1
+ANNOUNCED_NS = 120 * 10**9
+"""An announcement counts for this long. Later, a block that is not there has been evicted."""
 
 _HEAD = struct.Struct("<BQ")
 _SPAN = struct.Struct("<IH")
@@ -44,10 +49,15 @@ class DirectoryEntry(NamedTuple):
     """The number of blocks and their home, from the entry's own block backwards."""
 
     @classmethod
-    def of(cls, homes: Sequence[int], now_ns: int) -> DirectoryEntry:
+    def of(cls, homes: Sequence[int], now_ns: int, *, announces: bool = False) -> DirectoryEntry:
         """Returns the entry for the last of the blocks that have these homes."""
         spans = [(len(list(alike)), home) for home, alike in groupby(reversed(homes))]
+        if announces:  # An empty span means nothing to the readers of earlier releases.
+            spans.insert(0, (0, homes[-1]))
         return cls(min(now_ns, (1 << 64) - 1), spans[:SPANS_MAX])
+
+    def announces(self, now_ns: int) -> bool:
+        return self.spans[0][0] == 0 and abs(now_ns - self.written_ns) < ANNOUNCED_NS
 
     def encode(self) -> bytes:
         return _HEAD.pack(FORMAT, self.written_ns) + b"".join(_SPAN.pack(*s) for s in self.spans)

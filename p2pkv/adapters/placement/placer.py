@@ -157,6 +157,8 @@ class Placer:
             into.errors.update({at: v for at, v in own if v and type(v) is not bytes})
             entries = {at: entry for at, entry in read.items() if entry is not None}
             into.newest_ns = max([into.newest_ns, *[e.written_ns for e in entries.values()]])
+            now_ns = time.time_ns()
+            into.announced.update(at for at, e in entries.items() if e.announces(now_ns))
             yield entries
 
     def _spare_keys(self, keys: Sequence[bytes]) -> list[bytes]:
@@ -284,6 +286,9 @@ class Placer:
             return
         self._cache.survey_soon()
         marked = set()
+        is_announced, known.promised = known.promised == positions[0], None
+        if is_announced and self._is_usable(chain, known, positions[0]):
+            positions = positions[1:]  # That block has its home and its entry.
         for part in _by_run(positions, chain.run):
             first, entry, home = known.writing or (b"", 0, HASHED)
             if first != chain.first(part[0]) or part[0] <= entry:
@@ -291,7 +296,7 @@ class Placer:
                 known.writing = chain.first(part[0]), part[0], home
                 marked.add(part[0])
             known.saved.update(dict.fromkeys(part, home))
-        if len(positions) > 1:
+        if len(positions) > 1 and not is_announced:
             # Another host may be saving a prompt that begins alike, and get the run's first entry.
             # So the last block gets one too, and so does the next, which may be generated.
             marked.add(positions[-1])
@@ -299,11 +304,27 @@ class Placer:
         if marked:
             self._publish(chain, known, marked)
 
-    def _publish(self, chain: Chain, known: Whereabouts, blocks: set[int]) -> None:
+    def announce(self, chain: Chain, known: Whereabouts, position: int) -> None:
+        """Gives a home and an entry to a block that will be saved later, with those behind it."""
+        if self.by_host and position not in known.found:
+            home = known.saved[position] = self._choose(chain, known, position)
+            known.writing, known.promised = (chain.first(position), position, home), position
+            self._publish(chain, known, {position}, announces=True)
+
+    def _is_usable(self, chain: Chain, known: Whereabouts, position: int) -> bool:
+        """Returns False if the node that was chosen for a block has failed since."""
+        table, home = self._cache.client.router.table, known.saved[position]
+        if table is None or home == HASHED:
+            return False
+        return table.owner(bucket_of_home(chain.stem(position), home, table)) in self._usable(table)
+
+    def _publish(
+        self, chain: Chain, known: Whereabouts, blocks: set[int], *, announces: bool = False
+    ) -> None:
         stale = blocks & known.entries
         known.entries.update(blocks)
         keys = {at: chain.entry_keys(range(at, at + 1))[0] for at in blocks}
-        write = partial(self._write, keys, stale, known, chain.run)
+        write = partial(self._write, keys, stale, known, chain.run, announces)
         self._cache.store_pool.submit(Job(write, lambda why: None), 0)
 
     def _choose(self, chain: Chain, known: Whereabouts, position: int) -> int:
@@ -340,12 +361,15 @@ class Placer:
         with self._lock:
             return previous == run or self._successors.may_follow(previous, run)
 
-    def _write(self, keys: dict[int, bytes], stale: set[int], known: Whereabouts, run: int) -> None:
+    def _write(
+        self, keys: dict[int, bytes], stale: set[int], known: Whereabouts, run: int, announces: bool
+    ) -> None:
         now = max(time.time_ns(), known.newest_ns + 1)
         entries = {}
         for at, key in keys.items():
             described = range(max(0, at - RUNS_BACK * run), at + 1)
-            entries[key] = DirectoryEntry.of(known.homes(described), now).encode()
+            entry = DirectoryEntry.of(known.homes(described), now, announces=announces)
+            entries[key] = entry.encode()
         with suppress(P2PKVError):  # The save of the blocks meets the same error, and logs it.
             if failed := self._put(entries, [keys[at] for at in stale]):
                 spares = self._spare_keys(failed)

@@ -248,11 +248,12 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             self._events.begin_step()
         now = clock.monotonic()
         self._scheduler.time_prefills(scheduled, now)
-        if tokens := self._scheduler.take_loaded():
-            self._cache.savings.loaded(tokens, self._scheduler.prefills.token_s, now)
+        for tokens in self._scheduler.take_loaded():
+            self._cache.savings.loaded(tokens, self._scheduler.prefills.token_s(tokens), now)
         state = scheduler_output.kv_connector_block_state
         states = state.boundary_state_offloads
-        plan = self._scheduler.plan(scheduled, state.get_block_ids, states)
+        preempted = scheduler_output.preempted_req_ids or ()
+        plan = self._scheduler.plan(scheduled, state.get_block_ids, states, preempted)
         if not plan.loads:
             # The replicas of data parallelism may step together, so none must wait.
             is_alone = self._vllm_config.parallel_config.data_parallel_size == 1
@@ -280,7 +281,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             return
         saved = connector_output.kv_connector_worker_meta
         done = saved if isinstance(saved, SavesDone) else SavesDone({})
-        self._scheduler.arrived(connector_output.invalid_block_ids or (), done.counts, done.failed)
+        invalid = connector_output.invalid_block_ids or ()
+        self._scheduler.arrived(invalid, done.counts, done.failed, is_behind=done.is_behind)
         self._scheduler.loads_ended(
             connector_output.finished_recving or (), connector_output.failed_recving
         )
@@ -329,12 +331,6 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         if self._identity is not None and self._identity.wants_step:
             return True
         return self._scheduler is not None and self._scheduler.busy
-
-    def has_pending_block_frees(self) -> bool:
-        """Returns True while saves are about to give blocks back, so that vLLM preempts
-        no request.
-        """
-        return self._scheduler is not None and self._scheduler.frees_blocks_soon
 
     # -- resets
 
@@ -431,6 +427,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             self._worker.note_step()
             if connector_metadata.orders_loads:
                 self._worker.order_loads()
+            # The next turn of an answer that has ended may already be waiting for its blocks.
+            connector_metadata.step = self._worker.start_early_saves(connector_metadata.step)
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
         if self._worker is not None:
@@ -480,7 +478,9 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     def get_kv_connector_stats(self) -> Stats | None:
         scheduler = self._scheduler
         if scheduler and (dropped := scheduler.take_dropped()):
-            self._notices.tell_dropped("save", "saves hold all that saving_share_max allows")
+            self._notices.tell_dropped(
+                "save", "its request has ended while earlier saves were slow or had failed"
+            )
             self._tally.add(save_failed_blocks=dropped)
             self._cache.usage.add("dropped", dropped, dropped)
         if scheduler and (declined := scheduler.take_declined()):

@@ -71,6 +71,9 @@ class LayerGroups:
         self.block_tokens = math.lcm(hit_tokens or 1, *(group.block_tokens for group in groups))
         """A *block of the sequence* has so many tokens: whole blocks of every group."""
         self.hit_tokens = hit_tokens or self.block_tokens
+        full = [group for group in groups if group.kind is LayerKind.FULL] or groups
+        self.blocks_per_block = sum(self.block_tokens // group.block_tokens for group in full)
+        """A sequence takes about so many more of the engine's blocks with each of its own."""
         self.recurrent = any(group.kind is LayerKind.RECURRENT for group in groups)
         self.plain = len(groups) == 1 and groups[0].kind is LayerKind.FULL and not has_scratch
         """True if a prefix of a hit is a hit too, and vLLM can keep the start of a failed load."""
@@ -87,6 +90,10 @@ class LayerGroups:
         """Returns all that the names and keys of the groups' blocks depend on."""
         groups = " ".join(f"{g.number}:{g.kind.name}/{g.block_tokens}" for g in self.groups)
         return f"{groups}, hashes of {self.hash_tokens}, hits of {self.hit_tokens}"
+
+    def blocks(self, tokens: int) -> int:
+        """Returns how many blocks of the sequence these tokens take."""
+        return -(-tokens // self.block_tokens)
 
     def name_tokens(self, group: LayerGroup) -> int:
         """Returns the tokens between two names of the group."""

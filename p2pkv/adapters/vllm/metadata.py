@@ -41,6 +41,8 @@ class Transfer(NamedTuple):
     """What each block of a save has taken to compute."""
     length: int = 1
     """How many blocks of the sequence a load spares the engine."""
+    is_computed: bool = False
+    """True if earlier steps have computed all blocks of a save, so that it can begin at once."""
 
     @property
     def blocks(self) -> list[int]:
@@ -56,6 +58,8 @@ class StepPlan(NamedTuple):
     saves: list[Transfer]
     hosts: Sequence[str] = ()
     """The host of each rank, if there are loads."""
+    cancelled: Sequence[int] = ()
+    """These saves are to end as soon as they can."""
 
 
 class WorkerFacts(NamedTuple):
@@ -80,14 +84,20 @@ class SavesDone:
         counts: Mapping[int, int],
         failed: Iterable[int] = (),
         loads: Iterable[tuple[int, int, float, int]] = (),
+        is_behind: bool = False,
     ) -> None:
         self.counts = Counter(counts)
         self.failed = set(failed)
         """The saves of which some block was not stored."""
         self.loads = list(loads)
         """The blocks, bytes, seconds and local blocks of each load that has ended meanwhile."""
+        self.is_behind = is_behind
+        """True if some worker's saves do not keep up with the engine."""
 
     def aggregate(self, other: SavesDone) -> SavesDone:
         return SavesDone(
-            self.counts + other.counts, self.failed | other.failed, self.loads + other.loads
+            self.counts + other.counts,
+            self.failed | other.failed,
+            self.loads + other.loads,
+            self.is_behind or other.is_behind,
         )

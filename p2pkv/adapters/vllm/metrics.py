@@ -31,8 +31,6 @@ class Stats(KVConnectorStats):
             seconds = self.data.get(f"{what}_seconds", 0)
             if seconds:
                 counts[f"{what}_gb_per_s"] = round(self.data.get(size, 0) / seconds / 1e9, 3)
-        if avoided := self.data.get("avoided_seconds"):
-            counts["net_seconds_saved"] = round(avoided - self.data.get("overhead_seconds", 0), 4)
         return counts
 
     def is_empty(self) -> bool:

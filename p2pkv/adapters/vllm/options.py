@@ -67,8 +67,7 @@ class Options(VllmOptions, frozen=True, kw_only=True, forbid_unknown_fields=True
     save_generated: bool = True
     """Also blocks of generated tokens, not of prompts alone."""
     lookup_wait_s: Duration = 0.002
-    """A step of the scheduler waits this long for a lookup, and then goes on with other requests.
-    """
+    """A step of the scheduler waits this long for all its lookups, and then goes on."""
     handover_timeout_s: Duration = 2.0
     """A consumer waits this long for the blocks that a producer said it was saving."""
     saving_share_max: Annotated[float, Limit(gt=0, le=0.9)] = 0.25

@@ -126,6 +126,22 @@ class RequestBlocks:
         """Notes where these names of a group are being saved for another request."""
         self._known[group.number].saved.update(homes)
 
+    def announce(self, hashes: Sequence[bytes], tokens: int) -> None:
+        """Tells other engines that the blocks behind so many tokens will be saved later."""
+        group = self._layers.groups[0]
+        # No hit ends within the answer of a recurrent model, so nobody should wait for one.
+        if group.kind is LayerKind.FULL and not self._layers.recurrent:
+            chain, known = self._keys.chain(group, hashes), self._known[group.number]
+            self._placer.announce(chain, known, self._name_behind(tokens))
+
+    def is_announced(self, tokens: int) -> bool:
+        """Returns True if the lookup has met such an announcement."""
+        return self._name_behind(tokens) in self._known[self._layers.groups[0].number].announced
+
+    def _name_behind(self, tokens: int) -> int:
+        group = self._layers.groups[0]
+        return (tokens + group.block_tokens) // self._layers.name_tokens(group) - 1
+
     def place(self, group: LayerGroup, hashes: Sequence[bytes], blocks: Held) -> list[Run]:
         """Chooses where blocks are saved, and returns a plan's runs for them."""
         chain, names = self._keys.chain(group, hashes), list(blocks)

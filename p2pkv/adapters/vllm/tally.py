@@ -27,7 +27,7 @@ COUNTS = {
     "load_failed_blocks": "Blocks that were found but could not be loaded, and were recomputed",
     "loaded_tokens": "Tokens of prompts that were loaded instead of computed",
     "avoided_seconds": "The estimated time that computing the loaded tokens would have taken",
-    "overhead_seconds": "Time spent in lookups and loads; subtract it from avoided_seconds",
+    "overhead_seconds": "The summed time of lookups and loads, during which the engine computes",
     "saved_blocks": "Blocks that were saved, counted once for each worker",
     "saved_bytes": "Bytes of the blocks that were saved",
     "save_seconds": "Time spent saving blocks",

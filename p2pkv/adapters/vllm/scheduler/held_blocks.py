@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from itertools import islice
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Protocol
+
+WindowBlocks = Mapping[tuple[int, int], int]
+"""The engine's blocks, by the number of their group of layers and their place in its table."""
 
 
 class BlockPool(Protocol):
@@ -16,6 +18,7 @@ class BlockPool(Protocol):
 
     def touch(self, blocks: Sequence[Any]) -> None: ...
     def free_blocks(self, ordered_blocks: Any) -> None: ...
+    def get_num_free_blocks(self) -> int: ...
 
 
 class HeldBlocks:
@@ -29,7 +32,11 @@ class HeldBlocks:
         self._pool = pool
         self._workers = workers
         self._alone_max = max(1, int(len(pool.blocks) * fraction))
-        self._count = 0
+        self.pool_size = len(pool.blocks)
+        self.count = 0
+        """The jobs hold so many blocks."""
+        self._windows: dict[str, WindowBlocks] = {}
+        """The blocks that are held in case their request ends before its next block is full."""
         self._held: dict[int, tuple[list[int], int]] = {}
         """The blocks of a job, and how many workers are not done with it."""
         self._whole: dict[int, int] = {}
@@ -40,34 +47,52 @@ class HeldBlocks:
         return bool(self._held)
 
     @property
+    def free(self) -> int:
+        """Returns how many blocks of the pool nobody holds."""
+        return self._pool.get_num_free_blocks()
+
+    @property
     def have_room(self) -> bool:
         """Returns True if another save may begin."""
-        if self._count < self._alone_max:
-            return True
-        return next(islice(self._held_alone(), self._alone_max - 1, None), None) is None
+        return next(self.jobs_beyond(self._alone_max - 1), None) is None
 
     def __contains__(self, block: int) -> bool:
         """Returns True if the block is being saved as a full block."""
         return block in self._whole
 
-    @property
-    def hold_alone(self) -> bool:
-        """Returns True if some block is held by nobody else, so that the end of its save will free
-        it.
-        """
-        return next(self._held_alone(), None) is not None
+    def jobs_beyond(self, limit: int) -> Iterator[int]:
+        """Yields the jobs that hold blocks alone, except the oldest that hold ``limit`` in all."""
+        if self.count <= limit:
+            return
+        pool, total = self._pool.blocks, 0
+        for job, (blocks, _) in self._held.items():
+            alone = [pool[block].ref_cnt for block in blocks].count(1)
+            total += alone
+            if alone and total > limit:
+                yield job
 
-    def _held_alone(self) -> Iterator[int]:
-        pool = self._pool.blocks
-        for blocks, _ in self._held.values():
-            for block in blocks:
-                if pool[block].ref_cnt == 1:
-                    yield block
+    def keep_window(self, request: str, blocks: WindowBlocks) -> None:
+        """Holds these blocks for a request, in place of those that were last given for it."""
+        pool, former = self._pool, self._windows.pop(request, {})
+        if blocks:
+            pool.touch([pool.blocks[block] for block in blocks.values()])
+            self._windows[request] = blocks
+        if former:
+            pool.free_blocks([pool.blocks[block] for block in former.values()])
+
+    def kept_window(self, request: str) -> WindowBlocks:
+        return self._windows.get(request, {})
+
+    @property
+    def keep_windows(self) -> bool:
+        return bool(self._windows)
 
     def release_all(self) -> None:
         """Releases all blocks, since no worker reads them any more. Later reports are ignored."""
         for job in list(self._held):
             self.release(job)
+        for request in list(self._windows):
+            self.keep_window(request, {})
 
     def release(self, job: int) -> None:
         self.done(job, self._workers)
@@ -81,7 +106,7 @@ class HeldBlocks:
         self._held[job] = (blocks, self._workers)
         if whole:
             self._whole.update(dict.fromkeys(blocks, job))
-        self._count += len(blocks)
+        self.count += len(blocks)
 
     def done(self, job: int, workers: int = 1) -> bool:
         """Notes that ``workers`` more workers have ended a job.
@@ -98,7 +123,7 @@ class HeldBlocks:
         for block in blocks:
             if self._whole.get(block) == job:
                 del self._whole[block]
-        self._count -= len(blocks)
+        self.count -= len(blocks)
         # The end of a sequence first: what is freed first is evicted first.
         self._pool.free_blocks([self._pool.blocks[block] for block in reversed(blocks)])
         return True

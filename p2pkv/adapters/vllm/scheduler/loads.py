@@ -7,6 +7,9 @@ from collections.abc import Iterable
 from p2pkv.adapters.vllm.layer_groups import LayerGroups, LayerKind
 from p2pkv.adapters.vllm.scheduler.tracking import RequestLoad, Tracked, VllmRequest
 
+SHARED_PART = 4
+"""A request waits for another's load if it needs at least one in so many of its blocks."""
+
 
 class LoadsUnderWay:
     """Keeps a load until its request runs or begins anew, or has ended and the load too.
@@ -26,10 +29,22 @@ class LoadsUnderWay:
     def add(self, request: VllmRequest, start: int, end: int) -> None:
         name = request.request_id
         load = self._loads[name] = RequestLoad(
-            request, start, end, self._hash_behind(request, start)
+            request, start, end, self._hash_behind(request, start), self._shared_at(start, end)
         )
         self._by_first.setdefault(load.first, {})[name] = load
         self._unreported.add(name)
+
+    def _shared_at(self, start: int, end: int) -> int:
+        """A window or a recurrent state helps only a request that has all tokens before it. And
+        nobody should wait for a long load that merely begins with the same system prompt."""
+        is_full = all(group.kind is LayerKind.FULL for group in self._layers.groups)
+        last = start + (end - start) // SHARED_PART if is_full else end - 1
+        return last // self._layers.hash_tokens
+
+    @property
+    def tokens_under_way(self) -> int:
+        loads = map(self._loads.__getitem__, self._unreported)
+        return sum(load.end - load.start for load in loads)
 
     def _hash_behind(self, request: VllmRequest, tokens: int) -> bytes:
         at = tokens // self._layers.hash_tokens
@@ -83,7 +98,7 @@ class LoadsUnderWay:
             self.take(name)
 
     def should_wait(self, tracked: Tracked, start: int, end: int) -> bool:
-        """Returns True if another request is loading the start of what this one would load.
+        """Returns True if another request is loading the start of what this one could load.
 
         vLLM shares a loaded block only when the load has ended. A request waits for one load at
         each place, since otherwise loads that fail would be tried one after the other.
@@ -94,7 +109,10 @@ class LoadsUnderWay:
         if awaited is not None and awaited.start == start:
             return self._is_running(awaited)
         for load in self._by_first.get(self._hash_behind(request, start), {}).values():
-            if self._is_running(load) and self._serves(load, request, end):
+            place = slice(load.shared_at, load.shared_at + 1)
+            is_shared = request.block_hashes[place] == load.request.block_hashes[place]
+            is_usable = place.stop * self._layers.hash_tokens <= end
+            if is_shared and is_usable and self._is_running(load):
                 tracked.awaited = load
                 return True
         return False
@@ -102,12 +120,3 @@ class LoadsUnderWay:
     def _is_running(self, load: RequestLoad) -> bool:
         name = load.request.request_id
         return self._loads.get(name) is load and name not in self._aborted
-
-    def _serves(self, load: RequestLoad, request: VllmRequest, end: int) -> bool:
-        """A window or a recurrent state helps only a request that has all tokens before it."""
-        if all(group.kind is LayerKind.FULL for group in self._layers.groups):
-            return True
-        last = load.end - 1
-        return load.end <= end and (
-            self._hash_behind(request, last) == self._hash_behind(load.request, last)
-        )

@@ -1,9 +1,15 @@
-"""Runs lookups in the background, so that they never block the scheduler, which polls for them."""
+"""Runs lookups in the background, so that they never block the scheduler, which polls for them.
+
+When a request is told to come back later, vLLM asks about the next one, and so on through its whole
+queue. A step therefore looks up only as many requests as the engine could admit. The request at the
+head of the queue may wait long for blocks, so its answer is renewed meanwhile.
+"""
 
 from __future__ import annotations
 
 import threading
 import time
+from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -18,10 +24,19 @@ from p2pkv.adapters.vllm.layer_groups import LayerGroups, Presence
 from p2pkv.adapters.vllm.request_blocks import RequestBlocks
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.clock import MILLISECOND_NS
-from p2pkv.errors import P2PKVError
+from p2pkv.errors import DeadlineExceeded, P2PKVError
 
 FRESH_NS = 250 * MILLISECOND_NS
-"""A request that has been queued for longer than this is looked up again at its turn."""
+"""An answer is renewed when it is this old, and serves until it is twice as old."""
+FRESH_TOKENS = 8192
+"""The answer for a longer prompt lasts longer in proportion, since its lookup costs more."""
+LOOKUPS_MAX, TOKENS_MAX = 32, 16384
+"""No further lookup begins while so many are under way, or lookups of so many tokens. They share
+the interpreter with the engine, and those tokens take them about 6 ms."""
+SHORT_TOKENS = 2048
+"""At its turn, a prompt of up to this length is looked up beside long ones."""
+SAVES_KEPT = 4096
+"""This many of the engine's last saves are remembered, for the answers that they outdate."""
 
 
 class Question(NamedTuple):
@@ -48,10 +63,12 @@ class Question(NamedTuple):
 class Found:
     """What a lookup found, once ``ready``."""
 
-    def __init__(self, question: Question, blocks: RequestBlocks, now: int) -> None:
+    def __init__(self, question: Question, blocks: RequestBlocks, now: int, step: int) -> None:
         self.question = question
         self.blocks = blocks
         self.asked_at = now
+        self.asked_in = self.answered_in = step
+        """The numbers of the engine's steps in which the lookup began and ended."""
         self.ready = threading.Event()
         self.tokens = 0
         """Where the hit ends. It goes on from the engine's own blocks, if the store lacks those."""
@@ -65,15 +82,34 @@ class Found:
         """No block before this token needs to be saved."""
         self.complete = False
         """True if the blocks that were not found are known to be absent."""
+        self.timed_out = False
+        """True if a node has not answered in time."""
+        self.lacking: Sequence[bytes] = ()
+        """The names of the blocks with which the hit would go on."""
         self.saves_own = False
         """True if those of the engine's own blocks that were not found are to be saved."""
         self.waits_for_own_node = False
         """True if nothing of the request is to be saved while this host's node is away."""
         self.early = False
         """True if the producer has yet to save some of the promised blocks."""
+        self.is_announced = False
+        """True if the hit ends within an answer whose engine is about to save the rest."""
         self.uncounted: list[Any] | None = None
         """For the metrics, this has True for each block of the hit, and False or the error for each
-    later one. It is None once ``Lookups.accept`` has counted them."""
+        later one. It is None once ``Lookups.accept`` has counted them."""
+        self._local: tuple[tuple[int, int], list[bool]] | None = None
+
+    @property
+    def fresh_ns(self) -> int:
+        """Returns the age at which the answer is renewed, which is sooner if it has failed."""
+        fresh = FRESH_NS * max(FRESH_TOKENS, self.question.tokens_max) // FRESH_TOKENS
+        return fresh // 4 if self.ready.is_set() and not self.complete else fresh
+
+    def local_blocks(self, start: int, end: int) -> list[bool]:
+        """Keeps ``RequestBlocks.local_blocks``, for which a waiting request asks in every step."""
+        if self._local is None or self._local[0] != (start, end):
+            self._local = (start, end), self.blocks.local_blocks(self.question.hashes, start, end)
+        return self._local[1]
 
 
 @dataclass(slots=True)
@@ -84,6 +120,10 @@ class RequestLookups:
     """The lookup that was begun before the request's turn."""
     at_turn: Found | None = None
     """The lookup that serves the request's turn."""
+    renewal: Found | None = None
+    """The lookup that replaces that one when it is ready."""
+    may_retry: bool = True
+    """True until a lookup has been repeated for a timeout."""
     blocks: RequestBlocks | None = None
     """Where the request's blocks lie, as far as its last lookup and its saves tell."""
 
@@ -95,56 +135,124 @@ class RequestLookups:
 
     def forget_answers(self) -> None:
         """Has the request's next question asked anew."""
-        self.ahead = self.at_turn = None
+        self.ahead = self.at_turn = self.renewal = None
 
 
 class Lookups:
     """Looks requests up, and keeps the answers in each one's ``record``. One thread calls it.
 
-    A question that starts a lookup waits for its answer for up to ``wait_s``, which most answers
-    need less than; any other does not wait at all.
+    The questions of one step together wait up to ``wait_s`` for the lookups that they start.
     """
 
     def __init__(
         self, cache: Cache, wait_s: float, tally: Tally, placer: Placer | None = None
     ) -> None:
         self._cache = cache
-        self._wait_s = wait_s
+        self._wait_s = self._wait_left_s = wait_s
         self._tally = tally
         self._placer = placer or Placer(cache, by_host=False)
+        self._step = 0
+        self._deferred: dict[str, Question] = {}
+        """These requests were passed over in this step, since their lookups are under way."""
+        self._ahead: list[Found] = []
+        """The lookups ahead of a turn that were begun in this step, or were under way before it."""
+        self._saved_in: OrderedDict[bytes, int] = OrderedDict()
+        """The step in which each save was reported, by the name of its first block."""
+
+    def end_step(self) -> None:
+        self._step += 1
+        self._wait_left_s = self._wait_s
+        self._deferred.clear()
+        self._ahead = [found for found in self._ahead if not found.ready.is_set()]
+
+    def note_saved(self, first_name: bytes) -> None:
+        """Outdates the answers that lack the first block of a save that has ended."""
+        self._saved_in[first_name] = self._step
+        if len(self._saved_in) > SAVES_KEPT:
+            self._saved_in.popitem(last=False)
+
+    @property
+    def may_look_ahead(self) -> bool:
+        tokens = sum(found.question.tokens_max for found in self._ahead)
+        return len(self._ahead) < LOOKUPS_MAX and tokens < TOKENS_MAX
 
     def queued(self, record: RequestLookups, question: Question, now: int) -> None:
         """Looks a request up ahead of its turn, which marks its blocks and brings them up from
         disk."""
-        record.ahead = self._ask(record, question, now, ahead=True)
+        found = self._ask(question, now, ahead=True)
+        record.ahead, record.blocks = found, found.blocks
+        self._ahead.append(found)
 
-    def found(self, record: RequestLookups, question: Question, now: int) -> Found | None:
-        """Starts the request's lookup unless it has a fresh one.
+    def found(
+        self, record: RequestLookups, question: Question, now: int, free_tokens: int
+    ) -> Found | None:
+        """Returns an answer that is fresh enough for the request's turn, or None for "later".
 
-        Returns its answer, or None if that has not come.
+        The engine's free blocks have room for ``free_tokens``.
         """
-        found = record.at_turn
-        if found is None:
-            found, record.ahead = record.ahead, None
-            if found is None or not _answers(found, question, now):
-                found = self._ask(record, question, now, ahead=False)
-            record.at_turn = found
-            found.ready.wait(self._wait_s)
-        if not found.ready.is_set():
-            return None
-        if not _holds_with(found, question.own_tokens):
+        found = self._latest(record, question, now)
+        if found and (found.question.asks_all or question.own_tokens < found.question.own_tokens):
             # An engine that evicts the request's blocks may evict more, so all are asked for.
-            asks_all = question.asks_all or question.own_tokens < found.question.own_tokens
-            found = self._ask(record, question._replace(asks_all=asks_all), now, ahead=False)
-            record.at_turn = found
-            if not found.ready.wait(self._wait_s):
+            question = question._replace(asks_all=True)
+        is_ready = found is not None and found.ready.is_set()
+        if found is None or (is_ready and not self._serves(found, question, now)):
+            if not self._may_ask(question, free_tokens):
                 return None
-        if not found.early:
-            self.accept(found)
+            found = self._ask(question, now)
+            record.renewal, is_ready = None, self._wait_for(found)
+        if is_ready and found.timed_out and record.may_retry:
+            # One late answer should not cost a whole prompt. A second opens the node's breaker.
+            found, record.may_retry, is_ready = self._ask(question, now), False, False
+        record.at_turn, record.blocks = found, found.blocks
+        if not is_ready:
+            self._deferred[question.request] = question
+            return None
         return found
 
+    def renew(self, record: RequestLookups, now: int) -> None:
+        """Asks again if that is due, for a request that has an answer and waits for blocks."""
+        found = record.answer
+        if found and record.renewal is None and now - found.asked_at >= found.fresh_ns:
+            record.renewal = self._ask(found.question, now)
+
+    def _latest(self, record: RequestLookups, question: Question, now: int) -> Found | None:
+        ahead, renewal, record.ahead = record.ahead, record.renewal, None
+        if renewal and renewal.ready.is_set():
+            record.at_turn, record.renewal = renewal, None
+        elif record.at_turn is None and ahead and _answers(ahead, question, now):
+            record.at_turn = ahead
+            self._wait_for(ahead)
+        return record.at_turn
+
+    def _serves(self, found: Found, question: Question, now: int) -> bool:
+        # A step may take longer than an answer lasts, and the next one must be able to use it.
+        if now - found.asked_at >= 2 * found.fresh_ns and self._step > found.answered_in + 1:
+            return False
+        if any(self._saved_in.get(name, 0) > found.asked_in for name in found.lacking):
+            return False
+        return _holds_with(found, question.own_tokens)
+
+    def _may_ask(self, question: Question, free_tokens: int) -> bool:
+        before = self._deferred.values()
+        if not before:
+            return True
+        if len(before) >= LOOKUPS_MAX:
+            return False
+        if sum(asked.tokens_max - asked.own_tokens for asked in before) >= free_tokens:
+            return False
+        is_short = question.tokens_max <= SHORT_TOKENS
+        return is_short or sum(asked.tokens_max for asked in before) < TOKENS_MAX
+
+    def _wait_for(self, found: Found) -> bool:
+        if self._wait_left_s <= 0:
+            return found.ready.is_set()
+        begin = time.perf_counter()
+        is_ready = found.ready.wait(self._wait_left_s)
+        self._wait_left_s -= time.perf_counter() - begin
+        return is_ready
+
     def accept(self, found: Found) -> None:
-        """Takes an answer as the last one, and counts it for the log, the cluster and vLLM."""
+        """Counts the answer with which a request is admitted, for the log, the cluster and vLLM."""
         outcomes, found.uncounted = found.uncounted, None
         if outcomes is None:
             return
@@ -170,9 +278,9 @@ class Lookups:
     def finished(self, request: str) -> None:
         self._cache.finished(request)
 
-    def _ask(self, record: RequestLookups, question: Question, now: int, *, ahead: bool) -> Found:
-        blocks = record.blocks = RequestBlocks(self._placer, question.keys)
-        found = Found(question._replace(hashes=list(question.hashes)), blocks, now)
+    def _ask(self, question: Question, now: int, *, ahead: bool = False) -> Found:
+        blocks = RequestBlocks(self._placer, question.keys)
+        found = Found(question._replace(hashes=list(question.hashes)), blocks, now, self._step)
         end = partial(self._end, found, time.perf_counter())
 
         def run() -> None:
@@ -206,6 +314,10 @@ class Lookups:
             found.saved_tokens = min(found.stored_tokens, layers.full_prefix(found.there))
         errors, own = blocks.errors(), question.own_tokens // layers.block_tokens
         found.complete = not errors
+        found.timed_out = DeadlineExceeded in map(type, errors.values())
+        found.lacking = _lacking(question, there)
+        behind = max(found.full_prefix, question.own_tokens)
+        found.is_announced = behind < question.tokens_max and blocks.is_announced(behind)
         found.saves_own = self._placer.can_replace(e for at, e in errors.items() if at < own)
         found.waits_for_own_node = bool(errors) and blocks.wait_for_own_node(question.hashes)
         found.early = found.complete and found.tokens // layers.block_tokens < question.promised
@@ -221,6 +333,7 @@ class Lookups:
         seconds, unavailable = time.perf_counter() - begin, int(not found.complete)
         self._cache.savings.spent(seconds)
         self._tally.add(lookups=1, lookups_unavailable=unavailable, lookup_seconds=seconds)
+        found.answered_in = self._step
         found.ready.set()
 
 
@@ -237,6 +350,15 @@ def _measure(found: Found, there: Presence) -> None:
             found.full_prefix = full_prefix
 
 
+def _lacking(question: Question, there: Presence) -> list[bytes]:
+    """Returns the names of the first block that is not there, and the first behind the engine's."""
+    layers, row = question.layers, there[0]
+    group = layers.groups[0]
+    names = layers.names(group, question.hashes)
+    starts = {0, question.own_tokens // layers.name_tokens(group)}
+    return [names[row.index(False, start)] for start in starts if False in row[start:]]
+
+
 def _holds_with(found: Found, own_tokens: int) -> bool:
     """Returns True if an answer is still right now that the engine has so many tokens itself."""
     asked = found.question
@@ -251,4 +373,4 @@ def _answers(ahead: Found, question: Question, now: int) -> bool:
     is_same = asked.tokens_max == question.tokens_max and asked.hashes[-1] == question.hashes[-1]
     has_failed = ahead.ready.is_set() and not ahead.complete
     is_enough = asked.own_tokens <= question.own_tokens
-    return is_same and is_enough and not has_failed and now - ahead.asked_at < FRESH_NS
+    return is_same and is_enough and not has_failed and now - ahead.asked_at < ahead.fresh_ns

@@ -3,13 +3,17 @@
 Full attention is saved whole. A window serves only a hit that ends where it does, so it is saved
 only where a later prompt can go on: at the end of the prompt and of the answer, where the prompt
 has parted from another, and at vLLM's retention interval.
+
+A prompt's blocks are saved by the step that computes them. A put costs as much as dozens of further
+blocks in it, so those of an answer wait until they make a run, or until the request ends or is in
+danger of being preempted. The request holds them meanwhile.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from p2pkv.adapters.cache.pace import Pace
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
@@ -21,11 +25,24 @@ from p2pkv.adapters.vllm.scheduler.tracking import State, Tables, Tracked, VllmR
 
 LIMIT_PARAM = "max_offload_tokens"
 """By this entry of its ``kv_transfer_params``, a request limits what is stored of it."""
+RUN_BLOCKS = 64
+"""The blocks of an answer are saved when so many are waiting."""
+TEMPLATE_TOKENS = 16
+"""A chat template may leave so many of a prompt's last tokens out of the next prompt."""
 
 TablesOf = Callable[[str], Tables | None]
 """Gives the tables of a request. vLLM copies them for that, so they are asked for only at need."""
-InStore = tuple[VllmRequest, RequestBlocks, int, int]
-"""Says that a request's blocks from one to another are in the store, and where."""
+
+
+class InStore(NamedTuple):
+    """Says that a request's blocks from one to another are in the store, and where."""
+
+    request: VllmRequest
+    blocks: RequestBlocks
+    start: int
+    stop: int
+    first_name: bytes = b""
+    """The name of the first block that was saved for that."""
 
 
 class SavePlanner:
@@ -42,6 +59,7 @@ class SavePlanner:
         self._blocks_of = blocks_of
         self._layers = layers
         self._block = layers.block_tokens
+        self._windows = [group for group in layers.groups if group.kind is LayerKind.LOCAL]
         self._names = names
         self._saving = saving
         self._held_blocks = saving.held_blocks
@@ -51,19 +69,20 @@ class SavePlanner:
         self._dropped = 0
         self._has_room: bool | None = None
 
-    def begin_step(self) -> None:
-        self._saving.begin_step()
+    def begin_step(self, *, lacks_blocks: bool) -> None:
+        self._saving.begin_step(lacks_blocks=lacks_blocks)
         self._has_room = None
 
     def _may_save(self) -> bool:
         """Asks for room once in a step, since that may have to look at every block."""
         if self._has_room is None:
             self._has_room = self._held_blocks.have_room
-        return self._has_room
+        return self._has_room and self._saving.room > 0
 
     def finished(self, tracked: Tracked) -> None:
         """Drops the blocks of a request that were still waiting for room."""
         self._dropped += max(0, tracked.postponed - tracked.saved)
+        self._held_blocks.keep_window(tracked.request.request_id, {})
 
     def take_dropped(self) -> int:
         """Returns how many blocks were not saved for want of room, since the last call."""
@@ -97,7 +116,8 @@ class SavePlanner:
         """Returns the tokens at which a later prompt can go on, as far as they are known ahead."""
         request, limit = tracked.request, self._limit(tracked)
         prompt = request.num_prompt_tokens
-        ends = prompt - 1, prompt, request.shared_prefix_boundary, tracked.parts_at
+        ends = [max(0, prompt - min(TEMPLATE_TOKENS, self._block)), prompt - 1, prompt]
+        ends += [request.shared_prefix_boundary, tracked.parts_at]
         return [min(end, limit) for end in ends]
 
     def _unsaved(self, tracked: Tracked, group: LayerGroup, blocks: Held) -> Held:
@@ -105,91 +125,174 @@ class SavePlanner:
         there = tracked.there[self._layers.groups.index(group)] if tracked.there else ()
         return {name: b for name, b in blocks.items() if name >= len(there) or not there[name]}
 
-    def save_blocks(self, tracked: Tracked, tokens: int, tables_of: TablesOf) -> None:
-        """Saves the unsaved blocks of attention that are full after this step.
+    def save_blocks(
+        self, running: Sequence[Tracked], scheduled: Mapping[str, int], tables_of: TablesOf
+    ) -> None:
+        """Saves the blocks of attention that are due after this step.
 
-        Without room they wait for a later step of the request, which holds them anyway.
+        Without room they wait for a later step of their request, which holds them anyway.
         """
-        name = tracked.request.request_id
-        start, full = tracked.saved, (tracked.request.num_computed_tokens + tokens) // self._block
-        if full <= start or tracked.origin is None or self._limit(tracked) // self._block <= start:
+        endangered = self._endangered(running)
+        for tracked in running:
+            request, is_endangered = tracked.request, tracked in endangered
+            tokens = request.num_computed_tokens + scheduled[request.request_id]
+            full = tracked.computed = tokens // self._block
+            if full > tracked.saved and (full > tracked.considered or is_endangered):
+                self._consider(tracked, tables_of, is_endangered=is_endangered)
+
+    def _endangered(self, running: Sequence[Tracked]) -> set[Tracked]:
+        """Returns the requests that vLLM would preempt to give each running one its next block.
+
+        It reuses their blocks at once, so afterwards it is too late to save them.
+        """
+        lacking = len(running) - self._held_blocks.free // self._layers.blocks_per_block
+        endangered: set[Tracked] = set()
+        if lacking > 0:
+            order = sorted(running, key=lambda tracked: tracked.request.priority)
+            while lacking > 0:
+                endangered.add(tracked := order.pop())
+                lacking -= max(1, tracked.computed - tracked.shared_blocks)
+        return endangered
+
+    def _consider(self, tracked: Tracked, tables_of: TablesOf, *, is_endangered: bool) -> None:
+        """Saves the request's full blocks, or lets them wait for their run."""
+        request, start, limit = tracked.request, tracked.saved, self._limit(tracked)
+        if tracked.origin is None or limit // self._block <= start:
             return
-        (chain, savable), tables = self._savable(tracked), tables_of(name)
-        full = min(full, savable // self._block)
-        if full <= start or not tables:
+        chain, savable = self._savable(tracked)
+        full = min(tracked.computed, savable // self._block)
+        if full <= start:
             return
-        if not self._may_save():
+        # The last token of an answer is never computed.
+        last = min(limit, request.num_prompt_tokens + request.max_tokens - 1) // self._block
+        is_due = (
+            start < request.num_prompt_tokens // self._block
+            or full >= min(start + RUN_BLOCKS, last)
+            or is_endangered
+            or self._loses_window(tracked, full)
+        )
+        if self._windows and full > max(tracked.considered, tracked.postponed):
+            self._keep_window(tracked, full, tables_of)
+        if not is_due:
+            if tracked.considered <= start and not tracked.has_gap:
+                self._blocks_of(tracked).announce(chain, start * self._block)
+            tracked.considered = full
+            return
+        stop = self._within_room(tracked, full)
+        if stop > start and (tables := tables_of(request.request_id)):
+            self._save(tracked, chain, tables, stop, is_last=stop == last)
+
+    def _within_room(self, tracked: Tracked, full: int) -> int:
+        """Returns the block up to which the request's full ones can be saved now."""
+        stop = tracked.saved
+        if not tracked.has_gap and self._may_save():
+            stop = min(full, stop + max(1, self._saving.room // self._layers.blocks_per_block))
+        if stop < full:
             tracked.postponed = full
+        return stop
+
+    def _first_safe(self, group: LayerGroup, full: int) -> int:
+        """Returns the first block of a window that vLLM keeps until the next block is considered.
+
+        Draft tokens and overlapping steps may delay that by a part of a further block.
+        """
+        return group.skipped((full + 2) * self._block) // group.block_tokens
+
+    def _loses_window(self, tracked: Tracked, full: int) -> bool:
+        """Returns True if vLLM is about to free a block of a window that waits to be saved."""
+        for group in self._windows:
+            span = tracked.saved * self._block, full * self._block
+            waiting = self._layers.useful(group, *span, self._window_ends(tracked)).positions
+            if waiting and waiting[0] < self._first_safe(group, full):
+                return True
+        return False
+
+    def _keep_window(self, tracked: Tracked, full: int, tables_of: TablesOf) -> None:
+        """Holds the start of the answer's present windows, which vLLM frees before the next block
+        is full. If the answer ends before that, the next turn needs these windows."""
+        name, end = tracked.request.request_id, full * self._block
+        if end <= tracked.request.num_prompt_tokens or not (tables := tables_of(name)):
             return
-        tracked.saved = tracked.computed = full
+        kept = {}
+        for group in self._windows:
+            first = group.skipped(end) // group.block_tokens
+            places = range(first, min(self._first_safe(group, full), end // group.block_tokens))
+            table, null = tables[group.number], self._held_blocks.null_block
+            for place, block in held(Needed(places, places), table, null).items():
+                kept[group.number, place] = block
+        self._held_blocks.keep_window(name, kept)
+
+    def save_rest(self, tracked: Tracked, tables: Tables) -> None:
+        """Saves what is left of a request that has ended, and the windows at its answer's end."""
+        request = tracked.request
+        chain, savable = self._savable(tracked)
+        full = min(tracked.computed, min(request.num_computed_tokens, savable) // self._block)
+        if not full or full < tracked.saved:
+            return
+        if kept := self._held_blocks.kept_window(request.request_id):
+            tables = whole = [list(table) for table in tables]
+            for (number, place), block in kept.items():
+                if whole[number][place : place + 1] == [self._held_blocks.null_block]:
+                    whole[number][place] = block
+        stop = self._within_room(tracked, full)
+        if not tracked.has_gap and self._may_save():
+            self._save(tracked, chain, tables, stop, is_last=stop == full, is_computed=True)
+
+    def _save(
+        self,
+        tracked: Tracked,
+        chain: Sequence[bytes],
+        tables: Tables,
+        stop: int,
+        *,
+        is_last: bool,
+        is_computed: bool = False,
+    ) -> None:
+        """Plans one save of the unsaved blocks of attention before block ``stop``."""
+        start, places = tracked.saved, self._blocks_of(tracked)
+        tracked.saved = tracked.considered = stop
+        ends, null = self._window_ends(tracked), self._held_blocks.null_block
+        last_windows = self._last_windows(tracked, tables, stop) if is_last else {}
         wanted: list[tuple[LayerGroup, Held]] = []
-        ends = self._window_ends(tracked)
         for group in self._layers.groups:
-            if group.kind is not LayerKind.RECURRENT:
-                useful = self._layers.useful(group, start * self._block, full * self._block, ends)
-                blocks = self._unsaved(
-                    tracked, group, held(useful, tables[group.number], self._held_blocks.null_block)
-                )
-                if group.kind is LayerKind.LOCAL:
-                    blocks = dict(
-                        sorted({**self._fleeting(tracked, group, tables), **blocks}.items())
-                    )
-                # A block that is held is being saved for another request that begins alike.
-                shared = {at: self._homes[b] for at, b in blocks.items() if b in self._held_blocks}
-                self._blocks_of(tracked).note_saved(group, shared)
-                if own := {at: block for at, block in blocks.items() if at not in shared}:
-                    wanted.append((group, own))
+            if group.kind is LayerKind.RECURRENT:
+                continue
+            useful = self._layers.useful(group, start * self._block, stop * self._block, ends)
+            blocks = self._unsaved(tracked, group, held(useful, tables[group.number], null))
+            if window := last_windows.get(group.number):
+                blocks = dict(sorted({**window, **blocks}.items()))
+            # A block that is held is being saved for another request that begins alike.
+            shared = {at: self._homes[b] for at, b in blocks.items() if b in self._held_blocks}
+            places.note_saved(group, shared)
+            if own := {at: block for at, block in blocks.items() if at not in shared}:
+                wanted.append((group, own))
         if wanted:
-            note = tracked.request, self._blocks_of(tracked), start, full
             save = self._transfer(tracked, chain, wanted)
-            self._saving.add(save, note)
+            note = InStore(tracked.request, places, start, stop, save.runs[0].hashes[0])
+            if is_computed:
+                # A next turn waits for the blocks of the first group, so those are stored last.
+                first = self._layers.groups[0].number
+                save.runs.sort(key=lambda run: run.group == first)
+            self._saving.add(save._replace(is_computed=is_computed), note)
             for run in save.runs:
                 self._homes.update(dict.fromkeys(run.blocks, run.home))
 
-    def _lacking(self, tracked: Tracked, group: LayerGroup, window: Needed) -> Needed:
-        """Leaves out the blocks of a window that were found or saved."""
-        saved = self._blocks_of(tracked).saved(group)
-        places = self._unsaved(tracked, group, dict(zip(*window, strict=True)))
-        names = [name for name in places if name not in saved]
-        return Needed(names, [places[name] for name in names])
-
-    def _fleeting(self, tracked: Tracked, group: LayerGroup, tables: Tables) -> Held:
-        """Returns the start of the answer's present window, as far as vLLM will have freed it
-        before the next block of the sequence is full.
-
-        That is nothing for most models, whose windows consist of whole such blocks.
-        """
-        end = tracked.computed * self._block
-        if end <= tracked.request.num_prompt_tokens:
-            return {}
-        names, positions = self._layers.needed(group, 0, end)
-        freed = 0
-        if positions:
-            first_kept = group.skipped(end + self._block - 2) // group.block_tokens
-            freed = max(0, first_kept - positions[0])
-        start = self._lacking(tracked, group, Needed(names[:freed], positions[:freed]))
-        return held(start, tables[group.number], self._held_blocks.null_block)
-
-    def save_last_window(self, tracked: Tracked, tables: Tables) -> None:
-        """Saves the windows at the end of a request's answer, which is known only when it ends."""
-        request, layers = tracked.request, self._layers
-        groups = [group for group in layers.groups if group.kind is LayerKind.LOCAL]
-        end = min(tracked.computed, request.num_computed_tokens // self._block) * self._block
-        if not groups or end <= request.num_prompt_tokens:
-            return
-        chain, savable = self._savable(tracked)
-        if end > savable or not self._held_blocks.have_room:
-            return
-        wanted: list[tuple[LayerGroup, Held]] = []
-        for group in groups:
-            lacking = self._lacking(tracked, group, layers.needed(group, 0, end))
+    def _last_windows(self, tracked: Tracked, tables: Tables, stop: int) -> dict[int, Held]:
+        """Returns by group what the store lacks of the windows at the end of an answer."""
+        windows: dict[int, Held] = {}
+        if stop * self._block <= tracked.request.num_prompt_tokens:
+            return windows
+        for group in self._windows:
+            window = self._layers.needed(group, 0, stop * self._block)
+            saved = self._blocks_of(tracked).saved(group)
+            places = self._unsaved(tracked, group, dict(zip(*window, strict=True)))
+            names = [name for name in places if name not in saved]
+            lacking = Needed(names, [places[name] for name in names])
             blocks = held(lacking, tables[group.number], self._held_blocks.null_block)
-            if len(blocks) < len(lacking.names):
-                return  # vLLM has already freed the window's first block.
-            if blocks:
-                wanted.append((group, blocks))
-        if wanted:
-            self._saving.add_after_step(self._transfer(tracked, chain, wanted))
+            if len(blocks) < len(names):
+                return {}  # No hit can use a part of a window.
+            windows[group.number] = blocks
+        return windows
 
     def _transfer(
         self, tracked: Tracked, chain: Sequence[bytes], wanted: Iterable[tuple[LayerGroup, Held]]

@@ -1,10 +1,13 @@
 """The saves that the scheduler has planned, from their plan until all workers have ended them.
 
-Pure. The engine's blocks are held for as long.
+Pure. The engine's blocks are held for as long, which costs it throughput only if the workers are
+behind with their saves while it lacks blocks. Saves are then cut back to a small share of its
+cache. As with TCP's window, that limit grows again by what is saved.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import count
 from typing import Generic, TypeVar
@@ -14,54 +17,90 @@ from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
 
 Note = TypeVar("Note")
 
+SLOW_SHARE = 0.04
+"""Slow saves may hold this fraction of the blocks of an engine that lacks some."""
+LACK_STEPS = 16
+"""A lack of blocks counts for so many steps, since vLLM tries no request when its batch is full."""
+
 
 class Saving(Generic[Note]):
-    """A save's ``Note`` is given back once all workers have stored all of it."""
+    """A save's ``Note`` is given back once all workers have stored all of it, or one has failed."""
 
     def __init__(self, held_blocks: HeldBlocks) -> None:
         self.held_blocks = held_blocks
         self._jobs: Iterator[int] = count(1)
-        self._notes: dict[int, Note] = {}
+        self._notes: dict[int, tuple[str, Note]] = {}
         self._now: list[Transfer] = []
         self._later: list[Transfer] = []
+        self._cancelled: set[int] = set()
+        self._limit = sys.maxsize
+        self._lack_steps = 0
+        self._is_behind = False
 
     def job(self) -> int:
         """Returns a number that no load or save has had."""
         return next(self._jobs)
 
+    @property
+    def room(self) -> int:
+        """Returns how many more blocks saves may hold."""
+        return max(0, self._limit - self.held_blocks.count)
+
     def add(self, save: Transfer, note: Note) -> None:
-        """Plans a save of whole blocks, which begins when this step has computed them."""
+        """Plans a save of whole blocks, which begins when they are computed."""
         self.held_blocks.take(save.job, save.blocks)
-        self._notes[save.job] = note
+        self._notes[save.job] = save.request, note
         self._now.append(save)
 
     def add_after_step(self, save: Transfer) -> None:
         """Plans a save that begins with the next step.
 
         vLLM moves recurrent states between blocks before and after it runs the model, and so partly
-        after its call to save. And a request ends between two steps.
+        after its call to save.
         """
         self.held_blocks.take(save.job, save.blocks, whole=False)
         self._later.append(save)
 
-    def begin_step(self) -> None:
-        self._now, self._later = self._later, []
+    def begin_step(self, *, lacks_blocks: bool) -> None:
+        self._now += self._later
+        self._later = []
+        self._lack_steps = LACK_STEPS if lacks_blocks else max(0, self._lack_steps - 1)
+        if not self._lack_steps and not self.held_blocks:
+            self._limit = sys.maxsize
+        elif self._lack_steps and self._is_behind:
+            self._limit = max(1, int(self.held_blocks.pool_size * SLOW_SHARE))
+            self._cancelled.update(self.held_blocks.jobs_beyond(self._limit))
+        self._is_behind = False
 
-    def of_step(self) -> list[Transfer]:
-        saves, self._now = self._now, []
-        return saves
+    def of_step(self) -> tuple[list[Transfer], list[int]]:
+        """Returns the saves that the workers are to begin, and the jobs that they are to end."""
+        saves, cancelled = self._now, sorted(self._cancelled)
+        self._now, self._cancelled = [], set()
+        return saves, cancelled
 
-    def ended(self, saves: Mapping[int, int], failed: Iterable[int]) -> list[Note]:
-        """Takes how many workers have ended each save.
+    def failed(self, jobs: Iterable[int]) -> list[Note]:
+        """Returns the notes of failed saves, and cancels those that lie behind their gaps."""
+        notes, gaps = [], {}
+        for job in sorted(jobs, reverse=True):
+            if job in self._notes:
+                request, note = self._notes.pop(job)
+                notes.append(note)
+                gaps[request] = job
+        if gaps:
+            for job, (request, _) in self._notes.items():
+                if job > gaps.get(request, job):
+                    self._cancelled.add(job)
+        return notes
 
-        Returns the notes of the saves now stored.
-        """
-        for job in failed:
-            self._notes.pop(job, None)
+    def ended(self, saves: Mapping[int, int], *, is_behind: bool) -> list[Note]:
+        """Takes how many workers have ended each save. Returns the notes of those now stored."""
+        self._is_behind |= is_behind
         stored = []
         for job, workers in saves.items():
+            held = self.held_blocks.count
             if self.held_blocks.done(job, workers) and job in self._notes:
-                stored.append(self._notes.pop(job))
+                stored.append(self._notes.pop(job)[1])
+                self._limit += held - self.held_blocks.count
         return stored
 
     def forget(self) -> None:

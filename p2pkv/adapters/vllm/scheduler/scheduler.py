@@ -1,8 +1,8 @@
 """The connector's scheduler, which decides which blocks are loaded and which are saved. Pure.
 
 Of a request there are, in this order: blocks that the engine has itself; blocks that are found in
-the store, and loaded; the rest, which is computed, and saved when it is full. A request waits
-beside the others while it is looked up and loaded. What fails is computed: a load is tried once.
+the store, and loaded; the rest, which is computed and saved. A request waits beside the others
+while it is looked up and loaded. What fails is computed: a load is tried once.
 
 Keys consist of the fingerprint, which follows the engine's weights, and of the names that
 ``block_names`` gives to the blocks of a request. Blocks are counted as those of the sequence;
@@ -11,12 +11,13 @@ Keys consist of the fingerprint, which follows the engine's weights, and of the 
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from p2pkv.adapters.cache.pace import Pace
 from p2pkv.adapters.keys import Fingerprint
-from p2pkv.adapters.vllm import hinted, internals, patches
+from p2pkv.adapters.vllm import hinted
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroups
@@ -26,20 +27,19 @@ from p2pkv.adapters.vllm.request_blocks import RequestBlocks
 from p2pkv.adapters.vllm.scheduler.answers import AnswerHistory
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
 from p2pkv.adapters.vllm.scheduler.loads import LoadsUnderWay
-from p2pkv.adapters.vllm.scheduler.lookups import Found, Lookups, Question
+from p2pkv.adapters.vllm.scheduler.lookups import Lookups
+from p2pkv.adapters.vllm.scheduler.matching import BLOCKS_PARAM, FINGERPRINT_PARAM, Matcher
 from p2pkv.adapters.vllm.scheduler.neighbours import LoadersOf, Neighbour, Proofs
 from p2pkv.adapters.vllm.scheduler.prefills import PrefillTimes
 from p2pkv.adapters.vllm.scheduler.save_planning import InStore, SavePlanner, TablesOf
 from p2pkv.adapters.vllm.scheduler.saving import Saving
 from p2pkv.adapters.vllm.scheduler.tracking import (
-    Handover,
     State,
     Tables,
     Tracked,
     VllmRequest,
     held,
 )
-from p2pkv.clock import SECOND_NS
 
 LOAD_MIN_S = 0.25
 """No load is given up sooner: TCP takes about so long to send a lost packet again."""
@@ -49,9 +49,6 @@ NO_NAME = b"\0"
 
 THIS_ENGINE = ":own"
 """The source of offloaded blocks. No proof can name it, since it has a colon."""
-
-FINGERPRINT_PARAM, BLOCKS_PARAM = "p2pkv_fingerprint", "p2pkv_blocks"
-"""The entries of ``kv_transfer_params`` by which a producer informs the consumer."""
 
 
 class Stored(NamedTuple):
@@ -115,22 +112,36 @@ class ConnectorScheduler:
         self._saving: Saving[InStore] = Saving(held_blocks)
         self._tracked: dict[str, Tracked] = {}
         """The record of each request, from the first call that names it until ``finished``."""
-        self._arrived: list[str] = []
-        """These requests came since the last plan."""
+        self._arrived: deque[str] = deque()
+        """These requests have yet to be looked up ahead of their turn."""
+        self._blocked: Tracked | None = None
+        """This request has got an answer in this step, and no blocks."""
+        self._now = 0
+        """The latest time that a caller has told."""
         self._admitted: list[tuple[Tracked, int, int, Tables]] = []
         """The requests that were allocated since the last plan, with the blocks that the engine
         had of each, the tokens that it has together with our load, and its tables."""
         self._loads = LoadsUnderWay(layers, shared=caches_prefixes)
         self._unsent: list[Transfer] = []
         """These loads go to the workers with the next plan."""
-        self._loaded_tokens = 0
+        self._loaded_tokens: list[int] = []
         self._in_store: list[InStore] = []
         self._planner = SavePlanner(layers, self._blocks_of, names, self._saving, pace)
-        self._refused = refused
+        self._matcher = Matcher(
+            lookups,
+            self._loads,
+            options,
+            self._keys,
+            names,
+            pace,
+            writes=writes,
+            hands_over=hands_over,
+            refused=refused,
+        )
 
     def move_to(self, fingerprint: Fingerprint) -> None:
         """Uses this fingerprint from now on, and forgets what was known of the former keys."""
-        self._keys = self._keys_of(fingerprint)
+        self._keys = self._matcher.keys = self._keys_of(fingerprint)
         self.forget_stored()
 
     def _track(self, request: VllmRequest) -> Tracked:
@@ -176,16 +187,12 @@ class ConnectorScheduler:
     @property
     def holds_blocks(self) -> bool:
         """Returns True while saves hold blocks, or requests that wait with a load."""
-        return self.busy or bool(self._loads)
+        return self.busy or self._held_blocks.keep_windows or bool(self._loads)
 
     @property
     def only_loads(self) -> bool:
         """Returns True if every request that has had its turn waits for its load."""
         return self._loads.hold_up_all(self._tracked.values())
-
-    @property
-    def frees_blocks_soon(self) -> bool:
-        return self._held_blocks.hold_alone
 
     @property
     def busy(self) -> bool:
@@ -200,151 +207,35 @@ class ConnectorScheduler:
     # -- what can be loaded
 
     def queued(self, request: VllmRequest, fetches: Collection[int] = (), now: int = 0) -> None:
-        """Has a new request looked up in the next step, whether or not that gives it its turn.
+        """Has a new request looked up in one of the next steps, even before its turn.
 
-        That step may tell which blocks the engine has. The ``fetches`` of the request's hints tell
-        where a hit ends, and so which window it needs.
+        The ``fetches`` of the request's hints tell where a hit ends, and so which window it needs.
         """
-        tracked = self._track(request)
-        tracked.queued_at = now
+        tracked, self._now = self._track(request), now
         tracked.proof = self._proofs.arrived(request)
         if fetches:
             named = hinted.named_hashes(request.block_hashes, fetches)
             tracked.hinted_tokens = named * self._layers.hash_tokens
         self._arrived.append(request.request_id)
 
-    def _look_ahead(self, tracked: Tracked, own_tokens: int = 0) -> None:
-        """Begins a lookup that nobody waits for, which marks blocks and brings them from disk."""
-        if (queued_at := tracked.queued_at) is not None:
-            question = self._question(tracked, self._names.of(tracked.request), own_tokens)
-            if question.hashes:
-                self._lookups.queued(tracked.lookups, question, queued_at)
-
-    def _question(self, tracked: Tracked, chain: Sequence[bytes], own_tokens: int) -> Question:
-        request = tracked.request
-        usable = self._usable(request, chain)
-        budget = self._budget_s(request, self._blocks(max(0, usable - own_tokens)))
-        promised = min(self._promised(request), usable // self._block)
-        hinted_tokens = tracked.hinted_tokens
-        tracked.queued_at, tracked.hinted_tokens = None, 0
-        # A consumer is promised the engine's own blocks too, so they are asked for.
-        return Question(
-            request.request_id,
-            self._layers,
-            self._keys,
-            chain,
-            usable,
-            budget,
-            promised,
-            own_tokens,
-            hinted_tokens,
-            asks_all=self._hands_over,
-        )
-
     def matched(self, request: VllmRequest, computed_tokens: int, now: int) -> int | None:
         """Tokens that can be loaded beyond those that the engine has; None: ask again later."""
-        tracked, chain = self._track(request), self._names.of(request)
-        usable = self._usable(request, chain)
+        tracked, self._now = self._track(request), now
         self._loads.take(request.request_id)  # If it had a load, that has failed as a whole.
         tracked.own_blocks = computed_tokens // self._block
-        if not self._may_load(tracked) or computed_tokens >= usable:
-            self._look_ahead(tracked, computed_tokens)
-            return 0
-        question = self._question(tracked, chain, computed_tokens)
-        found = self._lookups.found(tracked.lookups, question, now)
-        if found is None or self._waits(tracked, found, now):
-            return None
-        self._ask_for_shared_state(request, found, computed_tokens, usable)
-        more = min(found.tokens, usable) - computed_tokens
-        if more <= 0 or self._blocks(more) < self._options.load_blocks_min:
-            return 0
-        if self._loads.should_wait(tracked, computed_tokens, computed_tokens + more):
-            return None
-        worth = more
-        if question.within_s is not None:
-            worth = self._worth(found, computed_tokens, more, now)
-        tracked.declined_blocks = self._blocks(more) - self._blocks(worth)
-        return worth
-
-    def _worth(self, found: Found, own: int, more: int, now: int) -> int:
-        """Returns how many of ``more`` tokens load faster than they are computed."""
-        blocks = self._blocks(more)
-
-        def are_local() -> list[bool]:
-            local = found.blocks.local_blocks(found.question.hashes, own, own + more)
-            if self._layers.plain:
-                return local
-            # The start of such a hit is no hit, so only the fraction that is local counts.
-            remote = -(-blocks * local.count(False) // max(1, len(local)))
-            return [False] * remote + [True] * (blocks - remote)
-
-        worth = self.pace.worth_loading(blocks, are_local, now)
-        return min(more, worth * self._block) if worth >= self._options.load_blocks_min else 0
-
-    def _usable(self, request: VllmRequest, chain: Sequence[bytes]) -> int:
-        """Returns the longest hit that the request could have. Its last token must be computed."""
-        tokens = min(request.num_tokens - 1, len(chain) * self._layers.hash_tokens)
-        return tokens - tokens % self._layers.hit_tokens
-
-    def _blocks(self, tokens: int) -> int:
-        return -(-tokens // self._block)
+        free_tokens = self._held_blocks.free * self._block // self._layers.blocks_per_block
+        tokens = self._matcher.matched(tracked, computed_tokens, now, free_tokens)
+        self._blocked = None if tokens is None else tracked
+        return tokens
 
     def _hashes(self, tokens: int) -> int:
         return tokens // self._layers.hash_tokens
-
-    def _ask_for_shared_state(
-        self, request: VllmRequest, found: Found, own: int, usable: int
-    ) -> None:
-        """Has vLLM keep a recurrent state where this prompt parts from a stored one that has none.
-
-        vLLM does the same for prompts that part within its own cache.
-        """
-        shared = min(found.full_prefix, usable)
-        if self._layers.recurrent and self._writes and shared > max(found.tokens, own):
-            patches.keep_state_after(request, shared)
-
-    def _budget_s(self, request: VllmRequest, blocks: int) -> float | None:
-        """Returns how long a load may take. Blocks that a producer hands over may take any time."""
-        return None if self._promised(request) else self.pace.budget_s(blocks)
-
-    def _may_load(self, tracked: Tracked) -> bool:
-        request = tracked.request
-        if internals.skips_loads(request):
-            return False  # prompt_logprobs and pooling need each token's output, which no block has
-        if tracked.loaded_at == request.num_preemptions:
-            return False
-        digest = (request.kv_transfer_params or {}).get(FINGERPRINT_PARAM)
-        if digest is not None and digest != self._keys.digest:
-            self._refused(request.request_id, str(digest))
-            return False
-        return True
-
-    @staticmethod
-    def _promised(request: VllmRequest) -> int:
-        """Blocks that a producer said it was saving."""
-        blocks = (request.kv_transfer_params or {}).get(BLOCKS_PARAM, 0)
-        return blocks if isinstance(blocks, int) else 0
-
-    def _waits(self, tracked: Tracked, found: Found, now: int) -> bool:
-        """Returns True if the lookup is to be repeated later, since the producer is not done."""
-        if not found.early:
-            return False
-        if tracked.handover is None:
-            tracked.handover = Handover(now, round(self._options.handover_timeout_s * SECOND_NS))
-        handover = tracked.handover
-        if now >= handover.deadline:
-            self._lookups.accept(found)
-            return False
-        if now >= handover.next_at:
-            handover.again(now)
-            tracked.lookups.forget_answers()
-        return True
 
     # -- blocks were allocated
 
     def allocated(self, request: VllmRequest, tables: Tables, external_tokens: int) -> None:
         """Notes the blocks that a request was given, and plans the load of ``external_tokens``."""
-        tracked = self._track(request)
+        tracked, self._blocked = self._track(request), None
         is_new = not tracked.is_allocated
         if is_new:
             returns = self._answers.will_return(request.block_hashes)
@@ -353,19 +244,22 @@ class ConnectorScheduler:
         self._names.note_media(request)
         if load := self._loads.take(request.request_id):
             # vLLM has taken back the tokens that have failed, and those that it replays.
-            self._loaded_tokens += max(0, min(load.end, request.num_computed_tokens) - load.start)
+            end = min(load.end, request.num_computed_tokens)
+            self._loaded_tokens.append(max(0, end - load.start))
         self._declined_blocks += tracked.declined_blocks
         own, found = tracked.own_blocks, tracked.lookups.answer
         tracked.own_blocks, tracked.declined_blocks, tracked.handover = None, 0, None
         tracked.lookups.forget_answers()
         if found is not None:
-            self._note_stored((request, found.blocks, 0, found.stored_prefix // self._block))
+            self._lookups.accept(found)
+            self._note_stored(InStore(request, found.blocks, 0, found.stored_prefix // self._block))
         if own is None:
             return
         start = own * self._block
         self._admitted.append((tracked, own, start + external_tokens, tables))
         if is_new:
             tracked.reused_tokens = max(start, found.full_prefix if found else 0)
+            tracked.shared_blocks = own
         # vLLM does not tell of a hit in its own cache that is shorter than a block.
         reuses = own > 0 or self._layers.hit_tokens < self._block
         tracked.origin = self._names.admit(request, reuses=reuses, own_hashes=self._hashes(start))
@@ -374,7 +268,9 @@ class ConnectorScheduler:
         tracked.waits_for_own_node = bool(
             found and found.waits_for_own_node and not self._hands_over
         )
-        tracked.computed, tracked.saved = 0, own
+        # After a preemption, the engine's own blocks may include some that were waiting for a run.
+        tracked.saved = own if is_new else min(own, tracked.saved)
+        tracked.computed, tracked.considered, tracked.has_gap = 0, 0, False
         if found is None:
             tracked.there, tracked.last_state, tracked.parts_at = (), 0, 0
         else:
@@ -399,8 +295,10 @@ class ConnectorScheduler:
             runs += self._blocks_of(tracked).runs(
                 group, chain, held(every, tables[group.number], self._held_blocks.null_block)
             )
-        length = self._blocks(end - start)
-        budget = self._budget_s(request, length) if self._recomputes else None
+        length = self._layers.blocks(end - start)
+        # A load's time includes that in the queue. Computing would wait for those prompts too.
+        with_queue = length + layers.blocks(self._loads.tokens_under_way)
+        budget = self._matcher.budget_s(request, with_queue) if self._recomputes else None
         within_s = budget and max(budget, LOAD_MIN_S)
         load = Transfer(self._saving.job(), request.request_id, runs, within_s, length=length)
         tracked.load_start, tracked.load_blocks = start // self._block, load.blocks
@@ -411,6 +309,7 @@ class ConnectorScheduler:
 
     def time_prefills(self, scheduled: Iterable[str], now: int) -> None:
         """Notes that the next step computes these requests, and times the prefills."""
+        self._now = now
         self.prefills.step(scheduled, self._tracked, now)
 
     def plan(
@@ -418,27 +317,34 @@ class ConnectorScheduler:
         scheduled: Mapping[str, int],
         tables_of: TablesOf,
         states: Mapping[str, Sequence[State]] | None = None,
+        preempted: Collection[str] = (),
     ) -> StepPlan:
         """Returns the loads and saves for a step.
 
         The step computes the ``scheduled`` tokens of each request, and vLLM has the recurrent
-        ``states`` at its end.
+        ``states`` at its end. The ``preempted`` requests have lost their blocks before it.
         """
         loads, self._unsent = self._unsent, []
-        arrived, self._arrived = self._arrived, []
-        for name in arrived:
-            if tracked := self._tracked.get(name):
-                self._look_ahead(tracked)
+        blocked, self._blocked = self._blocked, None
+        if blocked:
+            self._lookups.renew(blocked.lookups, self._now)
+        while self._arrived and self._lookups.may_look_ahead:
+            if tracked := self._tracked.get(self._arrived.popleft()):
+                self._matcher.look_ahead(tracked, self._now)
+        self._lookups.end_step()
         self._check_admitted(scheduled)
-        self._planner.begin_step()
+        for name in preempted:
+            self._held_blocks.keep_window(name, {})
+        # A producer's saves are its purpose, so they do not give way to its next requests.
+        self._planner.begin_step(lacks_blocks=bool(blocked or preempted) and not self._hands_over)
         if self._writes:
             for name, offered in (states or {}).items():
                 if tracked := self._tracked.get(name):
                     self._planner.save_states(tracked, offered, scheduled.get(name, 0), tables_of)
-            for name, tokens in scheduled.items():
-                if tracked := self._tracked.get(name):
-                    self._planner.save_blocks(tracked, tokens, tables_of)
-        return StepPlan(self._keys.fingerprint, loads, self._saving.of_step())
+            running = [self._tracked[name] for name in scheduled if name in self._tracked]
+            self._planner.save_blocks(running, scheduled, tables_of)
+        saves, cancelled = self._saving.of_step()
+        return StepPlan(self._keys.fingerprint, loads, saves, cancelled=cancelled)
 
     def _check_admitted(self, scheduled: Collection[str]) -> None:
         """Keeps new requests out of the store if they begin on blocks of unknown origin.
@@ -490,9 +396,9 @@ class ConnectorScheduler:
         declined, self._declined_blocks = self._declined_blocks, 0
         return declined
 
-    def take_loaded(self) -> int:
-        """Returns the loaded tokens of the requests that have begun to run since the last call."""
-        loaded, self._loaded_tokens = self._loaded_tokens, 0
+    def take_loaded(self) -> list[int]:
+        """Returns the loaded tokens of each request that has begun to run since the last call."""
+        loaded, self._loaded_tokens = self._loaded_tokens, []
         return loaded
 
     def take_dropped(self) -> int:
@@ -501,10 +407,20 @@ class ConnectorScheduler:
     # -- what became of it
 
     def arrived(
-        self, failed: Iterable[int], saves: Mapping[int, int], unsaved: Iterable[int] = ()
+        self,
+        failed: Iterable[int],
+        saves: Mapping[int, int],
+        unsaved: Iterable[int] = (),
+        *,
+        is_behind: bool = False,
     ) -> None:
-        """Blocks that could not be loaded; how many workers ended each save; saves that failed."""
-        for note in self._saving.ended(saves, unsaved):
+        """Takes the blocks that could not be loaded, and the fields of the workers' SavesDone."""
+        for note in self._saving.failed(unsaved):
+            tracked = self._tracked.get(note.request.request_id)
+            if tracked and tracked.lookups.blocks is note.blocks:
+                tracked.has_gap = True
+        for note in self._saving.ended(saves, is_behind=is_behind):
+            self._lookups.note_saved(note.first_name)
             self._note_stored(note)
         failed = set(failed)
         if failed:
@@ -546,7 +462,7 @@ class ConnectorScheduler:
         """Returns, for routers, what was found or saved by all ranks since the last call."""
         noted, self._in_store = self._in_store, []
         stored, first = [], self._layers.groups[0]
-        for request, blocks, start, stop in noted:
+        for request, blocks, start, stop, _ in noted:
             chain = self._names.of(request)
             if not self._allocated(request.request_id):
                 self._names.finished(request.request_id)
@@ -558,9 +474,9 @@ class ConnectorScheduler:
         return stored
 
     def save_last_window(self, request: VllmRequest, tables: Tables) -> None:
-        """Takes the blocks of a request that has ended. ``finished`` comes later."""
+        """Saves the last run and the last windows of an answer. ``finished`` comes later."""
         if tracked := self._allocated(request.request_id):
-            self._planner.save_last_window(tracked, tables)
+            self._planner.save_rest(tracked, tables)
 
     def proof(self, request: VllmRequest) -> str | None:
         """Returns what tells a decode engine that it may save this prompt's blocks, if so."""

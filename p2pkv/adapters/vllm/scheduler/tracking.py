@@ -31,6 +31,9 @@ class VllmRequest(Protocol):
     num_prompt_tokens: int
     num_computed_tokens: int
     num_preemptions: int
+    max_tokens: int
+    """Its answer has at most so many tokens."""
+    priority: int
     block_hashes: Sequence[bytes]
     """The chained hashes of the request's full blocks."""
     kv_transfer_params: dict[str, Any] | None
@@ -45,7 +48,7 @@ State = tuple[int, int, int]
 
 
 class Handover:
-    """A consumer's waiting for what a producer is saving."""
+    """A request's waiting for what another engine is saving."""
 
     __slots__ = ("deadline", "next_at", "pause")
 
@@ -67,6 +70,8 @@ class RequestLoad(NamedTuple):
     end: int
     first: bytes
     """vLLM's first hash behind ``start``."""
+    shared_at: int
+    """The load serves the requests that have the same hash at this place."""
 
 
 @dataclass(slots=True, eq=False)
@@ -76,8 +81,6 @@ class Tracked:
     request: VllmRequest
 
     # -- while it waits for blocks, which it does again after a preemption
-    queued_at: int | None = None
-    """When it arrived. None once its first lookup has been considered."""
     hinted_tokens: int = 0
     """Its hints ask to fetch what a hit of so many tokens needs. Only the first lookup does so."""
     lookups: RequestLookups = field(default_factory=RequestLookups)
@@ -87,7 +90,7 @@ class Tracked:
     declined_blocks: int = 0
     """So many blocks of its last hit are not worth loading. They count when it gets its blocks."""
     handover: Handover | None = None
-    """Its waiting for the blocks that a producer has promised."""
+    """Its waiting for the blocks that another engine has promised or announced."""
     awaited: RequestLoad | None = None
     """The load of another request for which it has last waited."""
     proof: HandoverProof | None = None
@@ -98,6 +101,8 @@ class Tracked:
     """True from that time on."""
     reused_tokens: int = 0
     """The tokens of its prompt that the engine or the store had when it first began."""
+    shared_blocks: int = 0
+    """It first began on so many of the engine's blocks, which other requests may hold too."""
 
     # -- its loads
     loaded_at: int = -1
@@ -121,7 +126,11 @@ class Tracked:
     saved: int = 0
     """Blocks from the start that are in the store, or on their way to it."""
     computed: int = 0
-    """Its steps have completed and saved the blocks up to this one, since it last began."""
+    """Its steps have completed the blocks up to this one, since it last began."""
+    considered: int = 0
+    """The blocks up to this one are saved, or wait for their run to become full."""
+    has_gap: bool = False
+    """True if a save has failed since it last began, so that later blocks could not hit."""
     postponed: int = 0
     """The blocks that were full when a save last had to wait for room."""
     there: Presence = ()

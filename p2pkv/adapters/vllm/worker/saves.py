@@ -7,6 +7,8 @@ import time
 from collections import deque
 from collections.abc import Generator, Sequence
 from contextlib import closing
+from dataclasses import dataclass
+from functools import partial
 from itertools import zip_longest
 from typing import Any
 
@@ -29,6 +31,27 @@ from p2pkv.errors import P2PKVError
 
 log = logs.logger(LOG)
 
+BEHIND_PART = 0.25
+"""The worker is behind if a save is not done after this fraction of ``transfer_timeout_s``."""
+ENGINE_WAIT_MIN_S = 0.01
+"""A shorter wait for a marker may have been one for the interpreter, and not for the engine."""
+CANCELLED = "saves are too slow for the engine, or an earlier one of its request has failed"
+
+
+@dataclass(eq=False)
+class QueuedSave:
+    """A save until it is reported. Times are those of ``perf_counter``."""
+
+    keys: WorkerKeys
+    transfer: Transfer
+    blocks: int
+    marker: Any
+    """The blocks are complete behind this marker. It is None once that has been waited for."""
+    ready_at: float
+    is_taken: bool = False
+    """True once a thread has begun to run or to drop it."""
+    is_cancelled: bool = False
+
 
 class Saver:
     """Reports every save as done, whatever comes between, and only after its last copy."""
@@ -41,6 +64,10 @@ class Saver:
         self._notices = Notices(log)
         self._lock = threading.Lock()
         self._saved = SavesDone({})
+        self._under_way: dict[int, QueuedSave] = {}
+        self._behind_s = cache.config.transfer_timeout_s * BEHIND_PART
+        self._caught_up_at = 0.0
+        """A save last had to wait for the engine until this time, so no later one was ready."""
 
     def start(self, keys: WorkerKeys, saves: Sequence[Transfer]) -> None:
         """Queues the saves of a step, which begin behind the work that the engine has queued."""
@@ -48,53 +75,86 @@ class Saver:
         for save in saves:
             self._start_save(keys, save, now)
 
+    def cancel(self, jobs: Sequence[int]) -> None:
+        """Ends these saves at once if they are queued, and otherwise after their present batch."""
+        for job in jobs:
+            if save := self._under_way.get(job):
+                save.is_cancelled = True
+                self._drop(save, CANCELLED)
+
     def take_done(self) -> SavesDone:
         """Returns the saves that have ended since the last call."""
         with self._lock:
             saved, self._saved = self._saved, SavesDone({})
+            if oldest := next(iter(self._under_way.values()), None):
+                saved.is_behind |= self._is_late(oldest)
         return saved
 
-    def _start_save(self, keys: WorkerKeys, save: Transfer, now: Any) -> None:
-        save = save._replace(runs=[run for run in save.runs if self._groups[run.group].writer])
-        blocks = len(self._batcher.blocks(save.runs))
+    def _is_late(self, save: QueuedSave) -> bool:
+        return save.marker is None and time.perf_counter() - save.ready_at > self._behind_s
+
+    def _start_save(self, keys: WorkerKeys, planned: Transfer, marker: Any) -> None:
+        runs = [run for run in planned.runs if self._groups[run.group].writer]
+        blocks = len(self._batcher.blocks(runs))
+        save = QueuedSave(keys, planned._replace(runs=runs), blocks, marker, time.perf_counter())
+        with self._lock:
+            self._under_way[planned.job] = save
+        job = Job(partial(self._run, save), partial(self._drop, save))
         if not blocks:
-            self._save_ended(save.job, 0)
+            self._save_ended(save, 0)
+        elif not self._cache.store_pool.submit(job, JOB_BYTES):
+            job.drop("too many were waiting")
+
+    def _take(self, save: QueuedSave) -> bool:
+        """Returns False if another thread has begun or dropped the save."""
+        with self._lock:
+            was_taken, save.is_taken = save.is_taken, True
+        return not was_taken
+
+    def _run(self, save: QueuedSave) -> None:
+        if not self._take(save):
             return
+        failed = save.blocks
+        try:
+            with self._batcher.beside_engine():
+                self._wait_for_engine(save)
+                failed = self._save(save)
+        finally:
+            self._save_ended(save, failed)
 
-        def run() -> None:
-            failed = blocks
-            try:
-                with self._batcher.beside_engine():
-                    failed = self._save(keys, save, now)
-            finally:
-                self._save_ended(save.job, failed)
+    def _wait_for_engine(self, save: QueuedSave) -> None:
+        if save.marker is not None:
+            begin = time.perf_counter()
+            self._batcher.largest.wait_for(save.marker)
+            if (now := time.perf_counter()) - begin > ENGINE_WAIT_MIN_S:
+                self._caught_up_at = now
+            save.ready_at, save.marker = max(save.ready_at, self._caught_up_at), None
 
-        def drop(why: str) -> None:
-            self._notices.tell_dropped("save", why)
-            names: list[bytes] = []
-            for each in save.runs:
-                names += keys.of(each, self._groups[each.group])
-            self._cache.usage.count(names, dropped=len(names))
-            self._save_ended(save.job, blocks)
+    def _drop(self, save: QueuedSave, why: str) -> None:
+        if not self._take(save):
+            return
+        self._notices.tell_dropped("save", why)
+        for run in save.transfer.runs:  # The engine's thread may be here, so few keys are made.
+            sample = save.keys.of(run._replace(hashes=run.hashes[:1]), self._groups[run.group])
+            self._cache.usage.count(sample, dropped=len(sample) * len(run.hashes))
+        self._save_ended(save, save.blocks)
 
-        if not self._cache.store_pool.submit(Job(run, drop), JOB_BYTES):
-            drop("too many were waiting")
-
-    def _save(self, keys: WorkerKeys, save: Transfer, now: Any) -> int:
+    def _save(self, queued: QueuedSave) -> int:
         """Runs one save, and returns how many blocks were not stored."""
-        if now is not None:
-            self._batcher.largest.wait_for(now)
-        begin, saved, size, failed = time.perf_counter(), 0, 0, 0
+        keys, save = queued.keys, queued.transfer
+        begin, saved, size = time.perf_counter(), 0, 0
         batches: list[BlockBatch] = []
         for number, blocks, names in self._batcher.by_group(keys, save.runs):
             good = self._leading_finite(number, blocks)
-            failed += len(blocks) - good
             names = names[: good * self._groups[number].pages.shards]
             batches += (
                 self._batcher.batches(number, blocks[:good], names, loads=False) if good else ()
             )
         with closing(self._with_values(batches)) as ready:
             for (pages, blocks, names, *_), values, stream in ready:
+                if queued.is_cancelled:
+                    self._notices.tell_dropped("save", CANCELLED)
+                    break
                 outcomes = self._cache.store(
                     names,
                     values,
@@ -107,11 +167,11 @@ class Saver:
                 bad = (i for i, o in enumerate(outcomes) if isinstance(o, P2PKVError) or not o)
                 lost = len({i // pages.shards for i in bad})
                 stored = len(blocks) - lost
-                saved, failed = saved + stored, failed + lost
+                saved += stored
                 size += stored * pages.block_bytes
         seconds = time.perf_counter() - begin
         self._tally.add(saved_blocks=saved, saved_bytes=size, save_seconds=seconds)
-        return failed
+        return queued.blocks - saved
 
     def _leading_finite(self, number: int, blocks: list[int]) -> int:
         """Returns how many of a group's blocks come before the first with a NaN or an infinity."""
@@ -163,9 +223,12 @@ class Saver:
         self._batcher.choose_way(batch, buffer)
         batch.pages.gather(batch.blocks, buffer)
 
-    def _save_ended(self, job: int, failed: int) -> None:
+    def _save_ended(self, save: QueuedSave, failed: int) -> None:
+        job = save.transfer.job
         self._tally.add(save_failed_blocks=failed)
         with self._lock:
+            self._under_way.pop(job, None)
+            self._saved.is_behind |= self._is_late(save)
             self._saved.counts[job] += 1
             if failed:
                 self._saved.failed.add(job)

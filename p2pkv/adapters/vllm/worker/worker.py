@@ -102,6 +102,15 @@ class ConnectorWorker:
         self.note_step()  # The forward pass may have taken long.
         if plan.saves:
             self._saver.start(self._keys_for(plan), plan.saves)
+        self._saver.cancel(plan.cancelled)
+
+    def start_early_saves(self, plan: StepPlan) -> StepPlan:
+        """Starts the saves that need nothing of this step, and returns the plan without them."""
+        early = [save for save in plan.saves if save.is_computed]
+        if not early:
+            return plan
+        self._saver.start(self._keys_for(plan), early)
+        return plan._replace(saves=[save for save in plan.saves if not save.is_computed])
 
     def _keys_for(self, plan: StepPlan) -> WorkerKeys:
         if self._keys is None or plan.fingerprint != self._keys.fingerprint:
@@ -126,7 +135,7 @@ class ConnectorWorker:
         """Saves that are done with."""
         saved = self._saver.take_done()
         saved.loads += self._loader.take_timings()
-        return saved if saved.counts or saved.loads else None
+        return saved if saved.counts or saved.loads or saved.is_behind else None
 
     def count_rdma(self) -> None:
         """Brings the tally's counts of RDMA up to date."""

@@ -1,0 +1,385 @@
+"""The connector's scheduler with a long queue, a full cache and a slow store."""
+
+import pytest
+from vllmside import (
+    BLOCK,
+    FINGERPRINT,
+    FULL,
+    PLAIN,
+    Memory,
+    Pool,
+    Store,
+    chain,
+    request,
+    runs_of,
+    scheduling_of,
+)
+
+from p2pkv.adapters.cache import CacheConfig
+from p2pkv.adapters.cache.pace import Pace
+from p2pkv.adapters.keys import BlockKeys
+from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
+from p2pkv.adapters.vllm.metadata import StepPlan, Transfer
+from p2pkv.adapters.vllm.options import Options
+from p2pkv.adapters.vllm.scheduler.lookups import FRESH_NS, LOOKUPS_MAX, Lookups
+from p2pkv.adapters.vllm.scheduler.save_planning import RUN_BLOCKS
+from p2pkv.adapters.vllm.scheduler.saving import LACK_STEPS
+from p2pkv.adapters.vllm.tally import Tally
+from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
+from p2pkv.errors import DeadlineExceeded
+from p2pkv.testing.waiting import wait_for
+
+NULL = Pool.null_block.block_id
+
+
+class Engine:
+    """Gives blocks to requests and frees them as vLLM does, but never uses a block twice."""
+
+    def __init__(self, pool=1000, layers=PLAIN, **roles):
+        self.store, self.pool, self.layers, self.now = Store(), Pool(pool), layers, 0
+        lookups = Lookups(self.store, 0.0, Tally())
+        self.scheduler = scheduling_of(lookups, Options(), self.pool, layers, **roles)
+        self.tables, self.unused = {}, iter(range(pool))
+
+    def put(self, hashes):
+        self.store.values |= dict.fromkeys(BlockKeys(FINGERPRINT, 0, 64).of(hashes), b"")
+
+    def matched(self, asking, own=0):
+        return self.scheduler.matched(asking, own * BLOCK, self.now)
+
+    def admit(self, asking, own=0):
+        loaded = self.matched(asking, own)
+        self.tables[asking.request_id] = [[] for _ in self.layers.groups]
+        asking.num_computed_tokens = own * BLOCK + loaded
+        self.scheduler.allocated(asking, self.allocate(asking, asking.num_tokens), loaded)
+        return asking
+
+    def allocate(self, asking, tokens):
+        for group, table in zip(self.layers.groups, self.tables[asking.request_id], strict=True):
+            while len(table) * group.block_tokens < tokens:
+                table.append(next(self.unused))
+                self.pool.touch([self.pool.blocks[table[-1]]])
+            skipped = group.skipped(asking.num_computed_tokens) // group.block_tokens
+            self.pool.free_blocks(self.pool.blocks[b] for b in table[:skipped] if b != NULL)
+            table[:skipped] = [NULL] * skipped
+        return self.tables[asking.request_id]
+
+    def free(self, asking):
+        for table in self.tables.pop(asking.request_id):
+            self.pool.free_blocks(self.pool.blocks[b] for b in table if b != NULL)
+
+    def step(self, *running, preempted=()):
+        for each in preempted:
+            self.free(each)
+            each.num_computed_tokens, each.num_preemptions = 0, each.num_preemptions + 1
+        for each in running:
+            self.allocate(each, each.num_tokens)
+        scheduled = {r.request_id: r.num_tokens - r.num_computed_tokens for r in running}
+        names = [each.request_id for each in preempted]
+        plan = self.scheduler.plan(scheduled, self.tables.get, None, names)
+        for each in running:
+            each.num_computed_tokens, each.num_tokens = each.num_tokens, each.num_tokens + 1
+            seed = each.block_hashes[0][0]
+            each.block_hashes = chain(each.num_tokens // self.layers.hash_tokens, seed)
+        return plan
+
+    def report(self, saves, **how):
+        self.scheduler.arrived((), {save.job: 1 for save in saves}, **how)
+        return saves
+
+    def generate(self, steps, *running):
+        return [save for _ in range(steps) for save in self.report(self.step(*running).saves)]
+
+    def end(self, asking):
+        self.scheduler.save_last_window(asking, self.allocate(asking, 0))
+        self.scheduler.finished(asking)
+        self.free(asking)
+
+
+def prompt(blocks, seed=0, name=None, **changes):
+    asking = request(blocks * BLOCK + 1, request_id=str(name or seed), **changes)
+    asking.block_hashes = chain(blocks, seed)
+    return asking
+
+
+def sizes(saves):
+    return [len(save.blocks) for save in saves]
+
+
+# -- lookups
+
+
+@pytest.mark.parametrize(("pool", "asked"), [(25, 3), (10_000, LOOKUPS_MAX)])
+def test_a_step_looks_up_no_more_requests_than_the_engine_could_admit(pool, asked):
+    engine, queue = Engine(pool), [prompt(10, seed) for seed in range(200)]
+    engine.store.late = []
+    for _ in range(3):
+        assert set(map(engine.matched, queue)) == {None}
+        assert engine.matched(prompt(10, name="has all"), own=10) == 0
+        engine.step()
+    assert engine.store.asked == asked + 1
+
+
+def test_a_burst_of_arrivals_is_looked_up_over_several_steps():
+    engine, asked = Engine(), []
+    for seed in range(2 * LOOKUPS_MAX + 5):
+        engine.scheduler.queued(prompt(10, seed))
+    for _ in range(4):
+        engine.step()
+        asked.append(engine.store.asked)
+    assert asked == [LOOKUPS_MAX, 2 * LOOKUPS_MAX, *[2 * LOOKUPS_MAX + 5] * 2]
+
+
+def test_requests_that_wait_for_a_load_are_not_looked_up_and_hold_up_nobody():
+    engine = Engine()
+    engine.put(chain(40))
+    engine.admit(prompt(40))
+    assert {engine.matched(prompt(40, name=f"twin{n}")) for n in range(200)} == {None}
+    assert engine.store.asked == 1
+    assert engine.matched(prompt(40, seed=1)) == 0
+    assert engine.matched(prompt(2, name="only the system prompt")) == 2 * BLOCK
+
+
+@pytest.mark.parametrize("was_down", [False, True])
+def test_the_head_of_the_queue_keeps_its_place_while_its_answer_is_renewed(was_down):
+    engine, head = Engine(), prompt(10)
+    engine.store.down = was_down
+    assert engine.matched(head) == 0
+    engine.put(chain(10))
+    engine.store.down, engine.store.late = False, []
+    engine.now += FRESH_NS // 4 if was_down else FRESH_NS
+    for _ in range(3):
+        assert engine.matched(head) == 0
+        engine.step()
+    (renewal,) = engine.store.late
+    renewal()
+    assert engine.matched(head) == 10 * BLOCK
+    engine.admit(head)
+    assert engine.store.counted == [True] * 10
+
+
+def test_an_answer_serves_the_next_step_however_late_that_is_but_no_later_one():
+    engine, both = Engine(), [prompt(10, name="a"), prompt(10, name="b")]
+    engine.store.late = []
+    assert list(map(engine.matched, both)) == [None, None]
+    for lookup in engine.store.late:
+        lookup()
+    engine.step()
+    engine.now += 100 * FRESH_NS
+    assert engine.matched(both[0]) == 0
+    engine.step()
+    assert engine.matched(both[1]) is None
+
+
+def test_a_request_finds_at_once_what_its_own_engine_has_saved_meanwhile():
+    engine, waiting = Engine(), prompt(10, name="waiting")
+    first = engine.admit(prompt(10))
+    assert engine.matched(waiting) == 0
+    engine.put(chain(10))
+    engine.generate(1, first)
+    assert engine.matched(waiting) == 10 * BLOCK
+
+
+@pytest.mark.parametrize(("timeouts", "tokens"), [(1, 10 * BLOCK), (5, 0)])
+def test_a_lookup_that_times_out_is_repeated_once(timeouts, tokens):
+    engine, asking = Engine(), prompt(10)
+    outcomes = [True, *[DeadlineExceeded()] * timeouts]
+    engine.store.present = lambda keys, **_: [outcomes.pop()] * len(keys)
+    assert [engine.matched(asking), engine.matched(asking)] == [None, tokens]
+
+
+# -- loading or computing
+
+
+def test_a_load_may_take_as_long_as_computing_it_behind_the_earlier_ones():
+    engine = Engine(recomputes=True)
+    for seed in range(3):
+        engine.scheduler.pace.computed(10, 1.0)
+        engine.put(chain(10, seed))
+    for seed in range(3):
+        engine.admit(prompt(10, seed))
+    assert [round(load.within_s) for load in engine.step().loads] == [1, 2, 3]
+
+
+def test_the_short_prefills_behind_hits_do_not_make_computing_seem_dear():
+    pace = Pace()
+    for blocks in [*[4] * 20, 500, *[4] * 100]:
+        pace.computed(blocks, 0.025 + blocks * 0.001)
+    assert pace.budget_s(500) == pytest.approx(0.545)
+
+
+@pytest.mark.parametrize(("computing_s", "tokens"), [(1, 0), (3, 100 * BLOCK)])
+def test_an_engine_that_has_only_hit_computes_a_slow_hit_to_learn_its_speed(computing_s, tokens):
+    engine, asking = Engine(), prompt(100)
+    engine.put(chain(100))
+    for _ in range(3):
+        engine.scheduler.pace.computed(2, 0.5)
+        engine.scheduler.pace.loaded(100, 100, 2.0, 0)
+    assert engine.matched(asking) == 0
+    engine.scheduler.pace.computed(100, computing_s)
+    assert engine.matched(asking) == tokens
+
+
+# -- answers
+
+
+def test_an_answer_is_saved_in_runs_and_at_its_end():
+    engine = Engine()
+    asking = engine.admit(prompt(3))
+    saves = engine.generate((2 * RUN_BLOCKS + 5) * BLOCK, asking)
+    engine.end(asking)
+    saves += engine.generate(1)
+    assert sizes(saves) == [3, RUN_BLOCKS, RUN_BLOCKS, 5]
+    assert [save.is_computed for save in saves] == [False, False, False, True]
+    assert [h for save in saves for run in save.runs for h in run.hashes] == asking.block_hashes
+    assert not any(engine.pool.held)
+
+
+def test_an_answer_that_will_reach_max_tokens_is_saved_before_its_end():
+    engine = Engine()
+    asking = engine.admit(prompt(3, max_tokens=5 * BLOCK + 2))
+    assert sizes(engine.generate(asking.max_tokens, asking)) == [3, 5]
+    engine.end(asking)
+    assert engine.generate(1) == []
+
+
+@pytest.mark.parametrize(("priority", "victim"), [(0, "2"), (1, "0")])
+def test_only_the_answer_that_is_about_to_be_preempted_is_saved_early(priority, victim):
+    engine = Engine(pool=31)
+    running = list(map(engine.admit, [prompt(2, 0, priority=priority), prompt(2, 1), prompt(2, 2)]))
+    saves = engine.generate(8 * BLOCK, *running)[3:]
+    assert engine.pool.get_num_free_blocks() == 1
+    assert ({save.request for save in saves}, sum(sizes(saves))) == ({victim}, 8)
+
+
+def test_a_preempted_request_that_still_has_its_blocks_leaves_no_gap():
+    engine = Engine()
+    asking = engine.admit(prompt(3))
+    engine.generate(5 * BLOCK, asking)
+    engine.step(preempted=[asking])
+    engine.generate(BLOCK, engine.admit(asking, own=8))
+    engine.end(asking)
+    assert [save.runs[0].hashes for save in engine.generate(1)] == [chain(9)[3:]]
+
+
+def test_a_request_that_is_aborted_while_it_loads_saves_nothing():
+    engine = Engine()
+    engine.put(chain(10))
+    del engine.store.values[next(iter(engine.store.values))]
+    engine.end(engine.admit(prompt(10), own=2))
+    assert engine.generate(1) == []
+
+
+def windowed(block_tokens, retention=0):
+    window = LayerGroup(1, LayerKind.LOCAL, block_tokens, lambda end: max(0, end - 4 * BLOCK + 1))
+    engine = Engine(layers=LayerGroups([FULL, window], block_tokens, BLOCK, retention=retention))
+    asking = prompt(2)
+    asking.block_hashes = chain(asking.num_tokens // block_tokens)
+    return engine, engine.admit(asking)
+
+
+def window_names(saves):
+    return [h for save in saves for run in save.runs if run.group == 1 for h in run.hashes]
+
+
+@pytest.mark.parametrize("block_tokens", [BLOCK, BLOCK // 2])
+@pytest.mark.parametrize("beyond", range(BLOCK))
+def test_the_last_window_is_saved_wherever_in_a_block_the_answer_ends(block_tokens, beyond):
+    engine, asking = windowed(block_tokens)
+    assert len(engine.generate(10 * BLOCK + beyond, asking)) == 1
+    engine.end(asking)
+    each = BLOCK // block_tokens
+    assert window_names(engine.generate(1)) == chain(12 * each)[8 * each :]
+    assert not any(engine.pool.held)
+
+
+def test_windows_that_are_all_kept_are_saved_before_vllm_frees_them():
+    engine, asking = windowed(BLOCK, retention=None)
+    saves = engine.generate(30 * BLOCK, asking)
+    engine.end(asking)
+    assert window_names(saves + engine.generate(1)) == chain(32)
+    assert len(saves) <= 11
+
+
+@pytest.mark.parametrize("event", ["preemption", "reset"])
+def test_the_start_of_a_window_is_not_held_beyond(event):
+    engine, asking = windowed(BLOCK)
+    engine.generate(10 * BLOCK, asking)
+    assert engine.scheduler.holds_blocks
+    assert not engine.scheduler.busy
+    if event == "reset":
+        engine.scheduler.release_blocks()
+        engine.free(asking)
+    else:
+        engine.step(preempted=[asking])
+    assert not any(engine.pool.held)
+
+
+# -- slow saves
+
+
+def with_slow_saves(*, lacks_blocks=True, is_behind=True, **roles):
+    """Five requests have ended, whose saves hold 15 blocks each. Slow saves may hold 40."""
+    engine = Engine(**roles)
+    running = [engine.admit(prompt(15, seed)) for seed in range(5)]
+    saves = engine.step(*running).saves
+    for each in running:
+        engine.end(each)
+    engine.report([], is_behind=is_behind)
+    if lacks_blocks:
+        engine.matched(prompt(200, seed=9))
+    return engine, saves, engine.step().cancelled
+
+
+def test_slow_saves_give_way_to_requests_and_prompts_lose_their_end():
+    engine, saves, cancelled = with_slow_saves()
+    assert cancelled == [save.job for save in saves[2:]]
+    engine.report(saves[2:], unsaved=cancelled)
+    asking = engine.admit(prompt(100, seed=7))
+    assert [save.runs[0].hashes for save in engine.step(asking).saves] == [chain(10, 7)]
+    engine.end(asking)
+    assert (engine.step().saves, engine.scheduler.take_dropped()) == ([], 90)
+
+
+@pytest.mark.parametrize(
+    "case", [{"lacks_blocks": False}, {"is_behind": False}, {"hands_over": True}], ids=str
+)
+def test_saves_go_on_while_they_cost_nothing_or_are_the_engines_purpose(case):
+    engine, _, cancelled = with_slow_saves(**case)
+    assert cancelled == []
+    assert sizes(engine.step(engine.admit(prompt(100, seed=7))).saves) == [100]
+
+
+@pytest.mark.parametrize(("calm_steps", "expected"), [(0, [70, 140, 40]), (LACK_STEPS, [250])])
+def test_saves_recover_once_they_keep_up_or_the_engine_has_room(calm_steps, expected):
+    engine, saves, cancelled = with_slow_saves()
+    engine.report(saves, unsaved=cancelled)
+    engine.generate(calm_steps)
+    assert sizes(engine.generate(3, engine.admit(prompt(250, seed=7)))) == expected
+
+
+def test_nothing_is_saved_behind_the_gap_of_a_failed_save():
+    engine = Engine()
+    asking = engine.admit(prompt(3))
+    first, second = (s for _ in range(RUN_BLOCKS * BLOCK) for s in engine.step(asking).saves)
+    engine.report([first], unsaved=[first.job])
+    assert engine.step(asking).cancelled == [second.job]
+    assert engine.generate(2 * RUN_BLOCKS * BLOCK, asking) == []
+
+
+def test_a_worker_says_that_it_is_behind_and_ends_cancelled_saves_after_one_batch():
+    store, memory = Store(), Memory({block: bytes(8) for block in range(4)})
+    store.config = CacheConfig(threads=1, load_batches=1, transfer_timeout_s=0.001)
+    worker = ConnectorWorker(store, memory, 0, Options(staging_bytes=1), Tally())
+    saves = [Transfer(job, "r", runs_of(chain(4, job), range(4), 0, 4, 64)) for job in (1, 2)]
+    waiting, wait = [], store._wait
+    store._wait = lambda: (waiting.append(True), wait())
+    with store.slow:
+        worker.start_saves(StepPlan(FINGERPRINT, [], saves))
+        assert wait_for(lambda: waiting and worker.take_saved(), "a report").is_behind
+        worker.start_saves(StepPlan(FINGERPRINT, [], [], cancelled=[1, 2]))
+        assert worker.take_saved().counts == {2: 1}
+    assert worker.flush(60)
+    done = worker.take_saved()
+    assert (done.counts, done.failed, len(store.values)) == ({1: 1}, {1}, 1)
+    assert worker.take_saved() is None
