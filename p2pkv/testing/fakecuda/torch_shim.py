@@ -49,8 +49,11 @@ _VIEWS = frozenset(
     }
 )
 _KERNELS = frozenset({"__setitem__", "index.Tensor_out", "index_put_", "zero_"})
+_INDEXED_WRITES = frozenset({"__setitem__", "index_put_"})
 _SMALL_RESULTS = frozenset({"amax", "amin", "__and__", "gt", "lt"})
 """These kernels allocate their results, which torch takes from its pool for small tensors."""
+_TEMPORARIES = frozenset({"add", "contiguous", "mul"})
+"""The results of these may have any size, and the stand-in never frees them."""
 GRANULE = 2 << 20
 """vLLM rounds each layer of its extensible cache up to this size."""
 _POOL_BYTES = 2 << 20
@@ -218,9 +221,12 @@ class FakeTorchGpu:
         if name == "copy_":
             self._copy(*args, **kwargs)
         elif name in _KERNELS:
+            is_sorted = name in _INDEXED_WRITES and torch.are_deterministic_algorithms_enabled()
+            if is_sorted and not args[0].is_contiguous():
+                self.gpu.faults.append("a deterministic kernel has rewritten all of its target")
             given = {k: self.contents(v) for k, v in kwargs.items()}
             self._launch(call, args[0].data_ptr(), self.contents(args), given)
-        elif name in _SMALL_RESULTS:
+        elif name in _SMALL_RESULTS or name in _TEMPORARIES:
             return self._compute(call, *args)
         else:
             raise DeviceError(f"the stand-in for a GPU has no operator {name}")
@@ -234,7 +240,10 @@ class FakeTorchGpu:
             for each in args
         ]
         model = call(*models)
-        result = self._from_pool(model.nbytes).view(model.dtype).view(model.shape)
+        if call.__name__ in _TEMPORARIES:
+            result = torch.empty(model.shape, dtype=model.dtype, device=self.device)
+        else:
+            result = self._from_pool(model.nbytes).view(model.dtype).view(model.shape)
         inputs, output = self.contents(args), self.contents(result)
 
         def kernel() -> None:

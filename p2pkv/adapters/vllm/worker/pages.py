@@ -30,6 +30,10 @@ STAGED_BYTES = 16 << 20
 default size and one reservation of a node, and so the client's native call."""
 INDEX_BYTES = 1 << 20
 """A buffer's index has eight bytes for each page that it names."""
+SORTED_BYTES = 16 << 20
+"""In deterministic mode one write allocates about this much of the GPU, or enough for one block."""
+SORT_BYTES_PER_INDEX = 64
+"""torch makes several copies of an index to sort it."""
 
 
 class StagingBuffer(Protocol):
@@ -179,6 +183,47 @@ class LayerStack:
         self._first_column = columns[0]
         self._column_step = columns[1] - columns[0] if len(columns) > 1 else 1
         self._dense = [math.prod(shape[i + 1 :]) for i in range(1, len(shape))]
+        self._axes = sorted(range(len(shape)), key=lambda axis: -strides[axis])
+        """The axes of a page in the order of its memory."""
+        self._target = self.pages.permute(0, *[1 + axis for axis in self._axes])
+
+    def write(self, index: Any, rows: Any = None) -> None:
+        """Starts to fill the pages of an index of (blocks, layers) from rows, or else with zeros.
+
+        All indexed writes into the engine's memory must go through here.
+        """
+        import torch
+
+        values = None
+        if rows is not None:
+            values = self.columns(rows).permute(0, 1, *[2 + axis for axis in self._axes])
+        if torch.are_deterministic_algorithms_enabled() and self._target.is_cuda:
+            self._write_contiguous(index, values)
+        else:
+            _put(self._target, index, values)
+
+    def _write_contiguous(self, index: Any, values: Any) -> None:
+        """Writes through a contiguous view, whose rows are equal pieces of the pages.
+
+        In deterministic mode, torch copies any other target on a GPU whole, and then copies all of
+        it back (``aten/src/ATen/native/cuda/Indexing.cu``). That would undo what the engine has
+        written meanwhile. It also copies the values, so a few blocks are written at a time.
+        """
+        import torch
+
+        target, size = self._target, self._target.element_size()
+        offsets, length = _runs(target[0])
+        piece = math.gcd(target.stride(0), length, *offsets)
+        pieces = target.as_strided((_extent(target) // size // piece, piece), (piece, 1))
+        starts = [at // piece for offset in offsets for at in range(offset, offset + length, piece)]
+        within_page = torch.tensor(starts, dtype=torch.int64, device=target.device)
+        block_bytes = index.shape[1] * len(starts) * (piece * size + SORT_BYTES_PER_INDEX)
+        blocks = max(1, SORTED_BYTES // block_bytes)
+        for first in range(0, len(index), blocks):
+            some = slice(first, first + blocks)
+            numbers = index[some].unsqueeze(2).mul(target.stride(0) // piece).add(within_page)
+            own = None if values is None else values[some].contiguous().view(*numbers.shape, piece)
+            _put(pieces, numbers, own)
 
     def columns(self, rows: Any) -> Any:
         """Returns our part of (blocks, shards, numbers), as (blocks, layers, shards, ...)."""
@@ -246,7 +291,7 @@ class TorchPages:
                     numbers = self._page_numbers(blocks[start : start + self.rows_max])
                     index = torch.tensor(numbers, dtype=torch.int64, device=self.device)
                     for stack, own in zip(self._stacks, self._of_stacks, strict=True):
-                        stack.pages[index[:, own]] = 0
+                        stack.write(index[:, own])
         finally:
             self.wait_for(_marker(stream))
 
@@ -287,7 +332,7 @@ class TorchPages:
         """Starts the kernels for the first rows on the device. Call it on the buffer's stream."""
         rows = self._rows(source, blocks)
         for stack, own in zip(self._stacks, self._of_stacks, strict=True):
-            stack.pages.index_put_((index[:, own],), stack.columns(rows))
+            stack.write(index[:, own], rows)
 
     def _page_numbers(self, blocks: Sequence[int], into: Any = None) -> Any:
         np = arrays.numpy()
@@ -327,6 +372,13 @@ class TorchPages:
             yield
 
 
+def _put(target: Any, index: Any, values: Any) -> None:
+    if values is None:
+        target[index] = 0
+    else:
+        target.index_put_((index,), values)
+
+
 def _marker(stream: Any) -> Any:
     """Returns an event behind the work of a stream, or None if there is no stream."""
     import torch
@@ -350,16 +402,13 @@ def _in_one_storage(layers: Sequence[Any]) -> Sequence[Any]:
     """Returns a GPU's layers as views of one storage.
 
     vLLM's extensible cache gives each layer a storage of its own. The new storage owns nothing, and
-    has no memory between the layers. An indexing kernel touches only the pages that it is given,
-    but torch's deterministic one would copy the whole range.
+    has no memory between the layers. An indexing kernel touches only the pages that it is given.
     """
     import torch
 
     storage_at = getattr(torch._C, "_construct_storage_from_data_pointer", None)
     starts = set(map(_allocation, layers))
-    if len(starts) < 2 or not layers[0].is_cuda or torch.are_deterministic_algorithms_enabled():
-        return layers
-    if storage_at is None:
+    if len(starts) < 2 or not layers[0].is_cuda or storage_at is None:
         return layers
     low = min(starts)
     size = max(layer.data_ptr() + _extent(layer) for layer in layers) - low
@@ -407,7 +456,7 @@ def _pieces(layers: Sequence[Any], shard: int) -> list[list[int]]:
 
 
 def _runs(page: Any) -> tuple[list[int], int]:
-    """Returns the offsets of the contiguous runs in a tensor of bytes, and their common length."""
+    """Returns the offsets of the contiguous runs in a tensor and their length, in elements."""
     axes = [axis for axis in zip(page.shape, page.stride(), strict=True) if axis[0] > 1]
     length, offsets = 1, [0]
     while axes and axes[-1][1] == length:
