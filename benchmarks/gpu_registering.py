@@ -4,13 +4,15 @@
 
 One rank's registrar works through a node's memory on the stand-in for a GPU, on a clock that only
 the stand-in's costs and the registrar's rests advance. The memory has no pages. All ranks of the
-host do the same, and are taken to share one lock of the driver.
+host do the same, and are taken to share one lock of the driver. In the row ``idle`` no engine
+computes, and in the row ``computing`` another engine of the host does so all the time.
 
 * ``longest_hold_ms`` is the longest call, and ``held_share`` the greatest part of any second for
   which all ranks together hold the lock.
 * ``first_64_gib_s`` and ``whole_s`` say when that much is registered.
 
-The exit code is 1 if a call takes over 5 ms, the share exceeds a third, or memory is left out.
+The exit code is 1 if a call takes over 5 ms, memory is left out, or the share exceeds a third on
+the idle host or 3 % on the other.
 """
 
 from __future__ import annotations
@@ -20,15 +22,17 @@ import json
 import sys
 from bisect import bisect_right
 from itertools import accumulate
+from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
-from p2pkv.tensors import cuda, gpu_arena, registrar
+from p2pkv.tensors import cuda, gpu_arena, host_ranks, registrar
 from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.fakecuda.memory import zeros
 
-HOLD_MAX_MS, SHARE_MAX = 5.0, 1 / 3
+HOLD_MAX_MS = 5.0
+SHARES_MAX = {"idle": 1 / 3, "computing": 0.03}
 
 
 class EmptyNode:
@@ -42,7 +46,7 @@ class EmptyNode:
         """It is writable already."""
 
 
-def estimate(size: int, gpus: int) -> dict[str, Any]:
+def estimate(size: int, gpus: int, engines: str = "idle") -> dict[str, Any]:
     gpu, node, now, begins = FakeCuda(), EmptyNode(size), [0.0], []
 
     def hold(seconds: float) -> None:
@@ -54,16 +58,29 @@ def estimate(size: int, gpus: int) -> dict[str, Any]:
         cuda.using(gpu),
         mock.patch.object(gpu_arena, "populate"),
         mock.patch.object(registrar, "gpus_of_host", return_value=gpus),
+        TemporaryDirectory() as own_host,
+        mock.patch.object(host_ranks, "SHM_DIRECTORY", own_host),
     ):
-        own: Any = registrar.ArenaRegistrar(SimpleNamespace(_ops=None), 0, None, lambda: now[0])
+        ranks, other = (host_ranks.HostRanks(lambda: 1e9 + now[0]) for _ in range(2))
+        client = SimpleNamespace(_ops=None)
+        own: Any = registrar.ArenaRegistrar(client, 0, None, lambda: now[0], ranks)
         own.mappings = lambda: [node]
-        for rest_s in iter(own.step, None):
-            now[0] += rest_s
+
+        def wait(seconds: float) -> None:
+            now[0] += seconds
+            if engines == "computing":
+                other.note_step()
+
+        def has_ended() -> bool:
+            return gpu_arena.covered_bytes() == size or now[0] > max(begins[-1:], default=0) + 60
+
+        own.pace.repeat(own.step, SimpleNamespace(wait=wait, is_set=has_ended))
         holds, registered = list(gpu.library.costs.holds_s), gpu.registered_bytes
         gpu_arena.forget()
     begins, held = begins[: len(holds)], [0.0, *accumulate(holds)]
     busiest = max(held[bisect_right(begins, at + 1)] - held[i] for i, at in enumerate(begins))
     return {
+        "engines": engines,
         "registered_gib": registered / (1 << 30),
         "longest_hold_ms": round(1000 * max(holds), 1),
         "held_share": round(gpus * busiest, 3),
@@ -78,11 +95,15 @@ def main(given: list[str] | None = None) -> int:
     parser.add_argument("--gpus", type=int, default=8)
     parser.add_argument("--json", action="store_true")
     arguments = parser.parse_args(given)
-    row = estimate(arguments.gib << 30, arguments.gpus)
-    line = "  ".join(f"{name}={value}" for name, value in row.items())
-    print(json.dumps([row]) if arguments.json else line)
-    is_gentle = row["longest_hold_ms"] <= HOLD_MAX_MS and row["held_share"] <= SHARE_MAX
-    return not (is_gentle and row["registered_gib"] == arguments.gib)
+    rows = [estimate(arguments.gib << 30, arguments.gpus, engines) for engines in SHARES_MAX]
+    lines = ["  ".join(f"{name}={value}" for name, value in row.items()) for row in rows]
+    print(json.dumps(rows) if arguments.json else "\n".join(lines))
+    return not all(
+        row["longest_hold_ms"] <= HOLD_MAX_MS
+        and row["held_share"] <= SHARES_MAX[row["engines"]]
+        and row["registered_gib"] == arguments.gib
+        for row in rows
+    )
 
 
 if __name__ == "__main__":

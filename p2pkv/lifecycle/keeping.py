@@ -30,6 +30,7 @@ from p2pkv.store.kept_memory import Contents, Description, Unusable
 from p2pkv.store.lent_memory import FOR_GOOD, NOBODY, LentMemory
 from p2pkv.store.recovery import NO_NOTE
 from p2pkv.store.store import Store
+from p2pkv.transport.lasting_mapping import read_behind
 from p2pkv.transport.shared_memory import host_id
 
 log = logging.getLogger("p2pkv.node")
@@ -147,7 +148,8 @@ class Keeping:
             return None
         self.adopted, self._untouched, self._lent = contents.description, contents, lent
         self._found_bytes = os.fstat(fd).st_size
-        return EarlierFile(self.path, fd, taken)
+        pages_id = read_behind(fd, size)[2] if size == self.adopted.memory_bytes else b""
+        return EarlierFile(self.path, fd, taken, pages_id)
 
     def _check(self, kept: Description, testimony: Testimony | None) -> None:
         if kept.cluster_id != self._cluster_id:
@@ -196,7 +198,7 @@ class Keeping:
             except ConfigError:  # The store checks its limits before it adopts anything.
                 self._untouched = contents
                 raise
-        # No page of the arena is freed, since an RDMA NIC would go on using it.
+        # No page of the arena is freed, since an RDMA NIC or a GPU would go on using it.
         self._free_unlent(arena.fd, arena.size + BEHIND_BYTES, self._found_bytes)
 
     def _put_back(self, fd: int, found: Contents) -> None:

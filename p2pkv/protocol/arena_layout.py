@@ -12,8 +12,14 @@ GRANULE = 64
 HEADER_BYTES = GRANULE
 
 PROOF_BYTES = 16
-TAKEN = Struct("<Q")
-"""Behind the arena, its file holds a random proof, and then the number of bytes that have pages."""
+PAGES_ID_BYTES = 16
+BEHIND = Struct(f"<{PROOF_BYTES}sQ{PAGES_ID_BYTES}s")
+"""Behind the arena, its file holds a random proof, the number of bytes that have pages, and a
+random id of those pages.
+
+The id outlasts a restart only if no page of the arena was freed, since a GPU that has registered
+such a page would go on using it. Nodes before 0.6 leave zeros in its place.
+"""
 
 
 class ObjectState(IntEnum):

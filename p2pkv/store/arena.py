@@ -25,7 +25,7 @@ from p2pkv.errors import ConfigError
 from p2pkv.host import SHM_DIRECTORY
 from p2pkv.host.cores import interleave, sockets_to_use
 from p2pkv.host.processes import start_time
-from p2pkv.protocol.arena_layout import PROOF_BYTES, TAKEN
+from p2pkv.protocol.arena_layout import BEHIND, PAGES_ID_BYTES, PROOF_BYTES
 from p2pkv.protocol.buffers import address_of
 from p2pkv.store.pages import PageReserve, allocate
 
@@ -36,8 +36,7 @@ FOR_HUGE_PAGES = f"`mount -o remount,huge=advise {SHM_DIRECTORY}`"
 BULK_BYTES: Final = 256 << 10
 """Writes of this size or more release the GIL. For smaller ones that would cost more than the
 copy."""
-BEHIND_BYTES: Final = PROOF_BYTES + TAKEN.size
-"""This many bytes behind the memory hold the proof and the number of bytes that have pages."""
+BEHIND_BYTES: Final = BEHIND.size
 
 _NAME = re.compile(r"p2pkv-([A-Za-z0-9._-]*)-(\d+)-(\d+)-\d+")
 _LABEL = re.compile(r"[A-Za-z0-9._-]{0,64}")
@@ -54,6 +53,8 @@ class EarlierFile(NamedTuple):
     path: Path
     fd: int
     taken: int
+    pages_id: bytes = b""
+    """The earlier arena's id of its pages, if the new one keeps all of them."""
 
 
 class Arena:
@@ -76,6 +77,7 @@ class Arena:
         self.proof = os.urandom(PROOF_BYTES)
         """These random bytes are stored behind the memory. A process that reads them there knows
         that it has opened the same file."""
+        self._pages_id = os.urandom(PAGES_ID_BYTES)
         self.size = len(mapping)
         self.index_place = index_place
         """The index occupies this part of the file, given as offset and length in bytes."""
@@ -121,7 +123,7 @@ class Arena:
         event loop, call this through ``asyncio.to_thread``.
         """
         root = Path(directory)
-        path, fd, taken = earlier or (None, -1, 0)
+        path, fd, taken, pages_id = earlier or (None, -1, 0, b"")
         found = os.fstat(fd).st_size if earlier else 0
         taken = min(taken, size_bytes)
         offset = _index_offset(max(size_bytes, found, _host_bytes() if may_grow else 0))
@@ -139,6 +141,8 @@ class Arena:
             if huge_pages:
                 mapping.madvise(mmap.MADV_HUGEPAGE)
             arena = cls(mapping, path, fd, (offset, index_bytes), prefault, huge_pages, taken)
+            if any(pages_id):
+                arena._pages_id = pages_id
             if tuned:
                 arena._spread()
             arena._begin(warned=not fits)
@@ -205,7 +209,7 @@ class Arena:
     def tell_taken(self, taken: int) -> None:
         """Records the proof, and behind it how many bytes have pages. A client registers no more
         than that with a GPU."""
-        os.pwrite(self.fd, self.proof + TAKEN.pack(taken), self.size)
+        os.pwrite(self.fd, BEHIND.pack(self.proof, taken, self._pages_id), self.size)
 
     def map_index(self, size: int) -> mmap.mmap:
         """Maps ``size`` bytes behind the arena, which are all zero and have no pages yet.

@@ -7,6 +7,8 @@ would be taken by this process, and be charged to it. Where CUDA refuses (some c
 hypervisors let nobody lock shared memory) everything goes through ``staging`` until it agrees.
 
 In an engine, ``registrar`` registers the start of each mapping ahead instead, and no copy does.
+That takes minutes or hours, so an engine registers a ``LastingMapping``, which also serves the
+node's next boots for as long as they have the same pages.
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ from p2pkv.host import SHM_DIRECTORY
 from p2pkv.protocol.buffers import address_of
 from p2pkv.tensors import arrays, cuda
 from p2pkv.tensors.cuda import GpuDriver, Runs
+from p2pkv.transport.lasting_mapping import LastingMapping
 
 log = logging.getLogger(__name__)
 
@@ -46,6 +49,9 @@ class Mapped(Protocol):
     """A mapping of a node's memory. It must be hashable, and allow weak references."""
 
     view: memoryview
+    pages_id: bytes
+
+    def map_lasting(self) -> LastingMapping: ...
 
     @property
     def taken(self) -> Callable[[], int]:
@@ -71,10 +77,17 @@ class GpuArena:
         driver: GpuDriver,
         taken: Callable[[], int],
         is_kept: Callable[[], bool] = lambda: False,
+        pages_id: bytes = b"",
     ) -> None:
         self.driver = driver
         self.address = address_of(view)
+        self.size = len(view)
         self.is_kept = is_kept
+        self.pages_id = pages_id
+        """A new mapping with this id may take the registrations over, unless it is empty."""
+        self.users: weakref.WeakSet[Mapped] = weakref.WeakSet()
+        self.is_replaced = False
+        """True if the process has mapped new memory since a node gave this one up."""
         self.refused = ""
         """The reason why CUDA has refused the last registration, or ""."""
         self.covered = 0
@@ -172,7 +185,14 @@ class GpuArena:
         return cut_at(self.starts, runs)[0]
 
     def shrink(self) -> None:
-        """Ends the last registration of a mapping that nobody uses any more."""
+        """Ends the last registration, unless a new mapping has taken the arena over."""
+        with _users_lock:
+            if self.users:
+                return
+            self.pages_id = b""
+        self._end_last()
+
+    def _end_last(self) -> None:
         with self._lock:
             start, unregister = self._parts.popitem() if self._parts else (0, None)
             self.covered = min(self.covered, start)
@@ -181,14 +201,16 @@ class GpuArena:
                 unregister()
         if not self._parts:
             self.covered, self._view, self.is_kept = 0, memoryview(b""), lambda: False
+            self._taken = lambda: 0  # The former function may hold the memory.
             with suppress(ValueError):
-                _ended.remove(self)
+                _arenas.remove(self)
 
     def end(self) -> None:
         """Ends all registrations, before the memory is unmapped."""
         self.refused, self._retry_at = "the mapping is not used any more", math.inf
+        self.pages_id = b""
         while self._view:
-            self.shrink()
+            self._end_last()
 
 
 def cut_at(starts: Any, runs: Runs) -> tuple[Runs, Any]:
@@ -218,11 +240,22 @@ def populate(address: int, size: int) -> None:
 
 
 _known: weakref.WeakKeyDictionary[Mapped, GpuArena] = weakref.WeakKeyDictionary()
-_ended: list[GpuArena] = []
-"""Nobody uses these any more, and a registrar ends their registrations step by step."""
-_deferring: list[int] = []
-"""This has the id of the process once for each registrar whose thread runs."""
+_arenas: list[GpuArena] = []
+"""This has every arena until its last registration has ended."""
+_users_lock = threading.Lock()
+"""This keeps a mapping from taking over an arena whose registrations begin to end."""
 _only_ahead = False
+_relieved: threading.Event | None = None
+"""This belongs to the latest registrar, if the process has any."""
+
+
+def _forget_in_child() -> None:
+    global _users_lock, _relieved
+    _users_lock, _relieved = threading.Lock(), None
+    _arenas.clear()
+
+
+os.register_at_fork(after_in_child=_forget_in_child)
 
 
 def register_only_ahead() -> None:
@@ -231,41 +264,36 @@ def register_only_ahead() -> None:
     _only_ahead = True
 
 
-def defer_ends() -> None:
-    """Has unused mappings wait in ``ended``, since any thread may drop the last reference."""
-    _deferring.append(os.getpid())
+def defer_ends() -> threading.Event:
+    """Has arenas wait in ``unused``, since any thread may drop a mapping's last reference.
+
+    The caller must see to them until the returned event is set, which the next caller does.
+    """
+    global _relieved
+    if _relieved is not None:
+        _relieved.set()
+    _relieved = threading.Event()
+    return _relieved
 
 
-def stop_deferring_ends() -> None:
-    with suppress(ValueError):
-        _deferring.remove(os.getpid())
-    if not _deferring:
-        for arena in ended():
-            arena.end()
+def unused() -> list[GpuArena]:
+    return [arena for arena in list(_arenas) if not arena.users]
 
 
-def ended() -> list[GpuArena]:
-    return list(_ended)
-
-
-def _unused(arena: GpuArena) -> None:
-    if os.getpid() in _deferring:
-        _ended.append(arena)
-    else:
+def _end_unless_deferred(arena: GpuArena) -> None:
+    if _relieved is None:
         arena.end()
 
 
 def covered_bytes() -> int:
     """Returns how much of all mappings has been registered ahead."""
-    mappings = [reference() for reference in _known.keyrefs()]  # Other threads may add some.
-    used = [arena for each in mappings if each and (arena := _known.get(each))]
-    return sum(arena.covered for arena in used + ended())
+    return sum(arena.covered for arena in list(_arenas))
 
 
 def of(mapping: Mapped) -> GpuArena:
     """Returns the GpuArena of a mapping. Raises ConfigError if there is no driver.
 
-    The registrations end with the last reference to the mapping, so whoever copies must hold one.
+    The registrations may end with the mapping's last reference, so whoever copies must hold one.
     """
     driver = cuda.driver()
     known = _known.get(mapping)
@@ -273,12 +301,31 @@ def of(mapping: Mapped) -> GpuArena:
         return known
     if known is not None:
         _known.pop(mapping).end()
+    new = _new_arena(mapping, driver)
+    with _users_lock:
+        # Another thread may have come first, and CUDA registers memory only once.
+        if (known := _known.get(mapping)) is not None:
+            return known
+        earlier = [arena for arena in list(_arenas) if arena.driver is driver]
+        arena = next((each for each in earlier if each.pages_id == new.pages_id != b""), new)
+        arena.users.add(mapping)
+        _known[mapping] = arena
+        if arena is new:
+            _arenas.append(new)
+            for each in earlier:
+                each.is_replaced = not each.is_kept()
+    # The exit ends the registrations much faster.
+    weakref.finalize(mapping, _end_unless_deferred, arena).atexit = False
+    return arena
+
+
+def _new_arena(mapping: Mapped, driver: GpuDriver) -> GpuArena:
+    if _relieved is not None and mapping.pages_id:
+        with suppress(OSError):  # The boot's own mapping serves too, but only until a restart.
+            lasting = mapping.map_lasting()
+            return GpuArena(lasting.view, driver, lasting.taken, lasting.is_kept, mapping.pages_id)
     mapping.allow_writes()
-    new = GpuArena(mapping.view, driver, mapping.taken, mapping.is_kept)
-    # Another thread may have come first, and CUDA registers memory only once.
-    if (made := _known.setdefault(mapping, new)) is new:
-        weakref.finalize(mapping, _unused, new).atexit = False  # The exit ends them much faster.
-    return made
+    return GpuArena(mapping.view, driver, mapping.taken, mapping.is_kept)
 
 
 def trial() -> None:
@@ -295,8 +342,10 @@ def trial() -> None:
 
 def forget() -> None:
     """Ends all registrations. Memory that is used again is registered again."""
-    global _only_ahead
-    _only_ahead = False
-    for known in [*_known.values(), *ended()]:
-        known.end()
+    global _only_ahead, _relieved
+    if _relieved is not None:
+        _relieved.set()
+    _only_ahead, _relieved = False, None
+    for arena in _arenas:
+        arena.end()
     _known.clear()

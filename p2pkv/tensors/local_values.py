@@ -76,7 +76,8 @@ class LocalValues:
         acquire_fence()
         right = np.empty(len(values), bool)
         for node, own in self._by_node(values):
-            memory, rows = self._memories[node], self._rows[values[own]]
+            # The registered mapping has its page tables, so no header costs a page fault.
+            memory, rows = self._arenas[node], self._rows[values[own]]
             mapped = (ctypes.c_char * memory.size).from_address(memory.address)
             headers = np.frombuffer(mapped, np.int64, memory.size // HEADER_BYTES * 8).reshape(
                 -1, 8

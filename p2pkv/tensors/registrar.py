@@ -2,12 +2,15 @@
 
 Registering holds a lock of the driver for about 0.1 s for each GB. The engines' launches need that
 lock, on all GPUs of the host. So each step is short, and is followed by a rest that leaves the lock
-free most of the time even if a process on every GPU does the same.
+free most of the time even if a process on every GPU does the same. The rests are much longer while
+any engine of the host computes.
 """
 
 from __future__ import annotations
 
 import logging
+import mmap
+import shutil
 import threading
 import time
 from collections import deque
@@ -16,8 +19,11 @@ from functools import partial
 from pathlib import Path
 from statistics import median_high
 
+from p2pkv.host import SHM_DIRECTORY
+from p2pkv.host.free_memory import headroom
 from p2pkv.tensors import gpu_arena, staging
 from p2pkv.tensors.device_calls import StepClient, reads_directly
+from p2pkv.tensors.host_ranks import HostRanks
 
 log = logging.getLogger(__name__)
 
@@ -25,11 +31,13 @@ POLL_S = 1.0
 """The thread looks this often for nodes that have started, or have taken more pages."""
 STEP_BYTES = 16 << 20
 STEP_MAX_S = 0.05
-"""A step that takes longer has stalled, and is not followed by a longer rest."""
+"""A step that takes longer has stalled, and an idle host does not rest longer for it."""
 FIRST_STEPS = 16
 """The start makes this many steps itself, so that a small node is reached at once."""
 HELD_FRACTION = 0.3
-"""All processes of a host together hold the driver's lock for at most this part of the time."""
+"""The ranks of an idle host together hold the driver's lock for this part of the time."""
+BUSY_HELD_FRACTION = 0.025
+"""This is their part while an engine computes. Steps are whole, so single seconds reach 3 %."""
 BYTES_PER_TABLE_BYTE = 512
 """A GPU's page tables have 8 bytes for each registered page of 4 KiB."""
 NVIDIA_DEVICES = Path("/sys/bus/pci/drivers/nvidia")
@@ -39,6 +47,68 @@ GPUS_IF_UNKNOWN = 8
 
 def gpus_of_host() -> int:
     return len(list(NVIDIA_DEVICES.glob("*:*"))) or GPUS_IF_UNKNOWN
+
+
+class StepPace:
+    """Times one rank's steps, and says how long it has to rest behind the last."""
+
+    def __init__(self, ranks: HostRanks, timer: Callable[[], float]) -> None:
+        self._ranks, self._timer, self._gpus = ranks, timer, gpus_of_host()
+        self._steps_s: deque[float] = deque(maxlen=9)
+        self._idle_until = self._busy_until = 0.0
+
+    def run(self, step: Callable[[], None], *, is_urgent: bool = False) -> float:
+        """Makes a step, and returns the seconds for which even an idle host rests behind it.
+
+        An urgent step has no regard for other ranks or for engines that compute.
+        """
+        began = self._timer()
+        step()
+        ended = self._timer()
+        self._steps_s.append(ended - began)
+        # One step that has waited for a lock, the driver's or the interpreter's, tells little.
+        usual_s = min(max(1e-6, median_high(self._steps_s)), STEP_MAX_S)
+        # Engines may share a GPU, and those with a /dev/shm of their own cannot be counted.
+        ranks = 1 if is_urgent else max(self._gpus, self._ranks.count())
+        rest_s = usual_s * (ranks / HELD_FRACTION - 1)
+        self._idle_until = self._busy_until = ended + rest_s
+        if not is_urgent:
+            self._busy_until = began + max(usual_s, ended - began) * ranks / BUSY_HELD_FRACTION
+        return rest_s
+
+    def rest_s(self) -> float:
+        """Returns what is left of the rest, which changes when engines begin or end their work."""
+        until = self._busy_until if self._ranks.any_computes() else self._idle_until
+        return max(0.0, until - self._timer())
+
+    def repeat(self, step: Callable[[], float | None], stop: threading.Event) -> None:
+        """Makes steps with their rests until ``stop`` is set. A step returns None if it is idle."""
+        while not stop.is_set():
+            stop.wait(min(self.rest_s() or step() or POLL_S, POLL_S))
+
+
+def _unregister(pace: StepPace, *, needs_budget: bool = False) -> float | None:
+    """Makes a step for memory that no node will use again. Returns None if there is none.
+
+    With ``needs_budget``, memory that a stopped node has kept is given up too.
+    """
+    unused = gpu_arena.unused()
+    if blocking := next(filter(_blocks_successor, unused), None):
+        return pace.run(blocking.shrink, is_urgent=True)
+    useless = [arena for arena in unused if not (arena.pages_id and arena.is_kept())]
+    chosen = useless or (unused if needs_budget else [])
+    return pace.run(chosen[0].shrink) if chosen else None
+
+
+def _blocks_successor(arena: gpu_arena.GpuArena) -> bool:
+    """Returns True if a node that is gone cannot start again while its pages stay pinned."""
+    if arena.is_kept() or arena.is_replaced:
+        return False
+    try:
+        room = min(shutil.disk_usage(SHM_DIRECTORY).free, headroom())
+    except OSError:
+        return True
+    return room < arena.size * 1.25  # A node also needs room for its index.
 
 
 class ArenaRegistrar:
@@ -53,12 +123,15 @@ class ArenaRegistrar:
         device: int,
         bytes_max: int | None,
         timer: Callable[[], float] = time.monotonic,
+        ranks: HostRanks | None = None,
     ) -> None:
-        self._ops, self._device, self._timer = client._ops, device, timer
+        self._ops, self._device = client._ops, device
         self._bytes_max = (1 << 62) if bytes_max is None else bytes_max
-        self._gpus = gpus_of_host()
-        self._steps_s: deque[float] = deque(maxlen=9)
+        self._ranks = ranks or HostRanks()
+        self._ranks.join()
+        self.pace = StepPace(self._ranks, timer)
         self._stopped = threading.Event()
+        self._relieved: threading.Event | None = None
         self._thread: threading.Thread | None = None
         self._has_told_of_budget = False
 
@@ -66,21 +139,33 @@ class ArenaRegistrar:
         """Makes the first steps, and leaves the others to a thread. Raises DeviceError."""
         gpu_arena.register_only_ahead()
         staging.prepare_stages(self._device, self._ops.memory.rdma_register)
+        self._relieved = gpu_arena.defer_ends()
         for _ in range(FIRST_STEPS):
-            if (rest_s := self.step()) is None:
+            if self._ranks.any_computes() or (rest_s := self.step()) is None:
                 break
             time.sleep(rest_s)
-        gpu_arena.defer_ends()
-        self._thread = threading.Thread(target=self._run, name="p2pkv-registrar", daemon=True)
-        self._thread.start()
+        self._thread = self._start_thread(self.step, self._stopped)
 
     def stop(self) -> None:
-        """Ends the thread. What is registered stays so until it is unmapped."""
+        """Registers nothing more. What is registered stays so for the engine's next registrar.
+
+        Until that one starts, a thread without the client unregisters the memory of lost nodes.
+        """
         self._stopped.set()
-        if (thread := self._thread) is not None:
-            self._thread = None
+        thread, relieved, self._thread, self._relieved = self._thread, self._relieved, None, None
+        if thread is not None:
             thread.join()
-            gpu_arena.stop_deferring_ends()
+        if relieved is not None:
+            self._start_thread(partial(_unregister, self.pace), relieved)
+
+    def _start_thread(
+        self, step: Callable[[], float | None], stop: threading.Event
+    ) -> threading.Thread:
+        thread = threading.Thread(
+            target=self.pace.repeat, args=[step, stop], name="p2pkv-registrar", daemon=True
+        )
+        thread.start()
+        return thread
 
     def mappings(self) -> list[gpu_arena.Mapped]:
         """Returns the memory of each node that the client has mapped."""
@@ -99,31 +184,19 @@ class ArenaRegistrar:
         made = [memory.registrations.get(pool.address) for pool in memory.device_pools]
         return sum([bool(each.error) for each in made if each])
 
-    def _run(self) -> None:
-        while not self._stopped.is_set():
-            self._stopped.wait(self.step() or POLL_S)
-
     def step(self) -> float | None:
-        """Registers or unregisters a little. Returns the rest in seconds, or None if idle."""
-        ended = gpu_arena.ended()
-        # The pages of a node that is gone stay locked, and its successor may need them.
-        if gone := [arena for arena in ended if not arena.is_kept()]:
-            return self._paced(gone[0].shrink, gpus=1)
+        """Registers or unregisters a little. Returns the least rest in seconds, or None if idle."""
         mappings = self.mappings()
-        self._tell_of_budget(sum(len(mapping.view) for mapping in mappings))
+        arenas = list(map(gpu_arena.of, mappings))
+        self._tell_of_budget(sum(arena.size for arena in arenas))
         allowed = min(STEP_BYTES, self._bytes_max - gpu_arena.covered_bytes())
-        for arena in map(gpu_arena.of, mappings):
-            if end := arena.prepare(allowed):
-                return self._paced(partial(arena.extend, end, self._device), self._gpus)
-        return self._paced(ended[0].shrink, self._gpus) if ended else None
-
-    def _paced(self, call: Callable[[], None], gpus: int) -> float:
-        began = self._timer()
-        call()
-        # One step that has waited for a lock, the driver's or the interpreter's, tells little.
-        self._steps_s.append(self._timer() - began)
-        step_s = min(max(1e-6, median_high(self._steps_s)), STEP_MAX_S)
-        return step_s * (gpus / HELD_FRACTION - 1)
+        # The pages of a node that is gone come first, since the host cannot use them meanwhile.
+        if all(arena.is_kept() for arena in gpu_arena.unused()):
+            for arena in arenas:
+                if end := arena.prepare(allowed):
+                    return self.pace.run(partial(arena.extend, end, self._device))
+        needs_budget = allowed < mmap.PAGESIZE and any(a.covered < a.size for a in arenas)
+        return _unregister(self.pace, needs_budget=needs_budget)
 
     def _tell_of_budget(self, size: int) -> None:
         if size > self._bytes_max and not self._has_told_of_budget:

@@ -41,12 +41,13 @@ from p2pkv.host import BOOT_ID, mapping_locks
 from p2pkv.host.forks import leave_memory
 from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.protocol import payloads, wire
-from p2pkv.protocol.arena_layout import HEADER, HEADER_BYTES, MAGIC, PROOF_BYTES, TAKEN, ObjectState
+from p2pkv.protocol.arena_layout import HEADER, HEADER_BYTES, MAGIC, ObjectState
 from p2pkv.protocol.buffers import OFF_GIL_MIN, address_of, copy
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.requests import Reply, Request
 from p2pkv.protocol.scatter_gather import Parts, fill, flat, sizes_of
 from p2pkv.protocol.wire import Kind, Status
+from p2pkv.transport.lasting_mapping import LastingMapping, read_behind
 from p2pkv.transport.stream import inline_sizes, is_here
 
 log = logging.getLogger("p2pkv.client")
@@ -83,7 +84,10 @@ class SharedArena:
     closed = False
     """A forked child never needs the mapping, since programs are given no address in it."""
 
-    def __init__(self, mapping: mmap.mmap, fd: int, path: str) -> None:
+    def __init__(self, mapping: mmap.mmap, fd: int, path: str, proof: bytes = b"") -> None:
+        found, _, pages_id = read_behind(fd, len(mapping))
+        self.pages_id = pages_id if found == proof and any(pages_id) else b""
+        """Two boots with the same id have the same pages. It is empty if the node gives none."""
         self.path = path
         self.view = memoryview(mapping)
         self.size = len(mapping)
@@ -119,7 +123,7 @@ class SharedArena:
             if not ours or len(proof) < PROOF_BYTES_MIN or os.pread(fd, len(proof), size) != proof:
                 return None
             file = (cls, status.st_dev, status.st_ino, proof)
-            arena = _mapped.get(file) or cls(_map_whole(fd, size), fd, path)
+            arena = _mapped.get(file) or cls(_map_whole(fd, size), fd, path, proof)
             return _mapped.setdefault(file, arena)
         except (OSError, ValueError, OverflowError) as e:
             raise_if_interrupt(e)
@@ -150,6 +154,10 @@ class SharedArena:
     def map_read_only(self) -> memoryview:
         """Returns a second, read-only mapping, for the views that programs get. Raises OSError."""
         return memoryview(mmap.mmap(self._fd, self.size, prot=mmap.PROT_READ))
+
+    def map_lasting(self) -> LastingMapping:
+        """Returns a mapping that serves all boots with this ``pages_id``. Raises OSError."""
+        return LastingMapping(self._fd, self.size, self.pages_id)
 
     def map_index(self, offset: int, size: int, ahead_ns: int | None) -> None:
         """Sets ``index``, or ``index_error``; without an index the node is asked for everything.
@@ -347,7 +355,7 @@ class _NamedFile:
 
 def _taken(fd: int, size: int) -> int:
     """Returns how many bytes of the arena have pages. A node takes them from the start on."""
-    return int(TAKEN.unpack(os.pread(fd, TAKEN.size, size + PROOF_BYTES))[0])
+    return read_behind(fd, size)[1]
 
 
 _mapped: weakref.WeakValueDictionary[tuple[type[SharedArena], int, int, bytes], SharedArena] = (

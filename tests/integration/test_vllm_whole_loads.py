@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import mmap
 import runpy
 import threading
@@ -19,7 +18,7 @@ pytest.importorskip("torch")
 import seeds
 import torch
 from clusters import Cluster
-from gpuside import BLOCK_BYTES, BLOCKS, DEVICE, LOADED, a_rank, await_index
+from gpuside import BLOCK_BYTES, BLOCKS, LOADED, a_rank, await_index
 
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.vllm.worker import loads, reserve, whole_loads
@@ -27,8 +26,7 @@ from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
 from p2pkv.adapters.vllm.worker.pages import TorchPages
 from p2pkv.errors import DeviceError
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.protocol.buffers import address_of
-from p2pkv.tensors import cuda, gpu_arena, registrar
+from p2pkv.tensors import gpu_arena, host_ranks, registrar
 from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.fakecuda.costs import GpuCosts
 from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
@@ -203,6 +201,17 @@ def test_a_refusal_keeps_what_is_registered_and_is_not_final(
         assert rank.staged_bytes() == 0
 
 
+def test_the_hosts_other_ranks_learn_of_a_workers_step(
+    cache: Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(host_ranks, "IDLE_AFTER_S", 3600)
+    with a_rank(cache) as rank:
+        other = host_ranks.HostRanks()
+        assert (other.count(), other.any_computes()) == (2, False)
+        rank.save()
+        assert other.any_computes()
+
+
 def test_launches_wait_while_the_stand_in_registers() -> None:
     gpu, launched, seen = FakeCuda(), threading.Event(), list[bool]()
 
@@ -215,34 +224,6 @@ def test_launches_wait_while_the_stand_in_registers() -> None:
     assert (seen, launched.wait(60), len(memory)) == ([False], True, 4096)
     with pytest.raises(DeviceError, match="read-only"):
         gpu.register_host(memoryview(mmap.mmap(-1, 4096, prot=mmap.PROT_READ)), 0)
-
-
-@pytest.mark.parametrize("is_kept", [True, False])
-def test_the_memory_of_an_ended_node_is_unregistered_in_steps(cache: Cache, is_kept: bool) -> None:
-    class Mapping:
-        def __init__(self) -> None:
-            self.view = memoryview(mmap.mmap(-1, 3 * registrar.STEP_BYTES))
-            self.taken, self.is_kept = lambda: 1 << 40, lambda: is_kept
-
-        def allow_writes(self) -> None:
-            """It is writable already."""
-
-    gpu, mappings = FakeCuda(), [Mapping()]
-    address, costs = address_of(mappings[0].view), gpu.library.costs
-    own = registrar.ArenaRegistrar(cache.client, DEVICE, None, lambda: sum(costs.holds_s))
-    own.mappings = lambda: mappings
-    with cuda.using(gpu):
-        gpu_arena.defer_ends()
-        try:
-            rests = list(iter(own.step, None))
-            mappings.clear()
-            gc.collect()
-            assert gpu.library.registered.holding(address)
-            later = list(iter(own.step, None))
-        finally:
-            gpu_arena.stop_deferring_ends()
-    assert (len(later), gpu.registered_bytes, gpu.faults) == (3, 0, [])
-    assert (sum(later) == pytest.approx(sum(rests))) == (is_kept or own._gpus == 1)
 
 
 def test_memory_counts_as_kept_while_its_file_has_any_name(tmp_path: Path) -> None:

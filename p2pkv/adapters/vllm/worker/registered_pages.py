@@ -82,7 +82,7 @@ class RegisteredPages:
                 self._addresses.append(self._client.register_buffer(memory))
             if self._addresses and (gpus := [p.device.index for p in self._groups if p.on_gpu]):
                 budget = self._options.gpu_registered_bytes_max
-                self._registrar = ArenaRegistrar(self._client, gpus[0], budget)
+                self._registrar = ArenaRegistrar(self._client, gpus[0], budget, ranks=self._ranks)
                 with suppress(P2PKVError):  # The registrar's thread finds a node that comes later.
                     self._map_nodes(self._registrar)
                 self._registrar.start()

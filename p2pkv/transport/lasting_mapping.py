@@ -1,0 +1,49 @@
+"""A second mapping of a node's memory, which an engine keeps registered over the node's restarts.
+
+It has an open file of its own, and so none of ``host.mapping_locks``. It therefore keeps nothing
+lent, and may be accessed only by those who hold the ``SharedArena`` of a boot.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import weakref
+from contextlib import suppress
+
+from p2pkv.host.forks import leave_memory
+from p2pkv.protocol.arena_layout import BEHIND
+from p2pkv.protocol.buffers import address_of
+
+
+class LastingMapping:
+    """Maps the file of ``fd`` for reading and writing. Raises OSError."""
+
+    closed = False
+
+    def __init__(self, fd: int, size: int, pages_id: bytes) -> None:
+        self._fd = os.open(f"/proc/self/fd/{fd}", os.O_RDWR | os.O_CLOEXEC)
+        weakref.finalize(self, os.close, self._fd)
+        self.path = f"/proc/self/fd/{self._fd}"
+        """This link follows the file, which is renamed at each restart."""
+        self.size, self._pages_id = size, pages_id
+        mapping = mmap.mmap(self._fd, size)
+        with suppress(OSError):  # The kernel may have no huge pages.
+            mapping.madvise(mmap.MADV_HUGEPAGE)
+        self.view = memoryview(mapping)
+        self.address = address_of(self.view)
+        leave_memory(self)
+
+    def taken(self) -> int:
+        """Returns how many leading bytes have pages, or 0 if a node may have freed some of them."""
+        _, taken, pages_id = read_behind(self._fd, self.size)
+        return taken if pages_id == self._pages_id else 0
+
+    def is_kept(self) -> bool:
+        """Returns True while a node has these pages, or may adopt them."""
+        return os.fstat(self._fd).st_nlink > 0 and self.taken() > 0
+
+
+def read_behind(fd: int, size: int) -> tuple[bytes, int, bytes]:
+    """Returns the fields of ``BEHIND``. The file of an older node may end before the last."""
+    return BEHIND.unpack(os.pread(fd, BEHIND.size, size).ljust(BEHIND.size, b"\0"))
