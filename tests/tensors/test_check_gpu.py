@@ -83,6 +83,7 @@ def test_every_check_runs_on_both_gpus_and_is_in_the_file(tmp_path, capsys):
         *OF_VLLM,
         "vLLM's blocks, mirrored, beside products",
         "vLLM's blocks, mirrored, two page sizes",
+        "vLLM's blocks, deterministic mode",
         "capture beside a load",
         "contexts on other GPUs",
     }
@@ -196,6 +197,15 @@ def test_transfers_shrink_until_their_node_fits():
     assert plan.largest_that_fits(GIB, 8, 500 * GIB) == GIB
     assert plan.largest_that_fits(GIB, 8, 8 * GIB) == 128 * MIB
     assert plan.largest_that_fits(GIB, 8, 64 * MIB) == 0
+
+
+def test_a_connector_that_costs_a_busy_engine_much_is_marked():
+    row = {"check": "busy vLLM, compared", "bytes": 0}
+    assert not rows.missed_goals(row | {"relative_throughput": 0.99, "relative_itl_p99": 1.05})
+    assert rows.missed_goals(row | {"relative_throughput": 0.9, "relative_itl_p99": 1.5}) == [
+        "relative_throughput should be at least 0.97",
+        "relative_itl_p99 should be at most 1.1",
+    ]
 
 
 def test_a_row_shows_the_worst_gpu_and_its_missed_goals():

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from importlib import import_module
 from random import Random
 from typing import Any
 
@@ -149,6 +150,19 @@ def check_staged(rank: GpuRank) -> None:
 
 def check_two_page_sizes(rank: GpuRank) -> None:
     _check_way(rank, "mirrored", DEEPSEEK_PAGES, "mirrored, two page sizes")
+
+
+def check_deterministic(rank: GpuRank) -> None:
+    """In torch's deterministic mode, which frameworks for RL set, loads take other kernels."""
+    torch = import_module("torch")
+    with _blocks(rank, "mirrored", DEEPSEEK_PAGES) as blocks:
+        blocks.save()
+        torch.use_deterministic_algorithms(True)
+        try:
+            load = rank.rate(blocks.size, blocks.load, before=blocks.compare_and_clear)
+        finally:
+            torch.use_deterministic_algorithms(False)
+        rank.add("vLLM's blocks, deterministic mode", blocks.size, load=load, **blocks.verdict())
 
 
 def check_capture(rank: GpuRank) -> None:

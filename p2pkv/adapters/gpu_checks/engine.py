@@ -18,9 +18,7 @@ from p2pkv.adapters.gpu_checks.rank import GpuRank, comes_true
 from p2pkv.commands.gpu.plan import CLUSTER
 from p2pkv.errors import DeadlineExceeded
 
-LAYERS, HEADS, KV_HEADS, HEAD_SIZE, VOCABULARY = 4, 4, 2, 128, 512
-"""One head of a block of 16 tokens then has 32 KiB, which is enough for the mirrored way."""
-HIDDEN = HEADS * HEAD_SIZE
+HEAD_SIZE, VOCABULARY = 128, 512
 WEIGHT_SPREAD = 0.1
 """With weights this large, the tokens depend on the whole prompt."""
 PREFIX_TOKENS, TAIL_TOKENS, ANSWER_TOKENS = 512, 8, 16
@@ -34,53 +32,84 @@ VARIABLES = {
 }
 
 
+class ModelShape(NamedTuple):
+    layers: int
+    heads: int
+    kv_heads: int
+    mlp: int
+
+
+SMALL = ModelShape(layers=4, heads=4, kv_heads=2, mlp=512)
+"""One head of a block of 16 tokens then has 32 KiB, which is enough for the mirrored way."""
+
+
 class _Answer(NamedTuple):
     tokens: list[int]
     cached: int
 
 
-def write_model(folder: Path) -> None:
+def write_model(folder: Path, shape: ModelShape = SMALL) -> None:
     """Writes a Llama with random weights, and without a tokenizer."""
     torch, safetensors = import_module("torch"), import_module("safetensors.torch")
+    hidden, kv_size = shape.heads * HEAD_SIZE, shape.kv_heads * HEAD_SIZE
     config = {
         "architectures": ["LlamaForCausalLM"],
         "model_type": "llama",
         "torch_dtype": "bfloat16",
         "vocab_size": VOCABULARY,
-        "hidden_size": HIDDEN,
-        "intermediate_size": HIDDEN,
-        "num_hidden_layers": LAYERS,
-        "num_attention_heads": HEADS,
-        "num_key_value_heads": KV_HEADS,
+        "hidden_size": hidden,
+        "intermediate_size": shape.mlp,
+        "num_hidden_layers": shape.layers,
+        "num_attention_heads": shape.heads,
+        "num_key_value_heads": shape.kv_heads,
         "head_dim": HEAD_SIZE,
         "max_position_embeddings": 1024,
         "tie_word_embeddings": False,
     }
-    rows = {"model.embed_tokens": VOCABULARY, "lm_head": VOCABULARY}
+    projections = {
+        "self_attn.q": (hidden, hidden),
+        "self_attn.o": (hidden, hidden),
+        "mlp.gate": (shape.mlp, hidden),
+        "mlp.up": (shape.mlp, hidden),
+        "mlp.down": (hidden, shape.mlp),
+        "self_attn.k": (kv_size, hidden),
+        "self_attn.v": (kv_size, hidden),
+    }
+    matrices = dict.fromkeys(("model.embed_tokens", "lm_head"), (VOCABULARY, hidden))
     norms = ["model.norm"]
-    for number in range(LAYERS):
+    for number in range(shape.layers):
         layer = f"model.layers.{number}"
         norms += [f"{layer}.input_layernorm", f"{layer}.post_attention_layernorm"]
-        for name in ("self_attn.q", "self_attn.o", "mlp.gate", "mlp.up", "mlp.down"):
-            rows[f"{layer}.{name}_proj"] = HIDDEN
-        for name in ("self_attn.k", "self_attn.v"):
-            rows[f"{layer}.{name}_proj"] = KV_HEADS * HEAD_SIZE
+        matrices |= {f"{layer}.{name}_proj": size for name, size in projections.items()}
     chance = torch.Generator().manual_seed(0)
-    weights = {name: torch.ones(HIDDEN) for name in norms}
-    for name, count in rows.items():
-        weights[name] = WEIGHT_SPREAD * torch.randn(count, HIDDEN, generator=chance)
+    tensors = {f"{name}.weight": torch.ones(hidden).bfloat16() for name in norms}
+    for name, size in matrices.items():
+        tensors[f"{name}.weight"] = (WEIGHT_SPREAD * torch.randn(size, generator=chance)).bfloat16()
     folder.mkdir()
     (folder / "config.json").write_text(json.dumps(config))
-    tensors = {f"{name}.weight": weight.bfloat16() for name, weight in weights.items()}
     safetensors.save_file(tensors, folder / "model.safetensors", metadata={"format": "pt"})
 
 
-def _start(rank: GpuRank, *, on_gpu: bool) -> Any:
+def has_gpu() -> bool:
+    return bool(import_module("torch").cuda.device_count())
+
+
+def connector(endpoint: str, **options: Any) -> dict[str, Any]:
+    """Returns the ``kv_transfer_config`` for the command's own node."""
+    return {
+        "kv_connector": "P2PKVConnector",
+        "kv_connector_module_path": "p2pkv.adapters.vllm",
+        "kv_role": "kv_both",
+        "kv_load_failure_policy": "recompute",
+        "kv_connector_extra_config": {"cluster": CLUSTER, "seeds": endpoint, **options},
+    }
+
+
+def start(folder: Path, transfer: dict[str, Any] | None, requests: int, **on_gpu: Any) -> Any:
     """On a GPU, vLLM keeps its defaults, so it captures graphs and sizes its cache as ever."""
-    write_model(folder := Path(rank.setup.folder) / "model")
-    if on_gpu:
-        of_device: dict[str, Any] = {"gpu_memory_utilization": 0.3}
-    else:
+    os.environ.update(VARIABLES)
+    of_device = on_gpu
+    if not has_gpu():
         os.environ.setdefault("VLLM_CPU_OMP_THREADS_BIND", "nobind")
         of_device = {
             "enforce_eager": True,
@@ -88,23 +117,11 @@ def _start(rank: GpuRank, *, on_gpu: bool) -> Any:
             "kv_cache_memory_bytes": 64 << 20,
             "distributed_executor_backend": "uni",
         }
-    transfer = {
-        "kv_connector": "P2PKVConnector",
-        "kv_connector_module_path": "p2pkv.adapters.vllm",
-        "kv_role": "kv_both",
-        "kv_load_failure_policy": "recompute",
-        "kv_connector_extra_config": {
-            "cluster": CLUSTER,
-            "seeds": rank.setup.endpoint,
-            # So small a model computes a prompt faster than any load.
-            "cache": {"compute_bytes_per_s": 0},
-        },
-    }
     return import_module("vllm").LLM(
         model=str(folder),
         skip_tokenizer_init=True,
         max_model_len=1024,
-        max_num_seqs=4,
+        max_num_seqs=requests,
         enable_prefix_caching=True,
         disable_log_stats=False,
         kv_transfer_config=transfer,
@@ -127,9 +144,10 @@ def _forget(llm: Any) -> None:
 
 
 def check_hit(rank: GpuRank) -> None:
-    os.environ.update(VARIABLES)
-    on_gpu = import_module("torch").cuda.device_count() > 0
-    llm, chance = _start(rank, on_gpu=on_gpu), Random(0)
+    write_model(folder := Path(rank.setup.folder) / "model")
+    # So small a model computes a prompt faster than any load.
+    transfer = connector(rank.setup.endpoint, cache={"compute_bytes_per_s": 0})
+    llm, chance = start(folder, transfer, requests=4, gpu_memory_utilization=0.3), Random(0)
     hits, same, are_telling, end = 0, True, True, time.monotonic() + HITS_S
     while hits < ROUNDS and time.monotonic() < end:
         prefix, other = (chance.choices(range(3, VOCABULARY), k=PREFIX_TOKENS) for _ in range(2))
@@ -147,15 +165,15 @@ def check_hit(rank: GpuRank) -> None:
     rank.add(
         "vLLM's tokens after a hit",
         0,
-        device="GPU" if on_gpu else "CPU",
+        device="GPU" if has_gpu() else "CPU",
         hits=hits,
         same_tokens=same,
         prefix_matters=are_telling,
-        metrics=_metrics(llm),
+        metrics=metrics(llm),
         right=hits == ROUNDS and same and are_telling,
     )
 
 
-def _metrics(llm: Any) -> dict[str, float]:
+def metrics(llm: Any) -> dict[str, float]:
     ours = [metric for metric in llm.get_metrics() if metric.name.startswith("vllm:p2pkv_")]
     return {metric.name: metric.value for metric in ours if getattr(metric, "value", 0)}

@@ -49,7 +49,7 @@ def check_rate(rank: GpuRank) -> None:
 
 
 def check_launches(rank: GpuRank) -> None:
-    """Times small launches while the processes of all GPUs register at an engine's pace."""
+    """Times small launches while the processes of all GPUs register at an idle host's pace."""
     tensor, stop = rank.gpu.zeros((1,)), threading.Event()
     rank.gpu.launch(tensor)  # This loads the kernel.
     rank.gpu.synchronize()

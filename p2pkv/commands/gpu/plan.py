@@ -61,11 +61,15 @@ LOCAL = (
     GpuCheck("vLLM's blocks, staged", _in("connector_ways:check_staged"), needs="torch"),
     GpuCheck("beside matrix products", _in("connector_ways:check_products"), needs="torch"),
     GpuCheck("two page sizes", _in("connector_ways:check_two_page_sizes"), needs="torch"),
+    GpuCheck("deterministic mode", _in("connector_ways:check_deterministic"), needs="torch"),
     GpuCheck("capture beside a load", _in("connector_ways:check_capture"), needs="torch"),
     CONTEXTS,
     GpuCheck("one client for all GPUs", _in("client_calls:check_threads"), on_each_gpu=False),
     # An engine's first start compiles kernels.
     GpuCheck("vLLM", _in("engine:check_hit"), on_each_gpu=False, limit_s=900.0, needs="vllm"),
+    GpuCheck(
+        "busy vLLM", _in("busy_engine:check_busy"), on_each_gpu=False, limit_s=1800.0, needs="vllm"
+    ),
 )
 REMOTE = (
     GpuCheck("the client's calls, rdma", _in("client_calls:check_rdma")),

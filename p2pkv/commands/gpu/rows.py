@@ -16,7 +16,7 @@ GpuRow = dict[str, Any]
 
 JUDGED_BYTES_MIN = 200 << 20
 """A smaller transfer is bound by its latency, so its ratio is not judged."""
-_MORE_IS_WORSE = ("_ms", "_share", "_minutes", "kernels", "copied")
+_MORE_IS_WORSE = ("_ms", "_share", "_minutes", "_p99", "kernels", "copied")
 _NOT_SHOWN = ("check", "bytes", "right", "slow", "each", "log", "metrics", "skipped")
 
 
@@ -40,6 +40,8 @@ GOALS = (
     GpuGoal("vLLM's blocks, mirrored", "kernels", 1),
     GpuGoal("vLLM's blocks, mirrored, two page sizes", "kernels", 2),
     GpuGoal("*, staged", "*_ratio", 0.1),
+    GpuGoal("busy vLLM, compared", "relative_throughput", 0.97),
+    GpuGoal("busy vLLM, compared", "relative_itl_p99", 1.1),
 )
 """These come from estimates for an H100 on PCIe 5, and no GPU has confirmed them."""
 
@@ -89,7 +91,7 @@ def missed_goals(row: Mapping[str, Any]) -> list[str]:
             if name.endswith(_MORE_IS_WORSE):
                 if value > goal.limit:
                     missed.append(f"{name} should be at most {goal.limit:g}")
-            elif value < goal.limit and row["bytes"] >= JUDGED_BYTES_MIN:
+            elif value < goal.limit and not 0 < row["bytes"] < JUDGED_BYTES_MIN:
                 missed.append(f"{name} should be at least {goal.limit:g}")
     return missed
 
