@@ -246,7 +246,7 @@ def plots_of(rows: Sequence[Row]) -> dict[str, Any]:
     if "router" in rows[0]:
         return FLEET_PLOTS
     if "arm" in rows[0]:
-        return ENGINE_PLOTS if any(row["ttfts_s"] for row in rows) else {}
+        return ENGINE_PLOTS if any(row.get("ttfts_s") for row in rows) else {}
     return PLOTS
 
 

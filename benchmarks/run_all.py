@@ -26,6 +26,7 @@ TRACES = CONVERSATION, SYNTHETIC, AGENTIC = [
 STORES = "p2pkv-auto,p2pkv-tcp,redis,memcached-pylibmc,mooncake-shm,mooncake-tcp,memcpy,socket"
 RESTART = f"restart.py {CONVERSATION} --folder {{out}}"
 SECTIONS = {
+    "busy": ["engines.py --json --rounds busy"],
     "large_hit": [
         "engines.py --quick --json --rounds large_hit --requests 40 "
         "--arms none,p2pkv,p2pkv-tcp,lmcache,mooncake"
@@ -67,7 +68,8 @@ SECTIONS = {
 
 def command_of(line: str, places: dict[str, Path]) -> list[str]:
     script, *words = (word.format_map(places) for word in line.split())
-    python = str(places["contest"]) if script == "engines.py" else sys.executable
+    is_contest = script == "engines.py" and "busy" not in words  # That round finds its own vLLM.
+    python = str(places["contest"]) if is_contest else sys.executable
     return [python, str(HERE / script), *words]
 
 
@@ -96,7 +98,7 @@ def main(arguments: list[str] | None = None) -> int:
         type=chosen(tuple(SECTIONS)),
         default=list(SECTIONS),
         metavar="A,B",
-        help=f"of {', '.join(SECTIONS)} (default: all, which takes over an hour)",
+        help=f"of {', '.join(SECTIONS)} (default: all, which takes about two hours)",
     )
     add("--traces", type=Path, default=Path(), help="the folder of the traces that --list names")
     add("--contest-python", type=Path, default=CONTEST_PYTHON, help="has vLLM and Mooncake")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import operator
 import re
 import statistics
@@ -38,7 +39,7 @@ FIELDS = (
     "reason",
 )
 """Every row has these fields, which are None where there is nothing to tell."""
-RELATIONS = {"over": operator.truediv, "less": operator.sub}
+RELATIONS = {"over": lambda ours, theirs: ours / (theirs or math.nan), "less": operator.sub}
 BOUNDS = {"at least": operator.ge, "at most": operator.le, "above": operator.gt}
 
 
@@ -75,7 +76,7 @@ COMPARISONS = {
 }
 
 
-def counters_in(exposition: str) -> dict[str, float]:
+def counters_in(exposition: str) -> Counter[str]:
     """Returns vLLM's counters on a page of metrics, each summed over its labels."""
     counts: Counter[str] = Counter()
     for name, value in re.findall(r"^vllm:(\w+)_total\{.*\} (\S+)$", exposition, re.MULTILINE):
