@@ -47,6 +47,7 @@ class Node:
             network = self._network = stack.enter_context(Namespaces())
             etcd_host = network.etcd_address
             place = {"bind": network.add(OTHER_HOST), "prefix": network.prefix(OTHER_HOST)}
+            place["insecure"] = True  # Only this benchmark can reach that network.
             # The engines share the node's kernel, and would take it for that of their own host.
             self._options["host"] = "engines"
         cluster = Cluster(0, host=etcd_host, memory_limit_bytes=setup.memory_bytes, **SHIPPED)
