@@ -133,7 +133,7 @@ class EarlierP2PKV(P2PKV):
     """The arm p2pkv, whose engines take the connector from the folder ``package``."""
 
     def __init__(self, package: Path, stack: ExitStack, folder: Path, memory_bytes: int) -> None:
-        super().__init__(stack, folder, memory_bytes, save_generated=False)
+        super().__init__(stack, folder, memory_bytes)
         self._package = package
 
     def connection(self) -> Connection:
@@ -246,21 +246,19 @@ def _need(module: str) -> None:
 
 Arms = dict[str, Callable[[ExitStack, Path, int], Store]]
 
-# The other connectors save no generated tokens, and those are rounded unlike the ones of a prompt.
-_of_prompts = partial(P2PKV, save_generated=False)
 ARMS: Arms = {
     BASELINE: NoStore,
-    "p2pkv": _of_prompts,
+    "p2pkv": P2PKV,
     "lmcache": LMCache,
     "mooncake": Mooncake,
-    "p2pkv-tcp": partial(_of_prompts, path="tcp"),
-    "p2pkv-2": partial(_of_prompts, copies=2),
+    "p2pkv-tcp": partial(P2PKV, path="tcp"),
+    "p2pkv-2": partial(P2PKV, copies=2),
     "offloading": Offloading,
 }
 ARMS_IN_TIGHT_MEMORY: Arms = {
     BASELINE: NoStore,
     "p2pkv": partial(P2PKV, nodes=1),
-    "p2pkv-prompts": partial(_of_prompts, nodes=1),
+    "p2pkv-prompts": partial(P2PKV, nodes=1, save_generated=False),
     "offloading": Offloading,
     "lmcache": partial(LMCache, block_tokens=workloads.BLOCK_TOKENS, eviction=()),
     "mooncake": Mooncake,
