@@ -10,7 +10,8 @@ from ..report import BASELINE, EARLIER
 from .steps import PREFILL_TOKEN_S
 
 MODEL = "busy"
-VOCABULARY = 512
+VOCABULARY = 64
+"""With more tokens, the logits of a step would take the CPU milliseconds."""
 LAYERS, KV_HEADS, HEAD_SIZE = 2, 8, 128
 TOKEN_BYTES = 2 * LAYERS * KV_HEADS * HEAD_SIZE * 2
 """Each head of each layer has a key and a value in bfloat16."""
@@ -38,7 +39,7 @@ class Setup(NamedTuple):
     """All that a run depends on, apart from its arm and its seed."""
 
     has_prefixes: bool = True
-    cache_tokens: int = 8 * PREFIX_TOKENS + 21 * BLOCK_TOKENS
+    cache_tokens: int = 8 * PREFIX_TOKENS + 27 * BLOCK_TOKENS
     """An engine's own cache admits eight prefixes, and is then too small for the answers."""
     memory_bytes: int = 2 << 30
     """The store has this much memory for all engines together."""
@@ -103,14 +104,15 @@ def prefixes_of(seed: int) -> list[list[int]]:
 def requests_of(setup: Setup, seed: int) -> list[list[Request]]:
     """Returns the requests of each engine.
 
-    Their lengths vary, so that they do not all fill a block or end in the same step.
+    Their lengths vary, so that they do not all fill a block or end in the same step. Each answer
+    needs a further block, for which vLLM may have to preempt a request.
     """
     chance, prefixes = random.Random(seed), prefixes_of(seed)
     order = [number % PREFIXES for number in range(REQUESTS)]
     chance.shuffle(order)
     by_engine: list[list[Request]] = [[] for _ in range(setup.engines)]
     for number, prefix in enumerate(order):
-        own_tokens = chance.randint(32, 96) if setup.has_prefixes else chance.randint(64, 192)
+        own_tokens = chance.randint(58, 64) if setup.has_prefixes else chance.randint(64, 192)
         own = random_tokens(f"request {seed} {number}", own_tokens)
         if setup.has_prefixes:
             request = Request(prefixes[prefix] + own, chance.randint(8, 24))
