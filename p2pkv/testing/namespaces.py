@@ -109,10 +109,10 @@ class Namespaces:
         """
         self._filter(links, "ip protocol tcp reject with tcp reset", "reject")
 
-    def slow(self, name: str, bits_per_s: int) -> None:
+    def slow(self, name: str, bits_per_s: int, burst_bytes: int = 16 << 10) -> None:
         """Limits a host's rate in both directions. Packets queue for 0.2 s; the rest is dropped."""
         self._slow.add(name)
-        self._shape(name, "replace", f"tbf rate {bits_per_s}bit burst 16k latency 200ms")
+        self._shape(name, "replace", f"tbf rate {bits_per_s}bit burst {burst_bytes} latency 200ms")
 
     def heal(self) -> None:
         """Ends all faults."""

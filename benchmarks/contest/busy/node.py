@@ -32,6 +32,8 @@ VALUE_BYTES = BLOCK_TOKENS * TOKEN_BYTES // KV_HEADS
 BATCH_VALUES = 1024
 FRAME_BYTES, FRAME_PAYLOAD_BYTES = 1514, 1448
 """A link's rate includes the headers of Ethernet, IP and TCP."""
+BURST_BYTES = 256 << 10
+"""With less than 64 KiB, the kernel would spend CPU time on cutting TCP's segments into frames."""
 LOG_BYTES_MAX = 16 << 20
 OTHER_HOST = "store"
 
@@ -41,6 +43,7 @@ class Node:
 
     def __init__(self, stack: ExitStack, setup: Setup, log: Path) -> None:
         self._memory_bytes = setup.memory_bytes
+        self._path = "tcp" if setup.has_slow_link else "auto"
         self._options: dict[str, Any] = {}
         etcd_host, place = "127.0.0.1", {}
         if setup.has_slow_link:
@@ -69,7 +72,7 @@ class Node:
         computing costs nothing.
         """
         value = bytes(VALUE_BYTES)
-        with self._cluster.client(timeout=60.0) as kv:
+        with self._cluster.client(path=self._path, timeout=60.0) as kv:
             for batch in range(self._memory_bytes // (BATCH_VALUES * VALUE_BYTES) + 1):
                 kv.batch_put({f"filler-{batch}-{n}": value for n in range(BATCH_VALUES)})
             (figures,) = (stats.figures for stats in kv.stats().values())
@@ -79,10 +82,10 @@ class Node:
     def slow_down(self) -> float:
         """Limits the link, and returns the bytes per second that a get then reaches."""
         values = {f"probe-{n}": bytes(VALUE_BYTES) for n in range(BATCH_VALUES)}
-        with self._cluster.client(timeout=60.0) as kv:
+        with self._cluster.client(path=self._path, timeout=60.0) as kv:
             kv.batch_put(values)
             rate = LINK_BYTES_PER_S * FRAME_BYTES / FRAME_PAYLOAD_BYTES
-            self._network.slow(OTHER_HOST, round(8 * rate))
+            self._network.slow(OTHER_HOST, round(8 * rate), BURST_BYTES)
             began = time.monotonic()
             kv.batch_get(list(values))
             return BATCH_VALUES * VALUE_BYTES / (time.monotonic() - began)
