@@ -1,9 +1,11 @@
-"""Real engines of different tensor parallelism, which share blocks that are cut by KV head."""
+"""Real engines with tensor parallelism, which cuts blocks by KV head, or with pipeline stages."""
 
+import numpy as np
 import pytest
 import vllm_models
 from clusters import Cluster
 from vllm_forks import (
+    TWO_STAGES,
     WHOLE,
     Engine,
     clear_own_caches,
@@ -58,3 +60,33 @@ def test_one_rank_loads_what_two_have_saved_and_the_other_way_round(
         assert len(set(map(shard_of, stored(cluster)))) == shards
         replace_values(cluster, lambda value: bytes(len(value)), stored(cluster))
         assert differences(answer(two, seed), computed, tolerance)
+
+
+@pytest.mark.parametrize(
+    ("kind", "fields"),
+    [("Llama", {"num_hidden_layers": 3}), ("Ministral", HEADS | vllm_models.SLIDING)],
+    ids=["stages of unequal size", "stages with different kinds of layers"],
+)
+def test_pipeline_stages_load_their_layers_and_share_nothing_with_one_stage(
+    etcd, tmp_path, kind, fields
+):
+    model = vllm_models.tiny(tmp_path, kind, **fields)
+    with Cluster(1, etcd=etcd) as cluster:
+        with Engine(model, connector(cluster)) as whole:
+            right = answer(whole, 0)
+        of_whole = stored(cluster)
+        with Engine(model, connector(cluster), **TWO_STAGES) as stages:
+            computed, loaded = answer(stages, 0), answer(stages, 0)
+            assert [computed[0].cached, loaded[0].cached] == [0, WHOLE]
+            assert differences(computed + loaded, right * 2, 0.01) == []
+            of_stages = stored(cluster) - of_whole
+            first, second = set(map(shard_of, of_stages))
+            for shard in (first, second):
+                keys = [key for key in of_stages if shard_of(key) == shard]
+                replace_values(cluster, negated, keys)
+                assert differences(answer(stages, 0), right, 0.01)
+                replace_values(cluster, negated, keys)
+
+
+def negated(value):
+    return (-np.frombuffer(value, np.float32)).tobytes()

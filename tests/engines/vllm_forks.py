@@ -34,6 +34,11 @@ ARGUMENTS = {
     "distributed_executor_backend": "uni",
     "disable_log_stats": False,
 }
+TWO_STAGES = {
+    "pipeline_parallel_size": 2,
+    "distributed_executor_backend": "mp",
+    "worker_cls": "vllm_stand_ins.PipelineStage",
+}
 
 
 @cache

@@ -42,8 +42,8 @@ class Server:
             return True
         return False
 
-    def post(self, path, body):
-        headers = {"Content-Type": "application/json"}
+    def post(self, path, body, headers=None):
+        headers = {"Content-Type": "application/json"} | (headers or {})
         request = urllib.request.Request(self.url + path, json.dumps(body).encode(), headers)
         with DIRECTLY.open(request, timeout=600) as response:
             return json.load(response)

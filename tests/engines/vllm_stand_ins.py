@@ -52,6 +52,20 @@ class WorkerWithTowerLora(CPUWorker):
         super().init_device()
 
 
+class PipelineStage(CPUWorker):
+    """Makes the buffers for the previous stage's output.
+
+    vLLM makes them in its warm-up, which it skips for an eager model on a CPU.
+    """
+
+    def compile_or_warm_up_model(self):
+        runner = self.model_runner
+        runner.intermediate_tensors = self.get_model().make_empty_intermediate_tensors(
+            runner.max_num_tokens, self.model_config.dtype, runner.device
+        )
+        return super().compile_or_warm_up_model()
+
+
 class WorkerWithoutKernels(CPUWorker):
     """Loads the model and lays out its cache as vLLM does, but never runs the model.
 

@@ -69,15 +69,10 @@ def differences(answers, right, tolerance):
 def serve(llm, prompts, seed=None, tokens=TOKENS):
     """Serves all prompts at once. With a ``seed``, requests are preempted at random, and the first
     one that waits for its load is aborted."""
-    from vllm import SamplingParams
-
     engine, scheduler, chance = llm.llm_engine, core_of(llm).scheduler, random.Random(seed)
-    wanted = SamplingParams(
-        temperature=0, max_tokens=tokens, ignore_eos=True, detokenize=False, logprobs=5
-    )
     names = [f"r{time.monotonic_ns()}x" for _ in prompts]
     for name, prompt in zip(names, prompts, strict=True):
-        engine.add_request(name, {"prompt_token_ids": prompt}, wanted)
+        engine.add_request(name, {"prompt_token_ids": prompt}, with_logprobs(tokens))
     outputs, preemptions, may_abort = {}, 0, seed is not None
     while engine.has_unfinished_requests():
         outputs |= {output.request_id: output for output in engine.step() if output.finished}
@@ -89,9 +84,20 @@ def serve(llm, prompts, seed=None, tokens=TOKENS):
             preemptions += 1
             _preempt_last(scheduler)
     end_saves(llm)
-    pool = scheduler.kv_cache_manager.block_pool
-    held = pool.num_gpu_blocks - 1 - pool.get_num_free_blocks()
-    return Served([_answer(outputs.get(name)) for name in names], preemptions, held)
+    return Served([answer_of(outputs.get(name)) for name in names], preemptions, held_blocks(llm))
+
+
+def with_logprobs(tokens):
+    from vllm import SamplingParams
+
+    return SamplingParams(
+        temperature=0, max_tokens=tokens, ignore_eos=True, detokenize=False, logprobs=5
+    )
+
+
+def held_blocks(llm):
+    pool = core_of(llm).scheduler.kv_cache_manager.block_pool
+    return pool.num_gpu_blocks - 1 - pool.get_num_free_blocks()
 
 
 def _preempt_last(scheduler):
@@ -102,7 +108,7 @@ def _preempt_last(scheduler):
         scheduler.prev_step_scheduled_req_ids.discard(request.request_id)
 
 
-def _answer(output):
+def answer_of(output):
     if output is None:
         return None
     (made,) = output.outputs
