@@ -61,7 +61,11 @@ SECTIONS = {
         "long_prompt.py --parts scheduler relay --mbits 200",
         "long_prompt.py --parts links",
     ],
-    "gpu_estimates": ["gpu_estimates.py --saves --ways mirrored --rounds 5", "gpu_registering.py"],
+    "gpu_estimates": [
+        "gpu_estimates.py --saves --ways mirrored --rounds 5",
+        "gpu_registering.py",
+        "gpu_answers.py",
+    ],
     "weights": ["weights.py --folder {out}"],
 }
 
