@@ -171,6 +171,29 @@ def test_an_answer_serves_the_next_step_however_late_that_is_but_no_later_one():
     assert engine.matched(both[1]) is None
 
 
+def test_a_request_that_was_overtaken_gets_the_next_place_in_a_full_batch():
+    engine, head = Engine(), prompt(10)
+    engine.store.late = []
+    assert engine.matched(head) is None
+    for _ in range(10):
+        while engine.store.late:
+            engine.store.late.pop()()
+        engine.now += FRESH_NS // 2
+        engine.scheduler.time_prefills({}, engine.now)
+        engine.step()
+    assert engine.matched(head) == 0
+
+
+def test_a_failed_renewal_does_not_replace_a_hit_before_that_expires():
+    engine, head, seen = Engine(), prompt(10), []
+    engine.put(chain(10))
+    for _ in range(5):
+        seen.append(engine.matched(head) // BLOCK)
+        engine.step()
+        engine.store.down, engine.now = True, engine.now + FRESH_NS // 2
+    assert seen == [10, 10, 10, 10, 0]
+
+
 def test_a_request_finds_at_once_what_its_own_engine_has_saved_meanwhile():
     engine, waiting = Engine(), prompt(10, name="waiting")
     first = engine.admit(prompt(10))
@@ -201,6 +224,32 @@ def test_a_load_may_take_as_long_as_computing_it_behind_the_earlier_ones():
     assert [round(load.within_s) for load in engine.step().loads] == [1, 2, 3]
 
 
+@pytest.mark.parametrize("overlap", [0, 1])
+def test_short_prompts_that_share_the_last_step_of_a_long_one_pay_their_part(overlap):
+    engine, steps = Engine(), []
+    queue = [request(9, request_id=str(n)) for n in range(20)]
+    for each, tokens in zip(queue, [100_000, 1500, 1500, 1500] * 5, strict=True):
+        engine.admit(each).num_tokens = tokens
+    while queue:
+        scheduled = {}
+        for each in queue:
+            left = each.num_tokens - each.num_computed_tokens
+            if tokens := min(left, 8192 - sum(scheduled.values())):
+                scheduled[each.request_id] = tokens
+        engine.scheduler.time_prefills(scheduled, engine.now)
+        for each in queue:
+            each.num_computed_tokens += scheduled.get(each.request_id, 0)
+        ending = [each for each in queue if each.num_computed_tokens == each.num_tokens]
+        del queue[: len(ending)]
+        steps.append((sum(scheduled.values()), ending))
+        if len(steps) > overlap:
+            tokens, ended = steps.pop(0)
+            engine.now += tokens * 70_000
+            for each in ended:
+                each.num_tokens += 1
+    assert engine.scheduler.prefills.token_s(100_000) == pytest.approx(70e-6, rel=0.25)
+
+
 def test_the_short_prefills_behind_hits_do_not_make_computing_seem_dear():
     pace = Pace()
     for blocks in [*[4] * 20, 500, *[4] * 100]:
@@ -213,8 +262,8 @@ def test_an_engine_that_has_only_hit_computes_a_slow_hit_to_learn_its_speed(comp
     engine, asking = Engine(), prompt(100)
     engine.put(chain(100))
     for _ in range(3):
-        engine.scheduler.pace.computed(2, 0.5)
         engine.scheduler.pace.loaded(100, 100, 2.0, 0)
+    engine.scheduler.pace.computed(2, 0.5)
     assert engine.matched(asking) == 0
     engine.scheduler.pace.computed(100, computing_s)
     assert engine.matched(asking) == tokens
@@ -267,6 +316,17 @@ def test_a_request_that_is_aborted_while_it_loads_saves_nothing():
     engine.put(chain(10))
     del engine.store.values[next(iter(engine.store.values))]
     engine.end(engine.admit(prompt(10), own=2))
+    assert engine.generate(1) == []
+
+
+def test_blocks_from_before_a_preemption_do_not_vouch_for_those_of_a_deferred_load():
+    engine = Engine()
+    asking = engine.admit(prompt(3))
+    engine.generate(5 * BLOCK, asking)
+    engine.step(preempted=[asking])
+    engine.matched(asking)
+    asking.num_computed_tokens = 8 * BLOCK
+    engine.scheduler.save_last_window(asking, [range(100, 108)])
     assert engine.generate(1) == []
 
 

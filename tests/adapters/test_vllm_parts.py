@@ -322,10 +322,10 @@ def test_prefills_that_run_together_share_the_engines_time() -> None:
     assert bench.scheduling.prefills.token_s(40) is None
     for each in both:
         bench.admit(each)
-    bench.scheduling.time_prefills("ab", SECOND_NS)
+    bench.scheduling.time_prefills({"a": 10, "b": 30}, SECOND_NS)
     for each in both:
         each.num_tokens += 1
-    bench.scheduling.time_prefills((), 3 * SECOND_NS)
+    bench.scheduling.time_prefills({}, 3 * SECOND_NS)
     assert bench.scheduling.prefills.token_s(40) == pytest.approx(2 / 40)
     assert bench.scheduling.pace.block_s == pytest.approx(BLOCK * 2 / 40)
     assert bench.scheduling.prefills.token_s(8000) is None, "short prompts tell nothing of it"
@@ -552,7 +552,6 @@ def test_a_consumer_waits_for_blocks_that_are_being_saved() -> None:
     bench.store.values |= dict.fromkeys(BlockKeys(FINGERPRINT, 0, 2).of(chain(3)), b"")
     assert bench.matched(r) is None  # it does not ask at every step
     bench.now += SECOND_NS // 10
-    assert bench.matched(r) is None
     assert bench.matched(r) == 12
 
 
@@ -995,11 +994,11 @@ def test_a_hit_has_the_time_that_computing_was_seen_to_take(
     for name in "abc":
         earlier = request(4 * BLOCK, request_id=name)
         bench.scheduling.allocated(earlier, [[]], 0)
-        bench.scheduling.time_prefills([name], 0)
-        bench.scheduling.time_prefills([name], 5)
+        bench.scheduling.time_prefills({name: 2}, 0)
+        bench.scheduling.time_prefills({name: 2}, 5)
         earlier.num_tokens += 1
         bench.scheduling.finished(earlier)
-        bench.scheduling.time_prefills([], 10**9)
+        bench.scheduling.time_prefills({}, 10**9)
         bench.scheduling.pace.loaded(4, 32, load_s, 0)
     r = request(4 * BLOCK + 1, kv_transfer_params={"p2pkv_blocks": promised})
     assert [load.within_s for load in bench.admit(r).loads] == within

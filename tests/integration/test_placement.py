@@ -121,7 +121,6 @@ def test_a_next_turn_on_another_host_waits_a_moment_for_the_end_of_the_answer(
         a._scheduler.save_last_window(answering, tables)
         a.finish(answering)
         assert len(a._save(answering)) == 10
-    assert b._scheduler.matched(following, 0, SECOND_NS // 10) is None
     assert b._scheduler.matched(following, 0, SECOND_NS) == (15 if is_saved else 5) * BLOCK_TOKENS
 
 

@@ -118,9 +118,10 @@ class Pace:
         counts as unknown until a prefill of so many blocks has been timed.
         """
         budget, remote_s = self.budget_s(blocks), self._remote.expected_s(blocks - local, now)
-        is_untimed = telling and (budget is None or self.longest_prefill < telling)
-        if is_untimed and self._given is None and remote_s > UNTIMED_MAX_S:
+        if self._given is None and self.longest_prefill < telling and remote_s > UNTIMED_MAX_S:
             return False
+        if budget is None and self._given is None and telling and self.block_s:
+            return remote_s <= max(UNTIMED_MAX_S, blocks * self.block_s)
         return budget is None or self._local.expected_s(local, now) + remote_s <= budget
 
     def worth_loading(

@@ -76,11 +76,11 @@ class Whereabouts:
 
     __slots__ = (
         "announced",
+        "announcing",
         "entries",
         "errors",
         "found",
         "newest_ns",
-        "promised",
         "saved",
         "unanswered",
         "writing",
@@ -96,7 +96,7 @@ class Whereabouts:
         """These blocks have an entry in the directory, which may be damaged."""
         self.announced: set[int] = set()
         """The entries of these blocks say that an engine has lately set out to save them."""
-        self.promised: int | None = None
+        self.announcing: int | None = None
         """This engine has announced this block, and has not saved it yet."""
         self.newest_ns = 0
         """The latest time in any of these entries."""

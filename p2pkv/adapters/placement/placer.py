@@ -286,7 +286,7 @@ class Placer:
             return
         self._cache.survey_soon()
         marked = set()
-        is_announced, known.promised = known.promised == positions[0], None
+        is_announced, known.announcing = known.announcing == positions[0], None
         if is_announced and self._is_usable(chain, known, positions[0]):
             positions = positions[1:]  # That block has its home and its entry.
         for part in _by_run(positions, chain.run):
@@ -308,7 +308,7 @@ class Placer:
         """Gives a home and an entry to a block that will be saved later, with those behind it."""
         if self.by_host and position not in known.found:
             home = known.saved[position] = self._choose(chain, known, position)
-            known.writing, known.promised = (chain.first(position), position, home), position
+            known.writing, known.announcing = (chain.first(position), position, home), position
             self._publish(chain, known, {position}, announces=True)
 
     def _is_usable(self, chain: Chain, known: Whereabouts, position: int) -> bool:

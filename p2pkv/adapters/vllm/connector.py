@@ -305,7 +305,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     ) -> tuple[bool, dict[str, Any] | None]:
         if (scheduler := self._scheduler) is None:
             return False, None
-        scheduler.time_prefills((), clock.monotonic())  # The next step may be long in coming.
+        scheduler.time_prefills({}, clock.monotonic())  # The next step may be long in coming.
         scheduler.save_last_window(request, block_ids)
         self._retention.finished(request.request_id, lambda: scheduler.keys_to_retain(request))
         proof = scheduler.proof(request) if self._gives_proof(request) else None

@@ -61,7 +61,8 @@ class HeldBlocks:
         return block in self._whole
 
     def jobs_beyond(self, limit: int) -> Iterator[int]:
-        """Yields the jobs that hold blocks alone, except the oldest that hold ``limit`` in all."""
+        """Counts the blocks that only a job holds, from the oldest job on. Yields the jobs whose
+        blocks take that count beyond ``limit``."""
         if self.count <= limit:
             return
         pool, total = self._pool.blocks, 0
@@ -84,7 +85,7 @@ class HeldBlocks:
         return self._windows.get(request, {})
 
     @property
-    def keep_windows(self) -> bool:
+    def has_windows(self) -> bool:
         return bool(self._windows)
 
     def release_all(self) -> None:

@@ -31,8 +31,8 @@ FRESH_NS = 250 * MILLISECOND_NS
 FRESH_TOKENS = 8192
 """The answer for a longer prompt lasts longer in proportion, since its lookup costs more."""
 LOOKUPS_MAX, TOKENS_MAX = 32, 16384
-"""No further lookup begins while so many are under way, or lookups of so many tokens. They share
-the interpreter with the engine, and those tokens take them about 6 ms."""
+"""A step begins no further lookup once so many are under way, or it has asked for so many tokens.
+Lookups share the interpreter with the engine."""
 SHORT_TOKENS = 2048
 """At its turn, a prompt of up to this length is looked up beside long ones."""
 SAVES_KEPT = 4096
@@ -93,7 +93,7 @@ class Found:
         self.early = False
         """True if the producer has yet to save some of the promised blocks."""
         self.is_announced = False
-        """True if the hit ends within an answer whose engine is about to save the rest."""
+        """True if the hit ends within generated text whose engine is about to save the rest."""
         self.uncounted: list[Any] | None = None
         """For the metrics, this has True for each block of the hit, and False or the error for each
         later one. It is None once ``Lookups.accept`` has counted them."""
@@ -133,6 +133,14 @@ class RequestLookups:
         found = self.at_turn
         return found if found is not None and found.ready.is_set() else None
 
+    def take_renewal(self, now: int) -> None:
+        """Replaces the answer by its renewal. A failed one waits until a good answer expires."""
+        old, new = self.at_turn, self.renewal
+        if old is None or new is None or not new.ready.is_set():
+            return
+        if new.complete or not old.complete or now - old.asked_at >= 2 * old.fresh_ns:
+            self.at_turn, self.blocks, self.renewal = new, new.blocks, None
+
     def forget_answers(self) -> None:
         """Has the request's next question asked anew."""
         self.ahead = self.at_turn = self.renewal = None
@@ -152,8 +160,11 @@ class Lookups:
         self._tally = tally
         self._placer = placer or Placer(cache, by_host=False)
         self._step = 0
-        self._deferred: dict[str, Question] = {}
-        """These requests were passed over in this step, since their lookups are under way."""
+        self._deferred = self._deferred_tokens = 0
+        """So many requests were passed over in this step since their lookups are under way, and
+        need room for so many tokens."""
+        self._asked_tokens = 0
+        """The tokens of the lookups that requests have begun at their turn in this step."""
         self._ahead: list[Found] = []
         """The lookups ahead of a turn that were begun in this step, or were under way before it."""
         self._saved_in: OrderedDict[bytes, int] = OrderedDict()
@@ -162,7 +173,7 @@ class Lookups:
     def end_step(self) -> None:
         self._step += 1
         self._wait_left_s = self._wait_s
-        self._deferred.clear()
+        self._deferred = self._deferred_tokens = self._asked_tokens = 0
         self._ahead = [found for found in self._ahead if not found.ready.is_set()]
 
     def note_saved(self, first_name: bytes) -> None:
@@ -196,30 +207,32 @@ class Lookups:
             question = question._replace(asks_all=True)
         is_ready = found is not None and found.ready.is_set()
         if found is None or (is_ready and not self._serves(found, question, now)):
-            if not self._may_ask(question, free_tokens):
+            if not self.may_ask(question.tokens_max, free_tokens):
                 return None
             found = self._ask(question, now)
+            self._asked_tokens += question.tokens_max
             record.renewal, is_ready = None, self._wait_for(found)
         if is_ready and found.timed_out and record.may_retry:
-            # One late answer should not cost a whole prompt. A second opens the node's breaker.
+            # One timeout should not cost a whole prompt. Two of them open the node's breaker.
             found, record.may_retry, is_ready = self._ask(question, now), False, False
         record.at_turn, record.blocks = found, found.blocks
         if not is_ready:
-            self._deferred[question.request] = question
+            self._deferred += 1
+            self._deferred_tokens += question.tokens_max - question.own_tokens
             return None
         return found
 
     def renew(self, record: RequestLookups, now: int) -> None:
-        """Asks again if that is due, for a request that has an answer and waits for blocks."""
+        """Asks again if that is due, for a request that is next in line."""
+        record.take_renewal(now)
         found = record.answer
         if found and record.renewal is None and now - found.asked_at >= found.fresh_ns:
             record.renewal = self._ask(found.question, now)
 
     def _latest(self, record: RequestLookups, question: Question, now: int) -> Found | None:
-        ahead, renewal, record.ahead = record.ahead, record.renewal, None
-        if renewal and renewal.ready.is_set():
-            record.at_turn, record.renewal = renewal, None
-        elif record.at_turn is None and ahead and _answers(ahead, question, now):
+        ahead, record.ahead = record.ahead, None
+        record.take_renewal(now)
+        if record.at_turn is None and ahead and _answers(ahead, question, now):
             record.at_turn = ahead
             self._wait_for(ahead)
         return record.at_turn
@@ -232,16 +245,13 @@ class Lookups:
             return False
         return _holds_with(found, question.own_tokens)
 
-    def _may_ask(self, question: Question, free_tokens: int) -> bool:
-        before = self._deferred.values()
-        if not before:
+    def may_ask(self, tokens: int, free_tokens: int) -> bool:
+        """Returns True if this step may begin another lookup of so many tokens."""
+        if not self._deferred:
             return True
-        if len(before) >= LOOKUPS_MAX:
+        if self._deferred >= LOOKUPS_MAX or self._deferred_tokens >= free_tokens:
             return False
-        if sum(asked.tokens_max - asked.own_tokens for asked in before) >= free_tokens:
-            return False
-        is_short = question.tokens_max <= SHORT_TOKENS
-        return is_short or sum(asked.tokens_max for asked in before) < TOKENS_MAX
+        return tokens <= SHORT_TOKENS or self._asked_tokens < TOKENS_MAX
 
     def _wait_for(self, found: Found) -> bool:
         if self._wait_left_s <= 0:

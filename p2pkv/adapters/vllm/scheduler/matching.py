@@ -19,7 +19,7 @@ FINGERPRINT_PARAM, BLOCKS_PARAM = "p2pkv_fingerprint", "p2pkv_blocks"
 """The entries of ``kv_transfer_params`` by which a producer informs the consumer."""
 
 ANNOUNCED_WAIT_S = 0.25
-"""A turn waits this long for the end of the last answer, which is saved when that answer ends."""
+"""A conversation's next request waits this long for the last blocks of the previous one."""
 
 
 class Matcher:
@@ -79,8 +79,14 @@ class Matcher:
             return 0
         if self._loads.should_wait(tracked, own, usable):
             return None
-        question = self._question(tracked, chain, own)
-        found = self._lookups.found(tracked.lookups, question, now, free_tokens)
+        record, handover = tracked.lookups, tracked.handover
+        if not (record.at_turn or record.ahead or self._lookups.may_ask(usable, free_tokens)):
+            return None  # Most of a long queue ends here.
+        last = record.answer
+        if handover and last and now >= handover.next_at and self._waits(tracked, last, now):
+            handover.again(now)
+            record.forget_answers()
+        found = self._lookups.found(record, self._question(tracked, chain, own), now, free_tokens)
         if found is None or self._waits(tracked, found, now):
             return None
         self._ask_for_shared_state(request, found, own, usable)
@@ -154,10 +160,5 @@ class Matcher:
             return False
         if tracked.handover is None:
             tracked.handover = Handover(now, round(timeout_s * SECOND_NS))
-        handover = tracked.handover
-        if now >= handover.deadline:
-            return False
-        if now >= handover.next_at:
-            handover.again(now)
-            tracked.lookups.forget_answers()
-        return True
+        # A single step may outlast the wait, so there is always a lookup behind the deadline.
+        return found.asked_at < tracked.handover.deadline

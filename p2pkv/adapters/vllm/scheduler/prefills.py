@@ -5,7 +5,7 @@ Steps overlap, so their own times would make the engine seem faster than it is.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from p2pkv.adapters.cache.pace import MUCH_LONGER, Pace
@@ -28,8 +28,12 @@ class Prefill:
     """The request's tokens when the prefill began. One more shows that it has ended."""
     tokens: int
     """So many of them are computed."""
+    preemptions: int
+    """How often the request had been preempted then."""
+    step_tokens: int
+    """Its latest step computes so many tokens."""
     own_ns: float = 0.0
-    """Its part of the time so far, which prefills that run together divide by their tokens."""
+    """Its part of the time so far, which prefills that run together divide by those tokens."""
 
 
 class PrefillTimes:
@@ -48,22 +52,28 @@ class PrefillTimes:
             return None
         return pace.block_s / self._block
 
-    def step(self, scheduled: Iterable[str], alive: Mapping[str, Tracked], now: int) -> None:
-        """Notes the requests that the next step computes. ``alive`` has those that go on."""
-        tokens = sum(prefill.tokens for prefill in self._running.values())
+    def step(self, scheduled: Mapping[str, int], alive: Mapping[str, Tracked], now: int) -> None:
+        """Notes the tokens that the next step computes. ``alive`` has the requests that go on."""
+        total = sum(prefill.step_tokens for prefill in self._running.values())
         for name, prefill in list(self._running.items()):
-            prefill.own_ns += (now - self._last) * prefill.tokens / tokens
-            has_ended = prefill.request.num_tokens > prefill.length
-            if has_ended:
+            prefill.own_ns += (now - self._last) * prefill.step_tokens / total
+            if prefill.request.num_tokens > prefill.length:
                 self._pace.computed(prefill.tokens / self._block, prefill.own_ns / SECOND_NS)
-            if has_ended or name not in alive or not alive[name].is_allocated:
-                del self._running[name]
+            elif name in alive and prefill.request.num_preemptions == prefill.preemptions:
+                continue
+            del self._running[name]
         self._last = now
-        for name in alive.keys() & scheduled:
-            request = alive[name].request
-            left = request.num_tokens - request.num_computed_tokens
-            if left > self._block and name not in self._running:
-                self._running[name] = Prefill(request, request.num_tokens, left)
+        for name, tokens in scheduled.items():
+            if tokens > 1 and name in alive:
+                self._schedule(alive[name].request, tokens)
+
+    def _schedule(self, request: VllmRequest, tokens: int) -> None:
+        name, left = request.request_id, request.num_tokens - request.num_computed_tokens
+        if name in self._running:
+            self._running[name].step_tokens = tokens
+        elif left > self._block:
+            length, preemptions = request.num_tokens, request.num_preemptions
+            self._running[name] = Prefill(request, length, left, preemptions, tokens)
 
     def forget_running(self) -> None:
         """Forgets the prefills under way, whose times would include a pause."""

@@ -42,7 +42,7 @@ class InStore(NamedTuple):
     start: int
     stop: int
     first_name: bytes = b""
-    """The name of the first block that was saved for that."""
+    """The name of the first saved block, by which the lookups that missed it are outdated."""
 
 
 class SavePlanner:

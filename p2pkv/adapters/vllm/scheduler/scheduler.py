@@ -115,7 +115,10 @@ class ConnectorScheduler:
         self._arrived: deque[str] = deque()
         """These requests have yet to be looked up ahead of their turn."""
         self._blocked: Tracked | None = None
-        """This request has got an answer in this step, and no blocks."""
+        """vLLM has learnt this request's hit in this step, and has no blocks for it."""
+        self._passed_over: Tracked | None = None
+        """The first request that was told "later" and still waits. If its lookup's result expired
+        while the batch is full, others would overtake it again and again."""
         self._now = 0
         """The latest time that a caller has told."""
         self._admitted: list[tuple[Tracked, int, int, Tables]] = []
@@ -187,7 +190,7 @@ class ConnectorScheduler:
     @property
     def holds_blocks(self) -> bool:
         """Returns True while saves hold blocks, or requests that wait with a load."""
-        return self.busy or self._held_blocks.keep_windows or bool(self._loads)
+        return self.busy or self._held_blocks.has_windows or bool(self._loads)
 
     @property
     def only_loads(self) -> bool:
@@ -222,10 +225,13 @@ class ConnectorScheduler:
         """Tokens that can be loaded beyond those that the engine has; None: ask again later."""
         tracked, self._now = self._track(request), now
         self._loads.take(request.request_id)  # If it had a load, that has failed as a whole.
-        tracked.own_blocks = computed_tokens // self._block
+        tracked.own_blocks, tracked.computed = computed_tokens // self._block, 0
         free_tokens = self._held_blocks.free * self._block // self._layers.blocks_per_block
         tokens = self._matcher.matched(tracked, computed_tokens, now, free_tokens)
         self._blocked = None if tokens is None else tracked
+        if tokens is None and tracked.lookups.at_turn:
+            first = self._passed_over
+            self._passed_over = first if first and first.lookups.at_turn else tracked
         return tokens
 
     def _hashes(self, tokens: int) -> int:
@@ -270,7 +276,7 @@ class ConnectorScheduler:
         )
         # After a preemption, the engine's own blocks may include some that were waiting for a run.
         tracked.saved = own if is_new else min(own, tracked.saved)
-        tracked.computed, tracked.considered, tracked.has_gap = 0, 0, False
+        tracked.considered, tracked.has_gap = 0, False
         if found is None:
             tracked.there, tracked.last_state, tracked.parts_at = (), 0, 0
         else:
@@ -307,8 +313,8 @@ class ConnectorScheduler:
 
     # -- a step
 
-    def time_prefills(self, scheduled: Iterable[str], now: int) -> None:
-        """Notes that the next step computes these requests, and times the prefills."""
+    def time_prefills(self, scheduled: Mapping[str, int], now: int) -> None:
+        """Notes that the next step computes these tokens of requests, and times the prefills."""
         self._now = now
         self.prefills.step(scheduled, self._tracked, now)
 
@@ -326,8 +332,8 @@ class ConnectorScheduler:
         """
         loads, self._unsent = self._unsent, []
         blocked, self._blocked = self._blocked, None
-        if blocked:
-            self._lookups.renew(blocked.lookups, self._now)
+        for waiting in filter(None, (blocked, self._passed_over)):
+            self._lookups.renew(waiting.lookups, self._now)
         while self._arrived and self._lookups.may_look_ahead:
             if tracked := self._tracked.get(self._arrived.popleft()):
                 self._matcher.look_ahead(tracked, self._now)
@@ -502,6 +508,8 @@ class ConnectorScheduler:
         """
         name = request.request_id
         tracked = self._tracked.pop(name, None)
+        if self._passed_over is tracked:
+            self._passed_over = None
         self._loads.finished(name)
         self._lookups.finished(name)
         self._names.finished(name)

@@ -59,7 +59,7 @@ class Handover:
 
     def again(self, now: int) -> None:
         self.pause = min(2 * self.pause, HANDOVER_LAST_NS)
-        self.next_at = now + self.pause
+        self.next_at = min(now + self.pause, self.deadline)
 
 
 class RequestLoad(NamedTuple):
@@ -126,7 +126,8 @@ class Tracked:
     saved: int = 0
     """Blocks from the start that are in the store, or on their way to it."""
     computed: int = 0
-    """Its steps have completed the blocks up to this one, since it last began."""
+    """Its steps were scheduled up to this block, since it last began. That includes draft tokens,
+    so only blocks that also have a hash are certain."""
     considered: int = 0
     """The blocks up to this one are saved, or wait for their run to become full."""
     has_gap: bool = False
