@@ -8,6 +8,9 @@ from typing import Any
 from p2pkv.adapters import finite
 from p2pkv.adapters.vllm.worker.pages import TorchPages, dense_bytes
 
+PART_BYTES = 2 << 20
+"""A CPU checks this many bytes at once, which stay in its cache."""
+
 
 class FiniteCheck:
     """Reads the last layers of one group, on the engine's device. Any thread may use it."""
@@ -18,7 +21,7 @@ class FiniteCheck:
         self._dtype = dtype
         in_place = finite.is_wide_float(dtype) and not self._pages.on_gpu
         self._in_place = [layer.view(dtype) for layer in layers] if in_place else []
-        """A CPU reads these layers where they are, which takes a fifth of the time."""
+        """A CPU reads these layers without a staging buffer, which takes a fifth of the time."""
 
     @classmethod
     def of(cls, layers: Sequence[tuple[Any, Any]], blocks: int, last: int) -> FiniteCheck | None:
@@ -41,10 +44,7 @@ class FiniteCheck:
         only one byte for each block crosses the bus.
         """
         if self._in_place:
-            for at, block in enumerate(blocks):
-                if not all(finite.is_finite(layer[block]) for layer in self._in_place):
-                    return at
-            return len(blocks)
+            return min(_leading_on_cpu(layer, blocks) for layer in self._in_place)
         pages = self._pages
         rows = min(pages.rows_max, buffer.size // pages.block_bytes)
         buffer.is_mirrored = True
@@ -59,3 +59,16 @@ class FiniteCheck:
             if (bad := bytes(buffer.view[: len(some)]).find(0)) >= 0:
                 return start + bad
         return len(blocks)
+
+
+def _leading_on_cpu(layer: Any, blocks: Sequence[int]) -> int:
+    """Checks many blocks by one call, since each call of torch takes the interpreter's lock from
+    the engine once more."""
+    import torch
+
+    rows = max(1, PART_BYTES // (layer.nbytes // len(layer)))
+    for start in range(0, len(blocks), rows):
+        pages = layer.index_select(0, torch.tensor(blocks[start : start + rows]))
+        if not finite.is_finite(pages):
+            return start + int(finite.finite_rows(pages).tolist().index(False))
+    return len(blocks)
