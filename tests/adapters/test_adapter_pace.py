@@ -7,10 +7,10 @@ from p2pkv.clock import SECOND_NS
 def pace_with(*load_seconds: float) -> Pace:
     """Of an engine that stores ten blocks a second after it missed them."""
     pace = Pace()
-    for _ in range(3):
-        pace.missed(range(10), 0)
-        pace.missed(range(10), SECOND_NS - 1)  # another request with the same prompt
-        pace.stored(range(10), SECOND_NS)
+    for at in range(0, 3 * SECOND_NS, SECOND_NS):
+        pace.missed(range(10), at)
+        pace.missed(range(10), at + SECOND_NS - 1)  # another request with the same prompt
+        pace.stored(range(10), at + SECOND_NS)
     for seconds in load_seconds:
         pace.loaded(10, 1000, seconds, 0)
     return pace
@@ -34,3 +34,20 @@ def test_local_and_remote_loads_say_nothing_of_each_other() -> None:
         pace.loaded(10, 1000, 2, 0, local=10)
         pace.loaded(10, 1000, 2, 0, local=9)
     assert [pace.pays(10, 0, local) for local in (0, 10)] == [True, False]
+
+
+def test_the_time_in_a_queue_does_not_pass_for_computing() -> None:
+    """200 prompts of ten blocks miss at once, and the engine computes eight in each second."""
+    pace, prompts = Pace(), [range(first, first + 10) for first in range(0, 2000, 10)]
+    for prompt in prompts:
+        pace.missed(prompt, 0)
+    for number, prompt in enumerate(prompts):
+        pace.stored(prompt, (number // 8 + 1) * SECOND_NS)
+    assert 1 / 80 <= pace.measured_s < 1.1 / 80
+
+
+def test_the_batches_of_a_long_load_are_evidence_for_it() -> None:
+    pace = pace_with()
+    for _ in range(3):
+        pace.loaded(128, 1000, 20, 0)
+    assert not pace.pays(1500, 0)

@@ -154,6 +154,14 @@ def test_a_load_that_its_deadline_cuts_short_does_not_pass_for_a_fast_one(
     assert rank.worker.take_finished()[third.request] == third.blocks[2:]
 
 
+def test_a_load_that_misses_a_value_tells_no_time(rank: Rank) -> None:
+    load = rank.stored("there")
+    rank.cache.client.delete(rank.keys[load.request][3])
+    rank.start(load)
+    assert wait_for(rank.worker.take_finished, "it has ended") == {load.request: load.blocks[3:]}
+    assert rank.worker.take_saved() is None
+
+
 def test_a_hit_on_this_hosts_disk_is_local_only_once_it_is_in_memory(
     etcd: EtcdCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -280,13 +280,15 @@ class Cache:
         origins: Sequence[Key] = (),
         began: int | None = None,
         get: Callable[..., list[Any]] | None = None,
+        may_decline: bool = False,
     ) -> list[Any]:
         """Copies values into targets like ``Client.batch_get_into``. Returns each size, or None.
 
         ``size`` is the bytes of all targets, if the caller knows them. The targets are written
         only during this call. That of a value which did not come may hold anything. If the values
         are copies, ``origins`` has the keys by which they count as local or not, and ``began`` is
-        the monotonic time at which the copying began. ``get`` replaces the client's call.
+        the monotonic time at which the copying began. ``get`` replaces the client's call. With
+        ``may_decline``, nothing is copied if loads have proved slower than computing by now.
         """
         _check_pairs("targets", targets, keys)
         if ranges is not None:
@@ -304,11 +306,19 @@ class Cache:
             return get(_of(keys, items), _of(targets, items), ranges=some)
 
         local = sum(self.host.has_in_memory(origins or keys))  # The load brings them into memory.
+        if may_decline and not self._pays(len(keys), local):
+            return [NotAsked("loading has been slower than computing")] * len(keys)
         outcomes = self._load(keys, call, self.host.has(origins or keys), origins, began)
+        if NotAsked in map(type, outcomes) or (within is None and None in outcomes):
+            return outcomes  # Values that were not sent would make loads seem fast.
         now = clock.monotonic()
         with self._lock:
             self.pace.loaded(len(keys), size, (now - began) / clock.SECOND_NS, now, local)
         return outcomes
+
+    def _pays(self, keys: int, local: int) -> bool:
+        with self._lock:
+            return self.pace.pays(keys, clock.monotonic(), local)
 
     def _load(
         self,

@@ -18,6 +18,8 @@ LOAD_KEPT_NS = 30 * SECOND_NS
 MARGIN_S = 0.02
 """A load may be this much slower than computing, since a smaller difference is noise."""
 MISSES_MAX = 1024
+LONG_LOAD_BLOCKS = 128
+"""A load of so many blocks is evidence for a hit of any length. SGLang loads no more at a time."""
 MUCH_LONGER = 4
 """A short prefill's time is mostly that of a step. So it is no evidence beside one that was so many
 times as long, and faster for each block."""
@@ -40,7 +42,8 @@ class _LoadTimes:
 
         Much shorter loads are no evidence, since their time is that of a round trip.
         """
-        each = [s for n, s, at in self._loads if 2 * n >= blocks and now - at < LOAD_KEPT_NS]
+        enough = min(blocks / 2, LONG_LOAD_BLOCKS)
+        each = [s for n, s, at in self._loads if n >= enough and now - at < LOAD_KEPT_NS]
         return blocks * median(each) if len(each) >= SAMPLES_MIN else 0.0
 
 
@@ -59,6 +62,10 @@ class Pace:
         """The most blocks that a timed prefill has had."""
         self._local, self._remote = _LoadTimes(), _LoadTimes()
         self._missed: OrderedDict[Hashable, tuple[int, int]] = OrderedDict()
+        self._stored_at = 0
+        self._busy_ns: deque[int] = deque(maxlen=MISSES_MAX)
+        """The time that was charged to each of the misses that were stored last."""
+        self._busy_blocks: deque[int] = deque(maxlen=MISSES_MAX)
 
     def computed(self, blocks: float, seconds: float) -> None:
         if blocks < 1:
@@ -152,5 +159,16 @@ class Pace:
             return
         for key in keys:
             if miss := self._missed.pop(key, None):
-                # Another request may have stored the key, so a long miss counts for no more.
-                self.computed(1, (now - miss[1]) / SECOND_NS / miss[0])
+                self._note_stored_miss(*miss, now)
+
+    def _note_stored_miss(self, blocks: int, missed_at: int, now: int) -> None:
+        """Requests wait side by side in a queue, so each moment is charged to only one of them.
+
+        Those of one batch end together, so only the sum over many misses tells the speed.
+        """
+        self._busy_ns.append(now - max(missed_at, self._stored_at))
+        self._busy_blocks.append(blocks)
+        self._stored_at = now
+        block_ns = min((now - missed_at) / blocks, sum(self._busy_ns) / sum(self._busy_blocks))
+        # Another request may have stored the key, so a long miss counts for no more.
+        self.computed(1, block_ns / SECOND_NS)

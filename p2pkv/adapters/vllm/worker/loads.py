@@ -214,7 +214,9 @@ class Loader:
         seconds, with_queue_s = end - begin, end - load.queued_at
         self._tally.add(loaded_blocks=blocks, loaded_bytes=size, load_seconds=with_queue_s)
         asked = sum(len(p.blocks) * self._groups[p.group].pages.block_bytes for p in load.parts)
-        if size < asked and load.is_late:
+        if size < asked:
+            if not load.is_late and seconds < self._cache.config.transfer_timeout_s:
+                return  # A value was missing, so the time says nothing of the whole load.
             # A load that the queue has left little time must not pass for a fast one.
             seconds = min(seconds * asked / max(1, size), with_queue_s)
         with self._lock:
