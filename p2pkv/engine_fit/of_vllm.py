@@ -282,6 +282,7 @@ _TIER: list[FitRule] = [
         "increase_counter(counter_name, counter_increase_value)",
     ),
     Uses(f"{_OFFLOAD}.base:LookupResult", "HIT MISS RETRY"),
+    Uses(f"{_OFFLOAD}.base:ScheduleEndContext", "new_req_ids preempted_req_ids"),
     Uses(f"{_OFFLOAD}.base:ReqContext", "req_id kv_hints get_offload_key_position(key)"),
     Uses(f"{_OFFLOAD}.base:OffloadingSpec", "config"),
     Uses(

@@ -143,6 +143,30 @@ def test_a_preempted_request_goes_on_from_the_store(engine, plain):
         assert again == (right[seed - 1][:8], WHOLE)
 
 
+def test_a_step_walks_through_few_requests_of_the_tiers_queue_and_all_of_them_hit(adapter, engine):
+    if adapter is not tier:
+        pytest.skip("the connector has its own lookups")
+    seeds = range(100, 108)
+
+    def queued(llm):
+        from p2pkv.adapters.vllm.tier import lookups
+
+        ours, calls = adapter_of(llm), []
+        end = ours.on_schedule_end
+        with (
+            mock.patch.object(lookups, "CHUNKS_MAX", 1),
+            mock.patch.object(ours, "lookup", wraps=ours.lookup) as lookup,
+            mock.patch.object(
+                ours, "on_schedule_end", lambda c: calls.append(lookup.call_count) or end(c)
+            ),
+        ):
+            return generate(llm, [prompt(seed) for seed in seeds], 1), calls[0]
+
+    right = [(engine.ask(prompt(seed)).tokens[:1], WHOLE) for seed in seeds]
+    assert engine.do(vllm_forks.clear_own_caches)
+    assert engine.do(queued) == (right, WHOLE // BLOCK + 2 * (len(seeds) - 1))
+
+
 def adapter_of(llm):
     ours = core_of(llm).scheduler.connector
     if hasattr(ours, "connector_scheduler"):

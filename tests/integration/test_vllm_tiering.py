@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from unittest import mock
 
 import pytest
 from clusters import Cluster
 from timeouts import with_timeouts
 from vllmside import FINGERPRINT
 
+from p2pkv import clock
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.keys import BlockKeys
+from p2pkv.adapters.vllm.tier import lookups
 from p2pkv.adapters.vllm.tier.tiering import EndedJob, Tiering
-from p2pkv.errors import InvalidArgument
+from p2pkv.errors import DeadlineExceeded, InvalidArgument
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for
 
@@ -55,11 +58,11 @@ def ended(tiering: Tiering) -> EndedJob:
 def lookup(tiering: Tiering, chunks: list[bytes], request: str = "r") -> list[bool | None]:
     """As vLLM does: in a step, and again in later steps until there is an answer."""
     for chunk in chunks:
-        tiering.lookup(chunk, request)
-    tiering.step_ended()
+        tiering.lookups.lookup(chunk, request)
+    tiering.lookups.step_ended()
 
     def answers() -> list[bool | None]:
-        found = [tiering.lookup(chunk, request) for chunk in chunks]
+        found = [tiering.lookups.lookup(chunk, request) for chunk in chunks]
         return [] if None in found else found
 
     return list(wait_for(answers, "no answer"))
@@ -82,20 +85,60 @@ def test_lookups_of_a_step_are_asked_together_and_answered_later(cache: Cache) -
     tiering, _ = tier(cache)
     tiering.store(1, CHUNKS[:2], [0, 1])
     ended(tiering)
-    assert [tiering.lookup(chunk, "r") for chunk in CHUNKS] == [None] * 8
+    assert [tiering.lookups.lookup(chunk, "r") for chunk in CHUNKS] == [None] * 8
     assert lookup(tiering, CHUNKS) == [True, True] + [False] * 6
 
 
-def test_what_was_known_is_forgotten_with_the_last_that_asked(cache: Cache) -> None:
+def test_a_request_does_not_inherit_the_miss_of_another(cache: Cache) -> None:
     tiering, _ = tier(cache)
     assert lookup(tiering, CHUNKS[:1], "a") == [False]
-    assert tiering.lookup(CHUNKS[0], "b") is False
     tiering.store(1, CHUNKS[:1], [0])
     ended(tiering)
-    tiering.finished("a")
-    assert tiering.lookup(CHUNKS[0], "b") is False
-    tiering.finished("b")
-    assert lookup(tiering, CHUNKS[:1], "c") == [True]
+    assert lookup(tiering, CHUNKS[:1], "b") == [True]
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_waiting_request_is_looked_up_again_and_keeps_its_place(
+    cache: Cache, monkeypatch: pytest.MonkeyPatch, fails: bool
+) -> None:
+    monkeypatch.setattr(lookups, "REPEAT_NS", 0)
+    (tiering, _), (other, _) = tier(cache), tier(cache)
+    exists = DeadlineExceeded("late") if fails else cache.client.batch_exists
+    with mock.patch.object(cache.client, "batch_exists", side_effect=exists):
+        assert lookup(tiering, CHUNKS) == [False] * 8
+    other.store(1, CHUNKS, range(8))
+    ended(other)
+
+    def is_found() -> bool:
+        tiering.lookups.step_ended()
+        answers = [tiering.lookups.lookup(chunk, "r") for chunk in CHUNKS]
+        assert None not in answers
+        return all(answers)
+
+    wait_for(is_found, "the request finds its chunks")
+    assert cache.figures()["hits_total"] + cache.figures()["misses_total"] == 8
+
+
+def test_a_miss_hides_no_hit_of_another_request_from_the_counts(cache: Cache) -> None:
+    tiering, _ = tier(cache)
+    tiering.store(1, CHUNKS[1:], range(7))
+    ended(tiering)
+    tiering.lookups.lookup(CHUNKS[0], "a")
+    assert lookup(tiering, CHUNKS[1:], "b") + lookup(tiering, CHUNKS[:1], "a") == [1] * 7 + [0]
+    assert (cache.figures()["hits_total"], cache.figures()["misses_total"]) == (7, 1)
+
+
+def test_a_queued_load_is_declined_once_earlier_ones_have_been_slow(cache: Cache) -> None:
+    tiering, _ = tier(cache)
+    tiering.store(1, CHUNKS, range(8))
+    ended(tiering)
+    assert lookup(tiering, CHUNKS) == [True] * 8
+    never_forgotten = clock.monotonic() + 3600 * clock.SECOND_NS
+    for local in (0, 8) * 3:
+        cache.pace.computed(8, 1.0)
+        cache.pace.loaded(8, 8 * ROW_BYTES, 100.0, never_forgotten, local)
+    tiering.load(2, CHUNKS, range(8))
+    assert ended(tiering).good == []
 
 
 def test_a_chunk_that_vanished_or_has_another_size_is_not_among_the_good(cache: Cache) -> None:
@@ -110,7 +153,7 @@ def test_a_chunk_that_vanished_or_has_another_size_is_not_among_the_good(cache: 
     tiering.load(2, CHUNKS[:4], [8, 9, 10, 11])
     job = ended(tiering)
     assert (job.good, job.whole) == ([CHUNKS[0], CHUNKS[3]], False)
-    tiering.missed(CHUNKS[1:3])
+    tiering.lookups.missed(set(CHUNKS[1:3]))
     assert lookup(tiering, CHUNKS[:4]) == [True, False, False, True]
 
 

@@ -131,7 +131,7 @@ class P2PKVTier(SecondaryTierManager):
 
     def on_request_finished(self, req_context: Any) -> None:
         self._retention.finished(req_context.req_id, lambda: self._keys_to_retain(req_context))
-        self._tiering.finished(req_context.req_id)
+        self._tiering.lookups.finished(req_context.req_id)
         if self._requests.pop(req_context.req_id, None) and self._identity is not None:
             self._identity.names.finished(req_context.req_id)
 
@@ -169,14 +169,19 @@ class P2PKVTier(SecondaryTierManager):
     # -- chunks
 
     def lookup(self, key: bytes, req_context: Any) -> LookupResult:
-        if req_context.req_id not in self._looked_up:
-            self._looked_up.add(req_context.req_id)
-            self._update(req_context.req_id)
-        (name,) = self._names([key], req_context.req_id, saving=False)
-        there = name is not None and self._tiering.lookup(name, req_context.req_id)
+        there = self._is_there(key, req_context.req_id)
         if there is None:
             return LookupResult.RETRY
         return LookupResult.HIT if there else LookupResult.MISS
+
+    def _is_there(self, key: bytes, request_id: str) -> bool | None:
+        if request_id not in self._looked_up:
+            if self._tiering.lookups.must_postpone(request_id):
+                return self._tiering.lookups.postpone(key, request_id)
+            self._looked_up.add(request_id)
+            self._update(request_id)
+        (name,) = self._names([key], request_id, saving=False)
+        return name is not None and self._tiering.lookups.lookup(name, request_id)
 
     def submit_store(self, job_metadata: Any) -> None:
         self._update(job_metadata.req_context.req_id)
@@ -201,7 +206,7 @@ class P2PKVTier(SecondaryTierManager):
         for ended in self._tiering.take_ended():
             whole, good = ended.whole, None
             if (keys := self._loads.pop(ended.job, None)) is not None:
-                self._tiering.missed(keys.keys() - ended.good)
+                self._tiering.lookups.missed(keys.keys() - ended.good)
                 whole, good = len(ended.good) == len(keys), [keys[name] for name in ended.good]
             results.append(JobResult(ended.job, whole, good or None, ended.seconds, ended.size))
         return results
@@ -225,7 +230,10 @@ class P2PKVTier(SecondaryTierManager):
 
     def on_schedule_end(self, context: Any) -> None:
         self._looked_up.clear()
-        self._tiering.step_ended()
+        if context is not None:
+            for request in (*context.new_req_ids, *context.preempted_req_ids):
+                self._tiering.lookups.forget(request)
+        self._tiering.lookups.step_ended()
         if self._identity is not None and self._identity.wants_step:
             self._follow_weights()
 

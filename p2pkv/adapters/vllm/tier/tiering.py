@@ -1,8 +1,4 @@
-"""A tier below vLLM's own host memory: chunks between that memory and the store.
-
-vLLM asks for chunks one by one, within a step of its scheduler, and gathers its answers in the
-next ones. So questions are collected and asked together at the end of the step, beside it.
-"""
+"""A tier below vLLM's own host memory: chunks between that memory and the store."""
 
 from __future__ import annotations
 
@@ -10,7 +6,6 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
 from itertools import compress
-from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple
 
 from p2pkv.adapters import finite, logs
@@ -20,6 +15,7 @@ from p2pkv.adapters.cache.outcomes import attempt
 from p2pkv.adapters.keys import BlockKeys
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.vllm.metadata import LOG
+from p2pkv.adapters.vllm.tier.lookups import TierLookups
 from p2pkv.errors import InvalidArgument
 
 
@@ -34,17 +30,6 @@ class EndedJob(NamedTuple):
     seconds: float
     size: int
     """Bytes of the good ones."""
-
-
-class Chunk:
-    """What is known of a chunk that somebody asks for."""
-
-    __slots__ = ("askers", "there")
-
-    def __init__(self) -> None:
-        self.there: bool | None = None
-        """True or False once the lookup has answered, and None before."""
-        self.askers: set[str] = set()
 
 
 class Tiering:
@@ -73,11 +58,7 @@ class Tiering:
         self._ttl_s = ttl_s
         self._dtype = dtype
         self._nonfinite = 0
-        self._chunks: dict[bytes, Chunk] = {}
-        self._asked: dict[str, set[bytes]] = {}
-        """Chunks by request."""
-        self._to_ask: list[bytes] = []
-        self._answers: SimpleQueue[tuple[list[bytes], list[Any]]] = SimpleQueue()
+        self.lookups = TierLookups(cache, self.keys_of)
         self._lock = threading.Condition()
         self._running = 0
         self._ended: list[EndedJob] = []
@@ -85,9 +66,7 @@ class Tiering:
     def move_to(self, keys: BlockKeys) -> None:
         """Chunks have these keys from now on. What is known of them so far is forgotten."""
         self._keys = keys
-        self._chunks.clear()
-        self._to_ask.clear()
-        self._answers = SimpleQueue()
+        self.lookups = TierLookups(self._cache, self.keys_of)
 
     def keys_of(self, chunks: Iterable[bytes]) -> list[bytes]:
         """Returns each chunk's key. Each is a run of its own, since its neighbours are unknown."""
@@ -95,53 +74,6 @@ class Tiering:
         for chunk in chunks:
             keys += self._keys.of_group(chunk, [chunk])
         return keys
-
-    # -- whether chunks are there
-
-    def lookup(self, chunk: bytes, request: str) -> bool | None:
-        """Returns whether the chunk is there, or None if it is to be asked again in a
-        later step.
-        """
-        self._hear()
-        known = self._chunks.get(chunk)
-        if known is None:
-            known = self._chunks[chunk] = Chunk()
-            self._to_ask.append(chunk)
-        known.askers.add(request)
-        self._asked.setdefault(request, set()).add(chunk)
-        return known.there
-
-    def step_ended(self) -> None:
-        """Asks the store for all chunks that were looked up in this step."""
-        self._hear()
-        chunks, self._to_ask = self._to_ask, []
-        if chunks:
-            answers = self._answers
-            if not self._cache.submit_exists(
-                self.keys_of(chunks), lambda outcomes: answers.put((chunks, outcomes))
-            ):
-                answers.put((chunks, [False] * len(chunks)))
-
-    def finished(self, request: str) -> None:
-        """Forgets the chunks that only this request has asked for."""
-        for chunk in self._asked.pop(request, ()):
-            known = self._chunks.get(chunk)
-            if known is not None:
-                known.askers.discard(request)
-                if not known.askers:
-                    del self._chunks[chunk]
-
-    def _hear(self) -> None:
-        while True:
-            try:
-                chunks, outcomes = self._answers.get_nowait()
-            except Empty:
-                return
-            for chunk, there in zip(chunks, outcomes, strict=True):
-                if chunk in self._chunks:
-                    self._chunks[chunk].there = there is True
-
-    # -- bytes
 
     def store(self, job: int, chunks: Sequence[bytes], rows: Sequence[int]) -> None:
         """Copies rows of memory to the store. vLLM leaves them alone until the job has ended."""
@@ -203,7 +135,7 @@ class Tiering:
 
         def submit(done: Callable[[list[Any]], None]) -> bool:
             targets = [self._row(row) for row in rows]
-            return self._cache.submit_load(self.keys_of(chunks), targets, done)
+            return self._cache.submit_load(self.keys_of(chunks), targets, done, may_decline=True)
 
         self._start(job, list(chunks), submit, self._loaded)
 
@@ -241,12 +173,6 @@ class Tiering:
         with self._lock:
             ended, self._ended = self._ended, []
         return ended
-
-    def missed(self, chunks: Iterable[bytes]) -> None:
-        """Records chunks that were found but did not come as misses for later lookups."""
-        for chunk in chunks:
-            if chunk in self._chunks:
-                self._chunks[chunk].there = False
 
     @property
     def busy(self) -> bool:

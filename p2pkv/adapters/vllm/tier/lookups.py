@@ -1,0 +1,136 @@
+"""Looks up the chunks of the requests at the head of vLLM's queue.
+
+vLLM asks for chunks one by one within a step, and gathers its answers in the next steps. So the
+chunks of each request are collected, and looked up together when the step ends.
+
+When a request has to wait, vLLM walks through all its chunks, and then turns to the next request.
+One step would so walk through the whole queue, and the answers would be old when they are used.
+Therefore only a few lookups are under way, and further requests are postponed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from queue import SimpleQueue
+from typing import Any
+
+from p2pkv import clock
+from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.vllm.tier.requests import GROUP_BYTES
+
+REQUESTS_MAX = 16
+"""No further request is looked up while so many wait for their lookups."""
+CHUNKS_MAX = 1024
+"""No further request is looked up while those that wait have so many chunks."""
+REPEAT_NS = clock.SECOND_NS
+"""A lookup that has missed or failed is repeated after this time, while its request waits."""
+REPEATS_MAX = 60
+"""The repeats need a limit, since vLLM does not tell when a preempted request runs again."""
+
+
+@dataclass(eq=False)
+class RequestLookup:
+    request: str
+    chunks: dict[bytes, bool | None] = field(default_factory=dict)
+    """Says whether each chunk is there, and has None until a lookup has answered."""
+    is_under_way: bool = False
+    repeats: int = 0
+
+
+class TierLookups:
+    """Only vLLM's scheduler calls it, and no call waits."""
+
+    def __init__(self, cache: Cache, keys_of: Callable[[Iterable[bytes]], list[bytes]]) -> None:
+        self._cache, self._keys_of = cache, keys_of
+        self._lookups: dict[str, RequestLookup] = {}
+        self._awaited: dict[str, RequestLookup] = {}
+        """These requests have chunks without an answer."""
+        self._repeat_at: dict[str, int] = {}
+        """When the lookup of each request that has missed is repeated, the earliest first."""
+        self._postponed: dict[tuple[str, bytes], bytes | None] = {}
+        """The first chunk of each postponed request and group in this step, until its second."""
+        self._answers: SimpleQueue[tuple[RequestLookup, list[bytes], list[Any]]] = SimpleQueue()
+
+    def must_postpone(self, request: str) -> bool:
+        """Returns True if the request's lookup cannot begin in this step."""
+        if request in self._lookups:
+            return False
+        if self._postponed:  # No request overtakes one that was postponed.
+            return True
+        self._take_answers()
+        chunks = sum([len(lookup.chunks) for lookup in self._awaited.values()])
+        return len(self._awaited) >= REQUESTS_MAX or chunks >= CHUNKS_MAX
+
+    def postpone(self, chunk: bytes, request: str) -> bool | None:
+        """Answers like ``lookup``, so that vLLM asks again later and ends its walk soon.
+
+        None for a group's first chunk makes the request wait, and a miss for the second ends the
+        walk through that group.
+        """
+        walk = request, chunk[-GROUP_BYTES:]
+        if self._postponed.setdefault(walk, chunk) in (chunk, None):
+            return None
+        self._postponed[walk] = None
+        return False
+
+    def lookup(self, chunk: bytes, request: str) -> bool | None:
+        """Returns whether the chunk is there, or None if a later step has to ask again."""
+        self._take_answers()
+        if (lookup := self._lookups.get(request)) is None:
+            lookup = self._lookups[request] = RequestLookup(request)
+        if (is_there := lookup.chunks.setdefault(chunk, None)) is None:
+            self._awaited[request] = lookup
+        return is_there
+
+    def step_ended(self) -> None:
+        """Begins the lookups that this step has asked for, and repeats at most one other."""
+        self._postponed.clear()
+        self._take_answers()
+        for lookup in self._awaited.values():
+            self._begin(lookup)
+        request = next(iter(self._repeat_at), None)
+        if request is not None and self._repeat_at[request] <= clock.monotonic():
+            self._lookups[request].repeats += 1
+            self._begin(self._lookups[request])
+
+    def _begin(self, lookup: RequestLookup) -> None:
+        if lookup.is_under_way:
+            return
+        lookup.is_under_way, chunks = True, list(lookup.chunks)
+        self._repeat_at.pop(lookup.request, None)
+
+        def done(outcomes: list[Any]) -> None:
+            self._answers.put((lookup, chunks, outcomes))
+
+        if not self._cache.submit_exists(self._keys_of(chunks), done, request=lookup.request):
+            done([False] * len(chunks))
+
+    def _take_answers(self) -> None:
+        while not self._answers.empty():
+            lookup, chunks, outcomes = self._answers.get()
+            if self._lookups.get(lookup.request) is not lookup:
+                continue
+            lookup.is_under_way = False
+            for chunk, outcome in zip(chunks, outcomes, strict=True):
+                if type(outcome) is bool or not lookup.chunks[chunk]:  # A failure ends no hit.
+                    lookup.chunks[chunk] = outcome is True
+            if len(chunks) == len(lookup.chunks):
+                self._awaited.pop(lookup.request, None)
+            if not all(lookup.chunks.values()) and lookup.repeats < REPEATS_MAX:
+                self._repeat_at[lookup.request] = clock.monotonic() + REPEAT_NS
+
+    def missed(self, chunks: set[bytes]) -> None:
+        """Turns chunks that were found and did not come into misses."""
+        for lookup in self._lookups.values() if chunks else ():
+            lookup.chunks.update(dict.fromkeys(lookup.chunks.keys() & chunks, False))
+
+    def forget(self, request: str) -> None:
+        """Drops the answers for a request. If it asks again, it is looked up again."""
+        self._lookups.pop(request, None)
+        self._awaited.pop(request, None)
+        self._repeat_at.pop(request, None)
+
+    def finished(self, request: str) -> None:
+        self.forget(request)
+        self._cache.finished(request)
