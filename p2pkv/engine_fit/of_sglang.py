@@ -7,6 +7,7 @@ from p2pkv.engine_fit.rules import Contains, ContainsOnly, FitRule, Implements, 
 _SRT = "sglang.srt"
 _STORAGE = f"{_SRT}.mem_cache.hicache_storage"
 _POOLS = f"{_SRT}.mem_cache.pool_host"
+_BELIEFS = f"{_SRT}.mem_cache.buffer_mode.storage_existence_cache"
 _SCHEDULER = f"{_SRT}.managers.scheduler"
 
 REQUESTS_THAT_WRITE = """UpdateWeightFromDiskReqInput UpdateWeightsFromDistributedReqInput
@@ -164,8 +165,12 @@ _WRAPPED: list[FitRule] = [
     Uses(
         f"{_SRT}.mem_cache.unified_radix_cache:UnifiedRadixCache",
         """hicache_storage_pass_prefix_keys tree_core get_prefix_hash_values(node_id) enable_storage
-        pp_size ongoing_write_through write_backup_storage(node_id)""",
+        pp_size ongoing_write_through write_backup_storage(node_id) buffer_pipeline
+        storage_existence_cache request_buffer_backup(node_id)""",
     ),
+    Uses(f"{_BELIEFS}:StorageExistenceCache", "pool(name)"),
+    Uses(f"{_BELIEFS}:PoolExistenceBeliefs", "invalidate_beyond(hashes, keep_pages)"),
+    Uses(_STORAGE, "PoolName"),
     Uses(
         f"{_SRT}.mem_cache.unified_cache.unified_tree_core:UnifiedTreeCore",
         "get_hash_values(node_id) collect_path_info(end_node_ids)",
@@ -180,7 +185,7 @@ _INSPECTED: list[FitRule] = [
     Uses(
         f"{_SCHEDULER}:Req",
         f"""extra_key lora_id multimodal_inputs token_type_ids origin_input_ids last_host_node
-        skip_radix_cache_insert {FIELDS_THAT_KEEP_OUT}""",
+        last_node skip_radix_cache_insert {FIELDS_THAT_KEEP_OUT}""",
     ),
     Uses(f"{_SCHEDULER}:MultimodalInputs", "mm_items padded_input_ids mrope_positions"),
     Uses(

@@ -346,3 +346,9 @@ def test_a_long_prefix_is_offered_less_often(nodes, offers):
             budget.offered(nodes)
             offered += 1
     assert offered == offers
+
+
+def test_a_prefix_that_is_copied_from_the_gpu_is_offered_rarely():
+    budget = OfferBudget()
+    budget.offered([30, 10], are_copied=True)
+    assert [budget.allows_offer() for _ in range(10)] == [False] * 9 + [True]

@@ -193,6 +193,18 @@ def test_a_prefix_that_the_store_has_lost_is_saved_again_from_the_engines_own_ca
     assert twin.serve(LONGER) == (twin.compute(LONGER), 10 * PAGE)
 
 
+def test_an_engine_without_a_host_cache_saves_a_lost_prefix_again_from_its_gpu(
+    start: Start, folders: Folders, twin: Engine, cluster: Cluster
+) -> None:
+    engine = start(folders.old, **with_p2pkv(cluster), hicache_host_memory_mode="buffer_only")
+    engine.serve(PROMPT)
+    assert engine.ask(PROMPT).loaded == WHOLE  # No save of the prefix is under way now.
+    with cluster.client(timeout=60.0) as kv:
+        kv.delete_range("kv:")
+    assert engine.serve(LONGER).loaded == 0
+    assert twin.serve(LONGER) == (twin.compute(LONGER), 10 * PAGE)
+
+
 def test_equal_weights_share_whatever_their_folder_name_and_harmless_settings(
     old: Engine, twin: Engine
 ) -> None:

@@ -161,3 +161,15 @@ def test_a_rank_does_without_the_others_and_without_lost_copies(ranks: Any, chai
     lost = [b"lost %d" % page for page in range(PAGES)]
     with mock.patch("p2pkv.adapters.placement.relay.RankRelay.sources", return_value=lost):
         assert equal(load(mla_rank(ranks, 2, host="b"), *chain), saved) == ALL
+
+
+@pytest.mark.parametrize("placement", ["host", "hash"])
+def test_a_repeated_miss_counts_once_and_every_hit_counts(
+    ranks: Any, chain: Any, placement: str
+) -> None:
+    rank, (ahead, pages) = ranks(host="a", placement=placement), chain
+    assert [rank.storage.batch_exists(pages, after(ahead)) for _ in range(3)] == [0] * 3
+    save(rank, ahead, pages)
+    assert [rank.storage.batch_exists(pages, after(ahead)) for _ in range(2)] == [PAGES] * 2
+    figures = rank.storage.figures()
+    assert (figures["misses_total"], figures["hits_total"]) == (PAGES, 2 * PAGES)

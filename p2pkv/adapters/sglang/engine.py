@@ -295,7 +295,8 @@ class Engine:
         # This also runs when nothing may be saved, since all ranks must offer the same pages.
         if self._offers is not None and self._offers.allows_offer():
             with self._guarded():
-                self._offers.offered(request.offer_own_pages())
+                copied = self._scheduler.lacks_host_cache
+                self._offers.offered(request.offer_own_pages(from_gpu=copied), are_copied=copied)
 
     def _note_complete_loads(self) -> bool:
         """Returns True if the target model has loaded all its tensors anew."""

@@ -230,6 +230,11 @@ class Scheduler:
         tree_cache = getattr(self._scheduler, "tree_cache", None)
         return bool(getattr(tree_cache, "hicache_storage_pass_prefix_keys", False))
 
+    @property
+    def lacks_host_cache(self) -> bool:
+        """Returns True if pages only pass through host memory, in the mode ``buffer_only``."""
+        return getattr(self._scheduler.tree_cache, "buffer_pipeline", None) is not None
+
     def models(self) -> list[Model]:
         """Returns the target model, and then the drafts."""
         workers = filter(None, (self._scheduler.tp_worker, self._scheduler.draft_worker))
@@ -447,8 +452,8 @@ class SGLangRequest:
         hashes = [int(item.pad_value) for item in request.multimodal_inputs.mm_items]
         return [] if set(hashes) <= set(request.origin_input_ids) else hashes
 
-    def offer_own_pages(self) -> list[int]:
-        """Has SGLang save the pages in its host memory that the request has matched.
+    def offer_own_pages(self, *, from_gpu: bool) -> list[int]:
+        """Has SGLang save the pages that the request has matched in its host memory, or on its GPU.
 
         Returns the number of pages in each node of the tree. Nothing is offered while any copy from
         the GPU is under way, since a node counts as being in host memory from that copy's start.
@@ -459,6 +464,8 @@ class SGLangRequest:
             return []
         if not hasattr(cache, "write_backup_storage") or cache.pp_size > 1:
             return []
+        if from_gpu:
+            return _offer_from_gpu(cache, self._request.last_node)
         if cache.ongoing_write_through:
             return []
         (path,) = cache.tree_core.collect_path_info([last])
@@ -483,6 +490,18 @@ class SGLangRequest:
         request.extra_key = key
         if self.lora_id:
             scheduler._record_kv_event_lora_name(request, None)
+
+
+def _offer_from_gpu(cache: Any, last: Any) -> list[int]:
+    """SGLang skips the pages that it believes to be stored, so it has to forget that first."""
+    (path,) = cache.tree_core.collect_path_info([last])
+    nodes = list(filter(None, (cache.tree_core.get_hash_values(node.node_id) for node in path)))
+    for pool in import_module("sglang.srt.mem_cache.hicache_storage").PoolName:
+        for pages in nodes:
+            cache.storage_existence_cache.pool(pool).invalidate_beyond(pages, 0)
+    if nodes:
+        cache.request_buffer_backup(last)
+    return list(map(len, nodes))
 
 
 def lora_settings(lora: Any) -> dict[str, Any]:

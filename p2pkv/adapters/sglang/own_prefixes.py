@@ -17,6 +17,9 @@ BATCH_PAGES = 128
 """SGLang gives the backend this many pages of a node at a time, each time for one lookup."""
 BATCHES_PER_REQUEST = 2
 """On average, a request pays for this many such lookups."""
+COPIED_PAGES_PER_REQUEST = 4
+"""Without a host cache, SGLang copies each offered page from the GPU. On average, a request pays
+for this many such copies."""
 
 
 class OfferBudget:
@@ -30,5 +33,8 @@ class OfferBudget:
         self._debt = max(0, self._debt - BATCHES_PER_REQUEST)
         return self._debt == 0
 
-    def offered(self, pages_of_nodes: Iterable[int]) -> None:
-        self._debt += sum(-(-pages // BATCH_PAGES) for pages in pages_of_nodes)
+    def offered(self, pages_of_nodes: Iterable[int], *, are_copied: bool = False) -> None:
+        if are_copied:
+            self._debt += sum(pages_of_nodes) * BATCHES_PER_REQUEST // COPIED_PAGES_PER_REQUEST
+        else:
+            self._debt += sum(-(-pages // BATCH_PAGES) for pages in pages_of_nodes)

@@ -262,14 +262,21 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         return found
 
     def _exists(self, spans: Sequence[PageSpan], *, from_start: bool) -> list[bool]:
-        if not self._by_host():
+        # SGLang repeats the lookup of a waiting request that has missed, and names no request.
+        # So its last page stands for it, until that page is found or computed.
+        request = spans[0].pages[-1] if spans and spans[0].pages else None
+        if self._by_host():
+            look_up = partial(self._locator.look_up, spans, from_start=from_start)
+            number = sum(len(span.pages) * len(span.pieces) for span in spans)
+            there = [o is True for o in self._cache.exists_by(look_up, number, request)]
+        else:
             hashed: list[bytes] = []
             for span in spans:
                 hashed += span.hashed_keys()
-            return self._cache.exists(hashed)
-        look_up = partial(self._locator.look_up, spans, from_start=from_start)
-        number = sum(len(span.pages) * len(span.pieces) for span in spans)
-        return [outcome is True for outcome in self._cache.exists_by(look_up, number)]
+            there = self._cache.exists(hashed, request=request)
+        if there and there[-1]:
+            self._cache.finished(request)
+        return there
 
     def _touch_soon(self, span: PageSpan) -> None:
         def touch() -> None:
@@ -448,6 +455,8 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         keys: list[bytes] = []
         wanted: list[bool] = []
         for span, check in zip(spans, checks, strict=True):
+            for page in span.pages:
+                self._cache.finished(page)
             if self._by_host():
                 some, there = self._locator.keys_to_save(span)
             else:
