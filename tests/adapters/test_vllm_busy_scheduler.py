@@ -1,6 +1,10 @@
 """The connector's scheduler with a long queue, a full cache and a slow store."""
 
+from types import SimpleNamespace
+from unittest import mock
+
 import pytest
+from untimed import FOREVER_S
 from vllmside import (
     BLOCK,
     FINGERPRINT,
@@ -443,3 +447,32 @@ def test_a_worker_says_that_it_is_behind_and_ends_cancelled_saves_after_one_batc
     done = worker.take_saved()
     assert (done.counts, done.failed, len(store.values)) == ({1: 1}, {1}, 1)
     assert worker.take_saved() is None
+
+
+@pytest.mark.parametrize(
+    ("seeds", "nan_block", "puts", "failed"),
+    [
+        ([1, 2, 3], None, [6], set()),
+        ([1, 2, 1], None, [4, 2], set()),
+        ([1, 2, 3], 3, [2, 1, 2], {1}),
+    ],
+    ids=["plain", "equal prompts", "a NaN"],
+)
+def test_the_small_saves_of_a_step_share_a_put(seeds, nan_block, puts, failed):
+    store, memory = Store(), Memory({block: bytes([block]) * 8 for block in range(6)})
+    store.config = CacheConfig(threads=1, load_batches=1, transfer_timeout_s=FOREVER_S)
+    check = SimpleNamespace(leading=lambda blocks, _: [*blocks, nan_block].index(nan_block))
+    worker = ConnectorWorker(store, memory, 0, Options(staging_bytes=4096), Tally(), check=check)
+    saves = [
+        Transfer(job, str(job), runs_of(chain(2, seed), [2 * job, 2 * job + 1], 0, 2, 64))
+        for job, seed in enumerate(seeds)
+    ]
+    for step in (saves[:1], saves):  # The first shows that the store is fast.
+        with mock.patch.object(store, "store", wraps=store.store) as put:
+            worker.start_saves(StepPlan(FINGERPRINT, [], step))
+            assert worker.flush(60)
+        done = worker.take_saved()
+    assert [len(call.args[0]) for call in put.call_args_list] == puts
+    assert (done.counts, done.failed) == ({0: 1, 1: 1, 2: 1}, failed)
+    last = BlockKeys(FINGERPRINT, 0, 64).of(chain(2, seeds[2]))
+    assert [store.values[key][0] for key in last] == [4, 5]

@@ -923,6 +923,7 @@ def test_the_prefetch_serves_as_the_lookup_while_it_is_fresh(waited_s: int, look
     bench.scheduling.queued(r)
     bench.scheduling.plan({}, lambda _: None)
     bench.now = waited_s * SECOND_NS
+    bench.scheduling.plan({}, lambda _: None)  # However old it is, it would serve this step.
     assert (bench.matched(r), bench.store.asked) == (3 * BLOCK, lookups)
 
 

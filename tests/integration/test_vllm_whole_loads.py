@@ -160,7 +160,8 @@ def test_nans_are_found_on_the_gpu_without_moving_the_block(dtype: str) -> None:
 def test_a_cpu_finds_the_first_block_with_a_nan_in_any_part(place: int) -> None:
     pages, blocks = torch.zeros(11, 2, 512 << 10, dtype=torch.uint8), [*range(10, -1, -1)]
     pages[blocks[place:], 1, -2:] = 0xFF
-    assert FiniteCheck(pages.unbind(1), torch.bfloat16).leading(blocks[:10], None) == place
+    buffer = TorchPages(pages.unbind(1)).staging(3)
+    assert FiniteCheck(pages.unbind(1), torch.bfloat16).leading(blocks[:10], buffer) == place
 
 
 def test_a_gpu_that_cannot_use_the_hosts_addresses_gets_no_batches(cache: Cache) -> None:

@@ -33,7 +33,10 @@ class JobPool:
         self._count = threads
         self._threads: list[threading.Thread] = []
         self._backlog: Backlog[Job] = Backlog(limits)
-        self._changed = threading.Condition()
+        lock = threading.RLock()
+        self._changed = threading.Condition(lock)
+        self._emptied = threading.Condition(lock)
+        """Only ``idle`` waits for this, so that the end of a job wakes no thread in vain."""
         self._closed = False
 
     def submit(self, job: Job, size: int) -> bool:
@@ -70,12 +73,12 @@ class JobPool:
             with self._changed:
                 if entry is not None:
                     self._backlog.done(entry)
-                self._changed.notify_all()  # ``idle`` may be waiting, even if all were dropped.
+                self._emptied.notify_all()
 
     def idle(self, timeout_s: float) -> bool:
         """Waits until no job is queued or running. Returns False if the time ran out first."""
         with self._changed:
-            return self._changed.wait_for(lambda: not self._backlog.jobs, timeout_s)
+            return self._emptied.wait_for(lambda: not self._backlog.jobs, timeout_s)
 
     def figures(self) -> dict[str, int]:
         """Returns the backlog's metrics by name."""
@@ -96,6 +99,7 @@ class JobPool:
             self._closed = True
             left = self._backlog.close()
             self._changed.notify_all()
+            self._emptied.notify_all()
         for job in left:
             _guarded(job.drop, "the cache was closed")
         for thread in self._threads:

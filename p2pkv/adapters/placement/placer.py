@@ -5,12 +5,11 @@ from __future__ import annotations
 import threading
 import time
 from bisect import bisect_left
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial
 from itertools import compress, groupby
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from p2pkv import clock
 from p2pkv.adapters.cache import Cache
@@ -39,6 +38,8 @@ PlacementOption = Literal["host", "hash"] | None
 
 ROUNDS_MAX = 4
 """A lookup follows what its guesses have found for at most this many round trips."""
+UNWRITTEN_MAX = 1024
+"""The entries of at most so many saves wait to be written. The oldest are dropped."""
 REPLACING_NS, REPLACING_EVERY_NS = clock.seconds(0.5), clock.seconds(10)
 """While its own node is away, an engine saves that node's blocks elsewhere only for so long in each
 such period. That is enough for a shared prefix, which nearly every prompt has."""
@@ -47,6 +48,17 @@ such period. That is enough for a shared prefix, which nearly every prompt has."
 def places_by_host(placement: PlacementOption, naming: str) -> bool:
     """An earlier naming is chosen in order to share with engines that know only hashed keys."""
     return placement == "host" or (placement is None and naming == "content")
+
+
+class _Entries(NamedTuple):
+    """Entries of one chain that are yet to be written."""
+
+    keys: dict[int, bytes]
+    stale: set[int]
+    """These positions have an earlier entry."""
+    known: Whereabouts
+    run: int
+    announces: bool
 
 
 class Placer:
@@ -75,6 +87,7 @@ class Placer:
         self._successors = Successors()
         self._replacing_since: int | None = None
         self._revision = 0
+        self._unwritten: deque[_Entries] = deque(maxlen=UNWRITTEN_MAX)
         self._lock = threading.Lock()
 
     # -- finding
@@ -324,8 +337,8 @@ class Placer:
         stale = blocks & known.entries
         known.entries.update(blocks)
         keys = {at: chain.entry_keys(range(at, at + 1))[0] for at in blocks}
-        write = partial(self._write, keys, stale, known, chain.run, announces)
-        self._cache.store_pool.submit(Job(write, lambda why: None), 0)
+        self._unwritten.append(_Entries(keys, stale, known, chain.run, announces))
+        self._cache.store_pool.submit(Job(self._write, lambda why: None), 0)
 
     def _choose(self, chain: Chain, known: Whereabouts, position: int) -> int:
         cache, table = self._cache, self._cache.client.router.table
@@ -361,17 +374,20 @@ class Placer:
         with self._lock:
             return previous == run or self._successors.may_follow(previous, run)
 
-    def _write(
-        self, keys: dict[int, bytes], stale: set[int], known: Whereabouts, run: int, announces: bool
-    ) -> None:
-        now = max(time.time_ns(), known.newest_ns + 1)
-        entries = {}
-        for at, key in keys.items():
-            described = range(max(0, at - RUNS_BACK * run), at + 1)
-            entry = DirectoryEntry.of(known.homes(described), now, announces=announces)
-            entries[key] = entry.encode()
+    def _write(self) -> None:
+        """Writes all entries that are waiting, so that those of many requests share one put."""
+        with self._lock:
+            waiting = [self._unwritten.popleft() for _ in range(len(self._unwritten))]
+        entries: dict[bytes, bytes] = {}
+        stale_keys: set[bytes] = set()
+        for keys, stale, known, run, announces in waiting:
+            now = max(time.time_ns(), known.newest_ns + 1)
+            for at, key in keys.items():
+                homes = known.homes(range(max(0, at - RUNS_BACK * run), at + 1))
+                entries[key] = DirectoryEntry.of(homes, now, announces=announces).encode()
+            stale_keys |= {keys[at] for at in stale}
         with suppress(P2PKVError):  # The save of the blocks meets the same error, and logs it.
-            if failed := self._put(entries, [keys[at] for at in stale]):
+            if entries and (failed := self._put(entries, list(stale_keys))):
                 spares = self._spare_keys(failed)
                 again = {spare: entries[key] for spare, key in zip(spares, failed, strict=True)}
                 self._put(again, spares)

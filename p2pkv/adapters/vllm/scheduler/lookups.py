@@ -232,7 +232,7 @@ class Lookups:
     def _latest(self, record: RequestLookups, question: Question, now: int) -> Found | None:
         ahead, record.ahead = record.ahead, None
         record.take_renewal(now)
-        if record.at_turn is None and ahead and _answers(ahead, question, now):
+        if record.at_turn is None and ahead and _answers(ahead, question):
             record.at_turn = ahead
             self._wait_for(ahead)
         return record.at_turn
@@ -377,10 +377,10 @@ def _holds_with(found: Found, own_tokens: int) -> bool:
     return own_tokens == asked.own_tokens or max(found.tokens, found.full_prefix) >= own_tokens
 
 
-def _answers(ahead: Found, question: Question, now: int) -> bool:
+def _answers(ahead: Found, question: Question) -> bool:
     """Returns True if a lookup that was begun ahead of a request's turn can serve at its turn."""
     asked = ahead.question
     is_same = asked.tokens_max == question.tokens_max and asked.hashes[-1] == question.hashes[-1]
     has_failed = ahead.ready.is_set() and not ahead.complete
     is_enough = asked.own_tokens <= question.own_tokens
-    return is_same and is_enough and not has_failed and now - ahead.asked_at < ahead.fresh_ns
+    return is_same and is_enough and not has_failed

@@ -11,7 +11,7 @@ At the engine's start:
 3. ``registered_pages`` registers the GPU's memory with the client, and the memory of this host's
    nodes with CUDA.
 
-For each load that the scheduler has planned:
+``worker`` takes the plan of each step. For each load in it:
 
 1. ``loads`` queues it in ``start``, and another thread runs ``_load``. Begin reading there.
    Ranks with the same bytes first bring a remote hit to their host, in ``relayed_loads``.

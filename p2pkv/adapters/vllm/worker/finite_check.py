@@ -9,7 +9,7 @@ from p2pkv.adapters import finite
 from p2pkv.adapters.vllm.worker.pages import TorchPages, dense_bytes
 
 PART_BYTES = 2 << 20
-"""A CPU checks this many bytes at once, which stay in its cache."""
+"""A CPU checks this many bytes at once."""
 
 
 class FiniteCheck:
@@ -21,7 +21,7 @@ class FiniteCheck:
         self._dtype = dtype
         in_place = finite.is_wide_float(dtype) and not self._pages.on_gpu
         self._in_place = [layer.view(dtype) for layer in layers] if in_place else []
-        """A CPU reads these layers without a staging buffer, which takes a fifth of the time."""
+        """A CPU reads these layers in parts that stay in its cache."""
 
     @classmethod
     def of(cls, layers: Sequence[tuple[Any, Any]], blocks: int, last: int) -> FiniteCheck | None:
@@ -44,7 +44,7 @@ class FiniteCheck:
         only one byte for each block crosses the bus.
         """
         if self._in_place:
-            return min(_leading_on_cpu(layer, blocks) for layer in self._in_place)
+            return min(_leading_on_cpu(layer, blocks, buffer.tensor) for layer in self._in_place)
         pages = self._pages
         rows = min(pages.rows_max, buffer.size // pages.block_bytes)
         buffer.is_mirrored = True
@@ -61,14 +61,16 @@ class FiniteCheck:
         return len(blocks)
 
 
-def _leading_on_cpu(layer: Any, blocks: Sequence[int]) -> int:
+def _leading_on_cpu(layer: Any, blocks: Sequence[int], scratch: Any) -> int:
     """Checks many blocks by one call, since each call of torch takes the interpreter's lock from
     the engine once more."""
     import torch
 
-    rows = max(1, PART_BYTES // (layer.nbytes // len(layer)))
+    size = layer.nbytes // len(layer)
+    rows = max(1, min(PART_BYTES, len(scratch)) // size)
     for start in range(0, len(blocks), rows):
-        pages = layer.index_select(0, torch.tensor(blocks[start : start + rows]))
-        if not finite.is_finite(pages):
+        some = blocks[start : start + rows]
+        pages = scratch[: len(some) * size].view(layer.dtype).view(len(some), -1)
+        if not finite.is_finite(torch.index_select(layer, 0, torch.tensor(some), out=pages)):
             return start + int(finite.finite_rows(pages).tolist().index(False))
     return len(blocks)

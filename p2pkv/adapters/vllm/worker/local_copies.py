@@ -7,6 +7,7 @@ one would wait for.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from itertools import product
 
@@ -33,9 +34,10 @@ def copy_local(cache: Cache, part: LoadPart, tables: Sequence[PieceTable]) -> li
     ops, shards, size = cache.client._ops, len(tables), tables[0].value_bytes
     published, rows = ops.router.published, max(1, SLICE_BYTES // (shards * size))
     assert published is not None
+    threads = min(cache.config.load_batches, len(os.sched_getaffinity(0)))
     sizes: list[int | None] = []
     for low in range(0, len(part.blocks), rows):
         keys = ops.stored_keys(part.keys[low * shards : (low + rows) * shards])
         targets = list(product(part.blocks[low : low + rows], tables))
-        sizes += published.copy(keys, targets, ops.memory.pools, cache.config.load_batches)
+        sizes += published.copy(keys, targets, ops.memory.pools, threads)
     return sorted({at // shards for at, came in enumerate(sizes) if came != size})

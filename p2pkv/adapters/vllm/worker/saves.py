@@ -9,14 +9,14 @@ from collections.abc import Generator, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
-from itertools import zip_longest
+from itertools import chain, pairwise, zip_longest
 from typing import Any
 
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.notices import Notices
-from p2pkv.adapters.vllm.metadata import LOG, SavesDone, Transfer
+from p2pkv.adapters.vllm.metadata import LOG, Run, SavesDone, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.batches import (
@@ -35,6 +35,8 @@ BEHIND_PART = 0.25
 """The worker is behind if a save is not done after this fraction of ``transfer_timeout_s``."""
 ENGINE_WAIT_MIN_S = 0.01
 """A shorter wait for a marker may have been one for the interpreter, and not for the engine."""
+JOINED_BLOCKS_MAX = 64
+"""Small saves of one step share their copies and their put, up to so many blocks."""
 CANCELLED = "saves are too slow for the engine, or an earlier one of its request has failed"
 
 
@@ -48,6 +50,7 @@ class QueuedSave:
     marker: Any
     """The blocks are complete behind this marker. It is None once that has been waited for."""
     ready_at: float
+    next_of_step: QueuedSave | None = None
     is_taken: bool = False
     """True once a thread has begun to run or to drop it."""
     is_cancelled: bool = False
@@ -68,12 +71,22 @@ class Saver:
         self._behind_s = cache.config.transfer_timeout_s * BEHIND_PART
         self._caught_up_at = 0.0
         """A save last had to wait for the engine until this time, so no later one was ready."""
+        self._joined_max = 0
+        """Saves that are joined can only be cancelled together, so slow ones are not joined."""
 
     def start(self, keys: WorkerKeys, saves: Sequence[Transfer]) -> None:
         """Queues the saves of a step, which begin behind the work that the engine has queued."""
-        now = self._batcher.largest.now()
-        for save in saves:
-            self._start_save(keys, save, now)
+        marker, now, queued = self._batcher.largest.now(), time.perf_counter(), []
+        for planned in saves:
+            runs = [run for run in planned.runs if self._groups[run.group].writer]
+            blocks = len(self._batcher.blocks(runs))
+            queued.append(QueuedSave(keys, planned._replace(runs=runs), blocks, marker, now))
+        for save, following in pairwise(queued):
+            save.next_of_step = following
+        with self._lock:
+            self._under_way |= {save.transfer.job: save for save in queued}
+        for save in queued:
+            self._submit(save)
 
     def cancel(self, jobs: Sequence[int]) -> None:
         """Ends these saves at once if they are queued, and otherwise after their present batch."""
@@ -93,15 +106,11 @@ class Saver:
     def _is_late(self, save: QueuedSave) -> bool:
         return save.marker is None and time.perf_counter() - save.ready_at > self._behind_s
 
-    def _start_save(self, keys: WorkerKeys, planned: Transfer, marker: Any) -> None:
-        runs = [run for run in planned.runs if self._groups[run.group].writer]
-        blocks = len(self._batcher.blocks(runs))
-        save = QueuedSave(keys, planned._replace(runs=runs), blocks, marker, time.perf_counter())
-        with self._lock:
-            self._under_way[planned.job] = save
+    def _submit(self, save: QueuedSave) -> None:
         job = Job(partial(self._run, save), partial(self._drop, save))
-        if not blocks:
-            self._save_ended(save, 0)
+        if not save.blocks:
+            if self._take(save):
+                self._save_ended(save, 0)
         elif not self._cache.store_pool.submit(job, JOB_BYTES):
             job.drop("too many were waiting")
 
@@ -111,16 +120,32 @@ class Saver:
             was_taken, save.is_taken = save.is_taken, True
         return not was_taken
 
-    def _run(self, save: QueuedSave) -> None:
-        if not self._take(save):
+    def _run(self, first: QueuedSave) -> None:
+        if not self._take(first):
             return
-        failed = save.blocks
+        saves = self._with_following(first)
+        stored: set[int] = set()
         try:
             with self._batcher.beside_engine():
-                self._wait_for_engine(save)
-                failed = self._save(save)
+                self._wait_for_engine(first)
+                self._save(saves, stored)
         finally:
-            self._save_ended(save, failed)
+            for save in saves:
+                blocks = self._batcher.blocks(save.transfer.runs)
+                self._save_ended(save, len(set(blocks) - stored))
+
+    def _with_following(self, first: QueuedSave) -> list[QueuedSave]:
+        """Takes the next saves of the same step, as far as they fit into one put."""
+        saves, blocks = [first], first.blocks
+        named: set[bytes | int] = set()
+        while (save := saves[-1].next_of_step) and (
+            blocks := blocks + save.blocks
+        ) <= self._joined_max:
+            named |= _names_and_blocks(saves[-1])
+            if not (named.isdisjoint(_names_and_blocks(save)) and self._take(save)):
+                break
+            saves.append(save)
+        return saves
 
     def _wait_for_engine(self, save: QueuedSave) -> None:
         if save.marker is not None:
@@ -139,20 +164,25 @@ class Saver:
             self._cache.usage.count(sample, dropped=len(sample) * len(run.hashes))
         self._save_ended(save, save.blocks)
 
-    def _save(self, queued: QueuedSave) -> int:
-        """Runs one save, and returns how many blocks were not stored."""
-        keys, save = queued.keys, queued.transfer
-        begin, saved, size = time.perf_counter(), 0, 0
+    def _save(self, saves: Sequence[QueuedSave], stored: set[int]) -> None:
+        """Runs saves together, and adds the engine's blocks that the store took to ``stored``."""
+        begin, saved, size, cost_s = time.perf_counter(), 0, 0, saves[0].transfer.cost_s
         batches: list[BlockBatch] = []
-        for number, blocks, names in self._batcher.by_group(keys, save.runs):
+        for number, blocks, names in self._batcher.by_group(saves[0].keys, _runs_of(saves)):
             good = self._leading_finite(number, blocks)
-            names = names[: good * self._groups[number].pages.shards]
-            batches += (
-                self._batcher.batches(number, blocks[:good], names, loads=False) if good else ()
-            )
+            if good < len(blocks) and len(saves) > 1:
+                for save in saves:  # A NaN concerns only its own request.
+                    self._save([save], stored)
+                return
+            if bad := len(blocks) - good:
+                self._notices.tell_nonfinite(bad)
+                self._tally.add(nonfinite_blocks=bad)
+            if good:
+                names = names[: good * self._groups[number].pages.shards]
+                batches += self._batcher.batches(number, blocks[:good], names, loads=False)
         with closing(self._with_values(batches)) as ready:
             for (pages, blocks, names, *_), values, stream in ready:
-                if queued.is_cancelled:
+                if all(save.is_cancelled for save in saves):
                     self._notices.tell_dropped("save", CANCELLED)
                     break
                 outcomes = self._cache.store(
@@ -160,18 +190,17 @@ class Saver:
                     values,
                     ttl=self._options.ttl_s,
                     write_once=True,
-                    cost=save.cost_s and save.cost_s / pages.shards,
+                    cost=cost_s and cost_s / pages.shards,
                     stream=stream,
                 )
                 self._notices.tell_outcomes("save", outcomes)
-                bad = (i for i, o in enumerate(outcomes) if isinstance(o, P2PKVError) or not o)
-                lost = len({i // pages.shards for i in bad})
-                stored = len(blocks) - lost
-                saved += stored
-                size += stored * pages.block_bytes
+                failed = (i for i, o in enumerate(outcomes) if isinstance(o, P2PKVError) or not o)
+                taken = set(blocks) - {blocks[i // pages.shards] for i in failed}
+                stored |= taken
+                saved, size = saved + len(taken), size + len(taken) * pages.block_bytes
         seconds = time.perf_counter() - begin
         self._tally.add(saved_blocks=saved, saved_bytes=size, save_seconds=seconds)
-        return queued.blocks - saved
+        self._joined_max = min(JOINED_BLOCKS_MAX, int(saved / seconds * self._behind_s / 2))
 
     def _leading_finite(self, number: int, blocks: list[int]) -> int:
         """Returns how many of a group's blocks come before the first with a NaN or an infinity."""
@@ -185,9 +214,6 @@ class Saver:
             buffer.wait()  # The engine may reuse the blocks once this save has ended.
             raise
         self._buffers.give_back(buffer)
-        if bad := len(blocks) - good:
-            self._notices.tell_nonfinite(bad)
-            self._tally.add(nonfinite_blocks=bad)
         return good
 
     def _with_values(
@@ -232,3 +258,18 @@ class Saver:
             self._saved.counts[job] += 1
             if failed:
                 self._saved.failed.add(job)
+
+
+def _names_and_blocks(save: QueuedSave) -> set[bytes | int]:
+    """Returns what must not occur twice in a put, as it may for requests with equal prompts."""
+    names = [name for run in save.transfer.runs for name in run.hashes]
+    return {*names, *save.transfer.blocks}
+
+
+def _runs_of(saves: Sequence[QueuedSave]) -> list[Run]:
+    """Returns the runs of all saves, those of a group of layers side by side."""
+    by_group: dict[int, list[Run]] = {}
+    for save in saves:
+        for run in save.transfer.runs:
+            by_group.setdefault(run.group, []).append(run)
+    return list(chain.from_iterable(by_group.values()))
