@@ -20,7 +20,7 @@ from vllmside import (
 )
 
 from p2pkv.adapters.cache import CacheConfig
-from p2pkv.adapters.cache.pace import Pace
+from p2pkv.adapters.cache.pace import LOAD_KEPT_NS, Pace
 from p2pkv.adapters.keys import BlockKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.adapters.vllm.metadata import StepPlan, Transfer
@@ -28,6 +28,7 @@ from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.scheduler.lookups import FRESH_NS, LOOKUPS_MAX, Lookups
 from p2pkv.adapters.vllm.scheduler.save_planning import RUN_BLOCKS
 from p2pkv.adapters.vllm.scheduler.saving import LACK_STEPS
+from p2pkv.adapters.vllm.scheduler.waiting import NEXT_MIN
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.errors import DeadlineExceeded
@@ -188,6 +189,20 @@ def test_a_request_that_was_overtaken_gets_the_next_place_in_a_full_batch():
     assert engine.matched(head) == 0
 
 
+def test_the_next_requests_in_a_queue_that_moves_have_fresh_answers_at_their_turn():
+    engine, queue = Engine(), [prompt(10, seed) for seed in range(20)]
+    for each in queue:
+        engine.scheduler.queued(each)
+    engine.generate(3)
+    engine.put(chain(10, seed=1))
+    engine.now += 10 * FRESH_NS
+    engine.admit(queue[0])
+    engine.step()
+    assert engine.store.asked == len(queue) + 1 + NEXT_MIN
+    engine.store.late = []
+    assert [engine.matched(queue[at]) for at in (1, NEXT_MIN + 1)] == [10 * BLOCK, None]
+
+
 def test_a_failed_renewal_does_not_replace_a_hit_before_that_expires():
     engine, head, seen = Engine(), prompt(10), []
     engine.put(chain(10))
@@ -252,6 +267,17 @@ def test_short_prompts_that_share_the_last_step_of_a_long_one_pay_their_part(ove
             for each in ended:
                 each.num_tokens += 1
     assert engine.scheduler.prefills.token_s(100_000) == pytest.approx(70e-6, rel=0.25)
+
+
+@pytest.mark.parametrize(("seconds", "pays"), [(3.0, False), (0.5, True)])
+def test_one_load_tells_whether_a_slow_link_is_still_slow(seconds, pays):
+    pace = Pace()
+    for _ in range(3):
+        pace.computed(100, 1.0)
+        pace.loaded(100, 100, 3.0, 0)
+    assert [pace.pays(100, now) for now in (0, LOAD_KEPT_NS)] == [False, True]
+    pace.loaded(100, 100, seconds, LOAD_KEPT_NS)
+    assert pace.pays(100, LOAD_KEPT_NS) == pays
 
 
 def test_the_short_prefills_behind_hits_do_not_make_computing_seem_dear():

@@ -35,7 +35,12 @@ class _LoadTimes:
         self._loads: deque[tuple[int, float, int]] = deque(maxlen=SAMPLES_MAX)
 
     def note(self, blocks: int, seconds: float, now: int) -> None:
-        self._loads.append((blocks, seconds / blocks, now))
+        each, loads = seconds / blocks, self._loads
+        if loads and now - loads[-1][2] >= LOAD_KEPT_NS / 2:
+            # After a pause, one load that is as slow as the former ones confirms them.
+            confirmed = [(n, s, now) for n, s, _ in loads if s <= 2 * each and n <= 2 * blocks]
+            loads.extend(confirmed[1 - SAMPLES_MIN :])
+        loads.append((blocks, each, now))
 
     def expected_s(self, blocks: int, now: int) -> float:
         """Returns how long these blocks would take to load, or 0 without evidence.

@@ -1,8 +1,8 @@
 """Runs lookups in the background, so that they never block the scheduler, which polls for them.
 
 When a request is told to come back later, vLLM asks about the next one, and so on through its whole
-queue. A step therefore looks up only as many requests as the engine could admit. The request at the
-head of the queue may wait long for blocks, so its answer is renewed meanwhile.
+queue. A step therefore looks up only as many requests as the engine could admit. Answers expire,
+so that a request finds what was saved while it waited; ``waiting`` has them renewed in time.
 """
 
 from __future__ import annotations
@@ -166,7 +166,7 @@ class Lookups:
         self._asked_tokens = 0
         """The tokens of the lookups that requests have begun at their turn in this step."""
         self._ahead: list[Found] = []
-        """The lookups ahead of a turn that were begun in this step, or were under way before it."""
+        """The lookups that nobody waits for, if they were under way in this step."""
         self._saved_in: OrderedDict[bytes, int] = OrderedDict()
         """The step in which each save was reported, by the name of its first block."""
 
@@ -225,9 +225,16 @@ class Lookups:
     def renew(self, record: RequestLookups, now: int) -> None:
         """Asks again if that is due, for a request that is next in line."""
         record.take_renewal(now)
-        found = record.answer
-        if found and record.renewal is None and now - found.asked_at >= found.fresh_ns:
+        found = record.at_turn or record.ahead
+        if found is None or record.renewal or not found.ready.is_set():
+            return
+        if now - found.asked_at < found.fresh_ns and not self._is_outdated(found):
+            return
+        if found is record.ahead:
+            self.queued(record, found.question, now)
+        else:
             record.renewal = self._ask(found.question, now)
+            self._ahead.append(record.renewal)
 
     def _latest(self, record: RequestLookups, question: Question, now: int) -> Found | None:
         ahead, record.ahead = record.ahead, None
@@ -241,9 +248,10 @@ class Lookups:
         # A step may take longer than an answer lasts, and the next one must be able to use it.
         if now - found.asked_at >= 2 * found.fresh_ns and self._step > found.answered_in + 1:
             return False
-        if any(self._saved_in.get(name, 0) > found.asked_in for name in found.lacking):
-            return False
-        return _holds_with(found, question.own_tokens)
+        return not self._is_outdated(found) and _holds_with(found, question.own_tokens)
+
+    def _is_outdated(self, found: Found) -> bool:
+        return any(self._saved_in.get(name, 0) > found.asked_in for name in found.lacking)
 
     def may_ask(self, tokens: int, free_tokens: int) -> bool:
         """Returns True if this step may begin another lookup of so many tokens."""

@@ -11,7 +11,6 @@ Keys consist of the fingerprint, which follows the engine's weights, and of the 
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -40,6 +39,7 @@ from p2pkv.adapters.vllm.scheduler.tracking import (
     VllmRequest,
     held,
 )
+from p2pkv.adapters.vllm.scheduler.waiting import WaitingRequests
 
 LOAD_MIN_S = 0.25
 """No load is given up sooner: TCP takes about so long to send a lost packet again."""
@@ -112,13 +112,6 @@ class ConnectorScheduler:
         self._saving: Saving[InStore] = Saving(held_blocks)
         self._tracked: dict[str, Tracked] = {}
         """The record of each request, from the first call that names it until ``finished``."""
-        self._arrived: deque[str] = deque()
-        """These requests have yet to be looked up ahead of their turn."""
-        self._blocked: Tracked | None = None
-        """vLLM has learnt this request's hit in this step, and has no blocks for it."""
-        self._passed_over: Tracked | None = None
-        """The first request that was told "later" and still waits. If its lookup's result expired
-        while the batch is full, others would overtake it again and again."""
         self._now = 0
         """The latest time that a caller has told."""
         self._admitted: list[tuple[Tracked, int, int, Tables]] = []
@@ -141,6 +134,7 @@ class ConnectorScheduler:
             hands_over=hands_over,
             refused=refused,
         )
+        self._waiting = WaitingRequests(lookups, self._matcher)
 
     def move_to(self, fingerprint: Fingerprint) -> None:
         """Uses this fingerprint from now on, and forgets what was known of the former keys."""
@@ -219,7 +213,7 @@ class ConnectorScheduler:
         if fetches:
             named = hinted.named_hashes(request.block_hashes, fetches)
             tracked.hinted_tokens = named * self._layers.hash_tokens
-        self._arrived.append(request.request_id)
+        self._waiting.add(tracked)
 
     def matched(self, request: VllmRequest, computed_tokens: int, now: int) -> int | None:
         """Tokens that can be loaded beyond those that the engine has; None: ask again later."""
@@ -228,10 +222,7 @@ class ConnectorScheduler:
         tracked.own_blocks, tracked.computed = computed_tokens // self._block, 0
         free_tokens = self._held_blocks.free * self._block // self._layers.blocks_per_block
         tokens = self._matcher.matched(tracked, computed_tokens, now, free_tokens)
-        self._blocked = None if tokens is None else tracked
-        if tokens is None and tracked.lookups.at_turn:
-            first = self._passed_over
-            self._passed_over = first if first and first.lookups.at_turn else tracked
+        self._waiting.had_turn(tracked, is_deferred=tokens is None)
         return tokens
 
     def _hashes(self, tokens: int) -> int:
@@ -241,7 +232,8 @@ class ConnectorScheduler:
 
     def allocated(self, request: VllmRequest, tables: Tables, external_tokens: int) -> None:
         """Notes the blocks that a request was given, and plans the load of ``external_tokens``."""
-        tracked, self._blocked = self._track(request), None
+        tracked = self._track(request)
+        self._waiting.remove(tracked)
         is_new = not tracked.is_allocated
         if is_new:
             returns = self._answers.will_return(request.block_hashes)
@@ -331,13 +323,8 @@ class ConnectorScheduler:
         ``states`` at its end. The ``preempted`` requests have lost their blocks before it.
         """
         loads, self._unsent = self._unsent, []
-        blocked, self._blocked = self._blocked, None
-        for waiting in filter(None, (blocked, self._passed_over)):
-            self._lookups.renew(waiting.lookups, self._now)
-        while self._arrived and self._lookups.may_look_ahead:
-            if tracked := self._tracked.get(self._arrived.popleft()):
-                self._matcher.look_ahead(tracked, self._now)
-        self._lookups.end_step()
+        blocked = self._waiting.blocked
+        self._waiting.end_step(len(self._admitted), self._now)
         self._check_admitted(scheduled)
         for name in preempted:
             self._held_blocks.keep_window(name, {})
@@ -508,8 +495,8 @@ class ConnectorScheduler:
         """
         name = request.request_id
         tracked = self._tracked.pop(name, None)
-        if self._passed_over is tracked:
-            self._passed_over = None
+        if tracked is not None:
+            self._waiting.remove(tracked)
         self._loads.finished(name)
         self._lookups.finished(name)
         self._names.finished(name)
