@@ -203,6 +203,17 @@ def test_the_next_requests_in_a_queue_that_moves_have_fresh_answers_at_their_tur
     assert [engine.matched(queue[at]) for at in (1, NEXT_MIN + 1)] == [10 * BLOCK, None]
 
 
+def test_a_lookup_ahead_lets_the_engine_launch_its_step_unless_its_turn_has_come():
+    store, asking = Store(BlockKeys(FINGERPRINT, 0, 64).of(chain(3))), prompt(3)
+    store.submit_lookup = lambda job, ahead: store.store_pool.submit(job, 0)
+    lookups = Lookups(store, FOREVER_S, Tally(), launch_s=FOREVER_S)
+    scheduler = scheduling_of(lookups, Options(), Pool(10))
+    scheduler.queued(asking)
+    scheduler.plan({}, lambda _: None)
+    assert not store.store_pool.idle(0.1)
+    assert scheduler.matched(asking, 0, 0) == 3 * BLOCK
+
+
 def test_a_failed_renewal_does_not_replace_a_hit_before_that_expires():
     engine, head, seen = Engine(), prompt(10), []
     engine.put(chain(10))

@@ -44,7 +44,7 @@ from p2pkv.adapters.vllm.options import Options, read
 from p2pkv.adapters.vllm.patches import Call, PatchableCore, PrefixCacheReset
 from p2pkv.adapters.vllm.scheduler.events import Events
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
-from p2pkv.adapters.vllm.scheduler.lookups import Lookups
+from p2pkv.adapters.vllm.scheduler.lookups import LAUNCH_S, Lookups
 from p2pkv.adapters.vllm.scheduler.neighbours import PROOF_PARAM, Neighbour, Proofs
 from p2pkv.adapters.vllm.scheduler.scheduler import ConnectorScheduler
 from p2pkv.adapters.vllm.tally import Tally
@@ -165,7 +165,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             log.info("kv_role is %r, so this engine loads blocks and saves none", transfer.kv_role)
         placer = Placer(self._cache, by_host=by_host, ttl_s=options.ttl_s, repairs=writes)
         self._scheduler = ConnectorScheduler(
-            Lookups(self._cache, options.lookup_wait_s, self._tally, placer),
+            Lookups(self._cache, options.lookup_wait_s, self._tally, placer, LAUNCH_S),
             options,
             layers,
             lambda fingerprint: SequenceKeys(fingerprint, layers, shards, options.blocks_per_group),

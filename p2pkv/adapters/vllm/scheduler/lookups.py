@@ -12,7 +12,6 @@ import time
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, NamedTuple
 
 from p2pkv.adapters.cache import Cache
@@ -35,6 +34,8 @@ LOOKUPS_MAX, TOKENS_MAX = 32, 16384
 Lookups share the interpreter with the engine."""
 SHORT_TOKENS = 2048
 """At its turn, a prompt of up to this length is looked up beside long ones."""
+LAUNCH_S = 0.015
+"""An engine needs the interpreter for about this long to launch a step, and then waits for it."""
 SAVES_KEPT = 4096
 """This many of the engine's last saves are remembered, for the answers that they outdate."""
 
@@ -69,7 +70,7 @@ class Found:
         self.asked_at = now
         self.asked_in = self.answered_in = step
         """The numbers of the engine's steps in which the lookup began and ended."""
-        self.ready = threading.Event()
+        self.ready, self.wanted = threading.Event(), threading.Event()
         self.tokens = 0
         """Where the hit ends. It goes on from the engine's own blocks, if the store lacks those."""
         self.full_prefix = 0
@@ -149,14 +150,21 @@ class RequestLookups:
 class Lookups:
     """Looks requests up, and keeps the answers in each one's ``record``. One thread calls it.
 
-    The questions of one step together wait up to ``wait_s`` for the lookups that they start.
+    The questions of one step together wait up to ``wait_s`` for the lookups that they start. A
+    lookup that nobody waits for begins after ``launch_s``, so that it does not delay the step.
     """
 
     def __init__(
-        self, cache: Cache, wait_s: float, tally: Tally, placer: Placer | None = None
+        self,
+        cache: Cache,
+        wait_s: float,
+        tally: Tally,
+        placer: Placer | None = None,
+        launch_s: float = 0.0,
     ) -> None:
         self._cache = cache
         self._wait_s = self._wait_left_s = wait_s
+        self._launch_s = launch_s
         self._tally = tally
         self._placer = placer or Placer(cache, by_host=False)
         self._step = 0
@@ -233,7 +241,7 @@ class Lookups:
         if found is record.ahead:
             self.queued(record, found.question, now)
         else:
-            record.renewal = self._ask(found.question, now)
+            record.renewal = self._ask(found.question, now, ahead=True)
             self._ahead.append(record.renewal)
 
     def _latest(self, record: RequestLookups, question: Question, now: int) -> Found | None:
@@ -241,6 +249,7 @@ class Lookups:
         record.take_renewal(now)
         if record.at_turn is None and ahead and _answers(ahead, question):
             record.at_turn = ahead
+            ahead.wanted.set()
             self._wait_for(ahead)
         return record.at_turn
 
@@ -299,17 +308,22 @@ class Lookups:
     def _ask(self, question: Question, now: int, *, ahead: bool = False) -> Found:
         blocks = RequestBlocks(self._placer, question.keys)
         found = Found(question._replace(hashes=list(question.hashes)), blocks, now, self._step)
-        end = partial(self._end, found, time.perf_counter())
+        due = time.perf_counter() + (self._launch_s if ahead else 0.0)
 
         def run() -> None:
+            if (left_s := due - time.perf_counter()) > 0:
+                found.wanted.wait(left_s)
+            begin = min(due, time.perf_counter())
             try:
                 self._look_up(found)
             except P2PKVError:
                 found.complete = found.saves_own = False
             finally:
-                end()
+                self._end(found, begin)
 
-        self._cache.submit_lookup(Job(run, lambda why: end()), ahead=ahead)
+        self._cache.submit_lookup(
+            Job(run, lambda why: self._end(found, min(due, time.perf_counter()))), ahead=ahead
+        )
         return found
 
     # -- on the threads of the cache
