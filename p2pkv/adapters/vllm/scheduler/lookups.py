@@ -151,7 +151,7 @@ class Lookups:
     """Looks requests up, and keeps the answers in each one's ``record``. One thread calls it.
 
     The questions of one step together wait up to ``wait_s`` for the lookups that they start. A
-    lookup that nobody waits for begins after ``launch_s``, so that it does not delay the step.
+    lookup that the step cannot use begins ``launch_s`` after it, or at its request's next turn.
     """
 
     def __init__(
@@ -175,10 +175,15 @@ class Lookups:
         """The tokens of the lookups that requests have begun at their turn in this step."""
         self._ahead: list[Found] = []
         """The lookups that nobody waits for, if they were under way in this step."""
+        self._after_launch: list[tuple[Found, bool]] = []
+        """This step cannot use these lookups. Each says whether it is ahead of its turn."""
         self._saved_in: OrderedDict[bytes, int] = OrderedDict()
         """The step in which each save was reported, by the name of its first block."""
 
     def end_step(self) -> None:
+        for found, ahead in self._after_launch:
+            self._submit(found, self._launch_s, ahead=ahead)
+        self._after_launch.clear()
         self._step += 1
         self._wait_left_s = self._wait_s
         self._deferred = self._deferred_tokens = self._asked_tokens = 0
@@ -214,6 +219,8 @@ class Lookups:
             # An engine that evicts the request's blocks may evict more, so all are asked for.
             question = question._replace(asks_all=True)
         is_ready = found is not None and found.ready.is_set()
+        if found and not is_ready:
+            found.wanted.set()
         if found is None or (is_ready and not self._serves(found, question, now)):
             if not self.may_ask(question.tokens_max, free_tokens):
                 return None
@@ -308,7 +315,14 @@ class Lookups:
     def _ask(self, question: Question, now: int, *, ahead: bool = False) -> Found:
         blocks = RequestBlocks(self._placer, question.keys)
         found = Found(question._replace(hashes=list(question.hashes)), blocks, now, self._step)
-        due = time.perf_counter() + (self._launch_s if ahead else 0.0)
+        if self._launch_s and (ahead or self._wait_left_s <= 0):
+            self._after_launch.append((found, ahead))
+        else:
+            self._submit(found, 0.0, ahead=ahead)
+        return found
+
+    def _submit(self, found: Found, delay_s: float, *, ahead: bool) -> None:
+        due = time.perf_counter() + delay_s
 
         def run() -> None:
             if (left_s := due - time.perf_counter()) > 0:
@@ -324,7 +338,6 @@ class Lookups:
         self._cache.submit_lookup(
             Job(run, lambda why: self._end(found, min(due, time.perf_counter()))), ahead=ahead
         )
-        return found
 
     # -- on the threads of the cache
 

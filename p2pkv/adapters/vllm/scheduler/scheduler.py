@@ -323,8 +323,7 @@ class ConnectorScheduler:
         ``states`` at its end. The ``preempted`` requests have lost their blocks before it.
         """
         loads, self._unsent = self._unsent, []
-        blocked = self._waiting.blocked
-        self._waiting.end_step(len(self._admitted), self._now)
+        blocked, admitted = self._waiting.blocked, len(self._admitted)
         self._check_admitted(scheduled)
         for name in preempted:
             self._held_blocks.keep_window(name, {})
@@ -336,6 +335,7 @@ class ConnectorScheduler:
                     self._planner.save_states(tracked, offered, scheduled.get(name, 0), tables_of)
             running = [self._tracked[name] for name in scheduled if name in self._tracked]
             self._planner.save_blocks(running, scheduled, tables_of)
+        self._waiting.end_step(admitted, self._now)
         saves, cancelled = self._saving.of_step()
         return StepPlan(self._keys.fingerprint, loads, saves, cancelled=cancelled)
 
