@@ -78,11 +78,12 @@ class GpuArena:
         taken: Callable[[], int],
         is_kept: Callable[[], bool] = lambda: False,
         pages_id: bytes = b"",
+        file: tuple[int, int] | None = None,
     ) -> None:
         self.driver = driver
         self.address = address_of(view)
         self.size = len(view)
-        self.is_kept = is_kept
+        self.is_kept, self.file = is_kept, file
         self.pages_id = pages_id
         """A new mapping with this id may take the registrations over, unless it is empty."""
         self.users: weakref.WeakSet[Mapped] = weakref.WeakSet()
@@ -313,6 +314,8 @@ def of(mapping: Mapped) -> GpuArena:
         if arena is new:
             _arenas.append(new)
             for each in earlier:
+                if new.file and each.file == new.file:  # The node has come back with another size.
+                    each.is_kept = lambda: False
                 each.is_replaced = not each.is_kept()
     # The exit ends the registrations much faster.
     weakref.finalize(mapping, _end_unless_deferred, arena).atexit = False
@@ -323,7 +326,9 @@ def _new_arena(mapping: Mapped, driver: GpuDriver) -> GpuArena:
     if _relieved is not None and mapping.pages_id:
         with suppress(OSError):  # The boot's own mapping serves too, but only until a restart.
             lasting = mapping.map_lasting()
-            return GpuArena(lasting.view, driver, lasting.taken, lasting.is_kept, mapping.pages_id)
+            return GpuArena(
+                lasting.view, driver, lasting.taken, lasting.is_kept, mapping.pages_id, lasting.file
+            )
     mapping.allow_writes()
     return GpuArena(mapping.view, driver, mapping.taken, mapping.is_kept)
 
@@ -346,6 +351,6 @@ def forget() -> None:
     if _relieved is not None:
         _relieved.set()
     _only_ahead, _relieved = False, None
-    for arena in _arenas:
+    for arena in _arenas.copy():  # An arena leaves the list when it ends.
         arena.end()
     _known.clear()

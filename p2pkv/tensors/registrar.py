@@ -78,7 +78,9 @@ class StepPace:
 
     def rest_s(self) -> float:
         """Returns what is left of the rest, which changes when engines begin or end their work."""
-        until = self._busy_until if self._ranks.any_computes() else self._idle_until
+        is_urgent = any(map(_blocks_successor, gpu_arena.unused()))
+        is_busy = self._ranks.any_computes() and not is_urgent
+        until = self._busy_until if is_busy else self._idle_until
         return max(0.0, until - self._timer())
 
     def repeat(self, step: Callable[[], float | None], stop: threading.Event) -> None:

@@ -26,6 +26,8 @@ class LastingMapping:
         weakref.finalize(self, os.close, self._fd)
         self.path = f"/proc/self/fd/{self._fd}"
         """This link follows the file, which is renamed at each restart."""
+        status = os.fstat(self._fd)
+        self.file = status.st_dev, status.st_ino
         self.size, self._pages_id = size, pages_id
         mapping = mmap.mmap(self._fd, size)
         with suppress(OSError):  # The kernel may have no huge pages.

@@ -134,7 +134,31 @@ def test_a_lost_node_is_unregistered_fast_only_if_the_next_cannot_start(host, mo
     assert (2 * host.share() > 0.03) == (case == "no room")
 
 
+def test_a_long_rest_ends_when_a_lost_node_cannot_start_again(host, monkeypatch):
+    monkeypatch.setattr(registrar, "headroom", lambda: 0)
+    host.other_engine.note_step()
+    host.rank.step()
+    host.stop_node(keeps=False)
+    assert 2 * host.share() == pytest.approx(0.3)
+
+
 # -- restarts
+
+
+def test_the_former_registration_of_a_grown_node_is_not_in_the_way_of_any_start(host, monkeypatch):
+    monkeypatch.setattr(registrar, "headroom", lambda: 0)
+    host.work()
+    host.stop_node()
+    host.start_node(2 * MEMORY)
+    host.connect()
+    gpu_arena.of(host.mappings[0])
+    os.pwrite(host.arena.fd, bytes(BEHIND.size), MEMORY)  # A value takes that place.
+    host.other_engine.note_step()
+    host.rank.step()
+    assert 2 * host.share() <= 0.03
+    gpu_arena.forget()
+    host.mappings.clear()
+    assert gpu_arena.unused() == []
 
 
 @pytest.mark.parametrize("is_still_mapped", [False, True])
