@@ -651,10 +651,10 @@ class CacheConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_field
     probe_timeout_s: Positive = 1.0
     """The timeout of a probe of a node that the engine has stopped asking."""
     jobs_max: Annotated[int, Limit(ge=1, le=1 << 20)] = 1024
-    """The most saves that may be queued or running. Loads have a limit of the same size. Further
-    ones are dropped."""
+    """The most saves that may be queued or running. Local loads have a limit of the same size, and
+    so have all other loads. Further ones are dropped."""
     jobs_bytes_max: Annotated[int, Limit(ge=1)] = 1 << 30
-    """The most bytes of saves that may be queued or running. Loads have a limit of the same size.
+    """The most bytes of saves that may be queued or running. Each kind of load has such a limit.
     It does not limit vLLM's connector, which has ``saving_share_max`` for its saves."""
     job_age_max_s: Positive = 30.0
     """A save or load that has been queued for longer than this is dropped."""

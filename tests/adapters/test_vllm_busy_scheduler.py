@@ -296,6 +296,9 @@ def test_the_short_prefills_behind_hits_do_not_make_computing_seem_dear():
     for blocks in [*[4] * 20, 500, *[4] * 100]:
         pace.computed(blocks, 0.025 + blocks * 0.001)
     assert pace.budget_s(500) == pytest.approx(0.545)
+    for _ in range(3):
+        pace.computed(100, 1.0)
+    assert pace.measured_s == 0.01, "no step explains that, so the engine has become slower"
 
 
 @pytest.mark.parametrize(("computing_s", "tokens"), [(1, 0), (3, 100 * BLOCK)])
@@ -304,7 +307,7 @@ def test_an_engine_that_has_only_hit_computes_a_slow_hit_to_learn_its_speed(comp
     engine.put(chain(100))
     for _ in range(3):
         engine.scheduler.pace.loaded(100, 100, 2.0, 0)
-    engine.scheduler.pace.computed(2, 0.5)
+    engine.scheduler.pace.computed(2, 0.2)
     assert engine.matched(asking) == 0
     engine.scheduler.pace.computed(100, computing_s)
     assert engine.matched(asking) == tokens

@@ -58,12 +58,33 @@ def test_windows_are_kept_only_where_a_later_prompt_goes_on(tmp_path, cluster):
     first, second, third = (system + tokens(seed, 5 * BLOCK) for seed in (1, 2, 3))
     with Engine(model, connector(cluster, shards_per_block=1)) as engine:
         answer = engine.ask(as_prompt(first), tokens=4 * BLOCK).tokens
-        assert len(stored(cluster)) == 19 + 2 + 2
+        assert len(stored(cluster)) == 19 + 3 + 2
         asked = [first, first + answer + tokens(4, 9), second, third]
         got = [engine.ask(as_prompt(ids)) for ids in asked]
     assert [each.cached // BLOCK for each in got] == [15, 19, 0, 10]
     with Engine(model) as plain:
         assert [plain.ask(as_prompt(ids)).tokens for ids in asked] == [a.tokens for a in got]
+
+
+def test_an_answer_that_ends_unforeseen_is_loaded_by_another_engine(tmp_path, cluster):
+    def answer_until_stopped(llm, asked, length):
+        wanted, answer = greedy(length + 2 * BLOCK), []
+        llm.llm_engine.add_request("r", as_prompt(asked), wanted)
+        while len(asked + answer) < length:
+            for output in llm.llm_engine.step():
+                answer = list(output.outputs[0].token_ids)
+        llm.llm_engine.abort_request(["r"])  # vLLM does so for a stop string.
+        end_saves(llm)
+        return as_prompt(asked + answer + tokens(9, 5))
+
+    model = vllm_models.tiny(tmp_path, "Ministral", head_dim=32, **vllm_models.SLIDING)
+    with Engine(model, connector(cluster)) as first, Engine(model, connector(cluster)) as other:
+        lengths = 5 * BLOCK + 1, 6 * BLOCK
+        turns = [first.do(answer_until_stopped, tokens(n, 40), n) for n in lengths]
+        got = list(map(other.ask, turns))
+    assert [each.cached for each in got] == [5 * BLOCK] * 2
+    with Engine(model) as plain:
+        assert [plain.ask(turn).tokens for turn in turns] == [each.tokens for each in got]
 
 
 def test_thinking_that_does_not_come_back_is_saved_no_more(llama, cluster):

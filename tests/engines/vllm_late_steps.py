@@ -168,7 +168,10 @@ class Traffic:
         # Prompts that part just behind a block differ in what a lookahead has written into it.
         shared = self._chance.choice(self._prompts)[: self._chance.choice((128, 160, 300))]
         asked = {"prompt_token_ids": shared + self._tokens(self._chance.randint(1, 9))}
-        self._add(asked, greedy(self._chance.randint(1, 60)))
+        wanted = greedy(self._chance.randint(1, 60))
+        if self.seen["sent"] % 2:  # Its last blocks are then saved while a step is under way.
+            wanted.max_tokens, wanted.stop_token_ids = 100, list(range(2, 18))
+        self._add(asked, wanted)
 
     def _add(self, asked, wanted):
         self._llm.llm_engine.add_request(f"r{time.monotonic_ns()}", asked, wanted)

@@ -281,6 +281,7 @@ class Cache:
         began: int | None = None,
         get: Callable[..., list[Any]] | None = None,
         may_decline: bool = False,
+        times: bool = True,
     ) -> list[Any]:
         """Copies values into targets like ``Client.batch_get_into``. Returns each size, or None.
 
@@ -288,7 +289,8 @@ class Cache:
         only during this call. That of a value which did not come may hold anything. If the values
         are copies, ``origins`` has the keys by which they count as local or not, and ``began`` is
         the monotonic time at which the copying began. ``get`` replaces the client's call. With
-        ``may_decline``, nothing is copied if loads have proved slower than computing by now.
+        ``may_decline``, nothing is copied if loads have proved slower than computing by now. A
+        caller that times its loads itself turns ``times`` off.
         """
         _check_pairs("targets", targets, keys)
         if ranges is not None:
@@ -305,6 +307,8 @@ class Cache:
             some = None if ranges is None else _of(ranges, items)
             return get(_of(keys, items), _of(targets, items), ranges=some)
 
+        if not times:
+            return self._load(keys, call, self.host.has(origins or keys), origins, began)
         local = sum(self.host.has_in_memory(origins or keys))  # The load brings them into memory.
         if may_decline and not self._pays(len(keys), local):
             return [NotAsked("loading has been slower than computing")] * len(keys)

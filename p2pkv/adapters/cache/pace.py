@@ -23,6 +23,8 @@ LONG_LOAD_BLOCKS = 128
 MUCH_LONGER = 4
 """A short prefill's time is mostly that of a step. So it is no evidence beside one that was so many
 times as long, and faster for each block."""
+STEP_MAX_S = 0.25
+"""A step explains at most this much of that time. Beyond it, the engine has really been slower."""
 UNTIMED_MAX_S = 0.5
 """A hit that loads for longer than this is computed while the engine's speed is unknown. An engine
 that only ever hits would otherwise never learn that its link is slower."""
@@ -52,6 +54,12 @@ class _LoadTimes:
         return blocks * median(each) if len(each) >= SAMPLES_MIN else 0.0
 
 
+def _overrules(long: tuple[float, float], short: tuple[float, float]) -> bool:
+    """Takes the blocks of two prefills, and their seconds for one block."""
+    (long_blocks, long_s), (blocks, short_s) = long, short
+    return long_blocks >= MUCH_LONGER * blocks and 0 < blocks * (short_s - long_s) < STEP_MAX_S
+
+
 class Pace:
     """Keeps recent times of loading and computing. See CacheConfig for ``compute_bytes_per_s``."""
 
@@ -78,9 +86,9 @@ class Pace:
         self._prefills += 1
         self.longest_prefill = max(self.longest_prefill, blocks)
         each = seconds / blocks
-        if any(n >= MUCH_LONGER * blocks and s < each for n, s in self._computed):
+        if any(_overrules(known, (blocks, each)) for known in self._computed):
             return
-        kept = [(n, s) for n, s in self._computed if MUCH_LONGER * n > blocks or s <= each]
+        kept = [known for known in self._computed if not _overrules((blocks, each), known)]
         self._computed = [*kept, (blocks, each)][-SAMPLES_MAX:]
         self.block_s = median(s for _, s in self._computed) or None
 

@@ -66,7 +66,7 @@ class TierLookups:
         """Answers like ``lookup``, so that vLLM asks again later and ends its walk soon.
 
         None for a group's first chunk makes the request wait, and a miss for the second ends the
-        walk through that group.
+        walk through that group. Only through a group of sliding windows does vLLM walk on.
         """
         walk = request, chunk[-GROUP_BYTES:]
         if self._postponed.setdefault(walk, chunk) in (chunk, None):

@@ -371,6 +371,7 @@ class Loader:
             size=size * len(targets),
             stream=stream,
             origins=batch.origins,
+            times=False,
         )
         if outcomes == sizes:
             return len(batch.blocks)
