@@ -152,7 +152,7 @@ def test_the_head_of_the_queue_keeps_its_place_while_its_answer_is_renewed(was_d
     assert engine.matched(head) == 0
     engine.put(chain(10))
     engine.store.down, engine.store.late = False, []
-    engine.now += FRESH_NS // 4 if was_down else FRESH_NS
+    engine.now += FRESH_NS
     for _ in range(3):
         assert engine.matched(head) == 0
         engine.step()

@@ -102,9 +102,8 @@ class Found:
 
     @property
     def fresh_ns(self) -> int:
-        """Returns the age at which the answer is renewed, which is sooner if it has failed."""
-        fresh = FRESH_NS * max(FRESH_TOKENS, self.question.tokens_max) // FRESH_TOKENS
-        return fresh // 4 if self.ready.is_set() and not self.complete else fresh
+        """Returns the age at which the answer is renewed."""
+        return FRESH_NS * max(FRESH_TOKENS, self.question.tokens_max) // FRESH_TOKENS
 
     def local_blocks(self, start: int, end: int) -> list[bool]:
         """Keeps ``RequestBlocks.local_blocks``, for which a waiting request asks in every step."""
@@ -245,11 +244,11 @@ class Lookups:
             return
         if now - found.asked_at < found.fresh_ns and not self._is_outdated(found):
             return
-        if found is record.ahead:
-            self.queued(record, found.question, now)
-        else:
+        if found is record.at_turn:
             record.renewal = self._ask(found.question, now, ahead=True)
             self._ahead.append(record.renewal)
+        elif found.complete:  # A store in trouble is asked again only at the request's turn.
+            self.queued(record, found.question, now)
 
     def _latest(self, record: RequestLookups, question: Question, now: int) -> Found | None:
         ahead, record.ahead = record.ahead, None
