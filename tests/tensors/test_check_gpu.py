@@ -92,7 +92,7 @@ def test_every_check_runs_on_both_gpus_and_is_in_the_file(tmp_path, capsys):
     assert found["node's memory, registered"]["refused"] == "no"
     assert found["vLLM's blocks, mirrored, two page sizes"]["kernels"] == 2
     for goal in rows.GOALS:  # A goal whose row was renamed would never mark anything.
-        if "64 KiB" not in goal.checks:
+        if "64 KiB" not in goal.checks and "busy vLLM" not in goal.checks:  # These are not run.
             fitting = [row for name, row in found.items() if fnmatchcase(name, goal.checks)]
             assert any(fnmatchcase(name, goal.figures) for row in fitting for name in row)
 
