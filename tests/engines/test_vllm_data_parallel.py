@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+import vllm_mixture
 import vllm_models
 from clusters import Cluster
 from test_vllm import free_ports
@@ -31,6 +32,8 @@ def complete(server, seed, replica):
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(("kind", "fields"), MODELS.values(), ids=MODELS)
 def test_each_replica_loads_what_the_other_has_saved(etcd, tmp_path, kind, fields):
+    if vllm_mixture.is_installed() and not Path("/sys/devices/system/node/node1").exists():
+        pytest.skip("the newest vLLM wants a NUMA node for each replica on a CPU")
     model, seeds = vllm_models.tiny(tmp_path / "model", kind, **fields), range(PROMPTS)
     with Engine(model) as plain:
         right = [plain.ask(prompt(seed)).tokens for seed in seeds]
