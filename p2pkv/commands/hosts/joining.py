@@ -12,23 +12,19 @@ import os
 import pwd
 import shutil
 import signal
-import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from operator import attrgetter
-from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
 from p2pkv.commands import survey
 from p2pkv.commands.drain import POLL_S, held
-from p2pkv.commands.hosts import addresses, certificates, leaving, settings
+from p2pkv.commands.hosts import addresses, leaving, own_etcd, settings
 from p2pkv.commands.hosts.installation import (
-    AUTHORITY_KEY,
     ETCD_SETTINGS,
     NODE_SETTINGS,
-    SHARED_FILES,
     TICKET,
     HostFolders,
     Installation,
@@ -48,17 +44,14 @@ from p2pkv.config import (
     replace,
 )
 from p2pkv.config.config_syntax import is_host_name
-from p2pkv.errors import AuthorityUnavailable, ConfigError
 from p2pkv.etcd.client import EtcdClient
-from p2pkv.etcd_server import ENVIRONMENT, VERSIONS_THAT_CORRUPT, find_etcd, is_sound, version_in
+from p2pkv.etcd_server import VERSIONS_THAT_CORRUPT, version_in
 from p2pkv.host import SHM_DIRECTORY
 from p2pkv.placement.records import View
 from p2pkv.transport import cluster_key
 from p2pkv.transport.zeromq import endpoint_of
 from p2pkv.types import NodeId
 
-ETCD_START_S = 120.0
-"""A new etcd may take this long from opening its port to its first answer."""
 FIRST_BUCKET_S = 60.0
 """The other nodes have this long to reach a new node, and to hand it a bucket."""
 SEEDS_MAX = 4
@@ -87,7 +80,7 @@ def init(flags: Flags, user: str | None, *, etcd_only: bool, renew: bool) -> Ins
             USAGE,
         )
     if renew:
-        _issue_certificate(host, config)
+        own_etcd.issue_certificate(host, config)
     host.write(TICKET, settings.ticket_for(config).encode())
     _start(host, config)
     return host
@@ -109,7 +102,7 @@ def join(ticket: JoinTicket, flags: Flags, user: str | None, *, renew: bool) -> 
             USAGE,
         )
     if renew:
-        _take_certificates(host, config, ticket)
+        own_etcd.take_certificates(host, config, ticket)
     _start(host, config)
     return host
 
@@ -118,7 +111,7 @@ def join(ticket: JoinTicket, flags: Flags, user: str | None, *, renew: bool) -> 
 
 
 def _create(folders: HostFolders, flags: Flags, user: str | None, etcd_only: bool) -> Installation:
-    program = "" if flags["etcd.endpoints"] else _sound_etcd()
+    program = "" if flags["etcd.endpoints"] else own_etcd.find_program()
     if etcd_only and folders.is_system:
         user = user or "root"
     record = InstallRecord(
@@ -146,7 +139,7 @@ def _create(folders: HostFolders, flags: Flags, user: str | None, etcd_only: boo
     with _undone_on_failure(host, config):
         host.write_shared(files)
         if program:
-            _make_certificates(host, config)
+            own_etcd.make_certificates(host, config)
             host.write(ETCD_SETTINGS, settings.etcd_file(host, config, taken))
         host.write(TICKET, settings.ticket_for(config).encode())
         _write_settings(host, config, View())
@@ -172,7 +165,7 @@ def _add(folders: HostFolders, ticket: JoinTicket, flags: Flags, user: str | Non
     config = _node_settings(host, chosen, set())
     with _undone_on_failure(host, config):
         host.write_shared(ticket.files)
-        view = _read_with_ticket(config)
+        view = own_etcd.read_with_ticket(config)
         _check_nodes(config, view)
         _write_settings(host, config, view)
         _start(host, config)
@@ -248,49 +241,13 @@ def _start(host: Installation, config: NodeConfig) -> None:
     if host.record.etcd_program:
         with progress("starting etcd"):
             services.start_etcd(config)
-            _await_etcd(config)
+            own_etcd.await_answer(config)
     if host.record.has_node:
         with progress("starting the node, which takes its memory"):
             services.start_node(config)
 
 
 # -- etcd -----------------------------------------------------------------------------------------
-
-
-def _sound_etcd() -> str:
-    """Returns the path of an etcd that is fit for production. Raises Failure."""
-    way_out = (
-        "Install one from github.com/etcd-io/etcd/releases, or with `apt-get install etcd-server` "
-        f"(Debian 12 or later). Put it on PATH, or its path into {ENVIRONMENT}. Or name a running "
-        "etcd with --etcd."
-    )
-    try:
-        program = find_etcd()
-    except ConfigError:
-        if os.environ.get(ENVIRONMENT):
-            raise
-        raise Failure(f"this host has no etcd. {way_out}", USAGE) from None
-    if not is_sound(program):
-        raise Failure(
-            f"{program} does not run, is older than 3.4, or is one of 3.5.0 to 3.5.2, which can "
-            f"corrupt their data (the extra `etcd` has such a one). {way_out}",
-            USAGE,
-        )
-    return os.path.abspath(program)
-
-
-def _await_etcd(config: NodeConfig) -> None:
-    """Waits for a first answer. etcd opens its port earlier, and its client takes a handshake that
-    nobody answers for a wrong setting."""
-    deadline = time.monotonic() + ETCD_START_S
-    while True:
-        try:
-            leaving.read_cluster(config)
-            return
-        except (AuthorityUnavailable, ConfigError):
-            if time.monotonic() > deadline:
-                raise
-        time.sleep(POLL_S)
 
 
 def _check_operators_etcd(config: NodeConfig) -> None:
@@ -320,46 +277,6 @@ def _reach_etcd(endpoints: Sequence[str]) -> str:
         except Failure as e:
             say(str(e))
     return addresses.reach(endpoints[-1], "etcd")
-
-
-def _read_with_ticket(config: NodeConfig) -> View:
-    try:
-        return leaving.read_cluster(config)
-    except (AuthorityUnavailable, ConfigError) as e:
-        raise Failure(
-            f"etcd does not accept the ticket: {e}\nThe ticket may be that of an earlier cluster: "
-            "`p2pkv init` on the first host names the current one. Also check this host's clock.",
-            USAGE,
-        ) from None
-
-
-def _make_certificates(host: Installation, config: NodeConfig) -> None:
-    host.write(AUTHORITY_KEY, certificates.new_private_key())
-    authority = certificates.new_authority(host.path(AUTHORITY_KEY))
-    host.write_shared({"etcd.ca_file": authority, "etcd.key_file": certificates.new_private_key()})
-    _issue_certificate(host, config)
-
-
-def _issue_certificate(host: Installation, config: NodeConfig) -> None:
-    """Writes a new certificate. The private key stays, so that a running etcd never reads a pair
-    that does not match."""
-    etcd = config.etcd
-    address = str(urlsplit(etcd.endpoints[0]).hostname)
-    certificate = certificates.new_certificate(
-        Path(etcd.key_file), address, Path(etcd.ca_file), host.path(AUTHORITY_KEY)
-    )
-    host.write_shared({"etcd.cert_file": certificate})
-
-
-def _take_certificates(host: Installation, config: NodeConfig, ticket: JoinTicket) -> None:
-    """Replaces the host's certificates with the ticket's, once etcd has accepted those."""
-    files = {field: ticket.files[field] for field in SHARED_FILES if field in ticket.files}
-    del files["key_file"]
-    with tempfile.TemporaryDirectory() as folder:
-        for field, content in files.items():
-            Path(folder, field).write_text(content)
-        _read_with_ticket(replace(config, **{field: f"{folder}/{field}" for field in files}))
-    host.write_shared(files)
 
 
 # -- the other nodes ------------------------------------------------------------------------------
