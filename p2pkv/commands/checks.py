@@ -20,6 +20,7 @@ from p2pkv.commands.output import size
 from p2pkv.config import ClientConfig, EtcdConfig
 from p2pkv.errors import ConfigError, DeviceError, P2PKVError
 from p2pkv.etcd.client import EtcdClient
+from p2pkv.etcd.term_files import in_term, term_of
 from p2pkv.etcd_server import VERSIONS_THAT_CORRUPT, version_in
 from p2pkv.host import SHM_DIRECTORY
 from p2pkv.monitoring.findings import ERROR, findings, slow_etcd
@@ -202,7 +203,7 @@ def _open_files() -> DoctorCheck:
 def etcd(config: ClientConfig) -> Iterator[DoctorCheck]:
     """Yields a check of each etcd endpoint."""
     if config.etcd is not None:
-        for endpoint in config.etcd.endpoints:
+        for endpoint in in_term(config.etcd, term_of(config.etcd)).endpoints:
             yield asyncio.run(_etcd(config.etcd, endpoint, config.cluster))
 
 

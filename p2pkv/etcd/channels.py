@@ -19,6 +19,7 @@ from p2pkv.config import ETCD_SCHEMES, EtcdConfig, check_addresses
 from p2pkv.config.config_sources import refusal
 from p2pkv.config.config_syntax import is_host_name
 from p2pkv.errors import ConfigError
+from p2pkv.etcd.term_files import CERTIFIED_ADDRESS, can_move
 
 log = logging.getLogger("p2pkv.etcd")
 
@@ -78,6 +79,13 @@ class Channels:
         _check_fields(config)
         self._config = config
         self._files = _read_files(config)
+        # Every host has the private key of such an etcd, so its address would prove nothing.
+        name = [("grpc.ssl_target_name_override", CERTIFIED_ADDRESS)] if can_move(config) else []
+        self._tls_options = [*_CHANNEL_OPTIONS, *name]
+
+    def redirect(self, config: EtcdConfig) -> None:
+        """Takes other endpoints for the channels that are opened from now on."""
+        self.targets, self._config = _targets(config), config
 
     def open(self) -> list[Any]:
         """Returns a channel for each target, in the running event loop. Nothing is sent yet."""
@@ -120,7 +128,7 @@ class Channels:
     def _open(self, target: str, credentials: Any) -> Any:
         if credentials is None:
             return grpc.aio.insecure_channel(target, options=_CHANNEL_OPTIONS)
-        return grpc.aio.secure_channel(target, credentials, options=_CHANNEL_OPTIONS)
+        return grpc.aio.secure_channel(target, credentials, options=self._tls_options)
 
 
 def _targets(config: EtcdConfig) -> list[str]:

@@ -42,6 +42,8 @@ from p2pkv.etcd import _etcd_pb2 as pb
 from p2pkv.etcd.channels import Answer, Channels, Metadata, Rpc
 from p2pkv.etcd.diagnosis import Against, EtcdTrouble, explain, is_absent, refusal
 from p2pkv.etcd.outage_log import Outage
+from p2pkv.etcd.term_files import in_term, term_of
+from p2pkv.etcd.terms import Term
 from p2pkv.etcd.watch import Broken, Compacted, Denied, WatchStream, prefix_end
 from p2pkv.host import grpc_use
 
@@ -159,7 +161,8 @@ class EtcdClient:
     etcd refuses the request. After ``endure``, all of these are AuthorityUnavailable.
 
     The constructor raises ConfigError for an invalid configuration. If ``patient`` is false, a call
-    fails as soon as every endpoint has shown that no etcd is there.
+    fails as soon as every endpoint has shown that no etcd is there. The address in ``term``, by
+    default the host's, replaces the configured one.
     """
 
     def __init__(
@@ -168,8 +171,10 @@ class EtcdClient:
         clock: Clock = monotonic,
         rng: Random | None = None,
         patient: bool = True,
+        term: Term | None = None,
     ) -> None:
-        self._config = config
+        self.term = term or term_of(config)
+        self._config = config = in_term(config, self.term)
         self._patient = patient
         self._absence_logged = False
         self._clock = clock
@@ -222,6 +227,14 @@ class EtcdClient:
         for channel in channels:
             await channel.close()
         grpc_use.end(self)
+
+    async def turn_to(self, term: Term) -> None:
+        """Leaves this etcd for that of the term, where the calls under way are repeated."""
+        if term.rank > self.term.rank:
+            self.term, self._config = term, in_term(self._config, term)
+            self._endpoints.redirect(self._config)
+            self._targets = self._endpoints.targets
+            await self._reopen_channels()
 
     async def __aenter__(self) -> EtcdClient:
         await self.open()
@@ -543,6 +556,9 @@ class EtcdClient:
         except ConfigError as e:
             tried[index] = tried[index]._replace(remedy=str(e))
             return
+        await self._reopen_channels()
+
+    async def _reopen_channels(self) -> None:
         former, self._channels = self._channels, self._endpoints.open()
         for channel in former:
             await channel.close()

@@ -17,13 +17,15 @@ from collections.abc import Mapping, Set
 
 import msgspec
 
+FORMER_PEERS_MAX = 16
+
 
 class Term(msgspec.Struct, frozen=True, kw_only=True):
     """Names an etcd. The default is the one that ``p2pkv init`` has started first."""
 
     number: int = 0
     mark: str = ""
-    """A random name of this etcd's data. It decides between take-overs of the same number."""
+    """Random hex digits that name this etcd's data, and decide between terms of one number."""
     moves: int = 0
     """How often this etcd has got another address, and kept its data."""
     url: str = ""
@@ -36,11 +38,40 @@ class Term(msgspec.Struct, frozen=True, kw_only=True):
         # An old etcd that only has a new address must not win against a take-over.
         return self.number, self.mark, self.moves
 
+    @property
+    def first_revision(self) -> int:
+        """The cluster's revisions begin here at the earliest, above those of a term that has lost.
+
+        Clients that have known that term would otherwise keep its ring.
+        """
+        return self.number << 40 | int(self.mark[:4].ljust(4, "0"), 16) << 24
+
     def taken_over(self, mark: str, url: str, founders: Mapping[str, str]) -> Term:
         return Term(number=self.number + 1, mark=mark, url=url, founders=dict(founders))
 
     def moved(self, url: str) -> Term:
         return msgspec.structs.replace(self, moves=self.moves + 1, url=url)
+
+
+class Peers(msgspec.Struct, frozen=True):
+    """Says whom a host can ask for the term, and who counts for a majority."""
+
+    endpoints: dict[str, str] = {}
+    """The control endpoints of the voters and of some former ones, by their ids."""
+    voters: frozenset[str] = frozenset()
+    draining: frozenset[str] = frozenset()
+
+    def updated(self, registered: Mapping[str, str], voters: Set[str], draining: Set[str]) -> Peers:
+        """Returns the peers after a change of the records.
+
+        A node that has vanished without a drain is remembered, since it may be with another etcd.
+        """
+        absent = {n: place for n, place in self.endpoints.items() if n not in registered}
+        former = [n for n in absent if n not in voters and n not in self.draining]
+        kept = {*voters, *former[-FORMER_PEERS_MAX:]}
+        endpoints = {n: place for n, place in absent.items() if n in kept} | dict(registered)
+        still_draining = self.draining.intersection(absent, voters)
+        return Peers(endpoints, frozenset(voters), still_draining.union(draining))
 
 
 class TermStep(enum.Enum):

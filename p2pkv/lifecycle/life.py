@@ -5,6 +5,8 @@ list read upwards. ``Lifecycle.leave`` is the answer to SIGTERM. The other modul
 carry out one step each:
 
     starting      asks etcd about the cluster, opens the store and registers the node
+    following     keeps the node with the right etcd after a take-over
+    term_exchange asks other nodes which etcd that is
     signals       turns SIGTERM and SIGINT into the request to leave
     draining      moves all buckets and their values to other nodes
     restarting    tells the cluster that the node will be back, and hands over to the backups
@@ -29,12 +31,14 @@ from typing import Any, TypeVar
 from p2pkv.config import NodeConfig, may_use_rdma
 from p2pkv.config.config_sources import located
 from p2pkv.errors import ClosedClient, ConfigError, Conflict
+from p2pkv.etcd.term_files import can_move
 from p2pkv.host.forks import leave_memory
 from p2pkv.host.node_lock import HostLock
 from p2pkv.lifecycle import starting
 from p2pkv.lifecycle.disk_witness import DiskWitness
 from p2pkv.lifecycle.draining import Draining
 from p2pkv.lifecycle.farewell import Farewell
+from p2pkv.lifecycle.following import Following
 from p2pkv.lifecycle.keeping import Keeping
 from p2pkv.lifecycle.late_return import LateReturn
 from p2pkv.lifecycle.parts import Assembler, NodeParts, Resources
@@ -83,6 +87,7 @@ class Lifecycle:
         self._assembler = assembler
         self._parts: NodeParts | None = None
         """This is None until the node has joined its cluster."""
+        self._following = Following(config) if not authority and can_move(config.etcd) else None
         self._ready = asyncio.Event()
         self._renewed = asyncio.Event()
         self._stopping = asyncio.Event()
@@ -115,7 +120,12 @@ class Lifecycle:
         if self._parts is None:
             return self._config.on_stop == "keep"
         keeps = self._config.on_stop == "keep" and not self._draining.is_wanted
-        return (keeps or self._restart_prepared) and not self._parts.cluster_view.is_refounded
+        is_void = self._parts.cluster_view.is_refounded or self._must_rejoin
+        return (keeps or self._restart_prepared) and not is_void
+
+    @property
+    def _must_rejoin(self) -> bool:
+        return self._following is not None and self._following.must_rejoin
 
     async def drain(self, timeout_s: float) -> bool:
         return self._parts is not None and await self._draining.drain(timeout_s)
@@ -173,7 +183,7 @@ class Lifecycle:
     # -- the order of starting and stopping
 
     async def _run(self) -> None:
-        """Runs the node, and begins again if another cluster replaces the one that it is in."""
+        """Runs the node, and begins again if another cluster or etcd replaces its own."""
         config, given = self._config, self._authority
         key_file, may_wipe = starting.open_keys(config), config.disk_wipe
         while True:
@@ -181,15 +191,17 @@ class Lifecycle:
             try:
                 async with AsyncExitStack() as at_stop:
                     await self._live(self._authority, key_file, may_wipe, at_stop)
-                return
+                if self._told_to_stop or not self._must_rejoin:
+                    return
+                log.warning("etcd has moved without this node, which joins the cluster anew")
             except _Refounded as e:
                 if given is not None or self._told_to_stop:
                     raise
                 log.warning("%s", e)
-                may_wipe = True  # The blocks on disk belong to the replaced cluster.
-                self._parts = None
-                self._stopping.clear()
-                self._renewed.clear()
+            may_wipe = True  # The blocks on disk may belong to a replaced cluster.
+            self._parts = None
+            self._stopping.clear()
+            self._renewed.clear()
 
     async def _live(
         self, authority: Authority, key_file: KeyFile, may_wipe: bool, at_stop: AsyncExitStack
@@ -200,6 +212,8 @@ class Lifecycle:
         # 1. The node asks etcd about its cluster. A stop does not wait for the answer.
         await authority.open()
         at_stop.push_async_callback(authority.close)
+        if self._following:
+            await unless(self._stopping, self._following.begin(authority))
         found = await unless(self._stopping, starting.find_cluster(config, key_file, authority))
         if found is None:
             return
@@ -240,7 +254,9 @@ class Lifecycle:
         at_stop.callback(farewell.leave_values)
         if config.published_index:
             store.publish()
-        if self._stopping.is_set():
+        if self._following:
+            await unless(self._stopping, self._following.look_again())
+        if self._stopping.is_set() or self._must_rejoin:
             return  # The cluster has not heard of this process, and goes on waiting for the next.
 
         # 5. It binds its ports, and registers in etcd as a new member.
@@ -284,6 +300,9 @@ class Lifecycle:
         parts.handlers.answer_also({**self._draining.handlers, **late_return.handlers})
         jobs = [self._draining.run(), late_return.run()]
         jobs.append(_watch_files(resources.keeping, lock, pause))
+        if self._following:
+            parts.handlers.answer_also(self._following.handlers)
+            jobs += self._following.jobs(authority, view.view, self._stopping)
         if receipts.are_allowed and (store.tier or config.on_stop == "keep"):
             jobs.append(receipts.run(view.view, pause))
         if receipts.are_allowed and store.tier:
@@ -314,7 +333,7 @@ class Lifecycle:
         if self.comes_back:
             # The tasks have ended, so that no hand-over begins to a node that is stopping too.
             await self._restarting.announce()
-        if authority.superseded:
+        if authority.superseded and not self._must_rejoin:
             raise Conflict(
                 f"node {self._config.node_id!r} was started elsewhere or forgotten by an operator; "
                 "this process has stopped"

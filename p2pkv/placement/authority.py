@@ -29,6 +29,7 @@ from p2pkv.errors import (
     InvalidArgument,
 )
 from p2pkv.etcd.client import EtcdClient, LeaseLost, delete, get, if_revision, if_value, put
+from p2pkv.etcd.terms import Term
 from p2pkv.placement import etcd_buckets, etcd_view
 from p2pkv.placement.balancer import BUCKETS_PER_NODE
 from p2pkv.placement.disk_board import DiskBoard
@@ -72,6 +73,9 @@ class Authority(Protocol):
 
     async def close(self) -> None:
         """Closes the connection. The session then expires, unless ``deregister`` has ended it."""
+
+    async def turn_to(self, term: Term) -> None:
+        """Goes on with the etcd of this term, if that is a higher one."""
 
     async def ensure_meta(self, wanted: Meta) -> Meta:
         """Creates the cluster with these parameters, or joins the one that exists.
@@ -281,6 +285,9 @@ class EtcdAuthority:
     async def close(self) -> None:
         await self._registration.close()
         await self._client.close()
+
+    async def turn_to(self, term: Term) -> None:
+        await self._client.turn_to(term)
 
     async def __aenter__(self) -> EtcdAuthority:
         await self.open()

@@ -225,7 +225,8 @@ class EtcdFollower:
 
     async def _declare(self, known: View, found: View) -> None:
         """Declares another history, and writes back the boots and parameters that are known."""
-        keys, declared = self._keys, following(known, secrets.token_hex(8))
+        keys = self._keys
+        declared = following(known, secrets.token_hex(8), self._client.term.first_revision)
         try:
             await self._restore_boots(known.boots)
             reads = (await self._client.txn([], [get(keys.history), get(keys.meta)])).reads

@@ -95,11 +95,12 @@ def is_ahead(known: View, found: View) -> bool:
     return found.history == known.history or found.history.base < known.revision
 
 
-def following(known: View, mark: str) -> EtcdHistory:
+def following(known: View, mark: str, base_min: int = 0) -> EtcdHistory:
     """Returns the history that a node which has seen ``known`` declares."""
     before = known.history
     line = (*before.line, before.mark)[-LINE_MAX:] if before.mark else ()
-    return EtcdHistory(mark=mark, line=line, base=known.revision + MARGIN, provisional=True)
+    base = max(known.revision + MARGIN, base_min)
+    return EtcdHistory(mark=mark, line=line, base=base, provisional=True)
 
 
 def recalled(known: Versioned, before: EtcdHistory, history: EtcdHistory) -> Versioned:

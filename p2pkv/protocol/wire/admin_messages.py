@@ -32,7 +32,10 @@ class Trace(Body, frozen=True):
 
 
 class Document(Body, frozen=True):
-    """Answers INSPECT and TRACE with one of ``monitoring.reports``, encoded as MessagePack."""
+    """Answers INSPECT and TRACE with one of ``monitoring.reports``, encoded as MessagePack.
+
+    TERM and its answer carry what ``lifecycle/term_exchange.py`` has signed.
+    """
 
     content: bytes
 

@@ -112,6 +112,7 @@ BODIES: dict[Kind, type[Body]] = {
     Kind.OFFER_VALUES: peer.OfferValues,
     Kind.TOMBSTONES: peer.TombstonesAtCut,
     Kind.RECLAIM: peer.Reclaim,
+    Kind.TERM: admin.Document,
     Kind.OBSTACLE: client.NoRoom,
     Kind.EXPLAINED: client.Explained,
 }

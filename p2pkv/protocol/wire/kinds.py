@@ -97,6 +97,7 @@ class Kind(IntEnum):
     OFFER_VALUES = 92
     TOMBSTONES = 93
     RECLAIM = 94
+    TERM = 95
 
 
 MUTATING = frozenset(

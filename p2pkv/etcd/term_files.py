@@ -1,0 +1,123 @@
+"""Signs terms, and keeps a host's term and its peers' addresses in files.
+
+Engines have the cluster's key, and their user owns the node's folder. So messages and files count
+only with a signature by etcd's private key, which engines cannot read.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import os
+import ssl
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+
+from p2pkv.config import EtcdConfig, host_files
+from p2pkv.etcd.terms import Peers, Term
+
+T = TypeVar("T", bound=msgspec.Struct)
+
+AUTHORITY_NAME = "p2pkv authority"
+"""The common name of the authority that ``p2pkv init`` makes, in every release."""
+CERTIFIED_ADDRESS = "127.0.0.1"
+"""Each certificate of that authority has this address, whichever host uses it."""
+TERM_FILE = "etcd-term"
+PEERS_FILE = "peers"
+SYSTEM_FOLDER = Path("/var/lib/p2pkv")
+_BYTES_MAX = 1 << 20
+
+
+def can_move(config: EtcdConfig) -> bool:
+    """Returns True if ``p2pkv init`` has made this etcd. No other has terms."""
+    if len(config.endpoints) != 1 or not (config.ca_file and config.key_file):
+        return False
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    with suppress(OSError, ValueError):  # The client says what is wrong with the file.
+        context.load_verify_locations(os.path.expanduser(config.ca_file))
+    subjects: list[object] = [authority["subject"] for authority in context.get_ca_certs()]
+    return subjects == [((("commonName", AUTHORITY_NAME),),)]
+
+
+def term_of(config: EtcdConfig) -> Term:
+    """Returns the term that this host has noted for the etcd of these settings."""
+    return TermFiles(config).term() if can_move(config) else Term()
+
+
+def in_term(config: EtcdConfig, term: Term) -> EtcdConfig:
+    """Returns the settings with the address that etcd has in this term."""
+    return msgspec.structs.replace(config, endpoints=(term.url,)) if term.url else config
+
+
+class TermFiles:
+    """Holds the notes of one host. It reads the key for each call, since that can be replaced."""
+
+    def __init__(self, config: EtcdConfig) -> None:
+        self._key_file = Path(os.path.expanduser(config.key_file))
+        settings = self._key_file.parent
+        self.folder = SYSTEM_FOLDER if settings == host_files.SYSTEM else settings
+
+    def signed(self, content: msgspec.Struct) -> bytes:
+        """Returns a line of JSON and a line with its signature. Raises OSError."""
+        line = msgspec.json.encode(content)
+        return b"%s\n%s\n" % (line, self._signature(line, type(content)))
+
+    def verified(self, signed: bytes, kind: type[T]) -> T | None:
+        """Returns the content, or None unless it was signed with this host's key."""
+        line, _, signature = signed.strip().partition(b"\n")
+        with suppress(OSError, msgspec.DecodeError):
+            if hmac.compare_digest(signature, self._signature(line, kind)):
+                return msgspec.json.decode(line, type=kind)
+        return None
+
+    def _signature(self, line: bytes, kind: type[msgspec.Struct]) -> bytes:
+        key = b"".join(self._key_file.read_bytes().split())
+        if not key:
+            raise OSError(f"{self._key_file} is empty")
+        return hmac.digest(key, kind.__name__.encode() + line, hashlib.sha256).hex().encode()
+
+    def term(self) -> Term:
+        return self.verified(self._read(TERM_FILE), Term) or Term()
+
+    def peers(self) -> Peers:
+        return self.verified(self._read(PEERS_FILE), Peers) or Peers()
+
+    def note_term(self, term: Term) -> None:
+        """Notes the term, unless the file has one that is as high. Raises OSError."""
+        if term.rank > self.term().rank:
+            self._write(TERM_FILE, self.signed(term))
+
+    def note_peers(self, peers: Peers) -> None:
+        """Notes the peers. Raises OSError."""
+        if peers != self.peers():
+            self._write(PEERS_FILE, self.signed(peers))
+
+    def _read(self, name: str) -> bytes:
+        # Root reads what another user may have replaced with a link or a pipe.
+        flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
+        with suppress(OSError), open(os.open(self.folder / name, flags), "rb") as file:
+            return file.read(_BYTES_MAX) or b""
+        return b""
+
+    def _write(self, name: str, content: bytes) -> None:
+        self.folder.mkdir(exist_ok=True)
+        descriptor, fresh = tempfile.mkstemp(dir=self.folder, prefix=f".{name}.")
+        try:
+            with open(descriptor, "wb") as file:
+                os.fchmod(descriptor, 0o644)  # Root and the node's user both write and read it.
+                file.write(content)
+                file.flush()
+                os.fsync(descriptor)
+            os.replace(fresh, self.folder / name)
+        except OSError:
+            os.unlink(fresh)
+            raise
+        folder = os.open(self.folder, os.O_RDONLY)
+        try:
+            os.fsync(folder)
+        finally:
+            os.close(folder)

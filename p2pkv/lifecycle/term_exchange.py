@@ -1,0 +1,109 @@
+"""Asks nodes and etcd for their term, and tells them this host's (``etcd/terms.py``)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from random import Random
+
+import msgspec
+
+from p2pkv import clock
+from p2pkv.config import ClientConfig, NodeConfig, build
+from p2pkv.drivers.async_driver import AsyncDriver
+from p2pkv.errors import P2PKVError
+from p2pkv.etcd.client import EtcdClient
+from p2pkv.etcd.term_files import TermFiles
+from p2pkv.etcd.terms import Peers, Term, highest
+from p2pkv.operations.routing import Router
+from p2pkv.placement.etcd_view import ROOT
+from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Answer, Lost, Request
+from p2pkv.protocol.wire import Fault, Kind
+
+ANSWER_S = 2.0
+ASKED_AT_A_START = 16
+
+
+class TermReport(msgspec.Struct, frozen=True):
+    """A node answers TERM with this, signed."""
+
+    node: str
+    term: Term
+    """The node uses this term's etcd, and has left all earlier ones."""
+    peers: Peers
+    trouble: str = ""
+    """Why the node cannot write its notes, or "" if it can."""
+
+
+class TermExchange:
+    """Makes the calls for a node or a command. No connection outlasts a call."""
+
+    def __init__(self, config: NodeConfig) -> None:
+        self.files = TermFiles(config.etcd)
+        self._config = config
+        self._successor_key = ROOT + config.cluster.encode() + b":successor"
+
+    async def ask(
+        self, endpoints: Iterable[str], term: Term, timeout_s: float = ANSWER_S
+    ) -> dict[str, TermReport | str]:
+        """Tells nodes the term. Returns each one's report, or why it refuses, by its endpoint.
+
+        Silent nodes are left out. Raises OSError if etcd's key cannot be read.
+        """
+        config, places = self._config, sorted(set(endpoints))
+        if not places:
+            return {}
+        body = wire.Document(self.files.signed(term))
+        fields = {"cluster": config.cluster, "seeds": places[:1], "key_file": config.key_file}
+        driver = AsyncDriver(build(ClientConfig, fields | {"path": "tcp"}), Router())
+        try:
+            requests = [Request(place, Kind.TERM, body) for place in places]
+            answers = await driver.exchange(requests, clock.monotonic() + clock.seconds(timeout_s))
+        finally:
+            await driver.aclose()
+        said = zip(places, map(self._report_in, answers), strict=True)
+        return {place: report for place, report in said if report}
+
+    def _report_in(self, answer: Answer) -> TermReport | str:
+        if isinstance(answer, Lost):
+            return "has another cluster key" if answer.wrong_key else ""
+        if answer.kind == Kind.DOCUMENT:
+            report = self.files.verified(answer.body.content, TermReport)
+            return report or "has another key for etcd: run `p2pkv join --renew` there"
+        if answer.kind == Kind.ERROR and answer.body.fault != Fault.BAD_REQUEST:
+            return f"refuses: {answer.body.message!r}"
+        return "is too old for a take-over: upgrade it first"
+
+    async def highest_among(self, endpoints: Sequence[str], count: int, own: Term) -> Term:
+        """Returns the highest term of this host and of ``count`` random nodes."""
+        chosen = Random().sample(endpoints, min(count, len(endpoints)))
+        said = (await self.ask(chosen, own)).values()
+        return highest(own, self.files.term(), *(r.term for r in said if not isinstance(r, str)))
+
+    async def learn(self, own: Term) -> Term:
+        """Returns the highest term that this host's notes, its peers or its etcd know of."""
+        own = highest(own, self.files.term())
+        others = own.founders | self.files.peers().endpoints
+        others.pop(self._config.node_id, None)
+        asked = self.highest_among(list(others.values()), ASKED_AT_A_START, own)
+        return highest(*await asyncio.gather(asked, self._successor(own)))
+
+    async def _successor(self, term: Term) -> Term:
+        with suppress(P2PKVError):
+            async with self._etcd_of(term) as etcd:
+                if found := await etcd.get(self._successor_key):
+                    return self.files.verified(found.value, Term) or term
+        return term
+
+    async def tell_former_etcd(self, former: Term, term: Term) -> None:
+        """Leaves the term in an etcd that may still run, for hosts that come with an old ticket."""
+        if former.mark != term.mark:
+            with suppress(P2PKVError, OSError):
+                async with self._etcd_of(former) as etcd:
+                    await etcd.put(self._successor_key, self.files.signed(term))
+
+    def _etcd_of(self, term: Term) -> EtcdClient:
+        config = msgspec.structs.replace(self._config.etcd, total_timeout_s=ANSWER_S)
+        return EtcdClient(config, patient=False, term=term)
