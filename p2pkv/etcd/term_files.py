@@ -28,7 +28,6 @@ CERTIFIED_ADDRESS = "127.0.0.1"
 """Each certificate of that authority has this address, whichever host uses it."""
 TERM_FILE = "etcd-term"
 PEERS_FILE = "peers"
-SYSTEM_FOLDER = Path("/var/lib/p2pkv")
 _BYTES_MAX = 1 << 20
 
 
@@ -53,13 +52,17 @@ def in_term(config: EtcdConfig, term: Term) -> EtcdConfig:
     return msgspec.structs.replace(config, endpoints=(term.url,)) if term.url else config
 
 
+def folder_of_notes(settings: Path) -> Path:
+    """Returns a folder that the node can write, and that commands find from its settings alone."""
+    return Path("/var/lib/p2pkv") if settings == host_files.SYSTEM else settings
+
+
 class TermFiles:
     """Holds the notes of one host. It reads the key for each call, since that can be replaced."""
 
     def __init__(self, config: EtcdConfig) -> None:
         self._key_file = Path(os.path.expanduser(config.key_file))
-        settings = self._key_file.parent
-        self.folder = SYSTEM_FOLDER if settings == host_files.SYSTEM else settings
+        self.folder = folder_of_notes(self._key_file.parent)
 
     def signed(self, content: msgspec.Struct) -> bytes:
         """Returns a line of JSON and a line with its signature. Raises OSError."""

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping, Set
+from typing import Annotated
 
 import msgspec
 
@@ -23,8 +24,8 @@ FORMER_PEERS_MAX = 16
 class Term(msgspec.Struct, frozen=True, kw_only=True):
     """Names an etcd. The default is the one that ``p2pkv init`` has started first."""
 
-    number: int = 0
-    mark: str = ""
+    number: Annotated[int, msgspec.Meta(ge=0, lt=1 << 20)] = 0
+    mark: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]*\Z")] = ""
     """Random hex digits that name this etcd's data, and decide between terms of one number."""
     moves: int = 0
     """How often this etcd has got another address, and kept its data."""

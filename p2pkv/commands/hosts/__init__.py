@@ -3,4 +3,6 @@
 ``commands`` has their options, and ``joining`` and ``leaving`` have their steps. The other modules
 serve those steps: ``installation`` knows a host's files and accounts, ``settings`` writes the
 settings, and ``services`` runs etcd and the node, under systemd or in the background.
+``own_etcd`` installs the cluster's etcd, ``taking_over`` moves it, and ``credentials`` decides who
+gets into it.
 """

@@ -68,6 +68,14 @@ def free_port(address: str, usual: int, taken: set[int]) -> int:
     raise Failure(f"no port from {usual} to {usual + _PORTS_TRIED - 1} is free on {address}")
 
 
+def is_own(address: str) -> bool:
+    try:
+        free_port(address, 0, set())
+    except Failure:
+        return False
+    return True
+
+
 def require_own(address: str, settings: Path) -> None:
     """Raises Failure if the settings are another host's, as in a home folder that hosts share."""
     try:

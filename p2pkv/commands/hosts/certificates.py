@@ -1,27 +1,41 @@
-"""Makes the certificates of the first host's etcd with the program openssl.
+"""Makes the certificates of the cluster's etcd with the program openssl.
 
 etcd and all nodes share one certificate, as they share the cluster's key. The authority that signs
-it stays on the first host and outlives it, so that hosts can take a renewed one at any time.
+it stays on one host and outlives it, so that hosts can take a renewed one at any time.
 """
 
 from __future__ import annotations
 
 import secrets
 import tempfile
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from p2pkv.commands.hosts.programs import run
+from p2pkv.etcd.term_files import AUTHORITY_NAME, CERTIFIED_ADDRESS
 
 AUTHORITY_DAYS = 36500
 """The authority is never renewed."""
 CERTIFICATE_DAYS = 3650
 """The certificate has to be renewed within this time."""
+BACKDATED = timedelta(days=1)
+"""A host whose clock is this far behind still accepts a new certificate."""
 
 # A file of our own keeps the result independent of the host's openssl.cnf.
 _CONFIGURATION = """\
 [req]
 distinguished_name = name
 [name]
+[ca]
+default_ca = issuer
+[issuer]
+database = "{folder}/issued"
+serial = "{folder}/serial"
+new_certs_dir = "{folder}"
+default_md = sha256
+policy = policy
+[policy]
+commonName = supplied
 [authority]
 basicConstraints = critical, CA:TRUE
 keyUsage = critical, keyCertSign
@@ -30,7 +44,7 @@ subjectKeyIdentifier = hash
 keyUsage = critical, digitalSignature
 extendedKeyUsage = serverAuth, clientAuth
 authorityKeyIdentifier = keyid
-subjectAltName = IP:{address}, IP:127.0.0.1
+subjectAltName = IP:{address}, IP:{certified}
 """
 
 
@@ -40,24 +54,25 @@ def new_private_key() -> str:
 
 def new_authority(key: Path) -> str:
     """Returns the certificate of an authority with this private key."""
-    with tempfile.TemporaryDirectory() as folder:
-        options = ["-config", _configuration(folder, "127.0.0.1"), "-extensions", "authority"]
-        options += ["-subj", "/CN=p2pkv authority", "-days", str(AUTHORITY_DAYS)]
-        return run("openssl", "req", "-new", "-x509", "-key", key, *options)
+    options = ["-selfsign", "-keyfile", str(key), "-extensions", "authority"]
+    return _issue(key, AUTHORITY_NAME, CERTIFIED_ADDRESS, AUTHORITY_DAYS, options)
 
 
 def new_certificate(key: Path, address: str, authority: Path, authority_key: Path) -> str:
     """Returns a certificate for the etcd at ``address`` and for its clients."""
+    options = ["-cert", str(authority), "-keyfile", str(authority_key), "-extensions", "shared"]
+    return _issue(key, "p2pkv", address, CERTIFICATE_DAYS, options)
+
+
+def _issue(key: Path, name: str, address: str, days: int, options: list[str]) -> str:
+    """Uses ``openssl ca``, since no other command takes a start date before OpenSSL 3.4."""
+    start = (datetime.now(UTC) - BACKDATED).strftime("%Y%m%d%H%M%SZ")
     with tempfile.TemporaryDirectory() as folder:
-        configuration, request = _configuration(folder, address), f"{folder}/request"
-        options = ["-config", configuration, "-subj", "/CN=p2pkv", "-out", request]
-        run("openssl", "req", "-new", "-key", key, *options)
-        options = ["-in", request, "-extfile", configuration, "-extensions", "shared"]
-        options += ["-days", str(CERTIFICATE_DAYS), "-set_serial", str(secrets.randbits(127))]
-        return run("openssl", "x509", "-req", "-CA", authority, "-CAkey", authority_key, *options)
-
-
-def _configuration(folder: str, address: str) -> str:
-    path = Path(folder, "openssl.cnf")
-    path.write_text(_CONFIGURATION.format(address=address))
-    return str(path)
+        text = _CONFIGURATION.format(folder=folder, address=address, certified=CERTIFIED_ADDRESS)
+        Path(folder, "openssl.cnf").write_text(text)
+        Path(folder, "issued").touch()
+        Path(folder, "serial").write_text(f"01{secrets.token_hex(15)}\n")
+        ours, request = ["-config", f"{folder}/openssl.cnf"], f"{folder}/request"
+        run("openssl", "req", "-new", *ours, "-key", key, "-subj", f"/CN={name}", "-out", request)
+        dates = ["-startdate", start, "-days", str(days)]
+        return run("openssl", "ca", "-batch", "-notext", *ours, "-in", request, *dates, *options)

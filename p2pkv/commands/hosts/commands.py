@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from p2pkv.commands.output import print_json
+from p2pkv.commands.output import USAGE, Failure, print_json
 from p2pkv.commands.parameters import Json, LocalName
 
 Memory = Annotated[
@@ -48,14 +48,26 @@ def init(
     renew: Annotated[
         bool, typer.Option("--renew", help="Renew etcd's certificate, and the ticket with it.")
     ] = False,
+    revoke: Annotated[
+        bool, typer.Option("--revoke", help="Stop etcd, and shut all earlier tickets out of it.")
+    ] = False,
+    take_over: Annotated[
+        bool, typer.Option("--take-over", help="Move the cluster's etcd to this host.")
+    ] = False,
+    yes: Annotated[
+        bool, typer.Option("--yes", "-y", help="Declare for --take-over that absent hosts are off.")
+    ] = False,
     as_json: Json = False,
 ) -> None:
     """Make this host the first of a new cluster, with a key, certificates, an etcd and a node.
 
     It writes a ticket, with which `p2pkv join` adds other hosts. Keep the ticket as secret as the
     key. As root under systemd it installs units; elsewhere the processes run in the background.
-    Further settings of the node are taken from P2PKV_ variables. A second run starts what is not
-    running, and writes the ticket again if the key has changed.
+    Further settings of the node are taken from P2PKV_ variables. On any host of a cluster, it
+    starts what is not running, and writes a current ticket.
+
+    --take-over needs a majority of the nodes, or --yes, and declares absent nodes dead. The others
+    keep their write-once values, so such a value can return if only a dead node saw it deleted.
 
     With --json: {"cluster", "node", "endpoint", "http", "etcd_endpoints", "settings", "ticket"}.
     """
@@ -69,8 +81,16 @@ def init(
         "bucket_count": bucket_count,
         "etcd.endpoints": etcd,
     }
-    host = joining.init(flags, user, etcd_only=etcd_only, renew=renew)
-    joining.report(host, as_json)
+    wishes: dict[joining.EtcdTask, bool] = {
+        "--renew": renew,
+        "--revoke": revoke,
+        "--take-over": take_over,
+    }
+    tasks = [task for task, is_wanted in wishes.items() if is_wanted]
+    if len(tasks) > 1:
+        raise Failure(f"{' and '.join(tasks)}: give one at a time", USAGE)
+    host = joining.init(flags, user, etcd_only=etcd_only, task=next(iter(tasks), None), yes=yes)
+    joining.report(host, as_json, with_ticket=True)
 
 
 def join(
@@ -99,7 +119,7 @@ def join(
 
     flags = {"memory_limit_bytes": memory, "bind": address}
     host = joining.join(read_ticket(ticket), flags, user, renew=renew)
-    joining.report(host, as_json)
+    joining.report(host, as_json, with_ticket=False)
 
 
 def leave(
@@ -114,7 +134,9 @@ def leave(
 ) -> None:
     """Drain this host's node, and remove what `p2pkv init` or `p2pkv join` has made.
 
-    The host that runs etcd must leave last. With --json: {"left": the cluster's name, or null}.
+    The host that runs etcd must leave last, or after `p2pkv init --take-over` on another.
+
+    With --json: {"left": the cluster's name, or null}.
     """
     from p2pkv.commands.hosts import leaving
 

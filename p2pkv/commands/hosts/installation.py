@@ -21,6 +21,7 @@ from p2pkv.commands.hosts.programs import run
 from p2pkv.commands.output import USAGE, Failure
 from p2pkv.commands.secret_files import write_secret
 from p2pkv.config import host_files
+from p2pkv.etcd.term_files import PEERS_FILE, TERM_FILE, folder_of_notes
 
 ETCD_ACCOUNT = "p2pkv-etcd"
 """etcd runs as this user, and the node gets this group."""
@@ -104,10 +105,13 @@ class HostFolders(NamedTuple):
 class InstallRecord(msgspec.Struct, frozen=True, kw_only=True):
     """Notes what was installed, for a second run and for ``p2pkv leave``. It has no setting."""
 
-    is_first: bool
+    is_first: bool = False
+    """Only release 0.5 reads this, and refuses a record without it."""
     user: str
     etcd_program: str = ""
     """The etcd that this host runs, or "" if it runs none."""
+    etcd_mark: str = ""
+    """The mark of the term to which that etcd belongs."""
     has_node: bool = True
     is_complete: bool = False
     """False until all files are written. No process is started before that."""
@@ -167,7 +171,10 @@ class Installation:
         self.write(RECORD, msgspec.json.encode(self.record).decode())
 
     def complete(self) -> None:
-        self.record = msgspec.structs.replace(self.record, is_complete=True)
+        self.update(is_complete=True)
+
+    def update(self, **changes: object) -> None:
+        self.record = msgspec.structs.replace(self.record, **changes)
         self.write(RECORD, msgspec.json.encode(self.record).decode())
 
     def write(self, name: str, content: str) -> None:
@@ -204,6 +211,13 @@ class Installation:
                 os.chown(self.path(name), owner, group)
                 self.path(name).chmod(mode)
 
+    def remove_etcd(self) -> None:
+        """Removes etcd's data and settings. Its process must have ended."""
+        self.update(etcd_program="", etcd_mark="")
+        self.path(ETCD_SETTINGS).unlink(missing_ok=True)
+        with suppress(FileNotFoundError):
+            shutil.rmtree(self.folders.etcd_data / "member")
+
     def remove(self, *, keep_node_state: bool = False) -> None:
         """Removes the files and etcd's account. The processes must have ended."""
         folders = self.folders
@@ -220,6 +234,8 @@ class Installation:
         if self.path(RECORD).exists():
             self.record = msgspec.structs.replace(self.record, is_complete=False)
             self.begin()  # If this command is killed now, the next one removes the rest.
+        for name in (TERM_FILE, PEERS_FILE):
+            (folder_of_notes(folders.settings) / name).unlink(missing_ok=True)
         for name in (*_FILES, RECORD):
             self.path(name).unlink(missing_ok=True)
         parents = [folders.settings] if folders.is_system else [folders.state, folders.settings]

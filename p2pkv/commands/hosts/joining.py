@@ -16,12 +16,12 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from operator import attrgetter
-from typing import Any
+from typing import Any, Literal
 from urllib.parse import urlsplit
 
 from p2pkv.commands import survey
 from p2pkv.commands.drain import POLL_S, held
-from p2pkv.commands.hosts import addresses, leaving, own_etcd, settings
+from p2pkv.commands.hosts import addresses, credentials, leaving, own_etcd, settings, taking_over
 from p2pkv.commands.hosts.installation import (
     ETCD_SETTINGS,
     NODE_SETTINGS,
@@ -60,36 +60,45 @@ _FIRST_LOGIN_USER = 1000
 
 Flags = Mapping[str, Any]
 """The options of a command by the fields that they set. None stands for one that was not given."""
+EtcdTask = Literal["--renew", "--revoke", "--take-over"]
 
 
-def init(flags: Flags, user: str | None, *, etcd_only: bool, renew: bool) -> Installation:
-    """Makes this host the first of a new cluster. Raises Failure or ConfigError."""
+def init(
+    flags: Flags, user: str | None, *, etcd_only: bool, task: EtcdTask | None, yes: bool
+) -> Installation:
+    """Makes a cluster, or starts this host of one, and writes a ticket.
+
+    Raises Failure or ConfigError.
+    """
     if etcd_only and (flags["etcd.endpoints"] or flags["memory_limit_bytes"]):
         raise Failure("--etcd-only goes neither with --etcd nor with --memory", USAGE)
     folders = HostFolders.find()
-    host = _installed(folders, renew)
+    host = _installed(folders, task)
     if host is None:
         return _create(folders, flags, user, etcd_only)
-    if not host.record.is_first:
-        raise Failure("this host has joined a cluster: run `p2pkv leave` first", USAGE)
-    config = _unchanged(host, flags, user)
-    if renew and not host.record.etcd_program:
-        raise Failure(
-            f"this etcd is your own: replace its certificates in {folders.settings}, and run "
-            "`p2pkv init` without --renew to put them into the ticket",
-            USAGE,
-        )
-    if renew:
-        own_etcd.issue_certificate(host, config)
-    host.write(TICKET, settings.ticket_for(config).encode())
-    _start(host, config)
+    config = own_etcd.catch_up(host, _unchanged(host, flags, user))
+    if task == "--renew":
+        credentials.renew(host, config)
+    elif task == "--revoke":
+        credentials.revoke(host, config)
+    elif task == "--take-over":
+        config = taking_over.take_over(host, config, others_are_off=yes)
+    elif host.record.etcd_program and not own_etcd.has_data(host):
+        host.grant_access()
+        config = own_etcd.start(host, config)
+        taking_over.refill(host, config)
+    try:
+        if task != "--revoke":
+            _start(host, config)
+    finally:
+        host.write(TICKET, settings.ticket_for(config).encode())
     return host
 
 
 def join(ticket: JoinTicket, flags: Flags, user: str | None, *, renew: bool) -> Installation:
     """Adds this host to the ticket's cluster. Raises Failure or ConfigError."""
     folders = HostFolders.find()
-    host = _installed(folders, renew)
+    host = _installed(folders, "--renew" if renew else None)
     if host is None:
         return _add(folders, ticket, flags, user)
     config = _unchanged(host, flags, user)
@@ -98,11 +107,12 @@ def join(ticket: JoinTicket, flags: Flags, user: str | None, *, renew: bool) -> 
     if set(own_keys).isdisjoint(its_keys):
         raise Failure(
             "this host has another key than the ticket: run `p2pkv leave` first to change the "
-            "cluster, or get a current ticket from `p2pkv init` on the first host",
+            "cluster, or get a current ticket from `p2pkv init` on another host",
             USAGE,
         )
-    if renew:
-        own_etcd.take_certificates(host, config, ticket)
+    config = own_etcd.catch_up(host, config, ticket.term)
+    if renew and not credentials.take(host, config, ticket):
+        return host
     _start(host, config)
     return host
 
@@ -139,7 +149,7 @@ def _create(folders: HostFolders, flags: Flags, user: str | None, etcd_only: boo
     with _undone_on_failure(host, config):
         host.write_shared(files)
         if program:
-            own_etcd.make_certificates(host, config)
+            credentials.make(host, config)
             host.write(ETCD_SETTINGS, settings.etcd_file(host, config, taken))
         host.write(TICKET, settings.ticket_for(config).encode())
         _write_settings(host, config, View())
@@ -148,9 +158,7 @@ def _create(folders: HostFolders, flags: Flags, user: str | None, etcd_only: boo
 
 
 def _add(folders: HostFolders, ticket: JoinTicket, flags: Flags, user: str | None) -> Installation:
-    host = Installation.new(
-        folders, InstallRecord(is_first=False, user=engines_user(folders, user))
-    )
+    host = Installation.new(folders, InstallRecord(user=engines_user(folders, user)))
     endpoints = ticket.settings["etcd.endpoints"].split(",")
     toward_etcd = _reach_etcd(endpoints)
     address = _given_address(flags)
@@ -165,7 +173,8 @@ def _add(folders: HostFolders, ticket: JoinTicket, flags: Flags, user: str | Non
     config = _node_settings(host, chosen, set())
     with _undone_on_failure(host, config):
         host.write_shared(ticket.files)
-        view = own_etcd.read_with_ticket(config)
+        config = own_etcd.catch_up(host, config, ticket.term)
+        view = credentials.read_with_ticket(config)
         _check_nodes(config, view)
         _write_settings(host, config, view)
         _start(host, config)
@@ -175,13 +184,13 @@ def _add(folders: HostFolders, ticket: JoinTicket, flags: Flags, user: str | Non
     return host
 
 
-def _installed(folders: HostFolders, renew: bool) -> Installation | None:
+def _installed(folders: HostFolders, task: EtcdTask | None) -> Installation | None:
     """Returns what an earlier run has installed. It removes the remains of one that was killed."""
     host = Installation.find(folders)
     if host is not None and host.record.is_complete:
         return host
-    if renew:
-        raise Failure("--renew: this host is in no cluster", USAGE)
+    if task:
+        raise Failure(f"{task}: this host is in no cluster", USAGE)
     if host is not None:
         host.remove()
     folders.refuse_other_installation()
@@ -239,9 +248,7 @@ def _start(host: Installation, config: NodeConfig) -> None:
     require_access(host)
     services = services_of(host)
     if host.record.etcd_program:
-        with progress("starting etcd"):
-            services.start_etcd(config)
-            own_etcd.await_answer(config)
+        config = own_etcd.start(host, config)
     if host.record.has_node:
         with progress("starting the node, which takes its memory"):
             services.start_node(config)
@@ -255,7 +262,7 @@ def _check_operators_etcd(config: NodeConfig) -> None:
     version = asyncio.run(_version_of(config.etcd))
     if version_in(version) in VERSIONS_THAT_CORRUPT:
         raise Failure(f"etcd {version} can corrupt its data: upgrade it to 3.6.14 or later", USAGE)
-    view = leaving.read_cluster(config)
+    view = own_etcd.read_cluster(config)
     if view.nodes or view.restarting:
         raise Failure(
             f"cluster {config.cluster!r} already runs with this etcd: use `p2pkv join`, or choose "
@@ -298,7 +305,7 @@ def _check_nodes(config: NodeConfig, view: View) -> None:
 def _await_first_bucket(config: NodeConfig) -> None:
     """Waits for the proof that the others reach this node's ports. Raises Failure."""
     deadline = time.monotonic() + FIRST_BUCKET_S
-    while not any(held(view := leaving.read_cluster(config), config.node_id)):
+    while not any(held(view := own_etcd.read_cluster(config), config.node_id)):
         others = view.nodes.keys() - {NodeId(config.node_id)}
         is_due = len(view.buckets) >= len(view.nodes) and any(held(view, n)[0] for n in others)
         if not is_due or view.restarting:
@@ -346,7 +353,7 @@ def _ports(config: NodeConfig) -> str:
     return ", ".join(str(getattr(config, name)) for name in PORTS)
 
 
-def report(host: Installation, as_json: bool) -> None:
+def report(host: Installation, as_json: bool, *, with_ticket: bool) -> None:
     """Prints what runs on this host, and how to go on."""
     config, record = settings.installed(host), host.record
     if as_json:
@@ -357,7 +364,7 @@ def report(host: Installation, as_json: bool) -> None:
             "http": None,
             "etcd_endpoints": config.etcd.endpoints,
             "settings": str(host.path(NODE_SETTINGS)),
-            "ticket": str(host.path(TICKET)) if record.is_first else None,
+            "ticket": str(host.path(TICKET)) if with_ticket else None,
         }
         if record.has_node:
             facts["node"] = config.node_id
@@ -376,7 +383,7 @@ def report(host: Installation, as_json: bool) -> None:
     if record.has_node:
         needs = f"only {host_files.VARIABLE}" if host_files.named_folder() else "no setting"
         print(f"Engines that run here as {record.user} need {needs} to find the cluster.")
-    if record.is_first:
+    if with_ticket:
         print("To add a host, give it the ticket, which is as secret as the key:\n")
         options = "--memory SIZE"
         if host.folders.is_system:

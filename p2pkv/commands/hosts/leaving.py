@@ -10,12 +10,13 @@ from p2pkv.commands import survey
 from p2pkv.commands.drain import POLL_S, held, request_drain
 from p2pkv.commands.hosts import addresses, settings
 from p2pkv.commands.hosts.installation import RECORD, HostFolders, Installation
+from p2pkv.commands.hosts.own_etcd import catch_up, read_cluster
 from p2pkv.commands.hosts.services import services_of
-from p2pkv.commands.output import MISS, UNREACHABLE, USAGE, Failure, progress, say
+from p2pkv.commands.output import UNREACHABLE, USAGE, Failure, progress, say
 from p2pkv.config import NodeConfig, host_files
 from p2pkv.errors import AuthorityUnavailable, ConfigError, P2PKVError
+from p2pkv.etcd.term_files import term_of
 from p2pkv.host.node_lock import remove_stale_locks
-from p2pkv.placement.records import View
 from p2pkv.store import arena, kept_memory
 from p2pkv.types import NodeId
 
@@ -36,6 +37,7 @@ def leave(*, force: bool) -> str | None:
     if not force:
         addresses.require_own(config.bind, folders.settings)
         try:
+            config = catch_up(host, config)
             if host.record.etcd_program:
                 _refuse_unless_last(host, config)
             elif host.record.has_node:
@@ -50,16 +52,6 @@ def leave(*, force: bool) -> str | None:
     return config.cluster
 
 
-def read_cluster(config: NodeConfig) -> View:
-    """Returns the cluster's records, which are empty until its first node has started."""
-    try:
-        return survey.read_view(settings.as_operator(config))
-    except Failure as e:
-        if e.code != MISS:
-            raise
-        return View()
-
-
 def _refuse_unless_last(host: Installation, config: NodeConfig) -> None:
     view = read_cluster(config)
     # A host that is only switched off is not registered, but may still have its buckets.
@@ -71,7 +63,7 @@ def _refuse_unless_last(host: Installation, config: NodeConfig) -> None:
     if others:
         raise Failure(
             f"this host runs the cluster's etcd, which {', '.join(sorted(others))} still need: "
-            "run `p2pkv leave` there first, or give --force to end the cluster"
+            "run `p2pkv init --take-over` on one of them first, or give --force"
         )
 
 
@@ -108,7 +100,7 @@ def remove(host: Installation, config: NodeConfig) -> None:
     if host.record.has_node:
         services.remove_node(config)
         _free_memory(config)
-        if not host.record.etcd_program:
+        if not host.record.etcd_program or host.record.etcd_mark != term_of(config.etcd).mark:
             with suppress(P2PKVError, Failure):  # The cluster then gives the node up by itself.
                 _end_the_wait_for(config)
     if host.record.etcd_program:

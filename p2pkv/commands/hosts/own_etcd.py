@@ -1,28 +1,25 @@
-"""Installs and starts the etcd that one host runs for its cluster, and keeps its certificates."""
+"""Installs, starts and removes the etcd that one host runs for its cluster."""
 
 from __future__ import annotations
 
+import asyncio
 import os
-import tempfile
 import time
-from pathlib import Path
+from collections.abc import Callable
 from urllib.parse import urlsplit
 
+from p2pkv.commands import survey
 from p2pkv.commands.drain import POLL_S
-from p2pkv.commands.hosts import certificates, leaving
-from p2pkv.commands.hosts.installation import (
-    AUTHORITY_KEY,
-    SHARED_FILES,
-    Installation,
-)
-from p2pkv.commands.hosts.ticket import JoinTicket
-from p2pkv.commands.output import USAGE, Failure
-from p2pkv.config import (
-    NodeConfig,
-    replace,
-)
+from p2pkv.commands.hosts import addresses, settings
+from p2pkv.commands.hosts.installation import ETCD_SETTINGS, Installation
+from p2pkv.commands.hosts.services import services_of
+from p2pkv.commands.output import MISS, USAGE, Failure, progress, say
+from p2pkv.config import NodeConfig
 from p2pkv.errors import AuthorityUnavailable, ConfigError
+from p2pkv.etcd.term_files import can_move
+from p2pkv.etcd.terms import Term
 from p2pkv.etcd_server import ENVIRONMENT, find_etcd, is_sound
+from p2pkv.lifecycle.term_exchange import TermExchange
 from p2pkv.placement.records import View
 
 ETCD_START_S = 120.0
@@ -51,55 +48,92 @@ def find_program() -> str:
     return os.path.abspath(program)
 
 
-def await_answer(config: NodeConfig) -> None:
-    """Waits for a first answer. etcd opens its port earlier, and its client takes a handshake that
-    nobody answers for a wrong setting."""
-    deadline = time.monotonic() + ETCD_START_S
-    while True:
-        try:
-            leaving.read_cluster(config)
-            return
-        except (AuthorityUnavailable, ConfigError):
-            if time.monotonic() > deadline:
-                raise
-        time.sleep(POLL_S)
+def new_url(config: NodeConfig, taken: set[int]) -> str:
+    """Returns the address for an etcd beside this node."""
+    port = addresses.free_port(config.bind, settings.ETCD_PORT, taken)
+    return f"https://{addresses.with_port(config.advertised, port)}"
 
 
-def read_with_ticket(config: NodeConfig) -> View:
+def catch_up(host: Installation, config: NodeConfig, heard: Term | None = None) -> NodeConfig:
+    """Finds out where the cluster's etcd is now, and returns the settings with that address.
+
+    If another host has taken over from this one, the etcd here is removed.
+    """
+    if not can_move(config.etcd):
+        return config
+    exchange = TermExchange(config)
+    term = asyncio.run(exchange.learn(heard or Term()))
+    exchange.files.note_term(term)
+    if host.record.etcd_program and host.record.etcd_mark != term.mark:
+        say(f"The cluster's etcd is now at {term.url}, so the one on this host is removed.")
+        remove(host)
+    return settings.with_present_etcd(config)
+
+
+def write_settings(host: Installation, config: NodeConfig) -> None:
+    taken = {urlsplit(config.etcd.endpoints[0]).port or 0}
+    host.write(ETCD_SETTINGS, settings.etcd_file(host, config, taken))
+
+
+def start(host: Installation, config: NodeConfig) -> NodeConfig:
+    """Starts etcd unless it runs, and returns the settings with its address once it answers."""
+    with progress("starting etcd"):
+        config = _follow_the_host(host, config)
+        services_of(host).start_etcd(config)
+        # etcd opens its port earlier, and its client takes a handshake that nobody answers for a
+        # wrong setting.
+        await_view(config, ETCD_START_S, lambda view: True)
+    return config
+
+
+def _follow_the_host(host: Installation, config: NodeConfig) -> NodeConfig:
+    """Gives etcd the node's address, if the host has lost the former one. The data stay."""
+    address = str(urlsplit(config.etcd.endpoints[0]).hostname)
+    if address == config.advertised or addresses.is_own(address) or not can_move(config.etcd):
+        return config
+    services_of(host).stop_etcd()
+    exchange = TermExchange(config)
+    term = exchange.files.term().moved(new_url(config, set()))
+    config = settings.with_present_etcd(config, term)
+    write_settings(host, config)
+    exchange.files.note_term(term)
+    asyncio.run(exchange.ask((term.founders | exchange.files.peers().endpoints).values(), term))
+    return config
+
+
+def has_data(host: Installation) -> bool:
+    return (host.folders.etcd_data / "member").exists()
+
+
+def remove(host: Installation) -> None:
+    services_of(host).remove_etcd()
+    host.remove_etcd()
+
+
+def read_cluster(config: NodeConfig) -> View:
+    """Returns the cluster's records, which are empty until its first node has started."""
     try:
-        return leaving.read_cluster(config)
-    except (AuthorityUnavailable, ConfigError) as e:
-        raise Failure(
-            f"etcd does not accept the ticket: {e}\nThe ticket may be that of an earlier cluster: "
-            "`p2pkv init` on the first host names the current one. Also check this host's clock.",
-            USAGE,
-        ) from None
+        return survey.read_view(settings.as_operator(config))
+    except Failure as e:
+        if e.code != MISS:
+            raise
+        return View()
 
 
-def make_certificates(host: Installation, config: NodeConfig) -> None:
-    host.write(AUTHORITY_KEY, certificates.new_private_key())
-    authority = certificates.new_authority(host.path(AUTHORITY_KEY))
-    host.write_shared({"etcd.ca_file": authority, "etcd.key_file": certificates.new_private_key()})
-    issue_certificate(host, config)
+def await_view(config: NodeConfig, timeout_s: float, is_wanted: Callable[[View], bool]) -> View:
+    """Returns the records once they are as wanted, or else as they are after the timeout.
 
-
-def issue_certificate(host: Installation, config: NodeConfig) -> None:
-    """Writes a new certificate. The private key stays, so that a running etcd never reads a pair
-    that does not match."""
-    etcd = config.etcd
-    address = str(urlsplit(etcd.endpoints[0]).hostname)
-    certificate = certificates.new_certificate(
-        Path(etcd.key_file), address, Path(etcd.ca_file), host.path(AUTHORITY_KEY)
-    )
-    host.write_shared({"etcd.cert_file": certificate})
-
-
-def take_certificates(host: Installation, config: NodeConfig, ticket: JoinTicket) -> None:
-    """Replaces the host's certificates with the ticket's, once etcd has accepted those."""
-    files = {field: ticket.files[field] for field in SHARED_FILES if field in ticket.files}
-    del files["key_file"]
-    with tempfile.TemporaryDirectory() as folder:
-        for field, content in files.items():
-            Path(folder, field).write_text(content)
-        read_with_ticket(replace(config, **{field: f"{folder}/{field}" for field in files}))
-    host.write_shared(files)
+    Raises AuthorityUnavailable or ConfigError if etcd does not answer by then.
+    """
+    deadline = time.monotonic() + timeout_s
+    while True:
+        is_late = time.monotonic() > deadline
+        try:
+            view = read_cluster(config)
+        except (AuthorityUnavailable, ConfigError):
+            if is_late:
+                raise
+        else:
+            if is_wanted(view) or is_late:
+                return view
+        time.sleep(POLL_S)

@@ -84,6 +84,10 @@ class SystemdServices:
     def remove_node(self, config: NodeConfig) -> None:
         self._remove(NODE, "system-p2pkv.slice")
 
+    def stop_etcd(self) -> None:
+        if (UNITS / f"{ETCD}.service").exists():
+            run("systemctl", "stop", f"{ETCD}.service")
+
     def remove_etcd(self) -> None:
         self._remove(ETCD)
 
@@ -194,8 +198,11 @@ class BackgroundServices:
     def remove_node(self, config: NodeConfig) -> None:
         self._stop(NODE, config.drain_timeout_s + STOP_MARGIN_S)
 
-    def remove_etcd(self) -> None:
+    def stop_etcd(self) -> None:
         self._stop(ETCD, STOP_MARGIN_S)
+
+    def remove_etcd(self) -> None:
+        self.stop_etcd()
 
     def _stop(self, name: str, timeout_s: float) -> None:
         process = self._running(name)

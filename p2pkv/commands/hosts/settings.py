@@ -15,6 +15,8 @@ from p2pkv.commands.hosts.installation import NODE_SETTINGS, Installation
 from p2pkv.commands.hosts.ticket import OF_THE_CLUSTER, JoinTicket
 from p2pkv.commands.output import USAGE, Failure
 from p2pkv.config import ClientConfig, GiB, NodeConfig, build, config_sources, load, replace
+from p2pkv.etcd.term_files import term_of
+from p2pkv.etcd.terms import Term
 
 ADVICE = {"prefault": True, "on_stop": "keep", "restart_timeout_s": 600}
 """Our advice for production. deploy/systemd/p2pkv.env has the same, and gives the reasons."""
@@ -133,7 +135,13 @@ def read_variables(path: Path) -> dict[str, str]:
 
 def installed(host: Installation) -> NodeConfig:
     """Returns the settings of the host's node, with what the operator has edited since."""
-    return load(NodeConfig, {}, environ=read_variables(host.path(NODE_SETTINGS)))
+    return with_present_etcd(load(NodeConfig, {}, environ=read_variables(host.path(NODE_SETTINGS))))
+
+
+def with_present_etcd(config: NodeConfig, term: Term | None = None) -> NodeConfig:
+    """Returns the settings with the address that etcd has in this term, or else in the host's."""
+    url = (term or term_of(config.etcd)).url
+    return replace(config, **{"etcd.endpoints": url}) if url else config
 
 
 def as_operator(config: NodeConfig) -> ClientConfig:
@@ -145,11 +153,12 @@ def as_operator(config: NodeConfig) -> ClientConfig:
 
 def ticket_for(config: NodeConfig) -> JoinTicket:
     """Returns the ticket for the cluster of this node, from the files as they are now."""
-    shared = {}
-    for name, (value, _) in config_sources.given(config).items():
+    shared, term = {}, term_of(config.etcd)
+    for name, (value, _) in config_sources.given(with_present_etcd(config, term)).items():
         if name in OF_THE_CLUSTER and value != "":
             shared[name] = ",".join(value) if isinstance(value, list | tuple) else str(value)
-    return JoinTicket(shared, etcd_files(config) | {"key_file": Path(config.key_file).read_text()})
+    files = etcd_files(config) | {"key_file": Path(config.key_file).read_text()}
+    return JoinTicket(shared, files, term)
 
 
 def etcd_files(config: NodeConfig) -> dict[str, str]:

@@ -14,11 +14,12 @@ from pathlib import Path
 import msgspec
 
 from p2pkv.commands.output import USAGE, Failure
+from p2pkv.etcd.terms import Term
 
 HEADER = b"p2pkv-ticket-1:"
 _BYTES_MAX = 1 << 20
 _CHECKSUM_BYTES = hashlib.sha256().digest_size
-_COPY_AGAIN = "copy it again from the first host, where `p2pkv init` says where it lies"
+_COPY_AGAIN = "copy it again from a host of the cluster, where `p2pkv init` says where it lies"
 OF_THE_CLUSTER = (
     "cluster",
     "bucket_count",
@@ -30,7 +31,7 @@ OF_THE_CLUSTER = (
     "etcd.user",
     "etcd.password",
 )
-"""A ticket carries these settings, if the first host has them, and no others."""
+"""A ticket carries these settings, if its host has them, and no others."""
 
 
 class JoinTicket(msgspec.Struct, frozen=True):
@@ -40,6 +41,7 @@ class JoinTicket(msgspec.Struct, frozen=True):
     """The settings that all nodes share, by the names of their fields."""
     files: dict[str, str]
     """The content of the key and of etcd's certificates, by the fields that name those files."""
+    term: Term = msgspec.field(default_factory=Term)
 
     def __repr__(self) -> str:
         return "<ticket>"
@@ -67,6 +69,7 @@ def _is_in_order(ticket: JoinTicket) -> bool:
     settings = ticket.settings
     is_whole = "etcd.endpoints" in settings and "key_file" in ticket.files
     are_known = settings.keys() <= set(OF_THE_CLUSTER)
+    is_whole &= ticket.term.url in ("", settings.get("etcd.endpoints"))
     return is_whole and are_known and all(value.isprintable() for value in settings.values())
 
 

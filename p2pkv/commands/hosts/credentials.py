@@ -1,0 +1,128 @@
+"""Makes, renews and revokes a host's access to etcd, and takes it from a ticket."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from p2pkv.commands.hosts import addresses, certificates, own_etcd
+from p2pkv.commands.hosts.installation import AUTHORITY_KEY, SHARED_FILES, Installation
+from p2pkv.commands.hosts.services import services_of
+from p2pkv.commands.hosts.ticket import JoinTicket
+from p2pkv.commands.output import USAGE, Failure, say
+from p2pkv.config import NodeConfig, replace
+from p2pkv.errors import AuthorityUnavailable, ConfigError
+from p2pkv.etcd.term_files import TermFiles, can_move
+from p2pkv.placement.records import View
+
+
+def make(host: Installation, config: NodeConfig) -> None:
+    """Writes a new authority, private key and certificate."""
+    host.write(AUTHORITY_KEY, certificates.new_private_key())
+    authority = certificates.new_authority(host.path(AUTHORITY_KEY))
+    with _notes_signed_again(config):
+        key = certificates.new_private_key()
+        host.write_shared({"etcd.ca_file": authority, "etcd.key_file": key})
+    renew(host, config)
+
+
+def renew(host: Installation, config: NodeConfig) -> None:
+    """Writes a new certificate. The private key stays, so that a running etcd never reads a pair
+    that does not match."""
+    _require_own_etcd(host, config)
+    if not host.path(AUTHORITY_KEY).exists():
+        raise Failure(
+            "--renew: run this on the host that has made the certificate. If that host is gone, "
+            "`p2pkv init --revoke` on the host with etcd makes all certificates anew",
+            USAGE,
+        )
+    etcd = config.etcd
+    address = str(urlsplit(etcd.endpoints[0]).hostname)
+    certificate = certificates.new_certificate(
+        Path(etcd.key_file), address, Path(etcd.ca_file), host.path(AUTHORITY_KEY)
+    )
+    host.write_shared({"etcd.cert_file": certificate})
+
+
+def revoke(host: Installation, config: NodeConfig) -> None:
+    """Replaces all that lets a ticket into etcd, and leaves etcd stopped.
+
+    If etcd ran before all hosts have the new files, it would give the others' buckets away.
+    """
+    _require_own_etcd(host, config)
+    if not host.record.etcd_program:
+        raise Failure(f"--revoke: run this on the host of {config.etcd.endpoints[0]}", USAGE)
+    certificates.new_private_key()  # Without openssl, this fails while etcd still runs.
+    services_of(host).stop_etcd()
+    make(host, config)
+    say(
+        "etcd is stopped. Run `p2pkv join TICKET --renew` with the new ticket on all other hosts, "
+        "and then `p2pkv init` here. After a leak, change the cluster's key too."
+    )
+
+
+def _require_own_etcd(host: Installation, config: NodeConfig) -> None:
+    if not (host.record.etcd_program or can_move(config.etcd)):
+        raise Failure(
+            f"this etcd is your own: replace its certificates in {host.folders.settings}, and run "
+            "a plain `p2pkv init` to put them into the ticket",
+            USAGE,
+        )
+
+
+def take(host: Installation, config: NodeConfig, ticket: JoinTicket) -> bool:
+    """Replaces the host's certificates with the ticket's, once etcd has accepted those.
+
+    Returns False if etcd was not asked, because it is stopped for a revocation.
+    """
+    files = {field: ticket.files[field] for field in SHARED_FILES if field in ticket.files}
+    del files["key_file"]
+    is_revocation = can_move(config.etcd) and (
+        files.get("etcd.key_file") != Path(config.etcd.key_file).read_text()
+    )
+    is_stopped = is_revocation and not _listens(config)
+    if is_stopped:
+        say("etcd is stopped. When all hosts have this ticket, run `p2pkv init` on its host.")
+    else:
+        with tempfile.TemporaryDirectory() as folder:
+            for field, content in files.items():
+                Path(folder, field).write_text(content)
+            read_with_ticket(replace(config, **{field: f"{folder}/{field}" for field in files}))
+    if is_revocation:
+        host.path(AUTHORITY_KEY).unlink(missing_ok=True)
+    with _notes_signed_again(config):
+        host.write_shared(files)
+    return not is_stopped
+
+
+def _listens(config: NodeConfig) -> bool:
+    try:
+        return bool(addresses.reach(config.etcd.endpoints[0], "etcd"))
+    except Failure:
+        return False
+
+
+@contextmanager
+def _notes_signed_again(config: NodeConfig) -> Iterator[None]:
+    files = TermFiles(config.etcd)
+    term, peers = files.term(), files.peers()
+    try:
+        yield
+    finally:
+        files.note_term(term)
+        files.note_peers(peers)
+
+
+def read_with_ticket(config: NodeConfig) -> View:
+    try:
+        return own_etcd.read_cluster(config)
+    except (AuthorityUnavailable, ConfigError) as e:
+        raise Failure(
+            f"etcd does not accept the ticket: {e}\nThe ticket may be revoked, or that of an earlier "
+            "cluster: `p2pkv init` on any host of the cluster writes a current one. Also check "
+            "this host's clock.",
+            USAGE,
+        ) from None

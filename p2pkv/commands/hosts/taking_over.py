@@ -1,0 +1,241 @@
+"""The steps of ``p2pkv init --take-over``, which moves the cluster's etcd to this host.
+
+The command asks all nodes, tells them a new term, and only then starts an empty etcd, which they
+fill (``etcd/terms.py``). A second run goes on with that etcd if it is installed. Otherwise it
+begins a higher term, so no step needs to be undone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import sys
+import time
+from collections.abc import Callable, Set
+from contextlib import suppress
+from typing import NamedTuple
+
+import msgspec
+import typer
+
+from p2pkv.commands import survey
+from p2pkv.commands.drain import POLL_S
+from p2pkv.commands.hosts import own_etcd, settings
+from p2pkv.commands.hosts.installation import Installation
+from p2pkv.commands.hosts.services import require_access
+from p2pkv.commands.output import UNREACHABLE, USAGE, Failure, progress, say
+from p2pkv.config import NodeConfig, replace
+from p2pkv.errors import AuthorityUnavailable, ConfigError
+from p2pkv.etcd.term_files import can_move, term_of
+from p2pkv.etcd.terms import Term, highest, is_majority
+from p2pkv.lifecycle.term_exchange import ANSWER_S, TermExchange
+from p2pkv.placement.authority import EtcdAuthority
+from p2pkv.placement.census import Census, voters_of
+from p2pkv.placement.provisional import provisional_base
+from p2pkv.placement.records import View
+from p2pkv.transport.zeromq import endpoint_of
+from p2pkv.types import NodeId
+
+ROLL_CALL_S = 10.0
+"""A node that does not answer within this time counts as absent."""
+RECORDS_S = 60.0
+"""The nodes have this long to turn to the new etcd, and as long to fill it."""
+
+_ABSENT = """\
+These nodes do not answer, and are declared dead: {nodes}.
+Values that only they hold are lost. The other nodes keep their write-once values, so such a value
+can return if only a dead node saw it deleted. A host with the former etcd that is only cut off
+serves outdated values to its own clients, until it reaches another host."""
+_NOBODY = """\
+No node answers, so the cluster will start empty and without tenants. Each disk tier will need
+`p2pkv disk forget`."""
+
+
+class RollCall(NamedTuple):
+    """Holds what the nodes have answered before anything is changed."""
+
+    term: Term
+    present: dict[str, str]
+    """The control endpoints of the nodes that have answered, by their ids."""
+    voters: set[str]
+
+
+def take_over(host: Installation, config: NodeConfig, *, others_are_off: bool) -> NodeConfig:
+    """Returns the settings with etcd's new address. Raises Failure."""
+    if not can_move(config.etcd):
+        raise Failure(
+            f"--take-over: this cluster uses your own etcd, {','.join(config.etcd.endpoints)}. "
+            "Repair that one; if it has lost its data, the running nodes fill it again",
+            USAGE,
+        )
+    if not _has_working_etcd(host, config):
+        _begin_term(host, config, others_are_off)
+    config = own_etcd.start(host, settings.with_present_etcd(config))
+    term = term_of(config.etcd)
+    if term.founders:
+        view = _await(host, config, RECORDS_S, _has_all_records)
+        if not _has_all_records(view):
+            raise Failure(
+                f"the nodes have not filled the new etcd in {RECORDS_S:.0f} s: open "
+                f"{term.url} to them, and run this again",
+                UNREACHABLE,
+            )
+        _settle(host, config, view, _absent(view) - term.founders.keys())
+    else:
+        refill(host, config)
+    return config
+
+
+def refill(host: Installation, config: NodeConfig) -> None:
+    """Takes the last steps of a take-over, after this host's etcd has started without its data."""
+    view = _await(host, config, ROLL_CALL_S, lambda v: _has_all_records(v) and not _absent(v))
+    absent = _absent(view)
+    if _has_all_records(view) and not _is_settled(view) and is_majority(view.nodes.keys(), absent):
+        if absent:
+            say(_ABSENT.format(nodes=", ".join(sorted(absent))))
+        _settle(host, config, view, absent)
+
+
+def _has_working_etcd(host: Installation, config: NodeConfig) -> bool:
+    if not (host.record.etcd_program and own_etcd.has_data(host)):
+        return False
+    try:
+        return own_etcd.read_cluster(own_etcd.start(host, config)).meta is not None
+    except (Failure, AuthorityUnavailable) as e:
+        say(f"This host's etcd does not work: {e}")
+        return False
+
+
+def _begin_term(host: Installation, config: NodeConfig, others_are_off: bool) -> None:
+    program, exchange = own_etcd.find_program(), TermExchange(config)
+    with_etcd = msgspec.structs.replace(host.record, etcd_program=program)
+    require_access(Installation(host.folders, with_etcd))
+    with progress("asking the nodes"):
+        roll = _call_the_roll(host, config, exchange)
+    _require_consent(roll, others_are_off)
+
+    own_etcd.remove(host)
+    term = roll.term.taken_over(secrets.token_hex(8), own_etcd.new_url(config, set()), roll.present)
+    with progress("telling the nodes"):
+        _tell_founders(exchange, term)
+    exchange.files.note_term(term)
+    own_etcd.write_settings(host, settings.with_present_etcd(config, term))
+    host.update(etcd_program=program, etcd_mark=term.mark)
+    _require_winning(host, config)
+
+
+def _call_the_roll(host: Installation, config: NodeConfig, exchange: TermExchange) -> RollCall:
+    """Asks each node of which anybody knows. Raises Failure if one is unfit for a take-over."""
+    term, noted, view = exchange.files.term(), exchange.files.peers(), View()
+    with suppress(AuthorityUnavailable, ConfigError):
+        view = own_etcd.read_cluster(replace(config, **{"etcd.total_timeout_s": ANSWER_S}))
+    places = {*(noted.endpoints or term.founders).values()}
+    places.update(record.control[0] for record in view.nodes.values() if record.control)
+    if host.record.has_node:
+        places.add(endpoint_of(config.advertised, config.control_port))
+    if not places:
+        raise Failure("this host knows of no node: run this on a host that has one", USAGE)
+    present: dict[str, str] = {}
+    voters: set[str] = {*view.nodes, *_absent(view)}
+    asked: set[str] = set()
+    while due := places - asked:
+        asked |= due
+        for place, report in asyncio.run(exchange.ask(due, term, ROLL_CALL_S)).items():
+            if isinstance(report, str) or report.trouble:
+                why = report if isinstance(report, str) else report.trouble
+                raise Failure(f"nothing was changed, because the node at {place} {why}", USAGE)
+            term, present[report.node] = highest(term, report.term), place
+            voters |= report.peers.voters
+            places.update(report.peers.endpoints.values())
+    return RollCall(term, present, voters or set(noted.voters))
+
+
+def _require_consent(roll: RollCall, others_are_off: bool) -> None:
+    absent = roll.voters - roll.present.keys()
+    if roll.present and not absent:
+        return
+    warning = _ABSENT.format(nodes=", ".join(sorted(absent))) if roll.present else _NOBODY
+    asks = sys.stdin.isatty() and not others_are_off
+    if not (asks or others_are_off or is_majority(roll.present.keys(), roll.voters)):
+        raise Failure(
+            f"nothing was changed, because only {len(roll.present)} of "
+            f"{len(roll.present) + len(absent)} nodes answer, and {', '.join(sorted(absent))} may "
+            "only be cut off. If their hosts are off, run this again with --yes",
+            USAGE,
+        )
+    say(warning)
+    if asks and not typer.confirm("Are the absent hosts off?", err=True):
+        raise Failure("nothing was changed")
+
+
+def _tell_founders(exchange: TermExchange, term: Term) -> None:
+    """Returns once each founder has left its former etcd. Raises Failure."""
+    left, deadline = dict(term.founders), time.monotonic() + RECORDS_S
+    while left:
+        for report in asyncio.run(exchange.ask(left.values(), term, ROLL_CALL_S)).values():
+            if not isinstance(report, str) and report.term.rank >= term.rank:
+                if report.term.mark != term.mark:
+                    raise _outrun_by(report.term)
+                left.pop(report.node, None)
+        if left and time.monotonic() > deadline:
+            raise Failure(
+                f"{', '.join(sorted(left))} stopped answering, and the others have no etcd until "
+                "you run this again",
+                UNREACHABLE,
+            )
+        time.sleep(POLL_S if left else 0)
+
+
+def _require_winning(host: Installation, config: NodeConfig) -> None:
+    term = term_of(config.etcd)
+    if term.mark != host.record.etcd_mark:
+        own_etcd.remove(host)
+        raise _outrun_by(term)
+
+
+def _outrun_by(term: Term) -> Failure:
+    return Failure(f"another take-over has won, and the cluster's etcd is at {term.url}")
+
+
+def _await(
+    host: Installation, config: NodeConfig, timeout_s: float, is_wanted: Callable[[View], bool]
+) -> View:
+    def is_over(view: View) -> bool:
+        _require_winning(host, config)
+        return is_wanted(view)
+
+    with progress("waiting for the nodes to fill etcd, and to serve all buckets"):
+        return own_etcd.await_view(config, timeout_s, is_over)
+
+
+def _settle(host: Installation, config: NodeConfig, view: View, dead: Set[NodeId]) -> None:
+    """Declares these nodes dead, and waits until no record is provisional."""
+
+    async def forget(authority: EtcdAuthority) -> None:
+        for node in dead:
+            await authority.forget(node)
+
+    if _is_settled(view):
+        return  # An earlier run has done this, and a node that is absent now may only restart.
+    survey.change(settings.as_operator(config), forget)
+    if not _is_settled(_await(host, config, config.reset_after_s + RECORDS_S, _is_settled)):
+        raise Failure(
+            "etcd runs here, but some buckets still wait for their nodes: see `p2pkv status`, and "
+            f"that all hosts reach {config.etcd.endpoints[0]}",
+            UNREACHABLE,
+        )
+
+
+def _has_all_records(view: View) -> bool:
+    return view.meta is not None and len(view.buckets) >= view.meta.bucket_count
+
+
+def _is_settled(view: View) -> bool:
+    base = provisional_base(view.history)
+    return all(found.record.epoch > base for found in view.buckets.values())
+
+
+def _absent(view: View) -> frozenset[NodeId]:
+    census = Census()
+    census.catch_up(view.buckets)
+    return voters_of(view, census).difference(view.nodes)
