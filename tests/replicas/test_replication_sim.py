@@ -8,12 +8,14 @@ from collections.abc import Iterable, Iterator
 from multiprocessing.pool import Pool
 
 import pytest
+from msgspec.structs import replace
 from seeds import schedules
 
 from p2pkv.testing.sim.__main__ import main
 from p2pkv.testing.sim.bad_links import BadLinks
+from p2pkv.testing.sim.departures import UsualFaults
 from p2pkv.testing.sim.mutants import MUTANTS, SWITCHES
-from p2pkv.testing.sim.plan import SLOW_NS
+from p2pkv.testing.sim.plan import HEALING_NS, SERVED_AGAIN_NS, SLOW_NS
 from p2pkv.testing.sim.running import Order, new_pool, run
 from p2pkv.testing.sim.simulation import ScheduleVerdict
 
@@ -237,6 +239,27 @@ def test_no_link_fails_before_the_buckets_have_their_copies() -> None:
     assert not simulation.complaint()
     simulation.nodes[1].boot()
     assert "the planner's target" in simulation.complaint()
+
+
+class DeathBelowMinInSync(UsualFaults):
+    """An idle cluster that needs both of its two copies loses a primary, and rebuilds late."""
+
+    @staticmethod
+    def draw(rng, seed):
+        plan = replace(UsualFaults.draw(rng, seed), clients=0, departures=True)
+        return replace(plan, replication_factor=2, min_in_sync=2, rebuild_ns=2 * HEALING_NS)
+
+    def go_wrong(self) -> None:
+        self.faults.heal()
+        self._await_wellness()
+        self._depart([self._primary(0).node])
+        self._wait(SERVED_AGAIN_NS)
+        assert not self._primary(0).may_read(0), "the dead primary is still eligible"
+        self.await_service()
+
+
+def test_a_bucket_below_min_in_sync_is_served_again_after_its_rebuild() -> None:
+    assert not DeathBelowMinInSync(schedules(1)[0]).verdict().violation
 
 
 def test_a_seed_means_the_same_in_each_process() -> None:

@@ -34,6 +34,10 @@ class UsualFaults(Simulation):
         stories = self._death, self._power_cut, self._restarts, self._lost_data, self._long_cut
         rng.choice(stories)()
         self.faults.heal()
+        self.await_service()
+
+    def await_service(self) -> None:
+        """Raises InvariantViolation unless all buckets are served in the promised time."""
         self._await(self._unserved, measures.SERVED_AGAIN_NS, "unserved")
         self.planning.expect_nobody()
 
@@ -43,7 +47,19 @@ class UsualFaults(Simulation):
 
     def _unserved(self) -> str:
         lives, buckets = self.lives(), range(measures.BUCKETS)
-        return " ".join(str(b) for b in buckets if not any(life.may_read(b) for life in lives))
+        unread = [b for b in buckets if not any(life.may_read(b) for life in lives)]
+        return " ".join(str(b) for b in unread if not self._awaits_rebuild(b))
+
+    def _awaits_rebuild(self, bucket: int) -> bool:
+        """Returns True if the bucket has a primary, which lacks only a dead member's grant.
+
+        Below ``min_in_sync`` that member stays eligible (I15), so reads need it (I7) until another
+        copy is built. That waits for the rebuild delay, which may outlast the schedule.
+        """
+        serving = (life.replicas for life in self.lives() if bucket in life.replicas.served)
+        eligible = {m.node for replicas in serving for m in replicas.by_bucket[bucket].eligible}
+        is_delayed = self.plan.rebuild_ns > measures.RESET_AFTER_NS
+        return is_delayed and any(node.stays_away and node.name in eligible for node in self.nodes)
 
     def _holders(self) -> list[SimNode]:
         """Returns one or two nodes that may stay away, which hold the same bucket if any does."""
