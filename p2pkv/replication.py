@@ -212,6 +212,10 @@ class Replica:
         self._adopted_ns = 0
         self._spared: tuple[int, SyncSession] | None = None
         """Since when this node keeps a copy that the record does not name, and its session."""
+        self._keeping_generation = 0
+        """The generation of the last reset that this node has proposed, if that reset keeps the
+        write-once values (``placement.provisional``), and otherwise 0.
+        """
 
         # The remaining fields are mostly those of a primary.
         self.active = False
@@ -303,8 +307,13 @@ class Replica:
         if before is not None and record.epoch > before.epoch + 1:
             self.patient_ns = now + self.timing.slow_ns
         self.epoch_seen = max(self.epoch_seen, record.epoch)
+        if not self._named(record):
+            self._keeping_generation = 0
         if record.generation != self.generation and self.generation:
-            self._invalidate(now, lost=True)
+            if record.generation == self._keeping_generation and record.primary == self.me:
+                self._keep_write_once(record, now)
+            else:
+                self._invalidate(now, lost=True)
         if record.primary == self.me:
             self._lead(record, now)
         else:
@@ -400,7 +409,7 @@ class Replica:
     def _invalidate(self, now: int, lost: bool) -> None:
         """Drops the bucket's data, which no longer belongs to any primary's log."""
         self._end_primary_epoch(now)
-        self.synced = self.generation = 0
+        self.synced = self.generation = self._keeping_generation = 0
         self._copy_floor = max(self._copy_floor, self.session)
         self._configure(now)
         self.log.drop_bucket()
@@ -1065,7 +1074,7 @@ class Replica:
         record = self.record
         assert record is not None
         if self.provisional:
-            self._propose(self._provisional.reset(self.me, record.assigned))
+            self._propose_reset(record)
             return
         others = [m for m in record.in_sync if m not in (record.primary, self.me)]
         eligible = [m for m in record.eligible if m != self.me]
@@ -1093,7 +1102,8 @@ class Replica:
 
     def _may_reset(self, now: int) -> bool:
         written_back = self.revision > self._provisional.base
-        return written_back and now >= self.patient_ns and self._provisional.may_reset(now)
+        due = written_back and now >= self.patient_ns and self._provisional.may_reset(now)
+        return due and now >= (self._provisional.keeps_from() or 0)
 
     def _ratify_or_reset(self, now: int) -> None:
         record, provisional = self.record, self._provisional
@@ -1106,7 +1116,22 @@ class Replica:
         if accepted and not provisional.stale:
             self._propose(provisional.ratified(record))
         elif self._may_reset(now):
-            self._propose(provisional.reset(self.me, record.assigned))
+            self._propose_reset(record)
+
+    def _propose_reset(self, record: BucketRecord) -> None:
+        reset = self._provisional.reset(self.me, record.assigned)
+        keeps = self._provisional.keeps_from() is not None
+        self._keeping_generation = reset.generation if keeps else 0
+        self._propose(reset)
+
+    def _keep_write_once(self, record: BucketRecord, now: int) -> None:
+        """Begins the record's generation with the write-once values of the last one."""
+        self._end_primary_epoch(now)
+        self._configure(now)
+        # The former primary may have acknowledged a delete that is only prepared here.
+        self.log.commit(self.log.last, now)
+        self.log.keep_write_once(record.epoch)
+        self.generation = record.generation
 
     # -- checking
 

@@ -26,6 +26,10 @@ By forgetting node {node!r} of cluster {cluster!r}, you declare that its process
 with its data. Its {owned} buckets may then start again empty at once, without the usual wait.
 Values that only this node held are lost. If the old process of {node!r} does return,
 it stops by itself."""
+_AFTER_A_LOSS = """\
+etcd has lost its data, so those buckets still wait for `reset_after_s`. Once all absent nodes are
+forgotten, the others keep their write-once values. Such a value can return if only {node!r}
+saw it deleted."""
 
 
 @with_connection
@@ -45,6 +49,7 @@ def forget(
     from p2pkv.commands import survey
     from p2pkv.membership.hot_leases import HOT_LEASE_NS
     from p2pkv.membership.read_leases import grace_ns
+    from p2pkv.placement.provisional import has_provisional_records
 
     view = survey.read_view(config)
     if node not in view.boots:
@@ -56,6 +61,8 @@ def forget(
     owned = part.owned if part else 0
     if not yes:
         say(_FORGET.format(node=node, cluster=config.cluster, owned=owned))
+        if has_provisional_records(view):
+            say(_AFTER_A_LOSS.format(node=node))
         if node in view.nodes:
             say(f"WARNING: {node!r} is registered at this moment, so it seems to be alive.")
         _confirm(f"Forget {node!r}?")

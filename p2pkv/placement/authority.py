@@ -36,6 +36,7 @@ from p2pkv.placement.disk_board import DiskBoard
 from p2pkv.placement.etcd_buckets import ChangeOutcome, ChangeResult
 from p2pkv.placement.etcd_follower import EtcdFollower
 from p2pkv.placement.load_board import LoadBoard
+from p2pkv.placement.provisional import has_provisional_records
 from p2pkv.placement.records import (
     FORMAT_VERSION,
     FORMAT_WITH_TENANTS,
@@ -54,6 +55,8 @@ from p2pkv.types import BootId, Member, NodeId
 log = logging.getLogger("p2pkv.node")
 
 CLUSTERS_LISTED_MAX = 20
+FORGOTTEN_S = 600
+"""``forgotten/<id>`` stays this long. Nodes remember it, and version 0.5 warns of the key."""
 LAST_WRITE_S = 1.0
 """A node that leaves waits this long for a write. A full etcd takes none, but ends a session."""
 
@@ -157,7 +160,8 @@ class Authority(Protocol):
         """Declares, for an operator, that no boot of ``node`` so far returns. Returns the new boot.
 
         A process that is still there as that node becomes ``superseded``. Raises InvalidArgument
-        for a node that was never registered.
+        for a node that was never registered. After etcd has lost data, the call works once the
+        nodes have declared a history, and lets them keep their write-once values (``provisional``).
         """
         ...
 
@@ -218,6 +222,7 @@ class EtcdAuthority:
         self._decoder = etcd_view.Decoder(self._keys)
         self._rng = Random()
         self._clock = clock
+        self._calendar = calendar
         self._total_timeout_s = config.total_timeout_s
         self._client = EtcdClient(config, clock, self._rng)
         self._registration = Registration(
@@ -458,18 +463,34 @@ class EtcdAuthority:
     async def forget(self, node: NodeId) -> BootId:
         """Raises the node's boot in etcd, which supersedes all earlier ones, and returns it.
 
-        Repeating this after an unknown outcome is harmless: any boot above the one that was read is
-        the proof that is wanted, whoever wrote it.
+        If etcd has ever lost data, the node may have had boots that nobody remembers, or make more
+        with a former etcd. The seconds of the calendar are above them all (``Registration``).
+
+        Repeating this after an unknown outcome is harmless: any boot that is high enough is the
+        proof that is wanted, whoever wrote it.
         """
         key = self._keys.boot(node)
         kv = await self._client.get(key)
         if kv is None:
             raise InvalidArgument(f"node {node!r} was never registered in {self._cluster!r}")
-        boot = BootId(etcd_view.boot_of(kv) + 1)
-        done = await self._client.txn(
-            [if_revision(key, kv.mod_revision)], [put(key, b"%d" % boot)], [get(key)]
-        )
-        return boot if done.succeeded else etcd_view.boot_of(done.reads[0][0])
+        view = await etcd_view.load(self._client, self._keys, self._decoder, View())
+        least = int(self._calendar()) if view.history.mark else 0
+        boot = BootId(max(etcd_view.boot_of(kv) + 1, least))
+        puts = [put(key, b"%d" % boot)]
+        if has_provisional_records(view):
+            lease = await self._client.grant(FORGOTTEN_S)
+            puts.append(put(self._keys.forgotten(node), b"%d" % boot, lease.id))
+        while etcd_view.boot_of(kv) < boot:
+            try:
+                done = await self._client.txn([if_revision(key, kv.mod_revision)], puts, [get(key)])
+            except LeaseLost as e:
+                raise AuthorityUnavailable(str(e)) from None
+            if done.succeeded:
+                return boot
+            if not done.reads[0]:
+                raise AuthorityUnavailable(f"etcd lost its data while {node!r} was being forgotten")
+            kv = done.reads[0][0]
+        return etcd_view.boot_of(kv)
 
     # -- the planner
 

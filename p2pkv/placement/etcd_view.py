@@ -83,6 +83,9 @@ class Keys:
     def restart(self, node: NodeId) -> bytes:
         return self.prefix + f"restarts/{node}".encode()
 
+    def forgotten(self, node: NodeId) -> bytes:
+        return self.prefix + f"forgotten/{node}".encode()
+
     def bucket(self, bucket: BucketId) -> bytes:
         return self.prefix + b"buckets/%d" % bucket
 
@@ -154,7 +157,7 @@ class Decoder:
             return kind, None
         if key == self._keys.history:
             return None
-        if kind in ("nodes", "boots", "links", "restarts") and NAME.fullmatch(name):
+        if kind in ("nodes", "boots", "links", "restarts", "forgotten") and NAME.fullmatch(name):
             return kind, NodeId(name)
         if kind == "buckets" and name.isascii() and name.isdigit() and len(name) < 6:
             bucket = int(name)
@@ -187,6 +190,7 @@ _TYPES: dict[str, Any] = {
     "buckets": BucketRecord,
     "links": LinkReport,
     "restarts": Restart,
+    "forgotten": BootId,
     "planner": Member,
     "copies": Copies,
     "tenants": Tenants,
@@ -204,6 +208,7 @@ class _Changes(msgspec.Struct):
     buckets: dict[BucketId, Versioned | None] = msgspec.field(default_factory=dict)
     links: dict[NodeId, LinkReport | None] = msgspec.field(default_factory=dict)
     restarts: dict[NodeId, Restart | None] = msgspec.field(default_factory=dict)
+    forgotten: dict[NodeId, BootId | None] = msgspec.field(default_factory=dict)
     planner: Member | msgspec.UnsetType | None = msgspec.UNSET
     copies: int | msgspec.UnsetType | None = msgspec.UNSET
     tenants: Tenants | msgspec.UnsetType | None = msgspec.UNSET
@@ -267,6 +272,7 @@ def copy(view: View) -> View:
         buckets=dict(view.buckets),
         links=dict(view.links),
         restarts=dict(view.restarts),
+        forgotten=dict(view.forgotten),
         planner=view.planner,
         copies=view.copies,
         tenants=view.tenants,

@@ -16,12 +16,31 @@ The one change that no member makes is a reset, which needs all of them to be fe
 was fenced for long enough, or has missed a whole history, is therefore *stale*: it accepts no
 provisional record.
 
-*Reset.* A record that is not ratified within ``reset_after_s`` starts again empty. That time counts
+*Reset.* A record that is not ratified within ``reset_after_s`` starts anew. That time counts
 only while half of the voters are registered, so that no majority of them vouches for a node without
 etcd (``fencing``). Whoever still goes by a lost record is fenced by then. The records of voters are
 lost too, so each node goes by the voters that it had itself when the history began, or when it
 started. A member that is left proposes the reset, and the planner if none is. The new generation is
 the new epoch, because the lost record may have had any generation up to its own epoch.
+
+A forgotten voter counts as registered. Forgetting does not shorten the wait, since the node may
+only be cut off.
+
+*What a reset keeps.* The *witnesses* are the processes that the voters had when etcd lost its data.
+A member that proposes the reset keeps its write-once values if every witness is forgotten, or has
+been registered for half of ``reset_after_s``, which is taken as time enough to write back. It drops
+all other values, and it drops everything if a witness is absent or has merely restarted.
+
+A write-once value has the same bytes whenever it is put, so the only harm is that a deleted one
+returns. The member has prepared all that was acknowledged while records named it (I5, I15), and
+commits that first. Any other delete was made under a newer record, which every node that applied it
+knew. A registered witness would have written that record back, and the proposal would fail at its
+guard. So only forgotten nodes saw the delete. A missed reset is such a newer record too, so the
+member may have been fenced for any time.
+
+That needs memories to rank by their age. If etcd loses its data again while records are still
+provisional, those that were written back outrank the memory of a witness that was absent. Such a
+witness counts only once it is forgotten, and a node that has missed a history keeps nothing.
 """
 
 from __future__ import annotations
@@ -44,6 +63,13 @@ def provisional_base(history: EtcdHistory) -> int:
     return history.base if history.provisional else 0
 
 
+def has_provisional_records(view: View) -> bool:
+    """Returns True if some bucket's record is provisional, or has yet to be written back."""
+    base = provisional_base(view.history)
+    final = sum(found.record.epoch > base for found in view.buckets.values())
+    return base > 0 and view.meta is not None and final < view.meta.bucket_count
+
+
 def _voters(view: View, registered: Iterable[NodeId]) -> dict[NodeId, BootId]:
     """Returns the voters, each with the newest boot that holds a copy, or else its last one."""
     census = Census()
@@ -53,7 +79,7 @@ def _voters(view: View, registered: Iterable[NodeId]) -> dict[NodeId, BootId]:
 
 
 class Provisional:
-    """Tells which records are provisional, and when they may be reset."""
+    """Tells which records are provisional, when they may be reset, and what a reset keeps."""
 
     def __init__(self, reset_after_ns: int = RESET_AFTER_NS) -> None:
         self.base = 0
@@ -64,42 +90,66 @@ class Provisional:
         self._history: EtcdHistory | None = None
         self.began_ns = 0
         """When this node learnt of the history."""
-        self._registered: tuple[NodeId, ...] = ()
-        """The nodes that were registered in the last view."""
+        self._registered: dict[NodeId, BootId] = {}
+        """The nodes that were registered in the last view, with their boots."""
         self._voters: dict[NodeId, BootId] = {}
         """The voters when the history began, with their boots."""
         self._quorum_ns: int | None = None
         """Since when half of those nodes have been registered in this history."""
+        self._witnesses: dict[Member, int | None] = {}
+        """Since when each witness has been registered in this history, or None while it is not."""
+        self._outranked: set[Member] = set()
+        """These witnesses were absent from an earlier history whose records stayed provisional."""
+        self._missed_history = False
+        self._forgotten: dict[NodeId, BootId] = {}
+        """An operator has declared all lower boots of these nodes dead."""
 
-    def follow(self, view: View, now: int, stale: bool = False) -> None:
+    def follow(self, view: View, now: int, stale: bool = False, unfinished: bool = False) -> None:
         """Takes note of the view, before its records are acted upon.
 
-        ``stale`` is True if this node may have missed a reset. It is read when a history begins.
+        ``stale`` is True if this node may have missed a reset, and ``unfinished`` if it holds a
+        bucket that was still provisional. Both are read when a history begins.
         """
         history, before = view.history, self._history
-        registered, self._registered = self._registered or view.nodes, tuple(view.nodes)
+        present = {node: record.boot for node, record in view.nodes.items()}
+        registered, self._registered = self._registered or present, present
+        self._forgotten.update(view.forgotten)
         if history != before:
             self._history, self._quorum_ns, self.began_ns = history, None, now
             self.base = provisional_base(history)
             if not self.base:
                 self.stale = False
                 return
-            self.stale = before is not None and (
-                stale or (history.line or ("",))[-1] != before.mark
-            )
+            missed = before is not None and (history.line or ("",))[-1] != before.mark
+            self.stale = missed or (before is not None and stale)
+            self._missed_history = missed or (unfinished and self._missed_history)
             self._voters = _voters(view, registered)
+            absent = {member for member, since in self._witnesses.items() if since is None}
+            self._outranked = self._outranked | absent if unfinished else set()
+            self._witnesses = {Member(*each): None for each in (self._voters | registered).items()}
         if self.base:
             self._count_registered(view, now)
 
     def _count_registered(self, view: View, now: int) -> None:
+        for member, since in self._witnesses.items():
+            if self._registered.get(member.node) != member.boot:
+                self._witnesses[member] = None
+            elif since is None:
+                self._witnesses[member] = now
         absent = sum(
-            node not in view.nodes and view.boots.get(node, 0) <= boot
+            node not in view.nodes
+            and view.boots.get(node, 0) <= boot
+            and not self._is_forgotten(Member(node, boot))
             for node, boot in self._voters.items()
         )
         if 2 * absent > len(self._voters):
             self._quorum_ns = None
         elif self._quorum_ns is None:
             self._quorum_ns = now
+
+    def _is_forgotten(self, member: Member) -> bool:
+        # No process has the boot that forgetting has written, but a voter may be known by it.
+        return member.boot <= self._forgotten.get(member.node, -1)
 
     def covers(self, record: BucketRecord) -> bool:
         """Returns True if the record is provisional."""
@@ -109,12 +159,27 @@ class Provisional:
         """Returns True once every node that goes by a lost record is fenced."""
         return self._quorum_ns is not None and now - self._quorum_ns >= self._reset_after_ns
 
+    def keeps_from(self) -> int | None:
+        """Returns the time from which a member's reset keeps its write-once values.
+
+        Returns None if a node that is not forgotten may know of deletes that nobody else does.
+        """
+        if self._missed_history or not all(map(self._is_forgotten, self._outranked)):
+            return None
+        latest = self.began_ns
+        for member, since in self._witnesses.items():
+            if not self._is_forgotten(member):
+                if since is None:
+                    return None
+                latest = max(latest, since)
+        return latest + self._reset_after_ns // 2
+
     def ratified(self, record: BucketRecord) -> BucketRecord:
         """Returns the record that confirms a provisional one."""
         return msgspec.structs.replace(record, epoch=Epoch(self.base + 1))
 
     def reset(self, home: Member, assigned: tuple[NodeId, ...]) -> BucketRecord:
-        """Returns the record with which a provisional bucket starts again empty on ``home``."""
+        """Returns the record with which a provisional bucket starts anew on ``home``."""
         epoch = Epoch(self.base + 1)
         return BucketRecord(
             epoch=epoch, generation=epoch, primary=home, in_sync=(home,), assigned=assigned

@@ -8,6 +8,7 @@ One cluster's keys, under ``/p2pkv/<cluster>/``::
     buckets/<b>   BucketRecord   who owns the bucket; token: mod_revision
     links/<id>    LinkReport     under the node's session, and only while links fail; see ``links``
     restarts/<id> Restart        under a lease of its own, whose end is the end of the wait
+    forgotten/<id> decimal       for a while: the boot that forget wrote; see ``provisional``
     planner       Member         under a session: the one node that plans placement
     copies        decimal        replication_factor, once an operator has changed it
     tenants       Tenants        once an operator has added one; see ``protocol.tenants``
@@ -165,6 +166,7 @@ class View(msgspec.Struct, kw_only=True):
     buckets: dict[BucketId, Versioned] = msgspec.field(default_factory=dict)
     links: dict[NodeId, LinkReport] = msgspec.field(default_factory=dict)
     restarts: dict[NodeId, Restart] = msgspec.field(default_factory=dict)
+    forgotten: dict[NodeId, BootId] = msgspec.field(default_factory=dict)
     planner: Member | None = None
     copies: int | None = None
     tenants: Tenants = Tenants()
@@ -200,6 +202,7 @@ class Delta(msgspec.Struct, frozen=True, kw_only=True):
     buckets: dict[BucketId, Versioned | None] = msgspec.field(default_factory=dict)
     links: dict[NodeId, LinkReport | None] = msgspec.field(default_factory=dict)
     restarts: dict[NodeId, Restart | None] = msgspec.field(default_factory=dict)
+    forgotten: dict[NodeId, BootId | None] = msgspec.field(default_factory=dict)
     planner: Member | msgspec.UnsetType | None = msgspec.UNSET
     copies: int | msgspec.UnsetType | None = msgspec.UNSET
     tenants: Tenants | msgspec.UnsetType | None = msgspec.UNSET
@@ -208,7 +211,8 @@ class Delta(msgspec.Struct, frozen=True, kw_only=True):
         """Returns True if anything changed."""
         single = (self.meta, self.planner, self.history, self.copies, self.tenants)
         rest = any(value is not msgspec.UNSET for value in single)
-        return bool(self.nodes or self.boots or self.buckets or self.links or self.restarts or rest)
+        tables = self.nodes, self.boots, self.buckets, self.links, self.restarts, self.forgotten
+        return any(tables) or rest
 
 
 def apply(view: View, delta: Delta) -> None:
@@ -218,6 +222,7 @@ def apply(view: View, delta: Delta) -> None:
     _apply(view.buckets, delta.buckets)
     _apply(view.links, delta.links)
     _apply(view.restarts, delta.restarts)
+    _apply(view.forgotten, delta.forgotten)
     if not isinstance(delta.meta, msgspec.UnsetType):
         view.meta = delta.meta
     if not isinstance(delta.planner, msgspec.UnsetType):
@@ -241,6 +246,7 @@ def difference(old: View, new: View) -> Delta:
         buckets=_difference(old.buckets, new.buckets),
         links=_difference(old.links, new.links),
         restarts=_difference(old.restarts, new.restarts),
+        forgotten=_difference(old.forgotten, new.forgotten),
         planner=msgspec.UNSET if old.planner == new.planner else new.planner,
         history=msgspec.UNSET if old.history == new.history else new.history,
         copies=msgspec.UNSET if old.copies == new.copies else new.copies,

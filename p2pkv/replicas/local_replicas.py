@@ -234,11 +234,10 @@ class Replicas:
         an older memory that was written back in between then ranks above the node's own.
         """
         provisional = self._settings.provisional
-        outranked = 0 < provisional.base != view.history.base and any(
-            replica.provisional and (provisional.stale or replica.revision <= provisional.base)
-            for replica in self.by_bucket.values()
-        )
-        provisional.follow(view, now, may_be_lost or outranked)
+        is_lost_again = 0 < provisional.base != view.history.base
+        waiting = [r for r in self.by_bucket.values() if r.provisional] if is_lost_again else []
+        outranked = any(provisional.stale or r.revision <= provisional.base for r in waiting)
+        provisional.follow(view, now, may_be_lost or outranked, any(r.synced for r in waiting))
 
     def follow_restarts(self, restarting: Mapping[NodeId, Member]) -> None:
         """Takes the members that stop in order to come back (``View.restarting``)."""

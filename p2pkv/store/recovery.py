@@ -164,6 +164,16 @@ class Recovery:
         self.note_epoch(bucket, epoch)
         return inherits
 
+    def keep_write_once(self, bucket: int) -> None:
+        """Serves the write-once values of a bucket that was reopened, and drops the others.
+
+        ``placement.provisional`` says when that is allowed. The note changes only when the node
+        begins to serve, so a crash before that brings nothing back.
+        """
+        self._place.mark_unverified(bucket)
+        self.recovered += self._place.revive(bucket)
+        self.outdated += self._place.drop_unverified(bucket)
+
     def note_epoch(self, bucket: int, epoch: int) -> None:
         """Notes that this node is the bucket's primary in ``epoch``, and has committed all that
         earlier primaries did."""

@@ -380,6 +380,11 @@ class Log:
         self.drop_bucket()
         self._logs.store.open_bucket(self._bucket, epoch)
 
+    def keep_write_once(self, epoch: int) -> None:
+        """Starts the open bucket anew in ``epoch``, with only its write-once values."""
+        self.restart(0)
+        self._logs.store.keep_write_once(self._bucket, epoch)
+
     def learned(self, base: int) -> None:
         self.restart(base)
         self._logs.store.learned(self._bucket)

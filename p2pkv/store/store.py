@@ -323,6 +323,16 @@ class Store:
         if epoch > 1 and not any(inherited):  # Another node may come back with the values.
             self.set_tombstones(bucket, Tombstones(epoch))
 
+    def keep_write_once(self, bucket: int, epoch: int) -> None:
+        """Starts an open bucket anew in ``epoch``, with only its write-once values."""
+        if self.dormant:
+            self._call("hide_bucket", bucket)
+        self._call("drop_bucket", bucket)
+        self._call("open_bucket", bucket)
+        self.set_tombstones(bucket, Tombstones(epoch))
+        for recovery in self.recoveries:
+            recovery.keep_write_once(bucket)
+
     def note_epoch(self, bucket: int, epoch: int) -> None:
         """Notes that this node serves the bucket in ``epoch``, and has all earlier writes."""
         for recovery in self.recoveries:

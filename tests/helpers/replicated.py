@@ -13,6 +13,7 @@ from p2pkv.placement.records import BucketChange, BucketRecord, Versioned
 from p2pkv.protocol.replica_messages import ControlMessage, Op, OpKind, PrepareAck, SyncSession
 from p2pkv.replicas.local_replicas import ReplicaPace, Replicas
 from p2pkv.replication import Copy, Replica, Settings, Timing
+from p2pkv.store.recovery import Lineage
 from p2pkv.store.replication_log import Arrival, Batch, LogOptions, Results
 from p2pkv.testing.sim.objects import SimObjects
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
@@ -49,7 +50,7 @@ class Node:
     def __init__(self, cluster: Cluster, name: str, min_in_sync: int) -> None:
         self.me = member(name)
         self.cluster = cluster
-        self.objects = Objects(2 * BUCKET)
+        self.objects = Objects(2 * BUCKET, lineage=lambda: Lineage("", 0))
         self.told: dict[str, tuple[int, int]] = {}
         """Status and copies of each write that was answered."""
         self.fenced = False
@@ -88,11 +89,11 @@ class Node:
         """Whether it has let go of the bucket, and not as one that was taken away."""
         return BUCKET not in self.objects.store.buckets and not self.replicas.lost_buckets
 
-    def write(self, key: str) -> None:
+    def write(self, key: str, flags: int = 0) -> None:
         def tell(results: Results) -> None:
             [self.told[key]] = results
 
-        row = self.objects.stage(BUCKET, key.encode(), 1)
+        row = self.objects.stage(BUCKET, key.encode(), 1, flags)
         assert row is not None
         self.replicas.logs.submit(Op(OpKind.PUT, b""), [row], tell, self.cluster.now)
         self.replicas.settle(self.cluster.now)

@@ -9,7 +9,8 @@ from replicated import BEACON_NS, BUCKET, SLOW_NS, Cluster
 from p2pkv.placement.histories import following, replaces, written_back
 from p2pkv.placement.provisional import RESET_AFTER_NS
 from p2pkv.placement.records import BucketRecord, NodeRecord, Versioned, View
-from p2pkv.types import NodeId, Revision
+from p2pkv.protocol.replica_messages import WRITE_ONCE, Op, OpKind
+from p2pkv.types import BootId, NodeId, Revision
 
 
 class Etcd:
@@ -32,9 +33,14 @@ class Etcd:
             replicas = self.cluster[name].replicas
             replicas.follow_history(self.view, self.cluster.now, name in may_be_lost)
 
+    def forget(self, names: str) -> None:
+        for name in names:
+            self.view.boots[NodeId(name)] = self.view.forgotten[NodeId(name)] = BootId(2)
+        self.register("".join(self.view.nodes))
+
     def lose(self, among: str, may_be_lost: str = "") -> None:
         """Another history begins. Only the nodes ``among`` reach etcd."""
-        self.view.buckets = {BUCKET: self.cluster.etcd}
+        self.view.buckets, self.view.forgotten = {BUCKET: self.cluster.etcd}, {}
         history = following(self.view, f"after {self.view.revision}")
         self.view.history = msgspec.structs.replace(history, since=history.base + 1)
         self.view.revision = Revision(history.base + 1000)
@@ -187,3 +193,103 @@ def test_a_history_that_an_older_version_declared_has_no_provisional_records() -
     etcd.write_back("b")
     assert etcd.run("bc", 2 * SLOW_NS)
     assert keys_of(cluster, "b") == {b"old"}
+
+
+# -- what a reset keeps
+
+
+def start_with_block(*names: str, nodes: str = "abc") -> tuple[Cluster, Etcd]:
+    """Beside ``old``, the bucket has the write-once value ``block``."""
+    cluster, etcd = start(*names, nodes=nodes)
+    cluster[names[0]].write("block", WRITE_ONCE)
+    cluster.replicate(cluster[names[0]])
+    cluster.tick()
+    return cluster, etcd
+
+
+def delete_block(cluster: Cluster, name: str) -> None:
+    answers: list[object] = []
+    row = BUCKET, b"block", 0, 0
+    cluster[name].replicas.logs.submit(Op(OpKind.DELETE, b""), [row], answers.append, cluster.now)
+    cluster.replicate(cluster[name])
+    cluster[name].replicas.settle(cluster.now)
+    assert answers
+
+
+@pytest.mark.parametrize("fenced", [False, True])
+@pytest.mark.parametrize("survivor", "ab", ids=["primary", "backup"])
+@pytest.mark.parametrize("nodes", ["ab", "abcde"])
+def test_a_sole_survivor_keeps_its_write_once_values(
+    nodes: str, survivor: str, fenced: bool
+) -> None:
+    cluster, etcd = start_with_block("a", "b", nodes=nodes)
+    etcd.lose(survivor, may_be_lost=survivor * fenced)
+    etcd.write_back(survivor)
+    etcd.forget(nodes.replace(survivor, ""))
+    assert not etcd.run(survivor, RESET_AFTER_NS - SLOW_NS), "the others may only be cut off"
+    assert etcd.run(survivor, 2 * SLOW_NS)
+    assert keys_of(cluster, survivor) == {b"block"}
+
+
+@pytest.mark.parametrize("forgotten", "ac")
+@pytest.mark.parametrize("restarts", [False, True])
+def test_nothing_is_kept_unless_all_lost_processes_are_forgotten(
+    forgotten: str, restarts: bool
+) -> None:
+    cluster, etcd = start_with_block("a", "b")
+    etcd.lose("b")
+    etcd.write_back("b")
+    etcd.forget(forgotten)
+    if restarts:
+        other = NodeId("ac".replace(forgotten, ""))
+        etcd.view.nodes[other], etcd.view.boots[other] = NodeRecord(boot=2, control=()), BootId(2)
+        cluster["b"].replicas.follow_history(etcd.view, cluster.now, False)
+    assert etcd.run("b", RESET_AFTER_NS + SLOW_NS)
+    assert not keys_of(cluster, "b")
+
+
+def test_a_delete_that_the_survivor_has_only_prepared_holds() -> None:
+    cluster, etcd = start_with_block("a", "b")
+    cluster["a"].write("last", WRITE_ONCE)
+    delete_block(cluster, "a")
+    assert b"block" in keys_of(cluster, "b")
+    etcd.lose("bc")
+    etcd.write_back("b")
+    etcd.forget("a")
+    assert etcd.run("bc", RESET_AFTER_NS + SLOW_NS)
+    assert keys_of(cluster, "b") == {b"last"}
+
+
+def test_a_fenced_node_keeps_its_write_once_values_once_all_have_had_time_to_write_back() -> None:
+    cluster, etcd = start_with_block("a")
+    etcd.lose("ab", may_be_lost="a")
+    etcd.write_back("a")
+    etcd.run("ab", RESET_AFTER_NS - SLOW_NS)
+    etcd.register("abc")
+    assert not etcd.run("abc", 2 * SLOW_NS)
+    assert etcd.run("abc", RESET_AFTER_NS // 2)
+    assert keys_of(cluster, "a") == {b"block"}
+
+
+@pytest.mark.parametrize("forgotten_after", [0, 1])
+def test_write_once_values_outlast_two_losses_in_a_row(forgotten_after: int) -> None:
+    cluster, etcd = start_with_block("a", "b")
+    for loss in range(2):
+        etcd.lose("bc")
+        etcd.write_back("b")
+        etcd.forget("a" * (loss == forgotten_after))
+        etcd.run("bc", SLOW_NS)
+    assert etcd.run("bc", RESET_AFTER_NS)
+    assert keys_of(cluster, "b") == {b"block"}
+
+
+def test_a_second_loss_brings_back_no_value_that_a_living_node_has_deleted() -> None:
+    cluster, etcd = start_with_block("a", "b")
+    assert etcd.run("b", 2 * SLOW_NS)
+    delete_block(cluster, "b")
+    for among in ("ac", "abc"):
+        etcd.lose(among)
+        etcd.write_back("a")
+        etcd.run("a", BEACON_NS)
+    assert etcd.run("a", RESET_AFTER_NS + 2 * SLOW_NS)
+    assert not keys_of(cluster, "a")

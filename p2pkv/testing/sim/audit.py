@@ -81,11 +81,18 @@ class Auditor:
         """Checks what a node has committed in one step, before which it had these generations."""
         traced, life.objects.traced = life.objects.traced, []
         for event in traced:
-            if event.committed:
+            if event.committed and not self._is_carried_over(life, generations, event):
                 self._applied(life, generations[event.bucket], event)
         for bucket in {event.bucket for event in traced}:
             if life.replicas.by_bucket[bucket].synced:
                 self.compare(life, bucket)
+
+    def _is_carried_over(
+        self, life: Audited, generations: Mapping[int, int], event: Traced
+    ) -> bool:
+        """Returns True if a member has committed the entry only as it reset the bucket."""
+        generation = life.replicas.by_bucket[event.bucket].generation
+        return not event.as_primary and generation not in (0, generations[event.bucket])
 
     def _applied(self, life: Audited, generation: int, event: Traced) -> None:
         bucket, entry, seq = event.bucket, event.entry, event.entry.seq
