@@ -11,7 +11,7 @@ import typer
 
 from p2pkv.commands.output import USAGE, Failure, print_json, say
 from p2pkv.commands.parameters import File, Json
-from p2pkv.commands.secret_files import check_kind, write_secret
+from p2pkv.commands.secret_files import check_kind, write_mounted_secret, write_secret
 from p2pkv.config import ClientConfig, is_from_host_file, load
 from p2pkv.transport.cluster_key import KEYLESS, Key, KeyFile, Keys, ids, render
 
@@ -63,7 +63,7 @@ def add(
     old = _keys_in(path) if os.path.exists(path) else KEYLESS
     if len(old) > 1:
         raise Failure(f"{path} is in the middle of a change; `p2pkv keys require` ends it", USAGE)
-    write_secret(path, render((Key.new(), *old)))
+    write_mounted_secret(path, render((Key.new(), *old)))
     _report(path, as_json, f"{_HAND_OUT}, then run `p2pkv keys require`.")
 
 
@@ -73,7 +73,7 @@ def require(place: KeyPath = None, *, file: File = None, as_json: Json = False) 
     Each tenant needs a new file from `p2pkv tenants key` before this step.
     """
     path = _path(place, file, to_change=True)
-    write_secret(path, render(_keys_in(path)[:1]))
+    write_mounted_secret(path, render(_keys_in(path)[:1]))
     _report(path, as_json, f"{_HAND_OUT}; none needs a restart.")
 
 

@@ -7,7 +7,7 @@ import shutil
 import stat
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from p2pkv.commands.output import FAILED, USAGE, Failure
@@ -42,6 +42,26 @@ def write_secret(path: str, content: str) -> None:
     """
     with _replacement(path, content, FAILED) as (fresh, target):
         fresh.replace(target)
+
+
+def write_mounted_secret(path: str, content: str) -> None:
+    """Works like ``write_secret``, and also reaches containers that have mounted the file itself.
+
+    A mount follows the inode. So the old inode is rewritten while a new file stands in for it, and
+    then gets its name back. A file with further hard links is not, since those may be backups.
+    """
+    with _replacement(path, content, FAILED) as (fresh, target):
+        former = fresh.with_name(f"{fresh.name}.former")
+        with suppress(OSError):  # The file is new, or its file system has no hard links.
+            if target.stat().st_nlink == 1:
+                former.hardlink_to(target)
+        fresh.replace(target)
+        with suppress(OSError), former.open("r+b") as out:
+            # Without the padding, a reader could see the end of a longer old content.
+            out.write(content.encode().ljust(former.stat().st_size, b"\n"))
+            out.truncate(len(content.encode()))
+            os.fsync(out)
+            former.replace(target)
 
 
 @contextmanager

@@ -832,6 +832,8 @@ def _from_host_file(kind: type[msgspec.Struct], merged: Source) -> Source:
     if path is None or any(name.startswith("etcd.") for name in merged):
         return {}
     found = config_sources.from_file(kind, path, _known())
+    if "key_file" in found and isinstance(named := found["key_file"].value, str):
+        found["key_file"] = GivenValue(host_files.key_file(path, named))
     for name in ("cluster", "key_file"):
         if name in merged and merged[name].value != found.get(name, GivenValue(None)).value:
             return {}

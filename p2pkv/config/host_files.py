@@ -9,6 +9,8 @@ VARIABLE = "P2PKV_DIRECTORY"
 """This variable names a folder that replaces both usual ones."""
 SYSTEM = Path("/etc/p2pkv")
 CLIENT_FILE = "client.toml"
+CLIENT_FOLDER = "client"
+"""This subfolder has only that file and the key, so that a container can mount it."""
 
 
 def named_folder() -> Path | None:
@@ -27,7 +29,14 @@ def client_file() -> Path | None:
     named = named_folder()
     folders = [named] if named else [user_folder(), SYSTEM]
     for folder in folders:
-        # Unlike Path.is_file, this does not raise for a folder that the user may not enter.
-        if os.path.isfile(folder / CLIENT_FILE):
-            return folder / CLIENT_FILE
+        for path in (folder / CLIENT_FILE, folder / CLIENT_FOLDER / CLIENT_FILE):
+            # Unlike Path.is_file, this does not raise for a folder that the user may not enter.
+            if os.path.isfile(path):
+                return path
     return None
+
+
+def key_file(client_file: Path, named: str) -> str:
+    """Returns the key that the file names, or the one beside it if a container sees only that."""
+    beside = os.path.join(client_file.parent, os.path.basename(named))
+    return beside if os.path.isfile(beside) and not os.path.exists(named) else named

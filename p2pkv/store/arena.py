@@ -249,6 +249,12 @@ class Arena:
         self.close()
 
 
+def find_of(node_id: str) -> list[Path]:
+    """Returns the arenas of the live and dead processes that have this node id."""
+    paths = sorted(Path(SHM_DIRECTORY).iterdir())
+    return [path for path in paths if (match := _NAME.fullmatch(path.name)) and match[1] == node_id]
+
+
 def find_stale(directory: str | Path = SHM_DIRECTORY) -> Iterator[tuple[Path, str]]:
     """Yields the arenas of dead processes that this user may open, each with its node's id.
 

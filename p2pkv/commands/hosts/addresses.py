@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import ipaddress
 import socket
 import struct
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from p2pkv.commands.output import UNREACHABLE, USAGE, Failure
+from p2pkv.commands.output import UNREACHABLE, USAGE, Failure, say
 from p2pkv.config import host_files
+from p2pkv.config.config_syntax import is_host_name
 
 CONNECT_S = 5.0
 _SIOCGIFADDR = 0x8915
@@ -61,14 +63,18 @@ def free_port(address: str, usual: int, taken: set[int]) -> int:
         except OSError as e:
             if e.errno == errno.EADDRINUSE:
                 continue
-            message = f"cannot listen on {address}: give an --address that this host has"
-            raise Failure(message, USAGE) from None
+            raise Failure(
+                f"cannot listen on {address}: give an --address that this host has. Behind NAT, "
+                "put the outer address into P2PKV_ADVERTISE",
+                USAGE,
+            ) from None
         taken.add(port)
         return port
     raise Failure(f"no port from {usual} to {usual + _PORTS_TRIED - 1} is free on {address}")
 
 
 def is_own(address: str) -> bool:
+    """Returns True if this host can listen on the address."""
     try:
         free_port(address, 0, set())
     except Failure:
@@ -78,15 +84,31 @@ def is_own(address: str) -> bool:
 
 def require_own(address: str, settings: Path) -> None:
     """Raises Failure if the settings are another host's, as in a home folder that hosts share."""
-    try:
-        free_port(address, 0, set())
-    except Failure:
+    if not is_own(address):
         raise Failure(
             f"{settings} is for {address}, which this host does not have. If hosts share that "
             f"folder, give each its own in {host_files.VARIABLE}. If the address has changed, run "
-            "`p2pkv leave --force`, and then start again.",
+            "`p2pkv init` with the new --address first.",
             USAGE,
-        ) from None
+        )
+
+
+def toward_etcd(endpoints: Sequence[str]) -> str:
+    """Returns this host's address in the network in which it reaches etcd. Raises Failure."""
+    address = reach_etcd(endpoints)
+    # A host that runs a member of etcd may resolve its own name to loopback.
+    has_names = is_host_name(str(urlsplit(endpoints[0]).hostname))
+    return own_address() if has_names and ipaddress.ip_address(address).is_loopback else address
+
+
+def reach_etcd(endpoints: Sequence[str]) -> str:
+    """Returns this host's address on the way to the first member that answers. Raises Failure."""
+    for endpoint in endpoints[:-1]:
+        try:
+            return reach(endpoint, "etcd")
+        except Failure as e:
+            say(str(e))
+    return reach(endpoints[-1], "etcd")
 
 
 def reach(url: str, owner: str) -> str:

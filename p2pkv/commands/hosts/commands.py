@@ -64,7 +64,7 @@ def init(
     It writes a ticket, with which `p2pkv join` adds other hosts. Keep the ticket as secret as the
     key. As root under systemd it installs units; elsewhere the processes run in the background.
     Further settings of the node are taken from P2PKV_ variables. On any host of a cluster, it
-    starts what is not running, and writes a current ticket.
+    changes the settings that it is given, starts what is not running, and writes a current ticket.
 
     --take-over needs a majority of the nodes, or --yes, and declares absent nodes dead. The others
     keep their write-once values, so such a value can return if only a dead node saw it deleted.
@@ -109,8 +109,8 @@ def join(
     """Add this host to the cluster that `p2pkv init` has made, and start its node.
 
     It returns when the other nodes have reached this one. If it fails, it leaves nothing behind.
-    Further settings of the node are taken from P2PKV_ variables. A second run only starts the node
-    if that is not running.
+    Further settings of the node are taken from P2PKV_ variables. A second run changes the
+    settings that it is given, and starts the node if that is not running.
 
     With --json: {"cluster", "node", "endpoint", "http", "etcd_endpoints", "settings", "ticket"}.
     """

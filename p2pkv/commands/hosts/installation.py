@@ -18,8 +18,8 @@ import msgspec
 import typer
 
 from p2pkv.commands.hosts.programs import run
-from p2pkv.commands.output import USAGE, Failure
-from p2pkv.commands.secret_files import write_secret
+from p2pkv.commands.output import USAGE, Failure, say
+from p2pkv.commands.secret_files import write_mounted_secret, write_secret
 from p2pkv.config import host_files
 from p2pkv.etcd.term_files import PEERS_FILE, TERM_FILE, folder_of_notes
 
@@ -39,7 +39,9 @@ SHARED_FILES = {
     "etcd.key_file": "etcd.key",
 }
 """The files that a ticket carries, by the fields that name them."""
+_CLIENT_FILES = (host_files.CLIENT_FILE, SHARED_FILES["key_file"])
 _FILES = (
+    *(f"{host_files.CLIENT_FOLDER}/{name}" for name in _CLIENT_FILES),
     host_files.CLIENT_FILE,
     NODE_SETTINGS,
     ETCD_SETTINGS,
@@ -89,7 +91,7 @@ class HostFolders(NamedTuple):
 
     def refuse_other_installation(self) -> None:
         """Raises Failure if a file of ours exists already, since a failure would remove it."""
-        paths = [*(self.settings / name for name in _FILES), self.etcd_data]
+        paths = [*(self.settings / name for name in _FILES), *_contents(self.etcd_data)]
         if self.has_systemd:
             paths += [UNITS / "p2pkv.service", UNITS / "p2pkv.service.d/host.conf"]
             paths += [UNITS / "p2pkv-etcd.service", UNITS / "system-p2pkv.slice"]
@@ -120,6 +122,10 @@ class InstallRecord(msgspec.Struct, frozen=True, kw_only=True):
     had_node_state: bool = False
     had_etcd_account: bool = False
     """What was there before is not removed."""
+    lingering_user: str = ""
+    """The user for whom this installation has turned logind's lingering on."""
+    is_leaving: bool = False
+    """True once ``p2pkv leave`` has begun to drain the node."""
 
 
 class Installation:
@@ -154,7 +160,7 @@ class Installation:
         record = msgspec.structs.replace(
             record,
             host=platform.node(),
-            had_node_state=folders.node_state.exists(),
+            had_node_state=bool(_contents(folders.node_state)),
             had_etcd_account=_exists(ETCD_ACCOUNT),
         )
         return cls(folders, record)
@@ -180,8 +186,9 @@ class Installation:
     def write(self, name: str, content: str) -> None:
         """Writes a file, unless it has this content. Only its owner can read a new file."""
         path = self.path(name)
-        if not path.exists() or path.read_text() != content:
-            write_secret(str(path), content)
+        if not path.exists() or path.read_bytes() != content.encode():
+            write = write_mounted_secret if name in _CLIENT_FILES else write_secret
+            write(str(path), content)
 
     def write_shared(self, files: Mapping[str, str]) -> None:
         """Writes the files of a ticket."""
@@ -191,6 +198,7 @@ class Installation:
 
     def grant_access(self) -> None:
         """Makes etcd's account, and lets the engines, the node and etcd read what each needs."""
+        self._fill_client_folder()
         if not self.folders.is_system:
             return
         if not _exists(ETCD_ACCOUNT):
@@ -211,6 +219,30 @@ class Installation:
                 os.chown(self.path(name), owner, group)
                 self.path(name).chmod(mode)
 
+    def _fill_client_folder(self) -> None:
+        """Moves the clients' files into their own folder, and leaves links at their usual paths.
+
+        Each file keeps its inode, which a container may have mounted, and is never absent. This
+        also takes in a key that a tool such as rsync has put in the place of its link.
+        """
+        folder = self.path(host_files.CLIENT_FOLDER)
+        if not folder.exists():
+            folder.mkdir()
+            folder.chmod(0o755)
+        temporary = folder / ".new"
+        for path in map(self.path, _CLIENT_FILES):
+            if path.is_symlink() or not path.exists():
+                continue
+            try:
+                temporary.unlink(missing_ok=True)
+                temporary.hardlink_to(path)
+                temporary.replace(folder / path.name)
+                temporary.unlink(missing_ok=True)  # A rename onto the same inode does nothing.
+                temporary.symlink_to(f"{folder.name}/{path.name}")
+                temporary.replace(path)
+            except OSError as e:
+                say(f"{path} cannot move to {folder} ({e.strerror}), so containers must mount it.")
+
     def remove_etcd(self) -> None:
         """Removes etcd's data and settings. Its process must have ended."""
         self.update(etcd_program="", etcd_mark="")
@@ -225,8 +257,7 @@ class Installation:
         if self.record.is_complete and not (keep_node_state or self.record.had_node_state):
             state.append(folders.node_state)
         for folder in state:
-            if folder.exists():
-                shutil.rmtree(folder)
+            remove_folder(folder)
         if folders.is_system and not self.record.had_etcd_account and _exists(ETCD_ACCOUNT):
             run("userdel", ETCD_ACCOUNT)
             with suppress(Failure):  # Most systems have removed the group with its user.
@@ -241,9 +272,25 @@ class Installation:
         parents = [folders.settings] if folders.is_system else [folders.state, folders.settings]
         if not self.record.had_node_state:
             parents.insert(0, folders.node_state)
-        for folder in parents:
+        for folder in (self.path(host_files.CLIENT_FOLDER), *parents):
             with suppress(OSError):  # A folder that still has files stays.
                 folder.rmdir()
+
+
+def remove_folder(folder: Path) -> None:
+    """Removes a folder if it exists. A mount point, or a link to a folder, is only emptied."""
+    for path in _contents(folder):
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
+    with suppress(OSError):
+        folder.rmdir()
+
+
+def _contents(folder: Path) -> list[Path]:
+    """Returns what is in a folder, apart from what a new file system has."""
+    return [path for path in folder.glob("*") if path.name != "lost+found"]
 
 
 _locked: set[tuple[int, int]] = set()

@@ -1,7 +1,7 @@
 """The steps of ``p2pkv init`` and ``p2pkv join``.
 
 Both check what they can, write the host's files, and then start its processes from those files. A
-second run does only the last of these. A first run that fails removes all that it has made.
+first run that fails removes all that it has made. ``changing`` writes the files of a second run.
 """
 
 from __future__ import annotations
@@ -9,19 +9,24 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import os
-import pwd
-import shutil
 import signal
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from operator import attrgetter
 from typing import Any, Literal
-from urllib.parse import urlsplit
 
 from p2pkv.commands import survey
 from p2pkv.commands.drain import POLL_S, held
-from p2pkv.commands.hosts import addresses, credentials, leaving, own_etcd, settings, taking_over
+from p2pkv.commands.hosts import (
+    addresses,
+    changing,
+    credentials,
+    leaving,
+    own_etcd,
+    requirements,
+    settings,
+    taking_over,
+)
 from p2pkv.commands.hosts.installation import (
     ETCD_SETTINGS,
     NODE_SETTINGS,
@@ -41,22 +46,20 @@ from p2pkv.config import (
     config_sources,
     host_files,
     load,
-    replace,
 )
-from p2pkv.config.config_syntax import is_host_name
 from p2pkv.etcd.client import EtcdClient
 from p2pkv.etcd_server import VERSIONS_THAT_CORRUPT, version_in
-from p2pkv.host import SHM_DIRECTORY
 from p2pkv.placement.records import View
 from p2pkv.transport import cluster_key
 from p2pkv.transport.zeromq import endpoint_of
 from p2pkv.types import NodeId
 
 FIRST_BUCKET_S = 60.0
-"""The other nodes have this long to reach a new node, and to hand it a bucket."""
-SEEDS_MAX = 4
-"""Clients get their own node as a seed, and others for the time that it is down."""
-_FIRST_LOGIN_USER = 1000
+"""The other nodes have this long to reach a new node, and to hand it a bucket. The time begins
+again while they copy buckets elsewhere."""
+PROGRESS_POLL_S = 5.0
+QUEUED_S = 600.0
+"""After this long behind the copies for other nodes, ``join`` returns without that proof."""
 
 Flags = Mapping[str, Any]
 """The options of a command by the fields that they set. None stands for one that was not given."""
@@ -76,22 +79,26 @@ def init(
     host = _installed(folders, task)
     if host is None:
         return _create(folders, flags, user, etcd_only)
-    config = own_etcd.catch_up(host, _unchanged(host, flags, user))
-    if task == "--renew":
-        credentials.renew(host, config)
-    elif task == "--revoke":
-        credentials.revoke(host, config)
-    elif task == "--take-over":
-        config = taking_over.take_over(host, config, others_are_off=yes)
-    elif host.record.etcd_program and not own_etcd.has_data(host):
-        host.grant_access()
-        config = own_etcd.start(host, config)
-        taking_over.refill(host, config)
-    try:
-        if task != "--revoke":
-            _start(host, config)
-    finally:
-        host.write(TICKET, settings.ticket_for(config).encode())
+    change = changing.plan(host, flags, user, task)
+    with changing.applied(host, change):
+        config = own_etcd.catch_up(host, change.config)
+        if task == "--renew":
+            credentials.renew(host, config)
+        elif task == "--revoke":
+            credentials.revoke(host, config)
+        elif task == "--take-over":
+            config = taking_over.take_over(host, config, others_are_off=yes)
+        elif host.record.etcd_program and not own_etcd.has_data(host):
+            host.grant_access()
+            config = own_etcd.start(host, config)
+            taking_over.refill(host, config)
+        try:
+            if task != "--revoke":
+                _start(host, config)
+        finally:
+            host.write(TICKET, settings.ticket_for(config).encode())
+    if task != "--revoke":
+        changing.finish(host)
     return host
 
 
@@ -101,7 +108,8 @@ def join(ticket: JoinTicket, flags: Flags, user: str | None, *, renew: bool) -> 
     host = _installed(folders, "--renew" if renew else None)
     if host is None:
         return _add(folders, ticket, flags, user)
-    config = _unchanged(host, flags, user)
+    change = changing.plan(host, flags, user, "--renew" if renew else None)
+    config = change.config
     own_keys = cluster_key.ids(cluster_key.KeyFile(config.key_file).reload())
     its_keys = cluster_key.ids(cluster_key.parse(ticket.files["key_file"].encode()))
     if set(own_keys).isdisjoint(its_keys):
@@ -110,10 +118,12 @@ def join(ticket: JoinTicket, flags: Flags, user: str | None, *, renew: bool) -> 
             "cluster, or get a current ticket from `p2pkv init` on another host",
             USAGE,
         )
-    config = own_etcd.catch_up(host, config, ticket.term)
-    if renew and not credentials.take(host, config, ticket):
-        return host
-    _start(host, config)
+    with changing.applied(host, change):
+        config = own_etcd.catch_up(host, config, ticket.term)
+        if renew and not credentials.take(host, config, ticket):
+            return host
+        _start(host, config)
+    changing.finish(host)
     return host
 
 
@@ -136,8 +146,8 @@ def _create(folders: HostFolders, flags: Flags, user: str | None, etcd_only: boo
     files = {"key_file": cluster_key.render((cluster_key.Key.new(),))}
     taken: set[int] = set()
     if program:
-        address = load(NodeConfig, chosen).advertised
         port = addresses.free_port(address, settings.ETCD_PORT, taken)
+        address = load(NodeConfig, chosen).advertised
         chosen["etcd.endpoints"] = f"https://{addresses.with_port(address, port)}"
         chosen |= paths | {"etcd.user": "", "etcd.password": ""}
     else:
@@ -160,16 +170,14 @@ def _create(folders: HostFolders, flags: Flags, user: str | None, etcd_only: boo
 def _add(folders: HostFolders, ticket: JoinTicket, flags: Flags, user: str | None) -> Installation:
     host = Installation.new(folders, InstallRecord(user=engines_user(folders, user)))
     endpoints = ticket.settings["etcd.endpoints"].split(",")
-    toward_etcd = _reach_etcd(endpoints)
-    address = _given_address(flags)
-    # A host that runs a member of etcd may resolve its own name to loopback.
-    has_names = is_host_name(str(urlsplit(endpoints[0]).hostname))
-    if not address and has_names and ipaddress.ip_address(toward_etcd).is_loopback:
-        address = addresses.own_address()
+    if address := _given_address(flags):
+        addresses.reach_etcd(endpoints)
+    else:
+        address = addresses.toward_etcd(endpoints)
     chosen: dict[str, Any] = {"etcd.user": "", "etcd.password": "", **ticket.settings}
     for field, path in folders.shared_paths().items():
         chosen[field] = path if field in ticket.files else ""
-    chosen |= {**flags, "bind": address or toward_etcd}
+    chosen |= {**flags, "bind": address}
     config = _node_settings(host, chosen, set())
     with _undone_on_failure(host, config):
         host.write_shared(ticket.files)
@@ -221,24 +229,16 @@ def _node_settings(host: Installation, flags: Flags, taken: set[int]) -> NodeCon
         return config
     if "memory_limit_bytes" not in config_sources.origins(config):
         raise Failure("give --memory, the size of this host's cache, such as 64GiB", USAGE)
-    needed = config.memory_limit_bytes + config.index_bytes
-    free = shutil.disk_usage(SHM_DIRECTORY).free
-    if needed > free:
-        raise Failure(
-            f"the node and its index need {size(needed)}, but {SHM_DIRECTORY} has {size(free)} "
-            f"free: lower --memory, or enlarge it with `mount -o remount,size=SIZE {SHM_DIRECTORY}`"
-            " and in /etc/fstab (a container gets more by --shm-size)",
-            USAGE,
-        )
+    if trial := requirements.trial_in_the_way(host, config):
+        raise Failure(trial, USAGE)
+    requirements.require_memory(config)
     return config
 
 
 def _write_settings(host: Installation, config: NodeConfig, view: View) -> None:
     host.write(NODE_SETTINGS, settings.node_file(config))
     if host.record.has_node:
-        seeds = [endpoint_of(config.advertised, config.control_port)]
-        seeds += [record.control[0] for _, record in sorted(view.nodes.items())]
-        host.write(host_files.CLIENT_FILE, settings.client_file(config, seeds[:SEEDS_MAX]))
+        settings.write_seeds(host, config, settings.seeds_in(view))
     host.complete()
 
 
@@ -258,7 +258,7 @@ def _start(host: Installation, config: NodeConfig) -> None:
 
 
 def _check_operators_etcd(config: NodeConfig) -> None:
-    _reach_etcd(config.etcd.endpoints)
+    addresses.reach_etcd(config.etcd.endpoints)
     version = asyncio.run(_version_of(config.etcd))
     if version_in(version) in VERSIONS_THAT_CORRUPT:
         raise Failure(f"etcd {version} can corrupt its data: upgrade it to 3.6.14 or later", USAGE)
@@ -276,24 +276,15 @@ async def _version_of(etcd: EtcdConfig) -> str:
         return (await client.status()).version
 
 
-def _reach_etcd(endpoints: Sequence[str]) -> str:
-    """Returns this host's address on the way to the first member that answers. Raises Failure."""
-    for endpoint in endpoints[:-1]:
-        try:
-            return addresses.reach(endpoint, "etcd")
-        except Failure as e:
-            say(str(e))
-    return addresses.reach(endpoints[-1], "etcd")
-
-
 # -- the other nodes ------------------------------------------------------------------------------
 
 
 def _check_nodes(config: NodeConfig, view: View) -> None:
     if config.node_id in {*view.nodes, *view.restarting}:
         raise Failure(
-            f"a node named {config.node_id!r} runs or restarts in this cluster: set "
-            f"{config_sources.variable_of('node_id')} to another name",
+            f"a node named {config.node_id!r} runs or restarts in this cluster. If that was this "
+            f"host before it was installed anew, run `p2pkv forget {config.node_id}` on another "
+            f"host. Otherwise set {config_sources.variable_of('node_id')} to another name",
             USAGE,
         )
     for node, record in view.nodes.items():
@@ -304,15 +295,25 @@ def _check_nodes(config: NodeConfig, view: View) -> None:
 
 def _await_first_bucket(config: NodeConfig) -> None:
     """Waits for the proof that the others reach this node's ports. Raises Failure."""
-    deadline = time.monotonic() + FIRST_BUCKET_S
+    began = time.monotonic()
+    deadline, next_poll = began + FIRST_BUCKET_S, began + PROGRESS_POLL_S
     while not any(held(view := own_etcd.read_cluster(config), config.node_id)):
         others = view.nodes.keys() - {NodeId(config.node_id)}
         is_due = len(view.buckets) >= len(view.nodes) and any(held(view, n)[0] for n in others)
         if not is_due or view.restarting:
             return  # No running node has a bucket to spare, or the moves may have to wait.
-        if time.monotonic() > deadline:
-            if _receives_values(config):
+        if time.monotonic() > next_poll:
+            answers = survey.ask_nodes(settings.as_operator(config), settings.seeds_in(view))
+            own = answers.pop(endpoint_of(config.advertised, config.control_port), None)
+            if own and (own.metric("memory_used_bytes") or own.metric("disk_blocks")):
                 return  # Its first bucket is a large one.
+            if any(answer.metric("buckets_learning") for answer in answers.values()):
+                deadline = time.monotonic() + FIRST_BUCKET_S
+                if time.monotonic() > began + QUEUED_S:
+                    say("Other nodes get their buckets first; `p2pkv status` shows the progress.")
+                    return
+            next_poll = time.monotonic() + PROGRESS_POLL_S
+        if time.monotonic() > deadline:
             raise Failure(
                 f"the other nodes have handed this one no bucket in {FIRST_BUCKET_S:.0f} s: open "
                 f"the TCP ports {_ports(config)} of {config.advertised} to them, or give another "
@@ -322,31 +323,7 @@ def _await_first_bucket(config: NodeConfig) -> None:
         time.sleep(POLL_S)
 
 
-def _receives_values(config: NodeConfig) -> bool:
-    endpoint = endpoint_of(config.advertised, config.control_port)
-    (answer,) = survey.ask_nodes(settings.as_operator(config), [endpoint]).values()
-    return bool(answer.metric("memory_used_bytes") or answer.metric("disk_blocks"))
-
-
-# -- a second run, and the report -----------------------------------------------------------------
-
-
-def _unchanged(host: Installation, flags: Flags, user: str | None) -> NodeConfig:
-    """Returns the installed settings. Raises Failure if the options ask for others."""
-    config = settings.installed(host)
-    addresses.require_own(config.bind, host.folders.settings)
-    given = {field: value for field, value in flags.items() if value is not None}
-    wanted = replace(config, **given)
-    for field in given:
-        if attrgetter(field)(wanted) != attrgetter(field)(config):
-            raise Failure(
-                f"this host already has {config_sources.described(config, field)}: edit "
-                f"{host.path(NODE_SETTINGS)} and restart the node, or run `p2pkv leave` first",
-                USAGE,
-            )
-    if user not in (None, host.record.user):
-        raise Failure(f"the node runs as {host.record.user}: run `p2pkv leave` first", USAGE)
-    return config
+# -- the report ------------------------------------------------------------------------------------
 
 
 def _ports(config: NodeConfig) -> str:
@@ -391,8 +368,3 @@ def report(host: Installation, as_json: bool, *, with_ticket: bool) -> None:
         print(f"  ssh HOST p2pkv join - {options} < {host.path(TICKET)}")
     if ipaddress.ip_address(config.advertised).is_loopback:
         say("No other host can reach this address.")
-    if host.folders.has_systemd and pwd.getpwnam(record.user).pw_uid >= _FIRST_LOGIN_USER:
-        say(
-            f"When {record.user} logs out, logind may remove the node's memory. Prevent that "
-            f"with `loginctl enable-linger {record.user}`."
-        )

@@ -42,7 +42,7 @@ def leave(*, force: bool) -> str | None:
                 _refuse_unless_last(host, config)
             elif host.record.has_node:
                 with progress("handing the values to the other nodes"):
-                    _drain(config)
+                    _drain(host, config)
         except (AuthorityUnavailable, ConfigError) as e:
             way_out = "start etcd, or give --force, which loses this node's values"
             raise Failure(f"{e}\nNothing was removed: {way_out}.", UNREACHABLE) from None
@@ -67,7 +67,7 @@ def _refuse_unless_last(host: Installation, config: NodeConfig) -> None:
         )
 
 
-def _drain(config: NodeConfig) -> None:
+def _drain(host: Installation, config: NodeConfig) -> None:
     """Moves the node's buckets away, for as long as it runs and another node can take them."""
     node = NodeId(config.node_id)
     deadline = time.monotonic() + config.drain_timeout_s
@@ -83,6 +83,7 @@ def _drain(config: NodeConfig) -> None:
                 )
             return
         if not view.nodes[node].draining:
+            host.update(is_leaving=True)
             request_drain(settings.as_operator(config), node, draining=True)
         if not any(held(view, node)):
             return

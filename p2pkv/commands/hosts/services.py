@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import grp
+import hashlib
 import os
 import pwd
+import re
 import signal
 import subprocess
 import sys
@@ -18,10 +20,16 @@ import msgspec
 
 from p2pkv.commands.hosts import settings, units
 from p2pkv.commands.hosts.addresses import reach
-from p2pkv.commands.hosts.installation import ETCD_ACCOUNT, ETCD_SETTINGS, UNITS, Installation
+from p2pkv.commands.hosts.installation import (
+    ETCD_ACCOUNT,
+    ETCD_SETTINGS,
+    NODE_SETTINGS,
+    UNITS,
+    Installation,
+)
 from p2pkv.commands.hosts.programs import run
 from p2pkv.commands.local_cluster import tail
-from p2pkv.commands.output import USAGE, Failure
+from p2pkv.commands.output import USAGE, Failure, say
 from p2pkv.config import NodeConfig, config_sources
 from p2pkv.host.local_state import ProcessIdentity
 from p2pkv.host.processes import start_time
@@ -31,7 +39,12 @@ NODE = "p2pkv"
 ETCD = "p2pkv-etcd"
 STOP_MARGIN_S = 30
 """A process is killed if it has not ended this long after its drain_timeout_s."""
+OOM_SCORE_ADJUST = -900
+"""A node in the background gets the same as the unit, which gives the reason."""
 _POLL_S = 0.1
+_FIRST_LOGIN_USER = 1000
+_LINGERING = Path("/var/lib/systemd/linger")
+_HOMES = ("/home/", "/root/", "/run/user/")
 _PASSED_ON = ("PATH", "LANG", "LC_", "TZ", "LD_LIBRARY_PATH", "PYTHON", "UCX_", "P2PKV_")
 _NODE_COMMAND = (sys.executable, "-P", "-m", "p2pkv", "node")
 
@@ -48,20 +61,39 @@ class SystemdServices:
         self._start(ETCD, {f"{ETCD}.service": text})
 
     def start_node(self, config: NodeConfig) -> None:
-        on_this_host = units.NODE_ON_THIS_HOST.format(
-            user=self._host.record.user,
-            etcd_account=ETCD_ACCOUNT,
-            command=_quoted(_NODE_COMMAND),
-            stop_s=int(config.drain_timeout_s) + STOP_MARGIN_S,
-        )
-        if config.disk_path:  # An empty list would undo one that the operator adds to the unit.
-            on_this_host += f"ReadWritePaths={_quoted(config.disk_path)}\n"
+        self._set_lingering(self._host.record.user)
+        unit, drop_in = UNITS / f"{NODE}.service", UNITS / f"{NODE}.service.d/host.conf"
+        former = drop_in.read_text() if drop_in.exists() else ""
+        on_this_host = drop_in_for(config, self._host.record.user, former)
+        if former not in ("", on_this_host):
+            drop_in.write_text(on_this_host)
+        if unit.exists() and hashlib.sha256(unit.read_bytes()).hexdigest() in units.FORMER_NODES:
+            unit.write_text(units.NODE)
         files = {
             f"{NODE}.service.d/host.conf": on_this_host,
-            f"{NODE}.service": units.NODE,
+            unit.name: units.NODE,
             "system-p2pkv.slice": units.SLICE,
         }
-        self._start(NODE, files)
+        self._start(NODE, files)  # `systemctl enable` also reloads the units.
+
+    def _set_lingering(self, user: str | None) -> None:
+        """Keeps logind from removing the node's memory when its user logs out. None undoes that."""
+        if (former := self._host.record.lingering_user) not in ("", user):
+            with suppress(Failure):  # The user may be gone.
+                run("loginctl", "disable-linger", former)
+            self._host.update(lingering_user="")
+        if not user or pwd.getpwnam(user).pw_uid < _FIRST_LOGIN_USER:
+            return
+        if not (_LINGERING / user).exists():
+            self._host.update(lingering_user=user)
+            try:
+                run("loginctl", "enable-linger", user)
+            except Failure as e:
+                say(f"{e}\nIf logind runs, it may remove the node's memory when {user} logs out.")
+
+    def stop_node(self, config: NodeConfig) -> None:
+        if (UNITS / f"{NODE}.service").exists():
+            run("systemctl", "stop", f"{NODE}.service")
 
     def _start(self, name: str, files: Mapping[str, str]) -> None:
         for file, text in files.items():
@@ -83,6 +115,7 @@ class SystemdServices:
 
     def remove_node(self, config: NodeConfig) -> None:
         self._remove(NODE, "system-p2pkv.slice")
+        self._set_lingering(None)
 
     def stop_etcd(self) -> None:
         if (UNITS / f"{ETCD}.service").exists():
@@ -106,6 +139,19 @@ class SystemdServices:
 
     def advice(self) -> str:
         return "It runs under systemd, also after a reboot. `journalctl -u p2pkv` shows its log."
+
+
+def drop_in_for(config: NodeConfig, user: str, former: str) -> str:
+    """Returns the node's drop-in. Of a ``former`` one, only what these settings need is changed."""
+    stop_s = int(config.drain_timeout_s) + STOP_MARGIN_S
+    text = former or units.NODE_ON_THIS_HOST.format(
+        user=user, etcd_account=ETCD_ACCOUNT, command=_quoted(_NODE_COMMAND), stop_s=stop_s
+    )
+    text = re.sub(r"(?m)^User=.*", lambda _: f"User={user}", text)
+    text = re.sub(r"(?m)(?<=^TimeoutStopSec=)\d+$", lambda n: str(max(int(n[0]), stop_s)), text)
+    if any(f"{os.path.realpath(path)}/".startswith(_HOMES) for path in config.disk_path):
+        text = text.replace("ProtectHome=read-only", "ProtectHome=no")
+    return text
 
 
 def _quoted(words: Sequence[str]) -> str:
@@ -135,10 +181,14 @@ class BackgroundServices:
     def start_node(self, config: NodeConfig) -> None:
         user = self._host.record.user
         self._make_folder(self._host.folders.node_state, user)
-        environ = config_sources.as_environment(config, self._inherited())
+        in_the_file = settings.read_variables(self._host.path(NODE_SETTINGS))
+        environ = config_sources.as_environment(config, {**self._inherited(), **in_the_file})
         environ["XDG_STATE_HOME"] = str(self._host.folders.state)
         command = [*_NODE_COMMAND, "--json"]
         self._start(NODE, command, environ, user, lambda log: b'"event":"ready"' in log)
+        if process := self._running(NODE):
+            with suppress(OSError):  # Only root may lower it.
+                Path(f"/proc/{process.pid}/oom_score_adj").write_text(str(OOM_SCORE_ADJUST))
 
     def _inherited(self) -> Mapping[str, str]:
         """Returns our variables. Of root's, other users' processes get only those they need."""
@@ -195,8 +245,11 @@ class BackgroundServices:
             return None
         return process if process.alive else None
 
-    def remove_node(self, config: NodeConfig) -> None:
+    def stop_node(self, config: NodeConfig) -> None:
         self._stop(NODE, config.drain_timeout_s + STOP_MARGIN_S)
+
+    def remove_node(self, config: NodeConfig) -> None:
+        self.stop_node(config)
 
     def stop_etcd(self) -> None:
         self._stop(ETCD, STOP_MARGIN_S)
@@ -235,13 +288,13 @@ def as_user(user: str, *more_groups: str) -> dict[str, Any]:
     return {"user": account.pw_uid, "group": account.pw_gid, "extra_groups": groups}
 
 
-def require_access(host: Installation) -> None:
+def require_access(host: Installation, node_user: str = "") -> None:
     """Raises Failure if root has p2pkv or etcd in a place that their users cannot reach."""
     if not host.folders.is_system:
         return
     trials = {}
     if host.record.has_node:
-        trials[host.record.user] = [sys.executable, "-P", "-c", "import p2pkv"]
+        trials[node_user or host.record.user] = [sys.executable, "-P", "-c", "import p2pkv"]
     if host.record.etcd_program:
         trials[ETCD_ACCOUNT] = [host.record.etcd_program, "--version"]
     for user, command in trials.items():

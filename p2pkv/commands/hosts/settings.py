@@ -5,18 +5,32 @@ from __future__ import annotations
 import ipaddress
 import json
 import os
+import re
 import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
-from p2pkv.commands.hosts.addresses import free_port, with_port
+from p2pkv.commands.hosts.addresses import free_port, is_own, with_port
 from p2pkv.commands.hosts.installation import NODE_SETTINGS, Installation
 from p2pkv.commands.hosts.ticket import OF_THE_CLUSTER, JoinTicket
 from p2pkv.commands.output import USAGE, Failure
-from p2pkv.config import ClientConfig, GiB, NodeConfig, build, config_sources, load, replace
+from p2pkv.config import (
+    ClientConfig,
+    GiB,
+    NodeConfig,
+    build,
+    config_sources,
+    config_syntax,
+    host_files,
+    load,
+    replace,
+)
 from p2pkv.etcd.term_files import term_of
 from p2pkv.etcd.terms import Term
+from p2pkv.placement.records import View
+from p2pkv.transport.zeromq import endpoint_of
 
 ADVICE = {"prefault": True, "on_stop": "keep", "restart_timeout_s": 600}
 """Our advice for production. deploy/systemd/p2pkv.env has the same, and gives the reasons."""
@@ -32,6 +46,10 @@ ETCD_PORT = 7479
 ETCD_PEER_PORT = 7480
 DRAIN_S_MIN = 300
 DRAIN_S_PER_GIB = 4
+SEEDS_MAX = 4
+"""Clients get their own node as a seed, and others for the time that it is down."""
+_SEEDS = re.compile(r'^seeds = \[.*"\]$', re.MULTILINE)
+_EXPORT = re.compile(r"^[ \t]*export[ \t]+", re.MULTILINE)
 
 
 def compose(flags: Mapping[str, Any], taken: set[int]) -> NodeConfig:
@@ -48,20 +66,46 @@ def compose(flags: Mapping[str, Any], taken: set[int]) -> NodeConfig:
         port = free_port(config.bind, HTTP_PORT, taken)
         chosen["http_address"] = with_port(config.bind, port)
     if "drain_timeout_s" not in given:
-        gib = (config.memory_limit_bytes + config.disk_limit) // GiB
-        chosen["drain_timeout_s"] = max(DRAIN_S_MIN, DRAIN_S_PER_GIB * gib)
+        chosen["drain_timeout_s"] = drain_timeout_s(config)
     if config.disk_path:
         chosen["disk_path"] = [os.path.abspath(path) for path in config.disk_path]
     return replace(config, **chosen)
 
 
+def drain_timeout_s(config: NodeConfig) -> int:
+    """Returns the time that we advise for a drain of this node's memory and disk."""
+    gib = (config.memory_limit_bytes + config.disk_limit) // GiB
+    return max(DRAIN_S_MIN, DRAIN_S_PER_GIB * gib)
+
+
 def node_file(config: NodeConfig) -> str:
-    """Returns the content of p2pkv.env."""
+    """Returns the content of a new p2pkv.env."""
+    return _environment_file("this host's node", node_variables(config) | ucx_variables())
+
+
+def edit_node_file(host: Installation, variables: Mapping[str, str | None]) -> None:
+    """Sets variables in p2pkv.env, or removes those that are None. The other lines stay."""
+    new = {n: f"{n}={shlex.quote(value)}" for n, value in variables.items() if value is not None}
+    lines = []
+    for line in _lines_of(host.path(NODE_SETTINGS)):
+        name = line.partition("=")[0].strip()
+        if name in new or name not in variables:
+            lines.append(new.pop(name, line))
+    host.write(NODE_SETTINGS, "\n".join([*lines, *new.values(), ""]))
+
+
+def ucx_variables() -> dict[str, str]:
+    """Returns the settings of UCX in this process's environment, which the node needs too."""
+    return {name: value for name, value in sorted(os.environ.items()) if name.startswith("UCX_")}
+
+
+def node_variables(config: NodeConfig) -> dict[str, str]:
+    """Returns the variables that stand for these settings in p2pkv.env."""
     source = {}
     for name, (value, origin) in sorted(config_sources.given(config).items()):
         if value != "":
             source[name] = config_sources.GivenValue(_as_written(name, value), origin)
-    return _environment_file("this host's node", config_sources.variables(source))
+    return config_sources.variables(source)
 
 
 def _as_written(name: str, value: Any) -> Any:
@@ -79,13 +123,16 @@ def _as_written(name: str, value: Any) -> Any:
 def etcd_file(host: Installation, config: NodeConfig, taken: set[int]) -> str:
     """Returns the content of etcd.env, for a sole member that admits only our certificate."""
     (client_url,) = config.etcd.endpoints
+    listen_url, place = client_url, urlsplit(client_url)
+    if not is_own(str(place.hostname)):  # The host is behind NAT.
+        listen_url = f"https://{with_port(config.bind, place.port or ETCD_PORT)}"
     # Nobody uses the port for peers, but etcd always opens one.
     loopback = config.bind if ipaddress.ip_address(config.bind).is_loopback else "127.0.0.1"
     peer_url = f"https://{with_port(loopback, free_port(loopback, ETCD_PEER_PORT, taken))}"
     variables = {
         "ETCD_NAME": "p2pkv",
         "ETCD_DATA_DIR": str(host.folders.etcd_data),
-        "ETCD_LISTEN_CLIENT_URLS": client_url,
+        "ETCD_LISTEN_CLIENT_URLS": listen_url,
         "ETCD_ADVERTISE_CLIENT_URLS": client_url,
         "ETCD_LISTEN_PEER_URLS": peer_url,
         "ETCD_INITIAL_ADVERTISE_PEER_URLS": peer_url,
@@ -111,6 +158,22 @@ def client_file(config: NodeConfig, seeds: Sequence[str]) -> str:
     return "\n".join(lines) + "\n"
 
 
+def seeds_in(view: View) -> list[str]:
+    """Returns the control endpoints of the running nodes."""
+    return [record.control[0] for _, record in sorted(view.nodes.items())]
+
+
+def write_seeds(host: Installation, config: NodeConfig, others: Sequence[str]) -> None:
+    """Writes client.toml, or only its seeds if it exists. Former seeds fill the free places."""
+    path = host.path(host_files.CLIENT_FILE)
+    seeds = [endpoint_of(config.advertised, config.control_port), *others]
+    text = path.read_text() if path.exists() else client_file(config, seeds)
+    if line := _SEEDS.search(text):  # Seeds in another form are the operator's.
+        seeds += re.findall(r'"(.*?)"', line[0])[1:]
+        text = text.replace(line[0], f"seeds = {json.dumps([*dict.fromkeys(seeds)][:SEEDS_MAX])}")
+    host.write(host_files.CLIENT_FILE, text)
+
+
 def _environment_file(reader: str, variables: Mapping[str, str]) -> str:
     for name, value in variables.items():
         if not value.isprintable():
@@ -123,14 +186,32 @@ def _environment_file(reader: str, variables: Mapping[str, str]) -> str:
 def read_variables(path: Path) -> dict[str, str]:
     """Returns the variables in a file that systemd and a shell can read. Raises Failure."""
     variables = {}
-    for number, line in enumerate(path.read_text().splitlines(), 1):
+    for number, line in enumerate(_lines_of(path), 1):
         if line.strip() and not line.lstrip().startswith(("#", ";")):
-            name, _, value = line.partition("=")
+            name, equals, value = line.partition("=")
+            if not equals or not name.strip().isidentifier():
+                raise Failure(f"{path}, line {number}: write NAME=VALUE, or begin a comment with #")
             try:
                 variables[name.strip()] = " ".join(shlex.split(value))
             except ValueError as e:
                 raise Failure(f"{path}, line {number}: {e}") from None
     return variables
+
+
+def _lines_of(path: Path) -> list[str]:
+    """Returns the lines of a file of variables, without a leading ``export``. Raises Failure."""
+    try:
+        return _EXPORT.sub(
+            "", config_syntax.lines(config_syntax.decode(path.read_bytes()))
+        ).splitlines()
+    except UnicodeDecodeError:
+        raise Failure(f"{path}: save it as UTF-8") from None
+
+
+def exported(host: Installation) -> list[str]:
+    """Returns the variables in p2pkv.env whose lines begin with ``export``."""
+    text = config_syntax.decode(host.path(NODE_SETTINGS).read_bytes())
+    return re.findall(rf"(?m){_EXPORT.pattern}(\w+)=", text)
 
 
 def installed(host: Installation) -> NodeConfig:

@@ -30,6 +30,8 @@ WatchdogSignal=SIGKILL
 TimeoutStopSec=330
 LimitNOFILE=65536
 LimitMEMLOCK=infinity
+# The cache makes the node the OOM killer's first choice, although its death frees none of that.
+OOMScoreAdjust=-900
 MemorySwapMax=0
 Slice=system-p2pkv.slice
 # The kept memory in /dev/shm must outlive the process. DynamicUser would remove it too.
@@ -43,14 +45,17 @@ ProtectControlGroups=yes
 ProtectHome=yes
 ProtectKernelModules=yes
 ProtectKernelTunables=yes
-ProtectSystem=strict
-#ReadWritePaths=/mnt/nvme0/p2pkv
+# With `strict`, each folder of a disk tier would have to be named here too.
+ProtectSystem=full
 RestrictNamespaces=yes
 RestrictSUIDSGID=yes
 
 [Install]
 WantedBy=multi-user.target
 """
+
+FORMER_NODES = ("805a6946fab925130aefdf00774d0e3e774f671aecc87433eacc7a5a42a1ba0b",)
+"""The SHA-256 of that unit in earlier releases. Such a file has no edits, so it may be replaced."""
 
 SLICE = """\
 # Shared memory stays charged to the cgroup that first took it. A restart removes the service's

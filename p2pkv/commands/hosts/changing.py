@@ -1,0 +1,243 @@
+"""Changes a host's settings to those that a second ``p2pkv init`` or ``p2pkv join`` asks for.
+
+``plan`` checks all input and touches nothing. ``applied`` stops the node before it writes, so a run
+that is killed never leaves a node running with other settings than those in its file.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+import pwd
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from operator import attrgetter
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from p2pkv.commands import survey
+from p2pkv.commands.drain import request_drain
+from p2pkv.commands.hosts import addresses, own_etcd, requirements, settings
+from p2pkv.commands.hosts.installation import (
+    NODE_SETTINGS,
+    SHARED_FILES,
+    Installation,
+    engines_user,
+)
+from p2pkv.commands.hosts.programs import run
+from p2pkv.commands.hosts.services import require_access, services_of
+from p2pkv.commands.hosts.ticket import OF_THE_CLUSTER
+from p2pkv.commands.output import USAGE, Failure, progress, say
+from p2pkv.config import ClientConfig, NodeConfig, config_sources, replace
+from p2pkv.config.config_sources import variable_of
+from p2pkv.errors import P2PKVError
+from p2pkv.host.node_lock import remove_stale_locks
+from p2pkv.transport.zeromq import endpoint_of
+from p2pkv.types import NodeId
+
+_FOR_GOOD = "is fixed for the life of the cluster"
+_FIXED = {
+    **dict.fromkeys(OF_THE_CLUSTER, f"is shared by all hosts, so edit {NODE_SETTINGS} on each"),
+    "cluster": _FOR_GOOD,
+    "bucket_count": _FOR_GOOD,
+    "replication_factor": "is changed for the whole cluster by `p2pkv replicas`",
+    "node_id": "names this node's memory and disk until `p2pkv leave`",
+}
+"""The settings that a second run does not change, each with the reason."""
+
+
+class HostChange(NamedTuple):
+    """The settings and the user that a host has, and those that it is to get."""
+
+    before: NodeConfig
+    config: NodeConfig
+    user_before: str
+    user: str
+    variables: dict[str, str | None]
+    """The lines of p2pkv.env that change. None removes one."""
+
+
+def plan(
+    host: Installation, flags: Mapping[str, Any], user: str | None, task: str | None
+) -> HostChange:
+    """Returns what the options and variables ask for. Raises Failure or ConfigError.
+
+    ``task`` is an option such as --take-over, during which a working node must not stop.
+    """
+    before = settings.installed(host)
+    options = {field: value for field, value in flags.items() if value is not None}
+    if "memory_limit_bytes" in options and not host.record.has_node:
+        raise Failure("--memory: this host has no node, since it was made with --etcd-only", USAGE)
+    given = _from_variables(host, before, options) | options
+    if not addresses.is_own(before.bind):
+        _require_same_host(host, before, is_told="bind" in options)
+        given["bind"] = given.get("bind") or _choose_address(host, before)
+    config = replace(before, **given)
+    for field in _differences(before, config):
+        if field in _FIXED:
+            raise Failure(f"{_why_fixed(before, field)}; nothing was changed", USAGE)
+    config = replace(config, **_consequences(before, config))
+    addresses.free_port(config.bind, 0, set())
+    settings.node_file(config)  # This refuses what cannot be written.
+    if host.record.has_node and config.memory_limit_bytes > before.memory_limit_bytes:
+        requirements.require_memory(config)
+    user = host.record.user if user is None else engines_user(host.folders, user)
+    if user != host.record.user:
+        require_access(host, user)
+    former = settings.read_variables(host.path(NODE_SETTINGS))
+    written = settings.node_variables(config)
+    variables = {name: written.get(name) for name in map(variable_of, _differences(before, config))}
+    if not task:
+        ucx = settings.ucx_variables()
+        variables |= {name: ucx[name] for name in ucx if former.get(name) != ucx[name]}
+        if host.folders.has_systemd:  # It has skipped these lines, which are now written plainly.
+            variables = {name: former[name] for name in settings.exported(host)} | variables
+    elif (variables or user != host.record.user) and addresses.is_own(before.bind):
+        what = ", ".join(variables) or "the user"
+        raise Failure(f"change {what} in a run without {task}; nothing was changed", USAGE)
+    return HostChange(before, config, host.record.user, user, variables)
+
+
+def _differences(one: NodeConfig, other: NodeConfig) -> list[str]:
+    fields = config_sources.fields(NodeConfig)
+    return [field for field in fields if attrgetter(field)(one) != attrgetter(field)(other)]
+
+
+def _why_fixed(config: NodeConfig, field: str) -> str:
+    return f"{field} = {config_sources.shown(field, attrgetter(field)(config))} {_FIXED[field]}"
+
+
+def _from_variables(
+    host: Installation, before: NodeConfig, options: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Returns the settings in the environment that a second run takes, and names the others."""
+    known = config_sources.fields(ClientConfig)
+    source = config_sources.from_environment(NodeConfig, os.environ, known)
+    # The first run has copied the files that variables name, and etcd may have moved since.
+    skipped = {*SHARED_FILES, "etcd.endpoints", *options}
+    given = {f: value for f, (value, _) in source.items() if f not in skipped}
+    # Commands such as `drain` need a shell that has read p2pkv.env, which may have changed since.
+    has_read_the_file = {"key_file", "node_id", "control_port", "drain_timeout_s"} <= source.keys()
+    in_the_file = settings.read_variables(host.path(NODE_SETTINGS))
+    for field in _differences(before, replace(before, **given | dict(options))):
+        if field not in given:
+            continue
+        if has_read_the_file and variable_of(field) in in_the_file:
+            why = f"this shell has read {NODE_SETTINGS}, and may have an earlier value"
+        elif field in OF_THE_CLUSTER:
+            why = _why_fixed(before, field)
+        else:
+            continue
+        say(f"{variable_of(field)} is not taken: {why}.")
+        del given[field]
+    return given
+
+
+def _require_same_host(host: Installation, before: NodeConfig, *, is_told: bool) -> None:
+    """Tells a host with a new address from one that has another host's files. Raises Failure."""
+    # Root's folder is never shared, and in a cloud a host's name changes with its address.
+    if not (is_told or host.folders.is_system or host.record.host == platform.node()):
+        addresses.require_own(before.bind, host.folders.settings)
+    endpoint = endpoint_of(before.advertised, before.control_port)
+    (answer,) = survey.ask_nodes(settings.as_operator(before), [endpoint]).values()
+    if answer.stats and answer.stats.member.node == before.node_id:
+        raise Failure(
+            f"node {before.node_id!r} runs at {before.advertised}, so {host.folders.settings} is "
+            "that host's. If it is a copy, run `p2pkv leave --force` here, and join again",
+            USAGE,
+        )
+
+
+def _choose_address(host: Installation, config: NodeConfig) -> str:
+    if not host.record.etcd_program:
+        with suppress(Failure):
+            return addresses.toward_etcd(config.etcd.endpoints)
+    return addresses.own_address()
+
+
+def _consequences(before: NodeConfig, config: NodeConfig) -> dict[str, Any]:
+    """Returns new values for the settings that the first run has derived from the changed ones."""
+    derived: dict[str, Any] = {}
+    if config.bind != before.bind:
+        if config.http and config.http[0] == before.bind:
+            derived["http_address"] = addresses.with_port(config.bind, config.http[1])
+        if config.advertise == before.bind == before.advertise:
+            derived["advertise"] = config.bind
+    if config.drain_timeout_s == before.drain_timeout_s == settings.drain_timeout_s(before):
+        derived["drain_timeout_s"] = settings.drain_timeout_s(config)
+    if config.disk_path != before.disk_path:
+        derived["disk_path"] = [os.path.abspath(path) for path in config.disk_path]
+    return derived
+
+
+@contextmanager
+def applied(host: Installation, change: HostChange) -> Iterator[None]:
+    """Writes the change for a block that starts the host's processes.
+
+    If they do not start, the former settings are restored. Raises Failure.
+    """
+    former, variables = settings.read_variables(host.path(NODE_SETTINGS)), change.variables
+    is_changed = bool(variables) or change.user != change.user_before
+    if is_changed:
+        say(f"Changing {', '.join(variables) or 'the user'}.")
+        _write(host, change.before, variables, change.user)
+    try:
+        yield
+    except Failure as e:
+        if not is_changed or not addresses.is_own(change.before.bind):
+            raise
+        _write(host, change.config, {n: former.get(n) for n in variables}, change.user_before)
+        if host.record.has_node:
+            say(str(e))
+            services_of(host).start_node(settings.installed(host))
+            raise Failure("the node runs with its former settings again", e.code) from None
+        raise
+
+
+def _write(
+    host: Installation, running: NodeConfig, variables: Mapping[str, str | None], user: str
+) -> None:
+    if host.record.has_node:
+        with progress("stopping the node"):
+            services_of(host).stop_node(running)
+    settings.edit_node_file(host, variables)
+    config = settings.installed(host)
+    if user != host.record.user:
+        _change_owner(host, config, user)
+        host.update(user=user)
+        host.grant_access()
+    if host.record.has_node:
+        settings.write_seeds(host, config, ())
+
+
+def _change_owner(host: Installation, config: NodeConfig, user: str) -> None:
+    """Gives the stopped node's memory, state and disk to its new user, so that its values stay."""
+    remove_stale_locks()
+    account = pwd.getpwnam(user)
+    owner = f"+{account.pw_uid}:+{account.pw_gid}"
+    paths = requirements.memory_files(config)
+    for folder in filter(Path.is_dir, map(Path, config.disk_path)):
+        paths += [folder.resolve(), *folder.glob("p2pkv.*")]
+    former = host.path(SHARED_FILES["key_file"]).stat().st_uid
+    with suppress(KeyError):  # The former user's account may be gone.
+        former = pwd.getpwnam(host.record.user).pw_uid
+    # Anybody can put a file into /dev/shm, and the former user can put links into its folders.
+    options = ["--no-dereference", f"--from=+{former}"]
+    if paths:
+        run("chown", *options, owner, *paths)
+    if host.folders.node_state.exists():
+        run("chown", "--recursive", *options, owner, host.folders.node_state.resolve())
+
+
+def finish(host: Installation) -> None:
+    """Ends the drain of an unfinished ``leave``, and gives clients the nodes that run now."""
+    if not host.record.has_node:
+        return
+    config = settings.installed(host)
+    if host.record.is_leaving:
+        request_drain(settings.as_operator(config), NodeId(config.node_id), draining=False)
+        host.update(is_leaving=False)
+    if trial := requirements.trial_in_the_way(host, config):
+        say(f"p2pkv: warning: {trial}")
+    with suppress(P2PKVError, Failure):  # A running node does not need etcd.
+        settings.write_seeds(host, config, settings.seeds_in(own_etcd.read_cluster(config)))
