@@ -148,7 +148,7 @@ def _measured(kv: Client, wanted: str, node: NodeStats, keys: Sequence[str]) -> 
             kv.unregister_buffer(memory)
         kv.batch_delete(keys)
     welcome = kv._ops.router.welcomes.of.get(node.member)
-    why = why_not if why_not and path == "tcp" else _why(path, node, welcome)
+    why = why_not if why_not and path == "tcp" else _why(path, node, welcome, kv._config.key_file)
     return PathMeasurement(
         node=str(node.member),
         path=path,
@@ -194,10 +194,14 @@ def _await_probe(driver: SocketDriver, member: Member) -> None:
         route.wait(routes.limits(clock.monotonic() + PROBE_NS))
 
 
-def _why(path: str, node: NodeStats, welcome: Welcome | None) -> str:
+def _why(path: str, node: NodeStats, welcome: Welcome | None, key_file: str) -> str:
     if path == "tcp" and node.labels.get("trusted") == "false":
         return UNTRUSTED
-    if path in ("tcp", "ucx") and welcome is not None and (why := why_not_mapped(welcome)):
+    if (
+        path in ("tcp", "ucx")
+        and welcome is not None
+        and (why := why_not_mapped(welcome, key_file))
+    ):
         return why
     there = Ability[node.labels.get("ucx", "none").upper()]
     choice = choose("auto", path == "shm", ucx_library.ability("auto"), there)

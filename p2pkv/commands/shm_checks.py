@@ -20,13 +20,15 @@ NO_INDEX = "every read asks the node, and tensors of GPUs go through page-locked
 
 def shared_memory_checks(config: ClientConfig, endpoints: Sequence[str]) -> list[DoctorCheck]:
     """Returns a check for each of these nodes that is on this host. Nothing is put into them."""
-    checks = (check_of(welcome, config.path) for welcome in _welcomes(config, endpoints))
+    checks = (
+        check_of(welcome, config.path, config.key_file) for welcome in _welcomes(config, endpoints)
+    )
     return sorted(filter(None, checks), key=lambda check: check.check)
 
 
-def check_of(welcome: Welcome, path: str) -> DoctorCheck | None:
+def check_of(welcome: Welcome, path: str, key_file: str = "") -> DoctorCheck | None:
     """Maps what a client with this ``path`` would map. Returns None for a node of another host."""
-    name, arena = f"shm {welcome.member}", mapped(welcome)
+    name, arena = f"shm {welcome.member}", mapped(welcome, key_file)
     if arena is None and not is_on_this_host(welcome):
         return None
     if path != "auto":
@@ -34,7 +36,7 @@ def check_of(welcome: Welcome, path: str) -> DoctorCheck | None:
             name, "note", "not used", f"path = {path!r} rules it out: leave it at 'auto'"
         )
     if arena is None:
-        return DoctorCheck(name, "note", "not used", why_not_mapped(welcome))
+        return DoctorCheck(name, "note", "not used", why_not_mapped(welcome, key_file))
     if welcome.index is None:
         return DoctorCheck(name, "note", NO_INDEX, "the node runs with published_index = false")
     if arena.index is None:

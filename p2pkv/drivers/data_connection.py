@@ -94,7 +94,12 @@ class DataConnection(Stream):
     ) -> None:
         local = bool(transfers.address) and session.of_client
         sock, preface, self._prover = open_data(
-            welcome, session.id, local=local, patient=bool(transfers.size), hasty=session.of_client
+            welcome,
+            session.id,
+            local=local,
+            patient=bool(transfers.size),
+            hasty=session.of_client,
+            owner=transfers.owner,
         )
         self.session = session
         self.transfers = transfers

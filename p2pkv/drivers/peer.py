@@ -322,7 +322,7 @@ class NodePeer:
             return
         if self._attaching or now < self._no_data_before or self._lacks_encryption():
             return
-        arena = arena_of(welcome) if wanted == "auto" else None
+        arena = arena_of(welcome, home.config.key_file) if wanted == "auto" else None
         if arena is not None:
             lessor = partial(Lessor, arena, welcome, self.link.session.id, home.config.limits)
             self._open_data(welcome, SharedTransfers(arena, lessor, home.loop, home.threads))

@@ -61,6 +61,8 @@ class Transfers:
     """The path that large values take at the moment."""
     address = size = 0
     """Where the node's memory is mapped, and its size. Both are 0 if it cannot be reached."""
+    owner: int | None = None
+    """The user who owns that memory, if it is mapped."""
     route: Route | None = None
     """The route by which RDMA reaches that memory."""
     needs_route = False
@@ -147,7 +149,7 @@ class SharedTransfers(Transfers):
         threads: Executor | None,
     ) -> None:
         self.arena = arena
-        self.address, self.size = arena.address, arena.size
+        self.address, self.size, self.owner = arena.address, arena.size, arena.owner
         self._new_lessor = new_lessor
         self._lessor: Lessor | None = None
         self._loop = loop

@@ -89,6 +89,7 @@ class SharedArena:
         self.pages_id = pages_id if found == proof and any(pages_id) else b""
         """Two boots with the same id have the same pages. It is empty if the node gives none."""
         self.path = path
+        self.owner = os.fstat(fd).st_uid
         self.view = memoryview(mapping)
         self.size = len(mapping)
         self._fd = os.dup(fd)
@@ -107,11 +108,8 @@ class SharedArena:
         leave_memory(self)
 
     @classmethod
-    def open(cls, path: str, size: int, proof: bytes) -> SharedArena | None:
-        """Maps the file if it holds the node's proof and belongs to this user, or returns None.
-
-        Another user could shorten a file of their own, which kills whoever reads the mapping.
-        """
+    def open(cls, path: str, size: int, proof: bytes, key_file: str = "") -> SharedArena | None:
+        """Maps the file if it holds the node's proof and its owner is trusted, or returns None."""
         try:
             fd = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
         except (OSError, ValueError) as e:
@@ -119,7 +117,7 @@ class SharedArena:
             return None
         try:
             status = os.fstat(fd)
-            ours = stat.S_ISREG(status.st_mode) and status.st_uid == os.geteuid()
+            ours = stat.S_ISREG(status.st_mode) and _is_trusted(status.st_uid, key_file)
             if not ours or len(proof) < PROOF_BYTES_MIN or os.pread(fd, len(proof), size) != proof:
                 return None
             file = (cls, status.st_dev, status.st_ino, proof)
@@ -236,6 +234,21 @@ class SharedArena:
         return is_value(self.view, offset, key, size, version)
 
 
+def _is_trusted(owner: int, key_file: str) -> bool:
+    """Returns True if this process may map a file of that user.
+
+    The owner could shorten the file, which kills whoever reads the mapping. So a process trusts its
+    own user. Root, as which engines run in containers, also trusts the owner of its key file.
+    """
+    if owner == os.geteuid():
+        return True
+    try:
+        return os.geteuid() == 0 and os.stat(os.path.expanduser(key_file)).st_uid == owner
+    except OSError as e:
+        raise_if_interrupt(e)
+        return False
+
+
 def is_value(view: memoryview, offset: int, key: bytes, size: int, version: int) -> bool:
     """Returns True if the header before ``offset`` is that of this value."""
     return are_values(view[offset - HEADER_BYTES : offset], [(key, size, version)])[0]
@@ -275,9 +288,9 @@ def host_id() -> int | None:
         return None
 
 
-def mapped(welcome: wire.Welcome) -> SharedArena | None:
+def mapped(welcome: wire.Welcome, key_file: str = "") -> SharedArena | None:
     """Maps a node's memory and its index, as far as possible. Returns None for another host's."""
-    arena = SharedArena.open(*welcome.arena) if welcome.arena else None
+    arena = SharedArena.open(*welcome.arena, key_file) if welcome.arena else None
     if arena is None or not arena.hold(welcome.member.boot):
         return None
     if arena.index is None and welcome.index is not None:
@@ -288,10 +301,10 @@ def mapped(welcome: wire.Welcome) -> SharedArena | None:
     return arena
 
 
-def arena_of(welcome: wire.Welcome) -> SharedArena | None:
+def arena_of(welcome: wire.Welcome, key_file: str = "") -> SharedArena | None:
     """Works like ``mapped``, and logs why memory of this host could not be mapped."""
-    arena = mapped(welcome)
-    if arena is None and (why := why_not_mapped(welcome)):
+    arena = mapped(welcome, key_file)
+    if arena is None and (why := why_not_mapped(welcome, key_file)):
         _warn_once(f"values of p2pkv node {welcome.member} take a slower path than shm: {why}")
     elif arena is not None and arena.index is None and arena.index_error:
         _warn_once(f"the index of p2pkv node {welcome.member} is not used, as {arena.index_error}")
@@ -314,7 +327,7 @@ def is_on_this_host(welcome: wire.Welcome) -> bool:
     return bool(welcome.data) and is_here(welcome.data[0])
 
 
-def why_not_mapped(welcome: wire.Welcome) -> str:
+def why_not_mapped(welcome: wire.Welcome, key_file: str = "") -> str:
     """Returns why a node's memory could not be mapped and what to do, or "" for another host's."""
     if not welcome.arena or not is_on_this_host(welcome):
         return ""
@@ -330,8 +343,13 @@ def why_not_mapped(welcome: wire.Welcome) -> str:
     except (OSError, ValueError) as e:
         raise_if_interrupt(e)
         return f"{but} cannot be looked at: {e}"
-    if owner != os.geteuid():
-        return f"{but} belongs to {_user(owner)}, not {_user(os.geteuid())}: run both as one user"
+    if not _is_trusted(owner, key_file):
+        way_out = "run both as one user"
+        if os.geteuid() == 0 and key_file:
+            way_out += f", or let {_user(owner)} own the key file"
+        return f"{but} belongs to {_user(owner)}, not {_user(os.geteuid())}: {way_out}"
+    if owner != os.geteuid() and not os.access(path, os.R_OK | os.W_OK):
+        return f"{but} is closed to root: give the container the capability DAC_OVERRIDE"
     return f"{but} cannot be mapped, or was replaced: see its mode, `ulimit -v` and `ulimit -n`"
 
 

@@ -97,17 +97,24 @@ def is_here(endpoint: str) -> bool:
 
 
 def open_data(
-    welcome: wire.Welcome, session: bytes, *, local: bool, patient: bool, hasty: bool = False
+    welcome: wire.Welcome,
+    session: bytes,
+    *,
+    local: bool,
+    patient: bool,
+    hasty: bool = False,
+    owner: int | None = None,
 ) -> tuple[socket.socket, bytes, challenge.Prover | tls.Handshake | None]:
     """Starts connecting to a node's data endpoint. Raises OSError or ValueError.
 
     Returns the socket, the bytes to send first, and, with a key, the prover for the node's
     challenge, or TLS's handshake. ``local`` says that the node is proven to be on this host.
-    ``patient`` applies ``wait_for_ever``; without it, ``hasty`` applies ``give_up_soon``.
+    ``patient`` applies ``wait_for_ever``; without it, ``hasty`` applies ``give_up_soon``. ``owner``
+    is the user whose memory this process has mapped for that node.
     """
     if not welcome.data:
         raise ValueError("the node has no data endpoint")
-    sock = _connect_locally(welcome.data) if local else None
+    sock = _connect_locally(welcome.data, owner) if local else None
     if sock is None:
         sock = _connect(welcome.data[0])
         if patient:
@@ -141,11 +148,11 @@ def _connect(endpoint: str) -> socket.socket:
     return sock
 
 
-def _connect_locally(endpoints: Sequence[str]) -> socket.socket | None:
+def _connect_locally(endpoints: Sequence[str], owner: int | None) -> socket.socket | None:
     """Returns a connection to the node's Unix socket, or None.
 
     In another network namespace anybody may hold that name, so the peer must be this process's
-    user.
+    user, or ``owner``.
     """
     for name in (e.removeprefix(LOCAL) for e in endpoints if e.startswith(LOCAL)):
         sock = socket.socket(socket.AF_UNIX)
@@ -153,7 +160,7 @@ def _connect_locally(endpoints: Sequence[str]) -> socket.socket | None:
         try:
             sock.connect("\0" + name)
             whose = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-            if _CREDENTIALS.unpack(whose)[1] == os.geteuid():
+            if _CREDENTIALS.unpack(whose)[1] in (os.geteuid(), owner):
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, LOOPBACK_BUFFER_BYTES)
                 leave_socket(sock)
                 return sock

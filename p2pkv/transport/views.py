@@ -58,7 +58,7 @@ class Lessor:
         self._memory = arena.map_read_only()
         self.path, self.address, self.size = arena.path, address_of(self._memory), arena.size
         self._socket, self._preface, self._prover = open_data(
-            welcome, session, local=True, patient=True
+            welcome, session, local=True, patient=True, owner=arena.owner
         )
         self._protocol = ClientConnection(limits)
         self._lost = Lost("the connection of the views was lost")

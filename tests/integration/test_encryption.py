@@ -142,7 +142,7 @@ async def test_no_link_shows_a_key_or_a_value(required):
 
 
 def test_views_are_encrypted_where_the_unix_socket_is_out_of_reach(required, monkeypatch):
-    monkeypatch.setattr(stream, "_connect_locally", lambda endpoints: None)
+    monkeypatch.setattr(stream, "_connect_locally", lambda endpoints, owner: None)
     key = required.key_of("a", prefix=KEY)
     with required.client(timeout=20) as kv:
         kv.put(key, MARKER * 1000)

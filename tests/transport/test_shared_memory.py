@@ -160,6 +160,17 @@ def test_a_file_of_another_user_is_not_mapped(arena: Arena) -> None:
     assert SharedArena.open(str(arena.path), arena.size, arena.proof) is None
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+@pytest.mark.parametrize("key_owner", [0, 65533, 65534])
+def test_root_maps_a_file_of_its_keys_owner(arena: Arena, tmp_path: Path, key_owner: int) -> None:
+    key = tmp_path / "key"
+    key.touch()
+    os.chown(key, key_owner, 0)
+    os.chown(arena.path, 65534, 65534)
+    found = SharedArena.open(str(arena.path), arena.size, arena.proof, str(key))
+    assert (found is not None) == (key_owner == 65534)
+
+
 def test_a_mapping_that_is_no_longer_needed_gives_its_files_back(arena: Arena) -> None:
     files = len(os.listdir("/proc/self/fd"))
     for _ in range(20):

@@ -105,9 +105,13 @@ def test_the_unix_socket_is_taken_on_the_host_where_our_own_user_listens(
     with socket.create_server(("127.0.0.1", 0)) as tcp, socket.socket(socket.AF_UNIX) as unix:
         data = f"tcp://127.0.0.1:{tcp.getsockname()[1]}", LOCAL + name
 
-        def family(local: bool) -> int:
+        def family(local: bool, owner: int | None = None) -> int:
             with open_data(
-                wire.Welcome(PEER, 1, wire.Abilities(), data), b"", local=local, patient=True
+                wire.Welcome(PEER, 1, wire.Abilities(), data),
+                b"",
+                local=local,
+                patient=True,
+                owner=owner,
             )[0] as s:
                 return s.family
 
@@ -116,7 +120,7 @@ def test_the_unix_socket_is_taken_on_the_host_where_our_own_user_listens(
         unix.listen()
         assert (family(True), family(False)) == (socket.AF_UNIX, socket.AF_INET)
         monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
-        assert family(True) == socket.AF_INET
+        assert (family(True), family(True, os.getuid())) == (socket.AF_INET, socket.AF_UNIX)
 
 
 # -- parts
