@@ -1,7 +1,7 @@
 # What the scenarios for Kubernetes share.
 source tests/deploy/scenario.sh
 
-nodes=app.kubernetes.io/name=p2pkv
+nodes='app.kubernetes.io/name=p2pkv,!job-name'  # The pod of the chart's Job has the nodes' labels.
 pod_on() { kubectl get pods -l $nodes --field-selector "spec.nodeName=$1" -o name; }
 no_pod_on() { [[ -z $(pod_on "$1") ]]; }
 restarts_on() { kubectl get "$(pod_on "$1")" -o jsonpath='{.status.containerStatuses[0].restartCount}'; }
@@ -10,12 +10,15 @@ members=app.kubernetes.io/name=p2pkv-etcd
 etcd_ready() { [[ $(kubectl get pods -l $members --no-headers | grep -c '1/1 *Running') = "$1" ]]; }  # MEMBERS
 no_pods() { [[ -z $(kubectl get pods -o name) ]]; }
 in_node() { kubectl exec -i "$(pod_on host1)" -- "$@"; }
-node_processes() { kubectl get pods -l $nodes -o jsonpath='{..containerID}' | sha256sum; }
 records_are_back() { in_node python - <deploy/helm/p2pkv/files/wait_for_records.py >/dev/null; }
 no_default_class() { kubectl annotate storageclass lab storageclass.kubernetes.io/is-default-class- >/dev/null; }
 in_client() { kubectl exec -i "${client:-client}" -- "$@"; }
 upgrade() { helm upgrade p2pkv deploy/helm/p2pkv --reuse-values "$@" >/dev/null; }
 rolled_out() { kubectl rollout status daemonset/p2pkv --timeout="${1:-600}s" >/dev/null; }
+
+node_processes() {  # [KUBECTL-ARGUMENTS...]: prints the ids of the current containers.
+    kubectl get pods -l $nodes "$@" -o jsonpath='{.items[*].status.containerStatuses[*].containerID}'
+}
 
 show_state() {
     kubectl get pods -o wide

@@ -22,7 +22,7 @@ END
 
 fill_cluster() {
     within 300 etcd_ready 3
-    start_client client host1
+    start_client client host1 's/image: p2pkv:.*/image: p2pkv:0.5.0/'  # A client may be one release ahead.
     within 180 settled
     in_node p2pkv tenants add team --out /dev/shm/team.key >/dev/null
     as_team put greeting hello >/dev/null
