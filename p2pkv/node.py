@@ -237,7 +237,7 @@ class Node:
         self._compose_replication(authority, member)
         self._compose_placement(authority)
         self._compose_hot_copies()
-        self._monitor = Monitor(self._make_metrics(), self._driver, self.http_url)
+        self._monitor = Monitor(self._make_metrics(), self._driver, authority, self.http_url)
         self._site = Site(self._monitor, self._listeners.guard)
         self._route_requests()
         self._last_stats = None
@@ -541,6 +541,7 @@ class Node:
             self._scrub.run(),
             self.liveness.run(),
             self._link_prober.run(),
+            self._monitor.etcd_alarms.run(),
             self._monitor.run(self._rhythm.for_events(MONITOR_STRETCH, CHORES_STRETCH)),
         ]
         if self._handlers.disk:

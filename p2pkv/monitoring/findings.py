@@ -216,6 +216,21 @@ def _etcd(seen: Observation) -> Findings:
         yield Finding(WARNING, "etcd", message, "check etcd and `etcd.endpoints`")
 
 
+def _etcd_alarms(seen: Observation) -> Findings:
+    for alarm in sorted({alarm for _, said in _each(seen) for alarm in said.report.etcd_alarms}):
+        if alarm == "NOSPACE":
+            cause = "is over its quota"
+            remedy = (
+                "run `etcdctl compact REVISION` with the revision from `etcdctl endpoint status "
+                "-w json`, then `etcdctl defrag --cluster` and `etcdctl alarm disarm`"
+            )
+        else:
+            cause = f"has raised the alarm {alarm}"
+            remedy = "replace the member that `etcdctl alarm list` names"
+        message = f"etcd {cause}, so no node can start, and nothing moves or fails over"
+        yield Finding(WARNING, "etcd", message, remedy)
+
+
 def slow_etcd(round_trip_s: float) -> Findings:
     """Yields a warning if the round trip that ``doctor`` measured to an etcd member is too long."""
     if round_trip_s >= SLOW_ETCD_S:
@@ -448,6 +463,7 @@ _RULES = (
     _silent,
     _dead,
     _restarting,
+    _etcd_alarms,
     _etcd,
     _fenced,
     _links,

@@ -20,12 +20,14 @@ from p2pkv.membership import members
 from p2pkv.membership.rhythm import Pause
 from p2pkv.monitoring import logs
 from p2pkv.monitoring.engines import Engines
+from p2pkv.monitoring.etcd_alarms import EtcdAlarms
 from p2pkv.monitoring.event_log import EventLog, News
 from p2pkv.monitoring.metrics import Metrics
 from p2pkv.monitoring.observation import Observation, control_endpoints, moving
 from p2pkv.monitoring.polling import Poller
 from p2pkv.monitoring.prometheus import Scrape
 from p2pkv.monitoring.reports import HOT_COPY, KeyTrace, NodeReport
+from p2pkv.placement.authority import Authority
 from p2pkv.placement.planner import copies, registered
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
@@ -50,12 +52,13 @@ _OPTIONS = {"write_once": WRITE_ONCE, "soft_pin": SOFT_PIN, "hard_pin": HARD_PIN
 class Monitor:
     """Monitors one node. ``parts`` are its components, and ``url`` is its HTTP address or ""."""
 
-    def __init__(self, parts: Metrics, driver: AsyncDriver, url: str) -> None:
+    def __init__(self, parts: Metrics, driver: AsyncDriver, authority: Authority, url: str) -> None:
         self._parts = parts
         self._url = url
         self._me, self._view = parts.cluster_view.me, parts.cluster_view.view
         self._event_log = EventLog(self._me, self._view, parts.listeners.gossip.is_refused_by)
         self._engines = Engines()
+        self.etcd_alarms = EtcdAlarms(authority)
         self._poller = Poller(driver, POLL_TIMEOUT_S)
         self._start_time = time.time()
         self._changed_ns = 0
@@ -242,6 +245,7 @@ class Monitor:
         probed = [e for e in self._parts.detector.entries() if e.status in members.PRESENT]
         report = NodeReport(
             without_etcd=without_etcd,
+            etcd_alarms=self.etcd_alarms.raised,
             stalled=self._stalled(now) if without_etcd else 0,
             rates=self._rates(),
             round_trips_s={

@@ -39,6 +39,8 @@ class EngineUsage(msgspec.Struct, frozen=True):
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     without_etcd: bool = False
+    etcd_alarms: list[str] = []
+    """The names of the alarms that etcd has raised, such as NOSPACE."""
     stalled: int = 0
     """The number of buckets that the node should serve, but may not without etcd."""
     rates: dict[str, float] = {}

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import re
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
@@ -76,6 +77,13 @@ class Authority(Protocol):
 
     async def close(self) -> None:
         """Closes the connection. The session then expires, unless ``deregister`` has ended it."""
+
+    async def alarms(self) -> list[str]:
+        """Returns the names of etcd's alarms, such as NOSPACE.
+
+        Raises ConfigError or InvalidArgument if etcd does not tell them to this user.
+        """
+        ...
 
     async def turn_to(self, term: Term) -> None:
         """Goes on with the etcd of this term, if that is a higher one."""
@@ -286,6 +294,10 @@ class EtcdAuthority:
 
     async def open(self) -> None:
         await self._client.open()
+
+    async def alarms(self) -> list[str]:
+        errors = (await self._client.status()).errors
+        return sorted(set(re.findall(r"alarm: *(\w+)", " ".join(errors))))
 
     async def close(self) -> None:
         await self._registration.close()

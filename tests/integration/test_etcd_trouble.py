@@ -14,8 +14,10 @@ import pytest
 from clusters import SOON_EXPIRY, SOON_FENCE, Cluster
 from seeds import new_seed
 from support import Traffic, figure
+from typer.testing import CliRunner
 
 from p2pkv import Client, Unreachable
+from p2pkv.cli import app
 from p2pkv.errors import ConfigError
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.etcd import enable_auth, survives_kills
@@ -131,7 +133,7 @@ def fill(etcd: EtcdCluster) -> Callable[[], object]:
     def free() -> None:
         revision = json.loads(etcd.ctl("get", "ballast", "--write-out=json"))["header"]["revision"]
         etcd.ctl("compact", str(revision))
-        etcd.ctl("defrag")
+        etcd.ctl("defrag", "--cluster")
         etcd.ctl("alarm", "disarm")
 
     return free
@@ -162,6 +164,24 @@ def test_a_refusal_by_etcd_ends_no_node_and_is_told_with_its_end(
             assert node.log(1 << 20).count("does not serve this node") <= 2
         cluster.add_node()
         assert kv.batch_get(keys) == [b"1"] * 50
+
+
+@pytest.mark.slow
+def test_status_warns_while_etcd_is_over_its_quota() -> None:
+    with (
+        EtcdCluster(extra_arguments=["--quota-backend-bytes=500000"]) as etcd,
+        Cluster(1, etcd=etcd, bucket_count=8) as cluster,
+    ):
+
+        def status() -> str:
+            where = [f"--cluster={cluster.name}", f"--seeds={cluster.endpoint('n0')}"]
+            return CliRunner().invoke(app, ["status", *where]).stdout
+
+        free = fill(etcd)
+        cluster.wait(lambda: "etcd is over its quota" in status(), "status warns")
+        assert "all is well" not in status()
+        free()
+        cluster.wait(lambda: "all is well" in status(), "the warning ends")
 
 
 @pytest.mark.slow

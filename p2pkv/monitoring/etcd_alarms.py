@@ -1,0 +1,35 @@
+"""Keeps track of etcd's alarms, for a node's report.
+
+An etcd that is over its quota refuses writes, but still answers reads and renews sessions. A node
+that has nothing to write would therefore notice nothing until a failover is refused.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from p2pkv.errors import AuthorityUnavailable, ConfigError, InvalidArgument
+from p2pkv.placement.authority import Authority
+
+ASK_EVERY_S = 3.0
+REFUSED_PAUSE_S = 600.0
+"""Some versions of etcd tell only root of their alarms, and log each refusal."""
+
+
+class EtcdAlarms:
+    """Asks etcd for its alarms, and keeps the names from the last answer in ``raised``."""
+
+    def __init__(self, authority: Authority) -> None:
+        self._authority = authority
+        self.raised: list[str] = []
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(ASK_EVERY_S)
+            try:
+                self.raised = await self._authority.alarms()
+            except AuthorityUnavailable:
+                self.raised = []
+            except (ConfigError, InvalidArgument):
+                self.raised = []
+                await asyncio.sleep(REFUSED_PAUSE_S)
