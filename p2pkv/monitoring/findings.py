@@ -286,7 +286,10 @@ def _provisional(seen: Observation) -> Findings:
     if waiting:
         absent = listed({m for record in waiting for m in copies(record)} - set(seen.alive))
         buckets = counted(sum(waiting.values()), "bucket waits", "buckets wait")
-        remedy = "they start again empty after `reset_after_s` if half of the former nodes run"
+        remedy = (
+            "they are reset after `reset_after_s` if half of the former nodes run, and keep their "
+            "write-once values only if you `p2pkv forget` all dead nodes before that"
+        )
         yield Finding(ERROR, "buckets", f"{buckets} for {absent}, since etcd lost data", remedy)
 
 

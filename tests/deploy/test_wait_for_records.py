@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from clusters import SOON_EXPIRY, Cluster
+from clusters import Cluster
 
 from p2pkv.testing.etcd import empty
 
@@ -31,7 +31,7 @@ def waiting(cluster, *dead):
 @pytest.mark.long
 def test_the_records_of_an_earlier_loss_do_not_end_the_wait(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    with Cluster(1, bucket_count=8, **SOON_EXPIRY) as cluster:
+    with Cluster(1, bucket_count=8) as cluster:
         empty(cluster.etcd)
         with waiting(cluster, "other") as script:
             assert script.wait() == 0
