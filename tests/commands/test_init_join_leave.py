@@ -20,7 +20,7 @@ from typer.testing import CliRunner
 from p2pkv import Client
 from p2pkv.cli import app
 from p2pkv.commands import mooncake
-from p2pkv.commands.hosts import addresses, settings, ticket, units
+from p2pkv.commands.hosts import addresses, installation, leaving, own_etcd, settings, ticket, units
 from p2pkv.commands.hosts.installation import HostFolders, Installation, InstallRecord, engines_user
 from p2pkv.commands.output import UNREACHABLE, USAGE, Failure
 from p2pkv.config import ClientConfig, NodeConfig, config_sources, host_files, load
@@ -298,6 +298,21 @@ def test_two_hosts_make_a_cluster_and_leave_it(hosts, monkeypatch):
     assert second.files() == before
     second.run("join", path, "--renew")
     assert [file.name for file, old in before.items() if file.read_bytes() != old] == ["etcd.crt"]
+
+    # This is the state after Ctrl-C in `leave`.
+    def interrupt(view, node):
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(leaving, "held", interrupt)
+        patch.setattr(installation, "_lock", lambda folder: None)
+        with pytest.raises(KeyboardInterrupt):
+            leaving.leave(force=False)
+    second.run("join", path)
+    config = load(NodeConfig, {}, environ=settings.read_variables(second.folder / "p2pkv.env"))
+    view = own_etcd.await_view(config, 60, lambda v: not v.nodes[second.node_id].draining)
+    assert not view.nodes[second.node_id].draining
+    assert config.bind in (first.folder / "client.toml").read_text()
 
     assert f"{second.node_id} still need" in first.run("leave", code=1)
     second.run("leave")

@@ -40,8 +40,6 @@ add_disk() {  # OWNER: as docs/disk.md says. It takes effect at the next start.
     on install -d -o "$1" /mnt/nvme0/p2pkv
     setting P2PKV_DISK_PATH /mnt/nvme0/p2pkv
     setting P2PKV_DISK_LIMIT 512MiB
-    on sed -i 's/^#ReadWritePaths/ReadWritePaths/' /etc/systemd/system/p2pkv.service
-    on systemctl daemon-reload
 }
 
 reboot_host() {

@@ -3,7 +3,7 @@
 hosts=3
 source tests/deploy/in_systemd.sh
 source tests/deploy/joined_hosts.sh
-snapshot() { on sh -c 'stat -c "%n %y" /etc/p2pkv/*; systemctl show -p MainPID p2pkv p2pkv-etcd'; }
+snapshot() { on sh -c 'stat -Lc "%n %y" /etc/p2pkv/*; systemctl show -p MainPID p2pkv p2pkv-etcd'; }
 certificate() { on sha256sum /etc/p2pkv/etcd.crt; }
 make_cluster
 values fill 100
@@ -14,6 +14,9 @@ not in_client cat /etc/p2pkv/etcd.key 2>/dev/null
 not in_client cat /etc/p2pkv/ticket 2>/dev/null
 not on curl -ksm 20 https://10.77.0.11:7479/version
 
+init >/dev/null
+on grep -q 10.77.0.13 /etc/p2pkv/client.toml  # A second run adds the later hosts to the seeds.
+ticket | host=host2 join >/dev/null
 before=$(on_each_host snapshot)
 init >/dev/null
 ticket | host=host2 join >/dev/null

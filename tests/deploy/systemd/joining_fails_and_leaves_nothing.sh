@@ -11,9 +11,16 @@ refused 'did not start.*disk_path' in_shell P2PKV_DISK_PATH=/usr/share P2PKV_DIS
     p2pkv init --memory 256MiB --user inference
 nothing_remains
 
+in_client p2pkv up --nodes 1 --memory 64MiB --detach >/dev/null
+refused 'p2pkv down` as inference' init
+in_client p2pkv down >/dev/null
+
+on sh -c 'for d in /var/lib/p2pkv /var/lib/p2pkv-etcd; do mount --mkdir -t tmpfs none $d; done'
 init >/dev/null
 ticket >"$LAB/earlier"
 p2pkv leave
+not on test -e /etc/p2pkv
+expect "files in the mounted folders" "$(on find /var/lib/p2pkv{,-etcd} -mindepth 1)" = ""
 init >/dev/null
 ticket >"$LAB/ticket"
 head -c 500 "$LAB/ticket" >"$LAB/damaged"

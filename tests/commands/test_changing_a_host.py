@@ -1,0 +1,156 @@
+"""What ``p2pkv init`` and ``join`` do to the files of a host. No node runs in these tests."""
+
+import os
+import shutil
+from types import SimpleNamespace
+
+import pytest
+from typer.testing import CliRunner
+
+from p2pkv.cli import app
+from p2pkv.commands.hosts import changing, joining, requirements, services, settings
+from p2pkv.commands.hosts.installation import HostFolders, Installation, InstallRecord
+from p2pkv.commands.output import Failure
+from p2pkv.config import ClientConfig, NodeConfig, host_files, replace
+from p2pkv.errors import ConfigError
+from p2pkv.host import local_state
+from p2pkv.transport import cluster_key
+
+
+@pytest.fixture
+def host(tmp_path, monkeypatch):
+    """Returns a host with the files of release 0.5."""
+    for name in list(os.environ):
+        if name.startswith(("P2PKV_", "UCX_")):
+            monkeypatch.delenv(name)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setenv(host_files.VARIABLE, str(tmp_path / "host"))
+    host = Installation.new(HostFolders.find(), InstallRecord(user="any"))
+    host.begin()
+    flags = {"memory_limit_bytes": "16MiB", "bind": "127.0.0.1", "key_file": host.path("key")}
+    config = settings.compose(flags | {"etcd.endpoints": "http://127.0.0.1:1"}, set())
+    host.write("key", cluster_key.render((cluster_key.Key.new(),)))
+    host.write("p2pkv.env", settings.node_file(config) + "# mine\nexport P2PKV_ZONE=a\n")
+    settings.write_seeds(host, config, ["tcp://127.0.0.9:1"])
+    host.complete()
+    return host
+
+
+def change(host, task=None, **flags):
+    planned = changing.plan(host, flags, None, task)
+    with changing.applied(host, planned):
+        return planned.variables
+
+
+def test_options_and_variables_change_their_lines_and_no_others(host, monkeypatch):
+    monkeypatch.setenv("P2PKV_PREFAULT", "no")
+    monkeypatch.setenv("UCX_TLS", "rc,sm")
+    assert change(host, memory_limit_bytes="32MiB", bind="127.0.0.2")
+    config, text = settings.installed(host), host.path("p2pkv.env").read_text()
+    assert (config.memory_limit_bytes, config.prefault, config.zone) == (32 << 20, False, "a")
+    assert config.bind == config.http[0] == "127.0.0.2"
+    assert text.endswith("# mine\nP2PKV_ZONE=a\nUCX_TLS=rc,sm\n")
+    assert ClientConfig().seeds == (f"tcp://127.0.0.2:{config.control_port}", "tcp://127.0.0.9:1")
+    assert not change(host, memory_limit_bytes="32m", bind="127.0.0.2")
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ({"memory_limit_bytes": "much"}, "number of bytes"),
+        ({"memory_limit_bytes": "100TiB"}, "lower --memory"),
+        ({"bind": "fe80::1"}, "cannot listen"),
+        ({"cluster": "other"}, "life of the cluster"),
+        ({"bucket_count": "8"}, "life of the cluster"),
+        ({"replication_factor": "2"}, "p2pkv replicas"),
+        ({"task": "--take-over"}, "without --take-over"),
+    ],
+)
+def test_bad_input_changes_nothing(host, flags, message):
+    before = host.path("p2pkv.env").read_text()
+    with pytest.raises((Failure, ConfigError), match=message):
+        change(host, **{"memory_limit_bytes": "32MiB"} | flags)
+    assert host.path("p2pkv.env").read_text() == before
+
+
+def test_a_shell_that_has_read_the_former_settings_does_not_bring_them_back(host, monkeypatch):
+    for name, value in settings.read_variables(host.path("p2pkv.env")).items():
+        monkeypatch.setenv(name, value)
+    assert change(host, memory_limit_bytes="32MiB")
+    assert not change(host)
+
+
+@pytest.mark.parametrize("text", ["export A=1", "\ufeffA=1\r\n", " A = '1' \n\n; B=2"])
+def test_variables_are_read_as_people_write_them(tmp_path, text):
+    (tmp_path / "env").write_text(text)
+    assert settings.read_variables(tmp_path / "env") == {"A": "1"}
+
+
+def test_a_line_that_sets_nothing_is_named(tmp_path):
+    (tmp_path / "env").write_text("A=1\nB: 2\n")
+    with pytest.raises(Failure, match="line 2: write NAME=VALUE"):
+        settings.read_variables(tmp_path / "env")
+
+
+def test_a_mounted_key_follows_the_new_layout_and_a_change_of_key(host):
+    with host.path("key").open("rb") as mounted:  # A mount holds the inode as a descriptor does.
+        host.grant_access()
+        for step in ("add", "require"):
+            assert CliRunner().invoke(app, ["keys", step, str(host.path("key"))]).exit_code == 0
+            assert os.pread(mounted.fileno(), 999, 0) == host.path("client/key").read_bytes()
+
+
+def test_a_key_that_has_replaced_its_link_moves_into_the_clients_folder(host):
+    host.grant_access()
+    host.path("key").unlink()
+    host.path("key").write_text("new")
+    host.grant_access()
+    assert host.path("key").read_text() == host.path("client/key").read_text() == "new"
+
+
+@pytest.mark.parametrize("inside", ["client", ""])
+def test_a_client_needs_only_the_clients_folder(host, tmp_path, inside):
+    host.grant_access()
+    seeds = ClientConfig().seeds
+    outside = host.folders.settings.rename(tmp_path / "outside")
+    shutil.copytree(outside / "client", host.path(inside), symlinks=True)
+    assert sorted(os.listdir(host.path(inside))) == ["client.toml", "key"]
+    assert (ClientConfig().seeds, ClientConfig().key_file) == (seeds, f"{host.path(inside)}/key")
+
+
+def test_a_running_trial_is_in_the_way(host):
+    lock = local_state.Lock.take("default")
+    local_state.write(local_state.LocalState("default", 1, ("http://127.0.0.1:4",)))
+    assert "`p2pkv down`" in requirements.trial_in_the_way(host, NodeConfig(cluster="prod"))
+    lock.release()
+    assert not requirements.trial_in_the_way(host, NodeConfig(cluster="prod"))
+
+
+def test_behind_nat_etcd_listens_on_the_inner_address(host):
+    config = replace(settings.installed(host), **{"etcd.endpoints": "https://[fe80::1]:7479"})
+    assert "LISTEN_CLIENT_URLS=https://127.0.0.1:7479\n" in settings.etcd_file(host, config, set())
+
+
+def test_the_drop_in_follows_the_settings_and_keeps_the_operators_lines():
+    former = services.drop_in_for(NodeConfig(), "one", "") + "Nice=5\n"
+    config = NodeConfig(drain_timeout_s=900, disk_path=["/home/two/disk"], disk_limit="1GiB")
+    lines = services.drop_in_for(config, "two", former).splitlines()
+    assert {"User=two", "TimeoutStopSec=930", "ProtectHome=no", "Nice=5"} <= set(lines)
+
+
+def test_join_waits_while_another_node_gets_its_buckets(monkeypatch):
+    """Real copies would take minutes, so the clock and the nodes' answers are made up."""
+    slept, copying_s = [], 3 * joining.FIRST_BUCKET_S
+    clock = SimpleNamespace(monotonic=lambda: sum(slept), sleep=slept.append)
+    nodes = {"old": SimpleNamespace(control=["old"])}
+    view = SimpleNamespace(nodes=nodes, buckets=range(8), restarting={})
+    other = SimpleNamespace(
+        metric=lambda name: name == "buckets_learning" and sum(slept) < copying_s
+    )
+    monkeypatch.setattr(joining, "time", clock)
+    monkeypatch.setattr(joining, "held", lambda view, node: (8 if node == "old" else 0, 0))
+    monkeypatch.setattr(joining.own_etcd, "read_cluster", lambda config: view)
+    monkeypatch.setattr(joining.survey, "ask_nodes", lambda config, places: {"other": other})
+    with pytest.raises(Failure, match="open the TCP ports"):
+        joining._await_first_bucket(NodeConfig(node_id="new"))
+    assert sum(slept) > copying_s
