@@ -86,9 +86,10 @@ def test_variables_are_read_as_people_write_them(tmp_path, text):
     assert settings.read_variables(tmp_path / "env") == {"A": "1"}
 
 
-def test_a_line_that_sets_nothing_is_named(tmp_path):
-    (tmp_path / "env").write_text("A=1\nB: 2\n")
-    with pytest.raises(Failure, match="line 2: write NAME=VALUE"):
+@pytest.mark.parametrize("line", ["B: 2", "B=2 # two", "B='2"])
+def test_a_line_with_no_clear_meaning_is_named(tmp_path, line):
+    (tmp_path / "env").write_text(f"A=1\n{line}\n")
+    with pytest.raises(Failure, match="line 2: "):
         settings.read_variables(tmp_path / "env")
 
 

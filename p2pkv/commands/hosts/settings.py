@@ -192,7 +192,10 @@ def read_variables(path: Path) -> dict[str, str]:
             if not equals or not name.strip().isidentifier():
                 raise Failure(f"{path}, line {number}: write NAME=VALUE, or begin a comment with #")
             try:
-                variables[name.strip()] = " ".join(shlex.split(value))
+                words = shlex.split(value)
+                if re.search(r"\s#", value) and words != shlex.split(value, comments=True):
+                    raise ValueError("systemd takes the comment as a value: give it its own line")
+                variables[name.strip()] = " ".join(words)
             except ValueError as e:
                 raise Failure(f"{path}, line {number}: {e}") from None
     return variables
