@@ -2,7 +2,6 @@
 
 import os
 import shutil
-from types import SimpleNamespace
 
 import pytest
 from typer.testing import CliRunner
@@ -139,19 +138,10 @@ def test_the_drop_in_follows_the_settings_and_keeps_the_operators_lines():
     assert {"User=two", "TimeoutStopSec=930", "ProtectHome=no", "Nice=5"} <= set(lines)
 
 
-def test_join_waits_while_another_node_gets_its_buckets(monkeypatch):
-    """Real copies would take minutes, so the clock and the nodes' answers are made up."""
-    slept, copying_s = [], 3 * joining.FIRST_BUCKET_S
-    clock = SimpleNamespace(monotonic=lambda: sum(slept), sleep=slept.append)
-    nodes = {"old": SimpleNamespace(control=["old"])}
-    view = SimpleNamespace(nodes=nodes, buckets=range(8), restarting={})
-    other = SimpleNamespace(
-        metric=lambda name: name == "buckets_learning" and sum(slept) < copying_s
-    )
-    monkeypatch.setattr(joining, "time", clock)
-    monkeypatch.setattr(joining, "held", lambda view, node: (8 if node == "old" else 0, 0))
-    monkeypatch.setattr(joining.own_etcd, "read_cluster", lambda config: view)
-    monkeypatch.setattr(joining.survey, "ask_nodes", lambda config, places: {"other": other})
-    with pytest.raises(Failure, match="open the TCP ports"):
-        joining._await_first_bucket(NodeConfig(node_id="new"))
-    assert sum(slept) > copying_s
+@pytest.mark.parametrize(
+    ("running", "failed", "finished_bytes", "is_busy"),
+    [(4, 2, 100, True), (4, 9, 200, True), (4, 9, 100, False), (0, 2, 100, False)],
+)
+def test_join_tells_slow_copies_from_closed_ports(running, failed, finished_bytes, is_busy):
+    earlier = joining.CopyCounts(running=4, failed=2, finished_bytes=100)
+    assert joining.CopyCounts(running, failed, finished_bytes).is_busy_since(earlier) == is_busy

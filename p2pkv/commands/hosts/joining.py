@@ -13,7 +13,7 @@ import signal
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from p2pkv.commands import survey
 from p2pkv.commands.drain import POLL_S, held
@@ -55,11 +55,7 @@ from p2pkv.transport.zeromq import endpoint_of
 from p2pkv.types import NodeId
 
 FIRST_BUCKET_S = 60.0
-"""The other nodes have this long to reach a new node, and to hand it a bucket. The time begins
-again while they copy buckets elsewhere."""
-PROGRESS_POLL_S = 5.0
-QUEUED_S = 600.0
-"""After this long behind the copies for other nodes, ``join`` returns without that proof."""
+"""The other nodes have this long to reach a new node, and to hand it a bucket."""
 
 Flags = Mapping[str, Any]
 """The options of a command by the fields that they set. None stands for one that was not given."""
@@ -293,27 +289,45 @@ def _check_nodes(config: NodeConfig, view: View) -> None:
                 addresses.reach(endpoints[0], f"node {node}")
 
 
+class CopyCounts(NamedTuple):
+    """Counts the copies of buckets that all nodes send."""
+
+    running: float
+    failed: float
+    finished_bytes: float
+
+    def is_busy_since(self, earlier: CopyCounts) -> bool:
+        """Returns True if copies are only slow. One to a closed port fails again and again."""
+        is_sound = self.running > 0 and self.failed == earlier.failed
+        return is_sound or self.finished_bytes > earlier.finished_bytes
+
+
+def _copy_counts(config: NodeConfig, view: View) -> CopyCounts:
+    answers = survey.ask_nodes(settings.as_operator(config), settings.seeds_in(view)).values()
+    names = "buckets_copying", "buckets_copy_failures_total", "buckets_copied_bytes_total"
+    return CopyCounts(*(sum(answer.metric(name) for answer in answers) for name in names))
+
+
 def _await_first_bucket(config: NodeConfig) -> None:
     """Waits for the proof that the others reach this node's ports. Raises Failure."""
-    began = time.monotonic()
-    deadline, next_poll = began + FIRST_BUCKET_S, began + PROGRESS_POLL_S
+    deadline, earlier = time.monotonic() + FIRST_BUCKET_S, None
     while not any(held(view := own_etcd.read_cluster(config), config.node_id)):
         others = view.nodes.keys() - {NodeId(config.node_id)}
         is_due = len(view.buckets) >= len(view.nodes) and any(held(view, n)[0] for n in others)
         if not is_due or view.restarting:
             return  # No running node has a bucket to spare, or the moves may have to wait.
-        if time.monotonic() > next_poll:
-            answers = survey.ask_nodes(settings.as_operator(config), settings.seeds_in(view))
-            own = answers.pop(endpoint_of(config.advertised, config.control_port), None)
-            if own and (own.metric("memory_used_bytes") or own.metric("disk_blocks")):
+        # Copies also fail when the plan changes, so the first moments after a join do not count.
+        if earlier is None and time.monotonic() > deadline - FIRST_BUCKET_S / 2:
+            earlier = _copy_counts(config, view)
+        if earlier is not None and time.monotonic() > deadline:
+            if _receives_values(config):
                 return  # Its first bucket is a large one.
-            if any(answer.metric("buckets_learning") for answer in answers.values()):
-                deadline = time.monotonic() + FIRST_BUCKET_S
-                if time.monotonic() > began + QUEUED_S:
-                    say("Other nodes get their buckets first; `p2pkv status` shows the progress.")
-                    return
-            next_poll = time.monotonic() + PROGRESS_POLL_S
-        if time.monotonic() > deadline:
+            if _copy_counts(config, view).is_busy_since(earlier):
+                say(
+                    "The other nodes are busy copying buckets, and have sent this one none yet. "
+                    "`p2pkv status` shows the progress."
+                )
+                return
             raise Failure(
                 f"the other nodes have handed this one no bucket in {FIRST_BUCKET_S:.0f} s: open "
                 f"the TCP ports {_ports(config)} of {config.advertised} to them, or give another "
@@ -321,6 +335,12 @@ def _await_first_bucket(config: NodeConfig) -> None:
                 UNREACHABLE,
             )
         time.sleep(POLL_S)
+
+
+def _receives_values(config: NodeConfig) -> bool:
+    endpoint = endpoint_of(config.advertised, config.control_port)
+    (answer,) = survey.ask_nodes(settings.as_operator(config), [endpoint]).values()
+    return bool(answer.metric("memory_used_bytes") or answer.metric("disk_blocks"))
 
 
 # -- the report ------------------------------------------------------------------------------------
