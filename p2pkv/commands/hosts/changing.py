@@ -56,6 +56,13 @@ class HostChange(NamedTuple):
     variables: dict[str, str | None]
     """The lines of p2pkv.env that change. None removes one."""
 
+    @property
+    def summary(self) -> str:
+        """The names of all that changes, or "" if nothing does."""
+        return ", ".join(
+            [*self.variables, *(["the user"] if self.user != self.user_before else [])]
+        )
+
 
 def plan(
     host: Installation, flags: Mapping[str, Any], user: str | None, task: str | None
@@ -92,10 +99,10 @@ def plan(
         variables |= {name: ucx[name] for name in ucx if former.get(name) != ucx[name]}
         if host.folders.has_systemd:  # It has skipped these lines, which are now written plainly.
             variables = {name: former[name] for name in settings.exported(host)} | variables
-    elif (variables or user != host.record.user) and addresses.is_own(before.bind):
-        what = ", ".join(variables) or "the user"
-        raise Failure(f"change {what} in a run without {task}; nothing was changed", USAGE)
-    return HostChange(before, config, host.record.user, user, variables)
+    change = HostChange(before, config, host.record.user, user, variables)
+    if task and change.summary and addresses.is_own(before.bind):
+        raise Failure(f"nothing was done: change {change.summary} in a run without {task}", USAGE)
+    return change
 
 
 def _differences(one: NodeConfig, other: NodeConfig) -> list[str]:
@@ -177,14 +184,13 @@ def applied(host: Installation, change: HostChange) -> Iterator[None]:
     If they do not start, the former settings are restored. Raises Failure.
     """
     former, variables = settings.read_variables(host.path(NODE_SETTINGS)), change.variables
-    is_changed = bool(variables) or change.user != change.user_before
-    if is_changed:
-        say(f"Changing {', '.join(variables) or 'the user'}.")
+    if change.summary:
+        say(f"Changing {change.summary}.")
         _write(host, change.before, variables, change.user)
     try:
         yield
     except Failure as e:
-        if not is_changed or not addresses.is_own(change.before.bind):
+        if not change.summary or not addresses.is_own(change.before.bind):
             raise
         _write(host, change.config, {n: former.get(n) for n in variables}, change.user_before)
         if host.record.has_node:
