@@ -5,6 +5,7 @@ time. A block's bytes follow from its name, so every loaded block can be verifie
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import count
@@ -132,9 +133,11 @@ class ModellessEngine:
         tokens, scheduler, now = len(names) * BLOCK_TOKENS + 1, self._scheduler, clock.monotonic()
         request = Request(f"r{next(self._numbers)}", names, tokens, tokens)
         scheduler.queued(request, (), now)
-        more = scheduler.matched(request, own * BLOCK_TOKENS, now)
-        if more is None:
-            raise TimeoutError("a lookup has not ended")
+        # The scheduler repeats a lookup that has timed out, and does not wait for that one.
+        while (more := scheduler.matched(request, own * BLOCK_TOKENS, now)) is None:
+            if clock.monotonic() - now > clock.seconds(TIMEOUT_S):
+                raise TimeoutError("a lookup has not ended")
+            time.sleep(0.001)
         scheduler.allocated(request, [range(len(names) + 1)], more)
         return request, scheduler.plan({}, lambda _: None)
 

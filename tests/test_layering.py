@@ -27,7 +27,7 @@ ORDER_WITHIN = {
     """,
     "adapters.cache": """
         backlog | breaker | history | hits | pace | sizes | usage
-        < job_pool | misses | probing | savings < load_pool | outcomes < cache
+        < job_pool | misses | probing | savings < load_pool | outcomes < guarded_calls < cache
     """,
     "adapters.events": "ledger < watching",
     "adapters.fingerprint": """

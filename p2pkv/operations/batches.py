@@ -511,6 +511,10 @@ def _look(to: Member, keys: list[bytes]) -> Request:
     return Request(to, Kind.GET, wire.Get(keys, starts=nothing, lengths=nothing, any_copy=True))
 
 
+def _answers_look(op: Keyed, reply: Reply) -> bool:
+    return op.asks_copies and reply.kind == Kind.VALUES
+
+
 class FlagBatch(Keyed):
     """An exists, delete, pin, unpin or expire. A result is True if the key existed."""
 
@@ -532,7 +536,7 @@ class FlagBatch(Keyed):
         return Request(to, self.kind, self.body(self.keys_of(items)))
 
     def absorb(self, items: Sequence[int], reply: Reply) -> bytes:
-        body = expect(reply, Kind.VALUES if self.of_copies else Kind.STATUSES)
+        body = expect(reply, Kind.VALUES if _answers_look(self, reply) else Kind.STATUSES)
         statuses: bytes = body.statuses or bytes(len(items))
         check_number("statuses", len(statuses), len(items))
         self.put_results(items, [not status for status in statuses])
@@ -604,7 +608,9 @@ class MatchBatch(Keyed):
 
     def absorb(self, items: Sequence[int], reply: Reply) -> bytes:
         body: wire.Matched = (
-            _matched(reply, len(items)) if self.of_copies else expect(reply, Kind.MATCHED)
+            _matched(reply, len(items))
+            if _answers_look(self, reply)
+            else expect(reply, Kind.MATCHED)
         )
         if body.count > len(items):
             raise ProtocolError(f"{body.count} matches among {len(items)} keys")

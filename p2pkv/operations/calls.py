@@ -510,8 +510,11 @@ class Operations:
         begun: Begun | None,
         options: Exists | None = None,
     ) -> Operation[list[Any]]:
-        body = _body(options)
+        body = self._lookup(options)
         return (yield from self._flags(Kind.EXISTS, keys, body, timeout, begun))
+
+    def _lookup(self, options: Exists | None) -> Callable[[list[bytes]], wire.Body]:
+        return lambda keys: replace(options or Exists([]), keys=keys, any_copy=self.any_copy)
 
     def batch_delete(
         self, keys: Iterable[Key], timeout: float | None = None
@@ -570,14 +573,14 @@ class Operations:
     ) -> Operation[int]:
         """Returns how many keys exist before the first miss. Each owner gets one message."""
         encoded, ctx = self.stored_keys(keys), self.context(timeout, begun)
-        op = MatchBatch(encoded, (yield from self._buckets(ctx, encoded)), _body(options))
+        op = MatchBatch(encoded, (yield from self._buckets(ctx, encoded)), self._lookup(options))
         op.any_copy = self.any_copy
         yield from keyed(ctx, op, begun=begun)
         return op.count()
 
     def locate_prefix(self, keys: Iterable[Key], timeout: float | None = None) -> Operation[Prefix]:
         encoded, ctx = self.stored_keys(keys), self.context(timeout)
-        op = MatchBatch(encoded, (yield from self._buckets(ctx, encoded)))
+        op = MatchBatch(encoded, (yield from self._buckets(ctx, encoded)), self._lookup(None))
         op.any_copy = self.any_copy
         return (yield from self._locator.locate(ctx, op))
 
@@ -607,8 +610,10 @@ class Operations:
 
         Raises InvalidArgument if a named node is not up.
         """
+        had_ring = self.router.table is not None
         yield from ctx.table()
-        yield from ctx.refresh()
+        if had_ring:  # A new client must not spend its time on asking absent nodes for the ring.
+            yield from ctx.refresh()
         table = yield from ctx.table()
         chosen = [m for m in table.reachable() if not nodes or str(m.node) in nodes]
         down = set(nodes).difference(str(m.node) for m in chosen)
@@ -683,10 +688,6 @@ def _raise_if_denied(answers: Iterable[Answer], what: str) -> None:
     for answer in answers:
         if isinstance(answer, Reply) and getattr(answer.body, "fault", 0) == wire.Fault.DENIED:
             raise refusal(answer.body, what)
-
-
-def _body(options: Exists | None) -> Callable[[list[bytes]], wire.Body]:
-    return wire.Exists if options is None else lambda keys: replace(options, keys=keys)
 
 
 def _run_put(

@@ -18,12 +18,14 @@ Rules of retrying, for each request that got no answer:
 * An owner that is cut off from this client (``CallContext.cut_off``) is not waited for, if it fails
   one more ping. A read that a copy may answer still waits for every copy that is not cut off
   itself and has not declined under the present ring.
+* Within ``hits_only``, a read does not wait for a stalled bucket, or for a bypassed primary.
 * Everything ends at the deadline, and waits between rounds (``backoff``). A round that made
   progress needs no wait.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -33,6 +35,7 @@ from typing import Any
 from p2pkv import ring
 from p2pkv.clock import MILLISECOND_NS
 from p2pkv.errors import P2PKVError, ProtocolError
+from p2pkv.operations.hits_only import BYPASSED, unconfirmed_by
 from p2pkv.operations.hot_reads import holders_for
 from p2pkv.operations.outcomes import (
     DEADLINE,
@@ -79,8 +82,10 @@ class Keyed:
     """True if a backup may be asked when the primary does not answer."""
     hot = False
     """True if hot copies are asked first."""
+    asks_copies = False
+    """True once backups are being asked."""
     of_copies = False
-    """True once backups are being asked, so that requests must be of a form that they answer."""
+    """True if the next request must be a get, which backups of every release answer."""
     repeatable = False
     """True if running the operation twice does no harm, whatever happens in between."""
     bound = False
@@ -133,13 +138,15 @@ class Keyed:
 class SentRequest:
     """A request under way, with its items and the buckets' generations when it was sent."""
 
-    __slots__ = ("generations", "hot", "items", "losses", "request", "unsure", "why")
+    __slots__ = ("generations", "hot", "items", "losses", "native", "request", "unsure", "why")
 
     def __init__(
         self, request: Request, items: Sequence[int], table: RoutingTable, hot: bool = False
     ) -> None:
         self.request = request
         self.hot = hot
+        self.native = request.begun
+        """True if a native call has sent the request, maybe without ``any_copy``."""
         self.items = items
         self.generations = table.generations
         self.losses = 0
@@ -199,7 +206,7 @@ def _rounds(
             hedge = partial(run.hedge, table, sent) if run.may_hedge else None
             answers = yield from ctx.exchange([s.request for s in sent], hedge)
             run.at_once = ctx.clock() - began < AT_ONCE_NS
-        run.take(sent, answers)
+        run.take(sent, answers, table)
         if not (run.pending or run.unanswered):
             return
         if run.disturbed and not run.may_ask_copies(table):
@@ -243,6 +250,7 @@ class _Run:
         """
         self.declined: dict[int, set[Peer]] = {}
         """By item, the nodes that have said that they cannot answer for it."""
+        self.bypassed = BYPASSED.get() if op.any_copy else None
         self.revision_heard = ctx.router.revision_heard
         self.freshly_lost = False
         self.at_once = True
@@ -285,15 +293,21 @@ class _Run:
         op, sent = self.op, self.unanswered
         if self.lost:
             self.lost = {peer: times - 1 for peer, times in self.lost.items() if times}
+        if self.bypassed:
+            self.lost.update(dict.fromkeys(self.bypassed, 1))
         self.pending = sorted(self.pending)  # A list of all items is thus in the order of the keys.
         homeless: Sequence[int] = ()
         if (self.lost or self.disturbed) and op.any_copy and table.backups:
-            op.of_copies = True
+            op.asks_copies = True
         for owner, items in self._groups(table).items():
             if owner < 0:
                 homeless = items
                 self.why.update(dict.fromkeys(items, "no owner"))
                 continue
+            # A primary gets a real lookup first, since that does not wait for its disk.
+            op.of_copies = op.asks_copies and any(
+                i in self.declined or table.owners[op.buckets[i]] != owner for i in items
+            )
             parts = _parts(items, op.sizes, self.ctx.limits) if len(items) > 1 else (items,)
             for part in parts:
                 sent.append(SentRequest(op.request(table.members[owner], part), part, table))
@@ -380,7 +394,9 @@ class _Run:
         fresh, self.freshly_lost = self.freshly_lost, False
         return fresh and self.op.any_copy and bool(table.backups)
 
-    def take(self, sent: Sequence[SentRequest], answers: Sequence[Answer]) -> None:
+    def take(
+        self, sent: Sequence[SentRequest], answers: Sequence[Answer], table: RoutingTable
+    ) -> None:
         for one, answer in zip(sent, answers, strict=True):
             if answer is OVERDUE:
                 self._again(one.items, DEADLINE)
@@ -396,7 +412,7 @@ class _Run:
                     if self.op.hot and wire.HOT_LEASED in answer.body.once:
                         self._note_hot_leased(one, answer.body.once)
                     if statuses:
-                        self._settle(one, statuses)
+                        self._settle(one, statuses, table)
                 except ProtocolError as e:
                     self._fail(one.items, str(e))
 
@@ -487,24 +503,46 @@ class _Run:
                 indeterminate(why, name) if self.op.mutating else ProtocolError(f"{name}: {why}")
             )
 
-    def _settle(self, one: SentRequest, statuses: bytes) -> None:
+    def _settle(self, one: SentRequest, statuses: bytes, table: RoutingTable) -> None:
         items = one.items
         if len(statuses) != len(items):
             raise ProtocolError(f"{len(statuses)} statuses for {len(items)} keys")
         if Status.OK not in statuses and Status.DEFERRED in statuses:
             self.disturbed = True
+        if Status.STALLED in statuses and self.ctx.router.is_local(one.request.to):
+            self.ctx.router.stalled_ns = self.ctx.clock()
+        again: dict[str, list[int]] = defaultdict(list)
+        unconfirmed = None
         for i, status in zip(items, statuses, strict=True):
-            if status in RETRY and self.detoured:
+            if status in RETRY and self._ends_unconfirmed(one, i, status, table):
+                unconfirmed = self.op.results[i] = unconfirmed or unconfirmed_by(one.request.to)
+            elif status in RETRY and self.detoured:
                 self.may_hedge = False
-                self._again((i,), DEADLINE)
+                again[DEADLINE].append(i)
             elif status in RETRY:
-                self.disturbed = True
+                # Asking for any copy needs neither a pause nor a new ring.
+                self.disturbed |= not (
+                    one.native and status == Status.STALLED and self.bypassed is not None
+                )
                 self.declined.setdefault(i, set()).add(one.request.to)
-                self._again((i,), Status(status).name.lower())
+                again[Status(status).name.lower()].append(i)
             elif status == Status.DEFERRED:
-                self._again((i,), DEFERRED)
+                again[DEFERRED].append(i)
             elif status:
                 self.op.settle(i, status)
+        for reason, some in again.items():
+            self._again(some, reason)
+
+    def _ends_unconfirmed(
+        self, one: SentRequest, item: int, status: int, table: RoutingTable
+    ) -> bool:
+        """Returns True if a refused item is not asked for again, by the rule of ``hits_only``."""
+        if self.bypassed is None or one.native:
+            return False
+        if status != Status.STALLED:
+            return table.owner(self.op.buckets[item]) in self.bypassed
+        # If its backup has died, a primary of an earlier release shows its hits only to a get.
+        return not table.backups or one.request.kind == Kind.GET
 
     def reconsider(self, table: RoutingTable) -> None:
         """Settles the unanswered writes whose member will never answer, by the module's rules."""
@@ -562,9 +600,11 @@ class _Run:
         owner = table.owner(self.op.buckets[item])
         absence = None if owner is None else self.ctx.router.absence(owner, self.ctx.clock())
         name, reason = name_of(self.op.keys[item]), self.why.get(item, DEADLINE)
+        if self.bypassed is not None and reason == Status.STALLED.name.lower():
+            return unconfirmed_by(owner)  # Another node's silence has used up the time.
         if absence is not None and absence.unconnected_ns is not None:
             reason = f"{owner}: {absence.reason}"
-        elif absence is not None and self.op.of_copies:
+        elif absence is not None and self.op.asks_copies:
             name = f"{name} (its owner {owner}: {absence.reason})"
         return self.ctx.gave_up(reason, name)
 

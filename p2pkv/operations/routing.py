@@ -55,6 +55,8 @@ log = logging.getLogger("p2pkv.client")
 
 ROUTES_PEERS_MAX = 3
 """A refresh asks at most this many members for the ring before it turns to seeds or etcd."""
+FAILURES_MAX = 8
+"""Nodes that have failed this often in a row take turns in being asked for the ring."""
 
 NOBODY: Mapping[Peer, bool] = {}
 
@@ -279,6 +281,11 @@ class Router:
         The ring may have changed unnoticed.
         """
         self.absences = Absences()
+        self.failures: dict[str, tuple[int, int]] = {}
+        """How often in a row each endpoint has failed, and when it last did. This outlasts its
+        absence, so that a host which is off is asked for the ring after one that was only late."""
+        self.stalled_ns = 0
+        """When a node whose index this client reads has last said that it may not serve."""
         self.heard: Peer | None = None
         """A node that has answered since another went missing. It is asked first for the ring."""
         self.usual = Usual()
@@ -297,7 +304,7 @@ class Router:
         if revision > self.revision_heard:
             self.revision_heard = revision
 
-    def is_local(self, member: Member) -> bool:
+    def is_local(self, member: Peer) -> bool:
         """Returns True if the member is known to be on this host."""
         return bool(self.published and self.published.memory_of(member))
 
@@ -334,6 +341,7 @@ class Router:
         endpoint = self.endpoint(peer)
         if isinstance(answer, Reply):
             self.absences.pop(endpoint or "", None)
+            self.failures.pop(endpoint or "", None)
             self.heard = peer if self.absences else None
         else:
             self.silent = self.silent.union((peer,))
@@ -341,6 +349,8 @@ class Router:
                 self.heard = None
             if endpoint is not None:
                 self.absences.note(endpoint, answer.reason, answer.unconnected, began, now)
+                times, _ = self.failures.get(endpoint, (0, 0))
+                self.failures[endpoint] = min(times + 1, FAILURES_MAX), now
         self.absences.prune(now)
 
     def moved(self, peer: Peer, endpoint: str) -> bool:
@@ -369,6 +379,9 @@ class Router:
             log.warning("the cluster was made anew: what the former one held is gone")
             self.revision_heard = 0
         self.table = table
+        if self.failures:
+            for gone in set(self.failures).difference(*table.endpoints.values(), [*self.absences]):
+                self.failures.pop(gone, None)
         return True
 
 
@@ -550,7 +563,7 @@ class CallContext:
                 lost |= answer is not OVERDUE
             else:
                 self.router.hear(answer.revision)
-        if lost or self.router.absences:
+        if lost or self.router.absences or self.router.failures:
             now = self.clock()
             for peer, answer in {r.to: a for r, a in zip(requests, answers, strict=True)}.items():
                 if answer is not OVERDUE:
@@ -615,15 +628,14 @@ class CallContext:
         self.random.shuffle(peers)
         peers.sort(key=lambda peer: peer != self.router.heard)
         peers.sort(key=lambda peer: -asked[peer] if peer in asked else -0.5)
-        peers.sort(key=self._last_missed)
+        peers.sort(key=self._failures)
         failed = yield from self._ask_for_routes(peers[:ROUTES_PEERS_MAX])
         if failed is not None and not self.expired():
             yield from self._search()
         return self.router.table is not table
 
-    def _last_missed(self, peer: Peer) -> int:
-        absence = self.router.absence(peer, self.clock())
-        return absence.tried_ns if absence else 0
+    def _failures(self, peer: Peer) -> tuple[int, int]:
+        return self.router.failures.get(self.router.endpoint(peer) or "", (0, 0))
 
     def _search(self) -> Operation[None]:
         """Asks the seeds, or the nodes that etcd lists, for the ring. Records why if that fails."""
@@ -640,7 +652,7 @@ class CallContext:
         if not isinstance(found, Nowhere):
             found = list(found)  # Other calls may share the list.
             self.random.shuffle(found)
-            found.sort(key=self._last_missed)
+            found.sort(key=self._failures)
             failed = yield from self._ask_for_routes(found)
             if not failed:
                 return

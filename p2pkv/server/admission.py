@@ -86,7 +86,8 @@ class Admission:
         """Returns empty bytes if all buckets may be served, and otherwise a status for each."""
         if self.all_readable(now) and self.primary.issuperset(buckets):
             return b""
-        statuses = bytes([self.bucket_status(b, now) for b in buckets])
+        by_bucket = {bucket: self.bucket_status(bucket, now) for bucket in set(buckets)}
+        statuses = bytes(map(by_bucket.__getitem__, buckets))
         return statuses if any(statuses) else b""
 
     def all_readable(self, now: int) -> bool:
@@ -105,7 +106,13 @@ class Admission:
         status = replicas.status(bucket, now)
         if not status and not self._may_serve(now) and not replicas.has_rivals(bucket):
             return Status.STALLED
+        if status == Status.MOVING and replicas.by_bucket[bucket].provisional:
+            return Status.STALLED  # Unlike a hand-over, this may last as long as a node is away.
         return status
+
+    def leads(self, bucket: int) -> bool:
+        """Returns True if this node is the bucket's primary, whether or not it may serve now."""
+        return bucket in self.primary or bucket in self._replicas.waiting
 
     def each(
         self,

@@ -26,6 +26,7 @@ from p2pkv.protocol.wire import Kind, Status
 from p2pkv.server.admission import Admission
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.ranges import Ranges
+from p2pkv.server.reads import ReadHandlers
 from p2pkv.server.sessions import Session
 from p2pkv.store.loads import Place, Then
 from p2pkv.store.objects import COLD, extent_bytes
@@ -54,6 +55,7 @@ class DiskRequests:
         tier: Tier,
         admission: Admission,
         ranges: Ranges,
+        reading: ReadHandlers,
         handlers: Mapping[int, Handler],
     ) -> None:
         self.late = 0
@@ -71,6 +73,7 @@ class DiskRequests:
         self._pages = ListingPages(tier.disk)
         self._admission = admission
         self._ranges = ranges
+        self._reading = reading
         self._handlers = handlers
 
     async def run(self) -> None:
@@ -109,14 +112,14 @@ class DiskRequests:
     def _on_disk(
         self, keys: Sequence[bytes], within_ms: int, now: int, *, use: bool
     ) -> tuple[dict[Place, int], set[bytes]]:
-        """Returns the sizes of the served blocks to be loaded, and the keys that would be late.
+        """Returns the sizes of the blocks to be loaded, and the keys that would be late.
 
         ``use`` is True if the values are wanted, and not only looked up.
         """
-        buckets, served = ring.buckets_of(keys, self._store.bucket_count), self._admission.primary
+        buckets, leads = ring.buckets_of(keys, self._store.bucket_count), self._admission.leads
         found = self._store.presence(buckets, keys, now, use=use)
         rows = zip(buckets, keys, found, strict=True)
-        sizes = {(b, key): p.size for b, key, p in rows if p and p.on_disk and b in served}
+        sizes = {(b, key): p.size for b, key, p in rows if p and p.on_disk and leads(b)}
         late = self._tier.loads.late(sizes, within_ms * MILLISECOND_NS) if within_ms else []
         self.late += len(late)
         if use and 0 < len(late) == len(sizes) and self._tier.loads.idle:
@@ -173,6 +176,11 @@ class DiskRequests:
             for i, key, there in zip(missed, keys, found, strict=True):
                 if there:
                     statuses[i] = never if key in given_up else again
+            if kind == Kind.GET and body.any_copy and Status.STALLED in statuses:
+                coming = self._reading.write_once_on_disk(body.keys, now) - given_up
+                for i, key in enumerate(body.keys):
+                    if statuses[i] == Status.STALLED and key in coming:
+                        statuses[i] = again
             return answer_kind, replace(content, statuses=bytes(statuses)), payload
 
         return mapped(self._handlers[kind](session, body, frames, now), amend)

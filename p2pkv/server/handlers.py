@@ -99,7 +99,11 @@ class Handlers:
         self.answer_also(Obstacles(store, self.sharing).handlers)
         self.answer_also(extra)
         tier = store.tier
-        self.disk = DiskRequests(store, tier, self.admission, ranges, self._kinds) if tier else None
+        self.disk = (
+            DiskRequests(store, tier, self.admission, ranges, self.reading, self._kinds)
+            if tier
+            else None
+        )
 
     def answer_also(self, extra: Mapping[Kind, Handler]) -> None:
         """Adds handlers for further kinds of request."""

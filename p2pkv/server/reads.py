@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import compress
 from typing import Any
 
+from p2pkv import ring
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
+from p2pkv.protocol.replica_messages import WRITE_ONCE
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.server import answers
@@ -18,6 +21,8 @@ from p2pkv.server.sessions import TOKENS_MAX, Session, Sessions
 from p2pkv.server.shared_extents import Sharing
 from p2pkv.store.objects import Object, RemovalReason
 from p2pkv.store.payload import FRAME_JOIN_MAX, STREAM_JOIN_MAX, Span, payload_of
+
+_HIT_OR_MISS = bytes([Status.OK, Status.MISS])
 
 
 class ReadHandlers:
@@ -80,10 +85,42 @@ class ReadHandlers:
             self._store.release_batch(filter(None, held))
 
     def _exists(self, session: Session, body: wire.Exists, frames: Frames, now: int) -> Response:
-        return *self._ask_core(session, Kind.EXISTS, body, now)[:2], ()
+        kind, answer, _ = self._ask_core(session, Kind.EXISTS, body, now)
+        if body.any_copy and answer.statuses.strip(_HIT_OR_MISS):
+            return answers.statuses(self._with_copies(session, body.keys, answer.statuses, now))
+        return kind, answer, ()
 
     def _match(self, session: Session, body: wire.Exists, frames: Frames, now: int) -> Response:
-        return *self._ask_core(session, Kind.MATCH, body, now)[:2], ()
+        kind, answer, _ = self._ask_core(session, Kind.MATCH, body, now)
+        if body.any_copy and answer.status not in _HIT_OR_MISS:
+            rest = self._exists(session, body, frames, now)[1].statuses.lstrip(b"\0")
+            answer = wire.Matched(len(body.keys) - len(rest), rest[0] if rest else Status.MISS)
+        return kind, answer, ()
+
+    def _with_copies(
+        self, session: Session, keys: Sequence[bytes], statuses: bytes, now: int
+    ) -> bytearray:
+        """Turns a lookup's refusals into hits where a get with ``any_copy`` would be answered."""
+        refused = [i for i, status in enumerate(statuses) if status not in _HIT_OR_MISS]
+        keys, nothing = [keys[i] for i in refused], [0] * len(refused)
+        get = wire.Get(keys, starts=nothing, lengths=nothing, any_copy=True)
+        of_get = self._get(session, get, (), now)[1].statuses or nothing
+        on_disk = self.write_once_on_disk(list(compress(keys, of_get)), now)
+        merged = bytearray(statuses)
+        for i, key, status in zip(refused, keys, of_get, strict=True):
+            if not status or key in on_disk:
+                merged[i] = Status.OK
+        return merged
+
+    def write_once_on_disk(self, keys: Sequence[bytes], now: int) -> set[bytes]:
+        """Returns the keys whose write-once values a get would have to load from disk."""
+        store = self._store
+        if not (store.tier and keys):
+            return set()
+        buckets, find = ring.buckets_of(keys, store.bucket_count), store.tier.disk.find
+        rows = zip(buckets, keys, store.presence(buckets, keys, now), strict=True)
+        cold = [(b, key) for b, key, p in rows if p and p.on_disk and self._admission.leads(b)]
+        return {key for b, key in cold if (block := find(b, key, now)) and block.flags & WRITE_ONCE}
 
     def _removals(
         self, session: Session, body: wire.Removals, frames: Frames, now: int

@@ -18,7 +18,8 @@ from typing import Any, NamedTuple
 
 import pytest
 import tiny_model
-from clusters import Cluster
+from clusters import SOON_FENCE, Cluster
+from outage import leave_alone
 from sglang_engine import HICACHE, Answer, Engine, with_p2pkv
 from sglang_pages import PAGE, with_stand_ins
 from weight_locks import being_read
@@ -180,6 +181,29 @@ def test_placed_pages_are_found_behind_those_that_the_engine_has(
     assert all(b"@host}" in key for key in stored(cluster))
     assert old.ask(PROMPT).loaded == WHOLE
     assert old.serve(LONGER) == (right, 4 * PAGE)
+
+
+@pytest.mark.timed
+def test_an_engine_hits_on_its_fenced_node(start: Start, folders: Folders) -> None:
+    def hits(engine: Engine) -> bool:
+        return engine.serve(PROMPT) == (right, WHOLE)
+
+    with Cluster(0, **SOON_FENCE) as hosts:
+        for name in "ab":
+            hosts.add_node(name, host=name)
+        where = {"etcd_endpoints": None, "seeds": [hosts.endpoint(name) for name in "ab"]}
+        arguments = with_p2pkv(hosts, host="a", cache={"compute_bytes_per_s": 0}, **where)
+        first = start(folders.old, **arguments)
+        right = first.serve(PROMPT).tokens
+        wait_for(lambda: hits(first), "the engine misses in a healthy cluster")
+        leave_alone(hosts, "a")
+        for _ in range(4):  # The saves of these fail.
+            first.compute(PROMPT)
+        wait_for(lambda: hits(first), "the engine misses")
+        later = start(folders.old, **arguments)
+        wait_for(lambda: hits(later), "a new engine misses")
+        for node in hosts:
+            node.kill()
 
 
 def test_a_prefix_that_the_store_has_lost_is_saved_again_from_the_engines_own_cache(

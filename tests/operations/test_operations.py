@@ -473,10 +473,10 @@ def test_a_call_for_one_key_never_raises_a_batch_error(
 @pytest.mark.parametrize(
     ("call", "body"),
     [
-        (lambda ops: ops.batch_exists([K0, K1]), wire.Exists([K0, K1])),
+        (lambda ops: ops.batch_exists([K0, K1]), wire.Exists([K0, K1], any_copy=True)),
         (
             lambda ops: ops.batch_exists([K0, K1], options=wire.Exists([], True)),
-            wire.Exists([K0, K1], True),
+            wire.Exists([K0, K1], True, any_copy=True),
         ),
         (lambda ops: ops.batch_delete([K0, K1]), wire.Delete([K0, K1])),
         (lambda ops: ops.pin([K0, K1], 1.5), wire.Pin([K0, K1], 1500)),

@@ -24,6 +24,7 @@ from p2pkv import clock
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache.backlog import BacklogLimits
 from p2pkv.adapters.cache.breaker import BreakerPolicy
+from p2pkv.adapters.cache.guarded_calls import GuardedCalls
 from p2pkv.adapters.cache.history import Reason, WhyMiss
 from p2pkv.adapters.cache.hits import HitCounter
 from p2pkv.adapters.cache.job_pool import Job, JobPool
@@ -136,7 +137,7 @@ class Cache:
         self._notices = Notices(log)
         self._misses = MissExplainer(client, config.history_keys_max)
         self._announcer = Announcer(client)
-        self._guard = PeerGuard(client, _policy(config), self._announcer.renew_soon)
+        self._calls = GuardedCalls(client, _policy(config), self._announcer.renew_soon)
         self._lock = threading.Lock()
         """Guards the pace and the counts of hits."""
         self._hits = HitCounter(config.requests_max)
@@ -145,7 +146,8 @@ class Cache:
         self._prefetches = JobPool("p2pkv-prefetches", config.threads, limits)
         """Prefetches have their own threads, so that a due lookup never waits behind them."""
         pools = self.store_pool, self.load_pool, self._lookups, self._prefetches
-        self._parts = (*pools, self.fetch_pool, self._guard, self._announcer, self.usage)
+        guards = self._calls.reads, self._calls.writes
+        self._parts = (*pools, self.fetch_pool, *guards, self._announcer, self.usage)
         end = partial(_close, self._parts, self.survey, client if owned else None, CLOSE_TIMEOUT_S)
         self._watch = watch(self, partial(aside, end))
 
@@ -160,7 +162,7 @@ class Cache:
             if not (stats := self.client.stats(timeout=timeout_s)):
                 raise Unreachable("no node of the cluster answers")
         except TROUBLE as e:
-            self._guard.await_cluster(e)
+            self._calls.reads.await_cluster(e)
             raise
         self.survey.take(stats)
 
@@ -258,7 +260,7 @@ class Cache:
                 _of(keys, items), beyond * len(items), timeout=timeout
             )
 
-        return [o.size if isinstance(o, OutOfRange) else o for o in self.ask(keys, call)]
+        return [o.size if isinstance(o, OutOfRange) else o for o in self._calls.read(keys, call)]
 
     # -- bytes
 
@@ -333,7 +335,7 @@ class Cache:
         began: int | None = None,
     ) -> list[Any]:
         began = began or clock.monotonic()
-        outcomes = self.ask(keys, call)
+        outcomes = self._calls.read(keys, call)
         now = clock.monotonic()
         if set(map(type, outcomes)) == {int}:  # The usual load needs no loop over its keys.
             sizes, loaded = outcomes, len(keys)
@@ -502,19 +504,7 @@ class Cache:
         ``call`` gets the indices of the keys whose nodes are not in trouble. It returns their
         outcomes, or raises them as a BatchError.
         """
-        refused = self._guard.refused(keys) if self._guard else {}
-        if not refused:
-            results = outcomes_of(call, range(len(keys)))
-            self._guard.learn(keys, results)
-            return results
-        asked = [i for i in range(len(keys)) if i not in refused]
-        results = [refused.get(i) for i in range(len(keys))]
-        if asked:
-            some = outcomes_of(call, asked)
-            self._guard.learn(_of(keys, asked), some)
-            for i, outcome in zip(asked, some, strict=True):
-                results[i] = outcome
-        return results
+        return self._calls.write(keys, call)
 
     def patience(self, size: int) -> float:
         """Returns the timeout in seconds for a transfer of ``size`` bytes."""
@@ -533,11 +523,13 @@ class Cache:
         What this process did with a key is known for the last ``history_keys_max`` keys. What
         other processes did is not: a key that one of them deleted counts as evicted.
         """
-        refused = self._guard.refused([key])
+        refused = self._calls.reads.refused([key])
         if refused:
             return WhyMiss(Reason.BREAKER_OPEN, str(refused[0]))
         timeout = self.config.lookup_timeout_s
-        (there,) = self.ask([key], lambda _: self.client.batch_exists([key], timeout=timeout))
+        (there,) = self._calls.read(
+            [key], lambda _: self.client.batch_exists([key], timeout=timeout)
+        )
         if isinstance(there, P2PKVError):
             return WhyMiss(Reason.UNREACHABLE, f"{type(there).__name__}: {there}")
         return self._misses.why(key, there, timeout)
@@ -553,7 +545,7 @@ class Cache:
             "misses_total": hits.misses_total,
             "misses_unavailable_total": hits.unavailable_total,
             **self.savings.figures(),
-            **self._guard.figures(),
+            **self._calls.figures(),
             **self.client.rdma_metrics(),
             **{f"stores_{name}": n for name, n in self.store_pool.figures().items()},
             **{f"loads_{name}": n for name, n in self.load_pool.figures().items()},
@@ -613,7 +605,7 @@ class Cache:
         exists, timeout = self.client.batch_exists, self.config.lookup_timeout_s
 
         def ask(part: Sequence[Key]) -> list[Any]:
-            return self.ask(
+            return self._calls.read(
                 part, lambda items: exists(_of(part, items), timeout=timeout, **options)
             )
 
@@ -625,19 +617,26 @@ class Cache:
     def peek(self, keys: Sequence[Key]) -> list[Any]:
         """Returns small values that a lookup can do without, or None for those that come late.
 
-        A late value looks like a miss, so the breakers learn nothing from this call.
+        A late value looks like a miss, so it counts against its node only if that has not answered
+        the survey either.
         """
-        refused = self._guard.refused(keys) if self._guard else {}
-        asked = [key for i, key in enumerate(keys) if i not in refused] if refused else keys
         timeout = self.config.lookup_timeout_s
-        values: list[Any] = []
         get = partial(self.client.batch_get, within=timeout, timeout=timeout)
-        for start in range(0, len(asked), LOOKUP_KEYS_MAX):
-            values += outcomes_of(get, asked[start : start + LOOKUP_KEYS_MAX])
-        if not refused:
+
+        def call(items: Sequence[int]) -> list[Any]:
+            asked, values = _of(keys, items), []
+            for start in range(0, len(asked), LOOKUP_KEYS_MAX):
+                values += outcomes_of(get, asked[start : start + LOOKUP_KEYS_MAX])
             return values
-        answers = iter(values)
-        return [refused.get(i) or next(answers) for i in range(len(keys))]
+
+        due = clock.monotonic() + _ns(timeout)
+        values = self._calls.read(keys, call, learns=False)
+        if (silent := self.survey.silent) and clock.monotonic() >= due:
+            rows = zip(keys, values, self.client.locate(keys), strict=True)
+            late = [key for key, value, at in rows if value is None and at and at.member in silent]
+            error = DeadlineExceeded("no answer before the deadline")
+            self._calls.reads.learn(late, [error] * len(late))
+        return values
 
     def submit_lookup(self, job: Job, *, ahead: bool = False) -> None:
         """Queues an adapter's own lookup, among the prefetches if nobody waits for it yet.
@@ -658,8 +657,8 @@ class Cache:
 
     @property
     def failing_nodes(self) -> list[Peer]:
-        """Returns the nodes that are not asked for now."""
-        return self._guard.failing if self._guard else []
+        """Returns the nodes that are not written to for now."""
+        return self._calls.failing
 
     # -- life
 

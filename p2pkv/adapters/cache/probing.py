@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from itertools import repeat
 from random import Random
 from typing import Any
@@ -26,6 +27,7 @@ from p2pkv.errors import (
     TooManyOpenFiles,
     Unreachable,
 )
+from p2pkv.operations.hits_only import Unconfirmed, hits_only
 from p2pkv.operations.routing import Location
 from p2pkv.types import Member
 
@@ -57,11 +59,19 @@ class PeerGuard:
 
     Any thread may use it. A thread that probes is started with the first breaker that opens.
     ``recovered`` is called whenever one closes, and must not wait.
+
+    A guard ``of_reads`` is content with a node that answers only for the values that it holds.
     """
 
     def __init__(
-        self, client: Client, policy: BreakerPolicy, recovered: Callable[[], None]
+        self,
+        client: Client,
+        policy: BreakerPolicy,
+        recovered: Callable[[], None],
+        *,
+        of_reads: bool = False,
     ) -> None:
+        self._of_reads = of_reads
         self._recovered = recovered
         self._reminders = Notices(log, REMIND_NS)
         self._client = client
@@ -105,7 +115,11 @@ class PeerGuard:
         # Every call comes here, and the usual one should cost no loop in Python.
         if not self._breakers.failing and not any(map(issubclass, kinds, repeat(TROUBLE))):
             return
-        failed = [i for i, r in enumerate(results) if isinstance(r, TROUBLE)]
+        failed = [
+            i
+            for i, r in enumerate(results)
+            if isinstance(r, TROUBLE) and type(r) is not Unconfirmed
+        ]
         peers = [_peer(place) for place in self._client.locate(keys)]
         hit = {peer for peer, result in zip(peers, results, strict=True) if result is True}
         failed = [i for i in failed if peers[i] not in hit]
@@ -121,7 +135,8 @@ class PeerGuard:
         reason = _reason(error)
         name = key.encode() if isinstance(key, str) else bytes(key)
         if self._breakers.failed(peer, name, reason, clock.monotonic()):
-            log.warning("%s is not asked for now: %s", _name(peer), reason)
+            but = "" if self._of_reads else ", except by lookups and loads"
+            log.warning("%s is not asked for now%s: %s", _name(peer), but, reason)
             self._start_probing()
 
     def await_cluster(self, error: P2PKVError) -> None:
@@ -174,30 +189,29 @@ class PeerGuard:
     def _ask(self, keys: list[bytes]) -> Sequence[Any]:
         try:
             # A prefetch needs a reply. The shared index would answer for a node that stands still.
-            return self._client.batch_exists(keys, prefetch=True, timeout=self._timeout_s)
+            with hits_only() if self._of_reads else nullcontext():
+                return self._client.batch_exists(keys, prefetch=True, timeout=self._timeout_s)
         except BatchError as e:
             return e.results
         except P2PKVError as e:
             return [e] * len(keys)
 
     def _take(self, peer: Peer, key: bytes, outcome: Any) -> None:
-        if not isinstance(outcome, P2PKVError):
+        if not isinstance(outcome, P2PKVError) or type(outcome) is Unconfirmed:
             self._succeeded(peer, _peer(self._client.locate([key])[0]))
         elif not self._closed:
             self._breakers.probe_failed(peer, _reason(outcome), clock.monotonic())
             # A probe has more time than a lookup, so it may know more of the cause.
-            text = f"keys of {_name(peer)} are still misses: {_reason(outcome)}"
+            state = "misses" if self._of_reads else "not saved"
+            text = f"keys of {_name(peer)} are still {state}: {_reason(outcome)}"
             self._reminders.tell("probe", type(outcome).__name__, text)
 
     # -- looking, ending
 
-    def figures(self) -> dict[str, int]:
-        """Returns the breakers' metrics by name."""
-        with self._changed:
-            return {
-                "peers_refused": self._breakers.refused(),
-                "breakers_opened_total": self._breakers.opened_total,
-            }
+    @property
+    def opened_total(self) -> int:
+        """The number of times that a breaker has opened."""
+        return self._breakers.opened_total
 
     def close(self, timeout_s: float) -> bool:
         """Stops probing, and returns True if the thread ended in time."""

@@ -6,12 +6,15 @@ import os
 from collections.abc import Iterable, Sequence
 from operator import and_
 
-from p2pkv import ring
+from p2pkv import clock, ring
 from p2pkv.client import Client
 from p2pkv.operations.arguments import Key
 from p2pkv.protocol.wire import NodeStats
 from p2pkv.transport.shared_memory import is_on_this_host
 from p2pkv.types import Member
+
+STALLED_NS = clock.seconds(2)
+"""A node that may not serve closes its index. It counts as closed for so long after a refusal."""
 
 
 class ThisHost:
@@ -69,6 +72,8 @@ class ThisHost:
         """
         are_here, published = self.has(keys), self._router.published
         if not (published and any(are_here) and all(map(published.memory_of, self.nodes))):
+            return are_here
+        if clock.monotonic() - self._router.stalled_ns < STALLED_NS:
             return are_here
         return list(map(and_, are_here, published.in_memory(self._stored(keys))))
 

@@ -38,7 +38,8 @@ class NodeSurvey:
         self.own_zone: str | None = None
         """The zone of this host's nodes, also while they are away, or None if it never had one."""
         self._asked_at: dict[Member, int] = {}
-        self._silent: frozenset[Member] = frozenset()
+        self.silent: frozenset[Member] = frozenset()
+        """These nodes did not answer when they were last asked."""
         self._primaries: tuple[RoutingTable | None, frozenset[Member]] = None, frozenset()
         self._last_ns = self._due_ns = 0
         self._pause_ns = PAUSE_MIN_NS
@@ -57,7 +58,7 @@ class NodeSurvey:
         if known is not table:
             primaries = frozenset(table.members[i] for i in set(table.owners) if i >= 0)
             self._primaries, self._due_ns = (table, primaries), self._last_ns + PAUSE_MIN_NS
-        return primaries - self._silent
+        return primaries - self.silent
 
     def ask_soon(self) -> None:
         """Has the thread ask the nodes, if a round is due. The first round starts that thread."""
@@ -114,7 +115,7 @@ class NodeSurvey:
             self._host.learn(stats.values())
             asked_at = self._asked_at | dict.fromkeys([*asked, *reports], now)
             self._asked_at = {member: at for member, at in asked_at.items() if member in members}
-            self._silent = self._silent.union(asked).difference(reports).intersection(members)
+            self.silent = self.silent.union(asked).difference(reports).intersection(members)
             filled = _most_filled(self._reports, reports)
             self._reports = {m: r for m, r in (self._reports | reports).items() if m in members}
             zones = [reports[member].zone for member in self._host.nodes & reports.keys()]

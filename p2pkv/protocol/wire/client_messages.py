@@ -95,6 +95,8 @@ class Exists(Body, frozen=True, forbid_unknown_fields=False):
     """If True, the node begins to load the values that it finds on disk."""
     within_ms: Ttl = 0
     """This field has the meaning of ``Get.within_ms``."""
+    any_copy: bool = False
+    """If True, a node that may not serve a bucket still reports its write-once values."""
 
 
 class Matched(Body, frozen=True):

@@ -1,0 +1,159 @@
+"""A host hits what its own node has, while etcd and all other hosts are away."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from clusters import SOON_FENCE, Cluster
+from keyside import NEW, key_file
+from outage import leave_alone
+from untimed import FOREVER_S
+from xxhash import xxh3_128_digest
+
+from p2pkv import Client
+from p2pkv.adapters.cache import Cache, CacheConfig, NotAsked
+from p2pkv.errors import DeadlineExceeded, Stalled
+from p2pkv.placement.provisional import has_provisional_records
+from p2pkv.testing import etcd as etcds
+from p2pkv.testing.waiting import wait_for
+
+sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks"))
+from modelless import ArrayPages, ModellessEngine
+
+pytestmark = pytest.mark.timed
+
+PROMPTS = [[xxh3_128_digest(b"%d/%d" % (n, i)) for i in range(40)] for n in range(4)]
+SIZE = 256 << 10
+PATIENT = CacheConfig(
+    lookup_timeout_s=10 * FOREVER_S, transfer_timeout_s=10 * FOREVER_S, compute_bytes_per_s=0
+)
+"""A call that waited for its deadline would outlast the test."""
+
+
+@contextmanager
+def hosts(names, of_a=(), **config):
+    with Cluster(0, **SOON_FENCE, **config) as cluster:
+        for name in names:
+            cluster.add_node(name, host=name, wait=False, **dict(of_a if name == "a" else ()))
+        cluster.wait_settled()
+        cluster.wait_copied()
+        try:
+            yield cluster
+        finally:
+            for node in cluster:
+                if node.running:
+                    node.kill()
+
+
+def engine(where, **options):
+    pages = ArrayPages(65, 16 << 10, 1)
+    return closing(ModellessEngine(pages, host="a", blocks_per_group=4, **where, **options))
+
+
+@pytest.fixture(scope="module")
+def lone(tmp_path_factory):
+    """Node a has a tenant's values, most of them only on its disk."""
+    folder = tmp_path_factory.mktemp("lone")
+    disk = {"disk_path": str(folder / "disk"), "disk_limit": 256 << 20, "disk_writes_per_day": 0}
+    key = key_file(folder / "key", NEW)
+    with hosts("abc", disk, key_file=key, memory_limit_bytes=8 << 20) as cluster:
+        tenant = str(cluster.add_tenant("team"))
+        where = {"cluster": cluster.name, "seeds": [cluster.endpoint("a")], "key_file": tenant}
+        with engine(where) as first:
+            for prompt in PROMPTS:
+                first.serve(prompt)
+            kv, keys = first.cache.client, [f"key {i}" for i in range(400)]
+            own = [k for k, at in zip(keys, kv.locate(keys), strict=True) if at.member.node == "a"]
+            missing, cold, warm, *once = own[:51]
+            kv.put(cold, bytes(SIZE))
+
+            def fill():  # A busy disk may skip a value.
+                for i, name in enumerate(once):
+                    kv.put(name, bytes([i]) * SIZE, write_once=True)
+                return all(kv.batch_exists(once))
+
+            wait_for(fill, "the disk does not take the values")
+            kv.put(warm, b"may change")
+        leave_alone(cluster, "a")
+        cluster["c"].kill()
+        yield SimpleNamespace(cluster=cluster, where=where, once=once, others=[missing, cold, warm])
+
+
+def test_a_new_client_finds_write_once_values_and_is_told_nothing_else(lone):
+    with Client(**lone.where) as kv:
+        assert all(kv.batch_exists(lone.once))
+        assert kv.match_prefix(lone.once) == len(lone.once)
+        for key in lone.others:
+            with pytest.raises((Stalled, DeadlineExceeded)):
+                kv.exists(key, timeout=0.1)
+        with pytest.raises((Stalled, DeadlineExceeded)):
+            kv.match_prefix(lone.once + lone.others, timeout=0.1)
+    with Client(**lone.where, read="primary") as kv:
+        kv.stats(nodes=["a"])
+        with pytest.raises((Stalled, DeadlineExceeded)):
+            kv.exists(lone.once[-1], timeout=0.1)
+
+
+def test_neither_misses_nor_failed_saves_stop_a_caches_hits(lone):
+    with Client(**lone.where) as kv, Cache(kv, PATIENT) as cache:
+        for _ in range(3):
+            assert not any(cache.exists(lone.others))
+            new = lone.others[:1]
+            (saved,) = cache.ask(new, lambda _: kv.batch_put({lone.others[0]: b""}, timeout=0.05))
+        assert type(saved) is NotAsked
+        assert cache.match(lone.once + lone.others) == len(lone.once)
+        targets = [bytearray(SIZE) for _ in lone.once]
+        assert cache.load(lone.once, targets) == [SIZE] * len(targets)
+        assert all(target == bytes([i]) * SIZE for i, target in enumerate(targets))
+
+
+def test_a_restarted_engine_finds_its_hosts_blocks_without_their_entries(lone):
+    with engine(lone.where, cache={"compute_bytes_per_s": 0}, connect_timeout_s=0.5) as again:
+
+        def hits_all_without_asking_the_absent():
+            served = [again.serve([*p, bytes(16)], saves=False) for p in PROMPTS]
+            assert not any(each.wrong for each in served)
+            away = {peer and peer.node for peer in again.cache._calls.reads.failing}
+            return away == {"b", "c"} and all(len(each.loaded) == 40 for each in served)
+
+        wait_for(hits_all_without_asking_the_absent, "the engine misses")
+
+
+def test_second_copies_hit_without_their_primary_also_while_records_are_provisional():
+    with hosts("ab", replication_factor=2) as cluster, ExitStack() as stack:
+        kv = stack.enter_context(cluster.client(path="tcp"))
+        cache = stack.enter_context(Cache(kv, CacheConfig(compute_bytes_per_s=0)))
+        keys, missing = [f"key {i}" for i in range(32)], [cluster.key_of(n) for n in "ab"]
+        kv.batch_put(dict.fromkeys(keys, b"value"), write_once=True)
+        cluster.wait(
+            lambda: {node.figures["objects"] for node in kv.stats().values()} == {len(keys)},
+            "a backup has not heard of a commit",
+        )
+        leave_alone(cluster, "a")
+
+        def only_b_fails():
+            assert not any(cache.exists(missing))
+            return [peer.node for peer in cache.failing_nodes] == ["b"]
+
+        wait_for(only_b_fails, "b is still asked")
+        cache.config = PATIENT
+        assert cache.match(keys + missing) == len(keys)
+        assert cache.get(keys) == [b"value"] * len(keys)
+        assert only_b_fails()
+
+        etcds.empty(cluster.etcd)  # Without b, no record can be ratified.
+
+        def is_written_back():
+            view = cluster.view()
+            return len(view.buckets) == kv.router.table.bucket_count and has_provisional_records(
+                view
+            )
+
+        cluster.wait(is_written_back, "the records are not written back")
+        kv.stats(nodes=["a"])  # This fetches the new ring.
+        assert cache.match(keys + missing) == len(keys)
+        assert cache.get(keys) == [b"value"] * len(keys)
