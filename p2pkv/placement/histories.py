@@ -49,6 +49,8 @@ LINE_MAX = 16
 """How many earlier histories are remembered, by their ``mark``."""
 MARGIN = 1 << 20
 """How many more revisions other nodes and clients may have seen than the declaring node."""
+STAMPED_EPOCHS = 1 << 24
+"""A write's stamp holds its epoch modulo this number (``p2pkv_stamp``)."""
 
 
 def continues(known: View, found: View) -> bool:
@@ -99,7 +101,9 @@ def following(known: View, mark: str, base_min: int = 0) -> EtcdHistory:
     """Returns the history that a node which has seen ``known`` declares."""
     before = known.history
     line = (*before.line, before.mark)[-LINE_MAX:] if before.mark else ()
-    base = max(known.revision + MARGIN, base_min)
+    base = known.revision + MARGIN
+    # A leap to ``base_min`` keeps the low bits, or new writes would repeat the stamps of old ones.
+    base = max(base, base_min + (base - base_min) % STAMPED_EPOCHS)
     return EtcdHistory(mark=mark, line=line, base=base, provisional=True)
 
 

@@ -259,3 +259,10 @@ def test_a_cluster_that_lost_its_place_writes_nothing_back() -> None:
     node.reads(etcd)
     assert node.cluster_view.is_refounded
     assert not node.changes()
+
+
+def test_a_leap_of_the_revisions_repeats_no_stamp() -> None:
+    known, least = View(revision=Revision(500)), 1 << 34
+    base = following(known, "a", least).base
+    assert base >= least
+    assert (base << 40) % (1 << 64) == following(known, "a").base << 40
