@@ -112,7 +112,7 @@ def test_a_fenced_node_keeps_its_values_when_the_others_return(
         fill(cluster)
         kept = held_by(cluster, [f"n{len(away)}"], BLOCKS | OTHERS)
         power_off(cluster, away, 3 * SOON_RESET["reset_after_s"])
-        cluster.etcd.members[0].start()
+        cluster.etcd.members[0].restart()
         for name in away:
             cluster[name].start()
         cluster.wait(lambda: all(node.serves for node in cluster), "they are back")
