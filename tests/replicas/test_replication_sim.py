@@ -117,6 +117,7 @@ FOUND_BY = {
         "planatonce": 77,
     },
     "kept": {"anysince": 335, "allwake": 11, "nodrop": 2, "notombstone": 298, "rangeunnoted": 2},
+    "takeovers": {"keepnothing": 0, "keepmutable": 7, "keepprepared": 2, "keepunforgotten": 1},
 }
 """By kind of schedule and mutant, the seed at which the search begins. It only saves time."""
 EQUIVALENT = {"origins"}
@@ -210,6 +211,12 @@ def test_no_disk_tells_an_old_value(pool: Pool, seeds: range) -> None:
 @with_seeds(6, 40)
 def test_no_kept_value_is_an_old_one(pool: Pool, seeds: range) -> None:
     assert any(v.recovered for v in passed(pool, "kept", seeds))
+
+
+@pytest.mark.slow
+@with_seeds(4, 40)
+def test_a_take_over_keeps_the_right_values(pool: Pool, seeds: range) -> None:
+    assert all(v.committed for v in passed(pool, "takeovers", seeds))
 
 
 @pytest.mark.slow

@@ -22,6 +22,7 @@ WITH = {
     "lossless": "no eviction of the clients' values",
     "kept": "memory and disks that outlast stops and long absences",
     "rolling": "nodes that stop in order to come back",
+    "takeovers": "etcd moving to another host, and the former one returning",
 }
 MEANS = "acknowledged committed records generations evicted rests quorum_leased recovered"
 

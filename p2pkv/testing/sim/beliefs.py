@@ -23,7 +23,7 @@ class Beliefs:
 
     def __init__(self, life: Audited, auditor: Auditor) -> None:
         self._life = life
-        self._auditor = auditor
+        self.auditor = auditor
         self.released: set[tuple[int, int]] = set()
         """Buckets and epochs in which it need not wait for grants to lapse, or has done so."""
 
@@ -57,11 +57,11 @@ class Beliefs:
         life, bucket, until = self._life, replica.bucket, replica.serve_until()
         if (
             until <= life.now
-            or (record := self._auditor.in_force(bucket)).epoch != replica.primary_epoch
+            or (record := self.auditor.in_force(bucket)).epoch != replica.primary_epoch
         ):
             return
         for member in copies(record):
-            if (other := self._auditor.lives.get(member, life)) is not life:
+            if (other := self.auditor.lives.get(member, life)) is not life:
                 leases = other.replicas.leases
                 if life.left_ns(until) > other.left_ns(
                     _granted_ns(leases, bucket) + leases.grace_ns
@@ -81,7 +81,7 @@ class Beliefs:
             )
 
     def check_acked(self, replica: Replica, member: Member, progress: Progress) -> None:
-        other, session = self._auditor.lives.get(member), replica.followers[member].session
+        other, session = self.auditor.lives.get(member), replica.followers[member].session
         copy = other.replicas.get(replica.bucket) if other else None
         if copy and copy.synced and copy.session == session and copy.log.last < progress.acked:
             raise InvariantViolation(

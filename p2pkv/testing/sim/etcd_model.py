@@ -55,6 +55,8 @@ class EtcdModel:
         self.down = False
         self.cut: set[int] = set()
         """Numbers of the nodes that do not reach it."""
+        self.left: set[int] = set()
+        """Numbers of the nodes that reach no etcd until a take-over has started the next one."""
         self.data = 0
         """Rises when the data are replaced. All connections end then."""
         self.in_force: dict[BucketId, Versioned] = {}
@@ -73,7 +75,7 @@ class EtcdModel:
         self._gone_ns: dict[Member, int] = {}
 
     def reached_by(self, number: int) -> bool:
-        return not self.down and number not in self.cut
+        return not self.down and number not in self.cut and number not in self.left
 
     @property
     def revision(self) -> Revision:
@@ -117,6 +119,16 @@ class EtcdModel:
         for node, restart in self.view.restarts.items():
             self.world.after(RESET_NS, self._end_restart, node, restart)
 
+    def fork(self, plan: SchedulePlan) -> EtcdModel:
+        """Returns an etcd that goes on from the present state, whatever becomes of this one."""
+        other = EtcdModel(self.world, plan)
+        other.view, other.events = copy(self.view), list(self.events)
+        other.in_force, other.voters = dict(self.in_force), dict(self.voters)
+        other.data, other.down, other.lineage = self.data, self.down, self.lineage
+        for member in self._sessions:
+            other._keep(member)
+        return other
+
     def declare(self, known: View, before: EtcdHistory, history: EtcdHistory) -> None:
         """Begins another history with what is ``known``, if ``before`` is the present one."""
         for node, boot in known.boots.items():
@@ -159,6 +171,13 @@ class EtcdModel:
             else:
                 self._open_session(member, draining=False)
         return self.revision
+
+    def forget(self, node: NodeId) -> None:
+        """Does what ``Authority.forget`` does after a loss of data."""
+        self._calendar += CALENDAR
+        self.world.note(node, "is forgotten")
+        self._put("boots", node, self._calendar)
+        self._put("forgotten", node, self._calendar)
 
     def drain(self, node: NodeId, draining: bool) -> None:
         record = self.view.nodes.get(node)

@@ -449,6 +449,32 @@ def unratified() -> list[Patch]:
     return [(Provisional, "covers", lambda self, record: False)]
 
 
+@mutant("a reset keeps write-once values although an absent node is not forgotten (I17)")
+def keepunforgotten() -> list[Patch]:
+    return [(Provisional, "keeps_from", lambda self: 0)]
+
+
+@mutant("a reset keeps nothing although all absent nodes are forgotten")
+def keepnothing() -> list[Patch]:
+    return [(Provisional, "keeps_from", lambda self: None)]
+
+
+@mutant("a reset keeps values that are not write-once (I17)")
+def keepmutable() -> list[Patch]:
+    return [(recovery.Recovery, "keep_write_once", lambda self, bucket: self._place.accept(bucket))]
+
+
+@mutant("a reset keeps values whose delete is prepared (I17)")
+def keepprepared() -> list[Patch]:
+    keep = Replica._keep_write_once
+
+    def without_commit(self: Any, record: Any, now: int) -> None:
+        with patch.object(self.log, "commit"):
+            keep(self, record, now)
+
+    return [(Replica, "_keep_write_once", without_commit)]
+
+
 @mutant("reads return what is prepared and not committed (I4)")
 def readstaged() -> list[Patch]:
     def get(self: Any) -> None:

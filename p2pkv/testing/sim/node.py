@@ -60,7 +60,7 @@ WAY_OF = {
     "take_request": REQUESTS,
     "take_reply": REPLIES,
 }
-WATCHED = "nodes", "boots", "buckets", "links", "restarts"
+WATCHED = "nodes", "boots", "buckets", "links", "restarts", "forgotten"
 NUMBERS = {f"n{number}": number for number in range(10)}
 LINK_TIMEOUTS = replace(
     LinkTimeouts.within(measures.SLOW_NS, measures.BEACON_NS), probe_ns=measures.PROBE_EVERY_NS
@@ -161,6 +161,12 @@ class SimNode:
     def new_life(self, member: Member) -> Life:
         objects = FullObjects if self.around.plan.full else SimObjects
         return Life(self, member, objects(measures.BUCKETS))
+
+    def move_to(self, around: Surroundings) -> None:
+        """Puts the node, with its process, under another etcd and its auditor."""
+        self.around = around
+        if self.life is not None:
+            self.life.move_to(around)
 
     def stop(self) -> None:
         """Ends the process after an ``OrderlyStop``. A node that keeps nothing just dies."""
@@ -300,6 +306,11 @@ class Life:
         self.world.after(self.world.rng.random() * measures.TICK_NS, self._ticking)
         self.world.after(self.network.delay_ns(), self._watching)
         self.flush()
+
+    def move_to(self, around: Surroundings) -> None:
+        around.auditor.lives[self.me] = self.auditor.lives.pop(self.me)
+        self.etcd, self.auditor = around.etcd, around.auditor
+        self._beliefs.auditor = around.auditor
 
     def end(self) -> None:
         for arrival in self.arriving:

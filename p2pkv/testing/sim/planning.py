@@ -48,6 +48,7 @@ class Planning:
         if (
             life is None
             or life.over
+            or life.etcd is not self.etcd
             or self._has_lost_office(life)
             or self.world.rng.random() < self._deposed
         ):

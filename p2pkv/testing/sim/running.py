@@ -22,6 +22,7 @@ from p2pkv.testing.sim.outages import Outages
 from p2pkv.testing.sim.races import Races
 from p2pkv.testing.sim.rolling_restarts import RollingRestarts
 from p2pkv.testing.sim.simulation import Lossless, ScheduleVerdict, Simulation
+from p2pkv.testing.sim.take_overs import TakeOvers
 from p2pkv.types import Member
 
 KINDS = {
@@ -33,6 +34,7 @@ KINDS = {
     "outages": Outages,
     "kept": KeptMemory,
     "rolling": RollingRestarts,
+    "takeovers": TakeOvers,
 }
 
 

@@ -47,6 +47,7 @@ class Simulation:
 
     draw = staticmethod(measures.draw)
     node_type = SimNode
+    auditor_type: type[Auditor] = Auditor
     probed_key = 0
 
     def __init__(self, seed: int, tracing: bool = False) -> None:
@@ -56,7 +57,7 @@ class Simulation:
         self.plan = self.draw(self.world.rng, seed)
         self.network = Network(self.world)
         self.etcd = EtcdModel(self.world, self.plan)
-        self.auditor = Auditor(self.etcd, self.plan.disks)
+        self.auditor = self.auditor_type(self.etcd, self.plan.disks)
         self.records = Records()
         around = Surroundings(self.world, self.network, self.etcd, self.auditor, self.plan)
         self.nodes = [self.node_type(around, number) for number in range(self.plan.nodes)]
@@ -225,6 +226,8 @@ def _described(life: Life, bucket: BucketId) -> str:
     replica = life.replicas.get(bucket)
     if replica is None or replica.role is Role.ABSENT:
         return "absent" if replica is None else f"absent, epoch seen {replica.epoch_seen}"
+    if not life.objects.store.address:
+        return f"generation {replica.generation}, in a store that was closed with its disk"
     followers = {str(m): (replica.log.progress(m), f.session) for m, f in replica.followers.items()}
     return (
         f"{replica.role.value} gen {replica.generation} leads {replica.primary_epoch} synced "

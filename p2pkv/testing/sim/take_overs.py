@@ -1,0 +1,320 @@
+"""Schedules in which another host takes etcd over, twice, and the former one returns.
+
+The nodes that the command does not reach stay with the former etcd, which may run on. They are a
+cluster of their own until they hear of the term, so only what reaches the others is audited.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from random import Random
+
+from msgspec.structs import replace
+from xxhash import xxh3_64_intdigest
+
+from p2pkv.etcd.terms import Term, TermStep, step_for
+from p2pkv.placement.cluster_view import News
+from p2pkv.placement.histories import counts
+from p2pkv.placement.records import BucketRecord
+from p2pkv.protocol.replica_messages import OpKind
+from p2pkv.replication import Replica
+from p2pkv.store.recovery import Lineage
+from p2pkv.store.replication_log import Traced
+from p2pkv.store.tier import TierOptions
+from p2pkv.testing.sim import plan as measures
+from p2pkv.testing.sim.audit import Audited, Auditor, InvariantViolation
+from p2pkv.testing.sim.clients import ONCE
+from p2pkv.testing.sim.disks import DiskLife, DiskNode, DiskObjects, Disks
+from p2pkv.testing.sim.etcd_model import EtcdModel
+from p2pkv.testing.sim.kept_memory import CALLS
+from p2pkv.testing.sim.node import Life, SimNode
+from p2pkv.testing.sim.objects import VALUE_BYTES, Content, changed
+from p2pkv.testing.sim.planning import Planning
+from p2pkv.testing.sim.simulation import Simulation
+from p2pkv.testing.sim.voting import VotingLife
+from p2pkv.testing.sim.world import REQUESTS, WAYS
+from p2pkv.types import Member
+
+WRITE_ONCE = {xxh3_64_intdigest((ONCE + n).to_bytes(VALUE_BYTES)) for n in range(measures.KEYS)}
+"""The checksums of the clients' write-once values."""
+
+
+def _write_once(content: Content) -> Content:
+    return {key: held for key, held in content.items() if held[0] in WRITE_ONCE}
+
+
+class KeepAuditor(Auditor):
+    """Also checks what the reset of a provisional record keeps."""
+
+    def __init__(self, etcd: EtcdModel, disks: bool) -> None:
+        super().__init__(etcd, disks)
+        self.expects_all = False
+        """True if nothing else goes wrong, so that no write-once value may be dropped."""
+        self._deleted_on: dict[bytes, set[Member]] = {}
+        """These members saw the delete of each key that has not been put since."""
+
+    def _applied(self, life: Audited, generation: int, event: Traced) -> None:
+        states = self._history(event.bucket, generation).states
+        before = states[-1]
+        super()._applied(life, generation, event)
+        followers = life.replicas.by_bucket[event.bucket].followers
+        for key in before.keys() - states[-1].keys() if event.entry.op.kind != OpKind.EVICT else ():
+            self._deleted_on[key] = {life.me, *followers}
+        if states[-1] is not before and event.entry.op.kind == OpKind.PUT:
+            self._deleted_on.pop(event.entry.op.key, None)
+
+    def _members_have(self, bucket: int, record: BucketRecord) -> None:
+        # After a second loss, an outdated record outranks the lost one. It is still not served.
+        if record.epoch > self.etcd.view.history.base:
+            super()._members_have(bucket, record)
+
+    def note_foreign_commit(self, generation: int, event: Traced) -> None:
+        """Takes an entry that a primary of a former etcd has committed with a founder's help."""
+        history = self._history(event.bucket, generation)
+        if event.entry.seq == len(history.operations) + 1:
+            history.operations.append(event.entry)
+            history.states.append(changed(history.states[-1], event.entry.op))
+            self._deleted_on.pop(event.entry.op.key, None)
+
+    def check_reset(self, life: Audited, bucket: int, had: Content, putting: set[bytes]) -> None:
+        """Checks a member that has reset its bucket. Its log had prepared puts of ``putting``."""
+        kept, allowed = life.objects.content(bucket), _write_once(had)
+        if kept != _write_once(kept) or kept.keys() - allowed.keys():
+            raise InvariantViolation(f"kept: {life.me} keeps {kept} of {had} (I17)")
+        if self.expects_all and kept.keys() != allowed.keys():
+            raise InvariantViolation(f"dropped: {life.me} keeps only {kept} of {had}")
+        for key in kept:
+            witnesses = self._deleted_on.pop(key, set()) & self.lives.keys()
+            if witnesses and key not in putting:
+                raise InvariantViolation(f"undeleted: {life.me} keeps {key!r} despite {witnesses}")
+        self._history(bucket, life.replicas.by_bucket[bucket].generation).states[0] = kept
+
+
+class FormerAuditor(Auditor):
+    """Checks none of the values of the nodes that go on with a former etcd."""
+
+    def __init__(self, etcd: EtcdModel, present: KeepAuditor) -> None:
+        super().__init__(etcd, disks=True)
+        self._present = present
+
+    def stepped(self, life: Audited, generations: Mapping[int, int]) -> None:
+        traced, life.objects.traced = life.objects.traced, []
+        for event in traced:
+            followers = life.replicas.by_bucket[event.bucket].followers
+            if event.committed and followers.keys() & self._present.lives.keys():
+                self._present.note_foreign_commit(generations[event.bucket], event)
+
+    def compare(self, life: Audited, bucket: int) -> None:
+        """Has no history to compare with."""
+
+
+class HostLife(DiskLife, VotingLife):
+    """A process with a disk and the real rules of fencing, whose resets are audited."""
+
+    def _adopt(self, news: News) -> None:
+        replicas = (self.replicas.get(bucket) for bucket in news)
+        before = [
+            (replica, replica.generation, self.prospect(replica.bucket), _putting(replica))
+            for replica in replicas
+            if replica and replica.provisional and replica.proposing
+        ]
+        super()._adopt(news)
+        for replica, generation, had, putting in before:
+            is_reset = replica.generation not in (0, generation)
+            if is_reset and isinstance(self.auditor, KeepAuditor):
+                self.auditor.check_reset(self, replica.bucket, had, putting)
+
+
+def _putting(replica: Replica) -> set[bytes]:
+    return {entry.op.key for entry in replica.log.entries() if entry.op.kind == OpKind.PUT}
+
+
+class Host(DiskNode):
+    disk_chance = 0.5
+    term = Term()
+
+    def new_life(self, member: Member) -> Life:
+        return HostLife(self, member)
+
+    def new_objects(self, tier: TierOptions | None, lineage: Callable[[], Lineage]) -> DiskObjects:
+        return DiskObjects(measures.BUCKETS, tier, lineage)
+
+
+class TakeOvers(Disks):
+    """Two to five hosts go through two take-overs, in every second schedule among other faults."""
+
+    node_type = Host
+    auditor_type = KeepAuditor
+    auditor: KeepAuditor
+    probed_key = measures.KEYS  # The others may have write-once values.
+
+    @staticmethod
+    def draw(rng: Random, seed: int) -> measures.SchedulePlan:
+        plan, nodes = Disks.draw(rng, seed), rng.choice([2, 2, 3, 3, 3, 5])
+        copies = min(nodes, rng.choice([1, 2, 2, 2, 3]))
+        return replace(
+            plan,
+            nodes=nodes,
+            replication_factor=copies,
+            min_in_sync=min(plan.min_in_sync, copies),
+            late_joiners=0,
+            rebuild_ns=measures.SLOW_NS,
+            ambushes=False,
+            departures=True,
+        )
+
+    def run(self) -> None:
+        self._hosts = [node for node in self.nodes if isinstance(node, Host)]
+        self._disks = list(self._hosts)
+        self._around = self.nodes[0].around
+        self._first, self._term = self._hosts[0], Term()
+        self._started = self._term
+        """The last term whose etcd has been started."""
+        self._planned = self.planning.nodes = list(self.nodes)
+        """The nodes that use the present etcd."""
+        self._former_clusters: list[list[SimNode]] = []
+        for client in self.clients:
+            client.calls = CALLS
+        Simulation.run(self)
+
+    def go_wrong(self) -> None:
+        rng = self.world.rng
+        self.auditor.expects_all = self.seed % 2 == 0
+        if self.auditor.expects_all:
+            self.network.calm()
+        for node in self.nodes:
+            node.boot()
+        self._ask_peers()
+        self._wait(measures.FENCE_NS)
+        if not self.auditor.expects_all:
+            self.faults.weights |= dict.fromkeys(("restore", "empty", "etcd_down", "crash"), 0)
+            self.faults.begin()
+        for _ in range(2):
+            self._take_over()
+            self._wait(rng.choice([rng.random(), 1.5]) * measures.RESET_AFTER_NS)
+        for host in self._hosts:
+            host.stays_away = False
+        self.faults.heal()
+        self._await(self._astray, measures.HEALING_NS, "second-cluster")
+
+    def _astray(self) -> str:
+        return " ".join(host.name for host in self._hosts if host.term != self._term)
+
+    # -- the command
+
+    def _take_over(self) -> None:
+        rng = self.world.rng
+        running = [host for host in self._hosts if host.life and host.term == self._term]
+        successor = rng.choice([host for host in running if host is not self._first] or running)
+        how = rng.choice(["moved", "lost", "lost", "cut off"])
+        others = [host for host in running if host is not successor and how != "moved"]
+        absent = [host for host in others if host is self._first or rng.random() < 0.25]
+        founders = [host for host in running if host not in absent]
+        self.world.note("etcd's host is", how, "with", [host.name for host in absent])
+        # One founder may go on alone with the former etcd, and then be late for the new one.
+        is_calm = self.auditor.expects_all
+        late = [] if is_calm or (absent and rng.random() < 0.7) else [rng.choice(founders)]
+        bring_back = self._lose(absent or late, dead=how == "lost" and bool(absent))
+        self._wait(rng.choice([0, rng.random() * 2 * measures.RESET_AFTER_NS]))
+
+        mark, names = f"{rng.getrandbits(32):08x}", {str(host.name): "" for host in founders}
+        self._first, self._term = successor, self._term.taken_over(mark, successor.name, names)
+        self.world.after(rng.choice([0.1, 1, 3]) * rng.random() * measures.FENCE_NS, bring_back)
+        for host in rng.sample(founders, len(founders)):
+            self._hear(host, self._term)
+            self._wait(rng.random() * measures.BEACON_NS)
+        self._start_etcd()
+        for host in late:
+            host.pause(rng.uniform(0.5, 2) * measures.RESET_AFTER_NS)
+        self._await(self._unwritten, 2 * measures.HEALING_NS, "not-well")
+        for host in self._hosts:
+            if host not in founders:
+                self.etcd.forget(host.name)
+                if host.term == self._term:
+                    host.restart()  # It has joined already, and is superseded.
+        self._await(self._behind, 2 * measures.HEALING_NS, "not-well")
+
+    def _unwritten(self) -> str:
+        history, records = self.etcd.view.history, self.etcd.snapshot().buckets.values()
+        back = history.mark and sum(counts(r, history) for r in records) == measures.BUCKETS
+        return "" if back else "records are not written back"
+
+    def _behind(self) -> str:
+        lives = (node.life for node in self._planned if node.life)
+        view = self.etcd.view
+        return " ".join(
+            str(life.me)
+            for life in lives
+            if life.view.history != view.history
+            or life.view.forgotten != view.forgotten
+            or self._term.founders.keys() - life.view.nodes.keys()
+        )
+
+    def _lose(self, absent: list[Host], dead: bool) -> Callable[[], None]:
+        """Parts these hosts, and etcd with them, from the others. Returns what brings them back."""
+        away = {host.number for host in absent}
+        rest = {host.number for host in self._hosts} - away
+        wires = {(*ends, w) for a in away for b in rest for ends in ((a, b), (b, a)) for w in WAYS}
+        self.network.part(wires)
+        if absent:
+            self.etcd.left |= rest
+            self.etcd.down = dead
+        for host in absent if dead else ():
+            host.stays_away = True
+            host.crash()
+
+        def bring_back() -> None:
+            for host in absent:
+                host.stays_away = host.around.etcd.down = False
+                host.boot()
+            alone_ns = self.world.rng.choice([0, 2]) * self.world.rng.random() * measures.FENCE_NS
+            self.world.after(alone_ns, self.network.mend, wires)
+
+        return bring_back
+
+    def _start_etcd(self) -> None:
+        """Starts the empty etcd. The hosts that have not heard of it keep the former one."""
+        staying: list[SimNode] = [
+            host for host in self._hosts if host in self._planned and host.term != self._term
+        ]
+        former = self.etcd.fork(self.plan)
+        around = replace(self._around, etcd=former, auditor=FormerAuditor(former, self.auditor))
+        for node in staying:
+            self._planned.remove(node)
+            node.move_to(around)
+        self._former_clusters.append(staying)
+        Planning(self.world, former, staying, self.plan)
+        self.world.note("an empty etcd starts for", self._term)
+        self.etcd.replace(empty=True)
+        self.etcd.left, self.etcd.down = set(), False
+        self._started = self._term
+
+    # -- terms
+
+    def _ask_peers(self) -> None:
+        for host in self._hosts:
+            peer = self.world.rng.choice(self._hosts)
+            if peer.life and not peer.paused and peer.term != host.term:
+                self.network.send((peer.number, host.number, REQUESTS), self._told, host, peer.term)
+        self.world.after(measures.HEARTBEAT_NS, self._ask_peers)
+
+    def _told(self, host: Host, term: Term) -> None:
+        # The etcd of a term in between is not modelled for those that hear of it this late.
+        if not (host.stays_away or host.paused) and term == self._term:
+            self._hear(host, term)
+
+    def _hear(self, host: Host, term: Term) -> None:
+        step = step_for(host.name, host.term, term)
+        if step is TermStep.STAY:
+            return
+        self.world.note(host.name, "hears of term", term.number, "and", step.value)
+        host.term = term
+        if term != self._started:
+            self.etcd.left.add(host.number)
+        if step is TermStep.REJOIN:
+            host.restart()
+        for nodes in self._former_clusters:
+            if host in nodes:
+                nodes.remove(host)
+                self._planned.append(host)
+                host.move_to(self._around)
