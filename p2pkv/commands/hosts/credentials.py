@@ -121,8 +121,8 @@ def read_with_ticket(config: NodeConfig) -> View:
         return own_etcd.read_cluster(config)
     except (AuthorityUnavailable, ConfigError) as e:
         raise Failure(
-            f"etcd does not accept the ticket: {e}\nThe ticket may be revoked, or that of an earlier "
-            "cluster: `p2pkv init` on any host of the cluster writes a current one. Also check "
-            "this host's clock.",
+            f"etcd does not accept the ticket: {e}\nThe ticket may be revoked, or that of an "
+            "earlier cluster: `p2pkv init` on any host of the cluster writes a current one. Also "
+            "check this host's clock.",
             USAGE,
         ) from None

@@ -142,9 +142,7 @@ def _create(folders: HostFolders, flags: Flags, user: str | None, etcd_only: boo
     files = {"key_file": cluster_key.render((cluster_key.Key.new(),))}
     taken: set[int] = set()
     if program:
-        port = addresses.free_port(address, settings.ETCD_PORT, taken)
-        address = load(NodeConfig, chosen).advertised
-        chosen["etcd.endpoints"] = f"https://{addresses.with_port(address, port)}"
+        chosen["etcd.endpoints"] = own_etcd.new_url(load(NodeConfig, chosen), taken)
         chosen |= paths | {"etcd.user": "", "etcd.password": ""}
     else:
         given = load(NodeConfig, chosen)

@@ -31,7 +31,7 @@ from p2pkv.etcd.terms import Term, highest, is_majority
 from p2pkv.lifecycle.term_exchange import ANSWER_S, TermExchange
 from p2pkv.placement.authority import EtcdAuthority
 from p2pkv.placement.census import Census, voters_of
-from p2pkv.placement.provisional import provisional_base
+from p2pkv.placement.provisional import has_provisional_records
 from p2pkv.placement.records import View
 from p2pkv.transport.zeromq import endpoint_of
 from p2pkv.types import NodeId
@@ -231,8 +231,7 @@ def _has_all_records(view: View) -> bool:
 
 
 def _is_settled(view: View) -> bool:
-    base = provisional_base(view.history)
-    return all(found.record.epoch > base for found in view.buckets.values())
+    return not has_provisional_records(view)
 
 
 def _absent(view: View) -> frozenset[NodeId]:

@@ -1,0 +1,138 @@
+"""``p2pkv init --take-over`` and ``--revoke`` with real nodes and etcds.
+
+tests/deploy/systemd/ has the scenarios in which hosts lose their power.
+"""
+
+import asyncio
+import json
+import shutil
+import signal
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from loopback_hosts import loopback_hosts, make_cluster
+
+from p2pkv.commands.hosts import own_etcd
+from p2pkv.commands.output import USAGE
+from p2pkv.config import replace
+from p2pkv.errors import P2PKVError
+from p2pkv.lifecycle.term_exchange import TermExchange
+from p2pkv.testing.waiting import wait_for
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
+
+VALUES = {f"key-{n}": b"%d" % n for n in range(60)}
+KILLED_AFTER = """
+import os, pkgutil, runpy, sys
+owner, name = sys.argv.pop(1).rsplit(".", 1)
+owner = pkgutil.resolve_name("p2pkv.commands.hosts." + owner)
+step = getattr(owner, name)
+setattr(owner, name, lambda *a, **k: (step(*a, **k), os.kill(os.getpid(), 9)))
+runpy.run_module("p2pkv", run_name="__main__")
+"""
+
+
+def assert_whole(client, values=VALUES):
+    assert client.batch_get(values) == list(values.values())
+    client.batch_put({f"new-{key}": value for key, value in VALUES.items()})
+
+
+def test_etcd_moves_there_and_back_but_not_at_an_engines_word(tmp_path):
+    with loopback_hosts(tmp_path, 2) as (first, second):
+        make_cluster(first, second)
+        as_engine = TermExchange(replace(first.config, **{"etcd.key_file": first.config.key_file}))
+        forged = first.term.taken_over("f", "https://127.0.0.1:1", {}).taken_over("f", "", {})
+        place = f"tcp://{first.address}:{first.config.control_port}"
+        assert "another key for etcd" in asyncio.run(as_engine.ask([place], forged, 60))[place]
+
+        nodes = [first.process(), second.process()]
+        with second.client() as client:
+            client.batch_put(VALUES)
+            for number, heir in enumerate((second, first), 1):
+                (url,) = json.loads(heir.run("init", "--take-over", "--json"))["etcd_endpoints"]
+                assert url.startswith(f"https://{heir.address}:")
+                assert first.term == second.term
+                assert (first.term.number, first.term.url) == (number, url)
+                assert_whole(client)
+        assert all(node.alive for node in nodes)
+
+
+@pytest.mark.long
+def test_a_second_run_finishes_what_a_killed_one_has_begun(tmp_path):
+    steps = ["own_etcd.new_url", "taking_over._tell_founders", "own_etcd.write_settings"]
+    steps += ["taking_over._begin_term", "services.BackgroundServices.start_etcd"]
+    steps += ["taking_over._settle"]
+    with loopback_hosts(tmp_path, 2) as hosts:
+        make_cluster(*hosts)
+        with hosts[0].client() as client:
+            client.batch_put(VALUES)
+            for number, step in enumerate(steps, 1):
+                heir = hosts[number % 2]
+                heir.run("init", "--take-over", program=("-c", KILLED_AFTER, step), code=-9)
+                heir.run("init", "--take-over")
+                assert hosts[0].term.url.startswith(f"https://{heir.address}:")
+                assert_whole(client)
+        before = heir.files()
+        heir.run("init", "--take-over")
+        assert heir.files() == before
+
+
+@pytest.mark.long
+def test_one_of_two_at_once_wins_and_an_old_ticket_leads_to_it(tmp_path):
+    with loopback_hosts(tmp_path, 4) as (first, *rivals, newcomer):
+        make_cluster(first, *rivals)
+        with first.client() as client, ThreadPoolExecutor() as pool:
+            client.batch_put(VALUES)
+            said = list(pool.map(lambda host: host.run("init", "--take-over", code=None), rivals))
+            assert all(first.term.url in text or "is in cluster" in text for text in said), said
+            newcomer.run("join", first.ticket, *newcomer.options)
+            assert all(host.term == first.term for host in (*rivals, newcomer))
+            assert_whole(client)
+
+
+@pytest.mark.long
+def test_a_first_host_that_wakes_joins_and_serves_nothing_deleted(tmp_path):
+    with loopback_hosts(tmp_path, 2, variables={}) as (first, heir):
+        make_cluster(first, heir)
+        wait_for(lambda: " 0 moving" in heir.run("status", code=None), "calm", timeout_s=120)
+        with first.client() as there, heir.client() as here:
+            there.batch_put(VALUES, write_once=True)
+            places = zip(VALUES, there.locate(VALUES), strict=True)
+            kept = {key: VALUES[key] for key, at in places if at.member.node == heir.node_id}
+            assert 0 < len(kept) < len(VALUES)
+            first.send(signal.SIGSTOP)
+
+            before = heir.files()
+            assert "only 1 of 2 nodes answer" in heir.run("init", "--take-over", code=USAGE)
+            assert heir.files() == before
+            heir.run("init", "--take-over", "--yes")
+            assert_whole(here, kept)
+            here.batch_delete(VALUES.keys() - kept.keys())
+
+            first.send(signal.SIGCONT)
+            view = own_etcd.await_view(heir.config, 120, lambda view: len(view.nodes) == 2)
+            assert first.node_id in view.nodes
+            assert there.batch_get(VALUES) == [kept.get(key) for key in VALUES]
+
+
+@pytest.mark.long
+def test_a_ticket_is_revoked_after_a_take_over_and_the_values_stay(tmp_path):
+    with loopback_hosts(tmp_path, 2, variables={}) as (first, heir):
+        make_cluster(first, heir)
+        heir.run("init", "--take-over")
+        term = heir.term
+        leaked = {"etcd.endpoints": term.url}
+        for field, name in (("etcd.cert_file", "etcd.crt"), ("etcd.key_file", "etcd.key")):
+            leaked[field] = shutil.copy(first.folder / name, str(tmp_path))
+        assert own_etcd.read_cluster(replace(first.config, **leaked)).nodes
+        with first.client() as client:
+            client.batch_put(VALUES)
+            assert "on the host of" in first.run("init", "--revoke", code=USAGE)
+            heir.run("init", "--revoke")
+            first.run("join", heir.ticket, "--renew")
+            heir.run("init")
+            assert first.term == heir.term == term
+            with pytest.raises(P2PKVError):
+                own_etcd.read_cluster(replace(first.config, **leaked))
+            first.run("init", "--take-over")
+            assert_whole(client)
