@@ -11,12 +11,31 @@ ticket() { on-host "${1:-host1}" cat /etc/p2pkv/ticket; }
 init() { p2pkv init --memory 256MiB --user inference "$@"; }
 join() { p2pkv join - --memory 256MiB --user inference "$@"; }
 
-make_cluster() {
+make_cluster() {  # [OPTION OF INIT...]
     local n
     on_each_host add_user
-    init >/dev/null
+    init "$@" >/dev/null
     for n in $(seq 2 "$LAB_HOSTS"); do ticket | host=host$n join >/dev/null; done
     within 180 settled
+}
+
+give_disks() {  # Before make_cluster: each node gets a disk tier.
+    p2pkv() {
+        [[ $* == *--memory* ]] || { in_shell p2pkv "$@"; return; }
+        on install -d -o inference /mnt/disk </dev/null
+        in_shell env P2PKV_DISK_PATH=/mnt/disk P2PKV_DISK_LIMIT=512MiB P2PKV_DISK_WRITES_PER_DAY=0 p2pkv "$@"
+    }
+}
+as_operator() { in_shell sh -c 'set -a; . /etc/p2pkv/p2pkv.env; exec p2pkv "$@"' - "$@"; }
+all_serve() { [[ $(in_client p2pkv status | grep -c ' serving ') == "$LAB_HOSTS" ]] && settled; }
+
+reboot_all() {
+    local n
+    on_each_host on systemctl reboot || true
+    on_each_host within 400 not on true
+    for n in $(seq "$LAB_HOSTS" -1 1); do power-on "host$n"; done
+    on_each_host within 300 on systemctl is-active p2pkv
+    within 180 all_serve
 }
 
 refused() {  # PATTERN COMMAND...: the command fails with this message.

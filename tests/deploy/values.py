@@ -1,14 +1,19 @@
-"""The client of the scenarios: `fill N`, `count N` or `traffic N`. A value has 256 KiB."""
+"""The client of the scenarios: `fill N`, `count N`, `traffic N` or `prompts N`.
+
+A value has 256 KiB.
+"""
 
 import logging
 import os
 import signal
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import p2pkv
 
 ROUNDS_MIN = 50
+PROMPT_S = 0.5
 
 
 def value(number):
@@ -31,11 +36,37 @@ def count(kv, total):
     print(left)
 
 
-def traffic(kv, total):
-    """Prints its process id, makes calls until SIGTERM, and then prints its counters."""
+def announce():
+    """Prints the process id, and returns a list that is empty until SIGTERM."""
     signals = []
     signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
     print(os.getpid(), flush=True)
+    return signals
+
+
+def prompts(kv, total):
+    """Looks blocks up and loads them at a fixed pace until SIGTERM, and prints tries and hits.
+
+    As for an engine, a late answer is a miss.
+    """
+
+    def hits(number, began):
+        key = f"v{number}"
+        is_found = kv.match_prefix([key]) == 1 and kv.get(key) == value(number)
+        return is_found and time.monotonic() - began < PROMPT_S
+
+    kv.batch_exists([f"v{number}" for number in range(total)])
+    signals, tries = announce(), []
+    with ThreadPoolExecutor(4) as pool:
+        while not signals:
+            tries.append(pool.submit(hits, len(tries) % total, time.monotonic()))
+            time.sleep(0.03)
+    print(len(tries), sum(not each.exception() and each.result() for each in tries))
+
+
+def traffic(kv, total):
+    """Prints its process id, makes calls until SIGTERM, and then prints its counters."""
+    signals = announce()
     rounds = wrong = errors = misses = 0
 
     def check(key, expected):
@@ -61,4 +92,5 @@ if __name__ == "__main__":
     # The hosts share a boot id, so a client expects shared memory with every node.
     logging.lastResort.addFilter(lambda record: "slower path than shm" not in record.getMessage())
     with p2pkv.Client(timeout=30) as client:
-        {"fill": fill, "count": count, "traffic": traffic}[sys.argv[1]](client, int(sys.argv[2]))
+        jobs = {"fill": fill, "count": count, "traffic": traffic, "prompts": prompts}
+        jobs[sys.argv[1]](client, int(sys.argv[2]))

@@ -65,7 +65,8 @@ class LoopbackHost:
         return term_of(self.config.etcd)
 
     def client(self):
-        return Client(load(ClientConfig, {"timeout_s": 60}, self.folder / "client.toml", {}))
+        config = load(ClientConfig, {}, self.folder / "client.toml", {})
+        return Client(seeds=config.seeds, key_file=config.key_file, timeout=60)
 
     def process(self, name="p2pkv"):
         noted = self.folder / f"state/p2pkv-background/{name}.json"

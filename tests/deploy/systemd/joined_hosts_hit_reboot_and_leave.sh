@@ -27,11 +27,7 @@ p2pkv init --renew >/dev/null
 for name in host2 host3; do ticket | host=$name p2pkv join - --renew >/dev/null; done
 [[ $(certificate) != "$old" && $(certificate) == "$(host=host3 certificate)" ]]
 
-on_each_host on systemctl reboot || true
-on_each_host within 400 not on true
-for name in host3 host2 host1; do power-on $name; done
-on_each_host within 300 on systemctl is-active p2pkv
-within 180 settled
+reboot_all
 values fill 100
 on_each_host hits 100
 

@@ -1,0 +1,32 @@
+# etcd moves twice under traffic, and 99 % of the hits of that time stay. No node restarts. Disks and
+# tenants outlive a later reboot of all hosts, and the first host can then leave.
+hosts=3
+source tests/deploy/in_systemd.sh
+source tests/deploy/joined_hosts.sh
+as_tenant() { in_shell p2pkv "$@" --key-file /root/team.key; }
+give_disks
+make_cluster
+values fill 100
+as_operator tenants add team --out /root/team.key >/dev/null
+as_tenant put greeting hello
+nodes=$(on_each_host property MainPID)
+
+start_traffic 100
+: >"$LAB/prompts"
+values prompts 100 >"$LAB/prompts" &
+within 180 test -s "$LAB/prompts"
+host=host2 p2pkv init --take-over >/dev/null
+host=host3 p2pkv init --take-over >/dev/null
+on kill "$(head -n 1 "$LAB/prompts")"
+wait $!
+stop_traffic
+read -r tries found < <(tail -n 1 "$LAB/prompts")
+expect "hits of $tries" "$found" -ge $(((tries * 99 + 99) / 100))
+[[ $(on_each_host property MainPID) == "$nodes" ]] || fail "a node has restarted"
+
+reboot_all
+expect "values from the disks" "$(values count 100)" = 100
+expect "the tenant's value" "$(as_tenant get greeting)" = hello
+p2pkv leave
+nothing_remains
+expect "values without the first host" "$(host=host2 values count 100)" = 100
