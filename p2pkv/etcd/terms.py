@@ -33,6 +33,8 @@ class Term(msgspec.Struct, frozen=True, kw_only=True):
     """It is empty while etcd is where the settings say."""
     founders: dict[str, str] = {}
     """The control endpoints of the nodes that fill this etcd, by their ids."""
+    dead: tuple[str, ...] = ()
+    """The operator has declared these nodes dead, and the first founder forgets them."""
 
     @property
     def rank(self) -> tuple[int, str, int]:
@@ -43,12 +45,16 @@ class Term(msgspec.Struct, frozen=True, kw_only=True):
     def first_revision(self) -> int:
         """The cluster's revisions begin here at the earliest, above those of a term that has lost.
 
-        Clients that have known that term would otherwise keep its ring.
+        Clients that have known that term would otherwise keep its ring. The leaps end below 2**42,
+        since replicas make nonces of a revision and 20 more bits.
         """
-        return self.number << 40 | int(self.mark[:4].ljust(4, "0"), 16) << 24
+        return min(self.number, 1000) << 32 | int(self.mark[:2].ljust(2, "0"), 16) >> 1 << 25
 
-    def taken_over(self, mark: str, url: str, founders: Mapping[str, str]) -> Term:
-        return Term(number=self.number + 1, mark=mark, url=url, founders=dict(founders))
+    def taken_over(
+        self, mark: str, url: str, founders: Mapping[str, str], voters: Set[str] = frozenset()
+    ) -> Term:
+        dead = tuple(sorted(voters - founders.keys()))
+        return Term(number=self.number + 1, mark=mark, url=url, founders=dict(founders), dead=dead)
 
     def moved(self, url: str) -> Term:
         return msgspec.structs.replace(self, moves=self.moves + 1, url=url)
@@ -61,6 +67,10 @@ class Peers(msgspec.Struct, frozen=True):
     """The control endpoints of the voters and of some former ones, by their ids."""
     voters: frozenset[str] = frozenset()
     draining: frozenset[str] = frozenset()
+
+    @property
+    def of_voters(self) -> list[str]:
+        return [place for node, place in self.endpoints.items() if node in self.voters]
 
     def updated(self, registered: Mapping[str, str], voters: Set[str], draining: Set[str]) -> Peers:
         """Returns the peers after a change of the records.

@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import os
 import resource
+from contextlib import suppress
 from enum import Enum
 
 from p2pkv.errors import TooManyOpenFiles
@@ -106,3 +107,10 @@ def _limit_and_used() -> tuple[int, int]:
         return limit, limit if e.errno in (errno.EMFILE, errno.ENFILE) else 0
     # One descriptor belonged to the listing. Those above a lowered limit do not count against it.
     return limit, sum(int(name) < limit for name in names) - 1
+
+
+def raise_limit() -> None:
+    """Raises this process's soft limit of open files to the hard one, if the system lets it."""
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with suppress(OSError, ValueError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

@@ -16,21 +16,27 @@ from typing import Any
 
 from p2pkv import clock
 from p2pkv.config import NodeConfig
-from p2pkv.errors import P2PKVError
-from p2pkv.etcd.terms import Peers, Term, TermStep, highest, step_for
+from p2pkv.errors import InvalidArgument, P2PKVError
+from p2pkv.etcd.terms import Term, TermStep, highest, step_for
 from p2pkv.lifecycle.term_exchange import TermExchange, TermReport
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.census import Census, voters_of
+from p2pkv.placement.provisional import has_provisional_records
 from p2pkv.placement.records import View
 from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind
 from p2pkv.server.answers import Handler
 from p2pkv.server.sessions import Session
+from p2pkv.types import NodeId
 
 log = logging.getLogger("p2pkv.node")
 
 LOOK_S = 2.0
+POLL_S = 0.2
+FORGOTTEN_AT_ONCE = 8
+FORMER_ETCD_S = 30.0
+"""The first founder looks this often whether the former etcd has come back."""
 ASKED_AT_ONCE = 3
 """At each look, a node asks so many peers, and about so many nodes ask for the absent ones."""
 
@@ -44,9 +50,10 @@ class Following:
         self._files = self._exchange.files
         self._term = self._heard = self._files.term()
         self._peers = self._files.peers()
-        self._noted_peers: Peers | None = None
         self._trouble = ""
         self._news = asyncio.Event()
+        self._foundings = asyncio.Queue[tuple[Term, Term, str]]()
+        """Holds the former term, the new one, and the mark of etcd's history before it."""
         self._random = Random()
         self._view, self._census, self._revision = View(), Census(), 0
         self.must_rejoin = False
@@ -58,6 +65,19 @@ class Following:
         """Turns to the highest term, before the node has read anything from etcd."""
         self.must_rejoin = False
         await self._turn_to(await self._exchange.learn(self._heard), authority)
+        if self._config.node_id in self._term.dead:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._config.reset_after_s):
+                    await self._await_forgetting(authority)
+
+    async def _await_forgetting(self, authority: Authority) -> None:
+        """Waits until the former boots are forgotten, which would end a new one too."""
+        while True:
+            view = await authority.load()
+            is_over = view.meta is not None and not has_provisional_records(view)
+            if is_over or self._config.node_id in view.forgotten:
+                return
+            await asyncio.sleep(POLL_S)
 
     async def look_again(self) -> None:
         """Sets ``must_rejoin`` if there was a take-over during a long start."""
@@ -74,7 +94,11 @@ class Following:
         self, authority: Authority, view: View, stopping: asyncio.Event
     ) -> list[Coroutine[Any, Any, None]]:
         self._view, self._revision = view, 0
-        return [self._follow(authority, stopping), self._look_around(authority)]
+        return [
+            self._follow(authority, stopping),
+            self._look_around(authority),
+            self._found(authority),
+        ]
 
     def _on_term(self, session: Session, body: wire.Document, frames: Any, now: int) -> Response:
         term = self._files.verified(body.content, Term)
@@ -96,7 +120,10 @@ class Following:
                 case TermStep.STAY:
                     await self._news.wait()
                 case TermStep.FOLLOW:
-                    await self._turn_to(self._heard, authority)
+                    former, term, history = self._term, self._heard, self._view.history.mark
+                    await self._turn_to(term, authority)
+                    if former.mark != term.mark and self._config.node_id == min(term.founders):
+                        self._foundings.put_nowait((former, term, history))
                 case TermStep.REJOIN:
                     # The stop still goes to the former etcd. A receipt from the new one would let
                     # the next start trust the disk.
@@ -110,13 +137,39 @@ class Following:
         self._hear(term)
         if term != former:
             log.warning("the cluster's etcd is now at %s (term %d)", term.url, term.number)
-            await self._exchange.tell_former_etcd(former, term)
+        if term.mark != former.mark:
+            await self._exchange.leave_in_etcd(former, term)
+
+    async def _found(self, authority: Authority) -> None:
+        """Does the first founder's work, which must not depend on a command that can be killed."""
+        untold: list[Term] = []
+        while True:
+            with suppress(TimeoutError):
+                waiting = asyncio.wait_for(self._foundings.get(), FORMER_ETCD_S)
+                former, term, history = await waiting
+                untold = [*untold[-ASKED_AT_ONCE:], former]
+                await self._forget_the_dead(authority, term, history)
+                continue
+            untold = [t for t in untold if not await self._exchange.leave_in_etcd(t, self._term)]
+
+    async def _forget_the_dead(self, authority: Authority, term: Term, history: str) -> None:
+        left = set(term.dead)
+
+        async def forget(node: str) -> None:
+            with suppress(P2PKVError):
+                with suppress(InvalidArgument):  # etcd does not know the node.
+                    await authority.forget(NodeId(node))
+                left.remove(node)
+
+        while left and self._term.mark == term.mark:
+            if self._view.history.mark != history:
+                await asyncio.gather(*map(forget, sorted(left)[:FORGOTTEN_AT_ONCE]))
+            await asyncio.sleep(POLL_S)
 
     async def _look_around(self, authority: Authority) -> None:
         while True:
             self._update_peers()
-            if self._peers != self._noted_peers:
-                await self._note(self._term)
+            await self._note(self._term)  # This writes only what differs, or has been removed.
             if places := self._worth_asking(authority):
                 with suppress(OSError, P2PKVError):  # A key file is being replaced.
                     asked = self._exchange.highest_among(places, ASKED_AT_ONCE, self._term)
@@ -144,14 +197,13 @@ class Following:
             )
 
     async def _note(self, term: Term) -> None:
-        peers = self._peers
         try:
             await asyncio.to_thread(self._files.note_term, term)
-            await asyncio.to_thread(self._files.note_peers, peers)
+            await asyncio.to_thread(self._files.note_peers, self._peers)
         except OSError as e:
             trouble = f"cannot write to {self._files.folder}: {e.strerror or e}"
             if trouble != self._trouble:
                 log.warning("this node %s, so `p2pkv init --take-over` will refuse", trouble)
             self._trouble = trouble
         else:
-            self._noted_peers, self._trouble = peers, ""
+            self._trouble = ""

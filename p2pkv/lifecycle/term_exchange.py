@@ -24,6 +24,7 @@ from p2pkv.protocol.wire import Fault, Kind
 
 ANSWER_S = 2.0
 ASKED_AT_A_START = 16
+FOREIGN = "has another cluster key: give it this one, or --yes if it has left the cluster"
 
 
 class TermReport(msgspec.Struct, frozen=True):
@@ -43,7 +44,7 @@ class TermExchange:
     def __init__(self, config: NodeConfig) -> None:
         self.files = TermFiles(config.etcd)
         self._config = config
-        self._successor_key = ROOT + config.cluster.encode() + b":successor"
+        self._key = ROOT + config.cluster.encode() + b":term"
 
     async def ask(
         self, endpoints: Iterable[str], term: Term, timeout_s: float = ANSWER_S
@@ -68,10 +69,12 @@ class TermExchange:
 
     def _report_in(self, answer: Answer) -> TermReport | str:
         if isinstance(answer, Lost):
-            return "has another cluster key" if answer.wrong_key else ""
+            return FOREIGN if answer.wrong_key else ""
         if answer.kind == Kind.DOCUMENT:
             report = self.files.verified(answer.body.content, TermReport)
             return report or "has another key for etcd: run `p2pkv join --renew` there"
+        if wire.is_about_key(answer.body):
+            return FOREIGN
         if answer.kind == Kind.ERROR and answer.body.fault != Fault.BAD_REQUEST:
             return f"refuses: {answer.body.message!r}"
         return "is too old for a take-over: upgrade it first"
@@ -88,21 +91,24 @@ class TermExchange:
         others = own.founders | self.files.peers().endpoints
         others.pop(self._config.node_id, None)
         asked = self.highest_among(list(others.values()), ASKED_AT_A_START, own)
-        return highest(*await asyncio.gather(asked, self._successor(own)))
+        return highest(*await asyncio.gather(asked, self._left_in_etcd(own)))
 
-    async def _successor(self, term: Term) -> Term:
+    async def _left_in_etcd(self, term: Term) -> Term:
         with suppress(P2PKVError):
             async with self._etcd_of(term) as etcd:
-                if found := await etcd.get(self._successor_key):
-                    return self.files.verified(found.value, Term) or term
+                found = await etcd.get(self._key)
+            later = self.files.verified(found.value, Term) if found else None
+            if later and later.rank > term.rank:
+                return await self._left_in_etcd(later)
         return term
 
-    async def tell_former_etcd(self, former: Term, term: Term) -> None:
-        """Leaves the term in an etcd that may still run, for hosts that come with an old ticket."""
-        if former.mark != term.mark:
-            with suppress(P2PKVError, OSError):
-                async with self._etcd_of(former) as etcd:
-                    await etcd.put(self._successor_key, self.files.signed(term))
+    async def leave_in_etcd(self, whose: Term, term: Term) -> bool:
+        """Leaves ``term`` in an etcd, for hosts with an old ticket. Returns False on a failure."""
+        with suppress(P2PKVError, OSError):
+            async with self._etcd_of(whose) as etcd:
+                await etcd.put(self._key, self.files.signed(term))
+                return True
+        return False
 
     def _etcd_of(self, term: Term) -> EtcdClient:
         config = msgspec.structs.replace(self._config.etcd, total_timeout_s=ANSWER_S)

@@ -76,6 +76,14 @@ def test_a_second_run_finishes_what_a_killed_one_has_begun(tmp_path):
         heir.run("init", "--take-over")
         assert heir.files() == before
 
+        etcd = heir.process("p2pkv-etcd")
+        heir.stop_node()
+        assert "restarting: wait" in hosts[1].run("init", "--take-over", code=USAGE)
+        for note in ("etcd-term", "peers"):
+            (heir.folder / note).unlink()
+        heir.run("init")
+        assert etcd.alive
+
 
 @pytest.mark.long
 def test_one_of_two_at_once_wins_and_an_old_ticket_leads_to_it(tmp_path):
@@ -105,7 +113,8 @@ def test_a_first_host_that_wakes_joins_and_serves_nothing_deleted(tmp_path):
             before = heir.files()
             assert "only 1 of 2 nodes answer" in heir.run("init", "--take-over", code=USAGE)
             assert heir.files() == before
-            heir.run("init", "--take-over", "--yes")
+            killed = ("-c", KILLED_AFTER, "services.BackgroundServices.start_etcd")
+            heir.run("init", "--take-over", "--yes", program=killed, code=-9)
             assert_whole(here, kept)
             here.batch_delete(VALUES.keys() - kept.keys())
 

@@ -16,7 +16,7 @@ from p2pkv.etcd.terms import FORMER_PEERS_MAX, Peers, Term, TermStep, is_majorit
 
 FIRST = Term()
 LOSER = FIRST.taken_over("aaaa", "https://127.0.0.2:1", {"b": "", "c": ""})
-WINNER = FIRST.taken_over("aaab", "https://127.0.0.3:1", {"c": "", "d": ""})
+WINNER = FIRST.taken_over("acaa", "https://127.0.0.3:1", {"c": "", "d": ""})
 NEXT = WINNER.taken_over("0000", "https://127.0.0.4:1", {"d": ""})
 
 
@@ -40,6 +40,7 @@ def test_clients_of_a_term_that_has_lost_see_higher_revisions():
     assert FIRST.moved("x").first_revision == 0
     for lower, higher in itertools.pairwise([FIRST, LOSER, WINNER, NEXT]):
         assert higher.first_revision - lower.first_revision > 10**7
+    assert Term(number=10**6, mark="ffff").first_revision < (1 << 42) - 10**10
 
 
 def test_half_of_the_nodes_is_no_majority():

@@ -83,6 +83,8 @@ def take(host: Installation, config: NodeConfig, ticket: JoinTicket) -> bool:
     is_revocation = can_move(config.etcd) and (
         files.get("etcd.key_file") != Path(config.etcd.key_file).read_text()
     )
+    if is_revocation and host.record.etcd_program:
+        raise Failure("this ticket is revoked: `p2pkv init` here writes the current one", USAGE)
     is_stopped = is_revocation and not _listens(config)
     if is_stopped:
         say("etcd is stopped. When all hosts have this ticket, run `p2pkv init` on its host.")

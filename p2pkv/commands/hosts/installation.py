@@ -22,6 +22,7 @@ from p2pkv.commands.output import USAGE, Failure, say
 from p2pkv.commands.secret_files import write_mounted_secret, write_secret
 from p2pkv.config import host_files
 from p2pkv.etcd.term_files import PEERS_FILE, TERM_FILE, folder_of_notes
+from p2pkv.etcd.terms import Term
 
 ETCD_ACCOUNT = "p2pkv-etcd"
 """etcd runs as this user, and the node gets this group."""
@@ -112,8 +113,8 @@ class InstallRecord(msgspec.Struct, frozen=True, kw_only=True):
     user: str
     etcd_program: str = ""
     """The etcd that this host runs, or "" if it runs none."""
-    etcd_mark: str = ""
-    """The mark of the term to which that etcd belongs."""
+    etcd_term: Term = msgspec.field(default_factory=Term)
+    """The term of that etcd, or of the last one that ran here."""
     has_node: bool = True
     is_complete: bool = False
     """False until all files are written. No process is started before that."""
@@ -245,7 +246,7 @@ class Installation:
 
     def remove_etcd(self) -> None:
         """Removes etcd's data and settings. Its process must have ended."""
-        self.update(etcd_program="", etcd_mark="")
+        self.update(etcd_program="")
         self.path(ETCD_SETTINGS).unlink(missing_ok=True)
         with suppress(FileNotFoundError):
             shutil.rmtree(self.folders.etcd_data / "member")

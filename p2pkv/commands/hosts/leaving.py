@@ -101,7 +101,7 @@ def remove(host: Installation, config: NodeConfig) -> None:
     if host.record.has_node:
         services.remove_node(config)
         _free_memory(config)
-        if not host.record.etcd_program or host.record.etcd_mark != term_of(config.etcd).mark:
+        if not host.record.etcd_program or host.record.etcd_term.mark != term_of(config.etcd).mark:
             with suppress(P2PKVError, Failure):  # The cluster then gives the node up by itself.
                 _end_the_wait_for(config)
     if host.record.etcd_program:

@@ -17,7 +17,7 @@ from p2pkv.commands.output import MISS, USAGE, Failure, progress, say
 from p2pkv.config import NodeConfig
 from p2pkv.errors import AuthorityUnavailable, ConfigError
 from p2pkv.etcd.term_files import can_move
-from p2pkv.etcd.terms import Term
+from p2pkv.etcd.terms import Term, highest
 from p2pkv.etcd_server import ENVIRONMENT, find_etcd, is_sound
 from p2pkv.lifecycle.term_exchange import TermExchange
 from p2pkv.placement.records import View
@@ -62,9 +62,10 @@ def catch_up(host: Installation, config: NodeConfig, heard: Term | None = None) 
     if not can_move(config.etcd):
         return config
     exchange = TermExchange(config)
-    term = asyncio.run(exchange.learn(heard or Term()))
+    # The engines' user can remove the node's note, which must not cost etcd its data.
+    term = asyncio.run(exchange.learn(highest(host.record.etcd_term, heard or Term())))
     exchange.files.note_term(term)
-    if host.record.etcd_program and host.record.etcd_mark != term.mark:
+    if host.record.etcd_program and host.record.etcd_term.mark != term.mark:
         say(f"The cluster's etcd is now at {term.url}, so the one on this host is removed.")
         remove(host)
     return settings.with_present_etcd(config)
@@ -96,6 +97,7 @@ def _follow_the_host(host: Installation, config: NodeConfig) -> NodeConfig:
     term = exchange.files.term().moved(new_url(config, set()))
     config = settings.with_present_etcd(config, term)
     write_settings(host, config)
+    host.update(etcd_term=term)
     exchange.files.note_term(term)
     asyncio.run(exchange.ask((term.founders | exchange.files.peers().endpoints).values(), term))
     return config

@@ -11,7 +11,7 @@ import asyncio
 import secrets
 import sys
 import time
-from collections.abc import Callable, Set
+from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -27,8 +27,9 @@ from p2pkv.commands.output import UNREACHABLE, USAGE, Failure, progress, say
 from p2pkv.config import NodeConfig, replace
 from p2pkv.errors import AuthorityUnavailable, ConfigError
 from p2pkv.etcd.term_files import can_move, term_of
-from p2pkv.etcd.terms import Term, highest, is_majority
-from p2pkv.lifecycle.term_exchange import ANSWER_S, TermExchange
+from p2pkv.etcd.terms import Term, TermStep, highest, is_majority, step_for
+from p2pkv.host import descriptors
+from p2pkv.lifecycle.term_exchange import ANSWER_S, FOREIGN, TermExchange, TermReport
 from p2pkv.placement.authority import EtcdAuthority
 from p2pkv.placement.census import Census, voters_of
 from p2pkv.placement.provisional import has_provisional_records
@@ -68,32 +69,44 @@ def take_over(host: Installation, config: NodeConfig, *, others_are_off: bool) -
             "Repair that one; if it has lost its data, the running nodes fill it again",
             USAGE,
         )
-    if not _has_working_etcd(host, config):
+    is_new = not _has_working_etcd(host, config)
+    if is_new:
         _begin_term(host, config, others_are_off)
     config = own_etcd.start(host, settings.with_present_etcd(config))
-    term = term_of(config.etcd)
-    if term.founders:
-        view = _await(host, config, RECORDS_S, _has_all_records)
-        if not _has_all_records(view):
-            raise Failure(
-                f"the nodes have not filled the new etcd in {RECORDS_S:.0f} s: open "
-                f"{term.url} to them, and run this again",
-                UNREACHABLE,
-            )
-        _settle(host, config, view, _absent(view) - term.founders.keys())
-    else:
-        refill(host, config)
+    term = host.record.etcd_term
+    # This etcd may have the address of an earlier one, to which old tickets lead.
+    asyncio.run(TermExchange(config).leave_in_etcd(term, term))
+    if term.founders and not _has_all_records(_await(host, config, RECORDS_S, _has_all_records)):
+        raise Failure(
+            f"the nodes have not filled the new etcd in {RECORDS_S:.0f} s: open {term.url} to "
+            "them, and run this again",
+            UNREACHABLE,
+        )
+    if not is_new:
+        refill(host, config, others_are_off=others_are_off)
+    _settle(host, config)
     return config
 
 
-def refill(host: Installation, config: NodeConfig) -> None:
-    """Takes the last steps of a take-over, after this host's etcd has started without its data."""
-    view = _await(host, config, ROLL_CALL_S, lambda v: _has_all_records(v) and not _absent(v))
-    absent = _absent(view)
-    if _has_all_records(view) and not _is_settled(view) and is_majority(view.nodes.keys(), absent):
-        if absent:
-            say(_ABSENT.format(nodes=", ".join(sorted(absent))))
-        _settle(host, config, view, absent)
+def refill(host: Installation, config: NodeConfig, *, others_are_off: bool = False) -> None:
+    """Declares the absent nodes dead, if the others are filling this host's empty etcd."""
+
+    def missing(view: View) -> frozenset[NodeId]:
+        return _absent(view).difference(view.forgotten)
+
+    def is_complete(view: View) -> bool:
+        return _has_all_records(view) and (_is_settled(view) or not missing(view))
+
+    async def forget(authority: EtcdAuthority) -> None:
+        await asyncio.gather(*map(authority.forget, missing(view)))
+
+    view = _await(host, config, ROLL_CALL_S, is_complete)
+    may_declare = others_are_off or is_majority(view.nodes.keys(), _absent(view))
+    if may_declare and _has_all_records(view) and not _is_settled(view):
+        if missing(view):
+            say(_ABSENT.format(nodes=", ".join(sorted(missing(view)))))
+            survey.change(settings.as_operator(config), forget)
+        _settle(host, config)
 
 
 def _has_working_etcd(host: Installation, config: NodeConfig) -> bool:
@@ -110,44 +123,73 @@ def _begin_term(host: Installation, config: NodeConfig, others_are_off: bool) ->
     program, exchange = own_etcd.find_program(), TermExchange(config)
     with_etcd = msgspec.structs.replace(host.record, etcd_program=program)
     require_access(Installation(host.folders, with_etcd))
+    descriptors.raise_limit()  # Each node that is asked takes several.
     with progress("asking the nodes"):
-        roll = _call_the_roll(host, config, exchange)
+        roll = _call_the_roll(host, config, exchange, others_are_off)
     _require_consent(roll, others_are_off)
 
     own_etcd.remove(host)
-    term = roll.term.taken_over(secrets.token_hex(8), own_etcd.new_url(config, set()), roll.present)
+    url = own_etcd.new_url(config, set())
+    term = roll.term.taken_over(secrets.token_hex(8), url, roll.present, roll.voters)
     with progress("telling the nodes"):
         _tell_founders(exchange, term)
     exchange.files.note_term(term)
     own_etcd.write_settings(host, settings.with_present_etcd(config, term))
-    host.update(etcd_program=program, etcd_mark=term.mark)
+    host.update(etcd_program=program, etcd_term=term)
     _require_winning(host, config)
 
 
-def _call_the_roll(host: Installation, config: NodeConfig, exchange: TermExchange) -> RollCall:
+def _call_the_roll(
+    host: Installation, config: NodeConfig, exchange: TermExchange, others_are_off: bool
+) -> RollCall:
     """Asks each node of which anybody knows. Raises Failure if one is unfit for a take-over."""
-    term, noted, view = exchange.files.term(), exchange.files.peers(), View()
-    with suppress(AuthorityUnavailable, ConfigError):
-        view = own_etcd.read_cluster(replace(config, **{"etcd.total_timeout_s": ANSWER_S}))
-    places = {*(noted.endpoints or term.founders).values()}
+    term, noted, view = exchange.files.term(), exchange.files.peers(), _glance(config)
+    places = {*(noted.of_voters or term.founders.values())}
     places.update(record.control[0] for record in view.nodes.values() if record.control)
     if host.record.has_node:
         places.add(endpoint_of(config.advertised, config.control_port))
     if not places:
         raise Failure("this host knows of no node: run this on a host that has one", USAGE)
-    present: dict[str, str] = {}
-    voters: set[str] = {*view.nodes, *_absent(view)}
+    said: dict[str, TermReport | str] = {}
     asked: set[str] = set()
     while due := places - asked:
         asked |= due
-        for place, report in asyncio.run(exchange.ask(due, term, ROLL_CALL_S)).items():
-            if isinstance(report, str) or report.trouble:
-                why = report if isinstance(report, str) else report.trouble
-                raise Failure(f"nothing was changed, because the node at {place} {why}", USAGE)
-            term, present[report.node] = highest(term, report.term), place
-            voters |= report.peers.voters
-            places.update(report.peers.endpoints.values())
+        # The lowest term changes nothing for a node that hears it.
+        said |= asyncio.run(exchange.ask(due, Term(), ROLL_CALL_S))
+        reports = {place: r for place, r in said.items() if not isinstance(r, str)}
+        places.update(*(report.peers.of_voters for report in reports.values()))
+    for place, report in said.items():
+        why = report if isinstance(report, str) else report.trouble
+        if why and not (why == FOREIGN and others_are_off):
+            raise Failure(f"nothing was changed, because the node at {place} {why}", USAGE)
+    term = highest(term, *(report.term for report in reports.values()))
+    present = {
+        report.node: place
+        for place, report in reports.items()
+        if step_for(report.node, report.term, term) is not TermStep.REJOIN
+    }
+    if not others_are_off and (living := _living(config, view) - present.keys()):
+        raise Failure(
+            f"nothing was changed, because {', '.join(sorted(living))} did not answer, although "
+            "etcd has them as running or restarting: wait for them, or give --yes if they are off",
+            USAGE,
+        )
+    voters = set[str]().union(
+        view.nodes, _absent(view), *(r.peers.voters for r in reports.values())
+    )
     return RollCall(term, present, voters or set(noted.voters))
+
+
+def _glance(config: NodeConfig) -> View:
+    """Returns the records of the present etcd, or none if that does not answer."""
+    with suppress(AuthorityUnavailable, ConfigError):
+        return own_etcd.read_cluster(replace(config, **{"etcd.total_timeout_s": ANSWER_S}))
+    return View()
+
+
+def _living(config: NodeConfig, earlier: View) -> set[str]:
+    view = _glance(config) if earlier.meta else earlier
+    return {*view.nodes, *view.restarting}
 
 
 def _require_consent(roll: RollCall, others_are_off: bool) -> None:
@@ -188,7 +230,7 @@ def _tell_founders(exchange: TermExchange, term: Term) -> None:
 
 def _require_winning(host: Installation, config: NodeConfig) -> None:
     term = term_of(config.etcd)
-    if term.mark != host.record.etcd_mark:
+    if term.mark != host.record.etcd_term.mark:
         own_etcd.remove(host)
         raise _outrun_by(term)
 
@@ -208,20 +250,12 @@ def _await(
         return own_etcd.await_view(config, timeout_s, is_over)
 
 
-def _settle(host: Installation, config: NodeConfig, view: View, dead: Set[NodeId]) -> None:
-    """Declares these nodes dead, and waits until no record is provisional."""
-
-    async def forget(authority: EtcdAuthority) -> None:
-        for node in dead:
-            await authority.forget(node)
-
-    if _is_settled(view):
-        return  # An earlier run has done this, and a node that is absent now may only restart.
-    survey.change(settings.as_operator(config), forget)
+def _settle(host: Installation, config: NodeConfig) -> None:
+    """Waits until no record is provisional. Raises Failure."""
     if not _is_settled(_await(host, config, config.reset_after_s + RECORDS_S, _is_settled)):
         raise Failure(
-            "etcd runs here, but some buckets still wait for their nodes: see `p2pkv status`, and "
-            f"that all hosts reach {config.etcd.endpoints[0]}",
+            "etcd runs here, but some buckets still wait for their nodes: see that all hosts reach "
+            f"{config.etcd.endpoints[0]}, or run `p2pkv init --take-over --yes` if some are off",
             UNREACHABLE,
         )
 
