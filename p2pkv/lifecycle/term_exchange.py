@@ -91,15 +91,14 @@ class TermExchange:
         others = own.founders | self.files.peers().endpoints
         others.pop(self._config.node_id, None)
         asked = self.highest_among(list(others.values()), ASKED_AT_A_START, own)
-        return highest(*await asyncio.gather(asked, self._left_in_etcd(own)))
+        heard = highest(*await asyncio.gather(asked, self._left_in_etcd(own)))
+        return await self.learn(heard) if heard.rank > own.rank else own
 
     async def _left_in_etcd(self, term: Term) -> Term:
         with suppress(P2PKVError):
             async with self._etcd_of(term) as etcd:
-                found = await etcd.get(self._key)
-            later = self.files.verified(found.value, Term) if found else None
-            if later and later.rank > term.rank:
-                return await self._left_in_etcd(later)
+                if found := await etcd.get(self._key):
+                    return self.files.verified(found.value, Term) or term
         return term
 
     async def leave_in_etcd(self, whose: Term, term: Term) -> bool:

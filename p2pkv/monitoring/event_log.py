@@ -270,6 +270,8 @@ class EventLog:
             buckets = counted(len(self._emptied), "bucket starts", "buckets start")
             message = f"{buckets} again empty: their values were lost with {holders}"
             message += ", unless its disk brings them back"
+            if any(self._me in record.in_sync for record in self._emptied):
+                message += "; write-once values on running nodes stay if the absent were forgotten"
             self._record("warning", "values_lost", self._emptied[0].primary, message)
             self._emptied.clear()
 
@@ -312,6 +314,12 @@ def _change(
     """
     if new.generation > old.generation and resumed:
         return "debug", "bucket_resumed", f"started again on {new.primary}, from what that had kept"
+    if new.generation > old.generation and new.primary in old.in_sync:
+        return (
+            "info",
+            "bucket_reset",
+            f"started again on {new.primary}, with its write-once values at most",
+        )
     if new.generation > old.generation:
         return "info", "bucket_reset", f"started again empty on {new.primary}"
     if new.primary != old.primary:

@@ -7,14 +7,12 @@ need root's folders, accounts and units.
 import fcntl
 import json
 import os
-import shutil
 import socket
-import subprocess
-import sys
 import textwrap
 from pathlib import Path
 
 import pytest
+from loopback_hosts import loopback_hosts
 from typer.testing import CliRunner
 
 from p2pkv import Client
@@ -24,7 +22,6 @@ from p2pkv.commands.hosts import addresses, installation, leaving, own_etcd, set
 from p2pkv.commands.hosts.installation import HostFolders, Installation, InstallRecord, engines_user
 from p2pkv.commands.output import UNREACHABLE, USAGE, Failure
 from p2pkv.config import ClientConfig, NodeConfig, config_sources, host_files, load
-from p2pkv.etcd_server import find_etcd, is_sound
 from p2pkv.host import SHM_DIRECTORY, local_state
 
 DEPLOY = Path(__file__).parents[2] / "deploy/systemd"
@@ -246,36 +243,10 @@ def test_an_unfit_host_is_told_the_way_out(tmp_path, folder, monkeypatch, versio
 # -- real processes
 
 
-class LoopbackHost:
-    def __init__(self, parent, number):
-        self.folder = parent / f"host{number}"
-        self.node_id = f"joined-{os.getpid()}-{number}"
-        self.options = ["--memory=16MiB", f"--address=127.54.{os.getpid() % 250}.{number}"]
-
-    def run(self, *arguments, code=0):
-        environ = {host_files.VARIABLE: str(self.folder), "P2PKV_NODE_ID": self.node_id}
-        # Nothing is given up for being slow on a busy machine.
-        environ |= {"P2PKV_ETCD__SESSION_TTL_S": "60", "P2PKV_ETCD__TOTAL_TIMEOUT_S": "60"}
-        environ |= {"P2PKV_ETCD__ATTEMPT_TIMEOUT_S": "20", "P2PKV_SWIM__SUSPICION_MULT": "60"}
-        environ |= {"P2PKV_FENCE_AFTER_S": "200", "P2PKV_RESET_AFTER_S": "300", "P2PKV_UCX": "off"}
-        command = [sys.executable, "-m", "p2pkv", *arguments]
-        done = subprocess.run(command, env=os.environ | environ, capture_output=True, text=True)
-        assert done.returncode == code, done.stderr
-        return done.stderr if code else done.stdout
-
-    def files(self):
-        return {path: path.read_bytes() for path in self.folder.iterdir() if path.is_file()}
-
-
 @pytest.fixture
 def hosts(tmp_path):
-    if not shutil.which("openssl") or not is_sound(find_etcd()):
-        pytest.skip("openssl and an etcd that is fit for production are needed")
-    made = LoopbackHost(tmp_path, 1), LoopbackHost(tmp_path, 2)
-    yield made
-    for host in reversed(made):
-        if host.folder.exists():
-            host.run("leave", "--force")
+    with loopback_hosts(tmp_path, 2) as made:
+        yield made
 
 
 @pytest.mark.processes

@@ -71,17 +71,20 @@ def etcd(tmp_path):
     return EtcdConfig(endpoints=("https://127.0.0.1:1",), **files)
 
 
+@pytest.mark.processes
 def test_a_clock_that_is_behind_accepts_the_certificates(etcd):
     earlier = ["-attime", str(int(time.time()) - 23 * 3600), "-CAfile", etcd.ca_file]
     subprocess.run(["openssl", "verify", *earlier, etcd.cert_file], check=True)
 
 
+@pytest.mark.processes
 def test_a_noted_term_only_rises(etcd):
     for term in (WINNER, LOSER):
         TermFiles(etcd).note_term(term)
     assert term_of(etcd) == WINNER
 
 
+@pytest.mark.processes
 def test_a_note_that_an_engine_has_replaced_counts_for_nothing(etcd, tmp_path):
     files, note = TermFiles(etcd), tmp_path / TERM_FILE
     for forged in (files.signed(WINNER).replace(b"0.3:", b"0.9:"), msgspec.json.encode(NEXT)):
@@ -92,6 +95,7 @@ def test_a_note_that_an_engine_has_replaced_counts_for_nothing(etcd, tmp_path):
     assert term_of(etcd) == FIRST
 
 
+@pytest.mark.processes
 def test_the_operators_etcd_has_no_terms(etcd, tmp_path, monkeypatch):
     TermFiles(etcd).note_term(WINNER)
     monkeypatch.setattr(certificates, "AUTHORITY_NAME", "the company")
