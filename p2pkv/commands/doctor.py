@@ -18,6 +18,7 @@ from p2pkv.commands.output import (
     progress,
 )
 from p2pkv.commands.parameters import CONNECTION, Json, is_given, with_parameters
+from p2pkv.commands.secret_files import warn_if_twin_differs
 from p2pkv.config import ClientConfig, GiB, NodeConfig, default, load, parse_size
 from p2pkv.errors import ClusterMismatch, P2PKVError
 
@@ -153,6 +154,7 @@ def _check_cluster(config: ClientConfig, checks: list[DoctorCheck]) -> tuple[str
     from p2pkv.commands import survey
     from p2pkv.commands.checks import DoctorCheck, cluster
 
+    warn_if_twin_differs(config.key_file or "")
     try:
         seen = survey.observe(config)
     except ClusterMismatch as e:

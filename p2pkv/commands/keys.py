@@ -11,7 +11,12 @@ import typer
 
 from p2pkv.commands.output import USAGE, Failure, print_json, say
 from p2pkv.commands.parameters import File, Json
-from p2pkv.commands.secret_files import check_kind, write_mounted_secret, write_secret
+from p2pkv.commands.secret_files import (
+    check_kind,
+    warn_if_twin_differs,
+    write_mounted_secret,
+    write_secret,
+)
 from p2pkv.config import ClientConfig, is_from_host_file, load
 from p2pkv.transport.cluster_key import KEYLESS, Key, KeyFile, Keys, ids, render
 
@@ -121,6 +126,7 @@ def _keys_in(path: str) -> Keys:
 def _report(path: str, as_json: bool, advice: str = "") -> None:
     file = KeyFile(path)
     keys = file.keys
+    warn_if_twin_differs(path)
     if as_json:
         print_json({"file": path, "accepted": ids(keys)})
         return

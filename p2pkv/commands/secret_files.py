@@ -10,7 +10,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from p2pkv.commands.output import FAILED, USAGE, Failure
+from p2pkv.commands.output import FAILED, USAGE, Failure, say
+from p2pkv.config.host_files import twin_of
 
 
 def check_kind(path: str) -> None:
@@ -49,19 +50,40 @@ def write_mounted_secret(path: str, content: str) -> None:
 
     A mount follows the inode. So the old inode is rewritten while a new file stands in for it, and
     then gets its name back. A file with further hard links is not, since those may be backups.
+    The link in the clients' folder is no backup, and always gets the new content.
     """
     with _replacement(path, content, FAILED) as (fresh, target):
         former = fresh.with_name(f"{fresh.name}.former")
+        twin = twin_of(target)
         with suppress(OSError):  # The file is new, or its file system has no hard links.
-            if target.stat().st_nlink == 1:
+            if target.stat().st_nlink == (2 if twin and twin.samefile(target) else 1):
                 former.hardlink_to(target)
-        fresh.replace(target)
+        _rename(fresh, target, twin)
         with suppress(OSError), former.open("r+b") as out:
             # Without the padding, a reader could see the end of a longer old content.
             out.write(content.encode().ljust(former.stat().st_size, b"\n"))
             out.truncate(len(content.encode()))
             os.fsync(out)
-            former.replace(target)
+            _rename(former, target, twin)
+
+
+def _rename(source: Path, target: Path, twin: Path | None) -> None:
+    if twin:
+        link = source.with_name(f"{source.name}.twin")
+        link.hardlink_to(source)
+        link.replace(twin)
+    source.replace(target)
+
+
+def warn_if_twin_differs(key_file: str) -> None:
+    """Warns if a tool has replaced only one of the two names of a host's key."""
+    path = Path(os.path.realpath(key_file))
+    with suppress(OSError):
+        if key_file and (twin := twin_of(path)) and twin.read_bytes() != path.read_bytes():
+            say(
+                f"p2pkv: warning: {path} and {twin} differ, so containers have another key than "
+                "the node: `cp` the right one onto the other"
+            )
 
 
 @contextmanager

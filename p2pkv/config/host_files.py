@@ -8,6 +8,7 @@ from pathlib import Path
 VARIABLE = "P2PKV_DIRECTORY"
 """This variable names a folder that replaces both usual ones."""
 SYSTEM = Path("/etc/p2pkv")
+RECORD = "installed.json"
 CLIENT_FILE = "client.toml"
 CLIENT_FOLDER = "client"
 """This subfolder has only that file and the key, so that a container can mount it."""
@@ -40,3 +41,12 @@ def key_file(client_file: Path, named: str) -> str:
     """Returns the key that the file names, or the one beside it if a container sees only that."""
     beside = os.path.join(client_file.parent, os.path.basename(named))
     return beside if os.path.isfile(beside) and not os.path.exists(named) else named
+
+
+def twin_of(path: Path) -> Path | None:
+    """Returns the other name of a host's key, which has a hard link in the clients' folder."""
+    is_inner = path.parent.name == CLIENT_FOLDER
+    folder = path.parent.parent if is_inner else path.parent
+    twin = folder / path.name if is_inner else folder / CLIENT_FOLDER / path.name
+    is_ours = os.path.exists(folder / RECORD) and os.path.isfile(twin)
+    return twin if is_ours and not twin.is_symlink() else None

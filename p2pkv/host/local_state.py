@@ -13,6 +13,7 @@ import contextlib
 import fcntl
 import os
 import re
+import stat
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -26,6 +27,7 @@ from p2pkv.types import NAME, NAME_IN_WORDS
 
 LOOKING_S = 0.5
 """Taking the lock is retried for this long, because a check of the cluster holds it briefly."""
+STATE_BYTES_MAX = 1 << 20
 
 
 class ProcessIdentity(msgspec.Struct, frozen=True):
@@ -111,9 +113,19 @@ def read(cluster: str) -> LocalState | None:
 
 def _read(path: Path) -> LocalState | None:
     try:
-        return msgspec.json.decode((path / "state.json").read_bytes(), type=LocalState)
+        with _open_regular(path / "state.json") as file:
+            return msgspec.json.decode(file.read(STATE_BYTES_MAX), type=LocalState)
     except (OSError, msgspec.DecodeError):
         return None
+
+
+def _open_regular(path: Path) -> IO[bytes]:
+    """Raises OSError for a pipe or a device, since root also reads other users' files."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)
+    if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+        os.close(descriptor)
+        raise OSError(f"{path} is not a regular file")
+    return os.fdopen(descriptor, "rb")
 
 
 def write(state: LocalState) -> None:
@@ -157,7 +169,7 @@ def _held(lock: Path) -> bool:
     """Returns true if the lock is held, which means that the process that runs the cluster
     lives."""
     try:
-        with lock.open("rb") as file:
+        with _open_regular(lock) as file:
             return not _locked(file, fcntl.LOCK_SH)
     except OSError:
         return False

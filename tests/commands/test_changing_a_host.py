@@ -145,3 +145,39 @@ def test_the_drop_in_follows_the_settings_and_keeps_the_operators_lines():
 def test_join_tells_slow_copies_from_closed_ports(running, failed, finished_bytes, is_busy):
     earlier = joining.CopyCounts(running=4, failed=2, finished_bytes=100)
     assert joining.CopyCounts(running, failed, finished_bytes).is_busy_since(earlier) == is_busy
+
+
+def test_the_key_stays_a_regular_file_and_a_replaced_one_is_noticed(host, tmp_path):
+    host.grant_access()
+    key, inner = host.path("key"), host.path("client/key")
+    (tmp_path / "backup").hardlink_to(key)
+    assert "differ" not in CliRunner().invoke(app, ["keys", "add", str(inner)]).output
+    assert not key.is_symlink()
+    assert key.samefile(inner)
+    (tmp_path / "backup").replace(key)
+    assert "differ" in CliRunner().invoke(app, ["keys", "show", str(key)]).output
+
+
+def test_a_former_user_who_holds_the_key_open_sees_no_new_one(host):
+    host.grant_access()
+    with host.path("key").open() as held:
+        host.change_user("other")
+        host.write("key", "new")
+        assert held.read() != host.path("client/key").read_text() == "new"
+
+
+@pytest.mark.parametrize("name", ["lock", "state.json"])
+def test_a_pipe_among_a_trials_files_is_not_waited_for(host, name):
+    lock = local_state.Lock.take("default")
+    path = local_state.directory("default") / name
+    path.unlink(missing_ok=True)
+    os.mkfifo(path)
+    assert not requirements.trial_in_the_way(host, NodeConfig())
+    lock.release()
+
+
+def test_the_writable_paths_of_an_earlier_drop_in_follow_the_disk():
+    former, own = 'ReadWritePaths="/old"\n', "ReadWritePaths=/own\n"
+    config = NodeConfig(disk_path=["/new"], disk_limit="1GiB")
+    assert services.drop_in_for(config, "one", former + own) == 'ReadWritePaths="-/new"\n' + own
+    assert services.drop_in_for(NodeConfig(), "one", former + own) == own

@@ -210,8 +210,7 @@ def _write(
     config = settings.installed(host)
     if user != host.record.user:
         _change_owner(host, config, user)
-        host.update(user=user)
-        host.grant_access()
+        host.change_user(user)
     if host.record.has_node:
         settings.write_seeds(host, config, ())
 

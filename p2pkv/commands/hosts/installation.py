@@ -28,7 +28,7 @@ ETCD_ACCOUNT = "p2pkv-etcd"
 """etcd runs as this user, and the node gets this group."""
 UNITS = Path("/etc/systemd/system")
 
-RECORD = "installed.json"
+RECORD = host_files.RECORD
 NODE_SETTINGS = "p2pkv.env"
 ETCD_SETTINGS = "etcd.env"
 TICKET = "ticket"
@@ -220,11 +220,20 @@ class Installation:
                 os.chown(self.path(name), owner, group)
                 self.path(name).chmod(mode)
 
+    def change_user(self, user: str) -> None:
+        """Gives the key to another user, in a new inode, as the former one may hold it open."""
+        self.update(user=user)
+        self.grant_access()
+        if (key := self.path(SHARED_FILES["key_file"])).exists():
+            write_secret(str(key), key.read_text())
+            self._fill_client_folder()
+
     def _fill_client_folder(self) -> None:
-        """Moves the clients' files into their own folder, and leaves links at their usual paths.
+        """Links the clients' files into their own folder.
 
         Each file keeps its inode, which a container may have mounted, and is never absent. This
         also takes in a key that a tool such as rsync has put in the place of its link.
+        The key gets a hard link, because scripts copy it with tools that preserve symbolic ones.
         """
         folder = self.path(host_files.CLIENT_FOLDER)
         if not folder.exists():
@@ -239,8 +248,9 @@ class Installation:
                 temporary.hardlink_to(path)
                 temporary.replace(folder / path.name)
                 temporary.unlink(missing_ok=True)  # A rename onto the same inode does nothing.
-                temporary.symlink_to(f"{folder.name}/{path.name}")
-                temporary.replace(path)
+                if path.name == host_files.CLIENT_FILE:
+                    temporary.symlink_to(f"{folder.name}/{path.name}")
+                    temporary.replace(path)
             except OSError as e:
                 say(f"{path} cannot move to {folder} ({e.strerror}), so containers must mount it.")
 

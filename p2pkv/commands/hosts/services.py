@@ -149,6 +149,10 @@ def drop_in_for(config: NodeConfig, user: str, former: str) -> str:
     )
     text = re.sub(r"(?m)^User=.*", lambda _: f"User={user}", text)
     text = re.sub(r"(?m)(?<=^TimeoutStopSec=)\d+$", lambda n: str(max(int(n[0]), stop_s)), text)
+    # Release 0.5 wrote this line, with quotes. Without "-", a missing folder fails the unit.
+    paths = _quoted([f"-{path}" for path in config.disk_path])
+    line = f"ReadWritePaths={paths}\n" if paths else ""
+    text = re.sub(r'(?m)^ReadWritePaths=".*\n?', lambda _: line, text, count=1)
     if any(f"{os.path.realpath(path)}/".startswith(_HOMES) for path in config.disk_path):
         text = text.replace("ProtectHome=read-only", "ProtectHome=no")
     return text
