@@ -91,7 +91,14 @@ class ClusterOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     def open(self, log: logging.Logger) -> Cache:
         """Returns a cache, and warns if the cluster does not answer. Raises ConfigError."""
         where, config = self.client_config(), self.cache_config()
-        cache = Cache(Client.from_config(where), config, owned=True, measures=True, host=self.host)
+        cache = Cache(
+            Client.from_config(where),
+            config,
+            owned=True,
+            measures=True,
+            host=self.host,
+            write_once=True,
+        )
         try:
             cache.connect(max(self.connect_timeout_s, CONNECT_MIN_S))
         except P2PKVError as e:

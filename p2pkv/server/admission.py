@@ -114,6 +114,10 @@ class Admission:
         """Returns True if this node is the bucket's primary, whether or not it may serve now."""
         return bucket in self.primary or bucket in self._replicas.waiting
 
+    def is_settled(self, bucket: int) -> bool:
+        """Returns True if this node leads the bucket, and its log has no prepared write."""
+        return self.leads(bucket) and not len(self._replicas.by_bucket[bucket].log)
+
     def each(
         self,
         keys: Sequence[bytes],

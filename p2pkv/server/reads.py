@@ -113,13 +113,16 @@ class ReadHandlers:
         return merged
 
     def write_once_on_disk(self, keys: Sequence[bytes], now: int) -> set[bytes]:
-        """Returns the keys whose write-once values a get would have to load from disk."""
+        """Returns the keys whose write-once values a get would have to load from disk.
+
+        A bucket with a prepared write has none, since that may be an acknowledged delete.
+        """
         store = self._store
         if not (store.tier and keys):
             return set()
         buckets, find = ring.buckets_of(keys, store.bucket_count), store.tier.disk.find
         rows = zip(buckets, keys, store.presence(buckets, keys, now), strict=True)
-        cold = [(b, key) for b, key, p in rows if p and p.on_disk and self._admission.leads(b)]
+        cold = [(b, key) for b, key, p in rows if p and p.on_disk and self._admission.is_settled(b)]
         return {key for b, key in cold if (block := find(b, key, now)) and block.flags & WRITE_ONCE}
 
     def _removals(

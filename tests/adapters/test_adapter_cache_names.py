@@ -14,7 +14,7 @@ DOCUMENTED = """
     why_miss figures usage
 """
 FOR_ADAPTERS = """
-    exists_by note_computed present peek submit_lookup survey_soon failing_nodes
+    exists_by note_computed present read peek submit_lookup survey_soon failing_nodes
     host survey savings counts_savings pace store_pool load_pool fetch_pool
 """
 """This list should not grow. What an adapter needs next belongs to a class of its own."""

@@ -17,6 +17,7 @@ from xxhash import xxh3_128_digest
 from p2pkv import Client
 from p2pkv.adapters.cache import Cache, CacheConfig, NotAsked
 from p2pkv.errors import DeadlineExceeded, Stalled
+from p2pkv.operations.hits_only import Unconfirmed
 from p2pkv.placement.provisional import has_provisional_records
 from p2pkv.testing import etcd as etcds
 from p2pkv.testing.waiting import wait_for
@@ -99,16 +100,33 @@ def test_a_new_client_finds_write_once_values_and_is_told_nothing_else(lone):
 
 
 def test_neither_misses_nor_failed_saves_stop_a_caches_hits(lone):
-    with Client(**lone.where) as kv, Cache(kv, PATIENT) as cache:
+    with Client(**lone.where) as kv, Cache(kv, PATIENT, write_once=True) as cache:
         for _ in range(3):
             assert not any(cache.exists(lone.others))
             new = lone.others[:1]
             (saved,) = cache.ask(new, lambda _: kv.batch_put({lone.others[0]: b""}, timeout=0.05))
         assert type(saved) is NotAsked
         assert cache.match(lone.once + lone.others) == len(lone.once)
+        assert cache.read(lone.once[:1], lambda _: kv.batch_get(lone.once[:1])) == [bytes(SIZE)]
         targets = [bytearray(SIZE) for _ in lone.once]
         assert cache.load(lone.once, targets) == [SIZE] * len(targets)
         assert all(target == bytes([i]) * SIZE for i, target in enumerate(targets))
+
+
+def test_a_reader_probes_a_stalled_node_and_then_counts_it_as_away(lone):
+    config = CacheConfig(lookup_timeout_s=FOREVER_S, open_first_s=0.01, probe_timeout_s=0.2)
+    with Client(**lone.where) as kv, Cache(kv, config, write_once=True) as cache:
+        keys = [lone.others[0], lone.once[0]]
+        assert type(cache.present(keys)[0]) is Unconfirmed
+        wait_for(lambda: type(cache.present(keys)[0]) is NotAsked, "the node is not probed")
+        assert cache.present(keys)[1] is True
+        assert kv.router.failures, "no other node was asked for the ring"
+
+
+def test_a_cache_of_mutable_values_waits_for_a_stalled_node(lone):
+    with Client(**lone.where) as kv, Cache(kv) as cache:
+        kv.stats(nodes=["a"])
+        assert type(cache.present(lone.others)[-1]) in (Stalled, DeadlineExceeded)
 
 
 def test_a_restarted_engine_finds_its_hosts_blocks_without_their_entries(lone):
@@ -126,7 +144,7 @@ def test_a_restarted_engine_finds_its_hosts_blocks_without_their_entries(lone):
 def test_second_copies_hit_without_their_primary_also_while_records_are_provisional():
     with hosts("ab", replication_factor=2) as cluster, ExitStack() as stack:
         kv = stack.enter_context(cluster.client(path="tcp"))
-        cache = stack.enter_context(Cache(kv, CacheConfig(compute_bytes_per_s=0)))
+        cache = stack.enter_context(Cache(kv, CacheConfig(compute_bytes_per_s=0), write_once=True))
         keys, missing = [f"key {i}" for i in range(32)], [cluster.key_of(n) for n in "ab"]
         kv.batch_put(dict.fromkeys(keys, b"value"), write_once=True)
         cluster.wait(
@@ -137,7 +155,7 @@ def test_second_copies_hit_without_their_primary_also_while_records_are_provisio
 
         def only_b_fails():
             assert not any(cache.exists(missing))
-            return [peer.node for peer in cache.failing_nodes] == ["b"]
+            return [peer.node for peer in cache._calls.reads.failing] == ["b"]
 
         wait_for(only_b_fails, "b is still asked")
         cache.config = PATIENT

@@ -295,3 +295,14 @@ async def test_a_sole_copy_has_its_epoch_in_its_stamps(host):
 def test_a_note_counts_only_in_its_lineage(now, counts):
     assert recovery.is_comparable(recovery.note_of(Lineage("a", 5), 1), now) is counts
     assert not recovery.is_comparable(bytes(64), now)
+
+
+async def test_a_stalled_node_does_not_report_a_block_whose_delete_is_prepared(host):
+    [key] = host.keys_in(0, 1)
+    host.stow({key: b"v"}, PutOptions(write_once=True))
+    host.share(0, now=host.now)
+    on_disk = host.handlers.reading.write_once_on_disk
+    assert on_disk([key], host.now) == {key}
+    host.begin(Kind.DELETE, wire.Delete([key]))
+    assert not on_disk([key], host.now)
+    host.acknowledge(host.now)

@@ -85,6 +85,8 @@ class Cache:
 
     ``measures``: an engine computes what lookups miss and then stores it, which tells its speed.
     ``host`` is the label of the nodes that count as this host's, if not those on its kernel.
+    ``write_once`` says that all values are stored so. Reads then do not wait for a stalled node,
+    which still answers for those that it holds.
 
     These names are for any program, and most programs need only the first two groups:
 
@@ -107,6 +109,7 @@ class Cache:
         owned: bool = False,
         measures: bool = False,
         host: str = "",
+        write_once: bool = False,
     ) -> None:
         self.client = client
         self.config = config = config or CacheConfig()
@@ -137,7 +140,9 @@ class Cache:
         self._notices = Notices(log)
         self._misses = MissExplainer(client, config.history_keys_max)
         self._announcer = Announcer(client)
-        self._calls = GuardedCalls(client, _policy(config), self._announcer.renew_soon)
+        self._calls = GuardedCalls(
+            client, _policy(config), self._announcer.renew_soon, write_once=write_once
+        )
         self._lock = threading.Lock()
         """Guards the pace and the counts of hits."""
         self._hits = HitCounter(config.requests_max)
@@ -505,6 +510,12 @@ class Cache:
         outcomes, or raises them as a BatchError.
         """
         return self._calls.write(keys, call)
+
+    def read(
+        self, keys: Sequence[Key], call: Callable[[Sequence[int]], Sequence[Any]]
+    ) -> list[Any]:
+        """Works like ``ask``, for a call that only reads."""
+        return self._calls.read(keys, call)
 
     def patience(self, size: int) -> float:
         """Returns the timeout in seconds for a transfer of ``size`` bytes."""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from itertools import repeat
 from random import Random
-from typing import Any
+from typing import Any, Literal
 
 from p2pkv import clock
 from p2pkv.adapters import logs
@@ -60,7 +60,8 @@ class PeerGuard:
     Any thread may use it. A thread that probes is started with the first breaker that opens.
     ``recovered`` is called whenever one closes, and must not wait.
 
-    A guard ``of_reads`` is content with a node that answers only for the values that it holds.
+    ``of`` names the calls that it guards.
+    A guard of "hits" is content with a node that answers only for the values that it holds.
     """
 
     def __init__(
@@ -69,9 +70,9 @@ class PeerGuard:
         policy: BreakerPolicy,
         recovered: Callable[[], None],
         *,
-        of_reads: bool = False,
+        of: Literal["all", "hits", "writes"] = "all",
     ) -> None:
-        self._of_reads = of_reads
+        self._of = of
         self._recovered = recovered
         self._reminders = Notices(log, REMIND_NS)
         self._client = client
@@ -91,8 +92,9 @@ class PeerGuard:
         with self._changed:
             return list(filter(self._breakers.refuses, self._breakers.failing))
 
-    def refused(self, keys: Sequence[Any]) -> dict[int, NotAsked]:
-        """Returns, by index, the error for each key whose primary is not to be asked."""
+    def refused(self, keys: Sequence[Any], probes_min: int = 0) -> dict[int, NotAsked]:
+        """Returns, by index, the error for each key whose primary is not to be asked, and has
+        failed at least ``probes_min`` probes."""
         places = self._client.locate(keys)
         peers = {_peer(place) for place in places}
         with self._changed:
@@ -100,7 +102,11 @@ class PeerGuard:
         if not troubles:
             return {}
         now = clock.monotonic()
-        errors = {peer: NotAsked(_sentence(peer, t, now)) for peer, t in troubles.items()}
+        errors = {
+            peer: NotAsked(_sentence(peer, t, now))
+            for peer, t in troubles.items()
+            if t.probes >= probes_min
+        }
         found = ((i, _peer(place)) for i, place in enumerate(places))
         return {i: errors[peer] for i, peer in found if peer in errors}
 
@@ -118,7 +124,7 @@ class PeerGuard:
         failed = [
             i
             for i, r in enumerate(results)
-            if isinstance(r, TROUBLE) and type(r) is not Unconfirmed
+            if isinstance(r, TROUBLE) and (type(r) is not Unconfirmed or self._of != "hits")
         ]
         peers = [_peer(place) for place in self._client.locate(keys)]
         hit = {peer for peer, result in zip(peers, results, strict=True) if result is True}
@@ -135,7 +141,7 @@ class PeerGuard:
         reason = _reason(error)
         name = key.encode() if isinstance(key, str) else bytes(key)
         if self._breakers.failed(peer, name, reason, clock.monotonic()):
-            but = "" if self._of_reads else ", except by lookups and loads"
+            but = "" if self._of != "writes" else ", except by lookups and loads"
             log.warning("%s is not asked for now%s: %s", _name(peer), but, reason)
             self._start_probing()
 
@@ -170,10 +176,18 @@ class PeerGuard:
 
     def _probe_all(self) -> None:
         while (due := self._wait()) is not None:
+            if self._of == "writes":
+                self._refresh_ring([peer for peer, _ in due if peer])
             outcomes = self._ask([key for _, key in due])
             with self._changed:
                 for (peer, key), outcome in zip(due, outcomes, strict=True):
                     self._take(peer, key, outcome)
+
+    def _refresh_ring(self, failing: list[Member]) -> None:
+        """Prefers other nodes, since a fenced one does not know that it has lost its buckets."""
+        with suppress(P2PKVError):
+            context = self._client._ops.context(self._timeout_s)
+            self._client._driver.run(context.refresh(dict.fromkeys(failing, False)))
 
     def _wait(self) -> list[tuple[Peer, bytes]] | None:
         """Waits until probes are due, and returns them. Returns None once the guard is closed."""
@@ -189,7 +203,7 @@ class PeerGuard:
     def _ask(self, keys: list[bytes]) -> Sequence[Any]:
         try:
             # A prefetch needs a reply. The shared index would answer for a node that stands still.
-            with hits_only() if self._of_reads else nullcontext():
+            with hits_only() if self._of == "hits" else nullcontext():
                 return self._client.batch_exists(keys, prefetch=True, timeout=self._timeout_s)
         except BatchError as e:
             return e.results
@@ -202,7 +216,7 @@ class PeerGuard:
         elif not self._closed:
             self._breakers.probe_failed(peer, _reason(outcome), clock.monotonic())
             # A probe has more time than a lookup, so it may know more of the cause.
-            state = "misses" if self._of_reads else "not saved"
+            state = "misses" if self._of != "writes" else "not saved"
             text = f"keys of {_name(peer)} are still {state}: {_reason(outcome)}"
             self._reminders.tell("probe", type(outcome).__name__, text)
 

@@ -78,7 +78,7 @@ class MooncakeTensorCalls(SessionCalls):
 
         def fetch(cache: Cache, names: list[bytes], _: list[Any]) -> Sequence[Any]:
             timeout = cache.config.unsized_timeout_s
-            return cache.ask(
+            return cache.read(
                 names,
                 lambda items: cache.client.batch_get_tensor(
                     [names[i] for i in items], framework=framework, timeout=timeout
@@ -123,7 +123,7 @@ class MooncakeTensorCalls(SessionCalls):
 
         def fetch(cache: Cache, names: list[bytes], outs: list[Any]) -> Sequence[Any]:
             timeout = cache.patience(sum(arrays.memory_of(v).layout.nbytes for v in outs))
-            return cache.ask(
+            return cache.read(
                 names,
                 lambda items: cache.client.batch_get_tensor(
                     [names[i] for i in items], outs=[outs[i] for i in items], timeout=timeout

@@ -31,11 +31,13 @@ from p2pkv.adapters.placement.homes import (
 from p2pkv.adapters.placement.probes import BlockProbe, ProbePlan, Search
 from p2pkv.adapters.placement.recent import RecentRuns
 from p2pkv.errors import P2PKVError, Unreachable
+from p2pkv.operations.hits_only import Unconfirmed
 from p2pkv.operations.routing import RoutingTable
 from p2pkv.types import Member
 
 PlacementOption = Literal["host", "hash"] | None
 
+_AWAY = frozenset({NotAsked, Unconfirmed})
 ROUNDS_MAX = 4
 """A lookup follows what its guesses have found for at most this many round trips."""
 UNWRITTEN_MAX = 1024
@@ -155,8 +157,8 @@ class Placer:
             self._cache.survey_soon()
             keys = [key for search in searches for key in search.chain.entry_keys(search.blocks)]
             values = self._cache.peek(keys)
-            if NotAsked in map(type, values):
-                away = [i for i, value in enumerate(values) if type(value) is NotAsked]
+            if not _AWAY.isdisjoint(map(type, values)):
+                away = [i for i, value in enumerate(values) if type(value) in _AWAY]
                 spares = self._cache.peek(self._spare_keys([keys[i] for i in away]))
                 for i, spare in zip(away, spares, strict=True):
                     if type(spare) is bytes:

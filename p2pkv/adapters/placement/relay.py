@@ -107,7 +107,7 @@ class RankRelay:
             some, targets = [keys[i] for i in items], [rows[i] for i in items]
             return client.batch_get_into(some, targets, within=within, timeout=timeout)
 
-        outcomes = zip(keys, rows, self._cache.ask(keys, get), strict=True)
+        outcomes = zip(keys, rows, self._cache.read(keys, get), strict=True)
         copies = {self._head + key: row for key, row, outcome in outcomes if outcome == size}
         try:  # As those of a batch job, the copies take at most a tenth of the node.
             client.batch_put(copies, write_once=True, batch=True, ttl=TTL_S, timeout=timeout)
