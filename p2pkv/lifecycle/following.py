@@ -51,6 +51,7 @@ class Following:
         self._term = self._heard = self._files.term()
         self._peers = self._files.peers()
         self._trouble = ""
+        self._begun_ns = 0
         self._news = asyncio.Event()
         self._foundings = asyncio.Queue[tuple[Term, Term, str]]()
         """Holds the former term, the new one, and the mark of etcd's history before it."""
@@ -69,6 +70,7 @@ class Following:
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._config.reset_after_s):
                     await self._await_forgetting(authority)
+        self._begun_ns = clock.monotonic()
 
     async def _await_forgetting(self, authority: Authority) -> None:
         """Waits until the former boots are forgotten, which would end a new one too."""
@@ -81,6 +83,8 @@ class Following:
 
     async def look_again(self) -> None:
         """Sets ``must_rejoin`` if there was a take-over during a long start."""
+        if clock.monotonic() - self._begun_ns < clock.seconds(LOOK_S):
+            return
         self._heard = await self._exchange.learn(self._heard)
         self.must_rejoin = self._heard.rank > self._term.rank
 

@@ -28,5 +28,5 @@ reboot_all
 expect "values from the disks" "$(values count 100)" = 100
 expect "the tenant's value" "$(as_tenant get greeting)" = hello
 p2pkv leave
-nothing_remains
+expect "remains, which belong to the disk" "$(remains)" = /var/lib/p2pkv
 expect "values without the first host" "$(host=host2 values count 100)" = 100
