@@ -36,6 +36,7 @@ from p2pkv.commands.hosts.installation import (
     InstallRecord,
     engines_user,
 )
+from p2pkv.commands.hosts.programs import pause
 from p2pkv.commands.hosts.services import require_access, services_of
 from p2pkv.commands.hosts.ticket import JoinTicket
 from p2pkv.commands.output import UNREACHABLE, USAGE, Failure, print_json, progress, say, size
@@ -332,7 +333,7 @@ def _await_first_bucket(config: NodeConfig) -> None:
                 "--address",
                 UNREACHABLE,
             )
-        time.sleep(POLL_S)
+        pause(POLL_S)
 
 
 def _receives_values(config: NodeConfig) -> bool:

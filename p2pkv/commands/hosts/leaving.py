@@ -11,6 +11,7 @@ from p2pkv.commands.drain import POLL_S, held, request_drain
 from p2pkv.commands.hosts import addresses, settings
 from p2pkv.commands.hosts.installation import RECORD, HostFolders, Installation
 from p2pkv.commands.hosts.own_etcd import catch_up, read_cluster
+from p2pkv.commands.hosts.programs import pause
 from p2pkv.commands.hosts.services import services_of
 from p2pkv.commands.output import UNREACHABLE, USAGE, Failure, progress, say
 from p2pkv.config import NodeConfig, host_files
@@ -92,7 +93,7 @@ def _drain(host: Installation, config: NodeConfig) -> None:
                 f"{node} still holds buckets after {config.drain_timeout_s:.0f} s, and goes on "
                 "draining: see `p2pkv status` and run this again, or give --force to lose them"
             )
-        time.sleep(POLL_S)
+        pause(POLL_S)
 
 
 def remove(host: Installation, config: NodeConfig) -> None:

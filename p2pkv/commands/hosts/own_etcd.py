@@ -12,6 +12,7 @@ from p2pkv.commands import survey
 from p2pkv.commands.drain import POLL_S
 from p2pkv.commands.hosts import addresses, settings
 from p2pkv.commands.hosts.installation import ETCD_SETTINGS, Installation
+from p2pkv.commands.hosts.programs import pause
 from p2pkv.commands.hosts.services import services_of
 from p2pkv.commands.output import MISS, USAGE, Failure, progress, say
 from p2pkv.config import NodeConfig
@@ -138,4 +139,4 @@ def await_view(config: NodeConfig, timeout_s: float, is_wanted: Callable[[View],
         else:
             if is_wanted(view) or is_late:
                 return view
-        time.sleep(POLL_S)
+        pause(POLL_S)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import threading
 from pathlib import Path
 
 from p2pkv.commands.output import Failure
@@ -22,3 +23,8 @@ def run(program: str, *arguments: str | Path) -> str:
     if done.returncode:
         raise Failure(f"{program} {' '.join(map(str, arguments))}: {done.stderr.strip()}")
     return done.stdout
+
+
+def pause(seconds: float) -> None:
+    """Waits between two polls. ``time.sleep`` fails where libfaketime 0.9.10 shifts the clock."""
+    threading.Event().wait(seconds)

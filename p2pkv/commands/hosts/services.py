@@ -27,7 +27,7 @@ from p2pkv.commands.hosts.installation import (
     UNITS,
     Installation,
 )
-from p2pkv.commands.hosts.programs import run
+from p2pkv.commands.hosts.programs import pause, run
 from p2pkv.commands.local_cluster import tail
 from p2pkv.commands.output import USAGE, Failure, say
 from p2pkv.config import NodeConfig, config_sources
@@ -239,7 +239,7 @@ class BackgroundServices:
         while not is_ready(log.read_bytes()):
             if process.poll() is not None or time.monotonic() > deadline:
                 raise Failure(f"{name} did not start. The end of its log:\n{tail(log)}")
-            time.sleep(_POLL_S)
+            pause(_POLL_S)
 
     def _running(self, name: str) -> ProcessIdentity | None:
         try:
@@ -271,7 +271,7 @@ class BackgroundServices:
             while process.alive:
                 if time.monotonic() > deadline:
                     os.kill(process.pid, signal.SIGKILL)
-                time.sleep(_POLL_S)
+                pause(_POLL_S)
 
     def advice(self) -> str:
         return (

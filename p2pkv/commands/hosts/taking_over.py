@@ -22,6 +22,7 @@ from p2pkv.commands import survey
 from p2pkv.commands.drain import POLL_S
 from p2pkv.commands.hosts import own_etcd, settings
 from p2pkv.commands.hosts.installation import Installation
+from p2pkv.commands.hosts.programs import pause
 from p2pkv.commands.hosts.services import require_access
 from p2pkv.commands.output import UNREACHABLE, USAGE, Failure, progress, say
 from p2pkv.config import NodeConfig, replace
@@ -225,7 +226,7 @@ def _tell_founders(exchange: TermExchange, term: Term) -> None:
                 "you run this again",
                 UNREACHABLE,
             )
-        time.sleep(POLL_S if left else 0)
+        pause(POLL_S if left else 0)
 
 
 def _require_winning(host: Installation, config: NodeConfig) -> None:
