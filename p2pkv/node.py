@@ -416,7 +416,9 @@ class Node:
         limits = PlannerLimits(
             rebuild_delay_s=self.config.rebuild_delay_s, reset_after_s=self.config.reset_after_s
         )
-        self._voting = Voting(authority, view, self._fencing, self.config.heartbeat_s)
+        self._voting = Voting(
+            authority, view, self._fencing, self.config.heartbeat_s, self._provisional
+        )
         self._planner = ElectedPlanner(
             authority,
             view,

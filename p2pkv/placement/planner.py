@@ -301,6 +301,7 @@ class Planner:
 
         No plan is made while a node is expected, and ``orphans`` need one. They wait for at most
         ``reset_after_s``, and no longer once one of them has waited that long for an absent holder.
+        An election does not begin their wait again.
         """
         if view.replication_factor == 1:
             return set()
@@ -310,7 +311,9 @@ class Planner:
         for member, buckets in self.census.held.items():
             if not _superseded(view, member) and not orphans.isdisjoint(buckets):
                 delay_ns = 0
-        return {n for n, at in self._gone_since.items() if now - at < delay_ns}
+        absent = self.provisional.absent_since if orphans else {}
+        overdue = {node for node, at in absent.items() if now - at >= self._reset_ns}
+        return {n for n, at in self._gone_since.items() if now - at < delay_ns} - overdue
 
     def _is_plan_due(self, view: View, inputs: _Inputs, now: int) -> bool:
         if inputs == self._inputs:

@@ -26,6 +26,10 @@ the new epoch, because the lost record may have had any generation up to its own
 A forgotten voter counts as registered. Forgetting does not shorten the wait, since the node may
 only be cut off.
 
+A node may ratify a record, and die before it has recorded its voters in the new history. Until it
+has, it needs a majority of its former voters, like a node that never reached the new etcd. So the
+same voters stand in for its record when ``fencing`` gives it up (``former_voters``).
+
 *What a reset keeps.* The *witnesses* are the processes that the voters had when etcd lost its data.
 A member that proposes the reset keeps its write-once values if every witness is forgotten, or has
 been registered for half of ``reset_after_s``, which is taken as time enough to write back. It drops
@@ -92,6 +96,8 @@ class Provisional:
         """When this node learnt of the history."""
         self._registered: dict[NodeId, BootId] = {}
         """The nodes that were registered in the last view, with their boots."""
+        self.absent_since: dict[NodeId, int] = {}
+        """Since when this node has seen each other one without a session, whoever was planning."""
         self._voters: dict[NodeId, BootId] = {}
         """The voters when the history began, with their boots."""
         self._quorum_ns: int | None = None
@@ -114,6 +120,8 @@ class Provisional:
         present = {node: record.boot for node, record in view.nodes.items()}
         registered, self._registered = self._registered or present, present
         self._forgotten.update(view.forgotten)
+        since = self.absent_since if history == before else {}
+        self.absent_since = {node: since.get(node, now) for node in view.boots.keys() - present}
         if history != before:
             self._history, self._quorum_ns, self.began_ns = history, None, now
             self.base = provisional_base(history)
@@ -124,7 +132,7 @@ class Provisional:
             self.stale = missed or (before is not None and stale)
             self._missed_history = missed or (unfinished and self._missed_history)
             self._voters = _voters(view, registered)
-            absent = {member for member, since in self._witnesses.items() if since is None}
+            absent = {member for member, at in self._witnesses.items() if at is None}
             self._outranked = self._outranked | absent if unfinished else set()
             self._witnesses = {Member(*each): None for each in (self._voters | registered).items()}
         if self.base:
@@ -150,6 +158,11 @@ class Provisional:
     def _is_forgotten(self, member: Member) -> bool:
         # No process has the boot that forgetting has written, but a voter may be known by it.
         return member.boot <= self._forgotten.get(member.node, -1)
+
+    def former_voters(self, member: Member) -> frozenset[NodeId] | None:
+        """Returns the voters of a member whose record etcd has lost, or None if none are known."""
+        is_former = self.base and member.node in self._voters
+        return frozenset(self._voters) if is_former else None
 
     def covers(self, record: BucketRecord) -> bool:
         """Returns True if the record is provisional."""

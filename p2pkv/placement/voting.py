@@ -13,6 +13,7 @@ from p2pkv.membership.fencing import Fencing
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.census import Census, voters_of
 from p2pkv.placement.cluster_view import ClusterView
+from p2pkv.placement.provisional import Provisional
 from p2pkv.placement.records import View
 from p2pkv.types import Member, NodeId
 
@@ -38,12 +39,18 @@ class Voting:
     """
 
     def __init__(
-        self, authority: Authority, cluster_view: ClusterView, fencing: Fencing, every_s: float
+        self,
+        authority: Authority,
+        cluster_view: ClusterView,
+        fencing: Fencing,
+        every_s: float,
+        provisional: Provisional | None = None,
     ) -> None:
         self._authority = authority
         self._cluster_view = cluster_view
         self._fencing = fencing
         self._every_s = every_s
+        self._provisional = provisional or Provisional()
         self._census = Census()
         self._wanted = asyncio.Event()
         self._recorded: tuple[str, frozenset[NodeId]] | None = None
@@ -91,6 +98,8 @@ class Voting:
         for member in self._fencing.unread_voters():
             asked_ns = clock.monotonic()
             voters = await self._authority.voters.read(member)
+            if voters is None and self._authority.voters.is_allowed:
+                voters = self._provisional.former_voters(member)
             self._fencing.note_voters(member, voters, asked_ns, clock.monotonic())
         return all(member.node in view.nodes for member in self._census.held)
 

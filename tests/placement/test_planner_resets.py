@@ -106,6 +106,32 @@ def test_a_bucket_whose_holders_have_restarted_waits_no_longer_than_a_reset_for_
     assert 0 not in unserved(world)
 
 
+def test_an_election_does_not_prolong_the_wait_of_a_bucket_without_copies() -> None:
+    world, _ = with_two_copies("abcd")
+    restarted = world.record(0).assigned
+    world.kill(next(name for name in "abcd" if name not in restarted))
+    for name in restarted:
+        world.start(name)
+    provisional = Provisional()
+    provisional.follow(world.view, 0)
+    for seconds in (19, 20):
+        world.now = seconds * SECOND_NS
+        world.step(Planner(PATIENT, provisional=provisional))
+        assert (0 in unserved(world)) == (seconds < 20)
+
+
+def test_only_former_voters_stand_in_for_a_record_that_etcd_has_lost() -> None:
+    world, planner = cluster("a", "b", "c")
+    provisional = planner.provisional
+    assert provisional.former_voters(Member("c", 1)) is None
+    lose_data(world)
+    provisional.follow(world.view, world.now)
+    world.start("d")
+    provisional.follow(world.view, world.now)
+    assert provisional.former_voters(Member("c", 1)) == set("abc")
+    assert provisional.former_voters(Member("d", 1)) is None
+
+
 def test_a_record_that_is_newer_than_the_watch_is_not_reset() -> None:
     """A reset has failed at its guard, since the holder is back and has written its records."""
     world, planner = cluster("a", "b")

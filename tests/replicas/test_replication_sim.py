@@ -269,6 +269,31 @@ def test_a_bucket_below_min_in_sync_is_served_again_after_its_rebuild() -> None:
     assert not DeathBelowMinInSync(schedules(1)[0]).verdict().violation
 
 
+class DeathWithoutVoters(UsualFaults):
+    """After etcd was emptied, a bucket's only holder ratifies it, but never records its voters."""
+
+    @staticmethod
+    def draw(rng, seed):
+        plan = replace(UsualFaults.draw(rng, seed), clients=0, departures=True)
+        return replace(plan, replication_factor=1, min_in_sync=1)
+
+    def go_wrong(self) -> None:
+        self.faults.heal()
+        self._await_wellness()
+        holder = self._primary(0)
+        holder._record_voters = lambda again: None
+        self.etcd.replace(empty=True)
+        self._await_wellness()
+        assert self._primary(0) is holder
+        assert self.etcd.view.buckets[0].record.epoch > self.etcd.view.history.base > 0
+        self._depart([holder.node])
+        self.await_service()
+
+
+def test_a_holder_that_dies_before_it_records_its_voters_again_is_given_up() -> None:
+    assert not DeathWithoutVoters(schedules(1)[0]).verdict().violation
+
+
 def test_a_seed_means_the_same_in_each_process() -> None:
     command = [sys.executable, "-m", "p2pkv.testing.sim", "--first", "709", "--trace"]
     told = [subprocess.run(command, capture_output=True, check=True).stdout for _ in range(2)]

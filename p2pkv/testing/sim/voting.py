@@ -99,7 +99,7 @@ class VotingLife(Life):
     def _read_voters(self, owner: Member) -> None:
         asked_ns, mark = self.now, self.view.history.mark
         self.ask_etcd(
-            lambda: self.etcd.voters.get((owner, mark)),
+            lambda: self.etcd.voters.get((owner, mark), self.provisional.former_voters(owner)),
             lambda voters: self.fencing.note_voters(owner, voters, asked_ns, self.now),
         )
 
