@@ -9,8 +9,10 @@ from signal import Signals
 import pytest
 from clusters import SOON_FENCE, Cluster
 
+from p2pkv.etcd.client import delete
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.placement.authority import EtcdAuthority
+from p2pkv.placement.provisional import has_provisional_records
 from p2pkv.testing.etcd import empty
 from p2pkv.types import Member
 
@@ -54,6 +56,28 @@ def test_the_keys_of_a_node_that_dies_while_etcd_loses_its_data_are_served() -> 
         cluster["n0"].kill()
         empty(cluster.etcd)
         cluster.wait(lambda: len(cluster.view().buckets) == 8, "the records are written back")
+        assert_served_without(cluster, "n0")
+
+
+@pytest.mark.long
+def test_a_node_that_has_ratified_its_buckets_but_recorded_no_voters_is_given_up() -> None:
+    async def delete_record() -> None:
+        async with EtcdAuthority(cluster.etcd_config(), cluster.name) as authority:
+            await authority._client.txn([], [delete(authority.voters.prefix + b"n0")])
+
+    def is_ratified() -> bool:
+        view = cluster.view()
+        return len(view.buckets) == 8 and not has_provisional_records(view)
+
+    with Cluster(3, **SOON) as cluster:
+        empty(cluster.etcd)
+        cluster.wait(lambda: is_ratified() and cluster.owned("n0"), "the records are ratified")
+        for node in cluster:
+            node.kill()
+        asyncio.run(delete_record())
+        cluster["n0"].expire()
+        cluster["n1"].start()
+        cluster["n2"].start()
         assert_served_without(cluster, "n0")
 
 

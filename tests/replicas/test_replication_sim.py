@@ -287,6 +287,9 @@ class DeathWithoutVoters(UsualFaults):
         assert self._primary(0) is holder
         assert self.etcd.view.buckets[0].record.epoch > self.etcd.view.history.base > 0
         self._depart([holder.node])
+        for node in self.nodes:  # Then none of them has seen it registered and heard from it.
+            node.crash()
+            node.boot()
         self.await_service()
 
 
