@@ -502,7 +502,10 @@ def awaitholders() -> list[Patch]:
         with patch.object(Provisional, "may_reset", lambda self, now: False):
             return orphans(self, view, lost, now)
 
-    return [(Planner, "_orphans", ignoring_provisional)]
+    return [
+        (Planner, "_orphans", ignoring_provisional),
+        (Provisional, "former_voters", lambda self, member: None),
+    ]
 
 
 @mutant("a bucket without copies waits for the nodes that are expected back")
