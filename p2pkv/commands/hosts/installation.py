@@ -243,6 +243,8 @@ class Installation:
         for path in map(self.path, _CLIENT_FILES):
             if path.is_symlink() or not path.exists():
                 continue
+            if path.name != host_files.CLIENT_FILE and _is_same(path, folder / path.name):
+                continue
             try:
                 temporary.unlink(missing_ok=True)
                 temporary.hardlink_to(path)
@@ -353,6 +355,10 @@ def engines_user(folders: HostFolders, given: str | None) -> str:
     if not _exists(given):
         raise Failure(f"there is no user {given!r}: `useradd --system {given}` makes it", USAGE)
     return given
+
+
+def _is_same(path: Path, other: Path) -> bool:
+    return other.exists() and path.samefile(other)
 
 
 def _exists(user: str) -> bool:
