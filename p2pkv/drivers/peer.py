@@ -185,6 +185,8 @@ class NodePeer:
         # The WELCOME tells if the node has UCX.
         if self._wanted == "ucx" and self.link.welcome is None:
             return False
+        if self.link.awaits_peer(call.request):
+            return False  # A poke would come straight back here, for as long as the peer is silent.
         sent = self.link.send(call.request)
         if sent:
             self.waiting[call.request.id] = call

@@ -338,17 +338,21 @@ class ZmqLink:
         self.monitor.close(0)
         self.socket.close(linger_ms)
 
-    def send(self, request: Request) -> bool:
-        """Sends a request, or returns False if it has to wait.
+    def awaits_peer(self, request: Request) -> bool:
+        """Returns True if the request may not be sent before the peer shows itself.
 
-        A request waits while the queue is full. A write also waits for the connection, since nobody
-        could tell whether a write in ZeroMQ's queue has left.
+        A write waits for the connection, since nobody could tell whether a write in ZeroMQ's queue
+        has left. With a key, every request waits, because the first key may yet be refused.
         """
+        if not self.connected and request.kind in wire.MUTATING:
+            return True
+        return bool(self._key_file.path) and not self.heard_ns
+
+    def send(self, request: Request) -> bool:
+        """Sends a request, or returns False if it has to wait for the peer or for a full queue."""
         if self.closed:
             self.open()
-        if not self.connected and request.kind in wire.MUTATING:
-            return False
-        if self._key_file.path and not self.heard_ns:  # The first key may yet be refused.
+        if self.awaits_peer(request):
             return False
         if not request.id:
             request.id = self.session.next_number()
