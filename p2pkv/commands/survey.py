@@ -22,6 +22,8 @@ from p2pkv.config import (
 )
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.errors import AuthorityUnavailable, ClusterMismatch, ConfigError, Unreachable
+from p2pkv.etcd.term_files import can_move
+from p2pkv.etcd.terms import IF_HOST_IS_LOST
 from p2pkv.host import local_state
 from p2pkv.monitoring.observation import Observation, control_endpoints
 from p2pkv.monitoring.polling import Poller, document
@@ -81,7 +83,8 @@ async def _read_view(config: ClientConfig) -> View:
     try:
         view = await discover(config.etcd, config.cluster)
     except (AuthorityUnavailable, ConfigError) as e:
-        raise type(e)(f"{e}{whence(config.cluster, origin)}") from None
+        advice = f"; {IF_HOST_IS_LOST}" if can_move(config.etcd) else ""
+        raise type(e)(f"{e}{whence(config.cluster, origin)}{advice}") from None
     if view.meta is None:
         names = await clusters(config.etcd)
         raise Failure(no_such_cluster(config.cluster, config.etcd, origin, names).why, MISS)

@@ -457,7 +457,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     # -- Outages of etcd
     fence_after_s: Positive = 10.0
     """After this long without etcd, the node serves only while a majority of the nodes confirm that
-    they have lost etcd too. Otherwise it is fenced, which means that it stops serving.
+    they have lost etcd too. Otherwise it is fenced, and answers only reads of write-once values.
     ``reset_after_s`` must be at least 1.1 times this, and ``peer_contact_s`` at most this minus 4
     times ``heartbeat_s``."""
     peer_contact_s: Positive = 5.0

@@ -19,6 +19,11 @@ from typing import Annotated
 import msgspec
 
 FORMER_PEERS_MAX = 16
+IF_HOST_IS_LOST = (
+    "if the host with the etcd of `p2pkv init` is lost, run `p2pkv init --take-over` on another, "
+    "and restart no node before that"
+)
+"""Messages about an etcd that does not answer end with this advice."""
 
 
 class Term(msgspec.Struct, frozen=True, kw_only=True):

@@ -294,7 +294,7 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "Time that the node has spent without etcd. The first `peer_contact_s` of each outage "
            "are not counted."),
         _M("fenced",
-           "1 if the node is fenced, and 0 otherwise. A fenced node has stopped serving because "
+           "1 if the node is fenced, and 0 otherwise. A fenced node refuses writes because "
            "it has lost etcd and may have been replaced."),
         _M("fences_total", "Times that the node became fenced."),
         _M("fenced_seconds_total", "Time that the node has spent fenced."),

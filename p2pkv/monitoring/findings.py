@@ -13,6 +13,7 @@ from statistics import median
 
 import msgspec
 
+from p2pkv.etcd.terms import IF_HOST_IS_LOST
 from p2pkv.monitoring.formatting import OTHER_KEY, counted, duration, listed, size
 from p2pkv.monitoring.observation import Observation, node_of
 from p2pkv.monitoring.reports import NodeAnswer
@@ -99,6 +100,8 @@ def _dead(seen: Observation) -> Findings:
     for member in seen.dead:
         level = _absence_level(seen, str(member)) if seen.buckets.short_of_copies else WARNING
         remedy = f"start it again, or run `p2pkv forget {member.node}` if it is gone for good"
+        if seen.etcd_error or any(said.report.without_etcd for _, said in _each(seen)):
+            remedy += f". Both need etcd: {IF_HOST_IS_LOST}"
         yield Finding(level, "nodes", f"{member.node} died", remedy)
 
 
@@ -210,10 +213,13 @@ def _etcd(seen: Observation) -> Findings:
             message = f"no node has reached etcd for {age}, so nothing moves or fails over"
         else:
             message = f"etcd has not answered {listed(without)} for {age}"
-        yield Finding(WARNING, "etcd", message, "check etcd and the network; nodes log the cause")
+        remedy = f"check etcd, the network and the nodes' logs; {IF_HOST_IS_LOST}"
+        yield Finding(WARNING, "etcd", message, remedy)
     elif seen.etcd_error:
         message = "etcd does not answer here; this is what the nodes know"
-        yield Finding(WARNING, "etcd", message, "check etcd and `etcd.endpoints`")
+        yield Finding(
+            WARNING, "etcd", message, f"check etcd and `etcd.endpoints`; {IF_HOST_IS_LOST}"
+        )
 
 
 def _etcd_alarms(seen: Observation) -> Findings:
@@ -226,7 +232,10 @@ def _etcd_alarms(seen: Observation) -> Findings:
             )
         else:
             cause = f"has raised the alarm {alarm}"
-            remedy = "replace the member that `etcdctl alarm list` names"
+            remedy = (
+                "replace the member that `etcdctl alarm list` names; for the etcd of `p2pkv init`, "
+                "run `p2pkv init --take-over` on another host"
+            )
         message = f"etcd {cause}, so no node can start, and nothing moves or fails over"
         yield Finding(WARNING, "etcd", message, remedy)
 
@@ -241,12 +250,13 @@ def slow_etcd(round_trip_s: float) -> Findings:
 def _fenced(seen: Observation) -> Findings:
     for node, said in _each(seen):
         if said.label("serving") != "true":
-            message = f"{node} is fenced, and serves no bucket that only it has"
+            message = f"{node} is fenced, and only reads write-once values in unreplicated buckets"
         elif said.report.stalled:
             message = f"{node} cannot serve {said.report.stalled} of its buckets without etcd"
         else:
             continue
-        yield Finding(ERROR, "etcd", message, "let it reach etcd again; its log has the cause")
+        remedy = f"let it reach etcd again (its log has the cause); {IF_HOST_IS_LOST}"
+        yield Finding(ERROR, "etcd", message, remedy)
 
 
 # -- buckets

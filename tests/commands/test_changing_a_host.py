@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 from p2pkv.cli import app
 from p2pkv.commands.hosts import changing, joining, requirements, services, settings
 from p2pkv.commands.hosts.installation import HostFolders, Installation, InstallRecord
-from p2pkv.commands.output import Failure
+from p2pkv.commands.output import USAGE, Failure
 from p2pkv.config import ClientConfig, NodeConfig, host_files, replace
 from p2pkv.errors import ConfigError
 from p2pkv.host import local_state
@@ -70,6 +70,17 @@ def test_bad_input_changes_nothing(host, flags, message):
     with pytest.raises((Failure, ConfigError), match=message):
         change(host, **{"memory_limit_bytes": "32MiB"} | flags)
     assert host.path("p2pkv.env").read_text() == before
+
+
+def test_a_cluster_with_the_operators_etcd_refuses_a_take_over(host):
+    def files():
+        return {p: p.read_bytes() for p in host.folders.settings.rglob("*") if p.is_file()}
+
+    before = files()
+    result = CliRunner().invoke(app, ["init", "--take-over", "--yes"])
+    assert result.exit_code == USAGE
+    assert "uses your own etcd" in result.output
+    assert files() == before
 
 
 def test_a_shell_that_has_read_the_former_settings_does_not_bring_them_back(host, monkeypatch):

@@ -13,9 +13,10 @@ import pytest
 from loopback_hosts import loopback_hosts, make_cluster
 
 from p2pkv.commands.hosts import own_etcd
-from p2pkv.commands.output import USAGE
+from p2pkv.commands.output import UNREACHABLE, USAGE
 from p2pkv.config import replace
 from p2pkv.errors import P2PKVError
+from p2pkv.etcd.terms import IF_HOST_IS_LOST
 from p2pkv.lifecycle.term_exchange import TermExchange
 from p2pkv.testing.waiting import wait_for
 
@@ -38,7 +39,7 @@ def assert_whole(client, values=VALUES):
 
 
 def test_etcd_moves_there_and_back_but_not_at_an_engines_word(tmp_path):
-    with loopback_hosts(tmp_path, 2) as (first, second):
+    with loopback_hosts(tmp_path, 3) as (first, second, newcomer):
         make_cluster(first, second)
         as_engine = TermExchange(replace(first.config, **{"etcd.key_file": first.config.key_file}))
         forged = first.term.taken_over("f", "https://127.0.0.1:1", {}).taken_over("f", "", {})
@@ -55,6 +56,17 @@ def test_etcd_moves_there_and_back_but_not_at_an_engines_word(tmp_path):
                 assert (first.term.number, first.term.url) == (number, url)
                 assert_whole(client)
         assert all(node.alive for node in nodes)
+
+        first.send(signal.SIGKILL)
+        second.run("init")
+        assert IF_HOST_IS_LOST in second.last_stderr
+        before = second.files()
+        assert IF_HOST_IS_LOST in second.run("init", "--memory=32MiB", code=UNREACHABLE)
+        assert IF_HOST_IS_LOST in second.run("leave", code=UNREACHABLE)
+        assert second.files() == before
+        assert nodes[1].alive
+        said = newcomer.run("join", first.ticket, *newcomer.options, code=UNREACHABLE)
+        assert "writes a current ticket" in said
 
 
 @pytest.mark.long

@@ -27,10 +27,11 @@ from p2pkv.commands.hosts.installation import (
 from p2pkv.commands.hosts.programs import run
 from p2pkv.commands.hosts.services import require_access, services_of
 from p2pkv.commands.hosts.ticket import OF_THE_CLUSTER
-from p2pkv.commands.output import USAGE, Failure, progress, say
+from p2pkv.commands.output import UNREACHABLE, USAGE, Failure, progress, say
 from p2pkv.config import ClientConfig, NodeConfig, config_sources, replace
 from p2pkv.config.config_sources import variable_of
 from p2pkv.errors import P2PKVError
+from p2pkv.etcd.terms import Term
 from p2pkv.host.node_lock import remove_stale_locks
 from p2pkv.transport.zeromq import endpoint_of
 from p2pkv.types import NodeId
@@ -177,6 +178,21 @@ def _consequences(before: NodeConfig, config: NodeConfig) -> dict[str, Any]:
     return derived
 
 
+def require_etcd(host: Installation, change: HostChange, heard: Term | None = None) -> None:
+    """Raises Failure if the change would stop a node that cannot start again for lack of etcd."""
+    if not (change.summary and host.record.has_node and addresses.is_own(change.before.bind)):
+        return
+    config = own_etcd.catch_up(host, change.before, heard)
+    if host.record.etcd_program:
+        return  # This run starts it.
+    try:
+        own_etcd.read_cluster(config)
+    except P2PKVError as e:
+        raise Failure(
+            f"nothing was changed, because the node cannot restart without etcd: {e}", UNREACHABLE
+        ) from None
+
+
 @contextmanager
 def applied(host: Installation, change: HostChange) -> Iterator[None]:
     """Writes the change for a block that starts the host's processes.
@@ -244,5 +260,7 @@ def finish(host: Installation) -> None:
         host.update(is_leaving=False)
     if trial := requirements.trial_in_the_way(host, config):
         say(f"p2pkv: warning: {trial}")
-    with suppress(P2PKVError, Failure):  # A running node does not need etcd.
+    try:
         settings.write_seeds(host, config, settings.seeds_in(own_etcd.read_cluster(config)))
+    except (P2PKVError, Failure) as e:  # A running node does not need etcd.
+        say(f"p2pkv: warning: {e}")

@@ -77,6 +77,7 @@ def init(
     if host is None:
         return _create(folders, flags, user, etcd_only)
     change = changing.plan(host, flags, user, task)
+    changing.require_etcd(host, change)
     with changing.applied(host, change):
         config = own_etcd.catch_up(host, change.config)
         if task == "--renew":
@@ -115,6 +116,7 @@ def join(ticket: JoinTicket, flags: Flags, user: str | None, *, renew: bool) -> 
             "cluster, or get a current ticket from `p2pkv init` on another host",
             USAGE,
         )
+    changing.require_etcd(host, change, ticket.term)
     with changing.applied(host, change):
         config = own_etcd.catch_up(host, config, ticket.term)
         if renew and not credentials.take(host, config, ticket):
@@ -128,7 +130,8 @@ def join(ticket: JoinTicket, flags: Flags, user: str | None, *, renew: bool) -> 
 
 
 def _create(folders: HostFolders, flags: Flags, user: str | None, etcd_only: bool) -> Installation:
-    program = "" if flags["etcd.endpoints"] else own_etcd.find_program()
+    alternative = "Or name a running etcd with --etcd."
+    program = "" if flags["etcd.endpoints"] else own_etcd.find_program(alternative)
     if etcd_only and folders.is_system:
         user = user or "root"
     record = InstallRecord(
@@ -165,10 +168,18 @@ def _create(folders: HostFolders, flags: Flags, user: str | None, etcd_only: boo
 def _add(folders: HostFolders, ticket: JoinTicket, flags: Flags, user: str | None) -> Installation:
     host = Installation.new(folders, InstallRecord(user=engines_user(folders, user)))
     endpoints = ticket.settings["etcd.endpoints"].split(",")
-    if address := _given_address(flags):
-        addresses.reach_etcd(endpoints)
-    else:
-        address = addresses.toward_etcd(endpoints)
+    try:
+        if address := _given_address(flags):
+            addresses.reach_etcd(endpoints)
+        else:
+            address = addresses.toward_etcd(endpoints)
+    except Failure as e:
+        if e.code != UNREACHABLE:
+            raise
+        advice = (
+            "If etcd has moved, `p2pkv init` on any host of the cluster writes a current ticket"
+        )
+        raise Failure(f"{e}. {advice}", e.code) from None
     chosen: dict[str, Any] = {"etcd.user": "", "etcd.password": "", **ticket.settings}
     for field, path in folders.shared_paths().items():
         chosen[field] = path if field in ticket.files else ""

@@ -45,7 +45,7 @@ def leave(*, force: bool) -> str | None:
                 with progress("handing the values to the other nodes"):
                     _drain(host, config)
         except (AuthorityUnavailable, ConfigError) as e:
-            way_out = "start etcd, or give --force, which loses this node's values"
+            way_out = "bring etcd back, or give --force, which loses this node's values"
             raise Failure(f"{e}\nNothing was removed: {way_out}.", UNREACHABLE) from None
     remove(host, config)
     if config.disk_path:

@@ -27,13 +27,12 @@ ETCD_START_S = 120.0
 """A new etcd may take this long from opening its port to its first answer."""
 
 
-def find_program() -> str:
+def find_program(alternative: str = "") -> str:
     """Returns the path of an etcd that is fit for production. Raises Failure."""
     way_out = (
         "Install one from github.com/etcd-io/etcd/releases, or with `apt-get install etcd-server` "
-        f"(Debian 12 or later). Put it on PATH, or its path into {ENVIRONMENT}. Or name a running "
-        "etcd with --etcd."
-    )
+        f"(Debian 12 or later). Put it on PATH, or its path into {ENVIRONMENT}. {alternative}"
+    ).rstrip()
     try:
         program = find_etcd()
     except ConfigError:

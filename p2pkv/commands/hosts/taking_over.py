@@ -46,7 +46,8 @@ RECORDS_S = 60.0
 _ABSENT = """\
 These nodes do not answer, and are declared dead: {nodes}.
 Values that only they hold are lost. The other nodes keep their write-once values, so such a value
-can return if only a dead node saw it deleted. A host with the former etcd that is only cut off
+can return if only a dead node saw it deleted. Other values are dropped from buckets that had a copy
+on a dead node, or were fenced for long. A host with the former etcd that is only cut off
 serves outdated values to its own clients, until it reaches another host."""
 _NOBODY = """\
 No node answers, so the cluster will start empty and without tenants. Each disk tier will need

@@ -23,6 +23,8 @@ groups:
           summary: "{{ $labels.instance }} does not answer"
           description: >-
             Read its log and start it again; if the host is gone for good, run `p2pkv forget NODE`.
+            If the host with the etcd of `p2pkv init` is lost, run `p2pkv init --take-over` on
+            another, and restart no node before that.
 
       - alert: P2pkvNodeGone
         # A pod that is gone has no `up` at all. A node that was last seen draining has left by plan.
@@ -65,6 +67,8 @@ groups:
           description: >-
             Fix etcd, or the link or credentials that the node's log names, and restart no node
             until then.
+            If the host with the etcd of `p2pkv init` is lost, run `p2pkv init --take-over` on
+            another, and restart no node before that.
 
       - alert: P2pkvHiddenFromClients
         # Over time, since such a node tries again every 5 minutes.
