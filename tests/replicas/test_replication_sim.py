@@ -220,6 +220,16 @@ def test_a_take_over_keeps_the_right_values(pool: Pool, seeds: range) -> None:
 
 
 @pytest.mark.slow
+def test_a_reset_may_commit_the_expiry_of_a_value_that_is_only_on_disk(pool: Pool) -> None:
+    passed(pool, "takeovers", [5217062, 5217158])
+
+
+@pytest.mark.slow
+def test_no_reset_is_expected_of_a_survivor_whose_voters_are_mostly_dead(pool: Pool) -> None:
+    passed(pool, "long", [5227094])
+
+
+@pytest.mark.slow
 @with_seeds(25, 300)
 def test_what_is_promised_for_failing_links_holds(pool: Pool, seeds: range) -> None:
     assert sum(v.promotions for v in passed(pool, "links", seeds)) > len(seeds) / 4

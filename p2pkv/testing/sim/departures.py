@@ -68,7 +68,9 @@ class UsualFaults(Simulation):
         names = [member.node for member in rng.choice(records).in_sync] if records else []
         count = 1 if self.plan.min_in_sync > 1 else 2
         nodes = [node for node in self.nodes if node.name in names][:count]
-        return nodes if all(self._is_outvoted(node, len(nodes)) for node in nodes) else []
+        # After a loss of etcd's data each survivor goes by its own voters, which may be fewer.
+        judges = nodes + [node for node in self.nodes if node.life and node.life.provisional.base]
+        return nodes if all(self._is_outvoted(node, len(nodes)) for node in judges) else []
 
     def _is_outvoted(self, node: SimNode, absent: int) -> bool:
         """Returns True if half of the node's voters are left, as the promise of a reset assumes."""

@@ -224,10 +224,10 @@ class Lossless(Simulation):
 
 def _described(life: Life, bucket: BucketId) -> str:
     replica = life.replicas.get(bucket)
+    if replica is not None and not life.objects.store.address:
+        return f"generation {replica.generation}, in a store that was closed with its disk"
     if replica is None or replica.role is Role.ABSENT:
         return "absent" if replica is None else f"absent, epoch seen {replica.epoch_seen}"
-    if not life.objects.store.address:
-        return f"generation {replica.generation}, in a store that was closed with its disk"
     followers = {str(m): (replica.log.progress(m), f.session) for m, f in replica.followers.items()}
     return (
         f"{replica.role.value} gen {replica.generation} leads {replica.primary_epoch} synced "
