@@ -225,6 +225,11 @@ def test_a_reset_may_commit_the_expiry_of_a_value_that_is_only_on_disk(pool: Poo
 
 
 @pytest.mark.slow
+def test_a_host_that_is_cut_off_with_etcd_before_its_reset_need_keep_nothing(pool: Pool) -> None:
+    passed(pool, "takeovers", [5217282, 5217338])
+
+
+@pytest.mark.slow
 def test_no_reset_is_expected_of_a_survivor_whose_voters_are_mostly_dead(pool: Pool) -> None:
     passed(pool, "long", [5227094])
 

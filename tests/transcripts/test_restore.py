@@ -248,6 +248,22 @@ def test_nothing_is_kept_unless_all_lost_processes_are_forgotten(
     assert not keys_of(cluster, "b")
 
 
+@pytest.mark.parametrize(("forgotten", "kept"), [("a", set()), ("ac", {b"block"})])
+def test_a_node_that_registers_and_leaves_again_has_to_be_forgotten_too(
+    forgotten: str, kept: set[bytes]
+) -> None:
+    """A session outlasts its node's last request, so the node may have written nothing back."""
+    cluster, etcd = start_with_block("a", "b")
+    etcd.lose("bc")
+    etcd.write_back("b")
+    etcd.forget("a")
+    assert not etcd.run("bc", RESET_AFTER_NS - SLOW_NS)
+    etcd.register("b")
+    etcd.forget(forgotten)
+    assert etcd.run("b", 2 * SLOW_NS)
+    assert keys_of(cluster, "b") == kept
+
+
 def test_a_delete_that_the_survivor_has_only_prepared_holds() -> None:
     cluster, etcd = start_with_block("a", "b")
     cluster["a"].write("last", WRITE_ONCE)

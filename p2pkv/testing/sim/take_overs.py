@@ -33,7 +33,7 @@ from p2pkv.testing.sim.planning import Planning
 from p2pkv.testing.sim.simulation import Simulation
 from p2pkv.testing.sim.voting import VotingLife
 from p2pkv.testing.sim.world import REQUESTS, WAYS
-from p2pkv.types import Member
+from p2pkv.types import Member, NodeId
 
 WRITE_ONCE = {xxh3_64_intdigest((ONCE + n).to_bytes(VALUE_BYTES)) for n in range(measures.KEYS)}
 """The checksums of the clients' write-once values."""
@@ -50,6 +50,8 @@ class KeepAuditor(Auditor):
         super().__init__(etcd, disks)
         self.expects_all = False
         """True if nothing else goes wrong, so that no write-once value may be dropped."""
+        self.founders_without_etcd: set[NodeId] = set()
+        """The founders of the next term, until its etcd starts."""
         self._deleted_on: dict[bytes, set[Member]] = {}
         """These members saw the delete of each key that has not been put since."""
 
@@ -81,13 +83,20 @@ class KeepAuditor(Auditor):
         kept, allowed = life.objects.content(bucket), _write_once(had)
         if kept != _write_once(kept) or kept.keys() - allowed.keys():
             raise InvariantViolation(f"kept: {life.me} keeps {kept} of {had} (I17)")
-        if self.expects_all and kept.keys() != allowed.keys():
+        if self._must_keep_all(life) and kept.keys() != allowed.keys():
             raise InvariantViolation(f"dropped: {life.me} keeps only {kept} of {had}")
         for key in kept:
             witnesses = self._deleted_on.pop(key, set()) & self.lives.keys()
             if witnesses and key not in putting:
                 raise InvariantViolation(f"undeleted: {life.me} keeps {key!r} despite {witnesses}")
         self._history(bucket, life.replicas.by_bucket[bucket].generation).states[0] = kept
+
+    def _must_keep_all(self, life: Audited) -> bool:
+        # A host that is cut off together with etcd sees the founders' sessions end. They are then
+        # absent and not forgotten, so it keeps nothing. It will rejoin them empty in any case.
+        founders = self.founders_without_etcd
+        is_left_behind = life.me.node not in founders and founders - self.etcd.view.nodes.keys()
+        return self.expects_all and not is_left_behind
 
 
 class FormerAuditor(Auditor):
@@ -218,6 +227,7 @@ class TakeOvers(Disks):
         absent = [host for host in others if host is self._first or rng.random() < 0.25]
         founders = [host for host in running if host not in absent]
         self.world.note("etcd's host is", how, "with", [host.name for host in absent])
+        self.auditor.founders_without_etcd = {host.name for host in founders}
         # One founder may go on alone with the former etcd, and then be late for the new one.
         is_calm = self.auditor.expects_all
         late = [] if is_calm or (absent and rng.random() < 0.7) else [rng.choice(founders)]
@@ -294,6 +304,7 @@ class TakeOvers(Disks):
         self.world.note("an empty etcd starts for", self._term)
         self.etcd.replace(empty=True)
         self.etcd.left, self.etcd.down = set(), False
+        self.auditor.founders_without_etcd = set()
         self._started = self._term
 
     # -- terms
