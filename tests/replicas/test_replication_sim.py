@@ -235,6 +235,22 @@ def test_no_reset_is_expected_of_a_survivor_whose_voters_are_mostly_dead(pool: P
 
 
 @pytest.mark.slow
+def test_batches_to_a_dead_follower_do_not_multiply(pool: Pool) -> None:
+    passed(pool, "long", [5228678])
+
+
+def test_a_schedule_fails_if_its_events_multiply() -> None:
+    simulation = Order(0).simulation()
+
+    def double(times: int) -> None:
+        for _ in range(2 if times else 0):
+            simulation.world.after(1, double, times - 1)
+
+    double(17)
+    assert "events are waiting" in simulation.verdict().violation
+
+
+@pytest.mark.slow
 @with_seeds(25, 300)
 def test_what_is_promised_for_failing_links_holds(pool: Pool, seeds: range) -> None:
     assert sum(v.promotions for v in passed(pool, "links", seeds)) > len(seeds) / 4

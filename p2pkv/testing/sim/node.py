@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import reduce
 from typing import Any
@@ -280,6 +281,8 @@ class Life:
         self._beliefs = Beliefs(self, self.auditor)
         self._echoes: dict[int, dict[object, tuple[Any, ...]]] = {}
         """By bucket the last message of each kind, sender and session."""
+        self._timeouts: Counter[Member] = Counter()
+        """How many batches to each member are about to time out."""
         self.arriving: set[Arrival] = set()
         self.copiers: dict[int, SimCopier] = {}
         self.students: dict[int, Student] = {}
@@ -521,9 +524,15 @@ class Life:
         logs = self.replicas.logs
         self.send(batch.to, "take_batch", self.me, batch.to, batch.body, b"".join(batch.payload))
         logs.release(batch)
-        if self.world.rng.random() < 0.2:  # as if no answer came; some did, which must do no harm
+        # Some batches time out even though they are answered, which must do no harm.
+        if self.world.rng.random() < 0.2 and self._timeouts[batch.to] < measures.TIMEOUTS_MAX:
+            self._timeouts[batch.to] += 1
             timeout = measures.PREPARE_TIMEOUT_NS
-            self.world.after(timeout, self.node.do, self, logs.not_delivered, batch.to)
+            self.world.after(timeout, self.node.do, self, self._time_out_batch, batch.to)
+
+    def _time_out_batch(self, to: Member) -> None:
+        self._timeouts[to] -= 1
+        self.replicas.logs.not_delivered(to)
 
     def take_batch(self, sender: Member, to: Member, body: Replicate, payload: bytes) -> None:
         if to != self.me:

@@ -40,6 +40,9 @@ TERM_NS = 4 * BEACON_NS
 """The term of a majority's quorum read leases."""
 ETCD_TIMEOUT_NS = 150 * MILLISECOND_NS
 PREPARE_TIMEOUT_NS = 80 * MILLISECOND_NS
+TIMEOUTS_MAX = 32
+"""At most this many batches to one member are about to time out. Each timeout sends the whole
+backlog again, so batches would multiply otherwise. Real senders limit their batches in flight."""
 PROBE_NS = 200 * MILLISECOND_NS
 """A write is done everywhere within this time when nothing goes wrong."""
 PIECE_TIMEOUT_NS = 50 * MILLISECOND_NS

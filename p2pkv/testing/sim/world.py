@@ -12,6 +12,8 @@ from typing import Any
 from p2pkv.clock import MILLISECOND_NS
 
 TRACE_MAX = 4000
+EVENTS_MAX = 50_000
+"""A schedule fails once more events wait, since messages that multiply would never let it end."""
 
 CONTROL_MESSAGES, REQUESTS, REPLIES = WAYS = "talks", "requests", "replies"
 """Small messages; the sender's own data connection; the one that the receiver made."""
@@ -40,6 +42,8 @@ class World:
         while events and events[0][0] <= end:
             self.now, _, do, arguments = heappop(events)
             do(*arguments)
+            if len(events) > EVENTS_MAX:
+                raise RuntimeError(f"more than {EVENTS_MAX} events are waiting")
         self.now = end
 
     def note(self, *words: Any) -> None:
