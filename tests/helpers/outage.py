@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from p2pkv.testing.cluster import Cluster
+from clusters import Cluster
 
 
 def leave_alone(cluster: Cluster, name: str) -> None:

@@ -129,6 +129,7 @@ class Lenient(Auditor):
 
 class Lending(simulation.Simulation):
     node_type = LendingNode
+    auditor_type = Lenient
 
     @staticmethod
     def draw(rng, seed):
@@ -273,7 +274,6 @@ FOUND_BY |= {"ttl": 2, "under-way": 24, "clock-rate": 28, "from-answer": 2, "sta
 
 def run(seed, mutant=None):
     with (
-        patch.object(simulation, "Auditor", Lenient),
         patch.object(hot_leases, "HOT_LEASE_NS", HOT_LEASE_NS),
         patch.object(hot_leases, "RECALL_NS", 100 * MS),
         MUTANTS.get(mutant, nullcontext()),
