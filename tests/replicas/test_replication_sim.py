@@ -338,3 +338,7 @@ def test_a_seed_means_the_same_in_each_process() -> None:
 def test_the_command_tells_what_it_found(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seeds", "2", "--processes", "1", "--json"]) == 0
     assert '"violations": 0' in capsys.readouterr().out
+
+
+def test_a_founder_may_hear_late_of_a_commit_under_the_former_etcd(pool: Pool) -> None:
+    passed(pool, "takeovers", [5217885])

@@ -54,8 +54,13 @@ class KeepAuditor(Auditor):
         """The founders of the next term, until its etcd starts."""
         self._deleted_on: dict[bytes, set[Member]] = {}
         """These members saw the delete of each key that has not been put since."""
+        self.committed_alone: list[tuple[int, int, object]] = []
+        """The bucket, generation and entry of each commit that needed only the former etcd."""
 
     def _applied(self, life: Audited, generation: int, event: Traced) -> None:
+        # A founder that was dropped there can still hear of a commit, until it reads the new etcd.
+        if not event.as_primary and (event.bucket, generation, event.entry) in self.committed_alone:
+            self.note_foreign_commit(generation, event)
         states = self._history(event.bucket, generation).states
         before = states[-1]
         super()._applied(life, generation, event)
@@ -112,6 +117,9 @@ class FormerAuditor(Auditor):
             followers = life.replicas.by_bucket[event.bucket].followers
             if event.committed and followers.keys() & self._present.lives.keys():
                 self._present.note_foreign_commit(generations[event.bucket], event)
+            elif event.committed and event.as_primary:
+                commit = event.bucket, generations[event.bucket], event.entry
+                self._present.committed_alone.append(commit)
 
     def compare(self, life: Audited, bucket: int) -> None:
         """Has no history to compare with."""
