@@ -342,3 +342,7 @@ def test_the_command_tells_what_it_found(capsys: pytest.CaptureFixture[str]) -> 
 
 def test_a_founder_may_hear_late_of_a_commit_under_the_former_etcd(pool: Pool) -> None:
     passed(pool, "takeovers", [5217885])
+
+
+def test_etcd_may_lose_data_before_any_record_or_just_before_a_power_cut(pool: Pool) -> None:
+    passed(pool, "long", [5231604, 5231426])

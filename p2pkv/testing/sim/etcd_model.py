@@ -70,7 +70,7 @@ class EtcdModel:
         """By the mark of a history, how long nodes have to write back what they know."""
         self.voters: dict[tuple[Member, str], frozenset[NodeId]] = {}
         """The records of voters, by member and by the mark of the history."""
-        self._backups: list[View] = []
+        self._backups: list[tuple[View, dict[tuple[Member, str], frozenset[NodeId]]]] = []
         self._sessions: dict[Member, int] = {}
         self._gone_ns: dict[Member, int] = {}
 
@@ -97,14 +97,15 @@ class EtcdModel:
 
     def back_up(self) -> None:
         """Saves a backup of the present state."""
-        self._backups.append(copy(self.view))
+        self._backups.append((copy(self.view), dict(self.voters)))
 
     def replace(self, empty: bool) -> None:
         """Replaces the state by a backup, or by nothing."""
-        old = self.world.rng.choice(self._backups) if self._backups and not empty else None
+        restores = self._backups and not empty
+        old, voters = self.world.rng.choice(self._backups) if restores else (None, {})
         self.data += 1
         self.events = []
-        self.voters = {}
+        self.voters = dict(voters)
         self._tell_watchers()
         self.view = copy(old) if old is not None else View(revision=Revision(1))
         self.backed_up = self.view.revision if old is not None else 0
@@ -138,7 +139,8 @@ class EtcdModel:
             return
         if self.view.meta != known.meta:
             self._put("meta", None, known.meta)
-        if (history.line or ("",))[-1] == self.lineage:
+        # Before the first record, a history can be lost without anybody having followed it.
+        if (history.line or ("",))[-1] == self.lineage or not self.in_force:
             self.lineage = history.mark
         self.returning_until[history.mark] = self.world.now + RETURN_NS
         since = Revision(history.base + self.view.revision + 1)
