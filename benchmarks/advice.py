@@ -44,6 +44,7 @@ class Row(msgspec.Struct):
     timestamp: float
     input_length: int
     hash_ids: list[int]
+    output_length: int = 0
 
 
 def read_rows(path: Path) -> Iterator[Row]:

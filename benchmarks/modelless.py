@@ -13,8 +13,10 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import numpy as np
+from msgspec.structs import replace
 
 from p2pkv import clock
+from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import BlockKeys, Fingerprint, of_run
 from p2pkv.adapters.placement.placer import Placer, places_by_host
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
@@ -30,7 +32,6 @@ from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 
 BLOCK_TOKENS = 1024
 FINGERPRINT = Fingerprint(model="none", dtype="none", block_tokens=BLOCK_TOKENS, layout="none")
-LAYERS = LayerGroups([LayerGroup(0, LayerKind.FULL, BLOCK_TOKENS)], BLOCK_TOKENS)
 TIMEOUT_S = 60.0
 PATIENT = {
     **dict.fromkeys(("lookup_timeout_s", "transfer_timeout_s", "probe_timeout_s"), TIMEOUT_S),
@@ -97,6 +98,39 @@ class ArrayPages:
         return seeds[:, None] + np.arange(self.rows.shape[1], dtype=np.uint64)
 
 
+def scheduler_for(
+    cache: Cache,
+    options: Options,
+    shards: int,
+    blocks: int,
+    *,
+    block_tokens: int = BLOCK_TOKENS,
+    workers: int = 1,
+) -> ConnectorScheduler:
+    """Returns the scheduler of an engine that has so many ``blocks``, which are always free."""
+    fingerprint = replace(FINGERPRINT, block_tokens=block_tokens)
+    layers = LayerGroups([LayerGroup(0, LayerKind.FULL, block_tokens)], block_tokens)
+    keys = SequenceKeys(fingerprint, layers, [range(shards)], options.blocks_per_group)
+    placer = Placer(cache, by_host=places_by_host(options.placement, options.naming), repairs=True)
+    pool = SimpleNamespace(
+        blocks=range(blocks),
+        null_block=SimpleNamespace(block_id=-1),
+        touch=len,
+        free_blocks=len,
+        get_num_free_blocks=lambda: blocks,
+    )
+    return ConnectorScheduler(
+        Lookups(cache, TIMEOUT_S, Tally(), placer),
+        options,
+        layers,
+        lambda _: keys,
+        fingerprint,
+        HeldBlocks(pool, workers, 1.0),
+        BlockNames(block_tokens),
+        cache.pace,
+    )
+
+
 class ModellessEngine:
     """``options`` are those of the connector. A name of a block has at least 8 bytes."""
 
@@ -106,25 +140,7 @@ class ModellessEngine:
         self.cache = cache = read.open(logging.getLogger("modelless"))
         self.pages, self._numbers = pages, count()
         self._first_shard = [BlockKeys(FINGERPRINT, 0, read.blocks_per_group)]
-        keys = SequenceKeys(FINGERPRINT, LAYERS, [range(pages.shards)], read.blocks_per_group)
-        placer = Placer(cache, by_host=places_by_host(read.placement, read.naming), repairs=True)
-        pool = SimpleNamespace(
-            blocks=pages.rows,
-            null_block=SimpleNamespace(block_id=-1),
-            touch=len,
-            free_blocks=len,
-            get_num_free_blocks=lambda: len(pages.rows),
-        )
-        self._scheduler = ConnectorScheduler(
-            Lookups(cache, TIMEOUT_S, Tally(), placer),
-            read,
-            LAYERS,
-            lambda _: keys,
-            FINGERPRINT,
-            HeldBlocks(pool, 1, 1.0),
-            BlockNames(BLOCK_TOKENS),
-            cache.pace,
-        )
+        self._scheduler = scheduler_for(cache, read, pages.shards, len(pages.rows))
         self.tally = Tally()
         self._worker = ConnectorWorker(cache, pages, 0, read, self.tally)
 

@@ -16,6 +16,7 @@ BENCHMARKS = Path(__file__).parent.parent / "benchmarks"
 sys.path.insert(0, str(BENCHMARKS))
 
 import advice  # noqa: E402
+import disk_budget  # noqa: E402
 import lost_node  # noqa: E402
 import replay  # noqa: E402
 import restart  # noqa: E402
@@ -85,6 +86,21 @@ def test_a_replay_finds_more_with_a_disk_even_across_a_kill(tmp_path: Path, caps
     found = json.loads(capsys.readouterr().out)
     assert min(found["disk_share"], found["second_half_share"]) > found["memory_share"] > 0
     assert found["bytes_read"] > 0
+
+
+@pytest.mark.processes
+@pytest.mark.long
+def test_a_disk_adds_what_its_write_budget_allows(tmp_path: Path, capsys) -> None:
+    chains = [[at % 20, 20 + at] for at in range(40)]
+    lengths = {"input_length": 1000, "output_length": 40}
+    lines = [{"timestamp": 100 * at, "hash_ids": c, **lengths} for at, c in enumerate(chains)]
+    (trace := tmp_path / "trace").write_text("\n".join(map(json.dumps, lines)))
+    options = ["--json", "--memory=4GiB", "--budgets", "0", "0.1", "1000"]
+    assert disk_budget.main([f"--trace={trace}", *options]) == 0
+    alone, tight, ample = json.loads(capsys.readouterr().out)["rows"]
+    assert alone["written"] == 0 <= tight["written"] < ample["written"]
+    assert ample["found_share"] > alone["found_share"]
+    assert ample["usable_share"] > 0
 
 
 @pytest.mark.processes
