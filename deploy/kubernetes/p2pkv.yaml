@@ -52,6 +52,7 @@ metadata:
   labels:
     app.kubernetes.io/name: p2pkv
     app.kubernetes.io/instance: "p2pkv"
+  annotations: {p2pkv/index-limits: "0.6"}
 spec:
   selector:
     matchLabels:

@@ -54,6 +54,17 @@ def test_options_and_variables_change_their_lines_and_no_others(host, monkeypatc
 
 
 @pytest.mark.parametrize(
+    ("limit", "gib"), [(None, [128, 64, 4]), ("32GiB", [32, 16, 4]), ("5GiB", [5, 5, 5])]
+)
+def test_only_an_advised_limit_of_the_index_follows_the_memory(host, limit, gib):
+    variables = {"P2PKV_MEMORY_LIMIT_BYTES": "1TiB", "P2PKV_METADATA_LIMIT_BYTES": limit}
+    settings.edit_node_file(host, variables)
+    for memory, expected in zip(("1TiB", "512GiB", "32GiB"), gib, strict=True):
+        change(host, memory_limit_bytes=memory)
+        assert settings.installed(host).metadata_bytes == expected << 30
+
+
+@pytest.mark.parametrize(
     ("flags", "message"),
     [
         ({"memory_limit_bytes": "much"}, "number of bytes"),

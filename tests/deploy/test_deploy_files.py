@@ -26,6 +26,7 @@ from deployed import (
 from onduty import program
 
 from p2pkv import __version__
+from p2pkv.commands.hosts import settings
 from p2pkv.config import ClientConfig, NodeConfig, load, parse_size
 from p2pkv.config.config_sources import fields
 from p2pkv.host import local_state
@@ -61,9 +62,9 @@ def run(*command, **options):
     return done.stdout
 
 
-def chart(values):
+def chart(values, *options):
     command = [program("helm"), "template", "other", DEPLOY / "helm/p2pkv", "--values=-"]
-    return documents(run(*command, input=json.dumps(values), env={}))
+    return documents(run(*command, *options, input=json.dumps(values), env={}))
 
 
 def node_config(environ, kill_after_s, shares_memory=True, **flags):
@@ -127,6 +128,30 @@ def test_a_pod_has_what_its_settings_need(manifests):
     assert set(map(os.path.dirname, files)) < {m["mountPath"] for m in container["volumeMounts"]}
     labels = spec_of("DaemonSet", manifests)["template"]["metadata"]["labels"]
     assert spec_of("PodDisruptionBudget", manifests)["selector"]["matchLabels"] == labels
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("gib", "index", "in_all"), [(32, 4, 37.5), (128, 8, 138), (1024, 32, 1061)]
+)
+def test_the_chart_and_init_give_a_new_node_the_same_index(gib, index, in_all):
+    manifests = chart({"etcd": {"endpoints": "http://etcd:2379"}, "memoryGiB": gib})
+    pod = node_pod(manifests)
+    of_chart = load(NodeConfig, {}, environ=environment(pod, manifests))
+    of_init = settings.compose({"memory_limit_bytes": gib << 30, "bind": "127.0.0.1"}, set())
+    assert of_chart.metadata_bytes == of_init.metadata_bytes == index << 30
+    assert parse_size(pod["containers"][0]["resources"]["limits"]["memory"]) == in_all * 2**30
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("config", "options"), [({}, ["--is-upgrade"]), ({"metadata_limit_bytes": 0}, [])]
+)
+def test_an_earlier_installation_keeps_its_limits(config, options):
+    values = {"etcd": {"endpoints": "http://etcd:2379"}, "memoryGiB": 1024, "config": config}
+    pod = node_pod(manifests := chart(values | {"generateSecrets": False}, *options))
+    assert load(NodeConfig, {}, environ=environment(pod, manifests)).metadata_bytes == 128 << 30
+    assert parse_size(pod["containers"][0]["resources"]["limits"]["memory"]) == 1169 << 30
 
 
 def test_a_node_that_was_ready_counts_as_available_until_it_ends():

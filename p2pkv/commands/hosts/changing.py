@@ -173,6 +173,9 @@ def _consequences(before: NodeConfig, config: NodeConfig) -> dict[str, Any]:
             derived["advertise"] = config.bind
     if config.drain_timeout_s == before.drain_timeout_s == settings.drain_timeout_s(before):
         derived["drain_timeout_s"] = settings.drain_timeout_s(config)
+    advised = settings.metadata_limit_bytes(before)
+    if config.metadata_limit_bytes == before.metadata_limit_bytes == advised:
+        derived["metadata_limit_bytes"] = settings.metadata_limit_bytes(config)
     if config.disk_path != before.disk_path:
         derived["disk_path"] = [os.path.abspath(path) for path in config.disk_path]
     return derived

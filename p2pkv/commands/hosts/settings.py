@@ -46,6 +46,10 @@ ETCD_PORT = 7479
 ETCD_PEER_PORT = 7480
 DRAIN_S_MIN = 300
 DRAIN_S_PER_GIB = 4
+METADATA_DIVISOR = 32
+"""A large node's index gets this part of its memory, which suffices for values of 8 KiB."""
+METADATA_MIN = 8 * GiB
+"""No index is limited to less than this, unless the node's own default is less."""
 SEEDS_MAX = 4
 """Clients get their own node as a seed, and others for the time that it is down."""
 _SEEDS = re.compile(r'^seeds = \[.*"\]$', re.MULTILINE)
@@ -67,6 +71,8 @@ def compose(flags: Mapping[str, Any], taken: set[int]) -> NodeConfig:
         chosen["http_address"] = with_port(config.bind, port)
     if "drain_timeout_s" not in given:
         chosen["drain_timeout_s"] = drain_timeout_s(config)
+    if "metadata_limit_bytes" not in given and (limit := metadata_limit_bytes(config)):
+        chosen["metadata_limit_bytes"] = limit
     if config.disk_path:
         chosen["disk_path"] = [os.path.abspath(path) for path in config.disk_path]
     return replace(config, **chosen)
@@ -76,6 +82,12 @@ def drain_timeout_s(config: NodeConfig) -> int:
     """Returns the time that we advise for a drain of this node's memory and disk."""
     gib = (config.memory_limit_bytes + config.disk_limit) // GiB
     return max(DRAIN_S_MIN, DRAIN_S_PER_GIB * gib)
+
+
+def metadata_limit_bytes(config: NodeConfig) -> int:
+    """Returns the limit that we advise for a new node's index, or 0 for the node's default."""
+    limit = max(METADATA_MIN, config.memory_limit_bytes // METADATA_DIVISOR)
+    return limit if limit < replace(config, metadata_limit_bytes=0).metadata_bytes else 0
 
 
 def node_file(config: NodeConfig) -> str:

@@ -22,6 +22,17 @@ app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{ .Values.drainSeconds | default (add 60 (mul 4 (add .Values.memoryGiB .Values.disk.limitGiB))) | int }}
 {{- end }}
 
+{{/*
+Prints the metadata_limit_bytes of a large node in MiB, by the rule of `p2pkv init`. It is empty
+where the pod has room for the node's default, which is an eighth of the memory.
+*/}}
+{{- define "p2pkv.metadataMiB" }}
+{{- $isGiven := hasKey (include "p2pkv.config" . | fromJson) "metadata_limit_bytes" }}
+{{- if and (gt (int .Values.memoryGiB) 64) (not $isGiven) (not (include "p2pkv.hasFormerLimits" .)) }}
+{{- max 8192 (mul .Values.memoryGiB 32) }}
+{{- end }}
+{{- end }}
+
 {{/* Is empty if the chart is switched off. */}}
 {{- define "p2pkv.enabled" -}}
 {{ if ne (toString .Values.enabled) "false" }}true{{ end }}

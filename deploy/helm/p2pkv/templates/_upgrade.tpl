@@ -27,6 +27,14 @@ available. It refuses the upgrade if several nodes run without being ready.
 {{- $seconds }}
 {{- end }}
 
+{{/* Is empty unless a chart before 0.6 has installed this release, which then keeps its limits. */}}
+{{- define "p2pkv.hasFormerLimits" }}
+{{- if .Release.IsUpgrade }}
+{{- $running := lookup "apps/v1" "DaemonSet" .Release.Namespace (include "p2pkv.name" .) }}
+{{- if ne (dig "metadata" "annotations" "p2pkv/index-limits" "" $running) "0.6" }}true{{ end }}
+{{- end }}
+{{- end }}
+
 {{/* Refuses to change between the chart's etcd and another, as a forgotten value would do. */}}
 {{- define "p2pkv.refuseOtherEtcd" }}
 {{- if .Release.IsUpgrade }}

@@ -51,6 +51,13 @@
 {{- if gt (int $config.min_in_sync) 1 }}
 {{- $_ := set $node "replication_factor" $config.min_in_sync }}
 {{- end }}
+{{- with include "p2pkv.metadataMiB" . }}
+{{- $_ := set $node "metadata_limit_bytes" (print . "MiB") }}
+{{- end }}
+{{- /* The index of a new drive would by default outgrow the pod's former limit. */}}
+{{- if and .Values.disk.limitGiB (include "p2pkv.hasFormerLimits" .) }}
+{{- $_ := set $node "disk_index_limit_bytes" (print (max 128 .Values.disk.limitGiB) "MiB") }}
+{{- end }}
 {{- /* An emptyDir ends with its pod, so without a disk only a drain saves its values. */}}
 {{- $lasting := or (eq .Values.sharedMemory "host") (not (empty .Values.disk.paths)) }}
 {{- $_ := set $node "on_stop" (ternary "keep" "drain" $lasting) }}

@@ -1,9 +1,11 @@
 {{- if include "p2pkv.enabled" . }}
-{{- /* The index may take 1/8 of what values have. */}}
-{{- $sharedMiB := mul .Values.memoryGiB 1152 }}
-{{- $memoryMiB := add $sharedMiB (mul .Values.memoryGiB 16) 1024 }}
-{{- /* A MiB of index for each GiB of blocks of 64 KiB, and buffers for each drive. */}}
-{{- $memoryMiB = add $memoryMiB .Values.disk.limitGiB (mul 256 (len .Values.disk.paths)) }}
+{{- $hasFormerLimits := include "p2pkv.hasFormerLimits" . }}
+{{- $indexMiB := include "p2pkv.metadataMiB" . | default (mul .Values.memoryGiB 128) }}
+{{- $sharedMiB := add (mul .Values.memoryGiB 1024) $indexMiB }}
+{{- $memoryMiB := add $sharedMiB (div $indexMiB 8) 1024 }}
+{{- /* The disk has an index of its own, and buffers for each drive. */}}
+{{- $diskIndexMiB := div (mul .Values.disk.limitGiB (empty $hasFormerLimits | ternary 4 3)) 3 }}
+{{- $memoryMiB = add $memoryMiB $diskIndexMiB (mul 256 (len .Values.disk.paths)) }}
 {{- $zones := .Values.zone | default dict }}
 {{- $tag := kindIs "invalid" .Values.image.tag | ternary "" (include "p2pkv.text" .Values.image.tag) }}
 {{- $further := .Values.resources | default dict }}
@@ -17,6 +19,9 @@ kind: DaemonSet
 metadata:
   name: {{ include "p2pkv.name" . }}
   labels: {{- include "p2pkv.labels" . | nindent 4 }}
+  {{- if not $hasFormerLimits }}
+  annotations: {p2pkv/index-limits: "0.6"}
+  {{- end }}
 spec:
   selector:
     matchLabels: {{- include "p2pkv.labels" . | nindent 6 }}
