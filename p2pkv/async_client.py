@@ -9,6 +9,8 @@ from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping, Sequenc
 from types import TracebackType
 from typing import Any, Self, TypeVar, overload
 
+from msgspec.structs import replace
+
 from p2pkv.client import PIN_TTL_S, BaseClient
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.direct import EXISTS, GET, MATCH, PUT, PUT_PARTS
@@ -286,6 +288,8 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         options = put_options(
             self._config, if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
+        if self.offers_prompts:
+            options = replace(options, offered=True)
         keys, values = key_list(keys), listed("values", values)
         if self._memory.device_pools and (gpu := of_parts(values, self._memory, False, stream)):
             steps = put_parts(self, keys, gpu, options, timeout)

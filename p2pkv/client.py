@@ -11,13 +11,15 @@ After changing a call of ``Client``, run ``scripts/gen_async_client.py``.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from numbers import Real
 from random import Random
 from types import TracebackType
 from typing import Any, Self, TypeVar, overload
 from weakref import finalize
+
+from msgspec.structs import replace
 
 from p2pkv import clock
 from p2pkv.config import ClientConfig, EtcdConfig, default, load, parse_size
@@ -39,6 +41,7 @@ from p2pkv.operations.calls import Key, Operations
 from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.outcomes import all_of, only
 from p2pkv.operations.prefixes import Prefix
+from p2pkv.operations.prompts import PromptOffer, offer
 from p2pkv.operations.removals import RemovalCursor, RemovedKeys, follow
 from p2pkv.operations.routing import Location, Router, RoutingTable
 from p2pkv.placement.discovery import require_address
@@ -49,6 +52,7 @@ from p2pkv.tensors.calls import TensorCalls
 from p2pkv.tensors.device_buffers import of_parts, pool_of
 from p2pkv.tensors.device_calls import get_parts, put_parts, reaches_directly
 from p2pkv.transport.rdma.routes import RdmaUse, metrics_of
+from p2pkv.types import Member
 
 log = logging.getLogger("p2pkv.config")
 
@@ -123,6 +127,9 @@ class BaseClient:
     _direct: Direct
     _dropped: finalize[..., Any]
     _owned_by_node = False
+    offers_prompts = False
+    """An adapter sets this if its engine calls ``offer_prompt`` for the blocks that it stores with
+    ``batch_put_from``."""
 
     def __init__(
         self,
@@ -568,6 +575,8 @@ class Client(BaseClient, TensorCalls):
         options = put_options(
             self._config, if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
+        if self.offers_prompts:
+            options = replace(options, offered=True)
         keys, values = key_list(keys), listed("values", values)
         if self._memory.device_pools and (gpu := of_parts(values, self._memory, False, stream)):
             steps = put_parts(self, keys, gpu, options, timeout)
@@ -766,6 +775,13 @@ class Client(BaseClient, TensorCalls):
         """Add an adapter's usage to the cluster's engine metrics. Returns False if no node has
         accepted the report."""
         return self._driver.run(self._ops.report_usage(usage, timeout))
+
+    def offer_prompt(
+        self, prompt: PromptOffer, behind: Container[Member], *, timeout: float | None = None
+    ) -> bool:
+        """Offer an adapter's prompt to those nodes whose disks are behind. Returns True if they
+        have taken it."""
+        return self._driver.run(offer(self._ops.context(timeout), prompt, behind))
 
     def removals(self, cursor: RemovalCursor, *, timeout: float | None = None) -> RemovedKeys:
         """Tell an adapter which keys may have been removed since the last call with this cursor."""

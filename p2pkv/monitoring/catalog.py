@@ -391,6 +391,8 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "Values on disk that cannot be read because this node does not hold their bucket now."),
         _M("disk_index_bytes", "Memory taken by the disk tier's index."),
         _M("disk_writes_waiting", "Values that are waiting to be written to disk."),
+        _M("disk_behind",
+           "1 while the disk cannot take every block and chooses whole prompts, and 0 otherwise."),
         _M("disk_over_budget",
            "1 if writes are waiting because the budget of `disk_writes_per_day` is used up, and "
            "0 otherwise."),

@@ -458,11 +458,11 @@ def _disk(seen: Observation) -> Findings:
             yield Finding(WARNING, "disk", message, "free the drive, or lower `disk_limit`")
         elif said.metric("disk_over_budget"):
             message = f"{node} has used up its budget of writes, so not all values reach its disk"
-            remedy = "set `disk_admission` to `second_use`, or raise `disk_writes_per_day`"
+            remedy = "for more hits, add drives, or raise `disk_writes_per_day` if they endure it"
             yield Finding(NOTE, "disk", message, remedy)
         elif said.report.rates.get("disk_skipped"):
             message = f"{node} evicts values before its disk has taken them"
-            remedy = "add drives, raise `disk_write_bytes_per_s`, or set `disk_admission`"
+            remedy = "for more hits, add drives or raise `disk_write_bytes_per_s`"
             yield Finding(NOTE, "disk", message, remedy)
         if said.metric("disk_too_large_total"):
             remedy = "keep values within 64 MiB, and `disk_limit` at 2GiB or more"

@@ -166,6 +166,8 @@ class Metrics:
             "draining": int(self.left_behind.is_counting),
             **self._lifetime(tenant.slot, now),
         }
+        if tier := self.store.tier:
+            of_node["disk_behind"] = int(tenant.slot in tier.prompts.behind())
         shown = {name: labels[name] for name in _LABELS_FOR_TENANTS}
         shown["trusted"] = str(tenant.trusted).lower()
         return wire.NodeStats(self.cluster_view.me, shown, of_node | self.of_tenant(tenant))
@@ -340,6 +342,7 @@ class Metrics:
             "disk_writes_waiting": (
                 counts.queued - counts.taken + counts.moves_queued - counts.moves_taken
             ),
+            "disk_behind": int(bool(tier.prompts.behind())),
             "disk_over_budget": counts.over_budget,
             "disk_written_total": disk.written_blocks,
             "disk_written_bytes_total": disk.written_bytes,

@@ -101,6 +101,7 @@ RULES: Final[dict[int, Rule]] = {
     Kind.PIN: Rule(Who.WRITERS, _keys),
     Kind.UNPIN: Rule(Who.WRITERS, _keys),
     Kind.EXPIRE: Rule(Who.WRITERS, _keys),
+    Kind.PROMPT: Rule(Who.WRITERS, _keys),
     Kind.ALLOC: Rule(Who.WRITERS, _keys, lambda body: body.shared or body.remote),
     Kind.WRITE: Rule(Who.WRITERS),
     Kind.COMMIT: Rule(Who.WRITERS, shares_memory=lambda body: body.filled),

@@ -97,7 +97,7 @@ class Handlers:
         for part in (self.reading, self.writing, self.allocating, self.receiving, ranges):
             self.answer_also(part.handlers)
         self.answer_also(Obstacles(store, self.sharing).handlers)
-        self.answer_also(extra)
+        self.answer_also({Kind.PROMPT: self._prompt, **extra})
         tier = store.tier
         self.disk = (
             DiskRequests(store, tier, self.admission, ranges, self.reading, self._kinds)
@@ -109,6 +109,16 @@ class Handlers:
         """Adds handlers for further kinds of request."""
         for kind, handler in extra.items():
             self._kinds[kind] = handler
+
+    def _prompt(self, session: Session, body: wire.Prompt, frames: Frames, now: int) -> Response:
+        """An offer changes no value, so a backup or a fenced node answers it like a primary."""
+        buckets, _ = self.admission.admit(body.keys, now)
+        if (tier := self.journal.store.tier) is None:
+            return answers.statuses([])
+        rows = list(zip(buckets, body.keys, strict=True))
+        if body.name:
+            return answers.statuses(tier.prompts.offer(body.name, rows, body.has_returned, now))
+        return answers.statuses(tier.prompts.take(rows, now))
 
     def is_attached(self, id: bytes) -> bool:
         """Returns True if the session ``id`` reads located values by UCX."""

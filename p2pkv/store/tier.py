@@ -12,6 +12,7 @@ from p2pkv.disk.folders import Testimony, open_disk
 from p2pkv.protocol.tenants import Tenants, slot_of
 from p2pkv.store.loads import Loads
 from p2pkv.store.objects import TierCounts
+from p2pkv.store.prompts import Prompts
 from p2pkv.store.recovery import Lineage, Recovery
 
 GHOSTS_MAX: Final = 1 << 25
@@ -83,6 +84,7 @@ class Tier:
         if not call("open_tier", (disk.address, ghosts, int(options.threaded))):
             raise MemoryError("the disk tier could not allocate its memory or start its thread")
         self.loads = Loads(call, disk, memory_bytes)
+        self.prompts = Prompts(call, takes_new=not ghosts)
         self.threads = ThreadPoolExecutor(LISTERS, "p2pkv-disk")
         """These threads make the calls of ``disk`` that block."""
         self.settler = ThreadPoolExecutor(1, "p2pkv-settle") if options.threaded else None

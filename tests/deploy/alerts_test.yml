@@ -240,7 +240,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="P2pkvDiskOff",instance="a"}', value: 1}
 
-  - name: a disk has bad blocks; one is too slow, one a little, and one is off
+  - name: a disk has bad blocks; one is too slow, one a little, one is off, and one chooses
     interval: 1m
     input_series:
       - {series: 'up{job="p2pkv",instance="a"}', values: 1x70}
@@ -252,6 +252,9 @@ tests:
       - {series: 'p2pkv_disk_skipped_total{job="p2pkv",instance="c"}', values: 0+20x70}
       - {series: 'p2pkv_disk_written_total{job="p2pkv",instance="c"}', values: 0x70}
       - {series: 'p2pkv_disk_errno{job="p2pkv",instance="c"}', values: 5x70}
+      - {series: 'p2pkv_disk_skipped_total{job="p2pkv",instance="d"}', values: 0+900x70}
+      - {series: 'p2pkv_disk_written_total{job="p2pkv",instance="d"}', values: 0+100x70}
+      - {series: 'p2pkv_disk_behind{job="p2pkv",instance="d"}', values: 1x70}
     promql_expr_test:
       - expr: *firing
         eval_time: 65m

@@ -87,8 +87,37 @@ static void charge(struct budget budget, struct account *account, uint64_t bytes
         spend(&budget, &account->spent_until[budget.kind], bytes / fraction_of(account));
 }
 
+static struct account *account_in(Disk *disk, uint32_t slot) {
+    return disk->shares != NULL ? &disk->shares->accounts[slot] : NULL;
+}
+
 void disk_charge(Disk *disk, uint32_t slot, uint64_t bytes, bool moved) {
-    struct account *account = disk->shares != NULL ? &disk->shares->accounts[slot] : NULL;
+    struct account *account = account_in(disk, slot);
     charge(budget_of(disk, PER_SECOND), account, bytes);
     charge(budget_of(disk, PER_DAY), account, moved ? 0 : bytes);
+}
+
+/* -- writes that are charged to the daily budget afterwards */
+
+uint64_t p2pkv_disk_cost(const struct p2pkv_block *block) {
+    return block_bytes(block->key_length, block->size) + described_bytes(block->key_length);
+}
+
+bool p2pkv_disk_may_wear(Disk *disk, uint32_t slot, uint64_t now) {
+    lock(disk);
+    disk->now = max(disk->now, now);
+    bool may = allows(budget_of(disk, PER_DAY), disk->shares, slot);
+    unlock(disk);
+    return may;
+}
+
+void p2pkv_disk_wear(Disk *disk, uint32_t slot, uint64_t bytes) {
+    lock(disk);
+    charge(budget_of(disk, PER_DAY), account_in(disk, slot), bytes);
+    unlock(disk);
+}
+
+double p2pkv_disk_wear_seconds(Disk *disk, uint64_t bytes) {
+    uint64_t daily = disk->options.bytes_per_day;
+    return daily ? (double)bytes / daily * (DAY / SECOND) : 0;
 }

@@ -126,6 +126,15 @@ P2PKV_EXPORT bool p2pkv_disk_find(struct p2pkv_disk *disk, struct p2pkv_block *b
  * should rewrite it. */
 P2PKV_EXPORT bool p2pkv_disk_is_old(struct p2pkv_disk *disk, uint64_t position);
 
+/* Returns the bytes with which the write of this block counts against the budgets. */
+P2PKV_EXPORT uint64_t p2pkv_disk_cost(const struct p2pkv_block *block);
+/* Returns true if the daily budget has something left for the tenant in this slot. */
+P2PKV_EXPORT bool p2pkv_disk_may_wear(struct p2pkv_disk *disk, uint32_t slot, uint64_t now);
+/* Charges the daily budget for bytes that were written as `moved`. */
+P2PKV_EXPORT void p2pkv_disk_wear(struct p2pkv_disk *disk, uint32_t slot, uint64_t bytes);
+/* Returns the seconds in which the daily budget grows by these bytes, or 0 without a budget. */
+P2PKV_EXPORT double p2pkv_disk_wear_seconds(struct p2pkv_disk *disk, uint64_t bytes);
+
 /* Returns true if the disk is so full that new blocks evict older ones. */
 P2PKV_EXPORT bool p2pkv_disk_is_evicting(struct p2pkv_disk *disk);
 

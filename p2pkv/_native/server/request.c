@@ -116,6 +116,7 @@ static void put_options(struct parser *p, struct p2pkv_put_options *options) {
     options->min_replicas = (uint32_t)number(p, UINT8_MAX);
     options->flags |= flag(p) * P2PKV_BATCH;
     options->cost_us = (uint32_t)number(p, UINT32_MAX);
+    options->flags |= flag(p) * P2PKV_OFFERED;
     skip_unknown_options(p);
     p->fields = behind;
 }

@@ -339,6 +339,9 @@ void object_begin(Store *store, uint32_t id, const struct p2pkv_put *put) {
     entry->version = ++store->version;
     entry->expires_at = put->options.ttl_ms * MILLISECOND;
     store->records[id].flags = put->options.flags & (DORMANT - 1);
+    /* A copy of a block, or one from the disk, does not tell whether its engine offers prompts. */
+    if (!(put->options.flags & (P2PKV_OFFERED | P2PKV_DECIDED)) || put->options.flags & P2PKV_COLD)
+        store->records[id].of_prompt = false;
     store->records[id].stamp = 0;
     store->records[id].written = p2pkv_second(store->now);
     list_insert(store, &bucket_of(store, id)->allocated, ORDER, id, 0);

@@ -5,8 +5,8 @@
  * The files of the store share these declarations. From the bottom up the files are table.c
  * (numbers, keys, chains), extents.c, expiry.c, order.c, stack.c, miss_ratio_curve.c, objects.c
  * (adding and removing objects), compaction.c, eviction.c, put.c, hot.c and uses.c. The disk tier
- * adds tier.c, writer.c and loads.c, and restarts add dormant.c, tombstones.c and inventory.c.
- * Tenants add shares.c, which lies below objects.c, and erasing.c.
+ * adds write_queues.c, tier.c, writer.c and loads.c, and restarts add dormant.c, tombstones.c and
+ * inventory.c. Tenants add shares.c, which lies below objects.c, and erasing.c.
  *
  * Every extent of the arena, free or not, has a number, which the code calls `id`. It selects the
  * extent's entry in the index and its private record. Number 0 stands for none.
@@ -58,8 +58,10 @@ struct __attribute__((packed, aligned(4))) record {
     uint32_t generation;
     /* `refcount` counts the references that keep the value in place. `quarter` dates it for
      * eviction: it is how many quarters of its tenant's memory had been put by then, modulo 32.
-     * `of_directory` is set if the key is that of an entry of the engines' directory. */
-    uint32_t refcount : 26, quarter : 5, of_directory : 1;
+     * `of_directory` is set if the key is that of an entry of the engines' directory.
+     * `of_prompt` is set for a block that a disk which is behind takes only with its prompt, and
+     * `taken` while the block then waits for its write. */
+    uint32_t refcount : 24, quarter : 5, of_directory : 1, of_prompt : 1, taken : 1;
     /* This is the second (`p2pkv_second`) in which the value was committed or, until then,
      * allocated. */
     uint16_t written;
@@ -207,7 +209,19 @@ struct write_queue {
     uint32_t first, count;
     /* The first value of the queue waits because the disk's write budget is used up. */
     bool over_budget;
+    /* The values that wait for the disk have about this many bytes. */
+    uint64_t bytes;
+    /* If this is not 0, the disk is behind with this queue, at least until this time. */
+    uint64_t behind_until;
+    /* A queue with which the disk is behind was last seen to have work at this time. */
+    uint64_t busy_at;
+    /* This many bytes were written ahead of the daily budget. They are paid in instalments of the
+     * size of the last block. */
+    uint64_t debt, instalment;
 };
+
+/* Each tenant has one queue for single values, and one for the blocks of prompts. */
+enum { OF_VALUES, OF_PROMPTS, QUEUE_KINDS };
 
 struct tier {
     struct p2pkv_disk *disk; /* This is the store's disk, or NULL if it has none. */
@@ -218,11 +232,13 @@ struct tier {
         uint64_t queued, taken, over_budget, skipped, loaded, loaded_bytes;
         uint64_t moves_queued, moves_taken;
     } counts;
-    /* Each tenant has its own queue of values for the disk, so that none waits behind another's
-     * flood. */
-    struct write_queue queues[P2PKV_TENANT_SLOTS];
-    /* The disk's writer took its last values from the queue of the tenant with this number. */
-    uint32_t last_slot;
+    /* Each tenant has its own queues of values for the disk, so that none waits behind another's
+     * flood. They take turns. */
+    struct write_queue queues[P2PKV_TENANT_SLOTS * QUEUE_KINDS];
+    /* The queue with this number was the last to use the disk's budget. */
+    uint32_t last_turn;
+    /* This is the sum of the queues' debts to the daily budget. */
+    uint64_t debt;
     /* This queue has the values that came from another node with their bucket. They are written to
      * disk first. */
     struct write_queue moves;
@@ -692,6 +708,32 @@ void hot_set_leased(Store *store, uint32_t *hashes, size_t count);
  * the next sweep reports it. */
 void uses_note_cleared(Store *store, uint32_t id, uint16_t mark);
 
+/* -- write_queues.c */
+
+/* A queue for the disk holds this many values. */
+enum { QUEUE_MAX = 1 << 18 };
+
+static inline struct write_queue *prompts_of(Store *store, uint32_t slot) {
+    return &store->tier.queues[slot * QUEUE_KINDS + OF_PROMPTS];
+}
+
+/* Queues a value to be written to disk. Returns false if the queue is full, or gets no memory. */
+bool queue_add(Store *store, struct write_queue *queue, uint32_t id);
+/* Takes the first value out of a queue for the disk. */
+void queue_advance(Store *store, struct write_queue *queue);
+/* Returns true while the disk takes the blocks of this queue only as whole prompts. */
+bool queue_is_behind(const Store *store, struct write_queue *queue);
+/* Notes that the disk cannot take all blocks of this queue. */
+void queue_fall_behind(Store *store, struct write_queue *queue);
+/* Counts the time for which a queue has had work, which keeps the disk behind with it. */
+void queue_note_time(struct write_queue *queue, uint64_t now);
+/* Adds a block that was written ahead of the daily budget to its queue's debt. */
+void queue_borrow(Store *store, struct write_queue *queue, const struct p2pkv_block *block);
+/* Pays what the daily budget allows of a queue's debt. Returns true if it paid something. */
+bool queue_pay(Store *store, struct write_queue *queue, uint64_t now);
+/* Returns the number of the tenant whose values wait in this queue. */
+uint32_t queue_slot(const Store *store, const struct write_queue *queue);
+
 /* -- tier.c */
 
 /* Returns true, and fills `*block`, if the key has a valid block on disk. */
@@ -710,6 +752,11 @@ void tier_replace(Store *store, uint32_t id, const struct p2pkv_key *key);
 /* Returns true if a value that is being evicted stays on disk, and writes it now if it can. The
  * store must have a disk. */
 bool tier_keeps(Store *store, uint32_t id);
+/* Returns P2PKV_OK if the disk needs nothing for this block of a prompt, P2PKV_DEFERRED if it would
+ * have to write the block, and P2PKV_MISS if the node does not have it. */
+enum p2pkv_status tier_need(Store *store, const struct p2pkv_key *key, uint64_t now);
+/* Queues a block of a prompt that the disk takes. Returns P2PKV_QUOTA if too much is waiting. */
+enum p2pkv_status tier_take(Store *store, const struct p2pkv_key *key, uint64_t now);
 
 /* -- writer.c */
 

@@ -472,6 +472,47 @@ METHOD(take_moves) {
     }
 }
 
+/* Returns the fields of a PromptBacklog for each tenant with whose blocks the disk is behind. */
+METHOD(backlogs) {
+    struct p2pkv_items rows = {0};
+    for (uint32_t slot = 0; slot < store->slots; slot++) {
+        struct write_queue *queue = prompts_of(store, slot);
+        if (!queue_is_behind(store, queue))
+            continue;
+        uint64_t owed = queue->debt ? queue->debt + queue->bytes : 0;
+        double debt_ms = 1000 * p2pkv_disk_wear_seconds(store->tier.disk, owed);
+        uint64_t row[] = {slot, debt_ms < 1e15 ? (uint64_t)debt_ms : (uint64_t)1e15, queue->bytes,
+                          memory_in(&store->accounts[slot]), queue->count, QUEUE_MAX};
+        p2pkv_add_uints(&rows.packed, row, sizeof row / sizeof *row);
+        rows.count++;
+    }
+    p2pkv_add_items(&c->out, &rows);
+}
+
+METHOD(prompt_needs) {
+    uint64_t now = number(c);
+    EACH {
+        struct p2pkv_key key = row_key(c);
+        give(c, tier_need(store, &key, now));
+        if (rows % STEPS_PER_YIELD == 0)
+            p2pkv_yield(store);
+    }
+}
+
+/* Queues the blocks of a prompt up to its first gap, whose status all later ones get. */
+METHOD(take_prompt) {
+    uint64_t now = number(c);
+    enum p2pkv_status status = P2PKV_OK;
+    EACH {
+        struct p2pkv_key key = row_key(c);
+        if (status == P2PKV_OK)
+            status = tier_take(store, &key, now);
+        give(c, status);
+        if (rows % STEPS_PER_YIELD == 0)
+            p2pkv_yield(store);
+    }
+}
+
 METHOD(tier_counts) {
     GIVE(store->tier.counts);
 }

@@ -59,7 +59,9 @@ enum {
     P2PKV_COSTLY = 128,
     /* The value is on its way from another node's disk to this node's, and is evicted early, like
      * those of batch jobs. */
-    P2PKV_COLD = 256
+    P2PKV_COLD = 256,
+    /* The writer will offer the value's prompt to a disk that is behind. Only a put has this flag. */
+    P2PKV_OFFERED = 1 << 16
 };
 
 /* These are the reasons for which an object leaves the store. objects.RemovalReason has the same

@@ -6,17 +6,18 @@
  * committed object. Both happen under the store's lock.
  *
  * Values are written soon after their commit. Then a crash loses little, and eviction never waits.
+ * A disk that is behind (write_queues.c) gets the blocks of prompts only through `tier_take`.
  */
 
 #include "private.h"
 
 enum {
-    /* A queue for the disk holds this many values. One that does not fit is written when it is
-     * evicted. */
-    QUEUE_MAX = 1 << 18,
     /* Eviction copies a value to the disk's buffer under the store's lock only up to this size. The
      * writer also ends a chunk after this many bytes. */
     COPIED_MAX = 1 << 20,
+    /* The loss of a block shows that the drives are too slow only if 1/BACKLOG_PARTS of its tenant's
+     * memory waits for them. */
+    BACKLOG_PARTS = 16,
     /* A batch job's value that lives for at most this many seconds is not worth the drive's wear. */
     FLEETING_S = 5,
     /* These flags of a value are stored with its block on disk. Pins concern only the memory. */
@@ -114,35 +115,28 @@ static bool is_fleeting(const Store *store, uint32_t id) {
            has_expired(store, id, store->now + (uint64_t)FLEETING_S * SECOND);
 }
 
-/* Queues a value to be written to disk. Returns false if the queue is full, or gets no memory. */
-static bool enqueue(struct write_queue *queue, p2pkv_ref ref) {
-    if (queue->refs == NULL)
-        queue->refs = malloc(QUEUE_MAX * sizeof *queue->refs);
-    if (queue->refs == NULL || queue->count == QUEUE_MAX)
-        return false;
-    /* An empty queue for the disk begins at the start of its array again, so that only a backlog
-     * takes pages. */
-    if (!queue->count)
-        queue->first = 0, queue->over_budget = false;
-    queue->refs[(queue->first + queue->count++) % QUEUE_MAX] = ref;
-    return true;
+/* Returns true for a block that is written only if the disk takes its whole prompt. */
+static bool awaits_prompt(Store *store, uint32_t id) {
+    return store->records[id].of_prompt &&
+           queue_is_behind(store, prompts_of(store, slot_of(store, id)));
 }
 
 void tier_admit(Store *store, uint32_t id) {
-    struct tier *tier = &store->tier;
-    if (!tier->disk || ring_of(store, id) == HOT_RING || store->records[id].flags & DORMANT ||
-        is_fleeting(store, id))
+    struct record *record = &store->records[id];
+    if (!store->tier.disk || ring_of(store, id) == HOT_RING || record->flags & DORMANT ||
+        is_fleeting(store, id) || awaits_prompt(store, id))
         return;
-    store->records[id].flags |= ADMITTED;
-    tier->counts.queued += enqueue(&tier->queues[slot_of(store, id)], ref_of(store, id));
-    writer_wake(store);
+    record->flags |= ADMITTED;
+    uint32_t kind = record->of_prompt ? OF_PROMPTS : OF_VALUES;
+    struct write_queue *queue = &store->tier.queues[slot_of(store, id) * QUEUE_KINDS + kind];
+    /* A single value that does not fit into its queue is written when it is evicted. */
+    if (!queue_add(store, queue, id) && record->of_prompt)
+        queue_fall_behind(store, queue);
 }
 
 void p2pkv_tier_take_move(Store *store, p2pkv_ref ref) {
-    struct tier *tier = &store->tier;
-    if (tier->disk && ref)
-        tier->counts.moves_queued += enqueue(&tier->moves, ref);
-    writer_wake(store);
+    if (store->tier.disk && ref)
+        queue_add(store, &store->tier.moves, (uint32_t)ref);
 }
 
 void tier_replace(Store *store, uint32_t id, const struct p2pkv_key *key) {
@@ -175,10 +169,46 @@ void tier_readmit(Store *store, uint32_t id) {
         tier_admit(store, id);
 }
 
+/* -- prompts */
+
+static enum p2pkv_status need_of(Store *store, const struct p2pkv_key *key, uint32_t id,
+                                 uint64_t now) {
+    struct p2pkv_block block;
+    if (id && (store->records[id].taken || is_fleeting(store, id)))
+        return P2PKV_OK;
+    if (!tier_find(store, key, &block, now))
+        return id ? P2PKV_DEFERRED : P2PKV_MISS;
+    /* The start of a conversation that goes on is written again before the disk evicts it. */
+    return id && p2pkv_disk_is_old(store->tier.disk, block.position) ? P2PKV_DEFERRED : P2PKV_OK;
+}
+
+enum p2pkv_status tier_need(Store *store, const struct p2pkv_key *key, uint64_t now) {
+    return need_of(store, key, (uint32_t)p2pkv_find(store, key, now), now);
+}
+
+enum p2pkv_status tier_take(Store *store, const struct p2pkv_key *key, uint64_t now) {
+    uint32_t id = (uint32_t)p2pkv_find(store, key, now);
+    enum p2pkv_status need = need_of(store, key, id, now);
+    if (need != P2PKV_DEFERRED)
+        return need;
+    struct write_queue *queue = prompts_of(store, slot_of(store, id));
+    if (!queue_is_behind(store, queue)) {
+        tier_admit(store, id);
+        return P2PKV_OK;
+    }
+    /* No client can run up more debt than its memory holds, whatever it offers. */
+    if (queue->bytes + queue->debt > memory_in(account_of(store, id)) || !queue_add(store, queue, id))
+        return P2PKV_QUOTA;
+    /* Eviction passes over the block once, so that it is still there when its turn comes. */
+    store->records[id].flags |= ADMITTED | P2PKV_COSTLY;
+    store->records[id].taken = true;
+    return P2PKV_OK;
+}
+
 /* -- writing */
 
 static enum p2pkv_disk_answer begin(Store *store, uint32_t id, struct p2pkv_block *block,
-                                    bool moved, uint64_t now) {
+                                    bool beyond_budget, uint64_t now) {
     uint8_t key[P2PKV_KEY_MAX];
     struct p2pkv_object object = p2pkv_object_of(store, id);
     *block = (struct p2pkv_block){
@@ -190,11 +220,31 @@ static enum p2pkv_disk_answer begin(Store *store, uint32_t id, struct p2pkv_bloc
         .expires_at = object.expires_at,
         .checksum = p2pkv_checksum_of(store, id),
         .flags = object.flags & KEPT,
-        .moved = moved || store->records[id].flags & P2PKV_COLD,
+        .moved = beyond_budget || store->records[id].flags & P2PKV_COLD,
     };
     enum p2pkv_disk_answer answer = p2pkv_disk_begin(store->tier.disk, block, now);
     block->key = NULL;
     return answer;
+}
+
+/* Writes a value that is being evicted, if the disk can take it at once. */
+static bool write_now(Store *store, uint32_t id) {
+    const struct record *record = &store->records[id];
+    /* A block that came while the disk was behind is of no use without its prompt. */
+    if (awaits_prompt(store, id) || (record->of_prompt && !(record->flags & ADMITTED)))
+        return false;
+    /* A write at eviction waits for no turn, so it would keep the debts from being paid. */
+    bool may = !store->tier.debt || record->flags & P2PKV_COLD;
+    struct p2pkv_block block;
+    enum p2pkv_disk_answer answer = P2PKV_DISK_BUSY;
+    if (may && store->entries[id].size <= COPIED_MAX)
+        answer = begin(store, id, &block, false, store->now);
+    struct write_queue *prompts = prompts_of(store, slot_of(store, id));
+    if (answer == P2PKV_DISK_BEGUN)
+        p2pkv_disk_fill(store->tier.disk, &block, header_of(store, id) + 1);
+    else if (record->of_prompt && prompts->bytes > memory_in(account_of(store, id)) / BACKLOG_PARTS)
+        queue_fall_behind(store, prompts);
+    return answer == P2PKV_DISK_BEGUN;
 }
 
 bool tier_keeps(Store *store, uint32_t id) {
@@ -210,12 +260,9 @@ bool tier_keeps(Store *store, uint32_t id) {
         *ghost = name;
         return false;
     }
-    bool begun = store->entries[id].size <= COPIED_MAX &&
-                 begin(store, id, &block, false, store->now) == P2PKV_DISK_BEGUN;
-    if (begun)
-        p2pkv_disk_fill(store->tier.disk, &block, header_of(store, id) + 1);
-    store->tier.counts.skipped += !begun;
-    return begun;
+    bool written = write_now(store, id);
+    store->tier.counts.skipped += !written;
+    return written;
 }
 
 struct write {
@@ -228,49 +275,65 @@ struct write {
  * the disk cannot take yet stays first in its queue. */
 static size_t begin_chunk(Store *store, struct write_queue *queue,
                           struct write writes[STEPS_PER_YIELD], uint64_t now) {
-    struct tier_counts *counts = &store->tier.counts;
-    bool moved = queue == &store->tier.moves;
-    uint64_t *taken = moved ? &counts->moves_taken : &counts->taken, count = 0, bytes = 0;
-    uint64_t end = *taken + min(queue->count, STEPS_PER_YIELD);
-    for (; *taken < end && bytes < COPIED_MAX; ++*taken, queue->first++, queue->count--) {
+    bool borrows = queue_is_behind(store, queue), moved = queue == &store->tier.moves;
+    uint64_t count = 0, bytes = 0;
+    for (int step = 0; queue->count && step < STEPS_PER_YIELD && bytes < COPIED_MAX; step++) {
         struct write *write = &writes[count];
         write->ref = queue->refs[queue->first % QUEUE_MAX];
         uint32_t id = id_of(store, write->ref, COMMITTED, COMMITTED);
-        if (!id || has_expired(store, id, now) || store->records[id].flags & DORMANT)
-            continue;
-        enum p2pkv_disk_answer answer = begin(store, id, &write->block, moved, now);
+        enum p2pkv_disk_answer answer = P2PKV_DISK_OFF;
+        if (id && !has_expired(store, id, now) && !(store->records[id].flags & DORMANT))
+            answer = begin(store, id, &write->block, moved || borrows, now);
         queue->over_budget = answer == P2PKV_DISK_OVER_BUDGET;
         if (answer == P2PKV_DISK_OVER_BUDGET || answer == P2PKV_DISK_BUSY)
             break;
-        if (answer == P2PKV_DISK_BEGUN) {
-            p2pkv_acquire(store, write->ref);
-            write->value = header_of(store, id) + 1;
-            bytes += write->block.size, count++;
-        }
+        queue_advance(store, queue);
+        if (id && borrows)
+            store->records[id].taken = false, store->records[id].flags &= ~P2PKV_COSTLY;
+        if (answer != P2PKV_DISK_BEGUN)
+            continue;
+        if (borrows)
+            queue_borrow(store, queue, &write->block);
+        p2pkv_acquire(store, write->ref);
+        write->value = header_of(store, id) + 1;
+        bytes += write->block.size, count++;
     }
     return count;
 }
 
-/* Returns true if values are queued for the disk, and all of them wait for a write budget. */
-static bool is_over_budget(const Store *store) {
-    const struct tier *tier = &store->tier;
-    for (uint32_t slot = 0; slot < store->slots; slot++)
-        if (tier->queues[slot].count && !tier->queues[slot].over_budget)
-            return false;
-    return tier->counts.taken < tier->counts.queued;
+/* Gives a tenant's queue its turn, and returns how many writes were begun. */
+static size_t take_turn(Store *store, uint32_t turn, struct write writes[STEPS_PER_YIELD],
+                        uint64_t now) {
+    struct write_queue *queue = &store->tier.queues[turn];
+    size_t count = begin_chunk(store, queue, writes, now);
+    if (queue_pay(store, queue, now) || count)
+        store->tier.last_turn = turn;
+    if (turn % QUEUE_KINDS == OF_PROMPTS && queue->count && queue->over_budget &&
+        !queue->behind_until && !p2pkv_disk_may_wear(store->tier.disk, turn / QUEUE_KINDS, now))
+        queue_fall_behind(store, queue);
+    queue_note_time(queue, now);
+    return count;
 }
 
-/* Begins some writes to disk: of values that came with their bucket, or else of the next tenant
- * whose queue can advance. */
+/* Returns true if queues have work, and all of it waits for a write budget. */
+static bool is_over_budget(const Store *store) {
+    const struct tier *tier = &store->tier;
+    for (uint32_t turn = 0; turn < store->slots * QUEUE_KINDS; turn++)
+        if (tier->queues[turn].count && !tier->queues[turn].over_budget)
+            return false;
+    return tier->counts.taken < tier->counts.queued || tier->debt;
+}
+
+/* Begins some writes to disk: of values that came with their bucket, or else of the next queue that
+ * can advance. */
 static size_t begin_queued(Store *store, struct write writes[STEPS_PER_YIELD], uint64_t now) {
     struct tier *tier = &store->tier;
     if (tier->moves.count)
         return begin_chunk(store, &tier->moves, writes, now);
-    uint64_t before = tier->counts.taken, count = 0;
-    for (uint32_t tried = 0; tried < store->slots && tier->counts.taken == before; tried++) {
-        tier->last_slot = (tier->last_slot + 1) % store->slots;
-        count = begin_chunk(store, &tier->queues[tier->last_slot], writes, now);
-    }
+    uint32_t turns = store->slots * QUEUE_KINDS, last = tier->last_turn;
+    size_t count = 0;
+    for (uint32_t later = 1; later <= turns && !count; later++)
+        count = take_turn(store, (last + later) % turns, writes, now);
     tier->counts.over_budget = is_over_budget(store);
     return count;
 }
@@ -278,7 +341,7 @@ static size_t begin_queued(Store *store, struct write writes[STEPS_PER_YIELD], u
 bool p2pkv_tier_write(Store *store, uint64_t now) {
     struct tier *tier = &store->tier;
     struct write writes[STEPS_PER_YIELD];
-    uint64_t before = tier->counts.taken + tier->counts.moves_taken;
+    uint64_t before = tier->counts.taken + tier->counts.moves_taken, debt = tier->debt;
     uint64_t count = begin_queued(store, writes, now);
     tier->refcount += count;
     p2pkv_unlock(store);
@@ -288,5 +351,5 @@ bool p2pkv_tier_write(Store *store, uint64_t now) {
     for (size_t i = 0; i < count; i++)
         p2pkv_release(store, writes[i].ref);
     tier->refcount -= count;
-    return tier->counts.taken + tier->counts.moves_taken > before;
+    return tier->counts.taken + tier->counts.moves_taken > before || tier->debt < debt;
 }

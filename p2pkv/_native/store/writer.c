@@ -23,7 +23,7 @@ static void write_chunk(Store *store) {
     p2pkv_unlock(store);
     nanosleep(&(struct timespec){0, pause}, NULL);
     p2pkv_lock(store);
-    while (!has_work(&store->tier) && store->tier.writing)
+    while (!has_work(&store->tier) && !store->tier.debt && store->tier.writing)
         pthread_cond_wait(&store->tier.wake, &store->lock);
 }
 
@@ -43,6 +43,8 @@ static void *run(void *argument) {
         write_chunk(store);
     } while ((has_work(tier) || id < store->numbers.used) &&
              (!tier->counts.over_budget || has_moves(tier)) && p2pkv_now_ns() < end);
+    /* The disk remembers its budget over a restart, and so the debts. */
+    p2pkv_disk_wear(tier->disk, 0, tier->debt);
     p2pkv_unlock(store);
     return NULL;
 }

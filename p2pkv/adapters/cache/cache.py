@@ -134,6 +134,8 @@ class Cache:
         """The threads of ``submit_load``. An adapter may give them jobs of its own."""
         self.fetch_pool = JobPool("p2pkv-fetches", max(1, config.load_batches - 1), limits)
         """These threads help an adapter's loads with their batches."""
+        self.offer_pool = JobPool("p2pkv-offers", 1, limits)
+        """One thread offers prompts to disks, so that each verdict knows of the one before."""
 
         self._owned = owned
         self._measures = measures
@@ -150,7 +152,7 @@ class Cache:
         """Lookups have their own threads, so that a short answer never waits behind gigabytes."""
         self._prefetches = JobPool("p2pkv-prefetches", config.threads, limits)
         """Prefetches have their own threads, so that a due lookup never waits behind them."""
-        pools = self.store_pool, self.load_pool, self._lookups, self._prefetches
+        pools = self.store_pool, self.offer_pool, self.load_pool, self._lookups, self._prefetches
         guards = self._calls.reads, self._calls.writes
         self._parts = (*pools, self.fetch_pool, *guards, self._announcer, self.usage)
         end = partial(_close, self._parts, self.survey, client if owned else None, CLOSE_TIMEOUT_S)

@@ -40,6 +40,8 @@ class NodeSurvey:
         self._asked_at: dict[Member, int] = {}
         self.silent: frozenset[Member] = frozenset()
         """These nodes did not answer when they were last asked."""
+        self.behind: frozenset[Member] = frozenset()
+        """The disks of these nodes take only the prompts that are offered to them."""
         self._primaries: tuple[RoutingTable | None, frozenset[Member]] = None, frozenset()
         self._last_ns = self._due_ns = 0
         self._pause_ns = PAUSE_MIN_NS
@@ -116,6 +118,8 @@ class NodeSurvey:
             asked_at = self._asked_at | dict.fromkeys([*asked, *reports], now)
             self._asked_at = {member: at for member, at in asked_at.items() if member in members}
             self.silent = self.silent.union(asked).difference(reports).intersection(members)
+            behind = (node.member for node in stats.values() if node.figures.get("disk_behind"))
+            self.behind = self.behind.difference(reports).union(behind).intersection(members)
             filled = _most_filled(self._reports, reports)
             self._reports = {m: r for m, r in (self._reports | reports).items() if m in members}
             zones = [reports[member].zone for member in self._host.nodes & reports.keys()]

@@ -12,6 +12,7 @@ It stands on ``identity``, which names pages, on ``pages``, which finds their by
 storage interface. ``loading`` is the plugin that SGLang calls before it loads a model. SGLang
 itself is not imported with this package. ``locator`` knows on which hosts pages are, and
 ``page_checks`` finds those with NaNs. ``requests`` and ``media`` complete the names of a request.
+``offers`` tells disks that cannot take everything which pages make a prompt.
 """
 
 from __future__ import annotations

@@ -18,6 +18,8 @@ from p2pkv.adapters.placement.chains import Chain, Whereabouts
 from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.placement.probes import Search
 from p2pkv.adapters.sglang.identity import names, page_hash, side_by_side
+from p2pkv.adapters.sglang.offers import RankOffers
+from p2pkv.operations.prompts import PromptSpan
 
 RUN_TOKENS = 1024
 """A run has about this many tokens. The keys of placed pages depend on it."""
@@ -80,6 +82,11 @@ class _SpanSearch:
     def keys(self, placer: Placer) -> list[bytes]:
         return side_by_side(placer.keys(s.chain, s.into, self.positions) for s in self.searches)
 
+    def seen_pages(self) -> int:
+        """Returns how many of the span's pages were saved before. Entries outlast their pages."""
+        known = self.searches[0].into
+        return max(0, max([-1, *known.entries, *known.found]) + 1 - self.positions.start)
+
     def outcomes(self) -> list[Any]:
         columns = []
         for search in self.searches:
@@ -95,6 +102,7 @@ class PageLocator:
         self._cache = cache
         self._placer = Placer(cache, by_host=True, ttl_s=ttl_s)
         self._placer_of_retained = Placer(cache, by_host=True, ttl_s=ttl_s, overflows=False)
+        self.offers = RankOffers(self._placer)
         self.page_tokens = 1
         """The tokens that the name of a page stands for, in all pools."""
         self._lock = threading.Lock()
@@ -128,6 +136,8 @@ class PageLocator:
             pieces += span.piece_names()
             keys += search.keys(self._placer)
             outcomes += search.outcomes()
+            if known := span.pages[: search.seen_pages()] or span.ahead:
+                self.offers.note_returned(known[-1])
         seen = []
         for key, outcome, last in zip(keys, outcomes, self._recall(pieces), strict=True):
             if last and outcome is not True:
@@ -173,6 +183,8 @@ class PageLocator:
             errors = (outcome for outcome in found.outcomes() if type(outcome) is not bool)
             if was_stored and not placer.can_replace(errors):
                 return [last.key for last in seen], [True] * len(seen)
+            if known := found.seen_pages():
+                self.offers.note_returned(span.pages[known - 1])
             for search in found.searches:
                 for at in placer.to_bring_home(search.into):
                     if at in found.positions:
@@ -185,6 +197,19 @@ class PageLocator:
             outcomes = self._cache.present(keys)
         self._remember(pieces, [_LastSeen(key, True) for key in keys])
         return keys, [outcome is True for outcome in outcomes]
+
+    def spans_to_offer(self, span: PageSpan, *, needs_all: bool) -> list[PromptSpan]:
+        """Returns the stored pages of a whole sequence. With ``needs_all`` it also returns the
+        missing ones, so that the nodes see the gap."""
+        keys = [last.key for last in self._recall(span.piece_names()) if last and last.is_there]
+        if len(keys) < len(span.pages) * len(span.pieces):
+            (found,) = self._find([span])
+            pairs = zip(found.keys(self._placer), found.outcomes(), strict=True)
+            keys = [key for key, outcome in pairs if needs_all or outcome is True]
+        by_tag: dict[bytes, list[bytes]] = {}
+        for key in keys:
+            by_tag.setdefault(key.partition(b"}")[0], []).append(key)
+        return [PromptSpan(some[0], some[-1], some.copy) for some in by_tag.values()]
 
     def last_key(self, span: PageSpan) -> bytes:
         """Returns the key that the first value had last, or else its hashed one."""

@@ -39,6 +39,7 @@ from p2pkv.adapters.sglang.options import read
 from p2pkv.adapters.sglang.page_checks import PageCheck
 from p2pkv.adapters.sglang.pages import Pages, as_buffer, buffers, page_tokens, pages_of
 from p2pkv.errors import ConfigError, P2PKVError
+from p2pkv.operations.prompts import PromptSpan
 
 with engine_versions.importing("sglang"):
     from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, PoolTransferResult
@@ -119,6 +120,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         self._counters = SGLangCounters(storage_config)
         self._cache: Cache = options.open(log)
         self._cache.usage.model = name
+        self._cache.client.offers_prompts = True
         self._retention = Retention(self._cache)
         self._relay_buffers = RelayBuffers(self._cache.client)
         self._locator = PageLocator(self._cache, options.ttl_s)
@@ -439,11 +441,23 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
                 spans.append(pool.span(job.pages, job.ahead))
                 values += pool.pages.values(job.indices, len(job.pages))
                 checks.append(partial(finite_in_pools, view.pools, job))
+        placed = [span for span in spans if span.is_anchored and self._by_host()]
+        for span in placed:
+            for page in (*span.ahead[-1:], *span.pages[-1:]):
+                self._locator.offers.withdraw(page)
         with self._counters.writing() as count:
             stored = self._put_missing(spans, values, checks)
             results = self._by_page(pools, jobs, stored)
             count(sum(map(sum, results)), sum(map(size_of, values)))
+        for span in placed:
+            self._locator.offers.add(span.ahead, span.pages, partial(self._spans_to_offer, view))
         return results
+
+    def _spans_to_offer(self, view: PoolView, pages: Sequence[str]) -> list[PromptSpan]:
+        spans: list[PromptSpan] = []
+        for name, pool in view.pools.items():
+            spans += self._locator.spans_to_offer(pool.span(pages, ()), needs_all=name == KV)
+        return spans
 
     def _put_missing(
         self, spans: Sequence[PageSpan], values: Sequence[Any], checks: Sequence[FiniteAt]

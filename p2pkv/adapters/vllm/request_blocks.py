@@ -8,12 +8,14 @@ from typing import Any, TypeVar
 
 from p2pkv.adapters.keys import HASHED
 from p2pkv.adapters.placement.chains import Whereabouts
+from p2pkv.adapters.placement.directory import NOWHERE
 from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.placement.probes import Search
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerKind, Presence
 from p2pkv.adapters.vllm.metadata import Run
 from p2pkv.errors import P2PKVError
+from p2pkv.operations.prompts import PromptOffer, PromptSpan
 
 T = TypeVar("T")
 Held = Mapping[int, int]
@@ -91,6 +93,43 @@ class RequestBlocks:
             for at in sorted(self._known[group.number].entries):
                 keys += chain.entry_keys(range(at, min(at + 1, len(chain.names))))
         return keys
+
+    @property
+    def seen_tokens(self) -> int:
+        """Returns how far entries go, which outlast their blocks. Before the request's first save,
+        so many of its tokens were part of an earlier prompt."""
+        group = self._layers.groups[0]
+        entries = self._known[group.number].entries
+        return (max(entries, default=-1) + 1) * self._layers.name_tokens(group)
+
+    @property
+    def wants_offers(self) -> bool:
+        return self._placer.wants_offers
+
+    def offer(
+        self, hashes: Sequence[bytes], tokens: int, ends: Sequence[int], has_returned: bool
+    ) -> None:
+        """Offers the blocks of so many tokens, and what hits at the ``ends`` need, to the disks."""
+
+        def describe() -> PromptOffer:
+            spans: list[PromptSpan] = []
+            for group in self._layers.groups:
+                chain, known = self._keys.chain(group, hashes), self._known[group.number]
+                names = self._worth_keeping(group, tokens, ends)
+                spans += self._placer.spans_to_offer(chain, known, names)
+            return PromptOffer(hashes[-1], has_returned, spans)
+
+        self._placer.offer(describe)
+
+    def _worth_keeping(self, group: LayerGroup, tokens: int, ends: Sequence[int]) -> list[int]:
+        layers, known = self._layers, self._known[group.number]
+        start = tokens if group.kind is LayerKind.FULL else 0
+        names = set(layers.needed(group, 0, start).names)
+        for end in {end - end % layers.hit_tokens for end in ends}:
+            at_end = layers.needed(group, min(start, end - end % group.block_tokens), end).names
+            if NOWHERE not in known.homes(at_end):
+                names.update(at_end)
+        return sorted(names)
 
     def are_local(self, keys: Sequence[bytes]) -> list[bool]:
         return self._placer.are_local(keys)

@@ -178,6 +178,8 @@ class PutOptions(msgspec.Struct, frozen=True, array_like=True):
     it."""
     cost_us: Annotated[int, Limit(ge=0, le=COST_US_MAX)] = 0
     """The time that each value took to compute, or 0 if it is unknown."""
+    offered: bool = False
+    """True if the writer offers the prompts of these blocks to a disk that is behind."""
 
 
 PLAIN = PutOptions()
@@ -311,6 +313,20 @@ class Expire(Body, frozen=True):
 
     keys: Keys
     ttl_ms: Ttl
+
+
+class Prompt(Body, frozen=True):
+    """Offers a prompt to a node that reports ``disk_behind``. The answer is STATUSES.
+
+    A first message has the prompt's ``name``, and a sample of its keys on that node. The node says
+    DEFERRED for each key that it wants to write, MISS for a gap, and QUOTA if it declines. Messages
+    without a name then list the wanted blocks, from the prompt's start on.
+    """
+
+    keys: Keys
+    name: Annotated[bytes, Limit(max_length=128)] = b""
+    has_returned: bool = False
+    """True if most of the prompt was part of an earlier one."""
 
 
 class NoRoom(Body, frozen=True):

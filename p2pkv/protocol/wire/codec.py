@@ -114,6 +114,7 @@ BODIES: dict[Kind, type[Body]] = {
     Kind.RECLAIM: peer.Reclaim,
     Kind.TERM: admin.Document,
     Kind.OBSTACLE: client.NoRoom,
+    Kind.PROMPT: client.Prompt,
     Kind.EXPLAINED: client.Explained,
 }
 _decoders: dict[int, msgspec.msgpack.Decoder[Any]] = {

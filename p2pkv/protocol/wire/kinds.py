@@ -98,6 +98,7 @@ class Kind(IntEnum):
     TOMBSTONES = 93
     RECLAIM = 94
     TERM = 95
+    PROMPT = 96
 
 
 MUTATING = frozenset(

@@ -201,13 +201,13 @@ groups:
       - alert: P2pkvDiskBehind
         expr: >-
           rate(p2pkv_disk_skipped_total[10m]) > 0.1 * rate(p2pkv_disk_written_total[10m])
-          unless p2pkv_disk_errno > 0
+          unless p2pkv_disk_errno > 0 unless p2pkv_disk_behind > 0
         for: 1h
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} evicts values before its disk has taken them"
           description: >-
-            Add drives, raise the budget that `p2pkv status` names, or set `disk_admission`.
+            For more hits, add drives or raise the budget that `p2pkv status` names.
 
       - alert: P2pkvSaturated
         expr: avg_over_time(p2pkv_load_ratio[5m]) >= 0.9

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
 WindowBlocks = Mapping[tuple[int, int], int]
@@ -45,6 +45,11 @@ class HeldBlocks:
 
     def __bool__(self) -> bool:
         return bool(self._held)
+
+    @property
+    def jobs(self) -> Iterable[int]:
+        """Returns the numbers of the jobs that have not ended."""
+        return self._held.keys()
 
     @property
     def free(self) -> int:

@@ -112,7 +112,7 @@ class SavePlanner:
         chain = self._names.savable(request)
         return chain, min(len(chain) * self._layers.hash_tokens, self._limit(tracked))
 
-    def _window_ends(self, tracked: Tracked) -> list[int]:
+    def window_ends(self, tracked: Tracked) -> list[int]:
         """Returns the tokens at which a later prompt can go on, as far as they are known ahead."""
         request, limit = tracked.request, self._limit(tracked)
         prompt = request.num_prompt_tokens
@@ -202,7 +202,7 @@ class SavePlanner:
         """Returns True if vLLM is about to free a block of a window that waits to be saved."""
         for group in self._windows:
             span = tracked.saved * self._block, full * self._block
-            waiting = self._layers.useful(group, *span, self._window_ends(tracked)).positions
+            waiting = self._layers.useful(group, *span, self.window_ends(tracked)).positions
             if waiting and waiting[0] < self._first_safe(group, full):
                 return True
         return False
@@ -251,7 +251,7 @@ class SavePlanner:
         """Plans one save of the unsaved blocks of attention before block ``stop``."""
         start, places = tracked.saved, self._blocks_of(tracked)
         tracked.saved = tracked.considered = stop
-        ends, null = self._window_ends(tracked), self._held_blocks.null_block
+        ends, null = self.window_ends(tracked), self._held_blocks.null_block
         last_windows = self._last_windows(tracked, tables, stop) if is_last else {}
         wanted: list[tuple[LayerGroup, Held]] = []
         for group in self._layers.groups:

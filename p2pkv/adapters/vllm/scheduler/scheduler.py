@@ -29,6 +29,7 @@ from p2pkv.adapters.vllm.scheduler.loads import LoadsUnderWay
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
 from p2pkv.adapters.vllm.scheduler.matching import BLOCKS_PARAM, FINGERPRINT_PARAM, Matcher
 from p2pkv.adapters.vllm.scheduler.neighbours import LoadersOf, Neighbour, Proofs
+from p2pkv.adapters.vllm.scheduler.offers import Offers
 from p2pkv.adapters.vllm.scheduler.prefills import PrefillTimes
 from p2pkv.adapters.vllm.scheduler.save_planning import InStore, SavePlanner, TablesOf
 from p2pkv.adapters.vllm.scheduler.saving import Saving
@@ -123,6 +124,7 @@ class ConnectorScheduler:
         self._loaded_tokens: list[int] = []
         self._in_store: list[InStore] = []
         self._planner = SavePlanner(layers, self._blocks_of, names, self._saving, pace)
+        self._offers = Offers(layers, names, held_blocks, self._planner.window_ends)
         self._matcher = Matcher(
             lookups,
             self._loads,
@@ -258,6 +260,8 @@ class ConnectorScheduler:
         if is_new:
             tracked.reused_tokens = max(start, found.full_prefix if found else 0)
             tracked.shared_blocks = own
+            seen = max(tracked.reused_tokens, found.blocks.seen_tokens if found else 0)
+            tracked.has_returned = 2 * seen > request.num_prompt_tokens
         # vLLM does not tell of a hit in its own cache that is shorter than a block.
         reuses = own > 0 or self._layers.hit_tokens < self._block
         tracked.origin = self._names.admit(request, reuses=reuses, own_hashes=self._hashes(start))
@@ -337,6 +341,9 @@ class ConnectorScheduler:
             self._planner.save_blocks(running, scheduled, tables_of)
         self._waiting.end_step(admitted, self._now)
         saves, cancelled = self._saving.of_step()
+        for save in saves:
+            if tracked := self._tracked.get(save.request):
+                self._offers.add(tracked)
         return StepPlan(self._keys.fingerprint, loads, saves, cancelled=cancelled)
 
     def _check_admitted(self, scheduled: Collection[str]) -> None:
@@ -415,6 +422,7 @@ class ConnectorScheduler:
         for note in self._saving.ended(saves, is_behind=is_behind):
             self._lookups.note_saved(note.first_name)
             self._note_stored(note)
+        self._offers.send_due()
         failed = set(failed)
         if failed:
             for tracked in self._tracked.values():
@@ -497,6 +505,8 @@ class ConnectorScheduler:
         tracked = self._tracked.pop(name, None)
         if tracked is not None:
             self._waiting.remove(tracked)
+            if self._writes:
+                self._offers.add(tracked, has_ended=True)
         self._loads.finished(name)
         self._lookups.finished(name)
         self._names.finished(name)

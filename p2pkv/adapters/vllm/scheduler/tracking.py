@@ -101,6 +101,8 @@ class Tracked:
     """True from that time on."""
     reused_tokens: int = 0
     """The tokens of its prompt that the engine or the store had when it first began."""
+    has_returned: bool = False
+    """True if most of its prompt was part of an earlier one, even if that has been evicted."""
     shared_blocks: int = 0
     """It first began on so many of the engine's blocks, which other requests may hold too."""
 
@@ -140,6 +142,8 @@ class Tracked:
     """After so many tokens it parts from a stored prompt that has no window there."""
     last_state: int = 0
     """The tokens before the last recurrent states of its prompt that were found or saved."""
+    offered_tokens: int = 0
+    """So many of its tokens were offered to the disks."""
 
 
 def held(blocks: Needed, table: Sequence[int], null: int) -> Held:

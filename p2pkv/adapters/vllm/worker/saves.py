@@ -64,6 +64,7 @@ class Saver:
     ) -> None:
         self._cache, self._options, self._tally = cache, options, tally
         self._batcher, self._groups, self._buffers = batcher, batcher.groups, buffers
+        cache.client.offers_prompts = True  # The engine's scheduler makes the offers.
         self._notices = Notices(log)
         self._lock = threading.Lock()
         self._saved = SavesDone({})

@@ -1,0 +1,84 @@
+/*
+ * Keeps the queues of values that wait for the disk, and notes when the disk is *behind* with one.
+ *
+ * A disk that is behind takes a tenant's blocks only as whole prompts (store/prompts.py). A long
+ * prompt would be evicted before a small daily budget has let it through. So it is written at once,
+ * and its queue pays the *debt* afterwards, in the turns in which it would have written.
+ */
+
+#include "private.h"
+
+/* The disk stays behind for at most this long after its last work. */
+static const uint64_t BEHIND_NS = 60ull * SECOND;
+
+uint32_t queue_slot(const Store *store, const struct write_queue *queue) {
+    return (uint32_t)(queue - store->tier.queues) / QUEUE_KINDS;
+}
+
+bool queue_add(Store *store, struct write_queue *queue, uint32_t id) {
+    if (queue->refs == NULL)
+        queue->refs = malloc(QUEUE_MAX * sizeof *queue->refs);
+    if (queue->refs == NULL || queue->count == QUEUE_MAX)
+        return false;
+    /* An empty queue for the disk begins at the start of its array again, so that only a backlog
+     * takes pages. */
+    if (!queue->count)
+        queue->first = 0, queue->over_budget = false;
+    queue->refs[(queue->first + queue->count++) % QUEUE_MAX] = ref_of(store, id);
+    queue->bytes += store->entries[id].size;
+    struct tier_counts *counts = &store->tier.counts;
+    *(queue == &store->tier.moves ? &counts->moves_queued : &counts->queued) += 1;
+    writer_wake(store);
+    return true;
+}
+
+void queue_advance(Store *store, struct write_queue *queue) {
+    /* A value that is gone has no size any more, so each counts as an average one. */
+    queue->bytes -= queue->bytes / queue->count;
+    queue->first++, queue->count--;
+    struct tier_counts *counts = &store->tier.counts;
+    *(queue == &store->tier.moves ? &counts->moves_taken : &counts->taken) += 1;
+}
+
+/* -- being behind */
+
+bool queue_is_behind(const Store *store, struct write_queue *queue) {
+    if (queue->behind_until <= store->now && !queue->count && !queue->debt)
+        queue->behind_until = 0;
+    return queue->behind_until;
+}
+
+void queue_fall_behind(Store *store, struct write_queue *queue) {
+    /* Eviction would overtake the writes of the waiting blocks, and leave only fragments. */
+    store->tier.counts.taken += queue->count;
+    queue->count = 0, queue->bytes = 0;
+    queue->behind_until = store->now + BEHIND_NS;
+}
+
+void queue_note_time(struct write_queue *queue, uint64_t now) {
+    if (!queue->behind_until)
+        return;
+    /* A disk that is idle for over a third of the time thus tries to take everything again. */
+    uint64_t gained = queue->busy_at ? beyond(now, queue->busy_at) * 3 / 2 : 0;
+    queue->behind_until = min(queue->behind_until + gained, now + BEHIND_NS);
+    queue->busy_at = queue->count || queue->debt ? now : 0;
+}
+
+/* -- the debt */
+
+void queue_borrow(Store *store, struct write_queue *queue, const struct p2pkv_block *block) {
+    queue->instalment = p2pkv_disk_cost(block);
+    queue->debt += queue->instalment, store->tier.debt += queue->instalment;
+}
+
+bool queue_pay(Store *store, struct write_queue *queue, uint64_t now) {
+    uint32_t slot = queue_slot(store, queue), paid = 0;
+    for (; queue->debt && paid < STEPS_PER_YIELD; paid++) {
+        if (!p2pkv_disk_may_wear(store->tier.disk, slot, now))
+            break;
+        uint64_t bytes = min(queue->debt, queue->instalment);
+        p2pkv_disk_wear(store->tier.disk, slot, bytes);
+        queue->debt -= bytes, store->tier.debt -= bytes;
+    }
+    return paid;
+}

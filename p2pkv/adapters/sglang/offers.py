@@ -1,0 +1,68 @@
+"""Offers the prompts that a rank has saved to disks that are behind.
+
+SGLang saves a prompt in batches, and does not say which is the last. So a prompt is offered when no
+batch has continued it for a moment. All ranks name it by its last page, and so get one verdict.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from p2pkv.adapters.placement.placer import Placer
+from p2pkv.adapters.sglang.identity import page_hash
+from p2pkv.operations.prompts import PromptOffer, PromptSpan
+
+QUIET_S = 0.25
+PAGES_MAX = 4096
+"""This many last pages of prompts, and as many pages that have returned, are remembered."""
+
+SpansOf = Callable[[Sequence[str]], list[PromptSpan]]
+"""Gives what is stored of a sequence of pages."""
+
+
+class RankOffers:
+    """Any thread may use it."""
+
+    def __init__(self, placer: Placer) -> None:
+        self._placer = placer
+        self._lock = threading.Lock()
+        self._waiting: OrderedDict[str, tuple[float, list[str]]] = OrderedDict()
+        """When each prompt is due, and its pages, by the last of them."""
+        self._returned: OrderedDict[str, None] = OrderedDict()
+
+    def note_returned(self, page: str) -> None:
+        """Notes that a new request has the same start as an earlier one, up to this page."""
+        with self._lock:
+            self._returned[page] = None
+            self._returned.move_to_end(page)
+            if len(self._returned) > PAGES_MAX:
+                self._returned.popitem(last=False)
+
+    def withdraw(self, page: str) -> None:
+        """Takes back the offer of the prompt that ends in this page, since a batch adds to it."""
+        with self._lock:
+            self._waiting.pop(page, None)
+
+    def add(self, ahead: Sequence[str], pages: Sequence[str], spans_of: SpansOf) -> None:
+        """Plans the offer of a prompt whose last ``pages`` have just been saved."""
+        if not (pages and self._placer.wants_offers):
+            return
+        due = time.monotonic() + QUIET_S
+        with self._lock:
+            self._waiting[pages[-1]] = due, [*ahead, *pages]
+            if len(self._waiting) > PAGES_MAX:
+                self._waiting.popitem(last=False)
+        self._placer.offer(partial(self._describe, pages[-1], due, spans_of))
+
+    def _describe(self, last: str, due: float, spans_of: SpansOf) -> PromptOffer | None:
+        time.sleep(max(0.0, due - time.monotonic()))
+        with self._lock:
+            if last not in self._waiting or self._waiting[last][0] != due:
+                return None
+            _, pages = self._waiting.pop(last)
+            has_returned = not self._returned.keys().isdisjoint(pages[len(pages) // 2 :])
+        return PromptOffer(page_hash(last), has_returned, spans_of(pages))

@@ -1,0 +1,65 @@
+"""Decides when a request's blocks are offered to disks that are behind. Pure.
+
+A prompt is offered as soon as it is saved, since it may be evicted before a long answer ends. It is
+offered again with each saved run of that answer.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from functools import partial
+
+from p2pkv.adapters.vllm.identity.block_names import BlockNames
+from p2pkv.adapters.vllm.layer_groups import LayerGroups
+from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
+from p2pkv.adapters.vllm.scheduler.tracking import Tracked
+
+WAITING_MAX = 4096
+
+
+class Offers:
+    """``window_ends`` gives the tokens at which a request's windows were saved."""
+
+    def __init__(
+        self,
+        layers: LayerGroups,
+        names: BlockNames,
+        held_blocks: HeldBlocks,
+        window_ends: Callable[[Tracked], Iterable[int]],
+    ) -> None:
+        self._layers = layers
+        self._names = names
+        self._held_blocks = held_blocks
+        self._window_ends = window_ends
+        self._waiting: deque[tuple[int, Callable[[], None]]] = deque(maxlen=WAITING_MAX)
+        """Each offer waits for all saves up to a job, since those of others may have its blocks."""
+
+    def add(self, tracked: Tracked, *, has_ended: bool = False) -> None:
+        """Plans an offer of what is saved or being saved of a request, unless more is soon due."""
+        request, layers, blocks = tracked.request, self._layers, tracked.lookups.blocks
+        if blocks is None or not blocks.wants_offers or tracked.origin is None or tracked.has_gap:
+            return
+        if not has_ended and tracked.saved < request.num_prompt_tokens // layers.block_tokens:
+            return
+        tokens = tracked.saved * layers.block_tokens
+        last = max(tokens, tracked.last_state)
+        # The end of a request may add windows to blocks that were offered already.
+        if not last or (last <= tracked.offered_tokens and layers.plain):
+            return
+        hashes = list(self._names.of(request)[: last // layers.hash_tokens])
+        if len(hashes) * layers.hash_tokens < last:
+            return
+        tracked.offered_tokens = last
+        ends = [min(end, tokens) for end in self._window_ends(tracked)]
+        ends += [tokens, tracked.last_state]
+        offer = partial(blocks.offer, hashes, tokens, ends, tracked.has_returned)
+        self._waiting.append((max(self._held_blocks.jobs, default=0), offer))
+        self.send_due()
+
+    def send_due(self) -> None:
+        """Makes the offers whose saves have ended."""
+        if self._waiting:
+            oldest = min(self._held_blocks.jobs, default=None)
+            while self._waiting and (oldest is None or self._waiting[0][0] < oldest):
+                self._waiting.popleft()[1]()

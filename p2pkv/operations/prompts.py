@@ -1,0 +1,100 @@
+"""Offers a prompt to the nodes whose disks cannot take every block. Pure.
+
+Most prompts are declined, so the nodes first get only the ends of each span. Nothing is tried
+again, since a prompt that stays off the disk is only a later miss.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable, Sequence
+from itertools import chain, islice
+from typing import NamedTuple
+
+from p2pkv import ring
+from p2pkv.operations.routing import CallContext, RoutingTable
+from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Answer, Exchange, Operation, Reply, Request
+from p2pkv.protocol.wire import Kind, Status
+from p2pkv.types import Member
+
+
+class PromptSpan(NamedTuple):
+    """Consecutive blocks of a prompt that lie in one bucket. The keys have no tenant's prefix."""
+
+    first: bytes
+    last: bytes
+    keys: Callable[[], list[bytes]]
+
+
+class PromptOffer(NamedTuple):
+    name: bytes
+    """All ranks that offer shards of the prompt give it the same name."""
+    has_returned: bool
+    spans: Sequence[PromptSpan]
+
+
+def offer(ctx: CallContext, prompt: PromptOffer, behind: Container[Member]) -> Operation[bool]:
+    """Returns True if all primaries among the nodes that are ``behind`` have taken the prompt.
+
+    If one declines, or has lost a part, the others write nothing either.
+    """
+    table, tenant = ctx.router.table, ctx.router.tenant
+    if table is None:
+        return False
+    held, primaries = _by_node(prompt.spans, table, tenant)
+    held = {node: spans for node, spans in held.items() if node in behind}
+    requests = []
+    for node, spans in held.items():
+        sample = spans[: ctx.limits.batch_keys_max // 2]
+        ends = [tenant + key for span in sample for key in (span.first, span.last)]
+        body = wire.Prompt(ends, prompt.name, prompt.has_returned)
+        requests.append(Request(node, Kind.PROMPT, body))
+    answers = (yield Exchange(requests, ctx.deadline)) if requests else []
+    wanted = {node: _wanted(held[node], answer) for node, answer in zip(held, answers, strict=True)}
+    if any(spans is None and node in primaries for node, spans in wanted.items()):
+        return False
+    for node in sorted(wanted, key=lambda node: node not in primaries):
+        if not (yield from _list(ctx, node, wanted[node] or ())) and node in primaries:
+            return False
+    return True
+
+
+def _by_node(
+    spans: Iterable[PromptSpan], table: RoutingTable, tenant: bytes
+) -> tuple[dict[Member, list[PromptSpan]], set[Member | None]]:
+    """Returns the spans of which each node has a copy, and the nodes that are a primary of one."""
+    held: dict[Member, list[PromptSpan]] = {}
+    primaries = set()
+    for span in spans:
+        bucket = ring.bucket_of(tenant + span.first, table.bucket_count)
+        primaries.add(table.owner(bucket))
+        for index in (table.owners[bucket], *(table.backups[bucket] if table.backups else ())):
+            if index >= 0:
+                held.setdefault(table.members[index], []).append(span)
+    return held, primaries
+
+
+def _statuses(answer: Answer) -> bytes | None:
+    if isinstance(answer, Reply) and isinstance(answer.body, wire.Statuses):
+        return answer.body.statuses
+    return None
+
+
+def _wanted(spans: Sequence[PromptSpan], answer: Answer) -> list[PromptSpan] | None:
+    """Returns the spans that a node wants listed, or None if it does not take the prompt."""
+    statuses = _statuses(answer)
+    if statuses is None or not {Status.OK, Status.DEFERRED}.issuperset(statuses):
+        return None
+    if not statuses:
+        return []
+    return [span for i, span in enumerate(spans) if statuses[2 * i : 2 * i + 2] != bytes(2)]
+
+
+def _list(ctx: CallContext, node: Member, spans: Iterable[PromptSpan]) -> Operation[bool]:
+    """Sends the keys in one message after the other, so that they are written in order."""
+    keys, tenant = chain.from_iterable(span.keys() for span in spans), ctx.router.tenant
+    while some := [tenant + key for key in islice(keys, ctx.limits.batch_keys_max)]:
+        (answer,) = yield Exchange([Request(node, Kind.PROMPT, wire.Prompt(some))], ctx.deadline)
+        if _statuses(answer) != b"":
+            return False
+    return True

@@ -1,0 +1,101 @@
+"""Chooses the prompts that a disk takes while it cannot take every block.
+
+A hit needs all shards of each block, and ends at the first gap. So values that are chosen one by
+one are next to useless. Engines therefore *offer* each prompt that they have saved, and the node
+takes all of it or none. ``_native/store/write_queues.c`` says when a disk is behind.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from enum import Enum, auto
+from typing import Any, Final, NamedTuple
+
+from p2pkv.clock import SECOND_NS
+from p2pkv.protocol.tenants import slot_of
+from p2pkv.protocol.wire import Status
+
+
+class Standing(Enum):
+    """What is known of a prompt. Each is a better bet than the one before."""
+
+    NEW = auto()
+    RETURNED = auto()
+    """Most of the prompt was part of an earlier one."""
+    STORED = auto()
+    """Most of the prompt is on the disk."""
+
+
+DEBT_MAX_S: Final = {Standing.NEW: 0, Standing.RETURNED: 10, Standing.STORED: 20}
+"""A prompt is taken while the disk has written at most this far ahead of its daily budget."""
+BACKLOG_MAX: Final = {Standing.NEW: 0.25, Standing.RETURNED: 0.75, Standing.STORED: 1}
+"""A prompt is taken while the blocks that wait for the drives are at most this part of the most."""
+MEMORY_PARTS: Final = 16
+"""That most is one of so many parts of the tenant's memory, or half of the queue."""
+VERDICT_NS: Final = 5 * SECOND_NS
+"""A verdict holds for this long, since each of SGLang's ranks offers its own shard of a prompt."""
+VERDICTS_MAX: Final = 4096
+
+
+def takes(standing: Standing, debt_s: float, backlog: float = 0.0) -> bool:
+    """Returns True if the disk takes a prompt. New ones thus get what the others leave."""
+    return debt_s <= DEBT_MAX_S[standing] and backlog <= BACKLOG_MAX[standing]
+
+
+class PromptBacklog(NamedTuple):
+    """What the disk has yet to write, and to pay, of one tenant's prompts."""
+
+    slot: int
+    debt_ms: int
+    waiting_bytes: int
+    memory_bytes: int
+    waiting: int
+    waiting_max: int
+
+    @property
+    def fraction(self) -> float:
+        of_memory = MEMORY_PARTS * self.waiting_bytes / max(1, self.memory_bytes)
+        return max(of_memory, 2 * self.waiting / self.waiting_max)
+
+
+class Prompts:
+    """``call`` reaches the store's native functions. A row is a key with its bucket."""
+
+    def __init__(self, call: Callable[..., Any], *, takes_new: bool) -> None:
+        self._call = call
+        self._takes_new = takes_new
+        self._verdicts: OrderedDict[tuple[int, bytes], tuple[bool, int]] = OrderedDict()
+
+    def behind(self) -> dict[int, PromptBacklog]:
+        """Returns the backlog of each tenant's slot with which the disk is behind."""
+        return {row[0]: PromptBacklog(*row) for row in self._call("backlogs")}
+
+    def offer(
+        self, name: bytes, rows: Sequence[tuple[int, bytes]], has_returned: bool, now: int
+    ) -> list[int]:
+        """Decides by a sample of a prompt's keys. ``wire.Prompt`` explains the statuses."""
+        needs: list[int] = list(self._call("prompt_needs", now, rows))
+        if Status.DEFERRED not in needs or not (backlog := self.behind().get(slot_of(rows[0][1]))):
+            return needs
+        standing = Standing.RETURNED if has_returned else Standing.NEW
+        if 2 * needs.count(Status.OK) > len(needs):
+            standing = Standing.STORED
+        if self._verdict(name, standing, backlog, now):
+            return needs
+        return [Status.QUOTA] * len(needs)
+
+    def _verdict(self, name: bytes, standing: Standing, backlog: PromptBacklog, now: int) -> bool:
+        is_taken, until = self._verdicts.pop((backlog.slot, name), (False, now))
+        if until <= now:
+            is_wanted = self._takes_new or standing is not Standing.NEW
+            is_taken = is_wanted and takes(standing, backlog.debt_ms / 1000, backlog.fraction)
+            until = now + VERDICT_NS
+        self._verdicts[backlog.slot, name] = is_taken, until
+        if len(self._verdicts) > VERDICTS_MAX:
+            self._verdicts.popitem(last=False)
+        return is_taken
+
+    def take(self, rows: Sequence[tuple[int, bytes]], now: int) -> list[int]:
+        """Has these blocks of a prompt written, in this order and up to the first gap."""
+        return list(self._call("take_prompt", now, rows))

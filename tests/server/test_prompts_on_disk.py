@@ -1,0 +1,163 @@
+"""A disk that cannot take everything, under real handlers. The test is the clock and the drive."""
+
+from contextlib import contextmanager
+from random import Random
+
+import pytest
+from nodeside import KIB, Host, S, leaked_bytes
+
+from p2pkv import ring
+from p2pkv._native.library import ffi, lib
+from p2pkv.clock import monotonic
+from p2pkv.protocol import wire
+from p2pkv.protocol.wire import Kind, PutOptions, Status
+from p2pkv.store.arena import Arena
+from p2pkv.store.recovery import Lineage
+from p2pkv.store.tier import TierOptions
+from p2pkv.testing.memory_device import MemoryDevice
+
+VALUE = bytes(4 * KIB - 256)
+OFFERED = PutOptions(write_once=True, offered=True)
+DAY_S = 86400
+
+
+class Node(Host):
+    """With a budget, its disk may write about one value a second."""
+
+    def __init__(self, arena, budget, admission):
+        device = MemoryDevice(Random(1), 64, 256 * KIB)
+        per_day = 4 * KIB * DAY_S if budget else 0
+        self.disk = device.open(self.BUCKETS, monotonic(), 10**18, bytes_per_day=per_day)
+        tier = TierOptions(self.disk, lambda: Lineage("", 0), admission, threaded=False)
+        super().__init__(arena, bucket_count=self.BUCKETS, tier=tier)
+        self.now = monotonic()
+        if budget:
+            lib.p2pkv_disk_wear(ffi.cast("void *", self.disk.address), 0, per_day + 4 * KIB)
+
+    def run(self, seconds=0):
+        for step in [0] + [S // 4] * 4 * seconds:
+            self.now += step
+            while self.store.tier.write(self.now):
+                self.disk.flush()
+
+    def save(self, name, blocks, options=OFFERED):
+        keys = [b"kv:{%s.1@host}%d" % (name, block) for block in range(blocks)]
+        for key in keys:
+            self.put({key: VALUE}, options)
+        return keys
+
+    def offer(self, keys, has_returned=False, name=None):
+        said = self.statuses(Kind.PROMPT, wire.Prompt(keys, name or keys[-1], has_returned))
+        return Status.QUOTA not in said and not self.statuses(Kind.PROMPT, wire.Prompt(keys))
+
+    def on_disk(self, keys):
+        return sum(bool(self.disk.find(ring.bucket_of(k, self.BUCKETS), k, self.now)) for k in keys)
+
+    @property
+    def is_behind(self):
+        return bool(self.store.tier.prompts.behind())
+
+
+@contextmanager
+def node_with(budget, admission="all"):
+    with Arena.create(1024 * KIB, prefault=True) as arena:
+        node = Node(arena, budget, admission)
+        yield node
+        node.store.validate()
+        assert leaked_bytes(node.store) == 0
+        node.store.close()
+        node.disk.close()
+
+
+@pytest.fixture
+def spent():
+    with node_with(budget=True) as node:
+        node.save(b"first", 4)
+        node.run()
+        assert node.is_behind
+        yield node
+
+
+def test_a_disk_that_keeps_up_needs_no_offers():
+    with node_with(budget=False) as node:
+        for number in range(4):
+            keys = node.save(b"%d" % number, 200)
+            node.run()
+            assert node.on_disk(keys) == 200
+        assert not node.is_behind
+
+
+def test_a_prompt_is_written_at_once_and_paid_afterwards(spent):
+    taken, declined = spent.save(b"a", 30), spent.save(b"b", 5)
+    assert spent.offer(taken)
+    spent.run()
+    assert spent.on_disk(taken) == 30
+    spent.run(25)
+    assert not spent.offer(declined)
+    spent.run(10)
+    assert spent.on_disk(declined) == 0
+    assert spent.offer(declined)
+
+
+def test_conversations_on_the_disk_come_first_and_then_those_that_returned(spent):
+    assert spent.offer(spent.save(b"a", 15))
+    spent.run()
+    assert not spent.offer(spent.save(b"b", 2), has_returned=True)
+    assert spent.offer(spent.save(b"a", 17))
+    spent.run(12)
+    assert not spent.offer(spent.save(b"c", 2))
+    assert spent.offer(spent.save(b"d", 2), has_returned=True)
+
+
+def test_all_ranks_get_the_verdict_of_the_first(spent):
+    for rank in range(4):
+        keys = spent.save(b"rank%d" % rank, 30)
+        assert spent.offer(keys, name=b"prompt")
+        spent.run(1)
+        assert spent.on_disk(keys) == 30
+
+
+def test_nothing_behind_a_gap_is_written(spent):
+    keys = spent.save(b"a", 10)
+    spent.statuses(Kind.DELETE, wire.Delete([keys[3]]))
+    assert not spent.offer(keys)
+    spent.run()
+    assert spent.on_disk(keys) == 3
+
+
+def test_a_client_that_offers_nothing_gets_half_of_the_budget(spent):
+    offered, single = [], []
+    for turn in range(40):
+        offered += (keys := spent.save(b"new%d" % turn, 8))
+        spent.offer(keys, has_returned=True)
+        single += spent.save(b"old%d" % turn, 20, wire.ONCE)
+        spent.run(5)
+    # Values that are written one by one each pay for the rest of their page.
+    assert 70 < spent.on_disk(single) < 110
+    assert 70 < spent.on_disk(offered) < 125
+
+
+def test_listing_blocks_without_a_verdict_runs_up_no_endless_debt(spent):
+    keys = []
+    for number in range(16):
+        keys += (some := spent.save(b"%d" % number, 50))
+        spent.statuses(Kind.PROMPT, wire.Prompt(some))
+        spent.run()
+    assert 100 <= spent.on_disk(keys) <= 260
+
+
+def test_slow_drives_take_whole_prompts_until_they_keep_up_again():
+    with node_with(budget=False) as node:
+        while not node.store.tier.counts().skipped:
+            node.save(b"flood%d" % node.requests, 100)
+        assert node.is_behind
+        node.disk.flush()
+        taken, declined = node.save(b"a", 30), node.save(b"b", 30)
+        assert node.offer(taken)
+        assert not node.offer(declined, has_returned=True)
+        node.save(b"evicts all others", 220)
+        node.run(61)
+        assert (node.on_disk(taken), node.on_disk(declined)) == (30, 0)
+        later = node.save(b"later", 30)
+        node.run()
+        assert node.on_disk(later) == 30
