@@ -382,6 +382,7 @@ class Node:
             left.note,
             pulling,
             self._abilities_of,
+            left.has_time_for_disk,
         )
         timeouts = LinkTimeouts.within(slow_ns, clock.seconds(config.beacon_s))
         self._link_monitor = LinkMonitor(

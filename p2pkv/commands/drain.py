@@ -3,22 +3,25 @@
 from __future__ import annotations
 
 import math
-import sys
 import time
+from collections.abc import Callable
 from typing import Annotated
 
 import typer
 
 from p2pkv.commands.data import open_client
-from p2pkv.commands.output import FAILED, MISS, Failure, print_json, say
+from p2pkv.commands.drain_progress import DrainProgress
+from p2pkv.commands.output import FAILED, MISS, USAGE, Failure, print_json, say
 from p2pkv.commands.parameters import LIMIT, Json, Limit, number, with_connection
-from p2pkv.config import ClientConfig
+from p2pkv.config import ClientConfig, NodeConfig, default
 from p2pkv.errors import DeadlineExceeded, Indeterminate, Unreachable
 from p2pkv.monitoring.formatting import counted
 from p2pkv.placement.records import View
 from p2pkv.types import Member, NodeId
 
 POLL_S = 0.2
+GIVE_UP_MAX_S = 365 * 86400
+GIVE_UP_HELP = "Leave disk blocks behind, so that the values in memory move within --limit."
 
 
 @with_connection
@@ -31,6 +34,7 @@ def drain(
         bool, typer.Option("--wait/--no-wait", help="Wait until the node holds nothing.")
     ] = True,
     limit: Limit = LIMIT,
+    give_up: Annotated[bool, typer.Option("--give-up", help=GIVE_UP_HELP)] = False,
     as_json: Json = False,
 ) -> None:
     """Move all buckets and copies of a node to the other nodes. The node keeps running.
@@ -44,25 +48,30 @@ def drain(
     """
     from p2pkv.commands import survey
 
-    limit_s = number("limit", limit, 0, math.inf)
+    limit_s = number("limit", limit, 0, GIVE_UP_MAX_S if give_up else math.inf)
+    if give_up and undo:
+        raise Failure("give either --give-up or --undo", USAGE)
     view = survey.read_view(config)
     if NodeId(node) not in view.nodes:
         up = ", ".join(sorted(view.nodes)) or "none"
         raise Failure(f"node {node!r} is not up in cluster {config.cluster!r}; up: {up}", MISS)
-    request_drain(config, NodeId(node), draining=not undo)
     deadline = time.monotonic() + limit_s
+    give_up_s = limit_s if give_up else math.inf
+    request_drain(config, NodeId(node), draining=not undo, limit_s=give_up_s)
     primary, copies = held(view, node)
-    while follow and not undo:
+    waited = follow and not undo
+    if waited:
+        rate = default(NodeConfig, "move_bytes_per_s")
+        show = progress_of(config, view, NodeId(node), rate, give_up_s)
+    while waited:
         primary, copies = held(survey.read_view(config), node)
-        if sys.stderr.isatty():
-            say(f"{node} is primary of {primary} buckets and holds {copies} copies")
+        show(primary + copies)
         if not primary + copies or time.monotonic() > deadline:
             break
         time.sleep(POLL_S)
-    waited = follow and not undo
     left = None
     if waited and not primary + copies:
-        left = _left_behind(config, view, NodeId(node))
+        left = left_behind(config, view, NodeId(node))
     if as_json:
         holds = {"primary": primary, "copies": copies}
         print_json({"node": node, "draining": not undo, **holds, "left_behind": left})
@@ -71,10 +80,7 @@ def drain(
     elif primary + copies:
         print(f"{node} is primary of {primary} buckets and holds {copies} copies")
     elif left:
-        print(
-            f"{node} holds no bucket, but {counted(left, 'value was', 'values were')} not handed "
-            "over: the others had no space or no disk for them"
-        )
+        print(f"{node} holds no bucket, but {loss_in_words(left)}")
     elif waited and left is None:
         print(f"{node} holds no bucket, but it is unknown whether its values were handed over")
     else:
@@ -83,19 +89,52 @@ def drain(
         raise typer.Exit(FAILED)
 
 
-def request_drain(config: ClientConfig, node: NodeId, *, draining: bool) -> None:
-    """Tells the node to begin or end its drain, through etcd if it does not answer."""
+def loss_in_words(values: int) -> str:
+    lost = counted(values, "value was", "values were")
+    return f"{lost} not handed over: there was no space, disk or time for them"
+
+
+def progress_of(
+    config: ClientConfig, view: View, node: NodeId, bytes_per_s: int, limit_s: float
+) -> Callable[[int], None]:
+    """Returns a function that shows a drain's progress, given the buckets that are still held."""
+    from p2pkv.commands import survey
+
+    began = time.monotonic()
+    (answer,) = survey.ask_nodes(config, view.nodes[node].control[:1]).values()
+    # A value that is both in memory and on disk moves only once.
+    value_bytes = max(answer.metric("value_bytes"), answer.metric("disk_value_bytes"))
+    progress = DrainProgress(sum(held(view, node)), value_bytes, bytes_per_s, limit_s)
+
+    def show(buckets: int) -> None:
+        if line := progress.line(buckets, time.monotonic() - began):
+            say(f"{node}: {line}")
+
+    return show
+
+
+def request_drain(
+    config: ClientConfig, node: NodeId, *, draining: bool, limit_s: float = math.inf
+) -> None:
+    """Tells the node to begin or end its drain, through etcd if it does not answer.
+
+    The node leaves disk blocks behind in order to end within ``limit_s``.
+    """
     from p2pkv.commands import survey
 
     try:
         with open_client(config) as client:
+            if limit_s < math.inf:
+                if client._driver.run(client._ops.drain_within(node, limit_s)):
+                    return
+                say(f"{node} is older than 0.6 or does not answer, so its memory does not go first")
             client.drain(node, draining=draining)
     except (Unreachable, DeadlineExceeded, Indeterminate) as e:
         say(f"{e}; requesting the change through etcd")
         survey.change(config, lambda authority: authority.drain(node, draining))
 
 
-def _left_behind(config: ClientConfig, view: View, node: NodeId) -> int | None:
+def left_behind(config: ClientConfig, view: View, node: NodeId) -> int | None:
     """Returns how many values the drained node could not hand over, or None if it does not say.
 
     A node that has restarted holds nothing either, so only an answer from the boot that ``view``

@@ -3,6 +3,9 @@
 An empty node still names the new owners until clients stop asking: a write that reached it as it
 ends would be Indeterminate. A node that sees no other registered waits for them, since all sessions
 lapse at once when etcd's leader stalls, and are back a moment later.
+
+A bucket moves once, with its memory and its disk blocks. So that the first buckets' disk blocks do
+not use up a drain's limit, they are sent only in the time that the other buckets' memory leaves.
 """
 
 from __future__ import annotations
@@ -34,10 +37,16 @@ QUIET_NS = 200 * MILLISECOND_NS
 """A drained node leaves once no client has sent it a request for this long."""
 FORGOTTEN_MAX_NS = 2 * SECOND_NS
 """A drained node leaves after this long even if clients still ask it."""
+MEMORY_MARGIN = 2
+"""A drain with a limit sets aside this many times what the values in memory should need."""
+HANDOVER_S = 0.1
+"""It also sets this aside for each bucket, for the planner and the writes to etcd."""
+RECOUNT_NS = 200 * MILLISECOND_NS
+"""The values in memory are counted this often, and not for every piece that is sent."""
 
 
 class LeftBehind:
-    """Counts the values that the present drain could not hand over.
+    """Decides which values the present drain gives up, and counts all that it leaves behind.
 
     A drain lasts from its first request until it is undone, so whoever asks again, or stops the
     node afterwards, learns of the same loss.
@@ -55,6 +64,22 @@ class LeftBehind:
         """The number of values left behind in each bucket, or None unless the node drains."""
         self._only_on_disk: dict[int, int] = {}
         """The number of values only on disk, for each bucket that has no new primary yet."""
+        self.deadline_ns: int | None = None
+        """The time at which the drain must be over, if it has a limit."""
+        self._memory_bytes = self._recount_ns = 0
+
+    def has_time_for_disk(self, bytes_per_s: float, now: int) -> bool:
+        """Returns False if the values in memory need the rest of the limit at this rate."""
+        if self.deadline_ns is None:
+            return True
+        view = self._cluster_view
+        if now >= self._recount_ns:
+            ours = (b for b, found in view.view.buckets.items() if found.record.primary == view.me)
+            summaries = filter(None, map(self._store.summary, ours))
+            self._memory_bytes = sum(summary.value_bytes for summary in summaries)
+            self._recount_ns = now + RECOUNT_NS
+        needed_s = MEMORY_MARGIN * self._memory_bytes / bytes_per_s + HANDOVER_S * view.owned
+        return now + needed_s * SECOND_NS < self.deadline_ns
 
     @property
     def values(self) -> int:
@@ -83,7 +108,7 @@ class LeftBehind:
             if record.draining:
                 self.begin()
             else:
-                self._by_bucket = None
+                self._by_bucket = self.deadline_ns = None
 
     def follow_buckets(self, news: News) -> None:
         """Counts the disk blocks of buckets that a backup without a disk has taken over.
@@ -139,10 +164,18 @@ class Draining:
     @property
     def handlers(self) -> Mapping[Kind, Handler]:
         """The handlers of the requests that administrators send."""
-        return {Kind.DRAIN: self._on_drain}
+        return {Kind.DRAIN: self._on_drain, Kind.DRAIN_WITHIN: self._on_drain_within}
 
     def _on_drain(self, session: Session, body: wire.Drain, frames: Frames, now: int) -> Response:
+        self._left_behind.deadline_ns = None
         self._ask(body.draining)
+        return Kind.PONG, wire.Empty(), ()
+
+    def _on_drain_within(
+        self, session: Session, body: wire.DrainWithin, frames: Frames, now: int
+    ) -> Response:
+        self._left_behind.deadline_ns = now + body.limit_ms * MILLISECOND_NS
+        self._ask(True)
         return Kind.PONG, wire.Empty(), ()
 
     def _ask(self, draining: bool) -> None:

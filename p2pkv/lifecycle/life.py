@@ -173,7 +173,7 @@ class Lifecycle:
         held, left = parts.cluster_view.owned, parts.left_behind.values
         if left and not held:
             log.warning(
-                "%d values were not handed over: others had no space or no disk for them", left
+                "%d values were not handed over: there was no space, disk or time for them", left
             )
             return End.LEFT_VALUES
         but = ", but for what is on disk if this node is back in time" if config.disk_path else ""

@@ -621,6 +621,14 @@ class Operations:
             raise InvalidArgument(f"node: {', '.join(sorted(down))}: no node of this name is up")
         return chosen
 
+    def drain_within(self, node: str, limit_s: float) -> Operation[bool]:
+        """Starts a drain with a limit. Returns False if the node did not take the request."""
+        ctx = self.context(None)
+        (member,) = yield from self._chosen(ctx, node_names("node", [node]))
+        body = wire.DrainWithin(int(limit_s * 1000))
+        answer = yield from ctx.ask(Request(member, Kind.DRAIN_WITHIN, body))
+        return isinstance(answer, Reply) and answer.kind == Kind.PONG
+
     def drain(self, node: str, draining: bool, timeout: float | None = None) -> Operation[None]:
         """Makes a node give all its buckets away, or lets it take buckets again."""
         ctx = self.context(timeout)

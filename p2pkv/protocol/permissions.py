@@ -120,7 +120,7 @@ RULES: Final[dict[int, Rule]] = {
     Kind.HOLDERS: Rule(Who.READERS),
     Kind.OBSTACLE: Rule(Who.WRITERS, lambda body: (body.key,)),
     # Administration. UNREACHED can make a node give up its buckets.
-    **dict.fromkeys((Kind.DRAIN, Kind.SCRUB, Kind.TERM, Kind.UNREACHED), _NEVER),
+    **dict.fromkeys((Kind.DRAIN, Kind.DRAIN_WITHIN, Kind.SCRUB, Kind.TERM, Kind.UNREACHED), _NEVER),
     # Requests between nodes
     **dict.fromkeys(
         (

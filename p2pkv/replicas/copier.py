@@ -21,6 +21,7 @@ from p2pkv.replicas.snapshots import (
     AbilitiesOf,
     CutOver,
     Failed,
+    HasTime,
     NotYet,
     OutgoingSnapshot,
     Wait,
@@ -58,7 +59,9 @@ class Copier:
         left_behind: Callable[[int, int], object] = lambda _bucket, _values: None,
         pulling: PullingPeers | None = None,
         abilities: AbilitiesOf = lambda _: Abilities(),
+        has_time_for_disk: HasTime = lambda _rate, _now: True,
     ) -> None:
+        self._has_time_for_disk = has_time_for_disk
         self._abilities = abilities
         self._pulling = pulling
         self._left_behind = left_behind
@@ -123,6 +126,7 @@ class Copier:
             (lambda _: False) if self._store.tier and self._store.tier.off else self._has_disk,
             self._pulling,
             self._abilities,
+            lambda rate, now: self._has_time_for_disk(rate * self._config.moves_max, now),
         )
 
     async def _wait(self, call: Callable[[], object]) -> object:

@@ -96,6 +96,8 @@ class Wait(msgspec.Struct, frozen=True):
 
 AbilitiesOf = Callable[[Member], wire.Abilities | None]
 """Returns the abilities in a member's WELCOME, or None if that has not come yet."""
+HasTime = Callable[[float, int], bool]
+"""Is given the bytes per second and the time. Returns False if disk blocks are to be left out."""
 Steps = Generator[Effect | CutOver | Wait, Any, None]
 
 
@@ -113,12 +115,13 @@ class OutgoingSnapshot:
         has_disk: Callable[[Member], bool] = lambda _: False,
         pulling: PullingPeers | None = None,
         abilities: AbilitiesOf = lambda _: wire.Abilities(),
+        has_time_for_disk: HasTime = lambda _rate, _now: True,
     ) -> None:
         self.bucket, self.target, self.session = copy.bucket, copy.to, copy.session
         self._replica = replica
         self.sent_bytes = 0
         self.dropped = 0
-        """The number of values that the learner had no memory for, or no disk."""
+        """The number of values that the learner had no space for, or that were given up."""
         self._store = store
         self._base = 0
         self._rate = bytes_per_s
@@ -131,6 +134,9 @@ class OutgoingSnapshot:
         self._has_disk = has_disk
         self._pulling = pulling
         self._abilities = abilities
+        self._has_time_for_disk = has_time_for_disk
+        self._sending_ns = 0
+        """The time that ``sent_bytes`` have taken, without the disk's reads."""
         self._sent_keys: set[bytes] = set()
         """The keys that were sent or offered. They are only recorded if this node has a disk."""
 
@@ -142,7 +148,7 @@ class OutgoingSnapshot:
             if self._store.tier or self._may_offer():
                 yield from self._piece([], b"", clock, False, False)
             yield from self._scan(clock)
-            if disk := self._disk:
+            if disk := self._disk if self._has_time(clock()) else None:
                 yield from self._scan_disk(clock, disk)
             yield from self._passes(clock)
             base = yield CutOver()
@@ -360,6 +366,13 @@ class OutgoingSnapshot:
         """This node's disk if the learner has one too, else None."""
         return self._store.tier.disk if self._store.tier and self._has_disk(self.target) else None
 
+    def _has_time(self, now: int) -> bool:
+        """Returns False if a drain's limit leaves no time for disk blocks at this copy's speed."""
+        rate: float = self._rate
+        if self.sent_bytes >= self._piece_bytes:
+            rate = self.sent_bytes * SECOND_NS / max(1, self._sending_ns)
+        return self._has_time_for_disk(rate, now)
+
     def _scan_disk(self, clock: Clock, disk: Disk) -> Steps:
         blocks: list[Block] = yield Wait(partial(list, disk.blocks([self.bucket], clock())))
         blocks = [b for b in blocks if b.key not in self._sent_keys and b.key not in self._dirty]
@@ -380,7 +393,13 @@ class OutgoingSnapshot:
                 lacking = _written_after([block for block in blocks if block.key in kept], lacking)
             elif not self._is_assigned_primary():
                 lacking = []
-        yield from self._send_stored(clock, disk, [block.key for block in lacking], throttled=True)
+        left = len(lacking)
+        for piece in _in_pieces(iter(lacking), self._piece_bytes):
+            if not self._has_time(clock()):
+                break
+            yield from self._send_stored(clock, disk, [b.key for b in piece], throttled=True)
+            left -= len(piece)
+        self.dropped += left
 
     def _replaces_no_copy(self) -> bool:
         record = self._replica.record
@@ -448,7 +467,8 @@ class OutgoingSnapshot:
         self._take_changes()
         self._seq += 1
         self.sent_bytes += size
-        rest = began + size * SECOND_NS // self._rate - clock()
+        rest = began + size * SECOND_NS // self._rate - (now := clock())
+        self._sending_ns += now - began + max(0, rest)
         if throttled and rest > 0:
             yield Pause(rest)
 

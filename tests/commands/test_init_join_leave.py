@@ -12,7 +12,7 @@ import textwrap
 from pathlib import Path
 
 import pytest
-from loopback_hosts import loopback_hosts
+from loopback_hosts import loopback_hosts, make_cluster
 from typer.testing import CliRunner
 
 from p2pkv import Client
@@ -294,3 +294,19 @@ def test_two_hosts_make_a_cluster_and_leave_it(hosts, monkeypatch):
     for host in hosts:
         assert not host.folder.exists()
         assert not [name for name in os.listdir(SHM_DIRECTORY) if host.node_id in name]
+
+
+@pytest.mark.processes
+@pytest.mark.long
+def test_a_host_leaves_at_its_limit_although_its_drain_would_take_hours(hosts):
+    first, second = hosts
+    second.variables |= {"P2PKV_MOVE_BYTES_PER_S": "1KiB", "P2PKV_DRAIN_TIMEOUT_S": "1d"}
+    make_cluster(first, second)
+    values = {f"key-{n}": bytes(64 << 10) for n in range(200)}
+    with first.client() as client:
+        client.batch_put(values)
+        second.run("leave", "--limit=2s")
+        assert "buckets have moved" in second.last_stderr
+        assert "The limit has passed" in second.last_stderr
+        assert not second.folder.exists()
+        assert 0 < client.batch_get(values).count(None) < len(values)

@@ -168,7 +168,7 @@ class Mutations:
         while True:
             answers = self.random.random() < 0.03
             kind = self.random.choice(list(wire.BODIES) if answers else REQUESTS)
-            if kind in (Kind.HELLO, Kind.BYE, Kind.DRAIN, Kind.SCRUB):
+            if kind in (Kind.HELLO, Kind.BYE, Kind.DRAIN, Kind.DRAIN_WITHIN, Kind.SCRUB):
                 continue
             info = inspect.type_info(wire.BODIES[kind])
             body = self._packed(self._fitting(info, self.of(info)))

@@ -284,6 +284,18 @@ def test_the_drain_command_tells_of_values_left_behind(etcd, tmp_path, copies):
         assert drain(cluster, etcd, "n0") == (0, 0)
 
 
+def test_a_drain_with_a_limit_moves_the_memory_of_all_buckets(etcd, tmp_path):
+    config = SMALL | {"move_bytes_per_s": 8 * MIB}
+    with Cluster(0, etcd=etcd, **config) as cluster, cluster.client(timeout=30) as kv:
+        start(cluster, tmp_path, "n0", "n1")
+        old = fill(kv, b"old", 600, 128 * KIB)  # The disk of n0 needs over 4 s.
+        pinned = fill(kv, b"new", 40, 8 * KIB, hard_pin=True)
+        drain(cluster, etcd, "n0", "--give-up", "--limit=2.5", "--no-wait")
+        wait_for(lambda: 8 in [s.figures["buckets_owned"] for s in kv.stats().values()], "the end")
+        assert not wrong(kv, pinned)
+        assert 0 < drain(cluster, etcd, "n0")[1] <= len(wrong(kv, old))
+
+
 def test_a_node_that_dies_while_it_drains_has_not_drained(etcd, tmp_path, monkeypatch):
     following = threading.Event()  # The command looks at the buckets once the node has answered.
     monkeypatch.setattr("p2pkv.commands.drain.held", lambda *args: following.set() or held(*args))

@@ -24,6 +24,7 @@ from p2pkv.membership.messages import Digest
 from p2pkv.membership.swim import Swim
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.records import BucketRecord, Delta, Meta, NodeRecord, Versioned, View
+from p2pkv.protocol import wire
 from p2pkv.server.sessions import Sessions
 from p2pkv.store.arena import Arena
 from p2pkv.types import BootId, BucketId, Epoch, Member, Revision
@@ -59,7 +60,8 @@ class Leaving:
         sessions = Sessions(store, ttl_ns=S, alloc_ns=S, read_ns=S, sessions_max=4, answers_max=8)
         liveness = FailureDetector(swim, Any, Digest)
         authority: Any = self
-        left = LeftBehind(self.cluster_view, store, lambda _: False)
+        self.store = store
+        left = self.left = LeftBehind(self.cluster_view, store, lambda _: False)
         self.part = Draining(
             authority, self.cluster_view, sessions, liveness, left, random.Random(1)
         )
@@ -141,3 +143,15 @@ async def test_who_does_not_come_back_is_not_waited_for(leaving: Leaving, how: s
         leaving.change(nodes={B.node: msgspec.structs.replace(node(B), **last)})
     leaving.change(nodes={B.node: None})
     assert await leaving.part.drain(FOREVER_S) is False
+
+
+async def test_disk_blocks_get_only_the_time_that_the_memory_leaves(leaving: Leaving) -> None:
+    store, has_time = leaving.store, leaving.left.has_time_for_disk
+    store.open_bucket(0)
+    store.commit_batch(store.allocate_batch([0], [b"key"], [10_000], 1), 1)
+    leaving.part.handlers[wire.Kind.DRAIN_WITHIN](None, wire.DrainWithin(100_000), (), 0)
+    assert has_time(1000, 79 * S)
+    assert not has_time(500, 79 * S)
+    assert not has_time(1000, 80 * S)
+    leaving.part.handlers[wire.Kind.DRAIN](None, wire.Drain(), (), 0)
+    assert has_time(1000, 200 * S)

@@ -143,7 +143,7 @@ def test_another_version_is_refused_but_its_number_is_known(version: int) -> Non
     assert peek(frame) == (version, Kind.GET, 7)
 
 
-@pytest.mark.parametrize("kind", [6, 49, 80, 255])
+@pytest.mark.parametrize("kind", [6, 69, 80, 255])
 def test_an_unknown_kind_is_refused(kind: int) -> None:
     assert refused(raw(kind, [])) == f"unknown message kind {kind}"
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from typing import Annotated
 
 import typer
 
+from p2pkv.commands.drain import GIVE_UP_MAX_S
 from p2pkv.commands.output import USAGE, Failure, print_json
-from p2pkv.commands.parameters import Json, LocalName
+from p2pkv.commands.parameters import Json, LocalName, number
 
 Memory = Annotated[
     str | None,
@@ -130,6 +132,13 @@ def leave(
             "--force", help="Do not drain. Also go without etcd, or take it from other nodes."
         ),
     ] = False,
+    limit: Annotated[
+        str | None,
+        typer.Option(
+            metavar="SECONDS",
+            help="Give up what has not moved after this time, such as 2h. Memory goes before disk.",
+        ),
+    ] = None,
     as_json: Json = False,
 ) -> None:
     """Drain this host's node, and remove what `p2pkv init` or `p2pkv join` has made.
@@ -140,7 +149,8 @@ def leave(
     """
     from p2pkv.commands.hosts import leaving
 
-    cluster = leaving.leave(force=force)
+    limit_s = math.inf if limit is None else number("limit", limit, 0, GIVE_UP_MAX_S)
+    cluster = leaving.leave(force=force, limit_s=limit_s)
     if as_json:
         print_json({"left": cluster})
     elif cluster is None:

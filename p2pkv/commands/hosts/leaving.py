@@ -2,28 +2,41 @@
 
 from __future__ import annotations
 
+import math
 import os
 import time
 from contextlib import suppress
 
 from p2pkv.commands import survey
-from p2pkv.commands.drain import POLL_S, held, request_drain
+from p2pkv.commands.drain import (
+    POLL_S,
+    held,
+    left_behind,
+    loss_in_words,
+    progress_of,
+    request_drain,
+)
 from p2pkv.commands.hosts import addresses, settings
 from p2pkv.commands.hosts.installation import RECORD, HostFolders, Installation
 from p2pkv.commands.hosts.own_etcd import catch_up, read_cluster
 from p2pkv.commands.hosts.programs import pause
 from p2pkv.commands.hosts.services import services_of
-from p2pkv.commands.output import UNREACHABLE, USAGE, Failure, progress, say
+from p2pkv.commands.output import UNREACHABLE, USAGE, Failure, say
 from p2pkv.config import NodeConfig, host_files
 from p2pkv.errors import AuthorityUnavailable, ConfigError, P2PKVError
 from p2pkv.etcd.term_files import term_of
 from p2pkv.host.node_lock import remove_stale_locks
+from p2pkv.monitoring.formatting import counted
+from p2pkv.placement.records import View
 from p2pkv.store import arena, kept_memory
 from p2pkv.types import NodeId
 
 
-def leave(*, force: bool) -> str | None:
-    """Returns the name of the cluster that the host has left, or None if it was in none."""
+def leave(*, force: bool, limit_s: float = math.inf) -> str | None:
+    """Returns the name of the cluster that the host has left, or None if it was in none.
+
+    What has not moved after ``limit_s`` is given up.
+    """
     folders = HostFolders.find()
     host = Installation.find(folders)
     if host is None:
@@ -42,11 +55,12 @@ def leave(*, force: bool) -> str | None:
             if host.record.etcd_program:
                 _refuse_unless_last(host, config)
             elif host.record.has_node:
-                with progress("handing the values to the other nodes"):
-                    _drain(host, config)
+                _drain(host, config, limit_s)
         except (AuthorityUnavailable, ConfigError) as e:
             way_out = "bring etcd back, or give --force, which loses this node's values"
             raise Failure(f"{e}\nNothing was removed: {way_out}.", UNREACHABLE) from None
+    elif host.record.is_leaving:
+        services_of(host).interrupt_node()  # At SIGTERM it would go on with its drain.
     remove(host, config)
     if config.disk_path:
         say(f"The disk tier stays; `p2pkv disk forget {' '.join(config.disk_path)}` empties it.")
@@ -68,32 +82,51 @@ def _refuse_unless_last(host: Installation, config: NodeConfig) -> None:
         )
 
 
-def _drain(host: Installation, config: NodeConfig) -> None:
+def _drain(host: Installation, config: NodeConfig, limit_s: float) -> None:
     """Moves the node's buckets away, for as long as it runs and another node can take them."""
-    node = NodeId(config.node_id)
-    deadline = time.monotonic() + config.drain_timeout_s
-    while True:
-        view = read_cluster(config)
-        takers = [n for n, r in view.nodes.items() if n != node and r.weight and not r.draining]
-        if node not in view.nodes or not takers:
-            could_hand_over = takers or set(view.restarting) - {node}
-            if could_hand_over and any(held(view, node)):
-                raise Failure(
-                    f"{node} holds buckets, but it or all other nodes are stopped: start them and "
-                    "run this again, or give --force to lose its values"
-                )
-            return
-        if not view.nodes[node].draining:
-            host.update(is_leaving=True)
-            request_drain(settings.as_operator(config), node, draining=True)
-        if not any(held(view, node)):
-            return
+    node, operator = NodeId(config.node_id), settings.as_operator(config)
+    view = read_cluster(config)
+    if not _can_drain(view, node):
+        return
+    has_limit = limit_s < math.inf
+    deadline = time.monotonic() + (limit_s if has_limit else config.drain_timeout_s)
+    host.update(is_leaving=True)
+    # A node that drains already is asked too, since an earlier run may have had another limit.
+    request_drain(operator, node, draining=True, limit_s=limit_s)
+    show = progress_of(operator, view, node, config.move_bytes_per_s, limit_s)
+    while buckets := sum(held(view, node)):
+        show(buckets)
         if time.monotonic() > deadline:
-            raise Failure(
-                f"{node} still holds buckets after {config.drain_timeout_s:.0f} s, and goes on "
-                "draining: see `p2pkv status` and run this again, or give --force to lose them"
-            )
+            if not has_limit:
+                raise Failure(
+                    f"{node} still holds buckets after {config.drain_timeout_s:.0f} s, and goes on "
+                    "draining: see `p2pkv status` and run this again, with --limit to give some up"
+                )
+            say(f"The limit has passed: {node} gives up {counted(buckets, 'bucket', 'buckets')}.")
+            services_of(host).interrupt_node()
+            return
         pause(POLL_S)
+        view = read_cluster(config)
+        if not _can_drain(view, node):
+            return
+        if not view.nodes[node].draining:  # The node may have restarted.
+            rest_s = max(0, deadline - time.monotonic()) if has_limit else math.inf
+            request_drain(operator, node, draining=True, limit_s=rest_s)
+    if values := left_behind(operator, view, node):
+        say(f"{loss_in_words(values)}.")
+
+
+def _can_drain(view: View, node: NodeId) -> bool:
+    """Returns True if it and another node run. Raises Failure if one should be started first."""
+    takers = [n for n, r in view.nodes.items() if n != node and r.weight and not r.draining]
+    if node in view.nodes and takers:
+        return True
+    if (takers or set(view.restarting) - {node}) and any(held(view, node)):
+        raise Failure(
+            f"{node} holds buckets, but it or all other nodes are stopped: start them and "
+            "run this again, or give --force to lose its values"
+        )
+    return False
 
 
 def remove(host: Installation, config: NodeConfig) -> None:

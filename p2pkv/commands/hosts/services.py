@@ -95,6 +95,11 @@ class SystemdServices:
         if (UNITS / f"{NODE}.service").exists():
             run("systemctl", "stop", f"{NODE}.service")
 
+    def interrupt_node(self) -> None:
+        """Makes the node stop without finishing its drain."""
+        with suppress(Failure):  # The node may have stopped already.
+            run("systemctl", "kill", "--signal=SIGINT", f"{NODE}.service")
+
     def _start(self, name: str, files: Mapping[str, str]) -> None:
         for file, text in files.items():
             path = UNITS / file
@@ -251,6 +256,11 @@ class BackgroundServices:
 
     def stop_node(self, config: NodeConfig) -> None:
         self._stop(NODE, config.drain_timeout_s + STOP_MARGIN_S)
+
+    def interrupt_node(self) -> None:
+        if process := self._running(NODE):
+            with suppress(ProcessLookupError):
+                os.kill(process.pid, signal.SIGINT)
 
     def remove_node(self, config: NodeConfig) -> None:
         self.stop_node(config)

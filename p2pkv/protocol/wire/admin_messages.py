@@ -102,3 +102,12 @@ class Drain(Body, frozen=True):
     """Makes a node hand over all its buckets, or accept buckets again. The answer is PONG."""
 
     draining: bool = True
+
+
+class DrainWithin(Body, frozen=True):
+    """Starts a drain that leaves disk blocks behind in order to end in time. The answer is PONG.
+
+    A later DRAIN removes the limit. Nodes before version 0.6 answer ERROR.
+    """
+
+    limit_ms: Size

@@ -63,6 +63,7 @@ BODIES: dict[Kind, type[Body]] = {
     Kind.STATS: Empty,
     Kind.ROUTES: session.Routes,
     Kind.DRAIN: admin.Drain,
+    Kind.DRAIN_WITHIN: admin.DrainWithin,
     Kind.CHECK: admin.Check,
     Kind.SCRUB: admin.Scrub,
     Kind.ATTACH: session.Attach,

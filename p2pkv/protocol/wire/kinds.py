@@ -56,6 +56,7 @@ class Kind(IntEnum):
     REMOVALS = 46
     HOLDERS = 47
     OBSTACLE = 48
+    DRAIN_WITHIN = 49
     VALUES = 50
     STATUSES = 51
     MATCHED = 52

@@ -36,7 +36,7 @@ start_traffic 100
 host=host3 p2pkv leave
 stop_traffic
 expect "values" "$(values count 100)" = 100
-host=host2 p2pkv leave
+host=host2 p2pkv leave --limit 10m
 expect "values on the last host" "$(values count 100)" = 100
 p2pkv leave
 p2pkv leave

@@ -14,6 +14,10 @@ host=host2 in_shell P2PKV_DISK_PATH=/mnt/disk P2PKV_DISK_LIMIT=512MiB \
     p2pkv join - --memory 256MiB --user inference <"$LAB/ticket" >/dev/null
 within 180 settled
 values fill 100
+p2pkv leave --limit 0  # This interrupts the node, whose values all have a second copy.
+nothing_remains
+join <"$LAB/ticket" >/dev/null
+within 180 settled
 p2pkv leave
 nothing_remains
 expect "values after a drain" "$(host=host2 values count 100)" = 100

@@ -1,0 +1,48 @@
+"""Estimates how far a drain has come, and says so in words. Pure.
+
+The estimate needs only etcd's records and the node's size, so it works with nodes of any version.
+"""
+
+from __future__ import annotations
+
+import math
+
+from p2pkv.monitoring.formatting import duration, size
+
+FIRST_LINE_S = 1.0
+"""A drain that ends sooner shows no progress."""
+LINE_INTERVAL_MAX_S = 60.0
+"""The interval between two lines doubles up to this, so that hours do not flood a log."""
+
+
+class DrainProgress:
+    """Follows a drain that begins with ``value_bytes`` in ``buckets``, which are of similar size.
+
+    ``bytes_per_s`` is assumed until a bucket has moved. The rest is given up after ``limit_s``.
+    """
+
+    def __init__(
+        self, buckets: int, value_bytes: float, bytes_per_s: float, limit_s: float = math.inf
+    ) -> None:
+        self._buckets, self._value_bytes, self._limit_s = buckets, value_bytes, limit_s
+        self._total_s = value_bytes / bytes_per_s
+        self._moved = 0
+        self._next_line_s = FIRST_LINE_S
+
+    def line(self, held: int, elapsed_s: float) -> str:
+        """Notes that the node still holds so many buckets. Returns a line if one is due, or ""."""
+        self._buckets = max(self._buckets, held)
+        if self._buckets - held > self._moved:
+            self._moved = self._buckets - held
+            self._total_s = elapsed_s * self._buckets / self._moved
+        if not held or elapsed_s < self._next_line_s:
+            return ""
+        self._next_line_s = elapsed_s + min(elapsed_s, LINE_INTERVAL_MAX_S)
+        text = f"{self._buckets - held} of {self._buckets} buckets have moved"
+        if self._value_bytes:
+            text += f", and the others hold about {size(self._value_bytes * held / self._buckets)}"
+        if elapsed_s < self._total_s <= self._limit_s:
+            return f"{text}; about {duration(self._total_s - elapsed_s)} left"
+        if self._limit_s < math.inf:
+            return f"{text}; the rest is given up in {duration(max(0, self._limit_s - elapsed_s))}"
+        return f"{text}; the time left is unknown"
