@@ -17,6 +17,7 @@ sys.path.insert(0, str(BENCHMARKS))
 
 import advice  # noqa: E402
 import disk_budget  # noqa: E402
+import disk_endurance  # noqa: E402
 import lost_node  # noqa: E402
 import replay  # noqa: E402
 import restart  # noqa: E402
@@ -129,6 +130,14 @@ def test_advice_agrees_with_replays_of_growing_conversations(tmp_path: Path) -> 
     runs = {size: advice.replay(trace, 128, int(size), nodes=1) for size in (400.0, 800.0, 1600.0)}
     assert runs[1600][0] > runs[400][0] + 0.1
     assert list(advice.errors(runs).values()) == pytest.approx([0] * 9, abs=2)
+
+
+def test_a_simulated_disk_keeps_its_budget_and_finds_more_with_more(tmp_path: Path, capsys) -> None:
+    trace = conversations(tmp_path / "trace", 600)
+    disk_endurance.main([f"--trace={trace}", "--memory=10GiB", "--budgets", "0.3", "100"])
+    alone, tight, ample = json.loads(capsys.readouterr().out)["rows"]
+    assert tight["written"] == pytest.approx(0.3, rel=0.1)
+    assert alone["found_share"] < tight["found_share"] < ample["found_share"] == 1
 
 
 def test_a_tenant_finds_beside_a_flood_what_it_finds_alone(tmp_path: Path, capsys) -> None:

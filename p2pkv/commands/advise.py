@@ -14,10 +14,11 @@ def advise(config: ClientConfig, *, as_json: Json = False) -> None:
     """Estimate the hit rate that the cluster would have with more or less memory.
 
     The estimate is based on the gets and puts of the last hours. With several nodes, it also says
-    what a second copy of each value costs. Exits with code 4 if no node answers.
+    what a second copy of each value costs. If memory is short, it says what drives of a given
+    endurance would add. Exits with code 4 if no node answers.
 
     With --json: {"message", "curve": [{"factor", "memory_bytes", "hit_rate"}], "enough_bytes",
-    "copies": the words about a second copy}.
+    "copies": the words about a second copy, "drives": [{"bytes_per_day", "gain_min", "gain_max"}]}.
 
     "enough_bytes" is the least memory whose hit rate is within one percentage point of what four
     times the present memory would give. If there is no estimate, for example because of too little
@@ -38,6 +39,13 @@ def advise(config: ClientConfig, *, as_json: Json = False) -> None:
                 (f"{p.factor:g}", size(p.memory_bytes), f"{p.hit_rate:.1%}") for p in estimate.curve
             ]
             print_table("", ("times>", "memory of all nodes>", "found>"), rows)
+        if estimate.drives:
+            print("Extrapolated from simulated traces, drives add this to the memory's hit rate:")
+            gains = [
+                (size(d.bytes_per_day), f"{100 * d.gain_min:.1f} to {100 * d.gain_max:.1f}")
+                for d in estimate.drives
+            ]
+            print_table("", ("a node's writes a day (DWPD x size)>", "points>"), gains)
         if estimate.copies:
             print(estimate.copies)
     if not seen.answering:

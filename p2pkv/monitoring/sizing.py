@@ -16,12 +16,24 @@ SAMPLES_MIN = 1000
 LITTLE = 0.01
 """A difference in hit rate up to one percentage point counts as little."""
 SHOWN = (0.125, 0.25, 0.5, 0.75, 1, 1.5, 2, 3, 4)
+DISK_GAINS = {0.02: (0.03, 0.07), 0.1: (0.11, 0.29), 0.3: (0.34, 0.53)}
+"""A disk that may write this fraction of the new bytes finds at least and at most these fractions
+of the reusable tokens that the memory misses. ``benchmarks/simulations.md`` has the runs."""
+DAY_S = 86400
 
 
 class Point(msgspec.Struct, frozen=True):
     factor: float
     memory_bytes: int
     hit_rate: float
+
+
+class DriveGain(msgspec.Struct, frozen=True):
+    """The hit rate that is added if the drives of each node may write so much."""
+
+    bytes_per_day: int
+    gain_min: float
+    gain_max: float
 
 
 class Sizing(msgspec.Struct, frozen=True):
@@ -32,6 +44,8 @@ class Sizing(msgspec.Struct, frozen=True):
     """The least memory whose hit rate is within LITTLE of what four times the memory would give."""
     copies: str = ""
     """Says what a second copy costs and when it is worth it. It is empty for a single node."""
+    drives: list[DriveGain] = []
+    """What drives of some endurances add. It is empty if more memory would add little."""
 
 
 def sizing(seen: Observation) -> Sizing:
@@ -46,8 +60,8 @@ def sizing(seen: Observation) -> Sizing:
     ]
     unit = "tokens" if any(n.report.engines for n in nodes) else "bytes"
     sentences = list(_verdict(points, unit))
+    in_all = points[PRESENT].hit_rate + curve.loaded / curve.asked
     if any(node.metric("disk_limit_bytes") for node in nodes):
-        in_all = points[PRESENT].hit_rate + curve.loaded / curve.asked
         sentences.append(f"That counts memory alone; with the disks {in_all:.0%} were found.")
     if not any(node.metric("objects_evicted_total") for node in nodes):
         sentences.append("Nothing was evicted yet, so longer traffic may need more.")
@@ -55,7 +69,25 @@ def sizing(seen: Observation) -> Sizing:
         sentences.append(f"This leaves out {listed(left_out)}, which gave no figures.")
     shown = [point for point in points if point.factor in SHOWN]
     enough = _least_like(points, STEPS).memory_bytes
-    return Sizing(" ".join(sentences), shown, enough, _copies(seen, points))
+    drives = _drives(nodes, points, in_all)
+    return Sizing(" ".join(sentences), shown, enough, _copies(seen, points), drives)
+
+
+def _drives(nodes: Collection[NodeAnswer], points: list[Point], found: float) -> list[DriveGain]:
+    """Applies DISK_GAINS. Reusable is what the disks have ``found``, or the most memory would."""
+    reusable = max(found, points[STEPS].hit_rate)
+    missed = reusable - points[PRESENT].hit_rate
+    saved_per_s = sum(
+        n.metric("put_bytes_total") / max(1, n.metric("uptime_seconds")) for n in nodes
+    )
+    if missed <= LITTLE or reusable >= 1 or not saved_per_s:
+        return []
+    # Blocks that were missed are saved again, and are not new.
+    new_per_day = saved_per_s * DAY_S / len(nodes) * (1 - reusable) / (1 - found)
+    return [
+        DriveGain(round(budget * new_per_day), least * missed, most * missed)
+        for budget, (least, most) in DISK_GAINS.items()
+    ]
 
 
 def _copies(seen: Observation, points: list[Point]) -> str:

@@ -253,7 +253,9 @@ def test_advise_foretells_what_twice_the_memory_finds(etcd):
         assert "too little traffic" in run(cluster, "advise").stdout
         for prompt in [*range(48)] * 2:
             kv.batch_put({f"{prompt}/{i}": bytes(8128) for i in range(32)}, write_once=True)
-        assert "twice the memory (32.0 MiB) 50% instead of 0%" in run(cluster, "advise").stdout
+        advice = run(cluster, "advise").stdout
+        assert "twice the memory (32.0 MiB) 50% instead of 0%" in advice
+        assert "DWPD" in advice
         assert all(kv.batch_get([f"47/{i}" for i in range(32)] * 96))
         curve = json.loads(run(cluster, "advise", "--json").stdout)["curve"]
     rates = {point["factor"]: point["hit_rate"] for point in curve}
