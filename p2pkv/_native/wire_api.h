@@ -49,7 +49,8 @@ enum p2pkv_status {
     P2PKV_DEFERRED,
     P2PKV_LARGE,
     P2PKV_RANGE,
-    P2PKV_NOT_ENOUGH_REPLICAS
+    P2PKV_NOT_ENOUGH_REPLICAS,
+    P2PKV_ON_DISK
 };
 
 /* These levels say which values are verified by their checksums. wire.Checksums explains them. */

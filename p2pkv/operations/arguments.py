@@ -11,6 +11,7 @@ import msgspec
 from p2pkv.config import ClientConfig, Limits
 from p2pkv.errors import InvalidArgument, TooLarge
 from p2pkv.host.interrupts import raise_if_interrupt
+from p2pkv.operations.deferred_loads import LEFT_ON_DISK
 from p2pkv.operations.outcomes import over_own_limit
 from p2pkv.operations.piece_tables import expanded
 from p2pkv.operations.registered_memory import RegisteredMemory, is_place
@@ -319,4 +320,6 @@ def lookup_options(prefetch: bool, within: float | None) -> Exists | None:
     Raises InvalidArgument.
     """
     within_ms = 0 if within is None else milliseconds("within", within)
-    return Exists([], bool(prefetch), bool(prefetch), within_ms) if prefetch or within_ms else None
+    if prefetch:
+        return Exists([], True, True, within_ms, defers_loads=LEFT_ON_DISK.get() is not None)
+    return Exists([], within_ms=within_ms) if within_ms else None

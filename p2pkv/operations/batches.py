@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from itertools import compress
 from typing import Any, TypeVar
 
 import msgspec
@@ -529,6 +530,8 @@ class FlagBatch(Keyed):
         self.kind = kind
         self.mutating = kind in wire.MUTATING
         self.body = body
+        self.on_disk: list[bytes] = []
+        """The keys that were answered as ON_DISK."""
 
     def request(self, to: Member, items: Sequence[int]) -> Request:
         if self.of_copies:
@@ -539,6 +542,9 @@ class FlagBatch(Keyed):
         body = expect(reply, Kind.VALUES if _answers_look(self, reply) else Kind.STATUSES)
         statuses: bytes = body.statuses or bytes(len(items))
         check_number("statuses", len(statuses), len(items))
+        if self.kind == Kind.EXISTS and Status.ON_DISK in statuses:
+            self.on_disk += compress(self.keys_of(items), map(Status.ON_DISK.__eq__, statuses))
+            statuses = statuses.replace(bytes([Status.ON_DISK]), bytes([Status.OK]))
         self.put_results(items, [not status for status in statuses])
         return statuses if statuses.strip(_HIT_OR_MISS) else b""
 

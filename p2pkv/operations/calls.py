@@ -54,6 +54,7 @@ from p2pkv.operations.batches import (
     ViewBatch,
 )
 from p2pkv.operations.corrupt_values import recheck
+from p2pkv.operations.deferred_loads import LEFT_ON_DISK
 from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.obstacles import name_obstacles
 from p2pkv.operations.outcomes import all_of, name_of, only, refusal
@@ -560,6 +561,9 @@ class Operations:
         op = FlagBatch(kind, keys, buckets, body)
         op.any_copy = self.any_copy and kind == Kind.EXISTS
         yield from keyed(ctx, op, begun=begun)
+        if op.on_disk and (left := LEFT_ON_DISK.get()) is not None:
+            start = len(self.router.tenant)
+            left.update([key[start:] for key in op.on_disk])
         return op.results
 
     # -- prefixes

@@ -28,8 +28,8 @@ from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.ranges import Ranges
 from p2pkv.server.reads import ReadHandlers
 from p2pkv.server.sessions import Session
-from p2pkv.store.loads import Place, Then
-from p2pkv.store.objects import COLD, extent_bytes
+from p2pkv.store.loads import Place
+from p2pkv.store.objects import COLD
 from p2pkv.store.store import Store
 from p2pkv.store.tier import Tier
 
@@ -37,6 +37,8 @@ TIMEOUT_MS: Final = 3000
 """The longest that a request waits for its loads. It is a miss if the disk was silent meanwhile. If
 the disk was only busy, the client is told to ask again, which it does until its own deadline.
 """
+PREFETCH_POLL_S: Final = 0.02
+"""While there are prefetches, the node checks this often which of them have been read."""
 BACKLOG_POLL_S: Final = 0.002
 BACKLOG_NS: Final = 2000 * MILLISECOND_NS
 """The longest that a snapshot's piece waits for the disk, well within its sender's timeout."""
@@ -75,13 +77,19 @@ class DiskRequests:
         self._ranges = ranges
         self._reading = reading
         self._handlers = handlers
+        self._has_prefetched = asyncio.Event()
+        tier.loads.take_pages = store.take_pages
 
     async def run(self) -> None:
-        """Finishes the loads that the disk has completed, until cancelled."""
+        """Finishes completed loads and advances the prefetches, until cancelled."""
         loop, loads = asyncio.get_running_loop(), self._tier.loads
         loop.add_reader(loads.fd, lambda: loads.finish(monotonic()))
         try:
-            await loop.create_future()
+            while await self._has_prefetched.wait():
+                await asyncio.sleep(PREFETCH_POLL_S)
+                loads.poll(monotonic())
+                if not loads.prefetches.pending:
+                    self._has_prefetched.clear()
         finally:
             loop.remove_reader(loads.fd)
 
@@ -116,23 +124,20 @@ class DiskRequests:
 
         ``use`` is True if the values are wanted, and not only looked up.
         """
-        buckets, leads = ring.buckets_of(keys, self._store.bucket_count), self._admission.leads
+        buckets = ring.buckets_of(keys, self._store.bucket_count)
+        led = set(filter(self._admission.leads, set(buckets)))
         found = self._store.presence(buckets, keys, now, use=use)
         rows = zip(buckets, keys, found, strict=True)
-        sizes = {(b, key): p.size for b, key, p in rows if p and p.on_disk and leads(b)}
+        sizes = {(b, key): p.size for b, key, p in rows if p and p.on_disk and b in led}
         late = self._tier.loads.late(sizes, within_ms * MILLISECOND_NS) if within_ms else []
         self.late += len(late)
         if use and 0 < len(late) == len(sizes) and self._tier.loads.idle:
             # Otherwise they would be late every time, and a disk that was slow once would never be
             # measured again.
-            self._ask(sizes, None, now)
+            self._tier.loads.ask(sizes, None, now)
         for place in late:
             del sizes[place]
         return sizes, {key for _, key in late}
-
-    def _ask(self, sizes: dict[Place, int], then: Then | None, now: int) -> None:
-        self._store.take_pages(sum(map(extent_bytes, sizes.values())))
-        self._tier.loads.ask(sizes, then, now)
 
     def _load(self, kind: int, body: Any, run: Run, now: int) -> Answer:
         within_ms = body.within_ms if isinstance(body, wire.Get) else 0
@@ -150,6 +155,8 @@ class DiskRequests:
                 answer.follow(run(handler, monotonic()))
 
         def overdue(finished: int) -> None:
+            if not self._store.address:
+                return
             busy = not within_ms and self._tier.loads.finished > finished
             self.late += 0 if busy else len(sizes)
             self._tier.loads.withdraw(go_on)
@@ -157,7 +164,7 @@ class DiskRequests:
 
         wait_s = (within_ms or TIMEOUT_MS) / 1000
         timer = asyncio.get_running_loop().call_later(wait_s, overdue, self._tier.loads.finished)
-        self._ask(sizes, go_on, now)
+        self._tier.loads.ask(sizes, go_on, now)
         return answer
 
     def _handle_loaded(
@@ -193,16 +200,17 @@ class DiskRequests:
             return answer
         keys = body.keys[: content.count] if kind == Kind.MATCH else body.keys
         sizes, late = self._on_disk(keys, body.within_ms, now, use=body.prefetch)
-        if body.prefetch and sizes:
-            self._ask(sizes, None, now)
+        if body.prefetch and sizes and not (body.defers_loads and kind == Kind.EXISTS):
+            self._tier.loads.prefetch(sizes, now)
+            self._has_prefetched.set()
         if not late:
             return answer
         if kind == Kind.MATCH:
             first_late = [key in late for key in keys].index(True)
             return answer_kind, wire.Matched(first_late, Status.MISS), ()
-        statuses = bytearray()
-        for key, status in zip(keys, content.statuses or bytes(len(keys)), strict=True):
-            statuses.append(Status.MISS if status == Status.OK and key in late else status)
+        rows = zip(keys, content.statuses or bytes(len(keys)), strict=True)
+        hits, miss = (Status.OK, Status.ON_DISK), Status.MISS
+        statuses = [miss if status in hits and key in late else status for key, status in rows]
         return answer_kind, wire.Statuses(bytes(statuses)), ()
 
     # -- ranges, for which the keys must be read

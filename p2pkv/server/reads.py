@@ -22,7 +22,7 @@ from p2pkv.server.shared_extents import Sharing
 from p2pkv.store.objects import Object, RemovalReason
 from p2pkv.store.payload import FRAME_JOIN_MAX, STREAM_JOIN_MAX, Span, payload_of
 
-_HIT_OR_MISS = bytes([Status.OK, Status.MISS])
+_HIT_OR_MISS = bytes([Status.OK, Status.ON_DISK, Status.MISS])
 
 
 class ReadHandlers:

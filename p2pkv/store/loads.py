@@ -5,8 +5,10 @@ from __future__ import annotations
 
 import os
 import sys
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import accumulate
 from typing import Any, Final
 
 import msgspec
@@ -14,11 +16,13 @@ import msgspec
 from p2pkv.disk.blocks import Disk
 from p2pkv.protocol.wire import Status
 from p2pkv.store.objects import extent_bytes
+from p2pkv.store.prefetches import PIECE_KEYS_MAX, Piece, Prefetches
+from p2pkv.store.prefetches import Place as Place
 
 LOADS_MAX: Final = 256
 """At most this many loads are under way, so that their addresses fit into the smallest pipe."""
 WAITING_MAX: Final = 4096
-"""At most this many requests wait for their load to begin, and as many prefetches."""
+"""At most this many requests wait for their load to begin, and as many in the background."""
 LOAD_DIVISOR: Final = 8
 """One load takes at most 1/LOAD_DIVISOR of the memory. None begins while twice that is loading."""
 LOAD_BYTES_MAX: Final = 256 << 20
@@ -26,9 +30,10 @@ LOAD_BYTES_MAX: Final = 256 << 20
 LOADING_BYTES_MAX: Final = 1 << 30
 """This many bytes under way keep the drives busy. More would only delay the next get, which cannot
 overtake them in the disk's queue."""
+SEGMENTS_AHEAD: Final = 2
+"""Prefetches have this many segments' worth of bytes under way for each drive. A prompt's blocks
+change their drive only from segment to segment, so fewer would leave drives idle."""
 
-Place = tuple[int, bytes]
-"""A place is a bucket and a key."""
 Then = Callable[[list[bytes]], object]
 
 
@@ -47,11 +52,13 @@ class _LoadRequest(msgspec.Struct):
 
 class _Load(msgspec.Struct):
     sizes: dict[Place, int]
+    piece: Piece | None
     requests: list[_LoadRequest] = []
 
 
 class Loads:
-    """Schedules the loads of one store. Its owner calls ``finish`` when ``fd`` is readable."""
+    """Schedules the loads of one store. Its owner calls ``finish`` when ``fd`` is readable,
+    and ``poll`` now and then while ``prefetches.pending``."""
 
     def __init__(self, call: Callable[..., Any], disk: Disk, memory_bytes: int) -> None:
         self.joined = 0
@@ -60,15 +67,20 @@ class Loads:
         """This counts the loads that have ended."""
         self.watchers: set[Callable[[Iterable[Place]], object]] = set()
         """Each watcher is called with the places of every load that ends."""
+        self.take_pages: Callable[[int], object] = lambda size: None
+        """This is called with the bytes of each load, before they are allocated."""
         self.fd, self._done = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         self._call = call
         self._disk = disk
         self._bytes_per_load = memory_bytes // LOAD_DIVISOR
         self._waiting: dict[Then, _LoadRequest] = {}
-        self._prefetches: deque[_LoadRequest] = deque()
+        self._background: deque[_LoadRequest] = deque()
+        segments = SEGMENTS_AHEAD * disk.shape.devices
+        self._ahead_bytes = min(segments * disk.shape.segment_bytes, self._bytes_per_load)
+        self.prefetches = Prefetches(call, 2 * self._bytes_per_load, self._ahead_bytes)
         self._loads: dict[int, _Load] = {}
         self._load_of: dict[Place, int] = {}
-        self._waiting_bytes = self._prefetch_bytes = self._loading_bytes = 0
+        self._waiting_bytes = self._background_bytes = self._loading_bytes = 0
 
     @property
     def idle(self) -> bool:
@@ -77,21 +89,33 @@ class Loads:
     def late(self, sizes: Mapping[Place, int], within_ns: int) -> list[Place]:
         """Returns the places that would not be loaded within ``within_ns`` if read in this
         order."""
-        late, ahead = [], self._waiting_bytes
-        for place, size in sizes.items():
-            begun = place in self._load_of
-            ahead += 0 if begun else size
-            if self._disk.estimate_ns(0 if begun else ahead) > within_ns:
-                late.append(place)
-        return late
+        estimate_ns, begun = self._disk.estimate_ns, self._load_of
+        if estimate_ns(self._waiting_bytes + sum(sizes.values())) <= within_ns:
+            return []
+        if estimate_ns(0) > within_ns:
+            return list(sizes)
+        new = [place for place in sizes if place not in begun]
+        ends = list(accumulate(map(sizes.__getitem__, new), initial=self._waiting_bytes))[1:]
+        return new[bisect_right(ends, within_ns, key=estimate_ns) :]
+
+    def prefetch(self, sizes: Mapping[Place, int], now: int) -> None:
+        """Loads all these blocks for a reader that is yet to come, behind all other requests."""
+        self.prefetches.add(sizes, now)
+        self.poll(now)
+
+    def poll(self, now: int) -> None:
+        """Begins the prefetches for which readers have made room. They send no message if they read
+        shared memory."""
+        self.prefetches.tidy(now)
+        self._begin_waiting(now)
 
     def ask(self, sizes: Mapping[Place, int], then: Then | None, now: int) -> None:
         """Loads as many of the first blocks as fit into one load, or none if too many requests
         wait.
 
         ``then`` is called while the loaded values are still referenced. Its argument lists the keys
-        for which no memory could be freed. Without ``then`` this is a prefetch, which waits behind
-        all other requests.
+        for which no memory could be freed. Without ``then`` the blocks are loaded in the
+        background, behind the requests that somebody waits for.
         """
         if then and len(self._waiting) >= WAITING_MAX:
             then([])
@@ -102,17 +126,19 @@ class Loads:
             if capacity < 0 and request.sizes:
                 break
             request.sizes[place] = extent
+        if then:
+            self.prefetches.read_ahead(request.sizes)
         if request.sizes.keys() <= self._load_of.keys():
             self._begin(request, now)
         elif then:
             self._waiting[then] = request
-            self._waiting_bytes += request.size
+            self._count_waiting(request.size)
         elif (
-            self._prefetch_bytes < 2 * self._bytes_per_load and len(self._prefetches) < WAITING_MAX
+            self._background_bytes < 2 * self._bytes_per_load
+            and len(self._background) < WAITING_MAX
         ):
-            # The limit keeps prefetched blocks from evicting each other.
-            self._prefetches.append(request)
-            self._prefetch_bytes += request.size
+            self._background.append(request)
+            self._background_bytes += request.size
         self._begin_waiting(now)
 
     def withdraw(self, then: Then) -> None:
@@ -121,38 +147,59 @@ class Loads:
         Without this, a busy disk would read only blocks that nobody waits for any more.
         """
         if request := self._waiting.pop(then, None):
-            self._waiting_bytes -= request.size
+            self._count_waiting(-request.size)
+
+    def _count_waiting(self, more_bytes: int) -> None:
+        """Tells the native threads too, which answer the lookups that have no late block."""
+        self._waiting_bytes += more_bytes
+        self._call("note_waiting_loads", self._waiting_bytes)
 
     def _begin_waiting(self, now: int) -> None:
         most = min(2 * self._bytes_per_load, LOADING_BYTES_MAX)
         while self._loading_bytes < most and len(self._loads) < LOADS_MAX:
             if self._waiting:
                 request = self._waiting.pop(next(iter(self._waiting)))
-                self._waiting_bytes -= request.size
-            elif self._prefetches:
-                request = self._prefetches.popleft()
-                self._prefetch_bytes -= request.size
+                self._count_waiting(-request.size)
+            elif self._background:
+                request = self._background.popleft()
+                self._background_bytes -= request.size
             else:
-                return
+                break
             self._begin(request, now)
+        # Prefetches leave room for gets. They begin a few at a time, to keep the event loop free.
+        most, keys = min(most, self._ahead_bytes), 0
+        while self._loading_bytes < most and 2 * len(self._loads) < LOADS_MAX:
+            if keys > PIECE_KEYS_MAX or not (piece := self.prefetches.take()):
+                break
+            keys += len(piece.sizes)
+            self._start(self._not_loading(piece.sizes), now, piece)
+
+    def _not_loading(self, sizes: Mapping[Place, int]) -> dict[Place, int]:
+        new = {place: size for place, size in sizes.items() if place not in self._load_of}
+        self.joined += len(sizes) - len(new)
+        return new
+
+    def _start(self, sizes: dict[Place, int], now: int, piece: Piece | None = None) -> list[int]:
+        """Gives the disk one load, and returns the status of each block's allocation."""
+        self.take_pages(size := sum(sizes.values()))
+        address, statuses = self._call("load", now, self._done, list(sizes))
+        self._loads[address] = _Load(sizes, piece)
+        self._load_of.update(dict.fromkeys(sizes, address))
+        self._loading_bytes += size
+        return list(statuses)
 
     def _begin(self, request: _LoadRequest, now: int) -> None:
-        new = {place: size for place, size in request.sizes.items() if place not in self._load_of}
-        self.joined += len(request.sizes) - len(new)
-        if new:
-            address, statuses = self._call("load", now, self._done, list(new))
-            for (_, key), status in zip(new, statuses, strict=True):
+        if new := self._not_loading(request.sizes):
+            for (_, key), status in zip(new, self._start(new, now), strict=True):
                 if status in (Status.OUT_OF_MEMORY, Status.TOO_LARGE):
                     request.no_memory.append(key)
-            self._loads[address] = _Load(new)
-            self._load_of.update(dict.fromkeys(new, address))
-            self._loading_bytes += sum(new.values())
         for address in {self._load_of[place] for place in request.sizes}:
             self._loads[address].requests.append(request)
             request.loads += 1
 
     def finish(self, now: int) -> None:
         """Commits the blocks that have been read, and calls back those who wait for them."""
+        keys = 0
         for address in self._read_done():
             load = self._loads.pop(address)
             self.finished += 1
@@ -161,6 +208,8 @@ class Loads:
                 del self._load_of[place]
             self._call("commit_load", address, now)
             try:
+                if load.piece:
+                    self.prefetches.loaded(load.piece, address, now)
                 for watcher in self.watchers:
                     watcher(load.sizes)
                 for request in load.requests:
@@ -169,6 +218,8 @@ class Loads:
                         request.then(request.no_memory)
             finally:
                 self._call("end_load", address)
+            if (keys := keys + len(load.sizes)) > PIECE_KEYS_MAX:
+                break  # The pipe stays readable, so the event loop comes back for the others.
         self._begin_waiting(now)
 
     def _read_done(self) -> Iterator[int]:

@@ -7,6 +7,7 @@ import math
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -159,6 +160,29 @@ def test_existence_ends_at_the_first_gap_and_a_load_tells_of_each_page(ranks: An
     assert rank.storage.batch_set_v1([pages[i] for i in kept], tokens) == [True] * (PAGES - 1)
     assert rank.storage.batch_exists(pages) == 5
     assert rank.storage.batch_get_v1(pages, mine) == [i != 5 for i in range(PAGES)]
+
+
+@pytest.mark.parametrize("has_window", [False, True])
+def test_only_the_hit_comes_up_from_disk(
+    cluster: Cluster, tmp_path: Path, has_window: bool
+) -> None:
+    from cold_values import blocks_in_memory, leave_on_disk, nodes_with_disks
+    from sglang.srt.mem_cache.hicache_storage import PoolName
+
+    with nodes_with_disks(cluster.etcd, tmp_path, 1) as own, closing(Rank(own)) as rank:
+        storage, pages, mine = rank.storage, hashes(), rank.fill(2)
+        storage.register_mem_host_pool_v2(host_pool(), PoolName.SWA)
+        storage.batch_set_v1(pages[:5], mine[: 5 * PAGE])
+        each = len(blocks_in_memory(own)) // 5
+        storage.batch_set_v1(pages[6:], mine[6 * PAGE :], after(pages[:6]))
+        storage.batch_set_v2([transfer(PoolName.SWA, pages, mine)])
+        leave_on_disk(own)
+        if has_window:
+            window = transfer(PoolName.SWA, pages[-2:], policy="trailing_pages")
+            assert storage.batch_exists_v2(pages, [window]).kv_hit_pages == 5
+        else:
+            assert storage.batch_exists(pages) == 5
+        assert len(blocks_in_memory(own, storage._cache)) == (7 if has_window else 5) * each > 0
 
 
 def test_pages_of_one_run_lie_on_one_node_if_asked_for(ranks: Any, cluster: Cluster) -> None:

@@ -17,7 +17,7 @@ from p2pkv.protocol.replica_messages import BATCH, SyncSession
 from p2pkv.protocol.responses import Deferred
 from p2pkv.protocol.wire import Kind, PutOptions, Status
 from p2pkv.replicas.learning import Learning
-from p2pkv.store import recovery
+from p2pkv.store import prefetches, recovery
 from p2pkv.store.arena import Arena
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.tier import TierOptions
@@ -160,6 +160,8 @@ async def test_what_would_be_late_is_a_miss_at_once(host, monkeypatch):
     assert host.begin(Kind.MATCH, wire.Exists(keys, within_ms=15)).response[1].count == 1
     exists = host.begin(Kind.EXISTS, wire.Exists(keys, within_ms=15))
     assert list(exists.response[1].statuses) == [OK, MISS]
+    deferring = host.begin(Kind.EXISTS, wire.Exists(keys, True, True, 15, True, True))
+    assert list(deferring.response[1].statuses) == [Status.ON_DISK, MISS]
     assert value_of(host.begin(Kind.GET, wire.Get(keys, within_ms=5)).response) == MISS
     host.work()
     assert host.find(b"a"), "an idle disk brings it for the next time"
@@ -188,7 +190,75 @@ async def test_a_get_passes_prefetches_and_gets_that_were_given_up(host):
     assert value_of(get.response) == bytes(MEMORY // 4)
     host.work()
     assert host.store.tier.loads.idle
-    assert [key for key in keys if not host.find(key)] == keys[2:4]
+    assert [key for key in keys if not host.find(key)] == keys[1:4]
+
+
+QUARTER = 16
+"""So many of the values of ``stowed`` fill a quarter of the memory."""
+
+
+def stowed(host, count):
+    keys = [b"%d" % n for n in range(count)]
+    for key in keys:
+        host.stow({key: bytes(KIB - 64)})
+    return keys
+
+
+def in_memory(host, keys):
+    """Lets the disk come to rest first."""
+    host.store.tier.loads.poll(host.now)
+    while not host.store.tier.loads.idle:
+        host.work()
+    found = host.store.presence(ring.buckets_of(keys, host.BUCKETS), keys, host.now)
+    return [key for key, there in zip(keys, found, strict=True) if not there.on_disk]
+
+
+def prefetch(host, keys):
+    host.begin(Kind.EXISTS, wire.Exists(keys, True, True))
+    return in_memory(host, keys)
+
+
+async def test_prefetches_fill_a_quarter_of_the_memory_and_go_on_as_they_are_read(host):
+    keys = stowed(host, 3 * QUARTER)
+    assert prefetch(host, keys[:20]) == keys[:QUARTER]
+    assert prefetch(host, keys) == keys[:QUARTER], "a repeated lookup is no read"
+    for read in range(4, len(keys), 4):
+        host.done(Kind.GET, wire.Get(keys[read - 4 : read]))
+        assert in_memory(host, keys) == keys[: QUARTER + read]
+    assert host.disk.metrics().read_blocks == len(keys)
+
+
+async def test_prefetches_outlast_puts_until_their_reader_is_given_up(host):
+    keys = stowed(host, 2 * QUARTER)
+    prefetch(host, keys)
+    for kept in keys[:QUARTER], []:
+        for n in range(3 * MEMORY // KIB):
+            host.put({b"new %d" % n: bytes(KIB - 64)})
+        assert in_memory(host, keys) == kept
+        host.now += prefetches.TIMEOUT_NS
+        host.store.tier.loads.poll(host.now)
+        assert not host.store.tier.loads.prefetches.pending
+
+
+async def test_a_hit_that_is_read_out_of_turn_is_read_ahead(host):
+    keys = stowed(host, 3 * QUARTER)
+    prefetch(host, keys)
+    host.read(keys[32])
+    assert in_memory(host, keys) == keys[:QUARTER] + keys[32:40]
+
+
+async def test_the_queue_of_prefetches_is_bounded(host, monkeypatch):
+    monkeypatch.setattr(prefetches, "QUEUED_KEYS_MAX", 5)
+    keys = stowed(host, 12)
+    assert [prefetch(host, keys), prefetch(host, keys)] == [keys[:5], keys[:10]]
+
+
+async def test_a_lookup_that_defers_loads_only_tells_what_is_on_disk(host):
+    host.stow({b"cold": b""})
+    host.put({b"warm": b"1"})
+    lookup = wire.Exists([b"warm", b"none", b"cold"], True, True, defers_loads=True)
+    assert list(host.done(Kind.EXISTS, lookup)[1].statuses) == [OK, MISS, Status.ON_DISK]
+    assert not in_memory(host, [b"cold"])
 
 
 async def test_a_failing_disk_fails_no_request_and_says_so_once(host, caplog):

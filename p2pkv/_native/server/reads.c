@@ -38,10 +38,19 @@ bool p2pkv_may_read(const struct p2pkv_service *service, const struct p2pkv_requ
     return true;
 }
 
+/* Returns true if a request has to load its values from disk, or some of them would be late. */
+static bool needs_loads(const struct p2pkv_store *store, const struct p2pkv_request *request,
+                        uint64_t bytes) {
+    if (request->kind == P2PKV_KIND_GET || (request->prefetch && !request->defers_loads))
+        return true;
+    return request->within_ms && p2pkv_load_ns(store, bytes) / 1000000 >= request->within_ms;
+}
+
 bool p2pkv_look_up(const struct p2pkv_service *service, struct p2pkv_request *request,
                    uint64_t now) {
     struct p2pkv_store *store = service->store;
-    bool get = request->kind == P2PKV_KIND_GET, decided = true;
+    bool get = request->kind == P2PKV_KIND_GET, decided = true, any_on_disk = false;
+    uint64_t disk_bytes = 0;
     P2PKV_EACH(item, request) {
         if ((item->ref = hot_copy(store, request, item, now))) {
             item->status = P2PKV_OK;
@@ -55,11 +64,13 @@ bool p2pkv_look_up(const struct p2pkv_service *service, struct p2pkv_request *re
             item->status = P2PKV_OK;
         if (item->status)
             continue;
-        item->on_disk = !ref && p2pkv_is_on_disk(store, &item->key, NULL, now);
+        item->on_disk = !ref && p2pkv_add_size_on_disk(store, &item->key, &disk_bytes, now);
         item->ref = ref, item->status = ref || (item->on_disk && !get) ? P2PKV_OK : P2PKV_MISS;
-        decided &= !(item->on_disk && (get || request->prefetch || request->within_ms));
+        if (item->on_disk && request->defers_loads)
+            item->status = P2PKV_ON_DISK;
+        any_on_disk |= item->on_disk;
     }
-    return decided;
+    return decided && !(any_on_disk && needs_loads(store, request, disk_bytes));
 }
 
 /* -- GET */

@@ -160,6 +160,8 @@ bool p2pkv_parse(const struct p2pkv_service *service, uint8_t kind, const uint8_
         request->touch = flag(p);
         request->prefetch = flag(p);
         request->within_ms = number(p, TTL_MS_MAX);
+        flag(p); /* Python answers the lookups for which `any_copy` matters. */
+        request->defers_loads = flag(p) && kind == P2PKV_KIND_EXISTS;
         skip_unknown_options(p);
         break;
     case P2PKV_KIND_DELETE:

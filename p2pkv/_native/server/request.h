@@ -39,7 +39,7 @@ struct p2pkv_request {
     uint64_t bytes;
 
     /* These flags are the options of a GET, EXISTS or MATCH, which protocol/wire/ explains. */
-    bool tell_once, locate, ranges, any_copy, touch, prefetch;
+    bool tell_once, locate, ranges, any_copy, touch, prefetch, defers_loads;
     /* The client's session has declared by ATTACH that it reads the arena by RDMA. The caller sets
      * this after parsing. */
     bool attached;

@@ -85,6 +85,8 @@ static bool take_reference_bit(Store *store, uint32_t id, uint64_t now) {
 }
 
 static bool goes_round(Store *store, uint32_t id, uint64_t now) {
+    if (is_awaited(store, id))
+        return true;
     if (ring_of(store, id) != HOT_RING && take_reference_bit(store, id, now)) {
         /* A value that was read starts its next round of the eviction ring as young as a new
          * one. */
@@ -256,7 +258,7 @@ bool p2pkv_is_warm(const Store *store, p2pkv_ref ref) {
     uint32_t id = id_of(store, ref, COMMITTED, COMMITTED);
     return id &&
            (atomic_load_explicit(&p2pkv_reference_bits(store->index)[id], memory_order_relaxed) ||
-            is_young(store, id));
+            store->records[id].awaited || is_young(store, id));
 }
 
 /* Moves a value of the main eviction ring behind the old ones, so that it is evicted before all

@@ -15,6 +15,18 @@ struct p2pkv_load {
     struct p2pkv_disk_read reads[];
 };
 
+bool p2pkv_add_size_on_disk(const Store *store, const struct p2pkv_key *key, uint64_t *bytes,
+                            uint64_t now) {
+    struct p2pkv_block block;
+    bool found = tier_find(store, key, &block, now);
+    *bytes += found ? block.size : 0;
+    return found;
+}
+
+uint64_t p2pkv_load_ns(const Store *store, uint64_t bytes) {
+    return p2pkv_disk_estimate(store->tier.disk, store->tier.waiting_load_bytes + bytes);
+}
+
 struct p2pkv_load *p2pkv_load_new(size_t keys, size_t key_bytes, int pipe) {
     struct p2pkv_load *load =
         calloc(1, sizeof *load + keys * (sizeof *load->reads + sizeof *load->refs) + key_bytes);
@@ -94,4 +106,35 @@ void p2pkv_load_end(Store *store, struct p2pkv_load *load) {
     }
     store->tier.refcount -= load->count;
     free(load);
+}
+
+/* -- prefetched values that wait for their reader */
+
+void p2pkv_load_await(Store *store, const struct p2pkv_load *load, struct p2pkv_packer *out) {
+    for (size_t i = 0; i < load->count; i++) {
+        uint32_t id = id_of(store, load->refs[i], COMMITTED, COMMITTED);
+        if (id)
+            store->records[id].awaited = true;
+    }
+    p2pkv_add_bytes(out, load->refs, load->count * sizeof *load->refs);
+}
+
+bool is_awaited(Store *store, uint32_t id) {
+    if (store->records[id].awaited && p2pkv_reference_bits(store->index)[id])
+        store->records[id].awaited = false;
+    return store->records[id].awaited;
+}
+
+bool p2pkv_still_awaited(Store *store, const uint8_t *refs, size_t count, bool gives_up) {
+    /* Values are read in their order, so the last one usually decides. */
+    while (count-- > 0) {
+        p2pkv_ref ref;
+        memcpy(&ref, refs + count * sizeof ref, sizeof ref);
+        uint32_t id = id_of(store, ref, COMMITTED, COMMITTED);
+        if (id && gives_up)
+            store->records[id].awaited = false;
+        else if (id && is_awaited(store, id))
+            return true;
+    }
+    return false;
 }

@@ -383,6 +383,7 @@ static void note_age(Store *store, uint32_t id, uint64_t now) {
     store->records[id].written = p2pkv_second(now);
     atomic_store_explicit(&p2pkv_reference_bits(store->index)[id], 0, memory_order_relaxed);
     store->reported[id] = 0;
+    store->records[id].awaited = false;
 }
 
 static void show_hot_copy(Store *store, uint32_t id, uint32_t old) {
@@ -538,7 +539,8 @@ void p2pkv_use(Store *store, const struct p2pkv_key *key, p2pkv_ref ref, uint64_
  * it stores the second before. The read is then the first use in its second, which is the
  * only one that the miss-ratio curve counts. */
 void p2pkv_mark(Store *store, p2pkv_ref ref, uint64_t now) {
-    if (ref && p2pkv_reference_bits(store->index)[(uint32_t)ref] != p2pkv_second(now))
+    if (ref && !is_awaited(store, (uint32_t)ref) &&
+        p2pkv_reference_bits(store->index)[(uint32_t)ref] != p2pkv_second(now))
         p2pkv_index_mark(store->index, (uint32_t)ref, now - SECOND);
 }
 

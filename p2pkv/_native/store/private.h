@@ -60,8 +60,9 @@ struct __attribute__((packed, aligned(4))) record {
      * eviction: it is how many quarters of its tenant's memory had been put by then, modulo 32.
      * `of_directory` is set if the key is that of an entry of the engines' directory.
      * `of_prompt` is set for a block that a disk which is behind takes only with its prompt, and
-     * `taken` while the block then waits for its write. */
-    uint32_t refcount : 24, quarter : 5, of_directory : 1, of_prompt : 1, taken : 1;
+     * `taken` while the block then waits for its write.
+     * `awaited` is set from the value's prefetch until a read of it is noticed (loads.c). */
+    uint32_t refcount : 23, quarter : 5, of_directory : 1, of_prompt : 1, taken : 1, awaited : 1;
     /* This is the second (`p2pkv_second`) in which the value was committed or, until then,
      * allocated. */
     uint16_t written;
@@ -224,6 +225,7 @@ struct write_queue {
 enum { OF_VALUES, OF_PROMPTS, QUEUE_KINDS };
 
 struct tier {
+    uint64_t waiting_load_bytes; /* Gets wait for so many bytes whose loads have not begun. */
     struct p2pkv_disk *disk; /* This is the store's disk, or NULL if it has none. */
     struct p2pkv_tier_options options;
     /* These count the values on their way to and from the disk. objects.TierCounts explains
@@ -595,6 +597,12 @@ static inline void curve_leave(Store *store, uint32_t id, enum p2pkv_reason reas
     if (reason != P2PKV_EVICTED && reason != P2PKV_OVERWRITTEN)
         curve_note(store, id, USE_END);
 }
+
+/* -- loads.c */
+
+/* Returns true if the value was prefetched and has not been read. A reader of shared memory only
+ * sets the reference bit, so nothing else may set or clear that bit without asking this first. */
+bool is_awaited(Store *store, uint32_t id);
 
 /* -- shares.c */
 

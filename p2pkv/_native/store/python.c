@@ -562,3 +562,19 @@ METHOD(commit_load) {
 METHOD(end_load) {
     p2pkv_load_end(store, (void *)(uintptr_t)number(c));
 }
+
+METHOD(await_load) {
+    p2pkv_load_await(store, (void *)(uintptr_t)number(c), &c->out);
+}
+
+METHOD(still_awaited) {
+    size_t bytes = 0;
+    const uint8_t *refs = p2pkv_unpack_bytes(&c->in, &bytes);
+    bool gives_up = number(c);
+    if (!c->in.failed)
+        give(c, p2pkv_still_awaited(store, refs, bytes / sizeof(p2pkv_ref), gives_up));
+}
+
+METHOD(note_waiting_loads) {
+    store->tier.waiting_load_bytes = number(c);
+}

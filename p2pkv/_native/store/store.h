@@ -513,6 +513,12 @@ void p2pkv_invalidate_prefix_on_disk(struct p2pkv_store *store, const struct p2p
 void p2pkv_settle(const struct p2pkv_store *store);
 bool p2pkv_is_settled(const struct p2pkv_store *store);
 
+/* Returns true if the key has a block on disk, and then adds its size to `*bytes`. */
+bool p2pkv_add_size_on_disk(const struct p2pkv_store *store, const struct p2pkv_key *key,
+                            uint64_t *bytes, uint64_t now);
+/* Estimates how long a get would wait for so many bytes from disk. */
+uint64_t p2pkv_load_ns(const struct p2pkv_store *store, uint64_t bytes);
+
 /* A load brings blocks from disk into memory, by the five calls below in their order. Once it is
  * started and all blocks are read, its address is written to `pipe`. It holds references to the
  * values until it ends. `p2pkv_load_new` returns NULL if there is no memory. */
@@ -526,6 +532,13 @@ void p2pkv_load_start(struct p2pkv_store *store, struct p2pkv_load *load);
  * have the store's lock in between. */
 void p2pkv_load_commit(struct p2pkv_store *store, struct p2pkv_load *load, uint64_t now);
 void p2pkv_load_end(struct p2pkv_store *store, struct p2pkv_load *load);
+/* Has eviction pass over the values of a committed load until they are read, unless it finds no
+ * others. Appends their refs to `out`, as bytes. */
+void p2pkv_load_await(struct p2pkv_store *store, const struct p2pkv_load *load,
+                      struct p2pkv_packer *out);
+/* Returns true if any of those refs still awaits its reader. With `gives_up`, none does any more. */
+bool p2pkv_still_awaited(struct p2pkv_store *store, const uint8_t *refs, size_t count,
+                         bool gives_up);
 
 /* Returns the first inconsistency among index, extents, rings and metrics, or NULL. It is slow, and
  * meant for tests. */

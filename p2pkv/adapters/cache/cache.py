@@ -46,6 +46,7 @@ from p2pkv.config import CacheConfig
 from p2pkv.errors import DeadlineExceeded, InvalidArgument, OutOfRange, P2PKVError, Unreachable
 from p2pkv.host.finalizers import aside, watch
 from p2pkv.operations.arguments import OFFSET_MAX, Key
+from p2pkv.operations.deferred_loads import deferred_loads
 from p2pkv.protocol.wire import COST_US_MAX
 
 log = logs.logger(__name__)
@@ -211,9 +212,13 @@ class Cache:
     def match(self, keys: Sequence[Key], *, request: Hashable = None) -> int:
         """Returns how many keys from the start are there without a gap.
 
-        It works like ``exists``.
+        It works like ``exists``, but brings nothing behind the gap up from disk.
         """
-        return hits_from_start(self._exists(keys, request))
+        with deferred_loads() as on_disk:
+            hits = hits_from_start(self._exists(keys, request))
+        if on_disk and (cold := [key for key in keys[:hits] if as_bytes(key) in on_disk]):
+            self.submit_prefetch(cold)
+        return hits
 
     def _exists(
         self, keys: Sequence[Key], request: Hashable, within: float | None = None

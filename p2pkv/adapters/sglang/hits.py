@@ -73,6 +73,14 @@ def served(there: Sequence[bool], pool: WantedPool) -> set[int] | None:
     return lengths
 
 
+def needed(pool: WantedPool, pages: int) -> range:
+    """Returns the pages of a pool that a hit of so many pages loads."""
+    if pool.policy == TRAILING_PAGES:
+        return range(max(0, pages - max(1, pool.trailing)), pages)
+    block = max(1, pool.block) if pool.policy == BLOCK_GROUPS else 1
+    return range(block - 1, pages, block)
+
+
 def whole(flags: Sequence[bool], each: int) -> list[bool]:
     """Returns for each page whether all of its ``each`` values are there."""
     return [all(flags[i : i + each]) for i in range(0, len(flags), each)]
@@ -83,4 +91,4 @@ def leading(there: Sequence[bool]) -> int:
     return next((i for i, is_there in enumerate(there) if not is_there), len(there))
 
 
-__all__ = ["NOTHING", "Hits", "WantedPool", "fold", "leading", "served", "whole"]
+__all__ = ["NOTHING", "Hits", "WantedPool", "fold", "leading", "needed", "served", "whole"]

@@ -211,6 +211,10 @@ class PageLocator:
             by_tag.setdefault(key.partition(b"}")[0], []).append(key)
         return [PromptSpan(some[0], some[-1], some.copy) for some in by_tag.values()]
 
+    def last_keys(self, span: PageSpan) -> list[bytes]:
+        """Returns the key that each value had last, or empty bytes if that is forgotten."""
+        return [last.key if last else b"" for last in self._recall(span.piece_names())]
+
     def last_key(self, span: PageSpan) -> bytes:
         """Returns the key that the first value had last, or else its hashed one."""
         last = self._recall(span.piece_names())[0]

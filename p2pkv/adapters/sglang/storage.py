@@ -39,6 +39,7 @@ from p2pkv.adapters.sglang.options import read
 from p2pkv.adapters.sglang.page_checks import PageCheck
 from p2pkv.adapters.sglang.pages import Pages, as_buffer, buffers, page_tokens, pages_of
 from p2pkv.errors import ConfigError, P2PKVError
+from p2pkv.operations.deferred_loads import deferred_loads
 from p2pkv.operations.prompts import PromptSpan
 
 with engine_versions.importing("sglang"):
@@ -257,8 +258,10 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         pool = pools.get(KV)
         if pool is None or not pages:
             return len(pages) if self._counts_only else 0
-        found = hits.leading(self._exists([pool.span(pages, ahead)], from_start=True))
-        found //= len(pool.keys)
+        span = pool.span(pages, ahead)
+        with deferred_loads() as on_disk:
+            found = hits.leading(self._exists([span], from_start=True)) // len(pool.keys)
+        self._prefetch(span, range(found), on_disk)
         if ahead and found < len(pages):  # its last question; SGLang asks for no page that it has
             self._touch_soon(pool.span(ahead, ()))
         return found
@@ -280,14 +283,25 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             self._cache.finished(request)
         return there
 
+    def _prefetch(self, span: PageSpan, pages: range, on_disk: set[bytes]) -> None:
+        """Brings these pages of a span up from disk, where its lookup has left them."""
+        if not on_disk:
+            return
+        keys = self._locator.last_keys(span) if self._by_host() else span.hashed_keys()
+        each = len(span.pieces)
+        if cold := [key for at, key in enumerate(keys) if at // each in pages and key in on_disk]:
+            self._cache.submit_prefetch(cold)
+
     def _touch_soon(self, span: PageSpan) -> None:
         def touch() -> None:
-            self._quietly("prefetch", partial(self._locator.touch, span), None)
+            with deferred_loads():  # The engine has these pages, and will not read them.
+                if self._by_host():
+                    self._locator.touch(span)
+                else:
+                    self._cache.present(span.hashed_keys(), prefetch=True)
 
-        if self._by_host():
-            self._cache.submit_lookup(Job(touch, lambda why: None), ahead=True)
-        else:
-            self._cache.submit_prefetch(span.hashed_keys())
+        job = Job(lambda: self._quietly("prefetch", touch, None), lambda why: None)
+        self._cache.submit_lookup(job, ahead=True)
 
     def batch_exists_v2(
         self, keys: list[str], pool_transfers: Any = None, extra_info: Any = None
@@ -317,12 +331,17 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         if KV in pools:
             asked.insert(0, KV)
         spans = [pools[name].span(pages, ahead) for name in asked]
-        there = self._exists(spans, from_start=all(w.policy == hits.ALL_PAGES for w in wanted))
+        with deferred_loads() as on_disk:
+            there = self._exists(spans, from_start=all(w.policy == hits.ALL_PAGES for w in wanted))
         rows, end = {}, 0
         for name, span in zip(asked, spans, strict=True):
             begin, end = end, end + len(pages) * len(span.pieces)
             rows[name] = hits.whole(there[begin:end], len(span.pieces))
-        return hits.fold(rows.get(KV, [self._counts_only] * len(pages)), rows, wanted)
+        found = hits.fold(rows.get(KV, [self._counts_only] * len(pages)), rows, wanted)
+        needed = {w.name: hits.needed(w, found.usable) for w in wanted}
+        for name, span in zip(asked, spans, strict=True):
+            self._prefetch(span, needed.get(name, range(found.usable)), on_disk)
+        return found
 
     # -- bytes, by index into the host pools
 

@@ -78,11 +78,11 @@ class RequestBlocks:
         """Returns the keys of these names of a group, those of a block's shards side by side."""
         return self._placer.keys(self._keys.chain(group, hashes), self._known[group.number], names)
 
-    def keys_of_hit(self, hashes: Sequence[bytes], tokens: int) -> list[bytes]:
-        """Returns the keys that a hit of so many tokens needs."""
+    def keys_of_hit(self, hashes: Sequence[bytes], tokens: int, start: int = 0) -> list[bytes]:
+        """Returns the keys that a hit of so many tokens needs, from the token ``start`` on."""
         keys: list[bytes] = []
         for group in self._layers.groups:
-            keys += self.keys(group, hashes, self._layers.needed(group, 0, tokens).names)
+            keys += self.keys(group, hashes, self._layers.needed(group, start, tokens).names)
         return keys
 
     def entry_keys(self, hashes: Sequence[bytes]) -> list[bytes]:

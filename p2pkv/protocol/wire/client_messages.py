@@ -97,6 +97,8 @@ class Exists(Body, frozen=True, forbid_unknown_fields=False):
     """This field has the meaning of ``Get.within_ms``."""
     any_copy: bool = False
     """If True, a node that may not serve a bucket still reports its write-once values."""
+    defers_loads: bool = False
+    """If True, an EXISTS with ``prefetch`` answers ON_DISK for the values that it would load."""
 
 
 class Matched(Body, frozen=True):

@@ -24,6 +24,7 @@ from p2pkv.adapters.vllm.request_blocks import RequestBlocks
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.clock import MILLISECOND_NS
 from p2pkv.errors import DeadlineExceeded, P2PKVError
+from p2pkv.operations.deferred_loads import deferred_loads
 
 FRESH_NS = 250 * MILLISECOND_NS
 """An answer is renewed when it is this old, and serves until it is twice as old."""
@@ -345,13 +346,14 @@ class Lookups:
         # A hit of a hybrid model needs few of these blocks. The others are not to count as used,
         # nor to be read from disk.
         within = question.within_s if layers.plain else None
-        there = blocks.find(
-            question.hashes,
-            question.own_tokens,
-            recalls=not question.asks_all,
-            prefetch=layers.plain,
-            within=within,
-        )
+        with deferred_loads() as on_disk:
+            there = blocks.find(
+                question.hashes,
+                question.own_tokens,
+                recalls=not question.asks_all,
+                prefetch=layers.plain,
+                within=within,
+            )
         _measure(found, there)
         found.there, found.saved_tokens = blocks.needing_no_save(there), found.stored_tokens
         if found.there is not there:
@@ -368,10 +370,8 @@ class Lookups:
         length = len(question.hashes) * layers.hash_tokens // layers.block_tokens
         hits = (found.full_prefix if layers.plain else found.tokens) // layers.block_tokens
         found.uncounted = [True] * hits + [errors.get(at, False) for at in range(hits, length)]
-        if not layers.plain:
-            ends = found.tokens, question.hinted_tokens
-            if keys := hinted.keys_of_hits(blocks, layers, question.hashes, ends):
-                self._cache.submit_prefetch(keys)
+        if keys := _to_prefetch(found, on_disk):
+            self._cache.submit_prefetch(keys)
 
     def _end(self, found: Found, begin: float) -> None:
         seconds, unavailable = time.perf_counter() - begin, int(not found.complete)
@@ -379,6 +379,20 @@ class Lookups:
         self._tally.add(lookups=1, lookups_unavailable=unavailable, lookup_seconds=seconds)
         found.answered_in = self._step
         found.ready.set()
+
+
+def _to_prefetch(found: Found, on_disk: set[bytes]) -> list[bytes]:
+    """Returns the keys of the hit that are yet to be marked, or to be brought up from disk."""
+    question, layers = found.question, found.question.layers
+    if layers.plain and not on_disk:
+        return []
+    if layers.plain and not question.hinted_tokens:
+        own = question.own_tokens - question.own_tokens % layers.block_tokens
+        keys = found.blocks.keys_of_hit(question.hashes, found.tokens, own)
+    else:
+        ends = found.tokens, question.hinted_tokens
+        keys = hinted.keys_of_hits(found.blocks, layers, question.hashes, ends)
+    return [key for key in keys if key in on_disk] if layers.plain else keys
 
 
 def _measure(found: Found, there: Presence) -> None:

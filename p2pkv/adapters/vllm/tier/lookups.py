@@ -16,8 +16,11 @@ from queue import SimpleQueue
 from typing import Any
 
 from p2pkv import clock
-from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.cache import Cache, NotAsked
+from p2pkv.adapters.cache.job_pool import Job
+from p2pkv.adapters.cache.outcomes import attempt, hits_from_start
 from p2pkv.adapters.vllm.tier.requests import GROUP_BYTES
+from p2pkv.operations.deferred_loads import deferred_loads
 
 REQUESTS_MAX = 16
 """No further request is looked up while so many wait for their lookups."""
@@ -103,8 +106,30 @@ class TierLookups:
         def done(outcomes: list[Any]) -> None:
             self._answers.put((lookup, chunks, outcomes))
 
-        if not self._cache.submit_exists(self._keys_of(chunks), done, request=lookup.request):
-            done([False] * len(chunks))
+        def run() -> None:
+            done(attempt(keys, lambda: self._look_up(lookup.request, chunks, keys)))
+
+        keys = self._keys_of(chunks)
+        self._cache.submit_lookup(Job(run, lambda why: done([NotAsked(why)] * len(chunks))))
+
+    def _look_up(self, request: str, chunks: list[bytes], keys: list[bytes]) -> list[Any]:
+        """Runs on a thread of the cache, and prefetches the hit of the first group of layers.
+
+        vLLM walks through full attention first. Only it knows which few chunks of windows and
+        states go with that hit, so those come with their load.
+        """
+
+        def ask(within: float | None) -> tuple[list[bytes], list[Any]]:
+            return keys, self._cache.present(keys, prefetch=True, within=within)
+
+        with deferred_loads() as on_disk:
+            outcomes = self._cache.exists_by(ask, len(keys), request)
+        if on_disk:
+            group = chunks[0][-GROUP_BYTES:]
+            leading = zip(chunks, keys[: hits_from_start(outcomes)], strict=False)
+            if cold := [key for chunk, key in leading if chunk.endswith(group) and key in on_disk]:
+                self._cache.submit_prefetch(cold)
+        return outcomes
 
     def _take_answers(self) -> None:
         while not self._answers.empty():

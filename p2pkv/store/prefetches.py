@@ -1,0 +1,141 @@
+"""Decides which prefetched blocks are loaded next.
+
+Prefetches are cut into pieces, which take their turns in the order of their arrival. A loaded value
+is *awaited* until somebody reads it, and eviction passes over it meanwhile. Awaited values take a
+limited part of the memory, so the queue advances only as fast as its hits are read.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable, Mapping
+from itertools import accumulate, filterfalse
+from typing import Any, Final
+
+import msgspec
+
+from p2pkv.clock import SECOND_NS
+from p2pkv.store.objects import extent_bytes
+
+PIECE_BYTES_MAX: Final = 16 << 20
+"""A piece has at most this many bytes, since a get of any of its blocks waits for all of them."""
+PIECE_KEYS_MAX: Final = 1024
+"""A piece has at most this many blocks, which take the event loop a few milliseconds."""
+PIECES_MIN: Final = 8
+"""The memory for awaited values has room for at least this many pieces."""
+QUEUED_KEYS_MAX: Final = 1 << 18
+"""At most this many blocks wait for their turn. Further ones are left to their gets."""
+TIMEOUT_NS: Final = 60 * SECOND_NS
+"""A piece waits this long for its turn, and as long for its reader, whose request may be gone."""
+CHECKS_MAX: Final = 128
+"""One search for pieces that have been read checks at most this many."""
+
+Place = tuple[int, bytes]
+"""A place is a bucket and a key."""
+
+
+class Piece(msgspec.Struct, eq=False):
+    """Consecutive blocks of one prefetch, with the bytes that they take in memory."""
+
+    sizes: dict[Place, int]
+    size: int
+    deadline: int
+    following: Piece | None = None
+    is_awaited: bool = False
+
+
+class Prefetches:
+    """Awaited values take up to ``limit_bytes``. ``ahead_bytes`` are read ahead of a get."""
+
+    def __init__(self, call: Callable[..., Any], limit_bytes: int, ahead_bytes: int) -> None:
+        self._call = call
+        self._limit_bytes, self._ahead_bytes = limit_bytes, ahead_bytes
+        self._piece_bytes = min(PIECE_BYTES_MAX, limit_bytes // PIECES_MIN)
+        self._queued: OrderedDict[Piece, None] = OrderedDict()
+        self._urgent: deque[Piece] = deque()
+        self._piece_of: dict[Place, Piece] = {}
+        """This has every block from when it is queued until its load has ended."""
+        self._awaited: deque[tuple[bytes, int, int]] = deque()
+        """The packed refs, the size and the deadline of each loaded piece that may be unread."""
+        self._awaited_bytes = 0
+
+    @property
+    def pending(self) -> bool:
+        """True while pieces wait for their turn or for their reader."""
+        return bool(self._piece_of or self._awaited)
+
+    def add(self, sizes: Mapping[Place, int], now: int) -> None:
+        """Queues the blocks that are not queued yet, as far as there is room."""
+        places = list(filterfalse(self._piece_of.__contains__, sizes))
+        del places[QUEUED_KEYS_MAX - len(self._piece_of) :]
+        extent_of = {size: extent_bytes(size) for size in set(sizes.values())}
+        extents = [extent_of[sizes[place]] for place in places]
+        offsets = list(accumulate(extents, initial=0))
+        start, previous = 0, None
+        while start < len(places):
+            fitting = bisect_right(offsets, offsets[start] + self._piece_bytes) - 1
+            end = min(max(fitting, start + 1), start + PIECE_KEYS_MAX)
+            own = dict(zip(places[start:end], extents[start:end], strict=True))
+            piece = Piece(own, offsets[end] - offsets[start], now + TIMEOUT_NS)
+            if previous:
+                previous.following = piece
+            self._queued[piece] = None
+            self._piece_of.update(dict.fromkeys(own, piece))
+            start, previous = end, piece
+
+    def read_ahead(self, places: Iterable[Place]) -> None:
+        """Lets the pieces of a get's blocks pass the queue, and some that follow them.
+
+        Their reader has come out of turn, and its gets alone would not keep all drives busy.
+        """
+        for piece in dict.fromkeys(map(self._piece_of.get, places)):
+            left = self._ahead_bytes
+            while piece and left > 0:
+                if piece in self._queued:
+                    del self._queued[piece]
+                    self._urgent.append(piece)
+                left -= max(piece.size, self._piece_bytes)
+                piece = piece.following
+
+    def take(self) -> Piece | None:
+        """Returns the piece that may be loaded now, if any. ``loaded`` must follow."""
+        if self._urgent:
+            piece = self._urgent.popleft()
+        elif self._queued and self._fits(next(iter(self._queued))):
+            piece, _ = self._queued.popitem(last=False)
+        else:
+            return None
+        if self._fits(piece):
+            piece.is_awaited = True
+            self._awaited_bytes += piece.size
+        return piece
+
+    def _fits(self, piece: Piece) -> bool:
+        return not self._awaited_bytes or self._awaited_bytes + piece.size <= self._limit_bytes
+
+    def loaded(self, piece: Piece, load_address: int, now: int) -> None:
+        """Notes that the piece's load has been committed."""
+        self._forget(piece)
+        if piece.is_awaited:
+            refs = self._call("await_load", load_address)
+            self._awaited.append((refs, piece.size, now + TIMEOUT_NS))
+
+    def _forget(self, piece: Piece) -> None:
+        for place in piece.sizes:
+            del self._piece_of[place]
+
+    def tidy(self, now: int) -> None:
+        """Drops some of the pieces that have been read, or have waited too long."""
+        dropped = 0
+        while self._queued and next(iter(self._queued)).deadline <= now:
+            piece, _ = self._queued.popitem(last=False)
+            self._forget(piece)
+            if (dropped := dropped + len(piece.sizes)) >= 8 * PIECE_KEYS_MAX:
+                return  # No room is made before the other overdue pieces are gone too.
+        for _ in range(min(CHECKS_MAX, len(self._awaited))):
+            refs, size, deadline = self._awaited.popleft()
+            if self._call("still_awaited", refs, int(deadline <= now)):
+                self._awaited.append((refs, size, deadline))
+            else:
+                self._awaited_bytes -= size
