@@ -31,18 +31,19 @@ class PromptOffer(NamedTuple):
     """All ranks that offer shards of the prompt give it the same name."""
     has_returned: bool
     spans: Sequence[PromptSpan]
+    to_backups: bool = False
+    """If True, the offer goes to the backups of the spans, and not to their primaries."""
 
 
 def offer(ctx: CallContext, prompt: PromptOffer, behind: Container[Member]) -> Operation[bool]:
-    """Returns True if all primaries among the nodes that are ``behind`` have taken the prompt.
+    """Returns True if the prompt's nodes have taken it. Only those that are ``behind`` are asked.
 
     If one declines, or has lost a part, the others write nothing either.
     """
     table, tenant = ctx.router.table, ctx.router.tenant
     if table is None:
         return False
-    held, primaries = _by_node(prompt.spans, table, tenant)
-    held = {node: spans for node, spans in held.items() if node in behind}
+    held = {n: spans for n, spans in _by_node(prompt, table, tenant).items() if n in behind}
     requests = []
     for node, spans in held.items():
         sample = spans[: ctx.limits.batch_keys_max // 2]
@@ -51,27 +52,25 @@ def offer(ctx: CallContext, prompt: PromptOffer, behind: Container[Member]) -> O
         requests.append(Request(node, Kind.PROMPT, body))
     answers = (yield Exchange(requests, ctx.deadline)) if requests else []
     wanted = {node: _wanted(held[node], answer) for node, answer in zip(held, answers, strict=True)}
-    if any(spans is None and node in primaries for node, spans in wanted.items()):
+    if None in wanted.values():
         return False
-    for node in sorted(wanted, key=lambda node: node not in primaries):
-        if not (yield from _list(ctx, node, wanted[node] or ())) and node in primaries:
+    for node, some in wanted.items():
+        if some and not (yield from _list(ctx, node, some)):
             return False
     return True
 
 
 def _by_node(
-    spans: Iterable[PromptSpan], table: RoutingTable, tenant: bytes
-) -> tuple[dict[Member, list[PromptSpan]], set[Member | None]]:
-    """Returns the spans of which each node has a copy, and the nodes that are a primary of one."""
+    prompt: PromptOffer, table: RoutingTable, tenant: bytes
+) -> dict[Member, list[PromptSpan]]:
     held: dict[Member, list[PromptSpan]] = {}
-    primaries = set()
-    for span in spans:
+    for span in prompt.spans:
         bucket = ring.bucket_of(tenant + span.first, table.bucket_count)
-        primaries.add(table.owner(bucket))
-        for index in (table.owners[bucket], *(table.backups[bucket] if table.backups else ())):
+        backups = table.backups[bucket] if table.backups else []
+        for index in backups if prompt.to_backups else [table.owners[bucket]]:
             if index >= 0:
                 held.setdefault(table.members[index], []).append(span)
-    return held, primaries
+    return held
 
 
 def _statuses(answer: Answer) -> bytes | None:

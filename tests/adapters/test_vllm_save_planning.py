@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from vllmside import BLOCK, FINGERPRINT, FULL, PLAIN, Pool, Store, chain, request, scheduling_of
 
 from p2pkv.adapters.keys import Fingerprint
+from p2pkv.adapters.placement.offers import OfferSender
 from p2pkv.adapters.vllm.identity.block_names import BlockNames, ByContent
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.adapters.vllm.options import Options
@@ -101,6 +102,21 @@ def test_windows_are_saved_at_the_ends_of_prompt_and_answer_and_at_the_interval(
     saved = Engine(windowed(retention)).serve(prompt(chain(10)), chain(16))
     assert windows(saved) == kept
     assert [block for block in saved if block < 30] == list(range(16))
+
+
+def test_a_disk_is_offered_the_prompt_when_it_is_saved_and_later_the_answer(monkeypatch):
+    offered = []
+
+    def submit(_, describe):
+        offered.append([key for span in describe().spans for key in span.keys()])  # noqa: SIM118
+
+    monkeypatch.setattr(OfferSender, "are_wanted", True)
+    monkeypatch.setattr(OfferSender, "submit", submit)
+    engine = Engine(windowed())
+    engine.serve(prompt(chain(10)), chain(16))
+    full, window = (engine.scheduling._keys.of(group, chain(16)) for group in (FULL, WINDOW))
+    assert offered[0] == full[:10] + window[7:10]
+    assert offered[-1] == full + window[7:10] + window[14:]
 
 
 def test_a_prompt_that_ends_with_a_block_keeps_the_window_before_its_last_token_too():

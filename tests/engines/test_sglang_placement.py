@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -16,6 +17,7 @@ from test_sglang import Rank, after, equal, transfer
 from untimed import FOREVER_S
 
 from p2pkv.adapters.cache import Reason
+from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.sglang import locator
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for
@@ -132,6 +134,39 @@ def test_pages_are_saved_where_a_hint_awaits_them(ranks: Any, host: str) -> None
     assert rank.storage.batch_exists(hashes(), hinted) == 0
     size = sum(page.nbytes for page in save(rank, [], hashes()))
     wait_for(lambda: rank.storage.figures()["retained_bytes_total"] == size, "not retained")
+
+
+def test_a_disk_with_a_spent_budget_takes_a_prompt_of_all_ranks(etcd: Any, tmp_path: Any) -> None:
+    disk = {"disk_path": str(tmp_path), "disk_limit": 256 << 20, "disk_writes_per_day": 1e-6}
+    with ExitStack() as stack:
+        cluster = stack.enter_context(Cluster(1, etcd=etcd, replication_factor=1, **disk))
+        configs = ({"tp_size": 2, "tp_rank": rank} for rank in range(2))
+        both = [stack.enter_context(closing(Rank(cluster, config=config))) for config in configs]
+        filled = [rank.fill(1) for rank in both]
+
+        def save_two_batches(name: str) -> None:
+            pages = [f"{name} {page}" for page in range(2 * PAGES)]
+            for rank, mine in zip(both, filled, strict=True):
+                paused = threading.Event()  # However slow the machine, the batches are one prompt.
+                rank.storage._cache.offer_pool.submit(Job(paused.wait, str), 0)
+                for at in (0, PAGES):
+                    rank.storage.batch_set_v1(pages[at : at + PAGES], mine, after(pages[:at]))
+                paused.set()
+            assert all(rank.storage._cache.offer_pool.idle(FOREVER_S) for rank in both)
+
+        def written() -> float:
+            (node,) = both[0].storage._cache.client.stats().values()
+            return node.figures["disk_written_total"]
+
+        with mock.patch.object(locator.RankOffers, "add"):
+            save_two_batches("spends the budget")
+        for survey in (rank.storage._cache.survey for rank in both):
+            wait_for(lambda survey=survey: survey.ask() or survey.behind)
+        before = written()
+        save_two_batches("taken")
+        wait_for(lambda: written() == before + 2 * 2 * PAGES)
+        save_two_batches("declined")
+        assert written() == before + 2 * 2 * PAGES
 
 
 def mla_rank(ranks: Any, rank: int, **options: Any) -> Any:

@@ -418,6 +418,37 @@ def test_a_tenants_engine_saves_in_its_zone_while_its_node_drains(etcd, stack, e
     assert cluster.owned("a")
 
 
+@pytest.mark.parametrize("copies", [1, 2])
+def test_disks_with_a_spent_budget_take_a_tenants_prompt_whole_or_not_at_all(
+    etcd, stack, engine, tmp_path, copies
+):
+    key = key_file(tmp_path / "key", NEW)
+    cluster = Cluster(0, etcd=etcd, key_file=key, replication_factor=copies)
+    disk = {"disk_limit": 256 << 20, "disk_writes_per_day": 1e-6}
+    on_hosts(stack.enter_context(cluster), lambda host: disk | {"disk_path": str(tmp_path / host)})
+    tenant, kv = str(cluster.add_tenant("team")), stack.enter_context(cluster.client())
+    a, b, c = engines = [engine(cluster, host, key_file=tenant) for host in "abc"]
+
+    def written():
+        assert all(each.cache.offer_pool.idle(FOREVER_S) for each in engines)
+        return sum(node.figures["disk_written_total"] for node in kv.stats().values())
+
+    with mock.patch.object(placer.OfferSender, "submit"):
+        for each, name in zip(engines, "abc", strict=True):
+            each.serve(prompt(10, name))
+    for survey in (a.cache.survey, b.cache.survey):
+        wait_for(lambda survey=survey: survey.ask() or len(survey.behind) == 3)
+    before = written()
+    with mock.patch.object(placer.OfferSender, "submit"):
+        if copies == 1:
+            a.serve(prompt(RUN // 2))
+        c.serve(prompt(10, "declined"))
+    # With one copy, the prompt's start lies on another host. Backups get it with a later offer.
+    wait_for(lambda: b.serve(prompt(30)) and written() == before + copies * 2 * 30)
+    b.serve(prompt(20, "declined"))
+    assert written() == before + copies * 2 * 30
+
+
 def test_a_tenants_full_node_overflows_and_its_disk_keeps_blocks_and_entries(
     etcd, stack, engine, tmp_path
 ):

@@ -143,7 +143,7 @@ def test_listing_blocks_without_a_verdict_runs_up_no_endless_debt(spent):
         keys += (some := spent.save(b"%d" % number, 50))
         spent.statuses(Kind.PROMPT, wire.Prompt(some))
         spent.run()
-    assert 100 <= spent.on_disk(keys) <= 260
+    assert 100 <= spent.on_disk(keys) <= 1024 * KIB // len(VALUE)
 
 
 def test_slow_drives_take_whole_prompts_until_they_keep_up_again():

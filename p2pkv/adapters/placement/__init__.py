@@ -9,6 +9,7 @@ puts into the tag for that is the *home* of the blocks. ``adapters.nodes`` choos
     probes         where a lookup asks
     recent         the runs that need no lookup for now
     homes          which home puts a run on a chosen node
+    offers         offers saved prompts to disks that cannot take every block
     relay          brings a remote hit to a host once for all its ranks
     relay_buffers  the memory through which the relay copies
 """

@@ -6,7 +6,7 @@ import threading
 import time
 from bisect import bisect_left
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import compress, groupby
@@ -29,11 +29,12 @@ from p2pkv.adapters.placement.homes import (
     home_in,
     home_on,
 )
+from p2pkv.adapters.placement.offers import OfferSender
 from p2pkv.adapters.placement.probes import BlockProbe, ProbePlan, Search
 from p2pkv.adapters.placement.recent import RecentRuns
 from p2pkv.errors import P2PKVError, Unreachable
 from p2pkv.operations.hits_only import Unconfirmed
-from p2pkv.operations.prompts import PromptOffer, PromptSpan
+from p2pkv.operations.prompts import PromptSpan
 from p2pkv.operations.routing import RoutingTable
 from p2pkv.types import Member
 
@@ -87,6 +88,7 @@ class Placer:
         self._ttl_s = ttl_s
         self._overflows = overflows
         self._repairs = repairs
+        self.offers = OfferSender(cache, by_host=by_host)
         self._recent = RecentRuns()
         self._successors = Successors()
         self._replacing_since: int | None = None
@@ -286,14 +288,6 @@ class Placer:
                 keys += [key for at in part for key in chain.keys(at, at + 1, home)]
         return keys
 
-    def are_local(self, keys: Sequence[bytes]) -> list[bool]:
-        return self._cache.host.has(keys)
-
-    def are_in_local_memory(self, keys: Sequence[bytes]) -> list[bool]:
-        return self._cache.host.has_in_memory(keys)
-
-    # -- offering prompts to disks that are behind, which ``store.prompts`` explains
-
     def spans_to_offer(
         self, chain: Chain, known: Whereabouts, positions: Sequence[int]
     ) -> Iterator[PromptSpan]:
@@ -301,23 +295,11 @@ class Placer:
             first, last = (chain.keys(at, at + 1, home) for at in (part[0], part[-1]))
             yield PromptSpan(first[0], last[-1], partial(self.keys, chain, known, part))
 
-    @property
-    def wants_offers(self) -> bool:
-        """Returns True if some disk takes blocks only when their prompt is offered."""
-        return self.by_host and bool(self._cache.survey.behind)
+    def are_local(self, keys: Sequence[bytes]) -> list[bool]:
+        return self._cache.host.has(keys)
 
-    def offer(self, describe: Callable[[], PromptOffer | None]) -> None:
-        """Has a thread of the cache describe a prompt and offer it. A full queue drops it."""
-        cache = self._cache
-
-        def run() -> None:
-            with suppress(P2PKVError):
-                if prompt := describe():
-                    nodes = cache.survey.behind.difference(cache.survey.silent, cache.failing_nodes)
-                    timeout = cache.config.transfer_timeout_s
-                    cache.client.offer_prompt(prompt, nodes, timeout=timeout)
-
-        cache.offer_pool.submit(Job(run, lambda why: None), 0)
+    def are_in_local_memory(self, keys: Sequence[bytes]) -> list[bool]:
+        return self._cache.host.has_in_memory(keys)
 
     # -- saving
 

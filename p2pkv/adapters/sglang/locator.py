@@ -102,7 +102,7 @@ class PageLocator:
         self._cache = cache
         self._placer = Placer(cache, by_host=True, ttl_s=ttl_s)
         self._placer_of_retained = Placer(cache, by_host=True, ttl_s=ttl_s, overflows=False)
-        self.offers = RankOffers(self._placer)
+        self.offers = RankOffers(self._placer.offers)
         self.page_tokens = 1
         """The tokens that the name of a page stands for, in all pools."""
         self._lock = threading.Lock()

@@ -12,7 +12,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from p2pkv.adapters.placement.placer import Placer
+from p2pkv.adapters.placement.offers import OfferSender
 from p2pkv.adapters.sglang.identity import page_hash
 from p2pkv.operations.prompts import PromptOffer, PromptSpan
 
@@ -27,8 +27,8 @@ SpansOf = Callable[[Sequence[str]], list[PromptSpan]]
 class RankOffers:
     """Any thread may use it."""
 
-    def __init__(self, placer: Placer) -> None:
-        self._placer = placer
+    def __init__(self, sender: OfferSender) -> None:
+        self._sender = sender
         self._lock = threading.Lock()
         self._waiting: OrderedDict[str, tuple[float, list[str]]] = OrderedDict()
         """When each prompt is due, and its pages, by the last of them."""
@@ -49,14 +49,14 @@ class RankOffers:
 
     def add(self, ahead: Sequence[str], pages: Sequence[str], spans_of: SpansOf) -> None:
         """Plans the offer of a prompt whose last ``pages`` have just been saved."""
-        if not (pages and self._placer.wants_offers):
+        if not (pages and self._sender.are_wanted):
             return
         due = time.monotonic() + QUIET_S
         with self._lock:
             self._waiting[pages[-1]] = due, [*ahead, *pages]
             if len(self._waiting) > PAGES_MAX:
                 self._waiting.popitem(last=False)
-        self._placer.offer(partial(self._describe, pages[-1], due, spans_of))
+        self._sender.submit(partial(self._describe, pages[-1], due, spans_of))
 
     def _describe(self, last: str, due: float, spans_of: SpansOf) -> PromptOffer | None:
         time.sleep(max(0.0, due - time.monotonic()))

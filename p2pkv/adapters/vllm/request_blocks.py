@@ -104,7 +104,7 @@ class RequestBlocks:
 
     @property
     def wants_offers(self) -> bool:
-        return self._placer.wants_offers
+        return self._placer.offers.are_wanted
 
     def offer(
         self, hashes: Sequence[bytes], tokens: int, ends: Sequence[int], has_returned: bool
@@ -119,7 +119,7 @@ class RequestBlocks:
                 spans += self._placer.spans_to_offer(chain, known, names)
             return PromptOffer(hashes[-1], has_returned, spans)
 
-        self._placer.offer(describe)
+        self._placer.offers.submit(describe)
 
     def _worth_keeping(self, group: LayerGroup, tokens: int, ends: Sequence[int]) -> list[int]:
         layers, known = self._layers, self._known[group.number]

@@ -1,0 +1,51 @@
+"""Offers saved prompts to disks that are behind. ``store.prompts`` has the nodes' rule."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+from p2pkv import clock
+from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.cache.job_pool import Job
+from p2pkv.errors import P2PKVError
+from p2pkv.operations.prompts import PromptOffer
+
+BACKUPS_LAG_NS = clock.seconds(2)
+"""A backup commits the last blocks only when it next hears from their primary. So it gets a taken
+prompt along with the first offer after this time."""
+LAGGING_MAX = 256
+
+
+class OfferSender:
+    """Any thread may use it. Only blocks that are placed ``by_host`` wait for an offer."""
+
+    def __init__(self, cache: Cache, *, by_host: bool) -> None:
+        self._cache = cache
+        self._by_host = by_host
+        self._for_backups: deque[tuple[int, PromptOffer]] = deque(maxlen=LAGGING_MAX)
+
+    @property
+    def are_wanted(self) -> bool:
+        return self._by_host and bool(self._cache.survey.behind)
+
+    def submit(self, describe: Callable[[], PromptOffer | None]) -> None:
+        """Has a thread of the cache describe a prompt and offer it. A full queue drops it."""
+        self._cache.offer_pool.submit(Job(partial(self._run, describe), lambda why: None), 0)
+
+    def _run(self, describe: Callable[[], PromptOffer | None]) -> None:
+        with suppress(P2PKVError):
+            while self._for_backups and self._for_backups[0][0] <= clock.monotonic():
+                self._send(self._for_backups.popleft()[1])
+            prompt, table = describe(), self._cache.client.router.table
+            if prompt and self._send(prompt) and table and table.backups:
+                # Second copies must not lose out to the new prompts of the backups' own hosts.
+                prompt = prompt._replace(to_backups=True, has_returned=True)
+                self._for_backups.append((clock.monotonic() + BACKUPS_LAG_NS, prompt))
+
+    def _send(self, prompt: PromptOffer) -> bool:
+        cache = self._cache
+        nodes = cache.survey.behind.difference(cache.survey.silent, cache.failing_nodes)
+        return cache.client.offer_prompt(prompt, nodes, timeout=cache.config.transfer_timeout_s)
