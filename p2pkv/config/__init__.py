@@ -369,8 +369,8 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     rating (DWPD). 0 means no limit."""
     disk_index_limit_bytes: Bytes = 0
     """The most memory for the disk tier's index, which takes 48 bytes for each value. 0 means
-    1/1024 of ``disk_limit``, and at least 128 MiB. Raise it if values are smaller than 48 KiB on
-    average."""
+    1/768 of ``disk_limit`` (1/1024 for a tier from before 0.6), and at least 128 MiB. Raise it if
+    values are smaller than 36 KiB on average."""
     disk_wipe: bool = False
     """Lets the node erase a disk tier that it cannot use, such as that of another cluster. Without
     it, the node refuses to start in that case."""

@@ -15,6 +15,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import ExitStack, closing, contextmanager, suppress
+from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Any, Final, NamedTuple
 
@@ -34,8 +35,9 @@ from p2pkv.host.node_lock import HostLock, NodeIdInUse
 log = logging.getLogger("p2pkv.node")
 
 FIRST_FORMAT: Final = 1
-FORMAT: Final = 2
-"""Only a disk that was reshaped has this format, so earlier releases open all others."""
+RESHAPED_FORMAT: Final = 2
+FORMAT: Final = 3
+"""A disk has the lowest format that can describe it, so that earlier releases open most disks."""
 IDENTITY, MARKS, SEGMENTS = "p2pkv.json", "p2pkv.marks", "p2pkv.segments"
 RECEIPT, HELD = "p2pkv.receipt", "p2pkv.held"
 NEW_IDENTITY, NEW_MARKS = f"{IDENTITY}.new", f"{MARKS}.new"
@@ -49,12 +51,16 @@ SPARE: Final = 256
 of 32 MiB."""
 TIMEOUT_NS: Final = 5 * clock.SECOND_NS
 """A drive that delays a sync for longer than this counts as failed."""
-BLOCKS_MAX: Final = 1 << 28
-"""The live bitmap of a new disk has bits for at most this many blocks."""
+BLOCKS_WANTED: Final = 1 << 28
+"""The live bitmap of a new disk has bits for about this many blocks, which leaves room to grow."""
+SEGMENT_BLOCKS_MIN: Final = SEGMENT_MAX // (32 << 10)
+"""A large disk gets more bits than that, so that blocks of 32 KiB still fill its segments."""
 ENTRIES_MAX: Final = 1 << 32
 """The links of the index can name this many blocks, which limits how far a disk can grow."""
-INDEX_DIVISOR: Final = 1024
-"""By default the index may take 1/INDEX_DIVISOR of the disk's limit in memory."""
+BUFFERED_MAX: Final = 32
+"""The index also names the blocks of fewer than this many segments that wait to be written."""
+INDEX_DIVISOR: Final = 768
+"""With 1/INDEX_DIVISOR of a new disk's limit, the index suffices for blocks of 36 KiB."""
 INDEX_MIN: Final = 128 << 20
 """By default the index may take this many bytes even if the disk is small."""
 
@@ -74,6 +80,19 @@ class DiskIdentity(_Versioned, frozen=True):
     device: int = 0
     places: tuple[Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)], ...] = ()
     """Once the disk was reshaped, this has the place of each slot of the ring."""
+    first_kept: Annotated[int, msgspec.Meta(ge=0, lt=1 << 48)] = 0
+    successors: tuple[int, ...] = ()
+    """Once a drive was added, this says which segments overwrite those from ``first_kept`` on."""
+    index_divisor: Annotated[int, msgspec.Meta(ge=1)] = 1024
+    """By default the index may take the limit divided by this. A disk keeps its divisor, because
+    its node was given memory for that."""
+
+    @property
+    def layout(self) -> reshaping.RingLayout:
+        return reshaping.RingLayout(self.places, self.first_kept, self.successors)
+
+    def index_bytes(self, limit_bytes: int) -> int:
+        return max(limit_bytes // self.index_divisor, INDEX_MIN)
 
     def __post_init__(self) -> None:
         shape = self.shape
@@ -83,6 +102,12 @@ class DiskIdentity(_Versioned, frozen=True):
             place % DEVICES_MAX >= shape.devices for place in self.places
         ):
             raise ValueError("the places do not fit the shape")
+        last = self.first_kept + len(self.successors) - 1
+        rising = all(
+            a < b for a, b in pairwise((last, *self.successors, last + shape.segments + 1))
+        )
+        if not rising or bool(self.first_kept) != bool(self.successors):
+            raise ValueError("the successors do not fit the shape")
 
 
 class Testimony(NamedTuple):
@@ -99,13 +124,15 @@ def shape_for(limit_bytes: int, devices: int, buckets: int) -> Shape:
         raise ConfigError(
             f"disk_path: {devices} directories, must be 1 to {DEVICES_MAX}", "disk_path"
         )
-    least, most = SEGMENTS_MIN * devices * SEGMENT_MIN, BLOCKS_MAX // 32 * SEGMENT_MAX
+    least, most = SEGMENTS_MIN * devices * SEGMENT_MIN, BLOCKS_WANTED // 32 * SEGMENT_MAX
     if not least <= limit_bytes <= most:
         raise ConfigError(f"disk_limit = {limit_bytes}: must be {least} to {most}", "disk_limit")
     size = _power_of_two(min(max(limit_bytes // SEGMENTS_WANTED, SEGMENT_MIN), SEGMENT_MAX))
     size += size // SPARE // PAGE * PAGE
     segments = limit_bytes // size
-    blocks = _power_of_two(min(size // 256, BLOCKS_MAX // segments, 1 << 16))
+    wanted = max(BLOCKS_WANTED // segments, SEGMENT_BLOCKS_MIN)
+    possible = min(size // 256, ENTRIES_MAX // (segments + BUFFERED_MAX), 1 << 16)
+    blocks = _power_of_two(min(wanted, possible))
     return Shape(buckets, devices, segments, size, blocks)
 
 
@@ -133,9 +160,10 @@ def open_disk(
     arguments. ``guarantees`` has by slot the fraction of a lowered limit that a tenant keeps.
     """
     per_day = min(math.ceil(writes_per_day * limit_bytes), 1 << 63)
-    index_bytes = index_limit_bytes or max(limit_bytes // INDEX_DIVISOR, INDEX_MIN)
     shape = shape_for(limit_bytes, len(paths), buckets)
-    identity = DiskIdentity(FIRST_FORMAT, cluster, node_id, secrets.token_hex(8), shape)
+    identity = DiskIdentity(
+        FIRST_FORMAT, cluster, node_id, secrets.token_hex(8), shape, index_divisor=INDEX_DIVISOR
+    )
     with _locked(paths, create=True) as (folders, held):
         found = {folder: _identity_of(folder) for folder in folders}
         for folder, its in found.items():
@@ -158,9 +186,12 @@ def open_disk(
             why = _why_outdated(whole, testimony or Testimony())
         if whole is None or is_new or why:
             _check_file_sizes(identity, folders)
+            if whole:
+                identity = replace(identity, index_divisor=whole[0].index_divisor)
             _create(identity, folders)
             opening = f"has dropped all its blocks: {why}" if why else "is new"
         else:
+            index_bytes = index_limit_bytes or whole[0].index_bytes(limit_bytes)
             _move_guaranteed(*whole, guarantees or {}, limit_bytes, index_bytes, per_day)
             folders = whole[1] + [folder for folder in folders if folder not in whole[1]]
             identity, opening = _reshape(whole[0], folders, limit_bytes), ""
@@ -171,7 +202,7 @@ def open_disk(
             bytes_per_s=bytes_per_s,
             bytes_per_day=per_day,
             uring=uring,
-            index_bytes_max=index_bytes,
+            index_bytes_max=index_limit_bytes or identity.index_bytes(limit_bytes),
         )
     lossy = bool(why) if opening else any(astuple(disk.losses()))
     level = logging.WARNING if lossy else logging.INFO
@@ -337,7 +368,10 @@ def _why_unfit(
     if (old.cluster, old.shape.buckets) != (wanted.cluster, wanted.shape.buckets):
         return "the tier is of another cluster, or of one that was founded in another etcd"
     size = old.shape.segment_bytes
-    least, most = SEGMENTS_MIN * size, (ENTRIES_MAX // old.shape.segment_blocks - 32) * size
+    least, most = (
+        SEGMENTS_MIN * size,
+        (ENTRIES_MAX // old.shape.segment_blocks - BUFFERED_MAX) * size,
+    )
     if not least <= limit_bytes <= most and old.shape != wanted.shape:
         return f"disk_limit = {limit_bytes}: the tier's segments allow only {least} to {most}"
     return ""
@@ -393,8 +427,9 @@ def _reshape(old: DiskIdentity, folders: list[Path], limit_bytes: int) -> DiskId
         return old
     marks, fresh = folders[0] / MARKS, folders[0] / NEW_MARKS
     content = marks.read_bytes() if marks.exists() else b""
-    made = reshaping.reshape(content, old.shape, old.places, shape)
-    new = replace(old, format=FORMAT, shape=shape, places=made.places)
+    made = reshaping.reshape(content, old.shape, old.layout, shape)
+    version = FORMAT if made.layout.successors else RESHAPED_FORMAT
+    new = replace(old, format=version, shape=shape, **made.layout._asdict())
     _check_file_sizes(new, folders)
     with ExitStack() as held:
         files = [_open_file(folder / SEGMENTS, held) for folder in folders]
@@ -573,7 +608,7 @@ def _open(identity: DiskIdentity, folders: list[Path], held: ExitStack, **more: 
         "marks": marks,
         "witness": _open_witness(identity, held),
         "digests": _open_digests(identity, held),
-        "places": ffi.new("uint32_t[]", identity.places) if identity.places else ffi.NULL,
+        **identity.layout.options(),
         "host_boot": _host_boot(),
         # The wall clock is read first, so that a pause between the two readings cannot make it seem
         # to go back later.

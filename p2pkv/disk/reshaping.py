@@ -3,18 +3,24 @@
 A segment's slot in the ring depends on the number of segments, but its bytes can lie anywhere. So
 the newest segments keep their *places*, a table says which slot has which place, and only the rows
 of the marks file are reordered. See docs/formats.md.
+
+Drives work side by side only if neighbouring segments lie on different ones. So the places of an
+added drive are spread over the whole ring. New segments then overwrite some old ones before all
+free places are used, and a second table names the *successor* of each old segment.
 """
 
 from __future__ import annotations
 
+from collections import Counter, deque
 from collections.abc import Iterator, Sequence
-from itertools import count
+from itertools import count, islice
 from struct import Struct
 from typing import Final, NamedTuple
 
 from msgspec.structs import astuple
 from xxhash import xxh3_64_intdigest
 
+from p2pkv._native.library import ffi
 from p2pkv.disk.blocks import DEVICES_MAX, Shape
 
 PAGE: Final = 4096
@@ -22,9 +28,29 @@ _HEADER: Final = Struct("<7Q")
 _SHAPE: Final = Struct("<5I")
 
 
+class RingLayout(NamedTuple):
+    """Says where the segments lie. ``struct p2pkv_disk_options`` explains the fields."""
+
+    places: tuple[int, ...] = ()
+    first_kept: int = 0
+    successors: tuple[int, ...] = ()
+
+    def successor(self, serial: int, shape: Shape) -> int:
+        nth = serial - self.first_kept
+        return self.successors[nth] if 0 <= nth < len(self.successors) else serial + shape.segments
+
+    def options(self) -> dict[str, object]:
+        return {
+            "places": ffi.new("uint32_t[]", self.places) if self.places else ffi.NULL,
+            "successors": ffi.new("uint64_t[]", self.successors),
+            "first_kept": self.first_kept,
+            "kept": len(self.successors),
+        }
+
+
 class Reshaped(NamedTuple):
     marks: bytes
-    places: tuple[int, ...]
+    layout: RingLayout
     freed: list[int]
     """These are the places of the oldest segments, which do not fit into the new shape."""
 
@@ -39,8 +65,8 @@ def marks_bytes(shape: Shape) -> int:
     return (1 + shape.buckets) * PAGE + shape.segments * _row_bytes(shape)
 
 
-def reshape(marks: bytes, old: Shape, table: Sequence[int], new: Shape) -> Reshaped:
-    """Returns the marks file and the places for the new shape. A damaged header stays damaged.
+def reshape(marks: bytes, old: Shape, layout: RingLayout, new: Shape) -> Reshaped:
+    """Returns the marks file and the layout for the new shape. A damaged header stays damaged.
 
     The two shapes may differ only in ``segments`` and ``devices``.
     """
@@ -51,17 +77,45 @@ def reshape(marks: bytes, old: Shape, table: Sequence[int], new: Shape) -> Resha
     if marks[:8] == _header_sum(marks, old):
         made[:8], newest = _header_sum(marks, new), _HEADER.unpack_from(marks)[4]
 
-    before = places_of(old, table)
-    serials = range(newest, max(newest - old.segments, 0), -1)
-    kept, dropped = serials[: new.segments], serials[new.segments :]
-    places = {serial % new.segments: before[serial % old.segments] for serial in kept}
+    held = _held_places(old, layout, newest)
+    serials = list(held)
+    dropped, kept = serials[: -new.segments], serials[-new.segments :]
     for serial in kept:
         made[_row_of(new, serial)] = marks[_row_of(old, serial)]
-    free = _free_places(set(places.values()), new.devices)
-    for serial in range(newest + 1, newest + 1 + new.segments - len(kept)):
-        places[serial % new.segments] = next(free)
-    freed = [before[serial % old.segments] for serial in dropped]
-    return Reshaped(bytes(made), tuple(places[slot] for slot in range(new.segments)), freed)
+    taken = [held[serial] for serial in kept]
+    free = list(islice(_free_places(set(taken), new.devices), new.segments - len(kept)))
+    is_spreading = newest < max(layout.successors, default=0)
+    ring = _spread(free, taken) if new.devices > old.devices or is_spreading else free + taken
+    after = RingLayout(
+        tuple(ring[(slot - newest - 1) % new.segments] for slot in range(new.segments))
+    )
+    if ring[len(free) :] != taken:
+        successors = {place: serial for serial, place in enumerate(ring, newest + 1)}
+        after = RingLayout(after.places, kept[0], tuple(successors[place] for place in taken))
+    return Reshaped(bytes(made), after, [held[serial] for serial in dropped])
+
+
+def _held_places(shape: Shape, layout: RingLayout, newest: int) -> dict[int, int]:
+    """Returns the place of each segment that is not overwritten, by rising serial number."""
+    places = places_of(shape, layout.places)
+    return {
+        serial: places[successor % shape.segments]
+        for serial in range(max(newest - shape.segments + 1, layout.first_kept, 1), newest + 1)
+        if (successor := layout.successor(serial, shape)) > newest
+    }
+
+
+def _spread(free: list[int], taken: list[int]) -> list[int]:
+    """Returns all places in the order of their next use, in which the devices take turns.
+
+    A device without free places gives its turn to the first place that is left of ``taken``,
+    because segments are evicted oldest first.
+    """
+    counts = Counter(place % DEVICES_MAX for place in free + taken)
+    turns = sorted(((i + 1) / n, device) for device, n in counts.items() for i in range(n))
+    unused = {device: deque(p for p in free if p % DEVICES_MAX == device) for device in counts}
+    oldest = deque(taken)
+    return [(unused[device] or oldest).popleft() for _, device in turns]
 
 
 def _free_places(taken: set[int], devices: int) -> Iterator[int]:

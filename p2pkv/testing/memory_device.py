@@ -44,7 +44,7 @@ class MemoryDevice:
         ]
         self._device = ffi.new("struct p2pkv_device *", self._calls)
 
-    def open(self, buckets: int, now: int, wall: int, **budgets: int) -> Disk:
+    def open(self, buckets: int, now: int, wall: int, **budgets: object) -> Disk:
         """Opens a Disk on these files. The previous one must be closed."""
         self.killed = self._broken = False
         options = {

@@ -8,6 +8,7 @@ from typing import get_args
 import pytest
 
 from p2pkv.disk.blocks import Block, WriteOutcome
+from p2pkv.disk.reshaping import RingLayout
 from p2pkv.testing.memory_device import Fault, MemoryDevice
 
 BUCKETS, SECOND, WALL = 3, 10**9, 18 * 10**17
@@ -105,6 +106,29 @@ def test_a_fault_at_each_write_and_sync(fault, power_cut):
     unharmed = live(10**9)
     assert unharmed.found
     assert unharmed.device.steps > 50
+    for step in range(unharmed.device.steps):
+        live(step)
+
+
+@pytest.mark.parametrize(("fault", "power_cut"), [("kill", None), ("kill", 0.5), ("eio", 0)])
+def test_a_fault_while_segments_from_before_an_added_drive_are_overwritten(fault, power_cut):
+    def live(step):
+        life = Life(fault)
+        life.limits = RingLayout((96, 0, 32, 64)).options()
+        for keys in KEYS[::2], KEYS[1::2]:
+            disk = life.device.open(BUCKETS, 0, WALL, **life.limits)
+            for bucket, key in keys:
+                life.told[bucket, key] = life.stamp = 25
+                disk.write(Block(key, bucket, 25, len(value_of(25))), value_of(25), 0)
+            disk.close()
+        life.limits = RingLayout((1, 32, 33, 0), 1, (3, 5)).options()
+        life.device.fail(step, fault)
+        for calls in (8, 15, 8, 0):
+            life.run(calls, power_cut)
+        return life
+
+    unharmed = live(10**9)
+    assert unharmed.found > len(KEYS)
     for step in range(unharmed.device.steps):
         live(step)
 

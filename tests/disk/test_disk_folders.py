@@ -14,6 +14,7 @@ import sys
 import zipfile
 from contextlib import closing
 from pathlib import Path
+from random import Random
 
 import pytest
 from msgspec.structs import astuple
@@ -197,6 +198,66 @@ def test_another_limit_or_more_folders_keep_the_newest_blocks(paths):
     assert all(folders.taken_bytes([path]) for path in paths)
 
 
+def write_segments(disk, numbers):
+    for n in numbers:
+        assert disk.write(Block(b"%d" % n, 0, 1, 100_000), bytes(100_000), 0) is WriteOutcome.BEGUN
+        disk.flush()
+
+
+@pytest.mark.parametrize(("before", "written"), [(1, 35), (2, 5), (2, 33), (3, 40)])
+def test_added_drives_take_turns_with_the_others(paths, before, written):
+    paths, each = [paths[0].with_name(name) for name in "abcd"], 36 // before
+    with opened(paths[:before], 36 << 17) as disk:
+        write_segments(disk, range(written))
+    with opened(paths, 4 * each << 17) as disk:
+        assert len(content(disk)) == min(written, 36)
+    drives = [p % 32 for p in json.loads((paths[0] / folders.IDENTITY).read_text())["places"]]
+    spread = [len(set(drives[slot : slot + 4])) for slot in range(len(drives) - 3)]
+    assert min(spread) >= 3
+    assert sum(spread) / len(spread) > 3.8
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_changes_that_follow_an_added_drive_lose_only_the_oldest_blocks(paths, seed):
+    rng, paths = Random(seed), [paths[0].with_name(name) for name in "abcd"]
+    held, end = [], 0
+    for count, segments in [(1, 32), (1, 9), (2, 18), (2, 18), (2, 22), (3, 30), (3, 12), (4, 16)]:
+        with opened(paths[:count], segments << 17) as disk:
+            disk.trim()
+            assert list(map(int, content(disk))) == held[-segments:]
+            assert not end or not any(astuple(disk.losses()))
+            write_segments(disk, range(end, end := end + rng.randint(3, 12)))
+            least, held = len(held[-segments:]), list(map(int, content(disk)))
+            assert held == list(range(end - len(held), end))
+            assert len(held) >= least
+
+
+@pytest.mark.parametrize("limit", [10**12, 9 * 10**12, 30 * 10**12, 120 * 10**12])
+def test_a_new_disk_has_room_for_blocks_of_36_kib(limit):
+    shape = folders.shape_for(limit, 8, 128)
+    blocks = shape.segment_bytes // ((36 << 10) + 256)
+    assert blocks <= shape.segment_blocks
+    assert 48 * blocks * shape.segments <= limit // folders.INDEX_DIVISOR
+
+
+def test_an_earlier_disk_keeps_the_limit_of_its_index(paths, monkeypatch):
+    def blocks_kept(**more):
+        with opened(paths[:1], **more) as disk:
+            disk.drop(0)
+            for n in range(120):
+                disk.write(Block(b"%d" % n, 0, 1, 25_000), bytes(25_000), 0)
+                disk.flush()
+            return disk.count(0)
+
+    monkeypatch.setattr(folders, "INDEX_MIN", 0)
+    assert blocks_kept() > 105
+    identity = json.loads((file := paths[0] / folders.IDENTITY).read_text())
+    del identity["index_divisor"]
+    file.write_text(json.dumps(identity))
+    assert 80 < blocks_kept() < 90
+    assert 80 < blocks_kept(cluster="another", wipe=True) < 90
+
+
 def test_a_limit_above_the_largest_file_is_refused_for_that_and_harms_nothing(paths):
     fill(paths)
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
@@ -319,8 +380,8 @@ def test_refusals_name_the_field_and_harm_nothing(paths):
     with opened(paths) as disk:
         assert "in use" in command("forget", paths)[1]["message"]
         assert content(disk) == VALUES
-    (paths[0] / folders.IDENTITY).write_text('{"format": 3}')
-    with pytest.raises(ConfigError, match="later format 3"):
+    (paths[0] / folders.IDENTITY).write_text('{"format": 4}')
+    with pytest.raises(ConfigError, match="later format 4"):
         opened(paths)
 
 

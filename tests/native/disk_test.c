@@ -156,8 +156,8 @@ static void a_drive_that_hangs_is_given_up(struct p2pkv_disk_options options, bo
 int main(void) {
     const struct p2pkv_device failing = {plain_read, failing_write, plain_sync};
     struct p2pkv_disk_options options = {
-        .shape = {BUCKETS, 2, 9, 64 << 10, 32},
-        .files = {memfd_create("a", 0), memfd_create("b", 0)},
+        .shape = {BUCKETS, 3, 10, 64 << 10, 32},
+        .files = {memfd_create("a", 0), memfd_create("b", 0), memfd_create("c", 0)},
         .marks = memfd_create("marks", 0),
         .witness = -1,
         .timeout_ns = 600e9,
@@ -168,6 +168,7 @@ int main(void) {
     for (int life = 0; life < 4; life++) {
         pthread_t threads[BUCKETS];
         options.uring = life % 2;
+        options.index_bytes_max = life == 3 ? 48 * 100 : 0;
         options.device = life == 2 ? &failing : NULL;
         disk = p2pkv_disk_open(&options);
         assert(life != 3 || p2pkv_disk_metrics(disk).blocks == 0);

@@ -4,8 +4,9 @@
 #include "uring.h"
 
 enum {
-    /* The disk's write buffers have about this size together, but there are at least two. */
+    /* Small segments get more write buffers than the drives need, up to this size together. */
     BUFFERED_BYTES = 64 << 20,
+    SMALL_BUFFERS_MAX = 16, /* That rule gives at most this many buffers. */
     RING_READERS = 4 /* With io_uring, each device gets this many reader threads. */
 };
 
@@ -65,7 +66,8 @@ static bool allows_uring(void) {
 }
 
 static bool allocate(Disk *disk) {
-    disk->buffer_count = min(max(BUFFERED_BYTES / disk->shape.segment_bytes, 2), BUFFERS_MAX);
+    disk->buffer_count =
+        max(write_window(disk), min(BUFFERED_BYTES / disk->shape.segment_bytes, SMALL_BUFFERS_MAX));
     disk->rows = disk->shape.segments + disk->buffer_count;
     disk->buckets = calloc(disk->shape.buckets, sizeof *disk->buckets);
     disk->segments = calloc(disk->rows, sizeof *disk->segments);
@@ -90,15 +92,17 @@ static void release(Disk *disk) {
 }
 
 static void make_locks(Disk *disk) {
-    pthread_cond_t *signals[] = {&disk->to_read,  &disk->to_write, &disk->to_keep, &disk->to_sync,
-                                 &disk->to_watch, &disk->to_share, &disk->progress, &disk->settled};
+    pthread_cond_t *signals[] = {&disk->to_read,  &disk->to_keep,  &disk->to_sync, &disk->to_watch,
+                                 &disk->to_share, &disk->progress, &disk->settled};
     pthread_condattr_t monotonic;
     pthread_condattr_init(&monotonic);
     pthread_condattr_setclock(&monotonic, CLOCK_MONOTONIC);
     for (size_t i = 0; i < sizeof signals / sizeof *signals; i++)
         pthread_cond_init(signals[i], &monotonic);
+    for (uint32_t i = 0; i < disk->shape.devices; i++)
+        pthread_cond_init(&disk->drives[i].to_write, &monotonic);
     disk->lock = disk->sync_lock = disk->marks_lock = (pthread_mutex_t)PTHREAD_MUTEX_INITIALIZER;
-    disk->segment_sync_lock = (pthread_mutex_t)PTHREAD_MUTEX_INITIALIZER;
+    disk->eviction_lock = (pthread_mutex_t)PTHREAD_MUTEX_INITIALIZER;
 }
 
 void disk_start(Disk *disk, void *(*run)(void *), const char *name, uint64_t count) {
@@ -127,7 +131,7 @@ Disk *p2pkv_disk_open(const struct p2pkv_disk_options *options) {
     disk_start(disk, disk_reader, "p2pkv-disk-read",
                uring ? min(RING_READERS * disk->shape.devices, READERS_MAX) : READERS_MAX);
     disk_load(disk);
-    disk_start(disk, disk_writer, "p2pkv-disk-put", 1);
+    disk_start(disk, disk_writer, "p2pkv-disk-put", disk->shape.devices);
     disk_start(disk, keeper, "p2pkv-disk-keep", 1);
     disk_start(disk, disk_syncer, "p2pkv-disk-sync", 1);
     disk_start(disk, disk_watchdog, "p2pkv-disk-dog", 1);
@@ -140,7 +144,7 @@ void p2pkv_disk_close(Disk *disk) {
     lock(disk);
     disk->closing = true;
     pthread_cond_broadcast(&disk->to_read);
-    pthread_cond_signal(&disk->to_write);
+    disk_wake_writers(disk);
     pthread_cond_signal(&disk->to_keep);
     pthread_cond_signal(&disk->to_sync);
     pthread_cond_signal(&disk->to_watch);
@@ -176,9 +180,7 @@ struct p2pkv_disk_metrics p2pkv_disk_metrics(Disk *disk) {
         chains = chains > 1 ? 1ull << (64 - __builtin_clzll(chains - 1)) : chains;
         metrics.index_bytes += sizeof *bucket + chains * sizeof *bucket->chains;
     }
-    for (uint32_t i = 0; i < disk->rows; i++)
-        metrics.index_bytes +=
-            sizeof(struct segment) + disk->segments[i].count * sizeof(struct entry);
+    metrics.index_bytes += disk->rows * sizeof(struct segment) + disk->entries * sizeof(struct entry);
     unlock(disk);
     return metrics;
 }

@@ -2,7 +2,7 @@
 #define P2PKV_DISK_API_H
 
 /*
- * The disk stores blocks by key, in a ring of segments. Segments are written in order, and the
+ * The disk stores blocks by key, in a ring of segments. Segments are filled in order, and the
  * oldest is evicted. It knows nothing of the store or the cluster, except that keys have tenants.
  * docs/formats.md describes the files.
  *
@@ -81,6 +81,11 @@ struct p2pkv_disk_options {
      * times P2PKV_DISK_DEVICES, plus the file's number. If it is NULL, the slots take the files in
      * turn. The caller keeps ownership. */
     const uint32_t *places;
+    /* When a drive was added, the disk had `kept` segments, from number `first_kept` on. Each lies
+     * in the slot of its successor, which is the segment that will overwrite it. Successors rise,
+     * and are at most one ring ahead. `kept` may be 0. The caller keeps ownership. */
+    const uint64_t *successors;
+    uint64_t first_kept, kept;
     /* If the disk's index grows beyond this many bytes, the oldest segments are evicted. 0 sets no
      * limit. */
     uint64_t index_bytes_max;

@@ -58,11 +58,12 @@ bool disk_put(Disk *disk, int file, void *bytes, uint64_t n, uint64_t at) {
 }
 
 /* Returns true, and records it, if the error says that the drive is full. */
-static bool note_full_drive(Disk *disk, int error) {
+static bool note_full_drive(Disk *disk, uint64_t serial, int error) {
     if (error != ENOSPC && error != EDQUOT)
         return false;
     disk->starved_since = disk->starved ? disk->starved_since : disk->now;
-    return disk->starved = true;
+    disk->starved |= 1u << device_of(disk, serial);
+    return true;
 }
 
 /* Writes into a segment, and returns true if that succeeded. A full drive leaves the disk on,
@@ -74,7 +75,7 @@ bool disk_put_blocks(Disk *disk, uint64_t serial, void *bytes, uint64_t n, uint6
     int error =
         disk_transfer(disk, true, file_of(disk, serial), bytes, n, start_of(disk, serial) + at);
     lock(disk);
-    if (note_full_drive(disk, error))
+    if (note_full_drive(disk, serial, error))
         return false;
     disk->metrics.written_bytes += error ? 0 : n;
     return disk_check(disk, error);
@@ -196,17 +197,14 @@ static bool sync_file(Disk *disk, int file) {
  * Some file systems find only now that they have no space, and discard the pages. That leaves the
  * disk on: only the segment being written has such pages, and its buffer still has their bytes.
  * Reads take them from there, and an opening checks each block of a segment without a footer.
- * One thread syncs at a time, since the kernel reports the loss only once. */
+ * Only the drive's writer may call this, since the kernel reports the loss only once. */
 bool disk_sync_segment(Disk *disk, uint64_t serial) {
-    unlock(disk);
-    pthread_mutex_lock(&disk->segment_sync_lock);
-    lock(disk);
+    struct drive *drive = drive_of(disk, serial);
+    drive->unsynced = false;
     int error = try_sync(disk, file_of(disk, serial));
-    pthread_mutex_unlock(&disk->segment_sync_lock);
-    if (!note_full_drive(disk, error))
-        return disk_check(disk, error) && !disk->must_rewrite;
-    disk->must_rewrite = disk->writing < disk->next;
-    pthread_cond_signal(&disk->to_write);
+    if (!note_full_drive(disk, serial, error))
+        return disk_check(disk, error);
+    drive->must_rewrite = serial >= disk->writing;
     return false;
 }
 

@@ -3,7 +3,8 @@
 #include "private.h"
 
 void disk_begin_footer(struct buffer *buffer) {
-    buffer->used = buffer->written = buffer->footer.length = 0;
+    buffer->used = buffer->written = buffer->published = buffer->footer.length = 0;
+    buffer->finished = false;
     p2pkv_add_packed(&buffer->footer, &(uint64_t){0}, 8);
 }
 

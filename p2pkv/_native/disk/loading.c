@@ -177,9 +177,14 @@ void disk_load(Disk *disk) {
     disk_load_header(disk);
     disk->writing = disk->next = header->newest + 1;
     disk->oldest = disk->next - min(header->newest, disk->shape.segments);
-    disk->flushed_to = next_position(disk);
+    disk->oldest = max(disk->oldest, disk->options.first_kept);
+    disk->placed = header->newest;
+    while (successor_of(disk, disk->oldest) <= disk->placed)
+        disk->oldest++;
     load_buckets(disk, has_digest);
     load_segments(disk);
+    /* A footer that found no space is not written again, so no write waits for its drive. */
+    disk->starved = 0;
     disk_link_all(disk);
     disk_sync(disk, disk->options.marks);
     reset_buckets(disk);

@@ -115,13 +115,15 @@ void disk_load_header(Disk *disk) {
     for (int i = files[0] < 0; i < 2; i++)
         disk_get(disk, files[i], &tombstones[i], 8, TOMBSTONE_AT);
     disk_get(disk, disk->options.marks, header, sizeof *header, 0);
+    /* Numbers from before a drive was added are not used again, since their places are shared. */
+    uint64_t least = disk->options.kept ? disk->options.first_kept + disk->options.kept - 1 : 0;
     bool sound = header->magic == MAGIC && header->sum == header_sum(disk) &&
-                 header->newest < INT64_MAX / SEGMENT_MAX;
+                 header->newest >= least && header->newest < INT64_MAX / SEGMENT_MAX;
     disk->losses.failed = tombstones[0] || tombstones[1];
     disk->losses.no_header = !sound;
     if (!sound || disk->losses.failed) {
         uint64_t salt = sum_of(disk, header, sizeof *header, disk->options.random);
-        *header = (struct header){.magic = MAGIC, .salt = salt};
+        *header = (struct header){.magic = MAGIC, .salt = salt, .newest = least};
         disk_save_header(disk);
         disk_sync(disk, disk->options.marks);
     }

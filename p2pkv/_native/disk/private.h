@@ -6,6 +6,8 @@
  *
  *     oldest ... finished ... | writing ... in buffers ... | next
  *
+ * The drives write the segments in buffers side by side (drives.c).
+ *
  * Why no invalidated block comes back
  *
  * Invalidating a key that is not in the index does nothing. So a block leaves the index only when
@@ -43,7 +45,10 @@ enum {
     HUGE_PAGE = 2 << 20,    /* Buffers of this size or more ask for huge pages. */
     SEGMENT_MAX = 65 << 20, /* A segment of the disk has at most this many bytes. */
     /* At most this many segments wait in memory to be written to the disk. */
-    BUFFERS_MAX = 16,
+    BUFFERS_MAX = 24,
+    /* One write to a drive has at most this many bytes, and its writer starts once so many have
+     * gathered. */
+    WRITE_BYTES = 4 << 20,
     READERS_MAX = 16, /* At most this many threads read from the disk. */
     /* Opening or listing the disk reads the footers of this many segments together. */
     FOOTERS_AT_ONCE = 32,
@@ -128,6 +133,19 @@ struct buffer {
     uint8_t *bytes;
     struct p2pkv_packer footer;
     uint32_t used, written, readers;
+    uint32_t published; /* The marks file has the live bits of this many blocks. */
+    bool finished;      /* The segment is synced, with its footer. */
+};
+
+struct drive {
+    pthread_cond_t to_write;
+    /* The segment that this drive is writing has blocks that are not synced. */
+    bool unsynced;
+    bool must_sync; /* The drive's writer is asked to sync those blocks. */
+    /* A sync found the drive full, so it may lack bytes of the segment that it is writing. */
+    bool must_rewrite;
+    Read *this_pass, *next_pass;
+    uint64_t runs_under_way, runs_done;
 };
 
 struct bucket {
@@ -181,13 +199,13 @@ struct p2pkv_disk {
     /* This is the wall clock minus the monotonic one. It is fixed at the opening, so that no step
      * of the wall clock changes a running time to live. */
     uint64_t wall_offset;
-    uint32_t rows, buffer_count, thread_count;
-    pthread_t threads[READERS_MAX + 5];
+    uint32_t rows, buffer_count, thread_count, writer_count;
+    pthread_t threads[READERS_MAX + P2PKV_DISK_DEVICES + 4];
 
     /* Locks are taken in this order. `lock` covers all fields below, and is never held while
-     * waiting for a device. */
-    pthread_mutex_t segment_sync_lock, sync_lock, lock, marks_lock;
-    pthread_cond_t to_read, to_write, to_keep, to_sync, to_watch, to_share, progress, settled;
+     * waiting for a device. A writer holds `eviction_lock` while it evicts segments. */
+    pthread_mutex_t eviction_lock, sync_lock, lock, marks_lock;
+    pthread_cond_t to_read, to_keep, to_sync, to_watch, to_share, progress, settled;
     _Atomic uint64_t syncs_asked, syncs_done;
 
     struct header header;
@@ -196,8 +214,12 @@ struct p2pkv_disk {
     /* These are the tenants' shares and use of the disk, or NULL while there are no tenants. */
     struct shares *shares;
     struct buffer buffers[BUFFERS_MAX];
+    struct drive drives[P2PKV_DISK_DEVICES];
     uint64_t oldest, writing, next;
-    uint64_t now, paced_until, flush_to, flushed_to;
+    /* A synced header names the segments up to this one, so they may be written to their places. */
+    uint64_t placed;
+    uint64_t released; /* This counts the segments whose space was returned to the file system. */
+    uint64_t now, paced_until, flush_to;
     bool appending, unsynced, has_ends, closing;
     /* The disk's failure has been recorded durably, so its blocks will never be loaded again. */
     bool tombstoned;
@@ -211,11 +233,8 @@ struct p2pkv_disk {
     uint64_t digest;
     /* This counts the entries in the disk's index, including those of invalidated blocks. */
     uint64_t entries;
-    bool starved;           /* The last write of blocks found the drive full. */
-    uint64_t starved_since; /* No write has found space on the drive since this time. */
-    /* A sync found the drive full, so the drive may lack bytes of the segment that is being
-     * written. */
-    bool must_rewrite;
+    uint32_t starved;       /* This has a bit for each drive whose last write found it full. */
+    uint64_t starved_since; /* Some drive has been without space since this time. */
     /* The disk had this many segments when its drive ran out of space. It is 0 if the drive was
      * never full for long. */
     uint64_t drive_segments;
@@ -226,7 +245,8 @@ struct p2pkv_disk {
     struct p2pkv_removal *gone;
     uint64_t gone_count;
 
-    Read *this_pass, *next_pass;
+    uint64_t queued_reads;
+    uint32_t last_read_drive;
     uint64_t runs_under_way, busy_since, busy_ns, busy_bytes;
     struct p2pkv_disk_metrics metrics;
 };
@@ -251,20 +271,41 @@ static inline struct buffer *buffer_of(Disk *disk, uint64_t serial) {
     return &disk->buffers[serial % disk->buffer_count];
 }
 
+/* Returns how many segments from `writing` on the drives may work on. Each drive writes one, while
+ * half as many are filled or wait for a slower drive. */
+static inline uint64_t write_window(const Disk *disk) {
+    return min((3 * disk->shape.devices + 1) / 2, BUFFERS_MAX);
+}
+
 static inline uint64_t next_position(const Disk *disk) {
     uint64_t last = disk->next - 1;
     return disk->appending ? first_position(last) + segment_of(disk, last)->count
                            : first_position(disk->next);
 }
 
+/* Returns the serial number of the segment that will overwrite this one. */
+static inline uint64_t successor_of(const Disk *disk, uint64_t serial) {
+    uint64_t nth = serial - disk->options.first_kept;
+    return nth < disk->options.kept ? disk->options.successors[nth] : serial + disk->shape.segments;
+}
+
 static inline uint64_t slot_place(const Disk *disk, uint64_t serial) {
-    uint64_t slot = serial % disk->shape.segments, devices = disk->shape.devices;
+    uint64_t slot = successor_of(disk, serial) % disk->shape.segments;
+    uint64_t devices = disk->shape.devices;
     return disk->options.places ? disk->options.places[slot]
                                 : slot / devices * P2PKV_DISK_DEVICES + slot % devices;
 }
 
+static inline uint32_t device_of(const Disk *disk, uint64_t serial) {
+    return slot_place(disk, serial) % P2PKV_DISK_DEVICES;
+}
+
+static inline struct drive *drive_of(Disk *disk, uint64_t serial) {
+    return &disk->drives[device_of(disk, serial)];
+}
+
 static inline int file_of(const Disk *disk, uint64_t serial) {
-    return disk->options.files[slot_place(disk, serial) % P2PKV_DISK_DEVICES];
+    return disk->options.files[device_of(disk, serial)];
 }
 
 static inline uint64_t start_of(const Disk *disk, uint64_t serial) {
@@ -408,9 +449,9 @@ bool disk_has_large_index(const Disk *disk);
 bool disk_is_full(const Disk *disk);
 
 /* These functions release the disk's lock while they wait, and take it again. */
-void disk_retire_oldest(Disk *disk);
+void disk_take_places(Disk *disk, uint64_t last);
 void disk_bound_index(Disk *disk);
-bool disk_free_drive(Disk *disk);
+bool disk_free_drive(Disk *disk, uint64_t serial, uint64_t released);
 
 /* -- shares.c */
 
@@ -439,12 +480,19 @@ void disk_charge(Disk *disk, uint32_t slot, uint64_t bytes, bool moved);
 void disk_close_segment(Disk *disk);
 bool disk_append_again(Disk *disk, struct p2pkv_block *block);
 
-/* These functions release the disk's lock while they wait, and take it again. */
+/* This function releases the disk's lock while it waits, and takes it again. */
 bool disk_await_fill(Disk *disk, uint64_t position);
+
+/* -- drives.c */
+
+/* This function is called with the disk's lock, and never releases it. */
+void disk_wake_writers(Disk *disk);
+
+/* These functions release the disk's lock while they wait, and take it again. */
 bool disk_write_some(Disk *disk);
 void disk_sync_blocks(Disk *disk);
 
-/* The thread that writes blocks runs this function, which takes the disk's lock itself. */
+/* Each drive's writer thread runs this function, which takes the disk's lock itself. */
 void *disk_writer(void *disk);
 
 /* -- reads.c */

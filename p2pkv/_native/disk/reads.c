@@ -1,7 +1,7 @@
 /*
- * Reads are served in passes, each in the order of the disk. Reads that come meanwhile wait for the
- * next pass, so none starves. Neighbouring reads are joined into one *run*. Direct I/O needs whole
- * pages, so a run lands in a buffer, and each value is checksummed while it is copied to its
+ * Each drive's reads are served in passes, in the order of the disk. Reads that come meanwhile wait
+ * for the next pass, so none starves. Neighbouring reads are joined into one *run*. Direct I/O needs
+ * whole pages, so a run lands in a buffer, and each value is checksummed while it is copied to its
  * target.
  */
 
@@ -31,7 +31,7 @@ struct run {
     size_t capacity;
 };
 
-/* -- the queue, which consists of two skew heaps */
+/* -- each drive's queue, which consists of two skew heaps */
 
 static uint64_t place_of(const Read *read) {
     return serial_of(read->block.position) * SEGMENT_MAX + read->offset;
@@ -51,24 +51,40 @@ static Read *merge(Read *a, Read *b) {
     return root;
 }
 
-static Read *pop(Disk *disk) {
-    Read *read = disk->this_pass;
-    disk->this_pass = merge(read->left, read->right);
+static Read *pop(Disk *disk, struct drive *drive) {
+    disk->queued_reads--;
+    Read *read = drive->this_pass;
+    drive->this_pass = merge(read->left, read->right);
     read->right = NULL;
     return read;
 }
 
 static bool has_queue(const Disk *disk) {
-    return disk->this_pass || disk->next_pass;
+    return disk->queued_reads;
+}
+
+/* Returns the drive with the fewest runs under way, among those with queued reads. Equal ones take
+ * turns. In the order of the disk, all threads would wait for the drive of one segment. */
+static struct drive *choose_drive(Disk *disk) {
+    struct drive *best = NULL;
+    for (uint32_t i = 1; i <= disk->shape.devices; i++) {
+        struct drive *drive = &disk->drives[(disk->last_read_drive + i) % disk->shape.devices];
+        if ((drive->this_pass || drive->next_pass) &&
+            (best == NULL || drive->runs_under_way < best->runs_under_way))
+            best = drive;
+    }
+    disk->last_read_drive = best - disk->drives;
+    return best;
 }
 
 void disk_enqueue(Disk *disk, Read *read) {
-    if (!has_queue(disk))
+    struct drive *drive = drive_of(disk, serial_of(read->block.position));
+    if (disk->queued_reads++ == 0)
         pthread_cond_signal(&disk->to_read);
     read->status = P2PKV_READ_QUEUED;
     read->left = read->right = NULL;
     read->context = read->done ? read->context : NULL;
-    disk->next_pass = merge(disk->next_pass, read);
+    drive->next_pass = merge(drive->next_pass, read);
     disk->metrics.queued_bytes += read->length;
 }
 
@@ -78,17 +94,20 @@ static uint64_t busy_for(const Disk *disk) {
     return disk->runs_under_way && disk->options.threads ? p2pkv_now_ns() - disk->busy_since : 0;
 }
 
-static void count_begin(Disk *disk) {
+static void count_begin(Disk *disk, struct drive *drive) {
+    drive->runs_under_way++;
     if (disk->runs_under_way++ == 0)
         disk->busy_since = p2pkv_now_ns();
 }
 
-static void count_end(Disk *disk, uint64_t bytes) {
+static void count_end(Disk *disk, struct drive *drive, uint64_t bytes) {
     uint64_t ns = busy_for(disk);
     disk->busy_since += ns;
     disk->busy_ns += ns;
     disk->busy_bytes += disk->options.threads ? bytes + SEEK_BYTES : 0;
     disk->runs_under_way--;
+    drive->runs_under_way--;
+    drive->runs_done++;
     disk->metrics.reads++;
     disk->metrics.read_bytes += bytes;
 }
@@ -165,12 +184,12 @@ static enum p2pkv_read_status copy_from_buffer(Disk *disk, Read *read) {
 
 /* -- runs */
 
-static void join(Disk *disk, struct run *run, Read *last) {
+static void join(Disk *disk, struct drive *drive, struct run *run, Read *last) {
     uint64_t end = last->offset + last->length;
     run->reads = last;
     run->serial = serial_of(last->block.position);
     run->start = last->offset & -PAGE;
-    for (const Read *next; (next = disk->this_pass); last = last->right = pop(disk)) {
+    for (const Read *next; (next = drive->this_pass); last = last->right = pop(disk, drive)) {
         if (serial_of(next->block.position) != run->serial || !next->length ||
             next->offset > end + GAP_MAX ||
             next->offset + next->length > max(run->start + RUN_BYTES, end))
@@ -178,21 +197,22 @@ static void join(Disk *disk, struct run *run, Read *last) {
         end = max(end, next->offset + next->length);
     }
     run->pages.iov_len = round_up(end, PAGE) - run->start;
-    count_begin(disk);
+    count_begin(disk, drive);
 }
 
 /* Joins the first queued reads into one transfer from the drive. Returns false if the first read
  * needed no device, and is already done. */
 static bool take_run(Disk *disk, struct run *run) {
-    if (disk->this_pass == NULL)
-        disk->this_pass = disk->next_pass, disk->next_pass = NULL;
-    Read *read = pop(disk);
+    struct drive *drive = choose_drive(disk);
+    if (drive->this_pass == NULL)
+        drive->this_pass = drive->next_pass, drive->next_pass = NULL;
+    Read *read = pop(disk, drive);
     if (!read->length || !is_on(disk))
         end_read(disk, read, P2PKV_READ_GONE);
     else if (serial_of(read->block.position) >= disk->writing)
         end_read(disk, read, copy_from_buffer(disk, read));
     else
-        join(disk, run, read);
+        join(disk, drive, run, read);
     if (has_queue(disk))
         pthread_cond_signal(&disk->to_read);
     return run->reads;
@@ -231,7 +251,7 @@ static void end_run(Disk *disk, struct run *run, bool arrived) {
         end_read(disk, read,
                  arrived ? copy(disk, read, pages + (read->offset - run->start)) : P2PKV_READ_GONE);
     }
-    count_end(disk, run->pages.iov_len);
+    count_end(disk, drive_of(disk, run->serial), run->pages.iov_len);
 }
 
 /* Serves reads from disk until none is queued, or under way on this thread. Without io_uring, it

@@ -29,7 +29,7 @@ void disk_forget_oldest(Disk *disk) {
 
 /* Takes the oldest segment out of the index. The caller has ensured that it cannot be loaded after
  * a restart. */
-void disk_retire_oldest(Disk *disk) {
+static void retire_oldest(Disk *disk) {
     for (uint32_t i = 0; i < segment_of(disk, disk->oldest)->count; i++) {
         if (disk_live_entry(disk, first_position(disk->oldest) + i)) {
             disk_give_up(disk, first_position(disk->oldest) + i);
@@ -44,6 +44,35 @@ void disk_retire_oldest(Disk *disk) {
     disk_forget_oldest(disk);
 }
 
+/* One writer evicts at a time. Otherwise two could evict the same segment, or one could punch out a
+ * place that the other has just taken. */
+static void begin_evicting(Disk *disk) {
+    unlock(disk);
+    pthread_mutex_lock(&disk->eviction_lock);
+    lock(disk);
+}
+
+static void end_evicting(Disk *disk) {
+    pthread_mutex_unlock(&disk->eviction_lock);
+}
+
+/* Gives the segments up to `last` their places, and evicts the finished ones that lie there. */
+void disk_take_places(Disk *disk, uint64_t last) {
+    begin_evicting(disk);
+    if (disk->placed < last) {
+        disk->header.newest = last;
+        disk_save_header(disk);
+        disk_sync(disk, disk->options.marks);
+        while (is_on(disk) && successor_of(disk, disk->oldest) <= last)
+            retire_oldest(disk);
+    }
+    /* The first word of a segment's bitmap is written at once, since its absence would count as
+     * damage. */
+    while (disk->placed < last)
+        disk_save_live(disk, first_position(++disk->placed));
+    end_evicting(disk);
+}
+
 static bool has_finished_segment(const Disk *disk) {
     return is_on(disk) && disk->oldest < disk->writing;
 }
@@ -54,8 +83,9 @@ static void release_oldest(Disk *disk) {
     disk_unpublish(disk, serial);
     if (segment_of(disk, serial)->count && !disk_sync(disk, disk->options.marks))
         return;
-    disk_retire_oldest(disk);
+    retire_oldest(disk);
     disk_punch(disk, serial);
+    disk->released++;
 }
 
 bool disk_has_large_index(const Disk *disk) {
@@ -64,22 +94,27 @@ bool disk_has_large_index(const Disk *disk) {
 }
 
 void disk_bound_index(Disk *disk) {
+    if (!disk_has_large_index(disk))
+        return;
+    begin_evicting(disk);
     while (disk_has_large_index(disk) && has_finished_segment(disk))
         release_oldest(disk);
+    end_evicting(disk);
 }
 
-static bool has_size_of_drive(const Disk *disk) {
-    uint64_t held = disk->writing - disk->oldest, size = disk->drive_segments;
-    return size && max(held, size) - min(held, size) <= size / SIZE_SLACK + disk->shape.devices;
+/* Returns true if the segments before this one are about as many as have filled a drive before. */
+static bool has_size_of_drive(const Disk *disk, uint64_t serial) {
+    uint64_t held = serial - disk->oldest, size = disk->drive_segments;
+    /* Both numbers depend on how far the other drives were ahead or behind. */
+    uint64_t slack = size / SIZE_SLACK + 1 + 3 * (disk->shape.devices - 1);
+    return size && max(held, size) - min(held, size) <= slack;
 }
 
 bool disk_is_full(const Disk *disk) {
-    return is_on(disk) && (disk->starved || has_size_of_drive(disk));
+    return is_on(disk) && (disk->starved || has_size_of_drive(disk, disk->writing));
 }
 
-/* Frees space after a write found the drive full. Returns true if the write should be tried again
- * at once. */
-bool disk_free_drive(Disk *disk) {
+static bool free_drive(Disk *disk, uint64_t serial) {
     uint64_t oldest = disk->oldest;
     while (has_finished_segment(disk) && !segment_of(disk, disk->oldest)->count)
         release_oldest(disk);
@@ -87,12 +122,22 @@ bool disk_free_drive(Disk *disk) {
         return true;
     if (!has_finished_segment(disk))
         return false;
-    if (!has_size_of_drive(disk)) {
+    if (!has_size_of_drive(disk, serial)) {
         if (disk->now - disk->starved_since < SPACE_WAIT)
             return false;
-        disk->drive_segments = disk->writing - disk->oldest;
+        disk->drive_segments = serial - disk->oldest;
     }
     disk->starved_since = disk->now;
     release_oldest(disk);
     return true;
+}
+
+/* Frees space after a write of this segment found its drive full. Returns true if the write should
+ * be tried again at once. `released` is the disk's counter from before the write: if it has risen,
+ * another writer may have freed the space already. */
+bool disk_free_drive(Disk *disk, uint64_t serial, uint64_t released) {
+    begin_evicting(disk);
+    bool freed = disk->released > released || free_drive(disk, serial);
+    end_evicting(disk);
+    return freed;
 }

@@ -66,16 +66,20 @@ void *disk_syncer(void *argument) {
     return NULL;
 }
 
-/* Turns the disk off if its reads make no progress. It also records any failure in the files, since
- * only this thread is sure not to hang. */
+/* Turns the disk off if a drive's reads make no progress. It also records any failure in the files,
+ * since only this thread is sure not to hang. */
 void *disk_watchdog(void *argument) {
     Disk *disk = argument;
     lock(disk);
-    for (int silent = 0; !disk->closing && is_on(disk);) {
-        uint64_t reads = disk->metrics.reads;
+    uint64_t done[P2PKV_DISK_DEVICES] = {0}, silent[P2PKV_DISK_DEVICES] = {0};
+    while (!disk->closing && is_on(disk)) {
         nap(disk, &disk->to_watch);
-        silent = disk->runs_under_way && disk->metrics.reads == reads ? silent + 1 : 0;
-        disk_check(disk, silent > READ_NAPS ? ETIMEDOUT : 0);
+        for (uint32_t i = 0; i < disk->shape.devices; i++) {
+            const struct drive *drive = &disk->drives[i];
+            silent[i] = drive->runs_under_way && drive->runs_done == done[i] ? silent[i] + 1 : 0;
+            done[i] = drive->runs_done;
+            disk_check(disk, silent[i] > READ_NAPS ? ETIMEDOUT : 0);
+        }
     }
     if (!is_on(disk))
         disk_write_tombstones(disk);

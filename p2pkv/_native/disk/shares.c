@@ -73,6 +73,7 @@ static bool is_due(const Disk *disk, uint64_t spare) {
         entries -= segment_of(disk, serial)->count;
     uint64_t index_bytes = (entries + spare * disk->shape.segment_blocks) * INDEX_BYTES_EACH;
     return disk->next - first + spare > ring_segments(disk) ||
+           disk->next + spare > successor_of(disk, first) ||
            (index_max(disk) && index_bytes > index_max(disk));
 }
 
@@ -207,7 +208,7 @@ static uint32_t erase_run(Disk *disk, uint64_t serial, uint32_t first) {
     uint64_t to = end < segment->count ? segment->entries[end].line * LINE
                                        : footer_offset(disk, segment->footer_bytes);
     /* A segment is not erased if a newer one is about to overwrite it. */
-    if (serial + disk->shape.segments >= disk->next && segment->footer_bytes && to > at) {
+    if (successor_of(disk, serial) >= disk->next && segment->footer_bytes && to > at) {
         disk->shares->erasing_oldest = serial <= serial_of(disk->shares->examined);
         disk_punch_part(disk, serial, at, to - at);
         disk->shares->erasing_oldest = false;

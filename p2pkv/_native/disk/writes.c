@@ -1,15 +1,6 @@
-/* Writes blocks. They gather in a segment's buffer, and one thread writes them out in order. */
+/* Accepts blocks, and gathers them in the newest segment's buffer. drives.c writes them out. */
 
 #include "private.h"
-
-/* One write to the drive has at most this many bytes, and the writer starts once so many have
- * gathered. */
-enum { WRITE_BYTES = 4 << 20 };
-/* The disk's writer waits this long for more blocks before it makes a write of less than full
- * size. */
-#define GATHER (50 * MILLISECOND)
-
-/* -- gathering */
 
 static bool open_segment(Disk *disk) {
     struct buffer *buffer = buffer_of(disk, disk->next);
@@ -26,7 +17,7 @@ static bool open_segment(Disk *disk) {
 
 void disk_close_segment(Disk *disk) {
     disk->appending = false;
-    pthread_cond_signal(&disk->to_write);
+    pthread_cond_signal(&drive_of(disk, disk->next - 1)->to_write);
 }
 
 static bool find_space(Disk *disk, uint64_t bytes, uint64_t described) {
@@ -65,7 +56,7 @@ static void append(Disk *disk, struct p2pkv_block *block) {
     bool first = buffer->used == buffer->written;
     buffer->used += block_bytes(block->key_length, block->size);
     if (first || buffer->used - buffer->written >= WRITE_BYTES)
-        pthread_cond_signal(&disk->to_write);
+        pthread_cond_signal(&drive_of(disk, disk->next - 1)->to_write);
     disk->metrics.written_blocks++;
 }
 
@@ -86,7 +77,7 @@ static uint64_t keep_same(Disk *disk, const struct p2pkv_block *block) {
  * most hits. With a half the ring fills with second copies, and with an eighth blocks are evicted
  * between two uses. */
 static bool is_old(const Disk *disk, uint64_t position) {
-    return disk->next - serial_of(position) > disk->shape.segments - disk->shape.segments / 4;
+    return disk->next + disk->shape.segments / 4 > successor_of(disk, serial_of(position));
 }
 
 static enum p2pkv_disk_answer begin(Disk *disk, struct p2pkv_block *block) {
@@ -152,7 +143,7 @@ bool p2pkv_disk_is_evicting(Disk *disk) {
     /* A disk that has evicted before may go on evicting with fewer segments than its limit, because
      * its drive or index is full. */
     if (is_on(disk) && disk->oldest < disk->next &&
-        (disk->metrics.evicted || disk->next - disk->oldest >= disk->shape.segments))
+        (disk->metrics.evicted || disk->next >= successor_of(disk, disk->oldest)))
         for (uint32_t i = 0; !evicting && i < segment_of(disk, disk->oldest)->count; i++)
             evicting = disk_live_entry(disk, first_position(disk->oldest) + i);
     unlock(disk);
@@ -190,142 +181,4 @@ bool disk_await_fill(Disk *disk, uint64_t position) {
         pthread_cond_wait(&disk->progress, &disk->lock);
     }
     return true;
-}
-
-/* -- writing */
-
-static void take_place(Disk *disk, uint64_t serial) {
-    disk->header.newest = serial;
-    disk_save_header(disk);
-    if (disk_sync(disk, disk->options.marks) && serial - disk->oldest == disk->shape.segments)
-        disk_retire_oldest(disk);
-    /* The first word of the segment's bitmap is written at once, since its absence would count as
-     * damage. */
-    disk_save_live(disk, first_position(serial));
-}
-
-static bool put_buffer(Disk *disk, uint64_t serial, uint32_t at, uint32_t end) {
-    for (uint32_t n; (n = min(end - at, WRITE_BYTES)); at += n)
-        if (!disk_put_blocks(disk, serial, buffer_of(disk, serial)->bytes + at, n, at))
-            return false;
-    return true;
-}
-
-/* Repeats the segment's writes after a sync has found the drive full. The bytes are the same, so a
- * torn write harms no block. */
-static bool rewrite(Disk *disk, uint64_t serial) {
-    disk->must_rewrite = false;
-    if (put_buffer(disk, serial, 0, buffer_of(disk, serial)->written))
-        return disk_sync_segment(disk, serial);
-    disk->must_rewrite = true;
-    return false;
-}
-
-/* Writes the gathered blocks, padded to the end of a page. No page is written twice, so a torn
- * write harms no earlier block. */
-static bool write_blocks(Disk *disk, struct segment *segment, struct buffer *buffer) {
-    uint64_t serial = segment->serial;
-    uint32_t count = segment->count, end = round_up(buffer->used, PAGE);
-    memset(buffer->bytes + buffer->used, 0, end - buffer->used);
-    disk_charge(disk, 0, end - buffer->used, false);
-    buffer->used = end;
-    for (uint32_t i = segment->written; i < count; i++)
-        if (!disk_await_fill(disk, first_position(serial) + i))
-            return false;
-    if (!put_buffer(disk, serial, buffer->written, end))
-        return false;
-    buffer->written = end;
-    disk_publish(disk, serial, count);
-    disk->flushed_to = first_position(serial) + count;
-    return disk->unsynced = true;
-}
-
-static bool finish(Disk *disk, struct segment *segment, struct buffer *buffer) {
-    if (!disk_write_footer(disk, segment->serial, buffer))
-        return false;
-    /* The finished segment's array of entries is shrunk by copying it, because realloc would keep
-     * whole pages. */
-    struct entry *exact = malloc(segment->count * sizeof *exact);
-    if (exact != NULL) {
-        memcpy(exact, segment->entries, segment->count * sizeof *exact);
-        free(segment->entries);
-        segment->entries = exact;
-    }
-    disk->flushed_to = first_position(++disk->writing);
-    disk_bound_index(disk);
-    return true;
-}
-
-static bool has_work(const Disk *disk) {
-    return is_on(disk) && (disk->must_rewrite || disk->flushed_to < next_position(disk));
-}
-
-static bool has_closed_segment(const Disk *disk) {
-    return is_on(disk) && disk->writing + disk->appending < disk->next;
-}
-
-/* Does one step of writing buffered blocks to the drive. Returns false if no step can be made
- * now. */
-bool disk_write_some(Disk *disk) {
-    struct segment *segment = segment_of(disk, disk->writing);
-    if (!has_work(disk) && !has_closed_segment(disk))
-        return false;
-    struct buffer *buffer = buffer_of(disk, disk->writing);
-    bool stepped = true;
-    if (disk->header.newest < disk->writing)
-        take_place(disk, disk->writing);
-    else if (disk->must_rewrite                   ? rewrite(disk, segment->serial)
-             : segment->written == segment->count ? finish(disk, segment, buffer)
-                                                  : write_blocks(disk, segment, buffer))
-        disk->starved = false;
-    else
-        stepped = disk->starved && disk_free_drive(disk);
-    pthread_cond_broadcast(&disk->progress);
-    return stepped;
-}
-
-/* Syncs the blocks written so far, so that a power cut does not lose a segment that fills
- * slowly. */
-void disk_sync_blocks(Disk *disk) {
-    if (disk->unsynced) {
-        disk->unsynced = false;
-        disk_sync_segment(disk, disk->writing);
-        disk_sync(disk, disk->options.marks);
-    }
-}
-
-static bool may_gather(Disk *disk) {
-    const struct buffer *buffer = buffer_of(disk, disk->writing);
-    return !has_closed_segment(disk) && disk->header.newest == disk->writing &&
-           disk->flush_to <= disk->flushed_to && buffer->used - buffer->written < WRITE_BYTES;
-}
-
-void *disk_writer(void *argument) {
-    Disk *disk = argument;
-    lock(disk);
-    while (!disk->closing) {
-        if (has_work(disk) && may_gather(disk))
-            disk_sleep(disk, &disk->to_write, GATHER);
-        if (disk_write_some(disk) || disk->closing)
-            continue;
-        if (disk->starved)
-            disk_sleep(disk, &disk->to_write, SECOND);
-        else
-            pthread_cond_wait(&disk->to_write, &disk->lock);
-    }
-    unlock(disk);
-    return NULL;
-}
-
-void p2pkv_disk_flush(Disk *disk) {
-    lock(disk);
-    uint64_t end = disk->flush_to = next_position(disk);
-    pthread_cond_signal(&disk->to_write);
-    while (is_on(disk) && disk->flushed_to < end) {
-        if (disk->options.threads ? disk->starved : !disk_write_some(disk))
-            break;
-        if (disk->options.threads)
-            pthread_cond_wait(&disk->progress, &disk->lock);
-    }
-    unlock(disk);
 }

@@ -1,0 +1,201 @@
+/*
+ * Writes the buffered segments out. Each drive has a thread, which writes that drive's segments one
+ * after the other. Only that thread syncs the drive's file, so it learns of every lost write.
+ *
+ * Segments of different drives finish in any order, and a crash may leave one unfinished on each.
+ * That is safe, because a block's validity never depends on another segment. Two things do happen
+ * in order: segments take their places (segment_eviction.c), and they give up their buffers. So a
+ * drive that is slow, full or hung stops the others after a few segments.
+ */
+
+#include "private.h"
+
+/* A writer waits this long for more blocks before it makes a write of less than full size. */
+#define GATHER (50 * MILLISECOND)
+
+void disk_wake_writers(Disk *disk) {
+    for (uint32_t device = 0; device < disk->shape.devices; device++)
+        pthread_cond_signal(&disk->drives[device].to_write);
+}
+
+/* -- the steps of one segment */
+
+static bool put_buffer(Disk *disk, uint64_t serial, uint32_t at, uint32_t end) {
+    for (uint32_t n; (n = min(end - at, WRITE_BYTES)); at += n)
+        if (!disk_put_blocks(disk, serial, buffer_of(disk, serial)->bytes + at, n, at))
+            return false;
+    return true;
+}
+
+/* Repeats the segment's writes after a sync has found the drive full. The bytes are the same, so a
+ * torn write harms no block. */
+static bool rewrite(Disk *disk, uint64_t serial) {
+    drive_of(disk, serial)->must_rewrite = false;
+    if (put_buffer(disk, serial, 0, buffer_of(disk, serial)->written))
+        return disk_sync_segment(disk, serial);
+    drive_of(disk, serial)->must_rewrite = true;
+    return false;
+}
+
+/* Writes the gathered blocks, padded to the end of a page. No page is written twice, so a torn
+ * write harms no earlier block. */
+static bool write_blocks(Disk *disk, struct segment *segment, struct buffer *buffer) {
+    uint64_t serial = segment->serial;
+    uint32_t count = segment->count, end = round_up(buffer->used, PAGE);
+    memset(buffer->bytes + buffer->used, 0, end - buffer->used);
+    disk_charge(disk, 0, end - buffer->used, false);
+    buffer->used = end;
+    for (uint32_t i = segment->written; i < count; i++)
+        if (!disk_await_fill(disk, first_position(serial) + i))
+            return false;
+    if (!put_buffer(disk, serial, buffer->written, end))
+        return false;
+    buffer->written = end;
+    disk_publish(disk, serial, count);
+    buffer->published = count;
+    return disk->unsynced = drive_of(disk, serial)->unsynced = true;
+}
+
+static bool finish(Disk *disk, struct segment *segment, struct buffer *buffer) {
+    if (!disk_write_footer(disk, segment->serial, buffer))
+        return false;
+    /* The finished segment's array of entries is shrunk by copying it, because realloc would keep
+     * whole pages. */
+    struct entry *exact = malloc(segment->count * sizeof *exact);
+    if (exact != NULL) {
+        memcpy(exact, segment->entries, segment->count * sizeof *exact);
+        free(segment->entries);
+        segment->entries = exact;
+    }
+    buffer->finished = true;
+    while (disk->writing < disk->next && buffer_of(disk, disk->writing)->finished)
+        disk->writing++;
+    disk_wake_writers(disk);
+    disk_bound_index(disk);
+    return true;
+}
+
+/* -- one drive */
+
+/* Returns the serial number of the drive's first unfinished segment, or 0 if it has none to write.
+ * A small ring can have fewer places than buffers, and no buffered segment is overwritten. */
+static uint64_t current_segment(Disk *disk, uint32_t device) {
+    uint64_t end = min(disk->writing + write_window(disk), successor_of(disk, disk->writing));
+    for (uint64_t serial = disk->writing; serial < min(end, disk->next) && is_on(disk); serial++)
+        if (device_of(disk, serial) == device && !buffer_of(disk, serial)->finished)
+            return serial;
+    return 0;
+}
+
+static bool is_closed(const Disk *disk, uint64_t serial) {
+    return serial + disk->appending < disk->next;
+}
+
+static bool has_work(Disk *disk, uint64_t serial) {
+    const struct segment *segment = segment_of(disk, serial);
+    return serial && (drive_of(disk, serial)->must_rewrite || segment->written < segment->count ||
+                      is_closed(disk, serial));
+}
+
+static bool is_starved(const Disk *disk, uint32_t device) {
+    return disk->starved >> device & 1;
+}
+
+/* Does one step of writing buffered blocks to a drive. Returns false if no step can be made now. */
+static bool write_step(Disk *disk, uint32_t device) {
+    uint64_t serial = current_segment(disk, device), released = disk->released;
+    if (!has_work(disk, serial))
+        return false;
+    struct segment *segment = segment_of(disk, serial);
+    struct buffer *buffer = buffer_of(disk, serial);
+    bool stepped = true;
+    if (disk->placed < serial)
+        disk_take_places(disk, serial);
+    else if (disk->drives[device].must_rewrite    ? rewrite(disk, serial)
+             : segment->written == segment->count ? finish(disk, segment, buffer)
+                                                  : write_blocks(disk, segment, buffer))
+        disk->starved &= ~(1u << device);
+    else
+        stepped = is_starved(disk, device) && disk_free_drive(disk, serial, released);
+    pthread_cond_broadcast(&disk->progress);
+    return stepped;
+}
+
+static void sync_if_asked(Disk *disk, uint32_t device) {
+    struct drive *drive = &disk->drives[device];
+    bool due = drive->must_sync && drive->unsynced && is_on(disk);
+    drive->must_sync = false;
+    if (due)
+        disk_sync_segment(disk, current_segment(disk, device));
+}
+
+/* Returns the position before which all blocks would survive the end of the process. */
+static uint64_t flushed_to(Disk *disk) {
+    return first_position(disk->writing) +
+           (disk->writing < disk->next ? buffer_of(disk, disk->writing)->published : 0);
+}
+
+static bool may_gather(Disk *disk, uint64_t serial) {
+    const struct buffer *buffer = buffer_of(disk, serial);
+    return has_work(disk, serial) && !is_closed(disk, serial) && serial <= disk->placed &&
+           disk->flush_to <= flushed_to(disk) && buffer->used - buffer->written < WRITE_BYTES;
+}
+
+void *disk_writer(void *argument) {
+    Disk *disk = argument;
+    lock(disk);
+    uint32_t device = disk->writer_count++;
+    struct drive *drive = &disk->drives[device];
+    while (!disk->closing) {
+        if (may_gather(disk, current_segment(disk, device)))
+            disk_sleep(disk, &drive->to_write, GATHER);
+        sync_if_asked(disk, device);
+        if (write_step(disk, device) || disk->closing)
+            continue;
+        if (is_starved(disk, device))
+            disk_sleep(disk, &drive->to_write, SECOND);
+        else
+            pthread_cond_wait(&drive->to_write, &disk->lock);
+    }
+    unlock(disk);
+    return NULL;
+}
+
+/* -- all drives */
+
+/* Does one step for each drive of a disk without threads. Returns false if none can be made now. */
+bool disk_write_some(Disk *disk) {
+    bool stepped = false;
+    for (uint32_t device = 0; device < disk->shape.devices; device++)
+        stepped |= write_step(disk, device);
+    return stepped;
+}
+
+/* Has the blocks written so far synced, so that a power cut does not lose a segment that fills
+ * slowly. Their live bits may be synced first, since an opening checks each block of such a
+ * segment. */
+void disk_sync_blocks(Disk *disk) {
+    if (!disk->unsynced)
+        return;
+    disk->unsynced = false;
+    for (uint32_t device = 0; device < disk->shape.devices; device++) {
+        disk->drives[device].must_sync = true;
+        if (!disk->options.threads)
+            sync_if_asked(disk, device);
+    }
+    disk_wake_writers(disk);
+    disk_sync(disk, disk->options.marks);
+}
+
+void p2pkv_disk_flush(Disk *disk) {
+    lock(disk);
+    uint64_t end = disk->flush_to = next_position(disk);
+    disk_wake_writers(disk);
+    while (is_on(disk) && flushed_to(disk) < end) {
+        if (disk->options.threads ? disk->starved : !disk_write_some(disk))
+            break;
+        if (disk->options.threads)
+            pthread_cond_wait(&disk->progress, &disk->lock);
+    }
+    unlock(disk);
+}
