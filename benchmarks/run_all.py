@@ -61,6 +61,7 @@ SECTIONS = {
         "long_prompt.py --parts scheduler relay --mbits 200",
         "long_prompt.py --parts links",
     ],
+    "restart_stalls": ["restart_stalls.py"],
     "gpu_estimates": [
         "gpu_estimates.py --saves --ways mirrored --rounds 5",
         "gpu_registering.py",

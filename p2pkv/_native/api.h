@@ -54,6 +54,12 @@ int p2pkv_checksums(uintptr_t values, const uint64_t *sizes, size_t n, uint64_t 
 int p2pkv_copy_checksums(uintptr_t targets, uintptr_t sources, const uint64_t *sizes, size_t n,
                          uint64_t *sums, uint64_t streaming_min);
 
+/* Makes a mapping writable, in steps. Returns 0 or the error of mprotect. */
+int p2pkv_allow_writes(uintptr_t address, uint64_t bytes);
+
+/* Unmaps memory in steps, between which other threads can map theirs. */
+void p2pkv_unmap(uintptr_t address, uint64_t bytes);
+
 /* Returns the first home from `first` to before `stop` whose tag lies in the bucket, or 0 if none
  * does. `placed_tag` in adapters/keys.py makes a tag of a stem and a home. */
 uint32_t p2pkv_home_in(const char *stem, size_t length, uint32_t first, uint32_t stop,

@@ -178,11 +178,11 @@ def _limit(number: int) -> str:
 
 
 def _huge_pages() -> DoctorCheck:
-    from p2pkv.store.arena import FOR_HUGE_PAGES, gives_huge_pages
+    from p2pkv.store.arena import FOR_HUGE_PAGES, gets_huge_pages
 
-    if gives_huge_pages():
-        return DoctorCheck("huge pages", "ok", "available to shared memory")
-    remedy = f"nodes take them after {FOR_HUGE_PAGES}"
+    if gets_huge_pages():
+        return DoctorCheck("huge pages", "ok", "available to the memory of nodes")
+    remedy = f"engines map a node much faster after {FOR_HUGE_PAGES}"
     return DoctorCheck("huge pages", "note", "off for shared memory", remedy)
 
 

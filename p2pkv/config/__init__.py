@@ -313,10 +313,10 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     take."""
     huge_pages: bool = False
     """Asks for huge pages even without ``tune_memory``, and logs a warning if there are none. They
-    need ``mount -o remount,huge=advise /dev/shm``."""
+    need Linux 6.1, or ``mount -o remount,huge=advise /dev/shm``."""
     tune_memory: bool = True
-    """Spreads the node's memory over the NUMA nodes of its cores, and uses huge pages if /dev/shm
-    offers them. A memory policy from ``numactl`` or systemd is left as it is."""
+    """Spreads the node's memory over the NUMA nodes of its cores, and uses huge pages if the kernel
+    gives them. A memory policy from ``numactl`` or systemd is left as it is."""
     prefault: bool = False
     """Takes all of ``memory_limit_bytes`` at the start instead of gradually. Set it on hosts with
     GPUs, because a GPU can copy directly only from memory that the node has taken. The node then

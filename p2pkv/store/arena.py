@@ -14,20 +14,23 @@ import fcntl
 import itertools
 import logging
 import mmap
+import operator
 import os
 import re
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import Final, NamedTuple
 
+from p2pkv._native.mappings import HUGE_PAGE_BYTES, FileMapping
 from p2pkv.errors import ConfigError
 from p2pkv.host import SHM_DIRECTORY
 from p2pkv.host.cores import interleave, sockets_to_use
 from p2pkv.host.processes import start_time
 from p2pkv.protocol.arena_layout import BEHIND, PAGES_ID_BYTES, PROOF_BYTES
 from p2pkv.protocol.buffers import address_of
-from p2pkv.store.pages import PageReserve, allocate
+from p2pkv.store.pages import PageReserve, allocate, collapse
 
 log = logging.getLogger(__name__)
 
@@ -62,7 +65,7 @@ class Arena:
 
     def __init__(
         self,
-        mapping: mmap.mmap,
+        mapping: FileMapping,
         path: Path,
         fd: int,
         index_place: tuple[int, int],
@@ -70,7 +73,7 @@ class Arena:
         huge_pages: bool = False,
         taken: int = 0,
     ) -> None:
-        self._mapping = mapping
+        self._mapping: FileMapping | None = mapping
         self.fd = fd
         self._prefault = prefault
         self.path = path
@@ -78,15 +81,17 @@ class Arena:
         """These random bytes are stored behind the memory. A process that reads them there knows
         that it has opened the same file."""
         self._pages_id = os.urandom(PAGES_ID_BYTES)
-        self.size = len(mapping)
+        self.size = mapping.size
         self.index_place = index_place
         """The index occupies this part of the file, given as offset and length in bytes."""
         if not taken:  # An earlier arena may have a value there, until the store has adopted it.
             os.pwrite(fd, self.proof, self.size)
-        self.view = memoryview(mapping)
-        self.address = address_of(self.view)
+        self.view = mapping.view()
+        self.address = mapping.address
         """Byte 0 is mapped at this address in this process. It is invalid after ``close``."""
-        self.reserve = PageReserve(fd, self.address, self.size, huge_pages, taken)
+        on_fault = huge_pages and gives_huge_pages(path.parent)
+        collapses = huge_pages and not on_fault
+        self.reserve = PageReserve(fd, self.address, self.size, on_fault, taken, collapses)
         """The reserve tracks which part of the memory has pages. Nobody may touch the rest."""
         self.closed = False
 
@@ -129,7 +134,7 @@ class Arena:
         offset = _index_offset(max(size_bytes, found, _host_bytes() if may_grow else 0))
         try:
             _check(size_bytes, label)
-            huge_pages = _huge_pages_given(root) if huge_pages else tuned and gives_huge_pages(root)
+            huge_pages = _huge_pages_given(root) if huge_pages else tuned
             remove_stale(root)
             fits = _check_space(size_bytes, index_bytes, root, prefault, taken)
             if path is None:
@@ -137,9 +142,9 @@ class Arena:
             os.ftruncate(
                 fd, offset + index_bytes if index_bytes or earlier else size_bytes + PROOF_BYTES
             )
-            mapping = mmap.mmap(fd, size_bytes)
+            mapping = FileMapping(fd, size_bytes, run=operator.call)
             if huge_pages:
-                mapping.madvise(mmap.MADV_HUGEPAGE)
+                mapping.use_huge_pages()
             arena = cls(mapping, path, fd, (offset, index_bytes), prefault, huge_pages, taken)
             if any(pages_id):
                 arena._pages_id = pages_id
@@ -240,7 +245,7 @@ class Arena:
         os.close(self.fd)
         with suppress(BufferError):
             self.view.release()
-            self._mapping.close()
+        self._mapping = None
 
     def __enter__(self) -> Arena:
         return self
@@ -301,6 +306,19 @@ def gives_huge_pages(
     return "[force]" in chosen or ("[deny]" not in chosen and bool(re.search(ours, listed)))
 
 
+def gets_huge_pages(directory: str | Path = SHM_DIRECTORY) -> bool:
+    """Returns True if an arena in the directory gets huge pages, from its mount or by itself."""
+    if gives_huge_pages(directory):
+        return True
+    try:
+        with TemporaryFile(dir=directory) as file:
+            file.truncate(HUGE_PAGE_BYTES)
+            mapping = FileMapping(file.fileno(), HUGE_PAGE_BYTES, run=operator.call)
+            return collapse(mapping.fd, mapping.address, 0, mapping.size)
+    except OSError:
+        return False
+
+
 def _index_offset(size: int) -> int:
     """Returns the first offset behind the memory and the proof at which a mapping may begin."""
     unit = mmap.ALLOCATIONGRANULARITY
@@ -313,7 +331,7 @@ def _host_bytes() -> int:
 
 def _huge_pages_given(directory: Path) -> bool:
     """Returns True if shared memory can get huge pages, and logs a warning otherwise."""
-    given = gives_huge_pages(directory)
+    given = gets_huge_pages(directory)
     if not given:
         log.warning(
             "huge_pages: the kernel gives none to shared memory, so small pages are taken; for "

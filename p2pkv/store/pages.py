@@ -3,6 +3,9 @@
 A page of shared memory is charged to the process that touches it first, and that process is killed
 by SIGBUS if no page is left. So the node allocates the pages itself, with calls that return an
 error instead. A thread does this in steps from the start of the memory, and stays ahead of use.
+
+Huge pages make mapping the memory fifty times faster. A mount option would give them to other
+programs too, so the node asks for them by MADV_COLLAPSE (Linux 6.1), which concerns only its file.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 import ctypes
 import errno
 import logging
+import mmap
 import os
 import threading
 import time
@@ -17,6 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any, Final
 
+from p2pkv._native.mappings import HUGE_PAGE_BYTES
 from p2pkv.host.free_memory import headroom
 
 log = logging.getLogger(__name__)
@@ -34,13 +39,18 @@ WAIT_MAX_S: Final = 2.0
 """No caller waits longer than this for memory, since the host may be busy reclaiming some."""
 RETRY_S: Final = 1.0
 """After an allocation has failed, the next attempt waits this long."""
+SMALL_PAGES_BYTES: Final = 64 << 20
+"""If the host has no huge page, this many bytes get small ones, since each vain search is slow."""
+POPULATE_BYTES: Final = 16 << 20
+"""Pages are mapped in steps of this size, since the process's mmap lock is held meanwhile."""
 
 PREFAULT_PART_BYTES: Final = 256 << 20
 PREFAULT_THREADS_MAX: Final = 8
 _ZEROS: Final = bytes(1 << 20)
 _UNSUPPORTED: Final = {errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, errno.EPERM}
-# The mmap module lacks this constant, and its madvise does not release the GIL.
+# The mmap module lacks these constants, and its madvise does not release the GIL.
 _MADV_POPULATE_WRITE = 23
+_MADV_COLLAPSE = 25
 _madvise: Any = ctypes.CDLL(None, use_errno=True).madvise
 _madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
 _PUNCH_HOLE = 3  # FALLOC_FL_PUNCH_HOLE and FALLOC_FL_KEEP_SIZE, which the os module lacks.
@@ -51,12 +61,19 @@ _fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int6
 class PageReserve:
     """Allocates the pages of the first ``size`` bytes of a file that is mapped at ``address``.
 
-    ``huge_pages`` says that the mapping asks for huge pages, and ``taken`` how many bytes have
-    their pages already. Close the reserve before the file and the mapping.
+    ``huge_pages`` says that the mapping's faults get huge pages, and ``collapses`` that they must
+    be made by ``collapse``. The first ``taken`` bytes have their pages already. Close the reserve
+    before the file and the mapping.
     """
 
     def __init__(
-        self, fd: int, address: int, size: int, huge_pages: bool = False, taken: int = 0
+        self,
+        fd: int,
+        address: int,
+        size: int,
+        huge_pages: bool = False,
+        taken: int = 0,
+        collapses: bool = False,
     ) -> None:
         self.size = size
         self.taken = taken
@@ -67,6 +84,9 @@ class PageReserve:
         self._fd = fd
         self._address = address
         self._huge_pages = huge_pages
+        self._collapses = collapses
+        self._small = range(0)
+        """No huge pages are sought for these offsets."""
         self._ahead = min(AHEAD_MAX, max(STEP_BYTES, size // AHEAD_DIVISOR))
         self._mapped = 0
         """This many bytes are also mapped. This process writes there without page faults, and the
@@ -107,7 +127,9 @@ class PageReserve:
         threads = min(PREFAULT_THREADS_MAX, os.cpu_count() or 1)
 
         def take(start: int) -> int:
-            return populate(self._address + start, min(PREFAULT_PART_BYTES, self.size - start))
+            end = min(start + PREFAULT_PART_BYTES, self.size)
+            self._make_huge(max(start, self.taken), end)
+            return populate(self._address + start, end - start)
 
         with ThreadPoolExecutor(threads, thread_name_prefix="p2pkv-prefault") as pool:
             # Either the kernel is too old, or memory is short. In the second case fallocate raises.
@@ -211,8 +233,9 @@ class PageReserve:
     def _take(self) -> None:
         """Allocates the pages of the next step. Raises OSError if there is no memory for them."""
         start = self.taken
-        size = min(STEP_BYTES, self.size - start)
+        size = min(STEP_BYTES - start % STEP_BYTES, self.size - start)
         _check_headroom(size)
+        self._make_huge(start, start + size)
         # Only a mapping that asks for huge pages gets them, so they are allocated through the
         # mapping.
         if not self._huge_pages or populate(self._address + start, size):
@@ -221,6 +244,29 @@ class PageReserve:
             self.taken = start + size
             self.short = False
             self._changed.notify_all()
+
+    def _make_huge(self, start: int, end: int) -> None:
+        """Gives huge pages to a range that nobody uses yet, as far as the host has them."""
+        is_wanted = self._collapses and start not in self._small
+        if is_wanted and not collapse(self._fd, self._address, start, end):
+            self._small = range(end, end + SMALL_PAGES_BYTES)
+
+
+def collapse(fd: int, address: int, start: int, end: int) -> bool:
+    """Allocates the huge pages that lie within a range of a file, which is mapped at ``address``.
+
+    Returns False if the kernel did not give them all. The contents stay as they are.
+    """
+    first = start + -start % HUGE_PAGE_BYTES
+    offsets = range(first, end - HUGE_PAGE_BYTES + 1, HUGE_PAGE_BYTES)
+    try:
+        # The kernel needs one small page in each, and takes the huge one from that page's socket.
+        # Interleaving goes by the offset, so a fixed place would always choose the same socket.
+        for offset, page in zip(offsets, os.urandom(len(offsets)), strict=True):
+            os.posix_fallocate(fd, offset + page * mmap.PAGESIZE, mmap.PAGESIZE)
+    except OSError:
+        return False
+    return not _madvise(address + first, len(offsets) * HUGE_PAGE_BYTES, _MADV_COLLAPSE)
 
 
 def allocate(fd: int, start: int, size: int) -> None:
@@ -258,10 +304,11 @@ def backed(fd: int, start: int, size: int) -> int:
 
 def populate(address: int, size: int) -> int:
     """Maps pages, and allocates those that are missing. Returns 0, or the errno of a failure."""
-    while _madvise(address, size, _MADV_POPULATE_WRITE):
-        error = ctypes.get_errno()
-        if error != errno.EINTR:
-            return error
+    for at in range(0, size, POPULATE_BYTES):
+        while _madvise(address + at, min(POPULATE_BYTES, size - at), _MADV_POPULATE_WRITE):
+            error = ctypes.get_errno()
+            if error != errno.EINTR:
+                return error
     return 0
 
 

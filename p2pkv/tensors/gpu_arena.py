@@ -29,6 +29,7 @@ from typing import Any, Protocol
 
 from p2pkv.errors import DeviceError
 from p2pkv.host import SHM_DIRECTORY
+from p2pkv.host.finalizers import aside
 from p2pkv.protocol.buffers import address_of
 from p2pkv.tensors import arrays, cuda
 from p2pkv.tensors.cuda import GpuDriver, Runs
@@ -36,8 +37,8 @@ from p2pkv.transport.lasting_mapping import LastingMapping
 
 log = logging.getLogger(__name__)
 
-CHUNK_BYTES = 256 << 20
-"""A mapping is registered in chunks of this size, each of which takes tens of milliseconds."""
+CHUNK_BYTES = 16 << 20
+"""A mapping is registered in chunks of this size, since each holds the driver's lock."""
 RETRY_FIRST_S, RETRY_LAST_S = 5.0, 600.0
 """After a refusal, CUDA is asked again at intervals that double."""
 TRIAL_BYTES = 2 << 20
@@ -283,7 +284,7 @@ def unused() -> list[GpuArena]:
 
 def _end_unless_deferred(arena: GpuArena) -> None:
     if _relieved is None:
-        arena.end()
+        aside(arena.end)
 
 
 def covered_bytes() -> int:

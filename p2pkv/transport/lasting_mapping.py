@@ -6,14 +6,11 @@ lent, and may be accessed only by those who hold the ``SharedArena`` of a boot.
 
 from __future__ import annotations
 
-import mmap
 import os
-import weakref
-from contextlib import suppress
 
+from p2pkv._native.mappings import FileMapping
 from p2pkv.host.forks import leave_memory
 from p2pkv.protocol.arena_layout import BEHIND
-from p2pkv.protocol.buffers import address_of
 
 
 class LastingMapping:
@@ -22,18 +19,16 @@ class LastingMapping:
     closed = False
 
     def __init__(self, fd: int, size: int, pages_id: bytes) -> None:
-        self._fd = os.open(f"/proc/self/fd/{fd}", os.O_RDWR | os.O_CLOEXEC)
-        weakref.finalize(self, os.close, self._fd)
+        with open(f"/proc/self/fd/{fd}", "r+b", buffering=0) as file:
+            self._mapping = mapping = FileMapping(file.fileno(), size)
+        self._fd = mapping.fd
         self.path = f"/proc/self/fd/{self._fd}"
         """This link follows the file, which is renamed at each restart."""
         status = os.fstat(self._fd)
         self.file = status.st_dev, status.st_ino
         self.size, self._pages_id = size, pages_id
-        mapping = mmap.mmap(self._fd, size)
-        with suppress(OSError):  # The kernel may have no huge pages.
-            mapping.madvise(mmap.MADV_HUGEPAGE)
-        self.view = memoryview(mapping)
-        self.address = address_of(self.view)
+        mapping.use_huge_pages()
+        self.view, self.address = mapping.view(), mapping.address
         leave_memory(self)
 
     def taken(self) -> int:
@@ -43,7 +38,7 @@ class LastingMapping:
 
     def is_kept(self) -> bool:
         """Returns True while a node has these pages, or may adopt them."""
-        return os.fstat(self._fd).st_nlink > 0 and self.taken() > 0
+        return self._mapping.has_name() and self.taken() > 0
 
 
 def read_behind(fd: int, size: int) -> tuple[bytes, int, bytes]:

@@ -18,9 +18,7 @@ damage a value. It then stays writable: to protect it around each put makes the 
 
 from __future__ import annotations
 
-import ctypes
 import logging
-import mmap
 import os
 import pwd
 import stat
@@ -36,13 +34,14 @@ from xxhash import xxh3_64_intdigest
 from p2pkv import _native, clock
 from p2pkv._native.index import Map, acquire_fence
 from p2pkv._native.library import lib
+from p2pkv._native.mappings import FileMapping
 from p2pkv.errors import ProtocolError
 from p2pkv.host import BOOT_ID, mapping_locks
 from p2pkv.host.forks import leave_memory
 from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.arena_layout import HEADER, HEADER_BYTES, MAGIC, ObjectState
-from p2pkv.protocol.buffers import OFF_GIL_MIN, address_of, copy
+from p2pkv.protocol.buffers import OFF_GIL_MIN, copy
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.requests import Reply, Request
 from p2pkv.protocol.scatter_gather import Parts, fill, flat, sizes_of
@@ -58,9 +57,6 @@ SHARED_PUT_MIN: int = lib.P2PKV_WAY_ALLOC_MIN
 ON_THIS_HOST = "the node is on this host"
 
 PROOF_BYTES_MIN = 16
-
-_mprotect: Any = ctypes.CDLL(None, use_errno=True).mprotect
-_mprotect.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
 
 
 class NodeMemory(Protocol):
@@ -84,27 +80,25 @@ class SharedArena:
     closed = False
     """A forked child never needs the mapping, since programs are given no address in it."""
 
-    def __init__(self, mapping: mmap.mmap, fd: int, path: str, proof: bytes = b"") -> None:
-        found, _, pages_id = read_behind(fd, len(mapping))
+    def __init__(self, mapping: FileMapping, path: str, proof: bytes = b"") -> None:
+        self._fd = fd = mapping.fd
+        found, _, pages_id = read_behind(fd, mapping.size)
         self.pages_id = pages_id if found == proof and any(pages_id) else b""
         """Two boots with the same id have the same pages. It is empty if the node gives none."""
         self.path = path
         self.owner = os.fstat(fd).st_uid
-        self.view = memoryview(mapping)
-        self.size = len(mapping)
-        self._fd = os.dup(fd)
-        weakref.finalize(self, os.close, self._fd)
+        self.view = mapping.view()
+        self.size = mapping.size
         # Native code holds the mapping itself. CPython crashes when it collects a cycle of garbage
         # with a memoryview that is exported, as the traceback of an interrupt can make one.
         self._mapping = mapping
-        self.region = _native.Region(mapping)
+        self.region = _native.Region(mapping.buffer)
         """The mapping as native code takes it."""
         self.index: Map | None = None
         """The index that the node publishes."""
         self.index_error = ""
         """The cause and the way out, if ``map_index`` has failed."""
-        self.address = address_of(self.view)
-        self._protect(mmap.PROT_READ)
+        self.address = mapping.address
         leave_memory(self)
 
     @classmethod
@@ -121,7 +115,7 @@ class SharedArena:
             if not ours or len(proof) < PROOF_BYTES_MIN or os.pread(fd, len(proof), size) != proof:
                 return None
             file = (cls, status.st_dev, status.st_ino, proof)
-            arena = _mapped.get(file) or cls(_map_whole(fd, size), fd, path, proof)
+            arena = _mapped.get(file) or cls(_map_whole(fd, size), path, proof)
             return _mapped.setdefault(file, arena)
         except (OSError, ValueError, OverflowError) as e:
             raise_if_interrupt(e)
@@ -141,17 +135,11 @@ class SharedArena:
 
     def allow_writes(self) -> None:
         """Makes the mapping writable. Raises OSError."""
-        if not self._protection & mmap.PROT_WRITE:
-            self._protect(mmap.PROT_READ | mmap.PROT_WRITE)
-
-    def _protect(self, protection: int) -> None:
-        if _mprotect(self.address, self.size, protection):
-            raise OSError(ctypes.get_errno(), "mprotect failed", self.path)
-        self._protection = protection
+        self._mapping.allow_writes()
 
     def map_read_only(self) -> memoryview:
         """Returns a second, read-only mapping, for the views that programs get. Raises OSError."""
-        return memoryview(mmap.mmap(self._fd, self.size, prot=mmap.PROT_READ))
+        return _map_whole(self._fd, self.size).view().toreadonly()
 
     def map_lasting(self) -> LastingMapping:
         """Returns a mapping that serves all boots with this ``pages_id``. Raises OSError."""
@@ -170,7 +158,8 @@ class SharedArena:
             )
             return
         try:
-            self.index = Map(mmap.mmap(self._fd, size, offset=offset), self._mapping, ahead_ns)
+            index = FileMapping(self._fd, size, offset)
+            self.index = Map(index.buffer, self._mapping.buffer, ahead_ns)
         except (OSError, OverflowError) as e:
             raise_if_interrupt(e)
             self.index_error = f"it cannot be mapped ({e}): see `ulimit -v` and `ulimit -n`"
@@ -184,7 +173,7 @@ class SharedArena:
 
         It does not hold ``self``.
         """
-        return partial(_taken, self._fd, self.size)
+        return partial(_taken, self._mapping)
 
     @property
     def is_kept(self) -> Callable[[], bool]:
@@ -192,7 +181,7 @@ class SharedArena:
 
         It does not hold ``self``.
         """
-        return _NamedFile(self._fd).has_name
+        return self._mapping.has_name
 
     def holds(self, offset: int, size: int) -> bool:
         return HEADER_BYTES <= offset <= len(self.view) - size
@@ -270,12 +259,9 @@ def _copy(targets: Any, sources: Any, sizes: Sequence[int], summed: bool) -> lis
     return []
 
 
-def _map_whole(fd: int, size: int) -> mmap.mmap:
-    mapping = mmap.mmap(fd, size)
-    try:
-        mapping.madvise(mmap.MADV_HUGEPAGE)  # The node's huge pages then need one entry each.
-    except OSError as e:  # The kernel has none.
-        raise_if_interrupt(e)
+def _map_whole(fd: int, size: int) -> FileMapping:
+    mapping = FileMapping(fd, size, writable=False)
+    mapping.use_huge_pages()
     return mapping
 
 
@@ -360,20 +346,9 @@ def _user(uid: int) -> str:
         return f"user {uid}"
 
 
-class _NamedFile:
-    """Follows a file that a node renames when it keeps its memory, and removes otherwise."""
-
-    def __init__(self, fd: int) -> None:
-        self._fd = os.dup(fd)
-        weakref.finalize(self, os.close, self._fd)
-
-    def has_name(self) -> bool:
-        return os.fstat(self._fd).st_nlink > 0
-
-
-def _taken(fd: int, size: int) -> int:
+def _taken(mapping: FileMapping) -> int:
     """Returns how many bytes of the arena have pages. A node takes them from the start on."""
-    return read_behind(fd, size)[1]
+    return read_behind(mapping.fd, mapping.size)[1]
 
 
 _mapped: weakref.WeakValueDictionary[tuple[type[SharedArena], int, int, bytes], SharedArena] = (

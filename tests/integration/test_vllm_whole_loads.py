@@ -20,6 +20,7 @@ import torch
 from clusters import Cluster
 from gpuside import BLOCK_BYTES, BLOCKS, LOADED, a_rank, await_index
 
+from p2pkv._native.mappings import FileMapping
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.vllm.worker import loads, reserve, whole_loads
 from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
@@ -237,7 +238,7 @@ def test_launches_wait_while_the_stand_in_registers() -> None:
 def test_memory_counts_as_kept_while_its_file_has_any_name(tmp_path: Path) -> None:
     (file := tmp_path / "arena").write_bytes(bytes(4096))
     with file.open("r+b") as opened:
-        is_kept = SharedArena(mmap.mmap(opened.fileno(), 4096), opened.fileno(), str(file)).is_kept
+        is_kept = SharedArena(FileMapping(opened.fileno(), 4096), str(file)).is_kept
     file.rename(tmp_path / "kept")
     assert is_kept()
     (tmp_path / "kept").unlink()

@@ -21,7 +21,14 @@ from untimed import releases_the_gil
 
 from p2pkv.errors import ConfigError
 from p2pkv.host.processes import start_time
-from p2pkv.store.arena import BULK_BYTES, PROOF_BYTES, Arena, gives_huge_pages, remove_stale
+from p2pkv.store.arena import (
+    BULK_BYTES,
+    PROOF_BYTES,
+    Arena,
+    gets_huge_pages,
+    gives_huge_pages,
+    remove_stale,
+)
 from p2pkv.store.pages import AHEAD_DIVISOR, STEP_BYTES, populate
 
 MIB = 1 << 20
@@ -275,7 +282,7 @@ def test_without_huge_pages_small_ones_are_taken_and_the_switch_is_named(
         arena.write(0, b"x")
         assert arena.view[0] == ord("x")
     warned = "remount,huge=advise" in caplog.text
-    assert warned != gives_huge_pages()
+    assert warned != gets_huge_pages()
 
 
 def test_other_threads_run_while_memory_is_prefaulted(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -61,6 +61,12 @@ def far(node: NodeThread) -> Iterator[Any]:
         yield client
 
 
+@pytest.fixture(autouse=True)
+def one_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The tests count calls, whose number would otherwise depend on where a value lies."""
+    monkeypatch.setattr(gpu_arena, "CHUNK_BYTES", 128 * MIB)
+
+
 @pytest.fixture
 def gpu() -> Iterator[FakeCuda]:
     yield from a_gpu(FakeCuda())
@@ -475,7 +481,7 @@ def test_registrations_end_before_the_memory_is_unmapped(gpu: FakeCuda) -> None:
             assert MIB <= gpu.registered_bytes <= 32 * MIB
         del client
         gc.collect()
-        assert gpu.registered_bytes == 0
+        wait_for(lambda: not gpu.registered_bytes, "the registrations have ended")
         assert gpu.faults == []
 
 

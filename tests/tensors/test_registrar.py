@@ -174,7 +174,7 @@ def test_a_restart_with_kept_memory_registers_nothing_and_keeps_nothing_lent(hos
         earlier.clear()
         assert host.work() == (0, 0)
         assert gpu_arena.of(host.mappings[0]).covered == MEMORY
-        assert not mapping_locks.is_held(host.arena.fd, host.boot - 1)
+        wait_for(lambda: not mapping_locks.is_held(host.arena.fd, host.boot - 1), "it is unmapped")
 
 
 @pytest.mark.parametrize("smaller", [MEMORY // 2, MEMORY - mmap.PAGESIZE])

@@ -17,6 +17,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Reply, Request
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.store.arena import Arena
+from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.shared_memory import LocatedValues, SharedArena, SharedPut
 
 MIB = 1 << 20
@@ -175,4 +176,4 @@ def test_a_mapping_that_is_no_longer_needed_gives_its_files_back(arena: Arena) -
     files = len(os.listdir("/proc/self/fd"))
     for _ in range(20):
         assert SharedArena.open(str(arena.path), arena.size, arena.proof) is not None
-    assert len(os.listdir("/proc/self/fd")) == files
+    wait_for(lambda: len(os.listdir("/proc/self/fd")) <= files, "the files are closed")

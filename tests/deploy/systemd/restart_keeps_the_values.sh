@@ -4,6 +4,9 @@ source tests/deploy/in_systemd.sh
 mib_of() { echo $(($(property MemoryCurrent "$1") >> 20)); }
 install
 values fill 1200
+if says 'available to the memory of nodes' in_client p2pkv doctor; then
+    on grep -q 'ShmemPmdMapped: *[1-9]' "/proc/$(property MainPID)/smaps_rollup" || fail "no huge pages"
+fi
 on systemctl restart p2pkv
 expect "values after a restart" "$(values count 1200)" = 1200
 expect "MiB of the service" "$(mib_of p2pkv)" -lt 300

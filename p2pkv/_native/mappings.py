@@ -1,0 +1,103 @@
+"""Maps a node's file so that the process never stands still for a time that grows with the file.
+
+``mmap.mmap`` unmaps everything in one call, in the thread that drops it. If the node has died, that
+thread also frees all of the file's pages. Together that takes minutes for each TiB. Here a thread
+of its own unmaps in steps. The kernel frees the file behind the last step, without the mmap lock.
+
+The mappings are also aligned for huge pages, which the kernel does only on a mount with ``huge=``.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import os
+import weakref
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, cast
+
+from p2pkv._native.library import lib
+from p2pkv.host.finalizers import aside
+
+HUGE_PAGE_BYTES: Final = mmap.PAGESIZE // 8 * mmap.PAGESIZE
+"""A huge page replaces one page table, whose entries have 8 bytes. That makes 2 MiB on x86."""
+
+_MAP_FIXED, _PROT_NONE = 0x10, 0  # The mmap module lacks these.
+_MAP_FAILED: Final = ctypes.c_void_p(-1).value
+_libc: Final = ctypes.CDLL(None, use_errno=True)
+_libc.mmap.restype = ctypes.c_void_p
+_libc.mmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long)
+_libc.madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
+
+
+class _Lifetime:
+    """The memory is unmapped when this object goes."""
+
+
+class FileMapping:
+    """Maps a part of a file, for as long as this object, its ``buffer`` or a view of that lives.
+
+    ``run`` is then given the work of unmapping. Raises OSError, or ValueError if the file is too
+    short.
+    """
+
+    def __init__(
+        self,
+        fd: int,
+        size: int,
+        offset: int = 0,
+        *,
+        writable: bool = True,
+        run: Callable[[Callable[[], None]], None] = aside,
+    ) -> None:
+        if size <= 0 or not 0 <= offset <= os.fstat(fd).st_size - size:
+            raise ValueError(f"the file does not have {size} bytes at offset {offset}")
+        self.size, self._is_writable = size, writable
+        length, lifetime = size + HUGE_PAGE_BYTES, _Lifetime()
+        start = _map(None, length, _PROT_NONE, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, -1, 0)
+        opened: list[int] = []
+        weakref.finalize(lifetime, run, partial(_release, opened, start, length)).atexit = False
+        opened.append(os.dup(fd))
+        self.fd = opened[0]
+        """This descriptor is closed with the mapping, so its user never frees the file."""
+        protection = mmap.PROT_READ | (mmap.PROT_WRITE if writable else 0)
+        aligned = start + (offset - start) % HUGE_PAGE_BYTES
+        self.address = _map(aligned, size, protection, mmap.MAP_SHARED | _MAP_FIXED, fd, offset)
+        self.buffer = cast("Any", ctypes.c_ubyte * size).from_address(self.address)
+        self.buffer.lifetime = lifetime
+        # In a cycle of garbage, weak references end before the finalizers run, which may still read
+        # the memory. This reference keeps the lifetime out of such a cycle, so it ends after them.
+        weakref.finalize(self.buffer, id, lifetime).atexit = False
+
+    def view(self) -> memoryview:
+        return memoryview(self.buffer).cast("B")
+
+    def use_huge_pages(self) -> None:
+        """Lets each huge page of the file take one entry of the page tables, if the kernel can."""
+        _libc.madvise(self.address, self.size, mmap.MADV_HUGEPAGE)
+
+    def allow_writes(self) -> None:
+        """Makes the mapping writable. Raises OSError."""
+        if not self._is_writable:
+            if error := lib.p2pkv_allow_writes(self.address, self.size):
+                raise OSError(error, "mprotect failed")
+            self._is_writable = True
+
+    def has_name(self) -> bool:
+        """Returns False once the file is removed. A node that keeps its memory only renames it."""
+        return os.fstat(self.fd).st_nlink > 0
+
+
+def _map(*arguments: int | None) -> int:
+    address: int = _libc.mmap(*arguments)
+    if address == _MAP_FAILED:
+        error = ctypes.get_errno()
+        raise OSError(error, os.strerror(error))
+    return address
+
+
+def _release(opened: list[int], address: int, size: int) -> None:
+    for fd in opened:
+        os.close(fd)
+    lib.p2pkv_unmap(address, size)
