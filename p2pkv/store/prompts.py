@@ -33,7 +33,7 @@ BACKLOG_MAX: Final = {Standing.NEW: 0.25, Standing.RETURNED: 0.75, Standing.STOR
 """A prompt is taken while the blocks that wait for the drives are at most this part of the most."""
 MEMORY_PARTS: Final = 16
 """That most is one of so many parts of the tenant's memory, or half of the queue."""
-VERDICT_NS: Final = 5 * SECOND_NS
+VERDICT_NS: Final = 10 * SECOND_NS
 """A verdict holds for this long, since each of SGLang's ranks offers its own shard of a prompt."""
 VERDICTS_MAX: Final = 4096
 

@@ -121,6 +121,14 @@ static bool awaits_prompt(Store *store, uint32_t id) {
            queue_is_behind(store, prompts_of(store, slot_of(store, id)));
 }
 
+static bool is_fresh_on_disk(const Store *store, uint32_t id) {
+    uint8_t bytes[P2PKV_KEY_MAX];
+    struct p2pkv_key key = key_read(store, id, bytes);
+    struct p2pkv_block block;
+    return tier_find(store, &key, &block, store->now) &&
+           !p2pkv_disk_is_old(store->tier.disk, block.position);
+}
+
 void tier_admit(Store *store, uint32_t id) {
     struct record *record = &store->records[id];
     if (!store->tier.disk || ring_of(store, id) == HOT_RING || record->flags & DORMANT ||
@@ -129,6 +137,9 @@ void tier_admit(Store *store, uint32_t id) {
     record->flags |= ADMITTED;
     uint32_t kind = record->of_prompt ? OF_PROMPTS : OF_VALUES;
     struct write_queue *queue = &store->tier.queues[slot_of(store, id) * QUEUE_KINDS + kind];
+    /* Values that were merely read must not fill the queue, and so make the disk seem behind. */
+    if (queue->count > QUEUE_MAX / 4 && is_fresh_on_disk(store, id))
+        return;
     /* A single value that does not fit into its queue is written when it is evicted. */
     if (!queue_add(store, queue, id) && record->of_prompt)
         queue_fall_behind(store, queue);

@@ -43,8 +43,6 @@ static void *run(void *argument) {
         write_chunk(store);
     } while ((has_work(tier) || id < store->numbers.used) &&
              (!tier->counts.over_budget || has_moves(tier)) && p2pkv_now_ns() < end);
-    /* The disk remembers its budget over a restart, and so the debts. */
-    p2pkv_disk_wear(tier->disk, 0, tier->debt);
     p2pkv_unlock(store);
     return NULL;
 }

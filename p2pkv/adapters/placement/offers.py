@@ -25,7 +25,7 @@ class OfferSender:
     def __init__(self, cache: Cache, *, by_host: bool) -> None:
         self._cache = cache
         self._by_host = by_host
-        self._for_backups: deque[tuple[int, PromptOffer]] = deque(maxlen=LAGGING_MAX)
+        self._for_backups: deque[tuple[int, PromptOffer]] = deque()
 
     @property
     def are_wanted(self) -> bool:
@@ -40,10 +40,10 @@ class OfferSender:
             while self._for_backups and self._for_backups[0][0] <= clock.monotonic():
                 self._send(self._for_backups.popleft()[1])
             prompt, table = describe(), self._cache.client.router.table
-            if prompt and self._send(prompt) and table and table.backups:
-                # Second copies must not lose out to the new prompts of the backups' own hosts.
-                prompt = prompt._replace(to_backups=True, has_returned=True)
-                self._for_backups.append((clock.monotonic() + BACKUPS_LAG_NS, prompt))
+            may_wait = table and table.backups and len(self._for_backups) < LAGGING_MAX
+            if prompt and self._send(prompt) and may_wait:
+                due = clock.monotonic() + BACKUPS_LAG_NS
+                self._for_backups.append((due, prompt._replace(to_backups=True)))
 
     def _send(self, prompt: PromptOffer) -> bool:
         cache = self._cache

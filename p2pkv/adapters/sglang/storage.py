@@ -114,6 +114,8 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         name = model_name(storage_config, self._naming)  # before there is anything to be closed
         self._view = PoolView({}, OUTSIDE_AN_ENGINE)
         self._memory: set[tuple[int, int]] = set()
+        self._saved_pools: set[str] = set()
+        """This rank offers only these pools to the disks, since another may still save the rest."""
         self._counts_only = False
         """True if SGLang's own pool has no memory, so that the other pools have all that is stored.
         """
@@ -457,6 +459,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         checks: list[FiniteAt] = []
         for pool, job in zip(pools, jobs, strict=True):
             if pool:
+                self._saved_pools.add(job.name)
                 spans.append(pool.span(job.pages, job.ahead))
                 values += pool.pages.values(job.indices, len(job.pages))
                 checks.append(partial(finite_in_pools, view.pools, job))
@@ -475,7 +478,8 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
     def _spans_to_offer(self, view: PoolView, pages: Sequence[str]) -> list[PromptSpan]:
         spans: list[PromptSpan] = []
         for name, pool in view.pools.items():
-            spans += self._locator.spans_to_offer(pool.span(pages, ()), needs_all=name == KV)
+            if name in self._saved_pools:
+                spans += self._locator.spans_to_offer(pool.span(pages, ()), needs_all=name == KV)
         return spans
 
     def _put_missing(
