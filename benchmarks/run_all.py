@@ -48,6 +48,7 @@ SECTIONS = {
         f"{RESTART} --rows rolling --on-stop keep,drain --disks no --copies 1",
         f"{RESTART} --rows rolling --on-stop keep --disks no --copies 2",
     ],
+    "large_node": ["large_node.py {out} --json"],
     "failover": ["../scripts/failover.py --hosts 5 --rounds 15 --within 3 --rate 300"],
     "lost_node": [f"lost_node.py {AGENTIC} --folder {{out}}"],
     "load": [

@@ -604,6 +604,8 @@ class Replica:
             return
         if self.provisional:
             return  # invariant I17
+        if not self.log.is_ready:
+            return
         released = self._released and self._released == self.primary_epoch - 1
         if released or self.leases.lapsed(self.bucket, now):
             self.log.note_epoch(self.primary_epoch)

@@ -87,8 +87,7 @@ class Scrubber:
                     self.running = False
 
     async def _all(self, began: int, thread: ThreadPoolExecutor) -> None:
-        objects = self._objects()
-        while items := _slice(objects):
+        for items in self._slices():
             without = [item for item in items if not item.checksum]
             self.without += len(without)
             await self._check([i for i in items if i.checksum or self._give], thread)
@@ -96,13 +95,17 @@ class Scrubber:
             due = began + self.checked_bytes * clock.SECOND_NS // self._bytes_per_s
             await asyncio.sleep(max(0, due - clock.monotonic()) / 1e9)
 
-    def _objects(self) -> Iterator[Object]:
-        """Yields the objects of all buckets, listing each page only when it is needed."""
+    def _slices(self) -> Iterator[list[Object]]:
+        """Yields the objects of all buckets, and an empty slice after each step of sorting."""
         for bucket in list(self._store.buckets):
             after = b""
-            while page := self._store.objects(bucket, 0, after=after, limit=SLICE_OBJECTS):
-                yield from page
-                after = page[-1].key
+            while True:
+                yield from ([] for _ in self._store.sorting(bucket))
+                if not (page := self._store.objects(bucket, 0, after=after, limit=SLICE_OBJECTS)):
+                    break
+                after, objects = page[-1].key, iter(page)
+                while items := _slice(objects):
+                    yield items
 
     async def _check(self, listed: list[Object], thread: ThreadPoolExecutor) -> None:
         store = self._store

@@ -53,7 +53,7 @@ async def serve(config: NodeConfig, as_json: bool) -> End:
             systemd.ready()
             await unless(signals.leave, node.wait())
         systemd.stopping()
-        end = await node.lifecycle.leave(hurry=signals.hurry)
+        end = await node.lifecycle.leave(signals.hurry, systemd.closing)
     finally:
         signals.close()
         alive.cancel()

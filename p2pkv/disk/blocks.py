@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("p2pkv.node")
 
+_ALL_CHAINS: Final = range((1 << 32) - 1)
 NOTE_BYTES: Final[int] = lib.P2PKV_DISK_NOTE
 DEVICES_MAX: Final[int] = lib.P2PKV_DISK_DEVICES
 ANY_STAMP: Final = (1 << 64) - 1
@@ -293,18 +294,26 @@ class Disk:
         native = [lib.p2pkv_disk_bucket(self._disk, self._checked(bucket)) for bucket in buckets]
         return sum(one.blocks for one in native), sum(one.bytes for one in native if one.blocks)
 
-    def mark_unverified(self, bucket: int) -> None:
+    def chains(self, bucket: int) -> int:
+        """Returns the number of the bucket's hash chains, by which a pass is divided into steps."""
+        return int(lib.p2pkv_disk_chains(self._disk, self._checked(bucket)))
+
+    def mark_unverified(self, bucket: int, chains: range = _ALL_CHAINS) -> None:
         """Hides the bucket's present blocks until ``confirm`` is called for them."""
-        lib.p2pkv_disk_mark_unverified(self._disk, self._checked(bucket))
+        lib.p2pkv_disk_mark_unverified(self._disk, self._checked(bucket), chains.start, chains.stop)
+
+    def count_unverified(self, bucket: int) -> int:
+        return int(lib.p2pkv_disk_count_unverified(self._disk, self._checked(bucket)))
 
     def confirm(self, bucket: int, key: bytes, stamp: int) -> bool:
         """Shows the key's block again if it has this stamp and no expiry. Returns True if so."""
         block = ffi.new("struct p2pkv_block *", self._fields(Block(key, bucket, stamp, 0)))
         return bool(lib.p2pkv_disk_confirm(self._disk, block))
 
-    def drop_unverified(self, bucket: int) -> int:
+    def drop_unverified(self, bucket: int, chains: range = _ALL_CHAINS) -> int:
         """Invalidates the bucket's blocks that are still hidden, and returns their number."""
-        return int(lib.p2pkv_disk_drop_unverified(self._disk, self._checked(bucket)))
+        bucket = self._checked(bucket)
+        return int(lib.p2pkv_disk_drop_unverified(self._disk, bucket, chains.start, chains.stop))
 
     def blocks(
         self, buckets: Iterable[int] | None, now: int, prefix: bytes = b"", last: bytes = b""
@@ -322,7 +331,7 @@ class Disk:
             and not lib.p2pkv_disk_prefers_footers(self._disk, self.held(numbers)[0])
         ):
             for bucket in numbers:
-                yield from _decoded(lib.p2pkv_disk_list_bucket(self._disk, bucket, 0, keys, now))
+                yield from self._list_bucket(bucket, 0, keys, now)
             return
         wanted = bytes(bucket in numbers for bucket in range(self.shape.buckets))
         cursor = ffi.new("uint64_t *")
@@ -333,8 +342,15 @@ class Disk:
 
     def blocks_from(self, position: int, bucket: int, now: int, prefix: bytes) -> list[Block]:
         """Returns the bucket's blocks with the prefix, without reading any before ``position``."""
-        bucket, keys = self._checked(bucket), _range(prefix, b"")
-        return _decoded(lib.p2pkv_disk_list_bucket(self._disk, bucket, position, keys, now))
+        return list(self._list_bucket(self._checked(bucket), position, _range(prefix, b""), now))
+
+    def _list_bucket(self, bucket: int, position: int, keys: Any, now: int) -> Iterator[Block]:
+        cursor = ffi.new("struct p2pkv_disk_cursor *", {"bucket": bucket, "from": position})
+        try:
+            while not cursor.is_done:
+                yield from _decoded(lib.p2pkv_disk_list_bucket(self._disk, cursor, keys, now))
+        finally:
+            lib.p2pkv_disk_free(cursor.positions)
 
     # -- the whole disk
 

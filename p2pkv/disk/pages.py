@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable
+from heapq import merge
 from itertools import groupby, islice
 from threading import Lock
 from typing import Final
@@ -13,6 +14,8 @@ from p2pkv.protocol.tenants import in_range
 
 KEPT_MAX: Final = 8
 """The keys of at most this many unfinished listings are cached."""
+RUN_KEYS: Final = 16384
+"""Keys are sorted in runs of this many, since ``sorted`` keeps the GIL from the event loop."""
 
 
 class ListingPages:
@@ -54,7 +57,10 @@ class ListingPages:
         with self._lock:
             keys, position = self._kept.pop((bucket, prefix), ([], 0))
         if new := self._disk.blocks_from(position, bucket, now, prefix):
-            keys += [block.key for block in new if in_range(block.key, prefix)]
-            keys = [key for key, _ in groupby(sorted(keys))]
+            runs = [
+                sorted(b.key for b in new[at : at + RUN_KEYS] if in_range(b.key, prefix))
+                for at in range(0, len(new), RUN_KEYS)
+            ]
+            keys = [key for key, _ in groupby(merge(keys, *runs))]
             position = new[-1].position + 1
         return keys, position

@@ -15,6 +15,8 @@ START_MAX_S = 1800
 """A start may take this long, since a node may have to take or adopt terabytes."""
 START_STEP_S = 60
 """Each sign of life during the start asks systemd to wait this much longer."""
+CLOSE_MAX_S = 600
+"""After its hand-over a node may take this long to list and unmap terabytes, and to exit."""
 PAUSE_MAX_S = 5.0
 
 
@@ -46,6 +48,14 @@ class Systemd:
     def stopping(self) -> None:
         self._starting_until = 0
         self._send("STOPPING=1")
+
+    def closing(self) -> None:
+        """Asks for ``CLOSE_MAX_S`` from now, whatever the unit's ``TimeoutStopSec`` has left.
+
+        The watchdog must wait as long, since the kernel frees memory after the last sign of life.
+        """
+        self._send(f"WATCHDOG_USEC={CLOSE_MAX_S * 10**6}")
+        self._send(f"EXTEND_TIMEOUT_USEC={CLOSE_MAX_S * 10**6}")
 
     def close(self) -> None:
         if self._socket:

@@ -45,7 +45,7 @@ class Farewell:
             await parts.close()
             if self.keeps_memory:
                 boot = parts.cluster_view.me.boot
-                self._keeping.freeze(self._store, boot)
+                await asyncio.to_thread(self._keeping.freeze, self._store, boot)
         except BaseException:
             # Nobody would know which memory the clients may still write to.
             self.in_order = self.keeps_memory = False
@@ -61,10 +61,11 @@ class Farewell:
         await _quietly(self._authority.resign())
         await _quietly(self._authority.deregister())
 
-    def leave_values(self) -> None:
+    async def leave_values(self) -> None:
         """Notes what the next process may serve again, once no message can change the store."""
         store, keeping, parts = self._store, self._keeping, self.parts
         if parts is None:
+            store.backlog.finish()
             # A start that has failed or was stopped leaves the memory for the next attempt.
             self.keeps_memory = keeping.adopted is not None
             if self.member:
@@ -73,7 +74,7 @@ class Farewell:
             parts.replicas.bequeath(clock.monotonic())
             self._receipts.distrust_uncovered(parts.cluster_view.view)
         if self.keeps_memory:
-            keeping.list_values(store, self._receipts.last)
+            await asyncio.to_thread(keeping.list_values, store, self._receipts.last)
 
 
 async def _quietly(call: Awaitable[None]) -> None:

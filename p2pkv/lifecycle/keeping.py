@@ -266,11 +266,8 @@ class Keeping:
         self._listed = description, inventory.rows
 
     async def aclose(self) -> None:
-        """Calls ``close``, on a thread if that has to move all values."""
-        if self._listed and self._arena.is_removed:
-            await asyncio.to_thread(self.close)
-        else:
-            self.close()
+        """Calls ``close`` on a thread, since unmapping a terabyte takes most of a minute."""
+        await asyncio.to_thread(self.close)
 
     def close(self) -> None:
         """Closes the arena, once the store is closed and no NIC can write to it.

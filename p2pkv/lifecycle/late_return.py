@@ -72,7 +72,7 @@ class LateReturn:
         return Kind.STATUSES, wire.Statuses(statuses), ()
 
     def _status(self, bucket: int, epoch: int) -> Status:
-        if bucket not in self._store.buckets:
+        if bucket not in self._store.buckets or bucket in self._store.backlog:
             return Status.MOVING
         tombstones = self._store.tombstones(bucket)
         return Status.OK if tombstones and tombstones.since == epoch + 1 else Status.MISS
@@ -146,4 +146,4 @@ class LateReturn:
             return
         for bucket, found in self._cluster_view.view.buckets.items():
             if bucket not in store.buckets and me not in found.record.assigned:
-                store.dormant.recovery.drop(bucket)
+                store.backlog.add(bucket, store.dormant.recovery.drop(bucket))

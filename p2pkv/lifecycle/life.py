@@ -23,13 +23,14 @@ import asyncio
 import enum
 import logging
 import time
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack, closing, suppress
 from random import Random
 from typing import Any, TypeVar
 
 from p2pkv.config import NodeConfig, may_use_rdma
 from p2pkv.config.config_sources import located
+from p2pkv.disk.blocks import Disk
 from p2pkv.errors import ClosedClient, ConfigError, Conflict
 from p2pkv.etcd.term_files import can_move
 from p2pkv.host.forks import leave_memory
@@ -48,7 +49,7 @@ from p2pkv.membership.rhythm import Pause
 from p2pkv.placement.authority import Authority
 from p2pkv.server.one_sided import Fabric
 from p2pkv.store.recovery import Lineage
-from p2pkv.store.tier import disk_of
+from p2pkv.store.tier import TierOptions, disk_of
 from p2pkv.transport.cluster_key import KeyFile
 
 log = logging.getLogger("p2pkv.node")
@@ -102,14 +103,20 @@ class Lifecycle:
         with located(self._config):
             await unless(self._ready, self.wait())
 
-    async def leave(self, hurry: asyncio.Event) -> End:
-        """Hands the buckets over as ``on_stop`` says, and stops. ``hurry`` ends the hand-over."""
+    async def leave(
+        self, hurry: asyncio.Event, handed_over: Callable[[], None] = lambda: None
+    ) -> End:
+        """Hands the buckets over as ``on_stop`` says, calls ``handed_over``, and stops.
+
+        ``hurry`` ends the hand-over.
+        """
         end = None
         if self._is_serving and not hurry.is_set():
             if self.comes_back:
                 await unless(hurry, self._hand_over())
             else:
                 end = await unless(hurry, self._move_away())
+        handed_over()
         await self.stop()
         return End.RESTARTING if self.comes_back else end or End.STOPPED
 
@@ -235,23 +242,27 @@ class Lifecycle:
         if fabric := await Fabric.open(ucx, config.rdma_devices, arena):
             at_stop.push_async_callback(fabric.close)
 
-        # 4. It opens its disk and its store, whose values are dormant for now.
-        disk = await asyncio.to_thread(
-            disk_of,
-            config,
-            meta.cluster_id,
-            meta.bucket_count,
-            testimony,
-            may_wipe,
-            found.view.tenants,
+        # 4. It opens its disk and its store side by side, since each may take minutes.
+        of_disk = meta.cluster_id, meta.bucket_count, testimony, may_wipe, found.view.tenants
+        disk, store = await asyncio.gather(
+            asyncio.to_thread(disk_of, config, *of_disk),
+            asyncio.to_thread(starting.open_store, config, found, keeping, arena, self._lineage),
+            return_exceptions=True,
         )
-        if disk:
+        if isinstance(disk, Disk):
             at_stop.callback(disk.close)
-        store = starting.open_store(config, found, keeping, arena, disk, self._lineage)
+        if isinstance(store, BaseException):
+            raise store
         at_stop.callback(store.close)
+        if isinstance(disk, Disk):
+            store.add_tier(TierOptions(disk, self._lineage, config.disk_admission))
+        store.backlog.call_soon = asyncio.get_running_loop().call_soon
+        starting.confirm_successions(store, config.node_id, found.view.buckets)
         receipts = Receipts(config, authority.disks, store, found.view, testimony, keeping.adopted)
         farewell = Farewell(authority, store, keeping, receipts)
-        at_stop.callback(farewell.leave_values)
+        at_stop.push_async_callback(farewell.leave_values)
+        if isinstance(disk, BaseException):
+            raise disk  # Only now does a failed start keep the adopted memory.
         if config.published_index:
             store.publish()
         if self._following:

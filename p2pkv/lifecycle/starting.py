@@ -10,7 +10,6 @@ from typing import NamedTuple
 from p2pkv import clock, ring
 from p2pkv.chores import keying
 from p2pkv.config import NodeConfig
-from p2pkv.disk.blocks import Disk
 from p2pkv.lifecycle.keeping import Keeping
 from p2pkv.placement import discovery
 from p2pkv.placement.authority import Authority, EtcdAuthority
@@ -20,7 +19,6 @@ from p2pkv.server.listeners import Listeners
 from p2pkv.store.arena import Arena
 from p2pkv.store.recovery import Lineage, Succession
 from p2pkv.store.store import Store
-from p2pkv.store.tier import TierOptions
 from p2pkv.transport import tls
 from p2pkv.transport.cluster_key import KeyFile
 from p2pkv.transport.zeromq import open_key_file
@@ -86,10 +84,9 @@ def open_store(
     found: FoundCluster,
     keeping: Keeping,
     arena: Arena,
-    disk: Disk | None,
     lineage: Callable[[], Lineage],
 ) -> Store:
-    """Returns the node's store, with the values of its last process."""
+    """Returns the node's store, with the values of its last process. The call blocks."""
     with keeping.earlier() as earlier:
         store = Store(
             arena,
@@ -99,13 +96,11 @@ def open_store(
             value_bytes_max=config.limits.value_bytes_max,
             bucket_count=found.meta.bucket_count,
             index_bytes=config.index_bytes,
-            tier=TierOptions(disk, lineage, config.disk_admission) if disk else None,
             lineage=lineage,
             earlier=earlier,
             tenants=found.view.tenants,
         )
     keeping.log_adoption(store)
-    confirm_successions(store, config.node_id, found.view.buckets)
     return store
 
 

@@ -147,7 +147,8 @@ class Monitor:
         placed = len(self._view.buckets) >= self._parts.cluster_view.bucket_count
         if not placed or self._parts.cluster_view.member_of(self._me.node) != self._me:
             return "joining"
-        self._returning = self._returning and self._awaits_buckets()
+        is_waking = bool(self._parts.store.backlog)
+        self._returning = self._returning and (is_waking or self._awaits_buckets())
         if self._returning:
             return "catching up"
         return "stalled" if self._stalled(now) else ""

@@ -45,7 +45,7 @@ from p2pkv.store.digests import (
     difference,
     key_hash,
     pack,
-    slices,
+    slices_to_compare,
     unpack,
 )
 from p2pkv.store.objects import METADATA_BYTES, Object, RemovalReason, extent_bytes
@@ -106,6 +106,8 @@ class AntiEntropy:
         self._random = random
         self._schedule = journal.schedule
         self._missing = MissingCopies()
+        self._turns: dict[int, int] = {}
+        """This numbers the comparisons of each bucket that have looked at slices."""
         self.compared_total = 0
         self.differing_total = 0
         self.stale_total = 0
@@ -244,7 +246,10 @@ class AntiEntropy:
     async def _look_closer(self, bucket: BucketId, objects: int, members: Sequence[Member]) -> None:
         """Finds out which objects differ, slice by slice, and repairs them."""
         missing = dict.fromkeys(members, 0)
-        for part in slices(objects):
+        turn = self._turns[bucket] = self._turns.get(bucket, -1) + 1
+        lost = (hash_ for of, hash_ in self._journal.corrupt if of == bucket)
+        parts = slices_to_compare(objects, turn, lost)
+        for part in parts:
             copies = await self._noted(bucket, part, members)
             if copies is None or len(copies.answers) < len(members):
                 return
@@ -258,7 +263,10 @@ class AntiEntropy:
             await self._repair_extra(bucket, copies)
             if wanted:
                 self._resend(bucket, wanted, copies)
-        self._missing.set(bucket, missing)
+        # The counts of a large bucket are estimated from the slices that were compared.
+        self._missing.set(
+            bucket, {m: (n << parts[0].bits) // len(parts) for m, n in missing.items()}
+        )
         self._note_lacking(bucket)
 
     async def _add_stored(
@@ -271,9 +279,8 @@ class AntiEntropy:
         missing = {hash_: note.stamps[hash_] for hash_ in found.missing}
         # This includes objects that have since left this node's memory, which cannot be offered.
         stamps.update(missing)
-        items = [
-            o for o in self._store.objects(bucket, 0) if missing.get(key_hash(o.key)) == o.stamp
-        ]
+        here = self._store.with_hashes(bucket, missing, 0)
+        items = [o for o in here if missing[key_hash(o.key)] == o.stamp]
         for at in range(0, len(items), RESEND_KEYS):
             offer = wire.Offer(bucket, {o.key: o.stamp for o in items[at : at + RESEND_KEYS]})
             request = Request(member, Kind.OFFER, offer)
@@ -312,10 +319,10 @@ class AntiEntropy:
         for answer in answers:
             rooms |= {slot: min(n, rooms.get(slot, n)) for slot, n in answer.rooms.items()}
         fitting: list[Object] = []
-        for item in self._store.objects(bucket, self._now()):
+        for item in self._store.with_hashes(bucket, hashes, self._now()):
             slot = slot_of(item.key)
             room = rooms.get(slot, free_bytes)
-            if key_hash(item.key) in hashes and item.extent_bytes <= min(free_bytes, largest, room):
+            if item.extent_bytes <= min(free_bytes, largest, room):
                 fitting.append(item)
                 free_bytes -= item.extent_bytes
                 rooms[slot] = room - item.extent_bytes
@@ -509,7 +516,7 @@ class AntiEntropy:
         wanted, bound = set(body.hashes), self._config.limits.message_bytes_max
         if body.start and len(wanted) != 1:
             raise ProtocolError(f"a partial fetch must name one value, not {len(wanted)}")
-        keys = [o.key for o in self._store.objects(body.bucket, now) if key_hash(o.key) in wanted]
+        keys = [o.key for o in self._store.with_hashes(body.bucket, wanted, now)]
         entries: list[wire.Entry] = []
         values: list[bytes] = []
         with holding(self._store, body.bucket, keys, now) as found:

@@ -72,6 +72,8 @@ class Learning:
         session, learned = SyncSession(body.epoch, body.nonce), self.under_way.get(body.bucket)
         if learned is None or learned.session != session or learned.source != sender:
             learned = self._begin(body, sender, session, now) if body.seq == 0 else None
+        if learned is not None and not learned.complete and body.bucket in self._store.backlog:
+            return None
         return learned if learned is not None and self._still(learned) else None
 
     def take_offer(self, body: wire.Offer, sender: Member, now: int) -> wire.Statuses:
@@ -133,6 +135,8 @@ class Learning:
         bucket = BucketId(body.bucket)
         if sender is None or not self._replicas.may_learn(bucket, session, sender):
             return None
+        if bucket in self._store.backlog:
+            return None  # Each further attempt would only add jobs.
         self._forget(bucket)
         self._replicas.begin_learning(bucket, session, now)
         learned = self.under_way[bucket] = Incoming(
@@ -149,13 +153,13 @@ class Learning:
         """Returns the status with which a first piece is refused.
 
         It is NOT_PRIMARY if this node has not yet seen the record that makes ``sender`` the
-        primary, and otherwise CONFLICT.
+        primary, MOVING while the store prepares the bucket, and otherwise CONFLICT.
         """
         replica = self._replicas.get(body.bucket)
         record = replica.record if replica else None
         if record is None or record.epoch < session.epoch or record.primary != sender:
             return Status.NOT_PRIMARY
-        return Status.CONFLICT
+        return Status.MOVING if body.bucket in self._store.backlog else Status.CONFLICT
 
     def _complete(self, learned: Incoming, base: int, now: int) -> bool:
         """Tells the replica that all objects are here. Returns False if it rejects the copy.

@@ -266,6 +266,7 @@ class Replicas:
 
     def bequeath(self, now: int) -> None:
         """Prepares an orderly stop. No other call may follow."""
+        self.logs.store.backlog.finish()
         self.logs.store.expect_inheritance(self.me.boot)
         for replica in self.by_bucket.values():
             replica.bequeath(now)

@@ -34,7 +34,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from itertools import groupby
+from itertools import groupby, islice
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -49,6 +49,7 @@ from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.replica_messages import COPIED, COSTLY, SyncSession
 from p2pkv.protocol.requests import Answer, Effect, Exchange, Pause, Reply, Request
 from p2pkv.protocol.wire import Entry, Kind, Snapshot, Status
+from p2pkv.replicas.key_pages import KeySet, PagedList
 from p2pkv.replication import Copy, Replica
 from p2pkv.store.objects import COLD, DECIDED, Object, RemovalReason
 from p2pkv.types import BucketId, Member
@@ -58,7 +59,8 @@ if TYPE_CHECKING:
     from p2pkv.store.store import Store
 
 PIECE_BYTES = 2 << 20
-PIECE_KEYS = 4096
+PIECE_KEYS = 1024
+"""A piece or an offer with this many keys takes the event loop about ten milliseconds."""
 PASSES_MAX = 8
 """The most passes over changed keys. After them the cut comes, however much is left."""
 REST_BYTES = 4 << 20
@@ -77,7 +79,7 @@ class Failed(Exception):
 
 
 class NotYet(Failed):
-    """The learner has not seen the newest record yet; it will in a moment."""
+    """The learner has not seen the newest record yet, or its store still prepares the bucket."""
 
 
 class CutOver(msgspec.Struct, frozen=True):
@@ -137,8 +139,10 @@ class OutgoingSnapshot:
         self._has_time_for_disk = has_time_for_disk
         self._sending_ns = 0
         """The time that ``sent_bytes`` have taken, without the disk's reads."""
-        self._sent_keys: set[bytes] = set()
+        self._sent_keys = KeySet()
         """The keys that were sent or offered. They are only recorded if this node has a disk."""
+        self._range_deleted = False
+        """True if any of those keys may have gone from the disk without a report of its own."""
 
     def run(self, clock: Clock) -> Steps:
         """Yields the effects that copy the bucket. Raises Failed if the copy stays incomplete."""
@@ -157,10 +161,14 @@ class OutgoingSnapshot:
             self._base = base
             yield from self._send_tombstones(clock)
             self._take_changes()
+            yield from self._send_range_deletions(clock)
             yield from self._send(clock, list(self._dirty), throttled=False, last=True)
             if (tier := self._store.tier) and not disk and (held := tier.disk.count(self.bucket)):
-                sent = sum(bool(tier.disk.find(self.bucket, key, 0)) for key in self._sent_keys)
-                self.dropped += held - sent
+                for i, keys in enumerate(self._sent_keys.pages):
+                    if i:
+                        yield Pause(0)
+                    held -= sum(bool(tier.disk.find(self.bucket, key, 0)) for key in keys)
+                self.dropped += max(0, held)
         finally:
             copying = self._replica.copying
             if copying is None or copying.taken_back or copying.session == self.session:
@@ -178,20 +186,26 @@ class OutgoingSnapshot:
         keys = self._store.take_changes(self.bucket, watch=True)
         if keys is None:
             raise Failed("more keys changed at once than can be kept track of")
-        if b"" in keys:
-            sent = list(self._sent_keys)
-            found = self._store.presence([self.bucket] * len(sent), sent, 0)
-            keys += [key for key, there in zip(sent, found, strict=True) if not there]
+        self._range_deleted |= b"" in keys
         self._dirty.update(dict.fromkeys(filter(None, keys)))
+
+    def _send_range_deletions(self, clock: Clock) -> Steps:
+        """Tells the learner which of the keys that it was sent have gone with a range."""
+        if not self._range_deleted:
+            return
+        self._range_deleted = False
+        for keys in self._sent_keys.pages:
+            found = self._store.presence([self.bucket] * len(keys), keys, 0)
+            gone = [key for key, there in zip(keys, found, strict=True) if not there]
+            yield from self._send(clock, gone, throttled=False)
+            yield Pause(0)
 
     def _scan(self, clock: Clock) -> Steps:
         """Sends the bucket's objects page by page. The last page is left to go with the changes."""
         store, after = self._store, b""
-        summary = store.summary(self.bucket)
-        for _ in range(summary.objects // PIECE_KEYS if summary else 0):
-            store.sort(self.bucket, PIECE_KEYS)
-            yield Pause(0)
         while True:
+            for _ in store.sorting(self.bucket):
+                yield Pause(0)
             page = store.objects(self.bucket, clock(), after=after, limit=self._piece_keys)
             keys = yield from self._offer(clock, page)
             if len(page) < self._piece_keys:
@@ -207,6 +221,7 @@ class OutgoingSnapshot:
         sent after it.
         """
         for _ in range(PASSES_MAX):
+            yield from self._send_range_deletions(clock)
             left = self._left_bytes()
             if left > REST_BYTES:
                 yield from self._send(clock, list(self._dirty), throttled=True)
@@ -374,32 +389,43 @@ class OutgoingSnapshot:
         return self._has_time_for_disk(rate, now)
 
     def _scan_disk(self, clock: Clock, disk: Disk) -> Steps:
-        blocks: list[Block] = yield Wait(partial(list, disk.blocks([self.bucket], clock())))
-        blocks = [b for b in blocks if b.key not in self._sent_keys and b.key not in self._dirty]
-        self._sent_keys.update(block.key for block in blocks)
-        kept: set[bytes] = set()
-        is_full = False
-        for at in range(0, len(blocks), self._piece_keys):
-            page = blocks[at : at + self._piece_keys]
+        """Offers the blocks that were not sent from memory, and sends those that are lacking."""
+        listing, lacking = disk.blocks([self.bucket], clock()), PagedList(list[Block])
+        is_full = has_kept = False
+        newest_kept, unlisted, has_time = 0, disk.count(self.bucket), True
+        while page := (yield Wait(partial(list, islice(listing, self._piece_keys)))):
+            if not (has_time := self._has_time(clock())):
+                self.dropped += max(0, unlisted)
+                break
+            unlisted -= len(page)
+            page = [b for b in page if b.key not in self._dirty and self._sent_keys.add(b.key)]
+            if not page:
+                continue
             stamps = {block.key: block.stamp for block in page if not block.expires_at}
             offer = wire.Offer(self.bucket, stamps, self.session)
             request = Request(self.target, Kind.OFFER, offer)
             [answer] = yield Exchange.between_nodes((request,), clock(), ACK_TIMEOUT_NS)
-            kept |= kept_of(offer, answer)
+            self._take_changes()
+            kept = kept_of(offer, answer)
             is_full |= _is_disk_full(offer, answer)
-        lacking = [block for block in blocks if block.key not in kept]
-        if is_full and self._replaces_no_copy():
-            if kept:
-                lacking = _written_after([block for block in blocks if block.key in kept], lacking)
-            elif not self._is_assigned_primary():
-                lacking = []
-        left = len(lacking)
-        for piece in _in_pieces(iter(lacking), self._piece_bytes):
-            if not self._has_time(clock()):
-                break
-            yield from self._send_stored(clock, disk, [b.key for b in piece], throttled=True)
-            left -= len(piece)
-        self.dropped += left
+            has_kept |= bool(kept)
+            for block in page:
+                if block.key not in kept:
+                    lacking.append(block)
+                elif block.stamp < UNLOGGED:
+                    newest_kept = max(newest_kept, block.stamp)
+        spares_disk = is_full and self._replaces_no_copy()
+        if spares_disk and not has_kept and not self._is_assigned_primary():
+            return
+        for page in lacking:
+            if spares_disk and has_kept:
+                page = _written_after(newest_kept, page)
+            for piece in _in_pieces(iter(page), self._piece_bytes):
+                if has_time := has_time and self._has_time(clock()):
+                    yield from self._send_stored(clock, disk, [b.key for b in piece], True)
+                else:
+                    self.dropped += len(piece)
+            yield Pause(0)
 
     def _replaces_no_copy(self) -> bool:
         record = self._replica.record
@@ -521,14 +547,13 @@ def _accepted(keys: Iterable[bytes], answer: object) -> set[bytes]:
     return {key for key, status in rows if not status}
 
 
-def _written_after(kept: Sequence[Block], lacking: Sequence[Block]) -> list[Block]:
+def _written_after(newest_kept: int, lacking: Sequence[Block]) -> list[Block]:
     """Returns the lacking blocks that a returning learner may have missed, rather than dropped.
 
     The stamps of a log rise with time, and lie below those of writes to a sole copy. Blocks that
     expire were not offered.
     """
-    newest = max((block.stamp for block in kept if block.stamp < UNLOGGED), default=0)
-    return [block for block in lacking if block.stamp > newest or block.expires_at]
+    return [block for block in lacking if block.stamp > newest_kept or block.expires_at]
 
 
 def _is_disk_full(offer: wire.Offer, answer: object) -> bool:

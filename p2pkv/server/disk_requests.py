@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Executor
 from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -25,7 +26,7 @@ from p2pkv.protocol.tenants import in_range
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.server.admission import Admission
 from p2pkv.server.answers import Frames, Handler
-from p2pkv.server.ranges import Ranges
+from p2pkv.server.ranges import KEYS_PER_CHUNK, Ranges
 from p2pkv.server.reads import ReadHandlers
 from p2pkv.server.sessions import Session
 from p2pkv.store.loads import Place
@@ -251,16 +252,31 @@ class DiskRequests:
     def _delete_range(self, kind: int, body: wire.DeleteRange, run: Run, now: int) -> Answer:
         stored: dict[int, list[bytes]] = {b: [] for b in self._ranges.next_chunk(body.buckets)}
 
-        def delete(blocks: list[Block]) -> Answer:
-            for bucket, key in {(block.bucket, block.key) for block in blocks}:
-                if in_range(key, body.prefix):
-                    stored[bucket].append(key)
-            return run(partial(self._ranges.delete, stored=stored), monotonic())
+        def collect(blocks: Iterable[Block]) -> int:
+            """Fills ``stored`` with as many keys as the event loop can look up in one step, and
+            returns how many of the others are only on disk."""
+            places = ((b.bucket, b.key) for b in blocks if in_range(b.key, body.prefix))
+            for bucket, key in set(islice(places, KEYS_PER_CHUNK)):
+                stored[bucket].append(key)
+            others = 0
+            while page := set(islice(places, KEYS_PER_CHUNK)):
+                found = self._store.presence([b for b, _ in page], [k for _, k in page], now)
+                others += sum(there.on_disk for there in found if there)
+            return others
+
+        def delete(others: int) -> Answer:
+            def amend(response: Response) -> Response:
+                answer_kind, content, payload = response
+                if answer_kind != Kind.DELETED or content.status:
+                    return response
+                return answer_kind, replace(content, count=content.count + others), payload
+
+            return mapped(run(partial(self._ranges.delete, stored=stored), monotonic()), amend)
 
         if not (buckets := self._with_blocks(stored)):
-            return delete([])
+            return delete(0)
         blocks = self._tier.disk.blocks(buckets, now, body.prefix)
-        return self._after(self._tier.threads, lambda: list(blocks), delete)
+        return self._after(self._tier.threads, partial(collect, blocks), delete)
 
     # -- snapshots
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from p2pkv import ring
-from p2pkv.clock import monotonic
+from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.disk.blocks import Block
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
@@ -22,6 +22,8 @@ from p2pkv.store.objects import Object
 BUCKETS_PER_CHUNK = 256
 KEYS_PER_CHUNK = 8192
 """The most keys that one chunk may have to sort, which takes a few milliseconds."""
+DELETE_CHUNK_NS = SECOND_NS // 4
+"""A chunk that has deleted some keys searches a large bucket for more only for this long."""
 
 
 class Ranges:
@@ -51,24 +53,32 @@ class Ranges:
         self, session: Session, body: wire.Scan, frames: Frames, now: int
     ) -> Response | Deferred:
         _check(session, body)
-        if self._store.sort(body.buckets[0], KEYS_PER_CHUNK):
-            return self._page(body, now)
-        answer = Deferred()
-        asyncio.get_running_loop().call_soon(self._sort_on, body, answer, KEYS_PER_CHUNK)
+        sorting = self._store.sorting(body.buckets[0])
+
+        # A page must make progress, so it waits until its first bucket is sorted.
+        def step(now: int) -> Response | None:
+            return self._page(body, now) if next(sorting, True) else None
+
+        return self._in_steps(step, now)
+
+    def _in_steps(
+        self, step: Callable[[int], Response | Deferred | None], now: int
+    ) -> Response | Deferred:
+        """Calls ``step`` with the time, once in each loop iteration, until it has an answer."""
+        if (first := step(now)) is not None:
+            return first
+        answer, loop = Deferred(), asyncio.get_running_loop()
+
+        def go_on() -> None:
+            if not self._store.address:
+                return
+            if (response := step(monotonic())) is None:
+                loop.call_soon(go_on)
+            else:
+                answer.follow(response)
+
+        loop.call_soon(go_on)
         return answer
-
-    def _sort_on(self, body: wire.Scan, answer: Deferred, steps: int) -> None:
-        """Goes on sorting the first bucket in later loop iterations, and then answers the page.
-
-        A page must make progress, so it waits for that bucket. The steps grow until they outrun the
-        keys that are put meanwhile.
-        """
-        if not self._store.address:
-            return
-        if self._store.sort(body.buckets[0], steps):
-            answer.complete(self._page(body, monotonic()))
-        else:
-            asyncio.get_running_loop().call_soon(self._sort_on, body, answer, steps + 64)
 
     def _page(self, body: wire.Scan, now: int) -> Response:
         found: list[Object] = []
@@ -131,22 +141,33 @@ class Ranges:
             ended = Status(outcome.statuses[0]) or status
             return Kind.DELETED, wire.Deleted(count, finished, ended), ()
 
-        outcome = RequestOutcome(1, answer)
-        for bucket in stored or self.next_chunk(body.buckets):
-            status = self._admission.bucket_status(bucket, now)
-            if status or count >= limit:
-                break
-            keys = stored[bucket] if stored else []
-            found = self._store.presence([bucket] * len(keys), keys, now)
-            deleted, more, status = self._journal.delete_range(
-                bucket, body.prefix, limit - count, outcome, now
-            )
-            count += 0 if status else deleted + sum(there.on_disk for there in found if there)
-            if more or status:
-                break
-            finished += 1
-        result: Response | Deferred = outcome.result
-        return result
+        outcome, began = RequestOutcome(1, answer), now
+
+        def step(now: int) -> Response | Deferred | None:
+            nonlocal count, finished, status, stored
+            for bucket in stored or self.next_chunk(body.buckets):
+                status = self._admission.bucket_status(bucket, now)
+                if status or count >= limit:
+                    break
+                keys = stored[bucket] if stored else []
+                found = self._store.presence([bucket] * len(keys), keys, now)
+                deleted, more, status = self._journal.delete_range(
+                    bucket, body.prefix, limit - count, outcome, now
+                )
+                count += 0 if status else deleted + sum(there.on_disk for there in found if there)
+                is_alone = bucket not in self._journal.replicas.shared
+                # The store has only passed many other keys, and an answer must make progress.
+                goes_on = more and is_alone and not finished and count < limit
+                if goes_on and (not count or now - began < DELETE_CHUNK_NS):
+                    stored = {bucket: []}
+                    return None
+                if more or status:
+                    break
+                finished += 1
+            result: Response | Deferred = outcome.result
+            return result
+
+        return self._in_steps(step, now)
 
 
 def _check(session: Session, body: wire.Scan | wire.DeleteRange) -> None:

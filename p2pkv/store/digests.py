@@ -16,7 +16,8 @@ hash and stamp of each object whose hash begins with given bits.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from itertools import islice
 from struct import Struct
 from typing import NamedTuple
 
@@ -28,6 +29,10 @@ SLICE_OBJECTS = 2048
 """A slice has about this many objects."""
 SLICE_BITS_MAX = 16
 """A bucket is divided into slices by at most this many bits of the key hash."""
+SLICES_MAX = 128
+"""One comparison looks at no more slices than this."""
+NARROW_BITS = 14
+"""The store finds a slice of this many bits without a pass over its bucket (``digests.c``)."""
 NOTES_MAX = 64
 """A node keeps at most this many notes."""
 
@@ -50,8 +55,26 @@ class Slice(NamedTuple):
 
 def slices(objects: int) -> Iterator[Slice]:
     """Returns all slices of a bucket that has this many objects."""
-    bits = min((max(0, objects - 1) // SLICE_OBJECTS).bit_length(), SLICE_BITS_MAX)
+    bits = _bits_for(objects)
     return (Slice(bits, number) for number in range(1 << bits))
+
+
+def _bits_for(objects: int) -> int:
+    return min((max(0, objects - 1) // SLICE_OBJECTS).bit_length(), SLICE_BITS_MAX)
+
+
+def slices_to_compare(objects: int, turn: int, lost: Iterable[int]) -> list[Slice]:
+    """Returns the slices for a bucket's comparison with the number ``turn``.
+
+    A note is taken in one step, for which a pass over a large bucket is too long. Such a bucket is
+    compared in narrow slices, of which each turn takes the next, and those of ``lost`` key hashes.
+    """
+    if objects <= SLICES_MAX * SLICE_OBJECTS:
+        return list(slices(objects))
+    bits, each = max(NARROW_BITS, _bits_for(objects)), SLICES_MAX // 2
+    numbers = {hash_ >> (64 - bits) for hash_ in islice(lost, each)}
+    numbers.update((turn * each + i) % (1 << bits) for i in range(each))
+    return [Slice(bits, number) for number in sorted(numbers)]
 
 
 class DigestNote(NamedTuple):

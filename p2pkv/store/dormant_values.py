@@ -10,7 +10,9 @@ from enum import IntEnum
 from typing import Any, NamedTuple
 
 from p2pkv.clock import MILLISECOND_NS
+from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.wire import Entry
+from p2pkv.store.backlog import Counting, Job, steps_of
 from p2pkv.store.objects import Inventory
 from p2pkv.store.recovery import NO_NOTE, Lineage, Recovery
 
@@ -57,7 +59,7 @@ class DormantValues:
 
     def freeze(self) -> list[Part]:
         """Ends all allocation for good, and returns the parts that somebody may be accessing."""
-        return [(start, length) for start, length in self._call("freeze")]
+        return sorted((start, length) for start, length in self._call("freeze"))
 
     def inventory(self, now: int) -> Inventory:
         """Lists all values, dormant or not. The store may only be closed afterwards."""
@@ -71,7 +73,7 @@ class DormantValues:
         if not all(self._set_aside.values()):
             raise MemoryError("the memory that clients still access could not be set aside")
         place = earlier.address, earlier.size, earlier.version, earlier.listed_at
-        self._call("adopt", place, earlier.rows)
+        self._call("adopt", place, address_of(memoryview(earlier.rows)), len(earlier.rows))
         self.notes = dict(earlier.notes)
 
     def release(self, part: Part) -> bool:
@@ -99,22 +101,32 @@ class DormantValues:
     def count(self, bucket: int) -> int:
         return int(self._call("count_dormant", bucket))
 
-    def drop(self, bucket: int) -> None:
+    def drop(self, bucket: int) -> Job:
         self.notes.pop(bucket, None)
-        self._call("drop_dormant", bucket)
+        yield from self._pass("drop_dormant", bucket)
 
-    def accept(self, bucket: int) -> int:
-        woken = int(self._call("wake", bucket, Waking.ALL))
-        self._call("drop_dormant", bucket)
+    def accept(self, bucket: int) -> Counting:
+        woken = yield from self._pass("wake", bucket, Waking.ALL)
+        yield from self._pass("drop_dormant", bucket)
         return woken
 
-    def mark_unverified(self, bucket: int) -> None:
+    def mark_unverified(self, bucket: int) -> Job:
         """Does nothing, since dormant values in memory are hidden until they are accepted."""
+        yield 0
 
-    def revive(self, bucket: int) -> int:
-        return int(self._call("wake", bucket, Waking.SPARED))
+    def revive(self, bucket: int) -> Counting:
+        return self._pass("wake", bucket, Waking.SPARED)
 
-    def drop_unverified(self, bucket: int) -> int:
+    def drop_unverified(self, bucket: int) -> Counting:
         # The primary has confirmed these by their blocks, as it has them only on its disk.
-        self.recovery.recovered += self._call("wake", bucket, Waking.ON_DISK)
-        return int(self._call("drop_dormant", bucket))
+        woken = yield from self._pass("wake", bucket, Waking.ON_DISK)
+        self.recovery.recovered += woken
+        return (yield from self._pass("drop_dormant", bucket))
+
+    def _pass(self, function: str, bucket: int, *how: int) -> Counting:
+        """Has a native function pass all dormant values of the bucket, and sums its results."""
+        total = 0
+        for step in steps_of(self.count(bucket)):
+            yield step
+            total += self._call(function, bucket, *how, step)
+        return total

@@ -18,7 +18,7 @@ from struct import Struct
 from typing import Annotated, Final, NamedTuple
 
 import msgspec
-from xxhash import xxh3_64, xxh3_64_intdigest
+from xxhash import xxh3_64
 
 from p2pkv.host import SHM_DIRECTORY
 from p2pkv.types import BUCKETS_MAX
@@ -134,12 +134,16 @@ def open_locked(path: Path) -> int:
     return fd
 
 
+def _checksum(text: bytes, rows: bytes | msgspec.Raw) -> int:
+    checksum = xxh3_64(text)
+    checksum.update(memoryview(rows))
+    return checksum.intdigest()
+
+
 def append(fd: int, description: Description, rows: bytes | msgspec.Raw) -> None:
     """Writes description and inventory behind the end of the file. Raises OSError."""
-    text, checksum = msgspec.json.encode(description), xxh3_64()
-    checksum.update(text)
-    checksum.update(memoryview(rows))
-    trailer = TRAILER.pack(len(text), len(rows), checksum.intdigest(), FORMAT_VERSION, MAGIC)
+    text = msgspec.json.encode(description)
+    trailer = TRAILER.pack(len(text), len(rows), _checksum(text, rows), FORMAT_VERSION, MAGIC)
     at = os.fstat(fd).st_size
     for part in memoryview(text), memoryview(rows), memoryview(trailer):
         while part:
@@ -169,16 +173,16 @@ def read(fd: int) -> Contents:
         raise Unusable("its inventory is damaged")
     with open(fd, "rb", closefd=False) as file:
         file.seek(start)
-        both = file.read(text_bytes + row_bytes)
-    if xxh3_64_intdigest(both) != checksum:
+        text, rows = file.read(text_bytes), file.read(row_bytes)
+    if _checksum(text, rows) != checksum:
         raise Unusable("its inventory is damaged")
     try:
-        description = msgspec.json.decode(both[:text_bytes], type=Description)
+        description = msgspec.json.decode(text, type=Description)
     except (msgspec.DecodeError, RecursionError) as e:
         raise Unusable(f"its description is malformed: {e}") from None
     if not description.backed_bytes <= description.memory_bytes <= start:
         raise Unusable("it is shorter than its description says")
-    return Contents(description, both[text_bytes:], start)
+    return Contents(description, rows, start)
 
 
 def free(path: Path) -> None:

@@ -34,13 +34,14 @@ etcd is rolled back and shows no sign of it, receipts reveal that (``lifecycle/r
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from struct import Struct
 from typing import NamedTuple, Protocol
 
 from xxhash import xxh3_64_intdigest
 
 from p2pkv.clock import SECOND_NS
+from p2pkv.store.backlog import Counting, Job
 
 log = logging.getLogger("p2pkv.node")
 
@@ -106,18 +107,18 @@ class Place(Protocol):
     def count(self, bucket: int) -> int:
         """Returns the number of dormant values of a bucket that is not open, or just opened."""
 
-    def drop(self, bucket: int) -> None:
+    def drop(self, bucket: int) -> Job:
         """Drops those values, and clears the note."""
 
-    def accept(self, bucket: int) -> int:
+    def accept(self, bucket: int) -> Counting:
         """Serves all those values, and returns their number."""
 
-    def mark_unverified(self, bucket: int) -> None: ...
+    def mark_unverified(self, bucket: int) -> Job: ...
 
-    def revive(self, bucket: int) -> int:
+    def revive(self, bucket: int) -> Counting:
         """Serves the unverified write-once values without a tombstone, and returns their number."""
 
-    def drop_unverified(self, bucket: int) -> int: ...
+    def drop_unverified(self, bucket: int) -> Counting: ...
 
 
 class Recovery:
@@ -139,40 +140,63 @@ class Recovery:
         self._before_learning: dict[int, bytes] = {}
         """These notes were replaced as learning began. A snapshot may take several attempts."""
 
-    def open_bucket(self, bucket: int, epoch: int) -> bool:
-        """Keeps, hides or drops the bucket's dormant values. Returns True if this node is the heir.
+    def take_incomparable(self) -> list[int]:
+        """Returns the buckets to drop before the first is opened, and nothing on later calls.
+
+        All buckets are checked then, because the sign of a restore of etcd fades with time.
+        """
+        unseen, self._unseen = self._unseen, range(0)
+        return [bucket for bucket in unseen if self._is_incomparable(bucket)]
+
+    def _is_incomparable(self, bucket: int) -> bool:
+        note = self._place.note(bucket)
+        is_used = any(note) or self._place.count(bucket) > 0
+        return is_used and not is_comparable(note, self._lineage())
+
+    def prepare(self, bucket: int, epoch: int) -> Generator[int, None, bool]:
+        """Keeps, hides or drops the dormant values of a bucket that is about to be opened. Returns
+        True if this node is the heir, and is to ``inherit`` them then.
 
         The bucket starts anew here in ``epoch`` or, if that is 0, will be learned from its primary.
         """
-        place, lineage = self._place, self._lineage()
-        # The first call checks all buckets, because the sign of a restore of etcd fades with time.
-        for closed in self._unseen or [bucket]:
-            note = place.note(closed)
-            if (any(note) or place.count(closed)) and not is_comparable(note, lineage):
-                self.drop(closed)
-        self._unseen = range(0)
+        place, next_note = self._place, note_of(self._lineage(), epoch)
+        if self._is_incomparable(bucket):
+            yield from self.drop(bucket)
         note = place.note(bucket)
         inherits = is_heir(note, epoch)
-        if inherits:
-            self.recovered += place.accept(bucket)
-        elif epoch:
-            self.drop(bucket)
-        else:
-            place.mark_unverified(bucket)
+        if not epoch:
+            yield from self.hide(bucket)
             if served_in(note):
                 self._before_learning[bucket] = note
-        self.note_epoch(bucket, epoch)
+        elif not inherits:
+            yield from self.drop(bucket)
+        place.set_note(bucket, next_note)
         return inherits
 
-    def keep_write_once(self, bucket: int) -> None:
-        """Serves the write-once values of a bucket that was reopened, and drops the others.
+    def hide(self, bucket: int) -> Job:
+        """Makes all values of a closed bucket unverified."""
+        return self._place.mark_unverified(bucket)
+
+    def inherit(self, bucket: int) -> Job:
+        accepted = yield from self._place.accept(bucket)
+        self.recovered += accepted
+
+    def keep_write_once(self, bucket: int) -> Job:
+        """Serves the write-once values of a hidden and reopened bucket, and drops the others.
 
         ``placement.provisional`` says when that is allowed. The note changes only when the node
         begins to serve, so a crash before that brings nothing back.
         """
-        self._place.mark_unverified(bucket)
-        self.recovered += self._place.revive(bucket)
-        self.outdated += self._place.drop_unverified(bucket)
+        yield from self._revive(bucket)
+        yield from self._drop_unverified(bucket)
+
+    def _revive(self, bucket: int) -> Job:
+        revived = yield from self._place.revive(bucket)
+        self.recovered += revived
+
+    def _drop_unverified(self, bucket: int) -> Job:
+        dropped = yield from self._place.drop_unverified(bucket)
+        self.outdated += dropped
 
     def note_epoch(self, bucket: int, epoch: int) -> None:
         """Notes that this node is the bucket's primary in ``epoch``, and has committed all that
@@ -197,12 +221,19 @@ class Recovery:
             *lineage, _ = _NOTE.unpack_from(note)
             self._place.set_note(bucket, _NOTE.pack(*lineage, actual.epoch))
 
-    def learned(self, bucket: int, tombstones_since: int) -> None:
-        """Ends a snapshot. The bucket's tombstones begin with that epoch, or it has none."""
-        note = self._before_learning.pop(bucket, NO_NOTE)
-        if is_heir(note, tombstones_since) and is_comparable(note, self._lineage()):
-            self.recovered += self._place.revive(bucket)
-        self.outdated += self._place.drop_unverified(bucket)
+    def learned(self, bucket: int, tombstones_since: Callable[[], int]) -> Job:
+        """Ends a snapshot. The bucket's tombstones begin with that epoch, or with 0 it has none.
+
+        The log goes on between the steps, and adds tombstones. If they begin anew, they no longer
+        cover the node's absence.
+        """
+        note, since = self._before_learning.pop(bucket, NO_NOTE), tombstones_since()
+        if is_heir(note, since) and is_comparable(note, self._lineage()):
+            for step in self._revive(bucket):
+                yield step
+                if tombstones_since() != since:
+                    break
+        yield from self._drop_unverified(bucket)
 
     def last_served(self, bucket: int) -> int:
         """Returns the epoch to whose end a closed bucket's dormant values are current, or 0."""
@@ -210,11 +241,11 @@ class Recovery:
         counts = is_comparable(note, self._lineage()) and self._place.count(bucket)
         return served_in(note) if counts else 0
 
-    def drop(self, bucket: int) -> None:
+    def drop(self, bucket: int) -> Job:
         """Drops the dormant values of a bucket that is not open, or just opened."""
         self.outdated += self._place.count(bucket)
         self._before_learning.pop(bucket, None)
-        self._place.drop(bucket)
+        yield from self._place.drop(bucket)
 
     def log_outcome(self, now: int) -> None:
         """Logs how many dormant values were recovered or dropped since the last such message."""

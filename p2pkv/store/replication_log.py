@@ -389,6 +389,11 @@ class Log:
         self.restart(base)
         self._logs.store.learned(self._bucket)
 
+    @property
+    def is_ready(self) -> bool:
+        """False while the store still wakes or drops values of the bucket."""
+        return self._bucket not in self._logs.store.backlog
+
     def begin_tombstones(self, epoch: int) -> None:
         """Has the bucket remember what changes from now on, which is the start of ``epoch``."""
         self._logs.store.set_tombstones(self._bucket, Tombstones(epoch))

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import os
 from array import array
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 from weakref import WeakSet
 
@@ -26,6 +26,8 @@ from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.protocol.tenants import TENANTS_MAX, Tenants
 from p2pkv.protocol.wire import Buffer, Removed, Status
 from p2pkv.store.arena import WAY_OUT, Arena
+from p2pkv.store.backlog import BucketBacklog
+from p2pkv.store.bucket_jobs import BucketJobs
 from p2pkv.store.dormant_values import DormantValues, Earlier
 from p2pkv.store.miss_ratio_curve import MissRatioCurve
 from p2pkv.store.objects import (
@@ -54,6 +56,8 @@ ALL: Final = 1 << 62
 """This limit is so high that it means "no limit"."""
 TIDY_STEPS: Final = 8192
 """One ``reap`` expires or passes at most this many objects, which takes a few milliseconds."""
+SORT_STEPS: Final = 1024
+"""Sorting this many keys takes a few milliseconds, also among millions."""
 
 _RESULTS: Final[dict[str, Any]] = {
     "accounts": list[Account],
@@ -76,6 +80,7 @@ _RESULTS: Final[dict[str, Any]] = {
     "take_uses": list[tuple[int, bytes]] | None,
     "take_losses": list[Loss] | None,
     "tombstones": Tombstones | None,
+    "with_hashes": list[Object | None],
 }
 
 
@@ -157,7 +162,8 @@ class Store:
         self.hot_bucket = bucket_count
         """This extra bucket has the hot copies of other nodes' values. It is never open."""
         self.buckets: set[int] = set()
-        """These buckets are open."""
+        """These buckets are open, or will be once their jobs have ended."""
+        self.backlog = BucketBacklog()
         self.metadata_limit_bytes = metadata_limit_bytes
         self._size = arena.size & -GRANULE
         self._backed = self._keeper = 0
@@ -175,10 +181,15 @@ class Store:
             self._call("set_tenants", _shares_of(tenants or Tenants()), b"")
             self.dormant.adopt(earlier)
         self.take_pages()
+        self.recoveries = [self.dormant.recovery] if self.dormant else []
         if tier:
-            self.tier = Tier(self._call, tier, self._size)
-        self.recoveries = [place.recovery for place in (self.tier, self.dormant) if place]
-        """The disk comes first, since a value in memory that wakes looks for its block."""
+            self.add_tier(tier)
+
+    def add_tier(self, options: TierOptions) -> None:
+        """Gives the store its disk, before any bucket is opened."""
+        self.tier = Tier(self._call, options, self._size)
+        # The disk comes first, since a value in memory that wakes looks for its block.
+        self.recoveries.insert(0, self.tier.recovery)
 
     def _open(self, options: tuple[int, ...]) -> None:
         arena = self.arena
@@ -215,6 +226,7 @@ class Store:
         closed.
         """
         if self.address:
+            self.backlog.abandon()
             self.withdraw()
             if self.tier:
                 self.tier.close()
@@ -314,24 +326,17 @@ class Store:
         The bucket is not marked as the only copy and has no serving deadline. It is empty, except
         for the dormant values that ``recovery`` lets it inherit.
         """
-        if not self._call("open_bucket", bucket):
+        if bucket in self.buckets or not 0 <= bucket < self.bucket_count:
             raise ValueError(f"bucket {bucket} is open already, or there is no such bucket")
         self.buckets.add(bucket)
-        if self.tier:
-            self.tier.disk.hold(bucket, True)
-        inherited = [recovery.open_bucket(bucket, epoch) for recovery in self.recoveries]
-        if epoch > 1 and not any(inherited):  # Another node may come back with the values.
-            self.set_tombstones(bucket, Tombstones(epoch))
+        for recovery in self.recoveries:
+            for other in recovery.take_incomparable():
+                self.backlog.add(other, recovery.drop(other))
+        self.backlog.add(bucket, self._jobs.open(bucket, epoch))
 
     def keep_write_once(self, bucket: int, epoch: int) -> None:
         """Starts an open bucket anew in ``epoch``, with only its write-once values."""
-        if self.dormant:
-            self._call("hide_bucket", bucket)
-        self._call("drop_bucket", bucket)
-        self._call("open_bucket", bucket)
-        self.set_tombstones(bucket, Tombstones(epoch))
-        for recovery in self.recoveries:
-            recovery.keep_write_once(bucket)
+        self.backlog.add(bucket, self._jobs.keep_write_once(bucket, epoch))
 
     def note_epoch(self, bucket: int, epoch: int) -> None:
         """Notes that this node serves the bucket in ``epoch``, and has all earlier writes."""
@@ -346,9 +351,7 @@ class Store:
 
     def learned(self, bucket: int) -> None:
         """Serves or drops the dormant values that the bucket's snapshot has left unverified."""
-        tombstones = self.tombstones(bucket)
-        for recovery in self.recoveries:
-            recovery.learned(bucket, tombstones.since if tombstones else 0)
+        self.backlog.add(bucket, self._jobs.learned(bucket))
 
     def tombstones(self, bucket: int) -> Tombstones | None:
         """Returns the bucket's tombstones, or None if it does not know what has changed."""
@@ -359,13 +362,17 @@ class Store:
         self._call("set_tombstones", bucket, tombstones.since, tombstones.bits)
 
     def drop_bucket(self, bucket: int) -> int:
-        """Forgets the bucket, aborts its allocations, and returns how many objects it has freed."""
-        if self.tier and bucket in self.buckets:
-            self.tier.disk.hold(bucket, False)
-        self.buckets.discard(bucket)
-        if self.keeps_dropped and self.dormant:
-            self._call("hide_bucket", bucket)
-        return int(self._call("drop_bucket", bucket))
+        """Forgets the bucket, aborts its allocations, and returns how many objects that frees."""
+        if bucket not in self.buckets:
+            return 0
+        self.buckets.remove(bucket)
+        keep, summary = self.keeps_dropped and self.dormant is not None, self.summary(bucket)
+        self.backlog.add(bucket, self._jobs.close(bucket, keep))
+        return summary.objects if summary and not keep else 0
+
+    @property
+    def _jobs(self) -> BucketJobs:
+        return BucketJobs(self._call, self.recoveries, self.tier, self.dormant is not None)
 
     def set_serving_deadlines(self, untils: array[int], first: int = 0) -> None:
         """Sets the serving deadlines of the buckets from ``first`` on, from an ``array("Q")``.
@@ -463,6 +470,19 @@ class Store:
         """
         return bool(self._call("sort", bucket, steps))
 
+    def sorting(self, bucket: int) -> Iterator[None]:
+        """Sorts all new keys in steps, and yields between them. The steps grow until they outrun
+        the keys that are put meanwhile."""
+        steps = SORT_STEPS
+        while not self.sort(bucket, steps):
+            steps += 1
+            yield
+
+    def with_hashes(self, bucket: int, hashes: Iterable[int], now: int) -> list[Object]:
+        """Returns the bucket's objects whose keys have these hashes, in key order."""
+        found = filter(None, self._call("with_hashes", bucket, now, list(hashes)))
+        return sorted(found, key=lambda item: item.key)
+
     def objects(
         self,
         bucket: int,
@@ -487,7 +507,8 @@ class Store:
         """Deletes up to ``limit`` keys that are in the range of ``prefix`` and not above ``last``,
         in no order.
 
-        Returns how many were deleted, and whether more may remain.
+        Returns how many were deleted, and whether more may remain. With a limit, the call also ends
+        once it has passed some thousand other keys, so it may delete none.
         """
         count, more = self._call("delete_range", bucket, prefix, last, limit, now)
         return count, bool(more)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, NamedTuple
 
@@ -10,6 +10,7 @@ from p2pkv.config import NodeConfig, default
 from p2pkv.disk.blocks import Disk
 from p2pkv.disk.folders import Testimony, open_disk
 from p2pkv.protocol.tenants import Tenants, slot_of
+from p2pkv.store.backlog import Counting, Job, steps_of
 from p2pkv.store.loads import Loads
 from p2pkv.store.objects import TierCounts
 from p2pkv.store.prompts import Prompts
@@ -146,9 +147,39 @@ class DormantBlocks:
 
     def __init__(self, call: Callable[..., Any], disk: Disk) -> None:
         self._call = call
-        self.note, self.set_note, self.drop = disk.note, disk.set_note, disk.drop
-        self.count = self.accept = disk.count  # The disk serves its blocks unless told otherwise.
-        self.mark_unverified, self.drop_unverified = disk.mark_unverified, disk.drop_unverified
+        self._disk = disk
+        self.note, self.set_note, self.count = disk.note, disk.set_note, disk.count
 
-    def revive(self, bucket: int) -> int:
-        return int(self._call("revive_on_disk", bucket))
+    def drop(self, bucket: int) -> Job:
+        yield 0
+        self._disk.drop(bucket)
+
+    def accept(self, bucket: int) -> Counting:
+        yield 0
+        return self.count(bucket)  # The disk serves its blocks unless told otherwise.
+
+    def mark_unverified(self, bucket: int) -> Job:
+        for chains in self._steps(bucket, self.count):
+            yield len(chains)
+            self._disk.mark_unverified(bucket, chains)
+
+    def revive(self, bucket: int) -> Counting:
+        revived = 0
+        for chains in self._steps(bucket, self._disk.count_unverified):
+            yield len(chains)
+            revived += self._call("revive_on_disk", bucket, chains.start, chains.stop)
+        return revived
+
+    def drop_unverified(self, bucket: int) -> Counting:
+        dropped = 0
+        for chains in self._steps(bucket, self._disk.count_unverified):
+            yield len(chains)
+            dropped += self._disk.drop_unverified(bucket, chains)
+        return dropped
+
+    def _steps(self, bucket: int, left: Callable[[int], int]) -> Iterator[range]:
+        """Yields the bucket's hash chains, which may become more, while any block is ``left``."""
+        at = 0
+        while left(bucket) and (step := next(steps_of(self._disk.chains(bucket) - at), 0)):
+            yield range(at, at + step)
+            at += step

@@ -99,7 +99,10 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size) {
     Disk *disk = p2pkv_disk_open(&options);
     assert(size > 3 || p2pkv_disk_metrics(disk).blocks == KEYS - 2);
     p2pkv_disk_free(p2pkv_disk_list(disk, (uint8_t[]){1, 1}, &all, &(uint64_t){0}, 0));
-    p2pkv_disk_free(p2pkv_disk_list_bucket(disk, 0, 0, &all, 0));
+    struct p2pkv_disk_cursor of_bucket = {0};
+    while (!of_bucket.is_done)
+        p2pkv_disk_free(p2pkv_disk_list_bucket(disk, &of_bucket, &all, 0));
+    p2pkv_disk_free(of_bucket.positions);
     read_all(disk, !sealed);
     write_all(disk);
     p2pkv_disk_close(disk);

@@ -30,7 +30,8 @@ static void disturb(struct node *node, uint8_t what, uint32_t turn) {
     struct p2pkv_store *store = node->service.store;
     uint32_t bucket = turn % BUCKETS;
     if (what & 1)
-        p2pkv_drop_bucket(store, bucket), serve_bucket(store, bucket);
+        p2pkv_empty_bucket(store, bucket, p2pkv_close_bucket(store, bucket), false),
+            serve_bucket(store, bucket);
     if (what & 2)
         p2pkv_set_serving_deadline(store, bucket, turn % 3 ? UINT64_MAX : 0);
     if (what & 4)

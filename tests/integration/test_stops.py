@@ -193,6 +193,8 @@ def test_systemd_hears_when_the_node_serves_lives_and_stops(etcd):
         assert unit.recv(100) == b"WATCHDOG=1"
         node.send(Signals.SIGTERM)
         assert set(iter(lambda: unit.recv(100), b"STOPPING=1")) <= {b"WATCHDOG=1"}
+        closing = set(iter(lambda: unit.recv(100), b"EXTEND_TIMEOUT_USEC=600000000"))
+        assert b"WATCHDOG_USEC=600000000" in closing
         assert node.wait() == 0
 
 
@@ -210,3 +212,27 @@ def test_process_1_ends_at_a_sigterm_that_comes_before_the_nodes_handler(tmp_pat
             assert outer.wait(TIMEOUT_S) == 128 + Signals.SIGTERM
         finally:
             outer.kill()
+
+
+def test_buckets_of_many_steps_survive_a_restart_and_a_move(etcd, tmp_path):
+    def disk(name):
+        return {"disk_path": [str(tmp_path / name)], "disk_limit": "1GiB", "disk_writes_per_day": 0}
+
+    def is_written():
+        return not any(stats.figures["disk_writes_waiting"] for stats in kv.stats().values())
+
+    keys = [b"k%d" % i for i in range(40_000)]
+    options = {"bucket_count": 2, "memory_limit_bytes": 2 << 20, "metadata_limit_bytes": 8 << 20}
+    with Cluster(0, etcd=etcd, on_stop="keep", **options) as cluster:
+        node = cluster.add_node(**disk("first"))
+        with cluster.client(timeout=TIMEOUT_S, path="tcp") as kv:
+            for at in range(0, len(keys), 4000):
+                kv.batch_put(dict.fromkeys(keys[at : at + 4000], b"v"))
+                cluster.wait(is_written, "the disk has written all")
+            assert node.terminate() == 0
+            node.start()
+            assert all(kv.batch_exists(keys))
+            cluster.add_node(**disk("second"))
+            assert kv.delete_range("none") == 0
+            assert kv.delete_range("k") == len(keys)
+            assert not any(kv.batch_exists(keys))

@@ -27,7 +27,7 @@ from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
 from p2pkv.protocol.tenants import Tenant, Tenants, prefix_of
 from p2pkv.protocol.wire import Entry, Status
 from p2pkv.store import arena as arenas
-from p2pkv.store import kept_memory
+from p2pkv.store import backlog, kept_memory
 from p2pkv.store.dormant_values import Earlier
 from p2pkv.store.lent_memory import FOR_GOOD
 from p2pkv.store.objects import DECIDED, Tombstones
@@ -694,3 +694,59 @@ def test_the_command_frees_the_memory_of_a_killed_node(tmp_path, monkeypatch):
     assert (row["path"], row["taken_bytes"] >= MEMORY, killed.exists()) == (str(killed), True, True)
     assert CliRunner().invoke(app, ["memory", "killed", "--free", "--cluster=c"]).exit_code == 0
     assert not killed.exists()
+
+
+# -- buckets that are too large for one step
+
+
+def in_steps(life, monkeypatch):
+    """Makes a step pass 8 values, and returns the list of calls that wait for the event loop."""
+    calls = []
+    monkeypatch.setattr(backlog, "STEP_VALUES", 8)
+    life.store.backlog.values_max, life.store.backlog.call_soon = 8, calls.append
+    return calls
+
+
+def test_a_bucket_wakes_and_is_dropped_in_steps_and_in_order(start, monkeypatch):
+    stopped_full(start)
+    life = start()
+    calls = in_steps(life, monkeypatch)
+    life.store.open_bucket(0, 2)
+    life.store.drop_bucket(0)
+    life.store.open_bucket(0, 3)
+    counts = []
+    while 0 in life.store.backlog:
+        counts.append(life.stats.objects)
+        life.store.validate()
+        calls.pop()()
+    assert counts == [*range(8, PAGES, 8), *range(PAGES, 0, -8)]
+    assert life.missing(KEYS) == KEYS
+    assert life.put(b"new") == [Status.OK]
+
+
+@pytest.mark.parametrize("promoted", [False, True])
+def test_a_value_that_is_deleted_while_a_late_heir_wakes_stays_away(start, monkeypatch, promoted):
+    stopped_full(start, flags=WRITE_ONCE)
+    life = start()
+    in_steps(life, monkeypatch)
+    life.store.open_bucket(0)
+    life.store.set_tombstones(0, Tombstones(2))
+    life.store.learned(0)
+    life.delete(KEYS[-1])
+    if promoted:
+        life.store.set_tombstones(0, Tombstones(3))
+    life.store.backlog.finish()
+    assert life.missing(KEYS) == (KEYS[8:] if promoted else KEYS[-1:])
+    assert life.stats.dormant == 0
+
+
+def test_a_reset_keeps_the_write_once_values_in_steps(start, monkeypatch):
+    life = start().serve(1)
+    life.fill(KEYS[::2], flags=WRITE_ONCE)
+    life.fill(KEYS[1::2])
+    calls = in_steps(life, monkeypatch)
+    life.store.keep_write_once(0, 5)
+    assert life.stats.dormant == 8
+    while calls:
+        calls.pop()()
+    assert (life.missing(KEYS), life.stats.dormant) == (KEYS[1::2], 0)

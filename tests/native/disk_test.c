@@ -63,7 +63,10 @@ static void get(uint32_t bucket, unsigned first, bool own) {
 static void list(uint32_t bucket) {
     struct p2pkv_disk_range all = {0};
     uint64_t cursor = 0;
-    p2pkv_disk_free(p2pkv_disk_list_bucket(disk, bucket, 0, &all, 0));
+    struct p2pkv_disk_cursor of_bucket = {bucket};
+    while (!of_bucket.is_done)
+        p2pkv_disk_free(p2pkv_disk_list_bucket(disk, &of_bucket, &all, 0));
+    p2pkv_disk_free(of_bucket.positions);
     p2pkv_disk_free(p2pkv_disk_list(disk, (uint8_t[BUCKETS]){1, 1, 1}, &all, &cursor, 0));
 }
 

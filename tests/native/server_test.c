@@ -110,7 +110,7 @@ static void take_away(struct p2pkv_store *store, uint32_t bucket, unsigned how) 
     else if (how == 1)
         p2pkv_set_alone(store, bucket, false);
     else
-        p2pkv_drop_bucket(store, bucket);
+        p2pkv_empty_bucket(store, bucket, p2pkv_close_bucket(store, bucket), false);
     for (uint8_t key = 0; key < KEYS; key++)
         before[key] = find(key, bucket);
     p2pkv_unlock(store);

@@ -51,7 +51,7 @@ static inline void node_close(struct node *node) {
     struct p2pkv_store *store = node->service.store;
     assert(p2pkv_audit(store) == NULL);
     for (uint32_t bucket = 0; bucket < BUCKETS; bucket++)
-        p2pkv_drop_bucket(store, bucket);
+        p2pkv_empty_bucket(store, bucket, p2pkv_close_bucket(store, bucket), false);
     p2pkv_extend(store, ARENA, true);
     assert(!p2pkv_lacks_pages(store, ARENA));
     p2pkv_sessions_clear(&node->sessions);

@@ -48,7 +48,7 @@ static void put(unsigned number, uint64_t size) {
 
 static void leave_and_come_back(void) {
     p2pkv_lock(store);
-    p2pkv_drop_bucket(store, 0);
+    p2pkv_empty_bucket(store, 0, p2pkv_close_bucket(store, 0), false);
     p2pkv_open_bucket(store, 0);
     p2pkv_unlock(store);
     put(0, 100);

@@ -18,6 +18,7 @@ from p2pkv.protocol.replica_messages import SyncSession
 from p2pkv.protocol.requests import Exchange, Lost, Reply
 from p2pkv.protocol.wire import Entry, Kind, PutOptions, Snapshot, Status
 from p2pkv.replicas import snapshots
+from p2pkv.replicas.key_pages import PAGE_ITEMS, KeySet
 from p2pkv.replicas.snapshots import CutOver, Failed, Incoming, NotYet
 from p2pkv.replication import Copy
 from p2pkv.store.arena import Arena
@@ -800,3 +801,32 @@ def test_values_that_were_pulled_for_an_attempt_that_has_ended_are_not_kept(peer
     with pytest.raises(Failed, match="status"):
         peers.drive(pulling.exchange, copy=copy, pulling=pulling)
     assert peers.target.store.stats().used_bytes == 0
+
+
+def occupy(store: Store, bucket: int) -> None:
+    store.backlog.call_soon = lambda _: None
+    store.backlog.add(bucket, (store.backlog.values_max for _ in range(2)))
+
+
+def test_a_bucket_is_neither_learned_nor_served_while_the_store_works_on_it(peers: Peers) -> None:
+    peers.put(LARGE, b"value")
+    occupy(peers.target.store, BUCKET)
+    with pytest.raises(NotYet):
+        peers.drive()
+    peers.target.store.backlog.finish()
+    peers.copied()
+    occupy(peers.target.store, BUCKET)
+    peers.cluster.write(BUCKET, assigned=(B.node, A.node))
+    for _ in range(50):
+        peers.cluster.tick()
+    assert peers.target.replicas.status(BUCKET, peers.cluster.now) is Status.MOVING
+    peers.target.store.backlog.finish()
+    peers.cluster.settle()
+    assert peers.target.get(LARGE) == [b"value"]
+
+
+def test_sent_keys_come_back_once_each_in_pages() -> None:
+    keys, sent = [b"%d" % i for i in range(2 * PAGE_ITEMS + 1)], KeySet()
+    assert all(map(sent.add, keys))
+    assert not any(map(sent.add, keys))
+    assert list(sent.pages) == [keys[:PAGE_ITEMS], keys[PAGE_ITEMS:-1], keys[-1:]]

@@ -1323,6 +1323,7 @@ async def test_a_large_bucket_is_sorted_in_turns_and_is_a_page_of_its_own(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pkv.server.ranges.KEYS_PER_CHUNK", 2)
+    monkeypatch.setattr("p2pkv.store.store.SORT_STEPS", 2)
     keys = host.keys_in(0, 7)
     host.put(dict.fromkeys(keys, b""))
     waiting = host.ask(Kind.SCAN, wire.Scan([0, 1], b"", b"", 99))

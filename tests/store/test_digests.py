@@ -27,6 +27,7 @@ from p2pkv.store.digests import (
     mark,
     pack,
     slices,
+    slices_to_compare,
     unpack,
 )
 from p2pkv.store.objects import RemovalReason
@@ -243,3 +244,21 @@ def test_a_bucket_that_is_no_longer_ours_has_no_turn() -> None:
     turns = ComparisonSchedule(suspects_between=1)
     turns.doubt(7)
     assert [turns.next({}), turns.next({})] == [None, None]
+
+
+def test_a_large_bucket_is_compared_in_turns_and_its_losses_at_once() -> None:
+    turns = [slices_to_compare(1 << 20, turn, ()) for turn in range(256)]
+    assert [part for turn in turns for part in turn] == [Slice(14, n) for n in range(1 << 14)]
+    assert Slice(14, 1 << 13) in slices_to_compare(1 << 20, 0, [1 << 63])
+
+
+def test_a_narrow_slice_of_a_large_bucket_is_found_by_its_hashes() -> None:
+    with ExitStack() as stack, Cluster(stack, sizes={A: 16 << 20}) as cluster:
+        primary, keys = cluster.start(A, B), [b"%d" % i for i in range(70_000)]
+        store = primary.store
+        store.commit_batch(store.allocate_batch([0] * len(keys), keys, [0] * len(keys), 1), 1)
+        assert store.summary(0).objects > 1 << 16
+        for number in (key_hash(key) >> 48 for key in keys[:5]):
+            compare(primary, Slice(16, number))
+            found = store.with_hashes(0, noted(primary).stamps, 1)
+            assert {o.key for o in found} == {k for k in keys if key_hash(k) >> 48 == number}

@@ -79,7 +79,8 @@ static bool allocate(Disk *disk) {
 
 static void release(Disk *disk) {
     for (uint32_t i = 0; disk->buckets && i < disk->shape.buckets; i++)
-        free(disk->buckets[i].chains), free(disk->buckets[i].ranges);
+        free(disk->buckets[i].chains), free(disk->buckets[i].ranges),
+            free(disk->buckets[i].tenant_bytes);
     for (uint32_t i = 0; disk->segments && i < disk->rows; i++)
         free(disk->segments[i].entries);
     for (uint32_t i = 0; i < disk->buffer_count; i++)

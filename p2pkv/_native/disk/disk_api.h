@@ -279,20 +279,28 @@ P2PKV_EXPORT struct p2pkv_disk_bucket p2pkv_disk_bucket(struct p2pkv_disk *disk,
 P2PKV_EXPORT void p2pkv_disk_set_note(struct p2pkv_disk *disk, uint32_t bucket,
                                       const uint8_t note[P2PKV_DISK_NOTE]);
 
+/* Returns the number of the bucket's hash chains. The calls below that take `from` and `to` pass only
+ * those chains, each with one or two blocks. A block only ever moves to a later chain, so a pass in
+ * ascending steps sees each block at least once. */
+P2PKV_EXPORT uint32_t p2pkv_disk_chains(struct p2pkv_disk *disk, uint32_t bucket);
 /* Hides the bucket's present blocks. They can still be invalidated, but are not found, counted or
  * listed. This is not stored, so the next opening knows nothing of it. */
-P2PKV_EXPORT void p2pkv_disk_mark_unverified(struct p2pkv_disk *disk, uint32_t bucket);
+P2PKV_EXPORT void p2pkv_disk_mark_unverified(struct p2pkv_disk *disk, uint32_t bucket,
+                                             uint32_t from, uint32_t to);
+P2PKV_EXPORT uint64_t p2pkv_disk_count_unverified(struct p2pkv_disk *disk, uint32_t bucket);
 /* Lets a block that was hidden as unverified be found again, and returns true, if it has this key,
  * bucket and stamp, and no expiry. */
 P2PKV_EXPORT bool p2pkv_disk_confirm(struct p2pkv_disk *disk, const struct p2pkv_block *block);
 /* Shows those hidden blocks of the bucket again for which `is_current` returns true, given
  * `context`, the key's hash, the block's flags and its tenant's slot. Returns their number. */
 P2PKV_EXPORT uint64_t p2pkv_disk_confirm_if(struct p2pkv_disk *disk, uint32_t bucket,
+                                            uint32_t from, uint32_t to,
                                             bool (*is_current)(const void *, uint64_t, uint32_t,
                                                                uint32_t),
                                             const void *context);
 /* Invalidates the bucket's blocks that are still hidden as unverified, and returns their number. */
-P2PKV_EXPORT uint64_t p2pkv_disk_drop_unverified(struct p2pkv_disk *disk, uint32_t bucket);
+P2PKV_EXPORT uint64_t p2pkv_disk_drop_unverified(struct p2pkv_disk *disk, uint32_t bucket,
+                                                 uint32_t from, uint32_t to);
 
 /* A listing of the disk's blocks is MessagePack, which the caller frees with `p2pkv_disk_free`. If
  * it has no bytes, there was no memory, and the disk is off. */
@@ -302,10 +310,18 @@ struct p2pkv_disk_listing {
 };
 P2PKV_EXPORT void p2pkv_disk_free(struct p2pkv_disk_listing listing);
 
-/* Lists one bucket's blocks from position `from` on, each as a blocks.Block. It waits to read a
+/* A cursor says how far one bucket has been listed. The caller sets `bucket` and the first position,
+ * `from`, zeroes the rest, and frees `positions` with `p2pkv_disk_free` at the end. */
+struct p2pkv_disk_cursor {
+    uint32_t bucket, passes;
+    uint64_t from, listed;
+    struct p2pkv_disk_listing positions;
+    bool has_missed, is_done;
+};
+/* Lists the next blocks of one bucket, oldest first, each as a blocks.Block. It waits to read a
  * page of each block, since keys are only on disk. */
 P2PKV_EXPORT struct p2pkv_disk_listing p2pkv_disk_list_bucket(struct p2pkv_disk *disk,
-                                                              uint32_t bucket, uint64_t from,
+                                                              struct p2pkv_disk_cursor *cursor,
                                                               const struct p2pkv_disk_range *range,
                                                               uint64_t now);
 

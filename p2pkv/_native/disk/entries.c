@@ -8,6 +8,8 @@
 
 /* When the disk's index is built, the hash chains of this many entries are prefetched together. */
 enum { WARMED = 64 };
+/* A pass over a bucket prefetches the first entry of the hash chain that is this far ahead. */
+enum { CHAINS_AHEAD = 16 };
 
 /* Returns the 32-bit number by which a hash chain refers to the block at this position. It is never
  * 0, which ends a chain. */
@@ -229,15 +231,28 @@ bool p2pkv_disk_find(Disk *disk, struct p2pkv_block *block, uint64_t now) {
     return found;
 }
 
-/* Returns the positions of all blocks of the bucket, in no order. The caller frees the array. */
-uint64_t *disk_positions(Disk *disk, uint32_t number, uint64_t *count) {
+/* Calls `visit` for each block in the bucket's hash chains `from` to `to`, and returns how often that
+ * returned true. `visit` may invalidate its block. */
+uint64_t disk_visit_chains(Disk *disk, uint32_t number, uint32_t from, uint32_t to,
+                           disk_visitor *visit, void *context) {
     const struct bucket *bucket = &disk->buckets[number];
-    uint64_t *positions = disk_need(disk, malloc((bucket->blocks + 1) * sizeof *positions));
-    *count = 0;
-    for (uint32_t i = 0, ordinal; i < bucket->chain_count && is_on(disk); i++)
-        for (uint32_t link = bucket->chains[i]; link; link = entry_of(disk, link)->next) {
-            const struct segment *segment = follow(disk, link, &ordinal);
-            positions[(*count)++] = first_position(segment->serial) + ordinal;
+    uint64_t count = 0;
+    for (uint32_t i = from, ordinal; i < min(to, bucket->chain_count) && is_on(disk); i++) {
+        if (i + CHAINS_AHEAD < bucket->chain_count && bucket->chains[i + CHAINS_AHEAD])
+            __builtin_prefetch(&entry_of(disk, bucket->chains[i + CHAINS_AHEAD])->next);
+        for (uint32_t link = bucket->chains[i]; link && is_on(disk);) {
+            struct segment *segment = follow(disk, link, &ordinal);
+            struct entry *entry = &segment->entries[ordinal];
+            link = entry->next;
+            count += visit(disk, entry, first_position(segment->serial) + ordinal, context);
         }
-    return positions;
+    }
+    return count;
+}
+
+uint32_t p2pkv_disk_chains(Disk *disk, uint32_t number) {
+    lock(disk);
+    uint32_t count = disk->buckets[number].blocks ? disk->buckets[number].chain_count : 0;
+    unlock(disk);
+    return count;
 }

@@ -33,12 +33,9 @@ static void save_change(Disk *disk, uint32_t number) {
 }
 
 static void empty(Disk *disk, struct bucket *bucket) {
-    if (disk->shares != NULL && bucket->blocks) {
-        uint64_t count, *positions = disk_positions(disk, bucket - disk->buckets, &count);
-        for (uint64_t i = 0; i < count; i++)
-            disk_account(disk, positions[i], disk_live_entry(disk, positions[i]), -1);
-        free(positions);
-    }
+    for (uint32_t slot = 0; bucket->tenant_bytes != NULL && slot < P2PKV_TENANT_SLOTS; slot++)
+        disk->shares->accounts[slot].bytes -= bucket->tenant_bytes[slot];
+    free(bucket->tenant_bytes);
     disk->metrics.voided += bucket->blocks;
     free(bucket->chains);
     free(bucket->ranges);
@@ -81,14 +78,23 @@ struct p2pkv_disk_bucket p2pkv_disk_bucket(Disk *disk, uint32_t number) {
 
 /* -- unverified blocks */
 
-void p2pkv_disk_mark_unverified(Disk *disk, uint32_t number) {
+static bool hide(Disk *disk, struct entry *entry, uint64_t position, void *context) {
+    disk->buckets[entry->bucket].unverified += !entry->unverified;
+    entry->unverified = true;
+    return true;
+}
+
+void p2pkv_disk_mark_unverified(Disk *disk, uint32_t number, uint32_t from, uint32_t to) {
     lock(disk);
-    uint64_t count, *positions = disk_positions(disk, number, &count);
-    for (uint64_t i = 0; i < count; i++)
-        disk_live_entry(disk, positions[i])->unverified = true;
-    disk->buckets[number].unverified = count;
+    disk_visit_chains(disk, number, from, to, hide, NULL);
     unlock(disk);
-    free(positions);
+}
+
+uint64_t p2pkv_disk_count_unverified(Disk *disk, uint32_t number) {
+    lock(disk);
+    uint64_t count = disk->buckets[number].unverified;
+    unlock(disk);
+    return count;
 }
 
 bool p2pkv_disk_confirm(Disk *disk, const struct p2pkv_block *block) {
@@ -106,38 +112,46 @@ bool p2pkv_disk_confirm(Disk *disk, const struct p2pkv_block *block) {
     return same;
 }
 
-uint64_t p2pkv_disk_confirm_if(Disk *disk, uint32_t number,
+struct condition {
+    bool (*is_current)(const void *, uint64_t, uint32_t, uint32_t);
+    const void *context;
+};
+
+static bool show_if(Disk *disk, struct entry *entry, uint64_t position, void *context) {
+    const struct condition *c = context;
+    if (!entry->unverified || !c->is_current(c->context, entry->hash, entry->flags, entry->tenant))
+        return false;
+    entry->unverified = false;
+    disk->buckets[entry->bucket].unverified--;
+    return true;
+}
+
+uint64_t p2pkv_disk_confirm_if(Disk *disk, uint32_t number, uint32_t from, uint32_t to,
                                bool (*is_current)(const void *, uint64_t, uint32_t, uint32_t),
                                const void *context) {
+    struct condition condition = {is_current, context};
     lock(disk);
-    uint64_t confirmed = 0, count, *positions = disk_positions(disk, number, &count);
-    for (uint64_t i = 0; i < count; i++) {
-        struct entry *entry = disk_live_entry(disk, positions[i]);
-        if (entry->unverified && is_current(context, entry->hash, entry->flags, entry->tenant))
-            entry->unverified = false, confirmed++;
-    }
-    disk->buckets[number].unverified -= confirmed;
+    uint64_t confirmed = disk_visit_chains(disk, number, from, to, show_if, &condition);
     unlock(disk);
-    free(positions);
     return confirmed;
 }
 
-uint64_t p2pkv_disk_drop_unverified(Disk *disk, uint32_t number) {
+static bool drop_if_hidden(Disk *disk, struct entry *entry, uint64_t position, void *context) {
+    return entry->unverified && disk_invalidate_at(disk, position);
+}
+
+uint64_t p2pkv_disk_drop_unverified(Disk *disk, uint32_t number, uint32_t from, uint32_t to) {
     struct bucket *bucket = &disk->buckets[number];
     lock(disk);
-    uint64_t unverified = bucket->unverified;
-    if (unverified && unverified == bucket->blocks) {
+    uint64_t dropped = bucket->unverified;
+    if (dropped && dropped == bucket->blocks) {
         empty(disk, bucket);
         save_change(disk, number);
-    } else if (unverified) {
-        uint64_t count, *positions = disk_positions(disk, number, &count);
-        for (uint64_t i = 0; i < count && is_on(disk); i++)
-            if (disk_live_entry(disk, positions[i])->unverified)
-                disk_invalidate_at(disk, positions[i]);
-        free(positions);
+    } else {
+        dropped = disk_visit_chains(disk, number, from, to, drop_if_hidden, NULL);
     }
     unlock(disk);
-    return unverified;
+    return dropped;
 }
 
 /* -- ranges */

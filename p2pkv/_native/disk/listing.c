@@ -1,11 +1,13 @@
 /* Lists blocks. The index has no keys, so they are read from footers or from the heads of
  * blocks. */
 
+#include <unistd.h>
+
 #include "private.h"
 
 /* The keys of this many blocks are read from disk together. */
 enum { HEADS_AT_ONCE = 256 };
-/* A pass over the segments lets other threads have the disk's lock after this many entries. */
+/* A pass over the index lets other threads have the disk's lock after this many entries. */
 enum { SEEN_MAX = 16384 };
 
 static bool has_wanted(Disk *disk, uint64_t serial, const uint8_t *wanted) {
@@ -130,11 +132,49 @@ static int rising(const void *a, const void *b) {
     return (*(uint64_t *)a > *(uint64_t *)b) - (*(uint64_t *)a < *(uint64_t *)b);
 }
 
+struct collection {
+    uint64_t from;
+    struct p2pkv_packer positions;
+};
+
+static bool collect(Disk *disk, struct entry *entry, uint64_t position, void *context) {
+    struct collection *collection = context;
+    struct p2pkv_packer *out = &collection->positions;
+    if (position < collection->from || !p2pkv_packer_grow(out, sizeof position))
+        return false;
+    memcpy(out->bytes + out->length, &position, sizeof position);
+    out->length += sizeof position;
+    return true;
+}
+
+/* Returns the ascending positions of the bucket's blocks from `from` on, in an array that the caller
+ * frees. It releases the lock in between. */
+static uint64_t *positions_of(Disk *disk, uint32_t bucket, uint64_t from, uint64_t *count) {
+    struct collection collection = {from};
+    uint64_t all = 0;
+    for (uint32_t chain = 0; chain < disk->buckets[bucket].chain_count; chain += SEEN_MAX) {
+        /* A mutex is not fair, so this thread sleeps to let a waiter have it. */
+        if (chain)
+            unlock(disk), usleep(100), lock(disk);
+        all += disk_visit_chains(disk, bucket, chain, chain + SEEN_MAX, collect, &collection);
+    }
+    disk_check(disk, collection.positions.failed ? ENOMEM : 0);
+    uint64_t *positions = (void *)collection.positions.bytes;
+    unlock(disk);
+    if (all)
+        qsort(positions, all, sizeof *positions, rising);
+    for (uint64_t i = *count = 0; i < all; i++)
+        if (i == 0 || positions[i] != positions[i - 1])
+            positions[(*count)++] = positions[i];
+    lock(disk);
+    return positions;
+}
+
 /* Invalidates the bucket's blocks that range tombstones cover, and those whose key cannot be read.
  * The keys of unverified blocks are not read. */
 void disk_sweep_heads(Disk *disk, uint32_t bucket) {
     struct heads *heads = disk_need(disk, malloc(sizeof *heads));
-    uint64_t count, *positions = disk_positions(disk, bucket, &count);
+    uint64_t count, *positions = positions_of(disk, bucket, 0, &count);
     for (uint64_t at = 0, n; (n = min(count - at, HEADS_AT_ONCE)) && !disk->closing; at += n) {
         read_heads(disk, positions + at, n, heads);
         for (Read *read = heads->reads; read < heads->reads + n; read++) {
@@ -163,43 +203,41 @@ bool p2pkv_disk_prefers_footers(Disk *disk, uint64_t blocks) {
     return prefers;
 }
 
-/* Adds the bucket's blocks from position `from` on to `found`. Returns true if one has gone
- * meanwhile, in which case it may have been written again. */
-static bool list_heads(Disk *disk, uint32_t bucket, uint64_t from,
+/* Adds the cursor's next blocks to `found`. If one has gone meanwhile, it may have been written
+ * again, so a second pass lists what was written since the first began. */
+static void list_heads(Disk *disk, struct p2pkv_disk_cursor *cursor, struct heads *heads,
                        const struct p2pkv_disk_range *range, struct p2pkv_items *found) {
-    struct heads *heads = disk_need(disk, malloc(sizeof *heads));
-    uint64_t all, count = 0, *positions = disk_positions(disk, bucket, &all);
-    bool gone = false;
-    unlock(disk);
-    for (uint64_t i = 0; i < all; i++)
-        if (positions[i] >= from)
-            positions[count++] = positions[i];
-    if (count)
-        qsort(positions, count, sizeof *positions, rising);
-    lock(disk);
-    for (uint64_t at = 0, n; (n = min(count - at, HEADS_AT_ONCE)); at += n) {
-        read_heads(disk, positions + at, n, heads);
-        for (const Read *read = heads->reads; read < heads->reads + n; read++) {
-            if (read->status != P2PKV_READ_OK)
-                gone = true;
-            else if (disk_in_range(range, read->block.key, read->block.key_length))
-                add_block(found, &read->block);
-        }
+    uint64_t *positions = (void *)cursor->positions.bytes, count = cursor->positions.length;
+    if (cursor->listed == count) {
+        uint64_t later = next_position(disk);
+        unlock(disk), free(positions), lock(disk);
+        positions = positions_of(disk, cursor->bucket, cursor->from, &count);
+        cursor->positions = (struct p2pkv_disk_listing){(void *)positions, count};
+        cursor->from = later, cursor->listed = 0, cursor->passes++;
     }
-    free(positions);
-    free(heads);
-    return gone;
+    uint64_t n = min(count - cursor->listed, HEADS_AT_ONCE);
+    if (n)
+        read_heads(disk, positions + cursor->listed, n, heads);
+    for (const Read *read = heads->reads; read < heads->reads + n; read++) {
+        if (read->status != P2PKV_READ_OK)
+            cursor->has_missed = true;
+        else if (disk_in_range(range, read->block.key, read->block.key_length))
+            add_block(found, &read->block);
+    }
+    cursor->listed += n;
+    cursor->is_done = cursor->listed == count && (cursor->passes > 1 || !cursor->has_missed);
 }
 
-struct p2pkv_disk_listing p2pkv_disk_list_bucket(Disk *disk, uint32_t bucket, uint64_t from,
+struct p2pkv_disk_listing p2pkv_disk_list_bucket(Disk *disk, struct p2pkv_disk_cursor *cursor,
                                                  const struct p2pkv_disk_range *range,
                                                  uint64_t now) {
     struct p2pkv_items found = {0};
     lock(disk);
     disk->now = max(disk->now, now);
-    uint64_t later = next_position(disk);
-    if (disk->buckets[bucket].blocks && list_heads(disk, bucket, from, range, &found))
-        list_heads(disk, bucket, later, range, &found);
+    struct heads *heads = disk_need(disk, malloc(sizeof *heads));
+    if (!(cursor->is_done = heads == NULL || !disk->buckets[cursor->bucket].blocks))
+        list_heads(disk, cursor, heads, range, &found);
+    free(heads);
     struct p2pkv_disk_listing listing = listing_of(disk, &found);
     unlock(disk);
     return listing;

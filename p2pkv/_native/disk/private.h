@@ -157,6 +157,8 @@ struct bucket {
      * then be removed. */
     uint32_t sweeping;
     uint64_t blocks, unverified, bytes, changed_at;
+    /* This array has what the bucket's blocks count against each tenant's shares, or is NULL. */
+    uint64_t *tenant_bytes;
     /* If the bucket is dropped when the disk is opened, its blocks are added to this counter. */
     uint64_t *loss;
     /* The node holds the bucket, so tenants' guaranteed blocks in it are rewritten before their
@@ -399,7 +401,9 @@ void disk_clean(Disk *disk, uint64_t before);
 /* These functions are called with the disk's lock, and never release it. */
 struct entry *disk_live_entry(const Disk *disk, uint64_t position);
 uint64_t disk_lookup(const Disk *disk, uint32_t bucket, const uint8_t *key, size_t length);
-uint64_t *disk_positions(Disk *disk, uint32_t bucket, uint64_t *count);
+typedef bool disk_visitor(Disk *disk, struct entry *entry, uint64_t position, void *context);
+uint64_t disk_visit_chains(Disk *disk, uint32_t bucket, uint32_t from, uint32_t to,
+                           disk_visitor *visit, void *context);
 void disk_enter(Disk *disk, uint64_t position, const struct description *described);
 void disk_link(Disk *disk, uint64_t position);
 void disk_link_all(Disk *disk);

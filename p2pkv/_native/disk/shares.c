@@ -58,6 +58,10 @@ void disk_account(Disk *disk, uint64_t position, const struct entry *entry, int 
     if (disk->shares == NULL || !entry->tenant || position < disk->shares->examined)
         return;
     struct account *account = &disk->shares->accounts[entry->tenant];
+    uint64_t **in_bucket = &disk->buckets[entry->bucket].tenant_bytes;
+    if (!*in_bucket && !(*in_bucket = disk_need(disk, calloc(P2PKV_TENANT_SLOTS, sizeof(uint64_t)))))
+        return;
+    (*in_bucket)[entry->tenant] += sign * cost_of(disk, entry);
     account->bytes += sign * cost_of(disk, entry);
     if (sign > 0 && is_above(disk, account))
         pthread_cond_signal(&disk->to_share);

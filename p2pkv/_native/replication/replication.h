@@ -181,8 +181,6 @@ void p2pkv_decided(struct p2pkv_logs *logs, uint32_t bucket, enum p2pkv_status s
  * on. */
 void p2pkv_submit(struct p2pkv_logs *logs, const struct p2pkv_op *op, struct p2pkv_result *result,
                   uint64_t now);
-/* A range deletion with this limit removes all its keys at once. It equals store.ALL. */
-#define P2PKV_ALL (1ull << 62)
 /* Deletes up to about `limit` keys with the prefix, in no order, and adds their number to `*count`.
  * Returns true if more remain, which never happens with P2PKV_ALL. */
 bool p2pkv_submit_range(struct p2pkv_logs *logs, const struct p2pkv_key *prefix, uint64_t limit,

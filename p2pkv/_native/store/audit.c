@@ -84,7 +84,10 @@ static const char *add_extent(const Store *store, uint32_t id, struct sums *sums
     }
     bool hot = ring_of(store, id) == HOT_RING;
     sums->hot_bytes += hot ? length : 0;
-    CHECK(record->state != UNUSED && (hot || record->flags & DORMANT || bucket_of(store, id)->open));
+    const struct bucket *bucket = bucket_of(store, id);
+    CHECK(record->state != UNUSED);
+    CHECK(hot || record->flags & DORMANT || bucket->open ||
+          (record->state == COMMITTED && bucket->objects));
     if (record->flags & HARD)
         metrics->hard_pinned++, metrics->hard_pinned_bytes += length;
     metrics->batch_bytes += ring_of(store, id) == BATCH_RING ? length : 0;

@@ -48,21 +48,12 @@ uint32_t dormant_remove(Store *store, uint32_t id) {
     return object_discard(store, id);
 }
 
-void p2pkv_hide_bucket(Store *store, uint32_t number) {
-    if (!is_open(store, number))
-        return;
-    struct bucket *bucket = &store->buckets[number];
-    p2pkv_set_serving_deadline(store, number, 0);
-    for (uint64_t count = 1; bucket->objects; count++) {
-        uint32_t id = bucket->tree ? bucket->tree : bucket->unsorted.first;
-        uint8_t bytes[P2PKV_KEY_MAX];
-        struct p2pkv_key key = key_read(store, id, bytes);
-        table_replace(store, id, 0);
-        object_leave_bucket(store, id, &key);
-        dormant_enter(store, id, &key);
-        if (count % STEPS_PER_YIELD == 0)
-            p2pkv_yield(store);
-    }
+void dormant_hide(Store *store, uint32_t id) {
+    uint8_t bytes[P2PKV_KEY_MAX];
+    struct p2pkv_key key = key_read(store, id, bytes);
+    table_replace(store, id, 0);
+    object_leave_bucket(store, id, &key);
+    dormant_enter(store, id, &key);
 }
 
 /* -- serving them again */
@@ -116,14 +107,14 @@ static bool is_chosen(Store *store, uint32_t id, const struct p2pkv_key *key,
     return true;
 }
 
-uint64_t p2pkv_wake(Store *store, uint32_t number, enum p2pkv_waking which) {
+uint64_t p2pkv_wake(Store *store, uint32_t number, enum p2pkv_waking which, uint64_t steps) {
     if (!is_open(store, number))
         return 0;
     struct list *dormant = &store->buckets[number].dormant;
     uint64_t woken = 0;
     /* Values that stay dormant go to the end of the list, since any may be evicted while other
      * threads have the lock. */
-    for (uint32_t left = dormant->count; left > 0 && dormant->first; left--) {
+    for (uint64_t left = steps; left > 0 && dormant->first; left--) {
         uint32_t id = dormant->first;
         uint8_t bytes[P2PKV_KEY_MAX];
         struct p2pkv_key key = key_read(store, id, bytes);
@@ -149,9 +140,9 @@ bool p2pkv_confirm(Store *store, const struct p2pkv_key *key, uint64_t stamp, ui
     return wake(store, id, key);
 }
 
-uint64_t p2pkv_drop_dormant(Store *store, uint32_t number) {
+uint64_t p2pkv_drop_dormant(Store *store, uint32_t number, uint64_t steps) {
     uint64_t count = 0;
-    while (number < store->options.buckets && store->buckets[number].dormant.first) {
+    while (count < steps && number < store->options.buckets && store->buckets[number].dormant.first) {
         dormant_remove(store, store->buckets[number].dormant.first);
         if (++count % STEPS_PER_YIELD == 0)
             p2pkv_yield(store);

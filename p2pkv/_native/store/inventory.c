@@ -34,9 +34,11 @@ static uint64_t start_of(const Store *store, uint32_t id) {
 void p2pkv_freeze(Store *store, struct p2pkv_packer *out) {
     struct p2pkv_items lent = {0};
     store->frozen = true;
-    for (uint32_t id = store->places.first; id; id = beside(store, id, AFTER)) {
+    for (uint32_t id = 1; id < store->numbers.used; id++) {
+        if (id % STEPS_PER_YIELD == 0)
+            p2pkv_yield(store);
         const struct record *record = &store->records[id];
-        if (record->state == FREE || (record->state == COMMITTED && !record->refcount))
+        if (record->state <= FREE || (record->state == COMMITTED && !record->refcount))
             continue;
         p2pkv_add_uints(&lent.packed, (uint64_t[]){start_of(store, id), length_of(store, id)}, 2);
         lent.count++;

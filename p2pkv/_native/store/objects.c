@@ -283,6 +283,8 @@ static uint32_t leave_for_disk(Store *store, uint32_t id) {
 uint32_t object_lose(Store *store, uint32_t id, enum p2pkv_reason reason) {
     if (ring_of(store, id) == HOT_RING || store->records[id].flags & DORMANT)
         return object_remove(store, id, reason);
+    if (!bucket_of(store, id)->open)
+        return object_remove(store, id, P2PKV_DROPPED);
     if (store->tier.disk && reason == P2PKV_EVICTED && tier_keeps(store, id))
         return leave_for_disk(store, id);
     struct p2pkv_packer *out = &store->losses.packed;

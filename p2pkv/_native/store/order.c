@@ -11,6 +11,8 @@
 
 /* One walk through a range of keys sorts at most this many of the unsorted keys that it passes. */
 enum { SORTED_IN_PASSING = 256 };
+/* One chunk of a range deletion sorts at most this many keys that are outside the range. */
+enum { SORTED_PER_CHUNK = 4096 };
 
 static uint32_t *child(const Store *store, uint32_t id, int side) {
     return &store->records[id].links[ORDER][side];
@@ -161,6 +163,7 @@ bool p2pkv_delete_range(Store *store, const struct p2pkv_range *range, uint64_t 
                         uint64_t *count, uint64_t now) {
     struct bucket *bucket = &store->buckets[range->bucket];
     p2pkv_add_range_tombstone(store, range);
+    uint64_t may_sort = limit < P2PKV_ALL ? SORTED_PER_CHUNK : UINT64_MAX;
     for (int64_t steps = 0;; steps--) {
         /* Keys that were put while the lock was released lengthen the next chunk, so that the
          * deletion ends. */
@@ -171,12 +174,13 @@ bool p2pkv_delete_range(Store *store, const struct p2pkv_range *range, uint64_t 
         }
         uint32_t id = bucket->unsorted.first;
         object_prefetch_next(store, id, ORDER);
-        if (id && !is_within(store, range, id)) {
+        if (id && may_sort && !is_within(store, range, id)) {
             sort_one(store, bucket, id);
+            may_sort--;
             continue;
         }
         id = id ? id : (uint32_t)p2pkv_next(store, range, NULL, 0);
-        if (!id || *count >= limit) {
+        if (!id || !may_sort || *count >= limit) {
             p2pkv_invalidate_prefix_on_disk(store, range);
             return id != 0;
         }

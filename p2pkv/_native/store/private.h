@@ -113,7 +113,7 @@ struct bucket {
     bool open, deleting, watched;
     uint64_t alone; /* This is the epoch in which this node has the bucket's only copy, or 0. */
     struct list allocated, unsorted;
-    /* This list of dormant values is all that remains of a bucket once it is closed. */
+    /* This list of dormant values is all that remains of a bucket once it is closed and emptied. */
     struct list dormant;
     struct tombstones tombstones;
     uint32_t tree;
@@ -689,6 +689,8 @@ uint64_t objects_soften_pins(Store *store);
 /* Makes a committed object dormant. It must be in its eviction ring, but not in the index or its
  * bucket. */
 void dormant_enter(Store *store, uint32_t id, const struct p2pkv_key *key);
+/* Makes an object of a closed bucket dormant. */
+void dormant_hide(Store *store, uint32_t id);
 uint32_t dormant_remove(Store *store, uint32_t id);
 
 /* -- tombstones.c */

@@ -148,8 +148,13 @@ METHOD(open_bucket) {
     give(c, p2pkv_open_bucket(store, (uint32_t)number(c)));
 }
 
-METHOD(drop_bucket) {
-    give(c, p2pkv_drop_bucket(store, (uint32_t)number(c)));
+METHOD(close_bucket) {
+    give(c, p2pkv_close_bucket(store, (uint32_t)number(c)));
+}
+
+METHOD(empty_bucket) {
+    uint64_t bucket = number(c), steps = number(c), keep = number(c);
+    p2pkv_empty_bucket(store, (uint32_t)bucket, steps, keep);
 }
 
 METHOD(set_serving_deadlines) {
@@ -271,6 +276,11 @@ METHOD(objects) {
     struct p2pkv_items found = {c->out, count};
     c->out = (struct p2pkv_packer){.failed = found.packed.failed};
     p2pkv_add_items(&c->out, &found);
+}
+
+METHOD(with_hashes) {
+    uint64_t bucket = number(c), now = number(c);
+    EACH give_object(c, p2pkv_find_hash(store, (uint32_t)bucket, number(c), now));
 }
 
 METHOD(delete_range) {

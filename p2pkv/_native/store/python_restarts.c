@@ -5,19 +5,27 @@
 
 #define METHOD(name) BINDING(store, name, true)
 
-/* -- dormant values */
+/* A method that passes all values releases the GIL. It never waits for it with the store's lock. */
+#define SLOW_METHOD(name)                           \
+    static void name##_all(struct call *, Store *); \
+    METHOD(name) {                                  \
+        PyThreadState *state = PyEval_SaveThread(); \
+        name##_all(c, store);                       \
+        p2pkv_unlock(store);                        \
+        PyEval_RestoreThread(state);                \
+        p2pkv_lock(store);                          \
+    }                                               \
+    static void name##_all(struct call *c, Store *store)
 
-METHOD(hide_bucket) {
-    p2pkv_hide_bucket(store, (uint32_t)number(c));
-}
+/* -- dormant values */
 
 METHOD(count_dormant) {
     give(c, store->buckets[min(number(c), store->options.buckets)].dormant.count);
 }
 
 METHOD(wake) {
-    uint32_t bucket = (uint32_t)number(c);
-    give(c, p2pkv_wake(store, bucket, (enum p2pkv_waking)number(c)));
+    uint64_t bucket = number(c), which = number(c), steps = number(c);
+    give(c, p2pkv_wake(store, (uint32_t)bucket, (enum p2pkv_waking)which, steps));
 }
 
 METHOD(confirm) {
@@ -29,7 +37,8 @@ METHOD(confirm) {
 }
 
 METHOD(drop_dormant) {
-    give(c, p2pkv_drop_dormant(store, (uint32_t)number(c)));
+    uint32_t bucket = (uint32_t)number(c);
+    give(c, p2pkv_drop_dormant(store, bucket, number(c)));
 }
 
 /* -- tombstones */
@@ -62,17 +71,18 @@ METHOD(set_tombstones) {
 }
 
 METHOD(revive_on_disk) {
-    give(c, p2pkv_revive_on_disk(store, (uint32_t)number(c)));
+    uint64_t bucket = number(c), from = number(c), to = number(c);
+    give(c, p2pkv_revive_on_disk(store, (uint32_t)bucket, (uint32_t)from, (uint32_t)to));
 }
 
 /* -- keeping the memory */
 
-METHOD(freeze) {
+SLOW_METHOD(freeze) {
     p2pkv_freeze(store, &c->out);
 }
 
 /* Returns the list of values for the node's next process, as an objects.Inventory. */
-METHOD(inventory) {
+SLOW_METHOD(inventory) {
     p2pkv_add_array(&c->out, 3);
     give(c, p2pkv_add_inventory(store, number(c), &c->out));
     give(c, store->version);
@@ -86,11 +96,12 @@ METHOD(set_aside) {
     }
 }
 
-METHOD(adopt) {
+/* The inventory is passed by its address, since MessagePack has no bytes of over 4 GiB. */
+SLOW_METHOD(adopt) {
     struct p2pkv_earlier earlier;
     TAKE(earlier);
-    size_t length;
-    const uint8_t *rows = p2pkv_unpack_bytes(&c->in, &length);
+    const uint8_t *rows = (const void *)(uintptr_t)number(c);
+    size_t length = number(c);
     if (!c->in.failed)
         c->out.failed = !p2pkv_adopt_values(store, &earlier, (struct p2pkv_unpacker){rows, rows + length});
 }

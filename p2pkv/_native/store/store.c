@@ -99,32 +99,43 @@ void p2pkv_yield(Store *store) {
 /* -- buckets */
 
 bool p2pkv_open_bucket(Store *store, uint32_t bucket) {
-    if (bucket >= store->options.buckets || is_open(store, bucket))
+    if (bucket >= store->options.buckets || is_open(store, bucket) || store->buckets[bucket].objects)
         return false;
+    store->buckets[bucket].carried = (struct carried){0};
     store->buckets[bucket].open = true;
     store->metrics.buckets++;
     return true;
 }
 
-uint64_t p2pkv_drop_bucket(Store *store, uint32_t number) {
+uint64_t p2pkv_close_bucket(Store *store, uint32_t number) {
     if (!is_open(store, number))
         return 0;
     struct bucket *bucket = &store->buckets[number];
-    uint64_t count = 0;
     p2pkv_set_serving_deadline(store, number, 0);
-    bucket->open = bucket->watched = false;
     while (bucket->allocated.first)
         p2pkv_abort(store, ref_of(store, bucket->allocated.first));
-    while (bucket->objects) {
-        object_remove(store, bucket->tree ? bucket->tree : bucket->unsorted.first, P2PKV_DROPPED);
-        if (++count % STEPS_PER_YIELD == 0)
+    free(bucket->changes.packed.bytes);
+    bucket->changes = (struct p2pkv_items){0};
+    bucket->open = bucket->watched = bucket->deleting = false;
+    bucket->alone = 0;
+    tombstones_forget(store, number);
+    store->metrics.buckets--;
+    return bucket->objects;
+}
+
+void p2pkv_empty_bucket(Store *store, uint32_t number, uint64_t steps, bool keep) {
+    if (number >= store->options.buckets || is_open(store, number))
+        return;
+    struct bucket *bucket = &store->buckets[number];
+    for (; bucket->objects && steps > 0; steps--) {
+        uint32_t id = bucket->tree ? bucket->tree : bucket->unsorted.first;
+        if (keep)
+            dormant_hide(store, id);
+        else
+            object_remove(store, id, P2PKV_DROPPED);
+        if (steps % STEPS_PER_YIELD == 0)
             p2pkv_yield(store);
     }
-    free(bucket->changes.packed.bytes);
-    tombstones_forget(store, number);
-    *bucket = (struct bucket){.dormant = bucket->dormant};
-    store->metrics.buckets--;
-    return count;
 }
 
 void p2pkv_set_serving_deadline(Store *store, uint32_t bucket, uint64_t until) {

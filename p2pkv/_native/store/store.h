@@ -168,12 +168,14 @@ bool p2pkv_erase(struct p2pkv_store *store);
 
 /* -- buckets */
 
-/* Lets the store take values of the bucket. Returns false if it is open already, or if there is no
- * such bucket. */
+/* Lets the store take values of the bucket. Returns false if it is open already or not emptied yet,
+ * or if there is no such bucket. */
 bool p2pkv_open_bucket(struct p2pkv_store *store, uint32_t bucket);
-/* Closes the bucket, aborts its allocations, and returns how many objects it removed. It lets other
+/* Stops serving the bucket, aborts its allocations, and returns how many objects it still has. */
+uint64_t p2pkv_close_bucket(struct p2pkv_store *store, uint32_t bucket);
+/* Removes up to `steps` objects of a closed bucket or, with `keep`, makes them dormant. It lets other
  * threads have the store's lock in between. */
-uint64_t p2pkv_drop_bucket(struct p2pkv_store *store, uint32_t bucket);
+void p2pkv_empty_bucket(struct p2pkv_store *store, uint32_t bucket, uint64_t steps, bool keep);
 
 /* Records that no other node serves the bucket before `until`. With 0, this node stops serving it.
  * The lock ensures that no thread is between its check of the deadline and its commit. */
@@ -326,6 +328,9 @@ void p2pkv_add_removals(struct p2pkv_store *store, uint32_t tenant, uint64_t sin
 
 /* Appends the bucket's number of values, their bytes and their digest (objects.Summary). */
 void p2pkv_add_summary(const struct p2pkv_store *store, uint32_t bucket, struct p2pkv_packer *out);
+/* Returns an object of the open bucket whose key has this hash, or 0. */
+p2pkv_ref p2pkv_find_hash(const struct p2pkv_store *store, uint32_t bucket, uint64_t hash,
+                          uint64_t now);
 /* Appends (key hash, stamp) for each object without an expiry in one part of a bucket (a
  * digests.Slice), so that copies can be compared. */
 void p2pkv_add_stamps(const struct p2pkv_store *store, uint32_t bucket, uint32_t bits,
@@ -393,16 +398,15 @@ typedef bool p2pkv_visit(void *context, p2pkv_ref ref, const struct p2pkv_key *k
 bool p2pkv_walk(struct p2pkv_store *store, const struct p2pkv_range *range, p2pkv_visit *visit,
                 void *context);
 
-/* Deletes objects of the range, in no order, until `*count` reaches `limit`. Returns true if more
- * may remain. It lets other threads have the store's lock in between. */
+/* A range deletion with this limit removes all its keys at once. It equals store.ALL. */
+#define P2PKV_ALL (1ull << 62)
+/* Deletes objects of the range, in no order, until `*count` reaches `limit` or, unless that is
+ * P2PKV_ALL, until it has passed some thousand others. Returns true if more may remain.
+ * It lets other threads have the store's lock in between. */
 bool p2pkv_delete_range(struct p2pkv_store *store, const struct p2pkv_range *range, uint64_t limit,
                         uint64_t *count, uint64_t now);
 
 /* -- dormant values; see dormant.c */
-
-/* Stops serving the bucket, and makes its values dormant. Drop the bucket next. It lets other
- * threads have the store's lock in between. */
-void p2pkv_hide_bucket(struct p2pkv_store *store, uint32_t bucket);
 
 /* These choices say which of a bucket's dormant values are served again. dormant_values.Waking has
  * the same numbers. */
@@ -414,16 +418,17 @@ enum p2pkv_waking {
     /* This choice serves only the dormant values that the disk has too, from the same put. */
     P2PKV_WAKE_ON_DISK
 };
-/* Serves dormant values of an open bucket again, and returns how many. It lets other threads have
- * the store's lock in between. */
-uint64_t p2pkv_wake(struct p2pkv_store *store, uint32_t bucket, enum p2pkv_waking which);
+/* Looks at the next `steps` dormant values of an open bucket, serves the chosen ones again, and
+ * returns their number. It lets other threads have the store's lock in between. */
+uint64_t p2pkv_wake(struct p2pkv_store *store, uint32_t bucket, enum p2pkv_waking which,
+                    uint64_t steps);
 /* Serves the key's dormant value again, with this expiry and these pins, if it stems from the write
  * that `stamp` identifies. */
 bool p2pkv_confirm(struct p2pkv_store *store, const struct p2pkv_key *key, uint64_t stamp,
                    uint64_t expires_at, uint32_t flags);
-/* Frees the bucket's dormant values, and returns how many there were. It lets other threads have
- * the store's lock in between. */
-uint64_t p2pkv_drop_dormant(struct p2pkv_store *store, uint32_t bucket);
+/* Frees up to `steps` of the bucket's dormant values, and returns their number. It lets other threads
+ * have the store's lock in between. */
+uint64_t p2pkv_drop_dormant(struct p2pkv_store *store, uint32_t bucket, uint64_t steps);
 
 /* -- tombstones; see tombstones.c */
 
@@ -439,13 +444,15 @@ void p2pkv_add_tombstone(struct p2pkv_store *store, const struct p2pkv_key *key)
  * whole bucket. */
 void p2pkv_add_range_tombstone(struct p2pkv_store *store, const struct p2pkv_range *range);
 /* Serves those of the bucket's dormant blocks on disk again that are write-once and have no
- * tombstone. Returns how many. */
-uint64_t p2pkv_revive_on_disk(struct p2pkv_store *store, uint32_t bucket);
+ * tombstone, in the disk's hash chains `from` to `to`. Returns how many. */
+uint64_t p2pkv_revive_on_disk(struct p2pkv_store *store, uint32_t bucket, uint32_t from,
+                              uint32_t to);
 
 /* -- keeping the memory for the node's next process; see inventory.c */
 
 /* Refuses all further allocations and reservations, so that no value moves any more. Appends
- * (start, length) for each extent that somebody may be reading or writing. */
+ * (start, length) for each extent that somebody may be reading or writing. It lets other threads
+ * have the store's lock in between. */
 void p2pkv_freeze(struct p2pkv_store *store, struct p2pkv_packer *out);
 /* Appends the inventory, which lists the values for the node's next process, and returns its number
  * of values. The store may only be closed after it. */

@@ -76,10 +76,10 @@ void p2pkv_invalidate_prefix_on_disk(Store *store, const struct p2pkv_range *ran
     note_change(store, &(struct p2pkv_key){range->prefix, 0, range->bucket});
 }
 
-uint64_t p2pkv_revive_on_disk(Store *store, uint32_t bucket) {
+uint64_t p2pkv_revive_on_disk(Store *store, uint32_t bucket, uint32_t from, uint32_t to) {
     if (!store->tier.disk || !is_open(store, bucket))
         return 0;
-    return p2pkv_disk_confirm_if(store->tier.disk, bucket, tombstones_spare,
+    return p2pkv_disk_confirm_if(store->tier.disk, bucket, from, to, tombstones_spare,
                                  &store->buckets[bucket].tombstones);
 }
 

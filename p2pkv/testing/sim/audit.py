@@ -129,6 +129,8 @@ class Auditor:
         states, seq = self._history(bucket, replica.generation).states, replica.log.applied
         if seq >= len(states):
             raise InvariantViolation(f"early-commit: {life.me} learned {seq} of {bucket}")
+        if replica.primary_epoch and not (replica.active or replica.log.is_ready):
+            return  # The store may not have dropped the values of an earlier generation yet.
         content = life.objects.content(bucket)
         if content != states[seq] and not self._is_part(content, states[seq]):
             raise InvariantViolation(

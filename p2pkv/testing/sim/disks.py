@@ -62,6 +62,8 @@ class DiskObjects(SimObjects):
 class DiskLife(Life):
     objects: DiskObjects
     node: DiskNode
+    slow_store_chance = 0.3
+    """With this chance a life opens and drops its buckets over time, as a large node does."""
 
     def __init__(self, node: DiskNode, me: Member) -> None:
         world, restored = node.around.world, node.around.etcd.backed_up
@@ -78,6 +80,12 @@ class DiskLife(Life):
         self.tier = self.objects.store.tier
         self._learning = Learning(self.objects.store, self.replicas)
         self._copies: dict[Copy, Steps] = {}
+        if self.slow_store_chance and world.rng.random() < self.slow_store_chance:
+            backlog = self.objects.store.backlog
+            backlog.values_max = 1
+            backlog.call_soon = lambda call: world.after(
+                world.rng.random() * measures.BEACON_NS, node.do, self, call
+            )
 
     @property
     def killed(self) -> bool:
@@ -146,6 +154,7 @@ class DiskLife(Life):
                 f"legacy: {self.me} vouches for {bucket} before it has committed all"
             )
         whole = sum(r.synced > 0 for r in self.replicas.by_bucket.values()) == measures.BUCKETS
+        whole = whole and not self.objects.store.backlog
         if whole and disk.metrics().blocks > sum(map(disk.count, range(measures.BUCKETS))):
             raise InvariantViolation(f"legacy: {self.me} hides blocks")
 

@@ -461,7 +461,10 @@ def keepnothing() -> list[Patch]:
 
 @mutant("a reset keeps values that are not write-once (I17)")
 def keepmutable() -> list[Patch]:
-    return [(recovery.Recovery, "keep_write_once", lambda self, bucket: self._place.accept(bucket))]
+    return [
+        (recovery.Recovery, "hide", lambda self, bucket: ()),
+        (recovery.Recovery, "keep_write_once", recovery.Recovery.inherit),
+    ]
 
 
 @mutant("a reset keeps values whose delete is prepared (I17)")
@@ -628,12 +631,12 @@ def earlynote() -> list[Patch]:
 
 @mutant("a learner trusts its disk")
 def nodoubt() -> list[Patch]:
-    return [(Disk, "mark_unverified", lambda self, bucket: None)]
+    return [(Disk, "mark_unverified", lambda self, bucket, chains: None)]
 
 
 @mutant("what was not offered to a learner stays on its disk, for the next life to find")
 def keepdoubted() -> list[Patch]:
-    return [(Disk, "drop_unverified", lambda self, bucket: 0)]
+    return [(Disk, "drop_unverified", lambda self, bucket, chains: 0)]
 
 
 @mutant("writes are acknowledged before the dirty bit is synced")
@@ -648,9 +651,9 @@ def unsettled() -> list[Patch]:
 def anysince() -> list[Patch]:
     learned = recovery.Recovery.learned
 
-    def learning(self: Any, bucket: int, since: int) -> None:
+    def learning(self: Any, bucket: int, since: Any) -> Any:
         note = self._before_learning.get(bucket, recovery.NO_NOTE)
-        learned(self, bucket, since and recovery.served_in(note) + 1)
+        return learned(self, bucket, lambda: since() and recovery.served_in(note) + 1)
 
     return [(recovery.Recovery, "learned", learning)]
 
@@ -662,4 +665,11 @@ def allwake() -> list[Patch]:
 
 @mutant("a node that is no heir serves what it has kept in memory")
 def nodrop() -> list[Patch]:
-    return [(DormantValues, "drop", DormantValues.accept)]
+    prepare = recovery.Recovery.prepare
+
+    def preparing(self: Any, bucket: int, epoch: int) -> Any:
+        inherits = yield from prepare(self, bucket, epoch)
+        return inherits or (epoch and isinstance(self._place, DormantValues))
+
+    keeps = DormantValues, "drop", lambda self, bucket: ()
+    return [keeps, (recovery.Recovery, "prepare", preparing)]

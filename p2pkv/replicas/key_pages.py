@@ -1,0 +1,60 @@
+"""Keeps the millions of keys of a snapshot without a Python object for each. Pure.
+
+A set of that size stops the event loop whenever it grows, is freed, or meets the garbage collector.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Iterator
+from hashlib import blake2b
+from typing import Any, Final, Generic, TypeVar
+
+from msgspec import msgpack
+
+PAGE_ITEMS: Final = 2048
+
+T = TypeVar("T")
+
+
+class PagedList(Generic[T]):
+    """A list that is read page by page, and whose full pages are compressed."""
+
+    def __init__(self, page_type: type[list[T]]) -> None:
+        self._decode: Any = msgpack.Decoder(page_type).decode
+        self._full: list[bytes] = []
+        self._last: list[T] = []
+
+    def append(self, item: T) -> None:
+        self._last.append(item)
+        if len(self._last) >= PAGE_ITEMS:
+            self._full.append(zlib.compress(msgpack.encode(self._last), 1))
+            self._last = []
+
+    def __iter__(self) -> Iterator[list[T]]:
+        for page in self._full:
+            yield self._decode(zlib.decompress(page))
+        yield self._last[:]
+
+
+class KeySet:
+    """A set of keys, which are told apart by a hash of 112 bits."""
+
+    def __init__(self) -> None:
+        self.pages = PagedList(list[bytes])
+        self._hashes: dict[bytes, bytes] = {}
+        """This maps the first two bytes of the hashes to their concatenated other bytes."""
+
+    def add(self, key: bytes) -> bool:
+        """Adds the key, and returns True if it is new."""
+        digest = blake2b(key, digest_size=14).digest()
+        head, rest = digest[:2], digest[2:]
+        if rest in (known := self._hashes.get(head, b"")):
+            return False
+        self._hashes[head] = known + rest
+        self.pages.append(key)
+        return True
+
+    def update(self, keys: Iterable[bytes]) -> None:
+        for key in keys:
+            self.add(key)

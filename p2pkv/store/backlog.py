@@ -1,0 +1,82 @@
+"""Spreads the passes over whole buckets across iterations of the event loop. Pure.
+
+A bucket may have millions of values, so opening or dropping it can take seconds. Such a *job* is a
+generator, which yields before each step how many values that step will pass. The jobs of one bucket
+run in the order in which they were added. A bucket with a job is neither served nor learned anew.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Generator, Iterator
+from typing import Final
+
+Job = Generator[int, None, None]
+Counting = Generator[int, None, int]
+"""This part of a job returns how many values it has changed."""
+
+STEP_VALUES: Final = 4096
+"""One step passes about this many values, which takes a few milliseconds."""
+
+
+def steps_of(values: int) -> Iterator[int]:
+    """Yields the sizes of the steps that pass this many values."""
+    return (min(STEP_VALUES, left) for left in range(values, 0, -STEP_VALUES))
+
+
+class BucketBacklog:
+    """Runs jobs at once until they have passed ``values_max`` values, and the rest later."""
+
+    def __init__(self) -> None:
+        self.call_soon: Callable[[Callable[[], None]], object] | None = None
+        """This schedules a call for the loop's next iteration. Without it, no job has to wait."""
+        self.values_max = STEP_VALUES
+        self._jobs: dict[int, deque[Job]] = {}
+        self._passed = 0
+        """This counts the values since the last such call, which is scheduled unless it is 0."""
+
+    def __contains__(self, bucket: int) -> bool:
+        return bucket in self._jobs
+
+    def __len__(self) -> int:
+        return len(self._jobs)
+
+    def add(self, bucket: int, job: Job) -> None:
+        jobs = self._jobs.setdefault(bucket, deque())
+        jobs.append(self._paced(job))
+        if len(jobs) == 1:
+            self._advance(bucket)
+
+    def finish(self) -> None:
+        """Runs all jobs to their end, and lets no later one wait."""
+        self.call_soon = None
+        self._go_on()
+
+    def abandon(self) -> None:
+        """Forgets all jobs, which leaves the disk as a crash would."""
+        self._jobs.clear()
+
+    def _paced(self, job: Job) -> Job:
+        """Runs the job, and yields only where it has to wait."""
+        for values in job:
+            while values and self.call_soon and self._passed >= self.values_max:
+                yield values
+            if values and self.call_soon:
+                if not self._passed:
+                    self.call_soon(self._go_on)
+                self._passed += values
+
+    def _advance(self, bucket: int) -> bool:
+        """Runs the bucket's jobs as far as allowed. Returns True if all have ended."""
+        jobs = self._jobs[bucket]
+        while jobs:
+            if next(jobs[0], 0):
+                return False
+            jobs.popleft()
+        del self._jobs[bucket]
+        return True
+
+    def _go_on(self) -> None:
+        self._passed = 0
+        while self._jobs and self._advance(next(iter(self._jobs))):
+            pass

@@ -1,0 +1,62 @@
+"""Lists the steps by which a store opens and closes a bucket. ``backlog`` runs them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from p2pkv.store.backlog import Job, steps_of
+from p2pkv.store.recovery import Recovery
+from p2pkv.store.tier import Tier
+
+
+class BucketJobs(NamedTuple):
+    """Makes the jobs that ``Store`` documents. ``call`` reaches the store's native functions.
+
+    A block that the disk finds in an open bucket counts as current. So a bucket stays closed until
+    all other blocks are hidden or dropped.
+    """
+
+    call: Callable[..., Any]
+    recoveries: Sequence[Recovery]
+    tier: Tier | None
+    has_dormant: bool
+
+    def open(self, bucket: int, epoch: int) -> Job:
+        heirs = []
+        for recovery in self.recoveries:
+            if (yield from recovery.prepare(bucket, epoch)):
+                heirs.append(recovery)
+        # Without an heir, another node may come back with the values.
+        self._open(bucket, tombstones_since=epoch if epoch > 1 and not heirs else 0)
+        for recovery in heirs:
+            yield from recovery.inherit(bucket)
+
+    def close(self, bucket: int, keep: bool) -> Job:
+        if self.tier:
+            self.tier.disk.hold(bucket, False)
+        for step in steps_of(self.call("close_bucket", bucket)):
+            yield step
+            self.call("empty_bucket", bucket, step, int(keep))
+
+    def keep_write_once(self, bucket: int, epoch: int) -> Job:
+        yield from self.close(bucket, keep=self.has_dormant)
+        for recovery in self.recoveries:
+            yield from recovery.hide(bucket)
+        self._open(bucket, tombstones_since=epoch)
+        for recovery in self.recoveries:
+            yield from recovery.keep_write_once(bucket)
+
+    def learned(self, bucket: int) -> Job:
+        def tombstones_since() -> int:
+            tombstones = self.call("tombstones", bucket)
+            return int(tombstones.since) if tombstones else 0
+
+        for recovery in self.recoveries:
+            yield from recovery.learned(bucket, tombstones_since)
+
+    def _open(self, bucket: int, tombstones_since: int) -> None:
+        self.call("open_bucket", bucket)
+        self.call("set_tombstones", bucket, tombstones_since, b"")
+        if self.tier:
+            self.tier.disk.hold(bucket, True)
