@@ -1,6 +1,6 @@
 """How fast the disk tier writes and reads on several drives, against the first of them alone.
 
-    python benchmarks/drives.py FOLDER FOLDER... [--block 640KiB] [--rate 50MB]
+    python benchmarks/drives.py FOLDER FOLDER... [--block 640KiB] [--rate 25MiB]
 
 Give one folder on each drive, with 3 GiB free. With --rate, each folder behaves like a drive of
 that many bytes a second, so all may be the same; that needs a C compiler. Prints JSON for each

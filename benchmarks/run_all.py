@@ -42,7 +42,11 @@ SECTIONS = {
         "peers.py --parts cluster --rounds 5",
     ],
     "replay": [f"replay.py {trace} --kill --folder {{out}}" for trace in TRACES],
-    "disk": ["cold_reads.py {out} --rounds 5", "cold_hit.py {out}"],
+    "disk": [
+        "cold_reads.py {out} --rounds 5",
+        "drives.py {out} {out} {out} {out} --rate 25MiB",
+        "cold_hit.py {out}",
+    ],
     "restarts": [
         f"{RESTART} --rows start",
         f"{RESTART} --rows rolling --on-stop keep,drain --disks no --copies 1",
