@@ -115,6 +115,16 @@ static void *read_unlocked(void *memory) {
     return NULL;
 }
 
+static void references_do_not_wrap_around(void) {
+    char bytes[128];
+    struct p2pkv_key key = key_of(1, bytes);
+    put(1, 100);
+    p2pkv_ref ref = p2pkv_find(store, &key, NOW);
+    for (int i = 0; i < 1 << 23; i++)
+        p2pkv_acquire(store, ref);
+    assert(p2pkv_release(store, ref));
+}
+
 int main(void) {
     const struct p2pkv_store_options options = {ARENA, 1 << 20, 2, 128, VALUE_MAX, 250000, 0};
     size_t bytes = ARENA + p2pkv_store_layout(&options).bytes;
@@ -140,6 +150,7 @@ int main(void) {
     }
     assert(p2pkv_audit(store) == NULL);
     assert(deleted > 0);
+    references_do_not_wrap_around();
     p2pkv_store_close(store);
     return 0;
 }

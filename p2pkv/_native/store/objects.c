@@ -613,7 +613,7 @@ void p2pkv_add_object(struct p2pkv_packer *out, const Store *store, p2pkv_ref re
 
 bool p2pkv_acquire(Store *store, p2pkv_ref ref) {
     uint32_t id = id_of(store, ref, ALLOCATED, RETIRED);
-    store->records[id].refcount += id != 0;
+    store->records[id].refcount += id && store->records[id].refcount < REFCOUNT_MAX;
     return id;
 }
 
@@ -622,7 +622,7 @@ bool p2pkv_release(Store *store, p2pkv_ref ref) {
     struct record *record = &store->records[id];
     if (!record->refcount)
         return false;
-    if (--record->refcount == 0 && record->state == RETIRED) {
+    if (record->refcount < REFCOUNT_MAX && --record->refcount == 0 && record->state == RETIRED) {
         store->metrics.retired--;
         store->metrics.retired_bytes -= length_of(store, id);
         destroy(store, id);

@@ -50,6 +50,10 @@ enum {
  * seconds old, since its client may be stopped. */
 enum { STUCK_S = 2 };
 
+/* A reference count that reaches this number stays there. That leaks one value, while a count that
+ * wrapped around would free it under its readers. */
+enum { REFCOUNT_MAX = (1 << 23) - 1 };
+
 struct __attribute__((packed, aligned(4))) record {
     /* The stamp identifies the write that made the value. A reservation keeps its tenant's number
      * here instead. */
