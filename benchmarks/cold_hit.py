@@ -12,27 +12,19 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import subprocess
 import time
 from contextlib import closing
-from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
 from cold_reads import figure
 from modelless import ArrayPages, ModellessEngine
+from slow_drives import slow_drives
 
 from p2pkv.config import parse_size
 from p2pkv.testing.cluster import Cluster
 
 SHARDS = 8
-
-
-def slowed(folder: str, bytes_per_s: float) -> list[str]:
-    """Returns the start of a command whose drives read at this rate."""
-    source, library = Path(__file__).with_name("slow_drive.c"), Path(folder, "slow.so").resolve()
-    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
-    return ["env", f"LD_PRELOAD={library}", f"DRIVE_READS={bytes_per_s}"]
 
 
 def load_seconds(engine: ModellessEngine, names: list[bytes]) -> float:
@@ -62,7 +54,8 @@ def measure(folder: str, drives: int, args: argparse.Namespace) -> dict[str, obj
     with Cluster(
         0, memory_limit_bytes=args.memory, prefault=False, on_stop="keep", **disk
     ) as cluster:
-        node = cluster.add_node(prefix=slowed(folder, args.rate))
+        variables = slow_drives(folder, reads=args.rate)
+        node = cluster.add_node(prefix=["env", *map("=".join, variables.items())])
         where = {"etcd_endpoints": cluster.etcd.endpoints, "cluster": cluster.name}
         with closing(ModellessEngine(pages, **where)) as engine:
             engine.serve(names)
@@ -89,7 +82,7 @@ def main() -> None:
     parser, size = argparse.ArgumentParser(description=__doc__), lambda t: parse_size(t, "size")
     parser.add_argument("folder")
     parser.add_argument("--drives", type=int, nargs="+", default=(1, 4))
-    parser.add_argument("--rate", type=float, default=50e6, help="each drive's bytes a second")
+    parser.add_argument("--rate", type=int, default=25_000_000, help="each drive's bytes a second")
     parser.add_argument("--value", type=size, default="640KiB", help="each of a block's 8 shards")
     parser.add_argument("--hit", type=size, default="1280MiB")
     parser.add_argument("--memory", type=size, default="4GiB")
