@@ -126,7 +126,7 @@ class Copier:
             (lambda _: False) if self._store.tier and self._store.tier.off else self._has_disk,
             self._pulling,
             self._abilities,
-            lambda rate, now: self._has_time_for_disk(rate * self._config.moves_max, now),
+            lambda rate, now: self._has_time_for_disk(rate * max(1, self.under_way), now),
         )
 
     async def _wait(self, call: Callable[[], object]) -> object:
