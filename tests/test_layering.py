@@ -37,7 +37,7 @@ ORDER_WITHIN = {
     "adapters.hints": "hints < retention",
     "adapters.nodes": "hosts | node_choice < survey",
     "adapters.placement": """
-        directory | relay_buffers < chains < homes | recent < probes | relay < placer
+        directory | offers | relay_buffers < chains < homes | recent < probes | relay < placer
     """,
     "adapters.vllm": """
         internals | configured | options | metadata | layer_groups | tally < patches
