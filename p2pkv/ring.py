@@ -43,6 +43,12 @@ unused, and each missing copy is a move saved. So ``UNDER`` is the wider margin.
 
 CHOICES_MAX = 16
 """The most nodes that are compared at a time to place one copy."""
+HOME_BUCKETS = 16
+"""Engines save their blocks in this many buckets of a node; see ``home_buckets``.
+
+It is a number and not a fraction, so that the same buckets remain while the node gives others away.
+With fewer, a drain or a second copy would spread a node's blocks over too few others.
+"""
 _PART_MIN = 1e-9
 
 G = TypeVar("G", bound=Hashable)
@@ -126,6 +132,19 @@ def plan(
         placement.put(bucket, held)
     deque(placement.replan(nodes, replication_factor, {}), maxlen=0)
     return tuple(placement.table)
+
+
+def home_buckets(node: NodeId, led: Iterable[int]) -> list[int]:
+    """Returns the buckets in which engines save blocks on a node that is the primary of ``led``.
+
+    A plan takes these from the node last, so blocks stay on their host when other nodes join.
+    """
+    return _by_preference(led, node)[-HOME_BUCKETS:]
+
+
+def _by_preference(buckets: Iterable[int], node: NodeId) -> list[int]:
+    """Returns the buckets in the order of the node's rendezvous score, with the best last."""
+    return sorted(buckets, key=partial(xxh3_64_intdigest, node.encode()))
 
 
 def sample(items: Sequence[G], most: int, offset: int) -> Sequence[G]:
@@ -248,7 +267,7 @@ class Placement:
 
     def _level_copies(self, parts: Mapping[NodeId, float]) -> Iterator[None]:
         def candidates(source: NodeId, target: NodeId) -> list[int]:
-            return self._by_preference(self.held[source], target)
+            return self._in_order_of_moving(self.held[source], source, target)
 
         def legal(bucket: int, source: NodeId, target: NodeId) -> bool:
             return self._spread.allows([n for n in self.table[bucket] if n != source], target)
@@ -262,7 +281,7 @@ class Placement:
 
     def _choose_primaries(self, weights: Mapping[NodeId, float]) -> Iterator[None]:
         def candidates(source: NodeId, target: NodeId) -> list[int]:
-            return self._by_preference(self.led[source] & self.held[target], target)
+            return self._in_order_of_moving(self.led[source] & self.held[target], source, target)
 
         def move(bucket: int, _source: NodeId, target: NodeId) -> None:
             self.put(bucket, (target, *(n for n in self.table[bucket] if n != target)))
@@ -276,9 +295,10 @@ class Placement:
         self._leaderless.clear()
         yield from _Level(self.led, parts, candidates, lambda *_: True, move).run()
 
-    def _by_preference(self, buckets: Iterable[int], node: NodeId) -> list[int]:
-        """Returns the buckets in the order of the node's ``_preference``, with the best last."""
-        return sorted(buckets, key=partial(xxh3_64_intdigest, node.encode()))
+    def _in_order_of_moving(self, buckets: Set[int], source: NodeId, target: NodeId) -> list[int]:
+        """Returns the buckets with the one last that should move first."""
+        kept = home_buckets(source, self.led[source]) if len(buckets) > 1 else ()
+        return sorted(_by_preference(buckets, target), key=set(kept).__contains__, reverse=True)
 
 
 def _check(nodes: Mapping[NodeId, NodeSpec], replication_factor: int) -> None:
@@ -394,6 +414,10 @@ class _Level:
         self.units = units
         self.parts = parts
         self.low = {node: math.floor(part * (1 - UNDER)) for node, part in parts.items()}
+        # The host of a node without a bucket would have no local hits.
+        at_least_one = {node: max(1, low) for node, low in self.low.items()}
+        if sum(at_least_one.values()) <= sum(map(len, units.values())):
+            self.low = at_least_one
         self.high = {node: math.ceil(part * (1 + OVER)) for node, part in parts.items()}
         self.candidates = candidates
         self.legal = legal

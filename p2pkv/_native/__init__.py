@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import os
 from array import array
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from errno import EBADMSG, EFAULT, EINTR, ETIMEDOUT
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
@@ -51,9 +51,13 @@ def buckets_of(keys: list[bytes], bucket_count: int) -> list[int]:
     return buckets
 
 
-def home_in(stem: bytes, homes: range, bucket: int, bucket_count: int) -> int:
-    """Returns the first of the homes whose tag lies in the bucket, or 0 if none does."""
-    return int(_lib.p2pkv_home_in(stem, len(stem), homes.start, homes.stop, bucket, bucket_count))
+def home_in(stem: bytes, homes: range, buckets: Iterable[int], bucket_count: int) -> int:
+    """Returns the first of the homes whose tag lies in one of the buckets, or 0 if none does."""
+    is_wanted = bytearray(bucket_count)
+    for bucket in buckets:
+        is_wanted[bucket] = True
+    flags = _ffi.from_buffer(is_wanted)
+    return int(_lib.p2pkv_home_in(stem, len(stem), homes.start, homes.stop, flags, bucket_count))
 
 
 class Pieces:

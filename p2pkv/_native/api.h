@@ -60,10 +60,11 @@ int p2pkv_allow_writes(uintptr_t address, uint64_t bytes);
 /* Unmaps memory in steps, between which other threads can map theirs. */
 void p2pkv_unmap(uintptr_t address, uint64_t bytes);
 
-/* Returns the first home from `first` to before `stop` whose tag lies in the bucket, or 0 if none
- * does. `placed_tag` in adapters/keys.py makes a tag of a stem and a home. */
+/* Returns the first home from `first` to before `stop` whose tag lies in a wanted bucket, or 0 if
+ * none does. `is_wanted` has a byte for each bucket. `placed_tag` in adapters/keys.py makes a tag of
+ * a stem and a home. */
 uint32_t p2pkv_home_in(const char *stem, size_t length, uint32_t first, uint32_t stop,
-                       uint32_t bucket, uint32_t buckets);
+                       const char *is_wanted, uint32_t buckets);
 
 /* These two send or receive all of the pieces from byte `start` on. The socket may be blocking or
  * non-blocking. After a signal they return EINTR with their progress, so that the caller can run

@@ -1,4 +1,4 @@
-/* Searches for the tag that puts a run of blocks into a given bucket. */
+/* Searches for the tag that puts a run of blocks into one of some buckets. */
 
 #include "engine_keys.h"
 #include "native.h"
@@ -13,7 +13,7 @@ static uint8_t *write_number(uint8_t *at, uint32_t number) {
 }
 
 uint32_t p2pkv_home_in(const char *stem, size_t length, uint32_t first, uint32_t stop,
-                       uint32_t bucket, uint32_t buckets) {
+                       const char *is_wanted, uint32_t buckets) {
     uint8_t tag[STEM_MAX + 1 + DIGITS_MAX + P2PKV_PLACED_BYTES];
     if (length > STEM_MAX)
         return 0;
@@ -22,7 +22,7 @@ uint32_t p2pkv_home_in(const char *stem, size_t length, uint32_t first, uint32_t
     for (uint32_t home = first; home < stop; home++) {
         uint8_t *end = write_number(tag + length + 1, home);
         memcpy(end, P2PKV_PLACED, P2PKV_PLACED_BYTES);
-        if ((p2pkv_hash(tag, (size_t)(end - tag) + P2PKV_PLACED_BYTES) & (buckets - 1)) == bucket)
+        if (is_wanted[p2pkv_hash(tag, (size_t)(end - tag) + P2PKV_PLACED_BYTES) & (buckets - 1)])
             return home;
     }
     return 0;

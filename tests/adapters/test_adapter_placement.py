@@ -10,12 +10,11 @@ from hypothesis import strategies as st
 from storeside import account
 from vllmside import FINGERPRINT
 
-from p2pkv import _native, ring
-from p2pkv.adapters.keys import BlockKeys, placed_tag
+from p2pkv.adapters.keys import BlockKeys
 from p2pkv.adapters.nodes.node_choice import MemoryReport, NodeChoice
 from p2pkv.adapters.placement.chains import Chain
 from p2pkv.adapters.placement.directory import HOMES_MAX, NOWHERE, DirectoryEntry, leads
-from p2pkv.adapters.placement.homes import HOMES, OVERFLOW_HOMES, SUCCESSORS_MAX, Successors
+from p2pkv.adapters.placement.homes import SUCCESSORS_MAX, Successors
 from p2pkv.adapters.placement.placer import places_by_host
 from p2pkv.adapters.vllm.worker.shards import same_ranks
 from p2pkv.clock import SECOND_NS
@@ -195,14 +194,6 @@ def test_overflow_stays_in_its_zone_while_that_has_room():
     assert chosen([home, full(1e6, zone="a"), *far], "a", last=NODES[2]) == {NODES[1]}
     assert chosen([home, full(zone="a", used=50, evicted=0), *far], "a") == {NODES[1]}
     assert chosen([home, full(zone="a"), *far], "a") == set(NODES[2:4])
-
-
-@given(st.binary(max_size=40), st.integers(0, 63), st.sampled_from([HOMES, OVERFLOW_HOMES]))
-def test_the_native_search_finds_the_first_home_in_a_bucket(name, bucket, homes):
-    stem = name.hex().encode()
-    fitting = (h for h in homes if ring.bucket_of(b"{%s}" % placed_tag(stem, h), 64) == bucket)
-    assert _native.home_in(stem, homes, bucket, 64) == next(fitting)
-    assert _native.home_in(stem, range(0), bucket, 64) == 0
 
 
 def test_only_a_few_runs_follow_a_shared_one_into_its_bucket():

@@ -1,14 +1,16 @@
 """Finds the home that puts a run of blocks on a chosen node. Pure.
 
-Buckets move whole, for example to a node that joins. So a run goes into the bucket of the run
-before it if that lies on the same node, and its prompt stays in one piece. Any other run gets the
-node's *first home*, which every engine can calculate from the run's name.
+Buckets move whole, for example in a drain. So a run goes into the bucket of the run before it if
+that lies on the same node, and its prompt stays in few pieces. Any other run gets the node's *first
+home*, which every engine can calculate from the run's name. That lies in one of the few buckets
+that the node keeps when others join (``ring.home_buckets``).
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Collection
+from functools import lru_cache
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
@@ -29,25 +31,41 @@ SUCCESSORS_MAX = 3
 its next prompt may differ from what was generated."""
 RUNS_MAX = 1 << 12
 """The successors of this many runs are remembered."""
+SEARCHES_MAX = 1 << 15
+"""The results of this many searches are remembered. A search for one bucket hashes about as many
+tags as there are buckets, and each turn of a conversation repeats those of the turn before."""
+
+_search = lru_cache(SEARCHES_MAX)(_native.home_in)
 
 
 def bucket_of_home(stem: bytes, home: int, table: RoutingTable) -> int:
     return xxh3_64_intdigest(placed_tag(stem, home)) & (table.bucket_count - 1)
 
 
+@lru_cache(32)
+def _buckets_on(node: Member, table: RoutingTable) -> tuple[tuple[int, ...], list[int]]:
+    """Returns the node's home buckets, and all its buckets."""
+    index = table.members.index(node)
+    led = [bucket for bucket, owner in enumerate(table.owners) if owner == index]
+    return tuple(ring.home_buckets(node.node, led)), led
+
+
 def home_on(node: Member | None, stem: bytes, table: RoutingTable, homes: range = HOMES) -> int:
-    """Returns the first of the homes whose tag lies on the node, or HASHED if there is none."""
+    """Returns the node's first home among ``homes``, or HASHED if none of them lies on it."""
     if node is None or node not in table.endpoints:
         return HASHED
-    wanted, owners = table.members.index(node), table.owners
-    if wanted not in owners:
-        return HASHED
-    return next((h for h in homes if owners[bucket_of_home(stem, h, table)] == wanted), HASHED)
+    (preferred, led), count = _buckets_on(node, table), table.bucket_count
+    return _search(stem, homes, preferred, count) or _native.home_in(stem, homes, led, count)
 
 
 def home_in(bucket: int, stem: bytes, table: RoutingTable, homes: range = HOMES) -> int:
-    """Returns the first of the homes whose tag lies in the bucket, or HASHED if there is none."""
-    return _native.home_in(stem, homes, bucket, table.bucket_count)
+    """Returns the home of a run that follows one in the bucket.
+
+    Among 4,096 buckets, one run in eleven has no home in a given one. It gets the first home on the
+    same node, and the next run follows it there.
+    """
+    home = _search(stem, homes, (bucket,), table.bucket_count)
+    return home or home_on(table.owner(bucket), stem, table, homes)
 
 
 class OwnHomes(NamedTuple):
@@ -65,6 +83,7 @@ class OwnHomes(NamedTuple):
         return home_on(node, chain.stem(position), self.table)
 
     def home_in(self, bucket: int, stem: bytes) -> int:
+        """Returns the home of a run that follows one in the bucket. It may lie in another."""
         return home_in(bucket, stem, self.table) if self.table else HASHED
 
     def bucket_of(self, stem: bytes, home: int) -> int | None:

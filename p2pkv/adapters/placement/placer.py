@@ -369,8 +369,8 @@ class Placer:
         cache.survey.written.add(node)
         homes = HOMES if node in local else self._homes_elsewhere()
         follows = node == last and self._may_follow(chain.stem(position - 1), stem)
-        if follows and bucket is not None and (home := home_in(bucket, stem, table, homes)):
-            return home
+        if follows and bucket is not None:
+            return home_in(bucket, stem, table, homes)
         return home_on(node, stem, table, homes)
 
     def _homes_elsewhere(self) -> range:
