@@ -12,7 +12,11 @@ from typing import Any, Final, Generic, TypeVar
 
 from msgspec import msgpack
 
-PAGE_ITEMS: Final = 2048
+from p2pkv.store.backlog import Job
+
+PAGE_ITEMS: Final = 1024
+FREED_AT_ONCE: Final = 1024
+"""One step frees this many strings of hashes, or an eighth as many pages."""
 
 T = TypeVar("T")
 
@@ -36,6 +40,11 @@ class PagedList(Generic[T]):
             yield self._decode(zlib.decompress(page))
         yield self._last[:]
 
+    def free(self) -> Job:
+        while self._full:
+            yield FREED_AT_ONCE
+            del self._full[-FREED_AT_ONCE // 8 :]
+
 
 class KeySet:
     """A set of keys, which are told apart by a hash of 112 bits."""
@@ -58,3 +67,10 @@ class KeySet:
     def update(self, keys: Iterable[bytes]) -> None:
         for key in keys:
             self.add(key)
+
+    def free(self) -> Job:
+        yield from self.pages.free()
+        while len(self._hashes) > FREED_AT_ONCE:
+            yield FREED_AT_ONCE
+            for _ in range(FREED_AT_ONCE):
+                self._hashes.popitem()

@@ -51,6 +51,7 @@ from p2pkv.protocol.requests import Answer, Effect, Exchange, Pause, Reply, Requ
 from p2pkv.protocol.wire import Entry, Kind, Snapshot, Status
 from p2pkv.replicas.key_pages import KeySet, PagedList
 from p2pkv.replication import Copy, Replica
+from p2pkv.store.backlog import NO_BUCKET
 from p2pkv.store.objects import COLD, DECIDED, Object, RemovalReason
 from p2pkv.types import BucketId, Member
 
@@ -141,6 +142,8 @@ class OutgoingSnapshot:
         """The time that ``sent_bytes`` have taken, without the disk's reads."""
         self._sent_keys = KeySet()
         """The keys that were sent or offered. They are only recorded if this node has a disk."""
+        self._lacking = PagedList(list[Block])
+        """The blocks on disk that were offered, and that the learner does not have."""
         self._range_deleted = False
         """True if any of those keys may have gone from the disk without a report of its own."""
 
@@ -170,6 +173,8 @@ class OutgoingSnapshot:
                     held -= sum(bool(tier.disk.find(self.bucket, key, 0)) for key in keys)
                 self.dropped += max(0, held)
         finally:
+            self._store.backlog.add(NO_BUCKET, self._sent_keys.free())
+            self._store.backlog.add(NO_BUCKET, self._lacking.free())
             copying = self._replica.copying
             if copying is None or copying.taken_back or copying.session == self.session:
                 self._store.take_changes(self.bucket, watch=False)
@@ -390,7 +395,7 @@ class OutgoingSnapshot:
 
     def _scan_disk(self, clock: Clock, disk: Disk) -> Steps:
         """Offers the blocks that were not sent from memory, and sends those that are lacking."""
-        listing, lacking = disk.blocks([self.bucket], clock()), PagedList(list[Block])
+        listing, lacking = disk.blocks([self.bucket], clock()), self._lacking
         is_full = has_kept = False
         newest_kept, unlisted, has_time = 0, disk.count(self.bucket), True
         while page := (yield Wait(partial(list, islice(listing, self._piece_keys)))):

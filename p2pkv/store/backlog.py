@@ -15,7 +15,9 @@ Job = Generator[int, None, None]
 Counting = Generator[int, None, int]
 """This part of a job returns how many values it has changed."""
 
-STEP_VALUES: Final = 4096
+NO_BUCKET: Final = -1
+"""Jobs that hold up no bucket are added under this number."""
+STEP_VALUES: Final = 2048
 """One step passes about this many values, which takes a few milliseconds."""
 
 

@@ -471,11 +471,16 @@ class Store:
         return bool(self._call("sort", bucket, steps))
 
     def sorting(self, bucket: int) -> Iterator[None]:
-        """Sorts all new keys in steps, and yields between them. The steps grow until they outrun
-        the keys that are put meanwhile."""
-        steps = SORT_STEPS
+        """Sorts all new keys in steps, and yields between them.
+
+        Once twice as many keys are sorted as the bucket had, the steps grow until they outrun the
+        keys that are put meanwhile.
+        """
+        summary, steps = self.summary(bucket), SORT_STEPS
+        left = 2 * summary.objects if summary else 0
         while not self.sort(bucket, steps):
-            steps += 1
+            left -= steps
+            steps += 64 * (left < 0)
             yield
 
     def with_hashes(self, bucket: int, hashes: Iterable[int], now: int) -> list[Object]:

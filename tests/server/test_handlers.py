@@ -1327,7 +1327,7 @@ async def test_a_large_bucket_is_sorted_in_turns_and_is_a_page_of_its_own(
     keys = host.keys_in(0, 7)
     host.put(dict.fromkeys(keys, b""))
     waiting = host.ask(Kind.SCAN, wire.Scan([0, 1], b"", b"", 99))
-    for _ in range(2):
+    for _ in range(3):
         assert waiting.response is None
         await asyncio.sleep(0)
     assert waiting.response[1] == wire.Page(sorted(keys), [0] * 7, 1, OK)
