@@ -62,8 +62,8 @@ class DiskObjects(SimObjects):
 class DiskLife(Life):
     objects: DiskObjects
     node: DiskNode
-    slow_store_chance = 0.3
-    """With this chance a life opens and drops its buckets over time, as a large node does."""
+    may_have_slow_store = True
+    """In every eighth schedule, buckets are then opened and dropped slowly, as on a large node."""
 
     def __init__(self, node: DiskNode, me: Member) -> None:
         world, restored = node.around.world, node.around.etcd.backed_up
@@ -80,7 +80,7 @@ class DiskLife(Life):
         self.tier = self.objects.store.tier
         self._learning = Learning(self.objects.store, self.replicas)
         self._copies: dict[Copy, Steps] = {}
-        if self.slow_store_chance and world.rng.random() < self.slow_store_chance:
+        if self.may_have_slow_store and world.seed % 8 == 4:
             backlog = self.objects.store.backlog
             backlog.values_max = 1
             backlog.call_soon = lambda call: world.after(

@@ -128,7 +128,7 @@ class FormerAuditor(Auditor):
 class HostLife(DiskLife, VotingLife):
     """A process with a disk and the real rules of fencing, whose resets are audited."""
 
-    slow_store_chance = 0  # A reset is audited in the step in which it begins.
+    may_have_slow_store = False  # A reset is audited in the step in which it begins.
 
     def _adopt(self, news: News) -> None:
         replicas = (self.replicas.get(bucket) for bucket in news)

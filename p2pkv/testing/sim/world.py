@@ -25,6 +25,7 @@ class World:
     """What happens when. All chance of a schedule comes from ``rng``."""
 
     def __init__(self, seed: int) -> None:
+        self.seed = seed
         self.rng = Random(seed)
         self.now = 0
         """True time; nodes see it through clocks of their own."""
