@@ -668,8 +668,9 @@ def nodrop() -> list[Patch]:
     prepare = recovery.Recovery.prepare
 
     def preparing(self: Any, bucket: int, epoch: int) -> Any:
+        drops = epoch or self._is_incomparable(bucket)
         inherits = yield from prepare(self, bucket, epoch)
-        return inherits or (epoch and isinstance(self._place, DormantValues))
+        return inherits or (drops and isinstance(self._place, DormantValues))
 
     keeps = DormantValues, "drop", lambda self, bucket: ()
     return [keeps, (recovery.Recovery, "prepare", preparing)]
