@@ -107,7 +107,7 @@ def test_windows_are_saved_at_the_ends_of_prompt_and_answer_and_at_the_interval(
 def test_a_disk_is_offered_the_prompt_when_it_is_saved_and_later_the_answer(monkeypatch):
     offered = []
 
-    def submit(_, describe):
+    def submit(_, describe, declined):
         offered.append([key for span in describe().spans for key in span.keys()])  # noqa: SIM118
 
     monkeypatch.setattr(OfferSender, "are_wanted", True)
@@ -117,6 +117,10 @@ def test_a_disk_is_offered_the_prompt_when_it_is_saved_and_later_the_answer(monk
     full, window = (engine.scheduling._keys.of(group, chain(16)) for group in (FULL, WINDOW))
     assert offered[0] == full[:10] + window[7:10]
     assert offered[-1] == full + window[7:10] + window[14:]
+    offered.clear()
+    monkeypatch.setattr(OfferSender, "submit", lambda _, __, declined: offered.append(declined()))
+    Engine(windowed()).serve(prompt(chain(10)), chain(16))
+    assert len(offered) == 1, "a declined prompt gets no second chance"
 
 
 def test_a_prompt_that_ends_with_a_block_keeps_the_window_before_its_last_token_too():

@@ -18,6 +18,8 @@ BACKUPS_LAG_NS = clock.seconds(2)
 prompt along with the first offer after this time."""
 LAGGING_MAX = 256
 
+Describe = Callable[[], PromptOffer | None]
+
 
 class OfferSender:
     """Any thread may use it. Only blocks that are placed ``by_host`` wait for an offer."""
@@ -31,17 +33,21 @@ class OfferSender:
     def are_wanted(self) -> bool:
         return self._by_host and bool(self._cache.survey.behind)
 
-    def submit(self, describe: Callable[[], PromptOffer | None]) -> None:
+    def submit(self, describe: Describe, declined: Callable[[], None] = lambda: None) -> None:
         """Has a thread of the cache describe a prompt and offer it. A full queue drops it."""
-        self._cache.offer_pool.submit(Job(partial(self._run, describe), lambda why: None), 0)
+        self._cache.offer_pool.submit(
+            Job(partial(self._run, describe, declined), lambda _: None), 0
+        )
 
-    def _run(self, describe: Callable[[], PromptOffer | None]) -> None:
+    def _run(self, describe: Describe, declined: Callable[[], None]) -> None:
         with suppress(P2PKVError):
             while self._for_backups and self._for_backups[0][0] <= clock.monotonic():
                 self._send(self._for_backups.popleft()[1])
             prompt, table = describe(), self._cache.client.router.table
             may_wait = table and table.backups and len(self._for_backups) < LAGGING_MAX
-            if prompt and self._send(prompt) and may_wait:
+            if prompt and not self._send(prompt):
+                declined()
+            elif prompt and may_wait:
                 due = clock.monotonic() + BACKUPS_LAG_NS
                 self._for_backups.append((due, prompt._replace(to_backups=True)))
 

@@ -37,6 +37,8 @@ class RequestBlocks:
         self._keys = keys
         self._layers = keys.layers
         self._known = {group.number: Whereabouts() for group in keys.layers.groups}
+        self._is_declined = False
+        """A disk has declined the prompt, so its answer is not offered."""
 
     def find(self, hashes: Sequence[bytes], own_tokens: int = 0, **options: Any) -> Presence:
         """Asks the store for every block that a hit can need. A block needs all its shards."""
@@ -104,7 +106,7 @@ class RequestBlocks:
 
     @property
     def wants_offers(self) -> bool:
-        return self._placer.offers.are_wanted
+        return self._placer.offers.are_wanted and not self._is_declined
 
     def offer(
         self, hashes: Sequence[bytes], tokens: int, ends: Sequence[int], has_returned: bool
@@ -119,7 +121,10 @@ class RequestBlocks:
                 spans += self._placer.spans_to_offer(chain, known, names)
             return PromptOffer(hashes[-1], has_returned, spans)
 
-        self._placer.offers.submit(describe)
+        self._placer.offers.submit(describe, self._note_declined)
+
+    def _note_declined(self) -> None:
+        self._is_declined = True
 
     def _worth_keeping(self, group: LayerGroup, tokens: int, ends: Sequence[int]) -> list[int]:
         layers, known = self._layers, self._known[group.number]

@@ -1,7 +1,7 @@
 """Decides when a request's blocks are offered to disks that are behind. Pure.
 
-A prompt is offered as soon as it is saved, since it may be evicted before a long answer ends. It is
-offered again with each saved run of that answer.
+A prompt is offered as soon as it is saved, since it may be evicted before a long answer ends. If it
+was taken, it is offered again with each saved run of that answer.
 """
 
 from __future__ import annotations
