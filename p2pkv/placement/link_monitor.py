@@ -3,20 +3,30 @@
 Each peer is probed on both connections that replicas use: by a beacon among the control messages,
 and by a PING where values go. A peer that does not answer is asked a numbered question in this
 node's report in etcd, and answers it in its own. So a broken link is told apart from a dead peer.
+
+Every node reads every report, so a death must not make all nodes write one. A node tries each new
+peer once. After that it monitors only its partners, the nodes to which it has to copy a bucket, a
+few fixed neighbours, and links that have failed. A node with several broken links monitors all,
+since its rank and whether it is cut off depend on their number.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Set
+from collections.abc import Callable, Iterable, Set
 from typing import Protocol
 
 import msgspec
+from xxhash import xxh3_64_intdigest
 
 from p2pkv.membership.read_leases import ReadLeases
 from p2pkv.placement.links import Links, LinkVerdict
 from p2pkv.placement.records import LinkReport, View
 from p2pkv.types import Member, NodeId
 
+NEIGHBOURS = 16
+"""A node always monitors this many peers, and they monitor it."""
+BROKEN_FOR_ALL = 4
+"""A node with this many broken links monitors all peers."""
 PROBES_AT_ONCE = 4
 """About this many of the peers that share no bucket with this node are probed per ``probe_ns``."""
 CROWD_MAX = 8
@@ -40,6 +50,10 @@ class Beacons(Protocol):
     @property
     def partners(self) -> set[Member]:
         """Returns the peers that share a bucket with this node."""
+
+    @property
+    def learners(self) -> set[Member]:
+        """Returns the peers to which this node has to copy a bucket next."""
 
     def probe(self, member: Member, now: int) -> None:
         """Makes sure that the member is sent a beacon."""
@@ -103,6 +117,18 @@ class _Link(msgspec.Struct):
     outranked_ns: int = -_NEVER
     """The time at which the peer last ranked above this node."""
 
+    def is_well(self, now: int) -> bool:
+        """Returns True if the link is trusted, and no probe or question is open."""
+        is_answered = self.beacon_ns == self.ping_ns == _NEVER
+        return is_answered and self.trusted_ns <= now and not (self.question or self.asks)
+
+
+def neighbours_of(me: Member, peers: Iterable[Member]) -> set[Member]:
+    """Returns the peers on both sides of ``me`` in the order of hashes, which mixes the racks."""
+    ring = sorted([me, *peers], key=lambda member: xxh3_64_intdigest(member.node.encode()))
+    place, reach = ring.index(me), NEIGHBOURS // 2
+    return {ring[(place + step) % len(ring)] for step in range(-reach, reach + 1)} - {me}
+
 
 class LinkMonitor:
     """Probes the peers of one node, and keeps a verdict on each whose link is not known to work.
@@ -122,6 +148,9 @@ class LinkMonitor:
         self._timeouts = timeouts
         self._clients_ns = clients_ns
         self._peers: dict[Member, _Link] = {}
+        self._monitored: dict[Member, _Link] = {}
+        """The peers that are probed. The links of all others were well when last probed."""
+        self._neighbours: set[Member] = set()
         self._now = 0
         """This clock stops while the process is paused, so that a pause counts against no peer."""
         self._ticked_ns = now
@@ -131,7 +160,7 @@ class LinkMonitor:
         self._written: LinkReport | None = None
         self._written_ns = 0
         self._alarm_ns = 0
-        """The time at which a link last began to fail. All peers are probed then."""
+        """The time at which a link last began to fail. All monitored peers are probed then."""
         self._swept_ns = -_NEVER
         self._crowd = self._groups = 1
         self._clients = False
@@ -153,9 +182,11 @@ class LinkMonitor:
         self.links = Links(view)
         members = (Member(n, r.boot) for n, r in view.nodes.items() if n != self._me.node)
         heard_ns = self._replicas.leases.heard_ns
-        self._peers = {m: self._peers.get(m) or _Link(heard_ns(m), self._now) for m in members}
-        self._groups = max(1, len(self._peers) // PROBES_AT_ONCE)
-        self._crowd = min(CROWD_MAX, self._groups)
+        known = self._peers
+        self._peers = {m: known.get(m) or _Link(heard_ns(m), self._now) for m in members}
+        if self._peers.keys() != known.keys():
+            self._neighbours = neighbours_of(self._me, self._peers)
+        self._crowd = min(CROWD_MAX, max(1, len(self._peers) // PROBES_AT_ONCE))
         asked = dict(self._reported.unheard) if self._reported else {}
         for member, link in self._peers.items():
             if asked.get(member) == link.question:
@@ -166,6 +197,11 @@ class LinkMonitor:
                 self._alarm()
             link.asks = asks
             link.answer = dict(theirs.answers).get(self._me, 0) if theirs else 0
+        self._monitored = {
+            member: link
+            for member, link in self._peers.items()
+            if member in self._neighbours or not link.is_well(self._now)
+        }
 
     @property
     def _reported(self) -> LinkReport | None:
@@ -177,14 +213,15 @@ class LinkMonitor:
         """Returns the report that etcd should have for this node, or None while all links work."""
         if not self.verdicts:
             return None
-        unheard = tuple((m, link.question) for m, link in self._peers.items() if link.question)
-        answers = tuple((m, link.asks) for m, link in self._peers.items() if link.asks)
+        links = sorted(self._monitored.items())
+        unheard = tuple((m, link.question) for m, link in links if link.question)
+        answers = tuple((m, link.asks) for m, link in links if link.asks)
         if not unheard and not answers:
             return None
         return LinkReport(
             boot=self._me.boot,
             unheard=unheard,
-            refusing=tuple(m for m, link in self._peers.items() if link.refuses),
+            refusing=tuple(m for m, link in links if link.refuses),
             answers=answers,
             clients=self._clients,
         )
@@ -212,11 +249,14 @@ class LinkMonitor:
         Call it before each tick of the replicas. An idle node passes its ``late`` partners.
         """
         partners = self._replicas.partners
+        if len(self._neighbours) < len(self._peers):
+            self._choose_monitored(partners)
+        self._groups = max(1, len(self._monitored) // PROBES_AT_ONCE)
         self._advance(now, dozing=late is not None and self.calm and not partners)
         watched, stretch = (partners, 1) if late is None else (late, IDLE_STRETCH)
         probed = []
         self.verdicts, self.calm = {}, True
-        for member, link in self._peers.items():
+        for member, link in self._monitored.items():
             self._listen(member, link)
             if link.question or link.asks:
                 self.verdicts[member] = self._judge(member, link, member in partners)
@@ -231,13 +271,21 @@ class LinkMonitor:
             self._clients = now - self._clients_ns() < self._now - self._alarm_ns
         return probed
 
+    def _choose_monitored(self, partners: Set[Member]) -> None:
+        unwell = {m: link for m, link in self._monitored.items() if not link.is_well(self._now)}
+        if sum(bool(link.question or link.asks) for link in unwell.values()) >= BROKEN_FOR_ALL:
+            self._monitored = self._peers
+            return
+        wanted = self._neighbours.union(partners, self._replicas.learners)
+        self._monitored = {m: self._peers[m] for m in wanted if m in self._peers} | unwell
+
     def _advance(self, now: int, dozing: bool) -> None:
         """Advances the monitor's clock. ``dozing`` says that ticks are far apart on purpose."""
         passed, self._ticked_ns = now - self._ticked_ns, now
         timeouts = self._timeouts
         self._now += min(passed, (timeouts.mute_ns if dozing else timeouts.answer_ns) // 2)
         if passed > timeouts.mute_ns and not dozing:  # to the replicas everybody seems silent
-            for link in self._peers.values():
+            for link in self._monitored.values():
                 link.trusted_ns, link.probed_ns = _NEVER, -_NEVER
 
     def _leniency(self, link: _Link) -> int:

@@ -587,6 +587,12 @@ class Replicas:
         """The members that follow this node, and the primaries that it follows."""
         return {*self._buckets_by_peer.claimed, *self._buckets_by_peer.backed} - {self.me}
 
+    @property
+    def learners(self) -> set[Member]:
+        """The members to which this node has to copy a bucket next."""
+        missing = (self.by_bucket[bucket].missing(self._verdicts) for bucket in self._restless)
+        return {member for member in missing if member is not None}
+
     def late(self, now: int, limit_ns: int) -> set[Member]:
         """Returns the partners that were silent, or granted nothing, for over ``limit_ns``."""
         not_granting = (

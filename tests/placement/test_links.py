@@ -182,6 +182,34 @@ def test_a_node_that_hears_nobody_does_not_drop_a_backup_that_is_slow_to_answer_
     assert ears.proposers == "b"
 
 
+@pytest.fixture
+def crowd(monkeypatch: pytest.MonkeyPatch) -> Ears:
+    monkeypatch.setattr("p2pkv.placement.link_monitor.NEIGHBOURS", 2)
+    monkeypatch.setattr("p2pkv.placement.link_monitor.BROKEN_FOR_ALL", 2)
+    return Ears("abcdefgh")
+
+
+@pytest.mark.parametrize(("dead", "partners"), [("b", "a"), ("a", "b"), ("h", "")])
+def test_only_neighbours_and_partners_report_a_death(crowd: Ears, dead: str, partners: str) -> None:
+    del crowd.of[dead]
+    crowd.together = crowd.together.replace(dead, "")
+    for name in crowd.of:
+        crowd.cluster[name].replicas.suspect(member(dead))
+    crowd.run(2)
+    assert len(crowd.view.links.keys() - set(partners)) in (1, 2)
+    assert crowd.proposers == partners
+
+
+def test_a_node_that_misses_its_neighbours_finds_that_it_is_cut_off(crowd: Ears) -> None:
+    crowd.together = "bcdefgh"
+    crowd.run(3)
+    assert Links(crowd.view).is_cut_off(A)
+    assert crowd.proposers == "b"
+    crowd.together += "a"
+    crowd.run(1)
+    assert not crowd.view.links
+
+
 def test_who_wakes_up_cut_off_blames_no_one() -> None:
     ears = Ears()
     ears.cluster.now += 60 * SECOND_NS
