@@ -76,6 +76,13 @@ def voters_of(view: View, census: Census) -> frozenset[NodeId]:
     return frozenset((*view.nodes, *census.assigned, *(member.node for member in census.held)))
 
 
+def members_of(view: View, census: Census) -> set[Member]:
+    """Returns the latest boot of each node that is registered or holds a copy."""
+    boots = {member.node: member.boot for member in sorted(census.held)}
+    boots.update((node, record.boot) for node, record in view.nodes.items())
+    return {Member(node, boot) for node, boot in boots.items()}
+
+
 def enter(index: dict[K, set[int]], keys: Iterable[K], bucket: int) -> None:
     for key in keys:
         index.setdefault(key, set()).add(bucket)

@@ -2,31 +2,56 @@
 
 Under ``/p2pkv/<cluster>:voters/``::
 
-    <id>    Voters    the nodes of which a majority must vouch for this one; see ``fencing``
+    <id>            Voters    the nodes of which a majority must vouch for this one; see ``fencing``
+    lists/<hash>    names     a set of voters, which records name by its hash
+    uses/<hash>     1         exists with the list, and is written with each record that names it
+    readers/<id>    ListUser  written with each record, by the versions that read lists
 
 The record outlasts the node's session, since it is read only when that has ended.
+
+All nodes have the same voters, so records that spell them out make a join cost the square of the
+cluster's size. Version 0.5 reads no others, though. Safety does not depend on knowing who runs it,
+or on keeping a list: a reader that does not get the list gets ``UNKNOWN_VOTERS``.
 """
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Set
+from typing import TypeVar
 
 import msgspec
 
 from p2pkv.errors import Conflict
 from p2pkv.etcd import _etcd_pb2 as pb
-from p2pkv.etcd.client import EtcdClient, if_revision, if_value, put
+from p2pkv.etcd.client import EtcdClient, delete, get, if_revision, if_value, put
 from p2pkv.placement.etcd_view import ROOT, Keys
 from p2pkv.types import BootId, Member, NodeId
 
+T = TypeVar("T")
 
-class Voters(msgspec.Struct, frozen=True, kw_only=True):
+UNKNOWN_VOTERS = (NodeId("*"),)
+"""No node has this id, so half of these voters never give a member up."""
+READ_BY_KEY_MAX = 64
+"""The entries of up to this many readers are fetched by key, and those of more by prefix."""
+
+
+class Voters(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The voters of one boot of a node. Without any, that boot does not serve without etcd."""
 
     boot: BootId
     history: str
     """The mark of etcd's history. A record of another one has come back with a backup."""
     nodes: tuple[NodeId, ...]
+    """The voters, or ``UNKNOWN_VOTERS`` in a record that names a list."""
+    list_hash: str = ""
+
+
+class ListUser(msgspec.Struct, frozen=True, array_like=True):
+    """Says that a boot reads lists, and which one its record names. Records may be large."""
+
+    boot: BootId
+    list_hash: str
 
 
 class VoterBoard:
@@ -42,44 +67,126 @@ class VoterBoard:
         self.prefix = ROOT + cluster.encode() + b":voters/"
         self._keys = Keys(cluster)
         self._history = history
+        self._lists, self._uses = self.prefix + b"lists/", self.prefix + b"uses/"
+        self._readers = self.prefix + b"readers/"
+        self._known_readers: set[Member] = set()
 
     def _key(self, node: NodeId) -> bytes:
         return self.prefix + node.encode()
 
-    def _put(self, member: Member, nodes: Set[NodeId]) -> pb.RequestOp:
-        record = Voters(boot=member.boot, history=self._history(), nodes=tuple(sorted(nodes)))
-        return put(self._key(member.node), msgspec.json.encode(record))
+    def _puts(self, member: Member, nodes: Set[NodeId], list_hash: str = "") -> list[pb.RequestOp]:
+        named = UNKNOWN_VOTERS if list_hash else tuple(sorted(nodes))
+        record = Voters(boot=member.boot, history=self._history(), nodes=named, list_hash=list_hash)
+        reader = ListUser(member.boot, list_hash)
+        return [
+            put(self._key(member.node), msgspec.json.encode(record)),
+            put(self._readers + member.node.encode(), msgspec.json.encode(reader)),
+        ]
 
     async def check_access(self, node: NodeId) -> None:
         self.is_allowed = await self._client.may_read(self._key(node))
 
     def first_record(self, member: Member) -> list[pb.RequestOp]:
         """Returns what the member's registration writes, so that it is never without a record."""
-        return [self._put(member, frozenset())] if self.is_allowed else []
+        return self._puts(member, frozenset()) if self.is_allowed else []
+
+    async def all_read_lists(self, members: Set[Member]) -> bool:
+        """Returns True if each of these members, or a later boot of its node, reads lists."""
+        self._known_readers &= members
+        unknown = {self._readers + m.node.encode(): m for m in members - self._known_readers}
+        if not unknown:
+            return True
+        if len(unknown) > READ_BY_KEY_MAX:
+            kvs = (await self._client.get_prefix(self._readers)).kvs
+        else:
+            reads = (await self._client.txn([], [get(key) for key in unknown])).reads
+            kvs = [kv for found in reads for kv in found]
+        for kv in kvs:
+            member, reader = unknown.get(kv.key), _decoded(kv, ListUser)
+            if member and reader and reader.boot >= member.boot:
+                self._known_readers.add(member)
+        return self._known_readers == members
 
     async def write(self, member: Member, nodes: Set[NodeId]) -> None:
-        """Replaces the member's voters. Raises Conflict if the call has to be repeated.
+        """Replaces the member's voters. Raises Conflict if the call has to be repeated."""
+        await self._replace(member, [], self._puts(member, nodes))
 
-        The guard keeps an earlier write, whose outcome was unknown, from landing after this one.
+    async def write_hash(self, member: Member, nodes: Set[NodeId], may_store: bool) -> bool:
+        """Works like ``write``, but names a list, which it stores if needed and ``may_store``.
+
+        Returns False, and writes nothing, if the list is missing and may not be stored.
         """
+        names = msgspec.json.encode(sorted(nodes))
+        list_hash = _hash_of(names)
+        use = self._uses + list_hash.encode()
+        puts = [*self._puts(member, nodes, list_hash), put(use, b"1")]
+        if await self._client.get(use) is not None:
+            await self._replace(member, [if_value(use, b"1")], puts)
+        elif may_store:
+            stored = put(self._lists + list_hash.encode(), names)
+            await self._replace(member, [if_revision(use, 0)], [*puts, stored])
+        else:
+            return False
+        return True
+
+    async def _replace(
+        self, member: Member, guards: list[pb.Compare], puts: list[pb.RequestOp]
+    ) -> None:
+        """Writes a record, so that no earlier write with an unknown outcome can land after it."""
         key = self._key(member.node)
         found = await self._client.get(key)
-        guards = [
+        own = [
             if_revision(key, found.mod_revision if found else 0),
             if_value(self._keys.boot(member.node), b"%d" % member.boot),
         ]
-        if not (await self._client.txn(guards, [self._put(member, nodes)])).succeeded:
+        if not (await self._client.txn([*own, *guards], puts)).succeeded:
             raise Conflict(f"the records of {member} have changed meanwhile")
 
+    async def drop_unused_lists(self, voters: Set[NodeId], revision: int) -> None:
+        """Deletes the lists that nobody will read, given the voters at a revision of etcd.
+
+        Any other node held no bucket then, so its record counts only if it was written later.
+        """
+        # The uses are read first, so a record that the second read misses fails the guard.
+        uses = (await self._client.get_prefix(self._uses)).kvs
+        needed = set()
+        for kv in (await self._client.get_prefix(self._readers)).kvs:
+            node = kv.key.removeprefix(self._readers).decode(errors="replace")
+            reader = _decoded(kv, ListUser)
+            if reader and (node in voters or kv.mod_revision > revision):
+                needed.add(reader.list_hash.encode())
+        for use in uses:
+            if (name := use.key.removeprefix(self._uses)) not in needed:
+                unchanged = if_revision(use.key, use.mod_revision)
+                await self._client.txn([unchanged], [delete(use.key), delete(self._lists + name)])
+
     async def read(self, member: Member) -> frozenset[NodeId] | None:
-        """Returns the member's voters, or None if it has recorded none in this history."""
+        """Returns the member's voters, or None if it has recorded none in this history.
+
+        Raises Conflict if the call has to be repeated.
+        """
         found = await self._client.get(self._key(member.node)) if self.is_allowed else None
-        if found is None:
-            return None
-        try:
-            record = msgspec.json.decode(found.value, type=Voters)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        if found is None or (record := _decoded(found, Voters)) is None:
             return None
         if (record.boot, record.history) != (member.boot, self._history()):
             return None
-        return frozenset(record.nodes)
+        if not record.list_hash:
+            return frozenset(record.nodes)
+        unchanged = if_revision(found.key, found.mod_revision)
+        done = await self._client.txn([unchanged], [get(self._lists + record.list_hash.encode())])
+        if not done.succeeded:
+            raise Conflict(f"the voters of {member} have changed meanwhile")
+        intact = [kv for kv in done.reads[0] if _hash_of(kv.value) == record.list_hash]
+        names = _decoded(intact[0], list[NodeId]) if intact else None
+        return frozenset(names or UNKNOWN_VOTERS)
+
+
+def _hash_of(names: bytes) -> str:
+    return hashlib.sha256(names).hexdigest()[:32]
+
+
+def _decoded(kv: pb.KeyValue, kind: type[T]) -> T | None:
+    try:
+        return msgspec.json.decode(kv.value, type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return None

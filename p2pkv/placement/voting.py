@@ -11,7 +11,7 @@ from p2pkv import clock
 from p2pkv.errors import AuthorityUnavailable, Conflict
 from p2pkv.membership.fencing import Fencing
 from p2pkv.placement.authority import Authority
-from p2pkv.placement.census import Census, voters_of
+from p2pkv.placement.census import Census, members_of, voters_of
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.provisional import Provisional
 from p2pkv.placement.records import View
@@ -25,6 +25,11 @@ begin anew. It would take too many heartbeats if all did.
 """
 PAUSE_S = 0.05
 """The shortest pause between two rounds."""
+SPELLED_OUT_MAX = 16
+"""A record spells out up to this many voters, since a shared list would save little."""
+STORERS_FACTOR = 4
+"""The first node by name stores a new list. After each round without it, so many times more nodes
+may. If all sent it at once, etcd's log would get every copy, whatever the guards say."""
 
 
 def is_deputy(view: View, node: NodeId) -> bool:
@@ -53,8 +58,15 @@ class Voting:
         self._provisional = provisional or Provisional()
         self._census = Census()
         self._wanted = asyncio.Event()
-        self._recorded: tuple[str, frozenset[NodeId]] | None = None
-        """The history and the voters of this node's record, or None if that is not certain."""
+        self._recorded: tuple[str, frozenset[NodeId], bool] | None = None
+        """The history and the voters of this node's record, and True if it names them by a hash.
+        It is None while the record is not certain."""
+        self._members: set[Member] = set()
+        self._all_read_lists = False
+        """True if all of ``_members`` can read a record with a hash."""
+        self._storers = 1
+        self._retry_ns = 0
+        """A list that was missing is not looked for again before this time."""
         if authority.voters.is_allowed:
             fencing.propose_voters(frozenset())  # The registration has written these.
         else:
@@ -90,10 +102,9 @@ class Voting:
         """Returns True if only a change needs another round."""
         view, me = self._cluster_view.view, self._cluster_view.me
         self._census.catch_up(view.buckets)
-        if self._authority.voters.is_allowed:
-            await self._record(view.history.mark, voters_of(view, self._census))
+        is_recorded = not self._authority.voters.is_allowed or await self._record(view)
         if view.planner != me and not is_deputy(view, me.node):
-            return True
+            return is_recorded
         self.lost(clock.monotonic())  # This begins the proof, and keeps the heartbeats going.
         for member in self._fencing.unread_voters():
             asked_ns = clock.monotonic()
@@ -101,14 +112,44 @@ class Voting:
             if voters is None and self._authority.voters.is_allowed:
                 voters = self._provisional.former_voters(member)
             self._fencing.note_voters(member, voters, asked_ns, clock.monotonic())
-        return all(member.node in view.nodes for member in self._census.held)
+        return is_recorded and all(member.node in view.nodes for member in self._census.held)
 
-    async def _record(self, history: str, voters: frozenset[NodeId]) -> None:
-        if self._recorded == (history, voters):
-            return
+    async def _record(self, view: View) -> bool:
+        """Brings this node's record up to date. Returns False while it waits for a list."""
+        board, me = self._authority.voters, self._cluster_view.me
+        history, revision = view.history.mark, view.revision - view.history.base
+        voters = voters_of(view, self._census)
+        by_hash = len(voters) > SPELLED_OUT_MAX and await self._are_all_upgraded(view)
+        if self._recorded == (history, voters, by_hash):
+            return True
         self._recorded = None
         self._fencing.propose_voters(voters)
-        await self._authority.voters.write(self._cluster_view.me, voters)
+        rank = sum(node < me.node for node in view.nodes)
+        if not by_hash:
+            await board.write(me, voters)
+        elif not await self._write_hash(voters, rank):
+            return False
         self._fencing.confirm_voters(voters, clock.monotonic())
-        self._recorded = history, voters
+        self._recorded, self._storers = (history, voters, by_hash), 1
         await self._authority.make_contact()  # Only then do the former voters count no more.
+        if by_hash and rank == 0:
+            await board.drop_unused_lists(voters, revision)
+        return True
+
+    async def _are_all_upgraded(self, view: View) -> bool:
+        """Returns True if all nodes read lists. Absent holders count, as they may come back."""
+        members = members_of(view, self._census)
+        if members != self._members:
+            self._all_read_lists = await self._authority.voters.all_read_lists(members)
+            self._members = members
+        return self._all_read_lists
+
+    async def _write_hash(self, voters: frozenset[NodeId], rank: int) -> bool:
+        if clock.monotonic() < self._retry_ns:
+            return False
+        board, me = self._authority.voters, self._cluster_view.me
+        if await board.write_hash(me, voters, may_store=rank < self._storers):
+            return True
+        self._storers *= STORERS_FACTOR
+        self._retry_ns = clock.monotonic() + clock.seconds(self._every_s)
+        return False
