@@ -17,8 +17,8 @@ from typing import Any
 from p2pkv import clock
 from p2pkv.config import NodeConfig
 from p2pkv.errors import InvalidArgument, P2PKVError
-from p2pkv.etcd.terms import Term, TermStep, highest, step_for
-from p2pkv.lifecycle.term_exchange import TermExchange, TermReport
+from p2pkv.etcd.terms import Peers, Term, TermStep, highest, step_for
+from p2pkv.lifecycle.term_exchange import TermExchange, TermQuestion, TermReport, digest_of
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.census import Census, voters_of
 from p2pkv.placement.provisional import has_provisional_records
@@ -105,12 +105,14 @@ class Following:
         ]
 
     def _on_term(self, session: Session, body: wire.Document, frames: Any, now: int) -> Response:
-        term = self._files.verified(body.content, Term)
-        if term is None:
+        question = self._files.verified(body.content, TermQuestion)
+        if question is None:
             return Kind.DOCUMENT, wire.Document(b""), ()
-        self._hear(term)
+        self._hear(question.term)
         self._update_peers()
         report = TermReport(self._config.node_id, self._term, self._peers, self._trouble)
+        if question.noted == digest_of(self._term, self._peers):
+            report = TermReport(report.node, Term(), Peers(), report.trouble, is_as_noted=True)
         return Kind.DOCUMENT, wire.Document(self._files.signed(report)), ()
 
     def _hear(self, term: Term) -> None:

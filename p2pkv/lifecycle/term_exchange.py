@@ -8,6 +8,7 @@ from contextlib import suppress
 from random import Random
 
 import msgspec
+from xxhash import xxh3_128_hexdigest
 
 from p2pkv import clock
 from p2pkv.config import ClientConfig, NodeConfig, build
@@ -27,6 +28,20 @@ ASKED_AT_A_START = 16
 FOREIGN = "has another cluster key: give it this one, or --yes if it has left the cluster"
 
 
+def digest_of(term: Term, peers: Peers) -> str:
+    """Returns a hash of all that a roll call takes from a host's term and peers."""
+    content = term.rank, sorted(peers.voters), sorted(peers.of_voters)
+    return xxh3_128_hexdigest(msgspec.json.encode(content))
+
+
+class TermQuestion(msgspec.Struct, frozen=True):
+    """TERM carries this, signed."""
+
+    term: Term
+    noted: str
+    """The ``digest_of`` the notes of the host that asks."""
+
+
 class TermReport(msgspec.Struct, frozen=True):
     """A node answers TERM with this, signed."""
 
@@ -36,6 +51,9 @@ class TermReport(msgspec.Struct, frozen=True):
     peers: Peers
     trouble: str = ""
     """Why the node cannot write its notes, or "" if it can."""
+    is_as_noted: bool = False
+    """True if the term and the peers were left out on the wire, as the asking host has the same.
+    Both name all nodes, so a roll call would otherwise grow with the square of their number."""
 
 
 class TermExchange:
@@ -56,7 +74,8 @@ class TermExchange:
         config, places = self._config, sorted(set(endpoints))
         if not places:
             return {}
-        body = wire.Document(self.files.signed(term))
+        noted = self.files.term(), self.files.peers()
+        body = wire.Document(self.files.signed(TermQuestion(term, digest_of(*noted))))
         fields = {"cluster": config.cluster, "seeds": places[:1], "key_file": config.key_file}
         driver = AsyncDriver(build(ClientConfig, fields | {"path": "tcp"}), Router())
         try:
@@ -64,14 +83,16 @@ class TermExchange:
             answers = await driver.exchange(requests, clock.monotonic() + clock.seconds(timeout_s))
         finally:
             await driver.aclose()
-        said = zip(places, map(self._report_in, answers), strict=True)
+        said = zip(places, (self._report_in(answer, *noted) for answer in answers), strict=True)
         return {place: report for place, report in said if report}
 
-    def _report_in(self, answer: Answer) -> TermReport | str:
+    def _report_in(self, answer: Answer, term: Term, peers: Peers) -> TermReport | str:
         if isinstance(answer, Lost):
             return FOREIGN if answer.wrong_key else ""
         if answer.kind == Kind.DOCUMENT:
             report = self.files.verified(answer.body.content, TermReport)
+            if report and report.is_as_noted:
+                return msgspec.structs.replace(report, term=term, peers=peers)
             return report or "has another key for etcd: run `p2pkv join --renew` there"
         if wire.is_about_key(answer.body):
             return FOREIGN

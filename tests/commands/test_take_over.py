@@ -46,6 +46,13 @@ def test_etcd_moves_there_and_back_but_not_at_an_engines_word(tmp_path):
         place = f"tcp://{first.address}:{first.config.control_port}"
         assert "another key for etcd" in asyncio.run(as_engine.ask([place], forged, 60))[place]
 
+        def is_spared_the_peers():
+            asked = TermExchange(second.config).ask([place], second.term, 60)
+            report = asyncio.run(asked)[place]
+            return report.is_as_noted and len(report.peers.voters) == 2
+
+        wait_for(is_spared_the_peers, "the answer leaves out what the host has noted")
+
         nodes = [first.process(), second.process()]
         with second.client() as client:
             client.batch_put(VALUES)
