@@ -1,8 +1,8 @@
 """Decides when a node without etcd stops serving, and when its buckets may be reset. Pure.
 
 A node that needs to know (it *asks*) sends heartbeats to all others, and they answer. Heartbeats
-tell how long ago each node, as far as the sender knows, was in contact with etcd. From them follow
-two decisions that must never both be taken for one member:
+tell how long ago nodes, as far as the sender knows, were in contact with etcd. From them follow two
+decisions that must never both be taken for one member:
 
 Self-fence (``may_serve``)
     A node goes on serving what it owns for ``fence_after_s`` after its last contact with etcd.
@@ -24,6 +24,19 @@ Who the voters are
     Each node records its voters in etcd (``placement.voting``), where they outlast its session and
     the memory of all others. It needs a majority of every set that may have stood in that record
     since its last contact. The set is empty when it registers, and when it has stopped in order.
+    A record may name its set by a hash. A reader that cannot resolve the hash gets a voter that
+    does not exist (``placement.voter_board``), and so never has its half.
+
+What a heartbeat tells
+    It has at most four reports: on its sender, on the peer for which it is made, and on the two
+    peers with the youngest contacts. One of these two is the youngest apart from the reader, and if
+    any contact is recent, then the youngest is. So:
+
+    (H) If the sender knows of a contact within ``peer_contact_s`` of any member but the reader,
+    then the heartbeat shows such a contact.
+
+    This holds for every reader, also for one that has taken over the address of the intended one.
+    Nodes of version 0.5 report on all members, which satisfies (H) too, and read by the same rule.
 
 What counts as a contact
     The moment at which a request was *sent* whose answer showed this member's session to be alive.
@@ -36,7 +49,8 @@ When a node asks
     about an owner without session (``lost``). Otherwise it sends nothing of its own accord. The
     proof below does not need heartbeats at any time at which they are not sent: both rules rest on
     what has been *answered*, and without answers neither holds. Who asks for the sake of a reset
-    has its ``reset_after_s`` of proof from the time at which it began to ask.
+    has its ``reset_after_s`` of proof from the time at which it began to ask. For the same reason
+    a node of a large cluster may ask its peers in turn, and count their answers in batches.
 
 Why not both
     Let P declare X lost at time t. X's session ended, and P then read its voters V, before t - 20 s
@@ -48,9 +62,11 @@ Why not both
     took Y's report from an answer to a heartbeat sent by X at e: Y sent it after e and before x,
     so between t - 10 s and t. But P had proof that throughout the last 20 s one process of Y held
     a contact of P younger than ``peer_contact_s`` (if Y is P: it has kept count of its own gaps),
-    and heartbeats hide nothing that their sender knows. So Y did not vouch: a contradiction. Hence
-    X is fenced before t and stays so until it has a contact, which shows it the new owner. That a
-    process is paused and wakes only makes its x later.
+    and P is not X. By (H) the answer showed a recent contact, so Y did not vouch: a contradiction.
+    Hence X is fenced before t and stays so until it has a contact, which shows it the new owner.
+    That a process is paused and wakes only makes its x later.
+
+    No contact has to be relayed for this. P's proof is Y's report on P, in heartbeats made for P.
 
     The proof uses nothing that P or Y knew before t - 20 s. So it holds after a power cut, when
     both have started since X left, and whatever P has missed of etcd's changes.
@@ -85,6 +101,9 @@ so relaying it in circles does not keep it young.
 
 from __future__ import annotations
 
+import heapq
+import math
+from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Set
 from typing import Annotated
 
@@ -103,6 +122,10 @@ MEMBERS_MAX = 4096
 """The most members of a cluster, and of one heartbeat's reports."""
 DEPARTED_MAX = 256
 """How many members that have left are remembered."""
+ASKED_PER_BEAT = 200
+"""A node with more peers asks them in turn, as slowly as the timeouts allow."""
+COUNTS_PER_ROUND = 8
+"""The majority is counted about this often while every peer is heard once, and at each beat."""
 
 _NEVER = -(1 << 62)
 _MARGIN = 0.9
@@ -127,7 +150,7 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """A heartbeat as it goes on the wire.
 
-    A node that asks sends one to all others every ``heartbeat_s``, and they answer with one.
+    A node that asks sends one to each of the others, and they answer with one.
     """
 
     sender: Member
@@ -136,7 +159,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     revision: _Time
     """etcd's revision of the set of registered members that the sender counts majorities in."""
     reports: Annotated[tuple[MemberReport, ...], Limit(max_length=MEMBERS_MAX + 1)]
-    """One report per known member. The first is about the sender itself."""
+    """The reports on the sender, the receiver, and the two peers with the youngest contacts."""
     asks: bool = False
     """True if the sender wants an answer."""
 
@@ -232,8 +255,16 @@ class Fencing:
         self._reset_ns = seconds(config.reset_after_s)
         self._seen_ns = (HEARTBEATS_MISSED_MAX + 1) * seconds(config.heartbeat_s)
         self._vouching = config.etcd_loss == "serve"
+        # A round over all peers may take the longest ``heartbeat_s`` that ``check_fencing`` allows.
+        round_s = min(config.peer_contact_s, config.fence_after_s - config.peer_contact_s) / 4
+        self._beats_per_round = round_s / config.heartbeat_s
 
         self._peers: dict[NodeId, _Peer] = {}
+        self._ask_order: deque[NodeId] = deque()
+        self._youngest: list[NodeId] | None = None
+        """The two peers with the youngest contacts, youngest first, or None if not known."""
+        self._uncounted = 0
+        """The number of heartbeats that were heard since the majority was last counted."""
         self._registrations: dict[NodeId, _RegistrationSpan] = {}
         self._registered: dict[NodeId, BootId] = {}
         self._revision: Revision | None = None
@@ -300,6 +331,9 @@ class Fencing:
         peer = self._peers.get(member.node)
         if member.node != self.me.node and (peer is None or peer.boot < member.boot):
             self._peers[member.node] = _Peer(member.boot)
+            self._youngest = None
+            if peer is None:
+                self._ask_order.append(member.node)
 
     def _note_departures(self, now: int) -> None:
         """Notes when members left, and forgets the earliest if more than ``DEPARTED_MAX`` have.
@@ -314,7 +348,9 @@ class Fencing:
                 span.gone_ns = now
             elif i < excess and self._lasted(span.gone_ns, now):
                 del self._registrations[node]
-                self._peers.pop(node, None)
+                if self._peers.pop(node, None):
+                    self._ask_order.remove(node)
+                    self._youngest = None
                 self._history_from = max(self._history_from, revision)
 
     def peers(self) -> set[Member]:
@@ -338,18 +374,23 @@ class Fencing:
 
     # -- heartbeats
 
-    def beat(self, now: int, own_etcd_contact_ns: int) -> Heartbeat | None:
-        """Returns the heartbeat to send to all ``peers``, or None if there is nothing to ask.
+    def beat(self, now: int, own_etcd_contact_ns: int) -> dict[Member, Heartbeat]:
+        """Returns the heartbeats that are due, by receiver. There are none unless this node asks.
 
         Call it every ``heartbeat_s``. ``own_etcd_contact_ns`` is this node's last contact, as the
         module's docstring defines it, or negative if there was none.
         """
         self._note_own_contact(own_etcd_contact_ns, now)
         self._note_departures(now)
-        asks = self._asks(now)
-        heartbeat = self._heartbeat(now, asks) if asks else None
+        due = self._heartbeats(self._next_asked(), now, asks=True) if self._asks(now) else {}
         self._renew(now)
-        return heartbeat
+        return due
+
+    def _next_asked(self) -> list[NodeId]:
+        count = max(ASKED_PER_BEAT, math.ceil(len(self._peers) / self._beats_per_round))
+        asked = list(self._ask_order)[:count]
+        self._ask_order.rotate(-len(asked))
+        return asked
 
     def answer(self, heartbeat: Heartbeat, now: int, own_etcd_contact_ns: int) -> Heartbeat | None:
         """Returns the answer to a heartbeat that was heard.
@@ -359,7 +400,7 @@ class Fencing:
         self._note_own_contact(own_etcd_contact_ns, now)
         if not heartbeat.asks or self._asks(now):
             return None
-        return self._heartbeat(now, asks=False)
+        return self._heartbeats([heartbeat.sender.node], now, asks=False).get(heartbeat.sender)
 
     def _note_own_contact(self, contact_ns: int, now: int) -> None:
         if not self._is_in_contact(now):
@@ -394,15 +435,31 @@ class Fencing:
             # only makes a reset harder.
             peer.revision = max(peer.revision, min(revision, self._revision))
 
-    def _heartbeat(self, now: int, asks: bool) -> Heartbeat:
+    def _heartbeats(self, to: list[NodeId], now: int, asks: bool) -> dict[Member, Heartbeat]:
         now = self._sent_ns = max(now, self._sent_ns + 1)
         own = self._report(self.me, max(0, self._own_contact_ns), self._own_contact_ns, 0)
-        others = (
-            self._report(Member(node, p.boot), p.contact_name, p.contact_at_ns, p.heard_sent_ns)
-            for node, p in self._peers.items()
-        )
         revision = self.reported_revision(now)
-        return Heartbeat(self.me, self._sent_ns, revision, (own, *others), asks)
+        relayed = [self._report_on(node) for node in self._relayed()]
+        heartbeats = {}
+        for node in to:
+            theirs = self._report_on(node)
+            reports = own, theirs, *[other for other in relayed if other.member.node != node]
+            heartbeats[theirs.member] = Heartbeat(self.me, now, revision, reports, asks)
+        return heartbeats
+
+    def _relayed(self) -> list[NodeId]:
+        """Returns the peers on which every heartbeat reports, for the sake of (H)."""
+        if self._youngest is None:
+            self._youngest = self._youngest_of(self._peers)
+        return self._youngest
+
+    def _youngest_of(self, nodes: Iterable[NodeId]) -> list[NodeId]:
+        known = [node for node in nodes if self._peers[node].contact_name]
+        return heapq.nlargest(2, known, key=lambda node: (self._peers[node].contact_at_ns, node))
+
+    def _report_on(self, node: NodeId) -> MemberReport:
+        p = self._peers[node]
+        return self._report(Member(node, p.boot), p.contact_name, p.contact_at_ns, p.heard_sent_ns)
 
     def _report(self, member: Member, name: int, at_ns: int, heard_sent_ns: int) -> MemberReport:
         age_ms = max(0, self._sent_ns - at_ns) // MILLISECOND_NS if name else 0
@@ -427,7 +484,9 @@ class Fencing:
                 self._note_contact(report, now)
                 if report.contact_name and self._is_recent(report):
                     peer.quiet = False
-        self._renew(now)
+        self._uncounted += 1
+        if self._uncounted * COUNTS_PER_ROUND >= len(self._peers):
+            self._renew(now)
         return True
 
     def _is_recent(self, report: MemberReport) -> bool:
@@ -451,10 +510,14 @@ class Fencing:
         if peer is None or peer.boot != report.member.boot:
             return
         at_ns = now - report.contact_age_ms * MILLISECOND_NS
-        if report.contact_name > peer.contact_name:
-            peer.contact_name, peer.contact_at_ns = report.contact_name, at_ns
-        elif report.contact_name == peer.contact_name:
-            peer.contact_at_ns = min(peer.contact_at_ns, at_ns)
+        if (report.contact_name, -at_ns) <= (peer.contact_name, -peer.contact_at_ns):
+            return
+        node, has_aged = report.member.node, at_ns < peer.contact_at_ns
+        peer.contact_name, peer.contact_at_ns = report.contact_name, at_ns
+        if self._youngest is None or (has_aged and node in self._youngest):
+            self._youngest = None
+        else:
+            self._youngest = self._youngest_of({node, *self._youngest})
 
     # -- the Self-fence rule
 
@@ -471,6 +534,7 @@ class Fencing:
 
     def _renew(self, now: int) -> None:
         """Notes the latest moment for which a majority vouches, unless this node is fenced."""
+        self._uncounted = 0
         last = max(self._own_contact_ns, self._vouched_ns)
         if not self._vouching or now - last > self._fence_ns:
             return

@@ -50,11 +50,11 @@ class Heartbeats:
         while True:
             for entry in self._detector.entries():
                 self._fencing.note_revision(entry.member, Revision(entry.digest.revision))
-            heartbeat = self._fencing.beat(clock.monotonic(), self._contact_ns())
-            if heartbeat is not None:
+            if due := self._fencing.beat(clock.monotonic(), self._contact_ns()):
                 rhythm.wake()
                 self.sent_total += 1
-                self._gossip.send_all(HEARTBEAT, encode(heartbeat))
+                for member, heartbeat in due.items():
+                    self._gossip.send(member, HEARTBEAT, encode(heartbeat))
             await pause(self._every_s)
 
     def take(self, frame: bytes) -> None:

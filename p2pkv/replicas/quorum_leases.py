@@ -39,19 +39,20 @@ committed (I5): a value with no operation under way is current. What it lacks pr
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 
 import msgspec
 from xxhash import xxh3_64_intdigest
 
+from p2pkv.membership.fencing import COUNTS_PER_ROUND
 from p2pkv.membership.read_leases import grace_ns
 from p2pkv.placement.census import copies
 from p2pkv.placement.planner import registered
-from p2pkv.placement.records import BucketRecord, View
+from p2pkv.placement.records import BucketRecord, NodeRecord, View
 from p2pkv.protocol.replica_messages import LeaseMessage
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replication import Replica
-from p2pkv.types import Member
+from p2pkv.types import Member, NodeId
 
 log = logging.getLogger("p2pkv.replicas")
 
@@ -59,18 +60,22 @@ LEASE_MESSAGES_PER_TERM = 4
 WITNESSES_MIN = 3
 """With fewer witnesses than this, no majority survives the death of one."""
 
+Witnesses = Mapping[NodeId, Member]
+
 
 class Bond(msgspec.Struct):
     """What a bound node has promised, and to which witnesses."""
 
     round: int
-    witnesses: set[Member]
+    witnesses: Witnesses
     circle: int
     contact_ns: int
     records: dict[Member, dict[int, int]]
     """The promised revision of each record, by lease holder and bucket."""
     free_ns: int | None = None
     warn_ns: int | None = None
+    upheld_until_ns: int | None = None
+    """When the majority's answers run out, or None if they were not counted since the last tick."""
 
 
 class QuorumLeases:
@@ -100,6 +105,11 @@ class QuorumLeases:
         """The last lease message of each member, and when it arrived."""
         self._sent_state: object = None
         self._last_sent_ns = 0
+        self._uncounted = 0
+        """The number of messages that were taken since the last tick."""
+        self._nodes: dict[NodeId, NodeRecord] = {}
+        self._circle: tuple[Witnesses, int] = {}, 0
+        """The members of ``_nodes``, and the hash that lease messages carry for them."""
 
     @property
     def bound(self) -> bool:
@@ -109,16 +119,17 @@ class QuorumLeases:
 
     def tick(self, view: View, now: int) -> list[LeaseMessage]:
         """Returns the lease messages that are due. Call it several times per message interval."""
+        self._uncounted = 0
         if self._bond is not None:
+            self._bond.upheld_until_ns = None
             self._work_off(self._bond, view, now)
         if self._bond is None:
             self._heard = {m: h for m, h in self._heard.items() if now - h[1] < self._term_ns}
             if not self._lacks_etcd(view, now):
                 self._sent_state = None
                 return []
-            witnesses = registered(view)
-            circle = xxh3_64_intdigest(msgspec.msgpack.encode((self._term_ns, sorted(witnesses))))
-            if all(self._lease_message_of(m, circle) for m in witnesses - {self._me}):
+            witnesses, circle = self._circle_of(view)
+            if all(m == self._me or self._lease_message_of(m, circle) for m in witnesses.values()):
                 self._bind(witnesses, circle)
         if self._bond is not None:
             witnesses = self._bond.witnesses
@@ -133,8 +144,16 @@ class QuorumLeases:
         records = self._bond.records if self._bond and circle else {}
         return [
             self._lease_message(to, now, asks=True, circle=circle, records=records.get(to, {}))
-            for to in sorted(witnesses - {self._me})
+            for to in witnesses.values()
+            if to != self._me
         ]
+
+    def _circle_of(self, view: View) -> tuple[Witnesses, int]:
+        if view.nodes != self._nodes:
+            members = sorted(registered(view))
+            circle = xxh3_64_intdigest(msgspec.msgpack.encode((self._term_ns, members)))
+            self._nodes, self._circle = dict(view.nodes), ({m.node: m for m in members}, circle)
+        return self._circle
 
     def take(self, lease_message: LeaseMessage, view: View, now: int) -> list[LeaseMessage]:
         """Handles another node's lease message, and returns the messages to send in response."""
@@ -143,7 +162,9 @@ class QuorumLeases:
             return []
         self._heard[lease_message.sender] = lease_message, now
         self._round = max(self._round, lease_message.round)
-        due = self.tick(view, now)
+        self._uncounted += 1
+        # A tick looks at every witness, so a large cluster cannot afford one for each message.
+        due = self.tick(view, now) if self._uncounted * COUNTS_PER_ROUND >= len(view.nodes) else []
         if lease_message.asks and self._sent_state is None:
             return [
                 self._lease_message(lease_message.sender, now, asks=False, circle=0, records={})
@@ -179,10 +200,10 @@ class QuorumLeases:
             and self._may_serve(now)
             and view.replication_factor > 1
             and len(view.nodes) >= WITNESSES_MIN
-            and self._me in registered(view)
+            and self._circle_of(view)[0].get(self._me.node) == self._me
         )
 
-    def _bind(self, witnesses: set[Member], circle: int) -> None:
+    def _bind(self, witnesses: Witnesses, circle: int) -> None:
         records: dict[Member, dict[int, int]] = {}
         for bucket, replica in self._replicas.by_bucket.items():
             for member in _lease_holders(replica, witnesses):
@@ -200,7 +221,7 @@ class QuorumLeases:
             self._round = max(self._round, bond.round + 1)
         if self._round == bond.round:
             return
-        behind = sorted(m.node for m in bond.witnesses if not self._has_left(m, bond, view))
+        behind = [n for n, m in bond.witnesses.items() if not self._has_left(m, bond, view)]
         if bond.free_ns is None and not _is_majority(len(behind), bond):
             bond.free_ns = now + grace_ns(self._term_ns)
         if not behind or (bond.free_ns is not None and now > bond.free_ns):
@@ -245,16 +266,19 @@ class QuorumLeases:
     def _is_upheld(self, bond: Bond, now: int) -> bool:
         if (self._round, self._contact_ns()) != (bond.round, bond.contact_ns):
             return False
-        messages = (self._lease_message_of(member, bond.circle) for member in bond.witnesses)
-        others = sum(1 for m in messages if m and m.echo_ns and now - m.echo_ns < self._term_ns)
-        return _is_majority(others + 1, bond) and self._may_serve(now)
+        if bond.upheld_until_ns is None:
+            messages = (self._lease_message_of(m, bond.circle) for m in bond.witnesses.values())
+            ends = sorted(m.echo_ns + self._term_ns for m in messages if m and m.echo_ns)
+            others = len(bond.witnesses) // 2  # With this node, they are a majority.
+            bond.upheld_until_ns = ends[-others] if others <= len(ends) else now
+        return now < bond.upheld_until_ns and self._may_serve(now)
 
 
-def _parties(record: BucketRecord, witnesses: set[Member]) -> set[Member]:
-    return copies(record).union(m for m in witnesses if m.node in record.assigned)
+def _parties(record: BucketRecord, witnesses: Witnesses) -> set[Member]:
+    return copies(record).union(witnesses[node] for node in record.assigned if node in witnesses)
 
 
-def _lease_holders(replica: Replica, witnesses: set[Member]) -> Collection[Member]:
+def _lease_holders(replica: Replica, witnesses: Witnesses) -> Collection[Member]:
     """Returns the members to which this node grants a quorum read lease for the bucket.
 
     They are the in-sync members, except one that an unanswered proposal would let this primary do

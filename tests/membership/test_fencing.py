@@ -13,6 +13,7 @@ from p2pkv.config import local
 from p2pkv.errors import ConfigError, InvalidArgument, ProtocolError
 from p2pkv.membership import fencing
 from p2pkv.membership.fencing import Fencing, Heartbeat, MemberReport
+from p2pkv.testing.sim.mixed_versions import FormerFencing
 from p2pkv.types import BootId, Member, NodeId, Revision
 
 NEVER = -(1 << 62)
@@ -40,8 +41,10 @@ ASK = Heartbeat(B, 1, 1, (MemberReport(B),), asks=True)
 
 
 def say(who: Fencing, now: int, contact: int) -> Heartbeat:
-    """The heartbeat that it sends now: of its own accord, or because it is asked."""
-    beat = who.beat(now, contact) or who.answer(ASK, now, contact)
+    """The heartbeat for its first peer: of its own accord, or because it is asked."""
+    to = min(who.peers())
+    ask = Heartbeat(to, 1, 1, (), asks=True)
+    beat = who.beat(now, contact).get(to) or who.answer(ask, now, contact)
     assert beat is not None
     return beat
 
@@ -49,12 +52,12 @@ def say(who: Fencing, now: int, contact: int) -> Heartbeat:
 def exchange(now: float, **contact: tuple[Fencing, float]) -> None:
     """Those that ask send a heartbeat at ``now``, and the others hear and answer at once."""
     beats = {name: c.beat(s(now), s(at)) for name, (c, at) in contact.items()}
-    for name, beat in beats.items():
+    for name, due in beats.items():
         for other, (c, at) in contact.items():
             if other == name:
                 continue
             c.note_revision(contact[name][0].me, contact[name][0].reported_revision(s(now)))
-            if beat is not None and c.heard(beat, s(now) + 1):
+            if (beat := due.get(c.me)) and c.heard(beat, s(now) + 1):
                 answer = c.answer(beat, s(now) + 1, s(at))
                 if answer is not None:
                     contact[name][0].heard(answer, s(now) + 2)
@@ -113,9 +116,9 @@ def test_only_so_many_departed_members_are_remembered(monkeypatch: pytest.Monkey
     for i in range(4):
         a.register([A, *gone[i + 1 :]], Revision(2 + i))
     for now in (100, 119):
-        say(a, s(now), s(now))
+        a.beat(s(now), s(now))
         assert a.peers() == set(gone), "none left long enough ago"
-    say(a, s(120), s(120))
+    a.beat(s(120), s(120))
     assert a.peers() == set(gone[2:])
 
 
@@ -169,11 +172,11 @@ def test_a_heartbeat_tells_own_and_others_contacts_as_ages() -> None:
 
 
 def test_a_node_without_contact_says_so() -> None:
-    assert say(contacts(A), s(1), NEVER).reports == (MemberReport(A),)
+    assert say(contacts(A, B), s(1), NEVER).reports[0] == MemberReport(A)
 
 
 def test_heartbeats_sent_in_the_same_instant_have_rising_times() -> None:
-    a = contacts(A)
+    a = contacts(A, B)
     assert say(a, s(1), s(1)).sent_ns < say(a, s(1), s(1)).sent_ns
 
 
@@ -207,7 +210,7 @@ def test_a_new_life_is_heard_before_its_registration_is_known() -> None:
 
 def test_a_node_with_contact_asks_nothing_and_answers_who_asks() -> None:
     a, b = contacts(A, B), contacts(B, A)
-    assert a.beat(s(100), s(98)) is None
+    assert not a.beat(s(100), s(98))
     answer = a.answer(ASK, s(100), s(99))
     assert answer is not None
     assert not answer.asks
@@ -217,13 +220,13 @@ def test_a_node_with_contact_asks_nothing_and_answers_who_asks() -> None:
 
 def test_a_node_asks_from_half_of_the_time_that_a_contact_counts_until_it_is_fenced() -> None:
     a = contacts(A, B, C)
-    assert a.beat(s(102.4), s(100)) is None
+    assert not a.beat(s(102.4), s(100))
     for now in (102.5, 110):
         beat = a.beat(s(now), s(100))
-        assert beat is not None
-        assert beat.asks
-    assert a.beat(s(110) + 1, s(100)) is None
-    assert contacts(A, B, etcd_loss="fence").beat(s(105), s(100)) is None
+        assert beat.keys() == {B, C}
+        assert beat[B].asks
+    assert not a.beat(s(110) + 1, s(100))
+    assert not contacts(A, B, etcd_loss="fence").beat(s(105), s(100))
 
 
 def test_who_asks_answers_by_its_next_heartbeat() -> None:
@@ -234,12 +237,12 @@ def test_who_asks_answers_by_its_next_heartbeat() -> None:
 def test_a_node_asks_while_it_is_asked_about_an_owner_without_session() -> None:
     a = contacts(A, B, C)
     assert a.lost(s(100), {A, B, C}) == set()
-    assert a.beat(s(100), s(100)) is None
+    assert not a.beat(s(100), s(100))
     a.register([A, B], Revision(2))
     assert a.lost(s(101), {C}) == set()
     for now in (101, 103):
-        assert a.beat(s(now), s(now)) is not None
-    assert a.beat(s(103) + 1, s(103)) is None
+        assert a.beat(s(now), s(now))
+    assert not a.beat(s(103) + 1, s(103))
 
 
 def test_what_is_told_of_sets_of_members_counts_for_this_life_only_and_never_goes_back() -> None:
@@ -299,7 +302,7 @@ def test_reports_on_strangers_and_on_other_lives_are_not_relayed() -> None:
     a = contacts(A, B, C)
     reports = (MemberReport(B), MemberReport(D, 5, 5), MemberReport(member("c", 2), 5, 5))
     a.heard(Heartbeat(B, 1, 1, reports), s(1))
-    assert say(a, s(1), s(1)).reports[1:] == (MemberReport(B, heard_sent_ns=1), MemberReport(C))
+    assert say(a, s(1), s(1)).reports[1:] == (MemberReport(B, heard_sent_ns=1),)
 
 
 @given(
@@ -318,6 +321,40 @@ def test_a_relayed_contact_never_seems_older_than_it_is(hops: list[tuple[int, in
     newest = say(nodes[len(hops) % 2], now, NEVER)
     report = next(r for r in newest.reports if r.member == C)
     assert report.contact_age_ms * 1_000_000 <= newest.sent_ns - s(100)
+
+
+@given(
+    st.lists(
+        st.tuples(
+            st.sampled_from("cdefg"), st.integers(1, 2), st.integers(0, 3), st.integers(0, 9)
+        ),
+        min_size=10,
+    )
+)
+def test_any_reader_finds_as_young_a_contact_as_in_a_report_on_all(news) -> None:
+    def youngest_ms(beat: Heartbeat, reader: str) -> int | None:
+        others = (r for r in beat.reports if r.contact_name and r.member.node != reader)
+        return min((report.contact_age_ms for report in others), default=None)
+
+    nodes = Fencing(CONFIG, A), FormerFencing(CONFIG, A)
+    for node in nodes:
+        node.register(map(member, "abcdefg"), Revision(1))
+    for now, (name, boot, contact, age_s) in enumerate(news, 100):
+        report = MemberReport(member(name, boot), contact, 1000 * age_s)
+        for node in nodes:
+            node.heard(Heartbeat(report.member, now, 1, (report,)), s(now))
+        short, full = (say(node, s(now), NEVER) for node in nodes)
+        assert len(short.reports) <= 4
+        for reader in "bcdefg":
+            assert youngest_ms(short, reader) == youngest_ms(full, reader)
+
+
+@pytest.mark.parametrize(("heartbeat_s", "per_beat"), [(0.5, 400), (1.25, 1000)])
+def test_many_peers_are_asked_in_turn_if_there_is_time(heartbeat_s: float, per_beat: int) -> None:
+    a = contacts(A, *(member(f"n{i}") for i in range(1000)), heartbeat_s=heartbeat_s)
+    beats = [a.beat(s(104 + i * heartbeat_s), s(100)) for i in range(3)]
+    assert set(map(len, beats)) == {per_beat}
+    assert set().union(*beats) == a.peers()
 
 
 # -- the Self-fence rule
@@ -361,7 +398,7 @@ def test_a_minority_does_not_vouch() -> None:
 def test_a_single_node_vouches_for_itself() -> None:
     a = contacts(A)
     for now in range(100, 131):
-        say(a, s(now), s(100))
+        a.beat(s(now), s(100))
     assert a.may_serve(s(131), s(100))
 
 
@@ -392,7 +429,7 @@ def test_a_heartbeat_vouches_for_the_time_that_it_answers() -> None:
     a = contacts(A, B)
     sent = say(a, s(100), s(100)).sent_ns
     for now in (106, 108):
-        say(a, s(now), s(100))
+        a.beat(s(now), s(100))
     a.heard(
         Heartbeat(B, 1, 1, (MemberReport(B), MemberReport(A, heard_sent_ns=sent + s(6)))), s(109)
     )
@@ -402,7 +439,7 @@ def test_a_heartbeat_vouches_for_the_time_that_it_answers() -> None:
 
 def test_an_answer_to_a_heartbeat_that_was_never_sent_does_not_count() -> None:
     a = contacts(A, B)
-    say(a, s(106), s(100))
+    a.beat(s(106), s(100))
     a.heard(Heartbeat(B, 1, 1, (MemberReport(B), MemberReport(A, heard_sent_ns=s(107)))), s(109))
     assert not a.may_serve(s(111), s(100))
 
@@ -411,10 +448,10 @@ def test_those_that_are_forgotten_do_not_vouch(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(fencing, "DEPARTED_MAX", 0)
     a = contacts(A, B)
     a.register([], Revision(2))
-    say(a, s(70), s(100))
-    say(a, s(100), s(100))
+    a.beat(s(70), s(100))
+    a.beat(s(100), s(100))
     assert a.peers() == set()
-    say(a, s(106), s(100))
+    a.beat(s(106), s(100))
     assert not a.may_serve(s(111), s(100))
 
 

@@ -19,6 +19,7 @@ from seeds import amount, schedules
 from p2pkv.clock import SECOND_NS
 from p2pkv.config import local
 from p2pkv.membership.fencing import Fencing
+from p2pkv.testing.sim.mixed_versions import FormerFencing
 from p2pkv.types import BootId, Member, NodeId, Revision
 
 TICK_NS = SECOND_NS // 4
@@ -129,6 +130,8 @@ class Node:
     def __init__(self, sim: Sim, member: Member, rule: type[Fencing]) -> None:
         self.sim = sim
         self.member = member
+        if rule is Fencing and member.node in sim.former and member.boot % 2:
+            rule = FormerFencing
         self.fencing = rule(CONFIG, member)
         self.fencing.propose_voters(frozenset())
         self.offset = sim.rng.randrange(1 << 50)
@@ -161,8 +164,7 @@ class Node:
         if self.sim.linked(self.member.node, ETCD) and self.sim.etcd.up:
             self._talk_to_etcd()
         if self.sim.tick % 2 == 0:
-            heartbeat = self.fencing.beat(self.now, self.contact)
-            for peer in sorted(self.fencing.peers()) if heartbeat else ():
+            for peer, heartbeat in sorted(self.fencing.beat(self.now, self.contact).items()):
                 self.sim.counts["heartbeats"] += 1
                 self.sim.send(self.member.node, peer, heartbeat)
         if self.sim.tick % TICKS_PER_S == 0:
@@ -273,6 +275,8 @@ class Sim:
     ) -> None:
         self.rng = random.Random(seed)
         self.rule = rule
+        self.former = {f"n{i}" for i in range(seed % 4)}
+        """Every second boot of these nodes is of version 0.5."""
         self.node = node
         self.commit_delays = commit_delays
         self.faults = faults
@@ -529,6 +533,11 @@ class IgnoresContacts(Fencing):
         return False
 
 
+class RelaysNothing(Fencing):
+    def _relayed(self) -> list[NodeId]:
+        return []
+
+
 class SeesOneWay(Fencing):
     """Counts who is heard, not who has heard."""
 
@@ -622,6 +631,11 @@ RACES: dict[str, tuple[list[Fault], dict[str, Any], dict[str, Any]]] = {
         [(10, "one_way", both_ways("n0", ETCD))],
         {},
         {"rule": IgnoresContacts},
+    ),
+    "an owner hears only a member that has no contact, but knows of one": (
+        [(10, "one_way", [*both_ways("n0", ETCD, "n2"), *both_ways("n1", ETCD)])],
+        {},
+        {"rule": RelaysNothing},
     ),
     "a member that is heard does not hear that there is contact": (
         [
@@ -754,6 +768,15 @@ def test_the_others_serve_when_a_node_is_killed_during_an_outage_of_etcd() -> No
 def test_lossy_gossip_does_not_fence_during_an_outage_of_etcd() -> None:
     sim = run(5, [(10, "etcd_down", None), (10, "lossy", 0.5)], 120)
     assert serving(sim) == {f"n{i}": {i} for i in range(5)}
+
+
+def test_nodes_that_ask_in_turn_serve_through_an_outage_and_give_up_the_dead(monkeypatch) -> None:
+    monkeypatch.setattr("p2pkv.membership.fencing.ASKED_PER_BEAT", 1)
+    faults = [(10, "etcd_down", None), (20, "crash", "n10"), (40, "etcd_up", None)]
+    sim = run(11, faults, 5)
+    sim.counts.clear()  # Nodes are fenced until their first contact.
+    sim.run(67 * TICKS_PER_S)
+    assert (sim.counts["fenced"], sim.counts["resets"]) == (0, 1)
 
 
 def test_an_isolated_node_is_fenced_after_ten_seconds() -> None:

@@ -117,6 +117,7 @@ FOUND_BY = {
         "planatonce": 77,
     },
     "kept": {"anysince": 335, "allwake": 11, "nodrop": 102, "notombstone": 302, "rangeunnoted": 2},
+    "mixed": {"emptyvoters": 0},
     "takeovers": {"keepnothing": 0, "keepmutable": 11, "keepprepared": 2, "keepunforgotten": 91},
 }
 """By kind of schedule and mutant, the seed at which the search begins. It only saves time."""
@@ -217,6 +218,12 @@ def test_no_kept_value_is_an_old_one(pool: Pool, seeds: range) -> None:
 @with_seeds(4, 40)
 def test_a_take_over_keeps_the_right_values(pool: Pool, seeds: range) -> None:
     assert all(v.committed for v in passed(pool, "takeovers", seeds))
+
+
+@pytest.mark.slow
+@with_seeds(4, 40)
+def test_nodes_of_two_versions_violate_no_invariant(pool: Pool, seeds: range) -> None:
+    assert all(v.committed for v in passed(pool, "mixed", seeds))
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ from p2pkv.testing.sim.voting import VotingLife, VotingNode
 class UsualFaults(Simulation):
     """Five nodes go through random faults, and perhaps through a departure right after them."""
 
-    node_type = VotingNode
+    node_type: type[SimNode] = VotingNode
 
     @staticmethod
     def draw(rng: Random, seed: int) -> measures.SchedulePlan:
@@ -116,10 +116,10 @@ class UsualFaults(Simulation):
             self.etcd.replace(empty=rng.random() < 0.5)
 
     def _long_cut(self) -> None:
-        """Three nodes lose etcd and the other two, which restart. No bucket gets two owners."""
+        """Most nodes lose etcd and the other two, which restart. No bucket gets two owners."""
         rng = self.world.rng
         shuffled = rng.sample(self.nodes, len(self.nodes))
-        majority, minority = shuffled[:3], shuffled[3:]
+        majority, minority = shuffled[:-2], shuffled[-2:]
         self.etcd.cut = {node.number for node in majority}
         self.faults.part(self.etcd.cut, {node.number for node in minority})
         self._wait(rng.random() * 2 * measures.SESSION_NS)

@@ -100,6 +100,8 @@ class SchedulePlan(msgspec.Struct, frozen=True, kw_only=True):
     nodes are looked at after a tenth of their ticks."""
     departures: bool = False
     """True if nodes may stay away for good. All then go by the real rules of ``fencing``."""
+    former_chance: float = 0
+    """The chance that a process is of version 0.5, in ``mixed_versions``."""
     disks: bool = False
     """One of ``disks``: values get lost, and outlive generations."""
 

@@ -17,6 +17,7 @@ from p2pkv.testing.sim.bad_links import BadLinks
 from p2pkv.testing.sim.departures import UsualFaults
 from p2pkv.testing.sim.disks import Disks
 from p2pkv.testing.sim.kept_memory import KeptMemory
+from p2pkv.testing.sim.mixed_versions import MixedVersions
 from p2pkv.testing.sim.mutants import SWITCHES, planted
 from p2pkv.testing.sim.outages import Outages
 from p2pkv.testing.sim.races import Races
@@ -35,6 +36,7 @@ KINDS = {
     "kept": KeptMemory,
     "rolling": RollingRestarts,
     "takeovers": TakeOvers,
+    "mixed": MixedVersions,
 }
 
 

@@ -25,9 +25,11 @@ CONFIG = local(
 class VotingLife(Life):
     """Does what ``Heartbeats`` and ``Voting`` do in a process. Every node is a deputy."""
 
+    fencing_type = Fencing
+
     def __init__(self, node: SimNode, me: Member, objects: SimObjects) -> None:
         super().__init__(node, me, objects)
-        self.fencing = Fencing(CONFIG, me)
+        self.fencing = self.fencing_type(CONFIG, me)
         self.fencing.register(registered(self.view), self.view.revision)
         self._census = Census()
         self.voters: frozenset[NodeId] = frozenset()
@@ -62,9 +64,8 @@ class VotingLife(Life):
         self._record_voters(again=True)
         for owner in self.fencing.unread_voters():
             self._read_voters(owner)
-        if heartbeat := self.fencing.beat(self.now, self.contact_ns):
-            for peer in sorted(self.fencing.peers()):
-                self.send(peer, "take_heartbeat", heartbeat)
+        for peer, heartbeat in sorted(self.fencing.beat(self.now, self.contact_ns).items()):
+            self.send(peer, "take_heartbeat", heartbeat)
         self.call_later(CONFIG.heartbeat_s, self._beat)
 
     def take_heartbeat(self, heartbeat: Heartbeat) -> None:
@@ -77,8 +78,9 @@ class VotingLife(Life):
     def _record_voters(self, again: bool) -> None:
         """Writes the voters if they have changed, or ``again`` if a write has had no answer."""
         self._census.catch_up(self.view.buckets)
-        mark, voters = self.view.history.mark, voters_of(self.view, self._census)
-        if self._recorded == (mark, voters) or (voters == self.voters and not again):
+        mark, voters = self.view.history.mark, self._wanted_voters()
+        is_same = voters == self.voters and type(voters) is type(self.voters)
+        if is_same and (self._recorded == (mark, voters) or not again):
             return
         self._recorded, self.voters = None, voters
         self._writes += 1
@@ -96,10 +98,17 @@ class VotingLife(Life):
         self.fencing.propose_voters(voters)
         self.ask_etcd(write, written)
 
+    def _wanted_voters(self) -> frozenset[NodeId]:
+        """Returns the voters to record. Their type stands for the form of the record."""
+        return voters_of(self.view, self._census)
+
+    def _recorded_voters(self, owner: Member, mark: str) -> frozenset[NodeId] | None:
+        return self.etcd.voters.get((owner, mark), self.provisional.former_voters(owner))
+
     def _read_voters(self, owner: Member) -> None:
         asked_ns, mark = self.now, self.view.history.mark
         self.ask_etcd(
-            lambda: self.etcd.voters.get((owner, mark), self.provisional.former_voters(owner)),
+            lambda: self._recorded_voters(owner, mark),
             lambda voters: self.fencing.note_voters(owner, voters, asked_ns, self.now),
         )
 

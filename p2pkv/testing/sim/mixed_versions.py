@@ -1,0 +1,109 @@
+"""Schedules in which nodes go by the rules for large clusters, beside nodes of version 0.5."""
+
+from __future__ import annotations
+
+from random import Random
+from unittest.mock import patch
+
+from msgspec.structs import replace
+
+from p2pkv.membership import fencing
+from p2pkv.placement import link_monitor
+from p2pkv.placement.census import members_of
+from p2pkv.placement.voter_board import UNKNOWN_VOTERS
+from p2pkv.replicas import quorum_leases
+from p2pkv.testing.sim import plan as measures
+from p2pkv.testing.sim.departures import UsualFaults
+from p2pkv.testing.sim.node import NUMBERS, Life, SimNode, Surroundings
+from p2pkv.testing.sim.objects import FullObjects
+from p2pkv.testing.sim.voting import VotingLife
+from p2pkv.types import Member, NodeId
+
+
+class FormerFencing(fencing.Fencing):
+    """Sends what version 0.5 does: a report on every peer, to every peer, at each beat."""
+
+    def _relayed(self) -> list[NodeId]:
+        return list(self._peers)
+
+    def _next_asked(self) -> list[NodeId]:
+        return list(self._peers)
+
+
+class HashedVoters(frozenset[NodeId]):
+    """Stands for a record that names its voters by a hash."""
+
+
+class FormerLife(VotingLife):
+    """A process of version 0.5, which reads no list of voters."""
+
+    fencing_type = FormerFencing
+
+    def _recorded_voters(self, owner: Member, mark: str) -> frozenset[NodeId] | None:
+        voters = super()._recorded_voters(owner, mark)
+        return frozenset(UNKNOWN_VOTERS) if isinstance(voters, HashedVoters) else voters
+
+
+class UpgradedLife(VotingLife):
+    """A process that names its voters by a hash while it knows of no former version."""
+
+    def _wanted_voters(self) -> frozenset[NodeId]:
+        voters = super()._wanted_voters()
+        for member in members_of(self.view, self._census):
+            node = self.node.others[NUMBERS[member.node]]
+            if isinstance(node, MixedNode) and member in node.former_lives:
+                return voters
+        return HashedVoters(voters)
+
+
+class MixedNode(SimNode):
+    """Each of its starts may be an upgrade or a rollback."""
+
+    def __init__(self, around: Surroundings, number: int) -> None:
+        super().__init__(around, number)
+        self.former_chance = around.plan.former_chance
+        self.former_lives: set[Member] = set()
+
+    def new_life(self, member: Member) -> Life:
+        if self.around.world.rng.random() >= self.former_chance:
+            return UpgradedLife(self, member, FullObjects(measures.BUCKETS))
+        self.former_lives.add(member)
+        return FormerLife(self, member, FullObjects(measures.BUCKETS))
+
+
+class MixedVersions(UsualFaults):
+    """The usual faults and departures, with limits so low that a few nodes are a large cluster."""
+
+    node_type = MixedNode
+
+    @staticmethod
+    def draw(rng: Random, seed: int) -> measures.SchedulePlan:
+        return replace(
+            UsualFaults.draw(rng, seed),
+            nodes=rng.choice([5, 6]),
+            departures=True,
+            plain=0,
+            former_chance=rng.choice([0, 0.1, 0.2, 0.5]),
+        )
+
+    def run(self) -> None:
+        with (
+            patch.multiple(fencing, ASKED_PER_BEAT=1, COUNTS_PER_ROUND=2),
+            patch.multiple(quorum_leases, COUNTS_PER_ROUND=2),
+            patch.multiple(link_monitor, NEIGHBOURS=2, BROKEN_FOR_ALL=2),
+        ):
+            super().run()
+
+    def await_service(self) -> None:
+        """Upgrades all nodes first if a dead one has left a hash, for which 0.5 may wait."""
+        absent = {node.name for node in self.nodes if node.stays_away}
+        records = (voters for (m, _), voters in self.etcd.voters.items() if m.node in absent)
+        if any(isinstance(voters, HashedVoters) for voters in records):
+            self._await(self._unwritten, measures.HEALING_NS, "not-well")
+            for node in self.nodes:
+                assert isinstance(node, MixedNode)
+                node.former_chance = 0
+                if isinstance(node.life, FormerLife):
+                    node.crash()
+                    node.boot()
+        super().await_service()
