@@ -153,6 +153,12 @@ def placed_tag(stem: bytes, home: int) -> bytes:
     return b"%s.%d%s" % (stem, home, PLACED)
 
 
+def home_of(key: bytes) -> int:
+    """Returns the home in a block's key."""
+    stem_and_home, is_placed, _ = key.partition(PLACED + b"}")
+    return int(stem_and_home.rpartition(b".")[2]) if is_placed else HASHED
+
+
 def side_by_side(
     ranks: Sequence[BlockKeys], chain: Sequence[bytes], start: int = 0, stop: int | None = None
 ) -> list[bytes]:

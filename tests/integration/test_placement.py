@@ -18,10 +18,12 @@ from xxhash import xxh3_128_digest
 
 from p2pkv.adapters.keys import ENTRY_PREFIX, BlockKeys
 from p2pkv.adapters.placement import placer, probes, relay
+from p2pkv.adapters.placement.chains import Chain, Whereabouts
 from p2pkv.adapters.placement.directory import DirectoryEntry
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.clock import SECOND_NS
+from p2pkv.errors import DeadlineExceeded
 from p2pkv.protocol.buffers import address_of
 from p2pkv.testing.waiting import wait_for
 
@@ -90,18 +92,79 @@ def entries(engine):
     return [key for key, _ in engine.cache.client.scan_keys(ENTRY_PREFIX)]
 
 
-def test_blocks_lie_on_their_writers_host_and_two_round_trips_find_them(cluster, engine):
+def test_blocks_lie_on_their_writers_host_and_few_entries_find_them(cluster, engine):
     a, b = engine(cluster, "a"), engine(cluster, "b")
     a.serve(prompt(50))
     assert set(a.nodes([key for key, _ in a.cache.client.scan_keys("kv:")])) == {"a"}
-    with mock.patch.object(b.cache, "client", wraps=b.cache.client) as client:
-        client.router = a.cache.client.router
-        _, plan = b.admit(prompt(64))
-    entries, of_own_host, blocks = client.method_calls
-    assert (entries[0], of_own_host[0], blocks[0]) == ("batch_get", "batch_exists", "batch_exists")
-    assert set(b.nodes(of_own_host.args[0])) == {"b"}
-    assert len(of_own_host.args[0]) <= 2 * 14, "one block of each run is enough"
-    assert len(plan.loads[0].blocks) == 50
+    for reader, names, hit, most in (
+        (a, prompt(64), 50, 3),
+        (b, prompt(64), 50, 6),
+        (b, prompt(64, "new"), 0, 3),
+    ):
+        with mock.patch.object(reader.cache, "peek", wraps=reader.cache.peek) as peek:
+            assert loads(reader, names) == "a" * hit
+        tags = {key.partition(b"}")[0] for call in peek.call_args_list for key in call.args[0]}
+        assert len(tags) <= most
+
+
+def test_a_conversation_whose_every_turn_had_another_host_is_found_whole(cluster, engine):
+    engines = {host: engine(cluster, host) for host in "abc"}
+    for turn in range(21):
+        assert len(engines["abc"[turn % 3]].serve(prompt(3 * turn + 3)).loaded) == 3 * turn
+    assert loads(engine(cluster, "elsewhere"), prompt(63)) == "aaabbbccc" * 7
+
+
+@pytest.mark.parametrize("host", ["a", "b"])
+@pytest.mark.parametrize("window", [range(38, 40), range(5, 40), range(6, 8)])
+def test_the_last_window_before_the_end_of_a_hit_is_found(cluster, engine, host, window):
+    full, sliding = (Chain([BlockKeys(FINGERPRINT, n, RUN)], prompt(60), RUN) for n in (0, 1024))
+    cache = engine(cluster, "a").cache
+    writer = placer.Placer(cache, by_host=True)
+    for chain, blocks in ((full, range(40)), (sliding, window)):
+        writer.place(chain, known := Whereabouts(), blocks)
+        cache.client.batch_put(dict.fromkeys(writer.keys(chain, known, blocks), b""))
+    assert cache.flush(FOREVER_S)
+    searches = [
+        probes.Search(chain, range(60), Whereabouts(), has_gaps=chain is sliding)
+        for chain in (full, sliding)
+    ]
+    placer.Placer(engine(cluster, host).cache, by_host=True).find(searches)
+    assert [sorted(search.into.found) for search in searches] == [[*range(40)], [*window]]
+
+
+def test_a_short_hit_does_not_need_the_node_of_its_entries(cluster, engine):
+    a, b = engine(cluster, "a"), engine(cluster, "b")
+    a.serve(prompt(RUN))
+    peek = b.cache.peek
+    for late in "abc":
+
+        def without_node(keys, late=late):
+            pairs = zip(peek(keys), b.nodes(keys), strict=True)
+            return [DeadlineExceeded() if node == late else value for value, node in pairs]
+
+        with mock.patch.object(b.cache, "peek", without_node):
+            assert loads(b, prompt(RUN)) == "a" * RUN
+
+
+def test_an_evicted_conversation_that_is_computed_elsewhere_gets_new_entries(cluster, engine):
+    a, b = engine(cluster, "a"), engine(cluster, "b")
+    a.serve(prompt(40))
+    old = dict(a.cache.client.scan(ENTRY_PREFIX))
+    a.cache.client.delete_range("kv:")
+    b.serve(prompt(40))
+    assert not old.items() & set(a.cache.client.scan(ENTRY_PREFIX))
+
+
+@pytest.mark.parametrize("length", [2 * RUN, 2 * RUN + 1])
+def test_the_node_of_a_system_prompt_is_not_asked_with_every_request(cluster, engine, length):
+    a, b, system = engine(cluster, "a"), engine(cluster, "b"), prompt(length, "system")
+    shared = set(a.serve(system).saved)
+    for name in "123":
+        b.serve(prompt(9, name, system), own=length)
+    with mock.patch.object(b.cache, "present", wraps=b.cache.present) as present:
+        assert len(b.serve(prompt(9, "new", system), own=length).saved) == 9
+        assert len(b.serve(prompt(12, "new", system), own=length).loaded) == 9
+    assert all(shared.isdisjoint(call.args[0]) for call in present.call_args_list)
 
 
 @pytest.mark.parametrize("is_saved", [True, False])
@@ -153,7 +216,7 @@ def test_hashed_blocks_are_found_and_continued(cluster, engine):
     assert loads(engine(cluster, "b"), prompt(45)) == loads(hashed, prompt(45)) + "aaa"
 
 
-def test_no_single_entry_is_needed_and_the_writers_host_restores_all(cluster, engine):
+def test_no_single_entry_is_needed_and_the_writers_host_restores_the_first(cluster, engine):
     a, b = engine(cluster, "a"), engine(cluster, "b")
     a.serve(prompt(18))
     kv = a.cache.client
@@ -161,7 +224,7 @@ def test_no_single_entry_is_needed_and_the_writers_host_restores_all(cluster, en
         kv.delete(key)
         assert loads(b, prompt(18)) == "a" * 18
         kv.put(key, value)
-    assert kv.delete_range(ENTRY_PREFIX) == 6
+    assert kv.delete_range(ENTRY_PREFIX) == 7, "the first has a spare"
     assert [loads(one, prompt(18)) for one in (b, a, b)] == ["", "a" * 18, "a" * 18]
 
 

@@ -633,13 +633,10 @@ class Cache:
         return outcomes
 
     def peek(self, keys: Sequence[Key]) -> list[Any]:
-        """Returns small values that a lookup can do without, or None for those that come late.
-
-        A late value looks like a miss, so it counts against its node only if that has not answered
-        the survey either.
-        """
+        """Returns the outcome of a get of small values. One on a busy disk is a miss at once."""
         timeout = self.config.lookup_timeout_s
-        get = partial(self.client.batch_get, within=timeout, timeout=timeout)
+        # With a ``within`` of at most the timeout, a late node would look like a miss too.
+        get = partial(self.client.batch_get, within=timeout + 0.002, timeout=timeout)
 
         def call(items: Sequence[int]) -> list[Any]:
             asked, values = _of(keys, items), []
@@ -647,14 +644,7 @@ class Cache:
                 values += outcomes_of(get, asked[start : start + LOOKUP_KEYS_MAX])
             return values
 
-        due = clock.monotonic() + _ns(timeout)
-        values = self._calls.read(keys, call, learns=False)
-        if (silent := self.survey.silent) and clock.monotonic() >= due:
-            rows = zip(keys, values, self.client.locate(keys), strict=True)
-            late = [key for key, value, at in rows if value is None and at and at.member in silent]
-            error = DeadlineExceeded("no answer before the deadline")
-            self._calls.reads.learn(late, [error] * len(late))
-        return values
+        return self._calls.read(keys, call)
 
     def submit_lookup(self, job: Job, *, ahead: bool = False) -> None:
         """Queues an adapter's own lookup, among the prefetches if nobody waits for it yet.

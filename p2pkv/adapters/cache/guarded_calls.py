@@ -57,7 +57,7 @@ class GuardedCalls:
         _learn(self.writes, keys, outcomes, refused)
         return outcomes
 
-    def read(self, keys: Sequence[Key], call: Call, *, learns: bool = True) -> list[Any]:
+    def read(self, keys: Sequence[Key], call: Call) -> list[Any]:
         """Returns each key's outcome of a lookup or get. Backups stand in for failing primaries."""
         refused = self.reads.refused(keys) if self.reads else {}
         away = set(filter(None, self.reads.failing)) if refused and self._write_once else set()
@@ -68,8 +68,7 @@ class GuardedCalls:
         for i in of_backups:
             if outcomes[i] is None or isinstance(outcomes[i], TROUBLE):
                 outcomes[i] = refused[i]
-        if learns:
-            _learn(self.reads, keys, outcomes, refused)
+        _learn(self.reads, keys, outcomes, refused)
         if Unconfirmed in map(type, outcomes):
             self._note_stalls(keys, outcomes)
         return outcomes

@@ -51,7 +51,7 @@ class Chain(NamedTuple):
 
 
 def spare_keys(keys: Sequence[bytes], table: RoutingTable) -> list[bytes]:
-    """Returns the keys under which these entries lie while their own nodes are away.
+    """Returns the keys under which these entries are found while their own nodes are away.
 
     The tag gets the first number that puts it on another node.
     """
@@ -83,6 +83,7 @@ class Whereabouts:
         "newest_ns",
         "saved",
         "unanswered",
+        "was_saved_before",
         "writing",
     )
 
@@ -93,7 +94,9 @@ class Whereabouts:
         self.unanswered: dict[int, int] = {}
         """An entry has named these homes for the blocks, and their nodes have not answered."""
         self.entries: set[int] = set()
-        """These blocks have an entry in the directory, which may be damaged."""
+        """These blocks have an entry in the directory, which may be damaged. Not all are read."""
+        self.was_saved_before = False
+        """True if the blocks that are to be saved may have earlier entries that were not read."""
         self.announced: set[int] = set()
         """The entries of these blocks say that an engine has lately set out to save them."""
         self.announcing: int | None = None

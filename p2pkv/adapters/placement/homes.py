@@ -68,6 +68,15 @@ def home_in(bucket: int, stem: bytes, table: RoutingTable, homes: range = HOMES)
     return home or home_on(table.owner(bucket), stem, table, homes)
 
 
+def homes_behind(bucket: int, home: int, stem: bytes, table: RoutingTable | None) -> list[int]:
+    """Returns the homes that a run may have on the node of the run before, which has this place."""
+    if table is None:
+        return []
+    homes = next(each for each in (HOMES, OVERFLOW_HOMES, INTERIM_HOMES) if home < each.stop)
+    both = home_in(bucket, stem, table, homes), home_on(table.owner(bucket), stem, table, homes)
+    return [each for each in both if each != HASHED]
+
+
 class OwnHomes(NamedTuple):
     """The homes on the ``nodes`` of the engine's host, at one moment."""
 

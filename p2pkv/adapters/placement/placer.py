@@ -5,11 +5,11 @@ from __future__ import annotations
 import threading
 import time
 from bisect import bisect_left
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import compress, groupby
+from itertools import groupby
 from typing import Any, Literal, NamedTuple
 
 from p2pkv import clock
@@ -19,6 +19,7 @@ from p2pkv.adapters.cache.probing import TROUBLE, NotAsked
 from p2pkv.adapters.keys import HASHED, INTERIM_HOME_MIN
 from p2pkv.adapters.placement.chains import Chain, Whereabouts, spare_keys
 from p2pkv.adapters.placement.directory import NOWHERE, RUNS_BACK, DirectoryEntry
+from p2pkv.adapters.placement.finding import BlockFinder
 from p2pkv.adapters.placement.homes import (
     HOMES,
     INTERIM_HOMES,
@@ -30,19 +31,15 @@ from p2pkv.adapters.placement.homes import (
     home_on,
 )
 from p2pkv.adapters.placement.offers import OfferSender
-from p2pkv.adapters.placement.probes import BlockProbe, ProbePlan, Search
+from p2pkv.adapters.placement.probes import ProbePlan, Search
 from p2pkv.adapters.placement.recent import RecentRuns
 from p2pkv.errors import P2PKVError, Unreachable
-from p2pkv.operations.hits_only import Unconfirmed
 from p2pkv.operations.prompts import PromptSpan
 from p2pkv.operations.routing import RoutingTable
 from p2pkv.types import Member
 
 PlacementOption = Literal["host", "hash"] | None
 
-_AWAY = frozenset({NotAsked, Unconfirmed})
-ROUNDS_MAX = 4
-"""A lookup follows what its guesses have found for at most this many round trips."""
 UNWRITTEN_MAX = 1024
 """The entries of at most so many saves wait to be written. The oldest are dropped."""
 REPLACING_NS, REPLACING_EVERY_NS = clock.seconds(0.5), clock.seconds(10)
@@ -61,6 +58,8 @@ class _Entries(NamedTuple):
     keys: dict[int, bytes]
     stale: set[int]
     """These positions have an earlier entry."""
+    vital: set[int]
+    """At these the chain comes to a node, which no reader can guess. So they get a spare too."""
     known: Whereabouts
     run: int
     announces: bool
@@ -98,17 +97,9 @@ class Placer:
 
     # -- finding
 
-    def find(
-        self,
-        searches: Sequence[Search],
-        *,
-        from_start: bool = True,
-        recalls: bool = True,
-        **options: Any,
-    ) -> None:
-        """Reads the entries in one round trip, and asks for the blocks as ``probes`` describes.
+    def find(self, searches: Sequence[Search], *, recalls: bool = True, **options: Any) -> None:
+        """Looks for the blocks of chains of one sequence, as ``probes`` describes.
 
-        ``from_start`` says that a hit has no gap, so that a guess which fails spares the others.
         With ``recalls``, the engine's own blocks are not asked for if a lookup has lately found
         them. ``options`` are those of ``Client.batch_exists``.
         """
@@ -116,33 +107,22 @@ class Placer:
         if table is not None and table.revision != self._revision:  # A node may have died.
             self._revision = table.revision
             self.forget()
+        if self.by_host:
+            self._cache.survey_soon()
+        own = self._own_homes()
         if recalls:
             searches = list(map(self._without_recent, searches))
-        entries = list(self._read_entries(searches))
-        own, now_ns = self._own_homes(), time.time_ns()
-        plans = [ProbePlan(s, read, own, now_ns) for s, read in zip(searches, entries, strict=True)]
-        found: list[tuple[BlockProbe, list[int]]] = []
-        for _ in range(ROUNDS_MAX):
-            new = self._ask([probe for plan in plans for probe in plan.for_own_copies()], options)
-            if not new:
-                break
-            found += new
-        guesses_all, has_copies = not (from_start and self.by_host), bool(found)
-        for _ in range(ROUNDS_MAX):
-            probes = [probe for plan in plans for probe in plan.for_blocks(guesses_all=guesses_all)]
-            new = self._ask(probes, options)
-            found += new
-            has_guessed = self.by_host and any(probe.is_guess for probe, _ in new)
-            if not (has_guessed or has_copies):
-                break
-            # What a copy on this host lacks is asked for where the entries expect it.
-            guesses_all, has_copies = guesses_all or has_guessed, False
-        if self._repairs:
-            self._repair(found)
+        finder = BlockFinder(self._cache, own, options, self._run_to_check)
+        (finder.find if self.by_host else finder.find_hashed)(searches)
+        if searches and searches[0].into.was_saved_before and self.offers.are_wanted:
+            finder.read_middle(searches[0])
+        for plan in finder.plans if self._repairs else ():
+            if blocks := plan.lacking_entries(time.time_ns()):
+                self._publish(plan.search.chain, plan.search.into, blocks)
         with self._lock:
             for search in searches:
                 if search.own is not None:
-                    self._recent.note(search.chain, search.blocks, search.into, clock.monotonic())
+                    self._recent.note(search, own, clock.monotonic())
 
     def _without_recent(self, search: Search) -> Search:
         if not search.own:
@@ -151,64 +131,22 @@ class Placer:
             known = self._recent.recall(search.chain, search.own, search.into, clock.monotonic())
         return search._replace(blocks=range(known, search.blocks.stop))
 
+    def _run_to_check(self, plan: ProbePlan) -> range | None:
+        """Returns the first run on this host whose entries were not read lately. Other hosts need
+        above all those of the run with which a conversation begins here."""
+        if plan.search.has_gaps or plan.search.continues:
+            return None
+        chain, now = plan.search.chain, clock.monotonic()
+        with self._lock:
+            return next((r for r in plan.own_runs() if self._recent.is_due(chain, r, now)), None)
+
     def forget(self) -> None:
         """Forgets what lookups have found, since it may be gone."""
         self._recent = RecentRuns()
 
-    def _read_entries(self, searches: Sequence[Search]) -> Iterator[dict[int, DirectoryEntry]]:
-        values: list[Any] = []
-        if self.by_host:
-            self._cache.survey_soon()
-            keys = [key for search in searches for key in search.chain.entry_keys(search.blocks)]
-            values = self._cache.peek(keys)
-            if not _AWAY.isdisjoint(map(type, values)):
-                away = [i for i, value in enumerate(values) if type(value) in _AWAY]
-                spares = self._cache.peek(self._spare_keys([keys[i] for i in away]))
-                for i, spare in zip(away, spares, strict=True):
-                    if type(spare) is bytes:
-                        values[i] = spare
-        for search in searches:
-            blocks, into = search.blocks, search.into
-            own = list(zip(blocks, values, strict=False))
-            values = values[len(blocks) :]
-            read = {at: DirectoryEntry.decode(v) for at, v in own if type(v) is bytes}
-            into.entries.update(read)
-            into.errors.update({at: v for at, v in own if v and type(v) is not bytes})
-            entries = {at: entry for at, entry in read.items() if entry is not None}
-            into.newest_ns = max([into.newest_ns, *[e.written_ns for e in entries.values()]])
-            now_ns = time.time_ns()
-            into.announced.update(at for at, e in entries.items() if e.announces(now_ns))
-            yield entries
-
     def _spare_keys(self, keys: Sequence[bytes]) -> list[bytes]:
         table = self._cache.client.router.table
         return spare_keys(keys, table) if table else list(keys)
-
-    def _ask(
-        self, probes: Sequence[BlockProbe], options: dict[str, Any]
-    ) -> list[tuple[BlockProbe, list[int]]]:
-        """Notes what the probes find. Returns those that have found new blocks, with the blocks."""
-        keys: list[bytes] = []
-        for probe in probes:
-            keys += probe.search.chain.keys(probe.start, probe.stop, probe.home)
-        outcomes = self._cache.present(keys, **options) if keys else []
-        end, found = 0, []
-        for probe in probes:
-            begin, end = end, end + (probe.stop - probe.start) * len(probe.search.chain.shards)
-            if new := _note(probe, outcomes[begin:end]):
-                found.append((probe, new))
-        return found
-
-    def _repair(self, found: Iterable[tuple[BlockProbe, list[int]]]) -> None:
-        """Writes entries for the blocks that other hosts would not find."""
-        chains: dict[Whereabouts, Chain] = {}
-        blocks: dict[Whereabouts, set[int]] = defaultdict(set)
-        for probe, new in found:
-            if probe.needs_entry:
-                chains[probe.search.into] = probe.search.chain
-                blocks[probe.search.into].update((new[0], new[-1]))
-        for known, chain in chains.items():
-            self._publish(chain, known, blocks[known])
 
     def _own_homes(self) -> OwnHomes:
         if not self.by_host or (table := self._cache.client.router.table) is None:
@@ -339,18 +277,27 @@ class Placer:
 
     def _is_usable(self, chain: Chain, known: Whereabouts, position: int) -> bool:
         """Returns False if the node that was chosen for a block has failed since."""
-        table, home = self._cache.client.router.table, known.saved[position]
-        if table is None or home == HASHED:
-            return False
-        return table.owner(bucket_of_home(chain.stem(position), home, table)) in self._usable(table)
+        table = self._cache.client.router.table
+        return table is not None and self._node_of(chain, known, position) in self._usable(table)
+
+    def _node_of(self, chain: Chain, known: Whereabouts, position: int) -> Member | None:
+        table, (home,) = self._cache.client.router.table, known.homes([position])
+        if table is None or home in (NOWHERE, HASHED):
+            return None
+        return table.owner(bucket_of_home(chain.stem(position), home, table))
 
     def _publish(
         self, chain: Chain, known: Whereabouts, blocks: set[int], *, announces: bool = False
     ) -> None:
-        stale = blocks & known.entries
+        stale = set(blocks) if known.was_saved_before else blocks & known.entries
         known.entries.update(blocks)
         keys = {at: chain.entry_keys(range(at, at + 1))[0] for at in blocks}
-        self._unwritten.append(_Entries(keys, stale, known, chain.run, announces))
+        vital = {
+            at
+            for at in blocks
+            if self._node_of(chain, known, at - 1) != self._node_of(chain, known, at)
+        }
+        self._unwritten.append(_Entries(keys, stale, vital, known, chain.run, announces))
         self._cache.store_pool.submit(Job(self._write, lambda why: None), 0)
 
     def _choose(self, chain: Chain, known: Whereabouts, position: int) -> int:
@@ -393,17 +340,23 @@ class Placer:
             waiting = [self._unwritten.popleft() for _ in range(len(self._unwritten))]
         entries: dict[bytes, bytes] = {}
         stale_keys: set[bytes] = set()
-        for keys, stale, known, run, announces in waiting:
+        spares: dict[bytes, bytes] = {}
+        for keys, stale, vital, known, run, announces in waiting:
             now = max(time.time_ns(), known.newest_ns + 1)
             for at, key in keys.items():
                 homes = known.homes(range(max(0, at - RUNS_BACK * run), at + 1))
                 entries[key] = DirectoryEntry.of(homes, now, announces=announces).encode()
+                if at in vital:
+                    (spares[key],) = self._spare_keys([key])
             stale_keys |= {keys[at] for at in stale}
+        stale_keys |= {spares[key] for key in stale_keys & spares.keys()}
+        values = entries | {spare: entries[key] for key, spare in spares.items()}
         with suppress(P2PKVError):  # The save of the blocks meets the same error, and logs it.
-            if entries and (failed := self._put(entries, list(stale_keys))):
-                spares = self._spare_keys(failed)
-                again = {spare: entries[key] for spare, key in zip(spares, failed, strict=True)}
-                self._put(again, spares)
+            failed = self._put(values, list(stale_keys)) if values else []
+            if failed := [key for key in failed if key in entries]:
+                pairs = zip(self._spare_keys(failed), failed, strict=True)
+                again = {spare: entries[key] for spare, key in pairs}
+                self._put(again, list(again))
 
     def _put(self, entries: dict[bytes, bytes], stale: list[bytes]) -> list[bytes]:
         """Puts entries, and returns the keys whose node is in trouble.
@@ -428,25 +381,3 @@ def _by_run(positions: Sequence[int], run: int) -> Iterator[list[int]]:
     while end < len(positions):
         start, end = end, bisect_left(positions, (positions[end] // run + 1) * run, end)
         yield list(positions[start:end])
-
-
-def _note(probe: BlockProbe, outcomes: list[Any]) -> list[int]:
-    """Notes and returns the blocks that have all their shards, unless they were found already."""
-    chain, into = probe.search.chain, probe.search.into
-    blocks = range(probe.start, probe.stop)
-    hits, shards = outcomes.count(True), len(chain.shards)
-    whole: Iterable[int] = blocks if hits else ()
-    if 0 < hits < len(outcomes):
-        starts = range(0, len(outcomes), shards)
-        whole = compress(blocks, (outcomes[i : i + shards].count(True) == shards for i in starts))
-    new = [at for at in whole if at not in into.found]
-    into.found.update(dict.fromkeys(new, probe.home))
-    if hits + outcomes.count(False) < len(outcomes):
-        failed = {blocks[i // shards]: o for i, o in enumerate(outcomes) if type(o) is not bool}
-        into.errors.update({at: error for at, error in failed.items() if at not in into.found})
-        if not probe.is_guess and probe.home != HASHED:
-            into.unanswered[min(failed)] = probe.home
-    if into.errors:
-        for at in new:
-            into.errors.pop(at, None)
-    return new

@@ -1,27 +1,39 @@
-"""Decides in which homes a lookup asks for the blocks of a chain, round by round. Pure.
+"""Decides what a lookup asks next for the blocks of one chain. Pure.
 
-1. Where entries name another host, the first block of each lead is asked for on this host. That
-   finds the blocks that this host's node has kept while they were saved again elsewhere. The other
-   copy is then not asked for, so it is evicted in time.
-2. All blocks are asked for where they are now expected. Blocks that no entry has seen may be on
-   this host or in their hashed place, which is a *guess*.
-3. A guess that has found something tells the bucket of the runs behind it, so they are asked for.
+A conversation stays on one node and mostly in one bucket, so the home of a run can be *guessed*
+from the run before it. So entries are needed only where a hit begins, changes nodes or ends.
+
+1. It guesses on this host. That also finds the blocks that this host's node has kept while they
+   were saved again elsewhere. The other copy is then not asked for, so it is evicted in time.
+2. It reads the entries of the first runs that have a gap, and the spares of the very first. It also
+   tries their hashed place, which lies on the same nodes.
+3. It asks where those lead, and guesses on there. Then it returns to the first step.
+
+A guess far behind the first gap asks for one block of its run, and for the rest only if that hits.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from functools import cache
+from itertools import filterfalse
 from typing import NamedTuple
 
-from p2pkv.adapters.keys import HASHED
+from p2pkv.adapters.keys import HASHED, home_of
 from p2pkv.adapters.placement.chains import Chain, Whereabouts
-from p2pkv.adapters.placement.directory import NOWHERE, DirectoryEntry, Lead, leads
-from p2pkv.adapters.placement.homes import OwnHomes
+from p2pkv.adapters.placement.directory import RUNS_BACK, DirectoryEntry, Lead, cut_at_runs, leads
+from p2pkv.adapters.placement.homes import HOMES, OwnHomes, bucket_of_home, homes_behind
 from p2pkv.clock import SECOND_NS
+from p2pkv.ring import bucket_of
 
-GUESSED_RUNS = 2
-"""A hit has no gap, so at first only this many runs are guessed from the chain's start, and as many
-from the end of the engine's own blocks."""
+NEAR_RUNS = 2
+"""So many runs from a gap on are searched in full, so that no single entry is needed."""
+GUESSES_PER_HIT = 8
+"""Each run that was found is worth guessing so many further ones."""
+NEAR_READS = 2
+"""A hit that needs more reads of entries than these lies on many hosts. Entries are then read along
+the whole chain, since a round trip for each host would take longer."""
 ENTRY_SETTLED_NS = 60 * SECOND_NS
 """A copy on this host overrules only entries that are this old. Otherwise the hosts that have
 copies of a shared prefix would write its entries with every lookup."""
@@ -37,110 +49,256 @@ class Search(NamedTuple):
     """If ``blocks`` are the whole chain, this may say how many of them the engine has itself."""
     key_before: bytes = b""
     """The key of the block before ``blocks``, if that is known and ``into`` does not have it."""
+    has_gaps: bool = False
+    """True if blocks behind a gap are of use too, as those of a sliding window are."""
+    continues: bool = False
+    """True if the same lookup has just found ``key_before``."""
 
 
 class BlockProbe(NamedTuple):
     """Asks whether consecutive blocks of one run are in one home."""
 
-    search: Search
+    plan: ProbePlan
     start: int
     stop: int
     home: int
-    is_guess: bool
-    """True if no entry names the home."""
-    needs_entry: bool
-    """True if other hosts would not find the blocks that this probe finds."""
+    first_shard_only: bool = False
+
+    def keys(self) -> list[bytes]:
+        chain = self.plan.search.chain
+        if self.first_shard_only:
+            chain = chain._replace(shards=chain.shards[:1])
+        return chain.keys(self.start, self.stop, self.home)
+
+
+class _Place(NamedTuple):
+    bucket: int
+    home: int
+
+
+_HASHED = _Place(-1, HASHED)
 
 
 class ProbePlan:
-    """Yields the probes of one search, and none twice. It reads their results from the search."""
+    """Yields the probes of one search, and none twice. It reads their results from the search.
 
-    def __init__(
-        self, search: Search, entries: Mapping[int, DirectoryEntry], own: OwnHomes, now_ns: int
-    ) -> None:
-        self._search = search
-        self._entries = entries
+    A *run* is here the part of one that lies among the search's blocks.
+    """
+
+    def __init__(self, search: Search, own: OwnHomes, *, guesses: bool = True) -> None:
+        self.search = search
         self._own = own
-        self._settled_ns = now_ns - ENTRY_SETTLED_NS
-        self._leads = list(leads(entries, search.blocks, search.chain.run))
-        self._remote = {lead for lead in self._leads if lead.is_certain and not self._is_here(lead)}
-        self._asked: set[tuple[int, int, int]] = set()
+        self._guesses = guesses
+        self._runs = list(cut_at_runs(search.blocks, search.chain.run))
+        self._missing = {run: list(run) for run in self._runs}
+        """The blocks that were not found, for each run that has any."""
+        self._hits: dict[range, list[int]] = {}
+        """The homes in which something of each run was found, in that order."""
+        self._asked: dict[tuple[range, int, bool], list[range]] = defaultdict(list)
+        self._entries: dict[int, DirectoryEntry] = {}
+        self._leads: dict[range, list[Lead]] = {}
+        self._read: dict[range, bool] = {}
+        """Says for each run whose entries were asked for whether their node has answered."""
+        self._reads = 0
+        self._end_at_read = -1
+        """The hit ended here when entries were last read."""
+        self._stem = stem = cache(lambda run: search.chain.stem(run.start))
+        self._first = cache(lambda run: own.first(search.chain, run.start))
+        self._home_in = cache(lambda run, bucket: own.home_in(bucket, stem(run)))
+        self._behind = cache(
+            lambda run, place: homes_behind(place.bucket, place.home, stem(run), own.table)
+        )
 
-    def _is_here(self, lead: Lead) -> bool:
-        stem = self._search.chain.stem(lead.start)
-        return any(self._own.bucket_of(stem, home) is not None for home in lead.homes)
+    def _run_of(self, position: int) -> range:
+        length = self.search.chain.run
+        return self._runs[position // length - self.search.blocks.start // length]
 
-    def _own_first(self, lead: Lead) -> Sequence[int]:
-        if len(lead.homes) < 2:
-            return lead.homes
-        stem = self._search.chain.stem(lead.start)
-        return sorted(lead.homes, key=lambda home: self._own.bucket_of(stem, home) is None)
+    def _place(self, run: range, home: int) -> _Place:
+        if home == HASHED or self._own.table is None:
+            return _HASHED
+        return _Place(bucket_of_home(self._stem(run), home, self._own.table), home)
 
-    def for_own_copies(self) -> Iterator[BlockProbe]:
-        if not (self._remote and self._own.nodes):
+    def _is_here(self, run: range, home: int) -> bool:
+        return self._own.bucket_of(self._stem(run), home) is not None
+
+    # -- results
+
+    def note_hit(self, probe: BlockProbe) -> None:
+        """Notes that a probe has found something, which the search already has."""
+        run, found = self._run_of(probe.start), self.search.into.found
+        if probe.home not in self._hits.setdefault(run, []):
+            self._hits[run].append(probe.home)
+        if missing := list(filterfalse(found.__contains__, run)):
+            self._missing[run] = missing
+        else:
+            self._missing.pop(run, None)
+
+    def note_entries(self, read: Mapping[range, bool], found: Mapping[int, DirectoryEntry]) -> None:
+        self._read.update(read)
+        self._reads, self._end_at_read = self._reads + 1, self.end_of_hit
+        if not found:
             return
-        for lead, bucket in self._with_buckets_before():
-            if lead in self._remote and lead.start not in self._search.into.found:
-                yield from self._new(
-                    self._for_copy(lead, h, 1) for h in self._own_homes(lead, bucket)
-                )
+        self._entries.update(found)
+        blocks, length = self.search.blocks, self.search.chain.run
+        self._leads = {}
+        if self._missing:
+            end = min(blocks.stop, (max(self._entries) // length + 1) * length)
+            for lead in leads(self._entries, range(next(iter(self._missing)).start, end), length):
+                if lead.homes:
+                    self._leads.setdefault(self._run_of(lead.start), []).append(lead)
 
-    def _for_copy(self, lead: Lead, home: int, blocks: int) -> BlockProbe:
-        """Returns the probe for the first blocks of a lead in a home that no entry names."""
-        entries = (self._entries.get(at) for at in range(lead.start, lead.stop))
-        is_settled = all(entry.written_ns < self._settled_ns for entry in entries if entry)
-        return BlockProbe(self._search, lead.start, lead.start + blocks, home, True, is_settled)
+    def named_homes(self, position: int) -> tuple[int, ...]:
+        """Returns the homes in which entries expect a block that was not found."""
+        some = self._leads.get(self._run_of(position), ())
+        return next((lead.homes for lead in some if lead.start <= position < lead.stop), ())
 
-    def for_blocks(self, *, guesses_all: bool) -> Iterator[BlockProbe]:
-        """Yields the probes in the order of the blocks, and for each the preferred home first."""
-        search = self._search
-        guessed_own: set[int] = set()
-        guessed_beyond: set[int] = set()
-        for lead, bucket in self._with_buckets_before():
-            start, stop, named, is_certain = lead
-            copy = search.into.found.get(start, NOWHERE) if lead in self._remote else NOWHERE
-            if copy not in (NOWHERE, *named):
-                probes = list(self._new([self._for_copy(lead, copy, stop - start)]))
-                if probes:
-                    yield from probes
-                    continue
-            # A generator would cost a call for each block of a long prompt.
-            if self._asked and all(map(search.into.found.__contains__, range(start, stop))):
-                continue
-            homes = self._own_first(lead)
-            if not is_certain:
-                runs = guessed_beyond if stop > (search.own or 0) else guessed_own
-                runs.add(start // search.chain.run)
-                if guesses_all or len(runs) <= GUESSED_RUNS:
-                    homes = (*self._own_homes(lead, bucket), *homes, HASHED)
-            for home in homes:
-                is_guess = home not in named
-                needs_entry = is_guess and home != HASHED
-                yield from self._new([BlockProbe(search, start, stop, home, is_guess, needs_entry)])
+    @property
+    def end_of_hit(self) -> int:
+        """Returns the first missing block behind the engine's own."""
+        own = self.search.own or 0
+        gaps = (at for missing in self._missing.values() for at in missing if at >= own)
+        return next(gaps, self.search.blocks.stop)
 
-    def _with_buckets_before(self) -> Iterator[tuple[Lead, int | None]]:
-        """Yields each lead with the bucket of the last block before it that is on this host."""
-        chain, blocks, into, _, key_before = self._search
-        bucket = self._own.bucket_of_key(key_before) if key_before else None
-        if (home := into.found.get(blocks.start - 1)) is not None:
-            bucket = self._own.bucket_of(chain.stem(blocks.start - 1), home)
-        for lead in self._leads:
-            yield lead, bucket
-            named = lead.homes[-1] if lead.is_certain else NOWHERE
-            home = into.found.get(lead.start, named)
-            if (here := self._own.bucket_of(chain.stem(lead.start), home)) is not None:
-                bucket = here
+    def _near(self, count: int = NEAR_RUNS) -> list[range]:
+        """Returns the first runs with a gap, from the start and from the engine's own blocks on."""
+        search, missing = self.search, self._missing
+        if search.has_gaps or not missing:
+            return list(missing)
+        gaps = {next(iter(missing)).start, self.end_of_hit}
+        starts = (
+            at + i * search.chain.run - (at % search.chain.run if i else 0)
+            for at in sorted(gaps)
+            for i in range(count)
+        )
+        runs = dict.fromkeys(self._run_of(at) for at in starts if at < search.blocks.stop)
+        return [run for run in runs if run in missing]
 
-    def _own_homes(self, lead: Lead, bucket_before: int | None) -> list[int]:
-        """Returns the homes in which an engine of this host may have saved the lead's blocks."""
-        chain, own = self._search.chain, self._own
-        homes = [own.first(chain, lead.start)]
-        if bucket_before is not None:
-            homes.append(own.home_in(bucket_before, chain.stem(lead.start)))
-        return [home for home in homes if home != HASHED]
+    # -- blocks
 
-    def _new(self, probes: Iterable[BlockProbe]) -> Iterator[BlockProbe]:
-        for probe in probes:
-            if (name := (probe.start, probe.stop, probe.home)) not in self._asked:
-                self._asked.add(name)
-                yield probe
+    def _within_reach(self, near: list[range]) -> list[range]:
+        """Returns the runs up to the last that is worth a guess."""
+        last = max(run.start for run in (*near, *self._hits, *self._leads))
+        end = last + GUESSES_PER_HIT * len(self._hits) * self.search.chain.run
+        return [run for run in self._runs if run.start <= end]
+
+    def on_this_host(self) -> Iterator[BlockProbe]:
+        if not (self._missing and self._own.nodes):
+            return
+        near, bucket = self._near(), self.own_bucket_before
+        for run in self._within_reach(near):
+            known = [home for home in self._known_homes(run) if self._is_here(run, home)]
+            if run in self._missing:
+                yield from self._for_known(run, known)
+                if self._guesses:
+                    follows = HASHED if bucket is None else self._home_in(run, bucket)
+                    homes = [home for home in (follows, self._first(run)) if home != HASHED]
+                    yield from self._for_guesses(run, homes, is_near=run in near)
+                    known = known or homes[:1]
+            if known:
+                bucket = self._place(run, known[-1]).bucket
+
+    @property
+    def own_bucket_before(self) -> int | None:
+        """Returns the bucket of the block before the search's, if that is on this host."""
+        search = self.search
+        if (home := search.into.found.get(search.blocks.start - 1)) is not None:
+            return self._own.bucket_of(search.chain.stem(search.blocks.start - 1), home)
+        return self._own.bucket_of_key(search.key_before) if search.key_before else None
+
+    def elsewhere(self) -> Iterator[BlockProbe]:
+        """Asks no node unless this lookup was led to it, which spares that of a system prompt."""
+        if not self._missing:
+            return
+        near, before = self._near(), self._place_before()
+        for run in self._within_reach(near):
+            known = self._known_homes(run)
+            if missing := self._missing.get(run):
+                yield from self._for_known(run, known)
+                if before and self._guesses:
+                    homes = [HASHED] if before == _HASHED else self._behind(run, before)
+                    yield from self._for_guesses(run, homes, is_near=False)
+                    known = known or homes[:1]
+                if self._read.get(run) and self._guesses:
+                    yield from self._new(run, missing, HASHED, first_shard_only=True)
+            if known:
+                is_own = known[-1] in HOMES and self._is_here(run, known[-1])
+                before = None if is_own else self._place(run, known[-1])
+
+    def _place_before(self) -> _Place | None:
+        key, table = self.search.key_before, self._own.table
+        if not (self.search.continues and key and table) or self.own_bucket_before is not None:
+            return None
+        home = home_of(key)
+        return _HASHED if home == HASHED else _Place(bucket_of(key, table.bucket_count), home)
+
+    def _known_homes(self, run: range) -> list[int]:
+        """Returns the homes that entries name or that have hit. The last one leads on."""
+        if run not in self._missing:
+            return [self.search.into.found[run[-1]]]
+        named = [home for lead in self._leads.get(run, ()) for home in reversed(lead.homes)]
+        return [*self._hits.get(run, ()), *named]
+
+    def _for_known(self, run: range, homes: list[int]) -> Iterator[BlockProbe]:
+        missing = self._missing[run]
+        for lead in self._leads.get(run, ()):
+            some = [at for at in missing if lead.start <= at < lead.stop]
+            for home in filter(homes.__contains__, lead.homes):
+                yield from self._new(run, some, home)
+        for home in filter(homes.__contains__, self._hits.get(run, ())):
+            yield from self._new(run, missing, home)
+
+    def _for_guesses(
+        self, run: range, homes: Iterable[int], *, is_near: bool
+    ) -> Iterator[BlockProbe]:
+        missing = self._missing[run]
+        for home in homes:
+            yield from self._new(run, missing if is_near else missing[:1], home)
+
+    def _new(
+        self, run: range, blocks: list[int], home: int, *, first_shard_only: bool = False
+    ) -> Iterator[BlockProbe]:
+        first_shard_only = first_shard_only and len(self.search.chain.shards) > 1
+        asked = self._asked[run, home, first_shard_only]
+        if blocks and not any(blocks[0] in span and blocks[-1] in span for span in asked):
+            asked.append(range(blocks[0], blocks[-1] + 1))
+            yield BlockProbe(self, blocks[0], blocks[-1] + 1, home, first_shard_only)
+
+    # -- entries
+
+    def runs_to_read(self, check: range | None = None) -> list[range]:
+        """Returns the runs whose entries may take the hit further, and the one to ``check``."""
+        runs = [run for run in self._near(1) if run not in self._read]
+        if check:  # It takes the place of the next run, so that a local hit asks four nodes.
+            return list(dict.fromkeys([*runs, check]))
+        if runs or self.end_of_hit > self._end_at_read:
+            runs = [run for run in self._near() if run not in self._read]
+        if not runs or self._reads < NEAR_READS:
+            return runs
+        rest = [run for run in self._missing if run not in self._read and run not in runs]
+        if self._reads == NEAR_READS:
+            return runs + rest[RUNS_BACK - 1 :: RUNS_BACK]
+        end = max(self._entries, default=0) + RUNS_BACK * self.search.chain.run
+        return runs + [run for run in rest if run.start < end]
+
+    def needs_spares(self, run: range) -> bool:
+        """Returns True for the run in which the hit would have to go on at another node."""
+        return not self.search.has_gaps and self.end_of_hit in run
+
+    def own_runs(self) -> Iterator[range]:
+        """Yields the runs of which something was found on this host."""
+        for run in self._runs:
+            if any(self._is_here(run, home) for home in self._hits.get(run, ())):
+                yield run
+
+    def lacking_entries(self, now_ns: int) -> set[int]:
+        """Returns the blocks on this host that need an entry, so that other hosts find them."""
+        found, length, lacking = self.search.into.found, self.search.chain.run, set[int]()
+        for run in filter(self._read.get, self.own_runs()):
+            entries = {at: entry for at, entry in self._entries.items() if at in run}
+            is_settled = all(e.written_ns < now_ns - ENTRY_SETTLED_NS for e in entries.values())
+            here = {home for home in self._hits[run] if self._is_here(run, home)}
+            for start, stop, homes, is_certain in leads(entries, run, length):
+                unnamed = here.difference(homes) if is_settled or not is_certain else ()
+                blocks = [at for at in range(start, stop) if found.get(at) in unnamed]
+                lacking.update(blocks[:1], blocks[-1:])
+        return lacking

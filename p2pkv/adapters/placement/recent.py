@@ -1,7 +1,8 @@
-"""Remembers the runs that lookups have lately found whole. Pure.
+"""Remembers what lookups have lately found. Pure.
 
 An engine need not load the blocks that it has itself. It still asks for them now and then, since
-that keeps them from being evicted, and shows which of them it should save again.
+that keeps them from being evicted, and shows which of them it should save again. If it asked with
+every request, the node of a system prompt would hear of all requests of the fleet.
 """
 
 from __future__ import annotations
@@ -9,38 +10,56 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import NamedTuple
 
-from p2pkv.adapters.keys import INTERIM_HOME_MIN
+from p2pkv.adapters.keys import HASHED, INTERIM_HOME_MIN
 from p2pkv.adapters.placement.chains import Chain, Whereabouts
+from p2pkv.adapters.placement.homes import OwnHomes
+from p2pkv.adapters.placement.probes import Search
 from p2pkv.clock import SECOND_NS
 
 KEPT_NS = 30 * SECOND_NS
 RUNS_MAX = 1 << 14
 KEYS_MIN = 4096
-"""Fewer keys share a message with the others, so they are always asked for."""
+"""Fewer keys share a message with the others, so they are asked for if they are on this host."""
+SHARED_LOOKUPS = 3
+"""Blocks on another host count as a shared prefix once so many lookups in a row have found them."""
+
+_Name = tuple[str, int, bytes]
 
 
 class _Run(NamedTuple):
+    """A run, or its first blocks."""
+
     until: int
     homes: list[int]
     entries: set[int]
+    remote_lookups: int
 
 
 class RecentRuns:
     """One thread at a time may use it."""
 
     def __init__(self) -> None:
-        self._runs: OrderedDict[tuple[str, int, bytes], _Run] = OrderedDict()
+        self._runs: OrderedDict[_Name, _Run] = OrderedDict()
+        self._checked: OrderedDict[_Name, int] = OrderedDict()
 
-    def note(self, chain: Chain, blocks: range, found: Whereabouts, now: int) -> None:
-        """Notes the answer for blocks that begin with a run."""
-        if blocks.stop * len(chain.shards) < KEYS_MIN:
-            return
-        for stop in range(blocks.start + chain.run, blocks.stop + 1, chain.run):
-            run = range(stop - chain.run, stop)
-            name, homes = _name(chain, stop), found.homes(run)
-            self._runs.pop(name, None)
-            if max(homes) < INTERIM_HOME_MIN:  # NOWHERE is greater than that too.
-                self._runs[name] = _Run(now + KEPT_NS, homes, found.entries.intersection(run))
+    def note(self, search: Search, own: OwnHomes, now: int) -> None:
+        """Notes the answer to a search for a whole chain."""
+        chain, blocks, found = search[:3]
+        is_long = blocks.stop * len(chain.shards) >= KEYS_MIN
+        for start in range(blocks.start - blocks.start % chain.run, blocks.stop, chain.run):
+            homes = found.homes(range(start, min(blocks.stop, start + chain.run)))
+            # NOWHERE is greater than the interim homes too.
+            is_placed = HASHED < homes[0] < INTERIM_HOME_MIN
+            is_remote = is_placed and own.bucket_of(chain.stem(start), homes[0]) is None
+            # A shared prefix may end within a run, where the blocks of its node do.
+            lengths = {chain.run, homes.count(homes[0]) if is_remote else chain.run}
+            for stop in (start + n for n in lengths if blocks.start < start + n <= blocks.stop):
+                name, some = _name(chain, stop), homes[: stop - start]
+                last = self._runs.pop(name, None)
+                if (is_long or is_remote) and max(some) < INTERIM_HOME_MIN:
+                    before = last.remote_lookups if last and now < last.until else 0
+                    entries = found.entries.intersection(range(start, stop))
+                    self._runs[name] = _Run(now + KEPT_NS, some, entries, is_remote * (before + 1))
         while len(self._runs) > RUNS_MAX:
             self._runs.popitem(last=False)
 
@@ -48,18 +67,33 @@ class RecentRuns:
         """Fills in the first blocks, up to ``own``, that need no lookup. Returns how many."""
         homes: list[int] = []
         entries: set[int] = set()
-        for stop in range(chain.run, min(own, len(chain.names)) + 1, chain.run):
-            run = self._runs.get(_name(chain, stop))
-            if run is None or run.until <= now:
+        own, shared = min(own, len(chain.names)), 0
+        while not len(homes) % chain.run:
+            stops = range(min(own, len(homes) + chain.run), len(homes), -1)
+            runs = (self._runs.get(_name(chain, stop)) for stop in stops)
+            if not (run := next((run for run in runs if run and now < run.until), None)):
                 break
             homes += run.homes
             entries |= run.entries
-        if len(homes) * len(chain.shards) < KEYS_MIN:
-            return 0
-        into.found.update(enumerate(homes))
-        into.entries.update(entries)
-        return len(homes)
+            if run.remote_lookups >= SHARED_LOOKUPS:
+                shared = len(homes)
+        known = len(homes) - len(homes) % chain.run
+        known = max(known if known * len(chain.shards) >= KEYS_MIN else 0, shared)
+        into.found.update(enumerate(homes[:known]))
+        into.entries.update(at for at in entries if at < known)
+        return known
+
+    def is_due(self, chain: Chain, run: range, now: int) -> bool:
+        """Returns True if the entries of a run should be read now, which the caller then does."""
+        name = _name(chain, run.stop)
+        if now < self._checked.get(name, now):
+            return False
+        self._checked[name] = now + KEPT_NS
+        self._checked.move_to_end(name)
+        if len(self._checked) > RUNS_MAX:
+            self._checked.popitem(last=False)
+        return True
 
 
-def _name(chain: Chain, stop: int) -> tuple[str, int, bytes]:
+def _name(chain: Chain, stop: int) -> _Name:
     return chain.shards[0].digest, chain.shards[0].rank, chain.names[stop - 1]

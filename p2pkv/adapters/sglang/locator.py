@@ -39,6 +39,8 @@ class PageSpan(NamedTuple):
     """The pages before them, from the start of the sequence."""
     is_anchored: bool = True
     """False if ``ahead`` does not tell where the pages stand. They are then saved by hash."""
+    has_gaps: bool = True
+    """False if pages behind a missing one are of no use."""
 
     def hashed_keys(self) -> list[bytes]:
         return names(self.pieces, self.pages, self.ahead)
@@ -64,7 +66,9 @@ class _SpanSearch:
     """The searches for a span's pieces. Their chains begin shortly before the span, so that a call
     takes no longer at the end of a long prompt than at its start."""
 
-    def __init__(self, span: PageSpan, run: int, runs_back: int, recall: _Recall) -> None:
+    def __init__(
+        self, span: PageSpan, run: int, runs_back: int, recall: _Recall, **more: Any
+    ) -> None:
         start = max(0, len(span.ahead) // run - runs_back) * run
         cut = start - start % math.lcm(run, span.pieces[0].blocks_per_group)
         hashes = [page_hash(page) for page in (*span.ahead[cut:], *span.pages)]
@@ -74,7 +78,12 @@ class _SpanSearch:
         seen = recall(before.piece_names()) or [None] * len(span.pieces)
         self.searches = [
             Search(
-                Chain([piece], hashes, run), blocks, Whereabouts(), None, last.key if last else b""
+                Chain([piece], hashes, run),
+                blocks,
+                Whereabouts(),
+                key_before=last.key if last else b"",
+                has_gaps=span.has_gaps,
+                **more,
             )
             for piece, last in zip(span.pieces, seen, strict=True)
         ]
@@ -105,6 +114,8 @@ class PageLocator:
         self.offers = RankOffers(self._placer.offers)
         self.page_tokens = 1
         """The tokens that the name of a page stands for, in all pools."""
+        self._last_hit = ""
+        """The last lookup ended in this page and found it. SGLang then asks for the next ones."""
         self._lock = threading.Lock()
         self._seen: OrderedDict[PieceName, _LastSeen] = OrderedDict()
 
@@ -113,22 +124,27 @@ class PageLocator:
         spans: Sequence[PageSpan],
         runs_back: int = 0,
         *,
-        from_start: bool = False,
+        own: int | None = None,
+        continues: bool = False,
         **options: Any,
     ) -> list[_SpanSearch]:
         run = max(1, RUN_TOKENS // self.page_tokens)
-        found = [_SpanSearch(span, run, runs_back, self._recall) for span in spans]
+        found = [
+            _SpanSearch(span, run, runs_back, self._recall, own=own, continues=continues)
+            for span in spans
+        ]
         searches: list[Search] = []
         for each in found:
             searches += each.searches
-        self._placer.find(searches, from_start=from_start, **options)
+        self._placer.find(searches, **options)
         return found
 
     def look_up(
-        self, spans: Sequence[PageSpan], within: float | None = None, *, from_start: bool = False
+        self, spans: Sequence[PageSpan], within: float | None = None
     ) -> tuple[list[bytes], list[Any]]:
         """Returns the keys and their outcomes. A missing value keeps the key that it had last."""
-        found = self._find(spans, from_start=from_start, prefetch=True, within=within)
+        continues = bool(spans and spans[0].ahead and spans[0].ahead[-1] == self._last_hit)
+        found = self._find(spans, continues=continues, prefetch=True, within=within)
         pieces: list[PieceName] = []
         keys: list[bytes] = []
         outcomes: list[Any] = []
@@ -138,6 +154,7 @@ class PageLocator:
             outcomes += search.outcomes()
             if known := span.pages[: search.seen_pages()] or span.ahead:
                 self.offers.note_returned(known[-1])
+        self._last_hit = spans[0].pages[-1] if outcomes and outcomes[-1] is True else ""
         seen = []
         for key, outcome, last in zip(keys, outcomes, self._recall(pieces), strict=True):
             if last and outcome is not True:
@@ -148,8 +165,8 @@ class PageLocator:
         return [each.key for each in seen], outcomes
 
     def touch(self, span: PageSpan) -> None:
-        """Marks pages and their entries as used."""
-        self._find([span], prefetch=True)
+        """Marks the first pages of a sequence as used, which the engine has itself."""
+        self._find([span._replace(has_gaps=False)], own=len(span.pages), prefetch=True)
 
     def keys_to_load(self, span: PageSpan) -> list[bytes]:
         """Prefers what a lookup has found. SGLang may leave out the first pages of a hit without
@@ -203,7 +220,7 @@ class PageLocator:
         missing ones, so that the nodes see the gap."""
         keys = [last.key for last in self._recall(span.piece_names()) if last and last.is_there]
         if len(keys) < len(span.pages) * len(span.pieces):
-            (found,) = self._find([span])
+            (found,) = self._find([span._replace(has_gaps=not needs_all)])
             pairs = zip(found.keys(self._placer), found.outcomes(), strict=True)
             keys = [key for key, outcome in pairs if needs_all or outcome is True]
         by_tag: dict[bytes, list[bytes]] = {}

@@ -260,20 +260,20 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         pool = pools.get(KV)
         if pool is None or not pages:
             return len(pages) if self._counts_only else 0
-        span = pool.span(pages, ahead)
+        span = pool.span(pages, ahead)._replace(has_gaps=False)
         with deferred_loads() as on_disk:
-            found = hits.leading(self._exists([span], from_start=True)) // len(pool.keys)
+            found = hits.leading(self._exists([span])) // len(pool.keys)
         self._prefetch(span, range(found), on_disk)
         if ahead and found < len(pages):  # its last question; SGLang asks for no page that it has
             self._touch_soon(pool.span(ahead, ()))
         return found
 
-    def _exists(self, spans: Sequence[PageSpan], *, from_start: bool) -> list[bool]:
+    def _exists(self, spans: Sequence[PageSpan]) -> list[bool]:
         # SGLang repeats the lookup of a waiting request that has missed, and names no request.
         # So its last page stands for it, until that page is found or computed.
         request = spans[0].pages[-1] if spans and spans[0].pages else None
         if self._by_host():
-            look_up = partial(self._locator.look_up, spans, from_start=from_start)
+            look_up = partial(self._locator.look_up, spans)
             number = sum(len(span.pages) * len(span.pieces) for span in spans)
             there = [o is True for o in self._cache.exists_by(look_up, number, request)]
         else:
@@ -332,9 +332,10 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         asked = [w.name for w in wanted if w.name in pools]
         if KV in pools:
             asked.insert(0, KV)
-        spans = [pools[name].span(pages, ahead) for name in asked]
+        windows = {w.name for w in wanted if w.policy != hits.ALL_PAGES}
+        spans = [pools[n].span(pages, ahead)._replace(has_gaps=n in windows) for n in asked]
         with deferred_loads() as on_disk:
-            there = self._exists(spans, from_start=all(w.policy == hits.ALL_PAGES for w in wanted))
+            there = self._exists(spans)
         rows, end = {}, 0
         for name, span in zip(asked, spans, strict=True):
             begin, end = end, end + len(pages) * len(span.pieces)

@@ -46,8 +46,11 @@ class RequestBlocks:
         for group in groups:
             chain, known = self._keys.chain(group, hashes), self._known[group.number]
             own = own_tokens // self._layers.name_tokens(group)
-            searches.append(Search(chain, range(len(chain.names)), known, own))
-        self._placer.find(searches, from_start=groups[0].kind is LayerKind.FULL, **options)
+            blocks, is_full = range(len(chain.names)), group.kind is LayerKind.FULL
+            # Only a few of the names that are finer than a block have a value.
+            has_gaps = not is_full or self._layers.name_tokens(group) < group.block_tokens
+            searches.append(Search(chain, blocks, known, own, has_gaps=has_gaps))
+        self._placer.find(searches, **options)
         return [search.into.there(search.blocks) for search in searches]
 
     def needing_no_save(self, there: Presence) -> Presence:
