@@ -35,7 +35,7 @@ ORDER_WITHIN = {
         < loaded_files < loaders | weights
     """,
     "adapters.hints": "hints < retention",
-    "adapters.nodes": "hosts | node_choice < survey",
+    "adapters.nodes": "hosts | neighbours | node_choice < survey",
     "adapters.placement": """
         directory | offers | relay_buffers < chains < homes < probes | relay < finding | recent
         < placer

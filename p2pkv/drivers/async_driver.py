@@ -14,6 +14,7 @@ import zmq
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
 from p2pkv.config import ClientConfig
+from p2pkv.drivers import surplus
 from p2pkv.drivers.calls import CLOSED, Call, Countdown, Timeouts, outcomes
 from p2pkv.drivers.channel import Channel, Shared
 from p2pkv.drivers.direct import Direct, Outcome
@@ -102,6 +103,7 @@ class AsyncDriver:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._channel = Channel(self._shared, None, self._threads)
         self._deadlines = _Deadlines()
+        self._trimming: asyncio.TimerHandle | None = None
         self._thread = self._time_slice_ends_ns = self._queued = self._drain_ends_ns = 0
         self.direct = Direct(config, router, published, self._shared.abandoned, self._call)
 
@@ -124,7 +126,17 @@ class AsyncDriver:
             self._loop, self._thread = loop, threading.get_ident()
             self._finding, self._time_slice_ends_ns, self._deadlines = None, 0, _Deadlines()
             self._renew_channel()
+            if self._shared.member is None:
+                self._trim(loop)
         return loop
+
+    def _trim(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Closes a client's idle connections, now and from time to time."""
+        if loop is self._loop and os.getpid() == self._shared.pid:
+            self._channel.trim(*surplus.surplus(self._channel.uses(monotonic()), None))
+            if self._trimming is not None:
+                self._trimming.cancel()
+            self._trimming = loop.call_later(surplus.IDLE_NS / SECOND_NS, self._trim, loop)
 
     def _renew_channel(self) -> None:
         self._channel.close()
@@ -346,6 +358,8 @@ class AsyncDriver:
         self._shared.published.close()
         if self._finding is not None:
             self._finding.cancel()
+        if self._trimming is not None:
+            self._trimming.cancel()
         return True
 
     def _let_go(self, wait: bool) -> None:

@@ -19,11 +19,13 @@ from p2pkv.drivers.direct import Direct, Outcome
 from p2pkv.drivers.pool import Checkout, Pool
 from p2pkv.drivers.reactor import Reactor
 from p2pkv.drivers.shared_index import Published
+from p2pkv.drivers.surplus import LINK_DESCRIPTORS, surplus
 from p2pkv.drivers.upkeep import Upkeep
 from p2pkv.errors import ClosedClient, P2PKVError
 from p2pkv.host import descriptors
 from p2pkv.host.finalizers import aside
 from p2pkv.operations.abandoned_writes import in_order
+from p2pkv.operations.hits_only import BYPASSED
 from p2pkv.operations.routing import Router
 from p2pkv.placement import discovery
 from p2pkv.protocol.requests import (
@@ -40,8 +42,8 @@ from p2pkv.transport.rdma.routes import Route
 
 T = TypeVar("T")
 
-LINK_DESCRIPTORS = 4
-"""A control link takes this many descriptors. A data connection takes one."""
+CONNECTING_MAX_NS = 400 * MILLISECOND_NS
+"""An engine's read gets at most this much time beyond its deadline for making connections."""
 NODES_ASSUMED = 16
 """The descriptors of a channel are estimated for this many nodes until the ring is known."""
 UNUSED_S = 30.0
@@ -55,14 +57,11 @@ class BlockingChannel(Channel):
         self._reactor = Reactor()
         self._connections: WeakSet[DataConnection] = WeakSet()
         """All data connections, including the lost ones whose last steps have not run."""
-        self.maps_memory = False
-        """True once the channel has mapped the memory of a node."""
         super().__init__(shared, self._reactor)
 
     def connection_changed(self, to: Peer, connection: DataConnection | None) -> None:
         if connection is not None:
             self._connections.add(connection)
-            self.maps_memory |= bool(connection.transfers.address)
         super().connection_changed(to, connection)
 
     @property
@@ -85,7 +84,8 @@ class BlockingChannel(Channel):
 
     def exchange(self, exchange: Exchange) -> list[Answer]:
         """Send all requests, and wait for the answers."""
-        requests, timeouts = exchange.requests, Timeouts(exchange, monotonic())
+        began = monotonic()
+        requests, timeouts = exchange.requests, Timeouts(exchange, began)
         poll, countdown = self._reactor.turn, Countdown(len(requests))
         times = timeouts.first_ns, exchange.deadline_ns
         calls = [Call(request, countdown.count, *times) for request in requests]
@@ -93,6 +93,7 @@ class BlockingChannel(Channel):
             # Notice closed connections first: a write sent on one would have an unknown outcome.
             poll()
         self.submit(calls)
+        submitted = monotonic()
         while countdown.left:
             look_ns = self.next_look(timeouts)
             poll(look_ns)
@@ -100,9 +101,22 @@ class BlockingChannel(Channel):
                 poll(look_ns)
             if countdown.left:
                 self._catch_up(exchange.deadline_ns)
+                if BYPASSED.get() is not None:
+                    spent_ns = self._connecting_ns(calls, began, submitted)
+                    timeouts.postpone(exchange.deadline_ns + min(spent_ns, CONNECTING_MAX_NS))
                 self.look(calls, timeouts)
         self.compare(calls, exchange.hedge)
         return outcomes(calls)
+
+    def _connecting_ns(self, calls: list[Call], began: int, submitted: int) -> int:
+        """Returns the time that went into connecting for the calls that still wait.
+
+        An engine's timeout is meant for one round trip, and a new connection takes several. Only
+        completed steps count, so a node that stands still gains no time.
+        """
+        waiting = {call.request.to for call in calls if not call.ended} & self.peers.keys()
+        last = max((self.peers[to].connecting_ns for to in waiting), default=0)
+        return max(last, submitted) - began if last > began else 0
 
     def _catch_up(self, deadline_ns: int) -> None:
         """Takes the answers that came while this thread moved values by RDMA, so that their nodes
@@ -186,7 +200,9 @@ class SocketDriver:
         channels may still open count as taken.
         """
         table = self._shared.router.table
-        each = (LINK_DESCRIPTORS + 1) * (len(table.members) if table else NODES_ASSUMED)
+        nodes = len(table.members) if table else NODES_ASSUMED
+        kept = self._shared.router.neighbourhood.descriptors_max
+        each = (LINK_DESCRIPTORS + 1) * min(nodes, kept or nodes)
         if descriptors.can_spare(each + sum(max(0, each - c.descriptors) for c in channels)):
             return ""
         return (
@@ -226,11 +242,32 @@ class SocketDriver:
             if self._table is not self._shared.router.table:
                 self._table = self._shared.router.table
                 self._tell_idle_channels()
-            if not self._upkeep.started and (channel.maps_memory or self._channels.count > 1):
+            if sound and channel.has_connected:
+                channel.has_connected = False
                 self._upkeep.start()
+                if self._shared.router.neighbourhood.descriptors_max is not None:
+                    self._trim()
+
+    def _trim(self) -> None:
+        """Closes the surplus connections of the channels that are not in a call."""
+        channels, now = self._channels, monotonic()
+        uses = {peer: use for each in channels.things for peer, use in each.uses(now).items()}
+        closed, unlinked = surplus(uses, self._shared.router.neighbourhood.descriptors_max)
+        chosen = closed | unlinked
+        for checkout in channels.idle[:]:
+            channel = checkout.thing
+            if chosen.isdisjoint(channel.peers.copy().values()):
+                continue
+            if channels.take_if_idle(checkout):
+                try:
+                    channel.trim(closed, unlinked)
+                except BaseException:
+                    channels.discard(checkout)
+                    raise
+                channels.put_back(checkout)
 
     def _give_back(self) -> None:
-        """Unmaps the memory of nodes that have ended, and closes the channels that nobody uses."""
+        """Unmaps the memory of nodes that have ended, and closes what nobody uses."""
         channels, now = self._channels, monotonic()
         for checkout in channels.idle[:]:
             if checkout.thing.hung_up() and channels.take_if_idle(checkout):
@@ -241,6 +278,9 @@ class SocketDriver:
         if now - self._swept_ns >= UNUSED_S * SECOND_NS:
             self._swept_ns = now
             channels.close_unused()
+            self._trim()
+        elif self._shared.router.neighbourhood.descriptors_max is not None:
+            self._trim()
 
     def _tell_idle_channels(self) -> None:
         """Make the idle channels end their sessions with nodes that have left the ring. A channel

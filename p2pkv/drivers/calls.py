@@ -6,6 +6,8 @@ from asyncio import Future
 from collections.abc import Callable, Generator, Mapping
 from typing import Any, TypeVar
 
+from msgspec.structs import replace
+
 from p2pkv.errors import P2PKVError
 from p2pkv.operations.hedging import ResponseProgress
 from p2pkv.protocol.requests import Answer, Exchange, Lost, Peer, Request
@@ -107,6 +109,10 @@ class Timeouts:
         self._began_ns = now
         self.first_ns = self._next_ns = exchange.given_up_ns(now)
         """The time at which a peer that is silent from the start is given up."""
+
+    def postpone(self, deadline_ns: int) -> None:
+        """Gives the exchange another deadline. ``expired`` is to be asked next."""
+        self.exchange = replace(self.exchange, deadline_ns=deadline_ns)
 
     def next_look(self, now: int) -> int:
         """Returns when ``expired`` is to be asked next."""

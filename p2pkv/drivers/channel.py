@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from asyncio import AbstractEventLoop
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Container, Iterable, Sequence
 from concurrent.futures import Executor
 from contextlib import suppress
 from typing import Any
@@ -24,6 +24,7 @@ from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.drivers.direct import GET, NativeRoutes, Outcome, native_call
 from p2pkv.drivers.peer import NodePeer
 from p2pkv.drivers.shared_index import Published
+from p2pkv.drivers.surplus import PeerUse
 from p2pkv.drivers.transfers import SharedTransfers
 from p2pkv.drivers.upkeep import UPKEEP_S
 from p2pkv.errors import ConfigError, ForkedClient, TooManyOpenFiles, Unreachable
@@ -130,6 +131,8 @@ class Channel:
         self.rdma = shared.rdma
         self._hedging = shared.router.hedging
         self._hedges = False
+        self.has_connected = False
+        """True if the channel may have opened a connection since the driver last reset this."""
         self._overdue: set[Peer] = set()
         self._ending: set[Peer] = set()
         """The nodes of this host whose connection is lost, and whose index is checked again soon.
@@ -249,7 +252,7 @@ class Channel:
         """Opens the link to the call's peer, or answers the call with the reason why that
         failed.
         """
-        to = call.request.to
+        to, self.has_connected = call.request.to, True
         try:
             peer = self.peers.get(to) or self._new_peer(to, {c.request.to for c in calls})
             peer.open()
@@ -286,6 +289,20 @@ class Channel:
         for other in self.peers.keys() - needed:
             if (table is None or other not in table.endpoints) and self.peers[other].idle:
                 self.peers.pop(other).close()
+
+    def uses(self, now: int) -> dict[NodePeer, PeerUse]:
+        """Returns what is open to each peer. Any thread may ask."""
+        return {peer: peer.use(now) for peer in self.peers.copy().values()}
+
+    def trim(self, closed: Container[NodePeer], unlinked: Container[NodePeer]) -> None:
+        """Closes what ``surplus`` has chosen, except where a request is under way."""
+        for to, peer in list(self.peers.items()):
+            # Between two calls of a blocking client, only unwanted answers can be outstanding.
+            if peer in closed and (self.blocking or peer.idle):
+                peer.close()
+                del self.peers[to]
+            elif peer in unlinked and peer.idle:
+                peer.close_link()
 
     def _follow_ring(self) -> None:
         self._table, self._routes = self.router.table, None

@@ -29,7 +29,7 @@ from p2pkv.protocol.wire import Fault, Kind
 from p2pkv.transport import tls
 from p2pkv.transport.client_connection import ClientConnection
 from p2pkv.transport.connection import OutgoingMessage, Stream
-from p2pkv.transport.stream import Closed, open_data, receive_some
+from p2pkv.transport.stream import Closed, moved_ago_ns, open_data, receive_some
 from p2pkv.transport.zeromq import ClientSession
 
 CONNECT_TIMEOUT_S = 1.0
@@ -187,6 +187,14 @@ class DataConnection(Stream):
             if delivered >= call.queued_until:
                 call.queued_until = call.delivered = None
         return max(self.heard_ns, self._worked_ns, call.moved_ns)
+
+    @property
+    def idle_ns(self) -> int | None:
+        """Returns how long ago bytes last arrived, also for a native call. Any thread may ask.
+
+        The result is None if the kernel does not tell, as for a Unix socket.
+        """
+        return moved_ago_ns(self._fd)
 
     @property
     def hung_up(self) -> bool:

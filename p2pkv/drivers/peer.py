@@ -19,6 +19,7 @@ from p2pkv.config import ClientConfig
 from p2pkv.drivers.calls import CLOSED, LATE, Call
 from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.drivers.rdma_transfers import RdmaTransfers
+from p2pkv.drivers.surplus import PeerUse
 from p2pkv.drivers.transfers import SharedTransfers, Transfers
 from p2pkv.errors import ConfigError, DeviceError, P2PKVError, ProtocolError, TooManyOpenFiles
 from p2pkv.host.interrupts import raise_if_interrupt
@@ -76,7 +77,25 @@ class NodePeer:
         self._closed = self._attaching = self._sending = False
         self._cancel: Call | None = None
         """The last CANCEL that was sent."""
+        self.connecting_ns = monotonic()
+        """When connecting began, or when the node last completed a step of it."""
         self._watch()
+
+    def use(self, now: int) -> PeerUse:
+        """Returns what is open, and for how long it was unused. Any thread may ask.
+
+        Shared memory always counts as in use, since reads of its index leave no trace.
+        """
+        connection, has_link = self.connection, not self.link.closed
+        idle_ns = now - max(self.link.heard_ns, self.connecting_ns)
+        has_blocks = self.router.neighbourhood.has_blocks(self._to, now)
+        if connection is None or not connection.ready:
+            return PeerUse(idle_ns, has_link, False, has_blocks)
+        if connection.transfers.address:
+            return PeerUse(0, has_link, True, is_exempt=True)
+        if (data_ns := connection.idle_ns) is None:
+            data_ns = now - connection.heard_ns
+        return PeerUse(min(idle_ns, data_ns), has_link, True, has_blocks)
 
     @property
     def idle(self) -> bool:
@@ -248,7 +267,9 @@ class NodePeer:
             self._watch()
 
     def _take(self, id: int, reply: Reply) -> None:
-        if reply.kind == Kind.ERROR:
+        if reply.kind == Kind.WELCOME:
+            self.connecting_ns = monotonic()
+        elif reply.kind == Kind.ERROR:
             if reply.body.fault == wire.Fault.NO_SESSION and self._renewed(id):
                 return
             if id == 0 and self._is_replaced(reply.body):
@@ -352,7 +373,7 @@ class NodePeer:
             self._no_data_before = monotonic() + NO_DATA_NS
 
     def connection_ready(self) -> None:
-        self._no_data_before = 0
+        self._no_data_before, self.connecting_ns = 0, monotonic()
         self._home.connection_changed(self._to, self.connection)
 
     def connection_freed(self) -> None:
@@ -438,8 +459,16 @@ class NodePeer:
                 self.connection.give_up(call)
         self._send_backlog()
 
+    def close_link(self) -> None:
+        """Closes the control link of an idle peer. The session goes on over the data connection."""
+        self._lose_link(CLOSED)
+
     def close(self) -> None:
         self._closed = True
+        welcome = self.link.welcome
+        takes_bye = self.link.closed and welcome and welcome.abilities.hosts and self.idle
+        if takes_bye and self.connection is not None and not self.connection.native.busy:
+            self.connection.tell(Kind.BYE, wire.Empty())
         if self.connection is not None:  # This tells the node that its memory is no longer used.
             self.connection.lose(CLOSED.reason)
         self._unwatch()

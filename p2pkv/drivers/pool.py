@@ -81,6 +81,11 @@ class Pool(Generic[T]):
         """Returns the number of objects, idle or in use."""
         return len(self._made)
 
+    @property
+    def things(self) -> list[T]:
+        """Returns all objects, idle or in use."""
+        return list(self._made.copy().values())
+
     def take(self, timeout_s: float) -> Checkout[T]:
         """Checks out an object, waiting if need be. Raises ClosedClient or DeadlineExceeded."""
         if not self.lost:
@@ -93,6 +98,12 @@ class Pool(Generic[T]):
     def give(self, checkout: Checkout[T]) -> None:
         checkout.used = True
         self.idle.append(checkout)
+        if self.waiting or self.closed:
+            self._attend()
+
+    def put_back(self, checkout: Checkout[T]) -> None:
+        """Works like ``give``, for an object that was checked out only to be tidied."""
+        self.idle.insert(len(self.idle) if checkout.used else 0, checkout)
         if self.waiting or self.closed:
             self._attend()
 

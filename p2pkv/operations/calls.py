@@ -56,6 +56,7 @@ from p2pkv.operations.batches import (
 from p2pkv.operations.corrupt_values import recheck
 from p2pkv.operations.deferred_loads import LEFT_ON_DISK
 from p2pkv.operations.near_cache import NearCache
+from p2pkv.operations.node_reports import stats_of
 from p2pkv.operations.obstacles import name_obstacles
 from p2pkv.operations.outcomes import all_of, name_of, only, refusal
 from p2pkv.operations.prefixes import Locator, Prefix
@@ -96,7 +97,9 @@ class Operations:
         self.clock = clock
         self.random = random
         self.copy = copy
-        self._reports_failed = 0
+        self._reports_to: Member | None = None
+        """The node that has taken the last usage report."""
+        self._report_failed_at: Member | None = None
         self._locator = Locator()
         self.router = router or Router()
         self.memory = self.router.memory
@@ -614,11 +617,7 @@ class Operations:
 
         Raises InvalidArgument if a named node is not up.
         """
-        had_ring = self.router.table is not None
-        yield from ctx.table()
-        if had_ring:  # A new client must not spend its time on asking absent nodes for the ring.
-            yield from ctx.refresh()
-        table = yield from ctx.table()
+        table = yield from ctx.newest_table()
         chosen = [m for m in table.reachable() if not nodes or str(m.node) in nodes]
         down = set(nodes).difference(str(m.node) for m in chosen)
         if down:
@@ -667,19 +666,22 @@ class Operations:
     def report_usage(self, usage: wire.Usage, timeout: float | None = None) -> Operation[bool]:
         """Sends a usage report to one node, and returns whether it may have been counted.
 
-        After a failure, the next report goes to another node.
+        That is a node of this host, if one is known. After a failure, the next report goes to
+        another node.
         """
         usage, table = checked_usage(usage), self.router.table
         if table is None or not (members := table.reachable()):
             return False
-        choice = (
-            ring.bucket_of(usage.fingerprint.encode(), table.bucket_count) + self._reports_failed
-        )
-        request = Request(table.endpoints[members[choice % len(members)]][0], Kind.USAGE, usage)
-        (answer,) = yield Exchange([request], self.context(timeout).deadline)
+        ctx, own = self.context(timeout), self.router.neighbourhood.own
+        members = [m for m in members if m != self._report_failed_at] or members
+        members = [m for m in members if m.node in own] or members
+        to = next((m for m in members if m == self._reports_to), ctx.random.choice(members))
+        request = Request(table.endpoints[to][0], Kind.USAGE, usage)
+        (answer,) = yield Exchange([request], ctx.deadline)
         if isinstance(answer, Reply) and answer.kind == Kind.PONG:
+            self._reports_to, self._report_failed_at = to, None
             return True
-        self._reports_failed += 1
+        self._reports_to, self._report_failed_at = None, to
         return isinstance(answer, Lost) and request.sent and not answer.unconnected
 
     def stats(
@@ -688,12 +690,7 @@ class Operations:
         """Returns the statistics of each node that answers, by ``node@boot``."""
         ctx, wanted = self.context(timeout), {nodes} if isinstance(nodes, str) else set(nodes)
         members = [m for m in (yield from self._chosen(ctx, ())) if not wanted or m.node in wanted]
-        answers = yield from ctx.exchange([Request(m, Kind.STATS, wire.Empty()) for m in members])
-        return {
-            str(m): a.body
-            for m, a in zip(members, answers, strict=True)
-            if isinstance(a, Reply) and a.kind == Kind.NODE_STATS
-        }
+        return (yield from stats_of(ctx, members))
 
 
 def _raise_if_denied(answers: Iterable[Answer], what: str) -> None:

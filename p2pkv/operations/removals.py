@@ -6,6 +6,7 @@ about who asks. A hash is only a reason to look: the key may have left one copy,
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -31,6 +32,8 @@ class RemovalCursor:
 
     ring: tuple[str, int] | None = None
     positions: dict[Member, int] = field(default_factory=dict)
+    buckets: Collection[int] | None = None
+    """Only the nodes that hold these buckets are asked. None stands for all nodes."""
 
     def advance(self, member: Member, answer: Answer) -> list[int] | None:
         """What left this node; None: a gap begins or ends here."""
@@ -43,7 +46,13 @@ class RemovalCursor:
 def follow(ctx: CallContext, cursor: RemovalCursor) -> Operation[RemovedKeys]:
     """What has left since the last call with this cursor."""
     table = yield from ctx.table()
-    members = list(table.reachable())
+    members = table.reachable()
+    if cursor.buckets is not None:
+        buckets = [bucket for bucket in cursor.buckets if bucket < table.bucket_count]
+        holders = set(map(table.owner, buckets))
+        if table.backups:
+            holders.update(table.members[i] for bucket in buckets for i in table.backups[bucket])
+        members = [member for member in members if member in holders]
     most = ctx.limits.head_bytes_max // 16  # a hash takes 9 bytes
     requests = [
         Request(table.endpoints[m][0], Kind.REMOVALS, wire.Removals(cursor.positions.get(m), most))
@@ -52,13 +61,14 @@ def follow(ctx: CallContext, cursor: RemovalCursor) -> Operation[RemovedKeys]:
     silence_ns = (ctx.deadline - ctx.clock()) // 2
     answers: list[Answer] = yield Exchange(requests, ctx.deadline, None, silence_ns)
     revisions = [answer.revision for answer in answers if isinstance(answer, Reply)]
-    if not revisions or max(revisions) > table.revision:
+    wants_any = cursor.buckets is None or bool(cursor.buckets)
+    if wants_any and (not revisions or max(revisions) > table.revision):
         yield from ctx.refresh(
             {m: isinstance(answer, Reply) for m, answer in zip(members, answers, strict=True)}
         )
     told = list(map(cursor.advance, members, answers))
     before, cursor.ring = cursor.ring, (table.cluster_id, table.revision)
-    cursor.positions = {m: at for m, at in cursor.positions.items() if m in table.endpoints}
+    cursor.positions = {m: cursor.positions[m] for m in members if m in cursor.positions}
     hashes = [one for some in told for one in some or ()]
     return RemovedKeys(hashes, before != cursor.ring or None in told)
 

@@ -27,6 +27,7 @@ from p2pkv.operations.backoff import (
 from p2pkv.operations.hedging import Hedging, which_copies
 from p2pkv.operations.hot_keys import HotKeys
 from p2pkv.operations.near_cache import NearCache
+from p2pkv.operations.neighbourhood import Neighbourhood
 from p2pkv.operations.node_health import Absence, Absences, Usual
 from p2pkv.operations.outcomes import DEADLINE, PASSING_FAULTS, gave_up, out_of_reach, refusal
 from p2pkv.operations.registered_memory import RegisteredMemory
@@ -268,6 +269,7 @@ class Router:
         """The pools in which the client's calls may name memory by address."""
         self.near = near
         self.hedging = Hedging()
+        self.neighbourhood = Neighbourhood()
         self.revision_heard = 0
         """The highest revision of the ring that any answer has carried."""
         self.published: Reads | None = None
@@ -623,16 +625,36 @@ class CallContext:
         Those that did come first, since a node that refused knows a newer ring. Silent ones come
         last.
         """
-        table = self.router.table
-        peers: list[Peer] = list(table.reachable()) if table else []
-        self.random.shuffle(peers)
-        peers.sort(key=lambda peer: peer != self.router.heard)
-        peers.sort(key=lambda peer: -asked[peer] if peer in asked else -0.5)
-        peers.sort(key=self._failures)
+        router, table = self.router, self.router.table
+        # With backups, a failover may come at any moment, and end the wait.
+        is_current = table and not table.backups and router.revision_heard <= table.revision
+        if is_current and router.neighbourhood.ring_can_wait(asked, self.clock()):
+            router.silent = router.silent.difference(asked)
+            return False
+        peers = self.best_first(table.reachable() if table else (), asked)
         failed = yield from self._ask_for_routes(peers[:ROUTES_PEERS_MAX])
         if failed is not None and not self.expired():
             yield from self._search()
-        return self.router.table is not table
+        elif failed is None and router.table is table:
+            router.neighbourhood.note_same_ring((p for p in asked if not asked[p]), self.clock())
+        return router.table is not table
+
+    def best_first(self, among: Iterable[Peer], asked: Mapping[Peer, bool] = NOBODY) -> list[Peer]:
+        """Returns the peers in the order in which they are asked what any node can tell."""
+        peers, followed = list(among), self.router.neighbourhood.followed
+        self.random.shuffle(peers)
+        peers.sort(key=lambda peer: (peer != self.router.heard, peer not in followed))
+        peers.sort(key=lambda peer: -asked[peer] if peer in asked else -0.5)
+        peers.sort(key=self._failures)
+        return peers
+
+    def newest_table(self) -> Operation[RoutingTable]:
+        """Works like ``table``, but asks for the ring even if nothing suggests a change."""
+        had_ring = self.router.table is not None
+        yield from self.table()
+        if had_ring:  # A new client must not spend its time on asking absent nodes for the ring.
+            yield from self.refresh()
+        return (yield from self.table())
 
     def _failures(self, peer: Peer) -> tuple[int, int]:
         return self.router.failures.get(self.router.endpoint(peer) or "", (0, 0))

@@ -70,7 +70,9 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     data: tuple[str, ...] = ()
     replication: tuple[str, ...] = ()
     """The endpoints at which the node takes the control messages of replicas."""
-    public_key: str = ""
+    kernel: str = msgspec.field(default="", name="public_key")
+    """The node's ``Abilities.host`` as text. It is stored in a field that release 0.5 leaves empty,
+    because that release refuses a record with a new one."""
     weight: Annotated[float, Limit(ge=0, le=1e9)] = 1.0
     host: str = ""
     zone: str = ""

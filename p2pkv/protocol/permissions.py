@@ -84,6 +84,7 @@ RULES: Final[dict[int, Rule]] = {
     Kind.BYE: Rule(Who.READERS),
     Kind.PING: Rule(Who.READERS),
     Kind.ROUTES: Rule(Who.READERS),
+    Kind.HOSTS: Rule(Who.READERS),
     Kind.CANCEL: Rule(Who.READERS),
     # Reads. A token is valid only in its own session.
     Kind.GET: Rule(Who.READERS, _keys, lambda body: body.locate and not body.hold),
@@ -148,6 +149,7 @@ RULES: Final[dict[int, Rule]] = {
         (
             Kind.ERROR,
             Kind.WELCOME,
+            Kind.HOST_LIST,
             Kind.PONG,
             Kind.VALUES,
             Kind.STATUSES,

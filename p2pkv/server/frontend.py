@@ -43,6 +43,7 @@ def abilities_of(config: NodeConfig, *, has_rdma: bool, has_dormant: bool) -> wi
         host=msgspec.UNSET if host is None else host,
         clock_offset_ns=msgspec.UNSET if offset_ns is None else offset_ns,
         hints=1,
+        hosts=1,
         uses=1,
         disk=int(bool(config.disk_path)),
         hot=int(config.hot_copies),
@@ -79,12 +80,27 @@ class Frontend:
 
     @property
     def handlers(self) -> Mapping[Kind, Handler]:
-        """The handlers by which clients fetch the ring, and cancel writes that they gave up on."""
-        return {Kind.ROUTES: self._on_routes, Kind.CANCEL: self._on_cancel}
+        """The handlers of the requests about the ring and about a client's own sessions."""
+        return {
+            Kind.ROUTES: self._on_routes,
+            Kind.HOSTS: self._on_hosts,
+            Kind.CANCEL: self._on_cancel,
+            Kind.BYE: self._on_bye,
+        }
+
+    def _on_bye(self, session: Session, body: wire.Empty, frames: Any, now: int) -> Response:
+        """Ends the session of a client that has kept only its data connection."""
+        self._sessions.end(session)
+        return Kind.PONG, wire.Empty(), ()
+
+    def _on_hosts(self, session: Session, body: wire.Hosts, frames: Any, now: int) -> Response:
+        records = map(self._cluster_view.address_of, body.members)
+        hosts = [wire.NodeHost(r.host, r.zone, r.kernel) if r else wire.NodeHost() for r in records]
+        return Kind.HOST_LIST, wire.HostList(hosts), ()
 
     def _on_routes(self, session: Session, body: wire.Routes, frames: Any, now: int) -> Response:
         table = self._cluster_view.table()
-        if body.revision > table.revision:
+        if body.revision and body.revision >= table.revision:
             table = wire.Table(table.cluster_id, table.revision, table.bucket_count, [], [], [], [])
         return Kind.TABLE, table, ()
 

@@ -19,6 +19,7 @@ from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
 from p2pkv.transport.datagrams import GossipSocket
 from p2pkv.transport.guard import AccessGuard
+from p2pkv.transport.shared_memory import host_id
 from p2pkv.transport.zeromq import endpoint_of, new_context
 from p2pkv.transport.zmtp import ServerSocket
 from p2pkv.types import BootId, Member
@@ -115,6 +116,7 @@ class Listeners:
             replication=(self.control_messages_endpoint,),
             weight=config.weight,
             host=config.host,
+            kernel=str(host_id() or ""),
             zone=config.zone,
             capacity_bytes=config.memory_limit_bytes,
         )

@@ -31,7 +31,7 @@ NAME, SECRET = b"name-of-a-block", b"secret value" * 1000
 SESSIONS_MAX = 64
 MEMORY_BYTES = 16 << 20
 
-ABOUT_NO_KEY = {Kind.HELLO, Kind.BYE, Kind.PING, Kind.ROUTES}
+ABOUT_NO_KEY = {Kind.HELLO, Kind.BYE, Kind.PING, Kind.ROUTES, Kind.HOSTS}
 ABOUT_NO_KEY |= {Kind.STATS, Kind.USAGE, Kind.REMOVALS, Kind.HOLDERS}
 BY_TOKEN = {Kind.READ, Kind.RELEASE}
 BY_ALLOCATION = {Kind.WRITE, Kind.COMMIT, Kind.ABORT}

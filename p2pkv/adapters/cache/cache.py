@@ -20,7 +20,7 @@ from itertools import compress
 from types import TracebackType
 from typing import Any, Self
 
-from p2pkv import clock
+from p2pkv import clock, ring
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache.backlog import BacklogLimits
 from p2pkv.adapters.cache.breaker import BreakerPolicy
@@ -47,6 +47,7 @@ from p2pkv.errors import DeadlineExceeded, InvalidArgument, OutOfRange, P2PKVErr
 from p2pkv.host.finalizers import aside, watch
 from p2pkv.operations.arguments import OFFSET_MAX, Key
 from p2pkv.operations.deferred_loads import deferred_loads
+from p2pkv.operations.neighbourhood import NEIGHBOURS
 from p2pkv.protocol.wire import COST_US_MAX
 
 log = logs.logger(__name__)
@@ -58,6 +59,8 @@ LOOKUP_KEYS_MAX = 4096
 All keys of a long prompt on several ranks take healthy nodes longer than that, which would open
 their breakers.
 """
+SAMPLED_KEYS_MAX = 512
+"""This many keys of a call are enough to tell which nodes it uses."""
 
 Done = Callable[[list[Any]], None]
 """A callback that gets the outcome of each key, on a thread of the cache."""
@@ -139,6 +142,8 @@ class Cache:
         """One thread offers prompts to disks, so that each verdict knows of the one before."""
 
         self._owned = owned
+        if owned and write_once:
+            client.router.neighbourhood.limit()
         self._measures = measures
         self._notices = Notices(log)
         self._misses = MissExplainer(client, config.history_keys_max)
@@ -167,12 +172,11 @@ class Cache:
         After a failure the cluster is probed for, and the log says when it answers.
         """
         try:
-            if not (stats := self.client.stats(timeout=timeout_s)):
+            if not self.survey.connect(timeout_s):
                 raise Unreachable("no node of the cluster answers")
         except TROUBLE as e:
             self._calls.reads.await_cluster(e)
             raise
-        self.survey.take(stats)
 
     def announce(
         self,
@@ -347,6 +351,8 @@ class Cache:
         began: int | None = None,
     ) -> list[Any]:
         began = began or clock.monotonic()
+        if not all(are_local):
+            self._keep_connections(keys)
         outcomes = self._calls.read(keys, call)
         now = clock.monotonic()
         if set(map(type, outcomes)) == {int}:  # The usual load needs no loop over its keys.
@@ -389,6 +395,7 @@ class Cache:
         if skip_present:
             return self._store_missing(keys, values, ttl, options)
         timeout = self.patience(size)
+        self._keep_connections(keys)
         outcomes = self.ask(
             keys,
             lambda i: self.client.batch_put_from(
@@ -524,6 +531,15 @@ class Cache:
         """Works like ``ask``, for a call that only reads."""
         return self._calls.read(keys, call)
 
+    def _keep_connections(self, keys: Sequence[Key], nodes_min: int = 1) -> None:
+        """Exempts the nodes of these blocks from the client's limit, if they are that many."""
+        router, table = self.client.router, self.client.router.table
+        if table and router.neighbourhood.descriptors_max and len(table.members) > nodes_min:
+            sample = self.client._ops.stored_keys(keys[:: len(keys) // SAMPLED_KEYS_MAX + 1])
+            buckets = set(ring.buckets_of(sample, table.bucket_count))
+            if len(nodes := set(filter(None, map(table.owner, buckets)))) >= nodes_min:
+                router.neighbourhood.note_blocks(nodes, clock.monotonic())
+
     def patience(self, size: int) -> float:
         """Returns the timeout in seconds for a transfer of ``size`` bytes."""
         return self.config.transfer_timeout_s + size / self.config.transfer_bytes_per_s_min
@@ -627,6 +643,8 @@ class Cache:
                 part, lambda items: exists(_of(part, items), timeout=timeout, **options)
             )
 
+        if len(keys) > NEIGHBOURS:  # Blocks that are placed by hash need the same nodes each time.
+            self._keep_connections(keys, nodes_min=NEIGHBOURS + 1)
         outcomes = ask(keys[:LOOKUP_KEYS_MAX])
         while (done := len(outcomes)) < len(keys):
             outcomes += ask(keys[done : done + LOOKUP_KEYS_MAX])

@@ -8,8 +8,8 @@ from contextlib import suppress
 from itertools import groupby
 from random import SystemRandom
 
-from p2pkv import clock
-from p2pkv.adapters.events.ledger import Keys, Ledger
+from p2pkv import clock, ring
+from p2pkv.adapters.events.ledger import SWEEP_EVERY_NS, Keys, Ledger
 from p2pkv.client import Client
 from p2pkv.errors import BatchError, P2PKVError
 from p2pkv.operations.removals import RemovalCursor, RemovedKeys
@@ -21,6 +21,9 @@ CHUNK = 1024
 """This many blocks or hashes are handled at once, under the lock that the engine needs too."""
 SWEEP_CHUNKS = 8
 """One ``look`` sweeps this many chunks of blocks."""
+FOLLOWED_NS = 3 * SWEEP_EVERY_NS
+"""A bucket is followed for this long after a block in it was last checked. Each block is checked
+when it is announced, and then by every sweep."""
 
 
 class Watcher:
@@ -33,6 +36,8 @@ class Watcher:
         self._client = client
         self._ledger = Ledger(blocks_max, client.tenant_prefix)
         self._cursor = RemovalCursor()
+        self._checked_ns: dict[int, int] = {}
+        """When a block was last checked, by bucket."""
         self._lock = threading.Lock()
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="p2pkv-watcher", daemon=True)
@@ -73,10 +78,14 @@ class Watcher:
             self._ledger.remove_all()
 
     def look(self) -> None:
-        """Asks the nodes what has left, and checks the unverified blocks.
+        """Asks the nodes that have announced blocks what has left, and checks unverified blocks.
 
         Only one thread may call it.
         """
+        since = clock.monotonic() - FOLLOWED_NS
+        self._checked_ns = {bucket: at for bucket, at in self._checked_ns.items() if at > since}
+        # A node's first answer is a gap, which covers what has left since its blocks were checked.
+        self._cursor.buckets = self._checked_ns.keys()
         with suppress(P2PKVError):  # Without a ring, the next answer counts as a gap.
             hashes, gap = self._client.removals(self._cursor, timeout=TIMEOUT_S)
             for at in range(0, len(hashes) + 1, CHUNK):
@@ -92,7 +101,11 @@ class Watcher:
     def _check(self) -> None:
         with self._lock:
             asked = self._ledger.ask(CHUNK)
-        there = self._exists([key for keys in asked.values() for key in keys])
+        keys = [key for of_block in asked.values() for key in of_block]
+        there = self._exists(keys)
+        if table := self._client.router.table:
+            buckets = ring.buckets_of(self._client._ops.stored_keys(keys), table.bucket_count)
+            self._checked_ns.update(dict.fromkeys(buckets, clock.monotonic()))
         with self._lock:
             self._ledger.answered(there, clock.monotonic())
 

@@ -3,6 +3,9 @@
 The fingerprint is in every key, so blocks of another model, type or layout are never found. That
 alone would be silent: no hits, and nobody knows why. So each engine leaves a record of its
 fingerprint, and says in its log in what those of the same model differ.
+
+A scan for the records asks every node. So in a large cluster each record has a copy, all copies
+share one bucket, and engines read only those. Engines of release 0.5 write no copies.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.notices import REMIND_NS, Notices
 from p2pkv.client import Client
 from p2pkv.errors import ConfigError, P2PKVError, PermissionDenied
+from p2pkv.operations.neighbourhood import NEIGHBOURS
 
 log = logs.logger(__name__)
 
@@ -36,6 +40,8 @@ SETTINGS_RECORDS = "kv-settings/"
 GROUP_RECORDS = "kv-groups/"
 """The prefix of the keys that hold ``blocks_per_group``. A fingerprint's digest and the value
 follow it. The option changes keys but no fingerprint, and engines before 0.6 do not record it."""
+COPIES = "{kv-records}"
+"""The key of a record's copy begins with this hash tag."""
 SHOWN = "/shown"
 """The key of settings that have passed ``shown`` ends in this. Version 0.3 stores its texts without
 the suffix, and would take every digest that it read there for a difference."""
@@ -56,7 +62,8 @@ RECORDS_MAX = 256
 RECORD_BYTES_MAX = 1 << 20
 TIMEOUT_S = 2.0
 RENEW_S = 30.0
-"""A record that was deleted, or lost with its node, is written again within this time."""
+"""A record that was deleted, or lost with its node, is written again within this time. In a large
+cluster the time grows with the number of nodes, since all engines of a model write to the same."""
 
 
 class Announcer:
@@ -93,7 +100,7 @@ class Announcer:
         if wait:
             self._renew()
         else:
-            self.renew_soon()
+            self._due.set()
         if self._thread is None:
             self._thread = threading.Thread(target=self._keep, name="p2pkv-record", daemon=True)
             self._thread.start()
@@ -103,15 +110,25 @@ class Announcer:
         log.info("the weights have changed: the fingerprint is now %s", mine.digest())
         self._updated = True
         self._mine = mine
-        self.renew_soon()
+        self._due.set()
 
     def renew_soon(self) -> None:
-        """Has the record written again soon, since it may have been lost."""
-        self._due.set()
+        """Has the record written again soon, since it may have been lost.
+
+        All engines see a node come back at once, so those of a large cluster wait for their turn.
+        """
+        if self._scale == 1 or not self._compared:
+            self._due.set()
+
+    @property
+    def _scale(self) -> float:
+        """Returns 1 if an engine may ask all nodes, or else by what factor they are too many."""
+        table = self._client.router.table
+        return max(1, len(table.members) / NEIGHBOURS) if table else 1
 
     def _keep(self) -> None:
         while True:
-            self._due.wait(RENEW_S * SystemRandom().uniform(0.5, 1.0))
+            self._due.wait(RENEW_S * self._scale * SystemRandom().uniform(0.5, 1.0))
             self._due.clear()
             if self._closed:
                 return
@@ -123,8 +140,8 @@ class Announcer:
     def _renew(self) -> None:
         """Writes this engine's record, and then compares it with the others. Raises ConfigError.
 
-        Since it writes first, of two engines that start together one sees the other. Reading asks
-        every node, so it is done only after a change. An engine with a read-only key is seen by
+        Since it writes first, of two engines that start together one sees the other. Reading takes
+        scans, so it is done only after a change. An engine with a read-only key is seen by
         nobody, so it goes on comparing until an engine that may write has its fingerprint.
         """
         mine = self._mine
@@ -171,20 +188,25 @@ class Announcer:
 
         With a soft pin the record outlives the blocks, and needs no quota.
         """
-        put = partial(self._client.put, if_absent=True, soft_pin=True, timeout=TIMEOUT_S)
         key, ttl = RECORDS + mine.digest(), UPDATE_TTL_S if self._updated else None
         try:
             if self._settings:
                 settings_key = SETTINGS_RECORDS + _extra(mine, SETTINGS) + SHOWN
-                put(settings_key, msgspec.json.encode(self._settings))
+                self._put(settings_key, msgspec.json.encode(self._settings))
             if (group := self._blocks_per_group) and not self._updated:
-                put(f"{GROUP_RECORDS}{mine.digest()}/{group}", msgspec.json.encode(group))
-            was_missing = put(key, msgspec.json.encode(mine), ttl=ttl) > 0
+                self._put(f"{GROUP_RECORDS}{mine.digest()}/{group}", msgspec.json.encode(group))
+            was_missing = self._put(key, msgspec.json.encode(mine), ttl)
         except PermissionDenied:
             self._may_write = False
             return not self._client.exists(key, timeout=TIMEOUT_S)
         self._may_write = True
         return was_missing
+
+    def _put(self, key: str, value: bytes, ttl: float | None = None) -> bool:
+        """Writes a record, and its copy in a large cluster. Returns True if it was missing."""
+        put = partial(self._client.put, if_absent=True, soft_pin=True, ttl=ttl, timeout=TIMEOUT_S)
+        was_missing = put(key, value) > 0
+        return put(COPIES + key, value) > 0 if self._scale > 1 else was_missing
 
     def _read(self) -> dict[str, Fingerprint]:
         return self._records(RECORDS, Fingerprint, lambda digest: True)
@@ -212,6 +234,7 @@ class Announcer:
         return {**theirs, mine: self._settings}
 
     def _records(self, prefix: str, kind: type[T], wanted: Callable[[str], bool]) -> dict[str, T]:
+        prefix = COPIES + prefix if self._scale > 1 else prefix
         pages = self._client.scan_keys(prefix, page=RECORDS_MAX, timeout=TIMEOUT_S)
         keys = {
             digest: key

@@ -2,7 +2,8 @@
 
 Each ``Cache`` has one ``ThisHost`` and one ``NodeSurvey``, which all placers of its process share.
 
-    survey       asks the nodes for their reports, on a thread of its own, and tells the other two
+    survey       asks the nodes for their reports, on a thread of its own, and tells the others
     hosts        which nodes are on the engine's host
+    neighbours   which nodes of other hosts the survey follows
     node_choice  on which node a run of blocks is saved, by how full and how busy each one is
 """

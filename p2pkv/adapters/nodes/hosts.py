@@ -9,8 +9,8 @@ from operator import and_
 from p2pkv import clock, ring
 from p2pkv.client import Client
 from p2pkv.operations.arguments import Key
-from p2pkv.protocol.wire import NodeStats
-from p2pkv.transport.shared_memory import is_on_this_host
+from p2pkv.protocol.wire import NodeHost, NodeStats
+from p2pkv.transport.shared_memory import host_id, is_on_this_host
 from p2pkv.types import Member
 
 STALLED_NS = clock.seconds(2)
@@ -27,8 +27,14 @@ class ThisHost:
     def __init__(self, client: Client, label: str = "") -> None:
         self._router = client.router
         self.label = label
+        self.name = label or str(host_id() or "")
+        """The label, or else the id of the kernel. It is empty if neither is known."""
         self._labelled: frozenset[str] = frozenset()
         self._known: tuple[object, frozenset[Member], frozenset[int]] = (), frozenset(), frozenset()
+
+    def may_be(self, host: NodeHost) -> bool:
+        """Returns False if a node's record shows that it runs elsewhere."""
+        return not self.name or (host.host if self.label else host.kernel) in ("", self.name)
 
     def learn(self, stats: Iterable[NodeStats]) -> None:
         labels = {node.member.node: node.labels.get("host") for node in stats}

@@ -1,4 +1,9 @@
-"""Asks the nodes for their reports, for as long as an engine looks blocks up and saves them."""
+"""Asks a few nodes for their reports, for as long as an engine looks blocks up and saves them.
+
+Every round asks the nodes of this host, its ``neighbours``, and those that the engine has written
+to. So a node answers equally often in a cluster of any size. An engine whose blocks leave its host
+also asks the other nodes in turn, so that it can use all their memory.
+"""
 
 from __future__ import annotations
 
@@ -9,11 +14,15 @@ from contextlib import suppress
 from p2pkv import clock
 from p2pkv.adapters import logs
 from p2pkv.adapters.nodes.hosts import ThisHost
+from p2pkv.adapters.nodes.neighbours import ranked
 from p2pkv.adapters.nodes.node_choice import MemoryReport, NodeChoice
 from p2pkv.client import Client
 from p2pkv.errors import P2PKVError
+from p2pkv.operations.neighbourhood import NEIGHBOURS
+from p2pkv.operations.node_reports import hosts_of, stats_of
 from p2pkv.operations.routing import RoutingTable
-from p2pkv.protocol.wire import NodeStats
+from p2pkv.protocol.requests import Operation
+from p2pkv.protocol.wire import NodeHost, NodeStats
 from p2pkv.types import Member
 
 log = logs.logger(__name__)
@@ -21,13 +30,14 @@ log = logs.logger(__name__)
 PAUSE_MIN_NS, PAUSE_MAX_NS = clock.seconds(0.05), clock.seconds(5)
 FILLED = 0.1
 """The pause between two rounds is such that a node fills about this fraction of its memory."""
-OTHERS_MAX = 16
-"""Beside new nodes and those that the engine writes to, a round asks this many in turn. So a node
-answers equally often in a cluster of any size."""
+IN_TURN = 4
+"""A round asks at most this many of the nodes that take turns."""
+STALE_NS = clock.seconds(300)
+"""The report or the silence of a node is forgotten if it has not been asked for this long."""
 
 
 class NodeSurvey:
-    """Any thread may use it. Only ``ask`` and ``close`` wait."""
+    """Any thread may use it. Only ``connect``, ``ask`` and ``close`` wait."""
 
     def __init__(self, client: Client, host: ThisHost, timeout_s: float) -> None:
         self._client = client
@@ -38,6 +48,9 @@ class NodeSurvey:
         self.own_zone: str | None = None
         """The zone of this host's nodes, also while they are away, or None if it never had one."""
         self._asked_at: dict[Member, int] = {}
+        self._hosts: dict[Member, NodeHost] = {}
+        self._planned: tuple[RoutingTable | None, set[Member]] = None, set()
+        """The ring of the last round, and the nodes that it asked."""
         self.silent: frozenset[Member] = frozenset()
         """These nodes did not answer when they were last asked."""
         self.behind: frozenset[Member] = frozenset()
@@ -94,33 +107,73 @@ class NodeSurvey:
         if self._thread is not None:
             self._thread.join(timeout_s)
 
+    def connect(self, timeout_s: float) -> bool:
+        """Makes the first round, and returns True if any node has answered. Raises P2PKVError."""
+        _, stats = self._client._driver.run(self._round(timeout_s))
+        self.take(stats)
+        return bool(stats)
+
     def ask(self) -> None:
         """Makes one round."""
-        asked, stats = self._next_round(), {}
+        asked, stats = set[Member](), dict[str, NodeStats]()
         with suppress(P2PKVError):
-            stats = self._client.stats(nodes=[m.node for m in asked], timeout=self._timeout_s)
+            asked, stats = self._client._driver.run(self._round(self._timeout_s))
         self.take(stats, asked if stats else ())
 
-    def _next_round(self) -> set[Member]:
-        table, asked_at = self._client.router.table, self._asked_at
+    def _round(self, timeout_s: float) -> Operation[tuple[set[Member], dict[str, NodeStats]]]:
+        ctx = self._client._ops.context(timeout_s)
+        table = yield from ctx.newest_table()
+        members = table.reachable()
+        hosts = {member: host for member, host in self._hosts.items() if member in table.endpoints}
+        if len(members) > NEIGHBOURS and (new := [m for m in members if m not in hosts]):
+            hosts |= yield from hosts_of(ctx, new)
+        self._hosts = hosts
+        asked = self._next_round(table)
+        self._planned = table, asked
+        return asked, (yield from stats_of(ctx, list(asked)))
+
+    def _next_round(self, table: RoutingTable) -> set[Member]:
         written, self.written = self.written, set()
-        members = sorted(table.reachable() if table else (), key=lambda m: asked_at.get(m, 0))
-        wanted = self._host.nodes | written
-        return {m for m in members if m in wanted or m not in asked_at}.union(members[:OTHERS_MAX])
+        members, hosts, asked_at = set(table.reachable()), self._hosts, self._asked_at
+        # Only a node's own answer settles whether it is on this host.
+        unsettled = (m for m in hosts if m not in asked_at or m in self.silent)
+        own = self._host.nodes.union(m for m in unsettled if self._host.may_be(hosts[m]))
+        zones = {hosts[m].zone for m in own if m in hosts} or {self.own_zone or ""}
+        in_zone = {member for member, host in hosts.items() if host.zone in zones}
+        others = ranked(self._host.name, members - own, in_zone)
+        followed = own.union(others[:NEIGHBOURS])
+        self._client.router.neighbourhood.followed = followed
+        rest = others[NEIGHBOURS:]
+        if rest and written <= own:
+            backups = self._backups_with_disks(table, written)
+            rest = [member for member in rest if member in backups]
+        in_turn = sorted(rest, key=lambda member: asked_at.get(member, 0))[:IN_TURN]
+        return members & followed.union(written, in_turn)
+
+    def _backups_with_disks(self, table: RoutingTable, primaries: set[Member]) -> set[Member]:
+        """Returns the backups of these nodes, if the cluster has disks that could be behind."""
+        if not any(said.abilities.disk for said in self._client.router.welcomes.of.values()):
+            return set()
+        rows = enumerate(table.backups)
+        return {table.members[i] for b, some in rows if table.owner(b) in primaries for i in some}
 
     def take(self, stats: Mapping[str, NodeStats], asked: Collection[Member] = ()) -> None:
         """Takes the answers of the nodes that were ``asked``, and maybe of others."""
         table, now = self._client.router.table, clock.monotonic()
         reports = {node.member: MemoryReport.of(node) for node in stats.values()}
-        members = table.endpoints if table else {}
+        in_ring = table.endpoints if table else {}
         with self._lock:
             self._host.learn(stats.values())
+            latest = max(self._asked_at.values(), default=0)
+            last_round = {m: r for m, r in self._reports.items() if self._asked_at[m] == latest}
             asked_at = self._asked_at | dict.fromkeys([*asked, *reports], now)
-            self._asked_at = {member: at for member, at in asked_at.items() if member in members}
+            self._asked_at = {member: at for member, at in asked_at.items() if member in in_ring}
+            members = {member for member, at in self._asked_at.items() if now - at < STALE_NS}
+            self._client.router.neighbourhood.own = frozenset(m.node for m in self._host.nodes)
             self.silent = self.silent.union(asked).difference(reports).intersection(members)
             behind = (node.member for node in stats.values() if node.figures.get("disk_behind"))
             self.behind = self.behind.difference(reports).union(behind).intersection(members)
-            filled = _most_filled(self._reports, reports)
+            filled = _most_filled(last_round, reports)
             self._reports = {m: r for m, r in (self._reports | reports).items() if m in members}
             zones = [reports[member].zone for member in self._host.nodes & reports.keys()]
             self.own_zone = min(zones, default=self.own_zone)
@@ -129,7 +182,8 @@ class NodeSurvey:
             self.choice = NodeChoice.of(known, self.own_zone or "")
             fitting = int((now - self._last_ns) * FILLED / filled) if filled > 0 else PAUSE_MAX_NS
             self._pause_ns = max(PAUSE_MIN_NS, min(fitting, 2 * self._pause_ns, PAUSE_MAX_NS))
-            is_whole = not table or self._asked_at.keys() >= set(table.reachable()) or not stats
+            planned_by, planned = self._planned
+            is_whole = not stats or (planned_by is table and planned <= members)
             self._last_ns = now
             self._due_ns = now + (self._pause_ns if is_whole else PAUSE_MIN_NS)
 

@@ -52,6 +52,7 @@ from p2pkv.adapters.vllm.worker import reserve
 from p2pkv.adapters.vllm.worker.memory import WorkerMemory
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.errors import P2PKVError
+from p2pkv.operations.neighbourhood import SCHEDULER_DESCRIPTORS_MAX
 
 log = logs.logger(LOG)
 register()  # a MultiConnector looks its members up by name, also where plugins are turned off
@@ -105,6 +106,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._offloading: list[bool] = []
         """Says for each member of a MultiConnector whether it offloads to the engine's memory."""
         self._cache = self._options.open(log)
+        if role == KVConnectorRole.SCHEDULER:
+            self._cache.client.router.neighbourhood.descriptors_max = SCHEDULER_DESCRIPTORS_MAX
         self._cache.counts_savings = False  # A worker sees shards, and not what becomes of a load.
         self._hosts: list[str] = []
         """The host of each worker."""

@@ -62,6 +62,8 @@ BODIES: dict[Kind, type[Body]] = {
     Kind.EXPIRE: client.Expire,
     Kind.STATS: Empty,
     Kind.ROUTES: session.Routes,
+    Kind.HOSTS: session.Hosts,
+    Kind.HOST_LIST: session.HostList,
     Kind.DRAIN: admin.Drain,
     Kind.DRAIN_WITHIN: admin.DrainWithin,
     Kind.CHECK: admin.Check,

@@ -100,6 +100,8 @@ class Kind(IntEnum):
     RECLAIM = 94
     TERM = 95
     PROMPT = 96
+    HOSTS = 100
+    HOST_LIST = 101
 
 
 MUTATING = frozenset(

@@ -96,6 +96,8 @@ class Abilities(Struct, frozen=True, kw_only=True, gc=False):
     """Every node since version 0.3 sends 1, and ``protocol.releases`` refuses any other."""
     encrypt: int = 0
     """The node's ``Encryption``."""
+    hosts: int = 0
+    """The node accepts HOSTS, and BYE on a data connection."""
 
 
 class Welcome(Body, frozen=True):
@@ -173,7 +175,7 @@ class Attached(Body, frozen=True):
 
 
 class Routes(Body, frozen=True):
-    """Asks for the ring, unless the node's copy is older than ``revision``. The answer is TABLE."""
+    """Asks for the ring, if the node's copy is newer than ``revision``. The answer is TABLE."""
 
     revision: int
 
@@ -190,6 +192,27 @@ class Table(Body, frozen=True):
     generations: Annotated[list[int], Limit(max_length=BATCH_KEYS_MAX)]
     backups: Annotated[list[list[int]], Limit(max_length=BATCH_KEYS_MAX)] = []
     """Lists the other in-sync replicas of each bucket. It is empty if no bucket has any."""
+
+
+class Hosts(Body, frozen=True):
+    """Asks where these members run, so that an engine finds the nodes of its host without
+    connecting to all. The answer is HOST_LIST."""
+
+    members: Annotated[list[Member], Limit(max_length=BATCH_KEYS_MAX)]
+
+
+class NodeHost(Struct, frozen=True, array_like=True, gc=False):
+    """The fields of a node's record that say where it runs. Those that are unknown are empty."""
+
+    host: str = ""
+    zone: str = ""
+    kernel: str = ""
+
+
+class HostList(Body, frozen=True):
+    """Answers HOSTS, in the order of its members."""
+
+    hosts: Annotated[list[NodeHost], Limit(max_length=BATCH_KEYS_MAX)]
 
 
 class Unreached(Body, frozen=True):

@@ -1,0 +1,52 @@
+"""Decides which of a client's connections are closed. Pure.
+
+Every client closes those that it has not used for a while. An engine also asks ever other nodes for
+directory entries, so its client keeps only those that it used last.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple, TypeVar
+
+from p2pkv.clock import SECOND_NS
+
+T = TypeVar("T")
+
+LINK_DESCRIPTORS = 4
+"""A control link takes this many descriptors. A data connection takes one."""
+IDLE_NS = 30 * SECOND_NS
+"""A connection is closed after this time without an answer. By default, its node has then ended the
+session, so the next request would have to connect again anyway."""
+
+
+class PeerUse(NamedTuple):
+    """What one channel has open to one node."""
+
+    idle_ns: int
+    has_link: bool
+    has_data: bool
+    is_exempt: bool = False
+    """True if the peer is kept beyond the limit."""
+
+    @property
+    def descriptors(self) -> int:
+        return LINK_DESCRIPTORS * self.has_link + self.has_data
+
+
+def surplus(uses: Mapping[T, PeerUse], descriptors_max: int | None) -> tuple[set[T], set[T]]:
+    """Returns the peers to close, and those of which only the control link is to be closed.
+
+    Control links go first, since a peer that has a data connection seldom needs its link.
+    """
+    closed = {peer for peer, use in uses.items() if use.idle_ns >= IDLE_NS}
+    left = {peer: use for peer, use in uses.items() if peer not in closed}
+    if descriptors_max is None or sum(use.descriptors for use in left.values()) <= descriptors_max:
+        return closed, set()
+    kept = 0
+    for peer, use in sorted(left.items(), key=lambda pair: pair[1].idle_ns):
+        if not use.is_exempt:
+            kept += 1 if use.has_data else use.descriptors
+            if kept > descriptors_max:
+                closed.add(peer)
+    return closed, {peer for peer, use in left.items() if use.has_link and use.has_data} - closed

@@ -1,0 +1,66 @@
+"""Keeps an engine's client to a few nodes, however many the cluster has. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from p2pkv.clock import MILLISECOND_NS, SECOND_NS
+from p2pkv.protocol.requests import Peer
+from p2pkv.types import Member
+
+NEIGHBOURS = 16
+"""An engine follows this many nodes of other hosts."""
+RANK_DESCRIPTORS_MAX = 32
+"""Between calls, an engine's client keeps this many descriptors for nodes without its blocks."""
+SCHEDULER_DESCRIPTORS_MAX = 256
+"""A scheduler keeps more, since requests wait for its lookups, and an engine has only one."""
+EXEMPT_NS = 30 * SECOND_NS
+"""A node counts as having an engine's blocks for this long after a transfer."""
+RING_PAUSE_NS = 750 * MILLISECOND_NS
+"""While the same nodes stay silent, an engine asks for the ring only once in this time."""
+
+
+class Neighbourhood:
+    """An adapter fills it in. For any other client it stays empty, and has no effect.
+
+    Any thread may use it, since its collections are replaced and never changed.
+    """
+
+    def __init__(self) -> None:
+        self.own: frozenset[str] = frozenset()
+        """The ids of the nodes on this host, which take the usage reports."""
+        self.followed: frozenset[Peer] = frozenset()
+        """The nodes that the survey asks in every round. They are asked for the ring too."""
+        self.descriptors_max: int | None = None
+        """The limit of ``drivers.surplus``."""
+        self.ring_pause_ns = 0
+        self._blocks_ns: Mapping[Member, int] = {}
+        self._same_ring: tuple[frozenset[Peer], int] = frozenset(), 0
+
+    def limit(self) -> None:
+        """Applies the limits of an engine's client."""
+        self.descriptors_max, self.ring_pause_ns = RANK_DESCRIPTORS_MAX, RING_PAUSE_NS
+
+    def note_blocks(self, members: Iterable[Member], now: int) -> None:
+        """Notes that blocks travel to or from these nodes."""
+        recent = {member: at for member, at in self._blocks_ns.items() if now - at < EXEMPT_NS}
+        self._blocks_ns = recent | dict.fromkeys(members, now)
+
+    def has_blocks(self, peer: Peer, now: int) -> bool:
+        """Returns True for a node of this host, and for one with a recent transfer."""
+        if isinstance(peer, str):
+            return False
+        return peer.node in self.own or now - self._blocks_ns.get(peer, -EXEMPT_NS) < EXEMPT_NS
+
+    def note_same_ring(self, silent: Iterable[Peer], now: int) -> None:
+        """Notes that the ring has not changed, although these nodes do not answer."""
+        known, until = self._same_ring
+        if now < until:
+            self._same_ring = known.union(silent), until
+        elif silent := frozenset(silent):
+            self._same_ring = silent, now + self.ring_pause_ns
+
+    def ring_can_wait(self, asked: Mapping[Peer, bool], now: int) -> bool:
+        """Returns True if these nodes were all silent, and the ring was just checked for that."""
+        known, until = self._same_ring
+        return now < until and bool(asked) and not any(asked.values()) and known.issuperset(asked)
