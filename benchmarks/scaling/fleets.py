@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pkv import ring
-from p2pkv.config import NodeConfig, default
+from p2pkv.config import NodeConfig, default, replace
 from p2pkv.host.node_lock import remove_stale_locks
 from p2pkv.placement.authority import EtcdAuthority
 from p2pkv.placement.records import BucketChange, BucketRecord, Meta
@@ -50,6 +50,7 @@ PEER_SETTINGS = {
     "fence_after_s": HOUR_S,
     "reset_after_s": 2 * HOUR_S,
 }
+SMALL = {"memory_limit_bytes": 1 << 20, "metadata_limit_bytes": 4 << 20}
 PEERS_PER_PROCESS = 250
 
 
@@ -128,6 +129,8 @@ class SimulatedFleet(RealFleet):
         etcd |= {"attempt_timeout_s": 30, "total_timeout_s": TIMEOUT_S}
         own, *others = self.names
         configs = [self.cluster.node_config(n, host=n, etcd=etcd, **PEER_SETTINGS) for n in others]
+        # Only the host of the remote hits gets blocks. The others hold a few entries.
+        configs[1:] = [replace(config, **SMALL) for config in configs[1:]]
         count = -(-len(configs) // PEERS_PER_PROCESS)
         self._pipes = [self._start_group() for _ in range(count)]
         for first, pipe in enumerate(self._pipes):
