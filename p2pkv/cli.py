@@ -37,6 +37,7 @@ from p2pkv.commands import (
 )
 from p2pkv.commands.hosts import commands as hosts
 from p2pkv.commands.output import EXIT_CODES, INTERRUPTED, command
+from p2pkv.host import descriptors
 
 _EPILOG = "Exit codes: " + "; ".join(f"{code} {text}" for code, text in EXIT_CODES.items()) + "."
 _SETTINGS = {"help_option_names": ["-h", "--help"]}
@@ -118,6 +119,7 @@ app.add_typer(tenants.group, name="tenants")
 
 def main() -> None:
     """Run the command line of this process, and exit with its code."""
+    descriptors.raise_limit()  # Each node that a command asks takes several.
     try:
         app(prog_name="p2pkv")
     except KeyboardInterrupt:

@@ -32,6 +32,7 @@ from p2pkv.config import ClientConfig, NodeConfig, default
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.embedded_clients import EmbeddedClients, client_config_of
 from p2pkv.errors import ClosedClient
+from p2pkv.host import descriptors
 from p2pkv.lifecycle.draining import LeftBehind
 from p2pkv.lifecycle.life import Lifecycle
 from p2pkv.lifecycle.parts import Assembler, NodeParts, Resources
@@ -127,7 +128,11 @@ class Node:
     # -- starting and stopping
 
     async def start(self) -> None:
-        """Join the cluster, and return once this node answers requests."""
+        """Join the cluster, and return once this node answers requests.
+
+        The soft limit of open files of the whole process is raised to the hard one.
+        """
+        descriptors.raise_limit()
         await self.lifecycle.start()
 
     async def stop(self) -> None:
@@ -282,7 +287,7 @@ class Node:
             ttl_ns=clock.seconds(config.session_ttl_s),
             alloc_ns=clock.seconds(config.alloc_deadline_s),
             read_ns=clock.seconds(config.read_deadline_s),
-            sessions_max=config.sessions_max,
+            sessions_max=self._listeners.sessions_max,
             answers_max=2 * config.limits.inflight_max,
             on_end=self._on_session_end,
             guard=self._listeners.guard,

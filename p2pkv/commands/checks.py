@@ -30,7 +30,7 @@ from p2pkv.placement.balancer import buckets_for
 from p2pkv.placement.etcd_view import Keys
 
 ETCD_RECOMMENDED = (3, 6, 14)
-FILES_NEEDED = 8192
+FILES_NEEDED = 16384
 CONNECT_S = 2.0
 LIBRARIES = (
     "pyzmq",
@@ -192,7 +192,7 @@ def _open_files() -> DoctorCheck:
     if limit == resource.RLIM_INFINITY or limit >= FILES_NEEDED:
         return DoctorCheck("open files", "ok", found)
     remedy = (
-        f"each session takes a socket: `ulimit -n {FILES_NEEDED}` or LimitNOFILE={FILES_NEEDED} "
+        f"each session takes sockets: `ulimit -n {FILES_NEEDED}` or LimitNOFILE={FILES_NEEDED} "
         "for the default sessions_max"
     )
     return DoctorCheck("open files", "note", found, remedy)

@@ -389,7 +389,8 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     sessions_max: Annotated[int, Limit(ge=1)] = 4096
     """The most sessions that the node accepts at the same time. A client needs one for each thread
     that is in a call. Half of the sessions are divided equally among the tenants and the cluster
-    key, and a tenant gets its part even beyond this limit."""
+    key, and a tenant gets its part even beyond this limit. So do the clients of the node's own
+    host, for a quarter of it. The limit is at most a quarter of the node's limit of open files."""
 
     view_quota_bytes: Bytes = 0
     """The most bytes that one connection may hold as ``zero_copy`` views. A client has one

@@ -43,6 +43,11 @@ def free() -> int:
     return limit - used
 
 
+def limit() -> int:
+    """Returns how many descriptors this process may have open."""
+    return _limit_and_reserve()[0]
+
+
 def require(count: int, what: str) -> None:
     """Raise TooManyOpenFiles unless ``count`` more descriptors are free for ``what``."""
     if not _are_free(count):

@@ -127,6 +127,19 @@ def _links(seen: Observation) -> Findings:
             yield Finding(WARNING, "reach", message, "check its `advertise`, routes and firewalls")
 
 
+def _limits(seen: Observation) -> Findings:
+    nodes = defaultdict(list)
+    for node, said in _each(seen):
+        for limit in filter(None, said.label("limits_reached").split(",")):
+            nodes[limit].append(node)
+    for limit, where in nodes.items():
+        message = f"clients were turned away at the limit of {limit} on {listed(where)}"
+        remedy = "raise `sessions_max`"
+        if limit == "open files":
+            remedy = "raise the node's hard limit (`ulimit -Hn`; LimitNOFILE= of systemd)"
+        yield Finding(WARNING, "limits", message, remedy)
+
+
 def _slow(seen: Observation) -> Findings:
     trips = {who: said.report.round_trips_s for who, said in seen.answering.items()}
     for who in trips:
@@ -480,6 +493,7 @@ _RULES = (
     _etcd,
     _fenced,
     _links,
+    _limits,
     _unserved,
     _provisional,
     _copies,

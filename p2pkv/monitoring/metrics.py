@@ -186,6 +186,7 @@ class Metrics:
             "tenants_version": str(self.listeners.guard.tenants.version),
             "tenants_erasing": str(self.store.erasing or bool(tier and tier.erasing)).lower(),
             "encrypt": str(self.config.encrypt).lower(),
+            "limits_reached": ",".join(self.listeners.limits_reached(self.sessions, now)),
             "planner": str(self.cluster_view.view.planner == self.cluster_view.me).lower(),
             "serving": str(self.may_serve(now)).lower(),
             "stopping": str(self.store.keeps_dropped).lower(),

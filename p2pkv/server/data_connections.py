@@ -45,7 +45,7 @@ from p2pkv.transport.cluster_key import TenantKey
 from p2pkv.transport.guard import AccessGuard, Refusal
 from p2pkv.transport.rdma.routes import Route
 from p2pkv.transport.shared_memory import SharedArena
-from p2pkv.transport.stream import configure, payload_buffer
+from p2pkv.transport.stream import configure, moved_ago_ns, payload_buffer
 from p2pkv.transport.zeromq import NODE
 from p2pkv.types import Member
 
@@ -121,7 +121,10 @@ class DataServer:
         """The Unix sockets for clients on this host, which have a shorter round trip than TCP."""
         self.pulls: Pulls | None = None
         """Gives the routes to primaries. Without it, nothing is pulled by RDMA."""
-        self._options = threads, min(connections_max, CONNECTIONS_MAX), stall_ns
+        self.refused_ns = 0
+        """When a connection was last refused as one too many, or 0."""
+        self._max = min(connections_max, CONNECTIONS_MAX // 2)
+        self._options = threads, 2 * self._max, stall_ns  # ``_has_place`` is what limits them.
         self._guard = guard
         self._listeners: list[socket.socket] = []
         self._acceptors: list[Acceptor] = []
@@ -172,17 +175,41 @@ class DataServer:
     def _serve(self, sock: socket.socket, transport: Transport, last: bool, proven: bytes) -> None:
         """Hands a socket to native code. ``proven`` is its session, if the preface was read."""
         session = self._handlers.sessions.get(proven)
+        is_local = transport is Transport.UNIX or bool(session and session.is_local)
         if slot_of_session(proven) and not self._admits_tenant(session):
             sock.close()
             return
-        id = _add(self._server, sock.fileno(), transport, last, proven, _tls_address(sock))
-        if id:
-            self._peers[id] = _Peer(self._server, id, sock, transport, self._handlers, self.pulls)
+        way = transport, last, proven, _tls_address(sock)
+        if self._has_place(proven, is_local) and (id := _add(self._server, sock.fileno(), *way)):
+            peer = _Peer(self._server, id, sock, transport, self._handlers, self.pulls)
+            self._peers[id], peer.session, peer.is_local = peer, proven, is_local
             if session and session.tenant and isinstance(key := session.proved[0], TenantKey):
                 self._of_tenants[id] = _TenantsConnection(proven, key)
         else:
-            self.dropped += 1
+            self.dropped, self.refused_ns = self.dropped + 1, monotonic()
             sock.close()
+
+    def _has_place(self, session: bytes, is_local: bool) -> bool:
+        """Returns True if there is room for a connection, which it makes if it can."""
+        if len(self._peers) + len(self._streams) < self._max or self._drop_one_without_session():
+            return True
+        return is_local and self._has_local_place(session)
+
+    def _has_local_place(self, session: bytes) -> bool:
+        taken = [peer.session for peer in self._peers.values() if peer.is_local]
+        return self._handlers.sessions.has_local_place(self._max, taken, session)
+
+    def _drop_one_without_session(self) -> bool:
+        """Ends the oldest TCP connection of a client whose session has ended, if there is one.
+
+        Clients of release 0.5 keep such connections, and so do processes that stand still.
+        """
+        for id, peer in self._peers.items():
+            if peer.is_abandoned:
+                peer.was_dropped = True
+                _drop_unless_sharing(self._server, id)
+                return True
+        return False
 
     def _admits_tenant(self, session: Session | None) -> bool:
         """Returns True if a tenant's session is still served, and may have another connection."""
@@ -191,7 +218,9 @@ class DataServer:
         guard, taken = self._handlers.sessions.guard, self._of_tenants.values()
         ids = [connection.session for connection in taken]
         ids += [NODE] * (len(self._peers) + len(self._streams) - len(ids))  # The cluster key's.
-        if tenant_limits.has_place(guard.tenants, self._options[1], ids, session.id):
+        if tenant_limits.has_place(guard.tenants, self._max, ids, session.id):
+            return True
+        if session.is_local and self._has_local_place(session.id):
             return True
         guard.deny(session.tenant, Denial.CONNECTIONS)
         return False
@@ -382,6 +411,7 @@ class _Peer:
         pulls: Pulls | None,
     ) -> None:
         self.session = b""
+        self.is_local = self.was_dropped = False
         self.pulls_from: Member | None = None
         self._pulls = pulls
         self._route: Route | None = None
@@ -396,6 +426,17 @@ class _Peer:
         self._primary: tuple[bytes, SharedArena | None] | None = None
         self._targets: list[memoryview] = []
         self._borrowed: deque[Sequence[Any]] = deque()
+
+    @property
+    def is_abandoned(self) -> bool:
+        """True for a client's TCP connection without a session and without memory."""
+        sessions, is_tcp = self._handlers.sessions, self.sock.family != socket.AF_UNIX
+        if not is_tcp or self.session[:1] == NODE or self._shared or self.was_dropped:
+            return False
+        if self.session:
+            return sessions.get(self.session) is None
+        # Without a key, only native code may know the session.
+        return (moved_ago_ns(self.sock.fileno()) or 0) > sessions.ttl_ns
 
     def see_to(self, event: events.Pausing) -> None:
         """Handles the event that the connection waits on, and resumes it or drops it."""

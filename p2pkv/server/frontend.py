@@ -129,7 +129,7 @@ class Frontend:
         if session is None and self._is_old(session_id):
             response = _TOO_OLD  # Not only to HELLO, whose answer such a client may ignore.
         elif head.kind == Kind.HELLO:
-            response = self._greet(session_id, head.body, wire.flags_of(frames[0]), now)
+            response = self._greet(session_id, head, wire.flags_of(frames[0]), now)
         elif head.kind == Kind.BYE:
             if session is not None:
                 self._sessions.end(session)
@@ -171,7 +171,16 @@ class Frontend:
             self._sessions.end(session)
         self._answer(session_id, 0, _TOO_OLD)
 
-    def _greet(self, session_id: bytes, body: wire.Hello, flags: int, now: int) -> Response:
+    def _is_local(self, session_id: bytes, hello: wire.Head) -> bool:
+        """Returns True for a client of this host. In a container it has an address of its own."""
+        if hello.body.member is not None:
+            return False
+        if hello.revision:
+            return hello.revision == self._welcome.abilities.host
+        return self._server.is_from_own_address(session_id)
+
+    def _greet(self, session_id: bytes, head: wire.Head, flags: int, now: int) -> Response:
+        body: wire.Hello = head.body
         if body.cluster != self._config.cluster:
             return self._handlers.refuse(
                 Fault.CLUSTER, f"this is cluster {self._config.cluster!r}, not {body.cluster!r}"
@@ -186,7 +195,14 @@ class Frontend:
         tenant = guard.tenant_of(key)
         if tenant is not None and body.member is not None:
             return self._handlers.deny(tenant, Denial.IDENTITY)
-        session = self._sessions.begin(session_id, body.member, now, body.used, bool(tenant))
+        session = self._sessions.begin(
+            session_id,
+            body.member,
+            now,
+            body.used,
+            bool(tenant),
+            is_local=self._is_local(session_id, head),
+        )
         if session is None and tenant is not None:
             guard.deny(tenant, Denial.CONNECTIONS)
             why = (
@@ -195,9 +211,11 @@ class Frontend:
             )
             return self._handlers.refuse(Fault.SESSIONS_MAX, why)
         if session is None:
-            return self._handlers.refuse(
-                Fault.SESSIONS_MAX, f"sessions_max = {self._config.sessions_max} is reached"
-            )
+            most = self._sessions.sessions_max
+            why = f"sessions_max = {most} is reached"
+            if most < self._config.sessions_max:
+                why = f"the node's limit of open files allows only {most} sessions"
+            return self._handlers.refuse(Fault.SESSIONS_MAX, why)
         session.admit(key, tenant)
         session.trailers = knows_tls and bool(self._config.encrypt)
         welcome = msgspec.structs.replace(self._welcome, token=session.secret)

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from p2pkv import clock
 from p2pkv.config import NodeConfig, config_sources
 from p2pkv.errors import ConfigError
+from p2pkv.host import descriptors
 from p2pkv.host.cores import usable_cores
 from p2pkv.host.forks import leave_ports
 from p2pkv.placement.records import NodeRecord
@@ -17,12 +18,23 @@ from p2pkv.protocol.wire import Encryption
 from p2pkv.server.data_connections import DataServer
 from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
+from p2pkv.server.sessions import Sessions
+from p2pkv.transport.accepting import shortage
 from p2pkv.transport.datagrams import GossipSocket
 from p2pkv.transport.guard import AccessGuard
 from p2pkv.transport.shared_memory import host_id
 from p2pkv.transport.zeromq import endpoint_of, new_context
 from p2pkv.transport.zmtp import ServerSocket
 from p2pkv.types import BootId, Member
+
+SESSIONS_SHARE = 0.25
+"""A node has at most this many sessions for each file that it may open."""
+CONTROL_SHARE = 0.4
+"""Control connections may take this fraction of the limit of open files."""
+DATA_SHARE = 0.3
+"""Data connections may take this fraction, and those of the node's own host a little more."""
+LIMIT_SHOWN_NS = clock.seconds(600)
+"""A limit counts as reached for this long after it has turned somebody away."""
 
 Heard = tuple[Mapping[bytes, Callable[[bytes], None]], Callable[[Member], object]]
 """The handler of each kind of message, and the callback for a peer whose connection broke."""
@@ -51,10 +63,16 @@ class Listeners:
         control_messages: Heard,
     ) -> None:
         self.guard = guard
+        files = descriptors.limit()
+        self.sessions_max = min(config.sessions_max, int(SESSIONS_SHARE * files))
+        """The setting, or less if the connections that it allows could use up all descriptors."""
         self.context = new_context()
         stall_ns = clock.seconds(config.read_deadline_s)
         self.server = ServerSocket(
-            config.limits, stall_ns=stall_ns, connections_max=4 * config.sessions_max, guard=guard
+            config.limits,
+            stall_ns=stall_ns,
+            connections_max=min(4 * config.sessions_max, int(CONTROL_SHARE * files)),
+            guard=guard,
         )
         self.gossip = GossipSocket(self.context, config.limits, token, *gossip, guard=guard)
         self.control_messages = GossipSocket(
@@ -68,7 +86,7 @@ class Listeners:
         self.data = DataServer(
             thread_count(config, usable_cores()),
             stall_ns,
-            2 * config.sessions_max,
+            min(2 * config.sessions_max, int(DATA_SHARE * files)),
             guard,
             Encryption.of(config.encrypt),
         )
@@ -129,6 +147,17 @@ class Listeners:
         self.data.start(handlers)
         self.gossip.start()
         self.control_messages.start()
+
+    def limits_reached(self, sessions: Sessions, now: int) -> list[str]:
+        """Returns the names of the limits that have lately turned somebody away."""
+        refused = {
+            "sessions": sessions.refused_ns,
+            "control connections": self.server.refused_ns,
+            "data connections": self.data.refused_ns,
+            "open files": shortage.last_ns,
+        }
+        names = [name for name, at in refused.items() if at and now - at < LIMIT_SHOWN_NS]
+        return ["open files"] if names and self.sessions_max < self._config.sessions_max else names
 
     def transfers(self) -> list[tuple[bytes, int]]:
         """Returns the sessions that are in the middle of a message, and when bytes last moved."""

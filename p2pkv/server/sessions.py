@@ -36,6 +36,10 @@ from p2pkv.types import Member
 OWNER_BYTES = 9
 """The length of a client's id, with which its sessions' ids begin. Pins belong to the client."""
 
+LOCAL_PARTS = 4
+"""The clients of a node's own host always get a limit on sessions or connections divided by this,
+even if other hosts have taken all of it."""
+
 ALLOCS_MAX = 65536
 TOKENS_MAX = 4096
 GAPS_MAX = 1024
@@ -137,6 +141,8 @@ class Session:
     ) -> None:
         self.id = id
         self.member: Member | None = None
+        self.is_local = False
+        """True for a client on this host."""
         self.token = secrets.token_bytes(TOKEN_BYTES)
         """The random bytes that admit the session's data connections."""
         self.proved: Keys = ()
@@ -275,10 +281,10 @@ class Sessions:
         self._store = store
         self._table = _Table(store)
         self.address = self._table.address
-        self._ttl = ttl_ns
+        self.ttl_ns = ttl_ns
         self._alloc_ns = alloc_ns
         self._read_ns = read_ns
-        self._max = sessions_max
+        self.sessions_max = sessions_max
         self._answers_max = answers_max
         self._by_id: dict[bytes, Session] = {}
         self._unborn: OrderedDict[bytes, tuple[list[int], int]] = OrderedDict()
@@ -288,6 +294,8 @@ class Sessions:
         self._next_id = 0
         self.pins = KeyPins(store)
         self.reaped = 0
+        self.refused_ns = 0
+        """When a session was last refused because the node had too many, or 0."""
         self._on_end = on_end
 
     def __len__(self) -> int:
@@ -320,7 +328,14 @@ class Sessions:
                 session.suspend()
 
     def begin(
-        self, id: bytes, member: Member | None, now: int, used: int = 0, of_tenant: bool = False
+        self,
+        id: bytes,
+        member: Member | None,
+        now: int,
+        used: int = 0,
+        of_tenant: bool = False,
+        *,
+        is_local: bool = False,
     ) -> Session | None:
         """Returns the session of this id, new or known, or None if there are too many.
 
@@ -332,23 +347,41 @@ class Sessions:
         if session is None:
             if not self._has_place(id, of_tenant):
                 self.reap(now)
-                if not self._has_place(id, of_tenant):
+                if not (self._has_place(id, of_tenant) or (is_local and self._has_local_place(id))):
+                    if len(self) >= self.sessions_max:
+                        self.refused_ns = now
                     return None
             session = self._by_id[id] = Session(self._table, id, used, self._answers_max, of_tenant)
             session.cancel(self._unborn.pop(id, ((), 0))[0])
-        session.member = member
+        session.member, session.is_local = member, is_local
         session.keep_alive(now)
         return session
 
+    def _has_local_place(self, id: bytes) -> bool:
+        taken = [session.id for session in self if session.is_local]
+        return self.has_local_place(self.sessions_max, taken, id)
+
+    def has_local_place(self, limit: int, taken: Sequence[bytes], id: bytes) -> bool:
+        """Returns True if the session ``id`` may take one of this host's places under a limit.
+
+        ``taken`` has the session of each place that the clients of this host have.
+        """
+        places = limit // LOCAL_PARTS
+        return len(taken) < places and tenant_limits.has_place(
+            self.guard.tenants, places, taken, id
+        )
+
     def _has_place(self, id: bytes, of_tenant: bool) -> bool:
         tenants = self.guard.tenants
-        if len(self._by_id) < self._max:
-            return not of_tenant or tenant_limits.has_place(tenants, self._max, self._by_id, id)
+        if len(self._by_id) < self.sessions_max:
+            return not of_tenant or tenant_limits.has_place(
+                tenants, self.sessions_max, self._by_id, id
+            )
         # The cluster's key, or tenants that came earlier, may have taken places that are promised.
         # No session can be taken back, so the promise is kept beyond the limit.
         slot = slot_of_session(id)
         taken = sum(slot_of_session(other) == slot for other in self._by_id)
-        return taken < tenant_limits.places_promised(tenants, self._max)
+        return taken < tenant_limits.places_promised(tenants, self.sessions_max)
 
     def cancel(self, id: bytes, requests: Sequence[int], now: int) -> None:
         """Cancels those of the writes that have not begun, even if the session is unknown."""
@@ -358,13 +391,13 @@ class Sessions:
             return
         before, _ = self._unborn.pop(id, ([], 0))
         slot, tenants = slot_of_session(id), self.guard.tenants
-        if slot and not tenant_limits.has_place(tenants, self._max, self._unborn, id):
+        if slot and not tenant_limits.has_place(tenants, self.sessions_max, self._unborn, id):
             # A tenant displaces its own oldest cancellation, and not that of somebody else.
             self._unborn.pop(
                 next((i for i in self._unborn if slot_of_session(i) == slot), id), None
             )
         self._unborn[id] = [*before, *requests][-CANCELS_MAX:], now
-        if len(self._unborn) > self._max:
+        if len(self._unborn) > self.sessions_max:
             self._unborn.popitem(last=False)
 
     @property
@@ -478,7 +511,7 @@ class Sessions:
         Short messages renew only what they name. Otherwise a busy client would keep the
         allocations of its abandoned calls for ever.
         """
-        long_ns = min(self._ttl, self._alloc_ns, self._read_ns) // LONG_MESSAGE_PARTS
+        long_ns = min(self.ttl_ns, self._alloc_ns, self._read_ns) // LONG_MESSAGE_PARTS
         for id, moved_ns in transfers:
             session = self.get(id)
             if session is None or moved_ns - session.last_seen < long_ns:
@@ -492,7 +525,7 @@ class Sessions:
     def reap(self, now: int) -> None:
         """Ends silent sessions, and frees what has passed its deadline in the others."""
         for session in list(self._by_id.values()):
-            if now - session.last_seen > self._ttl:
+            if now - session.last_seen > self.ttl_ns:
                 self.reaped += 1
                 self.end(session)
                 continue
@@ -502,6 +535,6 @@ class Sessions:
                 self.abort(session, late)
             if session.tokens:
                 self.release(session, [i for i, t in session.tokens.items() if t.deadline <= now])
-        while self._unborn and now - next(iter(self._unborn.values()))[1] > self._ttl:
+        while self._unborn and now - next(iter(self._unborn.values()))[1] > self.ttl_ns:
             self._unborn.popitem(last=False)
         self.pins.reap(now)

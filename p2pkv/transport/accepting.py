@@ -14,6 +14,7 @@ import socket
 import time
 from collections.abc import Callable
 
+from p2pkv import clock
 from p2pkv.errors import ConfigError
 from p2pkv.host import descriptors
 
@@ -49,9 +50,11 @@ class Shortage:
 
     def __init__(self) -> None:
         self._logged_s = -LOG_EVERY_S
+        self.last_ns = 0
+        """When a connection was last refused, or 0."""
 
     def tell(self, why: str) -> None:
-        now = time.monotonic()
+        now, self.last_ns = time.monotonic(), clock.monotonic()
         if now - self._logged_s >= LOG_EVERY_S:
             self._logged_s = now
             used, out = descriptors.used(), descriptors.way_out()

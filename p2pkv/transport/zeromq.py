@@ -38,6 +38,7 @@ from p2pkv.protocol.scatter_gather import joined
 from p2pkv.protocol.wire import Kind
 from p2pkv.transport import tls
 from p2pkv.transport.cluster_key import Key, KeyFile, Purpose, ids
+from p2pkv.transport.shared_memory import host_id
 from p2pkv.transport.stream import (
     CLIENT_KEEPALIVE_S,
     CLIENT_UNACKNOWLEDGED_MS,
@@ -286,7 +287,7 @@ class ZmqLink:
         """Sends the HELLO that begins the session."""
         hello = msgspec.structs.replace(self._hello, used=self.session.used)
         flags = wire.KNOWS_TLS if self._knows_tls and self._key_file.path else 0
-        send_frames(self.socket, wire.encode(Kind.HELLO, 0, 0, hello, flags), ())
+        send_frames(self.socket, wire.encode(Kind.HELLO, 0, host_id() or 0, hello, flags), ())
 
     def begin_again(self) -> bool:
         """Begins the session again.

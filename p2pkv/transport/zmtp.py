@@ -525,6 +525,8 @@ class ServerSocket:
         """Messages that a peer's full queue, or its absence, took."""
         self.reused_bytes = 0
         """The memory of the frames that are arriving."""
+        self.refused_ns = 0
+        """When a connection was last refused as one too many, or 0."""
         self._stall_ns = stall_ns
         self._connections_max = connections_max
         self._acceptor: Acceptor | None = None
@@ -564,12 +566,30 @@ class ServerSocket:
     def _accept(self, sock: socket.socket, last: bool) -> None:
         # With keys, unauthenticated connections have a limit of their own.
         keyed = self.guard.keyed
-        if len(self._named if keyed else self._peers) >= self._connections_max:
+        is_full = len(self._named if keyed else self._peers) >= self._connections_max
+        if is_full and not self._close_one_unknown():
+            self.refused_ns = monotonic()
             sock.close()
             return
         configure(sock)
         kind = _GuardedPeer if keyed else _Peer
         self._peers.add(kind(sock, self, asyncio.get_running_loop(), last))
+
+    def _close_one_unknown(self) -> bool:
+        """Closes the oldest connection of a client without a session. Returns False if none is."""
+        for name, peer in self._named.items() if self.role is SocketRole.ROUTER else ():
+            if name[:1] != NODE and not self.knows(name):
+                peer.close()
+                return True
+        return False
+
+    def is_from_own_address(self, name: bytes) -> bool:
+        """Returns True if a connected peer has the address that it has connected to."""
+        try:
+            sock = self._named[name]._sock
+            return bool(sock.getpeername()[0] == sock.getsockname()[0])
+        except OSError:
+            return False
 
     def check_name(self, key: Key | None, name: bytes) -> None:
         """Raises Refused unless the holder of an accepted key may connect under this name."""

@@ -51,7 +51,11 @@ ENCRYPTION_REQUIRED = key_refusal(
 
 
 class Hello(Body, frozen=True):
-    """Begins a session, whose id is the socket's routing id. The answer is WELCOME."""
+    """Begins a session, whose id is the socket's routing id. The answer is WELCOME.
+
+    In place of a ring revision, its head has the sender's ``Abilities.host``. Release 0.5 sends 0
+    there, and would refuse another field.
+    """
 
     cluster: Name
     member: Member | None = None
