@@ -115,12 +115,12 @@ def test_a_conversation_whose_every_turn_had_another_host_is_found_whole(cluster
 
 
 @pytest.mark.parametrize("host", ["a", "b"])
-@pytest.mark.parametrize("window", [range(38, 40), range(5, 40), range(6, 8)])
+@pytest.mark.parametrize("window", [range(48, 50), range(5, 40), [0, 1, 39]])
 def test_the_last_window_before_the_end_of_a_hit_is_found(cluster, engine, host, window):
     full, sliding = (Chain([BlockKeys(FINGERPRINT, n, RUN)], prompt(60), RUN) for n in (0, 1024))
     cache = engine(cluster, "a").cache
     writer = placer.Placer(cache, by_host=True)
-    for chain, blocks in ((full, range(40)), (sliding, window)):
+    for chain, blocks in ((full, range(50)), (sliding, window)):
         writer.place(chain, known := Whereabouts(), blocks)
         cache.client.batch_put(dict.fromkeys(writer.keys(chain, known, blocks), b""))
     assert cache.flush(FOREVER_S)
@@ -128,8 +128,9 @@ def test_the_last_window_before_the_end_of_a_hit_is_found(cluster, engine, host,
         probes.Search(chain, range(60), Whereabouts(), has_gaps=chain is sliding)
         for chain in (full, sliding)
     ]
-    placer.Placer(engine(cluster, host).cache, by_host=True).find(searches)
-    assert [sorted(search.into.found) for search in searches] == [[*range(40)], [*window]]
+    reader, found = placer.Placer(engine(cluster, host).cache, by_host=True), searches[1].into.found
+    reader.find(searches, has_hit=lambda: window[0] in found)
+    assert [sorted(search.into.found) for search in searches] == [[*range(50)], [*window]]
 
 
 def test_a_short_hit_does_not_need_the_node_of_its_entries(cluster, engine):

@@ -127,7 +127,7 @@ class PeerGuard:
             if isinstance(r, TROUBLE) and (type(r) is not Unconfirmed or self._of != "hits")
         ]
         peers = [_peer(place) for place in self._client.locate(keys)]
-        hit = {peer for peer, result in zip(peers, results, strict=True) if result is True}
+        hit = {p for p, r in zip(peers, results, strict=True) if r is True or type(r) is bytes}
         failed = [i for i in failed if peers[i] not in hit]
         bad = {peers[i]: i for i in failed if not isinstance(results[i], NotAsked)}
         refused = {peers[i] for i in failed}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable, Sequence
 from itertools import compress, islice
@@ -18,7 +19,9 @@ from p2pkv.errors import DeadlineExceeded, P2PKVError
 from p2pkv.types import Member
 
 ROUNDS_MAX = 48
-"""A lookup makes at most this many round trips, of which most stay on its host."""
+"""A search makes at most this many round trips, of which most stay on its host."""
+LATE_MAX = 3
+"""A lookup ends when it has waited in vain this often."""
 
 
 class BlockFinder:
@@ -37,9 +40,11 @@ class BlockFinder:
         self._own = own
         self._options = options
         self._to_check = to_check
-        self._rounds = 0
+        self._rounds = self._waits = 0
         self._late: dict[Member | None, P2PKVError] = {}
-        """A lookup waits for each node only once."""
+        """These nodes have not answered for blocks, and are not asked again."""
+        self._late_for_entries: dict[Member | None, P2PKVError] = {}
+        """These are still asked for blocks, since an entry may have waited for the disk."""
         self._failed: list[tuple[BlockProbe, list[int]]] = []
 
     def find_hashed(self, searches: Sequence[Search]) -> None:
@@ -49,11 +54,11 @@ class BlockFinder:
             probes += [BlockProbe(plan, run.start, run.stop, HASHED) for run in runs]
         self._ask(probes)
 
-    def find(self, searches: Sequence[Search]) -> None:
+    def find(self, searches: Sequence[Search], has_hit: Callable[[], bool] | None) -> None:
         leading = self._search([search for search in searches if not search.has_gaps])
         with_gaps = [search for search in searches if search.has_gaps]
         if leading and with_gaps:
-            self._search_at_end(with_gaps, leading)
+            self._search_at_end(with_gaps, leading, has_hit)
         else:
             self._search(with_gaps)
         for (plan, _, _, home, _), blocks in self._failed:
@@ -74,8 +79,8 @@ class BlockFinder:
     def _search(self, searches: Sequence[Search], *, guesses: bool = True) -> list[ProbePlan]:
         plans = [ProbePlan(search, self._own, guesses=guesses) for search in searches]
         self.plans += plans
-        is_first_read = True
-        while self._rounds < ROUNDS_MAX:
+        is_first_read, self._rounds = True, 0
+        while self._rounds < ROUNDS_MAX and self._waits < LATE_MAX:
             probes = [probe for plan in plans for probe in plan.on_this_host()]
             if probes := probes or [probe for plan in plans for probe in plan.elsewhere()]:
                 self._ask(probes)
@@ -87,23 +92,27 @@ class BlockFinder:
             is_first_read = False
         return plans
 
-    def _search_at_end(self, searches: Sequence[Search], leading: Sequence[ProbePlan]) -> None:
+    def _search_at_end(
+        self,
+        searches: Sequence[Search],
+        leading: Sequence[ProbePlan],
+        has_hit: Callable[[], bool] | None,
+    ) -> None:
         """Looks for windows and states from the end of the ``leading`` chains' hit backwards."""
-        tails = [_tail(search, leading) for search in searches]
-        pairs = list(zip(searches, tails, strict=True))
-        while pairs and self._rounds < ROUNDS_MAX:
-            self._search([search._replace(blocks=tail) for search, tail in pairs])
-            pairs = [
-                (s, range(max(s.blocks.start, tail.start - RUNS_BACK * s.chain.run), tail.start))
-                for s, tail in pairs
-                if s.blocks.start < tail.start and tail.start in s.into.found
+        parts = [_tail(search, leading) for search in searches]
+        is_hashed = any(HASHED in plan.search.into.found.values() for plan in leading)
+        # A large window needs the second step. The third is for a prompt that parts from another
+        # where that has saved no window.
+        for step, runs in enumerate((RUNS_BACK, sys.maxsize, 0)):
+            pairs = list(zip(searches, parts, strict=True))
+            guesses = step < 2 or is_hashed or has_hit is None
+            self._search([s._replace(blocks=part) for s, part in pairs], guesses=guesses)
+            if has_hit and has_hit():
+                return
+            parts = [
+                range(max(s.blocks.start, part.start - runs * s.chain.run), part.start)
+                for s, part in pairs
             ]
-        pairs = list(zip(searches, tails, strict=True))
-        if any(search.into.found.keys().isdisjoint(tail) for search, tail in pairs):
-            # The prompt parts from another where that has saved none, so it needs an earlier one.
-            rest = [s._replace(blocks=range(s.blocks.start, tail.start)) for s, tail in pairs]
-            is_hashed = any(HASHED in plan.search.into.found.values() for plan in leading)
-            self._search(rest, guesses=is_hashed)
 
     # -- blocks
 
@@ -128,6 +137,7 @@ class BlockFinder:
         for probe, part in asked:
             self._note(probe, outcomes[part])
         if DeadlineExceeded in map(type, outcomes):
+            self._waits += 1
             # The backups of a late node may still answer for the blocks that they have.
             helpful = {self._node_of(probe) for probe, part in asked if True in outcomes[part]}
             for probe, part in asked:
@@ -166,13 +176,13 @@ class BlockFinder:
             for run in runs:
                 doubled += range(len(keys), len(keys) + len(run)) if plan.needs_spares(run) else ()
                 keys += plan.search.chain.entry_keys(run)
-        values = self._cache.peek(keys + self._spare_keys(keys, doubled))
+        values = self._peek(keys + self._spare_keys(keys, doubled))
         spares = dict(zip(doubled, values[len(keys) :], strict=False))
         failed = [
             i for i in range(len(keys)) if isinstance(values[i], P2PKVError) and i not in spares
         ]
         if more := self._spare_keys(keys, failed):
-            spares.update(zip(failed, self._cache.peek(more), strict=True))
+            spares.update(zip(failed, self._peek(more), strict=True))
         for i, spare in spares.items():
             if type(spare) is bytes and type(values[i]) is not bytes:
                 values[i] = spare
@@ -181,6 +191,21 @@ class BlockFinder:
             read = {run: dict(zip(run, rest, strict=False)) for run in runs}
             if read:
                 _note_entries(plan, read)
+
+    def _peek(self, keys: list[bytes]) -> list[Any]:
+        def nodes() -> list[Member | None]:
+            return [place.member if place else None for place in self._cache.client.locate(keys)]
+
+        skipped = {**self._late, **self._late_for_entries}
+        errors = list(map(skipped.get, nodes())) if skipped else [None] * len(keys)
+        read = self._cache.peek([key for key, e in zip(keys, errors, strict=True) if not e])
+        answers = iter(read)
+        values = [error or next(answers) for error in errors]
+        if DeadlineExceeded in map(type, read):
+            self._waits += 1
+            late = zip(nodes(), values, strict=True)
+            self._late_for_entries |= {n: v for n, v in late if type(v) is DeadlineExceeded}
+        return values
 
     def _spare_keys(self, keys: Sequence[bytes], items: Sequence[int]) -> list[bytes]:
         table = self._cache.client.router.table
@@ -212,7 +237,7 @@ def _tail(search: Search, leading: Sequence[ProbePlan]) -> range:
     length, run = len(search.chain.names), search.chain.run
     ends = [(plan.end_of_hit, len(plan.search.chain.names)) for plan in leading]
     low = min(end * length // (of + 1) for end, of in ends)
-    high = min((end + 1) * (length + 1) // max(1, of) for end, of in ends)
+    high = max((end + 1) * (length + 1) // max(1, of) for end, of in ends)
     return range(max(search.blocks.start, (low // run - 1) * run), min(search.blocks.stop, high))
 
 

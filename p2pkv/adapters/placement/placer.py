@@ -6,7 +6,7 @@ import threading
 import time
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import groupby
@@ -97,11 +97,19 @@ class Placer:
 
     # -- finding
 
-    def find(self, searches: Sequence[Search], *, recalls: bool = True, **options: Any) -> None:
+    def find(
+        self,
+        searches: Sequence[Search],
+        *,
+        recalls: bool = True,
+        has_hit: Callable[[], bool] | None = None,
+        **options: Any,
+    ) -> None:
         """Looks for the blocks of chains of one sequence, as ``probes`` describes.
 
         With ``recalls``, the engine's own blocks are not asked for if a lookup has lately found
-        them. ``options`` are those of ``Client.batch_exists``.
+        them. Chains with gaps are searched from their end, until ``has_hit`` says that what was
+        found makes a hit. ``options`` are those of ``Client.batch_exists``.
         """
         table = self._cache.client.router.table
         if table is not None and table.revision != self._revision:  # A node may have died.
@@ -111,9 +119,14 @@ class Placer:
             self._cache.survey_soon()
         own = self._own_homes()
         if recalls:
-            searches = list(map(self._without_recent, searches))
+            # A recalled window would make a hit, and so end the search for a longer one.
+            is_led = self.by_host and not all(search.has_gaps for search in searches)
+            searches = [s if s.has_gaps and is_led else self._without_recent(s) for s in searches]
         finder = BlockFinder(self._cache, own, options, self._run_to_check)
-        (finder.find if self.by_host else finder.find_hashed)(searches)
+        if self.by_host:
+            finder.find(searches, has_hit)
+        else:
+            finder.find_hashed(searches)
         if searches and searches[0].into.was_saved_before and self.offers.are_wanted:
             finder.read_middle(searches[0])
         for plan in finder.plans if self._repairs else ():
@@ -226,6 +239,14 @@ class Placer:
                 keys += [key for at in part for key in chain.keys(at, at + 1, home)]
         return keys
 
+    def entry_keys(self, chain: Chain, known: Whereabouts) -> list[bytes]:
+        """Returns the keys of the entries that are known, or that lead to a node of the chain."""
+        found = sorted(at for at in list(known.found) if at < len(chain.names))
+        starts = (part[0] for part, _ in self.spans(chain, known, found))
+        vital = [at for at in starts if self._comes_to_node(chain, known, at)]
+        positions = sorted(at for at in known.entries.union(vital) if at < len(chain.names))
+        return [chain.entry_keys(range(at, at + 1))[0] for at in positions]
+
     def spans_to_offer(
         self, chain: Chain, known: Whereabouts, positions: Sequence[int]
     ) -> Iterator[PromptSpan]:
@@ -286,17 +307,17 @@ class Placer:
             return None
         return table.owner(bucket_of_home(chain.stem(position), home, table))
 
+    def _comes_to_node(self, chain: Chain, known: Whereabouts, position: int) -> bool:
+        before, here = (self._node_of(chain, known, at) for at in (position - 1, position))
+        return here not in (before, None)
+
     def _publish(
         self, chain: Chain, known: Whereabouts, blocks: set[int], *, announces: bool = False
     ) -> None:
         stale = set(blocks) if known.was_saved_before else blocks & known.entries
         known.entries.update(blocks)
         keys = {at: chain.entry_keys(range(at, at + 1))[0] for at in blocks}
-        vital = {
-            at
-            for at in blocks
-            if self._node_of(chain, known, at - 1) != self._node_of(chain, known, at)
-        }
+        vital = {at for at in blocks if self._comes_to_node(chain, known, at)}
         self._unwritten.append(_Entries(keys, stale, vital, known, chain.run, announces))
         self._cache.store_pool.submit(Job(self._write, lambda why: None), 0)
 

@@ -53,6 +53,8 @@ class Search(NamedTuple):
     """True if blocks behind a gap are of use too, as those of a sliding window are."""
     continues: bool = False
     """True if the same lookup has just found ``key_before``."""
+    hit_start: int = 0
+    """The hit begins here at the earliest. Blocks before it only tell where the others are."""
 
 
 class BlockProbe(NamedTuple):
@@ -155,7 +157,7 @@ class ProbePlan:
     @property
     def end_of_hit(self) -> int:
         """Returns the first missing block behind the engine's own."""
-        own = self.search.own or 0
+        own = self.search.own or self.search.hit_start
         gaps = (at for missing in self._missing.values() for at in missing if at >= own)
         return next(gaps, self.search.blocks.stop)
 
@@ -175,7 +177,7 @@ class ProbePlan:
 
     # -- blocks
 
-    def _within_reach(self, near: list[range]) -> list[range]:
+    def _within_reach(self, near: Iterable[range]) -> list[range]:
         """Returns the runs up to the last that is worth a guess."""
         last = max(run.start for run in (*near, *self._hits, *self._leads))
         end = last + GUESSES_PER_HIT * len(self._hits) * self.search.chain.run
@@ -184,7 +186,7 @@ class ProbePlan:
     def on_this_host(self) -> Iterator[BlockProbe]:
         if not (self._missing and self._own.nodes):
             return
-        near, bucket = self._near(), self.own_bucket_before
+        near, bucket = set(self._near()), self.own_bucket_before
         for run in self._within_reach(near):
             known = [home for home in self._known_homes(run) if self._is_here(run, home)]
             if run in self._missing:

@@ -83,6 +83,7 @@ class _SpanSearch:
                 Whereabouts(),
                 key_before=last.key if last else b"",
                 has_gaps=span.has_gaps,
+                hit_start=self.positions.start,
                 **more,
             )
             for piece, last in zip(span.pieces, seen, strict=True)
@@ -154,7 +155,8 @@ class PageLocator:
             outcomes += search.outcomes()
             if known := span.pages[: search.seen_pages()] or span.ahead:
                 self.offers.note_returned(known[-1])
-        self._last_hit = spans[0].pages[-1] if outcomes and outcomes[-1] is True else ""
+        is_whole = found and found[0].outcomes()[-1:] == [True]
+        self._last_hit = spans[0].pages[-1] if is_whole else ""
         seen = []
         for key, outcome, last in zip(keys, outcomes, self._recall(pieces), strict=True):
             if last and outcome is not True:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Container, Mapping, Sequence
 from itertools import islice
 from typing import Any, TypeVar
@@ -40,7 +41,13 @@ class RequestBlocks:
         self._is_declined = False
         """A disk has declined the prompt, so its answer is not offered."""
 
-    def find(self, hashes: Sequence[bytes], own_tokens: int = 0, **options: Any) -> Presence:
+    def find(
+        self,
+        hashes: Sequence[bytes],
+        own_tokens: int = 0,
+        tokens_max: int = sys.maxsize,
+        **options: Any,
+    ) -> Presence:
         """Asks the store for every block that a hit can need. A block needs all its shards."""
         groups, searches = self._layers.groups, []
         for group in groups:
@@ -50,8 +57,15 @@ class RequestBlocks:
             # Only a few of the names that are finer than a block have a value.
             has_gaps = not is_full or self._layers.name_tokens(group) < group.block_tokens
             searches.append(Search(chain, blocks, known, own, has_gaps=has_gaps))
-        self._placer.find(searches, **options)
-        return [search.into.there(search.blocks) for search in searches]
+
+        def there() -> Presence:
+            return [search.into.there(search.blocks) for search in searches]
+
+        def has_hit() -> bool:
+            return self._layers.longest_hit(there(), tokens_max) > 0
+
+        self._placer.find(searches, has_hit=has_hit, **options)
+        return there()
 
     def needing_no_save(self, there: Presence) -> Presence:
         """Returns what was found, without the blocks that are to be saved on this host again."""
@@ -95,8 +109,7 @@ class RequestBlocks:
         keys: list[bytes] = []
         for group in self._layers.groups:
             chain = self._keys.chain(group, hashes)
-            for at in sorted(self._known[group.number].entries):
-                keys += chain.entry_keys(range(at, min(at + 1, len(chain.names))))
+            keys += self._placer.entry_keys(chain, self._known[group.number])
         return keys
 
     @property

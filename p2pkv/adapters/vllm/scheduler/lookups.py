@@ -350,6 +350,7 @@ class Lookups:
             there = blocks.find(
                 question.hashes,
                 question.own_tokens,
+                question.tokens_max,
                 recalls=not question.asks_all,
                 prefetch=layers.plain,
                 within=within,
