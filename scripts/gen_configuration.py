@@ -83,7 +83,7 @@ TASKS = [
     Task(
         "What to set first",
         node="cluster node_id memory_limit_bytes bind advertise key_file on_stop disk_path "
-        "disk_limit replication_factor min_in_sync bucket_count",
+        "disk_limit replication_factor min_in_sync bucket_count new_bucket_count",
         both="etcd.endpoints",
     ),
     Task("Connecting a client", client="cluster seeds key_file timeout_s path batch"),

@@ -41,6 +41,7 @@ data:
   P2PKV_GOSSIP_PORT: "7403"
   P2PKV_HTTP_ADDRESS: "0.0.0.0:7405"
   P2PKV_MEMORY_LIMIT_BYTES: "64GiB"
+  P2PKV_NEW_BUCKET_COUNT: "4096"
   P2PKV_ON_STOP: "keep"
   P2PKV_PREFAULT: "on"
   P2PKV_REPLICATION_PORT: "7404"
@@ -69,7 +70,7 @@ spec:
         app.kubernetes.io/instance: p2pkv
         app.kubernetes.io/name: p2pkv
       annotations:
-        checksum/config: cf6e9888f55a71f0c65411e425256e6f8d713743177b2aa812a980e40783f9ec
+        checksum/config: a487493ee8bdbf1fcfd007195fc1b3b822316c422fdf8aec5bf21f128327ec87
     spec:
       # This is longer than drain_timeout_s, which limits what a node does after SIGTERM.
       terminationGracePeriodSeconds: 346

@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from p2pkv.commands.output import size
-from p2pkv.config import ClientConfig, EtcdConfig
+from p2pkv.config import FLEET_BUCKETS, ClientConfig, EtcdConfig
 from p2pkv.errors import ConfigError, DeviceError, P2PKVError
 from p2pkv.etcd.client import EtcdClient
 from p2pkv.etcd.term_files import can_move, in_term, term_of
@@ -26,11 +26,11 @@ from p2pkv.etcd_server import VERSIONS_THAT_CORRUPT, version_in
 from p2pkv.host import SHM_DIRECTORY
 from p2pkv.monitoring.findings import ERROR, findings, slow_etcd
 from p2pkv.monitoring.observation import Buckets, Observation
-from p2pkv.placement.balancer import buckets_for
 from p2pkv.placement.etcd_view import Keys
 
 ETCD_RECOMMENDED = (3, 6, 14)
 FILES_NEEDED = 16384
+BUCKETS_PER_NODE_MIN = 4
 CONNECT_S = 2.0
 LIBRARIES = (
     "pyzmq",
@@ -292,7 +292,7 @@ def _ring(buckets: Buckets) -> DoctorCheck:
 
 def bucket_count(buckets: int, nodes: int) -> Iterator[DoctorCheck]:
     """Yields a note only if there are far too few buckets, because more need a new cluster."""
-    if nodes > 4 and 0 < 2 * buckets < buckets_for(nodes):
+    if nodes > 4 and 0 < buckets < min(FLEET_BUCKETS, BUCKETS_PER_NODE_MIN * nodes):
         found = f"{buckets} for {nodes} nodes: too few to even out their load"
-        remedy = f"create the next cluster with bucket_count = {buckets_for(nodes)} or more"
+        remedy = f"create the next cluster with bucket_count = {FLEET_BUCKETS}"
         yield DoctorCheck("buckets", "note", found, remedy)

@@ -50,6 +50,9 @@ DEFAULT_CLUSTER = "default"
 FILE_VARIABLE = "P2PKV_CONFIG"
 ETCD_SCHEMES = ("http", "https")
 PORTS = ("control_port", "data_port", "gossip_port", "replication_port")
+FLEET_BUCKETS = 4096
+"""This many buckets serve 2 to 1,000 hosts. A node's own default is lower, since nodes of 0.5
+without the setting join only a cluster of 1,024."""
 TRIAL_MEMORY = "256MiB"
 """The memory of a node that is started only to try things out."""
 BY_DEFAULT = "the default"
@@ -285,9 +288,12 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
 
     # -- Set when the cluster is created
     bucket_count: BucketCount = 1024
-    """The number of buckets that the keys are hashed into. Choose a power of two, with at least 64
-    for each node that the cluster will ever have. It can never be changed, and a node with a
-    different count is refused."""
+    """The number of buckets that the keys are hashed into, a power of two. It can never be changed.
+    A node without this setting adopts its cluster's count, and one that is given a different count
+    is refused. ``p2pkv init`` sets 4096, which serves 2 to 1,000 hosts."""
+    new_bucket_count: BucketCount = 1024
+    """The number of buckets with which a node without ``bucket_count`` creates its cluster, if there
+    is none yet. The Helm chart sets 4096, since it cannot always tell whether the cluster exists."""
 
     replication_factor: Copies = default_copies(nodes=1)
     """How many copies of each value the cluster keeps, on different hosts if there are enough.
@@ -484,8 +490,9 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
         if not re.fullmatch(types.NAME, self.node_id):
             allowed = f"{types.NAME_IN_WORDS}; it is this host's name, so set node_id"
             raise _error("node_id", self.node_id, allowed)
-        if self.bucket_count & (self.bucket_count - 1):
-            raise _error("bucket_count", self.bucket_count, "a power of two")
+        for name in ("bucket_count", "new_bucket_count"):
+            if (count := getattr(self, name)) & (count - 1):
+                raise _error(name, count, "a power of two")
         if self.reset_after_s <= self.fence_after_s:
             raise _error("reset_after_s", self.reset_after_s, f"more than {self.fence_after_s} s")
         if self.lease_s < 3 * self.beacon_s:

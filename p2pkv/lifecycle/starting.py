@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from p2pkv import clock, ring
 from p2pkv.chores import keying
-from p2pkv.config import NodeConfig
+from p2pkv.config import NodeConfig, config_sources
 from p2pkv.lifecycle.keeping import Keeping
 from p2pkv.placement import discovery
 from p2pkv.placement.authority import Authority, EtcdAuthority
@@ -62,14 +62,16 @@ def connect(config: NodeConfig, superseded: asyncio.Event, renewed: asyncio.Even
 
 async def find_cluster(config: NodeConfig, key_file: KeyFile, authority: Authority) -> FoundCluster:
     """Creates the cluster if there is none, and checks that this node fits it."""
+    is_given = "bucket_count" in config_sources.origins(config)
     meta = await authority.ensure_meta(
         Meta(
-            bucket_count=config.bucket_count,
+            bucket_count=config.bucket_count if is_given else config.new_bucket_count,
             hash_scheme=ring.HASH_SCHEME,
             replication_factor=config.replication_factor,
             min_in_sync=config.min_in_sync,
             cluster_id=secrets.token_hex(8),
-        )
+        ),
+        adopts_count=not is_given,
     )
     view = await authority.load()
     await keying.prepare(config, key_file, authority, meta, view)

@@ -32,7 +32,6 @@ from p2pkv.errors import (
 from p2pkv.etcd.client import EtcdClient, LeaseLost, delete, get, if_revision, if_value, put
 from p2pkv.etcd.terms import Term
 from p2pkv.placement import etcd_buckets, etcd_view
-from p2pkv.placement.balancer import BUCKETS_PER_NODE
 from p2pkv.placement.disk_board import DiskBoard
 from p2pkv.placement.etcd_buckets import ChangeOutcome, ChangeResult
 from p2pkv.placement.etcd_follower import EtcdFollower
@@ -88,12 +87,12 @@ class Authority(Protocol):
     async def turn_to(self, term: Term) -> None:
         """Goes on with the etcd of this term, if that is a higher one."""
 
-    async def ensure_meta(self, wanted: Meta) -> Meta:
+    async def ensure_meta(self, wanted: Meta, *, adopts_count: bool = False) -> Meta:
         """Creates the cluster with these parameters, or joins the one that exists.
 
         Returns the parameters in force: replication_factor, min_in_sync and cluster_id are those
-        of the existing cluster. Raises ClusterMismatch if its bucket_count, hash_scheme or
-        format_version is another.
+        of the existing cluster. Raises ClusterMismatch if its hash_scheme or format_version is
+        another, or its bucket_count unless ``adopts_count`` is set.
         """
         ...
 
@@ -315,7 +314,7 @@ class EtcdAuthority:
 
     # -- the cluster
 
-    async def ensure_meta(self, wanted: Meta) -> Meta:
+    async def ensure_meta(self, wanted: Meta, *, adopts_count: bool = False) -> Meta:
         key = self._keys.meta
         done = await self._client.txn(
             [if_revision(key, 0)], [put(key, msgspec.json.encode(wanted))], [get(key)]
@@ -327,13 +326,8 @@ class EtcdAuthority:
                 wanted.bucket_count,
                 wanted.replication_factor,
             )
-            log.info(
-                "a cluster that will have more nodes than %d is better made with %d buckets each",
-                max(1, wanted.bucket_count // BUCKETS_PER_NODE),
-                BUCKETS_PER_NODE,
-            )
             return wanted
-        return _joined(self._cluster, done.reads[0][0].value, wanted)
+        return _joined(self._cluster, done.reads[0][0].value, wanted, adopts_count)
 
     async def set_replication_factor(self, copies: int) -> None:
         """Sets the replication factor for an operator. Raises Conflict if another change wins.
@@ -534,7 +528,7 @@ class _Format(msgspec.Struct):
     format_version: int
 
 
-def _joined(cluster: str, text: bytes, wanted: Meta) -> Meta:
+def _joined(cluster: str, text: bytes, wanted: Meta, adopts_count: bool) -> Meta:
     """Returns the parameters of the existing cluster. Raises ClusterMismatch if they conflict."""
     try:
         found = msgspec.json.decode(text, type=_Format)
@@ -546,7 +540,8 @@ def _joined(cluster: str, text: bytes, wanted: Meta) -> Meta:
             f"cluster {cluster!r}: its meta record in etcd cannot be read ({e}); repair it, "
             "or set another cluster name"
         ) from None
-    _compare(cluster, existing, wanted, "bucket_count")
+    if not adopts_count:
+        _compare(cluster, existing, wanted, "bucket_count")
     _compare(cluster, existing, wanted, "hash_scheme")
     return existing
 

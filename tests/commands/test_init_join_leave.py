@@ -254,7 +254,8 @@ def hosts(tmp_path):
 @pytest.mark.timeout(600)
 def test_two_hosts_make_a_cluster_and_leave_it(hosts, monkeypatch):
     first, second = hosts
-    path = json.loads(first.run("init", "--bucket-count=8", "--json", *first.options))["ticket"]
+    path = json.loads(first.run("init", "--json", *first.options))["ticket"]
+    assert ticket.read_ticket(path).settings["bucket_count"] == "4096"
     assert Path(path).stat().st_mode & 0o077 == 0
     second.run("join", path, *second.options)
 

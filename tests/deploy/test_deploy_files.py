@@ -27,8 +27,8 @@ from onduty import program
 
 from p2pkv import __version__
 from p2pkv.commands.hosts import settings
-from p2pkv.config import ClientConfig, NodeConfig, load, parse_size
-from p2pkv.config.config_sources import fields
+from p2pkv.config import FLEET_BUCKETS, ClientConfig, NodeConfig, load, parse_size
+from p2pkv.config.config_sources import fields, origins
 from p2pkv.host import local_state
 from p2pkv.placement import joining
 from p2pkv.placement.records import View
@@ -152,6 +152,23 @@ def test_an_earlier_installation_keeps_its_limits(config, options):
     pod = node_pod(manifests := chart(values | {"generateSecrets": False}, *options))
     assert load(NodeConfig, {}, environ=environment(pod, manifests)).metadata_bytes == 128 << 30
     assert parse_size(pod["containers"][0]["resources"]["limits"]["memory"]) == 1169 << 30
+
+
+def test_the_chart_chooses_the_buckets_of_a_new_cluster_only():
+    config = load(NodeConfig, {}, environ=environment(node_pod(), MANIFESTS))
+    assert config.new_bucket_count == FLEET_BUCKETS
+    assert "bucket_count" not in origins(config)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("most", "copies"), [(8, "replication_factor"), ("5%", "min_in_sync")])
+def test_several_hosts_are_upgraded_at_a_time_only_with_one_copy(most, copies, capfd):
+    values = {"etcd": {"endpoints": "http://etcd:2379"}, "maxUnavailable": most}
+    strategy = spec_of("DaemonSet", chart(values))["updateStrategy"]
+    assert strategy["rollingUpdate"]["maxUnavailable"] == most
+    with pytest.raises(AssertionError):
+        chart(values | {"config": {copies: 2}})
+    assert "must be 1 with several copies" in capfd.readouterr().err
 
 
 def test_a_node_that_was_ready_counts_as_available_until_it_ends():

@@ -11,7 +11,9 @@ import pytest
 from clusters import Cluster
 from support import KINDS, client_of, configured, embedded_node
 
-from p2pkv import Client, ClientConfig, ClusterMismatch
+from p2pkv import Client, ClientConfig, ClusterMismatch, NodeConfig, NodeThread
+from p2pkv.config import config_sources
+from p2pkv.testing.waiting import wait_for
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.host import SHM_DIRECTORY
 
@@ -50,6 +52,44 @@ def test_a_node_with_another_bucket_count_is_refused(cluster: Cluster) -> None:
     assert node.said("bucket_count = 64")
     assert node.said("128")
     assert node.arenas == []
+
+
+def without_bucket_count(cluster: Cluster, new_bucket_count: int) -> NodeThread:
+    given = config_sources.given(cluster.node_config("late", new_bucket_count=new_bucket_count))
+    del given["bucket_count"]
+    return NodeThread(config_sources.convert(NodeConfig, given))
+
+
+def wait_until_shared(cluster: Cluster) -> None:
+    """Waits until n0 and the late node share 64 buckets, and uses them all."""
+
+    def is_shared() -> bool:
+        owners = [found.record.primary.node for found in cluster.view().buckets.values()]
+        return len(owners) == 64 and min(map(owners.count, ("late", "n0"))) >= 28
+
+    wait_for(is_shared, "both nodes have about half of the buckets")
+    values = {f"key-{n}": b"%d" % n for n in range(500)}
+    with cluster.client(timeout=30) as kv:
+        kv.batch_put(values)
+        assert kv.batch_get(list(values)) == list(values.values())
+
+
+def test_a_node_without_a_bucket_count_adopts_its_clusters(etcd: EtcdCluster) -> None:
+    with Cluster(1, etcd=etcd) as cluster, without_bucket_count(cluster, 256):
+        wait_until_shared(cluster)
+
+
+@pytest.mark.parametrize("count", [16, 256])
+def test_a_cluster_keeps_its_buckets_if_a_new_node_finds_etcd_empty(
+    etcd: EtcdCluster, count: int
+) -> None:
+    with Cluster(1, etcd=etcd) as cluster:
+        cluster["n0"].pause()
+        etcd.ctl("del", "--prefix", f"/p2pkv/{cluster.name}/")
+        with without_bucket_count(cluster, count):
+            wait_for(lambda: len(cluster.view().buckets) == count, "it has made its own cluster")
+            cluster["n0"].resume()
+            wait_until_shared(cluster)
 
 
 def test_a_second_process_with_the_same_node_id_is_refused(cluster: Cluster) -> None:

@@ -80,7 +80,7 @@ async def test_a_node_that_is_stopped_while_it_starts_keeps_its_memory(etcd, mon
         told.wait()
         return result
 
-    async def never(*_):
+    async def never(*_, **__):
         reached.set()
         await asyncio.Event().wait()
 

@@ -154,8 +154,9 @@ def test_nothing_is_balanced_while_a_link_is_broken():
 
 def test_the_recommended_number_of_buckets():
     assert [buckets_for(n) for n in (16, 17, 1000, 5000)] == [1024, 2048, 65536, 65536]
-    assert not list(bucket_count(1024, 32))
-    assert "bucket_count = 8192" in next(bucket_count(1024, 100)).remedy
+    assert not list(bucket_count(1024, 256))
+    assert not list(bucket_count(4096, 1000))
+    assert "bucket_count = 4096" in next(bucket_count(1024, 300)).remedy
 
 
 def test_the_fastest_link_counts(tmp_path):

@@ -75,6 +75,9 @@ config: {}
 # Set this to the number of hosts minus one. It goes into a PodDisruptionBudget, which cannot use
 # maxUnavailable for a DaemonSet. With 0, the chart creates no budget.
 minAvailable: 2
+# How many hosts an upgrade restarts at a time: a number, or a percentage such as 5%.
+# Raise it only with one copy of each value. The chart does not see what `p2pkv replicas` has set.
+maxUnavailable: 1
 # The pause in an upgrade between one node becoming ready and the next being stopped.
 # A node is ready only when it has its copies again, so it needs no such pause.
 minReadySeconds: 0

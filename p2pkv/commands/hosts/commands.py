@@ -35,7 +35,7 @@ def init(
         str | None, typer.Option(metavar="N", help="Copies of each value. The default is 1.")
     ] = None,
     bucket_count: Annotated[
-        str | None, typer.Option(metavar="N", help="A power of two, at least 64 for each host.")
+        str | None, typer.Option(metavar="N", help="A power of two. The default is 4096.")
     ] = None,
     etcd: Annotated[
         str | None,

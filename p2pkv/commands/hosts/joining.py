@@ -41,12 +41,14 @@ from p2pkv.commands.hosts.services import require_access, services_of
 from p2pkv.commands.hosts.ticket import JoinTicket
 from p2pkv.commands.output import UNREACHABLE, USAGE, Failure, print_json, progress, say, size
 from p2pkv.config import (
+    FLEET_BUCKETS,
     PORTS,
     EtcdConfig,
     NodeConfig,
     config_sources,
     host_files,
     load,
+    replace,
 )
 from p2pkv.etcd.client import EtcdClient
 from p2pkv.etcd_server import VERSIONS_THAT_CORRUPT, version_in
@@ -145,15 +147,20 @@ def _create(folders: HostFolders, flags: Flags, user: str | None, etcd_only: boo
     chosen = {**flags, "bind": address, "key_file": paths["key_file"]}
     files = {"key_file": cluster_key.render((cluster_key.Key.new(),))}
     taken: set[int] = set()
+    bucket_count = FLEET_BUCKETS
     if program:
         chosen["etcd.endpoints"] = own_etcd.new_url(load(NodeConfig, chosen), taken)
         chosen |= paths | {"etcd.user": "", "etcd.password": ""}
     else:
         given = load(NodeConfig, chosen)
-        _check_operators_etcd(given)
+        if existing := _check_operators_etcd(given).meta:
+            bucket_count = existing.bucket_count
         files |= settings.etcd_files(given)
         chosen |= {field: paths[field] for field in files}
     config = _node_settings(host, chosen, taken)
+    if "bucket_count" not in config_sources.origins(config):
+        # The count goes into the ticket, since a host of 0.5 does not adopt it.
+        config = replace(config, bucket_count=bucket_count)
     with _undone_on_failure(host, config):
         host.write_shared(files)
         if program:
@@ -263,7 +270,8 @@ def _start(host: Installation, config: NodeConfig) -> None:
 # -- etcd -----------------------------------------------------------------------------------------
 
 
-def _check_operators_etcd(config: NodeConfig) -> None:
+def _check_operators_etcd(config: NodeConfig) -> View:
+    """Returns what that etcd has of the cluster, whose nodes must have ended. Raises Failure."""
     addresses.reach_etcd(config.etcd.endpoints)
     version = asyncio.run(_version_of(config.etcd))
     if version_in(version) in VERSIONS_THAT_CORRUPT:
@@ -275,6 +283,7 @@ def _check_operators_etcd(config: NodeConfig) -> None:
             "another --cluster",
             USAGE,
         )
+    return view
 
 
 async def _version_of(etcd: EtcdConfig) -> str:

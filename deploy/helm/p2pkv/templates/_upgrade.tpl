@@ -27,6 +27,16 @@ available. It refuses the upgrade if several nodes run without being ready.
 {{- $seconds }}
 {{- end }}
 
+{{/* Prints how many pods an upgrade replaces at a time. Any two may hold all copies of a bucket. */}}
+{{- define "p2pkv.maxUnavailable" }}
+{{- $most := .Values.maxUnavailable | default 1 | toString }}
+{{- $config := include "p2pkv.config" . | fromJson }}
+{{- if and (ne $most "1") (gt (max (int $config.replication_factor) (int $config.min_in_sync)) 1) }}
+{{- fail (printf "maxUnavailable = %s: must be 1 with several copies, or an upgrade stops all copies of some values together" $most) }}
+{{- end }}
+{{- $most }}
+{{- end }}
+
 {{/* Is empty unless a chart before 0.6 has installed this release, which then keeps its limits. */}}
 {{- define "p2pkv.hasFormerLimits" }}
 {{- if .Release.IsUpgrade }}

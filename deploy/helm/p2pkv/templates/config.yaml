@@ -51,6 +51,8 @@
 {{- if gt (int $config.min_in_sync) 1 }}
 {{- $_ := set $node "replication_factor" $config.min_in_sync }}
 {{- end }}
+{{- /* Unlike bucket_count, this leaves an existing cluster alone, which Argo CD cannot see. */}}
+{{- $_ := set $node "new_bucket_count" 4096 }}
 {{- with include "p2pkv.metadataMiB" . }}
 {{- $_ := set $node "metadata_limit_bytes" (print . "MiB") }}
 {{- end }}

@@ -29,7 +29,7 @@ spec:
   updateStrategy:
     type: {{ eq (int .Values.etcd.upgradeStep) 1 | ternary "OnDelete" "RollingUpdate" }}
     # No surge: two nodes cannot have one id.
-    rollingUpdate: {maxUnavailable: 1, maxSurge: 0}
+    rollingUpdate: {maxUnavailable: {{ include "p2pkv.maxUnavailable" . }}, maxSurge: 0}
   template:
     metadata:
       labels: {{- include "p2pkv.strings" (merge (include "p2pkv.labels" . | fromYaml) (.Values.podLabels | default dict)) | nindent 8 }}
