@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from p2pkv.client import Client
 from p2pkv.config import ClientConfig
+from p2pkv.host import descriptors
 from p2pkv.monitoring.polling import document
 from p2pkv.monitoring.reports import KeyTrace
 from p2pkv.operations.routing import RoutingTable
@@ -46,6 +47,7 @@ def observe(config: ClientConfig, key: bytes | None = None) -> TenantView:
 
     Raises P2PKVError if no node sends the ring.
     """
+    descriptors.raise_limit()  # Each node that is asked takes several.
     with Client.from_config(config) as kv:
         stats, table = kv.stats(), kv._ops.router.table
         assert table is not None

@@ -25,7 +25,9 @@ from p2pkv.etcd.terms import IF_HOST_IS_LOST
 from p2pkv.etcd_server import VERSIONS_THAT_CORRUPT, version_in
 from p2pkv.host import SHM_DIRECTORY
 from p2pkv.monitoring.findings import ERROR, findings, slow_etcd
+from p2pkv.monitoring.grouping import grouped
 from p2pkv.monitoring.observation import Buckets, Observation
+from p2pkv.monitoring.polling import AT_ONCE
 from p2pkv.placement.etcd_view import Keys
 
 ETCD_RECOMMENDED = (3, 6, 14)
@@ -253,7 +255,9 @@ def cluster(seen: Observation) -> Iterator[DoctorCheck]:
     """Yields checks of the nodes and the ring, followed by the findings, which carry the
     remedies."""
     for who, answer in seen.nodes.items():
-        found = f"{answer.round_trip_us / 1e3:.1f} ms" if answer.stats else answer.reason
+        found = "answers" if answer.stats else answer.reason
+        if answer.round_trip_us:
+            found = f"{answer.round_trip_us / 1e3:.1f} ms"
         found += {"accept": ", accepts TLS", "true": ", requires TLS"}.get(
             answer.label("encrypt"), ""
         )
@@ -261,11 +265,11 @@ def cluster(seen: Observation) -> Iterator[DoctorCheck]:
         yield DoctorCheck(f"node {who}", state, f"{seen.places[who]}, {found}")
     if seen.view is not None:
         records = [r for n, r in seen.view.nodes.items() if f"{n}@{r.boot}" in seen.answering]
-        with ThreadPoolExecutor(16) as threads:
+        with ThreadPoolExecutor(AT_ONCE) as threads:
             yield from filter(None, threads.map(_data_port, [r.data[0] for r in records if r.data]))
         yield _ring(seen.buckets)
         yield from bucket_count(seen.buckets.total, len(seen.view.nodes))
-    for finding in findings(seen):
+    for finding in grouped(findings(seen), seen):
         state = "failed" if finding.level == ERROR else "note"
         yield DoctorCheck(finding.topic, state, finding.message, finding.remedy)
 

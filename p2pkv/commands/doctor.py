@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -21,10 +22,12 @@ from p2pkv.commands.parameters import CONNECTION, Json, is_given, with_parameter
 from p2pkv.commands.secret_files import warn_if_twin_differs
 from p2pkv.config import ClientConfig, GiB, NodeConfig, default, load, parse_size
 from p2pkv.errors import ClusterMismatch, P2PKVError
+from p2pkv.monitoring.formatting import LISTED_MAX, ROWS_MAX
 
 if TYPE_CHECKING:
     from p2pkv.commands.checks import DoctorCheck
     from p2pkv.commands.measure import PathMeasurement
+    from p2pkv.protocol.wire import Welcome
 
 NODE_MEMORY = f"{default(NodeConfig, 'memory_limit_bytes') / GiB:g}GiB"
 _OF_GPUS = "GPUs"
@@ -44,7 +47,7 @@ def doctor(
         ),
     ] = NODE_MEMORY,
     measure: Annotated[
-        bool, typer.Option(help="Measure each transport to each node, with 16 MiB of values.")
+        bool, typer.Option(help="Measure each transport to up to 8 nodes, with 16 MiB of values.")
     ] = True,
     gpu: Annotated[
         bool,
@@ -73,9 +76,10 @@ def doctor(
 ) -> None:
     """Check this machine, etcd and the nodes, and say how to fix each problem.
 
-    The command measures the bandwidth and round trip to each node over shared memory, TCP and UCX,
-    where these are available, and says which transport clients on this host choose and why. To
-    measure, it puts 16 MiB into each node and deletes them again, which may evict other values.
+    The command measures the bandwidth and round trip over shared memory, TCP and UCX, where these
+    are available, and says which transport clients on this host choose and why. It measures up to
+    8 nodes: this host's, and others at random. It puts 16 MiB into each and deletes them again,
+    which may evict other values.
     Exits with code 1 if a check failed. A tenant's key leaves out the checks of etcd and the ring.
 
     With --json: {"checks": [{"check", "state", "found", "remedy"}], "paths": [{"node", "path",
@@ -97,7 +101,7 @@ def doctor(
     from p2pkv.commands import checks as look
     from p2pkv.commands.connection import client_config
     from p2pkv.commands.engine_checks import engines
-    from p2pkv.commands.shm_checks import shared_memory_checks
+    from p2pkv.commands.shm_checks import shared_memory_checks, welcomes_of
 
     config = client_config(given)
     if one_more := is_given(context, "memory"):
@@ -113,10 +117,9 @@ def doctor(
         else:
             checks += look.etcd(config)
             seeds = _check_cluster(config, checks)
-        checks += shared_memory_checks(config, seeds)
-        paths = (
-            _measure(replace(config, etcd=None, seeds=seeds), checks) if measure and seeds else []
-        )
+        welcomes = welcomes_of(config, seeds)
+        checks += shared_memory_checks(config, welcomes)
+        paths = _measure(config, seeds, welcomes, checks) if measure and seeds else []
     failed = sum(check.state == "failed" for check in checks)
     if as_json:
         print_json({"checks": checks, "paths": paths, "failed": failed})
@@ -190,16 +193,25 @@ def _check_as_tenant(
     return tuple(endpoint for who, endpoint in seen.endpoints.items() if who in seen.stats)
 
 
-def _measure(config: ClientConfig, checks: list[DoctorCheck]) -> list[PathMeasurement]:
-    """Measures and returns the paths to the nodes, and appends a check of each to ``checks``."""
+def _measure(
+    config: ClientConfig, seeds: tuple[str, ...], welcomes: list[Welcome], checks: list[DoctorCheck]
+) -> list[PathMeasurement]:
+    """Measures and returns the paths to some nodes, and appends a check of each to ``checks``."""
     from p2pkv.client import Client
     from p2pkv.commands import measure
     from p2pkv.commands.checks import DoctorCheck
 
+    config = replace(config, etcd=None, seeds=seeds[: measure.NODES_MAX])
+    nodes = measure.sample(welcomes)
+    if 0 < len(nodes) < len(seeds):
+        found = f"{len(nodes)} of {len(seeds)} nodes are measured; the next run takes others"
+        checks.append(DoctorCheck("paths", "ok", found))
     try:
         with Client.from_config(config) as kv:
-            hosts = {str(s.member): s.labels.get("host", "") for s in kv.stats().values()}
-        ways = measure.ways(config)
+            hosts = {
+                str(s.member): s.labels.get("host", "") for s in kv.stats(nodes=nodes).values()
+            }
+        ways = measure.ways(config, nodes)
     except P2PKVError as e:
         remedy = "measuring needs working reads and writes: see the checks above"
         checks.append(DoctorCheck("paths", "failed", str(e), remedy))
@@ -209,7 +221,22 @@ def _measure(config: ClientConfig, checks: list[DoctorCheck]) -> list[PathMeasur
     return ways
 
 
+def _shortened(checks: list[DoctorCheck]) -> list[DoctorCheck]:
+    """Keeps only the first few of very many checks of one kind and state, and counts the rest."""
+    kinds = [(check.check.partition(" ")[0], check.state) for check in checks]
+    totals, passed, kept = Counter(kinds), Counter[tuple[str, str]](), []
+    for kind, check in zip(kinds, checks, strict=True):
+        passed[kind] += 1
+        if totals[kind] <= ROWS_MAX or passed[kind] <= LISTED_MAX:
+            kept.append(check)
+        elif passed[kind] == totals[kind]:
+            found = f"{totals[kind] - LISTED_MAX} more, which --json lists"
+            kept.append(replace(check, check=f"{kind[0]} ...", found=found, remedy=""))
+    return kept
+
+
 def _print_checks(checks: list[DoctorCheck]) -> None:
+    checks = _shortened(checks)
     rows = [(check.check, check.state, check.found) for check in checks]
     print_table("", ("check", "state", "found"), rows, prose="found")
     for check in checks:

@@ -1,12 +1,13 @@
-"""Measures each transport to each node of a running cluster, for ``p2pkv doctor``."""
+"""Measures each transport to some nodes of a running cluster, for ``p2pkv doctor``."""
 
 from __future__ import annotations
 
+import random
 import secrets
 import socket
 import statistics
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from typing import Any
 
@@ -25,9 +26,10 @@ from p2pkv.protocol.wire import Empty, Kind, NodeStats, Routes, Welcome
 from p2pkv.transport.paths import Ability, choose
 from p2pkv.transport.rdma import routes, ucx_library
 from p2pkv.transport.rdma.route_health import ANSWER_NS
-from p2pkv.transport.shared_memory import ON_THIS_HOST, why_not_mapped
+from p2pkv.transport.shared_memory import ON_THIS_HOST, is_on_this_host, why_not_mapped
 from p2pkv.types import Member
 
+NODES_MAX = 8
 VALUES = 16
 VALUE_BYTES = 1 << 20
 ROUNDS = 5
@@ -65,11 +67,21 @@ class PathMeasurement(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
 
 
-def ways(config: ClientConfig) -> list[PathMeasurement]:
-    """Measures each transport to each node that owns buckets. Raises P2PKVError if none answers."""
+def sample(welcomes: Sequence[Welcome]) -> list[str]:
+    """Returns the nodes to measure: those of this host, and others that differ from run to run."""
+    shuffled = random.sample(welcomes, len(welcomes))
+    local = [welcome for welcome in shuffled if is_on_this_host(welcome)][: NODES_MAX // 2]
+    return list(dict.fromkeys(str(welcome.member.node) for welcome in local + shuffled))[:NODES_MAX]
+
+
+def ways(config: ClientConfig, nodes: Sequence[str] = ()) -> list[PathMeasurement]:
+    """Measures each transport to those of these nodes, or of all, that own buckets.
+
+    Raises P2PKVError if none answers.
+    """
     with Client.from_config(replace(config, path="auto")) as kv:
-        stats = {s.member: s for s in kv.stats().values()}
-        keys = {m: k for m, k in _keys_of_each(kv).items() if m in stats}
+        stats = {s.member: s for s in kv.stats(nodes=nodes).values()}
+        keys = _keys_of_each(kv, stats)
     found: list[PathMeasurement] = []
     for wanted in PATHS:
         for way in _all_nodes(config, wanted, stats, keys):
@@ -104,19 +116,20 @@ def _has_ucx(node: NodeStats) -> bool:
     return Ability.NONE not in (there, ucx_library.ability("ucx"))
 
 
-def _keys_of_each(kv: Client) -> dict[Member, list[str]]:
-    """Returns up to VALUES new keys for every node that owns a bucket."""
+def _keys_of_each(kv: Client, members: Collection[Member]) -> dict[Member, list[str]]:
+    """Returns up to VALUES new keys for each of these members that owns a bucket."""
     table = kv._ops.router.table
     assert table is not None
     keys: dict[Member, list[str]] = {}
     prefix = f"p2pkv-doctor/{secrets.token_hex(8)}"
     owners = {table.members[i] for i in set(table.owners) if i >= 0}
+    wanted = owners.intersection(members)
     for i in range(VALUES * 64 * max(1, len(owners))):
         key = f"{prefix}/{i}"
         owner = table.owner(ring.bucket_of(kv.tenant_prefix + key.encode(), table.bucket_count))
-        if owner is not None and len(keys.setdefault(owner, [])) < VALUES:
+        if owner in wanted and len(keys.setdefault(owner, [])) < VALUES:
             keys[owner].append(key)
-        if len(keys) == len(owners) and all(len(k) == VALUES for k in keys.values()):
+        if len(keys) == len(wanted) and all(len(k) == VALUES for k in keys.values()):
             break
     return {member: found for member, found in keys.items() if found}
 

@@ -16,8 +16,8 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from p2pkv.commands.tables import FittedTable
-from p2pkv.monitoring.formatting import local_fraction_in_words, printable, size
-from p2pkv.monitoring.overview import Overview, disk_in_words
+from p2pkv.monitoring.formatting import by_state, local_fraction_in_words, printable, size
+from p2pkv.monitoring.overview import Overview, disk_in_words, notable_first
 from p2pkv.monitoring.reports import EngineUsage
 
 _STYLES = {"ok": "green", "note": "dim", "warning": "yellow", "error": "red"}
@@ -34,14 +34,19 @@ def draw(shown: Overview, height: int = 1 << 20) -> RenderableType:
     If it is taller than ``height``, the oldest events and healthy nodes are the ones left out.
     """
     nodes = sorted(shown["nodes"], key=lambda node: node["state"] == "serving")
+    most = height // 2
+    if len(nodes) > most:
+        nodes = notable_first(nodes)
     parts: list[RenderableType] = [
         Text(f"cluster {shown['cluster']}  {time.strftime('%H:%M:%S')}", "bold"),
         *_findings(shown),
         "",
         *map(Text, _totals(shown)),
         "",
-        *_table(_NODES, _NODES_OPTIONAL, [_node(node) for node in nodes], height // 2),
+        FittedTable(_NODES, map(_node, nodes[:most]), optional=_NODES_OPTIONAL),
     ]
+    if rest := nodes[most:]:
+        parts.append(f"and {len(rest)} more: {by_state(node['state'] for node in rest)}")
     if shown["engines"]:
         engines = [_engine(engine) for engine in shown["engines"]]
         parts += ["", *_table(_ENGINES, _ENGINES_OPTIONAL, engines, height // 8)]
@@ -55,7 +60,7 @@ def draw_failure(error: Exception) -> RenderableType:
 def _findings(shown: Overview) -> Iterator[Text]:
     if shown["health"] == "ok" and not (shown["buckets"] and shown["buckets"].restarting):
         yield Text("all is well", "bold green")
-    for finding in shown["findings"]:
+    for finding in shown["grouped_findings"]:
         line = Text(printable(f"{finding.level}: {finding}"))
         line.stylize(_STYLES[finding.level], 0, len(line) - len(printable(finding.remedy)))
         yield line

@@ -10,6 +10,7 @@ from p2pkv.commands.checks import DoctorCheck
 from p2pkv.config import ClientConfig, replace
 from p2pkv.drivers.blocking_driver import SocketDriver
 from p2pkv.errors import P2PKVError
+from p2pkv.monitoring.polling import AT_ONCE
 from p2pkv.operations.routing import Router
 from p2pkv.protocol.requests import Exchange, Operation, Request
 from p2pkv.protocol.wire import Empty, Kind, Welcome
@@ -18,11 +19,9 @@ from p2pkv.transport.shared_memory import is_on_this_host, mapped, why_not_mappe
 NO_INDEX = "every read asks the node, and tensors of GPUs go through page-locked memory"
 
 
-def shared_memory_checks(config: ClientConfig, endpoints: Sequence[str]) -> list[DoctorCheck]:
+def shared_memory_checks(config: ClientConfig, welcomes: Sequence[Welcome]) -> list[DoctorCheck]:
     """Returns a check for each of these nodes that is on this host. Nothing is put into them."""
-    checks = (
-        check_of(welcome, config.path, config.key_file) for welcome in _welcomes(config, endpoints)
-    )
+    checks = (check_of(welcome, config.path, config.key_file) for welcome in welcomes)
     return sorted(filter(None, checks), key=lambda check: check.check)
 
 
@@ -55,13 +54,14 @@ class _Listener(Router):
         self.all_welcomes.append(welcome)
 
 
-def _welcomes(config: ClientConfig, endpoints: Sequence[str]) -> list[Welcome]:
+def welcomes_of(config: ClientConfig, endpoints: Sequence[str]) -> list[Welcome]:
     """Opens a session with each node, and returns the welcomes. Other checks report silent
     nodes."""
 
     def greet() -> Operation[None]:
-        deadline = clock.monotonic() + clock.seconds(config.timeout_s)
-        yield Exchange([Request(to, Kind.PING, Empty()) for to in endpoints], deadline)
+        for start in range(0, len(endpoints), AT_ONCE):
+            pings = [Request(to, Kind.PING, Empty()) for to in endpoints[start : start + AT_ONCE]]
+            yield Exchange(pings, clock.monotonic() + clock.seconds(config.timeout_s))
 
     if not endpoints:
         return []

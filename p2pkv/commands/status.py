@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import sys
+from collections import defaultdict
+from collections.abc import Sequence
 from typing import Any
 
 import typer
@@ -19,6 +22,7 @@ from p2pkv.commands.output import (
 from p2pkv.commands.parameters import Json, with_connection
 from p2pkv.config import ClientConfig
 from p2pkv.errors import AuthorityUnavailable
+from p2pkv.monitoring.formatting import ROWS_MAX, by_state, listed, local_fraction_in_words
 
 
 @with_connection
@@ -27,7 +31,8 @@ def status(config: ClientConfig, *, as_json: Json = False) -> None:
 
     Exits with code 4 if etcd or all nodes do not answer. Without etcd, any one node can report on
     the whole cluster: a node that the command has seen before, this host's node, or one of --seeds.
-    A narrow terminal shows fewer columns, and a pipe gets all of them.
+    A terminal shows the columns that fit, and at most 32 nodes: those in trouble, and the busiest.
+    A pipe gets all. A problem of many nodes is shown once, as in "grouped_findings" of --json.
 
     With --json: {"cluster", "health", "findings": [{"level", "topic", "message", "remedy"}],
     "advice", "planner", "replication_factor", "nodes", "gone", "restarting": {member: {"left_s"}},
@@ -92,7 +97,7 @@ def _status_of_tenant(config: ClientConfig, tenant: str, as_json: bool) -> None:
     else:
         columns = ("member", "endpoint", "state", "host", "zone", "version")
         rows = [[node[name] for name in columns] for node in nodes]
-        print_table(f"cluster {config.cluster}", columns, rows, optional=columns[:2:-1])
+        _print_nodes(config.cluster, columns, rows, columns[:2:-1])
         _print_tenants(tenants)
         print_line("the health of the cluster is shown only with the cluster's key")
     if not seen.stats:
@@ -145,22 +150,20 @@ _OPTIONAL = (
 
 
 def _print_status(report: dict[str, Any]) -> None:
-    from p2pkv.monitoring.formatting import local_fraction_in_words
-    from p2pkv.monitoring.overview import disk_in_words
+    from p2pkv.monitoring.overview import disk_in_words, notable_first
 
     buckets = report["buckets"]
     if report["health"] == "ok" and not (buckets and buckets.restarting):
         print("all is well")
-    for finding in report["findings"]:
+    for finding in report["grouped_findings"]:
         print_line(f"{finding.level}: {finding}")
     print()
-    rows = [_row(node) for node in report["nodes"]]
-    listed = {node["member"] for node in report["nodes"]}
-    rows += [(member, "", "restarting") for member in report["restarting"] if member not in listed]
-    print_table(f"cluster {report['cluster']}", _COLUMNS, rows, optional=_OPTIONAL)
-    for member, seen_as in report["gone"].items():
-        absent = "was not asked" if buckets is None else "is not registered"
-        print_line(f"{member} {absent}, and seen as {_in_words(seen_as) or 'dead'}")
+    nodes = report["nodes"]
+    rows = [_row(node) for node in (notable_first(nodes) if _is_cut(nodes) else nodes)]
+    asked = {node["member"] for node in nodes}
+    rows += [(member, "", "restarting") for member in report["restarting"] if member not in asked]
+    _print_nodes(report["cluster"], _COLUMNS, rows, _OPTIONAL)
+    _print_gone(report["gone"], "was not asked" if buckets is None else "is not registered")
     if buckets is not None:
         troubles = (buckets.without_owner, buckets.moving, buckets.lost_owner, buckets.restarting)
         waiting = f"{buckets.restarting} waiting for a restart, " if buckets.restarting else ""
@@ -189,6 +192,34 @@ def _print_status(report: dict[str, Any]) -> None:
         _print_tenants(report["tenants"])
     if node := next((node for node in report["nodes"] if node["http"]), None):
         print_line(f"status page: {node['http']} (on {node['host']})")
+
+
+def _is_cut(rows: Sequence[object]) -> bool:
+    return len(rows) > ROWS_MAX and sys.stdout.isatty()
+
+
+def _print_nodes(
+    cluster: str, columns: Sequence[str], rows: Sequence[Sequence[object]], optional: Sequence[str]
+) -> None:
+    state, shown = columns.index("state"), rows
+    if _is_cut(rows):
+        shown = sorted(rows, key=lambda row: row[state] == "serving")[:ROWS_MAX]
+    print_table(f"cluster {cluster}", columns, shown, optional=optional)
+    if len(shown) < len(rows):
+        states = by_state(row[state] for row in rows)
+        print(f"{len(rows)} nodes: {states}; `p2pkv status | less -S` lists all")
+
+
+def _print_gone(gone: dict[str, dict[str, int]], absence: str) -> None:
+    from p2pkv.monitoring.grouping import ALIKE_MAX
+
+    by_opinion = defaultdict(list)
+    for member, seen_as in gone.items():
+        by_opinion[max(seen_as, key=seen_as.__getitem__, default="dead")].append(member)
+    for members in by_opinion.values():
+        rest = f" (likewise {listed(members[1:])})" if len(members) > ALIKE_MAX else ""
+        for member in members[:1] if rest else members:
+            print_line(f"{member} {absence}, and seen as {_in_words(gone[member]) or 'dead'}{rest}")
 
 
 def _print_tenants(tenants: list[dict[str, Any]]) -> None:

@@ -12,6 +12,7 @@ from p2pkv.commands.output import PIPE_WIDTH, Failure, print_json
 from p2pkv.commands.parameters import Json, number, with_connection
 from p2pkv.config import ClientConfig
 from p2pkv.errors import P2PKVError
+from p2pkv.monitoring.formatting import ROWS_MAX
 
 
 @with_connection
@@ -41,7 +42,8 @@ def top(
         print_json(overview(survey.observe(config)))
     elif once or not sys.stdout.isatty():
         console = Console(width=None if sys.stdout.isatty() else PIPE_WIDTH)
-        console.print(screen.draw(overview(survey.observe(config))), crop=False)
+        height = 2 * ROWS_MAX if sys.stdout.isatty() else sys.maxsize
+        console.print(screen.draw(overview(survey.observe(config)), height), crop=False)
     else:
         asyncio.run(_watch(config, interval_s))
 

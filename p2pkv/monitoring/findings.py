@@ -14,7 +14,7 @@ from statistics import median
 import msgspec
 
 from p2pkv.etcd.terms import IF_HOST_IS_LOST
-from p2pkv.monitoring.formatting import OTHER_KEY, counted, duration, listed, size
+from p2pkv.monitoring.formatting import LISTED_MAX, OTHER_KEY, counted, duration, listed, size
 from p2pkv.monitoring.observation import Observation, node_of
 from p2pkv.monitoring.reports import NodeAnswer
 from p2pkv.placement.links import Links
@@ -35,6 +35,8 @@ SLOW_S = 0.02
 """A node counts as slow only if it takes at least this long to answer a probe."""
 SLOW_TIMES = 5
 """A slow node also takes at least this many times as long as the other nodes."""
+USUAL_TRIPS_MAX = 500
+"""The usual round trip is the median of a sample of at most this size."""
 SLOW_ETCD_S = 0.1
 RETURN_SHOWN_S = 3600
 """A return without the values is shown this long, here and by the alert P2pkvMemoryNotKept."""
@@ -92,15 +94,16 @@ def _silent(seen: Observation) -> Findings:
 
 def _absence_level(seen: Observation, who: str) -> str:
     """Returns the level for a member's absence: an error if it may be a primary, else a warning."""
-    owns = seen.view is None or any(str(record.primary) == who for record in seen.records)
+    owns = seen.view is None or who in seen.by_primary
     return ERROR if owns else WARNING
 
 
 def _dead(seen: Observation) -> Findings:
+    lacks_etcd = seen.etcd_error or any(said.report.without_etcd for _, said in _each(seen))
     for member in seen.dead:
         level = _absence_level(seen, str(member)) if seen.buckets.short_of_copies else WARNING
         remedy = f"start it again, or run `p2pkv forget {member.node}` if it is gone for good"
-        if seen.etcd_error or any(said.report.without_etcd for _, said in _each(seen)):
+        if lacks_etcd:
             remedy += f". Both need etcd: {IF_HOST_IS_LOST}"
         yield Finding(level, "nodes", f"{member.node} died", remedy)
 
@@ -109,8 +112,8 @@ def _restarting(seen: Observation) -> Findings:
     for who, left_s in seen.restarting.items():
         node = node_of(who)
         message = f"{node} is restarting, and is awaited for another {duration(round(left_s))}"
-        records = seen.records.items()
-        if own := sum(n for r, n in records if str(r.primary) == who and seen.waits_for_restart(r)):
+        records = seen.by_primary.get(who, {}).items()
+        if own := sum(n for r, n in records if seen.waits_for_restart(r)):
             message += f"; {counted(own, 'bucket is', 'buckets are')} not served until it is back"
         yield Finding(NOTE, "nodes", message, f"`p2pkv forget {node}` ends the wait")
 
@@ -118,7 +121,9 @@ def _restarting(seen: Observation) -> Findings:
 def _links(seen: Observation) -> Findings:
     alive = {member.node for member in seen.alive}
     if broken := [pair for pair in Links(seen.view or View()).broken if alive.issuperset(pair)]:
-        pairs = ", ".join(f"{a} and {b}" for a, b in broken)
+        pairs = ", ".join(f"{a} and {b}" for a, b in broken[:LISTED_MAX])
+        if more := len(broken[LISTED_MAX:]):
+            pairs += f", and {counted(more, 'more pair', 'more pairs')}"
         remedy = "check their addresses, firewalls and links"
         yield Finding(WARNING, "reach", f"{pairs} do not reach each other", remedy)
     for node, said in _each(seen):
@@ -141,12 +146,20 @@ def _limits(seen: Observation) -> Findings:
 
 
 def _slow(seen: Observation) -> Findings:
-    trips = {who: said.report.round_trips_s for who, said in seen.answering.items()}
-    for who in trips:
-        to_it = [theirs[who] for theirs in trips.values() if who in theirs]
+    trips = [
+        (who, to, took_s)
+        for who, said in seen.answering.items()
+        for to, took_s in said.report.round_trips_s.items()
+    ]
+    by_target = defaultdict(list)
+    for _, to, took_s in trips:
+        by_target[to].append(took_s)
+    sample = trips[:: 1 + len(trips) // USUAL_TRIPS_MAX]
+    for who in seen.answering:
+        to_it = by_target[who]
         if len(to_it) < 2 or min(to_it) < SLOW_S:
             continue
-        usual = [s for a, theirs in trips.items() for b, s in theirs.items() if who not in (a, b)]
+        usual = [took_s for a, b, took_s in sample if who not in (a, b)]
         if usual and min(to_it) >= SLOW_TIMES * median(usual):
             message = (
                 f"all nodes find {node_of(who)} slow ({median(to_it) * 1e3:.0f} ms, against "
@@ -180,8 +193,9 @@ def _versions(seen: Observation) -> Findings:
 def _keys(seen: Observation) -> Findings:
     accepted = {node: keys.split(",") for node, said in _each(seen) if (keys := said.label("keys"))}
     changing = {node: keys[0] for node, keys in accepted.items() if len(keys) > 1}
-    if lacking := [n for n, keys in accepted.items() if not set(changing.values()) <= set(keys)]:
-        message = f"the new key {listed(set(changing.values()))} has not reached {listed(lacking)}"
+    new = set(changing.values())
+    if lacking := {n for n, keys in accepted.items() if not new <= set(keys)}:
+        message = f"the new key {listed(new)} has not reached {listed(lacking)}"
         remedy = "copy the key file there before you run `p2pkv keys require`"
         yield Finding(NOTE, "keys", message, remedy)
     elif changing:
@@ -322,7 +336,7 @@ def _copies(seen: Observation) -> Findings:
     factor, takers = seen.view.replication_factor, seen.takers
     least = seen.view.meta.min_in_sync if seen.view.meta else 1
     remedy = "they are copied again `rebuild_delay_s` after a loss; stop no node until then"
-    takers += sum(who not in map(str, seen.alive) for who in seen.restarting)
+    takers += len(seen.restarting.keys() - map(str, seen.alive))
     if takers < factor:
         remedy = f"start {counted(factor - takers, 'more node', 'more nodes')}"
     if refusing := sum(n for record, n in seen.records.items() if len(record.in_sync) < least):

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 
 LISTED_MAX = 6
+ROWS_MAX = 32
+"""A table that is meant for reading shows at most this many nodes."""
 OTHER_KEY = "runs, but has another key"
 
 
@@ -50,6 +53,11 @@ def listed(things: Iterable[object]) -> str:
 def counted(number: float, one: str, many: str) -> str:
     """Formats a number with the singular or plural words: ``1 bucket has``, ``2 buckets have``."""
     return f"{number:.0f} {one if number == 1 else many}"
+
+
+def by_state(states: Iterable[object]) -> str:
+    """Counts equal states: ``950 serving, 50 restarting``."""
+    return ", ".join(f"{count} {state}" for state, count in Counter(states).most_common())
 
 
 def printable(text: str) -> str:

@@ -45,6 +45,9 @@ TICK_S = 0.1
 POLL_TIMEOUT_S = 1.0
 SAMPLES = 5
 """Rates are computed over this many samples, which are taken one second apart."""
+ROUND_TRIPS_MAX = 16
+"""A report has the round trips to this many members, which follow the node in the order of names.
+So each member is in as many reports."""
 LINES_PER_CHUNK = 16
 _OPTIONS = {"write_once": WRITE_ONCE, "soft_pin": SOFT_PIN, "hard_pin": HARD_PIN}
 
@@ -244,6 +247,7 @@ class Monitor:
         event_log, arena = self._event_log, self._parts.store.arena
         shm, without_etcd = os.fstatvfs(arena.fd), self._is_without_etcd(now)
         probed = [e for e in self._parts.detector.entries() if e.status in members.PRESENT]
+        probed.sort(key=lambda entry: (entry.member <= self._me, entry.member))
         report = NodeReport(
             without_etcd=without_etcd,
             etcd_alarms=self.etcd_alarms.raised,
@@ -251,7 +255,7 @@ class Monitor:
             rates=self._rates(),
             round_trips_s={
                 str(entry.member): median(entry.round_trips_ns) / clock.SECOND_NS
-                for entry in probed
+                for entry in probed[:ROUND_TRIPS_MAX]
                 if len(entry.round_trips_ns) >= 3
             },
             shm_free_bytes=shm.f_bavail * shm.f_frsize if shm.f_blocks else None,

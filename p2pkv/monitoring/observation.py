@@ -101,9 +101,8 @@ class Observation:
         """Returns the members that gossip calls dead, except those that answer, refuse us, or
         are restarting."""
         living = {who for who, said in self.nodes.items() if said.stats or said.refuses}
-        return [
-            member for member in self.witness.dead if str(member) not in {*living, *self.restarting}
-        ]
+        living.update(self.restarting)
+        return [member for member in self.witness.dead if str(member) not in living]
 
     @cached_property
     def engines(self) -> list[EngineUsage]:
@@ -124,11 +123,14 @@ class Observation:
     def opinions(self) -> dict[str, Counter[str]]:
         """Returns, for each member, how many answering nodes see it as alive, suspect, and so
         on."""
-        opinions: dict[str, Counter[str]] = defaultdict(Counter)
+        counts: Counter[str] = Counter()
         for said in self.answering.values():
-            for opinion in filter(None, said.label("members").split(",")):
-                member, _, status = opinion.partition("=")
-                opinions[member][status] += 1
+            counts.update(said.label("members").split(","))
+        del counts[""]
+        opinions: dict[str, Counter[str]] = defaultdict(Counter)
+        for opinion, count in counts.items():
+            member, _, status = opinion.partition("=")
+            opinions[member][status] = count
         return dict(opinions)
 
     def is_down(self, who: str) -> bool:
@@ -158,7 +160,11 @@ class Observation:
     def awaited(self, record: BucketRecord) -> int:
         """Returns the number of the bucket's copies that come back with restarting nodes."""
         living = {member.node for member in record.in_sync if member in self.alive}
-        return len(set(map(node_of, self.restarting)).intersection(record.assigned) - living)
+        return len(self._restarting_nodes.intersection(record.assigned) - living)
+
+    @cached_property
+    def _restarting_nodes(self) -> set[str]:
+        return set(map(node_of, self.restarting))
 
     def waits_for_restart(self, record: BucketRecord) -> bool:
         """Returns true if no living node holds the bucket, but a restarting one does."""
@@ -171,6 +177,14 @@ class Observation:
         view = self.view or View()
         total = view.meta.bucket_count if view.meta else 0
         return Counter(found.record for bucket, found in view.buckets.items() if bucket < total)
+
+    @cached_property
+    def by_primary(self) -> dict[str, dict[BucketRecord, int]]:
+        """Returns ``records``, split by the member that is their primary."""
+        found: dict[str, dict[BucketRecord, int]] = defaultdict(dict)
+        for record, count in self.records.items():
+            found[str(record.primary)][record] = count
+        return dict(found)
 
     @cached_property
     def buckets(self) -> Buckets:

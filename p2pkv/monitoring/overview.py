@@ -8,6 +8,7 @@ from typing import Any
 from p2pkv.monitoring.engines import local_fraction, savings
 from p2pkv.monitoring.findings import NOTE, findings
 from p2pkv.monitoring.formatting import counted, duration, size
+from p2pkv.monitoring.grouping import grouped
 from p2pkv.monitoring.observation import Observation, node_of, unsettled
 from p2pkv.monitoring.reports import Event, NodeAnswer
 from p2pkv.monitoring.sizing import sizing
@@ -59,6 +60,7 @@ def overview(seen: Observation) -> Overview:
         "cluster": seen.cluster,
         "health": next((f.level for f in found if f.level != NOTE), "ok"),
         "findings": found,
+        "grouped_findings": grouped(found, seen),
         "advice": list(map(str, found)),
         "planner": str(view.planner) if view and view.planner else None,
         "replication_factor": view.replication_factor if view else None,
@@ -79,6 +81,11 @@ def overview(seen: Observation) -> Overview:
     if tenants:
         shown["tenants"] = tenants
     return shown
+
+
+def notable_first(nodes: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Orders nodes for a table that is cut short: those in trouble, and then the busiest."""
+    return sorted(nodes, key=lambda node: (node["state"] == "serving", -(node["load_ratio"] or 0)))
 
 
 def disk_in_words(totals: dict[str, int]) -> str:

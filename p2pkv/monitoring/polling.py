@@ -22,9 +22,15 @@ from p2pkv.protocol.wire import Kind
 T = TypeVar("T")
 
 FRESH_NS = clock.SECOND_NS
+NODES_PER_S = 50
+"""In a cluster with more nodes than this, answers stay fresh for longer in proportion."""
+KEPT_FACTOR = 10
+"""Such answers are used, while they are being renewed, for about this many times as long."""
+AT_ONCE = 96
+"""At most this many nodes are asked at a time. Each takes five descriptors meanwhile."""
 GRACE_S = 0.1
 """How long a poll waits for a new answer from a node before it uses the node's previous answer."""
-REMEMBERED_MAX = 256
+REMEMBERED_MAX = 4096
 """The engine usage of at most this many members is remembered."""
 
 
@@ -45,6 +51,8 @@ class Poller:
         self._timeout_ns = clock.seconds(timeout_s)
         self._answers: dict[str, tuple[NodeAnswer, int]] = {}
         self._asking: dict[str, asyncio.Task[None]] = {}
+        self._slots = asyncio.Semaphore(AT_ONCE)
+        self._connecting = asyncio.Lock()
         self.engines: dict[str, list[EngineUsage]] = {}
         """The engine usage that each member reported last, oldest first. An entry outlasts its
         member, so that totals do not fall when a node ends."""
@@ -56,10 +64,13 @@ class Poller:
 
         A silent node makes only the first call wait for the timeout.
         """
-        now = clock.monotonic()
-        oldest = now - self._timeout_ns - 2 * FRESH_NS
+        now, count = clock.monotonic(), len(set(endpoints))
+        fresh_ns = max(FRESH_NS, count * clock.SECOND_NS // NODES_PER_S)
+        # A large cluster's answers outlast Prometheus' pause, as /targets cannot wait for them all.
+        oldest = now - self._timeout_ns - 2 * FRESH_NS - KEPT_FACTOR * (fresh_ns - FRESH_NS)
         self._answers = {e: known for e, known in self._answers.items() if known[1] > oldest}
-        due = max(changed_ns, now - FRESH_NS)
+        # A large cluster changes all the time.
+        due = max(changed_ns if count <= NODES_PER_S else 0, now - fresh_ns)
         fresh = {endpoint for endpoint, (_, asked) in self._answers.items() if asked > due}
         if begun := [self._renewal(e) for e in set(endpoints) - fresh - self._asking.keys()]:
             await asyncio.wait(begun, timeout=GRACE_S)
@@ -89,7 +100,10 @@ class Poller:
 
     async def inspect(self, endpoint: str, records: bool = False) -> NodeAnswer:
         """Asks one node for its metrics and report. ``records`` adds its copy of etcd's records."""
-        answer = await self.ask(endpoint, Kind.STATS, wire.Empty())
+        stats = Request(endpoint, Kind.STATS, wire.Empty())
+        report = Request(endpoint, Kind.INSPECT, wire.Inspect(records))
+        # A new connection closes the idle ones, so among many nodes both requests go together.
+        answer, *more = await self._exchange([stats, report] if self._is_crowded else [stats])
         if isinstance(answer, Lost):
             if answer.wrong_key:
                 return NodeAnswer(None, answer.reason, refuses=True, wants_key=True)
@@ -98,16 +112,27 @@ class Poller:
             reason = getattr(answer.body, "message", "an unexpected answer")
             return NodeAnswer(None, reason, refuses=True, wants_key=wire.is_about_key(answer.body))
         began = clock.monotonic()
-        second = await self.ask(endpoint, Kind.INSPECT, wire.Inspect(records))
-        round_trip_us = (clock.monotonic() - began) / 1e3
+        (second,) = more or await self._exchange([report])
+        round_trip_us = 0.0 if more else (clock.monotonic() - began) / 1e3
         return NodeAnswer(
             answer.body, "", round_trip_us, document(second, NodeReport) or NodeReport()
         )
 
     async def ask(self, endpoint: str, kind: Kind, body: wire.Body) -> Answer:
-        deadline = clock.monotonic() + self._timeout_ns
-        (answer,) = await self._driver.exchange([Request(endpoint, kind, body)], deadline)
+        (answer,) = await self._exchange([Request(endpoint, kind, body)])
         return answer
+
+    async def _exchange(self, requests: list[Request]) -> list[Answer]:
+        async with self._slots:
+            if self._is_crowded:
+                # One connection in each iteration lets a node's event loop go on serving.
+                async with self._connecting:
+                    await asyncio.sleep(0)
+            return await self._driver.exchange(requests, clock.monotonic() + self._timeout_ns)
+
+    @property
+    def _is_crowded(self) -> bool:
+        return len(self._asking) > AT_ONCE
 
     def close(self) -> None:
         for task in self._asking.values():

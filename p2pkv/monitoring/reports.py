@@ -46,7 +46,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     rates: dict[str, float] = {}
     """The node's activity per second, over the last few seconds."""
     round_trips_s: dict[str, float] = {}
-    """The median round trip of the node's latest probes, by member."""
+    """The median round trip of the node's latest probes, for some of the members."""
     shm_free_bytes: int | None = None
     shm_device: int = 0
     """The device number of /dev/shm. It shows whether containers on one host share their
@@ -85,7 +85,7 @@ class NodeAnswer(msgspec.Struct, frozen=True):
     stats: NodeStats | None
     reason: str = ""
     round_trip_us: float = 0.0
-    """The duration of one request on a connection that was already open."""
+    """The duration of one request on a connection that was already open, or 0 if unknown."""
     report: NodeReport = NodeReport()
     unconnected: bool = False
     refuses: bool = False

@@ -23,6 +23,8 @@ from p2pkv.transport.guard import AccessGuard
 REUSE_S = 0.1
 """All requests for a path get the same answer for this long, which bounds their cost to the
 node."""
+STATUS_REUSE_FACTOR = 20
+"""The status is reused for at least this many times the CPU time that it took to render."""
 _POLICY = (
     "Content-Security-Policy",
     "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; "
@@ -47,7 +49,9 @@ class Site:
         self._paths = self._public | {
             "/": _Reused(_page),
             "/metrics": _Reused(self._metrics),
-            "/status": _Reused(lambda: _json(overview(self._ask(monitor.observe)))),
+            "/status": _Reused(
+                lambda: _json(overview(self._ask(monitor.observe))), STATUS_REUSE_FACTOR
+            ),
             "/targets": _Reused(lambda: _json(_targets(self._ask(monitor.observe)))),
         }
 
@@ -88,7 +92,8 @@ class Site:
 
 
 class _Reused:
-    def __init__(self, make: Callable[[], HttpResponse]) -> None:
+    def __init__(self, make: Callable[[], HttpResponse], factor: int = 0) -> None:
+        self._factor = factor
         self._make = make
         self._lock = threading.Lock()
         self._until = 0.0
@@ -96,11 +101,13 @@ class _Reused:
     def answer(self) -> HttpResponse:
         with self._lock:
             if time.monotonic() >= self._until:
+                began_s = time.thread_time()
                 try:
                     self._last = self._make()
                 except (TimeoutError, CancelledError):
                     self._last = HttpResponse(503, b"the node hangs, or is stopping\n")
-                self._until = time.monotonic() + REUSE_S
+                took_s = time.thread_time() - began_s
+                self._until = time.monotonic() + max(REUSE_S, self._factor * took_s)
             return self._last
 
 

@@ -1,0 +1,40 @@
+"""Shortens the findings of a large cluster, in which many nodes have the same problem. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Set
+
+from msgspec.structs import replace
+
+from p2pkv.monitoring.findings import Finding
+from p2pkv.monitoring.formatting import listed
+from p2pkv.monitoring.observation import Observation, node_of
+
+ALIKE_MAX = 4
+"""More findings of one kind than this are shown as one."""
+_WORD = re.compile(r"[^\s,`]+")
+_HAS_DIGIT = re.compile(r"\d").search
+_UNITS = {"B", "KiB", "MiB", "GiB", "TiB", "s", "min", "h", "days"}
+
+
+def grouped(found: Iterable[Finding], seen: Observation) -> list[Finding]:
+    """Replaces many findings that differ only in names and numbers by the first of them, which
+    then names the other nodes too."""
+    nodes = {*map(node_of, (*seen.nodes, *seen.restarting)), *(m.node for m in seen.dead)}
+    ignored = nodes | _UNITS | {said.label("host") for said in seen.answering.values()}
+    kinds: dict[tuple[str, ...], list[Finding]] = defaultdict(list)
+    for finding in found:
+        words = _WORD.findall(f"{finding.level} {finding.message} {finding.remedy}")
+        kind = tuple(w for w in words if w.rstrip(";") not in ignored and not _HAS_DIGIT(w))
+        kinds[kind].append(finding)
+    return [finding for alike in kinds.values() for finding in _shortened(alike, nodes)]
+
+
+def _shortened(alike: list[Finding], nodes: Set[str]) -> list[Finding]:
+    first, *rest = ({w for w in _WORD.findall(f.message) if w in nodes} for f in alike)
+    others = set[str]().union(*rest) - first
+    if len(alike) <= ALIKE_MAX or not others:
+        return alike
+    return [replace(alike[0], message=f"{alike[0].message} (likewise {listed(others)})")]
