@@ -292,8 +292,8 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     A node without this setting adopts its cluster's count, and one that is given a different count
     is refused. ``p2pkv init`` sets 4096, which serves 2 to 1,000 hosts."""
     new_bucket_count: BucketCount = 1024
-    """The number of buckets with which a node without ``bucket_count`` creates its cluster, if there
-    is none yet. The Helm chart sets 4096, since it cannot always tell whether the cluster exists."""
+    """The number of buckets with which a node without ``bucket_count`` creates its cluster, if
+    there is none yet. The Helm chart sets 4096, so that an existing cluster keeps its count."""
 
     replication_factor: Copies = default_copies(nodes=1)
     """How many copies of each value the cluster keeps, on different hosts if there are enough.

@@ -326,8 +326,11 @@ class EtcdAuthority:
                 wanted.bucket_count,
                 wanted.replication_factor,
             )
-            return wanted
-        return _joined(self._cluster, done.reads[0][0].value, wanted, adopts_count)
+            meta = wanted
+        else:
+            meta = _joined(self._cluster, done.reads[0][0].value, wanted, adopts_count)
+        self._decoder.bucket_count = meta.bucket_count
+        return meta
 
     async def set_replication_factor(self, copies: int) -> None:
         """Sets the replication factor for an operator. Raises Conflict if another change wins.
@@ -565,7 +568,10 @@ async def discover(config: EtcdConfig, cluster: str) -> View:
     """Reads the cluster's state once. Raises AuthorityUnavailable or ConfigError."""
     keys = etcd_view.Keys(cluster)
     async with EtcdClient(config, patient=False) as client:
-        return await etcd_view.load(client, keys, etcd_view.Decoder(keys), View())
+        view = await etcd_view.load(client, keys, etcd_view.Decoder(keys), View())
+    if view.meta:  # ``Decoder.bucket_count`` says where further records come from.
+        view.buckets = {b: v for b, v in view.buckets.items() if b < view.meta.bucket_count}
+    return view
 
 
 async def discover_nodes(config: EtcdConfig, cluster: str) -> View:

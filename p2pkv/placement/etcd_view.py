@@ -102,6 +102,9 @@ class Decoder:
         self._keys = keys
         self._quiet = quiet
         self.malformed = 0
+        self.bucket_count = BUCKETS_MAX
+        """Records of further buckets are skipped. A node leaves them behind if it finds etcd empty,
+        and creates a cluster with more buckets than the one that the others then write back."""
 
     def view(self, revision: int, kvs: Sequence[pb.KeyValue], before: View) -> View:
         """Returns the view of ``kvs``. For a malformed record, the one in ``before`` is kept."""
@@ -162,7 +165,7 @@ class Decoder:
         if kind == "buckets" and name.isascii() and name.isdigit() and len(name) < 6:
             bucket = int(name)
             if bucket < BUCKETS_MAX and str(bucket) == name:
-                return kind, BucketId(bucket)
+                return (kind, BucketId(bucket)) if bucket < self.bucket_count else None
         self._pass_over(key, "not a key of p2pkv's")
         return None
 

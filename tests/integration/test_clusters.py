@@ -12,10 +12,11 @@ from clusters import Cluster
 from support import KINDS, client_of, configured, embedded_node
 
 from p2pkv import Client, ClientConfig, ClusterMismatch, NodeConfig, NodeThread
+from p2pkv.commands import survey
 from p2pkv.config import config_sources
-from p2pkv.testing.waiting import wait_for
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.host import SHM_DIRECTORY
+from p2pkv.testing.waiting import wait_for
 
 
 @pytest.fixture(scope="module")
@@ -79,17 +80,22 @@ def test_a_node_without_a_bucket_count_adopts_its_clusters(etcd: EtcdCluster) ->
         wait_until_shared(cluster)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [16, 256])
 def test_a_cluster_keeps_its_buckets_if_a_new_node_finds_etcd_empty(
     etcd: EtcdCluster, count: int
 ) -> None:
-    with Cluster(1, etcd=etcd) as cluster:
+    with Cluster(1, etcd=etcd, rebuild_delay_s=0.1) as cluster:
         cluster["n0"].pause()
         etcd.ctl("del", "--prefix", f"/p2pkv/{cluster.name}/")
         with without_bucket_count(cluster, count):
             wait_for(lambda: len(cluster.view().buckets) == count, "it has made its own cluster")
             cluster["n0"].resume()
             wait_until_shared(cluster)
+            by_nodes = ClientConfig(seeds=(cluster.endpoint("late"),), cluster=cluster.name)
+            view = survey.observe(by_nodes).view
+            assert view is not None
+            assert len(view.buckets) == 64
 
 
 def test_a_second_process_with_the_same_node_id_is_refused(cluster: Cluster) -> None:
