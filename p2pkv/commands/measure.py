@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 import secrets
 import socket
 import statistics
@@ -69,7 +68,7 @@ class PathMeasurement(msgspec.Struct, frozen=True, kw_only=True):
 
 def sample(welcomes: Sequence[Welcome]) -> list[str]:
     """Returns the nodes to measure: those of this host, and others that differ from run to run."""
-    shuffled = random.sample(welcomes, len(welcomes))
+    shuffled = secrets.SystemRandom().sample(welcomes, len(welcomes))
     local = [welcome for welcome in shuffled if is_on_this_host(welcome)][: NODES_MAX // 2]
     return list(dict.fromkeys(str(welcome.member.node) for welcome in local + shuffled))[:NODES_MAX]
 
