@@ -62,10 +62,10 @@ def without_bucket_count(cluster: Cluster, new_bucket_count: int) -> NodeThread:
 
 
 def wait_until_shared(cluster: Cluster) -> None:
-    """Waits until n0 and the late node share 64 buckets, and uses them all."""
+    """Waits until 64 buckets are assigned to n0 and the late node, and uses them all."""
 
     def is_shared() -> bool:
-        owners = [found.record.primary.node for found in cluster.view().buckets.values()]
+        owners = [found.record.assigned[0] for found in cluster.view().buckets.values()]
         return len(owners) == 64 and min(map(owners.count, ("late", "n0"))) >= 28
 
     wait_for(is_shared, "both nodes have about half of the buckets")
@@ -92,6 +92,7 @@ def test_a_cluster_keeps_its_buckets_if_a_new_node_finds_etcd_empty(
             wait_for(lambda: len(cluster.view().buckets) == count, "it has made its own cluster")
             cluster["n0"].resume()
             wait_until_shared(cluster)
+            wait_for(lambda: cluster.view().boots["late"] == 2, "it has joined anew")
             by_nodes = ClientConfig(seeds=(cluster.endpoint("late"),), cluster=cluster.name)
             view = survey.observe(by_nodes).view
             assert view is not None
