@@ -5,8 +5,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack
+from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 from nodeside import A, B, C, answered
 from replicating import AWAY_NS, BEACON_NS, BUCKETS, TERM_NS, Cluster, keys_in
 
@@ -175,3 +177,18 @@ def test_a_lone_survivor_waits_until_one_is_forgotten(
 def test_what_is_no_word_is_refused() -> None:
     with pytest.raises(ProtocolError):
         decode_lease_message(encode(ControlMessage(A, B)))
+
+
+def test_neither_a_message_nor_a_read_looks_at_all_witnesses(outage: Outage) -> None:
+    view, leases = outage.view, outage.cluster[A].quorum_leases
+    view.nodes.update((f"w{i}", NodeRecord(boot=BootId(1), control=())) for i in range(500))
+    now = outage.cluster.now + 2 * AWAY_NS
+    promised = {0: outage.cluster[A].replicas.by_bucket[0].revision}
+    with patch.object(leases, "_lease_message_of", wraps=leases._lease_message_of) as looks:
+        for sent in leases.tick(view, now):
+            answer = replace(sent, sender=sent.to, to=A, echo_ns=now, records=promised)
+            leases.take(answer, view, now)
+        leases.tick(view, now)
+        assert all(leases.covers(0, now) for _ in view.nodes)
+    assert looks.call_count < 20 * len(view.nodes)
+    assert not leases.covers(0, now + TERM_NS)
