@@ -480,7 +480,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     heartbeat_s: Positive = 0.5
     """The time between two heartbeats to every other node. A node sends them only while it needs
     to know which others can reach etcd: when it has lost etcd itself, or another node is lost.
-    With more than 200 nodes the time grows, up to about a quarter of ``peer_contact_s``."""
+    With more than 200 nodes the time grows, up to about half of ``peer_contact_s``."""
     etcd_loss: Annotated[str, Limit(pattern=r"^(serve|fence)\Z")] = "serve"
     """Chooses what the node does after ``fence_after_s`` without etcd. With ``serve`` it goes on
     serving as long as that is safe. With ``fence`` it always stops."""

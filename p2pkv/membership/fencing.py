@@ -124,6 +124,8 @@ DEPARTED_MAX = 256
 """How many members that have left are remembered."""
 ASKED_PER_BEAT = 200
 """A node with more peers asks them in turn, as slowly as the timeouts allow."""
+VOUCHED_STRETCH = 2
+"""Such a node asks this many times more slowly while it is far from being fenced."""
 COUNTS_PER_ROUND = 8
 """The majority is counted about this often while every peer is heard once, and at each beat."""
 
@@ -382,12 +384,17 @@ class Fencing:
         """
         self._note_own_contact(own_etcd_contact_ns, now)
         self._note_departures(now)
-        due = self._heartbeats(self._next_asked(), now, asks=True) if self._asks(now) else {}
+        due = self._heartbeats(self._next_asked(now), now, asks=True) if self._asks(now) else {}
         self._renew(now)
         return due
 
-    def _next_asked(self) -> list[NodeId]:
-        count = max(ASKED_PER_BEAT, math.ceil(len(self._peers) / self._beats_per_round))
+    def is_well_vouched(self, now: int) -> bool:
+        """Returns True if this node serves by a majority's word, with half of its time to spare."""
+        return self._vouched_ns > max(self._own_contact_ns, now - self._fence_ns // 2)
+
+    def _next_asked(self, now: int) -> list[NodeId]:
+        beats = self._beats_per_round * (VOUCHED_STRETCH if self.is_well_vouched(now) else 1)
+        count = max(ASKED_PER_BEAT, math.ceil(len(self._peers) / beats))
         asked = list(self._ask_order)[:count]
         self._ask_order.rotate(-len(asked))
         return asked

@@ -47,15 +47,21 @@ class Heartbeats:
             if rhythm.beat_s <= at_rest_s
             else asyncio.sleep
         )
+        was_vouched = False
         while True:
             for entry in self._detector.entries():
                 self._fencing.note_revision(entry.member, Revision(entry.digest.revision))
-            if due := self._fencing.beat(clock.monotonic(), self._contact_ns()):
+            now = clock.monotonic()
+            due = self._fencing.beat(now, self._contact_ns())
+            is_vouched = self._fencing.is_well_vouched(now)
+            # The other tasks may rest during a long outage, until it ends or the majority wavers.
+            if (due or was_vouched) and not is_vouched:
                 rhythm.wake()
-                self.sent_total += 1
-                for member, heartbeat in due.items():
-                    self._gossip.send(member, HEARTBEAT, encode(heartbeat))
-            await pause(self._every_s)
+            was_vouched = is_vouched
+            self.sent_total += bool(due)
+            for member, heartbeat in due.items():
+                self._gossip.send(member, HEARTBEAT, encode(heartbeat))
+            await (asyncio.sleep if due else pause)(self._every_s)
 
     def take(self, frame: bytes) -> None:
         """Handles another node's heartbeat. Raises ProtocolError if it is malformed."""

@@ -357,6 +357,14 @@ def test_many_peers_are_asked_in_turn_if_there_is_time(heartbeat_s: float, per_b
     assert set().union(*beats) == a.peers()
 
 
+def test_many_peers_are_asked_more_slowly_only_while_they_vouch() -> None:
+    a = contacts(A, *(member(f"n{i}") for i in range(1000)))
+    a.beat(s(106), s(100))
+    for peer in a.peers():
+        a.heard(Heartbeat(peer, 1, 1, (MemberReport(A, heard_sent_ns=s(106)),)), s(106))
+    assert [len(a.beat(s(now), s(100))) for now in (107, 112)] == [200, 400]
+
+
 # -- the Self-fence rule
 
 

@@ -26,7 +26,7 @@ class FormerFencing(fencing.Fencing):
     def _relayed(self) -> list[NodeId]:
         return list(self._peers)
 
-    def _next_asked(self) -> list[NodeId]:
+    def _next_asked(self, now: int) -> list[NodeId]:
         return list(self._peers)
 
 
