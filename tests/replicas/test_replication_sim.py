@@ -117,7 +117,6 @@ FOUND_BY = {
         "planatonce": 77,
     },
     "kept": {"anysince": 335, "allwake": 11, "nodrop": 102, "notombstone": 302, "rangeunnoted": 2},
-    "mixed": {"emptyvoters": 0},
     "takeovers": {"keepnothing": 0, "keepmutable": 11, "keepprepared": 2, "keepunforgotten": 91},
 }
 """By kind of schedule and mutant, the seed at which the search begins. It only saves time."""

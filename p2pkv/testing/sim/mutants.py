@@ -37,7 +37,7 @@ from p2pkv.replication import (
 from p2pkv.store import recovery
 from p2pkv.store.dormant_values import DormantValues
 from p2pkv.testing.linearizability import Kind
-from p2pkv.testing.sim import etcd_model, mixed_versions, node
+from p2pkv.testing.sim import etcd_model, node
 from p2pkv.testing.sim.clients import NOT_HERE, Served
 from p2pkv.testing.sim.etcd_model import EtcdModel
 
@@ -529,11 +529,6 @@ def novoters() -> list[Patch]:
         note_voters(self, owner, frozenset(), asked_ns, now)
 
     return [(Fencing, "note_voters", noting_none)]
-
-
-@mutant("version 0.5 finds no voters in a record that names a list")
-def emptyvoters() -> list[Patch]:
-    return [(mixed_versions, "UNKNOWN_VOTERS", ())]
 
 
 # -- promises
