@@ -552,6 +552,7 @@ def _reap(process: Process) -> None:
 def _toml(config: NodeConfig) -> str:
     """Returns a configuration file. JSON's strings, numbers, booleans and lists are TOML's too."""
     fields = msgspec.to_builtins(config)
+    del fields["new_bucket_count"]  # It has no effect beside bucket_count, and 0.5 refuses it.
     tables = {name: value for name, value in fields.items() if isinstance(value, dict)}
     lines = _toml_lines({k: v for k, v in fields.items() if k not in tables})
     for name, table in tables.items():

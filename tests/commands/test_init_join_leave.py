@@ -250,12 +250,18 @@ def hosts(tmp_path):
 
 
 @pytest.mark.processes
+def test_the_ticket_of_a_new_cluster_has_buckets_for_any_fleet(hosts):
+    first = hosts[0]
+    first.run("init", "--etcd-only", f"--address={first.address}")
+    assert ticket.read_ticket(first.ticket).settings["bucket_count"] == "4096"
+
+
+@pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_two_hosts_make_a_cluster_and_leave_it(hosts, monkeypatch):
     first, second = hosts
-    path = json.loads(first.run("init", "--json", *first.options))["ticket"]
-    assert ticket.read_ticket(path).settings["bucket_count"] == "4096"
+    path = json.loads(first.run("init", "--bucket-count=8", "--json", *first.options))["ticket"]
     assert Path(path).stat().st_mode & 0o077 == 0
     second.run("join", path, *second.options)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,9 +11,11 @@ from typing import Any
 import pytest
 from clusters import Cluster
 from support import KINDS, client_of, configured, embedded_node
+from typer.testing import CliRunner
 
 from p2pkv import Client, ClientConfig, ClusterMismatch, NodeConfig, NodeThread
-from p2pkv.commands import survey
+from p2pkv.cli import app
+from p2pkv.commands import measure, survey
 from p2pkv.config import config_sources
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.host import SHM_DIRECTORY
@@ -183,3 +186,15 @@ def test_an_embedded_node_leaves_nothing_behind(etcd: EtcdCluster) -> None:
             assert loop.run(node.client().put("a", b"1")) == 1
         assert not list(Path(SHM_DIRECTORY).glob("p2pkv-embedded-once-*"))
         assert cluster.view().nodes == {}
+
+
+@pytest.mark.long
+def test_doctor_measures_only_a_sample_of_the_nodes(
+    etcd: EtcdCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(measure, "NODES_MAX", 2)
+    with Cluster(3, etcd=etcd) as cluster:
+        place = [f"--seeds={cluster.endpoint('n0')}", f"--cluster={cluster.name}", "--timeout=60"]
+        said = json.loads(CliRunner().invoke(app, ["doctor", "--json", *place]).stdout)
+    assert len({way["node"] for way in said["paths"] if way["get_bytes_per_s"]}) == 2
+    assert sum(check["check"].startswith("node ") for check in said["checks"]) == 3
