@@ -29,6 +29,7 @@ event. Only tokens from the store count, and not those of an engine's own cache:
 
     others_found    the tokens loaded during the event, by the hosts whose node and engine were
                     running when the request came
+    all_found       the tokens loaded in the 30 s from its start, also by hosts without a node
     after_found     the tokens loaded in the 40 s after it, by the hosts that have a node. Each
                     session counts from its fourth turn in that time
     after_local     the fraction of those tokens that came from the engine's host
@@ -240,7 +241,8 @@ def rows_of_events(trace: Trace, args: argparse.Namespace) -> list[dict[str, Any
     node_blocks = blocks_of_a_node(trace, args.memory, len(event_rows.HOSTS))
     shape = Shape(node_blocks, event_rows.longest_prompt(trace), BLOCK_BYTES)
     setting = event_rows.Setting(trace, args.engines, shape, args.logs)
-    fields = "others_found", "after_found", "after_local", "served_after_s", "failed", "wrong"
+    ratios = "others_found", "all_found", "after_found", "after_local"
+    fields = *ratios, "served_after_s", "failed", "wrong"
     print(f"{'arm':8}{'event':15}", *(f"{name:>14}" for name in fields), flush=True)
     rows = []
     jobs = min(max(1, args.jobs), len(os.sched_getaffinity(0)))  # A fleet needs most of a core.

@@ -34,6 +34,9 @@ from p2pkv.types import BucketId, NodeId
 HASH_SCHEME = "xxh3_64/tag"
 """The name of the mapping from keys to buckets. A node that joins compares it with ``meta``."""
 
+PLACED = b"@host"
+"""A tag ends with this if its writer has chosen the node. ``_native/engine_keys.h`` knows it."""
+
 OVER, UNDER = 0.02, 0.08
 """The fractions by which a node may be over and under its part before copies are moved.
 

@@ -54,6 +54,7 @@ def test_an_engine_evicts_the_end_of_its_oldest_prompt():
 def test_only_running_hosts_count_during_an_event():
     run = [outcome(0, 0), outcome(1, 5), outcome(2, 0, host_runs=False), outcome(3), outcome(4, 0)]
     assert scores.ratios(run, CONTROL, 1, 4)["others_found"] == 0.75
+    assert scores.ratios(run, CONTROL, 1, 4)["all_found"] == 0.375
 
 
 def test_each_session_has_three_turns_after_an_event():

@@ -8,6 +8,8 @@ from typing import NamedTuple
 
 TURNS_TO_RECOVER = 3
 STEP_S = 5
+ALL_S = 30
+"""All hosts are counted for a fixed time, so that short and long events can be compared."""
 
 
 class Outcome(NamedTuple):
@@ -69,6 +71,7 @@ def ratios(
     later = after(run, ended)
     return {
         "others_found": found(during(run, began, ended), usual),
+        "all_found": found([o for o in run if began <= o.at < began + ALL_S], usual),
         "after_found": found(later, usual),
         "after_local": ratio(local_share(later), local_share([usual[o.number] for o in later])),
     }

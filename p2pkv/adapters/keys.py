@@ -34,6 +34,7 @@ import xxhash
 from msgspec import Meta as Limit
 
 from p2pkv.errors import InvalidArgument
+from p2pkv.ring import PLACED as PLACED
 
 PREFIX = "kv:"
 TAG_HASH_BYTES = 8
@@ -53,8 +54,6 @@ OVERFLOW_HOME_MIN = 10_000
 INTERIM_HOME_MIN = 40_000
 """It takes those from this one on while its own node is away. Such blocks are saved again by the
 next engine that uses them and has a node."""
-PLACED = b"@host"
-"""A tag ends in this if its writer has chosen the node. ``_native/engine_keys.h`` knows it."""
 
 Text = Annotated[str, Limit(min_length=1, max_length=512)]
 Count = Annotated[int, Limit(ge=1, le=1 << 20)]

@@ -64,6 +64,8 @@ COPIED = WRITE_ONCE | SOFT_PIN | HARD_PIN | BATCH | COSTLY
 """The flags of an object that its copies have too."""
 NO_ROOM = 8
 """Marks an EVICT that was a PUT, on a node that had no space for the value."""
+IF_FREE = 512
+"""Marks a value of a snapshot for which the learner should evict nothing."""
 
 
 class SyncSession(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):

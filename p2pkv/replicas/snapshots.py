@@ -34,7 +34,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from itertools import groupby, islice
+from itertools import compress, groupby, islice
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -46,10 +46,11 @@ from p2pkv.errors import ProtocolError
 from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.arena_layout import ObjectState
 from p2pkv.protocol.checksums import checksums_of
-from p2pkv.protocol.replica_messages import COPIED, COSTLY, SyncSession
+from p2pkv.protocol.replica_messages import COPIED, COSTLY, IF_FREE, SyncSession
 from p2pkv.protocol.requests import Answer, Effect, Exchange, Pause, Reply, Request
 from p2pkv.protocol.wire import Entry, Kind, Snapshot, Status
 from p2pkv.replicas.key_pages import KeySet, PagedList
+from p2pkv.replicas.moved_blocks import admitted, demoted
 from p2pkv.replication import Copy, Replica
 from p2pkv.store.backlog import NO_BUCKET
 from p2pkv.store.objects import COLD, DECIDED, Object, RemovalReason
@@ -288,7 +289,15 @@ class OutgoingSnapshot:
             entries.append(entry_of(key, item, now, warm))
             self._dirty.pop(key, None)
         self._ahead = min(4 * len(entries) + 4, self._piece_keys)
-        return entries, items[: len(entries)]
+        items = items[: len(entries)]
+        return self._demoted(entries, items), items
+
+    def _demoted(self, entries: list[Entry], items: list[Object | None]) -> list[Entry]:
+        """Applies ``moved_blocks``, unless the learner's disk keeps what its memory evicts."""
+        record = self._replica.record
+        if record is None or record.primary.node in record.assigned or self._has_disk(self.target):
+            return entries
+        return list(map(demoted, entries, self._store.were_read(items)))
 
     def _send_located(
         self, clock: Clock, keys: Sequence[bytes], throttled: bool, left: int
@@ -334,6 +343,7 @@ class OutgoingSnapshot:
                     break
                 part = bytes(self._store.value(item)[start : start + self._piece_bytes])
                 whole = entry_of(key, there, now, *self._store.warm([there]))
+                [whole] = self._demoted([whole], [there])
                 entry = replace(whole, start=start, piece=len(part))
                 yield from self._piece([entry], part, clock, True, False)
                 start += len(part)
@@ -678,8 +688,12 @@ class Incoming:
             raise ProtocolError("a part of a value among others")
         self.give_up_large()
         self._store.delete_batch([self.bucket] * len(entries), [e.key for e in entries], now)
-        made = iter(allocate(self._store, self.bucket, [e for e in entries if e.size >= 0], now))
-        return [next(made) if e.size >= 0 else None for e in entries]
+        return self._allocate(entries, now)
+
+    def _allocate(self, entries: Sequence[Entry], now: int) -> list[Object | None]:
+        wanted = admitted(entries, self._store.stats())
+        made = iter(allocate(self._store, self.bucket, list(compress(entries, wanted)), now))
+        return [next(made) if is_wanted else None for is_wanted in wanted]
 
     def _take_pulled(self, entries: Sequence[Entry], items: list[Object], now: int) -> Status:
         # Only dropping the bucket takes allocations back, and that takes all of them.
@@ -692,7 +706,9 @@ class Incoming:
 
     def _commit(self, entries: Sequence[Entry], items: list[Object], now: int) -> None:
         self._store.commit_batch(items, now, copied=True)
-        self.dropped += sum(entry.size >= 0 for entry in entries) - len(items)
+        # A value that takes only free memory counts as evicted, which makes no drain fail.
+        needed = {e.key for e in entries if e.size >= 0 and not e.flags & IF_FREE}
+        self.dropped += len(needed.difference(item.key for item in items))
 
     def _take_sent(self, body: Snapshot, frames: Sequence[wire.Buffer], now: int) -> Status:
         sizes = [e.piece if e.piece >= 0 else max(e.size, 0) for e in body.entries]
@@ -716,8 +732,8 @@ class Incoming:
         if entry.start == 0:
             self.give_up_large()
             self._store.delete_batch([self.bucket], [entry.key], now)
-            [self._large], self._filled = allocate(self._store, self.bucket, [entry], now), 0
-            self.dropped += self._large is None
+            [self._large], self._filled = self._allocate([entry], now), 0
+            self.dropped += self._large is None and not entry.flags & IF_FREE
         item = self._large
         if item is None or item.key != entry.key:
             return True

@@ -436,6 +436,10 @@ class Store:
         """
         return self._call("take_uses", most) or []
 
+    def were_read(self, items: Iterable[Object | None]) -> list[bool]:
+        """Returns for each object whether it was read since eviction last passed it."""
+        return list(map(bool, self._call("were_read", [item.ref if item else 0 for item in items])))
+
     def warm(self, items: Iterable[Object | None]) -> list[bool]:
         """Returns for each object whether it was read or written lately."""
         return list(map(bool, self._call("warm", [item.ref if item else 0 for item in items])))

@@ -5,12 +5,14 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 import pytest
 from nodeside import KIB, MIB, MS, PLAIN, A, B, S, leaked_bytes, make_store
-from replicating import BEACON_NS, PIECE_BYTES, Cluster, Content, keys_in, plant, same
+from replicating import BEACON_NS, BUCKETS, PIECE_BYTES, Cluster, Content, keys_in, plant, same
 
+from p2pkv import ring
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import read_header
@@ -139,6 +141,31 @@ def test_old_values_that_a_learner_is_sent_push_out_none_of_its_own_young_ones()
         assert None in store.find_batch([BUCKET] * len(KEYS), KEYS, now)
         kept = store.find_batch([OTHER] * 3, FILLERS[:3], now)
         assert store.warm(kept) == [True] * 3
+
+
+@pytest.mark.parametrize("size", [PIECE_BYTES // 2, 14 * KIB], ids=["whole", "in parts"])
+@pytest.mark.parametrize("case", ["full", "free memory", "backup", "disk"])
+def test_unread_blocks_that_leave_their_host_evict_nothing(
+    peers: Peers, size: int, case: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tags = (b"{run.%d@host}" % home for home in range(1, 999))
+    tag = next(tag for tag in tags if ring.bucket_of(tag, BUCKETS) == BUCKET)
+    read, pinned, *unread = (tag + b"%d" % number for number in range(8))
+    for key in (read, pinned, KEYS[0], *unread):
+        peers.put(key, bytes(size), PutOptions(soft_pin=key == pinned))
+    store, now = peers.target.store, peers.cluster.now
+    peers.source.store.find_batch([BUCKET], [read], now, use=True)
+    store.open_bucket(OTHER)
+    for key in keys_in(OTHER, 9 if case == "free memory" else 90):
+        plant(store, OTHER, key, bytes(14 * KIB))
+    if case == "disk":
+        with_disk = partial(snapshots.OutgoingSnapshot, has_disk=lambda _: True)
+        monkeypatch.setattr("replicating.OutgoingSnapshot", with_disk)
+    outgoing = peers.drive(copy=peers.wanted() if case == "backup" else peers.wanted(B))
+    assert all(store.find(BUCKET, key, now) for key in (read, pinned, KEYS[0]))
+    assert {store.find(BUCKET, key, now) is None for key in unread} == {case == "full"}
+    assert store.warm([store.find(BUCKET, read, now)]) == [case in ("backup", "disk")]
+    assert outgoing.dropped == 0
 
 
 def test_everything_arrives_as_it_was(peers: Peers) -> None:

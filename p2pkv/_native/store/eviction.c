@@ -254,11 +254,14 @@ static bool is_young(const Store *store, uint32_t id) {
     return quarters_since(store, id) < YOUNG_QUARTERS;
 }
 
+bool p2pkv_was_read(const Store *store, p2pkv_ref ref) {
+    uint32_t id = id_of(store, ref, COMMITTED, COMMITTED);
+    return id && atomic_load_explicit(&p2pkv_reference_bits(store->index)[id], memory_order_relaxed);
+}
+
 bool p2pkv_is_warm(const Store *store, p2pkv_ref ref) {
     uint32_t id = id_of(store, ref, COMMITTED, COMMITTED);
-    return id &&
-           (atomic_load_explicit(&p2pkv_reference_bits(store->index)[id], memory_order_relaxed) ||
-            store->records[id].awaited || is_young(store, id));
+    return id && (p2pkv_was_read(store, ref) || store->records[id].awaited || is_young(store, id));
 }
 
 /* Moves a value of the main eviction ring behind the old ones, so that it is evicted before all

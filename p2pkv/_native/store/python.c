@@ -218,6 +218,10 @@ METHOD(take_uses) {
     p2pkv_take_uses(store, number(c), &c->out);
 }
 
+METHOD(were_read) {
+    EACH give(c, p2pkv_was_read(store, number(c)));
+}
+
 METHOD(warm) {
     EACH give(c, p2pkv_is_warm(store, number(c)));
 }

@@ -345,6 +345,8 @@ void p2pkv_take_uses(struct p2pkv_store *store, uint64_t most, struct p2pkv_pack
 /* Sets a backup's reference bit for a value that was used at its primary. Returns OK, MISS, or
  * DEFERRED if it is only in a block that the disk will soon give up. */
 enum p2pkv_status p2pkv_keep(struct p2pkv_store *store, const struct p2pkv_key *key, uint64_t now);
+/* Returns true if the value was read since eviction last passed it. */
+bool p2pkv_was_read(const struct p2pkv_store *store, p2pkv_ref ref);
 /* Returns true if the value was read since eviction last passed it, or is still young. */
 bool p2pkv_is_warm(const struct p2pkv_store *store, p2pkv_ref ref);
 /* Returns the bytes that are free, or hold unread values that are next in line for eviction, as far

@@ -1,0 +1,41 @@
+"""Keeps the blocks of a drained host from pushing out those of the hosts that stay. Pure.
+
+A snapshot favours values that were read or written lately (``snapshots.entry_of``). Among blocks
+that engines have placed on their own host, those are nearly all, and a full learner would evict as
+many of its own host's for them. So when a bucket leaves its node, a placed block that was read
+arrives as an old value, and any other takes only free memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from p2pkv import ring
+from p2pkv.protocol.replica_messages import COSTLY, HARD_PIN, IF_FREE, SOFT_PIN
+from p2pkv.protocol.wire import Entry
+from p2pkv.store.objects import StoreStats, extent_bytes
+
+FRAGMENTED = 1 / 16
+"""This fraction of the memory does not count as free, since a full store has gaps too."""
+
+
+def demoted(entry: Entry, was_read: bool) -> Entry:
+    """Returns the entry to send for a value whose bucket leaves its node."""
+    is_placed = ring.route(entry.key).endswith(ring.PLACED)
+    if entry.size < 0 or not is_placed or entry.flags & (SOFT_PIN | HARD_PIN):
+        return entry
+    return replace(entry, flags=entry.flags & ~COSTLY | (0 if was_read else IF_FREE))
+
+
+def admitted(entries: Sequence[Entry], store: StoreStats) -> list[bool]:
+    """Returns for each entry whether the learner should allocate a value for it."""
+    free_bytes = store.free_bytes - FRAGMENTED * store.size_bytes
+    verdicts = []
+    for entry in entries:
+        needed = extent_bytes(max(0, entry.size))
+        is_admitted = entry.size >= 0 and (needed <= free_bytes or not entry.flags & IF_FREE)
+        free_bytes -= needed if is_admitted else 0
+        verdicts.append(is_admitted)
+    return verdicts
