@@ -106,8 +106,10 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
 def main(arguments: list[str] | None = None) -> None:
     options = parse(arguments)
     raise_limit()
+    # The largest fleet comes first, so that a machine that is too small fails early.
+    largest_first = sorted(options.simulated, reverse=True)
+    simulated = {hosts: measure("simulated", hosts, options) for hosts in largest_first}
     real = {hosts: measure("real", hosts, options) for hosts in options.real}
-    simulated = {hosts: measure("simulated", hosts, options) for hosts in options.simulated}
     both = sorted(real.keys() & simulated.keys())
     differing = [line for hosts in both for line in disagreements(real[hosts], simulated[hosts])]
     if options.json:
@@ -115,7 +117,7 @@ def main(arguments: list[str] | None = None) -> None:
         beside = [simulated[hosts] for hosts in both]
         print(json.dumps({"rows": rows, "simulated": beside, "disagreements": differing}))
         return
-    rows = [*real.values(), *simulated.values()]
+    rows = [*real.values(), *reversed(simulated.values())]
     for field in rows[0]:
         print(f"{field:20}", *(f"{row[field]:>10}" for row in rows))
     for line in differing:

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pkv import ring
-from p2pkv.config import NodeConfig, default, replace
+from p2pkv.config import FLEET_BUCKETS, NodeConfig, default, replace
 from p2pkv.host.node_lock import remove_stale_locks
 from p2pkv.placement.authority import EtcdAuthority
 from p2pkv.placement.records import BucketChange, BucketRecord, Meta
@@ -32,13 +32,15 @@ from scaling.simulated import name_of, reads_in
 TIMEOUT_S = 240.0
 SETTINGS = {name: default(NodeConfig, name) for name in FAST if name.endswith("_s")} | {
     "swim": {},
-    "bucket_count": 4096,
+    "bucket_count": FLEET_BUCKETS,
     "memory_limit_bytes": 64 << 20,
     "metadata_limit_bytes": 128 << 20,
     "ucx": "off",
     "balance_every_s": 0,
+    "slow_s": 60,
 }
-"""The timers are the defaults. Balancing is off, as its periodic reports are no part of a join."""
+"""Balancing is off, as its periodic reports are no part of a join. With this ``slow_s``, links are
+probed as often as by default, but peers that wait for a core are not taken for cut off."""
 SESSION_TTL_S = 20
 """Sessions in etcd last longer than by default, because all nodes share a few cores."""
 HOUR_S = 3600

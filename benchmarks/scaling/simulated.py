@@ -41,6 +41,8 @@ from p2pkv.transport.datagrams import GossipSocket
 from p2pkv.types import BootId, BucketId, Member, NodeId
 
 HOUSEKEEPING_S = 5.0
+STAGGER_S = 0.02
+"""Peers react to a join this far apart, so that their process goes on answering meanwhile."""
 _NAME = re.compile(rb"gpu-pool-a-\d{4}\.zone-1\.compute\.example")
 
 
@@ -139,6 +141,11 @@ class SimulatedPeer(Node):
         self._voting._cluster_view, self._voting._census = self._shared, census
         await self._voting.run()
 
+    def reads(self) -> float:
+        """Takes only the counters of requests, since all metrics of all peers take seconds."""
+        counters = self._listeners.data.request_counters()
+        return reads_in(self._make_metrics()._by_kind(self._store.stats(), counters))
+
     def has_voter(self, name: str) -> bool:
         recorded = self._voting._recorded
         return recorded is not None and name in recorded[1]
@@ -186,20 +193,23 @@ class PeerGroup:
         nodes = self._fleet.view.nodes
         async for delta in self._authority.follow(self._fleet.view):
             self._fleet.take_delta(delta)
-            if records := {Member(n, nodes[n].boot): nodes[n] for n in real if n in nodes}:
+            records = {Member(n, nodes[n].boot): nodes[n] for n in real if n in nodes}
+            if records and delta.nodes:
                 for peer in self._peers.values():
                     peer.follow_fleet(records)
+                    await asyncio.sleep(STAGGER_S)
 
     async def record_voters(self) -> None:
         census = Census()
         for peer in self._peers.values():
             self._tasks.create_task(peer.record_voters(census))
+            await asyncio.sleep(4 * STAGGER_S)  # The first round reads a record of every node.
 
     async def have_voter(self, name: str) -> bool:
         return all(peer.has_voter(name) for peer in self._peers.values())
 
     async def reads(self) -> dict[str, float]:
-        return {name: reads_in(peer.stats().figures) for name, peer in self._peers.items()}
+        return {name: peer.reads() for name, peer in self._peers.items()}
 
     async def pause(self, name: str) -> None:
         if name in self._peers:
