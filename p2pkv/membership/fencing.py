@@ -66,6 +66,9 @@ Why not both
     Hence X is fenced before t and stays so until it has a contact, which shows it the new owner.
     That a process is paused and wakes only makes its x later.
 
+    Y is not X itself, because P leaves X out of its half. Version 0.5 does not, so X also leaves
+    itself out of its majority while it knows of a recent contact. Either measure is enough.
+
     No contact has to be relayed for this. P's proof is Y's report on P, in heartbeats made for P.
 
     The proof uses nothing that P or Y knew before t - 20 s. So it holds after a power cut, when
@@ -557,7 +560,8 @@ class Fencing:
         """Returns the latest moment for which a majority of ``nodes`` vouches."""
         others = (self._peers[node] for node in self._peers.keys() & nodes)
         moments = [peer.echo_ns for peer in others if peer.quiet]
-        if self.me.node in nodes:
+        ages = (now - self._peers[node].contact_at_ns for node in self._relayed())
+        if self.me.node in nodes and all(age >= self._recent_ns for age in ages):
             moments.append(now)
         needed = len(nodes) // 2 + 1
         return sorted(moments)[-needed] if needed <= len(moments) else _NEVER
@@ -601,7 +605,8 @@ class Fencing:
         voters, read_ns = self._absences[owner].voters, self._absences[owner].read_ns
         if voters is None or read_ns is None or not self._lasted(read_ns, now):
             return False
-        return 2 * sum(self._is_informed(node, now) for node in voters) >= len(voters)
+        informed = sum(self._is_informed(node, now) for node in voters if node != owner.node)
+        return 2 * informed >= len(voters)
 
     def _is_lost_by_registrations(self, owner: Member, now: int) -> bool:
         span, peer = self._registrations.get(owner.node), self._peers.get(owner.node)

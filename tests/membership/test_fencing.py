@@ -717,3 +717,23 @@ def test_a_member_is_lost_though_more_have_left_than_are_remembered(monkeypatch)
         nodes["a"].register([member("a", 2), member("b", 2)], Revision(4), gap=True)
 
     assert when_lost("ab", "abx", {100.0: crowd_comes_and_goes, 101.0: x_is_forgotten}) == 121
+
+
+def test_a_member_does_not_count_for_the_half_that_gives_it_up() -> None:
+    a, c = contacts(A, B, C), contacts(C, A, B)
+    a.register([A], Revision(2))
+    for now in range(100, 130):
+        assert not a.lost(s(now), {C})
+        for owner in a.unread_voters():
+            a.note_voters(owner, voters("abc"), s(now), s(now))
+        exchange(now, a=(a, now), c=(c, 90))
+
+
+def test_a_node_that_knows_of_a_recent_contact_does_not_vouch_for_itself() -> None:
+    a = contacts(A, B, C)
+    a.heard(Heartbeat(C, 1, 1, (MemberReport(C, 1, 0),)), s(104))
+    a.beat(s(107), s(100))
+    a.heard(Heartbeat(B, 1, 1, (MemberReport(A, heard_sent_ns=s(107)),)), s(107))
+    assert not a.may_serve(s(111), s(100))
+    a.beat(s(109.5), s(100))
+    assert a.may_serve(s(111), s(100))
