@@ -46,6 +46,8 @@ CONNECTING_MAX_NS = 400 * MILLISECOND_NS
 """An engine's read gets at most this much time beyond its deadline for making connections."""
 NODES_ASSUMED = 16
 """The descriptors of a channel are estimated for this many nodes until the ring is known."""
+NODES_OF_A_SAVE = 100
+"""An engine's channel is estimated for at most this many, which take a long prompt's entries."""
 UNUSED_S = 30.0
 """A channel is closed once nobody has used it for this long, or up to twice as long."""
 
@@ -201,8 +203,9 @@ class SocketDriver:
         """
         table = self._shared.router.table
         nodes = len(table.members) if table else NODES_ASSUMED
-        kept = self._shared.router.neighbourhood.descriptors_max
-        each = (LINK_DESCRIPTORS + 1) * min(nodes, kept or nodes)
+        if self._shared.router.neighbourhood.descriptors_max is not None:
+            nodes = min(nodes, NODES_OF_A_SAVE)
+        each = (LINK_DESCRIPTORS + 1) * nodes
         if descriptors.can_spare(each + sum(max(0, each - c.descriptors) for c in channels)):
             return ""
         return (
@@ -254,7 +257,7 @@ class SocketDriver:
         uses = {peer: use for each in channels.things for peer, use in each.uses(now).items()}
         closed, unlinked = surplus(uses, self._shared.router.neighbourhood.descriptors_max)
         chosen = closed | unlinked
-        for checkout in channels.idle[:]:
+        for position, checkout in enumerate(channels.idle[:]):
             channel = checkout.thing
             if chosen.isdisjoint(channel.peers.copy().values()):
                 continue
@@ -264,7 +267,7 @@ class SocketDriver:
                 except BaseException:
                     channels.discard(checkout)
                     raise
-                channels.put_back(checkout)
+                channels.put_back(checkout, position)
 
     def _give_back(self) -> None:
         """Unmaps the memory of nodes that have ended, and closes what nobody uses."""

@@ -19,7 +19,7 @@ from p2pkv.config import ClientConfig
 from p2pkv.drivers.calls import CLOSED, LATE, Call
 from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.drivers.rdma_transfers import RdmaTransfers
-from p2pkv.drivers.surplus import PeerUse
+from p2pkv.drivers.surplus import IDLE_NS, PeerUse
 from p2pkv.drivers.transfers import SharedTransfers, Transfers
 from p2pkv.errors import ConfigError, DeviceError, P2PKVError, ProtocolError, TooManyOpenFiles
 from p2pkv.host.interrupts import raise_if_interrupt
@@ -74,7 +74,7 @@ class NodePeer:
         self.router = home.router
         self._wanted = "zmq" if isinstance(to, str) else home.config.path
         self._no_data_before = self._no_ucx_before = 0
-        self._closed = self._attaching = self._sending = False
+        self._closed = self._attaching = self._sending = self._skipped_ucx = False
         self._cancel: Call | None = None
         """The last CANCEL that was sent."""
         self.connecting_ns = monotonic()
@@ -95,7 +95,11 @@ class NodePeer:
             return PeerUse(0, has_link, True, is_exempt=True)
         if (data_ns := connection.idle_ns) is None:
             data_ns = now - connection.heard_ns
-        return PeerUse(min(idle_ns, data_ns), has_link, True, has_blocks)
+        if has_blocks and self._skipped_ucx:  # Its next connection gets a route.
+            return PeerUse(IDLE_NS, has_link, True)
+        welcome = self.link.welcome
+        needs_link = not (welcome and welcome.abilities.hosts)
+        return PeerUse(min(idle_ns, data_ns), has_link, True, has_blocks, needs_link)
 
     @property
     def idle(self) -> bool:
@@ -234,7 +238,9 @@ class NodePeer:
         if self.link.closed:
             return
         try:
-            lost = self.link.lost()
+            was_connected, lost = self.link.connected, self.link.lost()
+            if self.link.connected and not was_connected:
+                self.connecting_ns = monotonic()
             for id, reply in self.link.receive():
                 self._take(id, reply)
         except ProtocolError as e:
@@ -356,9 +362,13 @@ class NodePeer:
             if not choice.path:
                 raise ConfigError(f"{self._to}: {choice.why}")
         if home.rdma is not None and home.rdma.suits(there) and now >= self._no_ucx_before:
-            self._attach(welcome, home.rdma)
-        else:
-            self._open_data(welcome, Transfers())
+            # A route costs both sides queue pairs, which a few small requests are not worth.
+            is_passing = self.router.neighbourhood.is_passing(self._to, now)
+            self._skipped_ucx = is_passing and wanted != "ucx"
+            if not self._skipped_ucx:
+                self._attach(welcome, home.rdma)
+                return
+        self._open_data(welcome, Transfers())
 
     def _open_data(self, welcome: wire.Welcome, transfers: Transfers) -> None:
         home = self._home

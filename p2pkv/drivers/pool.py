@@ -101,9 +101,9 @@ class Pool(Generic[T]):
         if self.waiting or self.closed:
             self._attend()
 
-    def put_back(self, checkout: Checkout[T]) -> None:
-        """Works like ``give``, for an object that was checked out only to be tidied."""
-        self.idle.insert(len(self.idle) if checkout.used else 0, checkout)
+    def put_back(self, checkout: Checkout[T], position: int) -> None:
+        """Returns an object that was only tidied to its former position in ``idle``."""
+        self.idle.insert(position, checkout)
         if self.waiting or self.closed:
             self._attend()
 

@@ -28,10 +28,16 @@ class PeerUse(NamedTuple):
     has_data: bool
     is_exempt: bool = False
     """True if the peer is kept beyond the limit."""
+    needs_link: bool = False
+    """True for a node of release 0.5, which takes the BYE only on the control link."""
 
     @property
     def descriptors(self) -> int:
         return LINK_DESCRIPTORS * self.has_link + self.has_data
+
+    @property
+    def can_spare_link(self) -> bool:
+        return self.has_link and self.has_data and not self.needs_link
 
 
 def surplus(uses: Mapping[T, PeerUse], descriptors_max: int | None) -> tuple[set[T], set[T]]:
@@ -46,7 +52,7 @@ def surplus(uses: Mapping[T, PeerUse], descriptors_max: int | None) -> tuple[set
     kept = 0
     for peer, use in sorted(left.items(), key=lambda pair: pair[1].idle_ns):
         if not use.is_exempt:
-            kept += 1 if use.has_data else use.descriptors
+            kept += 1 if use.can_spare_link else use.descriptors
             if kept > descriptors_max:
                 closed.add(peer)
-    return closed, {peer for peer, use in left.items() if use.has_link and use.has_data} - closed
+    return closed, {peer for peer, use in left.items() if use.can_spare_link} - closed

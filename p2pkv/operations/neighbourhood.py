@@ -10,7 +10,7 @@ from p2pkv.types import Member
 
 NEIGHBOURS = 16
 """An engine follows this many nodes of other hosts."""
-RANK_DESCRIPTORS_MAX = 32
+RANK_DESCRIPTORS_MAX = 40
 """Between calls, an engine's client keeps this many descriptors for nodes without its blocks."""
 SCHEDULER_DESCRIPTORS_MAX = 256
 """A scheduler keeps more, since requests wait for its lookups, and an engine has only one."""
@@ -51,6 +51,11 @@ class Neighbourhood:
         if isinstance(peer, str):
             return False
         return peer.node in self.own or now - self._blocks_ns.get(peer, -EXEMPT_NS) < EXEMPT_NS
+
+    def is_passing(self, peer: Peer, now: int) -> bool:
+        """Returns True for a node that an engine asks only for entries, or for a single report."""
+        is_limited = self.descriptors_max is not None and bool(self.followed)
+        return is_limited and peer not in self.followed and not self.has_blocks(peer, now)
 
     def note_same_ring(self, silent: Iterable[Peer], now: int) -> None:
         """Notes that the ring has not changed, although these nodes do not answer."""

@@ -175,7 +175,7 @@ class DataServer:
     def _serve(self, sock: socket.socket, transport: Transport, last: bool, proven: bytes) -> None:
         """Hands a socket to native code. ``proven`` is its session, if the preface was read."""
         session = self._handlers.sessions.get(proven)
-        is_local = transport is Transport.UNIX or bool(session and session.is_local)
+        is_local = session.is_local if session else transport is not Transport.TCP
         if slot_of_session(proven) and not self._admits_tenant(session):
             sock.close()
             return

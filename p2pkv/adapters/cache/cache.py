@@ -538,6 +538,8 @@ class Cache:
             sample = self.client._ops.stored_keys(keys[:: len(keys) // SAMPLED_KEYS_MAX + 1])
             buckets = set(ring.buckets_of(sample, table.bucket_count))
             if len(nodes := set(filter(None, map(table.owner, buckets)))) >= nodes_min:
+                if table.backups:
+                    nodes.update(table.members[i] for b in buckets for i in table.backups[b])
                 router.neighbourhood.note_blocks(nodes, clock.monotonic())
 
     def patience(self, size: int) -> float:

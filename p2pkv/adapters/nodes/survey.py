@@ -50,7 +50,7 @@ class NodeSurvey:
         self._asked_at: dict[Member, int] = {}
         self._hosts: dict[Member, NodeHost] = {}
         self._planned: tuple[RoutingTable | None, set[Member]] = None, set()
-        """The ring of the last round, and the nodes that it asked."""
+        """The ring of the last round, if that knew the hosts, and the nodes that it asked."""
         self.silent: frozenset[Member] = frozenset()
         """These nodes did not answer when they were last asked."""
         self.behind: frozenset[Member] = frozenset()
@@ -125,11 +125,14 @@ class NodeSurvey:
         table = yield from ctx.newest_table()
         members = table.reachable()
         hosts = {member: host for member, host in self._hosts.items() if member in table.endpoints}
-        if len(members) > NEIGHBOURS and (new := [m for m in members if m not in hosts]):
-            hosts |= yield from hosts_of(ctx, new)
+        unknown = [member for member in members if not hosts.get(member, NodeHost()).host]
+        is_complete = True
+        if len(members) > NEIGHBOURS and unknown:
+            hosts |= yield from hosts_of(ctx, unknown)
+            is_complete = hosts.keys() >= set(unknown)
         self._hosts = hosts
         asked = self._next_round(table)
-        self._planned = table, asked
+        self._planned = table if is_complete else None, asked
         return asked, (yield from stats_of(ctx, list(asked)))
 
     def _next_round(self, table: RoutingTable) -> set[Member]:
@@ -146,7 +149,7 @@ class NodeSurvey:
         rest = others[NEIGHBOURS:]
         if rest and written <= own:
             backups = self._backups_with_disks(table, written)
-            rest = [member for member in rest if member in backups]
+            rest = [member for member in rest if member in backups or member in self.silent]
         in_turn = sorted(rest, key=lambda member: asked_at.get(member, 0))[:IN_TURN]
         return members & followed.union(written, in_turn)
 
