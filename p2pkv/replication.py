@@ -332,8 +332,10 @@ class Replica:
                 return
             self.log.open_bucket(record.epoch)
             self.generation = record.generation
-        elif self._predecessor and self._restarts(self._predecessor):
-            self.log.begin_tombstones(record.epoch)  # It will be back as a late heir.
+        elif self._predecessor and self._restarts(self._predecessor) and self.log.is_ready:
+            # It will be back as a late heir. A store that is not ready may still need the present
+            # tombstones, to revive its own values.
+            self.log.begin_tombstones(record.epoch)
         self._begin_primary_epoch(record, now)
 
     def _follow(self, before: BucketRecord | None, record: BucketRecord, now: int) -> None:
@@ -605,6 +607,7 @@ class Replica:
         if self.provisional:
             return  # invariant I17
         if not self.log.is_ready:
+            self.log.prioritize()
             return
         released = self._released and self._released == self.primary_epoch - 1
         if released or self.leases.lapsed(self.bucket, now):

@@ -48,6 +48,7 @@ from p2pkv.lifecycle.restarting import Restarting
 from p2pkv.membership.rhythm import Pause
 from p2pkv.placement.authority import Authority
 from p2pkv.server.one_sided import Fabric
+from p2pkv.store.backlog import BucketBacklog
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.tier import TierOptions, disk_of
 from p2pkv.transport.cluster_key import KeyFile
@@ -309,7 +310,7 @@ class Lifecycle:
         )
         late_return = LateReturn(authority, view, store, parts.driver)
         parts.handlers.answer_also({**self._draining.handlers, **late_return.handlers})
-        jobs = [self._draining.run(), late_return.run()]
+        jobs = [self._draining.run(), late_return.run(), _watch_backlog(store.backlog)]
         jobs.append(_watch_files(resources.keeping, lock, pause))
         if self._following:
             parts.handlers.answer_also(self._following.handlers)
@@ -363,6 +364,15 @@ class Lifecycle:
 
 class _Refounded(Conflict):
     """Another cluster of the same name has replaced the one that this node is in."""
+
+
+async def _watch_backlog(backlog: BucketBacklog) -> None:
+    """Ends the node if a job fails, since the event loop would only log that."""
+    failed = asyncio.Event()
+    backlog.on_failure = failed.set
+    backlog.check()
+    await failed.wait()
+    backlog.check()
 
 
 async def _watch_files(keeping: Keeping, lock: HostLock, pause: Pause) -> None:

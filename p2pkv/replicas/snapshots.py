@@ -203,6 +203,8 @@ class OutgoingSnapshot:
             found = self._store.presence([self.bucket] * len(keys), keys, 0)
             gone = [key for key, there in zip(keys, found, strict=True) if not there]
             yield from self._send(clock, gone, throttled=False)
+            # After the cut, the learner must not seem stuck while it waits for this pass.
+            self._replica.note_arrival(self.target, clock())
             yield Pause(0)
 
     def _scan(self, clock: Clock) -> Steps:
@@ -234,7 +236,7 @@ class OutgoingSnapshot:
             rest_ns = left * SECOND_NS // self._rate
             if rest_ns >= MILLISECOND_NS:
                 yield Pause(rest_ns)
-            if self._left_bytes() <= REST_BYTES:
+            if self._left_bytes() <= REST_BYTES and not self._range_deleted:
                 return
 
     def _left_bytes(self) -> int:

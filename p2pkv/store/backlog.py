@@ -3,11 +3,13 @@
 A bucket may have millions of values, so opening or dropping it can take seconds. Such a *job* is a
 generator, which yields before each step how many values that step will pass. The jobs of one bucket
 run in the order in which they were added. A bucket with a job is neither served nor learned anew.
+
+A job that raises leaves its bucket half changed. So no job ends after that, and the node stops.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Generator, Iterator
 from typing import Final
 
@@ -33,7 +35,9 @@ class BucketBacklog:
         self.call_soon: Callable[[Callable[[], None]], object] | None = None
         """This schedules a call for the loop's next iteration. Without it, no job has to wait."""
         self.values_max = STEP_VALUES
-        self._jobs: dict[int, deque[Job]] = {}
+        self.on_failure: Callable[[], object] = lambda: None
+        self._failure: Exception | None = None
+        self._jobs: OrderedDict[int, deque[Job]] = OrderedDict()
         self._passed = 0
         """This counts the values since the last such call, which is scheduled unless it is 0."""
 
@@ -49,8 +53,19 @@ class BucketBacklog:
         if len(jobs) == 1:
             self._advance(bucket)
 
+    def prioritize(self, bucket: int) -> None:
+        """Lets the bucket's jobs run before those of all others."""
+        if bucket in self._jobs:
+            self._jobs.move_to_end(bucket, last=False)
+
+    def check(self) -> None:
+        """Raises the exception of the job that has failed, if any."""
+        if self._failure:
+            raise self._failure
+
     def finish(self) -> None:
-        """Runs all jobs to their end, and lets no later one wait."""
+        """Runs all jobs to their end, and lets no later one wait. Raises if any has failed."""
+        self.check()
         self.call_soon = None
         self._go_on()
 
@@ -72,8 +87,13 @@ class BucketBacklog:
         """Runs the bucket's jobs as far as allowed. Returns True if all have ended."""
         jobs = self._jobs[bucket]
         while jobs:
-            if next(jobs[0], 0):
-                return False
+            try:
+                if self._failure or next(jobs[0], 0):
+                    return False
+            except Exception as failure:
+                self._failure = failure
+                self.on_failure()
+                raise
             jobs.popleft()
         del self._jobs[bucket]
         return True

@@ -56,7 +56,8 @@ class BucketJobs(NamedTuple):
             yield from recovery.learned(bucket, tombstones_since)
 
     def _open(self, bucket: int, tombstones_since: int) -> None:
-        self.call("open_bucket", bucket)
+        if not self.call("open_bucket", bucket):
+            raise RuntimeError(f"bucket {bucket} cannot be opened: it is open, or not emptied")
         self.call("set_tombstones", bucket, tombstones_since, b"")
         if self.tier:
             self.tier.disk.hold(bucket, True)

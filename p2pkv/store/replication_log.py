@@ -394,6 +394,10 @@ class Log:
         """False while the store still wakes or drops values of the bucket."""
         return self._bucket not in self._logs.store.backlog
 
+    def prioritize(self) -> None:
+        """Has the store make this bucket ready first, because clients wait for it."""
+        self._logs.store.backlog.prioritize(self._bucket)
+
     def begin_tombstones(self, epoch: int) -> None:
         """Has the bucket remember what changes from now on, which is the start of ``epoch``."""
         self._logs.store.set_tombstones(self._bucket, Tombstones(epoch))

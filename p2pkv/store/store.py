@@ -336,6 +336,7 @@ class Store:
 
     def keep_write_once(self, bucket: int, epoch: int) -> None:
         """Starts an open bucket anew in ``epoch``, with only its write-once values."""
+        self._call("announce_close", bucket)
         self.backlog.add(bucket, self._jobs.keep_write_once(bucket, epoch))
 
     def note_epoch(self, bucket: int, epoch: int) -> None:
@@ -367,6 +368,7 @@ class Store:
             return 0
         self.buckets.remove(bucket)
         keep, summary = self.keeps_dropped and self.dormant is not None, self.summary(bucket)
+        self._call("announce_close", bucket)
         self.backlog.add(bucket, self._jobs.close(bucket, keep))
         return summary.objects if summary and not keep else 0
 

@@ -1,5 +1,6 @@
 """A node's memory passes from one process to the next, here without a cluster around it."""
 
+import asyncio
 import json
 import mmap
 import os
@@ -22,6 +23,7 @@ from p2pkv.disk.folders import Testimony as Receipt
 from p2pkv.errors import ConfigError
 from p2pkv.host import mapping_locks
 from p2pkv.lifecycle.keeping import Keeping
+from p2pkv.lifecycle.life import _watch_backlog
 from p2pkv.protocol.arena_layout import read_header
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
 from p2pkv.protocol.tenants import Tenant, Tenants, prefix_of
@@ -717,6 +719,7 @@ def test_a_bucket_wakes_and_is_dropped_in_steps_and_in_order(start, monkeypatch)
     counts = []
     while 0 in life.store.backlog:
         counts.append(life.stats.objects)
+        assert life.missing(KEYS) == KEYS
         life.store.validate()
         calls.pop()()
     assert counts == [*range(8, PAGES, 8), *range(PAGES, 0, -8)]
@@ -750,3 +753,20 @@ def test_a_reset_keeps_the_write_once_values_in_steps(start, monkeypatch):
     while calls:
         calls.pop()()
     assert (life.missing(KEYS), life.stats.dormant) == (KEYS[1::2], 0)
+
+
+async def test_a_failed_job_keeps_its_bucket_unserved_and_ends_the_node(start, monkeypatch):
+    stopped_full(start)
+    life = start()
+    calls, store = in_steps(life, monkeypatch), life.store
+    watching = asyncio.create_task(_watch_backlog(store.backlog))
+    await asyncio.sleep(0)
+    store.open_bucket(0, 2)
+    store.backlog.add(0, store._jobs.open(0, 3))
+    for go_on in lambda: [call() for call in calls], store.backlog.finish:
+        with pytest.raises(RuntimeError, match="cannot be opened"):
+            go_on()
+    calls[-1]()
+    assert 0 in store.backlog
+    with pytest.raises(RuntimeError, match="cannot be opened"):
+        await watching

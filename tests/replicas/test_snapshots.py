@@ -22,6 +22,7 @@ from p2pkv.replicas.key_pages import PAGE_ITEMS, KeySet
 from p2pkv.replicas.snapshots import CutOver, Failed, Incoming, NotYet
 from p2pkv.replication import Copy
 from p2pkv.store.arena import Arena
+from p2pkv.store.objects import Tombstones
 from p2pkv.store.store import Store
 from p2pkv.types import BucketId
 
@@ -823,6 +824,44 @@ def test_a_bucket_is_neither_learned_nor_served_while_the_store_works_on_it(peer
     peers.target.store.backlog.finish()
     peers.cluster.settle()
     assert peers.target.get(LARGE) == [b"value"]
+
+
+@pytest.mark.parametrize("has_job", [False, True])
+def test_a_bucket_that_waits_for_its_reset_serves_no_old_value(peers: Peers, has_job: bool) -> None:
+    peers.put(LARGE, b"old", PutOptions(write_once=True))
+    peers.drive()
+    peers.copied()
+    assert peers.target.get(LARGE, any_copy=True) == [b"old"]
+    occupy(peers.target.store, BUCKET if has_job else OTHER)
+    peers.cluster.write(BUCKET, epoch=2, generation=2, primary=B, in_sync=(B,))
+    assert peers.target.get(LARGE, any_copy=True) == [Status.MOVING]
+    assert peers.target.replicas.logs.settled([BUCKET], [LARGE], peers.cluster.now) == [None]
+
+
+def test_the_store_first_prepares_a_bucket_that_waits_to_be_served(peers: Peers) -> None:
+    peers.drive()
+    peers.copied()
+    backlog, calls = peers.target.store.backlog, []
+    backlog.call_soon = calls.append
+    for bucket, steps in (OTHER, 9), (BUCKET, 1):
+        backlog.add(bucket, (backlog.values_max for _ in range(steps)))
+    peers.cluster.write(BUCKET, assigned=(B.node, A.node))
+    for _ in range(50):
+        peers.cluster.tick()
+    calls.pop()()
+    assert (BUCKET in backlog, OTHER in backlog) == (False, True)
+
+
+@pytest.mark.parametrize("has_job", [False, True])
+def test_a_new_primary_keeps_the_tombstones_that_a_job_needs(peers: Peers, has_job: bool) -> None:
+    peers.drive()
+    peers.copied()
+    store = peers.target.store
+    store.set_tombstones(BUCKET, Tombstones(1))
+    occupy(store, BUCKET if has_job else OTHER)
+    peers.target.replicas.follow_restarts({A.node: A})
+    peers.cluster.write(BUCKET, epoch=2, primary=B, in_sync=(B,))
+    assert store.tombstones(BUCKET).since == (1 if has_job else 2)
 
 
 def test_sent_keys_come_back_once_each_in_pages() -> None:

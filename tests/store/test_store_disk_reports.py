@@ -13,9 +13,9 @@ from p2pkv.disk.folders import open_disk
 from p2pkv.operations.removals import key_hash
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import SyncSession
-from p2pkv.protocol.requests import Exchange, Reply
+from p2pkv.protocol.requests import Exchange, Pause, Reply
 from p2pkv.protocol.wire import Kind
-from p2pkv.replicas.snapshots import OutgoingSnapshot
+from p2pkv.replicas.snapshots import CutOver, OutgoingSnapshot
 from p2pkv.replication import Copy
 from p2pkv.store.miss_ratio_curve import PRESENT
 from p2pkv.store.recovery import Lineage
@@ -119,6 +119,7 @@ def test_a_learner_hears_of_a_range_that_deletes_a_value_while_it_is_offered():
     """The value leaves for the disk meanwhile, so the store cannot name it among the changes."""
     session, kept = SyncSession(2, 1), set()
     replica = SimpleNamespace(copying=SimpleNamespace(session=session, taken_back=False))
+    replica.note_arrival = lambda *_: None
 
     def answer(request):
         body = request.body
@@ -142,3 +143,34 @@ def test_a_learner_hears_of_a_range_that_deletes_a_value_while_it_is_offered():
         while True:
             effect = steps.send([answer(*effect.requests)] if isinstance(effect, Exchange) else 0)
     assert not kept
+
+
+@pytest.mark.parametrize("deleted_at", [Pause, CutOver])
+def test_a_range_is_sent_before_the_cut_if_it_can_be_and_counts_as_progress(kv, deleted_at):
+    session, events, answer = SyncSession(2, 1), [], None
+    replica = SimpleNamespace(copying=SimpleNamespace(session=session, taken_back=False))
+    replica.note_arrival = lambda *_: events.append("page")
+    kv.save([b"victim"])
+    copy = Copy(0, Member("learner", 2), session)
+    steps = OutgoingSnapshot(kv.store, replica, copy, KIB).run(lambda: kv.now)
+    with suppress(StopIteration):
+        while True:
+            effect, answer = steps.send(answer), 0
+            if isinstance(effect, deleted_at) and not kv.gone([b"victim"]):
+                kv.store.delete_range(0, b"vic", kv.now)
+            if isinstance(effect, CutOver):
+                events.append("cut")
+            if isinstance(effect, Exchange):
+                ack = wire.SnapshotAck(0, session.nonce, effect.requests[0].body.seq, 0)
+                answer = [Reply(Kind.SNAPSHOT_ACK, ack, (), 0)]
+    assert events == (["page", "cut"] if deleted_at is Pause else ["cut", "page"])
+
+
+def test_neither_memory_nor_disk_shows_a_bucket_that_waits_for_its_reset(kv):
+    kv.save(keys := named(range(2 * FIT)))
+    backlog = kv.store.backlog
+    backlog.call_soon = lambda _: None
+    backlog.add(0, (backlog.values_max for _ in range(2)))
+    assert not kv.gone(keys)
+    kv.store.keep_write_once(0, 5)
+    assert len(kv.gone(keys)) == len(keys)

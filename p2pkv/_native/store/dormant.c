@@ -61,7 +61,7 @@ void dormant_hide(Store *store, uint32_t id) {
 /* Makes a dormant value its key's value and returns true, unless the key has another by now. */
 static bool wake(Store *store, uint32_t id, const struct p2pkv_key *key) {
     struct p2pkv_block block;
-    bool on_disk = tier_find(store, key, &block, 0);
+    bool on_disk = tier_peek(store, key, &block, 0);
     if (table_find(store, key) || (on_disk && block.stamp != store->records[id].stamp))
         return false;
     struct claim claim = claim_of(store, id);
@@ -87,7 +87,7 @@ static void set_pins(Store *store, uint32_t id, uint32_t flags) {
 
 static bool is_on_disk_too(const Store *store, uint32_t id, const struct p2pkv_key *key) {
     struct p2pkv_block block;
-    return tier_find(store, key, &block, 0) && block.stamp == store->records[id].stamp &&
+    return tier_peek(store, key, &block, 0) && block.stamp == store->records[id].stamp &&
            !block.expires_at && !store->entries[id].expires_at;
 }
 

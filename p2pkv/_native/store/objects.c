@@ -525,6 +525,8 @@ uint64_t objects_soften_pins(Store *store) {
 /* -- reading */
 
 p2pkv_ref p2pkv_find(const Store *store, const struct p2pkv_key *key, uint64_t now) {
+    if (!is_readable(store, key->bucket) && key->bucket != store->options.buckets)
+        return 0;
     uint32_t id = table_find(store, key);
     return has_expired(store, id, now) ? 0 : ref_of(store, id);
 }

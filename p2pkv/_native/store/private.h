@@ -115,6 +115,7 @@ struct tombstones {
 
 struct bucket {
     bool open, deleting, watched;
+    uint32_t closing; /* This many closes of the bucket have been announced, and are yet to come. */
     uint64_t alone; /* This is the epoch in which this node has the bucket's only copy, or 0. */
     struct list allocated, unsorted;
     /* This list of dormant values is all that remains of a bucket once it is closed and emptied. */
@@ -461,6 +462,11 @@ static inline bool is_open(const Store *store, uint64_t bucket) {
     return bucket < store->options.buckets && store->buckets[bucket].open;
 }
 
+/* Returns false for a bucket that is closed or waits to be. Its values may be outdated. */
+static inline bool is_readable(const Store *store, uint64_t bucket) {
+    return is_open(store, bucket) && !store->buckets[bucket].closing;
+}
+
 static inline bool has_expired(const Store *store, uint32_t id, uint64_t now) {
     return store->entries[id].expires_at && store->entries[id].expires_at <= now;
 }
@@ -752,6 +758,9 @@ uint32_t queue_slot(const Store *store, const struct write_queue *queue);
 
 /* Returns true, and fills `*block`, if the key has a valid block on disk. */
 bool tier_find(const Store *store, const struct p2pkv_key *key, struct p2pkv_block *block,
+               uint64_t now);
+/* Works like `tier_find`, but also in a bucket that waits to be closed. It is not for readers. */
+bool tier_peek(const Store *store, const struct p2pkv_key *key, struct p2pkv_block *block,
                uint64_t now);
 /* Queues the value to be written to disk, or to be written again if its block has grown old. */
 void tier_admit(Store *store, uint32_t id);

@@ -148,6 +148,10 @@ METHOD(open_bucket) {
     give(c, p2pkv_open_bucket(store, (uint32_t)number(c)));
 }
 
+METHOD(announce_close) {
+    p2pkv_announce_close(store, (uint32_t)number(c));
+}
+
 METHOD(close_bucket) {
     give(c, p2pkv_close_bucket(store, (uint32_t)number(c)));
 }

@@ -107,7 +107,16 @@ bool p2pkv_open_bucket(Store *store, uint32_t bucket) {
     return true;
 }
 
+void p2pkv_announce_close(Store *store, uint32_t bucket) {
+    if (bucket >= store->options.buckets)
+        return;
+    p2pkv_set_serving_deadline(store, bucket, 0);
+    store->buckets[bucket].closing++;
+}
+
 uint64_t p2pkv_close_bucket(Store *store, uint32_t number) {
+    if (number < store->options.buckets && store->buckets[number].closing)
+        store->buckets[number].closing--;
     if (!is_open(store, number))
         return 0;
     struct bucket *bucket = &store->buckets[number];
@@ -139,7 +148,7 @@ void p2pkv_empty_bucket(Store *store, uint32_t number, uint64_t steps, bool keep
 }
 
 void p2pkv_set_serving_deadline(Store *store, uint32_t bucket, uint64_t until) {
-    if (is_open(store, bucket))
+    if (is_readable(store, bucket))
         atomic_store_explicit(&p2pkv_serving_deadlines(store->index)[bucket], until,
                               memory_order_release);
 }

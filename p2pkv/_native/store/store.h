@@ -171,6 +171,9 @@ bool p2pkv_erase(struct p2pkv_store *store);
 /* Lets the store take values of the bucket. Returns false if it is open already or not emptied yet,
  * or if there is no such bucket. */
 bool p2pkv_open_bucket(struct p2pkv_store *store, uint32_t bucket);
+/* Hides the bucket's values from all readers, until a `p2pkv_close_bucket` has followed each such
+ * call. Dormant values may still be woken meanwhile. */
+void p2pkv_announce_close(struct p2pkv_store *store, uint32_t bucket);
 /* Stops serving the bucket, aborts its allocations, and returns how many objects it still has. */
 uint64_t p2pkv_close_bucket(struct p2pkv_store *store, uint32_t bucket);
 /* Removes up to `steps` objects of a closed bucket or, with `keep`, makes them dormant. It lets other
@@ -270,7 +273,8 @@ bool p2pkv_keeps_old(uint32_t old, uint32_t put, enum p2pkv_status *status);
 
 /* -- reading */
 
-/* Returns the key's object, or 0 if there is none or it has expired by `now`. */
+/* Returns the key's object, or 0 if there is none, it has expired by `now`, or its bucket is closed
+ * or about to be. */
 p2pkv_ref p2pkv_find(const struct p2pkv_store *store, const struct p2pkv_key *key, uint64_t now);
 /* Finds the key like `p2pkv_find`, and counts a hit or a miss, a use for eviction, and load. */
 p2pkv_ref p2pkv_get(struct p2pkv_store *store, const struct p2pkv_key *key, uint64_t now);

@@ -39,12 +39,17 @@ bool p2pkv_tier_open(Store *store, const struct p2pkv_tier_options *options) {
 
 /* -- finding */
 
-bool tier_find(const Store *store, const struct p2pkv_key *key, struct p2pkv_block *block,
+bool tier_peek(const Store *store, const struct p2pkv_key *key, struct p2pkv_block *block,
                uint64_t now) {
     if (!store->tier.disk || !is_open(store, key->bucket))
         return false;
     *block = (struct p2pkv_block){key->bytes, key->length, key->bucket};
     return p2pkv_disk_find(store->tier.disk, block, now);
+}
+
+bool tier_find(const Store *store, const struct p2pkv_key *key, struct p2pkv_block *block,
+               uint64_t now) {
+    return is_readable(store, key->bucket) && tier_peek(store, key, block, now);
 }
 
 bool p2pkv_is_on_disk(const Store *store, const struct p2pkv_key *key, uint32_t *flags,
@@ -125,7 +130,7 @@ static bool is_fresh_on_disk(const Store *store, uint32_t id) {
     uint8_t bytes[P2PKV_KEY_MAX];
     struct p2pkv_key key = key_read(store, id, bytes);
     struct p2pkv_block block;
-    return tier_find(store, &key, &block, store->now) &&
+    return tier_peek(store, &key, &block, store->now) &&
            !p2pkv_disk_is_old(store->tier.disk, block.position);
 }
 
@@ -262,7 +267,7 @@ bool tier_keeps(Store *store, uint32_t id) {
     uint8_t bytes[P2PKV_KEY_MAX];
     struct p2pkv_key key = key_read(store, id, bytes);
     struct p2pkv_block block;
-    if (tier_find(store, &key, &block, store->now))
+    if (tier_peek(store, &key, &block, store->now))
         return true;
     if (is_fleeting(store, id))
         return false;
