@@ -61,6 +61,33 @@ def command(name, paths):
     return done.exit_code, json.loads(done.stdout)
 
 
+READS_AND_RESTS = """
+import re, sys
+from pathlib import Path
+from p2pkv.disk import folders
+from p2pkv.testing.waiting import wait_for
+
+def held_kib():
+    return int(re.search(r"RssAnon:\\s*(\\d+)", Path("/proc/self/status").read_text())[1])
+
+bytearray(30 << 20)  # Once it has freed this, malloc keeps smaller buffers.
+disk = folders.open_disk([Path(sys.argv[1])], 256 << 20, cluster="c", node_id="n", buckets=2)
+(block,) = disk.blocks(None, 0)
+value = bytearray(b"-") * block.size
+before = held_kib()
+for _ in range(8):
+    assert disk.read([block], [value]) != [None]
+wait_for(lambda: held_kib() < before + 4096, "the buffers are returned")
+disk.close()
+"""
+
+
+@pytest.mark.processes
+def test_an_idle_disk_returns_its_read_buffers_to_the_system(paths):
+    fill(paths[:1], {b"large": bytes(6 << 20)}, limit=256 << 20)
+    subprocess.run([sys.executable, "-c", READS_AND_RESTS, paths[0]], check=True, timeout=120)
+
+
 @pytest.mark.parametrize("uring", [True, False])
 def test_values_come_back_also_those_longer_than_a_run(paths, uring):
     values = VALUES | {b"long": bytes(range(251)) * 12_000}

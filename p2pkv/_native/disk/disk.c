@@ -83,8 +83,10 @@ static void release(Disk *disk) {
             free(disk->buckets[i].tenant_bytes);
     for (uint32_t i = 0; disk->segments && i < disk->rows; i++)
         free(disk->segments[i].entries);
-    for (uint32_t i = 0; i < disk->buffer_count; i++)
-        free(disk->buffers[i].bytes), free(disk->buffers[i].footer.bytes);
+    for (uint32_t i = 0; i < disk->buffer_count; i++) {
+        disk_free_pages(disk->buffers[i].bytes, disk->shape.segment_bytes);
+        free(disk->buffers[i].footer.bytes);
+    }
     free(disk->buckets);
     free(disk->segments);
     free(disk->gone);

@@ -231,14 +231,32 @@ bool disk_sync(Disk *disk, int file) {
 
 /* -- the system's other services */
 
-/* Allocates aligned memory for direct I/O, or returns NULL. With huge pages the kernel has fewer
- * pages to lock and to describe to the device. */
+static uint64_t mapped_bytes(uint64_t bytes) {
+    return round_up(bytes, bytes < HUGE_PAGE ? PAGE : HUGE_PAGE);
+}
+
+/* Maps aligned memory for direct I/O, or returns NULL. With huge pages the kernel has fewer pages
+ * to lock and to describe to the device. malloc would keep such buffers after they are freed. */
 void *disk_pages(uint64_t bytes) {
-    uint64_t unit = bytes < HUGE_PAGE ? PAGE : HUGE_PAGE;
-    void *pages = aligned_alloc(unit, round_up(bytes, unit));
-    if (pages != NULL && unit == HUGE_PAGE)
-        madvise(pages, bytes, MADV_HUGEPAGE);
-    return pages;
+    uint64_t size = mapped_bytes(bytes), padding = bytes < HUGE_PAGE ? 0 : HUGE_PAGE;
+    uint8_t *mapped =
+        mmap(NULL, size + padding, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    if (mapped == MAP_FAILED)
+        return NULL;
+    if (!padding)
+        return mapped;
+    uint64_t before = -(uintptr_t)mapped % HUGE_PAGE;
+    if (before)
+        munmap(mapped, before);
+    munmap(mapped + before + size, padding - before);
+    madvise(mapped + before, bytes, MADV_HUGEPAGE);
+    return mapped + before;
+}
+
+/* Frees the result of disk_pages(bytes), which may be NULL. */
+void disk_free_pages(void *pages, uint64_t bytes) {
+    if (pages != NULL)
+        munmap(pages, mapped_bytes(bytes));
 }
 
 /* Waits up to `ns` for a condition variable. Returns true if it was woken, and false on a

@@ -368,6 +368,7 @@ bool disk_sleep(Disk *disk, pthread_cond_t *signal, uint64_t ns);
 extern const struct p2pkv_device disk_system;
 int disk_transfer(const Disk *disk, bool writes, int file, void *bytes, uint64_t n, uint64_t at);
 void *disk_pages(uint64_t bytes);
+void disk_free_pages(void *pages, uint64_t bytes);
 uint64_t disk_copy(void *target, const void *source, uint64_t size);
 
 /* -- settling.c */

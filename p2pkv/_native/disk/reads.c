@@ -11,6 +11,10 @@
 enum {
     /* Reads of neighbouring blocks are joined into one transfer, a run, of up to this size. */
     RUN_BYTES = HUGE_PAGE,
+    /* A run of up to this size does not wait for the kernel to clear a huge page. */
+    SMALL_RUN_BYTES = 256 << 10,
+    /* A thread frees its buffers once it has had nothing to read for this long. */
+    IDLE_NS = SECOND / 4,
     /* Two reads from disk are joined if at most this many bytes lie between them. */
     GAP_MAX = 32 << 10,
     DEPTH = 8, /* One thread has up to this many transfers from the drive under way. */
@@ -219,7 +223,7 @@ static bool take_run(Disk *disk, struct run *run) {
 }
 
 static void free_pages(struct run *run) {
-    free(run->pages.iov_base);
+    disk_free_pages(run->pages.iov_base, run->capacity);
     run->pages.iov_base = NULL;
     run->capacity = 0;
 }
@@ -230,7 +234,8 @@ static bool start_run(Disk *disk, struct run *run, struct p2pkv_uring *ring) {
     unlock(disk);
     if (run->capacity < run->pages.iov_len) {
         free_pages(run);
-        run->capacity = max(run->pages.iov_len, min(RUN_BYTES, disk->shape.segment_bytes));
+        uint64_t length = run->pages.iov_len;
+        run->capacity = length <= SMALL_RUN_BYTES ? SMALL_RUN_BYTES : max(length, RUN_BYTES);
         run->pages.iov_base = disk_pages(run->capacity);
     }
     bool taken = ring != NULL && run->pages.iov_base != NULL &&
@@ -296,9 +301,13 @@ void *disk_reader(void *argument) {
     lock(disk);
     while (has_queue(disk) || !disk->closing) {
         serve(disk, runs, ring);
-        if (!disk->closing && !disk_sleep(disk, &disk->to_read, 10 * SECOND))
+        uint64_t wait_ns = runs[0].capacity ? IDLE_NS : 10 * SECOND;
+        if (!disk->closing && !disk_sleep(disk, &disk->to_read, wait_ns)) {
+            unlock(disk);
             for (int i = 0; i < DEPTH; i++)
                 free_pages(&runs[i]);
+            lock(disk);
+        }
     }
     unlock(disk);
     for (int i = 0; i < DEPTH; i++)

@@ -171,7 +171,7 @@ static void examine_segment(Disk *disk) {
             yield(disk);
     }
     shares->examined = first_position(serial + 1);
-    free(copy);
+    disk_free_pages(copy, bytes);
 }
 
 /* Invalidates some of the oldest blocks of a tenant that exceeds its greatest share. Returns false
