@@ -674,7 +674,8 @@ class CacheConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_field
     """How many batches one load of vLLM's connector fetches in parallel, each with its own thread
     and connections. Raise it if loads fill neither the network nor the cores."""
     history_keys_max: Annotated[int, Limit(ge=0)] = 32768
-    """The number of recent keys whose history is kept, so that ``why_miss`` can explain a miss."""
+    """The number of recent keys whose history is kept, so that ``why_miss`` can explain a miss.
+    vLLM keeps none."""
     requests_max: Annotated[int, Limit(ge=1)] = 8192
     """The number of recent requests that are remembered, so that the hits of each are counted only
     once."""

@@ -768,6 +768,10 @@ def test_the_cache_has_what_the_environment_and_the_options_say(
     assert (config.lookup_timeout_s, config.transfer_timeout_s) == (0.5, 2.0)
 
 
+def test_vllm_keeps_no_history_of_keys() -> None:
+    assert read({}).cache_config().history_keys_max == 0
+
+
 # -- the worker's half
 
 PLANNED = Transfer(7, "r", runs_of(chain(5), [1, 2, 3, 4, 5], 0, 5, 2))

@@ -43,6 +43,9 @@ class KeyHistory:
 
     def note(self, keys: Iterable[bytes], note: KeyNote) -> None:
         """Gives all these keys the same note."""
+        if not self._keys_max:
+            self.forgotten_total += len(list(keys))
+            return
         notes = self._notes
         for key in keys:
             notes[key] = note

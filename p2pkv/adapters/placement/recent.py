@@ -8,7 +8,8 @@ every request, the node of a system prompt would hear of all requests of the fle
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import NamedTuple
+from collections.abc import Callable
+from typing import NamedTuple, TypeVar
 
 from p2pkv.adapters.keys import HASHED, INTERIM_HOME_MIN
 from p2pkv.adapters.placement.chains import Chain, Whereabouts
@@ -24,6 +25,7 @@ SHARED_LOOKUPS = 3
 """Blocks on another host count as a shared prefix once so many lookups in a row have found them."""
 
 _Name = tuple[str, int, bytes]
+_T = TypeVar("_T")
 
 
 class _Run(NamedTuple):
@@ -60,8 +62,7 @@ class RecentRuns:
                     before = last.remote_lookups if last and now < last.until else 0
                     entries = found.entries.intersection(range(start, stop))
                     self._runs[name] = _Run(now + KEPT_NS, some, entries, is_remote * (before + 1))
-        while len(self._runs) > RUNS_MAX:
-            self._runs.popitem(last=False)
+        _trim(self._runs, lambda run: run.until <= now)
 
     def recall(self, chain: Chain, own: int, into: Whereabouts, now: int) -> int:
         """Fills in the first blocks, up to ``own``, that need no lookup. Returns how many."""
@@ -90,9 +91,13 @@ class RecentRuns:
             return False
         self._checked[name] = now + KEPT_NS
         self._checked.move_to_end(name)
-        if len(self._checked) > RUNS_MAX:
-            self._checked.popitem(last=False)
+        _trim(self._checked, lambda until: until <= now)
         return True
+
+
+def _trim(table: OrderedDict[_Name, _T], has_expired: Callable[[_T], bool]) -> None:
+    while table and (len(table) > RUNS_MAX or has_expired(next(iter(table.values())))):
+        table.popitem(last=False)
 
 
 def _name(chain: Chain, stop: int) -> _Name:

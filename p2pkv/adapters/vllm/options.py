@@ -6,13 +6,14 @@ from collections.abc import Mapping
 from typing import Annotated, Any, Literal
 
 from msgspec import Meta as Limit
+from msgspec.structs import replace
 
 from p2pkv.adapters.events.watching import BLOCKS_MAX
 from p2pkv.adapters.fingerprint.harmless import Patterns
 from p2pkv.adapters.fingerprint.loaders import NamingOption
 from p2pkv.adapters.options import ClusterOptions
 from p2pkv.adapters.placement.placer import PlacementOption
-from p2pkv.config import Duration, Positive
+from p2pkv.config import CacheConfig, Duration, Positive
 from p2pkv.errors import ConfigError
 
 Count = Annotated[int, Limit(ge=1, le=1 << 20)]
@@ -33,6 +34,10 @@ class VllmOptions(ClusterOptions, frozen=True, kw_only=True, forbid_unknown_fiel
     """After which blocks expire; None: never."""
     shutdown_timeout_s: Duration = 5.0
     """Saves that are under way when the engine ends get this much time."""
+
+    def cache_config(self) -> CacheConfig:
+        """Keeps no history of keys, since nothing in vLLM can call ``why_miss``."""
+        return replace(super().cache_config(), history_keys_max=0)
 
 
 class EncoderOptions(VllmOptions, frozen=True, kw_only=True, forbid_unknown_fields=True):
