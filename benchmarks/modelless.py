@@ -97,6 +97,13 @@ class ArrayPages:
         seeds = np.frombuffer(b"".join([name[:8] for name in names]), np.uint64)
         return seeds[:, None] + np.arange(self.rows.shape[1], dtype=np.uint64)
 
+    def compute(self, blocks: Sequence[int], names: Sequence[bytes]) -> None:
+        """Fills these blocks of a prompt."""
+        self.rows[blocks] = self.content([names[block] for block in blocks])
+
+    def count_wrong(self, blocks: slice, names: Sequence[bytes]) -> int:
+        return int((self.rows[blocks] != self.content(names[blocks])).any(axis=1).sum())
+
 
 def scheduler_for(
     cache: Cache,
@@ -162,12 +169,12 @@ class ModellessEngine:
         request, plan = self.admit(names, own)
         loaded = self._load(plan) if plan.loads else []
         came = slice(own, own + len(loaded))
-        wrong = (self.pages.rows[came] != self.pages.content(names[came])).any(axis=1).sum()
+        wrong = self.pages.count_wrong(came, names)
         request.num_computed_tokens = came.stop * BLOCK_TOKENS
         saved = self._save(request) if saves else []
         self._settle()
         self.finish(request)
-        return Served(loaded, saved, int(wrong))
+        return Served(loaded, saved, wrong)
 
     def finish(self, request: Request) -> None:
         self._scheduler.loads_ended([request.request_id])
@@ -186,7 +193,7 @@ class ModellessEngine:
         names, left = request.block_hashes, request.num_tokens - request.num_computed_tokens
         plan = self._scheduler.plan({request.request_id: left}, lambda _: [range(len(names) + 1)])
         for save in plan.saves:
-            self.pages.rows[save.blocks] = self.pages.content([names[b] for b in save.blocks])
+            self.pages.compute(save.blocks, names)
         self._worker.start_saves(plan)
         self._settle()
         if done := self._worker.take_saved():

@@ -2,5 +2,5 @@
 
 ``engine`` is one engine's process, ``hosts`` starts and stops nodes and engines, ``player`` sends
 the requests by the clock, and ``catalog`` has the events. ``rows`` runs each event and its control,
-and ``scores`` compares them. ``real_engine`` and ``growth`` serve only the soak.
+and ``scores`` compares them. ``real_engine``, ``warm`` and ``growth`` serve only the soak.
 """

@@ -12,8 +12,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fleet_traffic import SYSTEM_PROMPT, OwnCache
-from modelless import ArrayPages, ModellessEngine
+from modelless import ModellessEngine
 
+from events.warm import ResidentPages, fill_searches
 from p2pkv.adapters.vllm.options import Options
 
 START_TIMEOUT_S = 120.0
@@ -110,7 +111,8 @@ class EngineProcess:
 def _main(pipe: Connection, shape: Shape, log: Path, options: dict[str, Any]) -> None:
     os.setsid()  # An interrupt is for the parent, which ends this process.
     logging.basicConfig(filename=log, level=logging.INFO, format="%(asctime)s %(message)s")
-    pages = ArrayPages(shape.longest_prompt + 1, shape.block_bytes, shape.shards)
+    fill_searches()
+    pages = ResidentPages(shape.longest_prompt + 1, shape.block_bytes, shape.shards)
     engine, cached = ModellessEngine(pages, **SHIPPED, **options), OwnCache(shape.node_blocks)
     pipe.send(None)
     while True:

@@ -1,0 +1,55 @@
+"""Gives an engine without a model at its start the memory that it would reach within hours, so that
+later growth is a leak."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from typing import Any
+
+from modelless import FINGERPRINT, ArrayPages
+
+from p2pkv.adapters.keys import BlockKeys
+from p2pkv.adapters.placement import homes
+
+STAGING_BUFFERS = 8
+"""A worker with the default options asks for at most this many."""
+
+
+class ResidentPages(ArrayPages):
+    """Takes no more memory for a long prompt than for a short one, as a GPU's pages do.
+
+    It works block by block, since malloc would keep the largest temporary array.
+    """
+
+    def __init__(self, blocks: int, block_bytes: int, shards: int) -> None:
+        super().__init__(blocks, block_bytes, shards)
+        self.rows.fill(0)
+        self._spare: list[Any] = []
+
+    def staging(self, rows: int) -> Any:
+        if not self._spare:
+            for _ in range(STAGING_BUFFERS):
+                buffer = super().staging(rows)
+                buffer.rows.fill(0)
+                self._spare.append(buffer)
+        return self._spare.pop()
+
+    def gather(self, blocks: Sequence[int], into: Any) -> None:
+        for row, block in enumerate(blocks):
+            into.rows[row] = self.rows[block]
+
+    def compute(self, blocks: Sequence[int], names: Sequence[bytes]) -> None:
+        for block in blocks:
+            super().compute([block], names)
+
+    def count_wrong(self, blocks: slice, names: Sequence[bytes]) -> int:
+        count = super().count_wrong
+        return sum(count(slice(at, at + 1), names) for at in range(blocks.start, blocks.stop))
+
+
+def fill_searches() -> None:
+    """Fills the cache of searches for homes. Its table has its final size after two turnovers."""
+    keys = BlockKeys(FINGERPRINT, 0, 1)
+    for number in range(2 * homes.SEARCHES_MAX):
+        homes._search(keys.stem(os.urandom(16)), homes.HOMES, (number % 2,), 2)
