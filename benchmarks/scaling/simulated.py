@@ -131,10 +131,11 @@ class SimulatedPeer(Node):
         member, delay_s = Member(sender, record.boot), self._phase_s if kind == HEARTBEAT else 0
         self._loop.call_later(delay_s, socket.send, member, kind, frame)
 
-    def follow_fleet(self, real: Mapping[Member, NodeRecord]) -> None:
-        """Connects to the real nodes, and checks whether the voters have changed."""
+    def connect(self, real: Mapping[Member, NodeRecord]) -> None:
         self._listeners.gossip.connect({m: r.gossip[0] for m, r in real.items()})
         self._listeners.control_messages.connect({m: r.replication[0] for m, r in real.items()})
+
+    def check_voters(self) -> None:
         self._voting.wake()
 
     async def record_voters(self, census: Census) -> None:
@@ -196,7 +197,9 @@ class PeerGroup:
             records = {Member(n, nodes[n].boot): nodes[n] for n in real if n in nodes}
             if records and delta.nodes:
                 for peer in self._peers.values():
-                    peer.follow_fleet(records)
+                    peer.connect(records)
+                for peer in self._peers.values():
+                    peer.check_voters()
                     await asyncio.sleep(STAGGER_S)
 
     async def record_voters(self) -> None:
@@ -233,6 +236,7 @@ def serve(pipe: Connection) -> None:
                     os._exit(0)
                 pipe.send(await getattr(group, method)(*arguments))
 
+    os.setsid()  # Linux shares the cores out by session, and each real node has its own.
     logging.getLogger("p2pkv").setLevel(logging.ERROR)
     # Each starting peer would otherwise inspect the files of all others in /dev/shm.
     arena.remove_stale = node_lock.remove_stale_locks = lambda *_: []
