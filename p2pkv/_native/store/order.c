@@ -68,6 +68,15 @@ void order_remove(Store *store, uint32_t id, const struct p2pkv_key *key) {
     *link = tops[BEFORE] ? tops[BEFORE] : tops[AFTER];
 }
 
+/* The lowest key has no two subtrees to merge, and the path to it stays in the CPU's cache. Removing
+ * the root instead would miss the cache at each level of the tree. */
+uint32_t order_cheapest(const Store *store, const struct bucket *bucket) {
+    uint32_t lowest = bucket->unsorted.first;
+    for (uint32_t id = bucket->tree; id; id = *child(store, id, BEFORE))
+        lowest = id;
+    return lowest;
+}
+
 bool p2pkv_sort(Store *store, uint32_t number, uint64_t steps) {
     struct bucket *bucket = &store->buckets[number];
     for (; bucket->unsorted.first && steps > 0; steps--)

@@ -570,6 +570,8 @@ uint32_t heap_due(const Store *store, uint64_t now);
 /* -- order.c */
 
 void order_remove(Store *store, uint32_t id, const struct p2pkv_key *key);
+/* Returns the bucket's object that is the cheapest to remove, or 0 if it has none. */
+uint32_t order_cheapest(const Store *store, const struct bucket *bucket);
 
 /* -- miss_ratio_curve.c */
 

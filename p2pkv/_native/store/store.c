@@ -137,7 +137,7 @@ void p2pkv_empty_bucket(Store *store, uint32_t number, uint64_t steps, bool keep
         return;
     struct bucket *bucket = &store->buckets[number];
     for (; bucket->objects && steps > 0; steps--) {
-        uint32_t id = bucket->tree ? bucket->tree : bucket->unsorted.first;
+        uint32_t id = order_cheapest(store, bucket);
         if (keep)
             dormant_hide(store, id);
         else
