@@ -244,6 +244,13 @@ def test_a_bad_entry_is_a_miss_until_the_blocks_are_saved_again(cluster, engine,
     assert loads(c, prompt(10)) == "b" * 10
 
 
+def test_blocks_behind_an_evicted_start_are_not_saved_again(cluster, engine):
+    a, b = engine(cluster, "a"), engine(cluster, "b")
+    a.cache.client.batch_delete(a.serve(prompt(60)).saved[:20])
+    assert len(b.serve(prompt(60)).saved) == 20
+    assert loads(engine(cluster, "c"), prompt(60)) == "b" * 20 + "a" * 40
+
+
 def test_a_hole_is_filled_on_the_host_that_computes_it(cluster, engine):
     a, b, c = (engine(cluster, host) for host in "abc")
     a.cache.client.batch_delete(a.serve(prompt(10)).saved[3:5])

@@ -127,6 +127,7 @@ TESTED_BELOW = {
     "batch_put_tensor",
     "get_tensor",
     "batch_get_tensor",
+    "offer_prompt",  # test_placement.py offers a tenant's prompts.
     "removals",
     "stats",
     "report_usage",
@@ -279,7 +280,7 @@ def test_statistics_have_only_the_tenants_own_figures(cluster, admin, a, b):
     for member, stats in admin.stats().items():
         own = {name.removeprefix("tenant/a/") for name in stats.figures if "/a/" in name}
         told = a.stats()[member]
-        of_node = {"memory_limit_bytes", "load_ratio", "uptime_s", "draining"}
+        of_node = {"memory_limit_bytes", "load_ratio", "uptime_s", "draining", "disk_behind"}
         of_node |= {"memory_lifetime_s", "memory_obtainable_bytes", "memory_overflow_ratio"}
         assert told.figures.keys() == own | of_node
         assert told.labels.keys() == {
