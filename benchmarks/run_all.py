@@ -47,12 +47,14 @@ SECTIONS = {
         "drives.py {out} {out} {out} {out} --rate 25MiB",
         "cold_hit.py {out}",
     ],
+    "disk_budget": [f"disk_budget.py {CONVERSATION} --json"],
     "restarts": [
         f"{RESTART} --rows start",
         f"{RESTART} --rows rolling --on-stop keep,drain --disks no --copies 1",
         f"{RESTART} --rows rolling --on-stop keep --disks no --copies 2",
     ],
     "large_node": ["large_node.py {out} --json"],
+    "status": ["fleet_status.py"],
     "failover": ["../scripts/failover.py --hosts 5 --rounds 15 --within 3 --rate 300"],
     "lost_node": [f"lost_node.py {AGENTIC} --folder {{out}}"],
     "load": [

@@ -145,6 +145,7 @@ class OutgoingSnapshot:
         """The keys that were sent or offered. They are only recorded if this node has a disk."""
         self._lacking = PagedList(list[Block])
         """The blocks on disk that were offered, and that the learner does not have."""
+        self._has_listed_disk = False
         self._range_deleted = False
         """True if any of those keys may have gone from the disk without a report of its own."""
 
@@ -156,7 +157,7 @@ class OutgoingSnapshot:
             if self._store.tier or self._may_offer():
                 yield from self._piece([], b"", clock, False, False)
             yield from self._scan(clock)
-            if disk := self._disk if self._has_time(clock()) else None:
+            if (disk := self._disk) and self._has_time(clock()):
                 yield from self._scan_disk(clock, disk)
             yield from self._passes(clock)
             base = yield CutOver()
@@ -167,7 +168,8 @@ class OutgoingSnapshot:
             self._take_changes()
             yield from self._send_range_deletions(clock)
             yield from self._send(clock, list(self._dirty), throttled=False, last=True)
-            if (tier := self._store.tier) and not disk and (held := tier.disk.count(self.bucket)):
+            tier = None if self._has_listed_disk else self._store.tier
+            if tier and (held := tier.disk.count(self.bucket)):
                 for i, keys in enumerate(self._sent_keys.pages):
                     if i:
                         yield Pause(0)
@@ -409,12 +411,10 @@ class OutgoingSnapshot:
         """Offers the blocks that were not sent from memory, and sends those that are lacking."""
         listing, lacking = disk.blocks([self.bucket], clock()), self._lacking
         is_full = has_kept = False
-        newest_kept, unlisted, has_time = 0, disk.count(self.bucket), True
+        newest_kept, has_time = 0, True
         while page := (yield Wait(partial(list, islice(listing, self._piece_keys)))):
             if not (has_time := self._has_time(clock())):
-                self.dropped += max(0, unlisted)
                 break
-            unlisted -= len(page)
             page = [b for b in page if b.key not in self._dirty and self._sent_keys.add(b.key)]
             if not page:
                 continue
@@ -431,6 +431,7 @@ class OutgoingSnapshot:
                     lacking.append(block)
                 elif block.stamp < UNLOGGED:
                     newest_kept = max(newest_kept, block.stamp)
+        self._has_listed_disk = has_time
         spares_disk = is_full and self._replaces_no_copy()
         if spares_disk and not has_kept and not self._is_assigned_primary():
             return

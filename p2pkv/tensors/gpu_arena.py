@@ -98,6 +98,8 @@ class GpuArena:
         self._taken = taken
         self._pid = os.getpid()
         self._lock = threading.Lock()
+        self._ending = threading.Lock()
+        """No thread may give up the mapping while another still ends its last registration."""
         self._retry_at = self._pause_s = 0.0
         self._ends: dict[int, int] = {}
         """By chunk, the offset up to which it is registered."""
@@ -195,17 +197,18 @@ class GpuArena:
         self._end_last()
 
     def _end_last(self) -> None:
-        with self._lock:
-            start, unregister = self._parts.popitem() if self._parts else (0, None)
-            self.covered = min(self.covered, start)
-        if unregister and os.getpid() == self._pid:  # A forked child has none to end.
-            with suppress(DeviceError):
-                unregister()
-        if not self._parts:
-            self.covered, self._view, self.is_kept = 0, memoryview(b""), lambda: False
-            self._taken = lambda: 0  # The former function may hold the memory.
-            with suppress(ValueError):
-                _arenas.remove(self)
+        with self._ending:
+            with self._lock:
+                start, unregister = self._parts.popitem() if self._parts else (0, None)
+                self.covered = min(self.covered, start)
+            if unregister and os.getpid() == self._pid:  # A forked child has none to end.
+                with suppress(DeviceError):
+                    unregister()
+            if not self._parts:
+                self.covered, self._view, self.is_kept = 0, memoryview(b""), lambda: False
+                self._taken = lambda: 0  # The former function may hold the memory.
+                with suppress(ValueError):
+                    _arenas.remove(self)
 
     def end(self) -> None:
         """Ends all registrations, before the memory is unmapped."""

@@ -7,11 +7,12 @@ from contextlib import contextmanager
 from itertools import compress
 from pathlib import Path
 
+from clusters import Cluster
+
 from p2pkv import Client
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import PREFIX
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.cluster import Cluster
 
 MIB = 1 << 20
 

@@ -517,7 +517,9 @@ def test_an_owner_whose_value_arrives_damaged_looks_at_its_own_and_begins_again(
     stored(store, b"stays", b"def", xxh3_64_intdigest(b"def"))
     stored(store, b"rots", b"abd", xxh3_64_intdigest(b"abc"))
     copy = Copy(MOVED, B, SyncSession(Epoch(1), 1))
-    outgoing = OutgoingSnapshot(store, SimpleNamespace(copying=Copying(B, copy.session)), copy, MIB)
+    outgoing = OutgoingSnapshot(
+        store, SimpleNamespace(copying=Copying(B, copy.session), record=None), copy, MIB
+    )
     copying = outgoing.run(lambda: 1)
     assert isinstance(copying.send(None), CutOver)
     copying.send(0)

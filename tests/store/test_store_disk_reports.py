@@ -118,7 +118,9 @@ def test_a_stop_writes_what_the_disk_has_given_up_and_the_memory_kept(tmp_path, 
 def test_a_learner_hears_of_a_range_that_deletes_a_value_while_it_is_offered():
     """The value leaves for the disk meanwhile, so the store cannot name it among the changes."""
     session, kept = SyncSession(2, 1), set()
-    replica = SimpleNamespace(copying=SimpleNamespace(session=session, taken_back=False))
+    replica = SimpleNamespace(
+        copying=SimpleNamespace(session=session, taken_back=False), record=None
+    )
     replica.note_arrival = lambda *_: None
 
     def answer(request):
@@ -148,7 +150,9 @@ def test_a_learner_hears_of_a_range_that_deletes_a_value_while_it_is_offered():
 @pytest.mark.parametrize("deleted_at", [Pause, CutOver])
 def test_a_range_is_sent_before_the_cut_if_it_can_be_and_counts_as_progress(kv, deleted_at):
     session, events, answer = SyncSession(2, 1), [], None
-    replica = SimpleNamespace(copying=SimpleNamespace(session=session, taken_back=False))
+    replica = SimpleNamespace(
+        copying=SimpleNamespace(session=session, taken_back=False), record=None
+    )
     replica.note_arrival = lambda *_: events.append("page")
     kv.save([b"victim"])
     copy = Copy(0, Member("learner", 2), session)
