@@ -36,6 +36,7 @@ SECTIONS = {
     "tight_memory": ["engines.py --json --rounds tight_memory --arms p2pkv,offloading"],
     "placement": [f"fleet.py {AGENTIC} --quick --json"],
     "events": [f"fleet.py {AGENTIC} --events --arms host --quick --json"],
+    "scale": ["scale.py --json"],
     "stores": [
         "peers.py --parts calls --seconds 0.08 --rounds 5 --json calls.json "
         f"--mooncake-python {{contest}} --stores {STORES}",
