@@ -245,7 +245,9 @@ class Placer:
         starts = (part[0] for part, _ in self.spans(chain, known, found))
         vital = [at for at in starts if self._comes_to_node(chain, known, at)]
         positions = sorted(at for at in known.entries.union(vital) if at < len(chain.names))
-        return [chain.entry_keys(range(at, at + 1))[0] for at in positions]
+        keys = {at: chain.entry_keys(range(at, at + 1))[0] for at in positions}
+        doubled = [key for at, key in keys.items() if self._comes_to_node(chain, known, at)]
+        return [*keys.values(), *self._spare_keys(doubled)]
 
     def spans_to_offer(
         self, chain: Chain, known: Whereabouts, positions: Sequence[int]
