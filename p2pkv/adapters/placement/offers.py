@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 
 from p2pkv import clock
+from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.errors import P2PKVError
 from p2pkv.operations.prompts import PromptOffer
+
+log = logs.logger(__name__)
 
 BACKUPS_LAG_NS = clock.seconds(2)
 """A backup commits the last blocks only when it next hears from their primary. So it gets a taken
@@ -40,7 +42,7 @@ class OfferSender:
         )
 
     def _run(self, describe: Describe, declined: Callable[[], None]) -> None:
-        with suppress(P2PKVError):
+        try:
             while self._for_backups and self._for_backups[0][0] <= clock.monotonic():
                 self._send(self._for_backups.popleft()[1])
             prompt, table = describe(), self._cache.client.router.table
@@ -50,6 +52,8 @@ class OfferSender:
             elif prompt and may_wait:
                 due = clock.monotonic() + BACKUPS_LAG_NS
                 self._for_backups.append((due, prompt._replace(to_backups=True)))
+        except P2PKVError as e:  # Saves meet the same trouble, and warn of it.
+            log.debug("a prompt was not offered to the disks: %s", e)
 
     def _send(self, prompt: PromptOffer) -> bool:
         cache = self._cache
