@@ -50,12 +50,16 @@ class Declared(Exception):
 
 
 class Declaration(msgspec.Struct, frozen=True):
-    """The value of ``history``. Its revision is ``EtcdHistory.since``."""
+    """The value of ``history``. Its revision is ``EtcdHistory.since``.
+
+    Every release ignores the fields of this value that it does not know.
+    """
 
     mark: str
     line: tuple[str, ...]
     base: Annotated[int, msgspec.Meta(ge=0)]
     provisional: bool = False
+    idle_voters: tuple[Member, ...] = ()
 
 
 class Keys:

@@ -35,6 +35,7 @@ from __future__ import annotations
 
 import msgspec
 
+from p2pkv.placement.provisional import idle_voters
 from p2pkv.placement.records import (
     BucketRecord,
     Delta,
@@ -104,7 +105,8 @@ def following(known: View, mark: str, base_min: int = 0) -> EtcdHistory:
     base = known.revision + MARGIN
     # A leap to ``base_min`` keeps the low bits, or new writes would repeat the stamps of old ones.
     base = max(base, base_min + (base - base_min) % STAMPED_EPOCHS)
-    return EtcdHistory(mark=mark, line=line, base=base, provisional=True)
+    idle = idle_voters(known)
+    return EtcdHistory(mark=mark, line=line, base=base, provisional=True, idle_voters=idle)
 
 
 def recalled(known: Versioned, before: EtcdHistory, history: EtcdHistory) -> Versioned:

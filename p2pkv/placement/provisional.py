@@ -20,8 +20,10 @@ provisional record.
 only while half of the voters are registered, so that no majority of them vouches for a node without
 etcd (``fencing``). Whoever still goes by a lost record is fenced by then. The records of voters are
 lost too, so each node goes by the voters that it had itself when the history began, or when it
-started. A member that is left proposes the reset, and the planner if none is. The new generation is
-the new epoch, because the lost record may have had any generation up to its own epoch.
+started. The declaration of the history adds those that held no bucket (``idle_voters``), of which a
+node that starts later could not know otherwise. A member that is left proposes the reset, and the
+planner if none is. The new generation is the new epoch, because the lost record may have had any
+generation up to its own epoch.
 
 A forgotten voter counts as registered. Forgetting does not shorten the wait, since the node may
 only be cut off.
@@ -74,12 +76,25 @@ def has_provisional_records(view: View) -> bool:
     return base > 0 and view.meta is not None and final < view.meta.bucket_count
 
 
+def idle_voters(known: View) -> tuple[Member, ...]:
+    """Returns the voters without a bucket, for the history that follows ``known``."""
+    census = Census()
+    census.catch_up(known.buckets)
+    # While records are provisional, a node that is cut off may still count the earlier ones.
+    earlier = known.history.idle_voters if has_provisional_records(known) else ()
+    boots = {member.node: member.boot for member in earlier}
+    boots |= {node: record.boot for node, record in known.nodes.items()}
+    idle = boots.keys() - {member.node for member in census.held}
+    return tuple(Member(node, boots[node]) for node in sorted(idle))
+
+
 def _voters(view: View, registered: Iterable[NodeId]) -> dict[NodeId, BootId]:
     """Returns the voters, each with the newest boot that holds a copy, or else its last one."""
     census = Census()
     census.catch_up(view.buckets)
     others = {node: view.boots.get(node, BootId(0)) for node in (*registered, *census.assigned)}
-    return others | {member.node: member.boot for member in sorted(census.held)}
+    idle = {member.node: member.boot for member in view.history.idle_voters}
+    return idle | others | {member.node: member.boot for member in sorted(census.held)}
 
 
 class Provisional:

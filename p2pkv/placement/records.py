@@ -155,6 +155,8 @@ class EtcdHistory(msgspec.Struct, frozen=True, kw_only=True):
     provisional: bool = False
     """True if records that are written back must be ratified (``provisional``). It is False in
     the first history, and in one that version 0.2 has left in etcd."""
+    idle_voters: tuple[Member, ...] = ()
+    """The former voters that held no bucket, so that no written-back record names them."""
 
 
 class View(msgspec.Struct, kw_only=True):

@@ -101,6 +101,15 @@ async def test_what_an_emptied_etcd_lost_is_known_and_can_be_written_again(
         await node.change(before.mod_revision + 1)
 
 
+async def test_a_later_reader_learns_of_the_voters_without_a_bucket(server: EtcdCluster) -> None:
+    async with living(server, N2) as idle, living(server, N1) as node:
+        await node.change(1)
+        await until(lambda: idle.cluster_view.view.buckets, "the record did not arrive")
+        await asyncio.to_thread(delete_all, server)
+        await node.declared()
+        assert (await node.authority.load()).history.idle_voters == (idle.cluster_view.me,)
+
+
 async def test_a_guard_from_before_the_data_were_replaced_does_not_hold(
     server: EtcdCluster, tmp_path: Path
 ) -> None:

@@ -22,12 +22,14 @@ from p2pkv.placement.histories import (
     replaces,
     written_back,
 )
+from p2pkv.placement.provisional import Provisional
 from p2pkv.placement.records import (
     BucketChange,
     BucketRecord,
     Delta,
     EtcdHistory,
     Meta,
+    NodeRecord,
     Versioned,
     View,
     apply,
@@ -266,3 +268,33 @@ def test_a_leap_of_the_revisions_repeats_no_stamp() -> None:
     base = following(known, "a", least).base
     assert base >= least
     assert (base << 40) % (1 << 64) == following(known, "a").base << 40
+
+
+# -- voters that hold no bucket
+
+
+def registered(*members: Member) -> dict:
+    return {m.node: NodeRecord(boot=m.boot, control=("tcp://h:1",)) for m in members}
+
+
+@pytest.mark.parametrize("losses", [1, 2])
+def test_a_node_that_starts_after_a_loss_waits_for_voters_without_a_bucket(losses: int) -> None:
+    known = view(50, buckets={K: at(40, record(A)), L: at(41, record(B))})
+    known.nodes = registered(A, B, C)
+    for loss in range(losses):
+        history = declared(known, 1, f"m{loss}")
+        known = view(history.since, history=history, buckets=known.buckets, nodes=registered(A))
+    started = Provisional(reset_after_ns=10)
+    started.follow(known, 0)
+    assert not started.may_reset(100), "B and C are a majority, and may still serve"
+    known.nodes = registered(A, C)
+    started.follow(known, 100)
+    assert started.may_reset(110)
+
+
+def test_voters_without_a_bucket_are_not_carried_beyond_a_finished_recovery() -> None:
+    history = declared(view(50, buckets={K: at(40, record(A))}, nodes=registered(A, C)), 1)
+    final = at(history.since + 1, record(A, epoch=history.base + 1))
+    known = view(history.since + 1, history=history, buckets={K: final, L: final})
+    assert history.idle_voters == (C,)
+    assert following(known, "n").idle_voters == ()

@@ -226,6 +226,11 @@ def test_nodes_of_two_versions_violate_no_invariant(pool: Pool, seeds: range) ->
 
 
 @pytest.mark.slow
+def test_a_minority_that_restarts_after_a_restore_resets_nothing(pool: Pool) -> None:
+    passed(pool, "mixed", [6401899])
+
+
+@pytest.mark.slow
 def test_a_reset_may_commit_the_expiry_of_a_value_that_is_only_on_disk(pool: Pool) -> None:
     passed(pool, "takeovers", [5217062, 5217158])
 
