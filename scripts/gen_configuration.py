@@ -40,9 +40,7 @@ one file can serve them all:
 Write a size as `4096`, `1e9`, `512Mi` or `1.5GiB`; units are powers of 1,024. Write a time as `5`
 (seconds) or `200ms`, and a list as `a,b` or `["a", "b"]`.
 
-A wrong value is refused with a message that names its source and what is allowed. An unknown field
-is refused too. An unknown `P2PKV_` variable only causes a warning, and not even that if Kubernetes
-set it for a Service.
+A wrong value or an unknown field is refused. An unknown `P2PKV_` variable only causes a warning.
 
 If a file or the environment names both `seeds` and etcd, clients use the seeds. In Python, the
 argument `etcd=EtcdConfig(…)` sets all of etcd's fields, while `etcd={…}` sets only those that it
@@ -57,7 +55,7 @@ client too. You can also give the *engine* settings in the adapter's
 [`p2pkv init` and `join`](operations.md#one-command-on-each-host) write `client.toml`, with the
 cluster's name, seeds and key file. Engines and commands on that host therefore need no settings.
 They look for the file in `P2PKV_DIRECTORY` if that is set, and otherwise in `~/.config/p2pkv`
-(`XDG_CONFIG_HOME`) and then `/etc/p2pkv`. The file and the key are links into the subfolder
+(`XDG_CONFIG_HOME`) and then `/etc/p2pkv`. The file and the key are links into the subdirectory
 `client`, which is all that [a container](vllm.md#in-docker) needs to mount.
 
 A client ignores the whole file if you give it seeds, a setting of etcd, another cluster's name or

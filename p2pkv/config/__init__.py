@@ -296,11 +296,10 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     there is none yet. The Helm chart sets 4096, so that an existing cluster keeps its count."""
 
     replication_factor: Copies = default_copies(nodes=1)
-    """How many copies of each value the cluster keeps, on different hosts if there are enough.
-    With 1, a node that dies takes its values with it, so **set it to 2 for data that cannot be
-    recomputed**, and for blocks that are spread by hash. That halves what the memory holds.
-    (``p2pkv up`` uses 2 for two or more nodes.) The first node sets it. Later nodes cannot change
-    it, but ``p2pkv replicas`` can."""
+    """How many copies of each value the cluster keeps, on different hosts if there are enough. With
+    1, a node that dies takes its values with it, so **set it to 2 for data that cannot be
+    recomputed**, and for blocks that are spread by hash. That halves what the memory holds. The
+    first node sets it. Later nodes cannot change it, but ``p2pkv replicas`` can."""
     min_in_sync: Copies = 1
     """A bucket refuses writes while fewer than this many of its copies are in sync, which means
     that they receive every write. With 1, writes go on as long as any copy lives. It can never be
@@ -312,8 +311,8 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     little ahead of use. If the host has less to give, the node holds less."""
     metadata_limit_bytes: Bytes = 0
     """The most memory for keys and their index, where a value counts as its key plus 128 bytes. 0
-    means 1/8 of ``memory_limit_bytes``, and at least 16 MiB. Raise it if the values are very small.
-    """
+    means 1/8 of ``memory_limit_bytes``, and at least 16 MiB. ``p2pkv init`` and the chart give
+    large nodes less. Raise it if the values are very small."""
     hard_pin_quota: Annotated[float, Limit(ge=0, le=1)] = 0.25
     """The fraction of ``memory_limit_bytes`` that hard-pinned values, which are never evicted, may
     take."""
@@ -359,8 +358,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     # -- Disk
     disk_path: tuple[str, ...] = ()
     """The directories of the disk tier, one on each drive. Set it to keep values that no longer fit
-    into memory, and to keep values over a crash or a reboot. Without it, the node uses only
-    memory."""
+    into memory, and to keep values over a crash or a reboot."""
     disk_limit: Bytes = 0
     """The most space that the disk tier may take in all its directories together. It is required
     with ``disk_path``."""
@@ -378,8 +376,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     1/768 of ``disk_limit`` (1/1024 for a tier from before 0.6), and at least 128 MiB. Raise it if
     values are smaller than 36 KiB on average."""
     disk_wipe: bool = False
-    """Lets the node erase a disk tier that it cannot use, such as that of another cluster. Without
-    it, the node refuses to start in that case."""
+    """Lets the node erase a disk tier that it cannot use, such as that of another cluster."""
 
     # -- Sessions
     session_ttl_s: Positive = 30.0
@@ -422,8 +419,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     unit and the Helm chart set ``keep``."""
     restart_timeout_s: Annotated[float, Limit(ge=1, le=7 * 86400)] = 600.0
     """How long the cluster waits for a node that has stopped with ``on_stop = keep``. With one
-    copy, the node's buckets are not served meanwhile, and then start again empty on other nodes.
-    With more copies, they are then rebuilt."""
+    copy, its buckets are not served meanwhile."""
     drain_timeout_s: Positive = 120.0
     """How long the node may spend handing its buckets over after SIGTERM. At the default
     ``move_bytes_per_s``, allow 4 s for each GiB of memory and disk."""
@@ -437,8 +433,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     pod without host networking."""
     hot_copies: bool = True
     """Lets the node copy ``write_once`` values to other hosts while many clients read them, and
-    hold such copies for other nodes. This spreads the reads of a popular prompt over several hosts.
-    """
+    hold such copies for other nodes."""
 
     # -- Replication and failover
     beacon_s: Positive = 0.125
@@ -464,9 +459,8 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     # -- Outages of etcd
     fence_after_s: Positive = 10.0
     """After this long without etcd, the node serves only while a majority of the nodes confirm that
-    they have lost etcd too. Otherwise it is fenced, and answers only reads of write-once values.
-    ``reset_after_s`` must be at least 1.1 times this, and ``peer_contact_s`` at most this minus 4
-    times ``heartbeat_s``."""
+    they have lost etcd too. Otherwise it is fenced, and answers only reads of write-once values. It
+    limits ``reset_after_s`` and ``peer_contact_s``."""
     peer_contact_s: Positive = 5.0
     """When a node decides whether it is fenced, it ignores other nodes' heartbeats, and their
     reports of contact with etcd, that are older than this. It must be at least 4 times

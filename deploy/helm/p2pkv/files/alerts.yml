@@ -68,7 +68,7 @@ groups:
             Fix etcd, or the link or credentials that the node's log names, and restart no node
             until then.
             If the host with the etcd of `p2pkv init` is lost, run `p2pkv init --take-over` on
-            another, and restart no node before that.
+            another.
 
       - alert: P2pkvHiddenFromClients
         # Over time, since such a node tries again every 5 minutes.
