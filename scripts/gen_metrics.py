@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable
+from collections.abc import Sequence
 from pathlib import Path
 
 from p2pkv.adapters.vllm.tally import COUNTS, ENCODER_COUNTS, TIER_COUNTS
@@ -42,23 +42,27 @@ NOTES = {
 
 VLLM_NOTE = """\
 vLLM serves these counters at its own `/metrics` when it runs with p2pkv's
-[connector](vllm.md). They carry the labels that vLLM gives to all its metrics."""
+[connector](vllm.md). They all carry vLLM's labels `model_name` and `engine`."""
 
 
-def section(title: str, note: str, prefix: str, metrics: Iterable[MetricDescription]) -> str:
-    rows = "".join(
-        f"| `{prefix}{m.name}` | {m.type} | {', '.join(f'`{x}`' for x in m.labels)} | {m.help} |\n"
-        for m in metrics
-    )
-    table = f"| metric | type | labels | meaning |\n|---|---|---|---|\n{rows}"
+def section(title: str, note: str, prefix: str, metrics: Sequence[MetricDescription]) -> str:
+    columns = {
+        "metric": [f"`{prefix}{m.name}`" for m in metrics],
+        "type": [m.type for m in metrics],
+        "labels": [", ".join(f"`{label}`" for label in m.labels) for m in metrics],
+        "meaning": [m.help for m in metrics],
+    }
+    if not any(columns["labels"]):
+        del columns["labels"]
+    rows = "".join(f"| {' | '.join(row)} |\n" for row in zip(*columns.values(), strict=True))
+    table = f"| {' | '.join(columns)} |\n{'|---' * len(columns)}|\n{rows}"
     return "\n\n".join(filter(None, [f"## {title}", note, table]))
 
 
 def page() -> str:
     parts = [section(title, NOTES.get(title, ""), PREFIX, rows) for title, rows in TOPICS.items()]
-    labels = ("model_name", "engine")
     counts = COUNTS | ENCODER_COUNTS | TIER_COUNTS
-    vllm = [MetricDescription(f"{name}_total", f"{text}.", labels) for name, text in counts.items()]
+    vllm = [MetricDescription(f"{name}_total", f"{text}.") for name, text in counts.items()]
     return "\n".join([INTRODUCTION, *parts, section("In vLLM", VLLM_NOTE, "vllm:p2pkv_", vllm)])
 
 
