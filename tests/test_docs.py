@@ -138,7 +138,7 @@ def test_the_messages_on_the_page_on_trouble_are_those_of_the_code() -> None:
     assert not [text for text in messages if not all(part in code for part in text.split(" … "))]
 
 
-@pytest.mark.parametrize("page", ["docs/design.md"])
+@pytest.mark.parametrize("page", ["docs/design.md", "docs/formats.md"])
 def test_a_page_on_the_code_leads_to_definitions(page: str) -> None:
     pointers = re.findall(r"`(\w+)` in `([\w/]+\.py)`", read(page))
     assert pointers

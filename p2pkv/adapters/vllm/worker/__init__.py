@@ -1,6 +1,6 @@
 """The connector in each of vLLM's workers, which moves blocks between its cache and the store.
 
-docs/gpu.md draws the ways by which a block reaches a GPU: mirrored and staged. On a CPU it goes
+docs/gpu.md draws the paths by which a block reaches a GPU: mirrored and staged. On a CPU it goes
 directly into the cache.
 
 At the engine's start:
@@ -18,12 +18,12 @@ At the engine's start:
 2. On a GPU, ``whole_loads`` queues all blocks that lie in this host's registered memory. On a CPU,
    ``local_copies`` copies all that lie on this host.
 3. The others are divided into ``batches``, of which ``fetching`` keeps several under way.
-   ``registered_pages`` chooses the way of each.
+   ``registered_pages`` chooses the path of each.
 4. The client gets the values: straight into a CPU's cache (direct), into a buffer on the GPU
-   (mirrored), or into a page-locked buffer on the host (staged).
+   (mirrored), or into a pinned buffer on the host (staged).
 5. ``pages`` uploads a staged buffer, and scatters a buffer's blocks into the cache with a kernel.
 6. ``loads`` reports the blocks that did not arrive, and vLLM computes those.
 
-A save begins in ``saves``, passes the ``finite_check``, and takes the same ways backwards.
+A save begins in ``saves``, passes the ``finite_check``, and takes the same paths backwards.
 The client's own copies to and from a GPU know nothing of vLLM, and are in ``p2pkv.tensors``.
 """
