@@ -12,7 +12,7 @@ from vllm_servers import environment_for_vllm, serving
 from p2pkv.testing.waiting import wait_for
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs/vllm.md").read_text()
+PAGE = (ROOT / "docs/vllm.md").read_text().partition("## On a real cluster")[0]
 CPU_FLAGS = "--dtype=float32 --enforce-eager --distributed-executor-backend=uni"
 
 
