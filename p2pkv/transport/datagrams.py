@@ -258,11 +258,6 @@ class GossipSocket:
                 return connections[key].socket
         raise zmq.Again
 
-    def send_all(self, kind: bytes, body: bytes) -> None:
-        """Sends a message to every peer that can take it now."""
-        for member in self._peers:
-            self.send(member, kind, body)
-
     def _on_message(self, _: bytes, frames: list[Buffer]) -> None:
         try:
             self._take([bytes(frame) for frame in frames])

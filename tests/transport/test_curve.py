@@ -179,7 +179,7 @@ async def test_gossip_sees_no_breach_while_the_key_changes(context, tmp_path, or
     def talk():
         for gossip in both:
             gossip.follow_keys()
-        sender.send_all(b"k", b"")
+        sender.send(Member("b", 1), b"k", b"")
         return len(heard) >= 50
 
     try:

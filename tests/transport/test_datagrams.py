@@ -28,6 +28,10 @@ class Party:
         self.endpoint = f"tcp://127.0.0.1:{self.gossip.bind('127.0.0.1')}"
         self.gossip.start()
 
+    def send_to_both(self, body: bytes) -> None:
+        for member in B, C:
+            self.gossip.send(member, KIND, body)
+
     def _take(self, body: bytes) -> None:
         if body == b"nonsense":
             raise ProtocolError("nonsense")
@@ -54,7 +58,7 @@ async def heard_by(receiver: Party, sender: Party, body: bytes) -> None:
 
     def heard() -> bool:
         if body not in receiver.heard:
-            sender.gossip.send_all(KIND, body)
+            sender.send_to_both(body)
         return body in receiver.heard
 
     await until(heard, "no message came")
@@ -92,7 +96,6 @@ async def test_only_those_that_are_named_are_connected(parties: list[Party]) -> 
     await heard_by(b, a, b"3")
     assert b"3" not in c.heard
     a.gossip.connect({})
-    a.gossip.send_all(KIND, b"4")
     a.gossip.send(C, KIND, b"4")
     assert a.gossip.dropped >= 1
 
@@ -126,7 +129,7 @@ async def test_what_is_no_message_of_this_cluster_is_refused_and_counted(
     await until(lambda: b.gossip.refused == len(bad), "all refusals")
 
     def refused() -> bool:
-        stranger.gossip.send_all(KIND, b"1")
+        stranger.gossip.send(B, KIND, b"1")
         return b.gossip.refused > len(bad)
 
     await until(refused, "the stranger is refused")
@@ -161,9 +164,9 @@ async def test_a_peer_that_does_not_read_gets_few_old_ones_and_others_get_theirs
     port = asleep.bind_to_random_port("tcp://127.0.0.1")
     a.gossip.connect({C: f"tcp://127.0.0.1:{port}", B: b.endpoint})
     await heard_by(b, a, b"1")
-    await until(lambda: asleep.poll(0) or a.gossip.send_all(KIND, b"1"), "its connection")
+    await until(lambda: asleep.poll(0) or a.gossip.send(C, KIND, b"1"), "its connection")
     for i in range(2, 5_000):  # a send that waited for the sleeper would never end
-        a.gossip.send_all(KIND, b"%d" % i)
+        a.send_to_both(b"%d" % i)
         if i % 50 == 0:
             await asyncio.sleep(0)
     await heard_by(b, a, b"last")
