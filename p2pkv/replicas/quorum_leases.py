@@ -20,6 +20,9 @@ Lease (``covers``)
 Release
     A node is free a term after half of its witnesses are known to be in a later round, or replaced
     by a later boot; at once if all are.
+Term
+    The term grows with the number of witnesses, which bounds a node's messages per second. A
+    promise counts only among nodes that name the same witnesses and the same term (``circle``).
 
 *No node is free while a lease on its promise lasts.* Half and majority share a witness. Its answer
 of the old round came before it left that round, and the holder counts from earlier still. So the
@@ -57,6 +60,8 @@ from p2pkv.types import Member, NodeId
 log = logging.getLogger("p2pkv.replicas")
 
 LEASE_MESSAGES_PER_TERM = 4
+WITNESSES_PER_TERM = 250
+"""With more witnesses than this, the term is longer in proportion."""
 WITNESSES_MIN = 3
 """With fewer witnesses than this, no majority survives the death of one."""
 
@@ -69,6 +74,7 @@ class Bond(msgspec.Struct):
     round: int
     witnesses: Witnesses
     circle: int
+    term_ns: int
     contact_ns: int
     records: dict[Member, dict[int, int]]
     """The promised revision of each record, by lease holder and bucket."""
@@ -82,7 +88,7 @@ class QuorumLeases:
     """Grants and holds one node's quorum read leases, by the rules in the module's docstring.
 
     The node lacks etcd once ``after_ns`` have passed since ``contact_ns()``. ``contact_ns`` and
-    ``may_serve`` mean the same as in ``fencing``.
+    ``may_serve`` mean the same as in ``fencing``. ``term_ns`` is the term of a small cluster.
     """
 
     def __init__(
@@ -98,7 +104,7 @@ class QuorumLeases:
         self._contact_ns = contact_ns
         self._may_serve = may_serve
         self._after_ns = after_ns
-        self._term_ns = term_ns
+        self._term_min_ns = term_ns
         self._round = 0
         self._bond: Bond | None = None
         self._heard: dict[Member, tuple[LeaseMessage, int]] = {}
@@ -124,7 +130,8 @@ class QuorumLeases:
             self._bond.upheld_until_ns = None
             self._work_off(self._bond, view, now)
         if self._bond is None:
-            self._heard = {m: h for m, h in self._heard.items() if now - h[1] < self._term_ns}
+            term_ns = self._term_among(len(view.nodes))
+            self._heard = {m: h for m, h in self._heard.items() if now - h[1] < term_ns}
             if not self._lacks_etcd(view, now):
                 self._sent_state = None
                 return []
@@ -132,12 +139,12 @@ class QuorumLeases:
             if all(m == self._me or self._lease_message_of(m, circle) for m in witnesses.values()):
                 self._bind(witnesses, circle)
         if self._bond is not None:
-            witnesses = self._bond.witnesses
+            witnesses, term_ns = self._bond.witnesses, self._bond.term_ns
             circle = self._bond.circle if self._bond.round == self._round else 0
         state = self._round, circle, self._bond is None
         if (
             state == self._sent_state
-            and now - self._last_sent_ns < self._term_ns // LEASE_MESSAGES_PER_TERM
+            and now - self._last_sent_ns < term_ns // LEASE_MESSAGES_PER_TERM
         ):
             return []
         self._sent_state, self._last_sent_ns = state, now
@@ -148,10 +155,14 @@ class QuorumLeases:
             if to != self._me
         ]
 
+    def _term_among(self, witnesses: int) -> int:
+        return max(self._term_min_ns, self._term_min_ns * witnesses // WITNESSES_PER_TERM)
+
     def _circle_of(self, view: View) -> tuple[Witnesses, int]:
         if view.nodes != self._nodes:
             members = sorted(registered(view))
-            circle = xxh3_64_intdigest(msgspec.msgpack.encode((self._term_ns, members)))
+            term_ns = self._term_among(len(members))
+            circle = xxh3_64_intdigest(msgspec.msgpack.encode((term_ns, members)))
             self._nodes, self._circle = dict(view.nodes), ({m.node: m for m in members}, circle)
         return self._circle
 
@@ -209,7 +220,8 @@ class QuorumLeases:
             for member in _lease_holders(replica, witnesses):
                 replica.quorum_leased = True
                 records.setdefault(member, {})[bucket] = replica.revision
-        self._bond = Bond(self._round, witnesses, circle, self._contact_ns(), records)
+        term_ns = self._term_among(len(witnesses))
+        self._bond = Bond(self._round, witnesses, circle, term_ns, self._contact_ns(), records)
 
     def _unbind(self) -> None:
         self._bond = None
@@ -223,13 +235,13 @@ class QuorumLeases:
             return
         behind = [n for n, m in bond.witnesses.items() if not self._has_left(m, bond, view)]
         if bond.free_ns is None and not _is_majority(len(behind), bond):
-            bond.free_ns = now + grace_ns(self._term_ns)
+            bond.free_ns = now + grace_ns(bond.term_ns)
         if not behind or (bond.free_ns is not None and now > bond.free_ns):
             self._unbind()
         elif bond.warn_ns is None:
-            bond.warn_ns = now + self._term_ns
+            bond.warn_ns = now + bond.term_ns
         elif bond.free_ns is None and now > bond.warn_ns:
-            bond.warn_ns = now + 30 * self._term_ns
+            bond.warn_ns = now + 30 * bond.term_ns
             log.warning(
                 "no bucket changes hands here: %s may still serve reads, as promised while etcd "
                 "was away; start them again or, if they are dead, run `p2pkv forget` for each",
@@ -268,7 +280,7 @@ class QuorumLeases:
             return False
         if bond.upheld_until_ns is None:
             messages = (self._lease_message_of(m, bond.circle) for m in bond.witnesses.values())
-            ends = sorted(m.echo_ns + self._term_ns for m in messages if m and m.echo_ns)
+            ends = sorted(m.echo_ns + bond.term_ns for m in messages if m and m.echo_ns)
             others = len(bond.witnesses) // 2  # With this node, they are a majority.
             bond.upheld_until_ns = ends[-others] if others <= len(ends) else now
         return now < bond.upheld_until_ns and self._may_serve(now)

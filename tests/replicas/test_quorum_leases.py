@@ -181,7 +181,7 @@ def test_what_is_no_word_is_refused() -> None:
 
 def test_neither_a_message_nor_a_read_looks_at_all_witnesses(outage: Outage) -> None:
     view, leases = outage.view, outage.cluster[A].quorum_leases
-    view.nodes.update((f"w{i}", NodeRecord(boot=BootId(1), control=())) for i in range(500))
+    view.nodes.update((f"w{i}", NodeRecord(boot=BootId(1), control=())) for i in range(497))
     now = outage.cluster.now + 2 * AWAY_NS
     promised = {0: outage.cluster[A].replicas.by_bucket[0].revision}
     with patch.object(leases, "_lease_message_of", wraps=leases._lease_message_of) as looks:
@@ -191,4 +191,28 @@ def test_neither_a_message_nor_a_read_looks_at_all_witnesses(outage: Outage) -> 
         leases.tick(view, now)
         assert all(leases.covers(0, now) for _ in view.nodes)
     assert looks.call_count < 20 * len(view.nodes)
-    assert not leases.covers(0, now + TERM_NS)
+    assert leases.covers(0, now + 2 * TERM_NS - 1)
+    assert not leases.covers(0, now + 2 * TERM_NS)
+
+
+@pytest.mark.parametrize("nodes", [250, 1000])
+def test_lease_messages_per_second_are_bounded(outage: Outage, nodes: int) -> None:
+    view, leases = outage.view, outage.cluster[A].quorum_leases
+    view.nodes.update((f"w{i}", NodeRecord(boot=BootId(1), control=())) for i in range(nodes - 3))
+    start = outage.cluster.now + 2 * AWAY_NS
+    sent = sum(len(leases.tick(view, now)) for now in range(start, start + TERM_NS, BEACON_NS))
+    assert 990 < sent < 1000
+
+
+def test_a_longer_term_is_waited_for_although_the_cluster_has_shrunk(
+    cluster: Cluster, outage: Outage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pkv.replicas.quorum_leases.WITNESSES_PER_TERM", 1)
+    outage.lose(A)
+    assert cluster[B].get(K, any_copy=True) == [b"1"]
+    outage.with_etcd.add(B)
+    del outage.view.nodes[A.node]
+    outage.wait(3 * TERM_NS)
+    assert not cluster[B].replicas.proposals
+    outage.wait(TERM_NS // 4)
+    assert cluster[B].replicas.proposals

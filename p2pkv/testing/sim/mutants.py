@@ -588,7 +588,7 @@ def nohalf() -> list[Patch]:
 
     def hasty(self: Any, bond: Any, view: Any, now: int) -> None:
         if self._round > bond.round and bond.free_ns is None:
-            bond.free_ns = now + self._term_ns
+            bond.free_ns = now + bond.term_ns
         work_off(self, bond, view, now)
 
     return [(QuorumLeases, "_work_off", hasty)]
