@@ -37,10 +37,8 @@ SETTINGS = {name: default(NodeConfig, name) for name in FAST if name.endswith("_
     "metadata_limit_bytes": 128 << 20,
     "ucx": "off",
     "balance_every_s": 0,
-    "slow_s": 60,
 }
-"""Balancing is off, as its periodic reports are no part of a join. With this ``slow_s``, links are
-probed as often as by default, but peers that wait for a core are not taken for cut off."""
+"""Balancing is off, as its periodic reports are no part of a join."""
 SESSION_TTL_S = 20
 """Sessions in etcd last longer than by default, because all nodes share a few cores."""
 HOUR_S = 3600

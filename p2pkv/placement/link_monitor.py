@@ -8,10 +8,14 @@ Every node reads every report, so a death must not make all nodes write one. A n
 peer once. After that it monitors only its partners, the nodes to which it has to copy a bucket, a
 few fixed neighbours, and links that have failed. A node with several broken links monitors all,
 since its rank and whether it is cut off depend on their number.
+
+A probe may need a new connection, and a thousand of them would hold up the event loop. So only
+partners, learners and neighbours are probed whenever they are due. The other peers take turns.
 """
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Callable, Iterable, Set
 from typing import Protocol
 
@@ -27,6 +31,8 @@ NEIGHBOURS = 16
 """A node always monitors this many peers, and they monitor it."""
 BROKEN_FOR_ALL = 4
 """A node with this many broken links monitors all peers."""
+OTHERS_PER_INTERVAL = 16
+"""At most this many of the peers that take turns get theirs in each ``probe_ns``."""
 PROBES_AT_ONCE = 4
 """About this many of the peers that share no bucket with this node are probed per ``probe_ns``."""
 CROWD_MAX = 8
@@ -91,6 +97,8 @@ class _Link(msgspec.Struct):
     granted_ns: int
     """The value of ``ReadLeases.heard_ns`` for the peer at the last tick."""
     met_ns: int
+    order: int
+    """Orders peers that have waited equally long, so that not all nodes begin with the same."""
     probed_ns: int = -_NEVER
     beacon_ns: int = _NEVER
     """The time since which beacons have had no answer."""
@@ -121,6 +129,11 @@ class _Link(msgspec.Struct):
         """Returns True if the link is trusted, and no probe or question is open."""
         is_answered = self.beacon_ns == self.ping_ns == _NEVER
         return is_answered and self.trusted_ns <= now and not (self.question or self.asks)
+
+    @property
+    def is_awaited(self) -> bool:
+        """True if a probe is unanswered, and the link is not yet reported."""
+        return not (self.question or self.beacon_ns == self.ping_ns == _NEVER)
 
 
 def neighbours_of(me: Member, peers: Iterable[Member]) -> set[Member]:
@@ -162,6 +175,9 @@ class LinkMonitor:
         self._alarm_ns = 0
         """The time at which a link last began to fail. All monitored peers are probed then."""
         self._swept_ns = -_NEVER
+        self._interval_ns = -_NEVER
+        self._turns = 0
+        """The number of turns that are left in the interval that began at ``_interval_ns``."""
         self._crowd = self._groups = 1
         self._clients = False
         """True if a client of another host was heard after that time."""
@@ -181,9 +197,8 @@ class LinkMonitor:
         """Takes a view in which the nodes or their reports have changed."""
         self.links = Links(view)
         members = (Member(n, r.boot) for n, r in view.nodes.items() if n != self._me.node)
-        heard_ns = self._replicas.leases.heard_ns
         known = self._peers
-        self._peers = {m: known.get(m) or _Link(heard_ns(m), self._now) for m in members}
+        self._peers = {m: known.get(m) or self._new_link(m) for m in members}
         if self._peers.keys() != known.keys():
             self._neighbours = neighbours_of(self._me, self._peers)
         self._crowd = min(CROWD_MAX, max(1, len(self._peers) // PROBES_AT_ONCE))
@@ -203,6 +218,10 @@ class LinkMonitor:
             if member in self._neighbours or not link.is_well(self._now)
         }
 
+    def _new_link(self, member: Member) -> _Link:
+        order = xxh3_64_intdigest(f"{self._me.node} {member.node}".encode())
+        return _Link(self._replicas.leases.heard_ns(member), self._now, order)
+
     @property
     def _reported(self) -> LinkReport | None:
         """Returns this node's report as etcd has it."""
@@ -213,7 +232,9 @@ class LinkMonitor:
         """Returns the report that etcd should have for this node, or None while all links work."""
         if not self.verdicts:
             return None
-        links = sorted(self._monitored.items())
+        links = sorted(
+            (m, link) for m, link in self._monitored.items() if link.question or link.asks
+        )
         unheard = tuple((m, link.question) for m, link in links if link.question)
         answers = tuple((m, link.asks) for m, link in links if link.asks)
         if not unheard and not answers:
@@ -248,13 +269,14 @@ class LinkMonitor:
 
         Call it before each tick of the replicas. An idle node passes its ``late`` partners.
         """
-        partners = self._replicas.partners
+        partners, close = self._replicas.partners, self._neighbours
         if len(self._neighbours) < len(self._peers):
-            self._choose_monitored(partners)
+            close = close.union(partners, self._replicas.learners)
+            self._choose_monitored(close)
         self._groups = max(1, len(self._monitored) // PROBES_AT_ONCE)
         self._advance(now, dozing=late is not None and self.calm and not partners)
         watched, stretch = (partners, 1) if late is None else (late, IDLE_STRETCH)
-        probed = []
+        probed, waiting = [], []
         self.verdicts, self.calm = {}, True
         for member, link in self._monitored.items():
             self._listen(member, link)
@@ -264,20 +286,39 @@ class LinkMonitor:
                 self.verdicts[member] = LinkVerdict.OPEN
             if self.verdicts or link.beacon_ns != _NEVER or link.ping_ns != _NEVER:
                 self.calm = False
-            if self._is_due(link, member in watched, stretch):
+            if not self._is_due(link, member in watched, stretch):
+                continue
+            # A probe may get lost, so it is repeated without a turn until the link is reported.
+            if member in close or link.is_awaited:
                 self._probe(member, link, now)
                 probed.append(member)
+            else:
+                waiting.append((link.probed_ns, link.order, member))
+        if waiting:
+            probed += self._probe_in_turn(waiting, now)
         if self.verdicts and not self._clients:
             self._clients = now - self._clients_ns() < self._now - self._alarm_ns
         return probed
 
-    def _choose_monitored(self, partners: Set[Member]) -> None:
+    def _probe_in_turn(self, waiting: list[tuple[int, int, Member]], now: int) -> list[Member]:
+        """Probes the peers that have waited longest, while turns are left, and returns them."""
+        if self._now - self._interval_ns >= self._timeouts.probe_ns:
+            self._interval_ns, self._turns = self._now, OTHERS_PER_INTERVAL
+        chosen = [member for *_, member in heapq.nsmallest(self._turns, waiting)]
+        self._turns -= len(chosen)
+        for member in chosen:
+            link = self._peers[member]
+            if not link.tried and link.probed_ns == -_NEVER:
+                link.met_ns = self._now  # The wait must not use up a new link's longer timeouts.
+            self._probe(member, link, now)
+        return chosen
+
+    def _choose_monitored(self, close: Set[Member]) -> None:
         unwell = {m: link for m, link in self._monitored.items() if not link.is_well(self._now)}
         if sum(bool(link.question or link.asks) for link in unwell.values()) >= BROKEN_FOR_ALL:
             self._monitored = self._peers
             return
-        wanted = self._neighbours.union(partners, self._replicas.learners)
-        self._monitored = {m: self._peers[m] for m in wanted if m in self._peers} | unwell
+        self._monitored = {m: self._peers[m] for m in close if m in self._peers} | unwell
 
     def _advance(self, now: int, dozing: bool) -> None:
         """Advances the monitor's clock. ``dozing`` says that ticks are far apart on purpose."""

@@ -27,8 +27,8 @@ the ends see different reports both may propose, and the guard lets one through.
 
 The second claim needs what the first does not: that a node with etcd answers in time, and that the
 links of one fault are reported before the rule is applied. ``link_monitor`` has those times. In
-a large cluster a node probes all its links only once several have failed, so the first verdict may
-rest on those to its partners and neighbours.
+a large cluster a node probes all its links only once several have failed, and then in turn, so the
+first verdict may rest on those to its partners and neighbours.
 """
 
 from __future__ import annotations

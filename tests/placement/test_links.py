@@ -11,9 +11,10 @@ from replicated import Cluster, member
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
 from p2pkv.placement.detours import Detours
-from p2pkv.placement.link_monitor import LinkMonitor, LinkTimeouts
+from p2pkv.placement.link_monitor import NEIGHBOURS, OTHERS_PER_INTERVAL, LinkMonitor, LinkTimeouts
 from p2pkv.placement.links import Links, LinkVerdict, goes_on_without
 from p2pkv.placement.records import BucketRecord, LinkReport, NodeRecord, View
+from p2pkv.protocol.replica_messages import Grant
 from p2pkv.types import BootId, BucketId, Epoch, NodeId
 
 A, B, C, D = NODES = tuple(map(NodeId, "abcd"))
@@ -208,6 +209,24 @@ def test_a_node_that_misses_its_neighbours_finds_that_it_is_cut_off(crowd: Ears)
     crowd.together += "a"
     crowd.run(1)
     assert not crowd.view.links
+
+
+def test_a_large_cluster_is_probed_in_turn_at_the_start_in_a_stall_and_after_it() -> None:
+    replicas, now = Cluster("a")["a"].replicas, 0
+    timeouts = LinkTimeouts.within(2 * SECOND_NS, 125 * MILLISECOND_NS)
+    monitor = LinkMonitor(replicas, timeouts, lambda: 0, now)
+    monitor.adopt(view_of(["a", *(f"n{i}" for i in range(300))]))
+    for answering in True, False, True:
+        for _ in range(200):
+            now += timeouts.probe_ns // 2
+            probed = monitor.tick(now)
+            # An unanswered probe is sent three times before its link is reported.
+            assert len(probed) <= NEIGHBOURS + 3 * OTHERS_PER_INTERVAL
+            for peer in probed if answering else ():
+                monitor.take_pong(peer)
+                replicas.leases.take_grant(peer, Grant(now))
+        assert not monitor.untried
+        assert len(monitor.report.unheard if monitor.report else ()) == (0 if answering else 300)
 
 
 def test_who_wakes_up_cut_off_blames_no_one() -> None:

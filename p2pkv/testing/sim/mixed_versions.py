@@ -90,7 +90,7 @@ class MixedVersions(UsualFaults):
         with (
             patch.multiple(fencing, ASKED_PER_BEAT=1, COUNTS_PER_ROUND=2),
             patch.multiple(quorum_leases, COUNTS_PER_ROUND=2),
-            patch.multiple(link_monitor, NEIGHBOURS=2, BROKEN_FOR_ALL=2),
+            patch.multiple(link_monitor, NEIGHBOURS=2, BROKEN_FOR_ALL=2, OTHERS_PER_INTERVAL=1),
         ):
             super().run()
 
