@@ -2,68 +2,32 @@
 
     python benchmarks/advice.py TRACE.jsonl[.xz] [--block-tokens 128] [--nodes 3]
 
-A trace has Mooncake's format: lines with "timestamp" (ms), "input_length" and "hash_ids" (one for
-512 tokens). Real stores take it by the trace's clock, as from an engine: it gets the longest prefix
-that is there, and puts the remaining whole blocks. The truth is the share of all prompt tokens that
-it got, with old requests fading as they do in the curve.
+Real stores take the trace by its clock, as from an engine: it gets the longest prefix that is
+there, and puts the remaining whole blocks. The truth is the share of all prompt tokens that it got,
+with old requests fading as they do in the curve. traces.py describes the format.
 """
 
 from __future__ import annotations
 
 import argparse
-import lzma
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
 from zlib import crc32
 
-import msgspec
+from traces import Request, read_or_exit, read_trace
 
 from p2pkv import clock
-from p2pkv.config.config_syntax import decode
 from p2pkv.protocol.replica_messages import WRITE_ONCE
 from p2pkv.store.arena import Arena
 from p2pkv.store.miss_ratio_curve import HALF_LIFE_S, PRESENT, MissRatioCurve
 from p2pkv.store.objects import Object, extent_bytes
 from p2pkv.store.store import Store
 
-TRACE_BLOCK_TOKENS = 512
 VALUE_BYTES = 64
 PERCENTS = (2.5, 5, 10, 20, 40)
 FACTORS = (0.25, 0.5, 1, 2, 4)
-
-
-class Request(NamedTuple):
-    now: int
-    tokens: int
-    keys: list[bytes]
-
-
-class Row(msgspec.Struct):
-    timestamp: float
-    input_length: int
-    hash_ids: list[int]
-    output_length: int = 0
-
-
-def read_rows(path: Path) -> Iterator[Row]:
-    """Raises ValueError, which names the line."""
-    content = lzma.decompress(path.read_bytes()) if path.suffix == ".xz" else path.read_bytes()
-    for number, line in enumerate(decode(content).splitlines(), 1):
-        try:
-            if line.strip():
-                yield msgspec.json.decode(line, type=Row, strict=False)
-        except msgspec.DecodeError as e:
-            raise ValueError(f"line {number}: {e}") from None
-
-
-def read_trace(path: Path, block_tokens: int, salt: int) -> Iterator[Request]:
-    parts = range(TRACE_BLOCK_TOKENS // block_tokens)
-    for number, row in enumerate(read_rows(path)):
-        keys = [b"%d/%d/%d" % (salt, block, part) for block in row.hash_ids for part in parts]
-        now, tokens = clock.seconds(1 + row.timestamp / 1000), row.input_length
-        yield Request(now + number, tokens, keys[: tokens // block_tokens])  # no two at once
 
 
 def open_store(stack: ExitStack, blocks: int) -> Store:
@@ -134,7 +98,8 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, default=1)
     parser.add_argument("--salt", type=int, default=0, help="another one draws another sample")
     asked = parser.parse_args()
-    trace = list(read_trace(asked.trace, asked.block_tokens, asked.salt))
+    read = partial(read_trace, block_tokens=asked.block_tokens, salt=asked.salt)
+    trace = read_or_exit(parser, asked.trace, read)
     blocks = len({key for request in trace for key in request.keys})
     runs = {
         percent: replay(trace, asked.block_tokens, int(blocks * percent / 100), asked.nodes)

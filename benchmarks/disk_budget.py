@@ -21,7 +21,6 @@ from __future__ import annotations
 import argparse
 import heapq
 import json
-import lzma
 import sys
 import time
 from collections.abc import Iterator
@@ -33,9 +32,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
-from advice import TRACE_BLOCK_TOKENS, Row, read_rows
 from eight_ranks import BLOCK_TOKENS, RANKS, REAL_VALUE_BYTES, VALUE_BYTES, EightRanks
 from modelless import TIMEOUT_S
+from traces import TRACE_BLOCK_TOKENS, Row, read_or_exit, read_rows
 
 from p2pkv.config import GiB, parse_size
 from p2pkv.store.objects import extent_bytes
@@ -234,10 +233,8 @@ def main(arguments: list[str] | None = None) -> int:
     args = parser.parse_args(arguments)
     if min(args.budgets) < 0 or args.slowdown <= 0 or args.memory < 2 * GiB:
         parser.error("--budgets must be at least 0, --slowdown above 0, --memory at least 2GiB")
-    try:
-        trace = [row for row in read_rows(args.trace) if row.input_length >= BLOCK_TOKENS]
-    except (OSError, ValueError, lzma.LZMAError) as e:
-        parser.error(f"{args.trace}: {e}; each line needs timestamp, input_length and hash_ids")
+    trace = read_or_exit(parser, args.trace, read_rows)
+    trace = [row for row in trace if row.input_length >= BLOCK_TOKENS]
     trace = [row for row in trace if row.timestamp - trace[0].timestamp < 60_000 * args.minutes]
     if not trace:
         parser.error(f"{args.trace}: no request in that time has {BLOCK_TOKENS} tokens")

@@ -11,14 +11,14 @@ from __future__ import annotations
 
 import argparse
 import json
-import lzma
 from collections.abc import Iterator
 from contextlib import ExitStack
 from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
-from advice import TRACE_BLOCK_TOKENS, Request, open_store, read_trace, serve
+from advice import open_store, serve
+from traces import TRACE_BLOCK_TOKENS, Request, read_or_exit, read_whole_blocks
 
 from p2pkv.clock import SECOND_NS
 from p2pkv.config import parse_size
@@ -79,12 +79,7 @@ def main(arguments: list[str] | None = None) -> None:
     args = parser.parse_args(arguments)
     if min(*args.budgets, args.token_bytes) <= 0:
         parser.error("--budgets and --token-bytes must be above 0")
-    try:
-        trace = [r for r in read_trace(args.trace, TRACE_BLOCK_TOKENS, salt=0) if r.keys]
-    except (OSError, ValueError, lzma.LZMAError) as e:
-        parser.error(f"{args.trace}: {e}; each line needs timestamp, input_length and hash_ids")
-    if not trace:
-        parser.error(f"{args.trace}: no request has {TRACE_BLOCK_TOKENS} tokens")
+    trace = read_or_exit(parser, args.trace, read_whole_blocks)
     print(json.dumps({"rows": list(simulate(trace, args))}))
 
 

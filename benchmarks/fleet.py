@@ -48,7 +48,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import lzma
 import os
 from collections import Counter
 from collections.abc import Sequence
@@ -76,6 +75,7 @@ from fleet_traffic import (
     read,
 )
 from modelless import ArrayPages, ModellessEngine
+from traces import read_or_exit
 
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.store.objects import extent_bytes
@@ -284,10 +284,7 @@ def main() -> None:
         parser.error("--routers: with --events, sessions stay on their host")
     if args.logs and not has_events:
         parser.error("--logs: needs --events")
-    try:
-        trace = read(args.trace)[: QUICK_REQUESTS if args.quick else None]
-    except (OSError, ValueError, lzma.LZMAError) as e:
-        parser.error(f"--trace {args.trace}: {e}")
+    trace = read_or_exit(parser, args.trace, read)[: QUICK_REQUESTS if args.quick else None]
     rows = rows_of_events(trace, args) if has_events else calm_rows(trace, args)
     if args.json:
         print(json.dumps({"trace": args.trace.name, "engines": args.engines, "rows": rows}))

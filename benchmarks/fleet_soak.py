@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import lzma
 import signal
 import threading
 import time
@@ -39,6 +38,7 @@ from events.player import Player
 from events.real_engine import RealEngine
 from events.rows import FILL, HOSTS, longest_prompt
 from fleet_traffic import COPIES, Trace, blocks_of_a_node, endless, read
+from traces import read_or_exit
 
 from p2pkv.errors import P2PKVError
 
@@ -197,10 +197,7 @@ def main() -> None:
     args = parser.parse_args()
     if args.vllm and not find_spec("vllm"):
         parser.error("this Python has no vLLM: run `scripts/test-engines --install vllm`")
-    try:
-        trace = read(args.trace)
-    except (OSError, ValueError, lzma.LZMAError) as e:
-        parser.error(f"--trace {args.trace}: {e}")
+    trace = read_or_exit(parser, args.trace, read)
     args.folder = args.folder.absolute()
     args.folder.mkdir(parents=True, exist_ok=True)
     if any(args.folder.iterdir()):

@@ -11,8 +11,8 @@ from itertools import count, takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from advice import TRACE_BLOCK_TOKENS, read_rows
 from modelless import BLOCK_TOKENS
+from traces import TRACE_BLOCK_TOKENS, read_rows
 from xxhash import xxh3_128_digest
 
 COPIES = 2
@@ -38,8 +38,6 @@ def read(path: Path) -> Trace:
         (row.timestamp, row.hash_ids[step - 1 : row.input_length // TRACE_BLOCK_TOKENS : step])
         for row in read_rows(path)
     ]
-    if not any(blocks for _, blocks in rows):
-        raise ValueError(f"no request has a whole block of {BLOCK_TOKENS} tokens")
     return sorted((row for row in rows if row[1]), key=lambda row: row[0])
 
 

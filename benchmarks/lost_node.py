@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import lzma
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -24,8 +23,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from advice import TRACE_BLOCK_TOKENS, Request, read_trace
 from replay import TIMEOUT_S, Run, serve
+from traces import TRACE_BLOCK_TOKENS, Request, read_or_exit, read_whole_blocks
 
 from p2pkv import Client
 from p2pkv.config import MiB, parse_size
@@ -129,10 +128,7 @@ def main(arguments: list[str] | None = None) -> int:
     args = parser.parse_args(arguments)
     if args.nodes <= COPIES:
         parser.error(f"--nodes {args.nodes}: must be at least {COPIES + 1}")
-    try:
-        trace = [r for r in read_trace(args.trace, TRACE_BLOCK_TOKENS, salt=0) if r.keys]
-    except (OSError, ValueError, lzma.LZMAError) as e:
-        parser.error(f"{args.trace}: {e}; each line needs timestamp, input_length and hash_ids")
+    trace = read_or_exit(parser, args.trace, read_whole_blocks)
     if len(trace) < TURNOVERS:
         parser.error(f"{args.trace}: needs {TURNOVERS} requests of {TRACE_BLOCK_TOKENS} tokens")
     result = measure(trace, args)

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import lzma
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -21,7 +20,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from advice import TRACE_BLOCK_TOKENS, Request, read_trace
+from traces import Request, read_or_exit, read_whole_blocks
 
 from p2pkv import Client, clock
 from p2pkv.config import MiB, parse_size
@@ -158,12 +157,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--speed", type=float, default=150, help="times the trace's own, at most")
     parser.add_argument("--folder", type=Path, help="on the drive to use")
     args = parser.parse_args(arguments)
-    try:
-        trace = [r for r in read_trace(args.trace, TRACE_BLOCK_TOKENS, salt=0) if r.keys]
-    except (OSError, ValueError, lzma.LZMAError) as e:
-        parser.error(f"{args.trace}: {e}; each line needs timestamp, input_length and hash_ids")
-    if not trace:
-        parser.error(f"{args.trace}: no request has {TRACE_BLOCK_TOKENS} tokens")
+    trace = read_or_exit(parser, args.trace, read_whole_blocks)
     result = measure(trace, args)
     lines = (f"{name:20}{value}" for name, value in result.items())
     print(json.dumps(result) if args.json else "\n".join(lines))

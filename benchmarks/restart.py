@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import lzma
 import statistics
 import sys
 import time
@@ -28,10 +27,10 @@ from tempfile import TemporaryDirectory
 from threading import Event
 from typing import Any, NamedTuple
 
-from advice import TRACE_BLOCK_TOKENS, Request, read_trace
 from compare.servers import SHIPPED
 from lost_node import present, total
 from replay import Run, serve
+from traces import Request, read_or_exit, read_whole_blocks
 
 from p2pkv import Client, ring
 from p2pkv.config import parse_size
@@ -443,11 +442,7 @@ def arguments(words: Sequence[str] | None) -> Options:
     add("--away-s", type=float, default=600, help="away: the time of the absence")
     add("--away-requests", type=int, default=100, help="away: the requests in that time")
     options = parser.parse_args(words)
-    try:
-        trace = read_trace(options.trace, TRACE_BLOCK_TOKENS, salt=0)
-        options.requests = [request for request in trace if request.keys]
-    except (OSError, ValueError, lzma.LZMAError) as e:
-        parser.error(f"{options.trace}: {e}; each line needs timestamp, input_length and hash_ids")
+    options.requests = read_or_exit(parser, options.trace, read_whole_blocks)
     return options
 
 

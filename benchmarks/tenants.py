@@ -17,15 +17,14 @@ from __future__ import annotations
 
 import argparse
 import json
-import lzma
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
-from advice import TRACE_BLOCK_TOKENS, Request, read_trace
 from msgspec.structs import replace
+from traces import Request, read_or_exit, read_whole_blocks
 
 from p2pkv.config import parse_size
 from p2pkv.protocol.replica_messages import SOFT_PIN, WRITE_ONCE
@@ -161,12 +160,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--block-bytes", type=parse_size, default="1KiB")
     parser.add_argument("--percent", type=float, default=20, help="of the distinct blocks")
     args = parser.parse_args(arguments)
-    try:
-        trace = [r for r in read_trace(args.trace, TRACE_BLOCK_TOKENS, salt=0) if r.keys]
-    except (OSError, ValueError, lzma.LZMAError) as e:
-        parser.error(f"{args.trace}: {e}; each line needs timestamp, input_length and hash_ids")
-    if not trace:
-        parser.error(f"{args.trace}: no request has {TRACE_BLOCK_TOKENS} tokens")
+    trace = read_or_exit(parser, args.trace, read_whole_blocks)
     rates = measure(trace, args.percent, args.block_bytes)
     lines = (f"{name:26}{rate:6.2f} %" for name, rate in rates.items())
     print(json.dumps(rates) if args.json else "\n".join(lines))

@@ -25,6 +25,7 @@ import run_all  # noqa: E402
 import soak  # noqa: E402
 import targets  # noqa: E402
 import tenants  # noqa: E402
+import traces  # noqa: E402
 from compare.processes import Spec, StoreFailed, WorkerProcess  # noqa: E402
 from compare.report import table  # noqa: E402
 from compare.work import RUN, Work  # noqa: E402
@@ -126,7 +127,7 @@ def test_a_timed_restart_reads_back_the_values_of_a_full_node(tmp_path: Path, ca
 
 
 def test_advice_agrees_with_replays_of_growing_conversations(tmp_path: Path) -> None:
-    trace = list(advice.read_trace(conversations(tmp_path / "trace", 1500), 128, salt=0))
+    trace = list(traces.read_trace(conversations(tmp_path / "trace", 1500), 128, salt=0))
     runs = {size: advice.replay(trace, 128, int(size), nodes=1) for size in (400.0, 800.0, 1600.0)}
     assert runs[1600][0] > runs[400][0] + 0.1
     assert list(advice.errors(runs).values()) == pytest.approx([0] * 9, abs=2)
@@ -190,6 +191,18 @@ def test_a_store_that_cannot_be_had_is_an_error_that_says_which() -> None:
         pytest.raises(StoreFailed, match="nowhere: "),
     ):
         worker.ask("load", **WORK)
+
+
+@pytest.mark.parametrize("script", [disk_endurance, lost_node, replay, restart, tenants])
+def test_a_bad_trace_is_a_usage_error(script, tmp_path: Path, capsys) -> None:
+    (tmp_path / "plain.xz").write_text("This is not compressed.")
+    (tmp_path / "other").write_text("\n{}")
+    (tmp_path / "short").write_text('{"timestamp": 0, "input_length": 9, "hash_ids": [1]}')
+    reasons = {"absent": "No such", "plain.xz": "format", "other": "line 2", "short": "no request"}
+    for name, reason in reasons.items():
+        with pytest.raises(SystemExit, match="2"):
+            script.main([f"--trace={tmp_path / name}"])
+        assert re.search(f"{name}: .*{reason}", capsys.readouterr().err)
 
 
 # -- tables and targets
