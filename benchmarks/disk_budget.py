@@ -4,7 +4,7 @@
 
 vLLM's connector plays the start of a trace against a real node, once for each budget. The clock
 and the number and order of values are those of Llama 3 70B on eight GPUs, but a value has 512 bytes
-instead of 640 KiB. The format of traces is told in advice.py. Each row has:
+instead of 640 KiB. The format of traces is told in traces.py. Each row has:
 
 budget        the fraction of the new bytes that the disk may write; 0 means no disk
 written       the fraction that it wrote

@@ -7,9 +7,6 @@ A CPU computes a prompt far more slowly than a GPU, and loads it no more slowly.
 better here than it would on a GPU, except in the round large_hit, whose model has next to nothing
 to compute. README.md, beside this file, has the method.
 
-The arms p2pkv and p2pkv-tcp keep one copy of each block, which is the default. The arm p2pkv-2
-keeps two. Unless --arms names it, it takes part only in the rounds killed and restarted.
-
 Two rounds run only if --rounds names them. first_token measures precisely how much later the first
 token comes with nothing to reuse, by default for p2pkv alone. tight_memory counts what each store
 finds with half of the memory that it needs. Its arms are none, p2pkv, offloading (vLLM's own),
@@ -39,7 +36,7 @@ from pathlib import Path
 from typing import Any
 
 from contest import busy, first_token, models, report, tight_memory
-from contest.arms import ARMS, ARMS_FOR_FAILURES, ARMS_IN_TIGHT_MEMORY, USUAL_ARMS, EarlierP2PKV
+from contest.arms import ARMS, ARMS_IN_TIGHT_MEMORY, USUAL_ARMS, EarlierP2PKV
 from contest.busy import environment, steps
 from contest.busy import report as busy_report
 from contest.busy import running as busy_running
@@ -87,8 +84,7 @@ def arguments(words: Sequence[str]) -> argparse.Namespace:
         "--rounds",
         type=some_of(ALL_ROUNDS),
         metavar="A,B",
-        help=f"of {', '.join(ALL_ROUNDS)} (default: all but the last three; with --quick, also "
-        "without restarted)",
+        help=f"of {', '.join(ALL_ROUNDS)} (default: all but the last three)",
     )
     add(
         "--workloads",
@@ -117,9 +113,7 @@ def arguments(words: Sequence[str]) -> argparse.Namespace:
     add("--seed", type=int, default=0, help="another seed gives other prompts")
     add("--logs", type=Path, metavar="FOLDER", help="keep the servers' logs in this new folder")
     options = parser.parse_args(words)
-    options.for_failures = () if options.arms else ARMS_FOR_FAILURES
-    usual = [name for name in ROUNDS if name != "restarted" or not options.quick]
-    options.rounds = options.rounds or usual
+    options.rounds = options.rounds or list(ROUNDS)
     named = options.busy_arms = options.arms
     options.arms = chosen_arms(named, ARMS, USUAL_ARMS)
     options.first_token_arms = chosen_arms(named, ARMS, first_token.USUAL_ARMS)
@@ -151,9 +145,8 @@ def chosen_arms(
 
 
 def has_mooncake(options: argparse.Namespace) -> bool:
-    if options.rounds == [first_token.NAME]:
-        return "mooncake" in options.first_token_arms
-    return "mooncake" in options.arms
+    arms = options.first_token_arms if options.rounds == [first_token.NAME] else options.arms
+    return any(arm.startswith("mooncake") for arm in arms)
 
 
 def timed_rows(
@@ -173,7 +166,7 @@ def timed_rows(
             earlier = partial(EarlierP2PKV, stack.enter_context(package_of(options.against)))
             contest = contest._replace(known_arms=ARMS | {report.EARLIER: earlier})
             arms = [*arms, report.EARLIER]
-        rows = list(contest.run(arms, rounds, folder, options.for_failures))
+        rows = list(contest.run(arms, rounds, folder))
     if first_token.NAME in options.rounds:
         pairs_max = options.requests or first_token.PAIRS_MAX
         rows += contest.first_token(options.first_token_arms, folder, pairs_max)

@@ -7,7 +7,7 @@
 Each host has a real node, and an engine without a model (modelless.py) whose own cache holds a
 third of what its node does. All arms have the same memory. The fleet gets two copies of the trace,
 with different blocks and shifted in time, and the first quarter only fills the caches. The format
-of traces is told in advice.py. Shares are from 0 to 1:
+of traces is told in traces.py. Shares are from 0 to 1:
 
     found_share       the prompts' blocks that were not computed
     local_share       the loaded bytes whose node is on the engine's host

@@ -5,7 +5,7 @@
 Starts etcd, p2pkv nodes, and each peer whose server and client library are found, all on loopback:
 redis-server (or ``$REDIS_SERVER``) with redis-py and hiredis, memcached (or ``$MEMCACHED``) with
 pylibmc and pymemcache, Mooncake Store's wheel in an environment of its own. Each store has one
-client process with one call at a time (``clients``, ``cluster``: many); they take turns at a
+client process with one call at a time (many in the part ``clients``); they take turns at a
 workload, and the figure is the median call of the median turn. Puts go to keys that are not there.
 After each workload a batch is compared byte by byte.
 
@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Any
 
 import targets
-from compare import cluster, report, suite
+from compare import report, suite
 from compare.processes import Servers
 from compare.servers import NAMES, Wanted, start_all
 from compare.suite import QUICK, Row, Scale
@@ -37,7 +37,7 @@ from compare.work import MIB
 from p2pkv import __version__
 from p2pkv.etcd_server import EtcdCluster
 
-ALL = ("calls", "sequences", "pieces", "clients", "spin", "asyncio", "copies", "cluster")
+ALL = ("calls", "sequences", "pieces", "clients", "spin", "asyncio", "copies")
 PARTS = (*ALL, "puts")
 """``puts`` is a short extract of ``calls``."""
 IN_A_CROWD = (
@@ -62,7 +62,7 @@ def run(options: argparse.Namespace, scale: Scale) -> list[Row]:
         Servers(Path(directory)) as servers,
     ):
         wanted = Wanted(options.stores, scale.server_bytes, options.mooncake_python)
-        single = set(options.parts) - {"copies", "cluster"}  # those two start their own servers
+        single = set(options.parts) - {"copies"}  # That part starts its own nodes.
         specs = start_all(wanted, servers, etcd, say) if single else []
         crowd = [s for s in specs if s.name in IN_A_CROWD]
         parts: dict[str, Callable[[], list[Row]]] = {
@@ -73,7 +73,6 @@ def run(options: argparse.Namespace, scale: Scale) -> list[Row]:
             "spin": lambda: suite.spinning(specs, scale, say),
             "puts": lambda: suite.calls(specs, scale, say, suite.PUTS),
             "asyncio": lambda: suite.awaited(specs, scale, say),
-            "cluster": lambda: cluster.measure(options.stores, servers.directory, etcd, scale, say),
             "copies": lambda: suite.copies("auto", etcd, scale, say),
         }
         for part in options.parts:
@@ -141,7 +140,7 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
         nargs="+",
         default=Scale().crowds,
         metavar="N",
-        help="for the part clients; cluster takes the largest",
+        help="for the part clients",
     )
     parser.add_argument("--quick", action="store_true", help="to see that it works; no figures")
     return parser.parse_args(arguments)

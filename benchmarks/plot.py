@@ -43,7 +43,7 @@ COLORS = OURS | PEERS | LIMITS
 ARMS = {
     "none": ("#5f6368", "x"),
     "p2pkv": ("#b3261e", "o"),
-    "p2pkv-2": ("#8e24aa", "D"),
+    "mooncake-tcp": ("#669df6", "D"),
     "p2pkv-tcp": ("#e8710a", "."),
     "lmcache": ("#137333", "s"),
     "mooncake": ("#0b57d0", "^"),

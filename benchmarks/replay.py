@@ -5,7 +5,7 @@
 A client does to real nodes what an engine does: it gets the longest prefix that is there, and puts
 the remaining blocks. Shares are tokens found, of those that unlimited memory finds. `restart_share`
 counts the ten seconds of the trace that follow the restart; its clock stands while no node serves.
-The format of traces is told in advice.py.
+The format of traces is told in traces.py.
 """
 
 from __future__ import annotations

@@ -29,10 +29,9 @@ SECTIONS = {
     "busy": ["engines.py --json --rounds busy"],
     "large_hit": [
         "engines.py --quick --json --rounds large_hit --requests 40 "
-        "--arms none,p2pkv,p2pkv-tcp,lmcache,mooncake"
+        "--arms none,p2pkv,p2pkv-tcp,lmcache,mooncake,mooncake-tcp"
     ],
     "first_token": ["engines.py --quick --json --rounds first_token"],
-    "conversations": ["engines.py --quick --json --rounds nothing_to_reuse,killed --requests 12"],
     "tight_memory": ["engines.py --json --rounds tight_memory --arms p2pkv,offloading"],
     "placement": [f"fleet.py {AGENTIC} --quick --json"],
     "events": [f"fleet.py {AGENTIC} --events --arms host --quick --json"],
@@ -40,7 +39,6 @@ SECTIONS = {
     "stores": [
         "peers.py --parts calls --seconds 0.08 --rounds 5 --json calls.json "
         f"--mooncake-python {{contest}} --stores {STORES}",
-        "peers.py --parts cluster --rounds 5",
     ],
     "replay": [f"replay.py {trace} --kill --folder {{out}}" for trace in TRACES],
     "disk": [

@@ -12,12 +12,11 @@ import json
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from itertools import product
 from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
-from compare.report import CLUSTER_FIGURES, figure, with_spread
+from compare.report import figure, with_spread
 
 Row = dict[str, Any]
 KIB, MIB = 1 << 10, 1 << 20
@@ -150,6 +149,11 @@ def lookups() -> Iterable[Target]:
             yield Target(f"{store}, {call} of 100", "× Mooncake", 1.2, mooncake)
 
 
+def overwrites_over_redis(store: str, rows: Rows) -> float | None:
+    rate = partial(rows.find, "keys_per_s", workload="overwrite", clients=32)
+    return ratio(rate(store=store), rate(store="redis"))
+
+
 def puts() -> Iterable[Target]:
     for where, call, size, keys, other, limit in (
         ("same host", "put", 4 * KIB, 1, "memcached-pylibmc", 1.0),
@@ -161,7 +165,7 @@ def puts() -> Iterable[Target]:
         times = to_store(call, size, keys, other, OURS[where])
         yield Target(what, f"× the time of {other}", limit, times, at_most=True)
     for where, store in OURS.items():
-        against = to_best("keys_per_s", store, ["redis"], workload="overwrite", clients=32)
+        against = partial(overwrites_over_redis, store)
         yield Target(f"{where}, overwrites by 32 clients", "× redis", 2.0, against)
 
 
@@ -193,26 +197,7 @@ def two_copies() -> Iterable[Target]:
         yield Target(what, "of one copy", wanted, to_store(f"{call}+copies", size, keys, two, one))
 
 
-def four_nodes() -> Iterable[Target]:
-    for (where, store), kind in product(OURS.items(), ("read", "write")):
-        for field, label in CLUSTER_FIGURES.items():
-            against = to_best(field, store, PEERS, part="cluster", workload=kind)
-            what = f"four nodes, {where}, {kind}s, {label}"
-            yield Target(what, "× best peer", 1.0, against, at_most=field.endswith("_us"))
-
-
-def to_best(field: str, store: str, peers: Sequence[str], **where: Any) -> Measured:
-    """A figure over the best of the peers': the shortest time, or the highest rate."""
-    best = min if field.endswith("_us") else max
-
-    def reached(rows: Rows) -> float | None:
-        theirs = filter(None, (rows.find(field, store=peer, **where) for peer in peers))
-        return ratio(rows.find(field, store=store, **where), best(theirs, default=None))
-
-    return reached
-
-
-GROUPS = (puts, two_copies, awaited, four_nodes, same_host, over_tcp, in_pieces, lookups)
+GROUPS = (puts, two_copies, awaited, same_host, over_tcp, in_pieces, lookups)
 TARGETS = [target for group in GROUPS for target in group()]
 
 

@@ -10,7 +10,7 @@ also run without shares, to show what it does.
 
 The exit code is 1 if a flood costs the tenant more than half a point. A flood of tiny values runs
 out of metadata first, so the tenant may borrow memory and find more. The format of traces is told
-in advice.py.
+in traces.py.
 """
 
 from __future__ import annotations

@@ -265,14 +265,12 @@ def test_ratios_are_taken_within_each_turn_and_the_median_decides() -> None:
     assert "| ≥ 0.85 | 0.80 (0.60–1.00) | **no** |" in targets.table([ours, limit])
 
 
-def test_in_a_cluster_the_best_peer_has_the_highest_rate_and_the_shortest_time() -> None:
+def test_many_clients_are_compared_with_as_many_of_redis() -> None:
     rows = [
-        row(store, part="cluster", workload="read", keys_per_s=n, mean_us=n)
-        for store, n in (("p2pkv-tcp", 20), ("redis", 10), ("memcached-pylibmc", 40))
+        row(store, part="clients", workload="overwrite", clients=clients, keys_per_s=rate)
+        for store, clients, rate in (("p2pkv-tcp", 32, 30), ("redis", 4, 5), ("redis", 32, 10))
     ]
-    text = targets.table(rows)
-    assert "blocks a second | × best peer | ≥ 1.00 | 0.50 | **no** |" in text
-    assert "mean µs | × best peer | ≤ 1.00 | 2.00 | **no** |" in text
+    assert "by 32 clients | × redis | ≥ 2.00 | 3.00 | yes |" in targets.table(rows)
 
 
 # -- the run of all benchmarks

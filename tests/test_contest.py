@@ -6,7 +6,6 @@ from contextlib import ExitStack
 from itertools import pairwise
 from operator import attrgetter
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -49,7 +48,7 @@ def test_the_time_beyond_a_hit_is_compared_with_that_of_an_earlier_commit():
 
 
 def test_first_turns_share_nothing_and_later_ones_reuse_the_blocks_of_the_turn_before():
-    first, second, third = map(requests_of, steps_of(*list(rounds.ROUNDS)[:3]))
+    first, second, third = map(requests_of, steps_of("nothing_to_reuse", "healthy", "healthy"))
     assert {request.reusable_tokens for request in first} == {0}
     assert min(len(request.prompt) for request in first) >= 2000
     assert sum(len(request.prompt) for request in first) > 4 * OWN_CACHE_TOKENS
@@ -65,29 +64,8 @@ def test_a_round_that_runs_alone_fills_the_store_without_measuring_that():
     assert all(request.reusable_tokens for request in requests_of(measured))
 
 
-def test_the_kill_comes_once_and_midway():
-    _, (*before, last) = steps_of("nothing_to_reuse", "killed")
-    assert last.disturb
-    assert not any(step.disturb for step in before)
-    assert len(requests_of(before)) == len(last.requests)
-
-
-def test_each_process_is_restarted_once_and_requests_follow():
-    _, steps = steps_of("nothing_to_reuse", "restarted")
-    restarted = []
-    for step in filter(lambda step: step.disturb, steps):
-        step.disturb(SimpleNamespace(restart=restarted.append))
-    assert restarted == list(range(arms.NODES))
-    assert not steps[-1].disturb
-
-
-def test_a_round_after_the_kill_gets_new_stores():
-    assert rounds.sittings(["healthy", "killed"]) == [["healthy", "killed"]]
-    assert rounds.sittings(["killed", "healthy"]) == [["killed"], ["healthy"]]
-
-
 def test_large_hits_have_engines_of_their_own_and_never_repeat_the_last_prompt():
-    assert len(rounds.sittings(["healthy", "large_hit", "killed"])) == 3
+    assert rounds.sittings(list(rounds.ROUNDS)) == [["nothing_to_reuse", "healthy"], ["large_hit"]]
     prompts = [request.prompt for request in requests_of(*steps_of("large_hit"))]
     assert len(set(prompts)) == rounds.LARGE_PROMPTS
     assert all(one[0] != other[0] for one, other in pairwise(prompts))
@@ -101,10 +79,10 @@ def test_a_row_counts_failed_and_unequal_answers_apart():
         Answer(None),
         Answer("d", 3.0, 5.0, 100, 0),
     ]
-    row = report.row("p2pkv", "killed", ours, 320, plain)
+    row = report.row("p2pkv", "healthy", ours, 320, plain)
     wanted = {
         "arm": "p2pkv",
-        "round": "killed",
+        "round": "healthy",
         "found_share": 0.5,
         "ttft_median_s": 2.0,
         "ttft_p99_s": None,
@@ -116,12 +94,12 @@ def test_a_row_counts_failed_and_unequal_answers_apart():
         "ttft_ratio": 0.5,
     }
     assert {name: row[name] for name in wanted} == wanted
-    assert "| killed | p2pkv | 50.0 % | 2,000 |" in report.table([row])
-    assert report.row("p2pkv", "killed", ours, 320, None)["unequal"] is None
+    assert "| healthy | p2pkv | 50.0 % | 2,000 |" in report.table([row])
+    assert report.row("p2pkv", "healthy", ours, 320, None)["unequal"] is None
 
 
 def test_a_row_of_an_arm_whose_requests_all_failed_has_no_times():
-    row = report.row("lmcache", "killed", [Answer(None)] * 2, 10, [Answer("a", 1, 1, 1)] * 2)
+    row = report.row("lmcache", "healthy", [Answer(None)] * 2, 10, [Answer("a", 1, 1, 1)] * 2)
     assert (row["failed"], row["found_share"], row["ttft_median_s"]) == (2, 0, None)
     assert "2 of 2" in report.table([row])
 
@@ -138,8 +116,6 @@ def test_an_arm_that_cannot_run_has_a_row_with_the_reason(tmp_path, monkeypatch)
 class RememberingEngine:
     """Stands in for vLLM and its store, and finds the blocks of all prompts that it was sent."""
 
-    slowest_s = 0.0
-
     def __init__(self, model, connection, folder):
         self.prompts = []
 
@@ -149,7 +125,7 @@ class RememberingEngine:
     def close(self):
         pass
 
-    def ask(self, prompt, timeout_s, when_accepted):
+    def ask(self, prompt, timeout_s):
         found = 0
         for end in range(BLOCK_TOKENS, len(prompt), BLOCK_TOKENS):
             if any(old[:end] == prompt[:end] for old in self.prompts):
@@ -158,40 +134,28 @@ class RememberingEngine:
         return Answer("a", 1.0, 2.0, len(prompt), found)
 
 
-@pytest.mark.parametrize(
-    "names", [["nothing_to_reuse", "healthy", "killed"], ["killed", "healthy"]], ids="-".join
-)
-def test_an_arm_for_failures_joins_the_kill_with_all_that_the_others_have(
-    names, tmp_path, monkeypatch
-):
+def test_a_round_finds_what_the_round_before_has_saved(tmp_path, monkeypatch):
     monkeypatch.setattr(running, "Engine", RememberingEngine)
-    known = {"always": arms.NoStore, "late": arms.NoStore}
-    contest = Contest(*[Model("none", "float32", 1)] * 2, tokenize, rounds.QUICK, 0, print, known)
-    rows = list(contest.run(["always", "late"], names, tmp_path, for_failures=["late"]))
-    assert [row["round"] for row in rows if row["arm"] == "always"] == names
-    (late,) = [row for row in rows if row["arm"] == "late"]
-    assert (late["round"], late["found_share"]) == ("killed", 1)
-    assert len(list(tmp_path.glob("*/late"))) == 1, "it was started for a sitting without a kill"
+    contest = Contest(*[Model("none", "float32", 1)] * 2, tokenize, rounds.QUICK, 0, print)
+    rows = contest.run(["offloading"], ["nothing_to_reuse", "healthy"], tmp_path)
+    assert [row["found_share"] for row in rows] == [None, 1]
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize(("arm", "copies"), [("p2pkv", 1), ("p2pkv-2", 2)])
-def test_only_the_further_arm_of_p2pkv_has_a_second_copy(arm, copies, tmp_path):
+def test_p2pkv_competes_with_one_node_on_the_host(tmp_path):
     with ExitStack() as stack:
-        options = arms.ARMS[arm](stack, tmp_path, 48 << 20).connection().options
+        options = arms.ARMS["p2pkv"](stack, tmp_path, 48 << 20).connection().options
         with p2pkv.Client(options["etcd_endpoints"], cluster=options["cluster"], timeout=60) as kv:
-            assert kv.put("key", b"value") == copies
+            assert kv.put("key", b"value") == len(kv.stats()) == 1
 
 
 def test_arguments_choose_arms_and_rounds_and_refuse_unknown_ones(capsys):
     usual = engines.arguments(["--quick", "--json"])
-    assert usual.arms == ["none", "p2pkv", "lmcache", "mooncake", "p2pkv-2"]
-    assert usual.for_failures == ("p2pkv-2",)
-    assert not engines.arguments(["--arms=p2pkv-2"]).for_failures
-    assert usual.rounds == ["nothing_to_reuse", "healthy", "killed", "large_hit"]
+    assert usual.arms == ["none", "p2pkv", "lmcache", "mooncake"]
+    assert usual.rounds == ["nothing_to_reuse", "healthy", "large_hit"]
     assert engines.arguments([]).rounds == list(rounds.ROUNDS)
-    chosen = engines.arguments(["--arms=p2pkv,none,p2pkv", "--rounds=killed"])
-    assert (chosen.arms, chosen.rounds) == (["p2pkv", "none"], ["killed"])
+    chosen = engines.arguments(["--arms=p2pkv,none,p2pkv", "--rounds=healthy"])
+    assert (chosen.arms, chosen.rounds) == (["p2pkv", "none"], ["healthy"])
     with pytest.raises(SystemExit):
         engines.arguments(["--arms=redis"])
     assert "'redis' is not one of none, p2pkv" in capsys.readouterr().err
@@ -207,8 +171,8 @@ def test_the_long_rounds_run_only_by_name_and_with_arms_of_their_own(capsys):
     assert named.first_token_arms == ["none", "p2pkv"]
     assert named.workloads == ["windows", "thinking", "plain"]
     with pytest.raises(SystemExit):
-        engines.arguments(["--rounds=tight_memory", "--arms=p2pkv-2"])
-    assert "p2pkv-2 takes no part in tight_memory" in capsys.readouterr().err
+        engines.arguments(["--rounds=tight_memory", "--arms=p2pkv-tcp"])
+    assert "p2pkv-tcp takes no part in tight_memory" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("name", workloads.WORKLOADS)
@@ -307,8 +271,8 @@ def test_the_plot_has_the_arms_that_ran(tmp_path):
     pytest.importorskip("matplotlib")
     import plot
 
-    ran = report.row("p2pkv", "killed", [Answer("a", 1, 2, 3), Answer(None)], 0, None)
-    rows = [ran, report.absent("mooncake", "killed", "it is not installed")]
+    ran = report.row("p2pkv", "healthy", [Answer("a", 1, 2, 3), Answer(None)], 0, None)
+    rows = [ran, report.absent("mooncake", "healthy", "it is not installed")]
     assert [file.name for file in plot.write(rows, tmp_path)] == ["engines-first-token.png"]
 
 

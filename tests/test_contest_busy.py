@@ -146,7 +146,7 @@ def test_the_quick_round_has_one_pair_of_all_workloads():
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        ("--rounds=busy,killed", "without other rounds"),
+        ("--rounds=busy,healthy", "without other rounds"),
         ("--rounds=busy --arms=lmcache", "lmcache takes no part in busy"),
         ("--rounds=busy --workloads=thinking", "thinking is no part of busy"),
         ("--rounds=busy --pairs=0", "must be 1 or more"),

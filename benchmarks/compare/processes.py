@@ -134,16 +134,11 @@ class Servers:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._processes: list[subprocess.Popen[bytes]] = []
-        self._launches: list[tuple[Sequence[str], dict[str, str]]] = []
 
     def start(self, command: Sequence[str], **environment: str) -> None:
-        self._launches.append((command, environment))
-        self._processes.append(self._spawn(len(self._processes)))
-
-    def _spawn(self, number: int) -> subprocess.Popen[bytes]:
-        command, environment = self._launches[number]
+        number = len(self._processes)
         with (self.directory / f"{Path(command[0]).name}-{number}.log").open("ab") as out:
-            return subprocess.Popen(
+            process = subprocess.Popen(
                 command,
                 stdout=out,
                 stderr=out,
@@ -151,18 +146,7 @@ class Servers:
                 cwd=self.directory,
                 env={**os.environ, **environment},
             )
-
-    def restart(self, number: int, port: int) -> None:
-        """Stops the server that was started as this one in turn, and starts it again.
-
-        Returns when it listens on ``port``. Raises StoreFailed.
-        """
-        _end([self._processes[number]])
-        self._processes[number] = self._spawn(number)
-        self.wait(lambda: connects(port), f"the restarted server on port {port}", number)
-
-    def kill(self, number: int) -> None:
-        self._processes[number].kill()
+        self._processes.append(process)
 
     @property
     def pid(self) -> int:
@@ -176,9 +160,9 @@ class Servers:
         self.wait(lambda: connects(port), f"{command(port)[0]} on port {port}")
         return port
 
-    def wait(self, ready: Callable[[], bool], what: str, number: int = -1) -> None:
-        """Waits until a server is ready, by default the one started last. Raises StoreFailed."""
-        process, deadline = self._processes[number], time.monotonic() + START_TIMEOUT_S
+    def wait(self, ready: Callable[[], bool], what: str) -> None:
+        """Waits until the server that was started last is ready. Raises StoreFailed."""
+        process, deadline = self._processes[-1], time.monotonic() + START_TIMEOUT_S
         while not ready():
             if process.poll() is not None:
                 raise StoreFailed(f"{what}: ended with {process.returncode}")
@@ -215,7 +199,7 @@ def connects(port: int) -> bool:
 
 
 def cpu_seconds(pids: Sequence[int]) -> float:
-    """Processor time that the processes have taken so far."""
+    """CPU time that the processes have taken so far."""
     ticks = 0
     for pid in pids:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()

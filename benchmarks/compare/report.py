@@ -10,7 +10,6 @@ from .work import KIB, MIB
 
 Row = dict[str, Any]
 LIMITS = ("socket", "memcpy")
-CLUSTER_FIGURES = {"keys_per_s": "blocks a second", "mean_us": "mean µs", "p99_us": "p99 µs"}
 
 
 def table(rows: Sequence[Row]) -> str:
@@ -30,18 +29,6 @@ def table(rows: Sequence[Row]) -> str:
             if ratio
             else f"| {title(*place)} | {' | '.join(cells)} | – |"
         )
-    return "\n".join(lines)
-
-
-def cluster_table(rows: Sequence[Row]) -> str:
-    """Reads and writes of each store: the median turn, and the spread."""
-    names = list(dict.fromkeys(r["store"] for r in rows))
-    lines = [f"| | {' | '.join(names)} |", "|---" * (len(names) + 1) + "|"]
-    for kind in ("read", "write"):
-        turns = {r["store"]: r["turns"] for r in rows if r["workload"] == kind}
-        for field, label in CLUSTER_FIGURES.items():
-            cells = [with_spread([turn[field] for turn in turns[name]]) for name in names]
-            lines.append(f"| {kind}s, {label} | {' | '.join(cells)} |")
     return "\n".join(lines)
 
 
@@ -94,7 +81,4 @@ def sections(rows: Sequence[Row]) -> str:
     parts: dict[str, list[Row]] = {}
     for row in rows:
         parts.setdefault(row["part"], []).append(row)
-    return "\n\n".join(
-        f"### {name}\n\n{cluster_table(part) if name == 'cluster' else table(part)}"
-        for name, part in parts.items()
-    )
+    return "\n\n".join(f"### {name}\n\n{table(part)}" for name, part in parts.items())

@@ -181,13 +181,6 @@ def memcached(servers: Servers, etcd: EtcdCluster, wanted: Wanted) -> Iterator[S
         )
 
 
-class MooncakeServers(NamedTuple):
-    master_port: int
-    storage_port: int
-    pids: list[int]
-    """Those of the master and of the storage process."""
-
-
 def mooncake_environment(python: str) -> dict[str, str]:
     """Returns the variables of Mooncake's processes. Raises StoreFailed if it cannot be imported.
 
@@ -204,14 +197,11 @@ def mooncake_environment(python: str) -> dict[str, str]:
     return environment
 
 
-def start_mooncake(
-    servers: Servers, python: str, memory_bytes: int, environment: dict[str, str]
-) -> MooncakeServers:
-    """Starts a master and a storage process from the environment that ``python`` belongs to."""
-    tools = Path(python).parent
-    master = servers.start_on_port(
+def start_mooncake_master(servers: Servers, python: str, environment: dict[str, str]) -> int:
+    """Starts the master that is installed beside ``python``, and returns its port."""
+    return servers.start_on_port(
         lambda port: [
-            str(tools / "mooncake_master"),
+            str(Path(python).with_name("mooncake_master")),
             "--rpc_address=127.0.0.1",
             f"--rpc_port={port}",
             "--metrics_host=127.0.0.1",
@@ -219,10 +209,15 @@ def start_mooncake(
         ],
         **environment,
     )
-    master_pid = servers.pid
-    storage = servers.start_on_port(
+
+
+def start_mooncake_storage(
+    servers: Servers, python: str, environment: dict[str, str], master: int, memory_bytes: int
+) -> int:
+    """Starts a process that holds the memory, and returns its port."""
+    return servers.start_on_port(
         lambda port: [
-            str(tools / "mooncake_client"),
+            str(Path(python).with_name("mooncake_client")),
             "--host=127.0.0.1",
             f"--port={port}",
             f"--global_segment_size={memory_bytes // MIB} MB",
@@ -233,7 +228,6 @@ def start_mooncake(
         ],
         **environment,
     )
-    return MooncakeServers(master, storage, [master_pid, servers.pid])
 
 
 def mooncake(servers: Servers, etcd: EtcdCluster, wanted: Wanted) -> Iterator[Spec]:
@@ -241,7 +235,10 @@ def mooncake(servers: Servers, etcd: EtcdCluster, wanted: Wanted) -> Iterator[Sp
     if not python or not {"mooncake-tcp", "mooncake-shm"} & set(wanted.names):
         return
     environment = mooncake_environment(python)
-    master, storage, pids = start_mooncake(servers, python, wanted.memory_bytes, environment)
+    master = start_mooncake_master(servers, python, environment)
+    pids = [servers.pid]
+    storage = start_mooncake_storage(servers, python, environment, master, wanted.memory_bytes)
+    pids.append(servers.pid)
     small: dict[str, Any] = {"staging_bytes": 64 * MIB}
     if "mooncake-tcp" in wanted.names:
         yield Spec(

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import importlib
-import itertools
 import json
 import os
 import random
@@ -90,21 +89,6 @@ class Worker:
             left = seconds - sum(times) / 1e9
             times += self.timed(call, left, min(calls, CALLS_MIN), calls)
         return times
-
-    def serve(self, begin_ns: int, end_ns: int) -> dict[str, Any]:
-        """As an engine: loads sequences at random, and saves some. Nanoseconds of each call."""
-        load = "batch_get_into" if has(self.store, "batch_get_into") else "batch_get"
-        calls = {"read": self._call(load, 0), "write": self._call("overwrite", 0)}
-        times: dict[str, list[int]] = {kind: [] for kind in calls}
-        turn = itertools.count(random.randrange(OVERWRITES_EVERY))  # not all write at once
-        wait_until(begin_ns)
-        began = time.monotonic_ns()
-        while began < end_ns or not all(times.values()):
-            kind = "read" if next(turn) % OVERWRITES_EVERY else "write"
-            calls[kind](random.randrange(self.w.n))
-            times[kind].append(time.monotonic_ns() - began)
-            began += times[kind][-1]
-        return {**times, "ended_ns": began}
 
     def verify(self, workload: str) -> dict[str, Any]:
         """Compare one batch byte by byte; ``values`` of them."""

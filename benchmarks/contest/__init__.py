@@ -1,6 +1,6 @@
 """The parts of ``engines.py``.
 
-``rounds`` says what is sent and when a store is disturbed, ``conversations`` writes the prompts,
+``rounds`` says what is sent to which engine, ``conversations`` writes the prompts,
 ``arms`` starts the stores, ``serving`` starts and asks the engines, ``running`` lets the arms take
 turns, and ``report`` makes rows of the answers. ``first_token`` has the statistics of its round.
 

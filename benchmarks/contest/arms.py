@@ -6,14 +6,19 @@ import importlib.util
 import json
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from compare.processes import Servers, StoreFailed, connects, free_port
-from compare.servers import SHIPPED, mooncake_environment, start_mooncake
+from compare.servers import (
+    SHIPPED,
+    mooncake_environment,
+    start_mooncake_master,
+    start_mooncake_storage,
+)
 from compare.work import MIB
 from earlier import variables_for
 
@@ -22,8 +27,6 @@ from p2pkv.testing.cluster import Cluster
 from . import workloads
 from .conversations import BLOCK_TOKENS
 from .report import BASELINE
-
-NODES = 3
 
 
 class Connection(NamedTuple):
@@ -51,13 +54,6 @@ class Store(Protocol):
     def connection(self) -> Connection:
         """Is called once for each engine."""
 
-    def kill(self) -> None:
-        """Ends one process of the store by SIGKILL. Nothing starts it again."""
-
-    def restart(self, number: int) -> None:
-        """Stops the store's process of this number by SIGTERM, if it has so many, and starts it
-        again. Returns when that is ready."""
-
 
 class NoStore:
     def __init__(self, stack: ExitStack, folder: Path, memory_bytes: int) -> None:
@@ -66,14 +62,8 @@ class NoStore:
     def connection(self) -> Connection:
         return Connection()
 
-    def kill(self) -> None:
-        """There is nothing to kill."""
 
-    def restart(self, number: int) -> None:
-        """There is nothing to restart."""
-
-
-class Offloading(NoStore):
+class Offloading:
     """vLLM's own offloading to host memory. It has no process, and each engine has its own."""
 
     def __init__(self, stack: ExitStack, folder: Path, memory_bytes: int) -> None:
@@ -94,22 +84,13 @@ def offloading_connection(memory_bytes: int, spec: str) -> Connection:
 
 
 class P2PKV:
-    """Nodes and connector as they are shipped in ``deploy/``. The connector also gets ``options``.
+    """One node on the engines' host, which takes its memory at once, as after ``p2pkv init``.
 
-    All nodes are on the engine's host, so each has a part of its blocks.
+    The connector gets ``options``.
     """
 
-    def __init__(
-        self,
-        stack: ExitStack,
-        folder: Path,
-        memory_bytes: int,
-        nodes: int = NODES,
-        copies: int = 1,
-        **options: Any,
-    ) -> None:
-        settings = SHIPPED | {"memory_limit_bytes": memory_bytes // nodes}
-        cluster = Cluster(nodes, replication_factor=copies, on_stop="keep", **settings)
+    def __init__(self, stack: ExitStack, folder: Path, memory_bytes: int, **options: Any) -> None:
+        cluster = Cluster(1, memory_limit_bytes=memory_bytes, prefault=True, **SHIPPED)
         self._cluster = stack.enter_context(cluster)
         self._options = options
 
@@ -117,16 +98,6 @@ class P2PKV:
         endpoints = ",".join(self._cluster.etcd.endpoints)
         options = {"etcd_endpoints": endpoints, "cluster": self._cluster.name}
         return Connection("P2PKVConnector", options | self._options)
-
-    def kill(self) -> None:
-        next(iter(self._cluster)).kill()
-
-    def restart(self, number: int) -> None:
-        node = list(self._cluster)[number]
-        node.terminate()
-        node.start()
-        self._cluster.wait_settled()
-        self._cluster.wait_copied()
 
 
 class EarlierP2PKV(P2PKV):
@@ -141,13 +112,9 @@ class EarlierP2PKV(P2PKV):
 
 
 class LMCache:
-    """LMCache's server, with its memory shared with the engines.
-
-    By default its engines notice a dead server after up to 300 s, and it evicts from 80 % on.
-    """
+    """LMCache's server on the engines' host, with its memory shared with them."""
 
     ENVIRONMENT = (("LMCACHE_TRACK_USAGE", "false"), ("LMCACHE_DISABLE_BANNER", "1"))
-    LATE_EVICTION = ("--eviction-trigger-watermark=0.95", "--eviction-ratio=0.05")
 
     def __init__(
         self,
@@ -155,13 +122,12 @@ class LMCache:
         folder: Path,
         memory_bytes: int,
         block_tokens: int = BLOCK_TOKENS,
-        eviction: Sequence[str] = LATE_EVICTION,
     ) -> None:
         _need("lmcache")
-        self._port, self._web = free_port(), free_port()
+        self._port, web = free_port(), free_port()
         segment = Path(f"/dev/shm/lmcache_l1_pool_contest_{os.getpid()}")
         stack.callback(segment.unlink, missing_ok=True)
-        servers = self._servers = stack.enter_context(Servers(folder))
+        servers = stack.enter_context(Servers(folder))
         command = [
             sys.executable,
             "-m",
@@ -170,17 +136,16 @@ class LMCache:
             "--host=127.0.0.1",
             f"--port={self._port}",
             "--http-host=127.0.0.1",
-            f"--http-port={self._web}",
+            f"--http-port={web}",
             f"--chunk-size={block_tokens}",
             f"--l1-size-gb={memory_bytes / (1 << 30)}",
             "--eviction-policy=LRU",
-            *eviction,
             "--supported-transfer-mode=auto",
             "--no-l1-use-lazy",
             f"--shm-name={segment.name}",
         ]
         servers.start(command, **dict(self.ENVIRONMENT))
-        servers.wait(lambda: connects(self._web), "lmcache server")
+        servers.wait(lambda: connects(web), "lmcache server")
         with segment.open("r+b") as pool:  # It has its memory, as after its first minutes.
             pool.writelines(bytes(MIB) for _ in range(memory_bytes // MIB))
 
@@ -188,39 +153,34 @@ class LMCache:
         options = {
             "lmcache.mp.host": "tcp://127.0.0.1",
             "lmcache.mp.port": self._port,
-            "lmcache.mp.heartbeat_interval": 2.0,
-            "lmcache.mp.mq_timeout": 10.0,
         }
         stand_ins = ("make_llvmlite_plain",)
         return Connection("LMCacheMPConnector", options, dict(self.ENVIRONMENT), stand_ins)
 
-    def kill(self) -> None:
-        self._servers.kill(0)
-
-    def restart(self, number: int) -> None:
-        if number == 0:
-            self._servers.restart(0, self._web)
-
 
 class Mooncake:
-    """A master, and a process that holds the memory, as in vLLM's mode ``standalone-store``.
+    """A master, and memory inside each engine, which is the default of vLLM's connector.
 
-    Mooncake has no setting that keeps its transfer ports on loopback.
+    With ``standalone``, a storage process holds the memory, and engines reach it by TCP. Mooncake
+    has no setting that keeps its transfer ports on loopback.
     """
 
-    def __init__(self, stack: ExitStack, folder: Path, memory_bytes: int) -> None:
+    def __init__(
+        self, stack: ExitStack, folder: Path, memory_bytes: int, standalone: bool = False
+    ) -> None:
         _need("mooncake")
-        servers = self._servers = stack.enter_context(Servers(folder))
+        servers = stack.enter_context(Servers(folder))
         self._environment = mooncake_environment(sys.executable)
-        started = start_mooncake(servers, sys.executable, memory_bytes, self._environment)
-        self._ports = started.master_port, started.storage_port
+        master = start_mooncake_master(servers, sys.executable, self._environment)
+        if standalone:
+            start_mooncake_storage(servers, sys.executable, self._environment, master, memory_bytes)
         settings = {
-            "mode": "standalone-store",
-            "global_segment_size": 0,
+            "mode": "standalone-store" if standalone else "embedded",
+            "global_segment_size": 0 if standalone else memory_bytes,
             "local_buffer_size": "128MB",
             "protocol": "tcp",
             "metadata_server": "P2PHANDSHAKE",
-            "master_server_address": f"127.0.0.1:{started.master_port}",
+            "master_server_address": f"127.0.0.1:{master}",
         }
         self._settings = folder / "mooncake.json"
         self._settings.write_text(json.dumps(settings))
@@ -230,13 +190,6 @@ class Mooncake:
         environment = self._environment | {"MOONCAKE_CONFIG_PATH": str(self._settings)}
         stand_ins = ("stand_in_for_cuda_events",)
         return Connection("MooncakeStoreConnector", options, environment, stand_ins)
-
-    def kill(self) -> None:
-        self._servers.kill(0)
-
-    def restart(self, number: int) -> None:
-        if number < len(self._ports):
-            self._servers.restart(number, self._ports[number])
 
 
 def _need(module: str) -> None:
@@ -252,18 +205,15 @@ ARMS: Arms = {
     "lmcache": LMCache,
     "mooncake": Mooncake,
     "p2pkv-tcp": partial(P2PKV, path="tcp"),
-    "p2pkv-2": partial(P2PKV, copies=2),
+    "mooncake-tcp": partial(Mooncake, standalone=True),
     "offloading": Offloading,
 }
 ARMS_IN_TIGHT_MEMORY: Arms = {
     BASELINE: NoStore,
-    "p2pkv": partial(P2PKV, nodes=1),
-    "p2pkv-prompts": partial(P2PKV, nodes=1, save_generated=False),
+    "p2pkv": P2PKV,
+    "p2pkv-prompts": partial(P2PKV, save_generated=False),
     "offloading": Offloading,
-    "lmcache": partial(LMCache, block_tokens=workloads.BLOCK_TOKENS, eviction=()),
+    "lmcache": partial(LMCache, block_tokens=workloads.BLOCK_TOKENS),
     "mooncake": Mooncake,
 }
-"""In that round, each store saves and evicts as it does by default."""
-USUAL_ARMS = (BASELINE, "p2pkv", "lmcache", "mooncake", "p2pkv-2")
-ARMS_FOR_FAILURES = ("p2pkv-2",)
-"""Unless ``--arms`` names them, these take part only in the rounds that disturb the stores."""
+USUAL_ARMS = (BASELINE, "p2pkv", "lmcache", "mooncake")

@@ -86,8 +86,6 @@ class Conversations:
         self._seed, self._tokenize = seed, tokenize
         self._open: list[Iterator[Prompt]] = []
         self._sent: list[Prompt] = []
-        self.last_turns: list[Request] = []
-        """The latest turn of each conversation, which begins with all its earlier ones."""
 
     @property
     def begun(self) -> bool:
@@ -102,9 +100,7 @@ class Conversations:
     def go_on(self, turns: int) -> list[Request]:
         """Returns so many turns of each conversation. All others have a turn between two of the
         same, so an engine's own cache has lost it by then."""
-        requests = [self._request(next(talk)) for _ in range(turns) for talk in self._open]
-        self.last_turns = requests[-len(self._open) :]
-        return requests
+        return [self._request(next(talk)) for _ in range(turns) for talk in self._open]
 
     def random(self, tokens: int) -> Prompt:
         """Returns a new prompt of random tokens."""

@@ -4,7 +4,7 @@ slows all of them alike."""
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
@@ -17,7 +17,7 @@ from compare.processes import StoreFailed
 from p2pkv.errors import P2PKVError
 
 from . import first_token, report
-from .arms import ARMS, Arms, Store
+from .arms import ARMS, Arms
 from .conversations import BLOCK_TOKENS, Conversations, Prompt, Request, Tokenize, conversation
 from .floors import Floors
 from .models import Model
@@ -30,7 +30,6 @@ from .rounds import (
     ROUNDS,
     Scale,
     Step,
-    arms_in,
     sittings,
 )
 from .serving import Engine
@@ -40,16 +39,10 @@ ROOM = 3
 """Each store has the memory for this many copies of all prompts."""
 TIMEOUT_S = 300.0
 """A request that takes longer has failed."""
-DISTURBED_TIMEOUT_MIN_S = 15.0
-DISTURBED_TIMEOUT_PROMPTS = 4
-"""While a store is disturbed, a request has only the time of computing so many whole prompts, and
-at least the time above. An engine that is stuck would otherwise take most of the run."""
 
 
-class Arm(NamedTuple):
-    store: Store
-    engines: dict[str, Engine]
-    """One engine may have both roles."""
+Arm = dict[str, Engine]
+"""The engines of an arm, by role. One engine may have both roles."""
 
 
 class Contest(NamedTuple):
@@ -61,32 +54,16 @@ class Contest(NamedTuple):
     say: Say
     known_arms: Arms = ARMS
 
-    def run(
-        self,
-        arms: Sequence[str],
-        rounds: Sequence[str],
-        folder: Path,
-        for_failures: Collection[str] = (),
-    ) -> Iterator[Row]:
-        """The arms in ``for_failures`` take part only in the rounds that disturb the stores."""
+    def run(self, arms: Sequence[str], rounds: Sequence[str], folder: Path) -> Iterator[Row]:
         for sitting in sittings(rounds):
             is_large = ROUNDS[sitting[0]].is_large
-            # A round that disturbs is the last of its sitting, so no earlier one has more arms.
-            needed = arms_in(sitting[-1], arms, for_failures)
-            with self._started(needed, folder / sitting[0], is_large) as (running, reasons):
+            with self._started(arms, folder / sitting[0], is_large) as (running, reasons):
                 self._play(self._warm_up(), running)
                 talks = Conversations(self.seed, self.tokenize)
                 for name in sitting:
                     self.say(f"round {name}")
-                    names = arms_in(name, arms, for_failures)
-                    playing = {arm: running[arm] for arm in names if arm in running}
-                    joining = {arm: playing[arm] for arm in for_failures if arm in playing}
-                    # Their stores get what the others have saved in the rounds before.
-                    self._play([Step(FILLER, talks.last_turns, measured=False)], joining)
-                    yield from self._round(name, talks, playing)
-                    for arm in names:
-                        if arm in reasons:
-                            yield report.absent(arm, name, reasons[arm])
+                    yield from self._round(name, talks, running)
+                    yield from (report.absent(arm, name, why) for arm, why in reasons.items())
 
     def first_token(self, arms: Sequence[str], folder: Path, pairs_max: int) -> list[Row]:
         """Sends new prompts to all arms, until the delay by each store is known well enough.
@@ -104,7 +81,7 @@ class Contest(NamedTuple):
             def ask_all() -> dict[str, Answer]:
                 prompt = talks.random(first_token.PROMPT_TOKENS)
                 order = chance.sample(list(running), len(running))
-                return {arm: running[arm].engines[FILLER].ask(prompt, TIMEOUT_S) for arm in order}
+                return {arm: running[arm][FILLER].ask(prompt, TIMEOUT_S) for arm in order}
 
             for _ in range(first_token.WARM_UP_PROMPTS):
                 ask_all()
@@ -157,14 +134,14 @@ class Contest(NamedTuple):
                 with or_left_out(name):
                     stores[name] = self.known_arms[name](stacks[name], folder / name, memory_bytes)
             for name, store in stores.items():
-                arms[name] = Arm(store, {})
+                arms[name] = {}
                 for role in (FILLER, READER)[: 1 if name == BASELINE else self.scale.engines]:
                     engine = Engine(model, store.connection(), folder / name / role)
-                    arms[name].engines[role] = stacks[name].enter_context(closing(engine))
-                arms[name].engines.setdefault(READER, engine)
+                    arms[name][role] = stacks[name].enter_context(closing(engine))
+                arms[name].setdefault(READER, engine)
             for name in stores:
                 with or_left_out(name):
-                    for engine in arms[name].engines.values():
+                    for engine in arms[name].values():
                         engine.wait_until_up()
             yield arms, reasons
 
@@ -208,12 +185,9 @@ class Contest(NamedTuple):
         return answers
 
     def _send(self, step: Step, name: str, arm: Arm) -> list[Answer]:
-        disturb, answers = step.disturb and partial(step.disturb, arm.store), []
-        engine, prompt_s = arm.engines[step.engine], arm.engines[FILLER].slowest_s
-        short_s = max(DISTURBED_TIMEOUT_MIN_S, DISTURBED_TIMEOUT_PROMPTS * prompt_s)
+        answers = []
         for prompt, _ in step.requests:
-            timeout_s = short_s if disturb else TIMEOUT_S
-            answers.append(engine.ask(prompt, timeout_s, None if answers else disturb))
+            answers.append(arm[step.engine].ask(prompt, TIMEOUT_S))
             self.say(f"{name}, {step.engine}: {_described(prompt, answers[-1])}")
         return answers
 

@@ -15,9 +15,7 @@ import threading
 import time
 import urllib.request
 import warnings
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, redirect_stdout, suppress
+from contextlib import ExitStack, redirect_stdout, suppress
 from pathlib import Path
 
 from compare.processes import BENCHMARKS, StoreFailed, free_port
@@ -81,8 +79,6 @@ class Engine:
         folder.mkdir()
         self._answer_tokens = model.answer_tokens
         cache_tokens = model.cache_tokens if connection.connector else model.baseline_cache_tokens
-        self.slowest_s = 0.0
-        """The longest that a request has taken until its last token."""
         port = free_port()
         self._url, self._log = f"http://127.0.0.1:{port}", folder / "vllm.log"
         self._deadline = time.monotonic() + START_TIMEOUT_S
@@ -132,20 +128,16 @@ class Engine:
             os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
 
-    def ask(
-        self, prompt: Prompt, timeout_s: float, when_accepted: Callable[[], None] | None = None
-    ) -> Answer:
+    def ask(self, prompt: Prompt, timeout_s: float) -> Answer:
         logged = self._log.stat().st_size
         try:
             before = self._cached_tokens()
-            with self._calling(when_accepted, logged):
-                result = asyncio.run(asyncio.wait_for(self._bench(prompt), timeout_s))
+            result = asyncio.run(asyncio.wait_for(self._bench(prompt), timeout_s))
             cached = self._cached_tokens() - before
         except OSError:  # The engine is dead or stuck: TimeoutError is an OSError too.
             return Answer(None)
         if result["failed"] or result["output_lens"] != [self._answer_tokens]:
             return Answer(None)
-        self.slowest_s = max(self.slowest_s, result["latencies"][0])
         # vLLM counts a hit before it is loaded, and tells of a failed load only in its log.
         lost = sum(map(int, re.findall(r"\((\d+) tokens affected\)", self._log_since(logged))))
         return Answer(
@@ -161,27 +153,6 @@ class Engine:
         logging.getLogger("asyncio").setLevel(logging.CRITICAL)
         with _quiet:
             return await bench_serve(self._url, MODEL, [(prompt, self._answer_tokens)])
-
-    @contextmanager
-    def _calling(self, call: Callable[[], None] | None, logged: int) -> Iterator[None]:
-        """Makes the call as soon as the log shows a new request, and at the end at the latest."""
-        if call is None:
-            yield
-            return
-        ended = threading.Event()
-
-        def watch() -> None:
-            while "POST /v1/completions" not in self._log_since(logged) and not ended.wait(0.001):
-                pass
-            call()
-
-        with ThreadPoolExecutor(1) as thread:
-            called = thread.submit(watch)
-            try:
-                yield
-            finally:
-                ended.set()
-                called.result()
 
     def _cached_tokens(self) -> int:
         with DIRECTLY.open(f"{self._url}/metrics", timeout=METRICS_TIMEOUT_S) as response:
