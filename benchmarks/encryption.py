@@ -3,7 +3,7 @@
     python benchmarks/encryption.py [--seconds 0.5] [--rounds 5]
 
 Both nodes and ``openssl speed`` take turns. Prints the median and the range of the rounds. Rates
-are in GB/s, of elapsed time and of the processor time of the busier end. That is the rate with a
+are in GB/s, of elapsed time and of the CPU time of the busier end. That is the rate with a
 free core for each end, which a loaded machine cannot show in elapsed time.
 """
 
@@ -30,14 +30,14 @@ COUNT, SIZE = 32, 1 << 20
 
 
 def openssl_speed() -> float:
-    """Returns the rate of one core for AES-128-GCM in records of 16 KiB, in processor time."""
+    """Returns the rate of one core for AES-128-GCM in records of 16 KiB, in CPU time."""
     command = "openssl speed -mr -seconds 1 -bytes 16384 -evp aes-128-gcm"
     said = subprocess.run(command.split(), capture_output=True, text=True, check=True).stdout
     return float(said.rpartition(":")[2]) / 1e9
 
 
 def rates(job: Callable[[], object], node: psutil.Process, seconds: float) -> tuple[float, float]:
-    """Returns the rates in elapsed time, and in the processor time of the busier end."""
+    """Returns the rates in elapsed time, and in the CPU time of the busier end."""
 
     def times() -> tuple[float, float, float]:
         return time.perf_counter(), time.process_time(), sum(node.cpu_times()[:2])

@@ -2,9 +2,9 @@
 
     python benchmarks/gpu_answers.py [--running 256] [--tokens 512] [--against COMMIT] [--json]
 
-The connector's scheduler and one of Llama 3 70B's eight ranks save answers from the stand-in for a
+The connector's scheduler and one of Llama 3 70B's eight ranks save answers from a mock
 GPU to a real, full node. The requests begin one after the other, and end as by a stop token. The
-figures are microseconds for a token, without the stand-in's own time and the check for NaNs. With
+figures are microseconds for a token, without the mock's own time and the check for NaNs. With
 ``--against``, that commit runs by turns with this one. Each ratio has its median and its range.
 """
 

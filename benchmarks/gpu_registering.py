@@ -2,8 +2,8 @@
 
     python benchmarks/gpu_registering.py [--gib 512] [--gpus 8] [--json]
 
-One rank's registrar works through a node's memory on the stand-in for a GPU, on a clock that only
-the stand-in's costs and the registrar's rests advance. The memory has no pages. All ranks of the
+One rank's registrar works through a node's memory on a mock GPU, on a clock that only
+the mock's costs and the registrar's rests advance. The memory has no pages. All ranks of the
 host do the same, and are taken to share one lock of the driver. In the row ``idle`` no engine
 computes, and in the row ``computing`` another engine of the host does so all the time.
 

@@ -3,7 +3,7 @@
     python benchmarks/long_prompt.py [--parts scheduler links relay] [--against COMMIT]
 
 scheduler: A hit of 6,250 blocks in 8 shards, which are 100,000 tokens under vLLM's defaults. Prints
-the processor time of the scheduler's thread and of its process, and the time until the load is
+the CPU time of the scheduler's thread and of its process, and the time until the load is
 planned; then the same for an engine that has all but the last 100 blocks itself.
 
 links: One rank loads a prefix from four nodes in network namespaces, each behind a limited link.

@@ -19,6 +19,7 @@ import advice  # noqa: E402
 import disk_budget  # noqa: E402
 import disk_endurance  # noqa: E402
 import lost_node  # noqa: E402
+import readme_picture  # noqa: E402
 import replay  # noqa: E402
 import restart  # noqa: E402
 import run_all  # noqa: E402
@@ -315,6 +316,14 @@ def test_memory_may_vary_by_two_megabytes_and_not_more() -> None:
 
 
 # -- plots
+
+
+def test_the_readme_and_its_picture_have_the_ratios_of_the_results() -> None:
+    rows = readme_picture.comparisons(readme_picture.RESULTS.read_text())
+    drawn = readme_picture.PICTURE.read_text()
+    assert drawn == readme_picture.draw(rows), "run benchmarks/readme_picture.py"
+    quoted = re.findall(r"\*\*(\d\.\d+)\*\*", (BENCHMARKS.parent / "README.md").read_text())
+    assert list(map(float, quoted)) == [row.ratio for row in rows]
 
 
 @pytest.mark.processes

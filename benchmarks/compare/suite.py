@@ -289,7 +289,7 @@ def crowds(
     """Several client processes at once: what they get together, and the slowest of them.
 
     All begin together. ``slowest``: the calls of the slowest over the mean of all, 1 is perfectly
-    fair. ``server_us_per_call``: processor time that the store's servers took for a call.
+    fair. ``server_us_per_call``: CPU time that the store's servers took for a call.
     """
     taken: dict[tuple[str, int, str], list[Row]] = {}
     with contextlib.ExitStack() as stack:

@@ -164,7 +164,7 @@ class Hosts:
     # -- waiting
 
     def wait(self, condition: Callable[[], bool], what: str) -> None:
-        """Polls slowly, since a look at all buckets takes the processor from the engines."""
+        """Polls slowly, since a look at all buckets takes the CPU from the engines."""
         deadline = time.monotonic() + WAIT_MAX_S
         while time.monotonic() < deadline:
             if ended := [host for host in self.up if not self.node(host).running]:
