@@ -34,6 +34,7 @@ from traces import Request, read_or_exit, read_whole_blocks
 
 from p2pkv import Client, ring
 from p2pkv.config import parse_size
+from p2pkv.disk.folders import shape_for
 from p2pkv.errors import P2PKVError
 from p2pkv.host import SHM_DIRECTORY
 from p2pkv.testing import selfdescribing
@@ -50,8 +51,12 @@ FILL_TIMES = 1.2
 """Before anything is measured, the trace puts so many times as many blocks as fit."""
 KEPT_MIN, EXTRA_START_S = 0.99, 1.0
 """The targets: the share of the values that stay, and what a restart may add to an empty start."""
-RESENT_MAX = 0.01
-"""Full copies evict apart, so this share of the values may be sent although it is not new."""
+UNPAIRED_SHARE = 0.02
+"""Full nodes evict at their own pace, so about this share of the values has one of its two copies.
+A returning node is sent those that it lacks, and drops those that the primary lacks."""
+RECOMPUTED_SHARE = 0.01
+"""If the cluster has not waited for a node, the trace puts some of its blocks again elsewhere. The
+node is sent these, and they push about this share of the others off its full disk."""
 PROBE_KEYS, PROBE_PAUSE_S = 64, 0.01
 SETTLE_TIMEOUT_S, SETTLE_PAUSE_S = 600.0, 0.7
 CLEAN_AFTER_S = 35.0
@@ -71,6 +76,16 @@ class Setup(NamedTuple):
     def blocks(self) -> int:
         """The cluster holds about so many distinct blocks."""
         return self.nodes * self.node_bytes // self.copies // self.block_bytes
+
+    @property
+    def unpaired_share(self) -> float:
+        return UNPAIRED_SHARE if self.copies > 1 else 0
+
+    @property
+    def kept_min(self) -> float:
+        """The target for ``kept``. A stop ends the open segment, so a full disk drops one early."""
+        segment = 1 / shape_for(self.node_bytes, devices=1, buckets=1).segments if self.disk else 0
+        return min(KEPT_MIN, 1 - self.unpaired_share) - segment
 
 
 class Replay:
@@ -289,6 +304,11 @@ def restart_one(replay: Replay, node: NodeProcess) -> tuple[int, int]:
     return copied_bytes() - copied, written
 
 
+def meets_targets(row: Row, setup: Setup) -> bool:
+    sent_max = row["written_bytes"] + setup.unpaired_share * row["held_bytes"]
+    return row["kept"] >= setup.kept_min and row["sent_bytes"] <= sent_max and not row["failed"]
+
+
 def rolling(options: Options) -> Iterator[Row]:
     for copies, disks in product(options.copies, options.disks):
         setup = (
@@ -311,9 +331,7 @@ def rolling(options: Options) -> Iterator[Row]:
                 rows.append(row | outcome(replay, replay.before))
                 runs.append((replay.played, bool))
         for row in map(against_control, rows, control_shares(setup, options, runs)):
-            frugal = row["sent_bytes"] <= row["written_bytes"] + RESENT_MAX * row["held_bytes"]
-            met = row["kept"] >= KEPT_MIN and frugal and not row["failed"]
-            yield row | {"met": met if row["on_stop"] == "keep" else None}
+            yield row | {"met": meets_targets(row, setup) if row["on_stop"] == "keep" else None}
 
 
 # -- the time of one restart
@@ -399,7 +417,8 @@ def away(options: Options) -> Iterator[Row]:
             row = {"row": "away", "absence": absence, "away_s": options.away_s, "seconds": seconds}
             row |= outcome(replay, [*filter(counts, replay.before)])
         row = against_control(row, *control_shares(setup, options, [(replay.played, counts)]))
-        yield row | {"met": row["kept"] >= KEPT_MIN}
+        recomputed = 0 if absence == "waited" else RECOMPUTED_SHARE
+        yield row | {"met": row["kept"] >= setup.kept_min - recomputed}
 
 
 ROWS = {"rolling": rolling, "start": start, "away": away}

@@ -209,6 +209,19 @@ def test_a_bad_trace_is_a_usage_error(script, tmp_path: Path, capsys) -> None:
 # -- tables and targets
 
 
+def test_only_a_second_copy_or_a_disk_lets_a_restart_cost_more() -> None:
+    def met(copies: int, disk: bool, **measured: float) -> bool:
+        ideal = {"kept": 1, "sent_bytes": 0, "written_bytes": 19, "held_bytes": 3200, "failed": 0}
+        return restart.meets_targets(ideal | measured, restart.Setup(3, copies, disk, 4 << 30, KIB))
+
+    assert met(2, False, sent_bytes=62, kept=0.985)
+    assert met(1, True, kept=0.98)
+    assert not met(1, False, sent_bytes=62)
+    assert not met(1, False, kept=0.985)
+    assert not met(2, False, sent_bytes=100)
+    assert not met(1, True, kept=0.97)
+
+
 def test_a_table_compares_the_best_path_with_the_best_peer() -> None:
     rows = [
         row("p2pkv-auto"),
