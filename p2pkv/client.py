@@ -241,9 +241,9 @@ class BaseClient:
         """Return for each key whether its value would now go straight between its node's memory and
         the registered memory of a GPU. No node is asked.
 
-        Other values go through page-locked memory, so a caller that can stage them faster may do
+        Other values go through pinned memory, so a caller that can stage them faster may do
         that itself. The answer is False until a call has connected to the key's node. It is only
-        advice: a call delivers the same bytes on either way.
+        advice: a call delivers the same bytes on either path.
         """
         return reaches_directly(self._ops, self._ops.stored_keys(keys))
 

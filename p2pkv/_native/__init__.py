@@ -136,7 +136,7 @@ def copy(
 def checksums(batch: Batch, sizes: Sequence[int], *, portable: bool = False) -> list[int]:
     """XXH3 (64 bits) of each of the values, of these sizes, that the pieces hold in a row.
 
-    The pieces may be cut in any way. ``portable`` does without the processor's vector instructions.
+    The pieces may be cut in any way. ``portable`` does without the CPU's vector instructions.
     Raises InvalidArgument if the sizes are not all that the pieces hold.
     """
     pieces = _sources(batch)

@@ -69,7 +69,7 @@ def compiler() -> list[str]:
     """Returns the system's compiler, or else Zig's from PyPI. Exits if there is neither."""
     command = system_compiler()
     if command is None and importlib.util.find_spec("ziglang"):
-        # Zig would otherwise target this processor, but a wheel must run on others too.
+        # Zig would otherwise target this CPU, but a wheel must run on others too.
         command = [sys.executable, "-m", "ziglang", "cc", "-mcpu=baseline"]
     if not command or not shutil.which(command[0]):
         raise SystemExit(NO_COMPILER)

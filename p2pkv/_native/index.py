@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from typing_extensions import Buffer
 
 STREAMING_MIN: Final = 16 << 20
-"""Batches of this size or more are copied around the processor's caches. Smaller ones are faster
+"""Batches of this size or more are copied around the CPU's caches. Smaller ones are faster
 through the caches, which still have their targets from the previous call. From 2 to 8 MiB that
 gains up to a tenth."""
 

@@ -139,7 +139,7 @@ def _gpu() -> DoctorCheck:
         return DoctorCheck("gpu", "ok", "no NVIDIA driver here")
     except DeviceError as e:
         remedy = (
-            "tensors of GPUs are copied through page-locked memory instead of straight from and to "
+            "tensors of GPUs are copied through pinned memory instead of straight from and to "
             f"the memory of nodes on this host: let CUDA register memory of {SHM_DIRECTORY} "
             "(docs/python.md)"
         )

@@ -6,7 +6,7 @@ code, is reported on the server's standard output. The server ends after its inp
 node have.
 
 For each list the server forks a few session leaders, and these fork the nodes, because Linux shares
-out the processors by session (autogroup in sched(7)). With a session for each of many nodes, etcd
+out CPU time by session (autogroup in sched(7)). With a session for each of many nodes, etcd
 would get too little time to answer them. With one session for all, a single busy program would take
 as much as all nodes together. The kernel kills each of these processes when its parent dies.
 """

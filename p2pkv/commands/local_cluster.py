@@ -35,7 +35,7 @@ STOP_TIMEOUT_S = 10.0
 DISK_STOP_TIMEOUT_S = 60.0
 """Nodes with disks get this long to stop, because they first write what is only in memory."""
 POLL_S, POLL_PER_NODE_S = 0.2, 0.025
-"""The pause between two reads of all records. It is longer where many nodes need the processors."""
+"""The pause between two reads of all records. It is longer where many nodes need CPU time."""
 _LOG_TAIL_BYTES = 2000
 _LOGIN = ("etcd.user", "etcd.password", "etcd.ca_file", "etcd.cert_file", "etcd.key_file")
 

@@ -13,7 +13,7 @@ from p2pkv.commands.parameters import with_connection
 from p2pkv.config import BY_DEFAULT, JOINED, RUNS_HERE, ClientConfig, config_sources
 
 SHIM = Path(__file__).parent.parent / "adapters" / "shim"
-"""This directory holds the stand-in package ``mooncake``."""
+"""This directory holds the shim package ``mooncake``."""
 
 
 @with_connection

@@ -16,7 +16,7 @@ from p2pkv.protocol.requests import Exchange, Operation, Request
 from p2pkv.protocol.wire import Empty, Kind, Welcome
 from p2pkv.transport.shared_memory import is_on_this_host, mapped, why_not_mapped
 
-NO_INDEX = "every read asks the node, and tensors of GPUs go through page-locked memory"
+NO_INDEX = "every read asks the node, and tensors of GPUs go through pinned memory"
 
 
 def shared_memory_checks(config: ClientConfig, welcomes: Sequence[Welcome]) -> list[DoctorCheck]:

@@ -2,7 +2,7 @@
 
 What one TCP connection carries is limited by one core at either end, which may be less than the
 network takes. Where the caller gives the buffers, the bytes of a batch are known before it is asked
-for; it is cut into parts of about as many bytes, and each goes its own way: a thread, a channel, a
+for; it is cut into parts of about as many bytes, and each has its own path: a thread, a channel, a
 connection to each owner.
 """
 

@@ -1,7 +1,7 @@
 """A client's view of one node: it chooses the path for requests, and gives broken paths up.
 
 A session begins over the control link, which also serves as long as there is no data connection,
-or where none can be had. That is made once the node has welcomed us, with the best way for values
+or where none can be had. That is made once the node has welcomed us, with the best path for values
 that both sides have: shared memory, UCX, or the connection itself (``paths.choose``).
 """
 

@@ -106,7 +106,7 @@ class Operations:
         self.any_copy = config.read == "any"
         self._reading = READING.get(config.checksums, Checksums.NONE)
         self.verifies_all = self._reading == Checksums.ALL
-        """True if the processor has to compare each value that is read with its checksum."""
+        """True if the CPU has to compare each value that is read with its checksum."""
         self._writing = config.checksums in WRITING
         self._timeout_ns = nanoseconds("timeout_s", config.timeout_s)
         self._timeout_chosen = "timeout_s" in config_sources.origins(config)
@@ -173,7 +173,7 @@ class Operations:
     def routes(self, keys: list[bytes]) -> list[Any]:
         """Returns the RDMA route to each key's owner if that is up, and otherwise None.
 
-        All results are None if the processor has to compute the checksums of what travels.
+        All results are None if the CPU has to compute the checksums of what travels.
         """
         if self._writing or not self.router.routes:
             return [None] * len(keys)

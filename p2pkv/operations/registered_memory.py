@@ -4,7 +4,7 @@ Engines hand out pointers into pools of their own. A pool is registered once; af
 ``(address, length)`` inside of it stands for a buffer, and one outside of every pool is refused:
 a stray pointer is an error, not a crash.
 
-Pools on GPUs are kept apart from the others, and have no views: the processor cannot touch them.
+Pools on GPUs are kept apart from the others, and have no views: the CPU cannot touch them.
 """
 
 from __future__ import annotations

@@ -227,5 +227,5 @@ class Frontend:
 
 
 def _for_sockets(welcome: wire.Welcome) -> wire.Welcome:
-    """Returns a WELCOME without the ways into the node's memory, and with only its TCP port."""
+    """Returns a WELCOME without the paths into the node's memory, and with only its TCP port."""
     return msgspec.structs.replace(welcome, data=welcome.data[:1], arena=None, index=None, ucx=0)

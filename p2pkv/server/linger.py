@@ -19,7 +19,7 @@ in pairs, like a view and its release, would keep the loop spinning after each p
 SPIN_RETRY = 64
 CLIENTS_SEEN = 8
 """The loop sleeps at once where these last requests came from more clients than half of the
-processors: they need them."""
+CPUs: they need them."""
 
 
 class Linger:
@@ -29,7 +29,7 @@ class Linger:
     Only while that pays, and now and then to see if it does. What the request set off is done
     before, as writes leave for other copies at the end of a turn. Anything that happens ends it,
     where the loop tells on which descriptor it waits; else what happens on ``fd``. Not where
-    several clients keep the node busy, and would have to share their processors with it.
+    several clients keep the node busy, and would have to share their CPUs with it.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, fd: int) -> None:

@@ -179,7 +179,7 @@ class Fabric:
                 await asyncio.to_thread(self._region.close)
                 return
             await asyncio.sleep(0.01)
-        log.error("UCX has not let go of this node's memory, which stays page-locked until it does")
+        log.error("UCX has not let go of this node's memory, which stays pinned until it does")
         self.rdma.unregister(self._region)
 
 

@@ -4,7 +4,7 @@
 ``header`` stores its dtype and shape.
 
 ``device_calls`` takes over where memory is on a GPU, as ``device_buffers`` describes it. Values
-move by DMA or GPUDirect RDMA in ``direct_copies``, or else through page-locked host memory in
+move by DMA or GPUDirect RDMA in ``direct_copies``, or else through pinned host memory in
 ``staging``. For a DMA, ``gpu_arena`` registers a node's memory with CUDA, and ``registrar`` has
 that done ahead of use, at a pace that follows the engines in ``host_ranks``. ``local_values`` finds
 and checks thousands of values at once, for an engine that queues their copies itself. ``cuda``

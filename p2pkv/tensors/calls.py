@@ -2,7 +2,7 @@
 
 A tensor is stored as a small header and its elements, packed in the order in which they lie in
 memory (see ``header``, ``layouts``). Host tensors are gathered from where they are and
-scattered to where they shall be; those of GPUs take the way of all memory on GPUs
+scattered to where they shall be; those of GPUs take the path of all memory on GPUs
 (``device_calls``).
 """
 
@@ -342,7 +342,7 @@ class TensorCalls:
     ) -> list[int]:
         """``put_tensor`` of many (a mapping, or pairs). Returns the copies of each, in order.
 
-        Tensors of GPUs that go through page-locked memory go in groups of 32 MiB, and ``timeout``
+        Tensors of GPUs that go through pinned memory go in groups of 32 MiB, and ``timeout``
         is that of each group.
         """
         options = put_options(
@@ -385,7 +385,7 @@ class TensorCalls:
     ) -> list[Any]:
         """``get_tensor`` of many: one of ``outs`` for each key, or all made in the same way.
 
-        Tensors of GPUs that go through page-locked memory come in groups of 32 MiB, and ``timeout``
+        Tensors of GPUs that go through pinned memory come in groups of 32 MiB, and ``timeout``
         is that of each group.
         """
         return all_of(self._get_tensors(keys, outs, device, like, framework, timeout))

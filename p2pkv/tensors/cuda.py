@@ -60,7 +60,7 @@ class GpuDriver(Protocol):
         ...
 
     def pinned(self, size: int, device: int) -> memoryview:
-        """Returns page-locked host memory that all GPUs reach. It is freed with its last view.
+        """Returns pinned host memory that all GPUs reach. It is freed with its last view.
 
         The context of ``device`` allocates it.
         """

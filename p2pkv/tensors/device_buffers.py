@@ -1,7 +1,7 @@
 """Describes the memory of a batch of values that lie on GPUs, wholly or in part.
 
 A batch may have tens of thousands of pieces, so they are kept in arrays and no Python function is
-called for each. The processor never reads or writes the address of a piece that is on a GPU.
+called for each. The CPU never reads or writes the address of a piece that is on a GPU.
 """
 
 from __future__ import annotations
@@ -126,7 +126,7 @@ def start_copies(
     copies: cuda.DeviceCopies,
     cut: Callable[[Runs], Runs] | None = None,
 ) -> None:
-    """Starts the copies of ``DeviceBuffers.runs``, whose bases are addresses in page-locked memory.
+    """Starts the copies of ``DeviceBuffers.runs``, whose bases are addresses in pinned memory.
 
     ``cut`` divides them where that memory's registrations end. Raises DeviceError.
     """

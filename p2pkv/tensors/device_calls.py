@@ -1,7 +1,7 @@
 """The steps of puts and gets whose memory is on GPUs, for both clients.
 
 Values go straight from and to the memory of nodes where they can (``direct_copies``), and otherwise
-through page-locked memory (``staging``). The steps are generators that yield what a method of the
+through pinned memory (``staging``). The steps are generators that yield what a method of the
 client has returned: the blocking client sends that back as it is, and the asyncio client awaits it
 first.
 """

@@ -73,7 +73,7 @@ class DeviceValues:
         return DeviceValues(self._buffers, some, self._by_rdma, self.failures)
 
     def staged(self) -> list[memoryview]:
-        """Returns copies of the values in page-locked memory."""
+        """Returns copies of the values in pinned memory."""
         *starts, size = accumulate(self.sizes, initial=0)
         with self._copying() as copies:
             stage = cuda.driver().pinned(size, self._buffers.device)

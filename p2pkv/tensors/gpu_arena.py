@@ -177,7 +177,7 @@ class GpuArena:
         if not self.refused:
             log.warning(
                 "CUDA does not register more memory of a node on this host (%s): until it does, "
-                "values of GPUs are copied through page-locked memory instead",
+                "values of GPUs are copied through pinned memory instead",
                 reason,
             )
         self._pause_s = min(2 * self._pause_s, RETRY_LAST_S) if self.refused else RETRY_FIRST_S

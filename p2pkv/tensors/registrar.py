@@ -204,7 +204,7 @@ class ArenaRegistrar:
         if size > self._bytes_max and not self._has_told_of_budget:
             self._has_told_of_budget = True
             log.info(
-                "this host's nodes have %d MiB, of which the GPU may reach %d, so the processor "
+                "this host's nodes have %d MiB, of which the GPU may reach %d, so the CPU "
                 "copies the other values: set gpu_registered_bytes_max, or start the engine "
                 "after its node",
                 size >> 20,

@@ -1,4 +1,4 @@
-"""Moves values of GPUs through page-locked host memory, in groups whose steps overlap.
+"""Moves values of GPUs through pinned host memory, in groups whose steps overlap.
 
 While one group is being put, the next is being copied from the GPU; while one is being copied to
 the GPU, the next is being fetched. A group is what fits into a stage, or one value that is larger.
@@ -74,7 +74,7 @@ def prepare_stages(device: int, register: RegisterForRdma | None) -> None:
 
 
 def forget_stages() -> None:
-    """Frees the page-locked memory of the unused stages."""
+    """Frees the pinned memory of the unused stages."""
     _give_back((), kept=0)
 
 
@@ -191,7 +191,7 @@ class Uploads:
 
 
 class Downloads:
-    """Lends page-locked memory to the groups of a get, and waits for their copies to a GPU.
+    """Lends pinned memory to the groups of a get, and waits for their copies to a GPU.
 
     For each of ``groups``: ``begin``, fetch its values into what ``make`` gives, and start their
     copies. Then ``finish``; or ``abandon`` when something went wrong.
@@ -208,7 +208,7 @@ class Downloads:
         self._group = -1
         self._used = 0
         self._refusal: DeviceError | None = None
-        """The error by which ``make`` got no page-locked memory."""
+        """The error by which ``make`` got no pinned memory."""
 
     def begin(self) -> None:
         """Starts the next group, once the copies that last used its stage have arrived."""
@@ -220,7 +220,7 @@ class Downloads:
             self._stages.append(_take_stage(self._device, self._register))
 
     def make(self, size: int) -> memoryview:
-        """Returns page-locked memory for one value."""
+        """Returns pinned memory for one value."""
         stage, at = self._stages[self._group % 2], self._used
         if at + size > len(stage):
             return self._page_locked(size)
@@ -228,7 +228,7 @@ class Downloads:
         return stage[at : at + size]
 
     def _page_locked(self, size: int) -> memoryview:
-        """Returns page-locked memory. If CUDA refuses, the memory is plain, and ``land`` raises.
+        """Returns pinned memory. If CUDA refuses, the memory is plain, and ``land`` raises.
 
         An error in the middle of an answer would be taken for the node's.
         """

@@ -455,7 +455,7 @@ class Cluster:
             for node in self:
                 if node.name in chosen and not node.running:
                     raise AssertionError(f"{node.name} has died\n{node.log()}")
-            # Asking etcd again and again would take the processor from those who start.
+            # Asking etcd again and again would take CPU time from those who start.
             if starting := [n.name for n in self if n.name in chosen and not n.serves]:
                 why[0] = f"{starting} do not serve yet"
                 return False

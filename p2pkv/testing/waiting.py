@@ -28,7 +28,7 @@ def wait_for(
         began = time.thread_time()
         if result := condition():
             return result
-        # Asking etcd or all nodes again and again would take the processor from those awaited.
+        # Asking etcd or all nodes again and again would take CPU time from those awaited.
         cost_s = time.thread_time() - began
         time.sleep(max(next(pauses), min(_COSTLY_POLL_S, 20 * cost_s)))
 

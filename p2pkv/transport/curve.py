@@ -115,7 +115,7 @@ class CurveConnection:
         return name + nonce + sodium.crypto_box_afternm(plain, prefix + nonce, self._shared)
 
     def _open(self, prefix: bytes, nonce: bytes, box: bytes) -> bytes:
-        # Merely rising nonces would let somebody on the way cut frames out of a message.
+        # Merely rising nonces would let somebody on the path cut frames out of a message.
         if int.from_bytes(nonce, "big") != int.from_bytes(self._received, "big") + 1:
             raise ProtocolError("a box out of its turn")
         self._received = nonce

@@ -44,7 +44,7 @@ KEEPALIVE_INTERVAL_S = 2
 KEEPALIVE_PROBES = 3
 UNACKNOWLEDGED_MS = 10_000
 """The kernel gives a connection up when the peer's has acknowledged nothing for so long. On a slow
-way something is acknowledged all the time."""
+path something is acknowledged all the time."""
 CLIENT_UNACKNOWLEDGED_MS = 1_500
 """A client's shorter limit, three lost packets, since it must find the next primary in its call."""
 CLIENT_KEEPALIVE_S = 1

@@ -6,7 +6,7 @@ descriptor to an asyncio loop.
 
 Every socket has bounded queues and a bound on a frame's size, and discards what was not sent when
 it closes. The kernel ends a connection whose peer is silently gone. ZeroMQ's heartbeats are not
-used: they take a large frame on a slow way for silence, and libzmq may end the process by one that
+used: they take a large frame on a slow path for silence, and libzmq may end the process by one that
 finds its connection broken.
 """
 

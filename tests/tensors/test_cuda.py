@@ -52,7 +52,7 @@ def test_what_cuda_refuses_is_raised_in_its_words() -> None:
         "cuMemcpyDtoHAsync_v2: invalid handle": lambda: gpu.gather(0, [(host, device, 8)], foreign),
         "overruns its allocation": lambda: gpu.scatter(0, [(host, device, 9)], 7),
         "another GPU's": lambda: gpu.scatter(1, [(host, device, 8)], 7),
-        "neither page-locked nor registered": lambda: gpu.scatter(0, [(host + 9, device, 8)], 7),
+        "neither pinned nor registered": lambda: gpu.scatter(0, [(host + 9, device, 8)], 7),
         "out of memory": lambda: gpu.register_host(memoryview(mmap.mmap(-1, 8192)), 0),
         "illegal address": lambda: gpu.mark(2, 7),
     }.items():

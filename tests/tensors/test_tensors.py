@@ -1117,7 +1117,7 @@ def test_the_fake_gpu_shows_what_a_program_without_waiting_would_see(gpu: FakeCu
     assert np.frombuffer(target).tolist() == [1, 1, 1]
     with pytest.raises(DeviceError, match="is not on a GPU"):
         gpu.gather(0, [(address_of(target), 1 << 40, 24)], 1)
-    with pytest.raises(DeviceError, match="neither page-locked nor registered"):
+    with pytest.raises(DeviceError, match="neither pinned nor registered"):
         gpu.gather(0, [(address_of(target) + 1, array.address, 24)], 1)
 
 

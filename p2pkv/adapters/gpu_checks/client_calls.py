@@ -1,7 +1,7 @@
 """Checks the client's own calls for the memory of GPUs: their bytes, their order and their speed.
 
-On the way "direct", values go straight between the GPU and the node's memory. On the way "staged",
-they go through page-locked memory and a connection.
+On the path "direct", values go straight between the GPU and the node's memory. On the path
+"staged", they go through pinned memory and a connection.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Checks and times the ways of vLLM's blocks with the connector's own worker, but without vLLM."""
+"""Checks and times the paths of vLLM's blocks with the connector's own worker, but without vLLM."""
 
 from __future__ import annotations
 
@@ -177,7 +177,7 @@ def check_capture(rank: GpuRank) -> None:
 
 
 def check_products(rank: GpuRank) -> None:
-    """Times the mirrored way while matrix products fill the GPU, and what it costs those."""
+    """Times the mirrored path while matrix products fill the GPU, and what it costs those."""
     with _blocks(rank, "mirrored") as blocks:
         limits = dma_rates(rank, blocks.size)
         with _products(rank) as count:

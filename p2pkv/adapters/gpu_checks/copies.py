@@ -1,4 +1,4 @@
-"""Times the driver's own copies between the host and a GPU, which no way can beat."""
+"""Times the driver's own copies between the host and a GPU, which no path can beat."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def _rates(rank: GpuRank, memory: memoryview) -> tuple[float, float]:
 
 
 def dma_rates(rank: GpuRank, size: int) -> tuple[float, float]:
-    """Returns the rates to and from page-locked memory, of which ratios are fractions."""
+    """Returns the rates to and from pinned memory, of which ratios are fractions."""
     return _rates(rank, cuda.driver().pinned(min(size, VALUE_BYTES_MAX), rank.device))
 
 

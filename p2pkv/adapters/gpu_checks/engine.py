@@ -40,7 +40,7 @@ class ModelShape(NamedTuple):
 
 
 SMALL = ModelShape(layers=4, heads=4, kv_heads=2, mlp=512)
-"""One head of a block of 16 tokens then has 32 KiB, which is enough for the mirrored way."""
+"""One head of a block of 16 tokens then has 32 KiB, which is enough for the mirrored path."""
 
 
 class _Answer(NamedTuple):

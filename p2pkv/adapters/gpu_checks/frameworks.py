@@ -77,7 +77,7 @@ class GpuFramework(Protocol):
         """Waits for all streams."""
 
     def plain_memory(self, view: memoryview) -> AbstractContextManager[None]:
-        """Announces copies from and to memory that is not page-locked."""
+        """Announces copies from and to memory that is not pinned."""
         return nullcontext()
 
     def prepare_for_rdma(self, client: Any) -> None:
@@ -259,7 +259,7 @@ class CupyFramework(GpuFramework):
 
 
 def _facts_of_driver() -> dict[str, Any]:
-    """Returns what decides the ways of the first GPU. Raises ConfigError without a driver."""
+    """Returns what decides the paths of the first GPU. Raises ConfigError without a driver."""
     cuda.driver()
     driver, value = ctypes.CDLL("libcuda.so.1"), ctypes.c_int()
     facts: dict[str, Any] = {"has_batches": hasattr(driver, "cuMemcpyBatchAsync")}

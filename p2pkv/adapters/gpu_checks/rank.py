@@ -26,7 +26,7 @@ T = TypeVar("T")
 TIMES = 5
 TIMEOUT_S = 60.0
 PATIENCE_S = 20.0
-"""A check waits this long for a way that should open by itself."""
+"""A check waits this long for a path that should open by itself."""
 
 
 class GpuRank:
@@ -85,7 +85,7 @@ class GpuRank:
         return size / statistics.median(seconds) / 1e9
 
     def config(self, way: str) -> ClientConfig:
-        """Returns the settings of a client. For the way "staged", it maps no node's memory."""
+        """Returns the settings of a client. For the path "staged", it maps no node's memory."""
         if self.setup.connection:
             return replace(client_config(self.setup.connection), path="ucx", timeout_s=TIMEOUT_S)
         return ClientConfig(

@@ -131,7 +131,7 @@ def settings_of(
 
 def further_weights(arguments: Mapping[str, Any], settings: Mapping[str, str]) -> list[Path]:
     """Returns the folders with weights that the counted arguments name, such as those of experts
-    that run on the processor. The settings have only a sample of them."""
+    that run on the CPU. The settings have only a sample of them."""
     folders = []
     for _, path in sorted(_named_paths(arguments, settings).items()):
         with suppress(OSError, ValueError, checkpoints.UnknownWeights):

@@ -1,7 +1,7 @@
 """Joins the figures of all GPUs into rows, and marks those that miss their goals. Pure.
 
 A row has its ``check``, the ``bytes`` of one transfer, and figures. Rates are in GB/s for each GPU.
-A ratio compares a rate with one DMA of page-locked memory, which all GPUs make at once too.
+A ratio compares a rate with one DMA of pinned memory, which all GPUs make at once too.
 """
 
 from __future__ import annotations

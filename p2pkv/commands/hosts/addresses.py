@@ -102,7 +102,7 @@ def toward_etcd(endpoints: Sequence[str]) -> str:
 
 
 def reach_etcd(endpoints: Sequence[str]) -> str:
-    """Returns this host's address on the way to the first member that answers. Raises Failure."""
+    """Returns this host's address on the path to the first member that answers. Raises Failure."""
     for endpoint in endpoints[:-1]:
         try:
             return reach(endpoint, "etcd")
@@ -112,7 +112,7 @@ def reach_etcd(endpoints: Sequence[str]) -> str:
 
 
 def reach(url: str, owner: str) -> str:
-    """Connects to a port of ``owner``, and returns this host's address on the way to it.
+    """Connects to a port of ``owner``, and returns this host's address on the path to it.
 
     Raises Failure.
     """

@@ -105,7 +105,7 @@ class Abilities(Struct, frozen=True, kw_only=True, gc=False):
 
 
 class Welcome(Body, frozen=True):
-    """Answers HELLO with the node's abilities and the ways to reach its data."""
+    """Answers HELLO with the node's abilities and the paths to its data."""
 
     member: Member
     session_ttl_ms: int

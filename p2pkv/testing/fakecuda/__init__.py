@@ -1,4 +1,4 @@
-"""A strict stand-in for NVIDIA's GPUs, which lies below the real ``CudaDriver``.
+"""A strict mock of NVIDIA's GPUs, which lies below the real ``CudaDriver``.
 
 ``library`` has the driver's C functions, and refuses what CUDA would refuse or do by a detour.
 ``streams`` runs their work late, ``memory`` knows what each address is, and ``costs`` adds up what

@@ -38,7 +38,7 @@ class GpuCosts:
     copied_bytes: int = 0
     kernels: int = 0
     registered_bytes: int = 0
-    """All host memory that was page-locked or registered, whether or not it still is."""
+    """All host memory that was pinned or registered, whether or not it still is."""
     holds_s: list[float] = field(default_factory=list)
     """Each call that registers memory or ends that has kept all other calls waiting this long."""
     _threads: dict[Hashable, float] = field(default_factory=lambda: defaultdict(float))

@@ -1,4 +1,4 @@
-"""The real driver's class on the stand-in's library, with arrays for tests."""
+"""The real driver's class on the mock's library, with arrays for tests."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class FakeCuda(CudaDriver):
         return array
 
     def protected(self, data: Any, device: int = 0, stream: int | None = None) -> FakeArray:
-        """Works like ``array``, but at an address at which the processor faults, as on a GPU."""
+        """Works like ``array``, but at an address at which the CPU faults, as on a GPU."""
         array = FakeArray(self, np.asarray(data), stream)
         reserved, address = unreadable(array.nbytes)
         array.shift, array.address = address - array.address, address
@@ -60,7 +60,7 @@ class FakeCuda(CudaDriver):
 
     @property
     def page_locked_bytes(self) -> int:
-        """The page-locked memory that has not been freed."""
+        """The pinned memory that has not been freed."""
         return self.library.page_locked.size
 
     @contextmanager
@@ -125,7 +125,7 @@ def synchronize(arrays: Sequence[FakeArray]) -> None:
 
 
 def register_as_host(client: Any) -> None:
-    """Makes a client register the stand-in's memory for RDMA as what it is: memory of the host."""
+    """Makes a client register the mock's memory for RDMA as what it is: memory of the host."""
     memory = client._ops.memory
     register = memory.rdma_register
     memory.rdma_register = lambda address, length, _, writable: register(

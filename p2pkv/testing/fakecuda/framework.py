@@ -22,7 +22,7 @@ _for_good = ExitStack()
 
 
 class FakeFramework:
-    """Making one makes the stand-in this process's driver for good."""
+    """Making one makes the mock this process's driver for good."""
 
     module = ""
     count = 2
@@ -36,7 +36,7 @@ class FakeFramework:
         self.choose(device)
 
     def facts(self) -> dict[str, Any]:
-        return {"gpu": "a stand-in, whose times mean nothing"}
+        return {"gpu": "a mock, whose times mean nothing"}
 
     def choose(self, device: int) -> None:
         self._fake.thread.device = device
@@ -105,5 +105,5 @@ class FakeFramework:
         return not self._fake.faults
 
     def multiplier(self, device: int) -> Callable[[], None]:
-        """The stand-in has no cores to fill, so its products only take time."""
+        """The mock has no cores to fill, so its products only take time."""
         return lambda: time.sleep(PRODUCTS_S)

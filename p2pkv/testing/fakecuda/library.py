@@ -316,7 +316,7 @@ class FakeLibcuda:
         for host, address, size in zip(hosts, addresses, sizes, strict=True):
             allocation = self._allocation(address, size)
             _require(allocation.device == device, INVALID_VALUE, "the memory is another GPU's")
-            _require(self._reaches(host, size), INVALID_VALUE, "neither page-locked nor registered")
+            _require(self._reaches(host, size), INVALID_VALUE, "neither pinned nor registered")
             real = address - allocation.shift
             moves.append((real, host, size) if up else (host, real, size))
         with self._lock:

@@ -1,4 +1,4 @@
-"""Keeps track of the memory that the stand-in's GPUs have, and of the host's that they reach."""
+"""Keeps track of the memory that the mock's GPUs have, and of the host's that they reach."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def zeros(size: int) -> mmap.mmap:
 
 
 def unreadable(size: int) -> tuple[mmap.mmap, int]:
-    """Returns a mapping at which the processor faults, and its address."""
+    """Returns a mapping at which the CPU faults, and its address."""
     reserved = zeros(size)
     address = address_of(memoryview(reserved))
     if _libc.mprotect(ctypes.c_void_p(address), ctypes.c_size_t(len(reserved)), 0):

@@ -1,6 +1,6 @@
-"""Lets a torch for CPUs use one of the stand-in's GPUs, as far as vLLM's connector needs it.
+"""Lets a torch for CPUs use one of the mock's GPUs, as far as vLLM's connector needs it.
 
-A tensor of that GPU is a real tensor at addresses that the processor cannot touch. torch makes its
+A tensor of that GPU is a real tensor at addresses that the CPU cannot touch. torch makes its
 views as ever. Its copies go through the driver, its kernels are queued on the current stream, and
 any other operator is refused.
 """
@@ -53,7 +53,7 @@ _INDEXED_WRITES = frozenset({"__setitem__", "index_put_"})
 _SMALL_RESULTS = frozenset({"amax", "amin", "__and__", "gt", "lt"})
 """These kernels allocate their results, which torch takes from its pool for small tensors."""
 _TEMPORARIES = frozenset({"add", "contiguous", "mul"})
-"""The results of these may have any size, and the stand-in never frees them."""
+"""The results of these may have any size, and the mock never frees them."""
 GRANULE = 2 << 20
 """vLLM rounds each layer of its extensible cache up to this size."""
 _POOL_BYTES = 2 << 20
@@ -229,7 +229,7 @@ class FakeTorchGpu:
         elif name in _SMALL_RESULTS or name in _TEMPORARIES:
             return self._compute(call, *args)
         else:
-            raise DeviceError(f"the stand-in for a GPU has no operator {name}")
+            raise DeviceError(f"the mock of a GPU has no operator {name}")
         return kwargs.get("out", args[0])
 
     def _compute(self, call: Any, *args: Any) -> Any:

@@ -40,7 +40,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--mutant", default="", choices=["", *MUTANTS, *SWITCHES], help="a mistake to plant"
     )
-    parser.add_argument("--processes", type=int, help="default: one for each processor")
+    parser.add_argument("--processes", type=int, help="default: one for each CPU")
     parser.add_argument("--until-found", action="store_true", help="stop at the first violation")
     parser.add_argument("--trace", action="store_true", help="run --first alone and tell all of it")
     parser.add_argument("--json", action="store_true", help="one line of JSON at the end")

@@ -1,4 +1,4 @@
-"""Many schedules, on all processors."""
+"""Many schedules, on all CPUs."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def _prepare_process() -> None:
 
 
 def new_pool(processes: int | None = None, switches: bool = False) -> Pool:
-    """Processes in which a seed means the same. Default: one for each processor.
+    """Processes in which a seed means the same. Default: one for each CPU.
 
     ``switches``: they load the library with the native mutants, which is built for that.
     """

@@ -1,7 +1,7 @@
 """RDMA through UCX. ``p2pkv.ucx_transfer`` is its public entrance, and this is its map.
 
 A get or a put takes the process's *route* to a node, and hands it pieces of memory. Native code
-moves them, and returns when nothing accesses them any more. The node's processor takes no part.
+moves them, and returns when nothing accesses them any more. The node's CPU takes no part.
 
 This folder::
 

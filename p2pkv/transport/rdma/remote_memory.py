@@ -84,7 +84,7 @@ class RemotePut(SharedPut):
     _arena: RemoteArena
 
     def __init__(self, arena: RemoteArena, request: Request, body: wire.Allocated) -> None:
-        if request.seal is not None:  # Only the processor computes checksums.
+        if request.seal is not None:  # Only the CPU computes checksums.
             request.prepare()
         super().__init__(arena, request, body)
 

@@ -95,7 +95,7 @@ def reason_of(status: int) -> str:
 
 
 class Route:
-    """The way to one node's arena. ``Rdma.route`` makes it, and raises ProtocolError."""
+    """The path to one node's arena. ``Rdma.route`` makes it, and raises ProtocolError."""
 
     def __init__(self, rdma: Rdma, name: str, attached: wire.Attached, may_emulate: bool) -> None:
         self.name = name

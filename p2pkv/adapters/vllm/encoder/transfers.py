@@ -36,7 +36,7 @@ def save(cache: Cache, key: str, output: Any, ttl_s: float | None, tally: Tally)
     try:
         on_host = output.detach().to("cpu", non_blocking=output.is_cuda, copy=True)
         copied = torch.cuda.current_stream().record_event() if output.is_cuda else None
-    except RuntimeError as error:  # The host may be out of page-locked memory.
+    except RuntimeError as error:  # The host may be out of pinned memory.
         drop(str(error))
         return
 

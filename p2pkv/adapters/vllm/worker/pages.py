@@ -1,7 +1,7 @@
 """The engine's cache as pages of bytes, and the host memory through which they go.
 
 A block has a page in the memory of each layer of its group. A value in the store is one shard of
-those pages (see ``shards``), one layer after the other. On the direct way of a CPU, the client
+those pages (see ``shards``), one layer after the other. On the direct path of a CPU, the client
 reads and writes the pages themselves, which a ``PieceTable`` describes to it. Otherwise blocks are
 gathered into rows of a staging buffer, each row with its values side by side, and are scattered
 from there. That takes one kernel for each ``LayerStack``, which has all layers of one page size. On
@@ -107,7 +107,7 @@ class Pages(Protocol):
 class TorchStaging:
     """Rows of ``size`` bytes for blocks, behind an index that tells where each row's pages are.
 
-    The index lies in the same page-locked memory, so one transfer takes it and the rows to a GPU.
+    The index lies in the same pinned memory, so one transfer takes it and the rows to a GPU.
     The host has only the first ``host_size`` bytes of the rows, if that is given.
     """
 
@@ -270,7 +270,7 @@ class TorchPages:
     def wait_for(self, marker: Any) -> None:
         _sleep_until(marker, self.device)
 
-    # -- the direct way
+    # -- the direct path
 
     def extents(self) -> list[Extent]:
         starts = [layer.storage_offset() for layer in self._layers]

@@ -1,4 +1,4 @@
-"""Registers a worker's memory with the client, and decides which way each block takes."""
+"""Registers a worker's memory with the client, and decides which path each block takes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from p2pkv.tensors.registrar import ArenaRegistrar
 log = logs.logger(LOG)
 
 MIRRORED_VALUE_BYTES_MIN = 32 << 10
-"""A DMA of a smaller value is slower than the processor's copy into a staging buffer."""
+"""A DMA of a smaller value is slower than the CPU's copy into a staging buffer."""
 MAPPING_TRIES = 20
 """The start asks this host's nodes at most so often until the client has mapped their memory."""
 MAPPING_PAUSE_S = 0.01
@@ -47,9 +47,9 @@ class RegisteredPages:
         self._ranks = HostRanks() if any(pages.on_gpu for pages in groups) else None
         self._has_told_of_staging = False
         self.tables: dict[int, list[PieceTable]] = {}
-        """The table of each shard, by the number of each group that takes a CPU's direct way."""
+        """The table of each shard, by the number of each group that takes a CPU's direct path."""
         self._mirrored: list[Pages] = []
-        """The groups whose values cross a GPU's bus without the processor."""
+        """The groups whose values cross a GPU's bus without the CPU."""
         small = []
         for number, pages in enumerate(groups):
             if pages.on_gpu:
@@ -132,12 +132,12 @@ class RegisteredPages:
         return self._registrar is not None and pages in self._mirrored
 
     def are_mirrored(self, pages: Pages, keys: Sequence[bytes], *, loads: bool) -> list[bool]:
-        """Returns for each block whether its values go that way now. ``keys`` has all shards."""
+        """Returns for each block whether its values take that path now. ``keys`` has all shards."""
         if (registrar := self._registrar) is None or pages not in self._mirrored:
             return [False] * (len(keys) // pages.shards)
         reached = registrar.reads_directly(keys) if loads else self._client.reaches_directly(keys)
         if not (all(reached) or self._has_told_of_staging):
             self._has_told_of_staging = True
-            log.info("blocks are staged if one of their nodes has no direct way to the GPU yet")
-        # This takes the shards of each block together, without a loop in Python on a load's way.
+            log.info("blocks are staged if one of their nodes has no direct path to the GPU yet")
+        # This takes the shards of each block together, without a loop in Python on a load's path.
         return list(map(all, zip(*[iter(reached)] * pages.shards, strict=True)))

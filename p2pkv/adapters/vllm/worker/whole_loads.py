@@ -31,7 +31,7 @@ class WholeLoad:
         is_reached = values.reached.reshape(-1, pages.shards).all(axis=1)
         self._own = is_reached.nonzero()[0]
         self.others: list[int] = (~is_reached).nonzero()[0].tolist()
-        """The places of the blocks that have to come in another way."""
+        """The places of the blocks that have to take another path."""
         self.loaded = 0
         """So many blocks have arrived unchanged."""
 

@@ -160,7 +160,7 @@ class ConnectorWorker:
         )
 
     def register_memory(self) -> None:
-        """Lets blocks take the direct way, at the start and after ``release_memory``."""
+        """Lets blocks take the direct path, at the start and after ``release_memory``."""
         self.order_loads()  # The engine may still be filling new memory with zeros.
         if self._registers:
             self._registered.register()
