@@ -191,10 +191,10 @@ def two_copies() -> Iterable[Target]:
     round trip leaves short calls only about a third."""
     one, two = "1 copy, 2 nodes", "2 copies, 2 nodes"
     for call, size, keys, wanted in (
-        ("batch_put", 4 * KIB, 128, 0.3),
+        ("batch_put", 4 * KIB, 128, 0.33),
         ("batch_put", 64 * KIB, 32, 0.45),
         ("batch_put", MIB, 32, 0.45),
-        ("put", 64 * KIB, 1, 0.3),
+        ("put", 64 * KIB, 1, 0.33),
         ("put", MIB, 1, 0.4),
     ):
         what = f"two copies, {call} {keys} × {name_of(size)}"
