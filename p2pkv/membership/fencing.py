@@ -440,7 +440,9 @@ class Fencing:
     def note_revision(self, member: Member, revision: Revision) -> None:
         """Notes a member's ``reported_revision``, which may be old or relayed by others."""
         peer = self._peers.get(member.node)
-        if peer is not None and peer.boot == member.boot and self._revision is not None:
+        if peer is None or revision <= peer.revision:
+            return
+        if peer.boot == member.boot and self._revision is not None:
             # A revision that has not arrived here yet is taken for the last one that has, which
             # only makes a reset harder.
             peer.revision = max(peer.revision, min(revision, self._revision))
@@ -552,14 +554,13 @@ class Fencing:
             return  # The node's own contact is recent, so it needs no majority yet.
         if any(not peer.quiet and self._fresh(peer, now) for peer in self._peers.values()):
             return
-        since = min(self._vouched_by(nodes, now) for nodes in (self._base, *self._voters))
+        since = min(self._vouched_by(nodes, now) for nodes in {self._base, *self._voters})
         if since > self._vouched_ns:
             self._vouched_ns, self._vouched_revision = since, self._base_revision
 
     def _vouched_by(self, nodes: Set[NodeId], now: int) -> int:
         """Returns the latest moment for which a majority of ``nodes`` vouches."""
-        others = (self._peers[node] for node in self._peers.keys() & nodes)
-        moments = [peer.echo_ns for peer in others if peer.quiet]
+        moments = [p.echo_ns for node, p in self._peers.items() if p.quiet and node in nodes]
         ages = (now - self._peers[node].contact_at_ns for node in self._relayed())
         if self.me.node in nodes and all(age >= self._recent_ns for age in ages):
             moments.append(now)

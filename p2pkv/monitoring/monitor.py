@@ -111,7 +111,8 @@ class Monitor:
         return record is not None and record.draining
 
     def _is_shut_out(self) -> bool:
-        return self._parts.listeners.gossip.is_shut_out(registered(self._view) - {self._me})
+        gossip = self._parts.listeners.gossip
+        return gossip.has_refusals and gossip.is_shut_out(registered(self._view) - {self._me})
 
     def _stalled(self, now: int) -> int:
         """Returns how many of its buckets this node cannot serve as their primary.

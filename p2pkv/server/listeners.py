@@ -19,6 +19,7 @@ from p2pkv.server.data_connections import DataServer
 from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.sessions import Sessions
+from p2pkv.transport import batched_readers
 from p2pkv.transport.accepting import shortage
 from p2pkv.transport.datagrams import GossipSocket
 from p2pkv.transport.guard import AccessGuard
@@ -74,7 +75,11 @@ class Listeners:
             connections_max=min(4 * config.sessions_max, int(CONTROL_SHARE * files)),
             guard=guard,
         )
-        self.gossip = GossipSocket(self.context, config.limits, token, *gossip, guard=guard)
+        # A probe and its answer may each wait for a batch, which must not use up a short timeout.
+        may_batch = config.swim.resolved().probe_timeout_s >= 10 * batched_readers.PAUSE_S
+        self.gossip = GossipSocket(
+            self.context, config.limits, token, *gossip, guard=guard, may_batch=may_batch
+        )
         self.control_messages = GossipSocket(
             self.context,
             config.limits,

@@ -265,7 +265,7 @@ class KeyFile:
         if (prefix, _session_mark(keys)) != (self.prefix, self.session_mark):
             why = "is now for another tenant or permission, which needs a new client"
             raise ConfigError(f"{self}: {why}", "key_file")
-        return keys
+        return self.keys if keys == self.keys else keys  # Gossip compares them by identity.
 
     def _read(self) -> tuple[Keys, TenantFile | None]:
         try:

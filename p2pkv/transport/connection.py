@@ -19,6 +19,7 @@ from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.errors import ProtocolError
 from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.protocol.buffers import ArenaRun
+from p2pkv.transport.batched_readers import BatchedReaders
 from p2pkv.transport.stream import IOV_MAX, Closed, advance, receive_some, unacknowledged
 
 log = logging.getLogger(__name__)
@@ -78,6 +79,7 @@ class Stream:
         self._sock = sock
         self._fd = sock.fileno()
         self._loop = loop
+        self._readers: asyncio.AbstractEventLoop | BatchedReaders = loop
         self._outgoing_max = outgoing_max
         self._outgoing: deque[OutgoingMessage] = deque()
         self._outgoing_bytes = 0
@@ -126,7 +128,12 @@ class Stream:
     def _read_on(self) -> None:
         if not self._reading and not self.closed:
             self._reading = True
-            self._loop.add_reader(self._fd, self._readable)
+            self._readers.add_reader(self._fd, self._readable)
+
+    def read_in_batches(self, readers: BatchedReaders) -> None:
+        self._stop_reading()
+        self._readers = readers
+        self._read_on()
 
     def _read_soon(self) -> None:
         self._again = self._again or self._loop.call_soon(self._readable)
@@ -137,7 +144,8 @@ class Stream:
 
         uvloop reports a reset only once, and that time slice may end at the bytes before it.
         """
-        reading, poll = {s._fd: s for s in streams if s._reading}, select.poll()
+        reading = {s._fd: s for s in streams if s._reading and s._readers is s._loop}
+        poll = select.poll()
         for fd in reading:
             poll.register(fd, select.POLLHUP)
         for fd, _ in poll.poll(0):
@@ -146,7 +154,7 @@ class Stream:
     def _stop_reading(self) -> None:
         if self._reading:
             self._reading = False
-            self._loop.remove_reader(self._fd)
+            self._readers.remove_reader(self._fd)
 
     def _readable(self) -> None:
         if self._again is not None:

@@ -19,7 +19,7 @@ from p2pkv.config import Limits
 from p2pkv.errors import ProtocolError, TooManyOpenFiles
 from p2pkv.protocol.wire import Buffer
 from p2pkv.transport.accepting import shortage
-from p2pkv.transport.cluster_key import Key
+from p2pkv.transport.cluster_key import Key, Keys
 from p2pkv.transport.guard import AccessGuard
 from p2pkv.transport.zeromq import (
     CONNECT_TIMEOUT_MS,
@@ -126,7 +126,8 @@ class GossipSocket:
 
     ``token`` (the cluster id) goes in front of each message, so that a node of another
     cluster that got an old port is not mistaken for a peer. ``on_broken`` is called with the peer
-    whose connection broke, or was refused.
+    whose connection broke, or was refused. With ``may_batch``, a large cluster's messages may wait
+    for ``batched_readers.PAUSE_S``.
     """
 
     def __init__(
@@ -139,6 +140,7 @@ class GossipSocket:
         *,
         guard: AccessGuard | None = None,
         port_name: str = "gossip",
+        may_batch: bool = False,
     ) -> None:
         self._context = context
         self._limits = limits
@@ -146,12 +148,20 @@ class GossipSocket:
         self._handlers = handlers
         self._on_broken = on_broken
         self._peers: dict[Member, _Peer] = {}
+        self._changed: set[Member] = set()
+        """The peers whose connections the next ``follow_keys`` has to look at."""
+        self._followed_keys: Keys = ()
         self.refused = 0
         """The number of received messages that were malformed or of another cluster."""
         self.dropped = 0
         """The number of messages that were dropped because their peer could not take them."""
         self._inbox = ServerSocket(
-            limits, SocketRole.PULL, frame_max=FRAME_BYTES_MAX, guard=guard, port_name=port_name
+            limits,
+            SocketRole.PULL,
+            frame_max=FRAME_BYTES_MAX,
+            guard=guard,
+            port_name=port_name,
+            may_batch=may_batch,
         )
 
     def _connection(self, member: Member, key: Key | None) -> _Connection:
@@ -165,8 +175,17 @@ class GossipSocket:
         socket.setsockopt(zmq.RECONNECT_IVL, 50)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, 1000)
         use_key(socket, key)
-        note = partial(self._peers[member].note, key)
+        note = partial(self._note, member, key)
         return _Connection(socket, monitor, lambda: self._broke(member), note)
+
+    def _note(self, member: Member, key: Key | None, connection: _Connection) -> None:
+        self._peers[member].note(key, connection)
+        self._changed.add(member)
+
+    @property
+    def has_refusals(self) -> bool:
+        """True if any peer has refused a key."""
+        return any(peer.refused for peer in self._peers.values())
 
     def is_refused_by(self, member: Member) -> bool:
         """Returns True if the peer runs, and accepts none of this node's keys."""
@@ -200,6 +219,7 @@ class GossipSocket:
             self._peers.pop(member).close(0)
         for member, endpoint in peers.items():
             self.add(member, endpoint)
+        self._changed &= peers.keys()
 
     def add(self, member: Member, endpoint: str) -> None:
         """Connects to one more peer. An endpoint that is not a TCP address is ignored."""
@@ -225,15 +245,22 @@ class GossipSocket:
         except (TooManyOpenFiles, zmq.ZMQError) as e:
             if isinstance(e, TooManyOpenFiles):
                 shortage.tell(str(e))
+            self._changed.add(member)
             if not self._peers[member].up:  # The peer is added again later.
                 self._peers.pop(member).close(0)
 
     def follow_keys(self) -> None:
         """Drops retired keys, and offers refused ones again. Call it periodically."""
-        self._inbox.drop_retired()
-        for member, peer in list(self._peers.items()):
+        keys = self._inbox.guard.keys
+        if keys is not self._followed_keys:  # Equal keys may have been others in between.
+            self._inbox.drop_retired()
+            self._changed.update(self._peers)
+        due = self._peers.keys() & self._changed
+        self._changed, self._followed_keys = set(), keys
+        for member in due:
+            peer = self._peers[member]
             for key, connection in list(peer.connections.items()):
-                if connection.refused or key not in self._inbox.guard.keys:
+                if connection.refused or key not in keys:
                     peer.connections.pop(key).close(0)
             self._complete(member)
 
@@ -252,10 +279,10 @@ class GossipSocket:
 
         Raises zmq.Again if none does.
         """
-        connections = self._peers[member].connections if member in self._peers else {}
+        connections = peer.connections if (peer := self._peers.get(member)) else {}
         for key in self._inbox.guard.keys:
-            if key in connections and (connections[key].up or len(connections) == 1):
-                return connections[key].socket
+            if (connection := connections.get(key)) and (connection.up or len(connections) == 1):
+                return connection.socket
         raise zmq.Again
 
     def _on_message(self, _: bytes, frames: list[Buffer]) -> None:

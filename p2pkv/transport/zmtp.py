@@ -39,6 +39,7 @@ from p2pkv.protocol.buffers import ArenaRun
 from p2pkv.protocol.permissions import Denial
 from p2pkv.protocol.tenants import slot_of_session
 from p2pkv.transport.accepting import Acceptor, listen
+from p2pkv.transport.batched_readers import BatchedReaders
 from p2pkv.transport.cluster_key import Key, KeyFile, TenantKey
 from p2pkv.transport.connection import BUFFER_BYTES, OUTGOING_BYTES_MAX, Connection, OutgoingMessage
 from p2pkv.transport.guard import AccessGuard, Refusal, Refused, Unauthenticated
@@ -77,6 +78,8 @@ UNAUTHENTICATED_BYTES = 1024
 """Who has yet to prove a key has so large a buffer; no handshake is longer."""
 IGNORED_MAX = 64 << 10
 """This much of a refused peer's input is read and thrown away."""
+UNBATCHED_MAX = 64
+"""A socket that may read in batches does so for the peers beyond this number."""
 SWEEP_S = 1.0
 STALL_NS = 30 * SECOND_NS
 
@@ -513,6 +516,7 @@ class ServerSocket:
         connections_max: int = 16384,
         guard: AccessGuard | None = None,
         port_name: str = "control",
+        may_batch: bool = False,
     ) -> None:
         self.guard = guard or AccessGuard(KeyFile())
         if self.guard.keyed:  # now, not while the first peer waits
@@ -530,6 +534,8 @@ class ServerSocket:
         self._stall_ns = stall_ns
         self._connections_max = connections_max
         self._acceptor: Acceptor | None = None
+        self._may_batch = may_batch
+        self._batched: BatchedReaders | None = None
         self._peers: set[_Peer] = set()
         self._named: dict[bytes, _Peer] = {}
         self._sweeping: asyncio.TimerHandle | None = None
@@ -639,6 +645,9 @@ class ServerSocket:
         self._named[peer.name] = peer
         if old is not None:
             old.close()
+        if self._may_batch and len(self._named) > UNBATCHED_MAX:
+            self._batched = self._batched or BatchedReaders()
+            peer.read_in_batches(self._batched)
 
     def forget(self, peer: _Peer) -> None:
         self._peers.discard(peer)
@@ -682,3 +691,6 @@ class ServerSocket:
         self._sweeping = self._acceptor = None
         for peer in list(self._peers):
             peer.close()
+        if self._batched is not None:
+            self._batched.close()
+            self._batched = None

@@ -3,6 +3,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import zmq
@@ -11,7 +12,7 @@ from nodeside import B, C
 from p2pkv.config import Limits
 from p2pkv.errors import ConfigError, ProtocolError
 from p2pkv.testing.waiting import until
-from p2pkv.transport import datagrams
+from p2pkv.transport import batched_readers, datagrams, zmtp
 from p2pkv.transport.datagrams import GossipSocket
 from p2pkv.types import Member
 
@@ -24,7 +25,9 @@ class Party:
     def __init__(self, context: zmq.Context[Any], token: bytes = b"cluster") -> None:
         self.heard: list[bytes] = []
         self.broken: list[Member] = []
-        self.gossip = GossipSocket(context, Limits(), token, {KIND: self._take}, self.broken.append)
+        self.gossip = GossipSocket(
+            context, Limits(), token, {KIND: self._take}, self.broken.append, may_batch=True
+        )
         self.endpoint = f"tcp://127.0.0.1:{self.gossip.bind('127.0.0.1')}"
         self.gossip.start()
 
@@ -138,6 +141,43 @@ async def test_what_is_no_message_of_this_cluster_is_refused_and_counted(
     await until(lambda: b.heard, "a right one after the wrong ones")
     raw.close(0)
     stranger.gossip.close()
+
+
+async def test_batched_peers_are_heard_and_their_end_is_noticed(
+    parties: list[Party], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(zmtp, "UNBATCHED_MAX", 0)
+    a, b, c = parties
+    for sender, body in (a, b"1"), (c, b"2"), (a, bytes(500_000)):
+        sender.gossip.connect({B: b.endpoint})
+        await heard_by(b, sender, body)
+        sender.gossip.connect({})
+        await until(lambda: not len(b.gossip._inbox), "the connection is closed")
+        await asyncio.sleep(2 * batched_readers.PAUSE_S)
+
+
+async def test_only_the_peers_of_a_large_cluster_wait_for_the_next_batch(
+    parties: list[Party], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(zmtp, "UNBATCHED_MAX", 1)
+    monkeypatch.setattr(batched_readers, "PAUSE_S", 3600)
+    a, b, c = parties
+    for sender, body in (a, b"a"), (c, b"c"):
+        sender.gossip.connect({B: b.endpoint})
+        await heard_by(b, sender, body)
+    c.gossip.send(B, KIND, b"waits")
+    for body in b"1", b"2":
+        await heard_by(b, a, body)
+    assert b"waits" not in b.heard
+
+
+async def test_following_the_keys_skips_unchanged_peers(parties: list[Party]) -> None:
+    a, b, _ = parties
+    a.gossip.connect({B: b.endpoint})
+    a.gossip.follow_keys()
+    with patch.object(a.gossip, "_complete") as looks:
+        a.gossip.follow_keys()
+    assert not looks.called
 
 
 async def test_more_than_one_look_takes_is_heard_too(
