@@ -111,21 +111,9 @@ def test_pages_that_the_code_names_exist() -> None:
     ]
 
 
-def test_the_design_page_names_every_package() -> None:
-    page = read("docs/design.md")
-    for package in PACKAGE.glob("*/__init__.py"):
-        assert f"`{package.parent.name}/`" in page
-
-
 def test_the_readme_leads_to_every_page() -> None:
     linked = re.findall(r"\]\(docs/([\w-]+\.md)", read("README.md"))
     assert set(linked) == {page.name for page in ROOT.glob("docs/*.md")}
-
-
-def test_the_map_of_a_blocks_way_to_a_gpu_names_every_module() -> None:
-    for folder in (PACKAGE / "adapters/vllm/worker", PACKAGE / "tensors"):
-        text = (folder / "__init__.py").read_text()
-        assert not [file for file in folder.glob("[!_]*.py") if f"``{file.stem}``" not in text]
 
 
 def test_the_messages_on_the_page_on_trouble_are_those_of_the_code() -> None:

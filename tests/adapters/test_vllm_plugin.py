@@ -101,14 +101,6 @@ def test_each_adapter_has_the_loaders_wrapped_and_starts_without_them(start_work
     wrap_loaders.assert_called_once()
 
 
-def test_the_manual_and_the_module_list_the_same():
-    def rows(text):
-        return re.findall(r"^\| `([\w.]+)` +\| (?:(.*?) +\| )?.* \|$", text, re.MULTILINE)
-
-    assert len(rows(patches.__doc__)) > 20
-    assert rows((ROOT / "docs/vllm-patches.md").read_text()) == rows(patches.__doc__)
-
-
 def changes_in(source):
     """Yields the calls and assignments by which a module may change an object of vLLM."""
     for node in ast.walk(ast.parse(source)):

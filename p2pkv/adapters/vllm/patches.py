@@ -1,40 +1,9 @@
 """All that p2pkv changes in vLLM outside of its interfaces. No other module does that.
 
-These are added to vLLM, or take the place of one of its methods. A wrapper calls that method.
-"The plugin" means every engine beside which p2pkv is installed, so this module imports little.
+docs/vllm-patches.md lists each patch with its reason, and tests compare that page with what differs
+in real engines. Every name of vLLM that is used here is in ``p2pkv.engine_fit.of_vllm``.
 
-| patch                                       | in engines with | serves                      |
-|---------------------------------------------|-----------------|-----------------------------|
-| `KVConnectorFactory.P2PKVConnector`         | the plugin      | ``plugin``                  |
-| `ECConnectorFactory.P2PKVEncoderConnector`  | the plugin      | ``plugin``                  |
-| `WorkerWrapperBase.init_device`             | the plugin      | ``plugin``                  |
-| `BaseModelLoader.load_model`                | any adapter     | ``fingerprint.loaders``     |
-| `DefaultModelLoader._prepare_weights`       | any adapter     | ``fingerprint.loaders``     |
-| `RunaiModelStreamerLoader._prepare_weights` | any adapter     | ``fingerprint.loaders``     |
-| `model.load_weights`                        | any adapter     | ``fingerprint.weights``     |
-| `model._p2pkv_inspection`                   | any adapter     | ``identity.inspection``     |
-| `EngineCore.collective_rpc`                 | any adapter     | ``identity.engine``         |
-| `EngineCore.add_request`                    | any adapter     | the same, and ``tier``      |
-| `EngineCore.reset_prefix_cache`             | any adapter     | the same, and ``connector`` |
-| `EngineCore.add_lora`                       | any adapter     | ``identity.engine``         |
-| `EngineCore.remove_lora`                    | any adapter     | ``identity.engine``         |
-| `EngineCore.preprocess_add_request`         | connector, tier | ``identity.engine``         |
-| `MultiModalKwargsItem.p2pkv_digest`         | connector, tier | ``identity.media``          |
-| `EngineCore._reset_caches`                  | connector       | ``connector``               |
-
-The connector also writes to these fields of vLLM while it serves.
-
-| field                                 | in                    |
-|---------------------------------------|-----------------------|
-| `Request.shared_prefix_boundary`      | ``keep_state_after``  |
-| `BlockPool.kv_event_queue`            | ``queue_event``       |
-| `Request.num_computed_tokens`         | ``undo_load``         |
-| `Scheduler.failed_recving_kv_req_ids` | ``undo_load``         |
-| `Scheduler.defer_block_free`          | ``freeing_at_once``   |
-| `Scheduler.deferred_frees`            | ``freeing_at_once``   |
-
-docs/vllm-patches.md gives the reasons. Tests compare that page with these tables, and with what
-differs in real engines. Every name of vLLM that is used here is in ``p2pkv.engine_fit.of_vllm``.
+Every engine beside which p2pkv is installed imports this module, so it imports little itself.
 """
 
 from __future__ import annotations
