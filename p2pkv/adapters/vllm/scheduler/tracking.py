@@ -76,7 +76,17 @@ class RequestLoad(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Tracked:
-    """What the scheduler knows of a request."""
+    """What the scheduler knows of a request.
+
+    ``saved``, ``considered``, ``postponed`` and ``computed`` count blocks from the request's start.
+
+    - A save begins at ``saved``, ends no later than ``computed``, and moves ``saved`` to its end.
+      Otherwise only an admission sets ``saved``, and a failed load lowers it. So it may exceed
+      ``computed``, which is 0 while the request waits for blocks.
+    - The blocks from ``saved`` to ``considered`` wait for their run, and those from ``saved`` to
+      ``postponed`` wait for room. Either mark may lie before ``saved``, and then none wait.
+    - The blocks that still wait for room when the request ends are counted as dropped.
+    """
 
     request: VllmRequest
 
