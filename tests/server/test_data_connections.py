@@ -33,7 +33,7 @@ from p2pkv.protocol.replica_messages import (
 )
 from p2pkv.protocol.wire import Checksums, Fault, Kind, PutOptions, Status
 from p2pkv.server.events import Transport
-from p2pkv.server.linger import CLIENTS_SEEN, Linger
+from p2pkv.server.linger import RECENT_REQUESTS, Linger
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import IF_ABSENT, Object
 from p2pkv.testing.waiting import until
@@ -94,7 +94,7 @@ async def test_the_loop_lingers_after_its_work_unless_clients_need_the_processor
     monkeypatch.setattr(_native, "poll_readable", lambda *_: steps.append("wait") or True)
     loop = asyncio.get_running_loop()
     linger = Linger(loop, -1)
-    for request in range(CLIENTS_SEEN):
+    for request in range(RECENT_REQUESTS):
         steps.clear()
         loop.call_soon(steps.append, "work")
         linger.after(request % clients, client=True)
