@@ -163,19 +163,22 @@ unpack_etcd() (
     mkdir -p "$1"
     cd "$1" || return 1
     if ! download_etcd; then
-        ! can_use_apt || apt_update_once
-        download_etcd || return 1
+        # The machine's lists of packages are missing or outdated, and only root may update those.
+        local own_lists=(-o "Dir::State::Lists=$PWD/lists" -o "Dir::Cache=$PWD/lists")
+        mkdir -p lists/partial
+        timeout 180 apt-get -qq "${own_lists[@]}" update >/dev/null 2>&1 || true
+        download_etcd "${own_lists[@]}" || return 1
     fi
     for package in ./*.deb; do
         dpkg-deb -x "$package" . || return 1
     done
-    rm -f ./*.deb
+    rm -rf ./*.deb lists
     "$1/usr/bin/etcd" --version >/dev/null
 )
 
 # Since Debian 11 etcdctl is in a package of its own.
 download_etcd() {
-    timeout 180 apt-get -qq download etcd-server etcd-client >/dev/null 2>&1
+    timeout 180 apt-get -qq "$@" download etcd-server etcd-client >/dev/null 2>&1
 }
 
 # unpack_monitoring_tools VENV: Debian's Prometheus and Chromium, with the libraries that this machine
