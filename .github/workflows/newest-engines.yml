@@ -21,3 +21,7 @@ jobs:
         with:
           python-version: "3.11" # The constraints in tests/engines were made for this version.
       - run: scripts/test-engines newest
+        env:
+          # vLLM for CPUs needs torch for CPUs, which pip's default index lacks. Set this variable of
+          # the repository to the index that PyTorch's installation page gives for CPUs.
+          PIP_EXTRA_INDEX_URL: ${{ vars.TORCH_CPU_INDEX_URL }}
