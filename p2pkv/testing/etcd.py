@@ -56,15 +56,18 @@ def restore(cluster: EtcdCluster, backup: Path) -> None:
 
 
 def _replace_data(cluster: EtcdCluster, backup: Path | None) -> None:
+    # etcd 3.4 has no etcdutl, and from 3.6 on etcdctl does not restore.
+    tool = shutil.which(cluster.binary.with_name("etcdutl")) or cluster.binary.with_name("etcdctl")
     for member in cluster.members:
         member.kill()
     for member in cluster.members:
         shutil.rmtree(member.data)
         if backup is not None:
-            cluster.ctl(
+            _run(
+                tool,
                 "snapshot",
                 "restore",
-                str(backup),
+                backup,
                 f"--data-dir={member.data}",
                 f"--name={member.name}",
                 f"--initial-advertise-peer-urls={member.peer_url}",
@@ -88,7 +91,11 @@ def survives_kills() -> bool:
 
 
 def _openssl(*arguments: str | Path) -> None:
-    command = ["openssl", *map(str, arguments)]
+    _run("openssl", *arguments)
+
+
+def _run(*arguments: str | Path) -> None:
+    command = list(map(str, arguments))
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     if done.returncode:
         raise ConfigError(f"{' '.join(command)}: {done.stderr.strip()}")
