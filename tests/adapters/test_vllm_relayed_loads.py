@@ -12,14 +12,22 @@ def test_the_nodes_take_turns():
 
 
 def test_a_gap_spares_the_windows_behind_it_and_not_those_before_it():
-    loaded = []
+    fetched, loaded, is_past_the_gap = [], [], threading.Event()
+
+    def fetch(window):
+        fetched.extend(window)
+        if window == [4, 5]:
+            is_past_the_gap.set()
 
     def load(window, _):
+        # This holds one of the two threads, so no further window begins until the gap is known.
+        if window == [2, 3]:
+            assert is_past_the_gap.wait(60)
         loaded.extend(window)
         return 1 if window == [20, 21] else len(window)
 
-    assert load_windows(windows_of("a" * 20 + "b" * 20, 2), len, load, 1) == 21
-    assert set(range(21)) <= set(loaded)
+    assert load_windows(windows_of("a" * 20 + "b" * 20, 2), fetch, load, 1) == 21
+    assert sorted(fetched) == sorted(loaded) == list(range(22))
 
 
 def test_no_window_is_fetched_far_ahead_of_its_load():

@@ -509,8 +509,16 @@ def test_each_group_of_layers_loads_what_it_needs(tmp_path, cluster, kind, field
 @only_since(0, 35)
 def test_hashes_that_are_finer_than_the_blocks_of_states_are_served(tmp_path, cluster):
     model = vllm_models.tiny(tmp_path, "NemotronH", **vllm_models.NEMOTRON)
-    with start(model, connector(cluster), num_gpu_blocks_override=64, prefix_match_unit=16):
-        pass
+    # The worker keeps no state within a step, so steps must end where hashes do.
+    arguments = {"prefix_match_unit": 16, "max_num_batched_tokens": 16}
+    asked = prompt(tokens=WHOLE + 16 + 5)  # Its last hash ends in the middle of a block.
+    with start(model, connector(cluster), num_gpu_blocks_override=64, **arguments) as engine:
+        right = engine.ask(asked)
+        assert right.cached == 0
+        assert engine.ask(asked, forget=False) == (right.tokens, WHOLE + 16)
+        assert engine.ask(asked) == (right.tokens, WHOLE + 16)
+        replace_values(cluster, lambda value: bytes(len(value)), stored(cluster))
+        assert engine.ask(asked).tokens != right.tokens
 
 
 def test_a_kind_of_layer_that_is_not_known_is_refused_by_name():

@@ -21,6 +21,7 @@ from vllm.platforms import CpuArchEnum, current_platform
 from vllm.v1.kv_offload.base import OffloadingWorker, TransferResult
 from vllm.v1.kv_offload.tiering import spec as tiering
 from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
+from vllm.v1.worker import utils as worker_utils
 from vllm.v1.worker.cpu_worker import CPUWorker
 
 from p2pkv.adapters.vllm.internals import EngineCoreAccess
@@ -99,6 +100,11 @@ class WorkerWithoutKernels(CPUWorker):
         return output
 
     def _compute(self, step):
+        # vLLM copies a cached block that is partly filled before a request writes to it.
+        if copies := getattr(step, "kv_cache_block_copies", None):
+            runner = self.model_runner
+            blocks = runner.kv_cache_config.num_blocks
+            worker_utils.copy_kv_cache_blocks_inplace(runner.kv_caches, blocks, copies)
         names = list(step.num_scheduled_tokens)
         tokens = [self._next_token(name, step.num_scheduled_tokens[name]) for name in names]
         output = {"req_ids": names, "sampled_token_ids": tokens}
