@@ -24,6 +24,9 @@ def pytest_configure(config: pytest.Config) -> None:
     # If this machine has joined a cluster, no client of a test may find it.
     if host_files.client_file():
         os.environ[host_files.VARIABLE] = os.devnull
+    # With any of these, typer puts colour codes into the help and the errors that tests read.
+    for name in ("GITHUB_ACTIONS", "FORCE_COLOR", "PY_COLORS"):
+        os.environ.pop(name, None)
     # Linux shares out the processors by session (autogroup in sched(7)), and each node has one. In
     # a common session all workers together would get as much time as a single node.
     if hasattr(config, "workerinput"):
