@@ -24,6 +24,7 @@ def make_certificates(directory: Path, host: str = "127.0.0.1") -> TlsFiles:
     extensions.write_text(f"subjectAltName={kind}:{host}\nextendedKeyUsage=serverAuth,clientAuth\n")
     new_key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
     authority = ["-keyout", str(ca_key), "-out", str(files.ca), "-subj", "/CN=p2pkv test authority"]
+    authority += ["-addext", "keyUsage=critical,keyCertSign"]  # Python 3.13 and later demand it.
     _openssl("req", "-x509", *new_key, *authority, "-days", "1")
     _openssl("req", *new_key, "-keyout", files.key, "-out", request, "-subj", "/CN=p2pkv")
     signer = ["-CA", str(files.ca), "-CAkey", str(ca_key), "-CAcreateserial", "-days", "1"]
