@@ -19,6 +19,7 @@ if_possible() {
     "${@:2}" || status=$?
     ((status == 77)) || return "$status"
     say "NOT RUN: $1"
+    return "${status_if_not_run:-0}"
 }
 
 # Two runs of apt would fail on each other's lock, so this comes before anything else.
