@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from fleet_traffic import SYSTEM_PROMPT, OwnCache
 from modelless import ModellessEngine
 
-from events.warm import ResidentPages, fill_searches
+from events.warm import ResidentPages, fill_searches, return_large_tables
 from p2pkv.adapters.vllm.options import Options
 
 START_TIMEOUT_S = 120.0
@@ -111,6 +111,7 @@ class EngineProcess:
 def _main(pipe: Connection, shape: Shape, log: Path, options: dict[str, Any]) -> None:
     os.setsid()  # An interrupt is for the parent, which ends this process.
     logging.basicConfig(filename=log, level=logging.INFO, format="%(asctime)s %(message)s")
+    return_large_tables()
     fill_searches()
     pages = ResidentPages(shape.longest_prompt + 1, shape.block_bytes, shape.shards)
     engine, cached = ModellessEngine(pages, **SHIPPED, **options), OwnCache(shape.node_blocks)

@@ -3,6 +3,7 @@ later growth is a leak."""
 
 from __future__ import annotations
 
+import ctypes
 import os
 from collections.abc import Sequence
 from typing import Any
@@ -14,6 +15,7 @@ from p2pkv.adapters.placement import homes
 
 STAGING_BUFFERS = 8
 """A worker with the default options asks for at most this many."""
+M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES = -3, 1 << 20
 
 
 class ResidentPages(ArrayPages):
@@ -52,4 +54,15 @@ def fill_searches() -> None:
     """Fills the cache of searches for homes. Its table has its final size after two turnovers."""
     keys = BlockKeys(FINGERPRINT, 0, 1)
     for number in range(2 * homes.SEARCHES_MAX):
-        homes._search(keys.stem(os.urandom(16)), homes.HOMES, (number % 2,), 2)
+        # The entries that stay need numbers as large as real ones, since Python shares small ones.
+        count = 2 if number < homes.SEARCHES_MAX else 512
+        homes._search(keys.stem(os.urandom(16)), homes.HOMES, (count - 1,), count)
+
+
+def return_large_tables() -> None:
+    """Makes malloc give freed tables back to the kernel.
+
+    Python rebuilds the table of the searches about once an hour here. By default, glibc keeps up
+    to two former ones of 2.5 MiB for each thread, and those steps would look like a leak.
+    """
+    ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from p2pkv import _native, ring
 from p2pkv.adapters.keys import HASHED, placed_tag
-from p2pkv.adapters.placement.homes import bucket_of_home, home_in, home_on
+from p2pkv.adapters.placement.homes import _buckets_on, bucket_of_home, home_in, home_on
 from p2pkv.operations.routing import RoutingTable
 from p2pkv.protocol import wire
 from p2pkv.types import Member
@@ -89,3 +89,8 @@ def test_a_run_without_a_home_in_the_home_buckets_takes_another_of_the_node():
         home = home_on(NODE, stem, table, range(1, 30))
         assert home != HASHED
         assert table.owner(bucket_of_home(stem, home, table)) == NODE
+
+
+def test_rings_with_the_same_home_buckets_share_their_list():
+    first, second = (_buckets_on(NODE, table)[0] for table in fleets(2, 2, buckets=64))
+    assert first and first is second

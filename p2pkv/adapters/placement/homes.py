@@ -42,12 +42,18 @@ def bucket_of_home(stem: bytes, home: int, table: RoutingTable) -> int:
     return xxh3_64_intdigest(placed_tag(stem, home)) & (table.bucket_count - 1)
 
 
+@lru_cache(64)
+def _interned(buckets: tuple[int, ...]) -> tuple[int, ...]:
+    """Remembered searches would otherwise keep a copy of these alive for every past ring."""
+    return buckets
+
+
 @lru_cache(32)
 def _buckets_on(node: Member, table: RoutingTable) -> tuple[tuple[int, ...], list[int]]:
     """Returns the node's home buckets, and all its buckets."""
     index = table.members.index(node)
     led = [bucket for bucket, owner in enumerate(table.owners) if owner == index]
-    return tuple(ring.home_buckets(node.node, led)), led
+    return _interned(tuple(ring.home_buckets(node.node, led))), led
 
 
 def home_on(node: Member | None, stem: bytes, table: RoutingTable, homes: range = HOMES) -> int:
