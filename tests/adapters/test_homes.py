@@ -93,4 +93,5 @@ def test_a_run_without_a_home_in_the_home_buckets_takes_another_of_the_node():
 
 def test_rings_with_the_same_home_buckets_share_their_list():
     first, second = (_buckets_on(NODE, table)[0] for table in fleets(2, 2, buckets=64))
-    assert first and first is second
+    assert first
+    assert first is second
