@@ -25,6 +25,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
@@ -129,15 +130,15 @@ def totals(player: Player, real: RealEngine | None) -> dict[str, int]:
 
 @contextmanager
 def beside(work: Callable[[threading.Event], None]) -> Iterator[None]:
-    """Runs ``work`` on a thread, and sets its event when it is to end."""
+    """Runs ``work`` on a thread, and sets its event when it is to end. Raises what it raised."""
     ends = threading.Event()
-    thread = threading.Thread(target=work, args=(ends,))
-    thread.start()
-    try:
-        yield
-    finally:
-        ends.set()
-        thread.join()
+    with ThreadPoolExecutor(1) as pool:
+        running = pool.submit(work, ends)
+        try:
+            yield
+        finally:
+            ends.set()
+    running.result()
 
 
 def soak(trace: Trace, args: argparse.Namespace) -> tuple[dict[str, Any], list[growth.Level]]:

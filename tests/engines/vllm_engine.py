@@ -116,7 +116,9 @@ def answer(llm: Any, order: dict[str, Any]) -> dict[str, Any]:
 
 
 def say(content: dict[str, Any]) -> None:
-    print(MARK + json.dumps(content), flush=True)
+    # Other threads log to stdout too, and ``print`` would let them in before the line's end.
+    sys.stdout.write(f"\n{MARK}{json.dumps(content)}\n")
+    sys.stdout.flush()
 
 
 def main() -> None:
