@@ -320,8 +320,9 @@ def _provisional(seen: Observation) -> Findings:
         for record, count in seen.records.items()
         if record.epoch <= base and not copies(record) <= seen.alive
     }
-    if waiting:
-        absent = listed({m for record in waiting for m in copies(record)} - set(seen.alive))
+    if waiting and (view := seen.view):
+        idle = {m for m in view.history.idle_voters if view.boots.get(m.node, 0) <= m.boot}
+        absent = listed(idle.union(*map(copies, waiting)).difference(seen.alive))
         buckets = counted(sum(waiting.values()), "bucket waits", "buckets wait")
         remedy = (
             "they are reset after `reset_after_s` if half of the former nodes run, and keep their "

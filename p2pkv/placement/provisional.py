@@ -76,13 +76,18 @@ def has_provisional_records(view: View) -> bool:
     return base > 0 and view.meta is not None and final < view.meta.bucket_count
 
 
+def awaited_idle_voters(view: View) -> tuple[Member, ...]:
+    """Returns the history's voters without a bucket, for as long as a reset counts them."""
+    idle = view.history.idle_voters
+    return idle if idle and has_provisional_records(view) else ()
+
+
 def idle_voters(known: View) -> tuple[Member, ...]:
     """Returns the voters without a bucket, for the history that follows ``known``."""
     census = Census()
     census.catch_up(known.buckets)
     # While records are provisional, a node that is cut off may still count the earlier ones.
-    earlier = known.history.idle_voters if has_provisional_records(known) else ()
-    boots = {member.node: member.boot for member in earlier}
+    boots = {member.node: member.boot for member in awaited_idle_voters(known)}
     boots |= {node: record.boot for node, record in known.nodes.items()}
     idle = boots.keys() - {member.node for member in census.held}
     return tuple(Member(node, boots[node]) for node in sorted(idle))

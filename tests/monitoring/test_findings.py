@@ -65,6 +65,7 @@ OTHER_KEY = NodeAnswer(None, "no key in common", refuses=True, wants_key=True)
 LACKING = {"copies_missing": 5, "copies_found_missing": 2}
 HUNGRY = {"shm_free_bytes": 100, "memory_limit_bytes": 90, "memory_reserved_bytes": 10}
 RESTORED = EtcdHistory(mark="m", base=1000, provisional=True)
+WITH_IDLE_VOTER = replace(RESTORED, idle_voters=(Member("d", 1),))
 EFFECTS = ["error 1 bucket has no primary", "warning 2 buckets have fewer than 2 copies"]
 
 
@@ -90,6 +91,10 @@ EFFECTS = ["error 1 bucket has no primary", "warning 2 buckets have fewer than 2
         (
             seen(replace(a_view(), history=RESTORED), b=SILENT, a={"dead": [B]}),
             ["error b died", EFFECTS[0], "error 2 buckets wait for b", EFFECTS[1]],
+        ),
+        (
+            seen(replace(a_view(), history=WITH_IDLE_VOTER), b=SILENT, a={"dead": [B]}),
+            ["error b died", EFFECTS[0], "error 2 buckets wait for b@1 and d@1", EFFECTS[1]],
         ),
         (seen(a={"dead": [Member("d", 1)]}), ["warning d died"]),
         (seen(b=SILENT, a={"members": "b@1=alive"}), ["error b is out of reach"]),

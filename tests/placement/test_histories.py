@@ -8,6 +8,7 @@ import msgspec
 import pytest
 from nodeside import A, B, C
 
+from p2pkv.commands.hosts.taking_over import _absent
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.histories import (
     MARGIN,
@@ -287,6 +288,7 @@ def test_a_node_that_starts_after_a_loss_waits_for_voters_without_a_bucket(losse
     started = Provisional(reset_after_ns=10)
     started.follow(known, 0)
     assert not started.may_reset(100), "B and C are a majority, and may still serve"
+    assert _absent(known) == {B.node, C.node}, "a take-over must forget both"
     known.nodes = registered(A, C)
     started.follow(known, 100)
     assert started.may_reset(110)

@@ -33,7 +33,7 @@ from p2pkv.host import descriptors
 from p2pkv.lifecycle.term_exchange import ANSWER_S, FOREIGN, TermExchange, TermReport
 from p2pkv.placement.authority import EtcdAuthority
 from p2pkv.placement.census import Census, voters_of
-from p2pkv.placement.provisional import has_provisional_records
+from p2pkv.placement.provisional import awaited_idle_voters, has_provisional_records
 from p2pkv.placement.records import View
 from p2pkv.transport.zeromq import endpoint_of
 from p2pkv.types import NodeId
@@ -273,4 +273,5 @@ def _is_settled(view: View) -> bool:
 def _absent(view: View) -> frozenset[NodeId]:
     census = Census()
     census.catch_up(view.buckets)
-    return voters_of(view, census).difference(view.nodes)
+    idle = (member.node for member in awaited_idle_voters(view))
+    return voters_of(view, census).union(idle).difference(view.nodes)
