@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from fleet_traffic import SYSTEM_PROMPT, OwnCache
 from modelless import ModellessEngine
 
-from events.warm import ResidentPages, fill_searches, return_large_tables
+from events.warm import ResidentPages, fill_searches, grow_interned_strings, return_large_tables
 from p2pkv.adapters.vllm.options import Options
 
 START_TIMEOUT_S = 120.0
@@ -115,6 +115,7 @@ def _main(pipe: Connection, shape: Shape, log: Path, options: dict[str, Any]) ->
     fill_searches()
     pages = ResidentPages(shape.longest_prompt + 1, shape.block_bytes, shape.shards)
     engine, cached = ModellessEngine(pages, **SHIPPED, **options), OwnCache(shape.node_blocks)
+    grow_interned_strings()
     pipe.send(None)
     while True:
         try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+import sys
 from collections.abc import Sequence
 from typing import Any
 
@@ -57,6 +58,15 @@ def fill_searches() -> None:
         # The entries that stay need numbers as large as real ones, since Python shares small ones.
         count = 2 if number < homes.SEARCHES_MAX else 512
         homes._search(keys.stem(os.urandom(16)), homes.HOMES, (count - 1,), count)
+
+
+def grow_interned_strings() -> None:
+    """Makes Python rebuild its table of interned strings, which doubles it to 1.8 MiB once.
+
+    Short-lived strings, such as the parts of paths, use up its free slots within the hour.
+    """
+    for number in range(1 << 17):
+        sys.intern(f"short-lived {number}")
 
 
 def return_large_tables() -> None:
