@@ -6,6 +6,7 @@ from __future__ import annotations
 import ctypes
 import os
 import sys
+import threading
 from collections.abc import Sequence
 from typing import Any
 
@@ -29,14 +30,16 @@ class ResidentPages(ArrayPages):
         super().__init__(blocks, block_bytes, shards)
         self.rows.fill(0)
         self._spare: list[Any] = []
+        self._lock = threading.Lock()
 
     def staging(self, rows: int) -> Any:
-        if not self._spare:
-            for _ in range(STAGING_BUFFERS):
-                buffer = super().staging(rows)
-                buffer.rows.fill(0)
-                self._spare.append(buffer)
-        return self._spare.pop()
+        with self._lock:
+            if not self._spare:
+                for _ in range(STAGING_BUFFERS):
+                    buffer = super().staging(rows)
+                    buffer.rows.fill(0)
+                    self._spare.append(buffer)
+            return self._spare.pop()
 
     def gather(self, blocks: Sequence[int], into: Any) -> None:
         for row, block in enumerate(blocks):
