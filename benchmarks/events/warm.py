@@ -75,7 +75,7 @@ def grow_interned_strings() -> None:
 def return_large_tables() -> None:
     """Makes malloc give freed tables back to the kernel.
 
-    Python rebuilds the table of the searches about once an hour here. By default, glibc keeps up
+    Python rebuilds the table of the searches as its entries turn over. By default, glibc keeps up
     to two former ones of 2.5 MiB for each thread, and those steps would look like a leak.
     """
     ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
