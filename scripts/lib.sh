@@ -140,8 +140,8 @@ find_etcd() {
     local venv=$1 unpacked=$1/etcd/usr/bin/etcd
     if [ -n "${P2PKV_ETCD:-}" ]; then
         [ -x "$P2PKV_ETCD" ] || die "P2PKV_ETCD = $P2PKV_ETCD: must be an executable file"
-    elif command -v etcd >/dev/null; then
-        P2PKV_ETCD=$(command -v etcd)
+    elif type -P etcd >/dev/null; then # `command -v` would also find a caller's function.
+        P2PKV_ETCD=$(type -P etcd)
     elif [ -x "$unpacked" ] || unpack_etcd "$venv/etcd"; then
         P2PKV_ETCD=$unpacked
     else
