@@ -19,3 +19,14 @@ def test_the_scripts_parse(folder: str) -> None:
     assert scripts
     for script in scripts:
         subprocess.run(["bash", "-n", script], check=True)
+
+
+@pytest.mark.processes
+def test_a_part_named_etcd_is_not_taken_for_the_server(tmp_path: Path) -> None:
+    server = tmp_path / "etcd"
+    server.touch(mode=0o755)
+    script = """source scripts/lib.sh; etcd() { :; }; unset P2PKV_ETCD
+        PATH=$1 find_etcd unused >&2; echo "$P2PKV_ETCD"
+    """
+    found = subprocess.check_output(["bash", "-c", script, "-", tmp_path], cwd=ROOT, text=True)
+    assert found.strip() == str(server)
