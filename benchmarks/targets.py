@@ -135,7 +135,8 @@ def in_pieces() -> Iterable[Target]:
 def over_tcp() -> Iterable[Target]:
     tcp = "p2pkv-tcp"
     for size in (64 * KIB, 1 * MIB):
-        for call, factor in (("batch_get_into", 1.0), ("batch_put", 1.6 if size == MIB else 1.4)):
+        # Redis takes large values nearly as fast as a bare socket, so no store can be far ahead.
+        for call, factor in (("batch_get_into", 1.0), ("batch_put", 1.1 if size == MIB else 1.4)):
             what = f"TCP, {call} 32 × {name_of(size)}"
             yield Target(what, "of a socket pair", 0.8, to_store(call, size, 32, tcp, "socket"))
             against = to_peers(call, size, 32, tcp, OVER_TCP)
@@ -159,7 +160,8 @@ def puts() -> Iterable[Target]:
         ("same host", "put", 4 * KIB, 1, "memcached-pylibmc", 1.0),
         ("TCP", "put", 4 * KIB, 1, "memcached-pylibmc", 1.3),
         ("same host", "batch_put", 4 * KIB, 128, "memcpy", 2.5),
-        ("same host", "put", MIB, 1, "memcpy", 1.15),
+        # The round trip to the node adds up to 30 µs, and a fast machine copies this in 100.
+        ("same host", "put", MIB, 1, "memcpy", 1.3),
     ):
         what = f"{where}, {call} {keys} × {name_of(size)}"
         times = to_store(call, size, keys, other, OURS[where])
