@@ -46,6 +46,7 @@ ARMS = {
     "mooncake-tcp": ("#669df6", "D"),
     "p2pkv-tcp": ("#e8710a", "."),
     "lmcache": ("#137333", "s"),
+    "lmcache-driven": ("#5bb974", "P"),
     "mooncake": ("#0b57d0", "^"),
     "offloading": ("#00838f", "v"),
 }

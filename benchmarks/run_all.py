@@ -29,7 +29,7 @@ SECTIONS = {
     "busy": ["engines.py --json --rounds busy"],
     "large_hit": [
         "engines.py --quick --json --rounds large_hit --requests 40 "
-        "--arms none,p2pkv,p2pkv-tcp,lmcache,mooncake,mooncake-tcp"
+        "--arms none,p2pkv,p2pkv-tcp,lmcache,lmcache-driven,mooncake,mooncake-tcp"
     ],
     "first_token": ["engines.py --quick --json --rounds first_token"],
     "tight_memory": ["engines.py --json --rounds tight_memory --arms p2pkv,offloading"],

@@ -112,7 +112,10 @@ class EarlierP2PKV(P2PKV):
 
 
 class LMCache:
-    """LMCache's server on the engines' host, with its memory shared with them."""
+    """LMCache's server on the engines' host, with its memory shared with them.
+
+    With the ``transfer_mode`` lmcache_driven the server makes the copies, as it does for a GPU.
+    """
 
     ENVIRONMENT = (("LMCACHE_TRACK_USAGE", "false"), ("LMCACHE_DISABLE_BANNER", "1"))
 
@@ -122,8 +125,10 @@ class LMCache:
         folder: Path,
         memory_bytes: int,
         block_tokens: int = BLOCK_TOKENS,
+        transfer_mode: str = "auto",
     ) -> None:
         _need("lmcache")
+        self._environment = dict(self.ENVIRONMENT, LMCACHE_MP_TRANSFER_MODE=transfer_mode)
         self._port, web = free_port(), free_port()
         segment = Path(f"/dev/shm/lmcache_l1_pool_contest_{os.getpid()}")
         stack.callback(segment.unlink, missing_ok=True)
@@ -155,7 +160,7 @@ class LMCache:
             "lmcache.mp.port": self._port,
         }
         stand_ins = ("make_llvmlite_plain",)
-        return Connection("LMCacheMPConnector", options, dict(self.ENVIRONMENT), stand_ins)
+        return Connection("LMCacheMPConnector", options, self._environment, stand_ins)
 
 
 class Mooncake:
@@ -205,6 +210,7 @@ ARMS: Arms = {
     "lmcache": LMCache,
     "mooncake": Mooncake,
     "p2pkv-tcp": partial(P2PKV, path="tcp"),
+    "lmcache-driven": partial(LMCache, transfer_mode="lmcache_driven"),
     "mooncake-tcp": partial(Mooncake, standalone=True),
     "offloading": Offloading,
 }
