@@ -2,7 +2,11 @@
 # gives the same answer.
 source tests/deploy/in_kube.sh
 [[ -f ${LAB_ENGINE:-} ]] || fail "the engine's image could not be made"
-show_state() { kubectl get pods -o wide; kubectl logs -l app=vllm --prefix --tail=60; }
+show_state() {
+    kubectl get pods -o wide
+    kubectl logs -l app=vllm --prefix --tail=-1 | grep -v -e Route: -e /health
+    [[ -z ${node:-} ]] || node_metrics | grep -E '^p2pkv_request(s|_bytes)_total'
+}
 
 on-host host1 ctr --namespace k8s.io images import - <"$LAB_ENGINE" >/dev/null
 install_chart
