@@ -262,6 +262,8 @@ def cluster(seen: Observation) -> Iterator[DoctorCheck]:
             answer.label("encrypt"), ""
         )
         state = "ok" if answer.label("serving") == "true" else "failed"
+        if answer.label("serving") == "false":
+            found += ", but it is fenced"
         yield DoctorCheck(f"node {who}", state, f"{seen.places[who]}, {found}")
     if seen.view is not None:
         records = [r for n, r in seen.view.nodes.items() if f"{n}@{r.boot}" in seen.answering]

@@ -134,6 +134,8 @@ def _keys_of_each(kv: Client, members: Collection[Member]) -> dict[Member, list[
 
 
 def _measured(kv: Client, wanted: str, node: NodeStats, keys: Sequence[str]) -> PathMeasurement:
+    if node.labels.get("serving") == "false":
+        raise P2PKVError("not measured, because the node is fenced")
     memory_bytes = node.figures.get("memory_max_bytes", node.figures["memory_limit_bytes"])
     bytes_per_key = int(memory_bytes) // 8 // len(keys)
     value = secrets.token_bytes(min(VALUE_BYTES, bytes_per_key))
@@ -244,7 +246,7 @@ def check_of(way: PathMeasurement, host: str, by_tcp: PathMeasurement | None = N
     """
     name = f"path {way.node} {way.path}"
     if way.error:
-        return DoctorCheck(name, "failed" if way.chosen else "note", way.error, _remedy(way, host))
+        return DoctorCheck(name, "failed" if way.chosen else "note", way.error)
     found = (
         f"get {_rate(way.get_bytes_per_s)}, put {_rate(way.put_bytes_per_s)}, "
         f"{way.round_trip_us:.0f} us"

@@ -57,7 +57,14 @@ Findings = Iterator[Finding]
 
 def findings(seen: Observation) -> list[Finding]:
     """Returns all findings, the most severe first, and causes before their effects."""
-    found = [finding for rule in _RULES for finding in rule(seen)]
+    is_away = _is_etcd_away(seen)
+    found = [
+        msgspec.structs.replace(finding, remedy="") if is_away and rule in _NEED_ETCD else finding
+        for rule in _RULES
+        for finding in rule(seen)
+    ]
+    if is_away:
+        found.insert(0, _etcd_away(seen, found))
     return sorted(found, key=lambda finding: LEVELS.index(finding.level))
 
 
@@ -232,14 +239,29 @@ def _encryption(seen: Observation) -> Findings:
 # -- etcd
 
 
+def _is_etcd_away(seen: Observation) -> bool:
+    return bool(seen.answering) and all(said.report.without_etcd for _, said in _each(seen))
+
+
+def _etcd_away(seen: Observation, others: list[Finding]) -> Finding:
+    """Returns the finding that leads while no node has etcd. It is an error if requests fail."""
+    age = duration(min(said.metric("etcd_contact_age_s") for _, said in _each(seen)))
+    return Finding(
+        ERROR if any(finding.level == ERROR for finding in others) else WARNING,
+        "etcd",
+        f"no node has reached etcd for {age}, so nothing moves or fails over",
+        f"wait if its host only reboots; {IF_HOST_IS_LOST}. Otherwise check etcd, the network and "
+        "the nodes' logs",
+    )
+
+
 def _etcd(seen: Observation) -> Findings:
+    if _is_etcd_away(seen):
+        return
     without = {node: said for node, said in _each(seen) if said.report.without_etcd}
     if without:
         age = duration(min(said.metric("etcd_contact_age_s") for said in without.values()))
-        if len(without) == len(seen.answering):
-            message = f"no node has reached etcd for {age}, so nothing moves or fails over"
-        else:
-            message = f"etcd has not answered {listed(without)} for {age}"
+        message = f"etcd has not answered {listed(without)} for {age}"
         remedy = f"check etcd, the network and the nodes' logs; {IF_HOST_IS_LOST}"
         yield Finding(WARNING, "etcd", message, remedy)
     elif seen.etcd_error:
@@ -307,6 +329,9 @@ def _unserved(seen: Observation) -> Findings:
             "or sooner, start the missing nodes again or, if they are dead, run "
             + listed(f"`p2pkv forget {node}`" for node in awaited)
         )
+        if not awaited.isdisjoint(seen.view.nodes):
+            # Until etcd drops the node, it may be lost too, which the others take seconds to see.
+            remedy = f"{IF_HOST_IS_LOST}. If etcd is up, {remedy}"
         yield Finding(ERROR, "buckets", f"{_have(lost)} no copy on a running node", remedy)
     if waiting := seen.buckets.lost_owner + seen.buckets.without_owner - lost:
         remedy = "a node takes over within seconds, if it reaches etcd and has a `weight`"
@@ -500,6 +525,8 @@ def _disk(seen: Observation) -> Findings:
             yield Finding(WARNING, "disk", message, "stop it and run `p2pkv disk check`")
 
 
+_NEED_ETCD = (_dead, _restarting, _fenced, _unserved, _provisional, _copies, _load)
+"""The remedies of these rules are left out while etcd is away, because it must be back first."""
 _RULES = (
     _silent,
     _dead,

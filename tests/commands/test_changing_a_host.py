@@ -153,6 +153,16 @@ def test_behind_nat_etcd_listens_on_the_inner_address(host):
     assert "LISTEN_CLIENT_URLS=https://127.0.0.1:7479\n" in settings.etcd_file(host, config, set())
 
 
+@pytest.mark.parametrize("has_node", [True, False])
+def test_a_new_unit_gets_no_program_from_tmp(tmp_path, monkeypatch, has_node):
+    monkeypatch.setattr(HostFolders, "has_systemd", True)
+    monkeypatch.setattr(services, "UNITS", tmp_path)
+    monkeypatch.setattr("sys.executable", "/tmp/venv/bin/python")
+    record = InstallRecord(user="any", has_node=has_node, etcd_program="/var/tmp/etcd")
+    with pytest.raises(Failure, match=f"{'python' if has_node else 'etcd'}, because systemd hides"):
+        services.require_access(Installation(HostFolders(tmp_path, tmp_path, True), record))
+
+
 def test_the_drop_in_follows_the_settings_and_keeps_the_operators_lines():
     former = services.drop_in_for(NodeConfig(), "one", "") + "Nice=5\n"
     config = NodeConfig(drain_timeout_s=900, disk_path=["/home/two/disk"], disk_limit="1GiB")

@@ -6,6 +6,7 @@ import base64
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -1265,6 +1266,7 @@ def test_doctor_fails_where_the_chosen_path_does_not_work() -> None:
     broken = measure.PathMeasurement(node="n@1", path="auto", chosen=True, error="gone")
     other = measure.PathMeasurement(node="n@1", path="ucx", chosen=False, error="gone")
     assert [measure.check_of(way, "").state for way in (broken, other)] == ["failed", "note"]
+    assert not measure.check_of(broken, socket.gethostname()).remedy
 
 
 @pytest.mark.processes

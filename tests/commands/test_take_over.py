@@ -59,6 +59,8 @@ def test_etcd_moves_there_and_back_but_not_at_an_engines_word(tmp_path):
             for number, heir in enumerate((second, first), 1):
                 (url,) = json.loads(heir.run("init", "--take-over", "--json"))["etcd_endpoints"]
                 assert url.startswith(f"https://{heir.address}:")
+                assert "etcd now runs on this host" in heir.last_stderr
+                assert "dead" not in heir.last_stderr
                 assert first.term == second.term
                 assert (first.term.number, first.term.url) == (number, url)
                 assert_whole(client)
@@ -135,6 +137,8 @@ def test_a_first_host_that_wakes_joins_and_serves_nothing_deleted(tmp_path):
             killed = ("-c", KILLED_AFTER, "services.BackgroundServices.start_etcd")
             heir.run("init", "--take-over", "--yes", program=killed, code=-9)
             assert_whole(here, kept)
+            heir.run("init", "--take-over")
+            assert f"only they held are lost: {first.node_id}." in heir.last_stderr
             here.batch_delete(VALUES.keys() - kept.keys())
 
             first.send(signal.SIGCONT)

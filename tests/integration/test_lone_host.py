@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
@@ -11,11 +12,13 @@ import pytest
 from clusters import SOON_FENCE, Cluster
 from keyside import NEW, key_file
 from outage import leave_alone
+from typer.testing import CliRunner
 from untimed import FOREVER_S
 from xxhash import xxh3_128_digest
 
 from p2pkv import Client
 from p2pkv.adapters.cache import Cache, CacheConfig, NotAsked
+from p2pkv.cli import app
 from p2pkv.errors import DeadlineExceeded, Stalled
 from p2pkv.operations.hits_only import Unconfirmed
 from p2pkv.placement.provisional import has_provisional_records
@@ -81,7 +84,17 @@ def lone(tmp_path_factory):
             kv.put(warm, b"may change")
         leave_alone(cluster, "a")
         cluster["c"].kill()
-        yield SimpleNamespace(cluster=cluster, where=where, once=once, others=[missing, cold, warm])
+        others = [missing, cold, warm]
+        yield SimpleNamespace(cluster=cluster, where=where, once=once, others=others, key=key)
+
+
+def test_doctor_says_that_the_node_is_fenced_and_names_the_way_out(lone):
+    where = [f"--cluster={lone.cluster.name}", f"--seeds={lone.where['seeds'][0]}"]
+    said = CliRunner().invoke(app, ["doctor", "--json", f"--key-file={lone.key}", *where]).stdout
+    checks = {check["check"]: check for check in json.loads(said)["checks"]}
+    assert checks["node a@1"]["found"].endswith("it is fenced")
+    assert checks["path a@1 auto"]["found"] == "not measured, because the node is fenced"
+    assert (said.count("--take-over"), said.count("p2pkv forget")) == (1, 0)
 
 
 def test_a_new_client_finds_write_once_values_and_is_told_nothing_else(lone):
@@ -99,13 +112,14 @@ def test_a_new_client_finds_write_once_values_and_is_told_nothing_else(lone):
             kv.exists(lone.once[-1], timeout=0.1)
 
 
-def test_neither_misses_nor_failed_saves_stop_a_caches_hits(lone):
+def test_neither_misses_nor_failed_saves_stop_a_caches_hits(lone, caplog):
     with Client(**lone.where) as kv, Cache(kv, PATIENT, write_once=True) as cache:
         for _ in range(3):
             assert not any(cache.exists(lone.others))
             new = lone.others[:1]
             (saved,) = cache.ask(new, lambda _: kv.batch_put({lone.others[0]: b""}, timeout=0.05))
         assert type(saved) is NotAsked
+        assert "a@1 saves nothing for now, but its blocks can still hit" in caplog.text
         assert cache.match(lone.once + lone.others) == len(lone.once)
         assert cache.read(lone.once[:1], lambda _: kv.batch_get(lone.once[:1])) == [bytes(SIZE)]
         targets = [bytearray(SIZE) for _ in lone.once]

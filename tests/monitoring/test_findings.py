@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from p2pkv.clock import seconds
+from p2pkv.etcd.terms import IF_HOST_IS_LOST
 from p2pkv.membership.members import Alive, Dead, Left, Suspect
 from p2pkv.monitoring.engines import KEPT_MAX, Engines, local_fraction, merged
 from p2pkv.monitoring.event_log import EventLog
@@ -160,6 +161,25 @@ def test_the_note_on_restarted_buckets_says_what_has_come_back(figures, ending):
         "1 bucket has restarted since the cluster was created, "
         f"and the running nodes have come back with {ending}"
     )
+
+
+def with_one_copy():
+    return replace(a_view(), copies=1, buckets=dict(enumerate(map(record, "abc"))))
+
+
+def test_while_etcd_is_away_the_way_out_leads_and_is_the_only_advice():
+    fenced = LOST | {"serving": "false", "dead": [B], "load_unreported": 1}
+    first, *rest = findings(seen(with_one_copy(), a=fenced, b=SILENT, c=fenced))
+    assert first.remedy.startswith(f"wait if its host only reboots; {IF_HOST_IS_LOST}")
+    assert {"b died", "1 bucket has no copy on a running node"} <= set(map(str, rest))
+    assert not any(finding.remedy for finding in rest)
+
+
+def test_the_take_over_is_named_until_etcd_has_dropped_a_silent_node():
+    view = with_one_copy()
+    assert findings(seen(view, b=SILENT))[1].remedy.startswith(IF_HOST_IS_LOST)
+    del view.nodes["b"]
+    assert findings(seen(view, b=SILENT))[0].remedy.startswith("they start again empty")
 
 
 def test_disks_are_summed_where_nodes_have_them():

@@ -141,8 +141,10 @@ class PeerGuard:
         reason = _reason(error)
         name = key.encode() if isinstance(key, str) else bytes(key)
         if self._breakers.failed(peer, name, reason, clock.monotonic()):
-            but = "" if self._of != "writes" else ", except by lookups and loads"
-            log.warning("%s is not asked for now%s: %s", _name(peer), but, reason)
+            effect = "is not asked for now"
+            if self._of == "writes":
+                effect = "saves nothing for now, but its blocks can still hit (see `p2pkv status`)"
+            log.warning("%s %s: %s", _name(peer), effect, reason)
             self._start_probing()
 
     def await_cluster(self, error: P2PKVError) -> None:

@@ -45,6 +45,7 @@ _POLL_S = 0.1
 _FIRST_LOGIN_USER = 1000
 _LINGERING = Path("/var/lib/systemd/linger")
 _HOMES = ("/home/", "/root/", "/run/user/")
+_PRIVATE_TMP = ("/tmp/", "/var/tmp/")
 _PASSED_ON = ("PATH", "LANG", "LC_", "TZ", "LD_LIBRARY_PATH", "PYTHON", "UCX_", "P2PKV_")
 _NODE_COMMAND = (sys.executable, "-P", "-m", "p2pkv", "node")
 
@@ -302,14 +303,27 @@ def as_user(user: str, *more_groups: str) -> dict[str, Any]:
     return {"user": account.pw_uid, "group": account.pw_gid, "extra_groups": groups}
 
 
+def _require_visible(host: Installation, unit: str, program: str) -> None:
+    """Raises Failure if a new unit would not find its program. An installed unit has its own."""
+    is_new = host.folders.has_systemd and not (UNITS / f"{unit}.service").exists()
+    if is_new and any(p.startswith(_PRIVATE_TMP) for p in (program, os.path.realpath(program))):
+        raise Failure(
+            f"the unit {unit} cannot run {program}, because systemd hides /tmp and /var/tmp from "
+            "it: install that elsewhere, such as in /opt or /usr/local",
+            USAGE,
+        )
+
+
 def require_access(host: Installation, node_user: str = "") -> None:
     """Raises Failure if root has p2pkv or etcd in a place that their users cannot reach."""
     if not host.folders.is_system:
         return
     trials = {}
     if host.record.has_node:
+        _require_visible(host, NODE, sys.executable)
         trials[node_user or host.record.user] = [sys.executable, "-P", "-c", "import p2pkv"]
     if host.record.etcd_program:
+        _require_visible(host, ETCD, host.record.etcd_program)
         trials[ETCD_ACCOUNT] = [host.record.etcd_program, "--version"]
     for user, command in trials.items():
         try:

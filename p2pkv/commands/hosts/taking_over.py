@@ -86,7 +86,10 @@ def take_over(host: Installation, config: NodeConfig, *, others_are_off: bool) -
         )
     if not is_new:
         refill(host, config, others_are_off=others_are_off)
-    _settle(host, config)
+    view = _settle(host, config)
+    say("The cluster's etcd now runs on this host.")
+    if dead := ", ".join(sorted({*term.dead, *view.forgotten} - view.nodes.keys())):
+        say(f"These nodes were declared dead, and values that only they held are lost: {dead}.")
     return config
 
 
@@ -252,14 +255,16 @@ def _await(
         return own_etcd.await_view(config, timeout_s, is_over)
 
 
-def _settle(host: Installation, config: NodeConfig) -> None:
-    """Waits until no record is provisional. Raises Failure."""
-    if not _is_settled(_await(host, config, config.reset_after_s + RECORDS_S, _is_settled)):
+def _settle(host: Installation, config: NodeConfig) -> View:
+    """Returns the records once none is provisional. Raises Failure."""
+    view = _await(host, config, config.reset_after_s + RECORDS_S, _is_settled)
+    if not _is_settled(view):
         raise Failure(
             "etcd runs here, but some buckets still wait for their nodes: see that all hosts reach "
             f"{config.etcd.endpoints[0]}, or run `p2pkv init --take-over --yes` if some are off",
             UNREACHABLE,
         )
+    return view
 
 
 def _has_all_records(view: View) -> bool:
