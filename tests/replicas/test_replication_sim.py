@@ -214,6 +214,11 @@ def test_no_kept_value_is_an_old_one(pool: Pool, seeds: range) -> None:
 
 
 @pytest.mark.slow
+def test_a_primary_that_is_cut_off_may_end_with_an_unanswered_write(pool: Pool) -> None:
+    passed(pool, "kept", [598097010])
+
+
+@pytest.mark.slow
 @with_seeds(4, 40)
 def test_a_take_over_keeps_the_right_values(pool: Pool, seeds: range) -> None:
     assert all(v.committed for v in passed(pool, "takeovers", seeds))

@@ -67,7 +67,7 @@ class KeepingLife(DiskLife):
         store = self.objects.store
         assert store.dormant is not None
         self.node.recovered += store.dormant.recovery.recovered
-        self.in_order &= not self.killed
+        self.in_order &= not (self.killed or self._is_ahead_of_a_follower())
         if self.in_order:
             store.dormant.freeze()
             self.replicas.bequeath(self.now)
@@ -78,6 +78,21 @@ class KeepingLife(DiskLife):
         super().end()
         if self.in_order:
             store.close()
+
+    def _is_ahead_of_a_follower(self) -> bool:
+        """Returns True if ``bequeath`` would commit a write that a living follower lacks.
+
+        No client was told of that write, so it may count or not, depending on who serves the bucket
+        next. The auditor has only one history, so this stop becomes a kill.
+        """
+        lives = self.auditor.lives
+        return any(
+            other.log.last < replica.log.last
+            for bucket, replica in self.replicas.by_bucket.items()
+            if not replica.active
+            for member in replica.followers.keys() & lives.keys()
+            if (other := lives[member].replicas.get(bucket))
+        )
 
     def _set_backups_commits_aside(self) -> None:
         """Hides from the auditor what this life has committed in case it has become primary."""
