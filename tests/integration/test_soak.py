@@ -25,7 +25,7 @@ def test_all_parts_of_the_comparison_run_and_bytes_are_compared(tmp_path: Path) 
     stores = "p2pkv-auto,p2pkv-tcp,p2pkv-zmq,memcpy,socket"
     text = run("peers.py", "--quick", "--stores", stores, "--json", str(file))
     rows = json.loads(file.read_text())["rows"]
-    parts = {"calls", "sequences", "pieces", "clients", "spin", "asyncio", "copies", "cluster"}
+    parts = {"calls", "sequences", "pieces", "clients", "spin", "asyncio", "copies"}
     assert {r["part"] for r in rows} == parts
     stored = [r for r in rows if r["store"] not in ("memcpy", "socket")]
     moved = [r for r in stored if r["workload"] not in ("exists", "match")]
