@@ -39,6 +39,9 @@ DEPLOYED = {
     "replication_port": 7404,
 }
 """These undo the short timers of test clusters, and add what deploy/ sets."""
+RETURNS_BUFFERS = "env", f"MALLOC_MMAP_THRESHOLD_={128 << 10}"
+"""With this prefix, malloc gives freed buffers back to the kernel. By default, glibc keeps up to
+12 MiB of them for minutes after buckets have moved, which could hide a leak or look like one."""
 POLL_S = 0.5
 WAIT_MAX_S = 90.0
 
@@ -68,7 +71,7 @@ class Hosts:
         """The hosts whose node has said that it is ready, and was not told to stop."""
         self.spared_nodes: Collection[str] = ()
         self.spared_engines: Collection[str] = ()
-        """No event stops these."""
+        """No event stops these, so that their growth can be judged."""
         stack.callback(self._keep_logs)
 
     def node(self, host: str) -> NodeProcess:
@@ -117,7 +120,8 @@ class Hosts:
             # So small a disk would use up its writes of a day within minutes.
             settings |= {"disk_limit": self._disk_bytes, "disk_writes_per_day": 0}
             settings["disk_path"] = [str(self._folder / f"{host}.disk")]
-        cluster.add_node(host, wait=False, **settings)
+        prefix = RETURNS_BUFFERS if host in self.spared_nodes else ()
+        cluster.add_node(host, wait=False, prefix=prefix, **settings)
         self.cluster_of[host] = cluster
 
     def stop_node(self, host: str) -> None:
