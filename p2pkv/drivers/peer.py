@@ -75,6 +75,8 @@ class NodePeer:
         self._wanted = "zmq" if isinstance(to, str) else home.config.path
         self._no_data_before = self._no_ucx_before = 0
         self._closed = self._attaching = self._sending = self._skipped_ucx = False
+        self._renewing = False
+        """True until the node answers the HELLO that replaces a session which it has forgotten."""
         self._cancel: Call | None = None
         """The last CANCEL that was sent."""
         self.connecting_ns = monotonic()
@@ -168,7 +170,8 @@ class NodePeer:
             if self.connection is not None and self.connection.ready:
                 self.connection.submit(call)
                 return True
-            coming = self._attaching or self.connection is not None
+            self._renewing &= not self.link.closed
+            coming = self._attaching or self._renewing or self.connection is not None
             if coming and self._waits_for_data:
                 return False
             return self._send_control(call)
@@ -273,6 +276,8 @@ class NodePeer:
             self._watch()
 
     def _take(self, id: int, reply: Reply) -> None:
+        if id == 0:  # This answers a HELLO.
+            self._renewing = False
         if reply.kind == Kind.WELCOME:
             self.connecting_ns = monotonic()
         elif reply.kind == Kind.ERROR:
@@ -396,6 +401,7 @@ class NodePeer:
         again = not self._closed
         if again and (connection.refused or not connection.proven):
             again = not connection.unreachable and self._begin_again()
+            self._renewing = again and bool(connection.refused)
             if not again:
                 self._no_data_before = monotonic() + NO_DATA_NS
         for call, reply in connection.refused:

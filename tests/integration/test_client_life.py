@@ -225,6 +225,17 @@ def test_connections_max_bounds_the_sessions_of_a_client(forgetful: Cluster) -> 
             assert sessions(kv) <= 2 * (1 + 2 + 2)
 
 
+@pytest.mark.timed
+def test_the_first_put_after_a_pause_takes_shared_memory(forgetful: Cluster) -> None:
+    key = forgetful.key_of("n0")
+    with forgetful.client(path="zmq") as observer, forgetful.client() as kv:
+        (owner,) = [m for m in observer.stats().values() if m.member.node == "n0"]
+        wait_for(lambda: kv.put(key, b"") and kv._driver.path_to(owner.member) == "shm", "shm")
+        wait_for(lambda: sessions(observer) <= AT_REST, "the node forgets the session")
+        kv.put(key, bytes(1 << 20))
+        assert kv._driver.path_to(owner.member) == "shm"
+
+
 def sessions(kv: Any) -> float:
     return figure(kv, "sessions")
 
