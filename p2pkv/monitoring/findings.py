@@ -250,8 +250,7 @@ def _etcd_away(seen: Observation, others: list[Finding]) -> Finding:
         ERROR if any(finding.level == ERROR for finding in others) else WARNING,
         "etcd",
         f"no node has reached etcd for {age}, so nothing moves or fails over",
-        f"wait if its host only reboots; {IF_HOST_IS_LOST}. Otherwise check etcd, the network and "
-        "the nodes' logs",
+        f"check etcd and the nodes' logs, and wait if its host only reboots; {IF_HOST_IS_LOST}",
     )
 
 
@@ -331,7 +330,7 @@ def _unserved(seen: Observation) -> Findings:
         )
         if not awaited.isdisjoint(seen.view.nodes):
             # Until etcd drops the node, it may be lost too, which the others take seconds to see.
-            remedy = f"{IF_HOST_IS_LOST}. If etcd is up, {remedy}"
+            remedy += f". All that needs etcd: {IF_HOST_IS_LOST}"
         yield Finding(ERROR, "buckets", f"{_have(lost)} no copy on a running node", remedy)
     if waiting := seen.buckets.lost_owner + seen.buckets.without_owner - lost:
         remedy = "a node takes over within seconds, if it reaches etcd and has a `weight`"

@@ -170,16 +170,16 @@ def with_one_copy():
 def test_while_etcd_is_away_the_way_out_leads_and_is_the_only_advice():
     fenced = LOST | {"serving": "false", "dead": [B], "load_unreported": 1}
     first, *rest = findings(seen(with_one_copy(), a=fenced, b=SILENT, c=fenced))
-    assert first.remedy.startswith(f"wait if its host only reboots; {IF_HOST_IS_LOST}")
+    assert first.remedy.endswith(f"wait if its host only reboots; {IF_HOST_IS_LOST}")
     assert {"b died", "1 bucket has no copy on a running node"} <= set(map(str, rest))
     assert not any(finding.remedy for finding in rest)
 
 
 def test_the_take_over_is_named_until_etcd_has_dropped_a_silent_node():
     view = with_one_copy()
-    assert findings(seen(view, b=SILENT))[1].remedy.startswith(IF_HOST_IS_LOST)
+    assert findings(seen(view, b=SILENT))[1].remedy.endswith(IF_HOST_IS_LOST)
     del view.nodes["b"]
-    assert findings(seen(view, b=SILENT))[0].remedy.startswith("they start again empty")
+    assert findings(seen(view, b=SILENT))[0].remedy.endswith("`p2pkv forget b`")
 
 
 def test_disks_are_summed_where_nodes_have_them():

@@ -88,7 +88,7 @@ def take_over(host: Installation, config: NodeConfig, *, others_are_off: bool) -
         refill(host, config, others_are_off=others_are_off)
     view = _settle(host, config)
     say("The cluster's etcd now runs on this host.")
-    if dead := ", ".join(sorted({*term.dead, *view.forgotten} - view.nodes.keys())):
+    if dead := ", ".join(sorted({*term.dead, *view.forgotten} - {*view.nodes, *view.restarting})):
         say(f"These nodes were declared dead, and values that only they held are lost: {dead}.")
     return config
 
