@@ -227,7 +227,7 @@ def test_connections_max_bounds_the_sessions_of_a_client(forgetful: Cluster) -> 
 
 @pytest.mark.timed
 def test_the_first_put_after_a_pause_takes_shared_memory(forgetful: Cluster) -> None:
-    key = forgetful.key_of("n0")
+    key = forgetful.key_of("n0", prefix="pause")
     with forgetful.client(path="zmq") as observer, forgetful.client() as kv:
         (owner,) = [m for m in observer.stats().values() if m.member.node == "n0"]
         wait_for(lambda: kv.put(key, b"") and kv._driver.path_to(owner.member) == "shm", "shm")
