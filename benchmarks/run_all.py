@@ -35,6 +35,7 @@ SECTIONS = {
     "tight_memory": ["engines.py --json --rounds tight_memory --arms p2pkv,offloading"],
     "placement": [f"fleet.py {AGENTIC} --quick --json"],
     "events": [f"fleet.py {AGENTIC} --events --arms host --quick --json"],
+    "soak": [f"fleet_soak.py {{out}}/soak {AGENTIC}"],
     "scale": ["scale.py --json"],
     "stores": [
         "peers.py --parts calls --seconds 0.08 --rounds 5 --json calls.json "
@@ -79,8 +80,9 @@ SECTIONS = {
 
 def command_of(line: str, places: dict[str, Path]) -> list[str]:
     script, *words = (word.format_map(places) for word in line.split())
-    is_contest = script == "engines.py" and "busy" not in words  # That round finds its own vLLM.
-    python = str(places["contest"]) if is_contest else sys.executable
+    # The round "busy" finds its own vLLM.
+    needs_vllm = script in ("engines.py", "fleet_soak.py") and "busy" not in words
+    python = str(places["contest"]) if needs_vllm else sys.executable
     return [python, str(HERE / script), *words]
 
 
@@ -109,7 +111,7 @@ def main(arguments: list[str] | None = None) -> int:
         type=chosen(tuple(SECTIONS)),
         default=list(SECTIONS),
         metavar="A,B",
-        help=f"of {', '.join(SECTIONS)} (default: all, which takes about two hours)",
+        help=f"of {', '.join(SECTIONS)} (default: all, which takes several hours)",
     )
     add("--traces", type=Path, default=Path(), help="the folder of the traces that --list names")
     add("--contest-python", type=Path, default=CONTEST_PYTHON, help="has vLLM and Mooncake")
