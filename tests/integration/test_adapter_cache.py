@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from clusters import Cluster
+from leftover_threads import leftover_threads
 from timeouts import PATIENT, with_timeouts
 from untimed import FOREVER_S
 
@@ -327,7 +328,7 @@ def test_closing_ends_every_thread(cluster: Cluster) -> None:
     finally:
         for node in cluster:
             node.resume()
-    assert not set(threading.enumerate()) - before
+    assert not leftover_threads(before)
 
 
 def test_a_thread_that_does_not_end_is_told(cache: Cache) -> None:

@@ -20,6 +20,7 @@ from typing import Any
 import numpy as np
 import pytest
 from clusters import Cluster
+from leftover_threads import leftover_threads
 from seeds import new_seed
 from timeouts import PATIENT_ENVIRON
 
@@ -846,7 +847,7 @@ def test_a_store_that_gives_memory_is_a_node_until_it_is_closed(
     assert store.get("k") == b"x" * 100_000
     assert store.close() == 0
     assert own.view().nodes == {}
-    assert [t for t in set(threading.enumerate()) - before if t.name.startswith("p2pkv")] == []
+    assert not [name for name in leftover_threads(before) if name.startswith("p2pkv")]
     assert store.setup(config("64MB")) == 0
     assert store.get("k") == b""
     assert store.put("k", b"again") == 0

@@ -78,7 +78,7 @@ async def server(heard: set[bytes], network: Namespaces) -> AsyncIterator[Server
         await process.wait()
     await until(lambda: len(server) == 0, "the end of all connections")
     server.close()
-    assert descriptors.free() == before
+    assert descriptors.free() >= before  # Garbage of earlier tests may have freed more.
 
 
 async def test_silences_of_a_host_end_nobody(
