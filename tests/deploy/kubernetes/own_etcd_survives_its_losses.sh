@@ -27,7 +27,7 @@ within 300 in_node p2pkv status
 stop_traffic
 
 start_traffic 300
-kubectl delete pvc/data1-p2pkv-etcd-0 pod/p2pkv-etcd-0 >/dev/null
+kubectl delete pvc/data1-p2pkv-etcd-0 pod/p2pkv-etcd-0 --wait=false >/dev/null
 records_are_back
 stop_traffic 1
 expect "values after the loss of the volume" "$(values count 300)" = 300
