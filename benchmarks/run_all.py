@@ -26,7 +26,7 @@ TRACES = CONVERSATION, SYNTHETIC, AGENTIC = [
 STORES = "p2pkv-auto,p2pkv-tcp,redis,memcached-pylibmc,mooncake-shm,mooncake-tcp,memcpy,socket"
 RESTART = f"restart.py {CONVERSATION} --folder {{out}}"
 SECTIONS = {
-    "busy": ["engines.py --json --rounds busy"],
+    "busy": ["engines.py --json --rounds busy --pairs 3"],
     "large_hit": [
         "engines.py --quick --json --rounds large_hit --requests 40 "
         "--arms none,p2pkv,p2pkv-tcp,lmcache,lmcache-driven,mooncake,mooncake-tcp"
