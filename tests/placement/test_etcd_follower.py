@@ -54,6 +54,10 @@ class Node:
         assert outcomes[0].won
         self.cluster_view.take_records((o.bucket, o.current) for o in outcomes)
 
+    async def watched(self, revision: Revision) -> None:
+        """Waits for the watch, which may report a node's own change after etcd's answer."""
+        await until(lambda: self.revisions[-1] >= revision, "the watch did not report the change")
+
     async def declared(self) -> None:
         await until(lambda: self.cluster_view.view.history.mark, "no other history was declared")
 
@@ -104,7 +108,9 @@ async def test_what_an_emptied_etcd_lost_is_known_and_can_be_written_again(
 async def test_a_later_reader_learns_of_the_voters_without_a_bucket(server: EtcdCluster) -> None:
     async with living(server, N2) as idle, living(server, N1) as node:
         await node.change(1)
-        await until(lambda: idle.cluster_view.view.buckets, "the record did not arrive")
+        # Either node may declare the history, and goes by what its watch has reported.
+        for either in (idle, node):
+            await either.watched(node.cluster_view.view.buckets[K].mod_revision)
         await asyncio.to_thread(delete_all, server)
         await node.declared()
         assert (await node.authority.load()).history.idle_voters == (idle.cluster_view.me,)
