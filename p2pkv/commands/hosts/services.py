@@ -90,7 +90,10 @@ class SystemdServices:
             try:
                 run("loginctl", "enable-linger", user)
             except Failure as e:
-                say(f"{e}\nIf logind runs, it may remove the node's memory when {user} logs out.")
+                say(
+                    f"{e}\nIf logind runs, it may remove the node's memory when {user} logs out. "
+                    "RemoveIPC=no in logind.conf prevents that."
+                )
 
     def stop_node(self, config: NodeConfig) -> None:
         if (UNITS / f"{NODE}.service").exists():
