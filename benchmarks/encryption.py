@@ -77,12 +77,12 @@ def main() -> None:
                 found[name].append(job(given.seconds))
     print(f"openssl speed: {with_spread(cipher)} GB/s on one core")
     for call in "put", "get":
-        for i, clock in enumerate(("elapsed", "processor")):
+        for i, clock in enumerate(("elapsed", "CPU")):
             plain = [each[i] for each in found[call, False]]
             by_tls = [each[i] for each in found[call, True]]
             ratios = [tls / without for tls, without in zip(by_tls, plain, strict=True)]
             print(
-                f"{call}, {clock:9} time: plain {with_spread(plain)} GB/s, "
+                f"{call}, {clock:7} time: plain {with_spread(plain)} GB/s, "
                 f"TLS {with_spread(by_tls)} GB/s, TLS over plain {with_spread(ratios)}"
             )
 
