@@ -398,7 +398,9 @@ def report(host: Installation, as_json: bool, *, with_ticket: bool) -> None:
     print(services_of(host).advice())
     if record.has_node:
         needs = f"only {host_files.VARIABLE}" if host_files.named_folder() else "no setting"
-        print(f"Engines that run here as {record.user} need {needs} to find the cluster.")
+        also_root = host.folders.is_system and record.user != "root"
+        users = f"{record.user} or root" if also_root else record.user
+        print(f"Engines that run here as {users} need {needs} to find the cluster.")
     if with_ticket:
         print("To add a host, give it the ticket, which is as secret as the key:\n")
         options = "--memory SIZE"

@@ -14,7 +14,8 @@ not in_client cat /etc/p2pkv/etcd.key 2>/dev/null
 not in_client cat /etc/p2pkv/ticket 2>/dev/null
 not on curl -ksm 20 https://10.77.0.11:7479/version
 
-init >/dev/null
+says 'as inference or root need no setting' init
+in_shell p2pkv status >/dev/null
 on grep -q 10.77.0.13 /etc/p2pkv/client.toml  # A second run adds the later hosts to the seeds.
 ticket | host=host2 join >/dev/null
 before=$(on_each_host snapshot)
