@@ -149,7 +149,8 @@ def prompt() -> dict[str, bytes]:
 def read_prompt(cluster: str, seed: str, begin: str, end: str) -> None:
     """Prints how many bytes came between these two moments."""
     blocks, count = prompt(), 0
-    with Client(seeds=[seed], cluster=cluster) as kv:
+    # TCP shares a full link unevenly, so a reader's batch may outlast the default timeout.
+    with Client(seeds=[seed], cluster=cluster, timeout=60) as kv:
         while time.monotonic() < float(end):
             batches(kv.batch_get_into, blocks, 1)
             count += float(begin) <= time.monotonic() < float(end)
