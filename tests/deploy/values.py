@@ -13,7 +13,10 @@ from concurrent.futures import ThreadPoolExecutor
 import p2pkv
 
 ROUNDS_MIN = 50
-PROMPT_S = 0.5
+LOOKUP_S = 0.5
+"""An engine waits about this long for an answer."""
+CALL_S = 5.0
+"""This is the default timeout of a client's call."""
 
 
 def value(number):
@@ -45,23 +48,25 @@ def announce():
 
 
 def prompts(kv, total):
-    """Looks blocks up and loads them at a fixed pace until SIGTERM, and prints tries and hits.
+    """Looks blocks up and loads them at a fixed pace until SIGTERM.
 
-    As for an engine, a late answer is a miss.
+    Prints the number of tries, of hits, and of the hits that would be too late for an engine.
     """
 
-    def hits(number, began):
+    def seconds_of_hit(number, began):
         key = f"v{number}"
-        is_found = kv.match_prefix([key]) == 1 and kv.get(key) == value(number)
-        return is_found and time.monotonic() - began < PROMPT_S
+        assert kv.match_prefix([key], timeout=CALL_S) == 1
+        assert kv.get(key, timeout=CALL_S) == value(number)
+        return time.monotonic() - began
 
     kv.batch_exists([f"v{number}" for number in range(total)])
     signals, tries = announce(), []
     with ThreadPoolExecutor(4) as pool:
         while not signals:
-            tries.append(pool.submit(hits, len(tries) % total, time.monotonic()))
+            tries.append(pool.submit(seconds_of_hit, len(tries) % total, time.monotonic()))
             time.sleep(0.03)
-    print(len(tries), sum(not each.exception() and each.result() for each in tries))
+    hits = [each.result() for each in tries if not each.exception()]
+    print(len(tries), len(hits), sum(seconds > LOOKUP_S for seconds in hits))
 
 
 def traffic(kv, total):
