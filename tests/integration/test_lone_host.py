@@ -82,10 +82,15 @@ def lone(tmp_path_factory):
 
             wait_for(fill, "the disk does not take the values")
             kv.put(warm, b"may change")
+            tags = [f"{{tag {i}}}" for i in range(400)]
+            tagged = next(k for k in tags if kv.locate([k])[0].member.node == "a")
+            kv.put(tagged, b"", write_once=True)
         leave_alone(cluster, "a")
         cluster["c"].kill()
         others = [missing, cold, warm]
-        yield SimpleNamespace(cluster=cluster, where=where, once=once, others=others, key=key)
+        yield SimpleNamespace(
+            cluster=cluster, where=where, once=once, others=others, tagged=tagged, key=key
+        )
 
 
 def test_doctor_says_that_the_node_is_fenced_and_names_the_way_out(lone):
@@ -125,6 +130,18 @@ def test_neither_misses_nor_failed_saves_stop_a_caches_hits(lone, caplog):
         targets = [bytearray(SIZE) for _ in lone.once]
         assert cache.load(lone.once, targets) == [SIZE] * len(targets)
         assert all(target == bytes([i]) * SIZE for i, target in enumerate(targets))
+
+
+def test_a_fenced_node_that_has_the_key_of_a_failed_save_has_not_recovered(lone, caplog):
+    caplog.set_level("INFO", "p2pkv")
+    config = CacheConfig(open_first_s=0.01, probe_timeout_s=0.2)
+    with Client(**lone.where) as kv, Cache(kv, config, write_once=True) as cache:
+        assert kv.exists(lone.tagged)
+        while "saves nothing for now" not in caplog.text:
+            cache.ask([lone.tagged], lambda _: kv.batch_put({lone.tagged: b""}, timeout=0.05))
+        outcomes = ("are still not saved", "is asked again")
+        wait_for(lambda: any(each in caplog.text for each in outcomes), "the node is not probed")
+        assert "is asked again" not in caplog.text
 
 
 def test_a_reader_probes_a_stalled_node_and_then_counts_it_as_away(lone):

@@ -9,7 +9,7 @@ from itertools import repeat
 from random import Random
 from typing import Any, Literal
 
-from p2pkv import clock
+from p2pkv import clock, ring
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache.breaker import BreakerPolicy, Breakers, PeerTrouble
 from p2pkv.adapters.notices import REMIND_NS, Notices
@@ -140,6 +140,8 @@ class PeerGuard:
     def _failed(self, peer: Peer, key: Any, error: P2PKVError) -> None:
         reason = _reason(error)
         name = key.encode() if isinstance(key, str) else bytes(key)
+        if self._of == "writes":
+            name = _missing_beside(name)
         if self._breakers.failed(peer, name, reason, clock.monotonic()):
             effect = "is not asked for now"
             if self._of == "writes":
@@ -238,6 +240,15 @@ class PeerGuard:
             self._thread.join(timeout_s)
             return not self._thread.is_alive()
         return True
+
+
+def _missing_beside(key: bytes) -> bytes:
+    """Returns a key of the same bucket that nobody stores, or ``key`` if that has no hash tag.
+
+    A probe is a lookup, and a fenced node answers for the keys that it has.
+    """
+    tag = ring.route(key)
+    return key if tag == key else b"{%b}p2pkv-probe" % tag
 
 
 def _reason(error: P2PKVError) -> str:
