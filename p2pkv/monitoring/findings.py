@@ -298,7 +298,10 @@ def slow_etcd(round_trip_s: float) -> Findings:
 def _fenced(seen: Observation) -> Findings:
     for node, said in _each(seen):
         if said.label("serving") != "true":
-            message = f"{node} is fenced, and only reads write-once values in unreplicated buckets"
+            message = (
+                f"{node} is fenced, so it saves nothing, and only write-once values in its "
+                "unreplicated buckets still hit"
+            )
         elif said.report.stalled:
             message = f"{node} cannot serve {said.report.stalled} of its buckets without etcd"
         else:

@@ -93,7 +93,8 @@ def gave_up(reason: str, what: str) -> P2PKVError:
     """Returns the error for a passed deadline. ``reason`` is why the last attempt was repeated."""
     if reason in _BUCKET_WAITS:
         return errors.Stalled(
-            f"{what}: its bucket is {reason} and the deadline passed; try again later"
+            f"{what}: its bucket is {reason} and the deadline passed; try again later, "
+            "or ask `p2pkv status` why"
         )
     if reason in (DEADLINE, DEFERRED):
         return errors.DeadlineExceeded(f"{what}: no answer before the deadline")
