@@ -141,7 +141,7 @@ def test_a_crash_in_native_code_says_where_in_the_log(etcd: EtcdCluster) -> None
     with Cluster(1, etcd=etcd) as cluster:
         cluster["n0"].send(signal.SIGSEGV)
         assert cluster["n0"].wait() == -signal.SIGSEGV
-        log = cluster["n0"].log()
+        log = cluster["n0"].log(1 << 20)  # Python 3.14 adds a long stack of C functions.
         assert "Fatal Python error: Segmentation fault" in log
         assert f"ended with {-signal.SIGSEGV}" in log
 

@@ -202,7 +202,8 @@ def test_process_1_ends_at_a_sigterm_that_comes_before_the_nodes_handler(tmp_pat
     namespace = ["unshare", "--user", "--map-root-user", "--pid", "--fork", "--kill-child"]
     if subprocess.run([*namespace, "true"], check=False).returncode:
         pytest.skip("needs a PID namespace")
-    (tmp_path / "typer.py").write_text("import time; print(flush=True); time.sleep(900)")
+    # One long sleep would delay the handler of a signal that has come just before it.
+    (tmp_path / "typer.py").write_text("import time; print(flush=True)\nwhile 1: time.sleep(0.05)")
     command = [*namespace, sys.executable, "-m", "p2pkv", "node"]
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE) as outer:
         try:
