@@ -31,6 +31,7 @@ from vllm_forks import (
 from weight_locks import being_read
 
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
+from p2pkv.engine_versions import version_of
 from p2pkv.testing.waiting import wait_for
 
 pytestmark = pytest.mark.timeout(900)
@@ -151,6 +152,9 @@ def test_an_engine_serves_without_the_store_until_its_weights_are_read(
         end()
 
         def logs_its_fingerprint_while_idle():
+            # Since 0.36, vLLM asks a tier for pending work only within a step.
+            if adapter is tier and version_of("vllm") >= (0, 36):
+                engine.ask(prompt(3, 1), forget=False, tokens=1)
             engine.do(end_saves)
             return "is on record" in engine.log()
 
