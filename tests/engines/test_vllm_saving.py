@@ -143,7 +143,9 @@ def test_conversations_are_saved_behind_what_vllms_offloading_loads(llama, clust
 @pytest.mark.parametrize("is_named", [True, False])
 def test_the_log_tells_if_the_flag_for_offloading_replaces_the_connector(llama, cluster, is_named):
     flags = {"kv_offloading_size": 0.01, "worker_cls": "vllm_neighbours.WorkerThatOffloads"}
-    with Engine(llama, connector(cluster) if is_named else None, **flags) as engine:
+    # The manual's command has no options. Since 0.36, the offloading itself refuses ours.
+    named = connector(cluster) | {"kv_connector_extra_config": {}}
+    with Engine(llama, named if is_named else None, **flags) as engine:
         assert ("remove --kv-offloading-size" in engine.log()) == is_named
 
 
