@@ -43,7 +43,8 @@ class Published:
         """One call copies at most ``bytes_max`` bytes, and leaves other values to their owners."""
         self._options = config.read == "any", READING.get(config.checksums) == Checksums.ALL
         self.bytes_max = bytes_max
-        self._lock = threading.Lock()
+        # Python 3.14 can leave it held after a signal handler's exception (CPython's bug 148874).
+        self._lock = threading.RLock()
         self._closed = False
         self._arenas: dict[Peer, SharedArena] = {}
         self.reader: Reader | None = None

@@ -95,8 +95,6 @@ def interrupted(call: Callable[[], object], tried: list[str], raised: list[Excep
 
     def profile(frame: FrameType, event: str, function: object) -> None:
         line = f"{frame.f_code.co_filename}:{frame.f_lineno}"
-        if sys.version_info >= (3, 14) and getattr(function, "__name__", "") == "__enter__":
-            return  # Python itself would then skip ``__exit__`` (CPython's bug 148874).
         if event == "c_return" and function is not sys.setprofile and line not in tried:
             tried.append(line)
             signal.raise_signal(signal.SIGUSR1)
