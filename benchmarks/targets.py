@@ -4,6 +4,9 @@
 
 Each target is a ratio of two figures from the same turn, since a time holds only for one machine.
 The median turn decides, and the lowest and highest stand in brackets.
+
+On two shared cores, the medians of the same code differ by up to a third between runs. A target
+lies at the bad end of that range, so that a miss points to a change in the code.
 """
 
 from __future__ import annotations
@@ -107,7 +110,7 @@ def same_host() -> Iterable[Target]:
     for size in (64 * KIB, 256 * KIB, 1 * MIB, 4 * MIB):
         what = f"same host, batch_get_into 32 × {name_of(size)}"
         one = ("batch_get_into", size, 32, auto)
-        yield Target(what, "of memcpy", 0.85, to_store(*one, "memcpy"))
+        yield Target(what, "of memcpy", 0.8, to_store(*one, "memcpy"))
         factor = {64 * KIB: 2.0, 256 * KIB: 1.0}.get(size, 1.0)
         yield Target(what, "× best peer", factor, to_peers(*one))
     calls = ("views", "batch_get_into", "batch_get")
@@ -159,7 +162,7 @@ def puts() -> Iterable[Target]:
     for where, call, size, keys, other, limit in (
         ("same host", "put", 4 * KIB, 1, "memcached-pylibmc", 1.0),
         ("TCP", "put", 4 * KIB, 1, "memcached-pylibmc", 1.3),
-        ("same host", "batch_put", 4 * KIB, 128, "memcpy", 2.5),
+        ("same host", "batch_put", 4 * KIB, 128, "memcpy", 3.0),
         # The round trip to the node adds up to 30 µs, and a fast machine copies this in 100.
         ("same host", "put", MIB, 1, "memcpy", 1.3),
     ):
@@ -183,19 +186,19 @@ def awaited() -> Iterable[Target]:
         ):
             what = f"AsyncClient, {where}, {call} {keys} × {name_of(size)}"
             share = to_store(f"{call}+asyncio", size, keys, f"{store}-async", store)
-            yield Target(what, "of the blocking client", 0.7, share)
+            yield Target(what, "of the blocking client", 0.6, share)
 
 
 def two_copies() -> Iterable[Target]:
-    """Twice the bytes allow about half the rate. A put also waits for the backup's answer, and that
-    round trip leaves short calls only about a third."""
+    """Twice the bytes allow at most half the rate. A put also waits for the backup's answer, and
+    a single one has no other value to move meanwhile."""
     one, two = "1 copy, 2 nodes", "2 copies, 2 nodes"
     for call, size, keys, wanted in (
         ("batch_put", 4 * KIB, 128, 0.33),
-        ("batch_put", 64 * KIB, 32, 0.45),
-        ("batch_put", MIB, 32, 0.45),
-        ("put", 64 * KIB, 1, 0.33),
-        ("put", MIB, 1, 0.4),
+        ("batch_put", 64 * KIB, 32, 0.33),
+        ("batch_put", MIB, 32, 0.3),
+        ("put", 64 * KIB, 1, 0.25),
+        ("put", MIB, 1, 0.2),
     ):
         what = f"two copies, {call} {keys} × {name_of(size)}"
         yield Target(what, "of one copy", wanted, to_store(f"{call}+copies", size, keys, two, one))

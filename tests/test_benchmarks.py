@@ -268,15 +268,15 @@ def test_times_have_an_upper_limit_and_rates_a_lower_one() -> None:
 
 
 def test_the_table_of_targets_says_which_were_not_met() -> None:
-    text = targets.table([row("p2pkv-auto"), row("memcpy", keys_per_s=400_000)])
-    assert "| of memcpy | ≥ 0.85 | 0.80 | **no** |" in text
+    text = targets.table([row("p2pkv-auto"), row("memcpy", keys_per_s=640_000)])
+    assert "| of memcpy | ≥ 0.80 | 0.50 | **no** |" in text
     assert "\n0 of 1 met" in text
 
 
 def test_ratios_are_taken_within_each_turn_and_the_median_decides() -> None:
-    ours = row("p2pkv-auto", turns=[{"keys_per_s": rate} for rate in (100, 160, 30)])
+    ours = row("p2pkv-auto", turns=[{"keys_per_s": rate} for rate in (100, 140, 30)])
     limit = row("memcpy", turns=[{"keys_per_s": rate} for rate in (100, 200, 50)])
-    assert "| ≥ 0.85 | 0.80 (0.60–1.00) | **no** |" in targets.table([ours, limit])
+    assert "| ≥ 0.80 | 0.70 (0.60–1.00) | **no** |" in targets.table([ours, limit])
 
 
 def test_many_clients_are_compared_with_as_many_of_redis() -> None:
