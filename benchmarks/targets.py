@@ -190,8 +190,8 @@ def awaited() -> Iterable[Target]:
 
 
 def two_copies() -> Iterable[Target]:
-    """Twice the bytes allow at most half the rate. A put also waits for the backup's answer, and
-    a single one has no other value to move meanwhile."""
+    """Twice the bytes allow at most half the rate. A put also waits for the backup's answer. A
+    single put of 1 MiB reaches only about a quarter, for which no cause is known."""
     one, two = "1 copy, 2 nodes", "2 copies, 2 nodes"
     for call, size, keys, wanted in (
         ("batch_put", 4 * KIB, 128, 0.33),

@@ -117,8 +117,8 @@ def test_one_of_two_at_once_wins_and_an_old_ticket_leads_to_it(tmp_path):
             newcomer.run("join", first.ticket, *newcomer.options)
             assert all(host.term == first.term for host in (*rivals, newcomer))
             # If the nodes had begun to fill the loser's etcd, its unfinished buckets are reset.
-            found = dict(zip(VALUES, client.batch_get(VALUES), strict=True))
-            assert_whole(client, {key: found[key] and value for key, value in VALUES.items()})
+            kept = {key: value for key, value in VALUES.items() if client.exists(key)}
+            assert_whole(client, kept)
 
 
 @pytest.mark.long
