@@ -44,6 +44,7 @@ from p2pkv.operations.prefixes import Prefix
 from p2pkv.operations.prompts import PromptOffer, offer
 from p2pkv.operations.removals import RemovalCursor, RemovedKeys, follow
 from p2pkv.operations.routing import Location, Router, RoutingTable
+from p2pkv.operations.touches import Prompts, TouchResult, touch
 from p2pkv.placement.discovery import require_address
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import copy
@@ -782,6 +783,18 @@ class Client(BaseClient, TensorCalls):
         """Offer an adapter's prompt to those nodes whose disks are behind. Returns True if they
         have taken it."""
         return self._driver.run(offer(self._ops.context(timeout), prompt, behind))
+
+    def touch_prompts(
+        self,
+        prompts: Prompts,
+        engine: int,
+        away: Container[Member],
+        caches: Mapping[Member, int],
+        *,
+        timeout: float | None = None,
+    ) -> TouchResult:
+        """Tell the nodes how an adapter's blocks age. Those that are ``away`` are not asked."""
+        return self._driver.run(touch(self._ops.context(timeout), prompts, engine, away, caches))
 
     def removals(self, cursor: RemovalCursor, *, timeout: float | None = None) -> RemovedKeys:
         """Tell an adapter which keys may have been removed since the last call with this cursor."""

@@ -82,6 +82,7 @@ from p2pkv.server.listeners import Listeners
 from p2pkv.server.one_sided import OneSided
 from p2pkv.server.pulls import Pulls
 from p2pkv.server.sessions import Session, Sessions
+from p2pkv.server.touches import Touches
 from p2pkv.store.arena import Arena
 from p2pkv.store.replication_log import LogOptions
 from p2pkv.transport.cluster_key import KeyFile
@@ -415,6 +416,13 @@ class Node:
             config, self._journal, driver, self._random, has_disk=self._has_disk
         )
         self._used_values = UsedValues(self._journal, self._anti_entropy, driver)
+        self._touches = Touches(
+            self._store,
+            self._sessions,
+            config.limits,
+            config.disk_limit if self._store.tier else 0,
+            lambda: self._cluster_view.view.replication_factor,
+        )
 
     def _compose_placement(self, authority: Authority) -> None:
         """Create the parts that record in etcd where buckets belong."""
@@ -472,6 +480,7 @@ class Node:
             self._monitor.handlers,
             self._used_values.handlers,
             self._pulls.handlers,
+            self._touches.handlers,
             replica_requests.handlers(self._learning, self._anti_entropy),
             OneSided(self._fabric).handlers,
         ):
@@ -502,6 +511,7 @@ class Node:
             hot_primary=self._hot_primary,
             hot_holder=self._hot_holder,
             fabric=self._fabric,
+            touches=self._touches,
             lifetimes=Lifetimes(self._store.all_accounts(), clock.monotonic()),
             started_ns=clock.monotonic(),
             contact_ns=self._contact_ns,

@@ -16,7 +16,7 @@ PACKAGE = Path(__file__).parent.parent / "p2pkv"
 SOURCE, TARGET = PACKAGE / "client.py", PACKAGE / "async_client.py"
 
 MARKER = "    # -- scripts/gen_async_client.py writes the rest of this file from client.py.\n"
-BLOCKING_ONLY = {"report_usage", "offer_prompt", "removals"}
+BLOCKING_ONLY = {"report_usage", "offer_prompt", "touch_prompts", "removals"}
 """AsyncClient lacks these methods, and the special methods such as ``__getitem__``."""
 WAITING = {"self._driver.run", "self._finish", "self._run_steps"}
 """These functions block in Client, and are awaited in AsyncClient."""

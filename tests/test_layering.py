@@ -37,8 +37,8 @@ ORDER_WITHIN = {
     "adapters.hints": "hints < retention",
     "adapters.nodes": "hosts | neighbours | node_choice < survey",
     "adapters.placement": """
-        directory | offers | relay_buffers < chains < homes < probes | relay < finding | recent
-        < placer
+        directory | offers | relay_buffers | touches < chains < homes < probes | relay
+        < finding | recent < placer
     """,
     "adapters.vllm": """
         internals | configured | options | metadata | layer_groups | tally < patches

@@ -67,7 +67,9 @@ struct p2pkv_value_header {
     uint32_t state, has_checksum;
     /* `written_at` is the time of the value's commit, by clock.h. It is used only for metrics,
      * since clients can write here. */
-    uint64_t written_at, reserved;
+    uint64_t written_at;
+    /* This engine has touched the value, or none if it is 0. Only eviction goes by it. */
+    uint64_t engine;
 };
 
 /* Returns true if the header still describes the wanted value. After a copy, that proves the copy

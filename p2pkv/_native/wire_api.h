@@ -56,6 +56,15 @@ enum p2pkv_status {
 /* These levels say which values are verified by their checksums. wire.Checksums explains them. */
 enum p2pkv_sums { P2PKV_SUMS_NONE, P2PKV_SUMS_SENT, P2PKV_SUMS_ALL };
 
+/* These say what a touch does to its keys. wire.Touching explains them. */
+enum p2pkv_touching {
+    P2PKV_TOUCH_USED,
+    P2PKV_TOUCH_REDUNDANT,
+    P2PKV_TOUCH_SHARED,
+    P2PKV_TOUCH_SAVED_LATE,
+    P2PKV_TOUCH_BEFORE
+};
+
 /* Each enum below gives the positions of a body's fields, and ends with their number. A sender may
  * leave out fields at the end that have defaults. A body of `n` fields therefore has the field at
  * position `p` if `n > p`. */

@@ -176,16 +176,20 @@ def of_run(
     ranks: Sequence[BlockKeys], first: bytes, blocks: Sequence[bytes], home: int = HASHED
 ) -> list[bytes]:
     """Returns for each block its keys of all ranks. Otherwise as ``BlockKeys.of_group``."""
-    if home != HASHED:
-        tagged = b"%s{%s}" % (PREFIX.encode(), placed_tag(ranks[0].stem(first), home))
-        heads = [b"%s%d." % (tagged, rank.rank) for rank in ranks]
-    elif len(blocks) > (length := ranks[0].blocks_per_group):
+    if home == HASHED and len(blocks) > (length := ranks[0].blocks_per_group):
         raise InvalidArgument(f"blocks: {len(blocks)}, limit blocks_per_group = {length}")
-    else:
-        heads = [rank._head_of(first) for rank in ranks]
+    heads = heads_of(ranks, first, home)
     if set(map(type, blocks)) != {bytes} or not all(blocks) or _longest(blocks) > HASH_BYTES_MAX:
         blocks = list(map(_checked, blocks))
     return [head + digits for digits in map(hexlify, blocks) for head in heads]
+
+
+def heads_of(ranks: Sequence[BlockKeys], first: bytes, home: int) -> list[bytes]:
+    """Returns for each rank what its keys in a run have before the digits of their own hash."""
+    if home == HASHED:
+        return [rank._head_of(first) for rank in ranks]
+    tagged = b"%s{%s}" % (PREFIX.encode(), placed_tag(ranks[0].stem(first), home))
+    return [b"%s%d." % (tagged, rank.rank) for rank in ranks]
 
 
 def _longest(blocks: Sequence[bytes]) -> int:

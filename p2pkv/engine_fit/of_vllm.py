@@ -156,7 +156,7 @@ _SCHEDULER: list[FitRule] = [
     Uses(
         f"{_CORE}.block_pool:BlockPool",
         """blocks null_block kv_event_queue touch(blocks) free_blocks(ordered_blocks)
-        get_num_free_blocks()""",
+        free_block_queue get_num_free_blocks()""",
     ),
     Uses(f"{_CORE}.single_type_kv_cache_manager:FullAttentionManager", "block_pool"),
     Uses(f"{_CORE}.block_pool:BlockPool", "get_cached_block(block_hash, kv_cache_group_ids)"),
@@ -167,7 +167,14 @@ _SCHEDULER: list[FitRule] = [
         since=(0, 34),
     ),
     Uses(f"{_CORE}.single_type_kv_cache_manager:MambaManager", "_mid_block_states", since=(0, 35)),
-    Uses(f"{_CORE}.kv_cache_utils:KVCacheBlock", "block_id ref_cnt"),
+    Uses(
+        f"{_CORE}.kv_cache_utils:KVCacheBlock",
+        "block_id ref_cnt block_hash prev_free_block next_free_block",
+    ),
+    Uses(
+        f"{_CORE}.kv_cache_utils:FreeKVCacheBlockQueue",
+        "fake_free_list_head num_free_blocks remove(block) iter_blocks_after(cursor)",
+    ),
     Uses(
         f"{_CORE}.kv_cache_utils",
         """DEFAULT_NONE_HASH_SEED resolve_kv_cache_block_sizes(kv_cache_config, vllm_config)

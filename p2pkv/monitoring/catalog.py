@@ -115,7 +115,15 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "`overwritten`, `dropped` with their bucket, or `corrupt`.",
            labels=("reason",)),
         _M("evicted_bytes_total",
-           "Bytes of the values that were evicted from memory."),
+           "Bytes of the values that were evicted from memory, apart from redundant blocks."),
+        _M("redundant_evicted_bytes_total",
+           "Bytes of the blocks that were evicted because their engine still had them. No other "
+           "metric of evictions counts them."),
+        _M("memory_redundant_bytes",
+           "Memory taken by blocks that their engine still has, and that are evicted first."),
+        _M("engine_cache_bytes",
+           "The size of the own caches of the vLLM engines on this node's host. Several nodes of "
+           "a host each report a part of it."),
         _M("memory_lifetime_seconds",
            "How long a new value is expected to stay in memory if nobody reads it. Engines use "
            "this to decide when to save on another host. With tenants, it applies to the cluster "

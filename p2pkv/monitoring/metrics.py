@@ -45,6 +45,7 @@ from p2pkv.server.handlers import Handlers
 from p2pkv.server.listeners import Listeners
 from p2pkv.server.one_sided import Fabric
 from p2pkv.server.sessions import Sessions
+from p2pkv.server.touches import Touches
 from p2pkv.store.objects import RemovalReason, StoreStats
 from p2pkv.store.store import Store
 from p2pkv.transport.cluster_key import ids
@@ -97,6 +98,7 @@ class Metrics:
     hot_primary: HotPrimary
     hot_holder: HotHolder
     fabric: Fabric | None
+    touches: Touches
     lifetimes: Lifetimes
     started_ns: int
     contact_ns: Callable[[], int]
@@ -306,6 +308,8 @@ class Metrics:
             "memory_retiring_bytes": store.retiring_bytes,
             "memory_rooms_bytes": store.reserved_bytes,
             "memory_batch_bytes": store.batch_bytes,
+            "memory_redundant_bytes": store.redundant_bytes,
+            "engine_cache_bytes": self.touches.cache_bytes(),
             "memory_dormant_values": store.dormant,
             "memory_dormant_bytes": store.dormant_bytes,
             "memory_recovered_total": kept.recovered if kept else 0,
@@ -372,6 +376,7 @@ class Metrics:
             "puts_total": counters.puts,
             "put_bytes_total": counters.put_bytes,
             "evicted_bytes_total": counters.lost_bytes[RemovalReason.EVICTED],
+            "redundant_evicted_bytes_total": counters.redundant_evicted_bytes,
             "refused_memory_total": counters.refused_memory,
             "refused_quota_total": counters.refused_quota,
             "refused_size_total": counters.refused_size,

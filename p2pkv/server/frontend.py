@@ -44,6 +44,7 @@ def abilities_of(config: NodeConfig, *, has_rdma: bool, has_dormant: bool) -> wi
         clock_offset_ns=msgspec.UNSET if offset_ns is None else offset_ns,
         hints=1,
         hosts=1,
+        touches=1,
         uses=1,
         disk=int(bool(config.disk_path)),
         hot=int(config.hot_copies),

@@ -192,6 +192,8 @@ class Counters(msgspec.Struct, frozen=True):
     refused_memory: int
     refused_quota: int
     refused_size: int
+    redundant_evicted_bytes: int
+    """This counts the blocks that gave way because their engine had them. ``lost`` does not."""
     lost: list[int]
     """This counts the committed objects that have left, indexed by RemovalReason."""
     lost_bytes: list[int]
@@ -277,6 +279,7 @@ class StoreStats(msgspec.Struct, frozen=True):
     timed: int
     """This many objects have an expiry time."""
     batch_bytes: int
+    redundant_bytes: int
     dormant: int
     """This many values are dormant. They count neither as ``objects`` nor in ``value_bytes``."""
     dormant_bytes: int

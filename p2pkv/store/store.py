@@ -24,7 +24,7 @@ from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.protocol.tenants import TENANTS_MAX, Tenants
-from p2pkv.protocol.wire import Buffer, Removed, Status
+from p2pkv.protocol.wire import Buffer, Removed, Status, TouchSpan
 from p2pkv.store.arena import WAY_OUT, Arena
 from p2pkv.store.backlog import BucketBacklog
 from p2pkv.store.bucket_jobs import BucketJobs
@@ -317,6 +317,15 @@ class Store:
     def all_accounts(self) -> list[Account]:
         """Returns the accounts of all slots, in use or not."""
         return self.accounts(list(range(TENANTS_MAX + 1)))
+
+    def memory_for(self, slot: int) -> tuple[int, int]:
+        """Returns the memory that a tenant uses, and what it could use before any is evicted."""
+        used, most = self._call("memory_for", slot)
+        return used, most
+
+    def touch(self, spans: Sequence[TouchSpan], engine: int, now: int) -> bytes:
+        """Moves blocks as ``wire.Touch`` describes, and returns ``Touched.found``."""
+        return bytes(self._call("touch", now, engine, spans))
 
     # -- buckets
 

@@ -4,13 +4,14 @@ from contextlib import contextmanager
 from random import Random
 
 import pytest
-from nodeside import KIB, Host, S, leaked_bytes
+from nodeside import KIB, Host, S, answered, leaked_bytes
 
 from p2pkv import ring
 from p2pkv._native.library import ffi, lib
 from p2pkv.clock import monotonic
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind, PutOptions, Status
+from p2pkv.server.touches import Touches
 from p2pkv.store.arena import Arena
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.tier import TierOptions
@@ -161,3 +162,44 @@ def test_slow_drives_take_whole_prompts_until_they_keep_up_again():
         later = node.save(b"later", 30)
         node.run()
         assert node.on_disk(later) == 30
+
+
+def touch(node, name, blocks, how, cache_bytes=0, disk_bytes=0):
+    touches = Touches(node.store, node.sessions, node.limits, disk_bytes, lambda: 1)
+    node.handlers.answer_also(touches.handlers)
+    tails = b"".join(b"%d" % block for block in range(blocks))
+    body = wire.Touch(
+        [wire.TouchSpan([b"kv:{%s.1@host}" % name], tails, 1, how, 1)], 1, cache_bytes
+    )
+    return answered(node.ask(Kind.TOUCH, body), Kind.TOUCHED)
+
+
+def test_a_block_becomes_redundant_only_when_the_disk_has_it_and_is_not_saved_late():
+    with node_with(budget=False) as node:
+        keys = node.save(b"prompt", 8)
+        touch(node, b"prompt", 8, wire.Touching.REDUNDANT)
+        assert node.store.stats().redundant_bytes == 0
+        node.run()
+        assert node.store.stats().redundant_bytes == node.store.stats().used_bytes
+        for number in range(4):
+            node.save(b"other%d" % number, 64)
+            node.run()
+        assert not any(map(node.find, keys))
+        assert touch(node, b"prompt", 8, wire.Touching.USED).found == b"\1" * 8
+        node.run()
+        assert node.disk.metrics().written_blocks == 8 + 4 * 64
+
+
+def test_a_large_disk_or_one_that_is_behind_wants_no_redundant_blocks(spent):
+    asked = b"prompt", 1, wire.Touching.USED, 1024 * KIB
+    assert not touch(spent, *asked).is_small
+    with node_with(budget=False) as node:
+        assert touch(node, *asked, disk_bytes=2048 * KIB).is_small
+        assert not touch(node, *asked, disk_bytes=4096 * KIB).is_small
+
+
+@pytest.mark.parametrize(("tails", "tail_bytes"), [(b"123", 2), (bytes(65), 1)])
+def test_a_touch_with_a_cut_tail_or_too_many_keys_is_refused(spent, tails, tail_bytes):
+    touch(spent, b"prompt", 1, wire.Touching.USED)
+    body = wire.Touch([wire.TouchSpan([b"k"], tails, tail_bytes, wire.Touching.USED)], 1)
+    assert answered(spent.ask(Kind.TOUCH, body), Kind.ERROR).fault == wire.Fault.BAD_REQUEST

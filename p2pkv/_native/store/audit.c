@@ -91,6 +91,7 @@ static const char *add_extent(const Store *store, uint32_t id, struct sums *sums
     if (record->flags & HARD)
         metrics->hard_pinned++, metrics->hard_pinned_bytes += length;
     metrics->batch_bytes += ring_of(store, id) == BATCH_RING ? length : 0;
+    metrics->redundant_bytes += ring_of(store, id) == REDUNDANT_RING ? length : 0;
     metrics->allocated += record->state != COMMITTED;
     account->batch_bytes += ring_of(store, id) == BATCH_RING ? length : 0;
     if (ring_of(store, id) == DIRECTORY_RING)

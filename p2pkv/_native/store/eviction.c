@@ -1,7 +1,8 @@
 /*
  * When memory is full, objects are evicted in this order: those that have expired, then what hot
- * copies, batch jobs and the engines' directory have beyond their limits, then the oldest that were
- * not read. Soft pins go last, and hard pins never.
+ * copies, batch jobs and the engines' directory have beyond their limits, then the blocks that their
+ * engines still have (touch.c), then the oldest that were not read. Soft pins go last, and hard pins
+ * never.
  *
  * The order is one ring across all buckets (CLOCK: F. Corbato, "A paging experiment with the
  * Multics system", 1968). A read, in any process, only sets a reference bit. An object that has the
@@ -69,15 +70,22 @@ void ring_remove(Store *store, enum ring ring, uint32_t id) {
     list_remove(store, &account->rings[ring], QUEUE, id);
 }
 
+uint16_t clear_reference_bit(Store *store, uint32_t id) {
+    _Atomic uint16_t *mark = &p2pkv_reference_bits(store->index)[id];
+    uint16_t read = atomic_load_explicit(mark, memory_order_relaxed);
+    if (read) {
+        atomic_store_explicit(mark, 0, memory_order_relaxed);
+        uses_note_cleared(store, id, read);
+    }
+    return read;
+}
+
 /* Clears the object's reference bit. Returns true if it showed a read that saves the object from
  * eviction this time. */
 static bool take_reference_bit(Store *store, uint32_t id, uint64_t now) {
-    _Atomic uint16_t *mark = &p2pkv_reference_bits(store->index)[id];
-    uint16_t read = atomic_load_explicit(mark, memory_order_relaxed);
+    uint16_t read = clear_reference_bit(store, id);
     if (!read)
         return false;
-    atomic_store_explicit(mark, 0, memory_order_relaxed);
-    uses_note_cleared(store, id, read);
     tier_admit(store, id);
     uint16_t written = store->records[id].written;
     return (uint16_t)(read - written) >= EARLY_S ||
@@ -98,10 +106,25 @@ static bool goes_round(Store *store, uint32_t id, uint64_t now) {
     return costly;
 }
 
+/* Returns the first redundant block that nobody has wanted since it was touched, or 0 if there is
+ * none within `steps`. The others become ordinary values, since their reader may be another engine. */
+static uint32_t walk_redundant(Store *store, struct account *account, uint64_t steps) {
+    for (uint32_t id; steps > 0 && (id = account->rings[REDUNDANT_RING].first); steps--) {
+        if (!store->records[id].refcount && !is_awaited(store, id) &&
+            !clear_reference_bit(store, id))
+            return id;
+        object_set_redundant(store, id, false, 0);
+        store->records[id].quarter = account->quarter % 32;
+    }
+    return 0;
+}
+
 /* Advances an eviction ring to its first object that is neither read nor referenced, and returns
  * that. Returns 0 if it finds none within `steps`. */
 static uint32_t walk(Store *store, struct account *account, enum ring which, uint64_t steps,
                      uint64_t now) {
+    if (which == REDUNDANT_RING)
+        return walk_redundant(store, account, steps);
     struct list *ring = &account->rings[which];
     for (uint64_t step = 0; step < min(steps, 2ull * ring->count); step++) {
         uint32_t id = ring->first;
@@ -149,7 +172,10 @@ static enum ring victim_ring(const Store *store, const struct account *account) 
 }
 
 static uint32_t victim_in(Store *store, struct account *account, bool soft, uint64_t now) {
-    uint32_t id = walk(store, account, victim_ring(store, account), UINT64_MAX, now);
+    enum ring first = victim_ring(store, account);
+    uint32_t id = walk(store, account, first, UINT64_MAX, now);
+    if (!id && first == REDUNDANT_RING)
+        id = walk(store, account, MAIN_RING, UINT64_MAX, now);
     for (enum ring ring = 0; !id && ring < (soft ? RINGS : SOFT_RING); ring++)
         id = walk(store, account, ring, UINT64_MAX, now);
     return id;
@@ -221,6 +247,9 @@ uint64_t p2pkv_tidy(Store *store, uint64_t steps, uint64_t expired, uint64_t now
             trim(store, account, steps, now);
         }
         enum ring ring = victim_ring(store, account);
+        /* The next put may use up the few redundant blocks of a full store. */
+        if (ring == REDUNDANT_RING && account->rings[ring].count <= steps)
+            ring = MAIN_RING;
         /* A short eviction ring is not advanced ahead of need, since a put gets through it
          * quickly. */
         if ((full || (slot && uses_over(account, account->most, 7))) &&

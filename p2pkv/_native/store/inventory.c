@@ -185,7 +185,7 @@ static struct row take_row(struct p2pkv_unpacker *in, const struct p2pkv_earlier
     /* The first access to a kept value's header is a write that changes nothing. For a read, Linux
      * would map the pages around the header too, which takes three times as long with values of 64
      * KiB. */
-    __atomic_fetch_or((volatile uint64_t *)&header->reserved, 0, __ATOMIC_RELAXED);
+    __atomic_fetch_or((volatile uint64_t *)&header->engine, 0, __ATOMIC_RELAXED);
     if (p2pkv_header_is_of(header, facts->version, facts->size) && header->key_hash == row.key.hash)
         row.header = header;
     return row;
@@ -369,7 +369,7 @@ static void adopt_row(Store *store, const struct row *row, uint64_t listed_at) {
     record->quarter = (claim.account->quarter - facts->quarters) % 32;
     record->written = (uint16_t)facts->written;
     p2pkv_reference_bits(store->index)[row->id] = store->reported[row->id] = (uint16_t)facts->read;
-    object_admit(store, row->id);
+    object_enter_ring(store, row->id, 0);
     dormant_enter(store, row->id, &row->key);
 }
 

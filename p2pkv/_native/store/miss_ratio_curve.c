@@ -117,6 +117,9 @@ static void count_use(Store *store, enum use use, double size, uint32_t slot) {
         demand->put += count_sampled(demand, size * scale_of(store));
         if (!last->expires_s || last->expires_s > store->curve.second)
             demand->puts[step] += size * last->scale;
+    } else if (use == USE_NO_MISS) {
+        double bytes = size * last->scale;
+        demand->put -= bytes < demand->put ? bytes : demand->put;
     } else if (use == USE_PUT_AGAIN && step >= CURVE_PRESENT / 2) {
         /* A second put of a value this old counts as a miss, since an earlier block of its prefix
          * must have been evicted. A younger one was merely put twice. */

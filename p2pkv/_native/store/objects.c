@@ -58,6 +58,8 @@ static void count_bytes(Store *store, uint32_t id, int sign) {
         store->metrics.batch_bytes += sign * length_of(store, id);
         account_of(store, id)->batch_bytes += sign * length_of(store, id);
     }
+    if (ring_of(store, id) == REDUNDANT_RING)
+        store->metrics.redundant_bytes += sign * length_of(store, id);
     if (ring_of(store, id) == DIRECTORY_RING)
         for (enum resource resource = 0; resource < RESOURCES; resource++)
             account_of(store, id)->directory[resource] += sign * cost_of(store, id, resource);
@@ -98,9 +100,14 @@ static void ring_leave(Store *store, uint32_t id) {
     }
 }
 
-void object_admit(Store *store, uint32_t id) {
+void object_leave_ring(Store *store, uint32_t id) {
+    ring_leave(store, id);
+    count_bytes(store, id, -1);
+}
+
+void object_enter_ring(Store *store, uint32_t id, uint32_t parent) {
     count_bytes(store, id, 1);
-    ring_enter(store, id, 0);
+    ring_enter(store, id, parent);
 }
 
 void object_enter_bucket(Store *store, uint32_t id, const struct p2pkv_key *key) {
@@ -154,6 +161,13 @@ static void note_departure(Store *store, uint32_t id, const struct p2pkv_key *ke
                            enum p2pkv_reason reason) {
     uint64_t written = min(header_of(store, id)->written_at, store->now);
     uint64_t age = (store->now - written) / SECOND;
+    if (reason != P2PKV_OVERWRITTEN)
+        remember_departure(store, key, reason, written / SECOND);
+    /* Nothing is lost with a redundant block, so its short life is no sign of too little memory. */
+    if (reason == P2PKV_EVICTED && store->records[id].redundant) {
+        store->counters.redundant_evicted_bytes += store->entries[id].size;
+        return;
+    }
     if (reason == P2PKV_EVICTED) {
         bucket_of(store, id)->carried.evicted_bytes += store->entries[id].size;
         account_of(store, id)->counters.evictions++;
@@ -163,8 +177,6 @@ static void note_departure(Store *store, uint32_t id, const struct p2pkv_key *ke
     store->lost.bytes[reason] += store->entries[id].size;
     store->lost.seconds[reason] += age;
     store->lost.ages[reason][age ? min(64 - __builtin_clzll(age), AGES - 1) : 0]++;
-    if (reason != P2PKV_OVERWRITTEN)
-        remember_departure(store, key, reason, written / SECOND);
 }
 
 static void note_removal(Store *store, const struct p2pkv_key *key, enum p2pkv_reason reason) {
@@ -478,11 +490,10 @@ enum p2pkv_status p2pkv_repin(Store *store, p2pkv_ref ref, uint32_t set, uint32_
     if (set & HARD && !(record->flags & HARD) &&
         !quota_allows(store, &claim, record->flags & DORMANT))
         return P2PKV_QUOTA;
-    ring_leave(store, id);
-    count_bytes(store, id, -1);
+    object_leave_ring(store, id);
     record->flags = (record->flags & ~(clear & pins)) | (set & pins);
-    count_bytes(store, id, 1);
-    ring_enter(store, id, 0);
+    record->redundant = record->redundant_when_written = false;
+    object_enter_ring(store, id, 0);
     uint8_t bytes[P2PKV_KEY_MAX];
     struct p2pkv_key key = key_read(store, id, bytes);
     note_change(store, &key);

@@ -4,9 +4,9 @@
 /*
  * The files of the store share these declarations. From the bottom up the files are table.c
  * (numbers, keys, chains), extents.c, expiry.c, order.c, stack.c, miss_ratio_curve.c, objects.c
- * (adding and removing objects), compaction.c, eviction.c, put.c, hot.c and uses.c. The disk tier
- * adds write_queues.c, tier.c, writer.c and loads.c, and restarts add dormant.c, tombstones.c and
- * inventory.c. Tenants add shares.c, which lies below objects.c, and erasing.c.
+ * (adding and removing objects), compaction.c, eviction.c, put.c, hot.c, uses.c and touch.c. The
+ * disk tier adds write_queues.c, tier.c, writer.c and loads.c, and restarts add dormant.c,
+ * tombstones.c and inventory.c. Tenants add shares.c, which lies below objects.c, and erasing.c.
  *
  * Every extent of the arena, free or not, has a number, which the code calls `id`. It selects the
  * extent's entry in the index and its private record. Number 0 stands for none.
@@ -52,7 +52,7 @@ enum { STUCK_S = 2 };
 
 /* A reference count that reaches this number stays there. That leaks one value, while a count that
  * wrapped around would free it under its readers. */
-enum { REFCOUNT_MAX = (1 << 23) - 1 };
+enum { REFCOUNT_MAX = (1 << 21) - 1 };
 
 struct __attribute__((packed, aligned(4))) record {
     /* The stamp identifies the write that made the value. A reservation keeps its tenant's number
@@ -65,17 +65,21 @@ struct __attribute__((packed, aligned(4))) record {
      * `of_directory` is set if the key is that of an entry of the engines' directory.
      * `of_prompt` is set for a block that a disk which is behind takes only with its prompt, and
      * `taken` while the block then waits for its write.
-     * `awaited` is set from the value's prefetch until a read of it is noticed (loads.c). */
-    uint32_t refcount : 23, quarter : 5, of_directory : 1, of_prompt : 1, taken : 1, awaited : 1;
+     * `awaited` is set from the value's prefetch until a read of it is noticed (loads.c).
+     * `redundant` is set for a block that its engine still has (touch.c), and
+     * `redundant_when_written` in its place while the block waits for the disk. */
+    uint32_t refcount : 21, quarter : 5, of_directory : 1, of_prompt : 1, taken : 1, awaited : 1;
+    uint32_t redundant : 1, redundant_when_written : 1;
     /* This is the second (`p2pkv_second`) in which the value was committed or, until then,
      * allocated. */
     uint16_t written;
     uint16_t flags : 13, state : 3;
 };
 
-/* Hot copies, values of batch jobs, the engines' directory, ordinary values and soft pins each have
- * an eviction ring. Eviction takes from the first that has more than its allowance of memory. */
-enum ring { HOT_RING, BATCH_RING, DIRECTORY_RING, MAIN_RING, SOFT_RING, RINGS };
+/* Hot copies, values of batch jobs, the engines' directory, redundant blocks, ordinary values and
+ * soft pins each have an eviction ring. Eviction takes from the first that has more than its
+ * allowance of memory. Only the first three have one. */
+enum ring { HOT_RING, BATCH_RING, DIRECTORY_RING, REDUNDANT_RING, MAIN_RING, SOFT_RING, RINGS };
 
 struct list {
     uint32_t first, last, count;
@@ -134,6 +138,7 @@ struct metrics {
     uint64_t buckets, objects, allocated, value_bytes;
     uint64_t evictable_bytes, free_bytes, free_extents, retired, retired_bytes, reserved_bytes;
     uint64_t hard_pinned, hard_pinned_bytes, metadata_bytes, timed, batch_bytes;
+    uint64_t redundant_bytes;
     uint64_t dormant, dormant_bytes;
 };
 
@@ -141,7 +146,8 @@ struct metrics {
  * reaches the field of the same name in objects.Counters. */
 #define STORE_COUNTERS(X)                                                \
     X(hits) X(misses) X(puts) X(put_bytes) X(aborts) X(moved_bytes)      \
-    X(refused_memory) X(refused_quota) X(refused_size)
+    X(refused_memory) X(refused_quota) X(refused_size)                   \
+    X(redundant_evicted_bytes)
 
 struct counters {
 #define X(name) uint64_t name;
@@ -503,7 +509,9 @@ static inline enum ring ring_of(const Store *store, uint32_t id) {
         return flags & HARD ? RINGS : SOFT_RING;
     if (flags & (P2PKV_BATCH | P2PKV_COLD))
         return BATCH_RING;
-    return store->records[id].of_directory ? DIRECTORY_RING : MAIN_RING;
+    if (store->records[id].of_directory)
+        return DIRECTORY_RING;
+    return store->records[id].redundant ? REDUNDANT_RING : MAIN_RING;
 }
 
 /* Inserts the extent `id` into a list before `next`, or at the end of the list if `next` is 0. */
@@ -585,6 +593,8 @@ enum use {
     /* A replicated or overwritten value takes memory, but the miss-ratio curve counts no request
      * for it. */
     USE_MEMORY,
+    /* The value's put was a late save, so the miss that it was counted as is taken back. */
+    USE_NO_MISS,
     /* The value leaves the store for a reason that more memory would not change, such as a
      * delete. */
     USE_END
@@ -674,9 +684,11 @@ void object_begin(Store *store, uint32_t id, const struct p2pkv_put *put);
  * eviction ring. */
 void object_show(Store *store, uint32_t id, const struct p2pkv_key *key, uint32_t old,
                  uint32_t parent, uint64_t now);
-/* Enters a committed object into its eviction ring, and into the totals of pins, batch values or
- * hot copies. */
-void object_admit(Store *store, uint32_t id);
+/* Enters a committed object into its eviction ring, and into the totals of that ring or of pins. It
+ * will be evicted just before `parent` if that is in the same ring, and after all others if not. */
+void object_enter_ring(Store *store, uint32_t id, uint32_t parent);
+/* Undoes `object_enter_ring`, so that the object's ring can be changed. */
+void object_leave_ring(Store *store, uint32_t id);
 void object_set_dormant(Store *store, uint32_t id, bool dormant);
 /* Takes an object out of its eviction ring, and frees it as soon as nobody holds a reference to
  * it. */
@@ -729,6 +741,13 @@ void hot_set_leased(Store *store, uint32_t *hashes, size_t count);
 /* Records that eviction has cleared this reference bit. If the backups have not heard of the read,
  * the next sweep reports it. */
 void uses_note_cleared(Store *store, uint32_t id, uint16_t mark);
+/* Has the next sweep report a value whose place was renewed without a reference bit. */
+void uses_note_touched(Store *store, uint32_t id);
+
+/* -- touch.c */
+
+/* Moves a value into the ring of redundant blocks or out of it, just ahead of `before`. */
+void object_set_redundant(Store *store, uint32_t id, bool redundant, uint32_t before);
 
 /* -- write_queues.c */
 
@@ -764,6 +783,8 @@ bool tier_find(const Store *store, const struct p2pkv_key *key, struct p2pkv_blo
 /* Works like `tier_find`, but also in a bucket that waits to be closed. It is not for readers. */
 bool tier_peek(const Store *store, const struct p2pkv_key *key, struct p2pkv_block *block,
                uint64_t now);
+/* Returns true unless a disk lacks the value, or will soon give its block up. */
+bool tier_is_fresh(const Store *store, uint32_t id);
 /* Queues the value to be written to disk, or to be written again if its block has grown old. */
 void tier_admit(Store *store, uint32_t id);
 /* Looks at the next `steps` objects, and queues those that have been read to be written to disk. */
@@ -848,6 +869,8 @@ uint32_t holes_join(Store *store, uint64_t length, uint64_t budget);
 /* Adds the time that computing a put's value took to its tenant's average. Returns true if the
  * value is so costly that eviction should spare it once. */
 bool weigh_cost(struct account *account, const struct p2pkv_put *put);
+/* Clears an object's reference bit, and returns what it held. */
+uint16_t clear_reference_bit(Store *store, uint32_t id);
 /* Takes an object out of its eviction ring. */
 void ring_remove(Store *store, enum ring ring, uint32_t id);
 /* Returns a free extent that is large enough for a put, evicting if needed, or 0. */

@@ -117,6 +117,7 @@ METHOD(stats) {
         {"metadata_bytes", store->metrics.metadata_bytes},
         {"timed", store->metrics.timed},
         {"batch_bytes", store->metrics.batch_bytes},
+        {"redundant_bytes", store->metrics.redundant_bytes},
         {"dormant", store->metrics.dormant},
         {"dormant_bytes", store->metrics.dormant_bytes},
         {"size_bytes", memory_of(store)},
@@ -440,6 +441,59 @@ METHOD(restamp) {
 METHOD(repin) {
     uint64_t ref = number(c), set = number(c), clear = number(c);
     give(c, p2pkv_repin(store, ref, (uint32_t)set, (uint32_t)clear));
+}
+
+/* -- touches */
+
+/* Touches the keys that the heads make with one tail. Returns true if all of them have a value. */
+static bool touch_block(Store *store, struct p2pkv_touches *touches, struct p2pkv_unpacker heads,
+                        const uint8_t *tail, size_t tail_bytes, uint64_t now) {
+    bool is_whole = true;
+    for (size_t left = p2pkv_unpack_array(&heads); left > 0; left--) {
+        uint8_t bytes[P2PKV_KEY_MAX];
+        size_t length;
+        const uint8_t *head = p2pkv_unpack_bytes(&heads, &length);
+        if (!length || length + tail_bytes > sizeof bytes)
+            return false;
+        memcpy(bytes, head, length), memcpy(bytes + length, tail, tail_bytes);
+        struct p2pkv_key key = p2pkv_key_of(bytes, length + tail_bytes, store->options.buckets);
+        is_whole &= p2pkv_touch_key(store, touches, &key, now);
+    }
+    return is_whole;
+}
+
+/* Takes a list of wire.TouchSpan, and returns for each of their blocks whether it is there. */
+METHOD(touch) {
+    uint64_t now = store->now = number(c);
+    struct p2pkv_touches touches = {.engine = number(c)};
+    struct p2pkv_items found = {0};
+    for (size_t spans = p2pkv_unpack_array(&c->in); spans > 0 && !c->in.failed; spans--) {
+        size_t bytes;
+        p2pkv_unpack_array(&c->in);
+        struct p2pkv_unpacker heads = c->in;
+        for (size_t left = p2pkv_unpack_array(&c->in); left > 0 && !c->in.failed; left--)
+            p2pkv_unpack_bytes(&c->in, &bytes);
+        const uint8_t *tails = p2pkv_unpack_bytes(&c->in, &bytes);
+        size_t each = number(c);
+        touches.how = (enum p2pkv_touching)number(c);
+        if (number(c))
+            touches.last[0] = touches.last[1] = 0;
+        for (size_t at = 0; !c->in.failed && each && each <= bytes - at; at += each) {
+            p2pkv_add_uint(&found.packed, touch_block(store, &touches, heads, tails + at, each, now));
+            if (++found.count % 8 == 0)
+                p2pkv_yield(store);
+        }
+    }
+    p2pkv_add_items(&c->out, &found);
+}
+
+/* Returns the memory that a tenant uses, and what it could use before anything is evicted. */
+METHOD(memory_for) {
+    const struct account *account = &store->accounts[number(c) % P2PKV_TENANT_SLOTS];
+    uint64_t unused = store->metrics.free_bytes + memory_of(store) - store->usable;
+    uint64_t used = account->used[MEMORY], guaranteed = beyond(account->least[MEMORY], used);
+    uint64_t most = min(used + (unused > guaranteed ? unused : guaranteed), account->most[MEMORY]);
+    p2pkv_add_uints(&c->out, (uint64_t[]){used, most}, 2);
 }
 
 /* -- hot copies */

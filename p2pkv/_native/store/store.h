@@ -357,6 +357,20 @@ bool p2pkv_is_warm(const struct p2pkv_store *store, p2pkv_ref ref);
  * as the tenant in `slot` can get them. */
 uint64_t p2pkv_cold_bytes(const struct p2pkv_store *store, uint32_t slot);
 
+/* -- touches, by which engines say how their blocks age; see touch.c */
+
+/* This is the state of the touches of one prompt, which go from its start to its end. */
+struct p2pkv_touches {
+    enum p2pkv_touching how;
+    uint64_t engine;
+    /* These blocks were last placed among the ordinary and the redundant ones. */
+    p2pkv_ref last[2];
+};
+
+/* Touches the prompt's next key. Returns true if that has a value in memory or on disk. */
+bool p2pkv_touch_key(struct p2pkv_store *store, struct p2pkv_touches *touches,
+                     const struct p2pkv_key *key, uint64_t now);
+
 /* -- why a put gets no memory */
 
 /* Each of these bits is a reason why eviction cannot free memory for a put. objects.Obstacle

@@ -137,6 +137,7 @@ void key_write(Store *store, uint32_t id, const struct p2pkv_key *key) {
     store->records[id].of_directory = p2pkv_is_of_directory(key->bytes, key->length);
     store->records[id].of_prompt = p2pkv_end_of_home(key->bytes, key->length) != NULL;
     store->records[id].taken = false;
+    store->records[id].redundant = store->records[id].redundant_when_written = false;
     memcpy(entry->key, key->bytes, min(key->length, IN_ENTRY));
     uint32_t *link = &entry->cell;
     for (size_t at = IN_ENTRY; at < key->length; at += IN_CELL) {

@@ -126,7 +126,9 @@ static bool awaits_prompt(Store *store, uint32_t id) {
            queue_is_behind(store, prompts_of(store, slot_of(store, id)));
 }
 
-static bool is_fresh_on_disk(const Store *store, uint32_t id) {
+bool tier_is_fresh(const Store *store, uint32_t id) {
+    if (!store->tier.disk)
+        return true;
     uint8_t bytes[P2PKV_KEY_MAX];
     struct p2pkv_key key = key_read(store, id, bytes);
     struct p2pkv_block block;
@@ -143,7 +145,7 @@ void tier_admit(Store *store, uint32_t id) {
     uint32_t kind = record->of_prompt ? OF_PROMPTS : OF_VALUES;
     struct write_queue *queue = &store->tier.queues[slot_of(store, id) * QUEUE_KINDS + kind];
     /* Values that were merely read must not fill the queue, and so make the disk seem behind. */
-    if (queue->count > QUEUE_MAX / 4 && is_fresh_on_disk(store, id))
+    if (queue->count > QUEUE_MAX / 4 && tier_is_fresh(store, id))
         return;
     /* A single value that does not fit into its queue is written when it is evicted. */
     if (!queue_add(store, queue, id) && record->of_prompt)
@@ -272,8 +274,9 @@ bool tier_keeps(Store *store, uint32_t id) {
     if (is_fleeting(store, id))
         return false;
     if (!is_admitted(store, id, &key)) {
+        /* The late save of a redundant block is no second use. */
         uint16_t name, *ghost = ghost_of(store, &key, &name);
-        *ghost = name;
+        *ghost = store->records[id].redundant ? *ghost : name;
         return false;
     }
     bool written = write_now(store, id);
@@ -364,8 +367,12 @@ bool p2pkv_tier_write(Store *store, uint64_t now) {
     for (size_t i = 0; i < count; i++)
         p2pkv_disk_fill(tier->disk, &writes[i].block, writes[i].value);
     p2pkv_lock(store);
-    for (size_t i = 0; i < count; i++)
+    for (size_t i = 0; i < count; i++) {
         p2pkv_release(store, writes[i].ref);
+        uint32_t id = id_of(store, writes[i].ref, COMMITTED, COMMITTED);
+        if (id && store->records[id].redundant_when_written)
+            object_set_redundant(store, id, true, 0);
+    }
     tier->refcount -= count;
     return tier->counts.taken + tier->counts.moves_taken > before || tier->debt < debt;
 }

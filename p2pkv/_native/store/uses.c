@@ -30,6 +30,10 @@ void uses_note_cleared(Store *store, uint32_t id, uint16_t mark) {
     store->reported[id] = store->reported[id] == mark ? 0 : (mark ^ 0x8000) | 1;
 }
 
+void uses_note_touched(Store *store, uint32_t id) {
+    store->reported[id] = (p2pkv_second(store->now) ^ 0x8000) | 1;
+}
+
 void p2pkv_take_uses(Store *store, uint64_t most, struct p2pkv_packer *out) {
     struct p2pkv_items keys = {0};
     uint64_t steps = min(SWEEP_ENTRIES, store->numbers.used);

@@ -139,7 +139,7 @@ class Cache:
         self.fetch_pool = JobPool("p2pkv-fetches", max(1, config.load_batches - 1), limits)
         """These threads help an adapter's loads with their batches."""
         self.offer_pool = JobPool("p2pkv-offers", 1, limits)
-        """One thread offers prompts to disks, so that each verdict knows of the one before."""
+        """One thread offers prompts to disks and touches them, so that both stay in order."""
 
         self._owned = owned
         if owned and write_once:

@@ -12,8 +12,8 @@ last, so one that is seen under another medium comes there, and goes under the o
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Mapping, Sequence
-from itertools import islice
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import filterfalse, islice
 
 from p2pkv.clock import SECOND_NS
 from p2pkv.operations.removals import RemovedKeys, key_hash
@@ -43,6 +43,8 @@ class Ledger:
         """The removals that routers have not been told of yet, each as a block and its medium."""
         self._unverified: OrderedDict[bytes, None] = OrderedDict()
         self._asked: set[bytes] = set()
+        self._missing: set[bytes] = set()
+        """The store lacks these blocks. They are removed when routers are next told."""
         self._silent_since: dict[bytes, int] = {}
         self._sweep: list[bytes] = []
         self._sweep_at = 0
@@ -66,7 +68,7 @@ class Ledger:
     def _add(self, block: bytes, keys: Keys, medium: str) -> bool:
         if block in self._keys:
             same = self._keys[block] == keys and self._media[block] == medium
-            if same and block not in self._asked:
+            if same and block not in self._asked and block not in self._missing:
                 self._keys.move_to_end(block)
                 return False
             self._remove(block)  # This also drops a pending answer, which may predate the save.
@@ -83,17 +85,25 @@ class Ledger:
             self._by_hash.pop(key_hash(self._prefix + key), None)
         self._unverified.pop(block, None)
         self._asked.discard(block)
+        self._missing.discard(block)
         self._silent_since.pop(block, None)
         self._gone.add((block, self._media.pop(block)))
 
     def remove_all(self) -> None:
         self._gone.update(self._media.items())
         self._media.clear()
+        self._missing.clear()
         for part in (self._keys, self._by_hash, self._unverified, self._asked, self._silent_since):
             part.clear()
 
-    def take_gone(self) -> dict[str, set[bytes]]:
-        """Returns the blocks that have gone, by the medium under which they were announced."""
+    def take_gone(self, comes_back: Callable[[bytes], bool] | None = None) -> dict[str, set[bytes]]:
+        """Returns the blocks that have gone, by the medium under which they were announced.
+
+        A missing block that ``comes_back`` stays until it is checked again.
+        """
+        missing, self._missing = self._missing, set()
+        for block in filterfalse(comes_back, missing) if comes_back else missing:
+            self._remove(block)
         gone: dict[str, set[bytes]] = {}
         for block, medium in self._gone:
             gone.setdefault(medium, set()).add(block)
@@ -137,7 +147,9 @@ class Ledger:
             outcomes = [there.get(key) for key in self._keys[block]]
             if outcomes.count(True) == len(outcomes):
                 self._silent_since.pop(block, None)
-            elif False in outcomes or now - self._silent_since.setdefault(block, now) >= SILENCE_NS:
+            elif False in outcomes:
+                self._missing.add(block)
+            elif now - self._silent_since.setdefault(block, now) >= SILENCE_NS:
                 self._remove(block)
             else:
                 self._unverified[block] = None

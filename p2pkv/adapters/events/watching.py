@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from itertools import groupby
 from random import SystemRandom
@@ -68,10 +68,15 @@ class Watcher:
         """Returns the blocks that were announced as stored and have gone since the last call."""
         return set().union(*self.take_removed_by_medium().values())
 
-    def take_removed_by_medium(self) -> dict[str, set[bytes]]:
-        """Does what ``take_removed`` does, for a caller that names media."""
+    def take_removed_by_medium(
+        self, comes_back: Callable[[bytes], bool] | None = None
+    ) -> dict[str, set[bytes]]:
+        """Does what ``take_removed`` does, for a caller that names media.
+
+        A block that has left the store stays announced if the caller knows that it ``comes_back``.
+        """
         with self._lock:
-            return self._ledger.take_gone()
+            return self._ledger.take_gone(comes_back)
 
     def remove_all(self) -> None:
         with self._lock:

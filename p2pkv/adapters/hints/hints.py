@@ -147,6 +147,9 @@ class PendingRetains:
         if hints.retains:
             self._by_request[request] = hints
 
+    def __contains__(self, request: str) -> bool:
+        return request in self._by_request
+
     def finished(self, request: str) -> Mapping[str, float]:
         hints = self._by_request.pop(request, None)
         return hints.retains if hints else {}

@@ -80,6 +80,11 @@ class Retention:
         self._submit(given.releases, {}, list)
         return given.fetches
 
+    def retains(self, request: str) -> bool:
+        """Returns True if the request's blocks are to be pinned when it ends."""
+        with self._changed:
+            return request in self._pending
+
     def finished(self, request: str, keys: Keys) -> None:
         with self._changed:
             retains = self._pending.finished(request)

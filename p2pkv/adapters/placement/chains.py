@@ -80,6 +80,7 @@ class Whereabouts:
         "entries",
         "errors",
         "found",
+        "last_entry",
         "newest_ns",
         "saved",
         "unanswered",
@@ -95,6 +96,8 @@ class Whereabouts:
         """An entry has named these homes for the blocks, and their nodes have not answered."""
         self.entries: set[int] = set()
         """These blocks have an entry in the directory, which may be damaged. Not all are read."""
+        self.last_entry = -1, 0
+        """The position of the last entry that was read, and the engine that has written it."""
         self.was_saved_before = False
         """True if the blocks that are to be saved may have earlier entries that were not read."""
         self.announced: set[int] = set()
@@ -109,6 +112,13 @@ class Whereabouts:
 
     def there(self, blocks: range) -> list[bool]:
         return [at in self.found for at in blocks]
+
+    def with_home(self, blocks: Sequence[int]) -> Sequence[int]:
+        """Returns those of the blocks that were found or saved."""
+        homes = self.homes(blocks)
+        if NOWHERE not in homes:
+            return blocks
+        return [at for at, home in zip(blocks, homes, strict=True) if home != NOWHERE]
 
     def homes(self, blocks: Sequence[int]) -> list[int]:
         """Returns the home of each block, or NOWHERE."""

@@ -6,7 +6,8 @@ within a run, and runs that another host finishes, get entries of their own. An 
 
 * where its writer has seen or saved the blocks up to this one, so that a later entry makes up for
   a lost one;
-* that the rest of the run may have the same home as this block.
+* that the rest of the run may have the same home as this block;
+* which engine has written it, so that an engine knows a prompt that has come from another.
 
 An answer is saved long after its first block is full. That block gets its entry at once, which
 *announces* it, so that a next turn knows that the rest is worth a short wait.
@@ -49,12 +50,21 @@ class DirectoryEntry(NamedTuple):
     """The number of blocks and their home, from the entry's own block backwards."""
 
     @classmethod
-    def of(cls, homes: Sequence[int], now_ns: int, *, announces: bool = False) -> DirectoryEntry:
+    def of(
+        cls, homes: Sequence[int], now_ns: int, *, announces: bool = False, engine: int = 0
+    ) -> DirectoryEntry:
         """Returns the entry for the last of the blocks that have these homes."""
         spans = [(len(list(alike)), home) for home, alike in groupby(reversed(homes))]
         if announces:  # An empty span means nothing to the readers of earlier releases.
             spans.insert(0, (0, homes[-1]))
-        return cls(min(now_ns, (1 << 64) - 1), spans[:SPANS_MAX])
+        spans = [*spans[: SPANS_MAX - 1], (0, engine)] if engine else spans[:SPANS_MAX]
+        return cls(min(now_ns, (1 << 64) - 1), spans)
+
+    @property
+    def engine(self) -> int:
+        """Returns the number of the engine that has written it, or 0 for one of release 0.6."""
+        length, number = self.spans[-1]
+        return 0 if length else number
 
     def announces(self, now_ns: int) -> bool:
         return self.spans[0][0] == 0 and abs(now_ns - self.written_ns) < ANNOUNCED_NS

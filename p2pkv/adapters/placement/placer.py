@@ -33,6 +33,7 @@ from p2pkv.adapters.placement.homes import (
 from p2pkv.adapters.placement.offers import OfferSender
 from p2pkv.adapters.placement.probes import ProbePlan, Search
 from p2pkv.adapters.placement.recent import RecentRuns
+from p2pkv.adapters.placement.touches import Toucher
 from p2pkv.errors import P2PKVError, Unreachable
 from p2pkv.operations.prompts import PromptSpan
 from p2pkv.operations.routing import RoutingTable
@@ -88,6 +89,7 @@ class Placer:
         self._overflows = overflows
         self._repairs = repairs
         self.offers = OfferSender(cache, by_host=by_host)
+        self.toucher = Toucher(cache)
         self._recent = RecentRuns()
         self._successors = Successors()
         self._replacing_since: int | None = None
@@ -364,11 +366,13 @@ class Placer:
         entries: dict[bytes, bytes] = {}
         stale_keys: set[bytes] = set()
         spares: dict[bytes, bytes] = {}
+        engine = self.toucher.engine
         for keys, stale, vital, known, run, announces in waiting:
             now = max(time.time_ns(), known.newest_ns + 1)
             for at, key in keys.items():
                 homes = known.homes(range(max(0, at - RUNS_BACK * run), at + 1))
-                entries[key] = DirectoryEntry.of(homes, now, announces=announces).encode()
+                entry = DirectoryEntry.of(homes, now, announces=announces, engine=engine)
+                entries[key] = entry.encode()
                 if at in vital:
                     (spares[key],) = self._spare_keys([key])
             stale_keys |= {keys[at] for at in stale}

@@ -44,6 +44,7 @@ from p2pkv.adapters.vllm.options import Options, read
 from p2pkv.adapters.vllm.patches import Call, PatchableCore, PrefixCacheReset
 from p2pkv.adapters.vllm.scheduler.events import Events
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
+from p2pkv.adapters.vllm.scheduler.late_saves import LateSaves
 from p2pkv.adapters.vllm.scheduler.lookups import LAUNCH_S, Lookups
 from p2pkv.adapters.vllm.scheduler.neighbours import PROOF_PARAM, Neighbour, Proofs
 from p2pkv.adapters.vllm.scheduler.scheduler import ConnectorScheduler
@@ -167,6 +168,11 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         if not writes:
             log.info("kv_role is %r, so this engine loads blocks and saves none", transfer.kv_role)
         placer = Placer(self._cache, by_host=by_host, ttl_s=options.ttl_s, repairs=writes)
+        caches_prefixes = config.cache_config.enable_prefix_caching
+        if caches_prefixes:
+            placer.toucher.cache_bytes = len(pool.blocks) * sum(w.saved_bytes for w in facts)
+        # Only entries of the directory tell whether conversations stay on this engine.
+        saves_late = options.late_saves and by_host and caches_prefixes and layers.names_are_blocks
         self._scheduler = ConnectorScheduler(
             Lookups(self._cache, options.lookup_wait_s, self._tally, placer, LAUNCH_S),
             options,
@@ -182,7 +188,9 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             proofs=Proofs(identity.names, uuid4().hex, time.time),
             refused=_refused,
             recomputes=recomputes,
-            caches_prefixes=config.cache_config.enable_prefix_caching,
+            caches_prefixes=caches_prefixes,
+            toucher=placer.toucher,
+            late_saves=LateSaves(pool) if saves_late else None,
         )
         core.wrap_reset_prefix_cache(self._reset_prefix_cache)
         core.wrap_reset_caches(self._reset_for_pause)
@@ -213,7 +221,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     def on_new_request(self, request: Any) -> None:
         if self._scheduler is not None:
             fetches = self._retention.arrived(request.request_id, request.kv_hints)
-            self._scheduler.queued(request, fetches, clock.monotonic())
+            is_for_others = _is_handed_over(request) or self._retention.retains(request.request_id)
+            self._scheduler.queued(request, fetches, clock.monotonic(), is_for_others=is_for_others)
 
     def may_load_async(self, request: Any) -> bool:
         """Returns True if vLLM may start the request's load while its batch is full.
@@ -296,7 +305,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     def take_events(self) -> list[Any]:
         if self._events is None or self._scheduler is None:
             return []
-        return self._events.take(self._scheduler.take_stored())
+        return self._events.take(self._scheduler.take_stored(), self._scheduler.ageing.saves_late)
 
     def request_finished(
         self, request: Any, block_ids: list[int]
@@ -324,8 +333,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         """
         assert self._core is not None
         outermost = self._core.connector
-        is_handed_over = (request.kv_transfer_params or {}).get("do_remote_decode")
-        if outermost is self or not is_handed_over:
+        if outermost is self or not _is_handed_over(request):
             return False
         return next(_our_connectors(outermost), None) is self
 
@@ -346,6 +354,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         core, scheduler = self._core, self._scheduler
         assert core is not None
         assert scheduler is not None
+        scheduler.ageing.forget()
         if not (core.idle or reset.running_requests):
             return call()
         scheduler.prefills.forget_running()
@@ -390,7 +399,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
         reserve.release()
         memory = WorkerMemory(kv_caches, self._kv_cache_config, self._vllm_config, self._options)
-        self._facts = memory.facts
+        saved_bytes = max(group.pages.block_bytes * group.writer for group in memory.groups)
+        self._facts = memory.facts._replace(saved_bytes=saved_bytes)
         first, *more = memory.groups
         options = self._options
         if options.gpu_registered_bytes_max is None:
@@ -490,6 +500,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             self._notices.tell_declined()
             self._tally.add(declined_blocks=declined)
         if scheduler:
+            self._tally.add(late_dropped_blocks=scheduler.ageing.take_dropped())
             self._tally.follow_savings(self._cache.savings.figures())
         if self._worker is not None:  # A scheduler in the same process would count them again.
             self._worker.count_rdma()
@@ -530,6 +541,10 @@ def _our_connectors(connector: Any) -> Iterator[P2PKVConnector]:
         yield connector
     for member in getattr(connector, "sub_connectors", ()):
         yield from _our_connectors(member)
+
+
+def _is_handed_over(request: Any) -> bool:
+    return bool((request.kv_transfer_params or {}).get("do_remote_decode"))
 
 
 def _held_shards(facts: Sequence[WorkerFacts]) -> list[set[int]]:

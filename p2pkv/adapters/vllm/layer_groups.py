@@ -77,6 +77,8 @@ class LayerGroups:
         self.recurrent = any(group.kind is LayerKind.RECURRENT for group in groups)
         self.plain = len(groups) == 1 and groups[0].kind is LayerKind.FULL and not has_scratch
         """True if a prefix of a hit is a hit too, and vLLM can keep the start of a failed load."""
+        self.names_are_blocks = self.plain and self.hit_tokens == self.block_tokens
+        """True if, beyond that, each name is one of the engine's blocks, and none a part of one."""
         # Only blocks of full attention tell a lookup where two prompts part.
         is_dense = retention is None or (
             not retention and self.groups[0].kind is not LayerKind.FULL

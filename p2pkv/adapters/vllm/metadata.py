@@ -8,6 +8,7 @@ from itertools import chain
 from typing import NamedTuple
 
 from p2pkv.adapters.keys import HASHED, Fingerprint
+from p2pkv.protocol.wire import Touching
 
 LOG = "vllm.p2pkv"
 """Name of the logger: below vLLM's own, so that it goes where that goes."""
@@ -28,6 +29,18 @@ class Run(NamedTuple):
     home: int = HASHED
 
 
+class Ageing(NamedTuple):
+    """Says how the blocks of a save age in the store. The model has one group of layers."""
+
+    how: Touching
+    """SAVED_LATE makes it a late save, which leaves out what the store still has."""
+    engine: int
+    shards: Sequence[int]
+    """The shards of a block on all ranks."""
+    before: Run | None = None
+    """The block that comes before the save's first one."""
+
+
 class Transfer(NamedTuple):
     """Blocks of a request that are loaded, or saved."""
 
@@ -40,9 +53,14 @@ class Transfer(NamedTuple):
     cost_s: float | None = None
     """What each block of a save has taken to compute."""
     length: int = 1
-    """How many blocks of the sequence a load spares the engine."""
+    """How many blocks of the sequence a load spares the engine, or a save's prompt has with it."""
     is_computed: bool = False
     """True if earlier steps have computed all blocks of a save, so that it can begin at once."""
+    ageing: Ageing | None = None
+
+    @property
+    def is_late(self) -> bool:
+        return self.ageing is not None and self.ageing.how is Touching.SAVED_LATE
 
     @property
     def blocks(self) -> list[int]:
@@ -74,6 +92,8 @@ class WorkerFacts(NamedTuple):
     rank: int = 0
     host: str = ""
     """A name that all workers of one host share."""
+    saved_bytes: int = 0
+    """The worker saves at most so many bytes of one of the engine's blocks."""
 
 
 class SavesDone:

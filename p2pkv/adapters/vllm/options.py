@@ -71,6 +71,9 @@ class Options(VllmOptions, frozen=True, kw_only=True, forbid_unknown_fields=True
     """Shorter hits are computed instead of loaded."""
     save_generated: bool = True
     """Also blocks of generated tokens, not of prompts alone."""
+    late_saves: bool = True
+    """A store with tight memory evicts first what the engine has, and gets it back when the engine
+    is about to evict it."""
     lookup_wait_s: Duration = 0.002
     """A step of the scheduler waits this long for all its lookups, and then goes on."""
     handover_timeout_s: Duration = 2.0

@@ -111,6 +111,21 @@ def queue_event(pool: Any, event: Any) -> None:
     pool.kv_event_queue.append(event)
 
 
+# -- the queue of free blocks
+
+
+def move_free_block(pool: Any, block: Any, before: Any) -> None:
+    """Moves a free block so that vLLM evicts it right after the one ``before``, or first if that is
+    None. vLLM itself adds blocks only at the two ends of its queue."""
+    queue = pool.free_block_queue
+    queue.remove(block)
+    before = before or queue.fake_free_list_head
+    block.prev_free_block, block.next_free_block = before, before.next_free_block
+    block.next_free_block.prev_free_block = block
+    before.next_free_block = block
+    queue.num_free_blocks += 1
+
+
 # -- the core of one engine
 
 

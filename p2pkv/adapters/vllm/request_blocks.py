@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from bisect import bisect_left
 from collections.abc import Container, Mapping, Sequence
 from itertools import islice
 from typing import Any, TypeVar
@@ -12,11 +13,14 @@ from p2pkv.adapters.placement.chains import Whereabouts
 from p2pkv.adapters.placement.directory import NOWHERE
 from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.placement.probes import Search
+from p2pkv.adapters.placement.touches import spans_of
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerKind, Presence
 from p2pkv.adapters.vllm.metadata import Run
 from p2pkv.errors import P2PKVError
 from p2pkv.operations.prompts import PromptOffer, PromptSpan
+from p2pkv.operations.touches import Prompts
+from p2pkv.protocol.wire import Touching, TouchSpan
 
 T = TypeVar("T")
 Held = Mapping[int, int]
@@ -151,6 +155,55 @@ class RequestBlocks:
             if NOWHERE not in known.homes(at_end):
                 names.update(at_end)
         return sorted(names)
+
+    def to_touch(
+        self, hashes: Sequence[bytes], start: int, own: int, shared: int, how: Touching
+    ) -> Prompts:
+        """Returns the known blocks from ``start`` on, of which those before ``shared`` are SHARED.
+
+        Both count blocks of the sequence, as ``own`` does. What the engine had itself is touched
+        only on its host, so that the node of a system prompt does not hear of every request.
+        """
+        prompts = []
+        for group in self._layers.groups:
+            chain, known = self._keys.chain(group, hashes), self._known[group.number]
+            each = self._layers.block_tokens // self._layers.name_tokens(group)
+            spans: list[TouchSpan] = []
+            names: Sequence[int] = range(start * each, len(chain.names))
+            if group.kind is not LayerKind.FULL:  # Few of the windows that were found were used.
+                names = sorted(at for at in list(known.saved) if at < len(chain.names))
+            for part, home in self._placer.spans(chain, known, known.with_home(names)):
+                was_own = part[-1] < own * each and part[0] not in known.saved
+                if was_own and not self.are_local(chain.keys(part[0], part[0] + 1, home))[0]:
+                    continue
+                cut, first = bisect_left(part, shared * each), chain.first(part[0])
+                for some, kind in ((part[:cut], Touching.SHARED), (part[cut:], how)):
+                    spans += spans_of(chain.shards, first, picked(chain.names, some), home, kind)
+            prompts.append(spans)
+        return prompts
+
+    def known_runs(self, hashes: Sequence[bytes], table: Sequence[int]) -> list[Run]:
+        """Returns the runs of those blocks in the first group's table that were found or saved."""
+        group = self._layers.groups[0]
+        names = self._known[group.number].with_home(range(len(table)))
+        return self.runs(group, hashes, dict(zip(names, picked(table, names), strict=True)))
+
+    def run_before(self, hashes: Sequence[bytes], block: int) -> Run | None:
+        """Returns the run with only the first group's block before this one, if that is known."""
+        group = self._layers.groups[0]
+        is_known = self._known[group.number].with_home([block - 1])
+        return self.runs(group, hashes, {block - 1: -1})[0] if is_known else None
+
+    def seen_of_others(self, own: int) -> int:
+        """Returns how many blocks from the start another engine has probably used, or 0 if the
+        last entry that the lookup has read is this engine's, or lies among its ``own`` blocks."""
+        group = self._layers.groups[0]
+        position, engine = self._known[group.number].last_entry
+        each = self._layers.block_tokens // self._layers.name_tokens(group)
+        if position < own * each or engine == self._placer.toucher.engine:
+            return 0
+        run = self._keys.chain(group, ()).run
+        return (position // run + 1) * run // each
 
     def are_local(self, keys: Sequence[bytes]) -> list[bool]:
         return self._placer.are_local(keys)

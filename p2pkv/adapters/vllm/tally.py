@@ -32,6 +32,8 @@ COUNTS = {
     "saved_bytes": "Bytes of the blocks that were saved",
     "save_seconds": "Time spent saving blocks",
     "save_failed_blocks": "Blocks that the store refused, or that were dropped before saving",
+    "late_saved_blocks": "Those of the saved blocks that were saved again before vLLM evicted them",
+    "late_dropped_blocks": "Redundant blocks that vLLM evicted before they could be saved again",
     "nonfinite_blocks": "Blocks not saved because they or earlier blocks had NaNs or infinities",
     "staged_bytes": "Bytes of loads and saves that went through a worker's buffers in host memory",
     **RDMA_COUNTS,

@@ -26,8 +26,8 @@ from p2pkv.protocol.wire.fields import (
     Stamp,
     Sums,
 )
-from p2pkv.protocol.wire.kinds import Checksums
-from p2pkv.types import BATCH_KEYS_MAX, Member
+from p2pkv.protocol.wire.kinds import Checksums, Touching
+from p2pkv.types import BATCH_KEYS_MAX, KEY_BYTES_MAX, Member
 
 # -- reads
 
@@ -329,6 +329,49 @@ class Prompt(Body, frozen=True):
     name: Annotated[bytes, Limit(max_length=128)] = b""
     has_returned: bool = False
     """True if most of the prompt was part of an earlier one."""
+
+
+class TouchSpan(Body, frozen=True):
+    """Consecutive blocks of a prompt. A block has one key for each head: the head and its tail."""
+
+    heads: Annotated[list[Key], Limit(min_length=1, max_length=BATCH_KEYS_MAX)]
+    tails: bytes
+    """The tails of all blocks, back to back."""
+    tail_bytes: Annotated[int, Limit(ge=1, le=KEY_BYTES_MAX)]
+    how: Touching
+    begins: Code = 0
+    """1 for the first span of a prompt. Any other goes on from the span before it."""
+
+    @property
+    def block_count(self) -> int:
+        return len(self.tails) // self.tail_bytes
+
+    @property
+    def key_count(self) -> int:
+        return len(self.heads) * self.block_count
+
+
+class Touch(Body, frozen=True):
+    """Says how the blocks of prompts age. Each will be evicted just before the one before it.
+
+    Only a node with ``Abilities.touches`` accepts it. The answer is TOUCHED.
+    """
+
+    spans: Annotated[list[TouchSpan], Limit(max_length=BATCH_KEYS_MAX)]
+    engine: Annotated[int, Limit(ge=1, lt=1 << 62)]
+    """A random number that all processes of one engine share."""
+    cache_bytes: Size = 0
+    """An engine tells the nodes of its host the size of its own cache, each a part of it."""
+
+
+class Touched(Body, frozen=True):
+    """Answers TOUCH. The flags are set only for a sender that has told ``cache_bytes``."""
+
+    found: bytes
+    """Holds 1 for each block whose keys all have a value in memory or on disk, and 0 otherwise."""
+    is_small: bool = False
+    """True if the node would serve more without the blocks that its engines have themselves."""
+    is_full: bool = False
 
 
 class NoRoom(Body, frozen=True):

@@ -118,6 +118,8 @@ BODIES: dict[Kind, type[Body]] = {
     Kind.TERM: admin.Document,
     Kind.OBSTACLE: client.NoRoom,
     Kind.PROMPT: client.Prompt,
+    Kind.TOUCH: client.Touch,
+    Kind.TOUCHED: client.Touched,
     Kind.EXPLAINED: client.Explained,
 }
 _decoders: dict[int, msgspec.msgpack.Decoder[Any]] = {

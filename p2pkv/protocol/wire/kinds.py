@@ -100,6 +100,8 @@ class Kind(IntEnum):
     RECLAIM = 94
     TERM = 95
     PROMPT = 96
+    TOUCH = 97
+    TOUCHED = 98
     HOSTS = 100
     HOST_LIST = 101
 
@@ -165,6 +167,22 @@ class Fault(IntEnum):
     """The write is a repeat whose first answer is no longer kept. It may or may not have run."""
     DENIED = 9
     """A tenant may not send the request (``permissions``). Nobody else gets this fault."""
+
+
+class Touching(IntEnum):
+    """What a TOUCH says of some blocks."""
+
+    USED = 0
+    """The blocks become the youngest of the node."""
+    REDUNDANT = 1
+    """The engine has the blocks, and will save them again before it evicts them. They are evicted
+    before all others, unless another engine has touched them."""
+    SHARED = 2
+    """This works like USED, and says that another engine needs the blocks too."""
+    SAVED_LATE = 3
+    """This works like USED, and says that the blocks' put was no miss of the engine."""
+    BEFORE = 4
+    """The blocks stay where they are. They come before the next ones in their prompt."""
 
 
 class Checksums(IntEnum):

@@ -102,6 +102,8 @@ class Abilities(Struct, frozen=True, kw_only=True, gc=False):
     """The node's ``Encryption``."""
     hosts: int = 0
     """The node accepts HOSTS, and BYE on a data connection."""
+    touches: int = 0
+    """The node accepts TOUCH."""
 
 
 class Welcome(Body, frozen=True):

@@ -47,6 +47,9 @@ class SequenceKeys:
     def shards(self, group: LayerGroup) -> int:
         return len(self._keys[group.number])
 
+    def shard_numbers(self, group: LayerGroup) -> list[int]:
+        return [keys.rank for keys in self._keys[group.number]]
+
     def first_shard(self, group: LayerGroup) -> int:
         return self._first_shard[group.number]
 

@@ -58,30 +58,37 @@ class Events:
         """Takes back all blocks that routers were told of."""
         self._watcher.remove_all()
 
-    def take(self, stored: Iterable[Stored]) -> list[Any]:
+    def take(self, stored: Iterable[Stored], saves_late: bool = False) -> list[Any]:
         """Returns the events of a step.
+
+        If the engine ``saves_late``, a block that it has itself stays announced, since the store
+        gets it back when that matters. It could not be announced then, for want of its tokens.
 
         Removals come first, since a block that is found after a clearing must be told anew. Those
         that the stores cause come last: of blocks that have changed their medium, or are too many.
         """
-        events = self._removed()
+        events = self._removed(saves_late)
         for each in stored:
             request, start, media = each.request, each.start, self._media(each)
             blocks = request.block_hashes[start : start + len(each.keys)]
             for run in self._watcher.stored(blocks, each.keys, start, media):
                 events.append(self._stored(request, run, media[run.start - start]))
-        return events + self._removed()
+        return events + self._removed(saves_late)
 
     def _media(self, stored: Stored) -> list[str]:
         if self._medium == "by_host":
             return ["CPU" if local else "STORAGE" for local in stored.local]
         return [self._medium] * len(stored.keys)
 
-    def _removed(self) -> list[Any]:
+    def _is_cached(self, block: bytes) -> bool:
+        return bool(self._pool.get_cached_block(block, [self._group or 0]))
+
+    def _removed(self, saves_late: bool) -> list[Any]:
         convert = hashing.maybe_convert_block_hash
+        removed = self._watcher.take_removed_by_medium(self._is_cached if saves_late else None)
         return [
             BlockRemoved(list(map(convert, blocks)), medium, group_idx=self._group)
-            for medium, blocks in self._watcher.take_removed_by_medium().items()
+            for medium, blocks in removed.items()
         ]
 
     def _stored(self, request: Any, run: range, medium: str) -> Any:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
 WindowBlocks = Mapping[tuple[int, int], int]
 """The engine's blocks, by the number of their group of layers and their place in its table."""
+Free = Callable[[list[Any]], None]
+"""Frees some of vLLM's blocks, of which the first is to be evicted first."""
 
 
 class BlockPool(Protocol):
@@ -31,7 +33,7 @@ class HeldBlocks:
     def __init__(self, pool: BlockPool, workers: int, fraction: float) -> None:
         self._pool = pool
         self._workers = workers
-        self._alone_max = max(1, int(len(pool.blocks) * fraction))
+        self.alone_max = max(1, int(len(pool.blocks) * fraction))
         self.pool_size = len(pool.blocks)
         self.count = 0
         """The jobs hold so many blocks."""
@@ -41,6 +43,7 @@ class HeldBlocks:
         """The blocks of a job, and how many workers are not done with it."""
         self._whole: dict[int, int] = {}
         """The job that saves each full block."""
+        self._frees: dict[int, Free] = {}
         self.null_block: int = pool.null_block.block_id
 
     def __bool__(self) -> bool:
@@ -59,7 +62,7 @@ class HeldBlocks:
     @property
     def have_room(self) -> bool:
         """Returns True if another save may begin."""
-        return next(self.jobs_beyond(self._alone_max - 1), None) is None
+        return next(self.jobs_beyond(self.alone_max - 1), None) is None
 
     def __contains__(self, block: int) -> bool:
         """Returns True if the block is being saved as a full block."""
@@ -103,11 +106,21 @@ class HeldBlocks:
     def release(self, job: int) -> None:
         self.done(job, self._workers)
 
-    def take(self, job: int, blocks: list[int], *, whole: bool = True) -> None:
+    def used_by_others(self, table: Sequence[int]) -> int:
+        """Returns how many blocks from the start of a request's table somebody else holds too."""
+        pool = self._pool.blocks
+        return next((at for at, block in enumerate(table) if pool[block].ref_cnt < 2), len(table))
+
+    def take(
+        self, job: int, blocks: list[int], *, whole: bool = True, free: Free | None = None
+    ) -> None:
         """Holds blocks for a job. The caller has asked ``have_room``.
 
-        ``whole`` says that they are saved as full blocks, which no other job may then do.
+        ``whole`` says that they are saved as full blocks, which no other job may then do. ``free``
+        frees them in the end, if they are not simply to become the youngest of vLLM's cache.
         """
+        if free is not None:
+            self._frees[job] = free
         self._pool.touch([self._pool.blocks[block] for block in blocks])
         self._held[job] = (blocks, self._workers)
         if whole:
@@ -131,5 +144,6 @@ class HeldBlocks:
                 del self._whole[block]
         self.count -= len(blocks)
         # The end of a sequence first: what is freed first is evicted first.
-        self._pool.free_blocks([self._pool.blocks[block] for block in reversed(blocks)])
+        free = self._frees.pop(job, self._pool.free_blocks)
+        free([self._pool.blocks[block] for block in reversed(blocks)])
         return True

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from p2pkv.adapters.cache.pace import Pace
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind, Needed
-from p2pkv.adapters.vllm.metadata import Run, Transfer
+from p2pkv.adapters.vllm.metadata import Ageing, Run, Transfer
 from p2pkv.adapters.vllm.request_blocks import Held, RequestBlocks
 from p2pkv.adapters.vllm.scheduler.saving import Saving
 from p2pkv.adapters.vllm.scheduler.tracking import State, Tables, Tracked, VllmRequest, held
@@ -55,7 +55,9 @@ class SavePlanner:
         names: BlockNames,
         saving: Saving[InStore],
         pace: Pace,
+        ageing_of: Callable[[Tracked, int], Ageing | None],
     ) -> None:
+        self._ageing_of = ageing_of
         self._blocks_of = blocks_of
         self._layers = layers
         self._block = layers.block_tokens
@@ -111,6 +113,23 @@ class SavePlanner:
             return (), 0
         chain = self._names.savable(request)
         return chain, min(len(chain) * self._layers.hash_tokens, self._limit(tracked))
+
+    def savable_blocks(self, tracked: Tracked) -> int:
+        """Returns how many of the request's blocks are computed, and allowed in the store."""
+        return min(tracked.request.num_computed_tokens, self._savable(tracked)[1]) // self._block
+
+    def leave_unsaved(self, tracked: Tracked, homes: Mapping[int, int]) -> None:
+        """Leaves blocks of the first group to their late saves, which will use these homes."""
+        if not (homes and tracked.there):
+            return
+        row = list(tracked.there[0])
+        lacking = {at: home for at, home in homes.items() if at < len(row) and not row[at]}
+        self._blocks_of(tracked).note_saved(self._layers.groups[0], lacking)
+        for at in lacking:
+            row[at] = True
+        tracked.there = [row, *tracked.there[1:]]
+        while tracked.saved in homes:
+            tracked.saved += 1
 
     def window_ends(self, tracked: Tracked) -> list[int]:
         """Returns the tokens at which a later prompt can go on, as far as they are known ahead."""
@@ -273,7 +292,9 @@ class SavePlanner:
                 # A next turn waits for the blocks of the first group, so those are stored last.
                 first = self._layers.groups[0].number
                 save.runs.sort(key=lambda run: run.group == first)
-            self._saving.add(save._replace(is_computed=is_computed), note)
+            ageing = self._ageing_of(tracked, next(iter(wanted[0][1])))
+            save = save._replace(is_computed=is_computed, length=stop, ageing=ageing)
+            self._saving.add(save, note)
             for run in save.runs:
                 self._homes.update(dict.fromkeys(run.blocks, run.home))
 

@@ -8,12 +8,12 @@ cache. As with TCP's window, that limit grows again by what is saved.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import count
 from typing import Generic, TypeVar
 
 from p2pkv.adapters.vllm.metadata import Transfer
-from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
+from p2pkv.adapters.vllm.scheduler.held_blocks import Free, HeldBlocks
 
 Note = TypeVar("Note")
 
@@ -51,6 +51,24 @@ class Saving(Generic[Note]):
         self.held_blocks.take(save.job, save.blocks)
         self._notes[save.job] = save.request, note
         self._now.append(save)
+
+    def add_late(self, save: Transfer, free: Free) -> None:
+        """Plans a save of blocks that no request holds."""
+        self.held_blocks.take(save.job, save.blocks, whole=False, free=free)
+        self._now.append(save)
+
+    def cancel(self, job: int) -> None:
+        self._cancelled.add(job)
+
+    @property
+    def planned(self) -> Sequence[Transfer]:
+        """Returns the saves that the next plan will carry."""
+        return self._now
+
+    @property
+    def requests(self) -> set[str]:
+        """Returns the requests whose whole blocks are being saved."""
+        return {request for request, _ in self._notes.values()}
 
     def add_after_step(self, save: Transfer) -> None:
         """Plans a save that begins with the next step.

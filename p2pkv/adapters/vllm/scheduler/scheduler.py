@@ -16,15 +16,18 @@ from typing import Any, NamedTuple
 
 from p2pkv.adapters.cache.pace import Pace
 from p2pkv.adapters.keys import Fingerprint
+from p2pkv.adapters.placement.touches import Toucher
 from p2pkv.adapters.vllm import hinted
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroups
-from p2pkv.adapters.vllm.metadata import Run, StepPlan, Transfer
+from p2pkv.adapters.vllm.metadata import Ageing, Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.request_blocks import RequestBlocks
+from p2pkv.adapters.vllm.scheduler.ageing import BlockAgeing, Parts
 from p2pkv.adapters.vllm.scheduler.answers import AnswerHistory
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
+from p2pkv.adapters.vllm.scheduler.late_saves import LateSaves
 from p2pkv.adapters.vllm.scheduler.loads import LoadsUnderWay
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
 from p2pkv.adapters.vllm.scheduler.matching import BLOCKS_PARAM, FINGERPRINT_PARAM, Matcher
@@ -84,6 +87,8 @@ class ConnectorScheduler:
         refused: Callable[[str, str], None] = lambda request, digest: None,
         recomputes: bool = False,
         caches_prefixes: bool = True,
+        toucher: Toucher | None = None,
+        late_saves: LateSaves | None = None,
     ) -> None:
         """Sets up the connector's scheduler.
 
@@ -91,7 +96,7 @@ class ConnectorScheduler:
         ``loaders_of`` the engine has no other connector. ``refused`` is told of requests whose
         producer has another fingerprint. ``recomputes`` says that a failed load does not fail its
         request, so that a slow one may be given up. ``caches_prefixes`` says that vLLM's prefix
-        cache is on.
+        cache is on. Without a ``toucher``, the nodes are not told how blocks age.
         """
         self.pace = pace
         self._recomputes = recomputes
@@ -123,7 +128,12 @@ class ConnectorScheduler:
         """These loads go to the workers with the next plan."""
         self._loaded_tokens: list[int] = []
         self._in_store: list[InStore] = []
-        self._planner = SavePlanner(layers, self._blocks_of, names, self._saving, pace)
+        self._planner = SavePlanner(
+            layers, self._blocks_of, names, self._saving, pace, self._ageing_of
+        )
+        shards = self._keys.shard_numbers(layers.groups[0])
+        parts = Parts(layers, names, self._planner, self._saving, self._blocks_of, shards)
+        self.ageing = BlockAgeing(parts, toucher if writes else None, late_saves)
         self._offers = Offers(layers, names, held_blocks, self._planner.window_ends)
         self._matcher = Matcher(
             lookups,
@@ -158,10 +168,14 @@ class ConnectorScheduler:
     def _blocks_of(self, tracked: Tracked) -> RequestBlocks:
         return self._lookups.blocks(tracked.lookups, self._keys)
 
+    def _ageing_of(self, tracked: Tracked, start: int) -> Ageing | None:
+        return self.ageing.of_save(tracked, start)
+
     def forget_stored(self) -> None:
         """Forgets what was found or saved so far, since it is no longer in the store."""
         self._lookups.forget_all(tracked.lookups for tracked in self._tracked.values())
         self._saving.forget()
+        self.ageing.forget()
         self._in_store.clear()
 
     def release_blocks(self) -> None:
@@ -169,6 +183,7 @@ class ConnectorScheduler:
         so.
         """
         self._saving.forget()
+        self.ageing.forget()
         self._held_blocks.release_all()
 
     def cancel_loads(self) -> list[VllmRequest]:
@@ -205,12 +220,21 @@ class ConnectorScheduler:
 
     # -- what can be loaded
 
-    def queued(self, request: VllmRequest, fetches: Collection[int] = (), now: int = 0) -> None:
+    def queued(
+        self,
+        request: VllmRequest,
+        fetches: Collection[int] = (),
+        now: int = 0,
+        *,
+        is_for_others: bool = False,
+    ) -> None:
         """Has a new request looked up in one of the next steps, even before its turn.
 
         The ``fetches`` of the request's hints tell where a hit ends, and so which window it needs.
+        ``Tracked`` explains ``is_for_others``.
         """
         tracked, self._now = self._track(request), now
+        tracked.is_for_others = is_for_others or self._hands_over
         tracked.proof = self._proofs.arrived(request)
         if fetches:
             named = hinted.named_hashes(request.block_hashes, fetches)
@@ -224,6 +248,8 @@ class ConnectorScheduler:
         tracked.own_blocks, tracked.computed = computed_tokens // self._block, 0
         free_tokens = self._held_blocks.free * self._block // self._layers.blocks_per_block
         tokens = self._matcher.matched(tracked, computed_tokens, now, free_tokens)
+        if tokens is not None and self.ageing.would_starve_others(request.num_tokens):
+            tokens = None
         self._waiting.had_turn(tracked, is_deferred=tokens is None)
         return tokens
 
@@ -262,6 +288,7 @@ class ConnectorScheduler:
             tracked.shared_blocks = own
             seen = max(tracked.reused_tokens, found.blocks.seen_tokens if found else 0)
             tracked.has_returned = 2 * seen > request.num_prompt_tokens
+            self.ageing.admitted(tracked, own, is_looked_up=found is not None)
         # vLLM does not tell of a hit in its own cache that is shorter than a block.
         reuses = own > 0 or self._layers.hit_tokens < self._block
         tracked.origin = self._names.admit(request, reuses=reuses, own_hashes=self._hashes(start))
@@ -272,7 +299,7 @@ class ConnectorScheduler:
         )
         # After a preemption, the engine's own blocks may include some that were waiting for a run.
         tracked.saved = own if is_new else min(own, tracked.saved)
-        tracked.considered, tracked.has_gap = 0, False
+        tracked.considered, tracked.has_gap, tracked.has_run = 0, False, False
         if found is None:
             tracked.there, tracked.last_state, tracked.parts_at = (), 0, 0
         else:
@@ -328,6 +355,8 @@ class ConnectorScheduler:
         """
         loads, self._unsent = self._unsent, []
         blocked, admitted = self._waiting.blocked, len(self._admitted)
+        own_tokens = sum(own for _, own, _, _ in self._admitted) * self._block
+        new_tokens = sum(scheduled.values()) + sum(load.length for load in loads) * self._block
         self._check_admitted(scheduled)
         for name in preempted:
             self._held_blocks.keep_window(name, {})
@@ -338,7 +367,12 @@ class ConnectorScheduler:
                 if tracked := self._tracked.get(name):
                     self._planner.save_states(tracked, offered, scheduled.get(name, 0), tables_of)
             running = [self._tracked[name] for name in scheduled if name in self._tracked]
+            for tracked in running:
+                if not tracked.has_run:
+                    self.ageing.begins(tracked, tables_of)
             self._planner.save_blocks(running, scheduled, tables_of)
+            self.ageing.note_allocated(new_tokens, own_tokens, [*loads, *self._saving.planned])
+            self.ageing.save_late(self._tracked.values(), self._waiting.next_in_line)
         self._waiting.end_step(admitted, self._now)
         saves, cancelled = self._saving.of_step()
         for save in saves:
@@ -410,12 +444,14 @@ class ConnectorScheduler:
         self,
         failed: Iterable[int],
         saves: Mapping[int, int],
-        unsaved: Iterable[int] = (),
+        unsaved: Collection[int] = (),
         *,
         is_behind: bool = False,
     ) -> None:
         """Takes the blocks that could not be loaded, and the fields of the workers' SavesDone."""
-        for note in self._saving.failed(unsaved):
+        gaps = self._saving.failed(unsaved)
+        self.ageing.saves_failed(unsaved, [note.request.request_id for note in gaps])
+        for note in gaps:
             tracked = self._tracked.get(note.request.request_id)
             if tracked and tracked.lookups.blocks is note.blocks:
                 tracked.has_gap = True
@@ -423,6 +459,8 @@ class ConnectorScheduler:
             self._lookups.note_saved(note.first_name)
             self._note_stored(note)
         self._offers.send_due()
+        if saves:
+            self.ageing.saves_ended()
         failed = set(failed)
         if failed:
             for tracked in self._tracked.values():
@@ -478,6 +516,7 @@ class ConnectorScheduler:
         """Saves the last run and the last windows of an answer. ``finished`` comes later."""
         if tracked := self._allocated(request.request_id):
             self._planner.save_rest(tracked, tables)
+            self.ageing.ends(tracked, tables)
 
     def proof(self, request: VllmRequest) -> str | None:
         """Returns what tells a decode engine that it may save this prompt's blocks, if so."""

@@ -155,6 +155,16 @@ class Tracked:
     offered_tokens: int = 0
     """So many of its tokens were offered to the disks."""
 
+    # -- how its blocks age in the store
+    is_for_others: bool = False
+    """True if its blocks are handed over to a decode engine, or are to be pinned."""
+    foreign_prefix: int = 0
+    """So many of its blocks were computed by another engine, as far as entries tell."""
+    has_run: bool = False
+    """True once a step has computed some of it, since it last got its blocks."""
+    is_redundant: bool = False
+    """True if the store was told that it need not keep the blocks which the request began with."""
+
 
 def held(blocks: Needed, table: Sequence[int], null: int) -> Held:
     """Returns those of the blocks that the engine has in a table."""

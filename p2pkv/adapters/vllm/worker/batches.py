@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from itertools import groupby, product
 from operator import attrgetter
@@ -92,10 +92,16 @@ class WorkerKeys:
 
     def of(self, run: Run, memory: GroupMemory) -> list[bytes]:
         """Returns the keys of this worker's shards of a run, those of a block side by side."""
-        first = run.first_shard + memory.first_shard
-        shards = range(first, first + memory.pages.shards)
-        ranks = list(map(self._keys, shards))
+        ranks = self.held(run, memory)
         return of_run(ranks, run.first, run.hashes, run.home) if ranks else []
+
+    def held(self, run: Run, memory: GroupMemory) -> list[BlockKeys]:
+        """Returns what makes the keys of each of this worker's shards of a run."""
+        first = run.first_shard + memory.first_shard
+        return self.of_shards(range(first, first + memory.pages.shards))
+
+    def of_shards(self, shards: Iterable[int]) -> list[BlockKeys]:
+        return list(map(self._keys, shards))
 
     def _keys(self, shard: int) -> BlockKeys:
         if shard not in self._of_shard:

@@ -27,6 +27,7 @@ from p2pkv.adapters.vllm.worker.batches import (
     WorkerKeys,
 )
 from p2pkv.adapters.vllm.worker.pages import StagingBuffer
+from p2pkv.adapters.vllm.worker.touching import SaveToucher
 from p2pkv.errors import P2PKVError
 
 log = logs.logger(LOG)
@@ -65,6 +66,7 @@ class Saver:
         self._cache, self._options, self._tally = cache, options, tally
         self._batcher, self._groups, self._buffers = batcher, batcher.groups, buffers
         cache.client.offers_prompts = True  # The engine's scheduler makes the offers.
+        self._toucher = SaveToucher(cache, batcher.groups)
         self._notices = Notices(log)
         self._lock = threading.Lock()
         self._saved = SavesDone({})
@@ -82,7 +84,7 @@ class Saver:
             runs = [run for run in planned.runs if self._groups[run.group].writer]
             blocks = len(self._batcher.blocks(runs))
             queued.append(QueuedSave(keys, planned._replace(runs=runs), blocks, marker, now))
-        for save, following in pairwise(queued):
+        for save, following in pairwise(s for s in queued if not s.transfer.is_late):
             save.next_of_step = following
         with self._lock:
             self._under_way |= {save.transfer.job: save for save in queued}
@@ -129,7 +131,10 @@ class Saver:
         try:
             with self._batcher.beside_engine():
                 self._wait_for_engine(first)
-                self._save(saves, stored)
+                if first.transfer.is_late:
+                    self._save_late(first, stored)
+                else:
+                    self._save(saves, stored)
         finally:
             for save in saves:
                 blocks = self._batcher.blocks(save.transfer.runs)
@@ -165,6 +170,20 @@ class Saver:
             self._cache.usage.count(sample, dropped=len(sample) * len(run.hashes))
         self._save_ended(save, save.blocks)
 
+    def _save_late(self, save: QueuedSave, stored: set[int]) -> None:
+        """Saves what the store lacks, and then has all blocks age together."""
+        whole = save.transfer
+        lacking = whole._replace(runs=self._toucher.lacking(save.keys, whole), ageing=None)
+        stored |= set(whole.blocks).difference(lacking.blocks)
+        if lacking.runs:
+            present, save.transfer = len(stored), lacking
+            try:
+                self._save([save], stored)
+            finally:
+                save.transfer = whole
+            self._tally.add(late_saved_blocks=len(stored) - present)
+            self._toucher.after_puts(save.keys, [whole], stored)
+
     def _save(self, saves: Sequence[QueuedSave], stored: set[int]) -> None:
         """Runs saves together, and adds the engine's blocks that the store took to ``stored``."""
         begin, saved, size, cost_s = time.perf_counter(), 0, 0, saves[0].transfer.cost_s
@@ -181,6 +200,7 @@ class Saver:
             if good:
                 names = names[: good * self._groups[number].pages.shards]
                 batches += self._batcher.batches(number, blocks[:good], names, loads=False)
+        keys, transfers, untouched = saves[0].keys, [s.transfer for s in saves], set[int]()
         with closing(self._with_values(batches)) as ready:
             for (pages, blocks, names, *_), values, stream in ready:
                 if all(save.is_cancelled for save in saves):
@@ -199,6 +219,11 @@ class Saver:
                 taken = set(blocks) - {blocks[i // pages.shards] for i in failed}
                 stored |= taken
                 saved, size = saved + len(taken), size + len(taken) * pages.block_bytes
+                untouched |= taken
+                if len(untouched) >= self._toucher.long_blocks(transfers[0]):
+                    self._toucher.after_puts(keys, transfers, untouched)
+                    untouched = set()
+        self._toucher.after_puts(keys, transfers, untouched)
         seconds = time.perf_counter() - begin
         self._tally.add(saved_blocks=saved, saved_bytes=size, save_seconds=seconds)
         self._joined_max = min(JOINED_BLOCKS_MAX, int(saved / seconds * self._behind_s / 2))

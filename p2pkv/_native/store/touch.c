@@ -1,0 +1,70 @@
+/*
+ * Lets an engine say how its blocks are to age. See `Touch` in protocol/wire/client_messages.py.
+ *
+ * A reference bit only delays a value's eviction until the next round, and a put knows only the
+ * values of its own batch. A touch instead moves the blocks of a prompt to the young end of an
+ * eviction ring, each ahead of the one before it. The prompt then ages as one, and leaves from its
+ * end. That takes constant time for each block, and eviction has nothing more to do.
+ *
+ * A *redundant* block is one that its engine still has, and will save again before it evicts it.
+ * Such blocks have a ring of their own, which is emptied before the main one. A block is never
+ * redundant once a second engine has touched it, since that engine cannot get it from the first.
+ */
+
+#include "private.h"
+
+/* A value's header names this engine once several have touched the value. */
+static const uint64_t SEVERAL = UINT64_MAX;
+
+void object_set_redundant(Store *store, uint32_t id, bool redundant, uint32_t before) {
+    object_leave_ring(store, id);
+    store->records[id].redundant = redundant, store->records[id].redundant_when_written = false;
+    object_enter_ring(store, id, before);
+}
+
+/* Notes who has touched a value. Returns true if no other engine has. */
+static bool is_only_engine(Store *store, uint32_t id, const struct p2pkv_touches *touches) {
+    uint64_t *engine = &header_of(store, id)->engine;
+    bool is_only = touches->how != P2PKV_TOUCH_SHARED && (!*engine || *engine == touches->engine);
+    *engine = is_only ? touches->engine : SEVERAL;
+    return is_only;
+}
+
+static void move(Store *store, struct p2pkv_touches *touches, uint32_t id) {
+    struct record *record = &store->records[id];
+    if (touches->how == P2PKV_TOUCH_SAVED_LATE && !header_of(store, id)->engine)
+        curve_note(store, id, USE_NO_MISS);
+    bool may_go = is_only_engine(store, id, touches) && touches->how == P2PKV_TOUCH_REDUNDANT;
+    /* The value's new place stands for all its reads so far. */
+    if (!is_awaited(store, id) && clear_reference_bit(store, id) && !tier_is_fresh(store, id))
+        tier_admit(store, id);
+    bool waits = may_go && record->flags & ADMITTED && !tier_is_fresh(store, id);
+    bool redundant = may_go && !waits;
+    uint32_t before = id_of(store, touches->last[redundant], COMMITTED, COMMITTED);
+    if (before == id)
+        return;
+    if (!may_go && record->quarter != account_of(store, id)->quarter % 32)
+        uses_note_touched(store, id);
+    object_set_redundant(store, id, redundant, before);
+    record->redundant_when_written = waits;
+    record->quarter = account_of(store, id)->quarter % 32;
+    touches->last[redundant] = ref_of(store, id);
+    /* The miss-ratio curve thus measures a block's age from the time when its engine gave it up. */
+    curve_note(store, id, may_go ? USE_END : USE_MEMORY);
+}
+
+bool p2pkv_touch_key(Store *store, struct p2pkv_touches *touches, const struct p2pkv_key *key,
+                     uint64_t now) {
+    uint32_t id = (uint32_t)p2pkv_find(store, key, now);
+    if (!id)
+        return p2pkv_is_on_disk(store, key, NULL, now);
+    enum ring ring = ring_of(store, id);
+    if (ring != MAIN_RING && ring != REDUNDANT_RING)
+        return true;
+    if (touches->how != P2PKV_TOUCH_BEFORE)
+        move(store, touches, id);
+    else if (!p2pkv_was_read(store, ref_of(store, id)))
+        /* A value that was read will go round again, and leave those behind that it has led. */
+        touches->last[ring == REDUNDANT_RING] = ref_of(store, id);
+    return true;
+}

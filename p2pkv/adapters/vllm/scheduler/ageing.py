@@ -1,0 +1,223 @@
+"""Decides how the blocks of requests age in the store, and which of them are redundant there. Pure.
+
+Usually a prompt is touched when its request has ended, so that all its blocks age from then on. But
+the engine keeps the same blocks, and a store that is not much larger would add next to nothing.
+There the prompt is touched as *redundant* as soon as it runs, and so is each of its saves. The
+store evicts those blocks first, and gets them back when vLLM is about to (``late_saves``).
+
+That needs all of these, and otherwise the usual rule holds:
+
+* The nodes of this host say that their memory is tight (``server/touches.py``).
+* Conversations stay on this engine, since no other engine can load what only this one has.
+* Late saves keep up, and running requests leave enough free blocks for them.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import partial
+from itertools import chain
+from typing import NamedTuple
+
+from p2pkv.adapters.placement.touches import Toucher
+from p2pkv.adapters.vllm.identity.block_names import BlockNames
+from p2pkv.adapters.vllm.layer_groups import LayerGroups
+from p2pkv.adapters.vllm.metadata import Ageing, Run, Transfer
+from p2pkv.adapters.vllm.request_blocks import RequestBlocks
+from p2pkv.adapters.vllm.scheduler.late_saves import LateSaves
+from p2pkv.adapters.vllm.scheduler.save_planning import InStore, SavePlanner, TablesOf
+from p2pkv.adapters.vllm.scheduler.saving import Saving
+from p2pkv.adapters.vllm.scheduler.tracking import Tables, Tracked
+from p2pkv.protocol.wire import Touching
+
+TURNS = 200
+"""The engine judges by so many of its last requests that went on with an earlier prompt."""
+MOVED_MAX = 0.1
+"""Conversations count as staying while a smaller fraction of those has come from another engine."""
+ANSWER_BLOCKS = 2
+"""A late save leaves so many free blocks to each running answer, which last for dozens of steps."""
+
+
+class Parts(NamedTuple):
+    """The parts of the connector's scheduler that ``BlockAgeing`` works with."""
+
+    layers: LayerGroups
+    names: BlockNames
+    planner: SavePlanner
+    saving: Saving[InStore]
+    blocks_of: Callable[[Tracked], RequestBlocks]
+    shards: Sequence[int]
+    """The shards of a block in the first group of layers, on all ranks."""
+
+
+class BlockAgeing:
+    """Without a ``toucher`` it does nothing, and without ``late`` no block is ever redundant."""
+
+    def __init__(self, parts: Parts, toucher: Toucher | None, late: LateSaves | None) -> None:
+        self._layers, self._names, self._planner = parts.layers, parts.names, parts.planner
+        self._saving, self._blocks_of, self._shards = parts.saving, parts.blocks_of, parts.shards
+        self._held_blocks, self._block = parts.saving.held_blocks, parts.layers.block_tokens
+        self._toucher, self._late = toucher, late if toucher else None
+        self._moved: deque[bool] = deque(maxlen=TURNS)
+        self._stays = False
+        self._probation = 0.0
+        """After trouble, vLLM must allocate so many blocks before any is redundant again."""
+        self._reserve = 0
+        """Running requests may need so many blocks before the present late save has ended."""
+        self._ended: dict[str, list[Callable[[], None]]] = {}
+        """What is to be done for each request that has ended, once its saves have."""
+        self._late_job = self._dropped = 0
+
+    @property
+    def saves_late(self) -> bool:
+        return bool(self._late and self._stays and self._toucher and self._toucher.is_tight)
+
+    @property
+    def _drops_redundant(self) -> bool:
+        return self.saves_late and self._probation <= 0
+
+    def forget(self) -> None:
+        """Forgets all that was to be saved late, since vLLM's cache or its keys have changed."""
+        self._ended.clear()
+        if self._late is not None:
+            self._late.forget()
+            self._probation = self._late.ahead
+
+    def take_dropped(self) -> int:
+        """Returns how many redundant blocks vLLM has evicted unsaved, since the last call."""
+        dropped, self._dropped = self._dropped, 0
+        return dropped
+
+    # -- a request
+
+    def admitted(self, tracked: Tracked, own: int, *, is_looked_up: bool) -> None:
+        """Notes a new request, of which the engine has ``own`` blocks."""
+        if is_looked_up:
+            tracked.foreign_prefix = self._blocks_of(tracked).seen_of_others(own)
+        if tracked.has_returned:
+            self._moved.append(tracked.foreign_prefix > 0)
+            self._stays = sum(self._moved) < MOVED_MAX * len(self._moved)
+
+    def _may_be_redundant(self, tracked: Tracked) -> bool:
+        is_private = not (tracked.foreign_prefix or tracked.is_for_others)
+        return is_private and self._drops_redundant and tracked.origin is not None
+
+    def begins(self, tracked: Tracked, tables_of: TablesOf) -> None:
+        """Notes that a request runs for the first time since it got its blocks."""
+        tracked.has_run, tracked.is_redundant = True, False
+        if self._late is None or not self._may_be_redundant(tracked):
+            return
+        if not (tables := tables_of(tracked.request.request_id)):
+            return
+        tracked.is_redundant = True
+        own = tables[0][: self._planner.savable_blocks(tracked)]
+        homes = enumerate(map(self._late.home_of, own[tracked.saved :]), tracked.saved)
+        self._planner.leave_unsaved(tracked, {at: home for at, home in homes if home is not None})
+        self._touch(tracked, self._held_blocks.used_by_others(own), len(own), Touching.REDUNDANT)()
+
+    def of_save(self, tracked: Tracked, start: int) -> Ageing | None:
+        """Returns how the blocks of a save age, of which the first is the request's ``start``."""
+        if not self._layers.names_are_blocks:
+            return None
+        is_redundant = tracked.is_redundant and self._drops_redundant
+        before = self._blocks_of(tracked).run_before(self._names.of(tracked.request), start)
+        return self._ageing(Touching.REDUNDANT if is_redundant else Touching.USED, before)
+
+    def _ageing(self, how: Touching, before: Run | None = None) -> Ageing | None:
+        return Ageing(how, self._toucher.engine, self._shards, before) if self._toucher else None
+
+    def ends(self, tracked: Tracked, tables: Tables) -> None:
+        """Notes that a request has ended. Its last save is planned, and it still has its blocks."""
+        if self._toucher is None or tracked.has_gap:
+            return
+        stop = min(self._planner.savable_blocks(tracked), tracked.saved, tracked.computed)
+        if not stop:
+            return
+        late, is_redundant = self._late, self._may_be_redundant(tracked)
+        actions = self._ended[tracked.request.request_id] = []
+        if not (is_redundant and tracked.is_redundant):
+            start = self._held_blocks.used_by_others(tables[0][: tracked.shared_blocks])
+            how = Touching.REDUNDANT if is_redundant else Touching.USED
+            actions.append(self._touch(tracked, start, stop, how))
+        is_redundant |= tracked.is_redundant
+        if late is not None and (is_redundant or not self._toucher.is_ample):
+            names = self._names.of(tracked.request)
+            runs = self._blocks_of(tracked).known_runs(names, tables[0][:stop])
+            actions.append(partial(late.add, runs, late.hashes_of(runs), is_redundant=is_redundant))
+        self.saves_ended()
+
+    def _touch(self, tracked: Tracked, start: int, stop: int, how: Touching) -> Callable[[], None]:
+        """Returns a call that touches the request's blocks. Those before ``start`` are left to the
+        other requests that use them, so a popular prefix is not touched with every request."""
+        assert self._toucher is not None
+        request, blocks = tracked.request, self._blocks_of(tracked)
+        hashes = list(self._names.of(request)[: stop * self._block // self._layers.hash_tokens])
+        shared = stop if tracked.is_for_others else tracked.foreign_prefix
+        describe = partial(blocks.to_touch, hashes, start, tracked.shared_blocks, shared, how)
+        return partial(self._toucher.submit, describe)
+
+    def saves_failed(self, jobs: Collection[int], requests: Iterable[str]) -> None:
+        """Notes that some rank has not stored all blocks of these jobs, and of these requests."""
+        for name in requests:
+            self._ended.pop(name, None)
+        if self._late is not None and jobs:
+            self._probation = self._late.ahead
+            if self._late_job in jobs:
+                self._late.note_failed()
+
+    def saves_ended(self) -> None:
+        """Goes on with the requests that have ended, and whose saves now have too."""
+        saving = self._saving.requests if self._ended else ()
+        for name in [name for name in self._ended if name not in saving]:
+            for action in self._ended.pop(name):
+                action()
+
+    # -- a step
+
+    def would_starve_others(self, tokens: int) -> bool:
+        """Returns True if a request of so many tokens must wait until the late save has ended.
+
+        vLLM would otherwise preempt a running request for want of the blocks that it holds.
+        """
+        if self._late is None or not self._late.is_holding:
+            return False
+        return self._held_blocks.free - self._layers.blocks(tokens) < self._reserve
+
+    def note_allocated(self, tokens: int, own_tokens: int, transfers: Iterable[Transfer]) -> None:
+        """Notes that a step has given blocks to so many new tokens, and to hits in vLLM's cache.
+
+        The new blocks appear in the ``transfers`` of this step or of a later one.
+        """
+        if (late := self._late) is None:
+            return
+        self._probation -= tokens / self._block
+        reused = chain.from_iterable(run.blocks for each in transfers for run in each.runs)
+        dropped = late.note_allocated((tokens + own_tokens) / self._block, reused)
+        self._dropped += dropped
+        if dropped or self._held_blocks.free < late.ahead:
+            self._probation = late.ahead
+
+    def save_late(self, requests: Iterable[Tracked], waiting: Iterable[Tracked]) -> None:
+        """Plans a late save if one is due, or cancels one that holds what answers need."""
+        late, held_blocks = self._late, self._held_blocks
+        if late is None or not (late.has_candidates or late.is_holding):
+            return
+        unfilled = [self._blocks_to_fill(tracked) for tracked in requests if tracked.is_allocated]
+        self._reserve = sum(unfilled) + ANSWER_BLOCKS * len(unfilled)
+        if late.is_holding and held_blocks.free < self._reserve:
+            self._saving.cancel(self._late_job)
+        upcoming = sum(unfilled) + max(map(self._blocks_to_fill, waiting), default=0)
+        reach = late.ahead + min(late.ahead, max(0, upcoming - late.ahead // 2))
+        # The other half is left to new requests, and to their saves.
+        room = min(held_blocks.free - self._reserve, held_blocks.alone_max, self._saving.room) // 2
+        if room <= 0 or not late.is_due(reach):
+            return
+        if runs := late.sweep(reach, room, only_redundant=not self.saves_late):
+            self._late_job, ageing = self._saving.job(), self._ageing(Touching.SAVED_LATE)
+            save = Transfer(self._late_job, "", runs, is_computed=True, ageing=ageing)
+            self._saving.add_late(save, late.give_back)
+
+    def _blocks_to_fill(self, tracked: Tracked) -> int:
+        request = tracked.request
+        return max(0, request.num_tokens - request.num_computed_tokens) // self._block

@@ -1,0 +1,160 @@
+"""Saves blocks again shortly before vLLM evicts them, unless the store still has them. Pure.
+
+vLLM takes new blocks from the front of its queue of free ones. A *sweep* looks some way into that
+queue, and holds the *candidates* that it finds for one late save. They then return to their places.
+
+Why a late save stores no wrong block
+
+1. A block becomes a candidate only with a request that has ended, and whose saves have all
+   succeeded. At its end, that request was allowed to save the block, and had saved or found it
+   (``SavePlanner.savable_blocks``). The candidate keeps that very key.
+2. vLLM gives a block a new hash object whenever it caches it, and takes the hash away before it
+   reuses the block, and in a reset. The candidate refers to the object that the block had while the
+   request held it, so no other object can get its address. A block that still has this object has
+   therefore been cached ever since, and vLLM writes to no cached block that is full.
+3. That is checked in the same step that holds the block, on the scheduler's thread. The hold ends
+   only when all ranks have reported (``HeldBlocks``), and no rank reads the block after its report.
+   A worker begins behind all steps that were planned earlier, so the block is computed by then.
+4. A key has the fingerprint of the plan that carries its save. ``forget`` drops all candidates when
+   the fingerprint changes and at every reset, and ``Saving.forget`` drops the saves that no plan
+   has carried yet. So the fingerprint is the one under which the block was allowed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import groupby, islice
+from typing import Any, NamedTuple
+
+from p2pkv.adapters.vllm import patches
+from p2pkv.adapters.vllm.metadata import Run
+
+AHEAD = 0.15
+"""This fraction of the engine's cache is saved ahead of its evictions. A load allocates all its
+blocks in one step, and one block that is lost spoils the rest of its prompt."""
+SWEEP_PARTS = 8
+"""A sweep is due when one of so many parts of that distance has been used up."""
+
+Candidate = tuple[Any, bytes, "_Place"]
+"""vLLM's hash object of a block, its name, and where it is saved. There is one for each block."""
+
+
+class _Place(NamedTuple):
+    """What the candidates of one run have in common."""
+
+    run: Run
+    """The run without its blocks."""
+    is_redundant: bool
+
+
+class LateSaves:
+    """``pool`` is vLLM's block pool. There is one late save at a time."""
+
+    def __init__(self, pool: Any) -> None:
+        self._pool = pool
+        self.ahead = max(1, int(AHEAD * len(pool.blocks)))
+        self._candidates: dict[int, Candidate] = {}
+        self._covered = 0.0
+        """At least so many blocks at the front of the queue need no further late save."""
+        self._front: list[tuple[Any, Any]] = []
+        """The blocks that the sweep of the present late save has passed, with their hashes."""
+        self._held: dict[int, Candidate] = {}
+        """The candidates of that save."""
+        self._has_failed = False
+
+    @property
+    def is_holding(self) -> bool:
+        return bool(self._held)
+
+    @property
+    def has_candidates(self) -> bool:
+        return bool(self._candidates)
+
+    def hashes_of(self, runs: Iterable[Run]) -> list[list[Any]]:
+        """Returns the hash objects of blocks that a request still holds."""
+        pool = self._pool.blocks
+        return [[pool[block].block_hash for block in run.blocks] for run in runs]
+
+    def add(self, runs: Sequence[Run], hashes: Sequence[list[Any]], *, is_redundant: bool) -> None:
+        """Makes candidates of a request's blocks, which had these ``hashes_of`` at its end."""
+        for run, of_run in zip(runs, hashes, strict=True):
+            places = [_Place(run._replace(hashes=[], blocks=[]), is_redundant)] * len(of_run)
+            candidates = zip(of_run, run.hashes, places, strict=True)
+            self._candidates.update(zip(run.blocks, candidates, strict=True))
+        # In a short queue, the blocks may have been passed before they became candidates.
+        if self._covered + sum(map(len, hashes)) > self._pool.get_num_free_blocks():
+            self._covered = 0
+
+    def _valid(self, block: Any) -> Candidate | None:
+        candidate = self._candidates.get(block.block_id)
+        return candidate if candidate and candidate[0] is block.block_hash is not None else None
+
+    def home_of(self, block: int) -> int | None:
+        """Returns the home under which a block will be saved late, or None if it will not."""
+        candidate = self._valid(self._pool.blocks[block])
+        return candidate[2].run.home if candidate else None
+
+    def forget(self) -> None:
+        self._candidates = {}
+
+    def note_allocated(self, count: float, reused: Iterable[int]) -> int:
+        """Notes that vLLM has taken up to ``count`` blocks from its queue.
+
+        Returns how many of the ``reused`` blocks were redundant, and have been evicted unsaved.
+        """
+        self._covered = max(0, self._covered - count)
+        pool = self._pool.blocks
+        lost = [block for block in self._candidates.keys() & reused if not self._valid(pool[block])]
+        return sum(self._candidates.pop(block)[2].is_redundant for block in lost)
+
+    def is_due(self, reach: int) -> bool:
+        """Returns True if the queue should be swept as far as so many blocks."""
+        reach = min(reach, self._pool.get_num_free_blocks())
+        return self._covered < reach - reach // SWEEP_PARTS and not self._held
+
+    def sweep(self, reach: int, room: int, *, only_redundant: bool) -> list[Run]:
+        """Returns the runs of a late save, with at most ``room`` of the next ``reach`` free blocks.
+
+        The caller holds them at once, and ends that with ``give_back``. They are in the reverse of
+        vLLM's order of eviction, so each prompt begins at its start.
+        """
+        front, due = list(islice(self._pool.free_block_queue.iter_blocks_after(None), reach)), []
+        for at, block in enumerate(front):
+            if block.block_id in self._candidates and (candidate := self._valid(block)):
+                if only_redundant and not candidate[2].is_redundant:
+                    del self._candidates[block.block_id]
+                else:
+                    due.append(at)
+        # A prompt's end comes first in the queue, so that is what stays unsaved for want of room.
+        left_out = max(0, len(due) - room)
+        self._covered = due[0] if left_out else len(front)
+        held = [front[at].block_id for at in reversed(due[left_out:])]
+        self._held, self._has_failed = {block: self._candidates[block] for block in held}, False
+        self._front = [(block, block.block_hash) for block in front] if held else []
+        runs = []
+        for place, alike in groupby(held, lambda block: self._held[block][2]):
+            blocks = list(alike)
+            names = [self._held[block][1] for block in blocks]
+            runs.append(place.run._replace(hashes=names, blocks=blocks))
+        return runs
+
+    def note_failed(self) -> None:
+        """Notes that some rank has not stored all of the present late save."""
+        self._has_failed = True
+
+    def give_back(self, blocks: list[Any]) -> None:
+        """Frees the held blocks, each behind the last one that is still before it in the queue."""
+        held, front, before = self._held, self._front, None
+        self._held, self._front = {}, []
+        self._pool.free_blocks(blocks)
+        for block, cached_as in front:
+            is_in_place = not block.ref_cnt and block.block_hash is cached_as
+            if candidate := held.get(block.block_id):
+                # A request that has used the block meanwhile has made it young.
+                if not is_in_place or self._candidates.get(block.block_id) is not candidate:
+                    continue
+                patches.move_free_block(self._pool, block, before)
+                if not self._has_failed:
+                    del self._candidates[block.block_id]
+            if is_in_place:
+                before = block

@@ -1,0 +1,85 @@
+"""Tells the nodes how the blocks of a worker's saves age. ``scheduler/ageing.py`` has the rules."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Collection, Container, Iterable, Iterator, Sequence
+from itertools import compress
+
+from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.placement.touches import Toucher, spans_of
+from p2pkv.adapters.vllm.metadata import Run, Transfer
+from p2pkv.adapters.vllm.worker.batches import GroupMemory, WorkerKeys
+from p2pkv.protocol.wire import Touching, TouchSpan
+
+LONG_PARTS = 16
+"""A prompt is long if it takes one of so many parts of a node. It might evict its own start before
+its request has ended, so its blocks are put in order while they are saved."""
+
+
+class SaveToucher:
+    """Any thread may use it. All calls wait for the nodes."""
+
+    def __init__(self, cache: Cache, groups: Sequence[GroupMemory]) -> None:
+        self._cache, self._groups = cache, groups
+        self._toucher = Toucher(cache)
+
+    def long_blocks(self, save: Transfer) -> int:
+        """Returns how many blocks make a prompt long."""
+        if save.ageing is None:
+            return sys.maxsize
+        pages = self._groups[save.runs[0].group].pages
+        block_bytes = pages.block_bytes // max(1, pages.shards) * len(save.ageing.shards)
+        node_bytes = min(self._cache.survey.choice.sizes.values(), default=sys.maxsize)
+        return max(1, int(node_bytes / LONG_PARTS / max(1, block_bytes)))
+
+    def lacking(self, keys: WorkerKeys, save: Transfer) -> list[Run]:
+        """Touches the blocks of a late save, and returns the runs of those that the store lacks."""
+        assert save.ageing is not None
+        spans: list[TouchSpan] = []
+        for run in save.runs:
+            shards = keys.held(run, self._groups[run.group])
+            spans += spans_of(shards, run.first, run.hashes, run.home, Touching.USED)
+        found = iter(self._toucher.send([spans], save.ageing.engine))
+        runs = (_some(run, [not next(found) for _ in run.blocks]) for run in save.runs)
+        return [run for run in runs if run.blocks]
+
+    def after_puts(
+        self, keys: WorkerKeys, saves: Iterable[Transfer], blocks: Collection[int]
+    ) -> None:
+        """Gives these blocks of saves the places that the scheduler wants for them."""
+        engine, prompts = 0, []
+        for save in saves if blocks else ():
+            if (ageing := save.ageing) is None or not save.runs:
+                continue
+            if ageing.how is not Touching.USED or save.length >= self.long_blocks(save):
+                engine = ageing.engine
+                prompts.append(list(_spans(keys, save, blocks)))
+        if any(prompts):
+            self._toucher.send(prompts, engine)
+
+
+def _spans(keys: WorkerKeys, save: Transfer, blocks: Container[int]) -> Iterator[TouchSpan]:
+    """Yields the spans of consecutive blocks of a save, behind that of the block before them.
+
+    They name the shards of all ranks, so the last rank to finish puts those of a block together.
+    """
+    assert save.ageing is not None
+    how, _, numbers, before = save.ageing
+    shards, has_begun = keys.of_shards(numbers), False
+    for run in save.runs:
+        picked = [block in blocks for block in run.blocks]
+        if not has_begun:
+            if skipped := picked.index(True) if any(picked) else len(picked):
+                before = run._replace(hashes=run.hashes[skipped - 1 : skipped])
+            has_begun = any(picked)
+            if has_begun and before:
+                yield from spans_of(
+                    shards, before.first, before.hashes, before.home, Touching.BEFORE
+                )
+        yield from spans_of(shards, run.first, _some(run, picked).hashes, run.home, how)
+
+
+def _some(run: Run, picked: Sequence[bool]) -> Run:
+    hashes, blocks = list(compress(run.hashes, picked)), list(compress(run.blocks, picked))
+    return run._replace(hashes=hashes, blocks=blocks)

@@ -1,0 +1,135 @@
+"""Tells nodes how an engine's blocks are to age. Pure.
+
+Nothing is tried again, since a touch that is lost costs at most a later miss.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from itertools import groupby
+from operator import itemgetter
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from p2pkv import ring
+from p2pkv.operations.routing import CallContext, RoutingTable
+from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Exchange, Operation, Reply, Request
+from p2pkv.protocol.wire import Kind, Touching, TouchSpan
+from p2pkv.types import Member
+
+TOUCHED_KEYS_MAX = 4096
+"""A message has at most this many keys, so that it holds up a node's event loop only briefly."""
+
+Prompts = Sequence[Sequence[TouchSpan]]
+"""The blocks of each prompt, from its start on. The keys have no tenant's prefix."""
+
+
+class TouchResult(NamedTuple):
+    found: list[bool]
+    """Says for each block of all prompts that nodes have reported all its keys as present."""
+    answers: dict[Member, wire.Touched]
+    """The last answer of each node that has answered all its messages."""
+
+
+class _Part(NamedTuple):
+    """Keys of a span that go to one node."""
+
+    span: TouchSpan
+    start: int | None
+    """The place of its first block among those of all prompts, or None if it is only repeated."""
+
+
+def touch(
+    ctx: CallContext,
+    prompts: Prompts,
+    engine: int,
+    away: Container[Member],
+    caches: Mapping[Member, int],
+) -> Operation[TouchResult]:
+    """Touches the blocks on their primaries, unless those are ``away`` or of release 0.6.
+
+    ``caches`` has the ``Touch.cache_bytes`` for the nodes of the engine's host. These are asked
+    even if they have none of the blocks.
+    """
+    keys_max, router = min(TOUCHED_KEYS_MAX, ctx.limits.batch_keys_max), ctx.router
+    parts: dict[Member, list[_Part]] = {node: [] for node in caches}
+    if router.table is not None:
+        parts |= _by_node(prompts, router.table, router.tenant, keys_max)
+    # Only a node that this client has greeted is known to take the message.
+    able = [n for n in parts if (w := router.welcomes.of.get(n)) and w.abilities.touches]
+    messages = {node: list(_messages(parts[node], keys_max)) for node in able if node not in away}
+    lacking: list[int] = []
+    for prompt in prompts:
+        for span in prompt:
+            lacking += [len(span.heads)] * span.block_count
+    answers: dict[Member, wire.Touched] = {}
+    # A node gets one message after the other, since each goes on where the last one has ended.
+    while due := {node: left.pop(0) for node, left in messages.items() if left}:
+        bodies = (wire.Touch([p.span for p in due[n]], engine, caches.get(n, 0)) for n in due)
+        requests = [Request(n, Kind.TOUCH, body) for n, body in zip(due, bodies, strict=True)]
+        replies = yield Exchange(requests, ctx.deadline)
+        for node, reply in zip(due, replies, strict=True):
+            if isinstance(reply, Reply) and isinstance(reply.body, wire.Touched):
+                answers[node] = reply.body
+                _subtract_found(due[node], reply.body.found, lacking)
+            else:
+                del messages[node]
+                answers.pop(node, None)
+    return TouchResult([not keys for keys in lacking], answers)
+
+
+def _by_node(
+    prompts: Prompts, table: RoutingTable, tenant: bytes, keys_max: int
+) -> dict[Member, list[_Part]]:
+    parts: dict[Member, list[_Part]] = {}
+    start = 0
+    for prompt in prompts:
+        begun: set[Member] = set()
+        for span in prompt:
+            heads = [tenant + head for head in span.heads]
+            owners = map(table.owner, ring.buckets_of(heads, table.bucket_count))
+            for node, alike in groupby(zip(owners, heads, strict=True), itemgetter(0)):
+                if node is not None:
+                    some, begins = [head for _, head in alike], int(node not in begun)
+                    on_node = replace(span, heads=some, begins=begins)
+                    parts.setdefault(node, []).extend(_cut(on_node, start, keys_max // 2))
+                    begun.add(node)
+            start += span.block_count
+    return parts
+
+
+def _cut(span: TouchSpan, start: int, keys_max: int) -> Iterator[_Part]:
+    """Cuts a span into parts of at most so many keys. A block that has more is left out."""
+    if span.key_count <= keys_max:
+        yield _Part(span, start)
+    elif blocks := keys_max // len(span.heads):
+        for at in range(0, span.block_count, blocks):
+            tails = span.tails[at * span.tail_bytes : (at + blocks) * span.tail_bytes]
+            yield _Part(replace(span, tails=tails, begins=0 if at else span.begins), start + at)
+
+
+def _messages(parts: Iterable[_Part], keys_max: int) -> Iterator[list[_Part]]:
+    """Yields at least one message. One that goes on with a prompt first names the block before."""
+    message: list[_Part] = []
+    keys = 0
+    for part in parts:
+        if keys + part.span.key_count > keys_max:
+            yield message
+            last, message, keys = message[-1].span, [], 0
+            if not part.span.begins:
+                tail = last.tails[-last.tail_bytes :]
+                before = replace(last, tails=tail, how=Touching.BEFORE, begins=1)
+                message, keys = [_Part(before, None)], before.key_count
+        message.append(part)
+        keys += part.span.key_count
+    yield message
+
+
+def _subtract_found(parts: Iterable[_Part], found: bytes, lacking: list[int]) -> None:
+    answers = iter(found)
+    for span, start in parts:
+        for at, is_there in zip(range(span.block_count), answers, strict=False):
+            if is_there and start is not None:
+                lacking[start + at] -= len(span.heads)

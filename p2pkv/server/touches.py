@@ -1,0 +1,72 @@
+"""Answers TOUCH, by which engines say how their blocks age (``_native/store/touch.c``)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from p2pkv.config import Limits
+from p2pkv.errors import ProtocolError
+from p2pkv.protocol import wire
+from p2pkv.protocol.responses import Response
+from p2pkv.protocol.wire import Kind
+from p2pkv.server.answers import Frames, Handler
+from p2pkv.server.sessions import Session, Sessions
+from p2pkv.store.store import Store
+
+AMPLE = 3
+"""A store of this many times its engines' caches gains next to nothing by evicting redundant
+blocks, and would take each block many times."""
+FULL = 0.9
+"""A store that uses this fraction of its memory is about to evict."""
+
+
+class Touches:
+    """``copies`` gives the cluster's number of copies, which share the memory and the disk."""
+
+    def __init__(
+        self,
+        store: Store,
+        sessions: Sessions,
+        limits: Limits,
+        disk_bytes: int,
+        copies: Callable[[], int],
+    ) -> None:
+        self._store, self._sessions, self._limits = store, sessions, limits
+        self._disk_bytes, self._copies = disk_bytes, copies
+        self._caches: dict[Session, int] = {}
+        """The size of each engine's own cache, for as long as its session lives."""
+
+    @property
+    def handlers(self) -> Mapping[Kind, Handler]:
+        return {Kind.TOUCH: self._touch}
+
+    def cache_bytes(self, slot: int | None = None) -> int:
+        """Returns the size of the caches of this host's engines, or of those of one tenant."""
+        self._caches = {s: n for s, n in self._caches.items() if self._sessions.get(s.id) is s}
+        return sum(n for s, n in self._caches.items() if slot in (None, _slot_of(s)))
+
+    def _touch(self, session: Session, body: wire.Touch, frames: Frames, now: int) -> Response:
+        """A touch changes no value, so a backup or a fenced node answers it like a primary."""
+        self._check(body)
+        found = self._store.touch(body.spans, body.engine, now)
+        if not body.cache_bytes:
+            return Kind.TOUCHED, wire.Touched(found), ()
+        self._caches[session] = body.cache_bytes
+        slot, tier = _slot_of(session), self._store.tier
+        used, memory = self._store.memory_for(slot)
+        size = max(memory, self._disk_bytes) / max(1, self._copies())
+        # A disk that is behind takes only prompts that lie whole in memory.
+        is_small = size < AMPLE * self.cache_bytes(slot) and not (
+            tier and slot in tier.prompts.behind()
+        )
+        return Kind.TOUCHED, wire.Touched(found, is_small, used > FULL * memory), ()
+
+    def _check(self, body: wire.Touch) -> None:
+        if any(len(span.tails) % span.tail_bytes for span in body.spans):
+            raise ProtocolError("the tails of a span are no multiple of its tail_bytes")
+        if (keys := sum(span.key_count for span in body.spans)) > self._limits.batch_keys_max:
+            raise ProtocolError(f"{keys} keys, limit batch_keys_max")
+
+
+def _slot_of(session: Session) -> int:
+    return session.tenant.slot if session.tenant else 0

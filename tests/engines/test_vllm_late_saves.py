@@ -1,0 +1,244 @@
+"""Real engines beside a store that is as large as their own cache.
+
+The conversations take more than either, so most hits of the store come from late saves. Each answer
+is compared with that of an engine without any cache.
+"""
+
+import itertools
+import random
+import signal
+import time
+from collections import Counter
+from contextlib import contextmanager
+from unittest import mock
+
+import pytest
+import vllm_models
+from clusters import Cluster
+from vllm_forks import BLOCK, Engine, clear_own_caches, connector, core_of, end_saves, update
+from vllm_traffic import differences, held_blocks, random_tokens, serve
+
+pytestmark = pytest.mark.timeout(1800)
+
+BLOCKS = 128
+BLOCK_BYTES = 32 << 10
+PROMPTS, PROMPT_BLOCKS = 21, 8
+"""Together they take 1.3 times the engine's cache."""
+AT_ONCE = 3
+ENGINE = {"num_gpu_blocks_override": BLOCKS + 1, "max_model_len": 512}
+TWO_RANKS = {
+    "tensor_parallel_size": 2,
+    "distributed_executor_backend": "mp",
+    "async_scheduling": True,
+}
+
+
+@pytest.fixture(scope="module")
+def old(tmp_path_factory):
+    return vllm_models.tiny(tmp_path_factory.mktemp("old"))
+
+
+@pytest.fixture(scope="module")
+def new(tmp_path_factory):
+    return vllm_models.tiny(tmp_path_factory.mktemp("new"), seed=1)
+
+
+def prompts_of(seed):
+    chance = random.Random(seed)
+    return [random_tokens(chance, PROMPT_BLOCKS * BLOCK + 3) for _ in range(PROMPTS)]
+
+
+def right_answers(model, prompts):
+    with Engine(model, enable_prefix_caching=False, max_num_seqs=PROMPTS) as plain:
+        return plain.do(serve, prompts).answers
+
+
+@pytest.fixture(scope="module")
+def right(old):
+    return right_answers(old, prompts_of(0))
+
+
+@contextmanager
+def tight_store(etcd, times=1, **config):
+    with Cluster(
+        1, etcd=etcd, memory_limit_bytes=times * BLOCKS * BLOCK_BYTES, **config
+    ) as cluster:
+        yield cluster
+
+
+def counters(llm):
+    ours = [metric for metric in llm.get_metrics() if metric.name.startswith("vllm:p2pkv_")]
+    return Counter({metric.name.removeprefix("vllm:p2pkv_"): metric.value for metric in ours})
+
+
+def ask_all(engines, right, *, rough=False, prompts=None):
+    """Asks all prompts in turn, and returns the fraction of their blocks that was not computed.
+
+    An LRU cache that is too small for them finds none. With ``rough``, some requests are preempted,
+    and some are aborted while they load.
+    """
+    prompts, cached = prompts or prompts_of(0), 0
+    for at, engine in zip(range(0, PROMPTS, AT_ONCE), itertools.cycle(engines)):
+        some = slice(at, at + AT_ONCE)
+        served = engine.do(serve, prompts[some], at if rough and at % 2 else None)
+        assert differences(served.answers, right[some], 0.01) == []
+        assert served.held_blocks == 0
+        cached += sum(min(a.cached, PROMPT_BLOCKS * BLOCK) for a in served.answers if a)
+    return cached / (PROMPTS * PROMPT_BLOCKS * BLOCK)
+
+
+def settle(engine, right):
+    """The engine learns that prompts return to it, and the store gets what the engine lacks."""
+    for _ in range(3):
+        ask_all([engine], right)
+
+
+def test_the_store_adds_its_size_to_the_engines_cache_unless_that_is_turned_off(etcd, old, right):
+    for late_saves, wanted in ((True, 1), (False, 0)):
+        with (
+            tight_store(etcd) as cluster,
+            Engine(old, connector(cluster, late_saves=late_saves), **ENGINE) as engine,
+        ):
+            settle(engine, right)
+            assert ask_all([engine], right) == wanted
+            seen = engine.do(counters)
+            assert bool(seen["late_saved_blocks"]) == late_saves
+            assert not seen["save_failed_blocks"]
+
+
+@pytest.mark.parametrize("arguments", [{}, TWO_RANKS], ids=["one_rank", "two_ranks"])
+def test_answers_stay_right_through_preemptions_aborts_an_update_and_a_reset(
+    etcd, old, new, right, arguments
+):
+    def goes_on_rightly(right):
+        settle(engine, right)
+        before = engine.do(counters)
+        for _ in range(2):
+            ask_all([engine], right, rough=True)
+        seen = engine.do(counters) - before
+        assert seen["late_saved_blocks"] > 0
+        assert seen["loaded_blocks"] > 0
+
+    of_new = right_answers(new, prompts_of(0))
+    assert differences(of_new, right, 0.01)
+    with (
+        tight_store(etcd) as cluster,
+        Engine(old, connector(cluster), **ENGINE | arguments) as engine,
+    ):
+        goes_on_rightly(right)
+        assert engine.do(clear_own_caches)
+        goes_on_rightly(right)
+        # vLLM keeps the blocks of the old weights, and evicts them while it serves other prompts.
+        engine.do(update, new)
+        before = engine.do(counters)
+        for prompt in prompts_of(1):
+            engine.do(serve, [prompt])
+        ask_all([engine], of_new)
+        assert (engine.do(counters) - before)["loaded_blocks"] == 0
+        assert engine.do(clear_own_caches)
+        goes_on_rightly(of_new)
+
+
+def free_blocks(llm):
+    pool = core_of(llm).scheduler.kv_cache_manager.block_pool
+    return [(b.block_id, b.block_hash) for b in pool.free_block_queue.get_all_free_blocks()]
+
+
+def test_late_saves_leave_vllms_order_of_eviction_as_it_is(etcd, old, right):
+    with tight_store(etcd) as cluster, Engine(old, connector(cluster), **ENGINE) as engine:
+        settle(engine, right)
+        saved_before = engine.do(counters)["late_saved_blocks"]
+        for prompt in prompts_of(1)[:6]:
+            before = engine.do(free_blocks)
+            engine.do(serve, [prompt])
+            after = [block for block in engine.do(free_blocks) if block[1] and block in before]
+            assert after == before[len(before) - len(after) :]
+        assert engine.do(counters)["late_saved_blocks"] > saved_before
+
+
+def serve_with_stuck_late_saves(llm, prompts):
+    """Returns the answers, and how often vLLM has preempted a request. A late save goes on only when
+    no request runs, as if the store were very slow."""
+    from p2pkv.adapters.vllm.worker.saves import Saver
+
+    scheduler, save_late = core_of(llm).scheduler, Saver._save_late
+
+    def stuck(*arguments):
+        while scheduler.running:
+            time.sleep(0.001)
+        save_late(*arguments)
+
+    with (
+        mock.patch.object(Saver, "_save_late", stuck),
+        mock.patch.object(scheduler, "_preempt_request", wraps=scheduler._preempt_request) as spy,
+    ):
+        answers = serve(llm, prompts, tokens=40).answers
+        end_saves(llm)
+    return answers, spy.call_count
+
+
+def test_blocks_that_are_evicted_before_their_late_save_are_counted_and_not_saved(etcd, old, right):
+    others = prompts_of(1)[:12]
+    with (
+        tight_store(etcd) as cluster,
+        Engine(old, connector(cluster), **ENGINE | {"max_num_seqs": len(others)}) as engine,
+    ):
+        settle(engine, right)
+        answers, preemptions = engine.do(serve_with_stuck_late_saves, others)
+        assert all(len(answer.tokens) == 40 for answer in answers)
+        assert preemptions == 0
+        assert engine.do(held_blocks) == 0
+        ask_all([engine], right)
+        assert engine.do(counters)["late_dropped_blocks"] > 0
+        settle(engine, right)
+        assert ask_all([engine], right) == 1
+
+
+def redundant_evictions(cluster):
+    with cluster.client() as kv:
+        return sum(node.figures["redundant_evicted_bytes_total"] for node in kv.stats().values())
+
+
+def test_a_large_store_takes_each_block_once(etcd, old, right):
+    with tight_store(etcd, times=4) as cluster, Engine(old, connector(cluster), **ENGINE) as engine:
+        with cluster.client() as kv:
+            for number in range(5 * BLOCKS):
+                kv.put(f"other{number}", bytes(BLOCK_BYTES))
+        settle(engine, right)
+        assert engine.do(counters)["saved_blocks"] == PROMPTS * PROMPT_BLOCKS
+        assert redundant_evictions(cluster) == 0
+
+
+def test_engines_between_which_prompts_move_find_each_others_blocks(etcd, old, right):
+    with (
+        tight_store(etcd, times=2) as cluster,
+        Engine(old, connector(cluster), **ENGINE) as one,
+        Engine(old, connector(cluster), **ENGINE) as other,
+    ):
+        with cluster.client() as kv:
+            for number in range(3 * BLOCKS):
+                kv.put(f"other{number}", bytes(BLOCK_BYTES))
+        for seed in range(3):
+            prompts = prompts_of(seed)
+            answers = right_answers(old, prompts) if seed else right
+            assert ask_all([one, other], answers, prompts=prompts) == 0
+            assert ask_all([other, one], answers, prompts=prompts) == 1
+        assert redundant_evictions(cluster) == 0
+
+
+def test_an_engine_serves_on_when_its_node_dies_and_saves_late_again_when_it_is_back(
+    etcd, old, right
+):
+    impatient = {"cache": {"lookup_timeout_s": 2, "compute_bytes_per_s": 0, "open_last_s": 1}}
+    with (
+        tight_store(etcd) as cluster,
+        Engine(old, connector(cluster, **impatient), **ENGINE) as engine,
+    ):
+        settle(engine, right)
+        cluster["n0"].send(signal.SIGKILL)
+        ask_all([engine], right)
+        cluster["n0"].kill()
+        cluster["n0"].start()
+        deadline = time.monotonic() + 600
+        while ask_all([engine], right) < 1:
+            assert time.monotonic() < deadline
