@@ -9,6 +9,7 @@ import msgspec
 from p2pkv.monitoring.formatting import listed, size
 from p2pkv.monitoring.observation import Observation
 from p2pkv.monitoring.reports import NodeAnswer
+from p2pkv.server.touches import AMPLE
 from p2pkv.store.miss_ratio_curve import PRESENT, STEPS, MissRatioCurve
 
 SAMPLES_MIN = 1000
@@ -46,14 +47,19 @@ class Sizing(msgspec.Struct, frozen=True):
     """Says what a second copy costs and when it is worth it. It is empty for a single node."""
     drives: list[DriveGain] = []
     """What drives of some endurances add. It is empty if more memory would add little."""
+    engine_cache_bytes: int = 0
+    """The own caches of the vLLM engines beside the nodes. No hit rate counts their hits."""
 
 
 def sizing(seen: Observation) -> Sizing:
     curves = {who: said.report.curve for who, said in seen.nodes.items() if said.report.curve}
     nodes, curve = [seen.nodes[who] for who in curves], MissRatioCurve.together([*curves.values()])
-    if reason := _why_no_estimate(nodes, curve):
-        return Sizing(reason, copies=_copies(seen, []))
     memory = sum(n.metric("memory_limit_bytes") - n.metric("memory_missing_bytes") for n in nodes)
+    caches = int(sum(node.metric("engine_cache_bytes") for node in nodes))
+    beside_engines = list(_beside_engines(nodes, memory, caches))
+    if reason := _why_no_estimate(nodes, curve):
+        message = " ".join([reason, *beside_engines])
+        return Sizing(message, copies=_copies(seen, []), engine_cache_bytes=caches)
     points = [
         Point(step / PRESENT, int(memory * step / PRESENT), found / curve.asked)
         for step, found in enumerate(curve.found)
@@ -65,12 +71,27 @@ def sizing(seen: Observation) -> Sizing:
         sentences.append(f"That counts memory alone; with the disks {in_all:.0%} were found.")
     if not any(node.metric("objects_evicted_total") for node in nodes):
         sentences.append("Nothing was evicted yet, so longer traffic may need more.")
+    sentences += beside_engines
     if left_out := seen.nodes.keys() - curves.keys():
         sentences.append(f"This leaves out {listed(left_out)}, which gave no figures.")
     shown = [point for point in points if point.factor in SHOWN]
     enough = _least_like(points, STEPS).memory_bytes
     drives = _drives(nodes, points, in_all)
-    return Sizing(" ".join(sentences), shown, enough, _copies(seen, points), drives)
+    return Sizing(" ".join(sentences), shown, enough, _copies(seen, points), drives, caches)
+
+
+def _beside_engines(nodes: Collection[NodeAnswer], memory: float, caches: int) -> Iterator[str]:
+    """Says what the nodes add to their engines' own caches, whose hits no node sees."""
+    if not caches:
+        return
+    yield f"The engines' own caches hold {size(caches)}, and their hits are not counted here."
+    if any(node.metric("redundant_evicted_bytes_total") for node in nodes):
+        yield f"The nodes keep what those lack, so both hold up to {size(caches + int(memory))}."
+    elif memory < AMPLE * caches and any(n.metric("objects_evicted_total") for n in nodes):
+        yield (
+            "The nodes hold the same blocks, so a conversation that stays on its engine gains only "
+            "from the memory beyond that size; docs/sizing.md says when they keep other blocks."
+        )
 
 
 def _drives(nodes: Collection[NodeAnswer], points: list[Point], found: float) -> list[DriveGain]:

@@ -42,6 +42,12 @@ def rising(factor):
         (node(rising, asked=0), "too little traffic"),
         (node(rising, asked=999), "999 of 1000"),
         (node(rising, metadata_bytes=9), "raise `metadata_limit_bytes`"),
+        (node(rising, engine_cache_bytes=8 << 30), "8.0 GiB, and their hits are not counted"),
+        (node(rising, engine_cache_bytes=8 << 30), "gains only from the memory beyond that size"),
+        (
+            node(rising, asked=0, engine_cache_bytes=8 << 30, redundant_evicted_bytes_total=1),
+            "both hold up to 24.0 GiB",
+        ),
         (node(None), "No node reports"),
     ],
 )
