@@ -1,0 +1,51 @@
+"""What the benchmark's small blocks stand for, and how fast the simulated host is."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+REAL_BLOCK_BYTES = 160 << 20
+"""Llama 3 70B needs this much for a block of the trace."""
+BLOCK_TOKENS = 32
+"""A block of vLLM has this many tokens here, and stands for one of the trace."""
+BLOCK_BYTES = 8192
+"""A block is one value of this size here."""
+ANSWER_TOKENS = 4
+"""Every answer has this many tokens. It fills no block, since the trace names only prompts'."""
+CROWDED_SHARE = 0.9
+"""The running requests of a crowded engine hold this fraction of its cache."""
+
+
+class Case(NamedTuple):
+    """The setting of one row."""
+
+    hosts: int
+    engine_gb: float
+    store_gib: float
+    moves: float
+    """The chance that a turn is sent to any host, and not to that of the turn before it."""
+
+    @property
+    def engine_blocks(self) -> int:
+        return int(self.engine_gb * 1e9 / REAL_BLOCK_BYTES)
+
+    @property
+    def store_blocks(self) -> int:
+        return int(self.store_gib * (1 << 30) / REAL_BLOCK_BYTES)
+
+
+class Conditions(NamedTuple):
+    """The settings that all rows share."""
+
+    in_flight: int = 4
+    """An engine is given at most this many requests at once."""
+    step_blocks: int = 32
+    """A step computes at most this many blocks."""
+    link_gb_per_s: float = 100.0
+    """All GPUs of a host together save at this rate, and load at this rate."""
+    is_crowded: bool = False
+    """True if answers go on until new requests need the memory beyond ``CROWDED_SHARE``."""
+    deaths: int = 0
+    """The first host's engine is killed and replaced this often, at equal intervals."""
+    options: dict[str, Any] | None = None
+    """These options of the connector replace the benchmark's."""

@@ -1,0 +1,100 @@
+"""An engine's virtual time, and the transfers that wait for it.
+
+The connector's threads run only while a step waits for them, so the machine's speed decides
+nothing.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import deque
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+from p2pkv import clock
+from p2pkv.adapters.cache.job_pool import JobPool
+from playback.scale import REAL_BLOCK_BYTES
+
+TIMEOUT_S = 600.0
+"""No call of a healthy run takes this long, however busy the machine is."""
+TRANSFER_STEPS_MIN = 2
+"""A load or a save lasts for at least this many steps after the one that starts it."""
+ON_VIRTUAL_TIME = (
+    "p2pkv.adapters.vllm.connector",
+    "p2pkv.adapters.vllm.scheduler.",
+    "p2pkv.adapters.placement.placer",
+)
+"""These modules decide by the age of lookups. The client's deadlines keep the real clock."""
+
+
+class VirtualTime:
+    def __init__(self) -> None:
+        self.now_s = 0.0
+        self.steps = 0
+
+    def replace_clocks(self) -> None:
+        """Makes the scheduler's connector read this time."""
+        start = clock.monotonic()
+        virtual = SimpleNamespace(**vars(clock))
+        virtual.monotonic = lambda: start + clock.seconds(self.now_s)
+        for name, module in list(sys.modules.items()):
+            if name.startswith(ON_VIRTUAL_TIME) and vars(module).get("clock") is clock:
+                module.clock = virtual
+
+
+class Batch(NamedTuple):
+    """The jobs that one step has started, and when they end."""
+
+    due_s: float
+    due_step: int
+    jobs: list[tuple[Any, int]]
+
+
+class Link:
+    """Keeps the jobs of a pool back until their blocks would have crossed the GPUs' bus.
+
+    A save thus reads the engine's memory at its very end, and a load writes it at its very end.
+    """
+
+    def __init__(self, pool: JobPool, time: VirtualTime, gb_per_s: float) -> None:
+        self._time, self._block_s = time, REAL_BLOCK_BYTES / (gb_per_s * 1e9)
+        self._pool, self._submit = pool, pool.submit
+        self._new: list[tuple[Any, int]] = []
+        self._batches: deque[Batch] = deque()
+        pool.submit = self._keep_back
+
+    def _keep_back(self, job: Any, size: int) -> bool:
+        self._new.append((job, size))
+        return True
+
+    @property
+    def next_due_s(self) -> float | None:
+        return self._batches[0].due_s if self._batches else None
+
+    def start(self, blocks: int) -> None:
+        """Queues the jobs of this step, which move so many blocks, behind the earlier ones."""
+        if self._new:
+            begin_s = max(self._time.now_s, self._batches[-1].due_s if self._batches else 0)
+            due_step = self._time.steps + TRANSFER_STEPS_MIN
+            self._batches.append(Batch(begin_s + blocks * self._block_s, due_step, self._new))
+            self._new = []
+
+    def run_due(self) -> None:
+        """Runs the jobs whose time has come one by one, so that their order is always the same."""
+        batches, time = self._batches, self._time
+        while batches and batches[0].due_s <= time.now_s and batches[0].due_step <= time.steps:
+            for job, size in batches.popleft().jobs:
+                if not self._submit(job, size):
+                    job.drop("too many were waiting")
+                wait_until_idle([self._pool])
+
+
+def pools_of(cache: Any) -> list[JobPool]:
+    return [pool for pool in vars(cache).values() if isinstance(pool, JobPool)]
+
+
+def wait_until_idle(pools: list[JobPool]) -> None:
+    """Also waits for the jobs that one pool gives to another."""
+    while busy := [pool for pool in pools if not pool.idle(0)]:
+        if not all(pool.idle(TIMEOUT_S) for pool in busy):
+            raise TimeoutError("a job of the connector has not ended")

@@ -1,0 +1,194 @@
+"""What a store adds to its engines' own caches: a trace through vLLM's scheduler and real nodes.
+
+    python benchmarks/two_caches.py --trace TRACE.jsonl[.xz] [--json]
+    python benchmarks/two_caches.py --trace TRACE.jsonl[.xz] --row 1,450,256,0 --commit 025fb6c
+
+It needs a Python with vLLM, and neither a model nor a GPU. Each host has a node, and an engine with
+vLLM's own scheduler and block pool and with our connector. Sizes are those of Llama 3 70B, whose
+blocks are shrunk to 8 KiB. Each host adds a copy of the trace, and the first quarter only fills the
+caches. traces.py tells the format, and README.md the method. Shares are from 0 to 1:
+
+    found_share              the prompts' blocks that were not computed
+    saved_share              the bytes that were saved, over those of the computed tokens
+    running_share            the part of a working engine's cache that its requests hold, on average
+    filled_share             the blocks in the nodes at the end, over those that store_gib holds
+    found_after_death_share  with --deaths: found_share of each conversation's first turn after its
+                             engine has died
+    wrong                    the loaded blocks with a wrong byte, also in the first quarter
+
+The exit code is 1 if a block was wrong.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import math
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from earlier import package_of
+from playback import report
+from playback.hosts import EngineFailed, Hosts, variables_with, write_model
+from playback.player import Player
+from playback.scale import Case, Conditions
+from playback.turns import Turn, for_fleet, read_turns
+from traces import read_or_exit
+
+import p2pkv
+from p2pkv.adapters.vllm.options import Options
+from p2pkv.errors import ConfigError
+from p2pkv.etcd_server import find_etcd
+
+STORE_GIB_MIN = 20
+"""A smaller store would shrink to less than the least memory of a node."""
+NO_VLLM = (
+    "This benchmark needs vLLM, which {} does not have. Run `scripts/test-engines --install "
+    "vllm-on-cpu`, and start it with .venv-engines/layers/vllm-on-cpu/bin/python."
+)
+
+
+def measure(
+    trace: Sequence[Turn], conditions: Conditions, model: Path, logs: Path, case: Case
+) -> report.Row:
+    began, longest = time.monotonic(), max(len(turn.blocks) for turn in trace)
+    with ExitStack() as stack:
+        hosts = Hosts(stack, case, conditions, longest, model, logs)
+        counts = Player(for_fleet(trace, case.hosts, case.moves), hosts.engines, conditions).play()
+        return report.row_of(case, counts, hosts.stored_blocks(), time.monotonic() - began)
+
+
+def rows_of(
+    trace: Sequence[Turn], conditions: Conditions, args: argparse.Namespace
+) -> Iterator[report.Row]:
+    is_usual = conditions == Conditions() and not args.requests
+    targets = report.TARGETS.get(args.trace.name.partition("_")[0], {}) if is_usual else {}
+    with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(args.jobs) as pool:
+        model, logs = Path(folder, "model"), args.logs or Path(folder)
+        logs.mkdir(parents=True, exist_ok=True)
+        write_model(model)
+        # A single job stays on this thread, where an interrupt reaches it.
+        each = pool.map if args.jobs > 1 else map
+        rows = each(partial(measure, trace, conditions, model, logs), args.row)
+        for case, row in zip(args.row, rows, strict=True):
+            yield row | report.verdict(row, targets.get(case))
+
+
+def case_of(text: str) -> Case:
+    try:
+        numbers = [float(field) for field in text.split(",")]
+        case = Case(*(int(number) if number.is_integer() else number for number in numbers))
+    except (TypeError, ValueError):
+        raise argparse.ArgumentTypeError(f"{text!r}: must be four numbers") from None
+    is_sized = 0 < case.engine_gb < math.inf and STORE_GIB_MIN <= case.store_gib < math.inf
+    if not (isinstance(case.hosts, int) and case.hosts >= 1 and is_sized and 0 <= case.moves <= 1):
+        raise argparse.ArgumentTypeError(
+            f"{text!r}: needs whole hosts, an engine's cache, a store of at least {STORE_GIB_MIN} "
+            "GiB, and moves from 0 to 1"
+        )
+    return case
+
+
+def options_of(text: str) -> dict[str, Any]:
+    try:
+        options = json.loads(text)
+    except ValueError as e:
+        raise argparse.ArgumentTypeError(f"{text!r}: {e}") from None
+    if not isinstance(options, dict):
+        raise argparse.ArgumentTypeError(f"{text!r}: must be a JSON object")
+    return options
+
+
+def positive(text: str) -> int:
+    if not text.isdecimal() or int(text) < 1:
+        raise argparse.ArgumentTypeError(f"{text!r}: must be a whole number from 1 on")
+    return int(text)
+
+
+def make_parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add, usual = parser.add_argument, Conditions()
+    add("--trace", type=Path, required=True)
+    add(
+        "--row",
+        type=case_of,
+        action="append",
+        metavar="HOSTS,ENGINE_GB,STORE_GIB,MOVES",
+        help="may be repeated; MOVES is the chance that a turn goes to any host",
+    )
+    add("--requests", type=positive, help="only so many from the trace's start")
+    add("--crowded", action="store_true", help="running requests hold 0.9 of an engine's cache")
+    add("--deaths", type=positive, default=0, help="of the first engine; with 1 it dies half way")
+    add("--options", type=options_of, help="of the connector, as JSON")
+    add("--in-flight", type=positive, default=usual.in_flight, help="requests of an engine")
+    add("--step-blocks", type=positive, default=usual.step_blocks, help="that a step computes")
+    add("--link-gb-per-s", type=positive, default=usual.link_gb_per_s, help="of saves and loads")
+    add("--commit", help="a commit or a checkout's folder, whose p2pkv is measured")
+    add("--logs", type=Path, help="a folder for the engines' logs")
+    add("--jobs", type=positive, default=1, help="the most rows that are measured at once")
+    add("--json", action="store_true")
+    return parser
+
+
+def run_with(commit: str) -> int:
+    """Runs the same command with another version's package, and returns its exit code."""
+    try:
+        with package_of(commit) as root:
+            command = [sys.executable, *sys.argv, "--commit="]  # The last one counts.
+            return subprocess.call(command, env=os.environ | variables_with(root))
+    except subprocess.CalledProcessError:
+        sys.exit(f"--commit {commit}: must be a commit that builds, or a checkout's folder")
+
+
+def main() -> None:
+    parser = make_parser()
+    args = parser.parse_args()
+    args.row = args.row or report.CASES
+    trace = read_or_exit(parser, args.trace, read_turns)[: args.requests]
+    longest = max(len(turn.blocks) for turn in trace)
+    if small := [case.engine_gb for case in args.row if case.engine_blocks <= longest]:
+        parser.error(f"an engine of {small[0]} GB cannot hold the trace's {longest} blocks")
+    if find_spec("vllm") is None:
+        sys.exit(NO_VLLM.format(sys.executable))
+    if args.commit:
+        sys.exit(run_with(args.commit))
+    conditions = Conditions(
+        args.in_flight,
+        args.step_blocks,
+        args.link_gb_per_s,
+        args.crowded,
+        args.deaths,
+        args.options,
+    )
+    columns, rows = report.COLUMNS + (report.AFTER_DEATH,) * bool(args.deaths), []
+    table = sys.stderr if args.json else sys.stdout
+    try:
+        Options.read(args.options or {}).cache_config()
+        find_etcd()
+        print(*columns, sep="  ", file=table, flush=True)
+        for row in rows_of(trace, conditions, args):
+            print(report.line_of(row, columns), file=table, flush=True)
+            rows.append(row)
+    except (ConfigError, EngineFailed) as e:
+        sys.exit(str(e))
+    if args.json:
+        about = {"trace": args.trace.name, "requests": len(trace), "version": p2pkv.__version__}
+        print(json.dumps(about | conditions._asdict() | {"rows": rows}))
+    if any(row["wrong"] for row in rows):
+        sys.exit("a loaded block was wrong")
+
+
+if __name__ == "__main__":
+    main()
