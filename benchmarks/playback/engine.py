@@ -8,20 +8,24 @@ from __future__ import annotations
 import gc
 import hashlib
 import os
+import threading
 from collections import Counter
 from functools import cache
 from pathlib import Path
 from typing import Any
 
 import torch
+import tqdm
 import transformers
 import vllm.entrypoints.llm
 import vllm.model_executor.models.llama
+from traces import TRACE_BLOCK_TOKENS
 from vllm.model_executor.models import registry
 from vllm.platforms import CpuArchEnum, current_platform
 from vllm.v1.request import Request, RequestStatus
 
 from p2pkv.adapters.vllm import connector
+from p2pkv.adapters.vllm.scheduler import lookups
 from playback.scale import ANSWER_TOKENS, BLOCK_BYTES, BLOCK_TOKENS, CROWDED_SHARE, Conditions
 from playback.timing import VirtualTime
 from playback.turns import Turn
@@ -35,6 +39,10 @@ if not hasattr(torch.ops._C, "init_cpu_memory_env"):  # This is a wheel for GPUs
     type(current_platform).get_cpu_architecture = classmethod(lambda cls: CpuArchEnum.OTHER)
 # Lookups still begin behind their step, but do not spend real time on waiting for its launch.
 connector.LAUNCH_S = 1e-9
+# The answer of a lookup lasts as long as for the prompt that the shrunken one stands for.
+lookups.FRESH_TOKENS //= TRACE_BLOCK_TOKENS // BLOCK_TOKENS
+# A killed engine would leave the semaphore of vLLM's progress bars behind.
+tqdm.tqdm.set_lock(threading.RLock())
 
 REQUESTS_MAX = 1024
 """vLLM's own limit on running requests is this high, so that only memory limits them."""
@@ -207,6 +215,8 @@ def serve(pipe: Any, log: Path, *arguments: Any) -> None:
     with log.open("ab") as file:
         os.dup2(file.fileno(), 1)
         os.dup2(file.fileno(), 2)
+    # A thread that is woken then waits for its turn, since it needs the waker's interpreter.
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     engine = Engine(*arguments)
     while True:
         method, given = pipe.recv()

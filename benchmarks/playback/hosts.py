@@ -41,6 +41,8 @@ OPTIONS = {
     "path": "tcp",
 }
 CACHE = PATIENT | dict.fromkeys(("transfer_timeout_s", "job_age_max_s"), TIMEOUT_S)
+THREADS = {"threads": 1}
+"""With one thread in each pool, its jobs end in the order in which they came."""
 LOG_TAIL_CHARACTERS = 4000
 
 
@@ -49,7 +51,7 @@ class EngineFailed(Exception):
 
 
 def variables_with(root: Path) -> dict[str, str]:
-    """Returns the variables under which Python finds the benchmark and the ``p2pkv`` in a folder."""
+    """Returns the variables by which Python finds the benchmark, and ``p2pkv`` in ``root``."""
     return variables_for(root) | {"PYTHONPATH": f"{root}{os.pathsep}{ROOT / 'benchmarks'}"}
 
 
@@ -132,7 +134,7 @@ class Hosts:
             self.cluster.add_node(name, wait=False, host=name, etcd=session)
         self.cluster.wait_settled()
         given = conditions.options or {}
-        options = OPTIONS | given | {"cache": CACHE | given.get("cache", {})}
+        options = OPTIONS | given | {"cache": CACHE | THREADS | given.get("cache", {})}
         options |= {"cluster": self.cluster.name, "etcd_endpoints": list(etcd.endpoints)}
         self.engines = []
         for name in names:

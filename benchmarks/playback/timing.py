@@ -12,7 +12,7 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from p2pkv import clock
-from p2pkv.adapters.cache.job_pool import JobPool
+from p2pkv.adapters.cache.job_pool import Job, JobPool
 from playback.scale import REAL_BLOCK_BYTES
 
 TIMEOUT_S = 600.0
@@ -47,7 +47,7 @@ class Batch(NamedTuple):
 
     due_s: float
     due_step: int
-    jobs: list[tuple[Any, int]]
+    jobs: list[Job]
 
 
 class Link:
@@ -58,13 +58,12 @@ class Link:
 
     def __init__(self, pool: JobPool, time: VirtualTime, gb_per_s: float) -> None:
         self._time, self._block_s = time, REAL_BLOCK_BYTES / (gb_per_s * 1e9)
-        self._pool, self._submit = pool, pool.submit
-        self._new: list[tuple[Any, int]] = []
+        self._new: list[Job] = []
         self._batches: deque[Batch] = deque()
         pool.submit = self._keep_back
 
-    def _keep_back(self, job: Any, size: int) -> bool:
-        self._new.append((job, size))
+    def _keep_back(self, job: Job, size: int) -> bool:
+        self._new.append(job)
         return True
 
     @property
@@ -80,13 +79,11 @@ class Link:
             self._new = []
 
     def run_due(self) -> None:
-        """Runs the jobs whose time has come one by one, so that their order is always the same."""
+        """Runs the jobs whose time has come on this thread, so that their order never varies."""
         batches, time = self._batches, self._time
         while batches and batches[0].due_s <= time.now_s and batches[0].due_step <= time.steps:
-            for job, size in batches.popleft().jobs:
-                if not self._submit(job, size):
-                    job.drop("too many were waiting")
-                wait_until_idle([self._pool])
+            for job in batches.popleft().jobs:
+                job.run()
 
 
 def pools_of(cache: Any) -> list[JobPool]:
