@@ -142,19 +142,19 @@ def make_parser() -> argparse.ArgumentParser:
     return parser
 
 
-def run_with(commit: str) -> int:
+def run_with(commit: str, arguments: Sequence[str]) -> int:
     """Runs the same command with another version's package, and returns its exit code."""
     try:
         with package_of(commit) as root:
-            command = [sys.executable, *sys.argv, "--commit="]  # The last one counts.
+            command = [sys.executable, __file__, *arguments, "--commit="]  # The last one counts.
             return subprocess.call(command, env=os.environ | variables_with(root))
     except subprocess.CalledProcessError:
         sys.exit(f"--commit {commit}: must be a commit that builds, or a checkout's folder")
 
 
-def main() -> None:
+def main(arguments: Sequence[str] = sys.argv[1:]) -> None:
     parser = make_parser()
-    args = parser.parse_args()
+    args = parser.parse_args(arguments)
     args.row = args.row or report.CASES
     trace = read_or_exit(parser, args.trace, read_turns)[: args.requests]
     longest = max(len(turn.blocks) for turn in trace)
@@ -163,7 +163,7 @@ def main() -> None:
     if find_spec("vllm") is None:
         sys.exit(NO_VLLM.format(sys.executable))
     if args.commit:
-        sys.exit(run_with(args.commit))
+        sys.exit(run_with(args.commit, arguments))
     conditions = Conditions(
         args.in_flight,
         args.step_blocks,

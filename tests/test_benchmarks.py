@@ -27,6 +27,7 @@ import soak  # noqa: E402
 import targets  # noqa: E402
 import tenants  # noqa: E402
 import traces  # noqa: E402
+import two_caches  # noqa: E402
 from compare.processes import Spec, StoreFailed, WorkerProcess  # noqa: E402
 from compare.report import table  # noqa: E402
 from compare.work import RUN, Work  # noqa: E402
@@ -194,7 +195,9 @@ def test_a_store_that_cannot_be_had_is_an_error_that_says_which() -> None:
         worker.ask("load", **WORK)
 
 
-@pytest.mark.parametrize("script", [disk_endurance, lost_node, replay, restart, tenants])
+@pytest.mark.parametrize(
+    "script", [disk_endurance, lost_node, replay, restart, tenants, two_caches]
+)
 def test_a_bad_trace_is_a_usage_error(script, tmp_path: Path, capsys) -> None:
     (tmp_path / "plain.xz").write_text("This is not compressed.")
     (tmp_path / "other").write_text("\n{}")
@@ -204,6 +207,13 @@ def test_a_bad_trace_is_a_usage_error(script, tmp_path: Path, capsys) -> None:
         with pytest.raises(SystemExit, match="2"):
             script.main([f"--trace={tmp_path / name}"])
         assert re.search(f"{name}: .*{reason}", capsys.readouterr().err)
+
+
+def test_two_caches_says_how_to_get_vllm(tmp_path: Path, monkeypatch) -> None:
+    (tmp_path / "trace").write_text('{"timestamp": 0, "input_length": 512, "hash_ids": [1]}')
+    monkeypatch.setattr(two_caches, "find_spec", lambda name: None)
+    with pytest.raises(SystemExit, match="scripts/test-engines --install"):
+        two_caches.main([f"--trace={tmp_path / 'trace'}"])
 
 
 # -- tables and targets

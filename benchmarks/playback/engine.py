@@ -215,8 +215,6 @@ def serve(pipe: Any, log: Path, *arguments: Any) -> None:
     with log.open("ab") as file:
         os.dup2(file.fileno(), 1)
         os.dup2(file.fileno(), 2)
-    # A thread that is woken then waits for its turn, since it needs the waker's interpreter.
-    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     engine = Engine(*arguments)
     while True:
         method, given = pipe.recv()

@@ -41,9 +41,12 @@ TARGETS = {
         CASES[3]: Target(0.94, saved_share_max=1.2),
         CASES[4]: Target(0.881),
     },
+    "conversation": {CASES[0]: Target(0.071), CASES[1]: Target(0.117), CASES[2]: Target(0.216)},
+    "synthetic": {CASES[0]: Target(0.272), CASES[1]: Target(0.345), CASES[2]: Target(0.523)},
 }
 """The targets hold for whole traces under the default conditions, by the first word of a trace's
-name. Where sessions move, the target is what release 0.6 finds, less 0.015."""
+name. Where sessions move, the target is what release 0.6 finds, less 0.015. Those of the last
+two traces lie 0.02 below a simulated store that saves a block just before its engine evicts it."""
 COLUMNS = (
     *Case._fields,
     "found_share",

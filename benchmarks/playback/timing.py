@@ -1,7 +1,6 @@
 """An engine's virtual time, and the transfers that wait for it.
 
-The connector's threads run only while a step waits for them, so the machine's speed decides
-nothing.
+The connector's jobs run at fixed points of a step, so the machine's speed decides nothing.
 """
 
 from __future__ import annotations
@@ -86,12 +85,31 @@ class Link:
                 job.run()
 
 
-def pools_of(cache: Any) -> list[JobPool]:
-    return [pool for pool in vars(cache).values() if isinstance(pool, JobPool)]
+class Background:
+    """Runs the jobs of a cache's pools on the engine's thread, when that settles them.
 
+    Waking a thread for each job would take a fifth of a run. Only the pools whose jobs somebody
+    waits for keep their threads. A ``Link`` that is made later takes its pool over.
+    """
 
-def wait_until_idle(pools: list[JobPool]) -> None:
-    """Also waits for the jobs that one pool gives to another."""
-    while busy := [pool for pool in pools if not pool.idle(0)]:
-        if not all(pool.idle(TIMEOUT_S) for pool in busy):
-            raise TimeoutError("a job of the connector has not ended")
+    def __init__(self, cache: Any) -> None:
+        self._threaded = [cache._lookups, cache.fetch_pool]
+        self._jobs: deque[Job] = deque()
+        pools = [pool for pool in vars(cache).values() if isinstance(pool, JobPool)]
+        for pool in (*pools, cache.load_pool.pool_for(is_local=True)):
+            if pool not in self._threaded:
+                pool.submit = self._queue
+
+    def _queue(self, job: Job, size: int) -> bool:
+        self._jobs.append(job)
+        return True
+
+    def settle(self) -> None:
+        """Returns when no job is left, also none that another job has started."""
+        while True:
+            if not all(pool.idle(TIMEOUT_S) for pool in self._threaded):
+                raise TimeoutError("a job of the connector has not ended")
+            if not self._jobs:
+                return
+            while self._jobs:
+                self._jobs.popleft().run()

@@ -19,7 +19,7 @@ from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 from vllm.v1.worker.cpu_worker import CPUWorker
 
 from playback.scale import ANSWER_TOKENS, BLOCK_BYTES, BLOCK_TOKENS, Conditions
-from playback.timing import Link, VirtualTime, pools_of, wait_until_idle
+from playback.timing import Background, Link, VirtualTime
 
 STEP_S = 0.1
 """A step takes this long beside its prompts. It stands for several steps of a real answer."""
@@ -78,10 +78,10 @@ class PlaybackWorker(CPUWorker):
         (layer,) = self.vllm_config.compilation_config.static_forward_context.values()
         self._memory = Memory(layer.kv_cache)
         cache, rate = self.connector._cache, conditions.link_gb_per_s
+        self._of_scheduler = Background(scheduler.connector._cache)
+        self._of_worker = Background(cache)
         self._saves = Link(cache.store_pool, time, rate)
         self._loads = Link(cache.load_pool.dispatcher, time, rate)
-        self._pools = pools_of(scheduler.connector._cache)
-        self._own_pools = pools_of(cache)
         self._empty_steps = 0
         self.until_s = 0.0
         """A step that computes nothing does not wait beyond this time, when a request may come."""
@@ -103,7 +103,7 @@ class PlaybackWorker(CPUWorker):
     def execute_model(self, step: Any) -> ModelRunnerOutput:
         connector, metadata = self.connector, step.kv_connector_metadata
         saved, loaded = _planned_blocks(metadata.step)
-        wait_until_idle(self._pools)
+        self._of_scheduler.settle()
         connector.handle_preemptions(metadata)
         connector.bind_connector_metadata(metadata)
         connector.start_load_kv(None)
@@ -113,7 +113,7 @@ class PlaybackWorker(CPUWorker):
         self._saves.start(saved)
         self._saves.run_due()
         self._loads.run_due()
-        wait_until_idle(self._own_pools)
+        self._of_worker.settle()
         results = connector.get_transfer_results(step.finished_req_ids)
         output.kv_connector_output = KVConnectorOutput(
             finished_sending=results.finished_sending or None,
@@ -127,8 +127,8 @@ class PlaybackWorker(CPUWorker):
         return output
 
     def settle(self) -> None:
-        """Waits for the jobs that the scheduler's connector has started since the step."""
-        wait_until_idle(self._pools)
+        """Runs the jobs that the scheduler's connector has started since the step."""
+        self._of_scheduler.settle()
 
     def _compute(self, step: Any) -> ModelRunnerOutput:
         scheduled, before = step.num_scheduled_tokens, self.counts["computed_blocks"]

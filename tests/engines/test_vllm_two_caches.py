@@ -1,0 +1,85 @@
+"""benchmarks/two_caches.py on a trace of a few conversations that come in turn."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import p2pkv
+
+pytestmark = pytest.mark.timeout(900)
+
+SCRIPT = Path(__file__).parents[2] / "benchmarks/two_caches.py"
+SESSIONS, TURNS, FIRST_BLOCKS = 12, 8, 20
+"""Each turn adds a block. All prompts of a round take about 300 blocks, or 47 GiB."""
+SMALL_ENGINE_GB, AMPLE = 20, 200
+CARELESS_SAVES = """
+
+_take = HeldBlocks.take
+HeldBlocks.take = lambda self, job, blocks, **more: _take(self, job, [], **more)
+"""
+"""With this at the end of its module, the connector does not hold the blocks that it saves."""
+
+
+@pytest.fixture(scope="module")
+def trace(tmp_path_factory):
+    rows = []
+    for turn in range(TURNS):
+        for session in range(SESSIONS):
+            blocks = [1000 * session + block for block in range(FIRST_BLOCKS + turn)]
+            rows.append(
+                {
+                    "timestamp": 100 * len(rows),
+                    "input_length": 512 * len(blocks),
+                    "hash_ids": blocks,
+                }
+            )
+    path = tmp_path_factory.mktemp("trace") / "made_up.jsonl"
+    path.write_text("\n".join(map(json.dumps, rows)))
+    return path
+
+
+def play(trace, *options):
+    """Returns the exit code and the rows."""
+    command = [sys.executable, SCRIPT, "--trace", trace, "--json", *options]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.stdout, done.stderr
+    return done.returncode, json.loads(done.stdout)["rows"]
+
+
+def reusable_share():
+    counted = [FIRST_BLOCKS + turn for turn in range(TURNS // 4, TURNS)]
+    return 1 - len(counted) / sum(counted)
+
+
+def test_an_ample_store_finds_all_that_comes_back_on_any_host(trace):
+    code, (one, two) = play(
+        trace, f"--row=1,{SMALL_ENGINE_GB},{AMPLE},0", f"--row=2,{SMALL_ENGINE_GB},{AMPLE},1"
+    )
+    assert (code, one["wrong"], two["wrong"], two["hosts"]) == (0, 0, 0, 2)
+    assert one["found_share"] == pytest.approx(reusable_share(), abs=0.001)
+    assert one["saved_share"] == pytest.approx(1, abs=0.2)
+    assert one["connector"]["loaded_blocks"] > SESSIONS * FIRST_BLOCKS
+    assert two["found_share"] > 0.8
+
+
+def test_a_crowded_engine_dies_and_its_successor_loads_from_the_store(trace):
+    code, (row,) = play(trace, f"--row=1,40,{AMPLE},0", "--crowded", "--deaths=1")
+    assert (code, row["wrong"]) == (0, 0)
+    assert row["running_share"] > 0.7
+    assert row["found_after_death_share"] > 0.9
+
+
+def test_a_save_from_reused_memory_is_noticed(trace, tmp_path):
+    package = shutil.copytree(Path(p2pkv.__file__).parent, tmp_path / "p2pkv")
+    with (package / "adapters/vllm/scheduler/held_blocks.py").open("a") as module:
+        module.write(CARELESS_SAVES)
+    slow_link = "--link-gb-per-s=1"  # Saves then outlast their requests.
+    row = f"--row=1,{SMALL_ENGINE_GB},{AMPLE},0"
+    code, (row,) = play(trace, row, slow_link, "--commit", os.fspath(tmp_path))
+    assert code == 1
+    assert row["wrong"] > 0
