@@ -39,7 +39,7 @@ TARGETS = {
         CASES[1]: Target(0.72),
         CASES[2]: Target(0.92),
         CASES[3]: Target(0.94, saved_share_max=1.2),
-        CASES[4]: Target(0.881),
+        CASES[4]: Target(0.865),
     },
     "conversation": {CASES[0]: Target(0.071), CASES[1]: Target(0.117), CASES[2]: Target(0.216)},
     "synthetic": {CASES[0]: Target(0.272), CASES[1]: Target(0.345), CASES[2]: Target(0.523)},
