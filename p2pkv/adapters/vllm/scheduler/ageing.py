@@ -37,6 +37,9 @@ MOVED_MAX = 0.1
 """Conversations count as staying while a smaller fraction of those has come from another engine."""
 ANSWER_BLOCKS = 2
 """A late save leaves so many free blocks to each running answer, which last for dozens of steps."""
+SWEEPS_AWAITED = 2
+"""A long load waits for at most so many late saves. That is far less than computing what it would
+otherwise evict."""
 
 
 class Parts(NamedTuple):
@@ -67,7 +70,9 @@ class BlockAgeing:
         """Running requests may need so many blocks before the present late save has ended."""
         self._ended: dict[str, list[Callable[[], None]]] = {}
         """What is to be done for each request that has ended, once its saves have."""
-        self._late_job = self._dropped = 0
+        self._wanted = 0
+        """A load that waits in this step needs so many blocks."""
+        self._late_job = self._sweeps = self._dropped = 0
 
     @property
     def saves_late(self) -> bool:
@@ -164,7 +169,7 @@ class BlockAgeing:
         if self._late is not None and jobs:
             self._probation = self._late.ahead
             if self._late_job in jobs:
-                self._late.note_failed()
+                self._late.has_failed = True
 
     def saves_ended(self) -> None:
         """Goes on with the requests that have ended, and whose saves now have too."""
@@ -175,49 +180,68 @@ class BlockAgeing:
 
     # -- a step
 
-    def would_starve_others(self, tokens: int) -> bool:
-        """Returns True if a request of so many tokens must wait until the late save has ended.
+    def must_wait(self, tracked: Tracked, loaded_tokens: int) -> bool:
+        """Returns True if a request that would load so many tokens waits for a late save.
 
-        vLLM would otherwise preempt a running request for want of the blocks that it holds.
+        It does if vLLM would otherwise preempt a running request for want of the blocks that the
+        save holds. It also does, briefly, if its load would evict redundant blocks unsaved.
         """
-        if self._late is None or not self._late.is_holding:
+        late, free = self._late, self._held_blocks.free
+        if late is None:
             return False
-        return self._held_blocks.free - self._layers.blocks(tokens) < self._reserve
+        if (
+            late.is_holding
+            and free - self._layers.blocks(tracked.request.num_tokens) < self._reserve
+        ):
+            return True
+        blocks = self._layers.blocks(loaded_tokens)
+        if not (0 < blocks <= free and self.saves_late and self._room() > 0) or late.has_failed:
+            return False
+        if tracked.waits_until is not None and self._sweeps >= tracked.waits_until:
+            return False
+        if not late.would_lose(blocks):
+            return False
+        if tracked.waits_until is None:
+            tracked.waits_until = self._sweeps + SWEEPS_AWAITED + 1
+        self._wanted = max(self._wanted, blocks)
+        return True
 
-    def note_allocated(self, tokens: int, own_tokens: int, transfers: Iterable[Transfer]) -> None:
-        """Notes that a step has given blocks to so many new tokens, and to hits in vLLM's cache.
+    def note_taken(self, new_tokens: int, own_tokens: int = 0) -> None:
+        """Notes that vLLM has given blocks to so many new tokens, and to a hit in its own cache."""
+        self._probation -= new_tokens / self._block
+        if self._late is not None:
+            self._late.note_taken((new_tokens + own_tokens) / self._block)
 
-        The new blocks appear in the ``transfers`` of this step or of a later one.
-        """
+    def note_transfers(self, transfers: Iterable[Transfer]) -> None:
+        """Takes the loads and saves of a step, which show what vLLM has evicted for them."""
         if (late := self._late) is None:
             return
-        self._probation -= tokens / self._block
-        reused = chain.from_iterable(run.blocks for each in transfers for run in each.runs)
-        dropped = late.note_allocated((tokens + own_tokens) / self._block, reused)
+        dropped = late.note_reused(chain.from_iterable(each.blocks for each in transfers))
         self._dropped += dropped
         if dropped or self._held_blocks.free < late.ahead:
             self._probation = late.ahead
 
-    def save_late(self, requests: Iterable[Tracked], waiting: Iterable[Tracked]) -> None:
+    def save_late(self, requests: Iterable[Tracked]) -> None:
         """Plans a late save if one is due, or cancels one that holds what answers need."""
-        late, held_blocks = self._late, self._held_blocks
+        late, wanted, self._wanted = self._late, self._wanted, 0
         if late is None or not (late.has_candidates or late.is_holding):
             return
-        unfilled = [self._blocks_to_fill(tracked) for tracked in requests if tracked.is_allocated]
-        self._reserve = sum(unfilled) + ANSWER_BLOCKS * len(unfilled)
-        if late.is_holding and held_blocks.free < self._reserve:
-            self._saving.cancel(self._late_job)
-        upcoming = sum(unfilled) + max(map(self._blocks_to_fill, waiting), default=0)
-        reach = late.ahead + min(late.ahead, max(0, upcoming - late.ahead // 2))
-        # The other half is left to new requests, and to their saves.
-        room = min(held_blocks.free - self._reserve, held_blocks.alone_max, self._saving.room) // 2
-        if room <= 0 or not late.is_due(reach):
+        running = [tracked.request for tracked in requests if tracked.is_allocated]
+        unfilled = sum(max(0, r.num_tokens - r.num_computed_tokens) for r in running)
+        self._reserve = unfilled // self._block + ANSWER_BLOCKS * len(running)
+        if late.is_holding:
+            if self._held_blocks.free < self._reserve:
+                self._saving.cancel(self._late_job)
             return
-        if runs := late.sweep(reach, room, only_redundant=not self.saves_late):
+        if not (wanted or late.is_due) or (room := self._room()) <= 0:
+            return
+        self._sweeps += 1
+        if runs := late.sweep(wanted, room, only_redundant=not self.saves_late):
             self._late_job, ageing = self._saving.job(), self._ageing(Touching.SAVED_LATE)
             save = Transfer(self._late_job, "", runs, is_computed=True, ageing=ageing)
             self._saving.add_late(save, late.give_back)
 
-    def _blocks_to_fill(self, tracked: Tracked) -> int:
-        request = tracked.request
-        return max(0, request.num_tokens - request.num_computed_tokens) // self._block
+    def _room(self) -> int:
+        """Returns how many blocks a late save may hold. As many again are left to new requests."""
+        free = self._held_blocks.free - self._reserve
+        return min(free, self._held_blocks.alone_max, self._saving.room) // 2

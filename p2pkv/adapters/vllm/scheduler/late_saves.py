@@ -22,7 +22,8 @@ Why a late save stores no wrong block
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby, islice
 from typing import Any, NamedTuple
 
@@ -34,6 +35,8 @@ AHEAD = 0.15
 blocks in one step, and one block that is lost spoils the rest of its prompt."""
 SWEEP_PARTS = 8
 """A sweep is due when one of so many parts of that distance has been used up."""
+HEADROOM_PARTS = 3
+"""Prefills and answers may use up one of so many parts of it while a late save is under way."""
 
 Candidate = tuple[Any, bytes, "_Place"]
 """vLLM's hash object of a block, its name, and where it is saved. There is one for each block."""
@@ -53,6 +56,7 @@ class LateSaves:
     def __init__(self, pool: Any) -> None:
         self._pool = pool
         self.ahead = max(1, int(AHEAD * len(pool.blocks)))
+        self._headroom = self.ahead // HEADROOM_PARTS
         self._candidates: dict[int, Candidate] = {}
         self._covered = 0.0
         """At least so many blocks at the front of the queue need no further late save."""
@@ -60,7 +64,8 @@ class LateSaves:
         """The blocks that the sweep of the present late save has passed, with their hashes."""
         self._held: dict[int, Candidate] = {}
         """The candidates of that save."""
-        self._has_failed = False
+        self.has_failed = False
+        """True if some rank has not stored all of the last late save."""
 
     @property
     def is_holding(self) -> bool:
@@ -97,39 +102,50 @@ class LateSaves:
     def forget(self) -> None:
         self._candidates = {}
 
-    def note_allocated(self, count: float, reused: Iterable[int]) -> int:
-        """Notes that vLLM has taken up to ``count`` blocks from its queue.
-
-        Returns how many of the ``reused`` blocks were redundant, and have been evicted unsaved.
-        """
+    def note_taken(self, count: float) -> None:
+        """Notes that vLLM has taken up to so many blocks from its queue."""
         self._covered = max(0, self._covered - count)
+
+    def note_reused(self, reused: Iterable[int]) -> int:
+        """Returns how many of these blocks of requests were redundant, and evicted unsaved."""
         pool = self._pool.blocks
         lost = [block for block in self._candidates.keys() & reused if not self._valid(pool[block])]
         return sum(self._candidates.pop(block)[2].is_redundant for block in lost)
 
-    def is_due(self, reach: int) -> bool:
-        """Returns True if the queue should be swept as far as so many blocks."""
-        reach = min(reach, self._pool.get_num_free_blocks())
-        return self._covered < reach - reach // SWEEP_PARTS and not self._held
+    @property
+    def is_due(self) -> bool:
+        reach = min(self.ahead, self._pool.get_num_free_blocks())
+        return self._covered < reach - reach // SWEEP_PARTS
 
-    def sweep(self, reach: int, room: int, *, only_redundant: bool) -> list[Run]:
-        """Returns the runs of a late save, with at most ``room`` of the next ``reach`` free blocks.
+    def _next_free(self, count: int) -> Iterator[Any]:
+        return islice(self._pool.free_block_queue.iter_blocks_after(None), count)
+
+    def would_lose(self, count: int) -> bool:
+        """Returns True if vLLM would evict a redundant block unsaved if a load took so many."""
+        candidates = filter(None, map(self._valid, self._next_free(count + self._headroom)))
+        return any(place.is_redundant for _, _, place in candidates)
+
+    def sweep(self, wanted: int, room: int, *, only_redundant: bool) -> list[Run]:
+        """Returns the runs of a late save with at most ``room`` blocks. A load that is about to
+        begin has ``wanted`` so many.
 
         The caller holds them at once, and ends that with ``give_back``. They are in the reverse of
         vLLM's order of eviction, so each prompt begins at its start.
         """
-        front, due = list(islice(self._pool.free_block_queue.iter_blocks_after(None), reach)), []
+        front, due = list(self._next_free(max(self.ahead, wanted + 2 * self._headroom))), []
         for at, block in enumerate(front):
             if block.block_id in self._candidates and (candidate := self._valid(block)):
                 if only_redundant and not candidate[2].is_redundant:
                     del self._candidates[block.block_id]
                 else:
                     due.append(at)
-        # A prompt's end comes first in the queue, so that is what stays unsaved for want of room.
-        left_out = max(0, len(due) - room)
-        self._covered = due[0] if left_out else len(front)
-        held = [front[at].block_id for at in reversed(due[left_out:])]
-        self._held, self._has_failed = {block: self._candidates[block] for block in held}, False
+        # Without room for all, the very first blocks are given up, which end a prompt. If they were
+        # held, vLLM would evict the start of that prompt in their place.
+        start = min(max(0, len(due) - room), bisect_left(due, self._headroom))
+        self._covered = min([*due[:start][:1], *due[start + room :][:1], len(front)])
+        held = [front[at].block_id for at in reversed(due[start : start + room])]
+        self._held = {block: self._candidates[block] for block in held}
+        self.has_failed = False
         self._front = [(block, block.block_hash) for block in front] if held else []
         runs = []
         for place, alike in groupby(held, lambda block: self._held[block][2]):
@@ -137,10 +153,6 @@ class LateSaves:
             names = [self._held[block][1] for block in blocks]
             runs.append(place.run._replace(hashes=names, blocks=blocks))
         return runs
-
-    def note_failed(self) -> None:
-        """Notes that some rank has not stored all of the present late save."""
-        self._has_failed = True
 
     def give_back(self, blocks: list[Any]) -> None:
         """Frees the held blocks, each behind the last one that is still before it in the queue."""
@@ -154,7 +166,7 @@ class LateSaves:
                 if not is_in_place or self._candidates.get(block.block_id) is not candidate:
                     continue
                 patches.move_free_block(self._pool, block, before)
-                if not self._has_failed:
+                if not self.has_failed:
                     del self._candidates[block.block_id]
             if is_in_place:
                 before = block

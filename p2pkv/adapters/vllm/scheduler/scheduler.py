@@ -248,7 +248,7 @@ class ConnectorScheduler:
         tracked.own_blocks, tracked.computed = computed_tokens // self._block, 0
         free_tokens = self._held_blocks.free * self._block // self._layers.blocks_per_block
         tokens = self._matcher.matched(tracked, computed_tokens, now, free_tokens)
-        if tokens is not None and self.ageing.would_starve_others(request.num_tokens):
+        if tokens is not None and self.ageing.must_wait(tracked, tokens):
             tokens = None
         self._waiting.had_turn(tracked, is_deferred=tokens is None)
         return tokens
@@ -282,6 +282,7 @@ class ConnectorScheduler:
         if own is None:
             return
         start = own * self._block
+        self.ageing.note_taken(external_tokens, start)
         self._admitted.append((tracked, own, start + external_tokens, tables))
         if is_new:
             tracked.reused_tokens = max(start, found.full_prefix if found else 0)
@@ -355,8 +356,6 @@ class ConnectorScheduler:
         """
         loads, self._unsent = self._unsent, []
         blocked, admitted = self._waiting.blocked, len(self._admitted)
-        own_tokens = sum(own for _, own, _, _ in self._admitted) * self._block
-        new_tokens = sum(scheduled.values()) + sum(load.length for load in loads) * self._block
         self._check_admitted(scheduled)
         for name in preempted:
             self._held_blocks.keep_window(name, {})
@@ -371,8 +370,9 @@ class ConnectorScheduler:
                 if not tracked.has_run:
                     self.ageing.begins(tracked, tables_of)
             self._planner.save_blocks(running, scheduled, tables_of)
-            self.ageing.note_allocated(new_tokens, own_tokens, [*loads, *self._saving.planned])
-            self.ageing.save_late(self._tracked.values(), self._waiting.next_in_line)
+            self.ageing.note_taken(sum(scheduled.values()))
+            self.ageing.note_transfers([*loads, *self._saving.planned])
+            self.ageing.save_late(self._tracked.values())
         self._waiting.end_step(admitted, self._now)
         saves, cancelled = self._saving.of_step()
         for save in saves:

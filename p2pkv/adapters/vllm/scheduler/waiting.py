@@ -8,7 +8,6 @@ marks their blocks as used and brings them up from disk.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterator
 from itertools import islice
 
 from p2pkv.adapters.vllm.scheduler.lookups import LOOKUPS_MAX, Lookups
@@ -37,10 +36,6 @@ class WaitingRequests:
 
     def add(self, tracked: Tracked) -> None:
         self._queue[tracked] = self._new[tracked] = None
-
-    @property
-    def next_in_line(self) -> Iterator[Tracked]:
-        return islice(self._queue, NEXT_MIN)
 
     def had_turn(self, tracked: Tracked, *, is_deferred: bool) -> None:
         self.blocked = None if is_deferred else tracked
