@@ -634,8 +634,9 @@ class CacheConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_field
     bytes."""
 
     lookup_timeout_s: Positive = 0.1
-    """How long the engine waits to learn which keys are in the store. Keys without an answer by
-    then count as misses. Raise it if the nodes are far away."""
+    """How long the engine waits for each round of a lookup. Keys without an answer by then count as
+    misses. A lookup can have several rounds and a retry, so beside silent nodes it can take four
+    times as long, or more while it connects. Raise it if the nodes are far away."""
     transfer_timeout_s: Positive = 1.0
     """The timeout of a load or a save. The time that its bytes take at ``transfer_bytes_per_s_min``
     is added to it."""
