@@ -298,8 +298,10 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     replication_factor: Copies = default_copies(nodes=1)
     """How many copies of each value the cluster keeps, on different hosts if there are enough. With
     1, a node that dies takes its values with it, so **set it to 2 for data that cannot be
-    recomputed**, and for blocks that are spread by hash. That halves what the memory holds. The
-    first node sets it. Later nodes cannot change it, but ``p2pkv replicas`` can."""
+    recomputed**, and for blocks that are spread by hash. That halves what the memory holds. Such
+    data also need an etcd of three members, because copies do not protect them from the loss of
+    etcd's only host. The first node sets the number. Later nodes cannot change it, but
+    ``p2pkv replicas`` can."""
     min_in_sync: Copies = 1
     """A bucket refuses writes while fewer than this many of its copies are in sync, which means
     that they receive every write. With 1, writes go on as long as any copy lives. It can never be
