@@ -10,6 +10,7 @@ from p2pkv.commands.output import USAGE
 
 PREVIOUS = os.environ.get("P2PKV_TEST_PREVIOUS", "")
 HAS_INIT = PREVIOUS and Path(PREVIOUS, "p2pkv/commands/hosts").exists()
+HAS_TAKE_OVER = HAS_INIT and Path(PREVIOUS, "p2pkv/commands/hosts/taking_over.py").exists()
 
 pytestmark = [
     pytest.mark.upgrade,
@@ -18,7 +19,7 @@ pytestmark = [
 
 
 @pytest.mark.timeout(600)
-def test_a_take_over_waits_for_the_last_upgrade(tmp_path):
+def test_a_take_over_waits_only_for_nodes_that_cannot_follow_it(tmp_path):
     values = {f"key-{n}": b"%d" % n for n in range(60)}
     with loopback_hosts(tmp_path, 2) as (first, heir):
         first.variables["PYTHONPATH"] = heir.variables["PYTHONPATH"] = PREVIOUS
@@ -28,12 +29,12 @@ def test_a_take_over_waits_for_the_last_upgrade(tmp_path):
             client.batch_put(values)
             heir.stop_node()
             heir.run("join", first.ticket)
-            before = heir.files()
-            assert "too old" in heir.run("init", "--take-over", code=USAGE)
-            assert heir.files() == before
-
-            first.stop_node()
-            first.run("init")
+            if not HAS_TAKE_OVER:
+                before = heir.files()
+                assert "too old" in heir.run("init", "--take-over", code=USAGE)
+                assert heir.files() == before
+                first.stop_node()
+                first.run("init")
             heir.run("init", "--take-over")
             first.run("leave")
             assert client.batch_get(values) == list(values.values())
