@@ -19,6 +19,12 @@ from p2pkv.store.objects import Account
 FILLINGS = 3
 """A rate is the mean of those over the last one, two and three fillings of the memory. A longer
 past evens out long sessions, and a shorter one soon forgets a night without traffic."""
+PAUSE_SLOWDOWN = 5
+"""A longer past is left out if its rate is this many times lower than that of the last filling.
+
+It then contains a pause. Busier nodes leave a pause behind sooner than others, so for three
+fillings they would seem to differ far more than they do.
+"""
 SAMPLES_PER_FILLING = 16
 LIFETIME_MAX_S = 365 * 86400.0
 """This is the lifetime on a node that gets nothing."""
@@ -74,15 +80,18 @@ class _Inflow:
             samples.popleft()
 
     def turnover(self, memory: int) -> _Turnover:
-        last, by_all, by_own_host = self._last, 0.0, 0.0
+        last, rates = self._last, list[_Turnover]()
         for fillings in range(1, FILLINGS + 1):
             earlier = [s for s in self._samples if last.filled - s.filled >= fillings * memory]
             first = earlier[-1] if earlier else self._samples[0]
             seconds = max(1, last.at_ns - first.at_ns) / SECOND_NS
             came, overflow = last.filled - first.filled, last.overflow - first.overflow
-            by_all += came / seconds
-            by_own_host += max(0, came - overflow) / seconds
-        return _Turnover(by_all, by_own_host).times(1 / (FILLINGS * memory))
+            rate = _Turnover(came / seconds, max(0, came - overflow) / seconds)
+            if rates and rate.by_all * PAUSE_SLOWDOWN < rates[0].by_all:
+                break
+            rates.append(rate)
+        by_all, by_own_host = map(sum, zip(*rates, strict=True))
+        return _Turnover(by_all, by_own_host).times(1 / (len(rates) * memory))
 
 
 class Lifetimes:

@@ -33,6 +33,13 @@ def test_a_lifetime_follows_the_traffic_up_and_down():
     assert after(1400, burst).memory_lifetime_s > 100
 
 
+def test_a_pause_is_forgotten_after_one_filling():
+    def morning(second):
+        return [account(1000, 1000, 1000, 100 * (min(40, second) + max(0, second - 1000)))]
+
+    assert after(1012, morning).memory_lifetime_s == pytest.approx(10)
+
+
 def test_a_node_that_others_keep_busy_is_not_idle_for_a_tenant_without_a_guarantee():
     def beside_a_flood(least):
         return lambda s: [NOBODY, account(0, least, 1000), account(1000, 0, 1000, 100 * s)]
