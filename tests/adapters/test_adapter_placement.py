@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections import Counter
 
 import pytest
@@ -71,10 +72,11 @@ class Hosts:
     """Nodes that keep only their accounts, and engines that remember nothing between two rounds."""
 
     def __init__(self, sizes=(200,) * 8):
-        self.sizes = dict(zip(NODES, sizes, strict=True))
+        self.nodes = [Member(f"n{i}", 1) for i in range(len(sizes))]
+        self.sizes = dict(zip(self.nodes, sizes, strict=True))
         self.filled, self.overflow, self.second = Counter(), Counter(), 0
         self.lifetimes, self.started = {}, {}
-        for node in NODES:
+        for node in self.nodes:
             self.start(node, kept=0)
 
     def accounts(self, node):
@@ -99,14 +101,14 @@ class Hosts:
         moves, rounds = Counter(), int(fillings * sum(self.sizes.values()) / sum(demands))
         for number in range(rounds):
             self.second += 1
-            choice = NodeChoice.of({node: self.report(node) for node in NODES})
+            choice = NodeChoice.of({node: self.report(node) for node in self.nodes})
             for host, demand in enumerate(demands):
                 for i in range(demand):
-                    run, local = b"%d/%d/%d" % (self.second, host, i), NODES[host : host + 1]
-                    node = choice.node_for(run, local, NODES, None)
+                    run, local = b"%d/%d/%d" % (self.second, host, i), self.nodes[host : host + 1]
+                    node = choice.node_for(run, local, self.sizes, None)
                     self.filled[node] += 1
                     self.overflow[node] += node not in local
-                    moves[host, NODES.index(node)] += number >= rounds * (1 - counted)
+                    moves[host, self.nodes.index(node)] += number >= rounds * (1 - counted)
         return +moves
 
 
@@ -134,8 +136,26 @@ def test_all_memory_is_used_while_a_host_is_idle(demands, sizes):
 def test_a_busy_host_overflows_until_it_is_less_busy():
     hosts = Hosts()
     moves = hosts.write([40] + [5] * 7)
-    assert 2 < moves[0, 0] / (moves.total() / 8) < 2.7
+    assert 0.9 < moves[0, 0] / (moves.total() / 8) < 1.3
     assert stay_at_home(hosts.write([12] + [10] * 7))
+
+
+@pytest.mark.parametrize(("count", "busy"), [(2, 1), (3, 1), (100, 1), (100, 30)])
+def test_a_host_with_twice_the_load_uses_the_memory_of_quiet_ones(count, busy):
+    moves = Hosts((100,) * count).write([10] * busy + [5] * (count - busy), fillings=6)
+    for host in range(busy):
+        saved = sum(n for (source, _), n in moves.items() if source == host)
+        assert 0.65 < moves[host, host] / saved < 0.87
+    assert all(host < busy <= node for host, node in moves if host != node)
+
+
+@pytest.mark.parametrize("count", [2, 3, 100])
+def test_equal_hosts_whose_load_fluctuates_keep_their_blocks(count):
+    """Each load changes up to threefold, four times in a filling of the memory."""
+    hosts, chance, moves = Hosts((100,) * count), random.Random(0), Counter()
+    for _ in range(40):
+        moves += hosts.write([chance.randint(4, 12) for _ in range(count)], 0.25, counted=1)
+    assert sum(moves[host, host] for host in range(count)) > 0.98 * moves.total()
 
 
 @pytest.mark.parametrize("kept", [0, 200])
@@ -145,6 +165,16 @@ def test_the_restart_of_a_node_makes_no_host_overflow(kept):
     hosts.start(NODES[0], kept)
     hosts.second += 1
     assert stay_at_home(hosts.write([10, 12, 8] + [10] * 5, counted=1))
+
+
+@pytest.mark.parametrize("count", [2, 3])
+@pytest.mark.parametrize("kept", [0, 200])
+def test_a_restart_makes_no_host_of_a_small_fleet_busy(count, kept):
+    hosts, demands = Hosts((200,) * count), [8, 11, 10][:count]
+    hosts.write(demands)
+    hosts.start(NODES[0], kept)
+    hosts.second += 1
+    assert stay_at_home(hosts.write(demands, counted=1))
 
 
 def test_a_night_without_traffic_is_soon_forgotten():
@@ -162,6 +192,16 @@ def chosen(reports, zone="", last=None, usable=NODES):
     """Returns the nodes that the first host's engine chooses for many runs."""
     choice = NodeChoice.of(dict(zip(NODES, reports, strict=False)), zone)
     return {choice.node_for(b"%d" % run, NODES[:1], usable, last) for run in range(50)}
+
+
+def test_a_host_must_stand_out_further_where_the_others_differ_too():
+    def overflows(*loads):
+        return chosen([full(10 / load) for load in loads]) != {NODES[0]}
+
+    assert overflows(2, 1, 1, 1, 1, 1)
+    assert not overflows(2, 0.5, 0.7, 1, 1.3, 1.5)
+    assert overflows(3.2, 0.5, 0.7, 1, 1.3, 1.5)
+    assert overflows(4.2, 0.4, 0.4, 1, 1.6, 1.6)
 
 
 def test_a_prompt_that_has_left_its_host_stays_on_one_usable_node():

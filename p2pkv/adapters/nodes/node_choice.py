@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Mapping
-from statistics import median_high
+from statistics import median, median_high
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
@@ -17,17 +17,26 @@ from xxhash import xxh3_64_intdigest
 from p2pkv.protocol.wire import NodeStats
 from p2pkv.types import Member
 
-BUSY = 2.5
-"""A full node overflows above this turnover.
+BUSY = 1.5
+"""A host is busy if its load is this many times the median of the other hosts, and those are equal.
 
-Long sessions make equal hosts differ by less for a while, and a block that has left its host then
-crosses the network with every later turn.
+Its full node then overflows. The others' loads leave out the overflow that they take, so one of two
+hosts with twice the load gives blocks away until both nodes keep them about equally long.
 """
+BUSY_DEVIATIONS = 5
+"""A busy host's load must be higher still, by this many median deviations of the others' loads.
+
+Long sessions make equal hosts differ twofold for a while, and a block that has left its host then
+crosses the network with every later turn. How much the others differ shows how large that noise is.
+"""
+BUSY_ANYWAY = 2.5
+"""A host with this many times the mean load of the cluster is busy, however much others differ."""
 IDLE = 0.25
 """A host is idle if its own engines give its node less than this turnover. Overflow does not count,
 so the host stays idle while others use its memory."""
 LEVEL = 1.05
-"""While a host is idle, full nodes overflow above this turnover. Nodes below it take overflow.
+"""A full node overflows above this turnover, if its host is busy or any host is idle. Nodes below
+it take overflow.
 
 A prefix ends at its first evicted block, so the blocks that stay must live as long as the others.
 """
@@ -88,11 +97,12 @@ class NodeChoice(NamedTuple):
         """Returns the choice among the nodes that stay, for a writer in ``zone``."""
         staying = {node: report for node, report in reports.items() if not report.is_leaving}
         turnovers = _turnovers(staying)
-        has_idle = any(own < IDLE for _, own in turnovers.values())
+        has_idle = any(turnover.own < IDLE for turnover in turnovers.values())
+        busy_above = _busy_above(turnover.load for turnover in turnovers.values())
         overflowing, room = set(), {}
-        for node, (turnover, _) in turnovers.items():
+        for node, (turnover, _, load) in turnovers.items():
             report = staying[node]
-            if report.is_full and turnover > (LEVEL if has_idle else BUSY):
+            if report.is_full and turnover > LEVEL and (has_idle or load > busy_above):
                 overflowing.add(node)
             free = 0.0 if report.is_full else 1 - report.used / report.size
             if (spare := max(LEVEL - turnover, free)) > 0:
@@ -123,8 +133,31 @@ class NodeChoice(NamedTuple):
         return _drawn(run, takers) or own or self.own(run, usable)
 
 
-def _turnovers(reports: Mapping[Member, MemoryReport]) -> dict[Member, tuple[float, float]]:
-    """Returns the turnover of each node that tells a lifetime, and the part that is its own host's.
+class _Turnover(NamedTuple):
+    whole: float
+    own: float
+    """This is the part that the node's own host causes."""
+    load: float
+    """This is ``own``, but takes the host to have been as busy as usual before its node's start.
+    A node that is still empty after a restart would otherwise make equal hosts look busy."""
+
+
+def _busy_above(loads: Iterable[float]) -> float:
+    """Returns the load above which a host is busy.
+
+    The busiest host is left out, because it would raise its own limit, and in a small fleet beyond
+    its reach. Medians keep further busy hosts from doing so, while they are fewer than half.
+    """
+    others = sorted(loads)[:-1]
+    if not others:
+        return math.inf
+    usual = median(others)
+    deviation = median(abs(load - usual) for load in others)
+    return min(BUSY * usual + BUSY_DEVIATIONS * deviation, BUSY_ANYWAY)
+
+
+def _turnovers(reports: Mapping[Member, MemoryReport]) -> dict[Member, _Turnover]:
+    """Returns the turnover of each node that tells a lifetime.
 
     A node that has run for less than the cluster's lifetime has seen little. For the rest of that
     time, it is taken to have been as busy as its memory is full.
@@ -143,7 +176,8 @@ def _turnovers(reports: Mapping[Member, MemoryReport]) -> dict[Member, tuple[flo
         seen = min(1.0, report.uptime_s * mean)
         assumed = (1 - seen) * max(min(1.0, report.used / report.size), EMPTY * (1 - grown[node]))
         measured = seen * rate / mean
-        turnovers[node] = assumed + measured, assumed + measured * (1 - report.overflow_ratio)
+        own = measured * (1 - report.overflow_ratio)
+        turnovers[node] = _Turnover(assumed + measured, assumed + own, 1 - seen + own)
     return turnovers
 
 
