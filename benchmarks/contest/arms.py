@@ -37,6 +37,8 @@ class Connection(NamedTuple):
     environment: dict[str, str] | None = None
     stand_ins: tuple[str, ...] = ()
     """The functions of ``p2pkv.testing.vllm_cpu`` without which the connector needs a GPU."""
+    module: str | None = None
+    """vLLM imports the connector from this module, unless it knows the connector's name."""
 
     def transfer_config(self) -> dict[str, Any] | None:
         """Returns vLLM's ``kv_transfer_config``, or None without a store."""
@@ -44,6 +46,7 @@ class Connection(NamedTuple):
             return None
         return {
             "kv_connector": self.connector,
+            "kv_connector_module_path": self.module,
             "kv_role": "kv_both",
             "kv_load_failure_policy": "recompute",
             "kv_connector_extra_config": self.options,
@@ -73,14 +76,20 @@ class Offloading:
         return offloading_connection(self._memory_bytes, "PlainCopiesSpec")
 
 
-def offloading_connection(memory_bytes: int, spec: str) -> Connection:
-    """``spec`` names a class of the module ``offloading``."""
+def offloading_connection(memory_bytes: int, spec: str, **more: Any) -> Connection:
+    """``spec`` names a class of the module ``offloading``, and ``more`` are further options."""
     options = {
         "cpu_bytes_to_use": memory_bytes,
         "spec_name": spec,
         "spec_module_path": "contest.offloading",
     }
-    return Connection("OffloadingConnector", options)
+    return Connection("OffloadingConnector", options | more)
+
+
+def lazy_offload_connection(memory_bytes: int) -> Connection:
+    """vLLM's SimpleCPUOffloadConnector then saves a block only when its eviction is near."""
+    options = {"cpu_bytes_to_use": memory_bytes, "lazy_offload": True}
+    return Connection("PlainCopiesConnector", options, module="contest.lazy_offload")
 
 
 class P2PKV:

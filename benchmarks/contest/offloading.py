@@ -16,7 +16,7 @@ Pages = list[torch.Tensor]
 
 
 @torch.inference_mode()
-def _copy(targets: Pages, sources: Pages) -> None:
+def copy_pages(targets: Pages, sources: Pages) -> None:
     """Copies all pages in one call, which does not hold the interpreter's lock."""
     torch._foreach_copy_(targets, sources)
 
@@ -52,7 +52,7 @@ class PlainCopies(OffloadingWorker):
     make_compute_wait = wait
 
     def _submit(self, thread: ThreadPoolExecutor, job_id: int, *pages: Pages) -> bool:
-        self._jobs[job_id] = thread.submit(_copy, *pages)
+        self._jobs[job_id] = thread.submit(copy_pages, *pages)
         if not self._in_background:
             self.wait({job_id})
         return True
