@@ -11,7 +11,7 @@ sys.path.insert(0, str(Path(__file__).parent.parent / "benchmarks"))
 
 import engines
 from contest.busy import environment, report, workloads
-from contest.busy.node import Node
+from contest.busy.node import Nodes
 from contest.busy.steps import StepCounters
 from contest.busy.workloads import WORKLOADS, Request, Run, Setup
 
@@ -85,6 +85,7 @@ def test_figures_span_both_engines_and_a_short_answer_has_failed():
         {"output_lens": [3], "start_times": [10], "latencies": [1], "itls": [[0.1, 0.5]]},
         {"output_lens": [3, 2], "start_times": [11, 11], "latencies": [3, 1], "itls": [[0.2], []]},
     ]
+    results[0]["ttfts"], results[1]["ttfts"] = [0.4], [2.8, 0.0]
     counters = [StepCounters(prefill_tokens=90), StepCounters(prefill_tokens=7, stall_s=0.3)]
     counts = report.counters_in(
         'vllm:num_preemptions_total{why="a"} 2.0\nvllm:num_preemptions_total{why="b"} 1.0\n'
@@ -93,6 +94,7 @@ def test_figures_span_both_engines_and_a_short_answer_has_failed():
     figures = report.figures_of([[request], [request] * 2], results, counters, counts)
     wanted = {"failed": 1, "tokens_per_s": 50, "itl_p99_s": 0.5, "stall_s": 0.3, "preemptions": 3}
     assert {name: figures[name] for name in wanted} == wanted
+    assert (figures["ttft_median_s"], figures["ttft_p99_s"]) == (0.4, 2.8)
     assert figures["found_share"] == pytest.approx(2 / 3)
     assert figures["metrics"] == {"p2pkv_lookups": 1e6}
 
@@ -117,6 +119,13 @@ def test_hits_during_pauses_are_compared_with_those_of_p2pkv_itself():
         assert verdicts(rows) == {"found_share over that of prefixes": is_met}
 
 
+def test_turns_must_beat_the_offloading_by_half_and_the_lazy_one_at_all():
+    for ours, lazy, wanted in [(150, 149, [True, True]), (149, 149, [False, False])]:
+        speeds = {"p2pkv": ours, "offloading": 100, "lazy_offload": lazy}
+        met = verdicts([row("turns", arm, tokens_per_s=speed) for arm, speed in speeds.items()])
+        assert [met[f"tokens_per_s over that of {arm}"] for arm in list(speeds)[1:]] == wanted
+
+
 def test_the_report_names_failed_requests_and_runs_and_compares_nothing_with_those():
     absent = report.rows_of(Run("none", Setup(), 0, ["decode"]), {"reason": "no memory"})
     rows = [row("decode", "p2pkv", failed=2), *absent]
@@ -127,20 +136,22 @@ def test_the_report_names_failed_requests_and_runs_and_compares_nothing_with_tho
 @pytest.mark.processes
 def test_the_node_is_full_and_the_engine_is_told_only_where_it_is(tmp_path):
     with ExitStack() as stack:
-        node = Node(stack, Setup(memory_bytes=64 << 20), tmp_path / "node.log")
-        node.fill()
-        options = node.connection().options
+        nodes = Nodes(stack, Setup(memory_bytes=64 << 20), tmp_path)
+        nodes.fill()
+        options = nodes.connection().options
         assert set(options) == {"etcd_endpoints", "cluster"}
-        assert node.process.config.etcd.session_ttl_s == EtcdConfig().session_ttl_s
+        assert nodes.processes[0].config.etcd.session_ttl_s == EtcdConfig().session_ttl_s
         with p2pkv.Client(options["etcd_endpoints"], cluster=options["cluster"]) as kv:
             (stats,) = kv.stats().values()
             assert stats.figures["objects_evicted_total"] > 0
 
 
-def test_the_quick_round_has_one_pair_of_all_workloads():
+def test_the_quick_round_has_one_pair_of_all_workloads_but_the_variants_of_turns():
     quick = engines.arguments(["--quick", "--rounds=busy"])
-    assert (quick.pairs, quick.workloads, quick.busy_arms) == (1, list(WORKLOADS), None)
-    assert engines.arguments(["--rounds=busy"]).pairs == 5
+    usual = [name for name in WORKLOADS if not name.startswith("turns_")]
+    assert (quick.pairs, quick.workloads, quick.busy_arms) == (1, usual, None)
+    full = engines.arguments(["--rounds=busy"])
+    assert (full.pairs, full.workloads) == (5, list(WORKLOADS))
 
 
 @pytest.mark.parametrize(

@@ -1,8 +1,9 @@
-"""The round ``busy``: what a store gives and costs an engine that has 200 requests at once.
+"""The round ``busy``: what a store gives and costs engines that always have requests to serve.
 
-``workloads`` says what is sent and which runs there are, ``steps`` has the time of a step, and
-``report`` makes rows and ratios. These three are pure. ``running`` makes the runs, with the
-engines of ``servers`` and the p2pkv node of ``node``. Only ``forks`` imports vLLM.
+``workloads`` says what is sent and which runs there are, ``turns`` plans conversations, ``steps``
+has the time of a step, and ``report`` makes rows and ratios. These four are pure. ``running`` makes
+the runs, with the engines of ``servers`` and the p2pkv nodes of ``node``. For conversations it puts
+them on ``hosts`` behind a ``router``, to which ``chat`` talks. Only ``forks`` imports vLLM.
 """
 
 NAME = "busy"

@@ -22,6 +22,7 @@ from typing import Any, NoReturn
 
 from ..load_generator import bench_serve
 from . import steps, workloads
+from .hosts import Host
 
 PRELOADED = (
     "vllm.entrypoints.cli.main",
@@ -33,7 +34,7 @@ PRELOADED = (
     "vllm.v1.core.sched.scheduler",
     "vllm.v1.worker.cpu_worker",
 )
-RESULT_FIELDS = ("output_lens", "start_times", "latencies", "itls", "errors")
+RESULT_FIELDS = ("output_lens", "start_times", "latencies", "ttfts", "itls", "errors")
 
 
 def write_model(folder: str) -> None:
@@ -54,11 +55,13 @@ def write_model(folder: str) -> None:
     LlamaForCausalLM(config).to(torch.bfloat16).save_pretrained(folder)
 
 
-def serve(counters_file: str, arguments: list[str]) -> None:
-    """Runs the command ``vllm serve``."""
+def serve(counters_file: str, arguments: list[str], host: list[str] | None) -> None:
+    """Runs the command ``vllm serve``, on the host if one is given."""
     from vllm.entrypoints.cli.main import main
     from vllm.model_executor.models import registry
 
+    if host:
+        Host(*host).enter()
     # vLLM would start new Pythons to look at the model's class, and for the engine's core.
     registry._run_in_subprocess = lambda look: look()
     forking = multiprocessing.get_context("fork")

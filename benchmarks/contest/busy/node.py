@@ -1,10 +1,10 @@
-"""The one node of the arm p2pkv, with the settings that it ships with."""
+"""The nodes of the arm p2pkv, with the settings that they ship with."""
 
 from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -13,10 +13,11 @@ from typing import Any
 from compare.processes import StoreFailed
 from compare.servers import SHIPPED
 
-from p2pkv.testing.cluster import Cluster
+from p2pkv.testing.cluster import Cluster, NodeProcess
 from p2pkv.testing.namespaces import Namespaces
 
 from ..arms import Connection
+from .hosts import Host
 from .workloads import (
     BLOCK_TOKENS,
     KV_HEADS,
@@ -38,12 +39,21 @@ LOG_BYTES_MAX = 16 << 20
 OTHER_HOST = "store"
 
 
-class Node:
-    """Runs on the engines' host, or with a slow link in a network namespace of its own."""
+def _end(process: NodeProcess, log: Path) -> None:
+    process.end()
+    log.write_text(process.log(LOG_BYTES_MAX))
 
-    def __init__(self, stack: ExitStack, setup: Setup, log: Path) -> None:
-        self._memory_bytes = setup.memory_bytes
-        self._path = "tcp" if setup.has_slow_link else "auto"
+
+class Nodes:
+    """Runs a node on each of the ``hosts``, which divide the memory, or else a single node.
+
+    The single one is on the engines' host, or with a slow link in a network namespace of its own.
+    """
+
+    def __init__(
+        self, stack: ExitStack, setup: Setup, logs: Path, hosts: Sequence[Host] = ()
+    ) -> None:
+        self._path = "tcp" if setup.has_slow_link or hosts else "auto"
         self._options: dict[str, Any] = {}
         etcd_host, place = "127.0.0.1", {}
         if setup.has_slow_link:
@@ -53,12 +63,16 @@ class Node:
             place["insecure"] = True  # Only this benchmark can reach that network.
             # The engines share the node's kernel, and would take it for that of their own host.
             self._options["host"] = "engines"
-        cluster = Cluster(0, host=etcd_host, memory_limit_bytes=setup.memory_bytes, **SHIPPED)
+        places = [{"host": host.name, "prefix": host.prefix} for host in hosts] or [place]
+        self._node_bytes = setup.memory_bytes // len(places)
+        cluster = Cluster(0, host=etcd_host, memory_limit_bytes=self._node_bytes, **SHIPPED)
         self._cluster = stack.enter_context(cluster)
         # A Cluster would give the node a shorter session in etcd than it ships with.
-        self.process = cluster.add_node(etcd={"endpoints": cluster.etcd.endpoints}, **place)
-        stack.callback(lambda: log.write_text(self.process.log(LOG_BYTES_MAX)))
-        stack.callback(self.process.end)
+        etcd = {"endpoints": cluster.etcd.endpoints}
+        self.processes = [cluster.add_node(wait=False, etcd=etcd, **own) for own in places]
+        for process in self.processes:
+            stack.callback(_end, process, logs / f"node-{process.name}.log")
+        cluster.wait_settled()
 
     def connection(self, **options: Any) -> Connection:
         endpoints = ",".join(self._cluster.etcd.endpoints)
@@ -66,18 +80,18 @@ class Node:
         return Connection("P2PKVConnector", self._options | options)
 
     def fill(self) -> None:
-        """Puts values of the connector's size until the node evicts.
+        """Puts values of the connector's size until each node evicts.
 
         An engine without its sleep would be as quick, but its connector would learn that
         computing costs nothing.
         """
-        value = bytes(VALUE_BYTES)
+        value, memory_bytes = bytes(VALUE_BYTES), self._node_bytes * len(self.processes)
         with self._cluster.client(path=self._path, timeout=60.0) as kv:
-            for batch in range(self._memory_bytes // (BATCH_VALUES * VALUE_BYTES) + 1):
+            for batch in range(memory_bytes // (BATCH_VALUES * VALUE_BYTES) + len(self.processes)):
                 kv.batch_put({f"filler-{batch}-{n}": value for n in range(BATCH_VALUES)})
-            (figures,) = (stats.figures for stats in kv.stats().values())
-        if figures["value_bytes"] < 0.9 * self._memory_bytes:
-            raise StoreFailed(f"the node holds only {figures['value_bytes']} bytes; see /dev/shm")
+            held_bytes = min(stats.figures["value_bytes"] for stats in kv.stats().values())
+        if held_bytes < 0.9 * self._node_bytes:
+            raise StoreFailed(f"a node holds only {held_bytes} bytes; see /dev/shm")
 
     def slow_down(self) -> float:
         """Limits the link, and returns the bytes per second that a get then reaches."""
@@ -93,14 +107,15 @@ class Node:
     @contextmanager
     def pausing(self) -> Iterator[None]:
         """Stops the node by SIGSTOP in the middle of each period."""
+        (process,) = self.processes
         ended, margin_s = threading.Event(), (PAUSE_EVERY_S - PAUSE_S) / 2
 
         def pause_often() -> None:
             due = time.monotonic() + margin_s
             while not ended.wait(due - time.monotonic()):
-                self.process.pause()
+                process.pause()
                 ended.wait(due + PAUSE_S - time.monotonic())
-                self.process.resume()
+                process.resume()
                 due += PAUSE_EVERY_S
 
         with ThreadPoolExecutor(1) as thread:

@@ -13,11 +13,13 @@ from typing import Any, NamedTuple
 from ..report import BASELINE, Row, percentile
 from . import NAME
 from .steps import FORMULA, StepCounters
-from .workloads import OUR_ARMS, WORKLOADS, Request, Run
+from .workloads import LAZY_OFFLOAD, OUR_ARMS, TURNS_VARIANTS, WORKLOADS, Request, Run
 
 SHOWN = {
     "found_share": "{:.3f}",
     "tokens_per_s": "{:,.0f}",
+    "ttft_median_s": "{:.3f}",
+    "ttft_p99_s": "{:.3f}",
     "itl_p99_s": "{:.3f}",
     "stall_s": "{:.3f}",
     "engine_cpu_s": "{:.1f}",
@@ -54,6 +56,8 @@ class Comparison(NamedTuple):
     """If this is given, p2pkv's own row of that workload takes the rival's place."""
     in_every_pair: bool = False
     """Otherwise the bound is for the median."""
+    other_arm: str = ""
+    """If this is given, that arm takes the rival's place."""
 
 
 STALL = Comparison("stall_s", "less", "at most", 0.1, in_every_pair=True)
@@ -73,6 +77,18 @@ COMPARISONS = {
     ],
     "two_engines": [Comparison("tokens_per_s", "over", "above", 1.0)],
     "two_engines_sticky": [Comparison("tokens_per_s", "over")],
+    "turns": [
+        Comparison("tokens_per_s", "over", "at least", 1.5),
+        Comparison("tokens_per_s", "over", "above", 1.0, other_arm=LAZY_OFFLOAD),
+        Comparison("tokens_per_s", "over", other_arm=BASELINE),
+    ],
+    **{
+        name: [
+            Comparison("tokens_per_s", "over"),
+            Comparison("tokens_per_s", "over", other_arm=LAZY_OFFLOAD),
+        ]
+        for name in TURNS_VARIANTS
+    },
 }
 
 
@@ -90,7 +106,7 @@ def figures_of(
     counters: Sequence[StepCounters],
     counts: Counter[str],
 ) -> Row:
-    """Takes the requests, the load generator's result and the step counters of each engine.
+    """Takes the requests and the result of each load generator, and each engine's step counters.
 
     ``counts`` says how much the CPU times and vLLM's counters have grown.
     """
@@ -104,6 +120,8 @@ def figures_of(
     began = min(joined("start_times"))
     seconds = max(map(operator.add, joined("start_times"), joined("latencies"))) - began
     latencies = sorted(latency for own in joined("itls") for latency in own)
+    # A request that has failed before its first token has a time of 0.
+    ttfts = sorted(filter(None, joined("ttfts")))
     # vLLM's count of cached tokens includes failed loads, and ignores what a preemption costs.
     prefilled = sum(own.prefill_tokens for own in counters)
     stalled = max(counters, key=operator.attrgetter("stall_s"))
@@ -113,6 +131,8 @@ def figures_of(
     return figures | {
         "found_share": max(0.0, 1 - prefilled / sum(len(request.prompt) for request in sent)),
         "tokens_per_s": sum(len(prompt) + answer for prompt, answer in answered) / seconds,
+        "ttft_median_s": percentile(ttfts, 50),
+        "ttft_p99_s": percentile(ttfts, 99),
         "itl_p99_s": percentile(latencies, 99),
         "itl_median_s": percentile(latencies, 50),
         "stall_s": stalled.stall_s,
@@ -155,9 +175,9 @@ def comparisons(rows: Sequence[Row]) -> Iterator[Row]:
     for (workload, arm), ours in groups.items():
         if arm not in OUR_ARMS:
             continue
-        rival = WORKLOADS[workload].rival
         for wanted in [*COMPARISONS[workload], STALL]:
-            figure, relation, bound, limit, own_workload, in_every_pair = wanted
+            figure, relation, bound, limit, own_workload, in_every_pair, other_arm = wanted
+            rival = other_arm or WORKLOADS[workload].rival
             theirs = groups.get((own_workload, arm) if own_workload else (workload, rival), {})
             pairs = [(ours[pair][figure], theirs[pair][figure]) for pair in ours if pair in theirs]
             if not (values := [RELATIONS[relation](*pair) for pair in pairs]):

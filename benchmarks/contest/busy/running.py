@@ -5,28 +5,45 @@ from __future__ import annotations
 import json
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from compare.processes import StoreFailed
 from earlier import package_of, variables_for
 
 from p2pkv.errors import P2PKVError
 
-from ..arms import Connection, offloading_connection
+from ..arms import Connection, lazy_offload_connection, offloading_connection
 from ..report import EARLIER, Row
 from ..running import Say
-from . import report, workloads
-from .node import Node
+from . import report, router, turns, workloads
+from .chat import Chat, result_of
+from .hosts import Host, new_host
+from .node import Nodes
 from .servers import Engine, ForkServer, cpu_s
-from .workloads import OFFLOADING, OUR_ARMS, PREFIX_TOKENS, TOKEN_BYTES, Run, Setup, random_tokens
+from .workloads import (
+    LAZY_OFFLOAD,
+    OFFLOADING,
+    OUR_ARMS,
+    PREFIX_TOKENS,
+    TOKEN_BYTES,
+    Request,
+    Run,
+    Setup,
+    random_tokens,
+)
 
 RUN_TIMEOUT_S = 900.0
 PREPARE_TIMEOUT_S = 120.0
 WARM_UP_TOKENS = 2048
 PATIENT = {"lookup_timeout_s": 30, "transfer_timeout_s": 30, "compute_bytes_per_s": 0}
 """These settings are only for the engine that stores the prefixes, which is not measured."""
+Sent = tuple[list[list[Request]], list[dict[str, Any]]]
+"""These are the requests of each load generator, and its result."""
 
 
 def rows_of(
@@ -54,31 +71,54 @@ def rows_of(
 
 def _figures_of(run: Run, forks: ForkServer, seed: int, logs: Path) -> Row:
     setup, figures = run.setup, {}
-    own_memory_bytes = setup.memory_bytes // setup.engines
     with ExitStack() as stack:
-        node, connection = None, Connection()
-        if run.arm in OUR_ARMS:
-            node = Node(stack, setup, logs / "node.log")
-            connection = node.connection()
-        elif run.arm == OFFLOADING:
-            connection = offloading_connection(own_memory_bytes, "BackgroundCopiesSpec")
-        engines = [
-            Engine(stack, forks, connection, setup.cache_tokens, logs / f"vllm-{number}.log")
-            for number in range(setup.engines)
-        ]
-        if node:
-            node.fill()
+        hosts = []
+        if setup.has_turns:
+            router.check_needs()
+            hosts = [new_host(stack, f"host-{number}") for number in range(setup.engines)]
+        nodes = Nodes(stack, setup, logs, hosts) if run.arm in OUR_ARMS else None
+        engines = []
+        for number in range(setup.engines):
+            host, port = (hosts[number], router.FIRST_ENGINE_PORT + number) if hosts else (None, 0)
+            connection, log = _connection(run, nodes, host), logs / f"vllm-{number}.log"
+            engines.append(Engine(stack, forks, connection, setup.cache_tokens, log, host, port))
+        if nodes:
+            nodes.fill()
         if setup.has_slow_link:
-            _store_prefixes(node, forks, setup, seed, logs)
-            figures["link_bytes_per_s"] = node.slow_down()
-        for engine in engines:
-            engine.wait_until_up()
-            if run.arm == OFFLOADING:
-                _fill_offloading(engine, own_memory_bytes)
-            _warm_up(engine, until_it_saves=node is not None)
+            _store_prefixes(nodes, forks, setup, seed, logs)
+            figures["link_bytes_per_s"] = nodes.slow_down()
+        with ThreadPoolExecutor(len(engines)) as threads:
+            list(threads.map(partial(_prepare, run), engines))
         if setup.has_pauses:
-            stack.enter_context(node.pausing())
-        return figures | _measure(engines, node, forks, setup, seed, logs)
+            stack.enter_context(nodes.pausing())
+        if setup.has_turns:
+            load = _begin_conversations(stack, engines, setup, seed, logs)
+        else:
+            load = partial(_send_at_once, engines, forks, setup, seed, logs)
+        return figures | _measure(engines, nodes, load)
+
+
+def _connection(run: Run, nodes: Nodes | None, host: Host | None) -> Connection:
+    own_memory_bytes = run.setup.memory_bytes // run.setup.engines
+    if nodes:
+        return nodes.connection(host=host.name) if host else nodes.connection()
+    if run.arm == OFFLOADING:
+        # Where answers return, an operator would have the offloading save them, as p2pkv does.
+        more = {"offload_prompt_only": False} if run.setup.has_turns else {}
+        return offloading_connection(own_memory_bytes, "BackgroundCopiesSpec", **more)
+    if run.arm == LAZY_OFFLOAD:
+        return lazy_offload_connection(own_memory_bytes)
+    return Connection()
+
+
+def _prepare(run: Run, engine: Engine) -> None:
+    engine.wait_until_up()
+    own_memory_bytes = run.setup.memory_bytes // run.setup.engines
+    if run.arm == OFFLOADING:
+        _fill_offloading(engine, own_memory_bytes)
+    elif run.arm == LAZY_OFFLOAD:  # It saves nothing until the engine's own cache is full.
+        _fill_offloading(engine, own_memory_bytes + run.setup.cache_tokens * TOKEN_BYTES)
+    _warm_up(engine, until_it_saves=run.arm in OUR_ARMS)
 
 
 def _fill_offloading(engine: Engine, memory_bytes: int) -> None:
@@ -87,10 +127,10 @@ def _fill_offloading(engine: Engine, memory_bytes: int) -> None:
             engine.ask(random_tokens(f"filler {number}", PREFIX_TOKENS))
 
 
-def _store_prefixes(node: Node, forks: ForkServer, setup: Setup, seed: int, logs: Path) -> None:
+def _store_prefixes(nodes: Nodes, forks: ForkServer, setup: Setup, seed: int, logs: Path) -> None:
     """Has another engine compute the prefixes, until it finds them all in the store."""
     with ExitStack() as stack:
-        connection = node.connection(cache=PATIENT)
+        connection = nodes.connection(cache=PATIENT)
         engine = Engine(stack, forks, connection, setup.cache_tokens, logs / "vllm-storing.log")
         engine.wait_until_up()
         _warm_up(engine, until_it_saves=True)
@@ -114,30 +154,45 @@ def _warm_up(engine: Engine, until_it_saves: bool) -> None:
     raise StoreFailed("the engine saves nothing")
 
 
-def _measure(
-    engines: Sequence[Engine],
-    node: Node | None,
-    forks: ForkServer,
-    setup: Setup,
-    seed: int,
-    logs: Path,
-) -> Row:
+def _send_at_once(
+    engines: Sequence[Engine], forks: ForkServer, setup: Setup, seed: int, logs: Path
+) -> Sent:
+    result, urls = logs / "bench.json", [engine.url for engine in engines]
+    with ExitStack() as stack:
+        load = forks.fork(stack, "bench", logs / "bench.log", str(result), urls, setup, seed)
+        failure = "the load generator did not finish"
+        load.wait_for(lambda: load.has_ended and result.exists(), failure, RUN_TIMEOUT_S)
+    return workloads.requests_of(setup, seed), json.loads(result.read_text())
+
+
+def _begin_conversations(
+    stack: ExitStack, engines: Sequence[Engine], setup: Setup, seed: int, logs: Path
+) -> Callable[[], Sent]:
+    """Plays the turns that are not measured. Returns the function that plays the others."""
+    url = router.start_router(stack, [engine.url for engine in engines], setup.is_sticky, logs)
+    chat = Chat(url, turns.system_prompt(seed), turns.clients_of(setup))
+    plan = turns.plan_of(setup, seed)
+    for exchange in chat.play([*plan.opening, *plan.settling]):
+        if exchange.error:
+            raise StoreFailed(f"a turn failed before the measurement: {exchange.error}")
+
+    def play_measured_turns() -> Sent:
+        exchanges = chat.play(plan.measured)
+        return [[exchange.request for exchange in exchanges]], [result_of(exchanges)]
+
+    return play_measured_turns
+
+
+def _measure(engines: Sequence[Engine], nodes: Nodes | None, load: Callable[[], Sent]) -> Row:
     def totals() -> Counter[str]:
-        counts = Counter(node_cpu_s=cpu_s(node.process.pid) if node else 0)
+        counts = Counter(node_cpu_s=sum(cpu_s(p.pid) for p in nodes.processes) if nodes else 0)
         for engine in engines:
             counts.update(engine.metrics(), engine_cpu_s=cpu_s(engine.counters.pid))
         return counts
 
     for engine in engines:
         engine.counters.reset()
-    before, result, urls = totals(), logs / "bench.json", [engine.url for engine in engines]
-    with ExitStack() as stack:
-        load = forks.fork(stack, "bench", logs / "bench.log", str(result), urls, setup, seed)
-        failure = "the load generator did not finish"
-        load.wait_for(lambda: load.has_ended and result.exists(), failure, RUN_TIMEOUT_S)
-    return report.figures_of(
-        workloads.requests_of(setup, seed),
-        json.loads(result.read_text()),
-        [engine.counters for engine in engines],
-        totals() - before,
-    )
+    before = totals()
+    requests, results = load()
+    counters = [engine.counters for engine in engines]
+    return report.figures_of(requests, results, counters, totals() - before)

@@ -19,8 +19,11 @@ from typing import Any
 
 from compare.processes import BENCHMARKS, StoreFailed, connects, free_port
 
+from p2pkv.testing.waiting import wait_for
+
 from ..arms import Connection
 from ..serving import DIRECTLY, ENVIRONMENT, START_TIMEOUT_S, UNWANTED_VARIABLES
+from .hosts import Host
 from .report import counters_in
 from .steps import StepCounters
 from .workloads import BLOCK_TOKENS, MODEL, MODEL_TOKENS_MAX, TOKEN_BYTES
@@ -108,8 +111,12 @@ class Engine:
         connection: Connection,
         cache_tokens: int,
         log: Path,
+        host: Host | None = None,
+        port: int = 0,
     ) -> None:
-        self._port = free_port()
+        self._port = port or free_port()
+        # An engine of the last run keeps its port until the kernel has freed its memory.
+        wait_for(lambda: not connects(self._port), f"port {self._port} is free")
         self.url = f"http://127.0.0.1:{self._port}"
         with log.with_suffix(".counters").open("w+b") as file:
             file.truncate(ctypes.sizeof(StepCounters))
@@ -131,7 +138,7 @@ class Engine:
         ]
         if transfer := connection.transfer_config():
             arguments.append(f"--kv-transfer-config={json.dumps(transfer)}")
-        self._fork = forks.fork(stack, "serve", log, file.name, arguments)
+        self._fork = forks.fork(stack, "serve", log, file.name, arguments, host)
 
     def wait_until_up(self) -> None:
         failure = "vllm serve did not start"

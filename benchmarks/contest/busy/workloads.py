@@ -24,9 +24,9 @@ LONG_ANSWER_TOKENS = 512
 LINK_BYTES_PER_S = TOKEN_BYTES / PREFILL_TOKEN_S / 3
 PAUSE_S, PAUSE_EVERY_S = 1.0, 5.0
 
-OFFLOADING = "offloading"
+OFFLOADING, LAZY_OFFLOAD = "offloading", "lazy_offload"
 OUR_ARMS = ("p2pkv", EARLIER)
-ARMS = (BASELINE, OFFLOADING, "p2pkv")
+ARMS = (BASELINE, OFFLOADING, LAZY_OFFLOAD, "p2pkv")
 PAIRS = 5
 
 
@@ -47,15 +47,38 @@ class Setup(NamedTuple):
     is_sticky: bool = False
     has_slow_link: bool = False
     has_pauses: bool = False
+    open_share: float = 0.0
+    """Open conversations take this multiple of the engines' caches. With 0 there are none."""
+
+    @property
+    def has_turns(self) -> bool:
+        """Returns True if the engines are on hosts of their own, and a router sends them turns."""
+        return self.open_share > 0
 
 
 class Workload(NamedTuple):
     rival: str
     """The arm that p2pkv is compared with."""
     setup: Setup
+    other_arms: tuple[str, ...] = ()
+    """These arms also run by default."""
 
 
 _TWO = Setup(engines=2, memory_bytes=round(1.2 * PREFIXES * PREFIX_TOKENS * TOKEN_BYTES))
+_TURNS_CACHE_TOKENS = 65_536
+_TURNS = Setup(
+    cache_tokens=_TURNS_CACHE_TOKENS,
+    memory_bytes=2 * _TURNS_CACHE_TOKENS * TOKEN_BYTES,
+    engines=2,
+    is_sticky=True,
+    open_share=1.7,
+)
+TURNS_VARIANTS = {
+    "turns_few": _TURNS._replace(open_share=1.2),
+    "turns_many": _TURNS._replace(open_share=3.0),
+    "turns_round_robin": _TURNS._replace(is_sticky=False),
+    "turns_large_store": _TURNS._replace(memory_bytes=4 * _TURNS.memory_bytes),
+}
 WORKLOADS = {
     "prefixes": Workload(OFFLOADING, Setup()),
     "decode": Workload(BASELINE, Setup(has_prefixes=False, cache_tokens=112_000)),
@@ -63,7 +86,10 @@ WORKLOADS = {
     "pauses": Workload(BASELINE, Setup(has_pauses=True)),
     "two_engines": Workload(OFFLOADING, _TWO),
     "two_engines_sticky": Workload(OFFLOADING, _TWO._replace(is_sticky=True)),
+    "turns": Workload(OFFLOADING, _TURNS, (LAZY_OFFLOAD, BASELINE)),
+    **{name: Workload(OFFLOADING, own, (LAZY_OFFLOAD,)) for name, own in TURNS_VARIANTS.items()},
 }
+QUICK_WORKLOADS = [name for name in WORKLOADS if name not in TURNS_VARIANTS]
 
 
 class Run(NamedTuple):
@@ -79,14 +105,15 @@ def runs(
 ) -> Iterator[Run]:
     """Yields the runs, in the opposite order in every other pair.
 
-    Without ``arms``, a workload has p2pkv and its rival. What happens to the node does not concern
-    an arm without one, so such an arm runs once for workloads that differ in nothing else.
+    Without ``arms``, a workload has p2pkv, its rival and its other arms. What happens to the node
+    does not concern an arm without one, so such an arm runs once for workloads that differ in
+    nothing else.
     """
     shared: dict[tuple[str, Setup], list[str]] = {}
     for name in workloads:
-        rival, setup = WORKLOADS[name]
+        rival, setup, other_arms = WORKLOADS[name]
         undisturbed = setup._replace(has_slow_link=False, has_pauses=False)
-        for arm in [*(arms or ("p2pkv", rival)), *[EARLIER] * has_earlier]:
+        for arm in [*(arms or ("p2pkv", rival, *other_arms)), *[EARLIER] * has_earlier]:
             shared.setdefault((arm, setup if arm in OUR_ARMS else undisturbed), []).append(name)
     for pair in range(pairs):
         for arm, setup in reversed(shared) if pair % 2 else shared:

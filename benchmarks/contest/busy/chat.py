@@ -1,0 +1,128 @@
+"""A client for conversations, whose answers return in the next prompt.
+
+The load generator of ``vllm bench serve`` knows no turns. This one sends and receives token ids, so
+an answer returns exactly as it was generated, and no process spends time on a tokenizer.
+"""
+
+from __future__ import annotations
+
+import http.client
+import json
+import threading
+import time
+import urllib.request
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
+from typing import Any, NamedTuple
+
+from ..serving import DIRECTLY
+from .servers import ANSWER_TIMEOUT_S
+from .turns import Turn
+from .workloads import MODEL, Request
+
+SESSION_HEADER = "X-Session-ID"
+
+
+class Exchange(NamedTuple):
+    request: Request
+    answer: list[int]
+    began: float
+    arrivals: list[float]
+    """The parts of the answer arrived at these times."""
+    ended: float
+    error: str
+
+
+def result_of(exchanges: Sequence[Exchange]) -> dict[str, list[Any]]:
+    """Returns the exchanges in the form that the load generator of ``vllm bench serve`` has."""
+    return {
+        "output_lens": [0 if each.error else len(each.answer) for each in exchanges],
+        "start_times": [each.began for each in exchanges],
+        "latencies": [each.ended - each.began for each in exchanges],
+        "ttfts": [each.arrivals[0] - each.began if each.arrivals else 0.0 for each in exchanges],
+        "itls": [[b - a for a, b in pairwise(each.arrivals)] for each in exchanges],
+        "errors": [each.error for each in exchanges],
+    }
+
+
+class Chat:
+    """Keeps the history of each session."""
+
+    def __init__(self, url: str, system_prompt: list[int], clients: int) -> None:
+        self._url, self._system_prompt, self._clients = url, system_prompt, clients
+        self._histories: dict[str, list[int]] = {}
+
+    def play(self, turns: Sequence[Turn]) -> list[Exchange]:
+        """Has each free client send the first of the turns whose session awaits no answer."""
+        waiting, exchanges = list(turns), []
+        under_way: set[str] = set()
+        changed = threading.Condition()
+
+        def take_turn() -> Turn | None:
+            with changed:
+                while waiting:
+                    if turn := next((t for t in waiting if t.session not in under_way), None):
+                        waiting.remove(turn)
+                        under_way.add(turn.session)
+                        return turn
+                    changed.wait()
+            return None
+
+        def converse() -> None:
+            while turn := take_turn():
+                try:
+                    exchanges.append(self._exchange(turn))
+                finally:
+                    with changed:
+                        under_way.remove(turn.session)
+                        changed.notify_all()
+
+        with ThreadPoolExecutor(self._clients) as threads:
+            try:
+                for client in [threads.submit(converse) for _ in range(self._clients)]:
+                    client.result()
+            finally:
+                with changed:  # After an interrupt, the clients send nothing more.
+                    waiting.clear()
+        return exchanges
+
+    def _exchange(self, turn: Turn) -> Exchange:
+        history = self._histories.get(turn.session, self._system_prompt)
+        request = Request(history + turn.question, turn.answer_tokens)
+        answer, arrivals, error, began = [], [], "", time.perf_counter()
+        try:
+            for tokens in self._stream(turn.session, request):
+                arrivals.append(time.perf_counter())
+                answer += tokens
+        except (OSError, http.client.HTTPException, ValueError) as e:
+            error = str(e) or repr(e)
+        if not error and len(answer) != turn.answer_tokens:
+            error = f"the answer has {len(answer)} tokens instead of {turn.answer_tokens}"
+        self._histories[turn.session] = request.prompt + answer
+        return Exchange(request, answer, began, arrivals, time.perf_counter(), error)
+
+    def _stream(self, session: str, request: Request) -> Iterator[list[int]]:
+        """Yields the tokens of the answer as they arrive."""
+        body = {
+            "model": MODEL,
+            "prompt": request.prompt,
+            "max_tokens": request.answer_tokens,
+            "temperature": 0,
+            "ignore_eos": True,
+            "stream": True,
+            "return_token_ids": True,
+        }
+        post = urllib.request.Request(
+            f"{self._url}/v1/completions",
+            json.dumps(body).encode(),
+            {"Content-Type": "application/json", SESSION_HEADER: session},
+        )
+        with DIRECTLY.open(post, timeout=ANSWER_TIMEOUT_S) as response:
+            for line in response:
+                if not line.startswith(b"data: {"):
+                    continue
+                event = json.loads(line.removeprefix(b"data: "))
+                if "error" in event:
+                    raise ValueError(event["error"])
+                yield from (c["token_ids"] for c in event["choices"] if c.get("token_ids"))

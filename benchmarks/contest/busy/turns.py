@@ -1,0 +1,138 @@
+"""The conversations of the workload ``turns``, and the order of their turns. Pure.
+
+The sizes are about a twentieth of those of coding agents on a host with eight GPUs. The section
+"Conversations behind a router" of the benchmarks' README compares them.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import count, islice
+from typing import NamedTuple
+
+from .workloads import MODEL_TOKENS_MAX, VOCABULARY, Setup
+
+SYSTEM_TOKENS = 512
+"""All conversations begin with one system prompt of this length."""
+FIRST_QUESTION_TOKENS = (1000, 3000)
+QUESTION_TOKENS = (60, 240)
+ANSWER_TOKENS = (8, 32)
+TURNS = (8, 32)
+"""A conversation ends after so many turns, or earlier if it would outgrow the model's context."""
+CLIENTS_PER_ENGINE = 5
+"""Each client has one request under way, so these hold about 0.3 of an engine's cache."""
+OPENING_SHARE_MIN = 1.7
+"""The opening has this multiple of the caches, so that it also fills the less busy engine's."""
+SETTLING_TURNS = 60
+MEASURED_TURNS = 200
+
+
+class Turn(NamedTuple):
+    session: str
+    question: list[int]
+    """The prompt is the session's earlier questions and answers, followed by these tokens."""
+    answer_tokens: int
+
+
+class Plan(NamedTuple):
+    """The turns of a run. They depend only on its seed, so all arms get the same ones."""
+
+    opening: list[Turn]
+    """These fill the caches, and bring the history of each conversation that is open at first."""
+    settling: list[Turn]
+    """These give the caches and stores the contents that they have under a lasting load."""
+    measured: list[Turn]
+
+
+@dataclass
+class _Conversation:
+    session: str
+    turns_left: deque[Turn]
+    tokens: int = 0
+    """The questions and answers so far have this many tokens, without the system prompt."""
+
+    def next_turn(self) -> Turn:
+        turn = self.turns_left.popleft()
+        self.tokens += len(turn.question) + turn.answer_tokens
+        return turn
+
+
+def clients_of(setup: Setup) -> int:
+    return CLIENTS_PER_ENGINE * setup.engines
+
+
+def system_prompt(seed: int) -> list[int]:
+    return _tokens(random.Random(f"system {seed}"), SYSTEM_TOKENS)
+
+
+def plan_of(setup: Setup, seed: int) -> Plan:
+    chance = random.Random(f"turns {seed}")
+    new = (_conversation(f"session-{seed}-{number}", chance) for number in count())
+    cache_tokens = setup.engines * setup.cache_tokens
+    open_tokens = setup.open_share * cache_tokens
+    conversations: list[_Conversation] = []
+    ended_tokens = FIRST_QUESTION_TOKENS[1]
+    ended = math.ceil((OPENING_SHARE_MIN * cache_tokens - open_tokens) / ended_tokens)
+    opening = [Turn(f"ended-{n}", _tokens(chance, ended_tokens), 1) for n in range(ended)]
+    while _has_room(conversations, open_tokens):
+        conversation = next(new)
+        # Under a lasting load, a conversation is the more likely to be open the longer it lasts,
+        # and is equally likely to be at any of its turns.
+        age = chance.randint(1, TURNS[1])
+        if age < len(conversation.turns_left):
+            for _ in range(age):
+                conversation.next_turn()
+            conversations.append(conversation)
+            opening.append(Turn(conversation.session, _tokens(chance, conversation.tokens - 1), 1))
+    turns = _random_turns(conversations, new, open_tokens, clients_of(setup), chance)
+    return Plan(opening, list(islice(turns, SETTLING_TURNS)), list(islice(turns, MEASURED_TURNS)))
+
+
+def _tokens(chance: random.Random, length: int) -> list[int]:
+    return chance.choices(range(VOCABULARY), k=length)
+
+
+def _conversation(session: str, chance: random.Random) -> _Conversation:
+    turns: deque[Turn] = deque()
+    tokens = SYSTEM_TOKENS
+    for number in range(chance.randint(*TURNS)):
+        question_tokens = chance.randint(*(QUESTION_TOKENS if number else FIRST_QUESTION_TOKENS))
+        turn = Turn(session, _tokens(chance, question_tokens), chance.randint(*ANSWER_TOKENS))
+        tokens += question_tokens + turn.answer_tokens
+        if tokens > MODEL_TOKENS_MAX:
+            break
+        turns.append(turn)
+    return _Conversation(session, turns)
+
+
+def _has_room(conversations: list[_Conversation], open_tokens: float) -> bool:
+    """Returns True if even the longest first question would keep them within ``open_tokens``."""
+    return sum(each.tokens for each in conversations) + FIRST_QUESTION_TOKENS[1] <= open_tokens
+
+
+def _random_turns(
+    conversations: list[_Conversation],
+    new: Iterator[_Conversation],
+    open_tokens: float,
+    clients: int,
+    chance: random.Random,
+) -> Iterator[Turn]:
+    """Yields turns of random conversations, and begins a new one whenever there is room for it.
+
+    The hit rates depend steeply on the open conversations' tokens, so those are held constant
+    rather than their number. The sessions of the latest turns still wait for their answers.
+    """
+    under_way: deque[str] = deque(maxlen=clients - 1)
+    while True:
+        if _has_room(conversations, open_tokens):
+            conversations.append(chosen := next(new))
+        else:
+            chosen = chance.choice([c for c in conversations if c.session not in under_way])
+        under_way.append(chosen.session)
+        yield chosen.next_turn()
+        if not chosen.turns_left:
+            conversations.remove(chosen)
