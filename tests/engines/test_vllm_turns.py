@@ -19,6 +19,7 @@ def newest_vllm():
         pytest.skip("the round busy runs under scripts/test-engines vllm-on-cpu")
 
 
+@pytest.mark.filterwarnings("ignore:`torch.jit:DeprecationWarning")
 def test_the_plain_copies_of_lazy_offload_bring_back_each_layer_of_a_block(monkeypatch):
     import torch
 
@@ -49,6 +50,8 @@ def test_all_arms_answer_every_turn_and_find_what_their_rule_allows():
     rows = {row["arm"]: row for row in json.loads(output.splitlines()[-1])["rows"]}
     outcomes = {arm: (row["reason"], row["failed"]) for arm, row in rows.items()}
     assert outcomes == dict.fromkeys(["p2pkv", "offloading", "lazy_offload", "none"], (None, 0))
+    assert len({tuple(row["requests_by_engine"]) for row in rows.values()}) == 1
+    assert sum(rows["none"]["requests_by_engine"]) == rows["none"]["requests"]
     found = {arm: row["found_share"] for arm, row in rows.items()}
     # The system prompt alone is 0.12 of the tokens, so sticky routing has found conversations.
     assert found["none"] > 0.4

@@ -32,6 +32,7 @@ SHOWN = {
 FIELDS = (
     *SHOWN,
     "requests",
+    "requests_by_engine",
     "itl_median_s",
     "stall_at_s",
     "steps",

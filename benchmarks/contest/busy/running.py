@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import operator
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -190,9 +191,13 @@ def _measure(engines: Sequence[Engine], nodes: Nodes | None, load: Callable[[], 
             counts.update(engine.metrics(), engine_cpu_s=cpu_s(engine.counters.pid))
         return counts
 
+    def answered() -> list[int]:
+        return [round(engine.metrics()["request_success"]) for engine in engines]
+
     for engine in engines:
         engine.counters.reset()
-    before = totals()
+    answered_before, before = answered(), totals()
     requests, results = load()
     counters = [engine.counters for engine in engines]
-    return report.figures_of(requests, results, counters, totals() - before)
+    figures = report.figures_of(requests, results, counters, totals() - before)
+    return figures | {"requests_by_engine": list(map(operator.sub, answered(), answered_before))}
