@@ -6,7 +6,6 @@ is compared with that of an engine without any cache.
 
 import itertools
 import random
-import signal
 import time
 from collections import Counter
 from contextlib import contextmanager
@@ -15,7 +14,17 @@ from unittest import mock
 import pytest
 import vllm_models
 from clusters import Cluster
-from vllm_forks import BLOCK, Engine, clear_own_caches, connector, core_of, end_saves, update
+from keyside import NEW, key_file
+from vllm_forks import (
+    BLOCK,
+    Engine,
+    clear_own_caches,
+    connector,
+    core_of,
+    end_saves,
+    stored_blocks,
+    update,
+)
 from vllm_traffic import differences, held_blocks, random_tokens, serve
 
 pytestmark = pytest.mark.timeout(1800)
@@ -59,9 +68,9 @@ def right(old):
 
 
 @contextmanager
-def tight_store(etcd, times=1, **config):
+def tight_store(etcd, times=1, nodes=1, **config):
     with Cluster(
-        1, etcd=etcd, memory_limit_bytes=times * BLOCKS * BLOCK_BYTES, **config
+        nodes, etcd=etcd, memory_limit_bytes=times * BLOCKS * BLOCK_BYTES, **config
     ) as cluster:
         yield cluster
 
@@ -139,6 +148,66 @@ def test_answers_stay_right_through_preemptions_aborts_an_update_and_a_reset(
         goes_on_rightly(of_new)
 
 
+def test_a_tenant_gains_as_much(etcd, old, right, tmp_path):
+    with tight_store(etcd, key_file=key_file(tmp_path / "key", NEW)) as cluster:
+        ours = connector(cluster, key_file=str(cluster.add_tenant("ours")))
+        with Engine(old, ours, **ENGINE) as engine:
+            settle(engine, right)
+            assert ask_all([engine], right) == 1
+
+
+def test_two_copies_gain_as_much_from_twice_the_memory(etcd, old, right):
+    with (
+        tight_store(etcd, nodes=2, replication_factor=2) as cluster,
+        Engine(old, connector(cluster), **ENGINE) as engine,
+    ):
+        settle(engine, right)
+        assert ask_all([engine], right) == 1
+
+
+def test_a_disk_gets_each_prompt_whole_and_once(etcd, old, right, tmp_path):
+    with (
+        tight_store(etcd, disk_path=str(tmp_path), disk_limit=256 << 20) as cluster,
+        Engine(old, connector(cluster), **ENGINE) as engine,
+    ):
+        settle(engine, right)
+        assert engine.do(clear_own_caches)
+        assert ask_all([engine], right) == 1
+        assert engine.do(counters)["saved_blocks"] == PROMPTS * PROMPT_BLOCKS
+
+
+def serve_with_events(llm, prompts):
+    """Returns the blocks of the store that routers were told of, with 1 for each that has come."""
+    scheduler, told = core_of(llm).scheduler, Counter()
+
+    def publish(batch):
+        for event in batch.events:
+            if getattr(event, "medium", None) == "STORAGE":
+                told.update(dict.fromkeys(event.block_hashes, 1 if "Stored" in repr(event) else -1))
+
+    with mock.patch.object(scheduler.kv_event_publisher, "publish", publish):
+        for prompt in prompts:
+            serve(llm, [prompt])
+            scheduler.connector._events._watcher.look()
+    return told
+
+
+def test_routers_still_know_of_a_block_that_was_saved_late(etcd, old):
+    events = {"enable_kv_cache_events": True, "publisher": "null"}
+    with (
+        tight_store(etcd) as cluster,
+        Engine(
+            old, connector(cluster, events_medium="STORAGE"), kv_events_config=events, **ENGINE
+        ) as engine,
+    ):
+        engine.do(lambda llm: core_of(llm).scheduler.connector._events.close())
+        engine.do(lambda llm: core_of(llm).scheduler.connector._events._watcher._closed.clear())
+        told = engine.do(serve_with_events, prompts_of(0) * 4)
+        assert engine.do(counters)["late_saved_blocks"] > 0
+        in_store = {int(name[-16:], 16) for name in stored_blocks(cluster)}
+        assert in_store <= {block for block, count in told.items() if count == 1}
+
+
 def free_blocks(llm):
     pool = core_of(llm).scheduler.kv_cache_manager.block_pool
     return [(b.block_id, b.block_hash) for b in pool.free_block_queue.get_all_free_blocks()]
@@ -157,8 +226,10 @@ def test_late_saves_leave_vllms_order_of_eviction_as_it_is(etcd, old, right):
 
 
 def serve_with_stuck_late_saves(llm, prompts):
-    """Returns the answers, and how often vLLM has preempted a request. A late save goes on only when
-    no request runs, as if the store were very slow."""
+    """Returns the answers, and how often vLLM has preempted a request.
+
+    A late save goes on only when no request runs, as if the store were very slow.
+    """
     from p2pkv.adapters.vllm.worker.saves import Saver
 
     scheduler, save_late = core_of(llm).scheduler, Saver._save_late
@@ -235,9 +306,8 @@ def test_an_engine_serves_on_when_its_node_dies_and_saves_late_again_when_it_is_
         Engine(old, connector(cluster, **impatient), **ENGINE) as engine,
     ):
         settle(engine, right)
-        cluster["n0"].send(signal.SIGKILL)
-        ask_all([engine], right)
         cluster["n0"].kill()
+        ask_all([engine], right)
         cluster["n0"].start()
         deadline = time.monotonic() + 600
         while ask_all([engine], right) < 1:

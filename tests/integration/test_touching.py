@@ -71,23 +71,26 @@ def test_memory_is_tight_when_it_is_full_and_under_three_times_the_caches_of_all
     etcd, copies
 ):
     nodes = {"replication_factor": copies, "memory_limit_bytes": 8 * MIB}
-    with Cluster(copies, etcd=etcd, **nodes) as cluster, cluster.client() as kv:
-        with Cache(kv, PATIENT) as cache:
-            first = toucher_of(cache, 2 * MIB)
+    with (
+        Cluster(copies, etcd=etcd, **nodes) as cluster,
+        cluster.client() as kv,
+        Cache(kv, PATIENT) as cache,
+    ):
+        first = toucher_of(cache, 2 * MIB)
 
-            def verdict():
-                first.send([], 1)
-                return first.is_ample, first.is_tight
+        def verdict():
+            first.send([], 1)
+            return first.is_ample, first.is_tight
 
-            assert verdict() == (True, False)
-            with Cache(cluster.client(), PATIENT, owned=True) as other:
-                toucher_of(other, 2 * MIB).send([], 2)
-                assert metric(kv, "engine_cache_bytes") == 4 * MIB
-                assert verdict() == (False, False)
-                for number in range(600):
-                    kv.put(f"key{number}", VALUE)
-                assert verdict() == (False, True)
-            wait_for(lambda: verdict() == (True, False), "an engine that has ended still counts")
+        assert verdict() == (True, False)
+        with Cache(cluster.client(), PATIENT, owned=True) as other:
+            toucher_of(other, 2 * MIB).send([], 2)
+            assert metric(kv, "engine_cache_bytes") == 4 * MIB
+            assert verdict() == (False, False)
+            for number in range(600):
+                kv.put(f"key{number}", VALUE)
+            assert verdict() == (False, True)
+        wait_for(lambda: verdict() == (True, False), "an engine that has ended still counts")
 
 
 def test_nothing_is_found_on_a_dead_node_and_its_memory_is_not_tight(etcd):

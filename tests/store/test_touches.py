@@ -29,7 +29,7 @@ def touch(kv, *spans, engine=ONE):
 
 
 def eviction_order(kv, keys):
-    """Puts other values until the keys are gone, and returns them in the order in which they left."""
+    """Puts other values, and returns the keys in the order in which they have left."""
     order = kv.missing(keys)
     for key in blocks(b"new", 3 * PAGES):
         kv.fill([key])

@@ -32,7 +32,8 @@ from p2pkv.adapters.vllm.scheduler.tracking import Tables, Tracked
 from p2pkv.protocol.wire import Touching
 
 TURNS = 200
-"""The engine judges by so many of its last requests that went on with an earlier prompt."""
+"""The engine judges by so many of its last requests that went on with an earlier prompt. After so
+many in a row that did not, it saves nothing late, since nobody would ask for it."""
 MOVED_MAX = 0.1
 """Conversations count as staying while a smaller fraction of those has come from another engine."""
 ANSWER_BLOCKS = 2
@@ -63,7 +64,9 @@ class BlockAgeing:
         self._held_blocks, self._block = parts.saving.held_blocks, parts.layers.block_tokens
         self._toucher, self._late = toucher, late if toucher else None
         self._moved: deque[bool] = deque(maxlen=TURNS)
+        self._new_in_a_row = 0
         self._stays = False
+        """True if prompts come back, and to this engine."""
         self._probation = 0.0
         """After trouble, vLLM must allocate so many blocks before any is redundant again."""
         self._reserve = 0
@@ -71,7 +74,7 @@ class BlockAgeing:
         self._ended: dict[str, list[Callable[[], None]]] = {}
         """What is to be done for each request that has ended, once its saves have."""
         self._wanted = 0
-        """A load that waits in this step needs so many blocks."""
+        """The loads that wait in this step need about so many blocks."""
         self._late_job = self._sweeps = self._dropped = 0
 
     @property
@@ -87,7 +90,11 @@ class BlockAgeing:
         self._ended.clear()
         if self._late is not None:
             self._late.forget()
-            self._probation = self._late.ahead
+            # An engine that is reset before its cache has filled would only lose redundant blocks.
+            self._probation = self._held_blocks.pool_size
+
+    def _note_trouble(self, late: LateSaves) -> None:
+        self._probation = max(self._probation, late.ahead)
 
     def take_dropped(self) -> int:
         """Returns how many redundant blocks vLLM has evicted unsaved, since the last call."""
@@ -102,7 +109,9 @@ class BlockAgeing:
             tracked.foreign_prefix = self._blocks_of(tracked).seen_of_others(own)
         if tracked.has_returned:
             self._moved.append(tracked.foreign_prefix > 0)
-            self._stays = sum(self._moved) < MOVED_MAX * len(self._moved)
+        self._new_in_a_row = 0 if tracked.has_returned else self._new_in_a_row + 1
+        is_reused = self._new_in_a_row < TURNS
+        self._stays = is_reused and sum(self._moved) < MOVED_MAX * len(self._moved)
 
     def _may_be_redundant(self, tracked: Tracked) -> bool:
         is_private = not (tracked.foreign_prefix or tracked.is_for_others)
@@ -167,7 +176,7 @@ class BlockAgeing:
         for name in requests:
             self._ended.pop(name, None)
         if self._late is not None and jobs:
-            self._probation = self._late.ahead
+            self._note_trouble(self._late)
             if self._late_job in jobs:
                 self._late.has_failed = True
 
@@ -197,13 +206,13 @@ class BlockAgeing:
         blocks = self._layers.blocks(loaded_tokens)
         if not (0 < blocks <= free and self.saves_late and self._room() > 0) or late.has_failed:
             return False
-        if tracked.waits_until is not None and self._sweeps >= tracked.waits_until:
+        if tracked.waits_until and self._sweeps - late.is_holding >= tracked.waits_until:
             return False
-        if not late.would_lose(blocks):
+        # A load that overtook one that waits would use up what is saved for that.
+        if not (self._wanted or late.would_lose(blocks)):
             return False
-        if tracked.waits_until is None:
-            tracked.waits_until = self._sweeps + SWEEPS_AWAITED + 1
-        self._wanted = max(self._wanted, blocks)
+        tracked.waits_until = tracked.waits_until or self._sweeps + SWEEPS_AWAITED
+        self._wanted = max(blocks, min(self._wanted + blocks, late.ahead))
         return True
 
     def note_taken(self, new_tokens: int, own_tokens: int = 0) -> None:
@@ -219,7 +228,7 @@ class BlockAgeing:
         dropped = late.note_reused(chain.from_iterable(each.blocks for each in transfers))
         self._dropped += dropped
         if dropped or self._held_blocks.free < late.ahead:
-            self._probation = late.ahead
+            self._note_trouble(late)
 
     def save_late(self, requests: Iterable[Tracked]) -> None:
         """Plans a late save if one is due, or cancels one that holds what answers need."""

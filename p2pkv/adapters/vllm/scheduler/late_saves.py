@@ -134,11 +134,9 @@ class LateSaves:
         """
         front, due = list(self._next_free(max(self.ahead, wanted + 2 * self._headroom))), []
         for at, block in enumerate(front):
-            if block.block_id in self._candidates and (candidate := self._valid(block)):
-                if only_redundant and not candidate[2].is_redundant:
-                    del self._candidates[block.block_id]
-                else:
-                    due.append(at)
+            candidate = block.block_id in self._candidates and self._valid(block)
+            if candidate and (candidate[2].is_redundant or not only_redundant):
+                due.append(at)
         # Without room for all, the very first blocks are given up, which end a prompt. If they were
         # held, vLLM would evict the start of that prompt in their place.
         start = min(max(0, len(due) - room), bisect_left(due, self._headroom))
