@@ -36,6 +36,9 @@ TURNS = 200
 many in a row that did not, it saves nothing late, since nobody would ask for it."""
 MOVED_MAX = 0.1
 """Conversations count as staying while a smaller fraction of those has come from another engine."""
+DROPS_MAX = 0.1
+"""Late saves count as keeping up while vLLM evicts at most this fraction of its blocks unsaved. A
+burst of loads loses some now and then, which costs less than the usual rule would."""
 ANSWER_BLOCKS = 2
 """A late save leaves so many free blocks to each running answer, which last for dozens of steps."""
 SWEEPS_AWAITED = 2
@@ -69,6 +72,8 @@ class BlockAgeing:
         """True if prompts come back, and to this engine."""
         self._probation = 0.0
         """After trouble, vLLM must allocate so many blocks before any is redundant again."""
+        self._excess_drops = 0.0
+        """So many more blocks than DROPS_MAX allows were lately evicted unsaved."""
         self._reserve = 0
         """Running requests may need so many blocks before the present late save has ended."""
         self._ended: dict[str, list[Callable[[], None]]] = {}
@@ -218,6 +223,7 @@ class BlockAgeing:
     def note_taken(self, new_tokens: int, own_tokens: int = 0) -> None:
         """Notes that vLLM has given blocks to so many new tokens, and to a hit in its own cache."""
         self._probation -= new_tokens / self._block
+        self._excess_drops = max(0, self._excess_drops - DROPS_MAX * new_tokens / self._block)
         if self._late is not None:
             self._late.note_taken((new_tokens + own_tokens) / self._block)
 
@@ -227,7 +233,8 @@ class BlockAgeing:
             return
         dropped = late.note_reused(chain.from_iterable(each.blocks for each in transfers))
         self._dropped += dropped
-        if dropped or self._held_blocks.free < late.ahead:
+        self._excess_drops = min(self._excess_drops + dropped, 2 * late.ahead)
+        if self._excess_drops > late.ahead or self._held_blocks.free < late.ahead:
             self._note_trouble(late)
 
     def save_late(self, requests: Iterable[Tracked]) -> None:
