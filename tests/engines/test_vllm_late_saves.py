@@ -22,6 +22,7 @@ from vllm_forks import (
     connector,
     core_of,
     end_saves,
+    greedy,
     stored_blocks,
     update,
 )
@@ -206,6 +207,38 @@ def test_routers_still_know_of_a_block_that_was_saved_late(etcd, old):
         assert engine.do(counters)["late_saved_blocks"] > 0
         in_store = {int(name[-16:], 16) for name in stored_blocks(cluster)}
         assert in_store <= {block for block, count in told.items() if count == 1}
+
+
+def serve_for_others(llm, prompt, retains):
+    """Serves a prompt that a decode engine will go on with, or whose blocks are to be pinned."""
+    ours = core_of(llm).scheduler.connector
+    sampling = greedy(1)
+    if not retains:
+        sampling.extra_args = {"kv_transfer_params": {"do_remote_decode": True}}
+    with mock.patch.object(ours._retention, "retains", lambda request: retains):
+        llm.generate([{"prompt_token_ids": prompt}], sampling, use_tqdm=False)
+    end_saves(llm)
+    assert ours._cache.offer_pool.idle(60)
+
+
+@pytest.mark.parametrize("retains", [False, True], ids=["handover", "retained"])
+def test_a_prompt_that_others_need_is_whole_in_the_store_although_the_engine_had_it(
+    etcd, old, right, retains
+):
+    with (
+        tight_store(etcd) as cluster,
+        Engine(old, connector(cluster), **ENGINE) as engine,
+        Engine(old, connector(cluster), **ENGINE) as other,
+    ):
+        settle(engine, right)
+        needed, redundant, *later = prompts_of(1)[:6]
+        for prompt in (needed, redundant, *later[:2]):
+            engine.do(serve, [prompt])
+        engine.do(serve_for_others, needed, retains)
+        for prompt in (needed, *later[2:]):
+            engine.do(serve, [prompt])
+        found = [other.do(serve, [prompt]).answers[0].cached for prompt in (needed, redundant)]
+        assert found == [PROMPT_BLOCKS * BLOCK, 0]
 
 
 def free_blocks(llm):

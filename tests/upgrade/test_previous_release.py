@@ -12,6 +12,10 @@ from keyside import NEW, key_file
 from seeds import new_seed
 
 from p2pkv import __version__
+from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.placement.directory import DirectoryEntry
+from p2pkv.adapters.placement.touches import Toucher
+from p2pkv.protocol.wire import Touching, TouchSpan
 
 PREVIOUS = os.environ.get("P2PKV_TEST_PREVIOUS", "")
 """This directory has the previous release's package, with its native library."""

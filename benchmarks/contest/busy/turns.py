@@ -27,7 +27,8 @@ CLIENTS_PER_ENGINE = 5
 """Each client has one request under way, so these hold about 0.3 of an engine's cache."""
 OPENING_SHARE_MIN = 1.7
 """The opening has this multiple of the caches, so that it also fills the less busy engine's."""
-SETTLING_TURNS = 60
+SETTLING_TURNS = 160
+"""Nearly every open conversation has a turn among these, so the opening no longer shows."""
 MEASURED_TURNS = 200
 
 

@@ -133,7 +133,7 @@ class BlockAgeing:
         own = tables[0][: self._planner.savable_blocks(tracked)]
         homes = enumerate(map(self._late.home_of, own[tracked.saved :]), tracked.saved)
         self._planner.leave_unsaved(tracked, {at: home for at, home in homes if home is not None})
-        self._touch(tracked, self._held_blocks.used_by_others(own), len(own), Touching.REDUNDANT)()
+        self._touch(tracked, self._used_by_others(tables, len(own)), len(own), Touching.REDUNDANT)()
 
     def of_save(self, tracked: Tracked, start: int) -> Ageing | None:
         """Returns how the blocks of a save age, of which the first is the request's ``start``."""
@@ -156,7 +156,7 @@ class BlockAgeing:
         late, is_redundant = self._late, self._may_be_redundant(tracked)
         actions = self._ended[tracked.request.request_id] = []
         if not (is_redundant and tracked.is_redundant):
-            start = self._held_blocks.used_by_others(tables[0][: tracked.shared_blocks])
+            start = self._used_by_others(tables, tracked.shared_blocks)
             how = Touching.REDUNDANT if is_redundant else Touching.USED
             actions.append(self._touch(tracked, start, stop, how))
         is_redundant |= tracked.is_redundant
@@ -165,6 +165,12 @@ class BlockAgeing:
             runs = self._blocks_of(tracked).known_runs(names, tables[0][:stop])
             actions.append(partial(late.add, runs, late.hashes_of(runs), is_redundant=is_redundant))
         self.saves_ended()
+
+    def _used_by_others(self, tables: Tables, stop: int) -> int:
+        """Returns how many of a request's blocks before ``stop`` other requests hold too."""
+        group = self._layers.groups[0]
+        each = self._block // group.block_tokens
+        return self._held_blocks.used_by_others(tables[group.number][: stop * each]) // each
 
     def _touch(self, tracked: Tracked, start: int, stop: int, how: Touching) -> Callable[[], None]:
         """Returns a call that touches the request's blocks. Those before ``start`` are left to the

@@ -33,7 +33,7 @@ from p2pkv.adapters.vllm.metadata import Run
 AHEAD = 0.15
 """This fraction of the engine's cache is saved ahead of its evictions. A load allocates all its
 blocks in one step, and one block that is lost spoils the rest of its prompt."""
-SWEEP_PARTS = 8
+SWEEP_PARTS = 5
 """A sweep is due when one of so many parts of that distance has been used up."""
 HEADROOM_PARTS = 3
 """Prefills and answers may use up one of so many parts of it while a late save is under way."""
