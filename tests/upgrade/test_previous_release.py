@@ -114,3 +114,33 @@ def test_a_cluster_is_upgraded_and_taken_back_while_both_versions_use_it(
             replace("a", IN_PREVIOUS)
             assert versions() == [old, new, new]
         assert not [node.name for node in cluster if node.said("Traceback")]
+
+
+def test_a_node_of_the_previous_release_is_not_touched_and_its_memory_is_not_tight():
+    with Cluster(0, memory_limit_bytes=4 * MIB) as cluster:
+        node = cluster.add_node("old", prefix=IN_PREVIOUS)
+        with Cache(cluster.client(), owned=True) as cache:
+            cache.connect(60)
+            for number in range(100):
+                cache.client.put(f"k{number:02}", bytes(MIB // 16))
+            toucher = Toucher(cache)
+            toucher.cache_bytes = 4 * MIB
+            assert toucher.send([[TouchSpan([b"k"], b"99", 2, Touching.USED)]], 1) == [False]
+            assert toucher.is_ample
+            (stats,) = cache.client.stats().values()
+            assert stats.figures["garbage_total"] == stats.figures["requests_refused_total"] == 0
+        assert not node.said("Traceback")
+
+
+def test_the_previous_release_finds_the_same_homes_in_an_entry_that_names_its_engine():
+    program = """
+import sys
+from p2pkv.adapters.placement.directory import DirectoryEntry, leads
+print([*leads({99: DirectoryEntry.decode(bytes.fromhex(sys.argv[1]))}, range(128), 64)])
+"""
+    homes, said = [3] * 64 + [5] * 36, []
+    for engine in (0, 7):
+        entry = DirectoryEntry.of(homes, 1, engine=engine).encode().hex()
+        said.append(subprocess.check_output([*IN_PREVIOUS, sys.executable, "-c", program, entry]))
+    assert said[0] == said[1]
+    assert b"homes=(5,)" in said[0]
