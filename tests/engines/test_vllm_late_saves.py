@@ -215,7 +215,7 @@ def serve_for_others(llm, prompt, retains):
     sampling = greedy(1)
     if not retains:
         sampling.extra_args = {"kv_transfer_params": {"do_remote_decode": True}}
-    with mock.patch.object(ours._retention, "retains", lambda request: retains):
+    with mock.patch.object(ours._retention, "retains", return_value=retains):
         llm.generate([{"prompt_token_ids": prompt}], sampling, use_tqdm=False)
     end_saves(llm)
     assert ours._cache.offer_pool.idle(60)
