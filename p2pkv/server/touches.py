@@ -46,7 +46,7 @@ class Touches:
         return sum(n for s, n in self._caches.items() if slot in (None, _slot_of(s)))
 
     def _touch(self, session: Session, body: wire.Touch, frames: Frames, now: int) -> Response:
-        """A touch changes no value, so a backup or a fenced node answers it like a primary."""
+        """A touch changes no value, so the node answers it in any role, for its open buckets."""
         self._check(body)
         found = self._store.touch(body.spans, body.engine, now)
         if not body.cache_bytes:

@@ -42,7 +42,7 @@ class Toucher:
         self.engine = SystemRandom().randint(1, ENGINE_MAX)
         """Nodes and entries tell engines apart by this number. Two that share it only miss more."""
         self.cache_bytes = 0
-        """The size of the engine's own cache, if the engine can save its blocks late."""
+        """The size of the engine's own cache, or 0 if it is not known."""
         self._answers: list[Touched] = []
         """What the nodes of this host have said last."""
         self._waiting: deque[Callable[[], Prompts]] = deque(maxlen=WAITING_MAX)
@@ -60,7 +60,8 @@ class Toucher:
     def submit(self, describe: Callable[[], Prompts]) -> None:
         """Has a thread of the cache describe prompts and touch them."""
         self._waiting.append(describe)
-        self._cache.offer_pool.submit(Job(self._send_waiting, lambda why: None), 0)
+        # A touch that has waited too long could call a block redundant after its late save.
+        self._cache.offer_pool.submit(Job(self._send_waiting, lambda why: self._waiting.clear()), 0)
 
     def _send_waiting(self) -> None:
         """Sends all that is waiting, so that many requests share one message."""

@@ -354,9 +354,12 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         core, scheduler = self._core, self._scheduler
         assert core is not None
         assert scheduler is not None
-        scheduler.ageing.forget()
         if not (core.idle or reset.running_requests):
-            return call()
+            # vLLM refuses this while requests run, but a sleep may discard its memory even so.
+            if (is_done := call()) or self._pausing:
+                scheduler.ageing.forget()
+            return is_done
+        scheduler.ageing.forget()
         scheduler.prefills.forget_running()
         if scheduler.holds_blocks and all(core.ask_workers(_end_transfers)):
             scheduler.release_blocks()

@@ -53,7 +53,7 @@ class Transfer(NamedTuple):
     cost_s: float | None = None
     """What each block of a save has taken to compute."""
     length: int = 1
-    """How many blocks of the sequence a load spares the engine, or a save's prompt has with it."""
+    """A load spares the engine so many blocks of the sequence. A save ends behind so many."""
     is_computed: bool = False
     """True if earlier steps have computed all blocks of a save, so that it can begin at once."""
     ageing: Ageing | None = None

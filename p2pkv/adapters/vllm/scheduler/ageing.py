@@ -78,6 +78,8 @@ class BlockAgeing:
         """Running requests may need so many blocks before the present late save has ended."""
         self._ended: dict[str, list[Callable[[], None]]] = {}
         """What is to be done for each request that has ended, once its saves have."""
+        self._stops_queue = False
+        """True if a request waits in this step for the blocks that the late save holds."""
         self._wanted = 0
         """The loads that wait in this step need about so many blocks."""
         self._late_job = self._sweeps = self._dropped = 0
@@ -209,10 +211,10 @@ class BlockAgeing:
         late, free = self._late, self._held_blocks.free
         if late is None:
             return False
-        if (
-            late.is_holding
-            and free - self._layers.blocks(tracked.request.num_tokens) < self._reserve
-        ):
+        # vLLM would let others overtake the request, where it stops at one that lacks blocks.
+        left = free - self._layers.blocks(tracked.request.num_tokens)
+        self._stops_queue |= late.is_holding and left < self._reserve
+        if self._stops_queue:
             return True
         blocks = self._layers.blocks(loaded_tokens)
         if not (0 < blocks <= free and self.saves_late and self._room() > 0) or late.has_failed:
@@ -245,7 +247,8 @@ class BlockAgeing:
 
     def save_late(self, requests: Iterable[Tracked]) -> None:
         """Plans a late save if one is due, or cancels one that holds what answers need."""
-        late, wanted, self._wanted = self._late, self._wanted, 0
+        late, wanted = self._late, self._wanted
+        self._wanted, self._stops_queue = 0, False
         if late is None or not (late.has_candidates or late.is_holding):
             return
         running = [tracked.request for tracked in requests if tracked.is_allocated]
@@ -258,7 +261,9 @@ class BlockAgeing:
         if not (wanted or late.is_due) or (room := self._room()) <= 0:
             return
         self._sweeps += 1
-        if runs := late.sweep(wanted, room, only_redundant=not self.saves_late):
+        # In a crowded engine, the store keeps the recent blocks, and holds would delay requests.
+        saves_all = self.saves_late and self._held_blocks.free >= late.ahead
+        if runs := late.sweep(wanted, room, only_redundant=not saves_all):
             self._late_job, ageing = self._saving.job(), self._ageing(Touching.SAVED_LATE)
             save = Transfer(self._late_job, "", runs, is_computed=True, ageing=ageing)
             self._saving.add_late(save, late.give_back)

@@ -5,13 +5,14 @@ queue, and holds the *candidates* that it finds for one late save. They then ret
 
 Why a late save stores no wrong block
 
-1. A block becomes a candidate only with a request that has ended, and whose saves have all
-   succeeded. At its end, that request was allowed to save the block, and had saved or found it
-   (``SavePlanner.savable_blocks``). The candidate keeps that very key.
-2. vLLM gives a block a new hash object whenever it caches it, and takes the hash away before it
-   reuses the block, and in a reset. The candidate refers to the object that the block had while the
+1. A block becomes a candidate only through a request that has ended without a failed save. At its
+   end, that request was allowed to save the block (``SavePlanner.savable_blocks``). The candidate
+   keeps the key under which the block was saved or found. The worker checks it for NaNs again.
+2. Candidates are full blocks of the model's only group of layers (``names_are_blocks``). vLLM gives
+   such a block a new hash object whenever it caches it, and takes the hash away before it reuses
+   the block, and in a reset. The candidate refers to the object that the block had while the
    request held it, so no other object can get its address. A block that still has this object has
-   therefore been cached ever since, and vLLM writes to no cached block that is full.
+   thus been cached ever since, and vLLM writes to no cached block that is full.
 3. That is checked in the same step that holds the block, on the scheduler's thread. The hold ends
    only when all ranks have reported (``HeldBlocks``), and no rank reads the block after its report.
    A worker begins behind all steps that were planned earlier, so the block is computed by then.
@@ -132,19 +133,25 @@ class LateSaves:
         The caller holds them at once, and ends that with ``give_back``. They are in the reverse of
         vLLM's order of eviction, so each prompt begins at its start.
         """
-        front, due = list(self._next_free(max(self.ahead, wanted + 2 * self._headroom))), []
+        front = list(self._next_free(max(self.ahead, wanted + 2 * self._headroom)))
+        # vLLM may have a block twice, if equal prompts ran together. The later one is enough.
+        by_name: dict[bytes, int] = {}
         for at, block in enumerate(front):
             candidate = block.block_id in self._candidates and self._valid(block)
             if candidate and (candidate[2].is_redundant or not only_redundant):
-                due.append(at)
-        # Without room for all, the very first blocks are given up, which end a prompt. If they were
-        # held, vLLM would evict the start of that prompt in their place.
+                if candidate[1] in by_name:
+                    del self._candidates[front[by_name.pop(candidate[1])].block_id]
+                by_name[candidate[1]] = at
+        due = list(by_name.values())
+        # Without room for all, those within the headroom are passed over first. vLLM will evict
+        # them or, if they were held, the blocks behind them, which are nearer to a prompt's start.
         start = min(max(0, len(due) - room), bisect_left(due, self._headroom))
-        self._covered = min([*due[:start][:1], *due[start + room :][:1], len(front)])
+        passed_over = due[:start] or due[room:]
+        self._covered = passed_over[0] if passed_over else len(front)
         held = [front[at].block_id for at in reversed(due[start : start + room])]
         self._held = {block: self._candidates[block] for block in held}
-        self.has_failed = False
         self._front = [(block, block.block_hash) for block in front] if held else []
+        self.has_failed = False
         runs = []
         for place, alike in groupby(held, lambda block: self._held[block][2]):
             blocks = list(alike)
@@ -153,18 +160,21 @@ class LateSaves:
         return runs
 
     def give_back(self, blocks: list[Any]) -> None:
-        """Frees the held blocks, each behind the last one that is still before it in the queue."""
+        """Frees the held blocks, each behind the last one that is still before it in the queue.
+
+        They are no candidates any more, also if their save has failed.
+        """
         held, front, before = self._held, self._front, None
         self._held, self._front = {}, []
+        near_front = {block.block_id for block in self._next_free(len(front))}
         self._pool.free_blocks(blocks)
         for block, cached_as in front:
-            is_in_place = not block.ref_cnt and block.block_hash is cached_as
-            if candidate := held.get(block.block_id):
-                # A request that has used the block meanwhile has made it young.
-                if not is_in_place or self._candidates.get(block.block_id) is not candidate:
-                    continue
+            if block.ref_cnt or block.block_hash is not cached_as:
+                continue
+            # A request that has used a block meanwhile has made it young, and a new candidate.
+            if (candidate := held.get(block.block_id)) is None:
+                before = block if block.block_id in near_front else before
+            elif self._candidates.get(block.block_id) is candidate:
+                del self._candidates[block.block_id]
                 patches.move_free_block(self._pool, block, before)
-                if not self.has_failed:
-                    del self._candidates[block.block_id]
-            if is_in_place:
                 before = block
