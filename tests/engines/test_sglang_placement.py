@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from typing import Any
@@ -114,8 +114,11 @@ def test_a_window_is_placed(ranks: Any, cluster: Cluster, chain: Any, overlap: i
 
 def test_a_call_reads_only_the_end_of_a_long_prefix(ranks: Any) -> None:
     whole = hashes(100_000 // PAGE)
+    rank, paused = ranks(host="a"), threading.Event()
+    rank.storage._cache.offer_pool.submit(Job(paused.wait, str), 0)  # The touch is not the call's.
     with mock.patch.object(locator, "page_hash", wraps=locator.page_hash) as page_hash:
-        save(ranks(host="a"), whole[:-PAGES], whole[-PAGES:])
+        save(rank, whole[:-PAGES], whole[-PAGES:])
+    paused.set()
     assert page_hash.call_count <= 2 * RUN + PAGES
 
 
@@ -208,3 +211,72 @@ def test_a_repeated_miss_counts_once_and_every_hit_counts(
     assert [rank.storage.batch_exists(pages, after(ahead)) for _ in range(2)] == [PAGES] * 2
     figures = rank.storage.figures()
     assert (figures["misses_total"], figures["hits_total"]) == (PAGES, 2 * PAGES)
+
+
+def save_batches(rank: Rank, indices: Any, pages: list[str], start: int = 0) -> None:
+    """Saves the pages from ``start`` on as one prompt, and waits for its touch."""
+    paused, pool = threading.Event(), rank.storage._cache.offer_pool
+    pool.submit(Job(paused.wait, str), 0)
+    for at in range(start, len(pages), PAGES):
+        rank.storage.batch_set_v1(pages[at : at + PAGES], indices, after(pages[:at]))
+    paused.set()
+    assert pool.idle(FOREVER_S)
+
+
+@pytest.mark.parametrize(
+    ("placement", "remembered"), [("host", 1000), ("host", PAGES), ("hash", 1000)]
+)
+def test_a_prompt_of_many_batches_leaves_from_its_end(
+    etcd: Any, placement: str, remembered: int
+) -> None:
+    with (
+        Cluster(1, etcd=etcd, replication_factor=1, memory_limit_bytes=4 << 20) as cluster,
+        closing(Rank(cluster, placement=placement)) as rank,
+        cluster.client() as kv,
+        mock.patch.object(locator, "REMEMBERED_MAX", remembered),
+    ):
+        pages = hashes(6 * PAGES)
+        save_batches(rank, rank.fill(1), pages)
+        for number in range(170):
+            kv.put(f"other{number}", bytes(16 << 10))
+        left = {key[-64:].decode() for key, _ in kv.scan_keys("kv:")}
+        assert 0 < len(left) < len(pages)
+        assert left == set(pages[: len(left)])
+
+
+def touched_pages(rank: Rank, saves: Callable[[], None]) -> list[int]:
+    """Returns how many pages each touch has named."""
+    client = rank.storage._cache.client
+    with mock.patch.object(client, "touch_prompts", wraps=client.touch_prompts) as touches:
+        saves()
+    counts = (sum(s.block_count for p in c.args[0] for s in p) for c in touches.call_args_list)
+    return list(filter(None, counts))
+
+
+@pytest.mark.parametrize(("host", "touched"), [("a", 3 * PAGES), ("b", PAGES)])
+def test_a_shared_prefix_is_touched_only_on_its_host_and_with_new_pages(
+    ranks: Any, host: str, touched: int
+) -> None:
+    writer, rank, pages = ranks(host="a"), ranks(host=host), hashes(3 * PAGES)
+    save_batches(writer, writer.fill(1), pages[:-PAGES])
+    assert writer.storage._cache.flush(FOREVER_S)
+    mine = rank.fill(1)
+    assert touched_pages(rank, lambda: save_batches(rank, mine, pages[:-PAGES])) == []
+    assert touched_pages(rank, lambda: save_batches(rank, mine, pages)) == [touched]
+
+
+def test_the_touches_of_a_slow_prefill_grow_only_with_its_length(ranks: Any) -> None:
+    rank, pages = ranks(host="a"), hashes(31 * PAGES)
+    mine, earlier = rank.fill(1), pages[:-PAGES]
+
+    def prefill() -> None:
+        for at in range(0, len(earlier), PAGES):
+            save_batches(rank, mine, earlier[: at + PAGES], at)
+
+    def next_turn() -> None:
+        assert rank.storage.batch_exists(pages[-PAGES:], after(earlier)) == 0
+        save_batches(rank, mine, pages, len(earlier))
+
+    with mock.patch("p2pkv.adapters.sglang.touches.QUIET_S", 0):
+        assert len(earlier) < sum(touched_pages(rank, prefill)) <= 5 * len(earlier)
+        assert touched_pages(rank, next_turn) == [len(pages)]

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import math
 import threading
+from binascii import hexlify
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from itertools import compress, groupby
 from typing import Any, NamedTuple
 
 from p2pkv.adapters.cache import Cache
@@ -19,7 +21,9 @@ from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.placement.probes import Search
 from p2pkv.adapters.sglang.identity import names, page_hash, side_by_side
 from p2pkv.adapters.sglang.offers import RankOffers
+from p2pkv.adapters.sglang.touches import RankTouches
 from p2pkv.operations.prompts import PromptSpan
+from p2pkv.protocol.wire import Touching, TouchSpan
 
 RUN_TOKENS = 1024
 """A run has about this many tokens. The keys of placed pages depend on it."""
@@ -113,6 +117,7 @@ class PageLocator:
         self._placer = Placer(cache, by_host=True, ttl_s=ttl_s)
         self._placer_of_retained = Placer(cache, by_host=True, ttl_s=ttl_s, overflows=False)
         self.offers = RankOffers(self._placer.offers)
+        self.touches = RankTouches(self._placer.toucher)
         self.page_tokens = 1
         """The tokens that the name of a page stands for, in all pools."""
         self._last_hit = ""
@@ -154,7 +159,7 @@ class PageLocator:
             keys += search.keys(self._placer)
             outcomes += search.outcomes()
             if known := span.pages[: search.seen_pages()] or span.ahead:
-                self.offers.note_returned(known[-1])
+                self._note_returned(known[-1])
         is_whole = found and found[0].outcomes()[-1:] == [True]
         self._last_hit = spans[0].pages[-1] if is_whole else ""
         seen = []
@@ -165,6 +170,10 @@ class PageLocator:
                 seen.append(_LastSeen(key, outcome is True))
         self._remember(pieces, seen)
         return [each.key for each in seen], outcomes
+
+    def _note_returned(self, page: str) -> None:
+        self.offers.note_returned(page)
+        self.touches.note_returned(page)
 
     def touch(self, span: PageSpan) -> None:
         """Marks the first pages of a sequence as used, which the engine has itself."""
@@ -203,7 +212,7 @@ class PageLocator:
             if was_stored and not placer.can_replace(errors):
                 return [last.key for last in seen], [True] * len(seen)
             if known := found.seen_pages():
-                self.offers.note_returned(span.pages[known - 1])
+                self._note_returned(span.pages[known - 1])
             for search in found.searches:
                 for at in placer.to_bring_home(search.into):
                     if at in found.positions:
@@ -229,6 +238,34 @@ class PageLocator:
         for key in keys:
             by_tag.setdefault(key.partition(b"}")[0], []).append(key)
         return [PromptSpan(some[0], some[-1], some.copy) for some in by_tag.values()]
+
+    def keys_to_touch(self, span: PageSpan, own: int) -> list[bytes]:
+        """Returns the key of each value, or empty bytes if it is not known to be stored. The engine
+        had the first ``own`` pages already."""
+        keys = self.last_keys(span)
+        if all(keys) or span.has_gaps:
+            return keys
+        (found,) = self._find([span], own=own)
+        pairs = zip(found.keys(self._placer), found.outcomes(), strict=True)
+        return [key if outcome is True else b"" for key, outcome in pairs]
+
+    def spans_to_touch(self, span: PageSpan, keys: Sequence[bytes], own: int) -> list[TouchSpan]:
+        """Returns the spans for the pages that have keys. The first ``own`` pages are touched only
+        on this host, so that the node of a system prompt does not hear of every request."""
+        each, spans = len(span.pieces), list[TouchSpan]()
+        tails = [hexlify(page_hash(page)) for page in span.pages]
+
+        def kind(at: int) -> tuple[list[bytes], int, bool]:
+            heads = [key.removesuffix(tails[at]) for key in keys[at * each : (at + 1) * each]]
+            return list(filter(None, heads)), len(tails[at]), at < own
+
+        for (heads, length, is_own), alike in groupby(range(len(tails)), kind):
+            if is_own:  # A head has the tag, which alone decides a key's place.
+                heads = list(compress(heads, self._placer.are_local(heads)))
+            if heads:
+                joined = b"".join(tails[at] for at in alike)
+                spans.append(TouchSpan(heads, joined, length, Touching.USED))
+        return spans
 
     def last_keys(self, span: PageSpan) -> list[bytes]:
         """Returns the key that each value had last, or empty bytes if that is forgotten."""

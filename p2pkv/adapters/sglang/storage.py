@@ -41,6 +41,7 @@ from p2pkv.adapters.sglang.pages import Pages, as_buffer, buffers, page_tokens, 
 from p2pkv.errors import ConfigError, P2PKVError
 from p2pkv.operations.deferred_loads import deferred_loads
 from p2pkv.operations.prompts import PromptSpan
+from p2pkv.operations.touches import Prompts
 
 with engine_versions.importing("sglang"):
     from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, PoolTransferResult
@@ -79,6 +80,8 @@ class PoolJob(NamedTuple):
     """The pages before them, or None if SGLang does not tell them."""
     source: str | None = None
     """The pool whose host indices these are, if this one only accompanies it."""
+    needs_all: bool = True
+    """False if a hit needs only some pages of the pool, as of a window."""
 
 
 FiniteAt = Callable[[Sequence[int]], list[bool]]
@@ -114,8 +117,9 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         name = model_name(storage_config, self._naming)  # before there is anything to be closed
         self._view = PoolView({}, OUTSIDE_AN_ENGINE)
         self._memory: set[tuple[int, int]] = set()
-        self._saved_pools: set[str] = set()
-        """This rank offers only these pools to the disks, since another may still save the rest."""
+        self._saved_pools: dict[str, bool] = {}
+        """This rank offers and touches only these pools, since another may still save the rest.
+        Each has its ``PoolJob.needs_all``."""
         self._counts_only = False
         """True if SGLang's own pool has no memory, so that the other pools have all that is stored.
         """
@@ -382,7 +386,9 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             pages = transfer.keys or []
             ahead = internals.prefix_of(pages, extra_info, transfer)
             source = transfer.indices_from_pool and str(transfer.indices_from_pool)
-            return PoolJob(str(transfer.name), pages, transfer.host_indices, ahead, source)
+            name, indices = str(transfer.name), transfer.host_indices
+            needs_all = internals.wanted(transfer).policy == hits.ALL_PAGES
+            return PoolJob(name, pages, indices, ahead, source, needs_all)
 
         failed = [[False] * len(t.keys or ()) for t in transfers]
         done = self._quietly(what, lambda: act(list(map(job, transfers))), failed)
@@ -396,7 +402,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         wanted: list[tuple[KeyedPool, list[bytes]]] = []
         targets: list[Any] = []
         kept = []
-        for pool, (_, pages, indices, ahead, _) in zip(pools, jobs, strict=True):
+        for pool, (_, pages, indices, ahead, *_) in zip(pools, jobs, strict=True):
             places, keep = pool.pages.targets(indices, len(pages)) if pool else ([], ())
             wanted += [(pool, keys_of(pool.span(pages, ahead)))] if pool else ()
             targets += places
@@ -460,7 +466,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         checks: list[FiniteAt] = []
         for pool, job in zip(pools, jobs, strict=True):
             if pool:
-                self._saved_pools.add(job.name)
+                self._saved_pools[job.name] = job.needs_all
                 spans.append(pool.span(job.pages, job.ahead))
                 values += pool.pages.values(job.indices, len(job.pages))
                 checks.append(partial(finite_in_pools, view.pools, job))
@@ -469,12 +475,29 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             for page in (*span.ahead[-1:], *span.pages[-1:]):
                 self._locator.offers.withdraw(page)
         with self._counters.writing() as count:
-            stored = self._put_missing(spans, values, checks)
+            stored, wrote = self._put_missing(spans, values, checks)
             results = self._by_page(pools, jobs, stored)
             count(sum(map(sum, results)), sum(map(size_of, values)))
         for span in placed:
             self._locator.offers.add(span.ahead, span.pages, partial(self._spans_to_offer, view))
+        to_touch = partial(self._prompts_to_touch, view)
+        for span in spans:
+            if span.is_anchored:
+                self._locator.touches.add(span.ahead, span.pages, to_touch, wrote=wrote)
         return results
+
+    def _prompts_to_touch(self, view: PoolView, pages: Sequence[str], start: int) -> Prompts:
+        """Leaves out the windows and states before ``start``, which belong to earlier requests."""
+        prompts = []
+        for name, pool in view.pools.items():
+            if (needs_all := self._saved_pools.get(name)) is None:
+                continue
+            first = 0 if needs_all else start
+            span = pool.span(pages[first:], pages[:first])._replace(has_gaps=not needs_all)
+            own, by_host = start - first, self._by_host()
+            keys = self._locator.keys_to_touch(span, own) if by_host else span.hashed_keys()
+            prompts.append(self._locator.spans_to_touch(span, keys, own))
+        return prompts
 
     def _spans_to_offer(self, view: PoolView, pages: Sequence[str]) -> list[PromptSpan]:
         spans: list[PromptSpan] = []
@@ -485,8 +508,9 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
 
     def _put_missing(
         self, spans: Sequence[PageSpan], values: Sequence[Any], checks: Sequence[FiniteAt]
-    ) -> list[bool]:
-        """Stores the values that are missing. Returns False for those that have failed.
+    ) -> tuple[list[bool], bool]:
+        """Stores the values that are missing. Returns False for those that have failed, and whether
+        any was missing.
 
         Only missing pages are checked, since SGLang offers the stored ones again and again.
         """
@@ -505,7 +529,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             keys += some
             wanted += [not is_there and at < end for at, is_there in enumerate(there)]
         stored = iter(self._put(list(compress(keys, wanted)), list(compress(values, wanted))))
-        return [next(stored) if is_wanted else DECLINED for is_wanted in wanted]
+        return [next(stored) if is_wanted else DECLINED for is_wanted in wanted], any(wanted)
 
     def _finite_pages(self, there: Sequence[bool], check: FiniteAt) -> int:
         """Returns how many pages come before the first missing one that is not finite."""
@@ -580,7 +604,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         if not state.saves:
             return DECLINED
         values, check = list(map(as_buffer, tensors)), partial(pools[KV].check.of_copies, tensors)
-        return all(self._put_missing([pools[KV].span(pages, None)], values, [check]))
+        return all(self._put_missing([pools[KV].span(pages, None)], values, [check])[0])
 
     # -- looking, ending
 

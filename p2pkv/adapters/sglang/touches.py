@@ -1,0 +1,89 @@
+"""Touches the prompts that a rank has saved, so that each ages as one and leaves from its end.
+
+A prompt is touched when no batch has continued it for a moment, as ``offers`` explains. A slow
+prefill makes many such pauses. So the prompt is touched again only when it has grown by a share of
+its length, or when a new request continues it. Until then its last pages outlive the others.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from p2pkv.adapters.placement.touches import Toucher
+from p2pkv.adapters.sglang.offers import PAGES_MAX, QUIET_S
+from p2pkv.operations.touches import Prompts
+
+GROWTH = 1.25
+"""A prompt is touched again at this many times its length. All touches of a request together then
+name at most five times its pages."""
+
+PromptsOf = Callable[[Sequence[str], int], Prompts]
+"""Gives what is to be touched of a sequence, of which the request has written from a page on."""
+
+
+@dataclass
+class _Prompt:
+    start: int
+    """The first batch that has written anything begins at this page."""
+    touched: int = 0
+    """The prompt had so many pages at its last touch."""
+    pages: list[str] | None = None
+    """The prompt's pages are kept only while a touch is planned."""
+    due: float = 0.0
+
+
+class RankTouches:
+    """Any thread may use it."""
+
+    def __init__(self, toucher: Toucher) -> None:
+        self._toucher = toucher
+        self._lock = threading.Lock()
+        self._prompts: OrderedDict[str, _Prompt] = OrderedDict()
+        """The prompts that were saved lately, by their last pages."""
+
+    def note_returned(self, page: str) -> None:
+        """Notes that a new request has the same start as an earlier one, up to this page."""
+        with self._lock:
+            if (prompt := self._prompts.get(page)) and prompt.pages is None:
+                del self._prompts[page]
+
+    def add(
+        self, ahead: Sequence[str], pages: Sequence[str], prompts_of: PromptsOf, *, wrote: bool
+    ) -> None:
+        """Plans the touch of a prompt whose last ``pages`` have just been saved.
+
+        A batch that has written nothing begins no prompt, since SGLang saves a popular prefix again
+        with nearly every request.
+        """
+        if not pages:
+            return
+        last, length = pages[-1], len(ahead) + len(pages)
+        with self._lock:
+            earlier = self._prompts.pop(ahead[-1], None) if ahead else None
+            # The batch of another pool may have ended in the same page.
+            prompt = earlier or self._prompts.get(last) or (_Prompt(len(ahead)) if wrote else None)
+            if prompt is None:
+                return
+            self._prompts[last] = prompt
+            if len(self._prompts) > PAGES_MAX:
+                self._prompts.popitem(last=False)
+            if length < GROWTH * prompt.touched:
+                return
+            if prompt.pages is None:
+                prompt.pages = list(ahead)
+            prompt.pages[len(ahead) :] = pages
+            due = prompt.due = time.monotonic() + QUIET_S
+        self._toucher.submit(partial(self._describe, prompt, due, prompts_of))
+
+    def _describe(self, prompt: _Prompt, due: float, prompts_of: PromptsOf) -> Prompts:
+        time.sleep(max(0.0, due - time.monotonic()))
+        with self._lock:
+            if prompt.due != due or (pages := prompt.pages) is None:
+                return []
+            prompt.pages, prompt.touched = None, len(pages)
+        return prompts_of(pages, prompt.start)
