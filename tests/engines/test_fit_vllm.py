@@ -3,6 +3,7 @@
 The worker never runs the model, so neither a GPU nor a build for CPUs is needed.
 """
 
+import itertools
 import threading
 from unittest import mock
 
@@ -165,6 +166,30 @@ def test_a_step_walks_through_few_requests_of_the_tiers_queue_and_all_of_them_hi
     right = [(engine.ask(prompt(seed)).tokens[:1], WHOLE) for seed in seeds]
     assert engine.do(vllm_forks.clear_own_caches)
     assert engine.do(queued) == (right, WHOLE // BLOCK + 2 * (len(seeds) - 1))
+
+
+def test_a_prompt_that_the_tier_stores_in_many_jobs_leaves_from_its_end(old, etcd):
+    long = prompt(tokens=14 * BLOCK + 1)
+
+    def run(llm):
+        generate(llm, [long], 1)
+        vllm_forks.end_saves(llm)
+        assert adapter_of(llm)._cache.offer_pool.idle(FOREVER_S)
+
+    with (
+        Cluster(1, etcd=etcd, memory_limit_bytes=4 << 20) as small,
+        start(old, tier(small), max_num_batched_tokens=2 * BLOCK, max_num_seqs=2) as engine,
+        small.client(timeout=60.0) as kv,
+    ):
+        engine.do(run)
+        assert len(stored(small)) == 14
+        for number in itertools.count():
+            kv.put(f"other{number}", bytes(8 << 10))
+            if (left := len(list(kv.scan_keys("kv:")))) <= 10:
+                break
+        kv.delete_range("other")
+        assert left
+        assert engine.ask(long).cached == left * BLOCK
 
 
 def adapter_of(llm):

@@ -34,6 +34,7 @@ from p2pkv.adapters.vllm.patches import Call, PatchableCore
 from p2pkv.adapters.vllm.tally import TIER_COUNTS
 from p2pkv.adapters.vllm.tier.requests import TierRequest
 from p2pkv.adapters.vllm.tier.tiering import Tiering
+from p2pkv.adapters.vllm.tier.touches import TierTouches
 from p2pkv.errors import P2PKVError
 
 log = logs.logger(LOG)
@@ -107,6 +108,8 @@ class P2PKVTier(SecondaryTierManager):
         memory = self._primary_kv_view
         keys, dtype = BlockKeys(made, 0, 1), self._core and _format_of_rows(self._core)
         self._tiering = Tiering(self._cache, memory, keys, chosen.ttl_s, dtype)
+        # Of several groups some are windows or states, whose earlier chunks no request needs again.
+        self._touches = TierTouches(self._cache, touches_own=len(self._groups) == 1)
         self._loads: dict[int, dict[bytes, bytes]] = {}
         """By load, vLLM's keys of its chunks by their names."""
 
@@ -132,14 +135,20 @@ class P2PKVTier(SecondaryTierManager):
     def on_request_finished(self, req_context: Any) -> None:
         self._retention.finished(req_context.req_id, lambda: self._keys_to_retain(req_context))
         self._tiering.lookups.finished(req_context.req_id)
-        if self._requests.pop(req_context.req_id, None) and self._identity is not None:
+        if req_context.req_id in self._requests and self._identity is not None:
+            self._touches.finished(req_context.req_id, self._tiering.keys, self._chain(req_context))
+            del self._requests[req_context.req_id]
             self._identity.names.finished(req_context.req_id)
 
     def _keys_to_retain(self, req_context: Any) -> list[bytes]:
+        self._update(req_context.req_id)
+        return self._tiering.keys_of(self._chain(req_context))
+
+    def _chain(self, req_context: Any) -> list[bytes]:
+        """Returns the names of a request's chunks from its start on."""
         name, position = req_context.req_id, req_context.get_offload_key_position
-        self._update(name)
-        chunks = self._requests[name].chunks(self._groups)
-        return self._keys([chunk for chunk in chunks if position(chunk) is not None], name)
+        chunks = [c for c in self._requests[name].chunks(self._groups) if position(c) is not None]
+        return list(filter(None, self._names(chunks, name, saving=False)))
 
     def _keys(self, chunks: list[bytes], request_id: str) -> list[bytes]:
         return self._tiering.keys_of(filter(None, self._names(chunks, request_id, saving=False)))
@@ -187,6 +196,7 @@ class P2PKVTier(SecondaryTierManager):
         self._update(job_metadata.req_context.req_id)
         names = self._names(list(job_metadata.keys), job_metadata.req_context.req_id, saving=True)
         rows = _rows(names, job_metadata)
+        self._note_job(job_metadata, rows)
         self._tiering.store(job_metadata.job_id, list(rows), list(rows.values()))
 
     def submit_load(self, job_metadata: Any) -> None:
@@ -199,11 +209,17 @@ class P2PKVTier(SecondaryTierManager):
         self._loads[job_metadata.job_id] = {
             n or key: key for n, key in zip(names, keys, strict=True)
         }
+        self._note_job(job_metadata, rows)
         self._tiering.load(job_metadata.job_id, list(rows), list(rows.values()))
+
+    def _note_job(self, job: Any, chunks: Iterable[bytes]) -> None:
+        if job.req_context.req_id in self._requests:  # The order of other chunks is unknown.
+            self._touches.job_began(job.job_id, job.req_context.req_id, chunks)
 
     def get_finished_jobs(self) -> Iterable[JobResult]:
         results = []
         for ended in self._tiering.take_ended():
+            self._touches.job_ended(ended.job)
             whole, good = ended.whole, None
             if (keys := self._loads.pop(ended.job, None)) is not None:
                 self._tiering.lookups.missed(keys.keys() - ended.good)

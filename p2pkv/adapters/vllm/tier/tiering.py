@@ -68,6 +68,10 @@ class Tiering:
         self._keys = keys
         self.lookups = TierLookups(self._cache, self.keys_of)
 
+    @property
+    def keys(self) -> BlockKeys:
+        return self._keys
+
     def keys_of(self, chunks: Iterable[bytes]) -> list[bytes]:
         """Returns each chunk's key. Each is a run of its own, since its neighbours are unknown."""
         keys: list[bytes] = []

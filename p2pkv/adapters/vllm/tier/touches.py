@@ -1,0 +1,66 @@
+"""Touches a request's chunks once it has ended, so that they age as one and leave from its end."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.keys import HASHED, BlockKeys
+from p2pkv.adapters.placement.touches import Toucher, spans_of
+from p2pkv.operations.touches import Prompts
+from p2pkv.protocol.wire import Touching, TouchSpan
+
+
+@dataclass
+class _Request:
+    moved: set[bytes] = field(default_factory=set)
+    """The request has loaded or stored these chunks."""
+    jobs: int = 0
+    """So many of its jobs are running."""
+    chain: tuple[BlockKeys, Sequence[bytes]] | None = None
+    """The keys and all chunks of the request, once it has ended."""
+
+
+class TierTouches:
+    """Only vLLM's scheduler calls it, and no call waits.
+
+    With ``touches_own``, the chunks that the engine had itself are touched too. That is done only
+    on this host, so that the nodes of a system prompt do not hear of every request.
+    """
+
+    def __init__(self, cache: Cache, *, touches_own: bool) -> None:
+        self._cache, self._touches_own = cache, touches_own
+        self._toucher = Toucher(cache)
+        self._requests: dict[str, _Request] = {}
+        self._jobs: dict[int, _Request] = {}
+
+    def job_began(self, job: int, request_id: str, chunks: Iterable[bytes]) -> None:
+        request = self._jobs[job] = self._requests.setdefault(request_id, _Request())
+        request.moved.update(chunks)
+        request.jobs += 1
+
+    def job_ended(self, job: int) -> None:
+        if request := self._jobs.pop(job, None):
+            request.jobs -= 1
+            self._touch_if_done(request)
+
+    def finished(self, request_id: str, keys: BlockKeys, chunks: Sequence[bytes]) -> None:
+        """Takes all chunks of a request from its start on. Its stores may still be running."""
+        request = self._requests.pop(request_id, None) or _Request()
+        request.chain = keys, chunks
+        self._touch_if_done(request)
+
+    def _touch_if_done(self, request: _Request) -> None:
+        if request.chain and not request.jobs:
+            self._toucher.submit(partial(self._describe, *request.chain, request.moved))
+
+    def _describe(self, keys: BlockKeys, chunks: Sequence[bytes], moved: set[bytes]) -> Prompts:
+        own = [chunk for chunk in chunks if chunk not in moved] if self._touches_own else []
+        are_local = self._cache.host.has([keys.of_group(chunk, [chunk])[0] for chunk in own])
+        wanted = moved.union(chunk for chunk, local in zip(own, are_local, strict=True) if local)
+        spans: list[TouchSpan] = []
+        for chunk in filter(wanted.__contains__, chunks):
+            spans += spans_of([keys], chunk, [chunk], HASHED, Touching.USED)
+        return [spans]
