@@ -23,7 +23,7 @@ from p2pkv.cli import app
 from p2pkv.errors import Miss, PermissionDenied, ProtocolError, TooLarge
 from p2pkv.monitoring.engines import TENANT_KEPT_MAX
 from p2pkv.operations.removals import RemovalCursor, key_hash
-from p2pkv.protocol.wire import Usage
+from p2pkv.protocol.wire import Touching, TouchSpan, Usage
 from p2pkv.tensors import cuda, gpu_arena, staging
 from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.waiting import wait_for
@@ -128,6 +128,7 @@ TESTED_BELOW = {
     "get_tensor",
     "batch_get_tensor",
     "offer_prompt",  # test_placement.py offers a tenant's prompts.
+    "touch_prompts",
     "removals",
     "stats",
     "report_usage",
@@ -180,6 +181,15 @@ def test_calls_reach_the_tenants_own_keys(cluster, admin, tenant, path, kind):
         assert kv.put("large", large)
         assert kv.get("large") == large
         assert admin.delete(prefix + b"large")
+
+
+def test_a_touch_finds_only_the_tenants_own_blocks(a, b):
+    a.put(b"{t}1", b"v")
+    b.put(b"{t}2", b"v")
+    spans = [
+        TouchSpan([prefix + b"{t}"], b"12", 1, Touching.USED) for prefix in (b"", b.tenant_prefix)
+    ]
+    assert list(a.touch_prompts([spans], 1, (), {}).found) == [1, 0, 0, 0]
 
 
 def test_memory_of_a_gpu_is_staged_or_copied_directly(cluster, admin):

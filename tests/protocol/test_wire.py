@@ -55,6 +55,8 @@ def strategy_of(kind: msgspec.inspect.Type) -> st.SearchStrategy[Any]:
             )
         case msgspec.inspect.BoolType():
             return st.booleans()
+        case msgspec.inspect.EnumType(cls=members):
+            return st.sampled_from(members)
         case msgspec.inspect.NoneType():
             return st.none()
         case msgspec.inspect.ListType(item_type=item, min_length=low, max_length=high):
@@ -100,6 +102,7 @@ def test_c_has_the_same_numbers() -> None:
     assert numbers_in_c("kind", "KIND_").items() <= Kind.__members__.items()
     assert numbers_in_c("status", "") == wire.Status.__members__
     assert numbers_in_c("sums", "SUMS_") == wire.Checksums.__members__
+    assert numbers_in_c("touching", "TOUCH_") == wire.Touching.__members__
     assert (lib.P2PKV_WIRE_VERSION, lib.P2PKV_CANCELS_MAX) == (VERSION, wire.CANCELS_MAX)
 
 
@@ -196,6 +199,7 @@ def test_a_head_over_its_limit_is_refused_by_its_size_alone() -> None:
         (Kind.SCAN, [[0], b"", bytes(1025), 1], "length <= 1024"),
         (Kind.SCAN, [[0], b"", b"", 0], ">= 1"),
         (Kind.PIN, [[b"k"], 0], ">= 1"),
+        (Kind.TOUCH, [[[[b"k"], b"1", 1, 9]], 1], "Invalid enum value 9"),
         (Kind.PAGE, [[], [], -1, 0], ">= 0"),
         (Kind.PAGE, [[], [], 0, 256], "<= 255"),
         (Kind.MATCHED, [-1, 0], ">= 0"),

@@ -181,13 +181,13 @@ def test_a_block_becomes_redundant_only_when_the_disk_has_it_and_is_not_saved_la
         assert node.store.stats().redundant_bytes == 0
         node.run()
         assert node.store.stats().redundant_bytes == node.store.stats().used_bytes
-        for number in range(4):
+        for number in range(5):
             node.save(b"other%d" % number, 64)
             node.run()
         assert not any(map(node.find, keys))
         assert touch(node, b"prompt", 8, wire.Touching.USED).found == b"\1" * 8
         node.run()
-        assert node.disk.metrics().written_blocks == 8 + 4 * 64
+        assert node.disk.metrics().written_blocks == 8 + 5 * 64
 
 
 def test_a_large_disk_or_one_that_is_behind_wants_no_redundant_blocks(spent):
