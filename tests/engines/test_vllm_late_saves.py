@@ -232,9 +232,12 @@ def test_a_prompt_that_others_need_is_whole_in_the_store_although_the_engine_had
     ):
         settle(engine, right)
         needed, redundant, *later = prompts_of(1)[:6]
-        for prompt in (needed, redundant, *later[:2]):
+        # The store evicts its older redundant blocks first, and then those of both prompts.
+        for prompt in (*prompts_of(2)[:8], needed, redundant, *later[:2]):
             engine.do(serve, [prompt])
+        before = stored_blocks(cluster)
         engine.do(serve_for_others, needed, retains)
+        assert len(stored_blocks(cluster) - before) == PROMPT_BLOCKS
         for prompt in (needed, *later[2:]):
             engine.do(serve, [prompt])
         found = [other.do(serve, [prompt]).answers[0].cached for prompt in (needed, redundant)]

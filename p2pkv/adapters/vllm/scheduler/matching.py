@@ -35,14 +35,13 @@ class Matcher:
         pace: Pace,
         *,
         writes: bool,
-        hands_over: bool,
         refused: Callable[[str, str], None],
     ) -> None:
         self.keys = keys
         self._lookups, self._loads, self._options = lookups, loads, options
         self._layers, self._block = keys.layers, keys.layers.block_tokens
         self._names, self._pace = names, pace
-        self._writes, self._hands_over, self._refused = writes, hands_over, refused
+        self._writes, self._refused = writes, refused
 
     def look_ahead(self, tracked: Tracked, now: int, own_tokens: int = 0) -> None:
         """Begins a lookup that nobody waits for, which marks blocks and brings them from disk."""
@@ -55,7 +54,7 @@ class Matcher:
         budget = self.budget_s(request, self._layers.blocks(max(0, usable - own_tokens)))
         promised = min(self._promised(request), usable // self._block)
         hinted_tokens = tracked.hinted_tokens if tracked.lookups.blocks is None else 0
-        # A consumer is promised the engine's own blocks too, so they are asked for.
+        # A consumer or a pin needs the engine's own blocks in the store too, so they are asked for.
         return Question(
             request.request_id,
             self._layers,
@@ -66,7 +65,7 @@ class Matcher:
             promised,
             own_tokens,
             hinted_tokens,
-            asks_all=self._hands_over,
+            asks_all=tracked.is_for_others,
         )
 
     def matched(self, tracked: Tracked, own: int, now: int, free_tokens: int) -> int | None:
@@ -74,7 +73,9 @@ class Matcher:
         request, blocks = tracked.request, self._layers.blocks
         chain = self._names.of(request)
         usable = self._usable(request, chain)
-        if not self._may_load(tracked) or own >= usable:
+        # Only a lookup shows which of the engine's own blocks must be saved again for others.
+        needs_answer = own < usable or (tracked.is_for_others and own > 0)
+        if not (self._may_load(tracked) and needs_answer):
             self.look_ahead(tracked, now, own)
             return 0
         if self._loads.should_wait(tracked, own, usable):

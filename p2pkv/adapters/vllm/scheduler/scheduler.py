@@ -143,7 +143,6 @@ class ConnectorScheduler:
             names,
             pace,
             writes=writes,
-            hands_over=hands_over,
             refused=refused,
         )
         self._waiting = WaitingRequests(lookups, self._matcher)
@@ -158,6 +157,7 @@ class ConnectorScheduler:
         tracked = self._tracked.get(request.request_id)
         if tracked is None:
             tracked = self._tracked[request.request_id] = Tracked(request)
+            tracked.is_for_others = self._hands_over
         return tracked
 
     def _allocated(self, name: str) -> Tracked | None:
@@ -234,7 +234,7 @@ class ConnectorScheduler:
         ``Tracked`` explains ``is_for_others``.
         """
         tracked, self._now = self._track(request), now
-        tracked.is_for_others = is_for_others or self._hands_over
+        tracked.is_for_others |= is_for_others
         tracked.proof = self._proofs.arrived(request)
         if fetches:
             named = hinted.named_hashes(request.block_hashes, fetches)

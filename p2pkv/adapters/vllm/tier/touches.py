@@ -37,24 +37,24 @@ class TierTouches:
         self._jobs: dict[int, _Request] = {}
 
     def job_began(self, job: int, request_id: str, chunks: Iterable[bytes]) -> None:
-        request = self._jobs[job] = self._requests.setdefault(request_id, _Request())
-        request.moved.update(chunks)
-        request.jobs += 1
+        record = self._jobs[job] = self._requests.setdefault(request_id, _Request())
+        record.moved.update(chunks)
+        record.jobs += 1
 
     def job_ended(self, job: int) -> None:
-        if request := self._jobs.pop(job, None):
-            request.jobs -= 1
-            self._touch_if_done(request)
+        if record := self._jobs.pop(job, None):
+            record.jobs -= 1
+            self._touch_if_done(record)
 
     def finished(self, request_id: str, keys: BlockKeys, chunks: Sequence[bytes]) -> None:
         """Takes all chunks of a request from its start on. Its stores may still be running."""
-        request = self._requests.pop(request_id, None) or _Request()
-        request.chain = keys, chunks
-        self._touch_if_done(request)
+        record = self._requests.pop(request_id, None) or _Request()
+        record.chain = keys, chunks
+        self._touch_if_done(record)
 
-    def _touch_if_done(self, request: _Request) -> None:
-        if request.chain and not request.jobs:
-            self._toucher.submit(partial(self._describe, *request.chain, request.moved))
+    def _touch_if_done(self, record: _Request) -> None:
+        if record.chain and not record.jobs:
+            self._toucher.submit(partial(self._describe, *record.chain, record.moved))
 
     def _describe(self, keys: BlockKeys, chunks: Sequence[bytes], moved: set[bytes]) -> Prompts:
         own = [chunk for chunk in chunks if chunk not in moved] if self._touches_own else []
