@@ -70,8 +70,10 @@ class BlockAgeing:
         self._new_in_a_row = 0
         self._stays = False
         """True if prompts come back, and to this engine."""
-        self._probation = 0.0
-        """After trouble, vLLM must allocate so many blocks before any is redundant again."""
+        self._probation = float(self._held_blocks.pool_size)
+        """vLLM must allocate so many blocks before any is redundant. A redundant block relies on
+        the engine until its whole cache has turned over. So an engine that is new, was reset or
+        was crowded must first have gone that far without any of these."""
         self._excess_drops = 0.0
         """So many more blocks than DROPS_MAX allows were lately evicted unsaved."""
         self._reserve = 0
@@ -97,7 +99,6 @@ class BlockAgeing:
         self._ended.clear()
         if self._late is not None:
             self._late.forget()
-            # An engine that is reset before its cache has filled would only lose redundant blocks.
             self._probation = self._held_blocks.pool_size
 
     def _note_trouble(self, late: LateSaves) -> None:
@@ -242,7 +243,9 @@ class BlockAgeing:
         dropped = late.note_reused(chain.from_iterable(each.blocks for each in transfers))
         self._dropped += dropped
         self._excess_drops = min(self._excess_drops + dropped, 2 * late.ahead)
-        if self._excess_drops > late.ahead or self._held_blocks.free < late.ahead:
+        if self._held_blocks.free < late.ahead:
+            self._probation = self._held_blocks.pool_size
+        elif self._excess_drops > late.ahead:
             self._note_trouble(late)
 
     def save_late(self, requests: Iterable[Tracked]) -> None:
