@@ -33,8 +33,8 @@ class Touches:
     ) -> None:
         self._store, self._sessions, self._limits = store, sessions, limits
         self._disk_bytes, self._copies = disk_bytes, copies
-        self._caches: dict[Session, int] = {}
-        """The size of each engine's own cache, for as long as its session lives."""
+        self._caches: dict[Session, tuple[int, int]] = {}
+        """Each session's engine and the size of its own cache. An engine has several sessions."""
 
     @property
     def handlers(self) -> Mapping[Kind, Handler]:
@@ -43,7 +43,8 @@ class Touches:
     def cache_bytes(self, slot: int | None = None) -> int:
         """Returns the size of the caches of this host's engines, or of those of one tenant."""
         self._caches = {s: n for s, n in self._caches.items() if self._sessions.get(s.id) is s}
-        return sum(n for s, n in self._caches.items() if slot in (None, _slot_of(s)))
+        by_engine = {(_slot_of(s), engine): n for s, (engine, n) in self._caches.items()}
+        return sum(n for (owner, _), n in by_engine.items() if slot in (None, owner))
 
     def _touch(self, session: Session, body: wire.Touch, frames: Frames, now: int) -> Response:
         """A touch changes no value, so the node answers it in any role, for its open buckets."""
@@ -51,7 +52,7 @@ class Touches:
         found = self._store.touch(body.spans, body.engine, now)
         if not body.cache_bytes:
             return Kind.TOUCHED, wire.Touched(found), ()
-        self._caches[session] = body.cache_bytes
+        self._caches[session] = body.engine, body.cache_bytes
         slot, tier = _slot_of(session), self._store.tier
         used, memory = self._store.memory_for(slot)
         size = max(memory, self._disk_bytes) / max(1, self._copies())

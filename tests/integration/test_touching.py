@@ -84,7 +84,10 @@ def test_memory_is_tight_when_it_is_full_and_under_three_times_the_caches_of_all
 
         assert verdict() == (True, False)
         with Cache(cluster.client(), PATIENT, owned=True) as other:
-            toucher_of(other, 2 * MIB).send([], 2)
+            second = toucher_of(other, 2 * MIB)
+            second.send([], 1)
+            assert metric(kv, "engine_cache_bytes") == 2 * MIB, "an engine has counted twice"
+            second.send([], 2)
             assert metric(kv, "engine_cache_bytes") == 4 * MIB
             assert verdict() == (False, False)
             for number in range(600):
