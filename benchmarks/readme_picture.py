@@ -1,6 +1,6 @@
-"""Draws the README's picture from the table "A busy engine" in results.md.
+"""Draws the README's picture from the tables of the busy engines in results.md.
 
-Run it without arguments whenever that table has changed.
+Run it without arguments whenever one of them has changed.
 """
 
 from __future__ import annotations
@@ -12,9 +12,10 @@ from typing import NamedTuple
 ROOT = Path(__file__).absolute().parent.parent
 RESULTS, PICTURE = ROOT / "benchmarks/results.md", ROOT / "docs/images/busy-engine.svg"
 LABELS = {
-    "the prefixes go to two engines by turns": "Two engines, round robin",
-    "two engines with sticky routing": "Two engines, sticky routing",
-    "25 prefixes of 8,000 tokens": "One engine",
+    "conversations of 1.7 times the caches": "Conversations, sticky routing",
+    "the prefixes go to two engines by turns": "Shared prefixes, round robin",
+    "two engines with sticky routing": "Shared prefixes, sticky routing",
+    "25 prefixes of 8,000 tokens": "Shared prefixes, one engine",
     "nothing to reuse, answers of 512 tokens": "One engine, nothing to reuse",
 }
 """The label of each workload that is drawn, by its name in the table."""
@@ -61,7 +62,7 @@ def draw(rows: list[Comparison]) -> str:
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}"',
         f'viewBox="0 0 {WIDTH} {height}" font-family="sans-serif">',
         f'<rect width="{WIDTH}" height="{height}" rx="8" fill="white"/>',
-        text(MARGIN, 31, "Relative throughput of vLLM with 200 requests at once", 17),
+        text(MARGIN, 31, "Relative throughput of a busy vLLM", 17),
         text(MARGIN, 52, "A sleep stands for the GPU. Bars are medians, and lines span all runs."),
     ]
     for number, row in enumerate(rows):

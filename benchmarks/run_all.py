@@ -26,6 +26,7 @@ TRACES = CONVERSATION, SYNTHETIC, AGENTIC = [
 STORES = "p2pkv-auto,p2pkv-tcp,redis,memcached-pylibmc,mooncake-shm,mooncake-tcp,memcpy,socket"
 RESTART = f"restart.py {CONVERSATION} --folder {{out}}"
 SECTIONS = {
+    "two_caches": [f"two_caches.py {trace} --json" for trace in TRACES],
     "busy": ["engines.py --json --rounds busy --pairs 3"],
     "large_hit": [
         "engines.py --quick --json --rounds large_hit --requests 40 "
@@ -81,7 +82,7 @@ SECTIONS = {
 def command_of(line: str, places: dict[str, Path]) -> list[str]:
     script, *words = (word.format_map(places) for word in line.split())
     # The round "busy" finds its own vLLM.
-    needs_vllm = script in ("engines.py", "fleet_soak.py") and "busy" not in words
+    needs_vllm = script in ("engines.py", "fleet_soak.py", "two_caches.py") and "busy" not in words
     python = str(places["contest"]) if needs_vllm else sys.executable
     return [python, str(HERE / script), *words]
 
