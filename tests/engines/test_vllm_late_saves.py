@@ -306,6 +306,21 @@ def redundant_evictions(cluster):
         return sum(node.figures["redundant_evicted_bytes_total"] for node in kv.stats().values())
 
 
+def test_no_block_is_redundant_before_the_engines_cache_has_turned_over(etcd, old):
+    with tight_store(etcd) as cluster, Engine(old, connector(cluster), **ENGINE) as engine:
+        with cluster.client() as kv:
+            for number in range(2 * BLOCKS):
+                kv.put(f"other{number}", bytes(BLOCK_BYTES))
+            redundant = []
+            for prompt in prompts_of(0):
+                for _ in range(2):
+                    engine.do(serve, [prompt])
+                (node,) = kv.stats().values()
+                redundant.append(node.figures["memory_redundant_bytes"])
+        assert not any(redundant[: PROMPTS // 2])
+        assert redundant[-1]
+
+
 def test_a_large_store_takes_each_block_once(etcd, old, right):
     with tight_store(etcd, times=4) as cluster, Engine(old, connector(cluster), **ENGINE) as engine:
         with cluster.client() as kv:
