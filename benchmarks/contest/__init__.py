@@ -5,5 +5,6 @@
 turns, and ``report`` makes rows of the answers. ``first_token`` has the statistics of its round.
 
 The round ``tight_memory`` has a driver of its own. ``workloads`` writes its conversations, and
-``forked`` is its engine. The round ``busy`` has a package of its own.
+``forked`` is its engine. The rounds ``busy`` and ``sglang`` have the packages ``busy`` and
+``busy_sglang``.
 """

@@ -1,7 +1,6 @@
-"""A process that imports vLLM once, and forks for each engine and each load generator.
+"""Imports vLLM once, and forks for each engine and each load generator (see ``forking``).
 
-Each line of its input names a function of this module, a log and the function's arguments, as JSON.
-It answers with the id of the new process. Its own argument is a folder, where it writes the model.
+Its argument is a folder, where it writes the model.
 """
 
 from __future__ import annotations
@@ -13,15 +12,14 @@ import json
 import mmap
 import multiprocessing
 import os
-import signal
 import sys
 import time
-import traceback
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 from ..load_generator import bench_serve
 from . import steps, workloads
+from .forking import fork_on_request
 from .hosts import Host
 
 PRELOADED = (
@@ -37,20 +35,20 @@ PRELOADED = (
 RESULT_FIELDS = ("output_lens", "start_times", "latencies", "ttfts", "itls", "errors")
 
 
-def write_model(folder: str) -> None:
+def write_model(folder: str, vocabulary: int, tokens_max: int) -> None:
     import torch
     from transformers import LlamaConfig, LlamaForCausalLM
 
     torch.manual_seed(0)
     config = LlamaConfig(
-        vocab_size=workloads.VOCABULARY,
+        vocab_size=vocabulary,
         hidden_size=32,
         intermediate_size=32,
         num_hidden_layers=workloads.LAYERS,
         num_attention_heads=workloads.KV_HEADS,
         num_key_value_heads=workloads.KV_HEADS,
         head_dim=workloads.HEAD_SIZE,
-        max_position_embeddings=workloads.MODEL_TOKENS_MAX,
+        max_position_embeddings=tokens_max,
     )
     LlamaForCausalLM(config).to(torch.bfloat16).save_pretrained(folder)
 
@@ -121,36 +119,11 @@ def bench(result_file: str, urls: list[str], setup: list[Any], seed: int) -> Non
     Path(result_file).write_text(json.dumps(results))
 
 
-def _run_forked(function: str, log: str, *arguments: Any) -> NoReturn:
-    try:
-        os.setsid()
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        with open(log, "a") as out:
-            os.dup2(out.fileno(), 1)
-            os.dup2(out.fileno(), 2)
-        {"serve": serve, "bench": bench}[function](*arguments)
-    except Exception:
-        traceback.print_exc()
-    finally:
-        sys.stdout.flush()
-        os._exit(0)
-
-
-def main(model_folder: str) -> None:
-    answers = os.dup(1)
-    os.dup2(2, 1)  # vLLM logs to the standard output.
+def prepare() -> None:
     for name in PRELOADED:
         importlib.import_module(name)
-    write_model(model_folder)
-    gc.freeze()  # vLLM collects garbage several times while it starts.
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # The kernel then reaps the forks.
-    for line in sys.stdin:
-        sys.stdout.flush()
-        if not (pid := os.fork()):
-            os.close(answers)
-            _run_forked(*json.loads(line))
-        os.write(answers, b"%d\n" % pid)
+    write_model(sys.argv[1], workloads.VOCABULARY, workloads.MODEL_TOKENS_MAX)
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    fork_on_request(prepare, [serve, bench])

@@ -74,21 +74,26 @@ class Nodes:
             stack.callback(_end, process, logs / f"node-{process.name}.log")
         cluster.wait_settled()
 
-    def connection(self, **options: Any) -> Connection:
+    @property
+    def address(self) -> dict[str, str]:
+        """Returns the options by which an adapter finds the cluster."""
         endpoints = ",".join(self._cluster.etcd.endpoints)
-        options |= {"etcd_endpoints": endpoints, "cluster": self._cluster.name}
-        return Connection("P2PKVConnector", self._options | options)
+        return {"etcd_endpoints": endpoints, "cluster": self._cluster.name}
 
-    def fill(self) -> None:
-        """Puts values of the connector's size until each node evicts.
+    def connection(self, **options: Any) -> Connection:
+        return Connection("P2PKVConnector", self._options | options | self.address)
+
+    def fill(self, value_bytes: int = VALUE_BYTES) -> None:
+        """Puts values of the adapter's size until each node evicts.
 
         An engine without its sleep would be as quick, but its connector would learn that
         computing costs nothing.
         """
-        value, memory_bytes = bytes(VALUE_BYTES), self._node_bytes * len(self.processes)
+        value, memory_bytes = bytes(value_bytes), self._node_bytes * len(self.processes)
+        values = range(BATCH_VALUES * VALUE_BYTES // value_bytes)
         with self._cluster.client(path=self._path, timeout=60.0) as kv:
             for batch in range(memory_bytes // (BATCH_VALUES * VALUE_BYTES) + len(self.processes)):
-                kv.batch_put({f"filler-{batch}-{n}": value for n in range(BATCH_VALUES)})
+                kv.batch_put({f"filler-{batch}-{n}": value for n in values})
             held_bytes = min(stats.figures["value_bytes"] for stats in kv.stats().values())
         if held_bytes < 0.9 * self._node_bytes:
             raise StoreFailed(f"a node holds only {held_bytes} bytes; see /dev/shm")

@@ -42,12 +42,16 @@ FIELDS = (
     "reason",
 )
 """Every row has these fields, which are None where there is nothing to tell."""
-RELATIONS = {"over": lambda ours, theirs: ours / (theirs or math.nan), "less": operator.sub}
+RELATIONS = {
+    "over": lambda ours, theirs: ours / (theirs or math.nan),
+    "less": operator.sub,
+    "itself": lambda ours, theirs: ours,
+}
 BOUNDS = {"at least": operator.ge, "at most": operator.le, "above": operator.gt}
 
 
 class Comparison(NamedTuple):
-    """A figure of p2pkv over that of its rival, or less it, and the bound that it should keep."""
+    """A figure of p2pkv itself, over that of its rival or less it, and the bound for that."""
 
     figure: str
     relation: str
@@ -59,6 +63,17 @@ class Comparison(NamedTuple):
     """Otherwise the bound is for the median."""
     other_arm: str = ""
     """If this is given, that arm takes the rival's place."""
+
+
+class Layout(NamedTuple):
+    """What the report of a round shows."""
+
+    round: str
+    rivals: Mapping[str, str]
+    """The arm that p2pkv is compared with, for each workload in the order of the tables."""
+    comparisons: Mapping[str, Sequence[Comparison]]
+    shown: Mapping[str, str]
+    formula: str
 
 
 STALL = Comparison("stall_s", "less", "at most", 0.1, in_every_pair=True)
@@ -91,6 +106,13 @@ COMPARISONS = {
         for name in TURNS_VARIANTS
     },
 }
+BUSY = Layout(
+    NAME,
+    {name: workload.rival for name, workload in WORKLOADS.items()},
+    {name: [*own, STALL] for name, own in COMPARISONS.items()},
+    SHOWN,
+    FORMULA,
+)
 
 
 def counters_in(exposition: str) -> Counter[str]:
@@ -148,46 +170,50 @@ def figures_of(
     }
 
 
-def rows_of(run: Run, figures: Row) -> list[Row]:
+def rows_of(run: Run, figures: Row, layout: Layout = BUSY) -> list[Row]:
     memory_bytes = 0 if run.arm == BASELINE else run.setup.memory_bytes
-    rest = {"pair": run.pair, "memory_bytes": memory_bytes} | dict.fromkeys(FIELDS) | figures
-    return [{"arm": run.arm, "round": NAME, "workload": name} | rest for name in run.workloads]
+    first = {"arm": run.arm, "round": layout.round}
+    rest = {"pair": run.pair, "memory_bytes": memory_bytes}
+    rest |= dict.fromkeys([*FIELDS, *layout.shown]) | figures
+    return [first | {"workload": name} | rest for name in run.workloads]
 
 
-def line(row: Row) -> str:
+def line(row: Row, layout: Layout) -> str:
     title = f"{row['workload']}, {row['arm']}, pair {row['pair']}"
     if row["reason"]:
         return f"{title} could not run: {row['reason']}"
-    return f"{title}: " + ", ".join(f"{n} {form.format(row[n])}" for n, form in SHOWN.items())
+    figures = (f"{name} {form.format(row[name])}" for name, form in layout.shown.items())
+    return f"{title}: {', '.join(figures)}"
 
 
-def _grouped(rows: Iterable[Row]) -> dict[tuple[str, str], dict[int, Row]]:
+def _grouped(rows: Iterable[Row], layout: Layout) -> dict[tuple[str, str], dict[int, Row]]:
     """Returns the rows that have figures, by workload and arm, and then by pair."""
     groups: dict[tuple[str, str], dict[int, Row]] = {}
-    for row in sorted(rows, key=lambda row: list(WORKLOADS).index(row["workload"])):
+    for row in sorted(rows, key=lambda row: list(layout.rivals).index(row["workload"])):
         if not row["reason"]:
             groups.setdefault((row["workload"], row["arm"]), {})[row["pair"]] = row
     return groups
 
 
-def comparisons(rows: Sequence[Row]) -> Iterator[Row]:
+def comparisons(rows: Sequence[Row], layout: Layout = BUSY) -> Iterator[Row]:
     """Yields each comparison for which both sides have run, with a value for each pair."""
-    groups = _grouped(rows)
+    groups = _grouped(rows, layout)
     for (workload, arm), ours in groups.items():
         if arm not in OUR_ARMS:
             continue
-        for wanted in [*COMPARISONS[workload], STALL]:
+        for wanted in layout.comparisons[workload]:
             figure, relation, bound, limit, own_workload, in_every_pair, other_arm = wanted
-            rival = other_arm or WORKLOADS[workload].rival
+            rival = other_arm or layout.rivals[workload]
             theirs = groups.get((own_workload, arm) if own_workload else (workload, rival), {})
             pairs = [(ours[pair][figure], theirs[pair][figure]) for pair in ours if pair in theirs]
             if not (values := [RELATIONS[relation](*pair) for pair in pairs]):
                 continue
             judged = values if in_every_pair else [statistics.median(values)]
+            related = "" if relation == "itself" else f" {relation} that of {own_workload or rival}"
             yield {
                 "workload": workload,
                 "arm": arm,
-                "what": f"{figure} {relation} that of {own_workload or rival}",
+                "what": figure + related,
                 "values": values,
                 "wanted": f"{bound} {limit:g}" if bound else "",
                 "met": all(BOUNDS[bound](value, limit) for value in judged) if bound else None,
@@ -203,11 +229,12 @@ def _markdown(head: Sequence[str], body: Iterable[Sequence[str]]) -> str:
     return "\n".join(f"| {' | '.join(cells)} |" for cells in [head, ["---"] * len(head), *body])
 
 
-def tables(rows: Sequence[Row]) -> str:
+def tables(rows: Sequence[Row], layout: Layout = BUSY) -> str:
     """Returns the figures and the comparisons as Markdown, and names the runs that went wrong."""
+    shown = layout.shown
     figures = [
-        [*names, *(_spread([row[n] for row in own.values()], form) for n, form in SHOWN.items())]
-        for names, own in _grouped(rows).items()
+        [*names, *(_spread([row[n] for row in own.values()], form) for n, form in shown.items())]
+        for names, own in _grouped(rows, layout).items()
     ]
     verdicts = {True: "yes", False: "NO", None: ""}
     compared = [
@@ -217,12 +244,12 @@ def tables(rows: Sequence[Row]) -> str:
             each["wanted"],
             verdicts[each["met"]],
         ]
-        for each in comparisons(rows)
+        for each in comparisons(rows, layout)
     ]
     parts = [
-        _markdown(["workload", "arm", *SHOWN], figures),
+        _markdown(["workload", "arm", *shown], figures),
         _markdown(["workload", "arm", "comparison", "value", "wanted", "met"], compared),
-        f"A figure is the median of the pairs, with their range. {FORMULA}",
+        f"A figure is the median of the pairs, with their range. {layout.formula}",
     ]
-    failures = [line(row) for row in rows if row["reason"] or row["failed"]]
+    failures = [line(row, layout) for row in rows if row["reason"] or row["failed"]]
     return "\n\n".join([*parts, *(failures or ["No request has failed."])])

@@ -11,10 +11,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from compare.processes import StoreFailed
-from earlier import package_of, variables_for
+from compare.processes import StoreFailed, cpu_seconds
+from earlier import package_of
 
 from p2pkv.errors import P2PKVError
 
@@ -25,7 +25,7 @@ from . import report, router, turns, workloads
 from .chat import Chat, result_of
 from .hosts import Host, new_host
 from .node import Nodes
-from .servers import Engine, ForkServer, cpu_s
+from .servers import Engine, ForkServer
 from .workloads import (
     LAZY_OFFLOAD,
     OFFLOADING,
@@ -47,24 +47,39 @@ Sent = tuple[list[list[Request]], list[dict[str, Any]]]
 """These are the requests of each load generator, and its result."""
 
 
+class Measure(NamedTuple):
+    """How a round with busy engines makes the figures of a run."""
+
+    layout: report.Layout
+    start_forks: Callable[[ExitStack, Path, Path | None], ForkServer]
+    figures_of: Callable[[Run, ForkServer, int, Path], Row]
+    """This takes the run's seed and the folder for its logs."""
+
+
 def rows_of(
     runs: Iterable[Run], against: str | None, seed: int, folder: Path, say: Say
 ) -> Iterator[Row]:
+    return measured(runs, Measure(report.BUSY, ForkServer, _figures_of), against, seed, folder, say)
+
+
+def measured(
+    runs: Iterable[Run], measure: Measure, against: str | None, seed: int, folder: Path, say: Say
+) -> Iterator[Row]:
     with ExitStack() as stack:
-        current = earlier = ForkServer(stack, folder / "vllm", {})
+        current = earlier = measure.start_forks(stack, folder / "forks", None)
         if against:
-            variables = variables_for(stack.enter_context(package_of(against)))
-            earlier = ForkServer(stack, folder / "vllm-before", variables)
+            package = stack.enter_context(package_of(against))
+            earlier = measure.start_forks(stack, folder / "forks-before", package)
         for run in runs:
             logs = folder / f"{run.workloads[0]}-{run.arm}-{run.pair}"
             logs.mkdir()
             forks = earlier if run.arm == EARLIER else current
             try:
-                figures = _figures_of(run, forks, seed + run.pair, logs)
+                figures = measure.figures_of(run, forks, seed + run.pair, logs)
             except (StoreFailed, P2PKVError, OSError) as e:
                 figures = {"reason": str(e)}
-            for row in report.rows_of(run, figures):
-                say(report.line(row))
+            for row in report.rows_of(run, figures, measure.layout):
+                say(report.line(row, measure.layout))
                 with (folder / "rows.jsonl").open("a") as file:
                     print(json.dumps(row), file=file)
                 yield row
@@ -186,9 +201,9 @@ def _begin_conversations(
 
 def _measure(engines: Sequence[Engine], nodes: Nodes | None, load: Callable[[], Sent]) -> Row:
     def totals() -> Counter[str]:
-        counts = Counter(node_cpu_s=sum(cpu_s(p.pid) for p in nodes.processes) if nodes else 0)
+        counts = Counter(node_cpu_s=cpu_seconds([p.pid for p in nodes.processes] if nodes else []))
         for engine in engines:
-            counts.update(engine.metrics(), engine_cpu_s=cpu_s(engine.counters.pid))
+            counts.update(engine.metrics(), engine_cpu_s=cpu_seconds([engine.counters.pid]))
         return counts
 
     def answered() -> list[int]:

@@ -15,7 +15,7 @@ import urllib.request
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from compare.processes import BENCHMARKS, StoreFailed, connects, free_port
 
@@ -31,11 +31,14 @@ from .workloads import BLOCK_TOKENS, MODEL, MODEL_TOKENS_MAX, TOKEN_BYTES
 ANSWER_TIMEOUT_S = 60.0
 POLL_S = 0.05
 
+C = TypeVar("C", bound=StepCounters)
 
-def cpu_s(pid: int) -> float:
-    """Returns the CPU time that all threads of a process have used."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+def mapped(kind: type[C], path: Path) -> C:
+    """Returns counters that lie in a new file, which an engine then maps too."""
+    with path.open("w+b") as file:
+        file.truncate(ctypes.sizeof(kind))
+        return kind.from_buffer(mmap.mmap(file.fileno(), 0))
 
 
 def _failure(what: str, log: Path) -> StoreFailed:
@@ -67,20 +70,27 @@ class Fork:
 
 
 class ForkServer:
-    """The process of ``forks``. ``variables`` may give it the p2pkv of another commit."""
+    """The process of a ``module`` like ``forks``. ``package`` may have the p2pkv of a commit."""
 
-    def __init__(self, stack: ExitStack, folder: Path, variables: Mapping[str, str]) -> None:
+    def __init__(
+        self,
+        stack: ExitStack,
+        folder: Path,
+        package: Path | None,
+        module: str = f"{__package__}.forks",
+        variables: Mapping[str, str] = {},
+    ) -> None:
         folder.mkdir(parents=True)
         self.model, self._log = str(folder / "model"), folder / "forks.log"
         variables = {**os.environ, **ENVIRONMENT, **variables}
         variables |= {"TORCH_COMPILE_DISABLE": "1", "no_proxy": "127.0.0.1"}
         for name in UNWANTED_VARIABLES:
             variables.pop(name, None)
-        path = [variables.get("PYTHONPATH", ""), str(BENCHMARKS)]
+        path = [str(package or ""), variables.get("PYTHONPATH", ""), str(BENCHMARKS)]
         variables["PYTHONPATH"] = os.pathsep.join(filter(None, path))
         with self._log.open("w") as log:
             self._process = subprocess.Popen(
-                [sys.executable, "-P", "-m", "contest.busy.forks", self.model],
+                [sys.executable, "-P", "-m", module, self.model],
                 env=variables,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
@@ -95,7 +105,7 @@ class ForkServer:
         with suppress(BrokenPipeError):
             self._process.stdin.write(json.dumps([function, str(log), *arguments]).encode() + b"\n")
         if not (answer := self._process.stdout.readline()):
-            raise _failure("vLLM could not be imported", self._log)
+            raise _failure("the engine could not be imported", self._log)
         fork = Fork(int(answer), log)
         stack.callback(fork.kill)
         return fork
@@ -118,9 +128,8 @@ class Engine:
         # An engine of the last run keeps its port until the kernel has freed its memory.
         wait_for(lambda: not connects(self._port), f"port {self._port} is free")
         self.url = f"http://127.0.0.1:{self._port}"
-        with log.with_suffix(".counters").open("w+b") as file:
-            file.truncate(ctypes.sizeof(StepCounters))
-            self.counters = StepCounters.from_buffer(mmap.mmap(file.fileno(), 0))
+        counters_file = log.with_suffix(".counters")
+        self.counters = mapped(StepCounters, counters_file)
         arguments = [
             forks.model,
             f"--served-model-name={MODEL}",
@@ -138,7 +147,7 @@ class Engine:
         ]
         if transfer := connection.transfer_config():
             arguments.append(f"--kv-transfer-config={json.dumps(transfer)}")
-        self._fork = forks.fork(stack, "serve", log, file.name, arguments, host)
+        self._fork = forks.fork(stack, "serve", log, str(counters_file), arguments, host)
 
     def wait_until_up(self) -> None:
         failure = "vllm serve did not start"

@@ -9,10 +9,13 @@ PYTHON_S = 0.005
 """Each step spends this much CPU time in Python, so that a store's threads compete with it."""
 STEP_S = 0.025
 PREFILL_TOKEN_S = 70e-6
-FORMULA = (
+SLEEP_FORMULA = (
     f"A sleep stands for the GPU in all arms: {STEP_S * 1e3:.0f} ms for each step, and "
-    f"{PREFILL_TOKEN_S * 1e6:.0f} µs for each prefill token. Each step also spends "
-    f"{PYTHON_S * 1e3:.0f} ms in Python, beyond vLLM's own work."
+    f"{PREFILL_TOKEN_S * 1e6:.0f} µs for each prefill token."
+)
+FORMULA = (
+    f"{SLEEP_FORMULA} Each step also spends {PYTHON_S * 1e3:.0f} ms in Python, beyond vLLM's own "
+    "work."
 )
 
 

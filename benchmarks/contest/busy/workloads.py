@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Collection, Iterator, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ..report import BASELINE, EARLIER
 from .steps import PREFILL_TOKEN_S
@@ -31,7 +31,7 @@ PAIRS = 5
 
 
 class Request(NamedTuple):
-    prompt: list[int]
+    prompt: Sequence[int]
     answer_tokens: int
 
 
@@ -94,7 +94,8 @@ QUICK_WORKLOADS = [name for name in WORKLOADS if name not in TURNS_VARIANTS]
 
 class Run(NamedTuple):
     arm: str
-    setup: Setup
+    setup: Any
+    """The ``Setup`` of its round."""
     pair: int
     workloads: list[str]
     """The run gives a row for each of these."""

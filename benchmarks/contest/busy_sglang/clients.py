@@ -1,0 +1,96 @@
+"""Sends the requests of a workload with SGLang's own client, to the engines by turns."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from sglang.benchmark import server_traffic
+from sglang.benchmark.traffic_requests import (
+    ASYNC_REQUEST_FUNCS,
+    RequestFuncInput,
+    async_request_sglang_generate,
+)
+
+from . import workloads
+from .workloads import Setup
+
+
+class Clients:
+    def __init__(self, urls: Sequence[str], model: str, setup: Setup, seed: int) -> None:
+        self._urls, self._model, self._setup, self._seed = urls, model, setup, seed
+        self._sent: list[tuple[int, Any, Any]] = []
+        """The engine, the request and its outcome."""
+
+    def run(self) -> dict[str, list[Any]]:
+        """Returns a list for each field that the report reads, with an item for each request."""
+        if self._setup.has_turns:
+            asyncio.run(self._talk_all())
+        else:
+            self._share_prefixes()
+        engines, requests, outcomes = zip(*self._sent, strict=True)
+        return {
+            "engines": list(engines),
+            "sizes": [(len(request.prompt), request.output_len) for request in requests],
+            "output_lens": [each.output_len * each.success for each in outcomes],
+            "start_times": [each.start_time for each in outcomes],
+            "latencies": [each.latency for each in outcomes],
+            "ttfts": [each.ttft for each in outcomes],
+            "itls": [each.itl for each in outcomes],
+            "errors": [each.error for each in outcomes],
+        }
+
+    async def _send(self, request: Any, turn: int) -> Any:
+        engine = turn % len(self._urls)
+        request = replace(request, api_url=f"{self._urls[engine]}/generate")
+        outcome = await async_request_sglang_generate(request)
+        self._sent.append((engine, request, outcome))
+        return outcome
+
+    def _arguments(self, *words: str) -> Any:
+        common = ["--backend=sglang", f"--base-url={self._urls[0]}", f"--model={self._model}"]
+        sys.argv = ["server_traffic", *common, *words]
+        return server_traffic.parse_cli_args()
+
+    def _share_prefixes(self) -> None:
+        turns = itertools.count()
+        ASYNC_REQUEST_FUNCS["sglang"] = lambda request_func_input, pbar: self._send(
+            request_func_input, next(turns)
+        )
+        arguments = self._arguments(
+            "--dataset-name=generated-shared-prefix",
+            "--tokenize-prompt",
+            f"--gsp-num-groups={workloads.PREFIXES_PER_ENGINE * len(self._urls)}",
+            f"--gsp-prompts-per-group={workloads.PROMPTS_PER_PREFIX}",
+            f"--gsp-system-prompt-len={workloads.PREFIX_TOKENS}",
+            f"--gsp-question-len={workloads.QUESTION_TOKENS}",
+            f"--gsp-output-len={workloads.PREFIX_ANSWER_TOKENS}",
+            f"--max-concurrency={self._setup.clients}",
+            f"--seed={self._seed}",
+            "--warmup-requests=0",
+            "--disable-tqdm",
+            "--output-file=/dev/null",
+        )
+        server_traffic.run_benchmark(arguments)
+
+    async def _talk_all(self) -> None:
+        arguments = self._arguments()
+        await asyncio.gather(*(self._talk(n, arguments) for n in range(self._setup.clients)))
+
+    async def _talk(self, client: int, arguments: Any) -> None:
+        """Asks again at once, with all that was said. Each turn goes to the next engine."""
+        chance, history = random.Random(f"{self._seed} {client}"), []
+        for turn in range(workloads.TURNS):
+            asked = workloads.QUESTION_TOKENS if turn else workloads.FIRST_TOKENS
+            history = history + chance.choices(range(3, workloads.VOCABULARY), k=asked)
+            answer = chance.choice(workloads.TURN_ANSWER_TOKENS)
+            request = RequestFuncInput(
+                history, "", len(history), answer, self._model, None, None, {}, args=arguments
+            )
+            outcome = await self._send(request, client + turn)
+            history = history + [int(word[1:]) for word in outcome.generated_text.split()]

@@ -1,0 +1,11 @@
+"""What an engine counts for the benchmark. Pure."""
+
+from __future__ import annotations
+
+import ctypes
+
+from ..busy.steps import StepCounters
+
+
+class Counters(StepCounters):
+    _fields_ = (("wrong_pages", ctypes.c_int64), ("preemptions", ctypes.c_int64))

@@ -1,0 +1,83 @@
+"""The model's sizes, the workloads, the order of the runs, and what p2pkv should reach. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from typing import NamedTuple
+
+from ..busy.report import SHOWN, Comparison, Layout
+from ..busy.steps import SLEEP_FORMULA
+from ..busy.workloads import TOKEN_BYTES, Run
+from ..report import EARLIER
+from . import NAME
+
+VOCABULARY = 200
+"""bfloat16 holds each of so many tokens exactly, as the marks of ``gpu`` need."""
+MODEL_TOKENS_MAX = 16_384
+GPU_TOKENS = 32_768
+GPU_BYTES = GPU_TOKENS * TOKEN_BYTES
+
+PREFIXES_PER_ENGINE, PREFIX_TOKENS, PROMPTS_PER_PREFIX, PREFIX_ANSWER_TOKENS = 25, 4000, 12, 8
+TURNS, FIRST_TOKENS, TURN_ANSWER_TOKENS = 5, 448, range(16, 49)
+QUESTION_TOKENS = 64
+
+HICACHE, MOONCAKE = "hicache", "mooncake"
+ARMS = (HICACHE, "p2pkv", MOONCAKE)
+QUICK_ARMS = (HICACHE, "p2pkv")
+PAIRS = 3
+
+
+class Setup(NamedTuple):
+    """All that a run depends on, apart from its arm and its seed."""
+
+    has_turns: bool
+    engines: int = 1
+    """Several engines get the requests by turns."""
+    clients: int = 128
+    """So many requests are under way at once."""
+    pools: float = 4
+    """Each engine brings host memory of so many times its GPU's pool."""
+
+    @property
+    def memory_bytes(self) -> int:
+        return round(self.engines * self.pools * GPU_BYTES)
+
+
+WORKLOADS = {
+    "prefixes": Setup(has_turns=False),
+    "turns": Setup(has_turns=True),
+    "two_engines": Setup(has_turns=False, engines=2, clients=200),
+    "two_engines_turns": Setup(has_turns=True, engines=2, clients=200),
+}
+QUICK_WORKLOADS = list(WORKLOADS)
+_FINDS_AS_MUCH = Comparison("found_share", "less", "at least", -0.03)
+COMPARISONS = {
+    "prefixes": [_FINDS_AS_MUCH, Comparison("tokens_per_s", "over", "at least", 0.95)],
+    "turns": [_FINDS_AS_MUCH, Comparison("tokens_per_s", "over", "at least", 0.9)],
+    "two_engines": [
+        Comparison("found_share", "itself", "at least", 0.85),
+        Comparison("tokens_per_s", "over", "at least", 1.5),
+    ],
+    "two_engines_turns": [
+        Comparison("found_share", "itself", "at least", 0.7),
+        Comparison("tokens_per_s", "over", "above", 1.0),
+    ],
+}
+_OVER_MOONCAKE = Comparison("tokens_per_s", "over", other_arm=MOONCAKE)
+LAYOUT = Layout(
+    NAME,
+    dict.fromkeys(WORKLOADS, HICACHE),
+    {name: [*own, _OVER_MOONCAKE] for name, own in COMPARISONS.items()},
+    {"requests_per_s": "{:.1f}", **SHOWN, "wrong_pages": "{:.0f}"},
+    SLEEP_FORMULA,
+)
+
+
+def runs(
+    workloads: Sequence[str], arms: Collection[str], pairs: int, has_earlier: bool = False
+) -> Iterator[Run]:
+    """Yields the runs, in the opposite order in every other pair."""
+    each = [(name, arm) for name in workloads for arm in [*arms, *[EARLIER] * has_earlier]]
+    for pair in range(pairs):
+        for name, arm in reversed(each) if pair % 2 else each:
+            yield Run(arm, WORKLOADS[name], pair, [name])
