@@ -66,6 +66,18 @@ void p2pkv_unmap(uintptr_t address, uint64_t bytes);
 uint32_t p2pkv_home_in(const char *stem, size_t length, uint32_t first, uint32_t stop,
                        const char *is_wanted, uint32_t buckets);
 
+/* The rows of a page that are searched, and the numbers that are searched for: those that have the
+ * pattern under the mask. */
+struct p2pkv_rows {
+    const uint64_t *offsets;
+    size_t count, row_bytes, number_bytes;
+    uint64_t mask, pattern;
+};
+
+/* Sets a byte of `found` for each of the pages at these addresses: whether it has such a number. */
+void p2pkv_find_pattern(const struct p2pkv_rows *rows, const uintptr_t *pages, size_t count,
+                        char *found);
+
 /* These two send or receive all of the pieces from byte `start` on. The socket may be blocking or
  * non-blocking. After a signal they return EINTR with their progress, so that the caller can run
  * its signal handlers and resume from there. */

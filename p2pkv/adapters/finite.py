@@ -11,11 +11,28 @@ import math
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
+from p2pkv._native.patterns import Bits
+
 NONFINITE_FROM = {"torch.float8_e4m3fn": 0x7F, "torch.float8_e5m2": 0x7C}
 """Without its sign, a byte of these formats is a NaN or an infinity from this value on."""
 WITH_ONE_NAN = ("torch.float8_e4m3fnuz", "torch.float8_e5m2fnuz")
 """AMD's formats have no infinity, and their NaN is the byte 0x80."""
 SIGN_BIT = 0x80
+EXPONENTS = {
+    "torch.bfloat16": 0x7F80,
+    "torch.float16": 0x7C00,
+    "torch.float32": 0x7F80 << 16,
+    "torch.float64": 0x7FF0 << 48,
+}
+"""A number of these formats is a NaN or an infinity if it has all these bits."""
+
+
+def nonfinite_bits(dtype: Any) -> Bits | None:
+    """Returns what tells the NaNs and infinities of a format, or None if it has none."""
+    if str(dtype) in WITH_ONE_NAN:
+        return Bits(1, 0xFF, SIGN_BIT)
+    ones = EXPONENTS.get(str(dtype)) or NONFINITE_FROM.get(str(dtype))
+    return Bits(dtype.itemsize, ones, ones) if ones else None
 
 
 def can_see(dtype: Any) -> bool:

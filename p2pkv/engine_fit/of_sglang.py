@@ -8,6 +8,7 @@ _SRT = "sglang.srt"
 _STORAGE = f"{_SRT}.mem_cache.hicache_storage"
 _POOLS = f"{_SRT}.mem_cache.pool_host"
 _BELIEFS = f"{_SRT}.mem_cache.buffer_mode.storage_existence_cache"
+_CONTROLLER = f"{_SRT}.mem_cache.hybrid_cache.hybrid_cache_controller:HybridCacheController"
 _SCHEDULER = f"{_SRT}.managers.scheduler"
 
 REQUESTS_THAT_WRITE = """UpdateWeightFromDiskReqInput UpdateWeightsFromDistributedReqInput
@@ -91,7 +92,9 @@ _INTERFACE: list[FitRule] = [
         f"{_STORAGE}:HiCacheStorage",
         by="p2pkv.adapters.sglang.storage:P2PKVStorage",
         own="figures why_miss close",
-        hooks_since={"consumes_kv_hints": (1, 0), "rank_keyed_mha_drafts": (1, 0)},
+        hooks_since=dict.fromkeys(
+            ("consumes_kv_hints", "rank_keyed_mha_drafts", "requires_rank_local_backup"), (1, 0)
+        ),
     ),
     Uses(
         f"{_STORAGE}:HiCacheStorageConfig",
@@ -120,8 +123,9 @@ _INTERFACE: list[FitRule] = [
     Uses(
         f"{_POOLS}.mla:MLATokenToKVPoolHost",
         """kv_buffer k_buffer v_buffer layer_num target_layer_num kv_lora_rank
-        dsa_kv_cache_store_fp8""",
+        dsa_kv_cache_store_fp8 _layer_shard_enabled""",
     ),
+    Uses(f"{_POOLS}.dsa:DSAIndexerPoolHost", "_layer_sharded", since=(1, 0)),
     Uses(f"{_POOLS}.mamba:MambaPoolHost", "temporal_buffer conv_buffer mtp_draft_buffer_infos"),
     Uses(
         f"{_POOLS}.base:HostKVCache",
@@ -166,8 +170,10 @@ _WRAPPED: list[FitRule] = [
         f"{_SRT}.mem_cache.unified_radix_cache:UnifiedRadixCache",
         """hicache_storage_pass_prefix_keys tree_core get_prefix_hash_values(node_id) enable_storage
         pp_size ongoing_write_through write_backup_storage(node_id) buffer_pipeline
-        storage_existence_cache request_buffer_backup(node_id)""",
+        storage_existence_cache request_buffer_backup(node_id) cache_controller
+        sliding_window_size""",
     ),
+    Uses(_CONTROLLER, "write_storage(extra_pools=, ...) mem_pool_host prefetch_capacity_limit"),
     Uses(f"{_BELIEFS}:StorageExistenceCache", "pool(name)"),
     Uses(f"{_BELIEFS}:PoolExistenceBeliefs", "invalidate_beyond(hashes, keep_pages)"),
     Uses(_STORAGE, "PoolName"),
@@ -175,10 +181,58 @@ _WRAPPED: list[FitRule] = [
         f"{_SRT}.mem_cache.unified_cache.unified_tree_core:UnifiedTreeCore",
         "get_hash_values(node_id) collect_path_info(end_node_ids)",
     ),
-    Uses(f"{_SRT}.mem_cache.unified_cache.unified_tree_core_interface:TreePathNodeInfo", "node_id"),
+    Uses(
+        f"{_SRT}.mem_cache.unified_cache.unified_tree_core_interface:TreePathNodeInfo",
+        "node_id path_end",
+    ),
     Contains(f"{_SCHEDULER}:Scheduler", ("tree_cache.get_prefix_hash_values(",)),
     Uses(f"{_SRT}.managers.io_struct", "PdRoleSwitchReqInput"),
     Contains(f"{_SRT}.constants:GPU_MEMORY_TYPE_WEIGHTS", ('"weights"',)),
+]
+
+# The adapter chooses when the requests of the scheduler's queue are looked up.
+_QUEUE: list[FitRule] = [
+    Uses(
+        f"{_SCHEDULER}:Scheduler",
+        """waiting_queue enable_priority_scheduling schedule_low_priority_values_first
+        max_total_num_tokens chunked_prefill_size model_config""",
+    ),
+    Uses(
+        f"{_SCHEDULER}:Req",
+        """rid priority output_ids prefix_len host_hit_length
+        init_next_round_input(tree_cache, cow_mamba=)""",
+    ),
+    Uses(
+        f"{_SRT}.mem_cache.unified_radix_cache:UnifiedRadixCache",
+        "check_hicache_events() check_prefetch_progress(request) prefetch_threshold",
+    ),
+    Uses(f"{_SRT}.mem_cache.base_prefix_cache:CacheRequestHandle", "rid"),
+    Contains(
+        f"{_SCHEDULER}:Scheduler",
+        ("self.tree_cache.check_hicache_events(", "self.tree_cache.check_prefetch_progress("),
+    ),
+]
+
+# The adapter tells from these which ranks have the same pages.
+_RANKS: list[FitRule] = [
+    Uses(f"{_SRT}.runtime_context", "get_parallel()"),
+    Uses(f"{_SRT}.layers.radix_attention:RadixAttention", "tp_k_head_num"),
+    Uses(
+        f"{_SRT}.layers.linear:QKVParallelLinear",
+        "kv_tp_group num_kv_heads num_kv_head_replicas use_presharded_weights",
+    ),
+    Contains(
+        f"{_SRT}.layers.linear:QKVParallelLinear", ("kv_tp_rank // self.num_kv_head_replicas",)
+    ),
+    # A new option of context parallelism may make ranks differ that are stored as one.
+    ContainsOnly(
+        f"{_SRT}.arg_groups.fields.parallel",
+        pattern=r"(?m)^    (\w*(?:cp_|_cp\b|shard|split)\w*): ",
+        known="""attn_cp_size dcp_size dcp_comm_backend dcp_replicate_q_proj enable_prefill_cp
+        cp_strategy cp_kv_layout enable_cp_tp_group_sharing enable_cp_decode_attn_tp
+        enable_dsa_cache_layer_split enable_kv_cache_sharding""",
+    ),
+    Contains(f"{_SRT}.arg_groups.fields.parallel", ("enable_dsa_cache_layer_split: ",)),
 ]
 
 _INSPECTED: list[FitRule] = [
@@ -225,4 +279,4 @@ _INSPECTED: list[FitRule] = [
     Uses(f"{_SRT}.arg_groups.arg_utils", "namespace_of(cls)"),
 ]
 
-RELIED_ON = {"P2PKVStorage": [*_INTERFACE, *_WRAPPED, *_INSPECTED, *REQUESTS]}
+RELIED_ON = {"P2PKVStorage": [*_INTERFACE, *_WRAPPED, *_QUEUE, *_RANKS, *_INSPECTED, *REQUESTS]}

@@ -30,6 +30,7 @@ from p2pkv.adapters.sglang.identity import (
 from p2pkv.adapters.sglang.options import read
 from p2pkv.adapters.sglang.own_prefixes import OfferBudget
 from p2pkv.adapters.sglang.pages import buffers
+from p2pkv.adapters.sglang.ranks import HeadShare, Parallelism, common_share
 
 FACTS = PoolFacts("kv", "MHATokenToKVPoolHost", "bfloat16", "page_first/direct", 16, (4096, 4096))
 
@@ -156,6 +157,50 @@ def test_only_ranks_of_one_host_with_the_same_pages_share_the_fetching() -> None
     assert same_ranks(mla, FACTS._replace(name="mamba"), 8) == (0, 1)
     assert same_ranks(Config(tp_size=8), FACTS, 8) == (0, 1)
     assert same_ranks(Config(tp_size=8, dcp_size=2, is_mla_model=True), FACTS, 8) == (0, 1)
+
+
+def first_keys(configs: list[Config], parallelism: Parallelism, facts: PoolFacts = FACTS) -> list:
+    """Returns for each rank the first one that has its key."""
+    keys = [page_keys(c, facts, PLAIN, parallelism=parallelism)[0] for c in configs]
+    keys = [names([key], pages(1), ())[0] for key in keys]
+    for at in set(map(keys.index, keys)):  # It has had that key in all releases.
+        assert keys[at] == first_key(configs[at], facts) or parallelism.contexts_differ
+    return list(map(keys.index, keys))
+
+
+def eight_ranks(contexts: int, **fields: Any) -> list[Config]:
+    place = {"tp_size": 8, "attn_cp_size": contexts} | fields
+    return [Config(tp_rank=n, attn_cp_rank=n * contexts // 8, **place) for n in range(8)]
+
+
+@pytest.mark.parametrize(
+    ("contexts", "layers", "firsts"),
+    [
+        (1, [HeadShare(8, 1)], [0, 1, 2, 3, 4, 5, 6, 7]),
+        (1, [HeadShare(8, 4)], [0, 0, 0, 0, 4, 4, 4, 4]),
+        (1, [HeadShare(8, 4), HeadShare(8, 2)], [0, 0, 2, 2, 4, 4, 6, 6]),
+        (1, [HeadShare(8, 4), HeadShare(1, 1)], [0, 0, 0, 0, 4, 4, 4, 4]),
+        (1, [HeadShare(8, 4), None], [0, 1, 2, 3, 4, 5, 6, 7]),
+        (2, [HeadShare(4, 1)], [0, 1, 2, 3, 0, 1, 2, 3]),
+        (2, [HeadShare(4, 2)], [0, 0, 2, 2, 0, 0, 2, 2]),
+        (2, [HeadShare(4, 2), HeadShare(8, 1)], [0, 1, 2, 3, 4, 5, 6, 7]),  # a draft on all ranks
+        (2, [HeadShare(4, 4), HeadShare(8, 8)], [0, 0, 0, 0, 0, 0, 0, 0]),
+    ],
+)
+def test_ranks_share_a_key_if_they_have_the_same_heads_in_every_layer(contexts, layers, firsts):
+    parallelism = Parallelism(common_share(layers), attention_ranks=8 // contexts)
+    assert first_keys(eight_ranks(contexts), parallelism) == firsts
+    states = FACTS._replace(name="mamba", kind="MambaPoolHost")
+    assert first_keys(eight_ranks(contexts), parallelism, states) == list(range(8))
+
+
+def test_context_ranks_of_an_mla_model_share_a_key_unless_they_divide_the_layers() -> None:
+    ranks = eight_ranks(4, is_mla_model=True)
+    assert first_keys(ranks, Parallelism()) == [0] * 8
+    split = Parallelism(contexts_differ=True)
+    assert first_keys(ranks, split) == [0, 0, 2, 2, 4, 4, 6, 6]
+    assert [same_ranks(ranks[5], FACTS, 8, p) for p in (Parallelism(), split)] == [(5, 8), (0, 1)]
+    assert "--enable-dsa-cache-layer-split" in never_loaded(ranks[0], FACTS, split)
 
 
 def test_a_model_without_a_name_is_refused() -> None:

@@ -6,6 +6,8 @@ So one fork server imports it, and all these processes are forked.
 
 from __future__ import annotations
 
+import asyncio
+import inspect
 import itertools
 import json
 import math
@@ -13,9 +15,11 @@ import multiprocessing
 import os
 import re
 import secrets
+import sys
 from contextlib import suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
+from types import CodeType
 from typing import Any, NamedTuple
 from unittest import mock
 
@@ -64,6 +68,17 @@ def with_p2pkv(cluster: Cluster, zero_copy: bool = True, **options: Any) -> dict
         "hicache_storage_backend": "dynamic",
         "hicache_storage_backend_extra_config": json.dumps(extra),
     }
+
+
+def as_in_the_manual(cluster: Cluster, **options: Any) -> dict[str, Any]:
+    """Returns the arguments of the manual's first command, and those that a CPU needs."""
+    sys.path.append(str(Path(__file__).parents[2] / "benchmarks"))
+    from contest.busy_sglang.manual import BACKEND_CONFIG, first_command
+
+    taught = first_command()
+    extra = taught[BACKEND_CONFIG] | {"p2pkv": backend(cluster, **options)["p2pkv"]}
+    on_a_cpu = {name: HICACHE[name] for name in ("hicache_io_backend", "hicache_mem_layout")}
+    return taught | on_a_cpu | {BACKEND_CONFIG: json.dumps(extra)}
 
 
 class Answer(NamedTuple):
@@ -115,6 +130,10 @@ class Engine:
         answer: Answer = self.call("generate", input_ids=prompt, **request)
         return answer
 
+    def ask_all(self, prompts: list[list[int]], **request: Any) -> list[tuple[list[int], int]]:
+        """Sends the prompts at once. Returns each answer, and the tokens that were not computed."""
+        return self.call("generate_all", input_ids=prompts, **request)
+
     def flush(self) -> None:
         """SGLang refuses a flush while it has pages to save, so this waits for them too."""
         wait_for(lambda: self.call("flush"), "the engine does not become idle", 120.0)
@@ -128,6 +147,13 @@ class Engine:
     def compute(self, prompt: list[int], **request: Any) -> list[int]:
         """Returns the right answer: under a new salt, no cache has a page of the prompt."""
         return self.serve(prompt, cache_salt=secrets.token_hex(), **request).tokens
+
+    def compute_all(self, prompts: list[list[int]], **request: Any) -> list[list[int]]:
+        """Works like ``compute`` for many prompts at once."""
+        answers = self.ask_all(prompts, salt=secrets.token_hex(), **request)
+        assert not any(found for _, found in answers)
+        self.flush()
+        return [tokens for tokens, _ in answers]
 
     def close(self) -> None:
         self._calls.close()
@@ -147,6 +173,30 @@ class Served:
         greedy = {"temperature": 0, "max_new_tokens": new_tokens, "ignore_eos": True}
         result = self.engine.generate(sampling_params=greedy, **request)
         return answer_of(result)
+
+    def generate_all(
+        self,
+        input_ids: list[list[int]],
+        new_tokens: int = 8,
+        priority: Any = None,
+        salt: Any = None,
+    ) -> list[tuple[list[int], int]]:
+        greedy = {"temperature": 0, "max_new_tokens": new_tokens, "ignore_eos": True}
+        results = (
+            self.engine.async_generate(
+                input_ids=prompt,
+                sampling_params=greedy,
+                priority=priority and priority[at],
+                cache_salt=salt and f"{salt} {at}",
+            )
+            for at, prompt in enumerate(input_ids)
+        )
+
+        async def together() -> list[Any]:
+            return await asyncio.gather(*results)
+
+        done = self.engine.loop.run_until_complete(together())
+        return [(each["output_ids"], each["meta_info"]["cached_tokens"]) for each in done]
 
     def generate_as_items(self, input_ids: list[int], delimiters: list[int]) -> Answer:
         """Sets a field that only SGLang's server takes."""
@@ -225,12 +275,43 @@ def nans_while_a_file_exists(config: dict[str, str]) -> Any:
     return hook
 
 
+def rename(old: str, new: str) -> None:
+    """Renames an attribute throughout the classes of SGLang's scheduler and caches, as a new
+    release might."""
+
+    def renamed(code: CodeType) -> CodeType:
+        inner = tuple(renamed(c) if isinstance(c, CodeType) else c for c in code.co_consts)
+        names = tuple(new if name == old else name for name in code.co_names)
+        return code.replace(co_names=names, co_consts=inner)
+
+    import sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller
+    import sglang.srt.mem_cache.unified_radix_cache  # noqa: F401
+
+    for name, module in list(sys.modules.items()):
+        if not name.startswith(("sglang.srt.managers", "sglang.srt.mem_cache")):
+            continue
+        for kind in [each for each in vars(module).values() if isinstance(each, type)]:
+            if kind.__module__ != name:
+                continue
+            for attribute, member in list(vars(kind).items()):
+                if inspect.isfunction(function := inspect.unwrap(member)):
+                    function.__code__ = renamed(function.__code__)
+                if attribute == old:
+                    setattr(kind, new, member)
+                    delattr(kind, old)
+
+
 def main(arguments: dict[str, Any], calls: Connection, log: Path) -> None:
     with log.open("a") as lines:
         os.dup2(lines.fileno(), 1)
         os.dup2(lines.fileno(), 2)
-    if (stages := arguments.get("pp_size", 1)) > 1:  # Otherwise each needs a NUMA node of its own.
-        cores = itertools.islice(itertools.cycle(os.sched_getaffinity(0)), stages)
+    if renamed := arguments.pop("renamed", ""):
+        rename(renamed, f"{renamed}_anew")
+    if arguments.pop("retracts", False):
+        sys.modules["sglang.srt.managers.scheduler"].TEST_RETRACT = True
+    ranks = arguments.get("pp_size", 1) * arguments.get("tp_size", 1)
+    if ranks > 1:  # Otherwise each needs a NUMA node of its own.
+        cores = itertools.islice(itertools.cycle(os.sched_getaffinity(0)), ranks)
         os.environ["SGLANG_CPU_OMP_THREADS_BIND"] = "|".join(map(str, cores))
     multiprocessing.set_start_method("fork", force=True)
     with mock.patch.object(multiprocessing, "set_start_method"):  # SGLang would choose "spawn".

@@ -307,6 +307,9 @@ def test_the_arguments_that_the_adapter_reads_exist() -> None:
         "exec.moe.enable_eplb",
         "parallel.tp_size",
         "parallel.nnodes",
+        "parallel.enable_dsa_cache_layer_split",
+        "parallel.enable_cp_decode_attn_tp",
+        "model.quantization_param_path",
         "model.load_format",
         "memory.hicache_storage_backend_extra_config",
     }

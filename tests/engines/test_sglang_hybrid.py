@@ -20,6 +20,7 @@ from sglang_engine import Engine, with_p2pkv
 from sglang_pages import PAGE, with_stand_ins
 
 from p2pkv.etcd_server import EtcdCluster
+from p2pkv.testing.waiting import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("default"), pytest.mark.timeout(900)]
 
@@ -39,12 +40,45 @@ def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
         yield cluster
 
 
-def test_another_engine_goes_on_from_the_prefix_and_its_window(
-    cluster: Cluster, tmp_path: Path
+@pytest.fixture(scope="module")
+def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("model")
+    make = [sys.executable, "-c", MAKE_MODEL, str(folder)]
+    subprocess.run(make, check=True, env=with_stand_ins(), cwd=Path(__file__).parent)
+    return folder
+
+
+@pytest.mark.parametrize("mode", ["cache", "buffer_only"])
+def test_only_the_last_window_of_a_lost_conversation_is_saved_again(
+    cluster: Cluster, model: Path, tmp_path: Path, mode: str
 ) -> None:
-    model, here = tmp_path / "model", Path(__file__).parent
-    make = [sys.executable, "-c", MAKE_MODEL, str(model)]
-    subprocess.run(make, check=True, env=with_stand_ins(), cwd=here)
+    arguments = with_p2pkv(cluster, namespace=mode) | {"hicache_host_memory_mode": mode}
+    if mode == "buffer_only":
+        arguments["hicache_ratio"] = 0.25
+    with (
+        closing(Engine(model, tmp_path / "log", **arguments)) as engine,
+        cluster.client(timeout=60.0) as kv,
+    ):
+        right = engine.compute(PROMPT)
+        of_pages, of_windows = re.findall(r"pool (?:kv|swa): keys begin with (\S+);", engine.log)
+        kv.delete_range("kv:")
+        for pages in range(2, 13, 2):
+            engine.ask(PROMPT[: pages * PAGE + 3])
+        wait_for(lambda: len(list(kv.scan_keys(of_pages))) == 12, "the turns are not saved")
+        kv.delete_range("kv:")
+
+        def is_saved_again() -> bool:
+            return engine.ask(PROMPT).tokens == right and len(list(kv.scan_keys(of_pages))) == 12
+
+        wait_for(is_saved_again, "the conversation is not saved again", 120.0)
+        engine.flush()
+        assert len(list(kv.scan_keys(of_windows))) <= 6
+        assert engine.serve(PROMPT) == (right, WHOLE)
+
+
+def test_another_engine_goes_on_from_the_prefix_and_its_window(
+    cluster: Cluster, model: Path, tmp_path: Path
+) -> None:
     with (
         closing(Engine(model, tmp_path / "plain")) as plain,
         closing(Engine(model, tmp_path / "writer", **with_p2pkv(cluster))) as writer,
@@ -54,6 +88,7 @@ def test_another_engine_goes_on_from_the_prefix_and_its_window(
         right = plain.serve(PROMPT).tokens
         assert writer.serve(PROMPT) == (right, 0)
         assert reader.serve(PROMPT) == (right, WHOLE)
+        assert "found 12 of 12 blocks" in reader.log
         next_turn = PROMPT + right + PROMPT[: 2 * PAGE]
         assert reader.serve(next_turn) == (plain.serve(next_turn).tokens, WHOLE)
 

@@ -12,7 +12,7 @@ Nothing is loaded or saved either while the model's files are still being read, 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple
@@ -24,10 +24,11 @@ from p2pkv.adapters.fingerprint.loaded_files import LoadedFiles
 from p2pkv.adapters.fingerprint.loaders import WeightsSource
 from p2pkv.adapters.fingerprint.settings import digest_of
 from p2pkv.adapters.fingerprint.weights import Weights, unique, warn_of_memory
-from p2pkv.adapters.sglang import configuration, internals
+from p2pkv.adapters.sglang import configuration, host_pool, internals
 from p2pkv.adapters.sglang.identity import Content
 from p2pkv.adapters.sglang.options import Options
 from p2pkv.adapters.sglang.own_prefixes import OfferBudget
+from p2pkv.adapters.sglang.ranks import Parallelism
 from p2pkv.adapters.sglang.requests import RequestKeys
 
 log = logs.logger("p2pkv.adapters.sglang")
@@ -58,6 +59,12 @@ class Engine:
         self._scheduler = internals.Scheduler(scheduler)
         self.settings: Mapping[str, str] = {}
         self.ranks_per_host = 1
+        self.parallelism = Parallelism()
+        self.hit_tokens_max: int | None = None
+        """SGLang's host pool takes no longer hit."""
+        self._knows_host_pool = False
+        self._tells = True
+        """True for the one rank that logs what holds for all."""
         self.float8: Any = None
         """The format of the caches that are held as bytes, if all models agree on it."""
         self._content = self._first_content = Content("unknown", unique(), "")
@@ -111,6 +118,7 @@ class Engine:
         arguments, models = internals.server_arguments(), self._scheduler.models()
         self._is_partly_seen = max(arguments["parallel.pp_size"], arguments["parallel.ep_size"]) > 1
         self.ranks_per_host = internals.ranks_per_host(arguments)
+        self.parallelism = self._parallelism_of(arguments, models)
         narrow = {m.runner.kv_cache_dtype for m in models if m.runner.kv_cache_dtype.itemsize == 1}
         self.float8 = narrow.pop() if len(narrow) == 1 else None
         facts: dict[str, Any] = {"version": internals.version()}
@@ -138,6 +146,16 @@ class Engine:
         if why := configuration.why_no_prefix_is_reusable(config):
             self._turn_off(why)
         self._holds_unseen_pages = self._scheduler.steps > 0
+
+    def _parallelism_of(
+        self, arguments: Mapping[str, Any], models: Sequence[internals.Model]
+    ) -> Parallelism:
+        if not self._sampled:  # The releases whose keys are then asked for had one for each rank.
+            try:
+                return internals.parallelism(arguments, models)
+            except Exception as error:
+                log.warning("ranks with the same heads store their pages apart: %r", error)
+        return internals.parallelism(arguments, [])
 
     def _weights_of(self, model: internals.Model, arguments: Mapping[str, Any]) -> Weights:
         try:
@@ -189,10 +207,16 @@ class Engine:
     # -- for the backends
 
     def attach(
-        self, listener: Callable[[EngineState], None], options: Options, direct: bool = False
+        self,
+        listener: Callable[[EngineState], None],
+        options: Options,
+        direct: bool = False,
+        is_first_rank: bool = True,
     ) -> None:
         """Tells the listener the state, now and whenever it changes."""
+        self._tells = is_first_rank
         self._offers = OfferBudget() if direct else None
+        self._scheduler.queue.is_wanted = True
         legacy = self._listeners[listener] = options.naming == "legacy"
         asked = options.naming != "content", options.harmless_settings
         if not legacy and asked != (self._sampled, self._harmless):
@@ -207,7 +231,7 @@ class Engine:
     def detach(self, listener: Callable[[EngineState], None]) -> None:
         self._listeners.pop(listener, None)
         if not self._listeners:
-            self._offers = None
+            self._offers, self._scheduler.queue.is_wanted = None, False
 
     def note_load(self) -> None:
         """Notes that pages are about to be loaded."""
@@ -283,6 +307,8 @@ class Engine:
                 self._request_keys.name_media(media)
 
     def admits(self, request: internals.SGLangRequest) -> None:
+        if self._listeners and not self._knows_host_pool:
+            self._note_host_pool()
         if not self._is_known and not self._is_off and self._update_began_at is None:
             with self._guarded():
                 self._read_weights(Weights.last_digest)
@@ -297,6 +323,22 @@ class Engine:
             with self._guarded():
                 copied = self._scheduler.lacks_host_cache
                 self._offers.offered(request.offer_own_pages(from_gpu=copied), are_copied=copied)
+
+    def _note_host_pool(self) -> None:
+        """SGLang sets its limits only after it has made the backend."""
+        self._knows_host_pool = True
+        try:
+            pool = self._scheduler.host_pool()
+        except Exception as error:
+            log.warning("hits are not cut to the size of SGLang's host pool: %r", error)
+            return
+        if pool is None:
+            return
+        self.hit_tokens_max = pool.hit_max
+        if self._tells and (why := host_pool.warning(pool)):
+            log.warning("%s", why)
+        if self._tells and pool.hit_max:
+            log.info("SGLang's host pool takes hits of up to %d tokens", pool.hit_max)
 
     def _note_complete_loads(self) -> bool:
         """Returns True if the target model has loaded all its tensors anew."""

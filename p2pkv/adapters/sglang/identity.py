@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, TypeVar
 from p2pkv.adapters.fingerprint.announcing import SETTINGS, WEIGHTS
 from p2pkv.adapters.keys import HASH_BYTES_MAX, BlockKeys, Fingerprint
 from p2pkv.adapters.sglang import internals
+from p2pkv.adapters.sglang.ranks import Parallelism
 from p2pkv.errors import ConfigError
 
 T = TypeVar("T")
@@ -17,6 +18,9 @@ KV = "kv"
 """SGLang's name of the pool that all models have."""
 SHARDED_ALWAYS = "mamba"
 """A pool that is split among ranks even where the others are the same on all of them."""
+POOLS_OF_HEADS = ("MHATokenToKVPoolHost", "AsymmetricMHATokenToKVPoolHost")
+"""Pools of these classes hold nothing but the keys and values of a rank's heads."""
+UNKNOWN = Parallelism()
 PAGE_TOKENS_MIN = 16
 """With smaller pages, the work for each key outweighs that for its bytes."""
 
@@ -55,7 +59,12 @@ class PoolFacts(NamedTuple):
 
 
 def page_keys(
-    config: Any, facts: PoolFacts, naming: Naming, pieces: int = 1, content: Content | None = None
+    config: Any,
+    facts: PoolFacts,
+    naming: Naming,
+    pieces: int = 1,
+    content: Content | None = None,
+    parallelism: Parallelism = UNKNOWN,
 ) -> list[BlockKeys]:
     """Returns the key makers for this rank's pages of one pool. Raises ConfigError.
 
@@ -68,7 +77,8 @@ def page_keys(
     # Pools hold every kind of float8 as bytes, and the option ``model`` drops SGLang's suffix.
     is_vague = facts.dtype == "uint8" and not naming.legacy
     dtype = (is_vague and internals.cache_dtype(config)) or facts.dtype
-    ranks, rank = tensor_rank(config, facts)
+    ranks, _ = tensor_rank(config, facts)
+    rank, context_rank = first_equal(config, facts, parallelism)
     context = config.attn_cp_size * config.dcp_size
     fingerprint = Fingerprint(
         model=model,
@@ -87,7 +97,7 @@ def page_keys(
             *digests,
         ),
     )
-    outer = config.pp_rank * context + config.attn_cp_rank * config.dcp_size + config.dcp_rank
+    outer = config.pp_rank * context + context_rank * config.dcp_size + config.dcp_rank
     first = (outer * ranks + rank) * pieces
     group = naming.blocks_per_group if facts.name == KV else 1
     return [BlockKeys(fingerprint, first + i, group) for i in range(pieces)]
@@ -103,19 +113,48 @@ def model_name(config: Any, naming: Naming, content: Content | None = None) -> s
 
 def tensor_rank(config: Any, facts: PoolFacts) -> tuple[int, int]:
     """Returns how many ranks have different pages of this pool, and which of them this one is."""
-    if internals.is_replicated(config) and not _sharded(facts):
+    if _is_replicated(config, facts):
         return 1, 0
     return config.tp_size, config.tp_rank
 
 
-def same_ranks(config: Any, facts: PoolFacts, ranks_per_host: int) -> tuple[int, int]:
+def first_equal(config: Any, facts: PoolFacts, parallelism: Parallelism) -> tuple[int, int]:
+    """Returns the tensor rank and the context rank of the first rank that has this one's pages of a
+    pool. See ``ranks``."""
+    heads, (_, rank) = parallelism.heads, tensor_rank(config, facts)
+    if _is_replicated(config, facts):
+        are_equal = True
+    elif heads and facts.kind in POOLS_OF_HEADS and config.tp_size % heads.ranks == 0:
+        rank, are_equal = heads.first_equal(rank), heads.ranks <= parallelism.attention_ranks
+    else:
+        are_equal = False
+    return rank, 0 if are_equal and not parallelism.contexts_differ else config.attn_cp_rank
+
+
+def same_ranks(
+    config: Any, facts: PoolFacts, ranks_per_host: int, parallelism: Parallelism = UNKNOWN
+) -> tuple[int, int]:
     """Returns this rank's place among those of its host that load the same pages, and their number.
 
-    A rank counts as alone where the others are not certain.
+    A rank counts as alone unless all of them do.
     """
     number, larger = sorted((config.tp_size, ranks_per_host))
-    has_own_pages = tensor_rank(config, facts)[0] * config.attn_cp_size * config.dcp_size > 1
-    return (0, 1) if has_own_pages or larger % number else (config.tp_rank % number, number)
+    are_equal = _is_replicated(config, facts) and not parallelism.contexts_differ
+    if not are_equal or config.dcp_size > 1 or larger % number:
+        return 0, 1
+    return config.tp_rank % number, number
+
+
+def _is_replicated(config: Any, facts: PoolFacts) -> bool:
+    return internals.is_replicated(config) and not _sharded(facts)
+
+
+def has_every_page(pool: str) -> bool:
+    """Returns False for the names of pools that have only windows or states, or belong to a draft.
+
+    SGLang tells that only with each lookup.
+    """
+    return not (pool == SHARDED_ALWAYS or pool.startswith(("swa", "draft")) or "state" in pool)
 
 
 def _sharded(facts: PoolFacts) -> bool:
@@ -125,13 +164,19 @@ def _sharded(facts: PoolFacts) -> bool:
     return facts.name == SHARDED_ALWAYS or (draft and not compressed)
 
 
-def never_loaded(config: Any, facts: PoolFacts) -> str:
+def never_loaded(config: Any, facts: PoolFacts, parallelism: Parallelism = UNKNOWN) -> str:
     """Returns why an engine with this pool will load nothing and what to do, or "".
 
     Of ranks that have the same pages only one writes. SGLang 0.5.23 lets the others write those of
     a draft model only if the backend's name is "mooncake" (``should_backup``).
     """
     some_do_not_write = internals.is_replicated(config) and config.tp_size > config.dcp_size
+    if some_do_not_write and parallelism.contexts_differ and facts.name == KV:
+        return (
+            "nothing will be loaded: the ranks of context parallelism have different pages, and "
+            "SGLang lets only the first one write. Start it without "
+            "--enable-dsa-cache-layer-split, or upgrade to SGLang 1.0"
+        )
     if not (some_do_not_write and _sharded(facts)) or facts.name == SHARDED_ALWAYS:
         return ""
     return (
@@ -185,6 +230,8 @@ __all__ = [
     "Content",
     "Naming",
     "PoolFacts",
+    "first_equal",
+    "has_every_page",
     "model_name",
     "names",
     "never_loaded",

@@ -12,6 +12,7 @@ import re
 import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from types import FrameType
@@ -19,7 +20,10 @@ from typing import Any, NamedTuple, Protocol
 
 from p2pkv.adapters.fingerprint import checkpoints
 from p2pkv.adapters.fingerprint.loaders import WeightsSource
-from p2pkv.adapters.sglang import hits
+from p2pkv.adapters.sglang import hits, own_pages
+from p2pkv.adapters.sglang.host_pool import HostPool
+from p2pkv.adapters.sglang.ranks import HeadShare, Parallelism, common_share
+from p2pkv.adapters.sglang.waiting_queue import WaitingQueue
 from p2pkv.engine_fit.of_sglang import FIELDS_THAT_KEEP_OUT
 
 SCHEDULER_MODULE = "sglang.srt.managers.scheduler"
@@ -46,6 +50,10 @@ FILES_OF_LOADERS = {
     "gguf": ("*.gguf",),
 }
 """The files that each ``--load-format`` reads. Any other loader has its weights from elsewhere."""
+
+
+Guard = Callable[[Callable[..., None]], Callable[..., None]]
+"""Makes a function that reports the failures of another, and raises none."""
 
 
 # -- the configuration of a storage backend
@@ -103,18 +111,24 @@ def complete_prefixes(tree_cache: Any) -> None:
     """
     if not hasattr(tree_cache, "get_prefix_hash_values"):  # This cache makes no lookups.
         return
-    of_ancestors = tree_cache.get_prefix_hash_values
+    of_ancestors, of_node = tree_cache.get_prefix_hash_values, tree_cache.tree_core.get_hash_values
 
-    def whole(node: Any) -> list[str]:
-        prefix, own = list(of_ancestors(node)), list(tree_cache.tree_core.get_hash_values(node))
+    def whole(*arguments: Any, **keywords: Any) -> list[str]:
+        node = [*arguments, *keywords.values()][0]
+        prefix, own = list(of_ancestors(*arguments, **keywords)), list(of_node(node))
         return prefix if prefix[-1:] == own[-1:] else prefix + own
 
     tree_cache.get_prefix_hash_values = whole
 
 
-def every_rank_saves_drafts(storage_base: type) -> bool:
-    """Returns True if a backend may ask for the draft pages of every rank, as it may since 1.0."""
+def lets_every_rank_save(storage_base: type) -> bool:
+    """Returns True if a backend may ask for the pages of every rank of an MLA model (since 1.0)."""
     return hasattr(storage_base, "rank_keyed_mha_drafts")
+
+
+def has_some_layers(pool: Any) -> bool:
+    """Returns True if the ranks of context parallelism divide the layers of this host pool."""
+    return any(getattr(pool, name, False) for name in ("_layer_shard_enabled", "_layer_sharded"))
 
 
 # -- the engine
@@ -135,6 +149,20 @@ def ranks_per_host(arguments: Mapping[str, Any]) -> int:
     return max(1, int(arguments["parallel.tp_size"] // hosts_of_stage))
 
 
+def parallelism(arguments: Mapping[str, Any], models: Sequence[Model]) -> Parallelism:
+    """Without ``models``, no two ranks count as having the same heads."""
+    divide = ("enable_dsa_cache_layer_split", "cp_kv_layout")
+    contexts_differ = any(arguments.get(f"parallel.{name}") for name in divide)
+    # With the first of these, each rank has its own scales. With the second, it has only some of
+    # its heads while it decodes.
+    are_own = ("model.quantization_param_path", "parallel.enable_cp_decode_attn_tp")
+    has_peers = models and arguments["parallel.tp_size"] > 1
+    if not has_peers or contexts_differ or any(map(arguments.get, are_own)):
+        return Parallelism(contexts_differ=contexts_differ)
+    ranks = import_module("sglang.srt.runtime_context").get_parallel().attn_tp_size
+    return Parallelism(common_share(s for model in models for s in model.head_shares()), ranks)
+
+
 def version() -> str:
     return str(import_module("sglang").__version__)
 
@@ -152,6 +180,14 @@ class Model(NamedTuple):
     def facts(self) -> dict[str, Any]:
         """Returns what SGLang has made of the model's files and of its own arguments."""
         return {"config": self.runner.model_config, "cache_dtype": self.runner.kv_cache_dtype}
+
+    def head_shares(self) -> Iterator[HeadShare | None]:
+        """Yields how each layer with a cache divides its heads, or None if that is not certain."""
+        attention = import_module("sglang.srt.layers.radix_attention").RadixAttention
+        for layer in self.module.modules():
+            for part in layer.children():
+                if isinstance(part, attention):
+                    yield _head_share(getattr(layer, "qkv_proj", None), part.tp_k_head_num)
 
     def folder(self) -> Path:
         """Returns where the model's files are. Raises UnknownWeights."""
@@ -183,6 +219,20 @@ class Model(NamedTuple):
         return WeightsSource(self.folder(), formats, began_ns)
 
 
+def _head_share(projection: Any, heads: int) -> HeadShare | None:
+    projection = getattr(projection, "base_layer", projection)  # A LoRA's layer wraps it.
+    if type(projection) is not import_module("sglang.srt.layers.linear").QKVParallelLinear:
+        return None
+    if projection.use_presharded_weights or projection.num_kv_heads != heads:
+        return None
+    if (group := projection.kv_tp_group) is None:
+        return HeadShare(1, 1)
+    size, ranks = group.world_size, list(getattr(group, "ranks", [-1]))
+    first = ranks[0] // size * size
+    is_plain = ranks == list(range(first, first + size)) and first >= 0
+    return HeadShare(size, projection.num_kv_head_replicas) if is_plain else None
+
+
 class SchedulerObserver(Protocol):
     """What is told of the scheduler's work, on its thread. No method may raise."""
 
@@ -199,6 +249,7 @@ class Scheduler:
 
     def __init__(self, scheduler: Any) -> None:
         self._scheduler = scheduler
+        self.queue = WaitingQueue(scheduler)
         self.switches_role = False
         """True while the engine changes its role, for which SGLang clears its storage backend."""
 
@@ -235,6 +286,21 @@ class Scheduler:
         """Returns True if pages only pass through host memory, in the mode ``buffer_only``."""
         return getattr(self._scheduler.tree_cache, "buffer_pipeline", None) is not None
 
+    def host_pool(self) -> HostPool | None:
+        """Returns None for a decode engine, which needs its pool for other things."""
+        scheduler = self._scheduler
+        if scheduler.disaggregation_mode.name == "DECODE":
+            return None
+        controller = scheduler.tree_cache.cache_controller
+        return HostPool(
+            size=controller.mem_pool_host.size,
+            loads=controller.prefetch_capacity_limit,
+            gpu_size=scheduler.max_total_num_tokens,
+            context=scheduler.model_config.context_len,
+            chunk=scheduler.chunked_prefill_size or scheduler.max_total_num_tokens,
+            is_buffer=self.lacks_host_cache,
+        )
+
     def models(self) -> list[Model]:
         """Returns the target model, and then the drafts."""
         workers = filter(None, (self._scheduler.tp_worker, self._scheduler.draft_worker))
@@ -254,31 +320,38 @@ class Scheduler:
     def observe(self, observer: SchedulerObserver, failed: Callable[[Exception], None]) -> None:
         """Tells the observer of all that follows, or calls ``failed``."""
 
-        def wrap_all() -> None:
-            try:
-                self._wrap_all(observer)
-            except Exception as error:
-                failed(error)
+        def guarded(call: Callable[..., None]) -> Callable[..., None]:
+            def run(*arguments: Any) -> None:
+                try:
+                    call(*arguments)
+                except Exception as error:
+                    failed(error)
 
+            return run
+
+        wrap_all = partial(guarded(self._wrap_all), observer, guarded)
         if hasattr(self._scheduler, "_request_dispatcher"):
             wrap_all()
         else:  # The radix cache and the dispatcher are made after the backend.
             _follow(self._scheduler, "init_request_dispatcher", wrap_all)
 
-    def _wrap_all(self, observer: SchedulerObserver) -> None:
-        scheduler = self._scheduler
-        dispatch = scheduler._request_dispatcher
+    def _wrap_all(self, observer: SchedulerObserver, guarded: Guard) -> None:
+        """The wrappers pass on whatever arguments they get, and none of their own code can raise
+        into SGLang. So the engine serves on if SGLang has changed."""
+        scheduler, queue = self._scheduler, self.queue
+        dispatch, prefetch = scheduler._request_dispatcher, scheduler._prefetch_kvcache
 
-        def dispatch_and_tell(message: Any) -> Any:
+        def dispatch_and_tell(message: Any, *arguments: Any, **keywords: Any) -> Any:
             kind = type(message).__name__
             self.switches_role = kind == SWITCHES_ROLE
             if not TOUCHES_WEIGHTS(kind):
-                return dispatch(message)
+                return dispatch(message, *arguments, **keywords)
             observer.update_begins(bool(WRITES_WEIGHTS(kind)))
-            output = dispatch(message)
+            output = dispatch(message, *arguments, **keywords)
             observer.update_ends()
             return output
 
+        @guarded
         def admit(request: Any) -> None:
             if not hasattr(request, "p2pkv_admitted"):  # A retracted request is queued again.
                 request.p2pkv_admitted = True
@@ -286,26 +359,32 @@ class Scheduler:
                 _offload_only_what_may_be_cached(scheduler.decode_offload_manager)
                 observer.admits(SGLangRequest(request, scheduler))
 
+        def join(request: Any) -> None:
+            admit(request)
+            queue.joins(request)
+
+        def prefetch_and_tell(*arguments: Any, **keywords: Any) -> Any:
+            request = [*arguments, *keywords.values()][0]
+            admit(request)
+            if queue.defers(request):
+                return None
+            result = prefetch(*arguments, **keywords)
+            queue.has_matched(request)
+            observer.has_matched(SGLangRequest(request, scheduler))
+            return result
+
+        @guarded
+        def receive(arguments: Sequence[Any]) -> None:
+            message, _, inputs = arguments
+            observer.receives(NewMedia(message, inputs, scheduler))
+
         scheduler._request_dispatcher = dispatch_and_tell
         _follow(scheduler.tree_cache, "reset", observer.flushed)
         complete_prefixes(scheduler.tree_cache)
-        _precede(scheduler, "_add_request_to_queue", admit)
-        _precede(scheduler, "_prefetch_kvcache", admit)
-        pad = scheduler._try_apply_padded_mm_input_ids
-
-        def tell_and_pad(message: Any, request: Any, inputs: Any) -> Any:
-            observer.receives(NewMedia(message, inputs, scheduler))
-            return pad(message, request, inputs)
-
-        scheduler._try_apply_padded_mm_input_ids = tell_and_pad
-        prefetch = scheduler._prefetch_kvcache
-
-        def prefetch_and_tell(req: Any, *arguments: Any, **keywords: Any) -> Any:
-            result = prefetch(req, *arguments, **keywords)
-            observer.has_matched(SGLangRequest(req, scheduler))
-            return result
-
+        _precede(scheduler, "_try_apply_padded_mm_input_ids", receive)
+        _precede(scheduler, "_add_request_to_queue", lambda arguments: join(arguments[0]))
         scheduler._prefetch_kvcache = prefetch_and_tell
+        queue.install()
 
 
 def _offload_only_what_may_be_cached(offloads: Any) -> None:
@@ -346,12 +425,13 @@ def _follow(owner: Any, name: str, after: Callable[[], None]) -> None:
     setattr(owner, name, followed)
 
 
-def _precede(owner: Any, name: str, before: Callable[[Any], None]) -> None:
+def _precede(owner: Any, name: str, before: Callable[[Sequence[Any]], None]) -> None:
+    """``before`` gets the values of all arguments."""
     method = getattr(owner, name)
 
-    def preceded(req: Any, *arguments: Any, **keywords: Any) -> Any:
-        before(req)
-        return method(req, *arguments, **keywords)
+    def preceded(*arguments: Any, **keywords: Any) -> Any:
+        before([*arguments, *keywords.values()])
+        return method(*arguments, **keywords)
 
     setattr(owner, name, preceded)
 
@@ -453,28 +533,7 @@ class SGLangRequest:
         return [] if set(hashes) <= set(request.origin_input_ids) else hashes
 
     def offer_own_pages(self, *, from_gpu: bool) -> list[int]:
-        """Has SGLang save the pages that the request has matched in its host memory, or on its GPU.
-
-        Returns the number of pages in each node of the tree. Nothing is offered while any copy from
-        the GPU is under way, since a node counts as being in host memory from that copy's start.
-        Stages of a pipeline offer nothing, since a difference between them would block one.
-        """
-        cache, last = self._scheduler.tree_cache, self._request.last_host_node
-        if not getattr(cache, "enable_storage", False) or last is None:
-            return []
-        if not hasattr(cache, "write_backup_storage") or cache.pp_size > 1:
-            return []
-        if from_gpu:
-            return _offer_from_gpu(cache, self._request.last_node)
-        if cache.ongoing_write_through:
-            return []
-        (path,) = cache.tree_core.collect_path_info([last])
-        offered = []
-        for node in path:
-            if pages := len(cache.tree_core.get_hash_values(node.node_id)):
-                cache.write_backup_storage(node.node_id)
-                offered.append(pages)
-        return offered
+        return own_pages.offer(self._scheduler.tree_cache, self._request, from_gpu=from_gpu)
 
     def bar_from_caches(self) -> None:
         """None of its pages will enter SGLang's radix cache, or leave the engine."""
@@ -490,18 +549,6 @@ class SGLangRequest:
         request.extra_key = key
         if self.lora_id:
             scheduler._record_kv_event_lora_name(request, None)
-
-
-def _offer_from_gpu(cache: Any, last: Any) -> list[int]:
-    """SGLang skips the pages that it believes to be stored, so it has to forget that first."""
-    (path,) = cache.tree_core.collect_path_info([last])
-    nodes = list(filter(None, (cache.tree_core.get_hash_values(node.node_id) for node in path)))
-    for pool in import_module("sglang.srt.mem_cache.hicache_storage").PoolName:
-        for pages in nodes:
-            cache.storage_existence_cache.pool(pool).invalidate_beyond(pages, 0)
-    if nodes:
-        cache.request_buffer_backup(last)
-    return list(map(len, nodes))
 
 
 def lora_settings(lora: Any) -> dict[str, Any]:

@@ -15,7 +15,7 @@ from itertools import compress, groupby
 from typing import Any, NamedTuple
 
 from p2pkv.adapters.cache import Cache
-from p2pkv.adapters.keys import BlockKeys
+from p2pkv.adapters.keys import BlockKeys, home_of
 from p2pkv.adapters.placement.chains import Chain, Whereabouts
 from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.placement.probes import Search
@@ -61,9 +61,16 @@ class _LastSeen(NamedTuple):
     is_there: bool
     is_retained: bool = False
     """True if a hint waits for the value to appear in its first home on this host."""
+    was_saved_before: bool = False
+    """True if the engine has missed or offered the value, although it had been saved before."""
 
 
 _Recall = Callable[[Sequence[PieceName]], list[_LastSeen | None]]
+
+
+def _start_of(span: PageSpan, run: int, runs_back: int) -> int:
+    """Returns the first page of the run that lies so many before the one in which a span begins."""
+    return max(0, len(span.ahead) // run - runs_back) * run
 
 
 class _SpanSearch:
@@ -73,7 +80,7 @@ class _SpanSearch:
     def __init__(
         self, span: PageSpan, run: int, runs_back: int, recall: _Recall, **more: Any
     ) -> None:
-        start = max(0, len(span.ahead) // run - runs_back) * run
+        start = _start_of(span, run, runs_back)
         cut = start - start % math.lcm(run, span.pieces[0].blocks_per_group)
         hashes = [page_hash(page) for page in (*span.ahead[cut:], *span.pages)]
         blocks = range(start - cut, len(hashes))
@@ -125,6 +132,10 @@ class PageLocator:
         self._lock = threading.Lock()
         self._seen: OrderedDict[PieceName, _LastSeen] = OrderedDict()
 
+    @property
+    def _run(self) -> int:
+        return max(1, RUN_TOKENS // self.page_tokens)
+
     def _find(
         self,
         spans: Sequence[PageSpan],
@@ -134,9 +145,8 @@ class PageLocator:
         continues: bool = False,
         **options: Any,
     ) -> list[_SpanSearch]:
-        run = max(1, RUN_TOKENS // self.page_tokens)
         found = [
-            _SpanSearch(span, run, runs_back, self._recall, own=own, continues=continues)
+            _SpanSearch(span, self._run, runs_back, self._recall, own=own, continues=continues)
             for span in spans
         ]
         searches: list[Search] = []
@@ -147,37 +157,33 @@ class PageLocator:
 
     def look_up(
         self, spans: Sequence[PageSpan], within: float | None = None
-    ) -> tuple[list[bytes], list[Any]]:
-        """Returns the keys and their outcomes. A missing value keeps the key that it had last."""
+    ) -> list[tuple[list[bytes], list[Any]]]:
+        """Returns the keys of each span and their outcomes. A missing value keeps the key that it
+        had last. Nothing is marked as used."""
         continues = bool(spans and spans[0].ahead and spans[0].ahead[-1] == self._last_hit)
-        found = self._find(spans, continues=continues, prefetch=True, within=within)
-        pieces: list[PieceName] = []
-        keys: list[bytes] = []
-        outcomes: list[Any] = []
-        for span, search in zip(spans, found, strict=True):
-            pieces += span.piece_names()
-            keys += search.keys(self._placer)
-            outcomes += search.outcomes()
-            if known := span.pages[: search.seen_pages()] or span.ahead:
-                self._note_returned(known[-1])
-        is_whole = found and found[0].outcomes()[-1:] == [True]
-        self._last_hit = spans[0].pages[-1] if is_whole else ""
+        found = self._find(spans, continues=continues, within=within)
+        rows = [self._note_lookup(span, each) for span, each in zip(spans, found, strict=True)]
+        self._last_hit = spans[0].pages[-1] if rows and rows[0][1][-1:] == [True] else ""
+        return rows
+
+    def _note_lookup(self, span: PageSpan, search: _SpanSearch) -> tuple[list[bytes], list[Any]]:
+        saved_before, each = search.seen_pages(), len(span.pieces)
+        if known := span.pages[:saved_before] or span.ahead:
+            self._note_returned(known[-1])
+        pieces, keys, outcomes = span.piece_names(), search.keys(self._placer), search.outcomes()
         seen = []
-        for key, outcome, last in zip(keys, outcomes, self._recall(pieces), strict=True):
-            if last and outcome is not True:
-                seen.append(last._replace(is_there=False))
+        for at, last in enumerate(self._recall(pieces)):
+            if outcomes[at] is True:
+                seen.append(_LastSeen(keys[at], True))
             else:
-                seen.append(_LastSeen(key, outcome is True))
+                key, is_retained = (last.key, last.is_retained) if last else (keys[at], False)
+                seen.append(_LastSeen(key, False, is_retained, at < saved_before * each))
         self._remember(pieces, seen)
         return [each.key for each in seen], outcomes
 
     def _note_returned(self, page: str) -> None:
         self.offers.note_returned(page)
         self.touches.note_returned(page)
-
-    def touch(self, span: PageSpan) -> None:
-        """Marks the first pages of a sequence as used, which the engine has itself."""
-        self._find([span._replace(has_gaps=False)], own=len(span.pages), prefetch=True)
 
     def keys_to_load(self, span: PageSpan) -> list[bytes]:
         """Prefers what a lookup has found. SGLang may leave out the first pages of a hit without
@@ -186,7 +192,7 @@ class PageLocator:
         known = [last.key if last and last.is_there else b"" for last in seen]
         if all(known):
             return known
-        return [old or new for old, new in zip(known, self.look_up([span])[0], strict=True)]
+        return [old or new for old, new in zip(known, self.look_up([span])[0][0], strict=True)]
 
     def keys_to_retain(self, span: PageSpan) -> list[bytes]:
         """Returns the keys that the pages have, or will have when this engine has saved them."""
@@ -201,7 +207,9 @@ class PageLocator:
         pieces = span.piece_names()
         seen = [last for last in self._recall(pieces) if last]
         self._cache.note_computed([last.key for last in seen])
-        if span.is_anchored:
+        if span.is_anchored and (continued := self._continue_at_home(span, seen)):
+            keys, outcomes = continued, [False] * len(pieces)
+        elif span.is_anchored:
             is_retained = any(last.is_retained for last in seen)
             placer = self._placer_of_retained if is_retained else self._placer
             (found,) = self._find([span], runs_back=1)  # New entries also tell of the run before.
@@ -223,8 +231,35 @@ class PageLocator:
         else:
             keys = span.hashed_keys()
             outcomes = self._cache.present(keys)
-        self._remember(pieces, [_LastSeen(key, True) for key in keys])
-        return keys, [outcome is True for outcome in outcomes]
+        there = [outcome is True for outcome in outcomes]
+        pairs = zip(keys, there, strict=True)
+        self._remember(pieces, [_LastSeen(key, True, was_saved_before=was) for key, was in pairs])
+        return keys, there
+
+    def _continue_at_home(self, span: PageSpan, seen: Sequence[_LastSeen]) -> list[bytes]:
+        """Places a few new pages behind others on this host, without a search. Returns their keys,
+        or none if the span is not of that kind.
+
+        Most saves are those of an answer or of a next turn. If another host has the very same pages
+        after all, they get a second copy.
+        """
+        if not span.ahead or len(span.pages) > self._run or self._cache.failing_nodes:
+            return []
+        if any(last.is_there or last.is_retained or last.was_saved_before for last in seen):
+            return []
+        count, each = len(span.ahead) - _start_of(span, self._run, 1), len(span.pieces)
+        known = self._recall(span._replace(pages=span.ahead[-count:]).piece_names())
+        keys = [last.key for last in known if last and last.is_there]
+        if len(keys) < len(known) or any(last and last.was_saved_before for last in known[-each:]):
+            return []
+        if not all(self._placer.are_local(keys[-each:])):
+            return []
+        found = _SpanSearch(span, self._run, 1, self._recall)
+        before = range(found.positions.start - count, found.positions.start)
+        for piece, search in enumerate(found.searches):
+            search.into.found.update(zip(before, map(home_of, keys[piece::each]), strict=True))
+            self._placer.place(search.chain, search.into, found.positions)
+        return found.keys(self._placer)
 
     def spans_to_offer(self, span: PageSpan, *, needs_all: bool) -> list[PromptSpan]:
         """Returns the stored pages of a whole sequence. With ``needs_all`` it also returns the

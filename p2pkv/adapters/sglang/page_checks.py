@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import ctypes
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from p2pkv._native.patterns import Bits, RowSearch
 from p2pkv.adapters import finite
 from p2pkv.adapters.sglang.pages import page_tokens
+from p2pkv.errors import InvalidArgument
 
 LAYER_AXES = {
     "layer_first": 1,
@@ -35,17 +38,47 @@ class _Buffer(NamedTuple):
     width: int | None
     """Only so many leading elements of each vector are numbers of that format."""
 
-    def finite(self, numbers: list[int]) -> list[bool]:
-        """Returns for each of the pages with these numbers whether it is finite."""
-        pages = self.pages.movedim(self.layer_axis, 1)[..., : self.width]
-        last = pages[:, -1 - self.draft_layers :][numbers]
-        found: list[bool] = finite.finite_rows(last, self.dtype).tolist()
+    @property
+    def addresses(self) -> range:
+        start, step = self.pages.data_ptr(), self.pages.stride(0) * self.pages.element_size()
+        return range(start, start + len(self.pages) * step, step)
+
+
+class _BufferCheck:
+    """Checks pages that are laid out like the first of a buffer.
+
+    Torch would need a dozen calls for that, each of which takes the GIL from the scheduler again.
+    """
+
+    def __init__(self, buffer: _Buffer, bits: Bits) -> None:
+        layers = buffer.pages.movedim(buffer.layer_axis, 1)[0, ..., : buffer.width]
+        start = layers.storage_offset()
+        last, row_bytes = _rows_of(layers[-1 - buffer.draft_layers :], start)
+        self._last = RowSearch(last, row_bytes, bits)
+        self._all = RowSearch(*_rows_of(layers, start), bits)
+        self._probed_at, self._zeros = last[0], bytes(min(row_bytes, NUMBERS_PROBED * bits.size))
+
+    def finite(self, addresses: list[int]) -> list[bool]:
+        found = self._last.found_in(addresses)
         # A pool may end with layers that read the keys of earlier ones, or that only pad it.
-        written = last.flatten(1)[:, :NUMBERS_PROBED].any(1).tolist()
-        for at, is_written in enumerate(written):
-            if not is_written:
-                found[at] = bool(finite.finite_rows(pages[numbers[at]][None], self.dtype))
-        return found
+        for at, address in enumerate(addresses):
+            if ctypes.string_at(address + self._probed_at, len(self._zeros)) == self._zeros:
+                (found[at],) = self._all.found_in([address])
+        return [not is_found for is_found in found]
+
+
+def _rows_of(part: Any, start: int) -> tuple[list[int], int]:
+    """Returns the offsets of a tensor's contiguous rows from element ``start``, and their size.
+
+    Both are in bytes.
+    """
+    offsets, row = [part.storage_offset() - start], 1
+    for stride, length in sorted(zip(part.stride(), part.shape, strict=True)):
+        if stride == row:
+            row *= length
+        else:
+            offsets = [offset + at * stride for at in range(length) for offset in offsets]
+    return [offset * part.element_size() for offset in offsets], row * part.element_size()
 
 
 class PageCheck:
@@ -57,33 +90,41 @@ class PageCheck:
     def __init__(self, pool: Any, float8: Any) -> None:
         self._page_tokens = page_tokens(pool)
         self._buffers = _buffers_of(pool, float8)
-        self.can_see = any(finite.can_see(buffer.dtype) for buffer in self._buffers)
+        """These keep the memory alive."""
+        self._in_pool: list[tuple[range, _BufferCheck]] = []
+        """The addresses of the pages of each buffer that can be checked, and their check."""
+        self._in_copy: list[tuple[int, _BufferCheck]] = []
+        """A flat page has its part of each buffer, one after the other. These are the offsets."""
+        self._copy_bytes = 0
+        for buffer in self._buffers:
+            like = buffer.pages.new_empty(buffer.pages[:1].shape, device="meta")
+            if bits := finite.nonfinite_bits(buffer.dtype):
+                self._in_pool.append((buffer.addresses, _BufferCheck(buffer, bits)))
+                of_copy = _BufferCheck(buffer._replace(pages=like), bits)
+                self._in_copy.append((self._copy_bytes, of_copy))
+            self._copy_bytes += like.nbytes
+        self.can_see = bool(self._in_pool)
 
     def of_pool(self, indices: Any, positions: Sequence[int]) -> list[bool]:
         """Returns whether each page at these positions among the host indices is finite."""
         found = [True] * len(positions)
-        if self.can_see and positions:
-            starts = indices[:: self._page_tokens].tolist()
-            numbers = [starts[at] // self._page_tokens for at in positions]
-            for buffer in self._buffers:
-                found = [a and b for a, b in zip(found, buffer.finite(numbers), strict=True)]
+        if not (self.can_see and positions):
+            return found
+        starts = indices.numpy()[:: self._page_tokens].tolist()
+        numbers = [starts[at] // self._page_tokens for at in positions]
+        for addresses, check in self._in_pool:
+            in_buffer = check.finite([addresses[number] for number in numbers])
+            found = [a and b for a, b in zip(found, in_buffer, strict=True)]
         return found
 
     def of_copies(self, tensors: Sequence[Any], positions: Sequence[int]) -> list[bool]:
         """Returns whether each flat tensor at these positions is a finite page."""
-        return [not self.can_see or self._is_finite(tensors[at]) for at in positions]
+        return [not self.can_see or self._is_finite(tensors[at].contiguous()) for at in positions]
 
-    def _is_finite(self, tensor: Any) -> bool:
-        """A flat page has its part of each buffer, one after the other."""
-        import torch
-
-        rest = tensor.reshape(-1).view(torch.uint8)
-        for buffer in self._buffers:
-            like = buffer.pages[:1]
-            page, rest = rest[: like.nbytes].view(like.dtype).view(like.shape), rest[like.nbytes :]
-            if buffer._replace(pages=page).finite([0]) == [False]:
-                return False
-        return True
+    def _is_finite(self, page: Any) -> bool:
+        if page.nbytes < self._copy_bytes or not page.is_cpu:
+            raise InvalidArgument(f"values: a page needs {self._copy_bytes} bytes of host memory")
+        return all(check.finite([page.data_ptr() + at])[0] for at, check in self._in_copy)
 
 
 def _buffers_of(pool: Any, float8: Any) -> list[_Buffer]:
@@ -116,9 +157,7 @@ def _buffers_of(pool: Any, float8: Any) -> list[_Buffer]:
     for tensor in memory:
         if tensor.numel():
             dtype = float8 if float8 and tensor.dtype == torch.uint8 else tensor.dtype
-            # Torch can index few tensors of float8.
-            elements = tensor.view(torch.uint8) if tensor.element_size() == 1 else tensor
-            buffers.append(_Buffer(_by_pages(elements, pool), dtype, axis, drafts, width))
+            buffers.append(_Buffer(_by_pages(tensor, pool), dtype, axis, drafts, width))
     return buffers
 
 

@@ -14,7 +14,6 @@ from typing import Any, NamedTuple, TypeVar
 from p2pkv import clock, engine_versions
 from p2pkv.adapters import finite, logs
 from p2pkv.adapters.cache import Cache, size_of
-from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.hints.retention import Retention
 from p2pkv.adapters.keys import ENTRY_PREFIX, PREFIX, BlockKeys, Fingerprint
 from p2pkv.adapters.notices import Notices
@@ -28,18 +27,19 @@ from p2pkv.adapters.sglang.identity import (
     KV,
     Naming,
     model_name,
-    names,
     never_loaded,
     page_keys,
     same_ranks,
     too_small,
 )
 from p2pkv.adapters.sglang.locator import PageLocator, PageSpan
+from p2pkv.adapters.sglang.lookups import PageLookups
 from p2pkv.adapters.sglang.options import read
 from p2pkv.adapters.sglang.page_checks import PageCheck
 from p2pkv.adapters.sglang.pages import Pages, as_buffer, buffers, page_tokens, pages_of
+from p2pkv.adapters.sglang.pools import KeyedPool, PoolView
+from p2pkv.adapters.sglang.ranks import Parallelism
 from p2pkv.errors import ConfigError, P2PKVError
-from p2pkv.operations.deferred_loads import deferred_loads
 from p2pkv.operations.prompts import PromptSpan
 from p2pkv.operations.touches import Prompts
 
@@ -54,20 +54,6 @@ CLEAR_TIMEOUT_S = 30.0
 DECLINED = True
 """What SGLang is told of a page that must not be saved. It would log each failure, and it is ready
 for a saved page to be gone."""
-
-
-class KeyedPool(NamedTuple):
-    """A host pool: its pages, the keys under which they are stored, and their check."""
-
-    pages: Pages
-    keys: Sequence[BlockKeys]
-    check: PageCheck
-
-    def names(self, pages: Sequence[str], before: Sequence[str]) -> list[bytes]:
-        return names(self.keys, pages, before)
-
-    def span(self, pages: Sequence[str], before: Sequence[str] | None) -> PageSpan:
-        return PageSpan(self.keys, pages, before or (), before is not None)
 
 
 class PoolJob(NamedTuple):
@@ -88,14 +74,6 @@ FiniteAt = Callable[[Sequence[int]], list[bool]]
 """Returns whether each page at these positions in a span is free of NaNs and infinities."""
 
 
-class PoolView(NamedTuple):
-    """The pools with the keys of one state of the engine. A call keeps to the view that it began
-    with, since the scheduler may change the weights at any time."""
-
-    pools: Mapping[str, KeyedPool]
-    state: EngineState
-
-
 class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
     """A rank's storage. SGLang calls it from several threads.
 
@@ -105,6 +83,8 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
 
     rank_keyed_mha_drafts = True
     """Asks SGLang to have every rank save its pages of an MHA draft beside an MLA model."""
+    requires_rank_local_backup = False
+    """True asks SGLang to have every rank of an MLA model save its pages."""
 
     def __init__(self, storage_config: Any, kwargs: Any = None) -> None:
         self._config = storage_config
@@ -120,9 +100,6 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         self._saved_pools: dict[str, bool] = {}
         """This rank offers and touches only these pools, since another may still save the rest.
         Each has its ``PoolJob.needs_all``."""
-        self._counts_only = False
-        """True if SGLang's own pool has no memory, so that the other pools have all that is stored.
-        """
         self._notices = Notices(log)
         self._counters = SGLangCounters(storage_config)
         self._cache: Cache = options.open(log)
@@ -133,9 +110,12 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         self._locator = PageLocator(self._cache, options.ttl_s)
         self._may_place = self._direct and places_by_host(options.placement, options.naming)
         self._engine = Engine.of_caller(options)
+        self._lookups = PageLookups(self._cache, self._locator, self._notices, self._by_host)
+        self._parallelism = self._engine.parallelism if self._engine else Parallelism()
         self._ranks_per_host = self._engine.ranks_per_host if self._engine else 1
         if self._engine is not None:
-            self._engine.attach(self._follow, options, self._direct)
+            ranks = storage_config.tp_rank, storage_config.attn_cp_rank, storage_config.pp_rank
+            self._engine.attach(self._follow, options, self._direct, not any(ranks))
 
     def _by_host(self) -> bool:
         """Returns True if pages are placed by host. A read without a prefix is then at the start of
@@ -165,8 +145,11 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         memory = buffers(pool)
         if not memory:
             if name == KV:
-                self._counts_only = True
+                self._view = self._view._replace(has_empty_kv=True)
             return
+        if internals.has_some_layers(pool):
+            self._parallelism = self._parallelism._replace(contexts_differ=True)
+        self.requires_rank_local_backup = self._parallelism.contexts_differ
         for place in memory:  # pools may share it
             if place not in self._memory:
                 self._cache.client.register_buffer(*place)
@@ -174,20 +157,20 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         split = name == KV and self._config.should_split_heads
         pieces = self._config.tp_lcm_size // self._config.tp_size if split else 1
         pages = pages_of(name, pool, self._direct or name != KV, pieces)
-        pools, state = self._view
+        pools, state, _ = self._view
         keys = self._keys(pages, state)
         check = PageCheck(pool, self._engine.float8 if self._engine else self._named_dtype())
-        self._view = PoolView({**pools, name: KeyedPool(pages, keys, check)}, state)
+        self._view = self._view._replace(pools={**pools, name: KeyedPool(pages, keys, check)})
         if not check.can_see:
             log.info("pool %s: its format hides NaNs and infinities", name)
         if state.is_known:
             log.info("pool %s: keys begin with %s; %s", name, keys[0].prefix, pages.facts)
         if (why := too_small(pages.facts)) and self._config.tp_rank == 0:
             log.warning("%s", why)
-        why = never_loaded(self._config, pages.facts)
-        if why and not internals.every_rank_saves_drafts(HiCacheStorage):
+        why = never_loaded(self._config, pages.facts, self._parallelism)
+        if why and not internals.lets_every_rank_save(HiCacheStorage):
             log.error("%s", why)
-        if name == KV and state.is_known:
+        if name == self._view.main and state.is_known:
             self._announce_first(wait=True)
 
     def _named_dtype(self) -> Any:
@@ -201,21 +184,26 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         self._announce(partial(announce, settings=settings, wait=wait))
 
     def _keys(self, pages: Pages, state: EngineState) -> Sequence[BlockKeys]:
-        return page_keys(self._config, pages.facts, self._naming, pages.pieces, state.content)
+        config, naming, content = self._config, self._naming, state.content
+        return page_keys(config, pages.facts, naming, pages.pieces, content, self._parallelism)
+
+    def _main_pool(self) -> KeyedPool:
+        return self._view.pools[self._view.main or KV]
 
     def _announce(self, announce: Callable[[Fingerprint], None]) -> None:
-        keys = self._view.pools[KV].keys[0]
+        keys = self._main_pool().keys[0]
         if keys.rank == 0:  # stages of a pipeline may differ from each other
             announce(keys.fingerprint)
-        self._cache.usage.count_as(keys.fingerprint, tokens=self._config.tp_rank == 0)
+        is_first = self._config.tp_rank == self._config.attn_cp_rank == 0
+        self._cache.usage.count_as(keys.fingerprint, tokens=is_first)
 
     def _follow(self, state: EngineState) -> None:
-        pools, before = self._view
+        pools, before, _ = self._view
         if state.content != before.content:
             pools = {n: p._replace(keys=self._keys(p.pages, state)) for n, p in pools.items()}
         if state != before:
-            self._view = PoolView(pools, state)
-        if state.content != before.content and KV in pools and state.is_known:
+            self._view = self._view._replace(pools=pools, state=state)
+        if state.content != before.content and self._view.main and state.is_known:
             if before.is_known:
                 self._announce(self._cache.announce_update)
             else:
@@ -237,7 +225,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             return
 
         def keys() -> list[bytes]:
-            pools, state = self._view
+            pools, state, _ = self._view
             chain = [*before(extra_info), *pages] if state.loads else []
             keys_of = self._locator.keys_to_retain if self._by_host() else PageSpan.hashed_keys
             retained: list[bytes] = []
@@ -254,101 +242,30 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
 
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
         """Returns how many pages from the start are there without a gap."""
-        self._follow_hints(keys, extra_info)
-        return self._quietly("batch_exists", lambda: self._match(keys, before(extra_info)), 0)
-
-    def _match(self, pages: Sequence[str], ahead: Sequence[str]) -> int:
-        pools, state = self._view
-        if not state.loads:
-            return 0
-        pool = pools.get(KV)
-        if pool is None or not pages:
-            return len(pages) if self._counts_only else 0
-        span = pool.span(pages, ahead)._replace(has_gaps=False)
-        with deferred_loads() as on_disk:
-            found = hits.leading(self._exists([span])) // len(pool.keys)
-        self._prefetch(span, range(found), on_disk)
-        if ahead and found < len(pages):  # its last question; SGLang asks for no page that it has
-            self._touch_soon(pool.span(ahead, ()))
-        return found
-
-    def _exists(self, spans: Sequence[PageSpan]) -> list[bool]:
-        # SGLang repeats the lookup of a waiting request that has missed, and names no request.
-        # So its last page stands for it, until that page is found or computed.
-        request = spans[0].pages[-1] if spans and spans[0].pages else None
-        if self._by_host():
-            look_up = partial(self._locator.look_up, spans)
-            number = sum(len(span.pages) * len(span.pieces) for span in spans)
-            there = [o is True for o in self._cache.exists_by(look_up, number, request)]
-        else:
-            hashed: list[bytes] = []
-            for span in spans:
-                hashed += span.hashed_keys()
-            there = self._cache.exists(hashed, request=request)
-        if there and there[-1]:
-            self._cache.finished(request)
-        return there
-
-    def _prefetch(self, span: PageSpan, pages: range, on_disk: set[bytes]) -> None:
-        """Brings these pages of a span up from disk, where its lookup has left them."""
-        if not on_disk:
-            return
-        keys = self._locator.last_keys(span) if self._by_host() else span.hashed_keys()
-        each = len(span.pieces)
-        if cold := [key for at, key in enumerate(keys) if at // each in pages and key in on_disk]:
-            self._cache.submit_prefetch(cold)
-
-    def _touch_soon(self, span: PageSpan) -> None:
-        def touch() -> None:
-            with deferred_loads():  # The engine has these pages, and will not read them.
-                if self._by_host():
-                    self._locator.touch(span)
-                else:
-                    self._cache.present(span.hashed_keys(), prefetch=True)
-
-        job = Job(lambda: self._quietly("prefetch", touch, None), lambda why: None)
-        self._cache.submit_lookup(job, ahead=True)
+        return self._find("batch_exists", keys, (), extra_info).usable
 
     def batch_exists_v2(
         self, keys: list[str], pool_transfers: Any = None, extra_info: Any = None
     ) -> Any:
         """Works like ``batch_exists`` for several pools at once, in as many round trips."""
-        self._follow_hints(keys, extra_info)
         wanted = list(pool_transfers or ())
-        found = self._quietly(
-            "batch_exists_v2",
-            lambda: self._match_all(keys, wanted, before(extra_info)),
-            hits.NOTHING,
-        )
+        found = self._find("batch_exists_v2", keys, wanted, extra_info)
         by_name = {transfer.name: found.pools.get(str(transfer.name), 0) for transfer in wanted}
         counts = {name: count for name, count in by_name.items() if count}
         if found.kv:
             counts = {KV: found.kv, **counts}
         return PoolTransferResult(found.usable, counts, list(found.restorable))
 
-    def _match_all(
-        self, pages: Sequence[str], transfers: Sequence[Any], ahead: Sequence[str]
+    def _find(
+        self, what: str, pages: Sequence[str], transfers: Sequence[Any], extra_info: Any
     ) -> hits.Hits:
-        pools, state = self._view
-        if not state.loads:
-            return hits.NOTHING
-        wanted = list(map(internals.wanted, transfers))
-        asked = [w.name for w in wanted if w.name in pools]
-        if KV in pools:
-            asked.insert(0, KV)
-        windows = {w.name for w in wanted if w.policy != hits.ALL_PAGES}
-        spans = [pools[n].span(pages, ahead)._replace(has_gaps=n in windows) for n in asked]
-        with deferred_loads() as on_disk:
-            there = self._exists(spans)
-        rows, end = {}, 0
-        for name, span in zip(asked, spans, strict=True):
-            begin, end = end, end + len(pages) * len(span.pieces)
-            rows[name] = hits.whole(there[begin:end], len(span.pieces))
-        found = hits.fold(rows.get(KV, [self._counts_only] * len(pages)), rows, wanted)
-        needed = {w.name: hits.needed(w, found.usable) for w in wanted}
-        for name, span in zip(asked, spans, strict=True):
-            self._prefetch(span, needed.get(name, range(found.usable)), on_disk)
-        return found
+        def find() -> hits.Hits:
+            wanted = list(map(internals.wanted, transfers))
+            tokens_max = self._engine.hit_tokens_max if self._engine else None
+            return self._lookups.find(self._view, pages, before(extra_info), wanted, tokens_max)
+
+        self._follow_hints(pages, extra_info)
+        return self._quietly(what, find, hits.NOTHING)
 
     # -- bytes, by index into the host pools
 
@@ -422,7 +339,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         The ranks agree on a hit and load it in equal batches, so the first key names the load.
         """
         facts, wait_s = pool.pages.facts, self._options.relay_wait_s
-        ranks = SameRanks(*same_ranks(self._config, facts, self._ranks_per_host))
+        ranks = SameRanks(*same_ranks(self._config, facts, self._ranks_per_host, self._parallelism))
         if ranks.number == 1 or not (keys and wait_s and self._by_host()):
             return keys
         relay = RankRelay(self._cache, self._relay_buffers, keys[0].decode(), ranks, wait_s)
@@ -556,7 +473,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         results, begin = [], 0
         for pool, (name, pages, *_) in zip(pools, jobs, strict=True):
             if pool is None:
-                results.append([self._counts_only and name == KV] * len(pages))
+                results.append([self._view.has_empty_kv and name == KV] * len(pages))
                 continue
             end = begin + len(pages) * len(pool.keys)
             results.append(hits.whole(values[begin:end], len(pool.keys)))
@@ -600,7 +517,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         return self._quietly("batch_set", lambda: self._put_tensors(keys, list(values)), False)
 
     def _put_tensors(self, pages: Sequence[str], tensors: Sequence[Any]) -> bool:
-        pools, state = self._view
+        pools, state, _ = self._view
         if not state.saves:
             return DECLINED
         values, check = list(map(as_buffer, tensors)), partial(pools[KV].check.of_copies, tensors)
@@ -641,7 +558,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
 
     def why_miss(self, key: str) -> Any:
         """Returns why a page is not there, for somebody who looks for the cause by hand."""
-        return self._cache.why_miss(self._locator.last_key(self._view.pools[KV].span([key], ())))
+        return self._cache.why_miss(self._locator.last_key(self._main_pool().span([key], ())))
 
     def close(self) -> None:
         if self._engine is not None:

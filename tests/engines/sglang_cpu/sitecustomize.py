@@ -127,6 +127,11 @@ def read_windows_from_their_pool(module: Any) -> None:
         setattr(backend, name, translating(getattr(backend, name)))
 
 
+def never_pad_heads(module: Any) -> None:
+    """Ranks on a CPU would get empty heads where those on GPUs get copies."""
+    module.adjust_config_with_unaligned_cpu_tp = lambda config, *_, **__: config
+
+
 def find_ninja() -> None:
     """SGLang compiles its hash function, and the environment of a test is not activated."""
     with suppress(ImportError):
@@ -158,6 +163,7 @@ def define_operators_of_qwen3_5() -> None:
 
 AFTER: dict[str, Callable[[ModuleType], None]] = {
     "sglang.kernels.ops.kvcache.cache_move": skip_moves_within_the_cache,
+    "sglang.srt.configs.update_config": never_pad_heads,
     "sglang.srt.speculative.draft_utils": skip_attention_of_drafts,
     "sglang.srt.layers.attention.torch_native_backend": read_windows_from_their_pool,
     "sglang.srt.lora.backend.torch_backend": never_pin_loras,

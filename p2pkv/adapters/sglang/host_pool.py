@@ -1,0 +1,61 @@
+"""Says what SGLang's own host pool allows and wastes beside the store. Pure."""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+ADVISED_RATIO = 0.25
+"""The manual's command gives the host pool so many times the size of the GPU's."""
+ADVISED = f"--hicache-host-memory-mode buffer_only --hicache-ratio {ADVISED_RATIO}"
+OVERSIZE = 1.25
+"""A buffer of up to so many times the size that it needs is not worth a warning."""
+
+
+class HostPool(NamedTuple):
+    """The sizes are in tokens."""
+
+    size: int
+    loads: int
+    """Loads may take so much of it."""
+    gpu_size: int
+    context: int
+    chunk: int
+    """One step computes at most so much of a prompt."""
+    is_buffer: bool
+    """True if pages only pass through it."""
+
+    @property
+    def hit_max(self) -> int | None:
+        """Returns the longest hit that SGLang loads, or None if it cuts longer ones itself."""
+        return self.loads if self.is_buffer else None
+
+
+def warning(pool: HostPool) -> str:
+    """Returns what the pool wastes or prevents, and what to do, or ""."""
+    ratio = pool.size / pool.gpu_size
+    has = f"SGLang's host pool has {pool.size} tokens, {ratio:.2f} times its GPU's pool"
+    to_the_node = "and give the memory that comes free to the node"
+    if not pool.is_buffer:
+        twice = "It keeps the newest pages, as the node does, so they take memory twice"
+        return f"{has}. {twice}. Start SGLang with {ADVISED}, {to_the_node}"
+    if pool.size < (chunk := min(pool.chunk, pool.context, pool.gpu_size)):
+        lost = f"SGLang computes up to {chunk} tokens at once, and saves them only if they all fit"
+        return f"{has}. {lost}. Start it with --hicache-ratio {_ratio_for(chunk, pool)}"
+    longest = min(pool.context, pool.gpu_size) * pool.size // pool.loads
+    if ratio > OVERSIZE * (enough := max(ADVISED_RATIO, _ratio_for(longest, pool))):
+        unused = "Pages only pass through it, and no prompt needs so much"
+        return f"{has}. {unused}. Start SGLang with --hicache-ratio {enough}, {to_the_node}"
+    return ""
+
+
+def _ratio_for(tokens: int, pool: HostPool) -> float:
+    return math.ceil(100 * tokens / pool.gpu_size) / 100
+
+
+def cut_hit(found: int, loaded: int) -> str:
+    """Returns the warning for a hit of so many tokens, of which only some fit into the pool."""
+    return (
+        f"only {loaded} of {found} stored tokens were loaded, since SGLang's host pool takes no "
+        "more: raise --hicache-ratio"
+    )

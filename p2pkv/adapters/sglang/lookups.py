@@ -1,0 +1,112 @@
+"""Finds how much of a prefix can be loaded, from all pools of a model together.
+
+A lookup itself marks nothing as used. Only what its hit will read is marked afterwards, and brought
+up from disk. Otherwise the windows and states of all earlier turns would stay for good.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from itertools import chain, islice
+from typing import Any
+
+from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.notices import Notices
+from p2pkv.adapters.sglang import hits, host_pool
+from p2pkv.adapters.sglang.hits import Hits, WantedPool
+from p2pkv.adapters.sglang.identity import KV
+from p2pkv.adapters.sglang.locator import PageLocator, PageSpan
+from p2pkv.adapters.sglang.pools import PoolView
+
+Row = tuple[list[bytes], list[Any]]
+"""The keys of a span's values, and their outcomes."""
+
+
+class PageLookups:
+    """Any thread may use it. ``by_host`` returns True if pages are placed by host."""
+
+    def __init__(
+        self, cache: Cache, locator: PageLocator, notices: Notices, by_host: Callable[[], bool]
+    ) -> None:
+        self._cache, self._locator, self._notices, self._by_host = cache, locator, notices, by_host
+
+    def find(
+        self,
+        view: PoolView,
+        pages: Sequence[str],
+        ahead: Sequence[str],
+        wanted: Sequence[WantedPool],
+        tokens_max: int | None,
+    ) -> Hits:
+        """Looks for pages in the pool of keys and values, and in the ``wanted`` ones."""
+        if not (view.state.loads and pages):
+            return hits.NOTHING
+        policies = {KV: hits.ALL_PAGES} | {pool.name: pool.policy for pool in wanted}
+        spans = {
+            name: view.pools[name].span(pages, ahead)._replace(has_gaps=policy != hits.ALL_PAGES)
+            for name, policy in policies.items()
+            if name in view.pools
+        }
+        rows: dict[str, Row] = {}
+
+        def fold(length: int) -> Hits:
+            there = {
+                name: hits.whole([o is True for o in outcomes], len(spans[name].pieces))
+                for name, (_, outcomes) in rows.items()
+            }
+            kv = there.get(KV, [view.has_empty_kv] * len(pages))
+            return hits.fold(kv[:length], there, wanted)
+
+        if not spans:
+            return fold(len(pages))
+        main = view.main if view.main in spans else next(iter(spans))
+        each = len(spans[main].pieces)
+
+        def look_up(within: float | None) -> Row:
+            """Only the pages of a hit count as found, and only those of one pool."""
+            rows.update(zip(spans, self._look_up(list(spans.values()), within), strict=True))
+            (keys, outcomes), end = rows[main], fold(len(pages)).usable * each
+            rest = [False if outcome is True else outcome for outcome in outcomes[end:]]
+            return keys, [True] * end + rest
+
+        # SGLang repeats the lookup of a waiting request that has missed, and names no request.
+        # So its last page stands for it, until that page is found or computed.
+        outcomes = self._cache.exists_by(look_up, len(pages) * each, pages[-1])
+        if (length := outcomes.count(True) // each) == len(pages):
+            self._cache.finished(pages[-1])
+        length = self._cut(length, tokens_max)
+        found = fold(len(pages))
+        if length < found.usable:
+            found = fold(length)
+        if read := _keys_read(rows, wanted, len(pages), found.usable):
+            self._cache.submit_prefetch(read)
+        return found
+
+    def _look_up(self, spans: Sequence[PageSpan], within: float | None) -> list[Row]:
+        if self._by_host():
+            return self._locator.look_up(spans, within)
+        keys = [span.hashed_keys() for span in spans]
+        outcomes = iter(self._cache.present(list(chain(*keys)), within=within))
+        return [(some, list(islice(outcomes, len(some)))) for some in keys]
+
+    def _cut(self, pages: int, tokens_max: int | None) -> int:
+        """SGLang would load nothing of a hit that its host pool cannot take."""
+        page = self._locator.page_tokens
+        if tokens_max is None or pages * page <= tokens_max:
+            return pages
+        warning = host_pool.cut_hit(pages * page, tokens_max // page * page)
+        self._notices.tell("lookup", "cut", warning)
+        return tokens_max // page
+
+
+def _keys_read(
+    rows: Mapping[str, Row], wanted: Sequence[WantedPool], asked: int, length: int
+) -> list[bytes]:
+    """Returns the keys that a hit of ``length`` pages reads, of the ``asked`` ones."""
+    needed = {pool.name: hits.needed(pool, length) for pool in wanted}
+    read: list[bytes] = []
+    for name, (keys, _) in rows.items():
+        each = len(keys) // asked
+        for page in needed.get(name, range(length)):
+            read += keys[page * each : (page + 1) * each]
+    return read

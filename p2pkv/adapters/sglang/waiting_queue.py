@@ -1,0 +1,155 @@
+"""Has SGLang's scheduler look its requests up when ``lookahead`` says so.
+
+This wraps two public methods of the radix cache, which SGLang calls at the same points on all
+ranks: the one that begins each step, and the one that says whether a request's load has ended.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from p2pkv.adapters import logs
+from p2pkv.adapters.sglang import lookahead
+
+log = logs.logger("p2pkv.adapters.sglang")
+
+T = TypeVar("T")
+
+MATCHES_MAX = 128
+"""While the first requests load, so many behind them are matched in a step, to find those that the
+engine can serve by itself. SGLang's own policies match as many."""
+
+
+class _Request:
+    """A ``lookahead.Waiting``."""
+
+    def __init__(self, request: Any, scheduler: Any) -> None:
+        self._request, self._scheduler = request, scheduler
+        self.lacking = self._length = len(request.origin_input_ids) + len(request.output_ids)
+        self.is_looked_up = self._is_matched = False
+
+    def match_once(self) -> None:
+        if not self._is_matched:
+            self._match()
+
+    def needs_no_lookup(self) -> bool:
+        """Returns True if the engine now has so much of it that SGLang would ask for nothing."""
+        self._match()
+        return bool(self.lacking < self._scheduler.tree_cache.prefetch_threshold)
+
+    def _match(self) -> None:
+        self._request.init_next_round_input(self._scheduler.tree_cache, cow_mamba=False)
+        self.note_match()
+
+    def look_up(self) -> None:
+        self.is_looked_up = True
+        self._scheduler._prefetch_kvcache(self._request)
+
+    def note_match(self) -> None:
+        self.lacking = self._length - self._request.prefix_len - self._request.host_hit_length
+        self._is_matched = True
+
+
+class WaitingQueue:
+    """Only the scheduler's thread uses it, and none of its methods raises.
+
+    After a failure, SGLang looks requests up at their arrival again. Those that were waiting then
+    are computed.
+    """
+
+    def __init__(self, scheduler: Any) -> None:
+        self._scheduler = scheduler
+        self.is_wanted = False
+        """True while p2pkv is the engine's storage."""
+        self._works = False
+        self._withheld: dict[str, _Request] = {}
+        """The waiting requests that are not looked up yet, by their ids."""
+        self._tried: set[str] = set()
+        """SGLang has tried to admit these since the queue was last seen in its policy's order."""
+
+    def install(self) -> None:
+        self._works = True
+        self._guarded(self._wrap)
+
+    def _wrap(self) -> None:
+        cache = self._scheduler.tree_cache
+        begin_step, has_loaded = cache.check_hicache_events, cache.check_prefetch_progress
+
+        def begin_step_and_look_up(*arguments: Any, **keywords: Any) -> Any:
+            result = begin_step(*arguments, **keywords)
+            self._tried.clear()
+            self._look_up_first()
+            return result
+
+        def may_admit(request: Any, *arguments: Any, **keywords: Any) -> Any:
+            name = getattr(request, "rid", None)
+            return not self._withholds(name) and has_loaded(request, *arguments, **keywords)
+
+        cache.check_hicache_events = begin_step_and_look_up
+        cache.check_prefetch_progress = may_admit
+
+    def joins(self, request: Any) -> None:
+        """Notes that SGLang is about to queue a request, which it may have run before."""
+
+        def join() -> None:
+            request.p2pkv_waiting = None
+            scheduler = self._scheduler
+            # Decode engines have a lookup of their own. In a pipeline, the first stage's answer
+            # travels to the others with the arriving request.
+            is_usual = scheduler.disaggregation_mode.name != "DECODE"
+            if is_usual and self.is_wanted and scheduler.tree_cache.pp_size == 1:
+                request.p2pkv_waiting = self._withheld[request.rid] = _Request(request, scheduler)
+
+        if self._works:
+            self._guarded(join)
+
+    def defers(self, request: Any) -> bool:
+        """Returns True if SGLang must not look the request up now."""
+        waiting = getattr(request, "p2pkv_waiting", None)
+        return self._works and waiting is not None and not waiting.is_looked_up
+
+    def has_matched(self, request: Any) -> None:
+        """Notes that SGLang has begun a lookup, which it repeats if its own hit has shrunk."""
+        if self._works and (waiting := getattr(request, "p2pkv_waiting", None)):
+            self._guarded(waiting.note_match)
+
+    def _withholds(self, name: Any) -> bool:
+        if name not in self._withheld:
+            return False
+        if not self._tried or name in self._tried:
+            # The policy has just sorted the queue, and may have put other requests first.
+            self._tried.clear()
+            self._look_up_first()
+        self._tried.add(name)
+        if (request := self._withheld.get(name)) is None:
+            return False
+        return len(self._tried) > MATCHES_MAX or not self._guarded(request.needs_no_lookup)
+
+    def _look_up_first(self) -> None:
+        def look_up() -> None:
+            scheduler = self._scheduler
+            queue = [r for r in scheduler.waiting_queue if getattr(r, "p2pkv_waiting", None)]
+            if any(not request.p2pkv_waiting.is_looked_up for request in queue):
+                if scheduler.enable_priority_scheduling:  # A full engine does not sort its queue.
+                    sign = 1 if scheduler.schedule_low_priority_values_first else -1
+                    queue.sort(key=lambda request: sign * request.priority)
+                room = scheduler.tree_cache.cache_controller.prefetch_capacity_limit
+                lookahead.look_up_first([request.p2pkv_waiting for request in queue], room)
+            waiting = ((request.rid, request.p2pkv_waiting) for request in queue)
+            self._withheld = {name: each for name, each in waiting if not each.is_looked_up}
+
+        if self._works and self.is_wanted:
+            self._guarded(look_up)
+
+    def _guarded(self, call: Callable[[], T]) -> T | None:
+        try:
+            return call()
+        except Exception as error:
+            self._works, self._withheld = False, {}
+            log.exception(
+                "requests are looked up when they arrive, so a long queue will miss pages that "
+                "the store has: SGLang's queue cannot be followed: %r",
+                error,
+            )
+            return None

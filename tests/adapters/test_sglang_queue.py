@@ -1,0 +1,111 @@
+"""When the requests of SGLang's queue are looked up, and what is said of its host pool."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass
+
+import pytest
+from seeds import new_seed
+
+from p2pkv.adapters.sglang.host_pool import HostPool, warning
+from p2pkv.adapters.sglang.lookahead import look_up_first
+
+ROOM = 1000
+
+
+@dataclass(eq=False)
+class Request:
+    lacking: int
+    own: int = 0
+    """The engine has so many of its tokens."""
+    is_looked_up: bool = False
+    matches: int = 0
+
+    def match_once(self):
+        if not self.matches:
+            self.matches, self.lacking = 1, self.lacking - self.own
+
+    def look_up(self):
+        assert not self.is_looked_up
+        self.match_once()
+        self.is_looked_up = True
+
+
+def looked_up(queue):
+    look_up_first(queue, ROOM)
+    return [request.is_looked_up for request in queue]
+
+
+def test_the_first_requests_are_looked_up_as_far_as_the_room_goes():
+    queue = [Request(400), Request(600), Request(1), Request(1)]
+    assert looked_up(queue) == [True, True, False, False]
+    assert looked_up(queue[1:]) == [True, True, True]
+
+
+def test_a_short_request_does_not_take_the_room_that_a_long_one_waits_for():
+    assert looked_up([Request(400), Request(700), Request(100)]) == [True, False, False]
+
+
+def test_only_what_the_engine_lacks_takes_room_and_few_requests_are_matched():
+    queue = [Request(5000, own=4700) for _ in range(100)]
+    assert looked_up(queue).count(True) == 3
+    assert sum(request.matches for request in queue) == 4
+
+
+def test_a_request_that_is_longer_than_the_room_is_looked_up_when_it_is_first():
+    queue = [Request(10), Request(5000), Request(10)]
+    assert looked_up(queue) == [True, False, False]
+    assert looked_up(queue[1:]) == [True, False]
+
+
+def test_a_request_that_a_policy_puts_first_does_not_wait_for_room_but_the_next_one_does():
+    queue = [Request(500), Request(500)]
+    looked_up(queue)
+    assert looked_up([Request(300), Request(300), *queue]) == [True, False, True, True]
+
+
+@pytest.mark.parametrize("policy", ["arrival", "random", "newest", "shortest"])
+def test_in_any_order_some_request_can_run_and_the_room_is_overdrawn_by_one_at_most(policy):
+    chance, queue, served, sizes = random.Random(new_seed()), [], 0, (1, 50, 400, 999, 3000)
+    for step in range(3000):
+        if step < 600:
+            queue.append(Request(chance.choice(sizes)))
+        if policy == "random":
+            chance.shuffle(queue)
+        elif policy == "newest":
+            queue.insert(0, queue.pop()) if queue else None
+        elif policy == "shortest":
+            queue.sort(key=lambda request: request.lacking)
+        looked_up(queue)
+        ready = [request for request in queue if request.is_looked_up]
+        assert bool(ready) == bool(queue)
+        assert sum(request.lacking for request in ready) <= ROOM + max(sizes)
+        if ready and step % 3 == 0:
+            queue.remove(ready[0])
+            served += 1
+    assert served == 600
+
+
+def pool(ratio, **changes):
+    size = int(ratio * 400_000)
+    usual = HostPool(size, size * 9 // 10, 400_000, context=131_072, chunk=8192, is_buffer=True)
+    return usual._replace(**changes)
+
+
+@pytest.mark.parametrize(
+    ("given", "said"),
+    [
+        (pool(2.0, is_buffer=False), "--hicache-host-memory-mode buffer_only --hicache-ratio 0.25"),
+        (pool(1.2), "--hicache-ratio 0.37, and give"),
+        (pool(1.2, context=8192), "--hicache-ratio 0.25, and give"),
+        (pool(0.25, chunk=400_000), "only if they all fit. Start it with --hicache-ratio 0.33"),
+    ],
+)
+def test_a_host_pool_that_wastes_or_prevents_something_is_named_with_the_way_out(given, said):
+    assert said in warning(given)
+
+
+@pytest.mark.parametrize("given", [pool(0.25), pool(0.37), pool(1.2, context=1 << 20)])
+def test_a_host_pool_that_prompts_need_is_not_warned_of(given):
+    assert warning(given) == ""

@@ -1,0 +1,221 @@
+"""Whole SGLang engines with the manual's options, whose queue is several times their GPU's pool.
+
+Each answer is compared with one that was computed without any cache.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import re
+import shutil
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+import tiny_model
+from clusters import Cluster
+from sglang_engine import Engine, as_in_the_manual
+from sglang_pages import with_stand_ins
+
+from p2pkv.testing.waiting import wait_for
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("default"), pytest.mark.timeout(900)]
+
+DOCUMENTS, TOKENS, PAGE = 20, 512, 64
+
+
+def text(seed, tokens):
+    return random.Random(seed).choices(range(2, 512), k=tokens)
+
+
+def questions(documents, each=1):
+    """The questions about one document lie as far apart as they can."""
+    return [text(d, TOKENS) + text(f"{d} {n}", 9) for n in range(each) for d in documents]
+
+
+FIRST, LATER = questions(range(DOCUMENTS)), questions(range(100, 100 + DOCUMENTS), each=3)
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("model")
+    subprocess.run([sys.executable, tiny_model.__file__, folder], check=True, env=with_stand_ins())
+    return folder
+
+
+@pytest.fixture
+def cluster(etcd):
+    with Cluster(1, etcd=etcd, memory_limit_bytes=128 << 20) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def start(model, cluster, tmp_path):
+    def start(folder=model, options=None, **arguments):
+        arguments = as_in_the_manual(cluster, **options or {}) | arguments
+        return engines.enter_context(closing(Engine(folder, tmp_path / "log", **arguments)))
+
+    with ExitStack() as engines:
+        yield start
+
+
+def stored(cluster):
+    with cluster.client(timeout=60.0) as kv:
+        return [key for key, _ in kv.scan_keys("kv:")]
+
+
+def until_it_saves(engine, cluster):
+    """An engine saves only once it has read its weights."""
+    wait_for(lambda: engine.compute(text("first", PAGE + 1)) and stored(cluster), "no save", 120.0)
+
+
+def found_rightly(engine, prompts, right, **request):
+    """Returns the tokens of each prompt that were not computed. Afterwards the engine has none."""
+    answers = engine.ask_all(prompts, **request)
+    engine.flush()
+    assert [tokens for tokens, _ in answers] == right
+    return [found for _, found in answers]
+
+
+def test_a_long_queue_loads_what_the_store_has_at_each_turn(start, cluster):
+    engine = start()
+    until_it_saves(engine, cluster)
+    right = engine.compute_all(FIRST)
+    assert found_rightly(engine, FIRST, right) == [0] * DOCUMENTS
+    assert found_rightly(engine, FIRST, right) == [TOKENS] * DOCUMENTS
+
+    # These documents are saved while the later questions about them wait.
+    found = found_rightly(engine, LATER, engine.compute_all(LATER))
+    assert sum(found) >= 0.9 * 2 * DOCUMENTS * TOKENS
+    assert engine.log.count("host pool takes hits of up to") == 1
+    assert "Start SGLang with" not in engine.log
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {"schedule_policy": "lpm"},
+        {"schedule_policy": "random"},
+        {"schedule_policy": "dfs-weight", "hicache_storage_prefetch_policy": "wait_complete"},
+        {"schedule_policy": "hrrn", "hicache_storage_prefetch_policy": "wait_complete"},
+        {"enable_priority_scheduling": True},
+    ],
+    ids=lambda arguments: arguments.get("schedule_policy", "priority"),
+)
+def test_every_policy_answers_all_requests_and_loads_their_hits(start, cluster, arguments):
+    engine = start(**arguments)
+    until_it_saves(engine, cluster)
+    right, order = engine.compute_all(FIRST), {"priority": text("priorities", DOCUMENTS)}
+    order = order if "enable_priority_scheduling" in arguments else {}
+    found_rightly(engine, FIRST, right, **order)
+    assert sum(found_rightly(engine, FIRST, right, **order)) >= 0.9 * DOCUMENTS * TOKENS
+
+
+def test_an_earlier_command_loads_a_long_queue_too_and_hears_once_what_it_wastes(start, cluster):
+    engine = start(hicache_host_memory_mode="cache", hicache_ratio=2.0)
+    until_it_saves(engine, cluster)
+    right = engine.compute_all(FIRST)
+    found_rightly(engine, FIRST, right)
+    assert sum(found_rightly(engine, FIRST, right)) >= 0.9 * DOCUMENTS * TOKENS
+    assert engine.log.count("so they take memory twice") == 1
+
+
+def test_of_a_hit_that_is_longer_than_the_host_pool_the_start_is_loaded(start, cluster):
+    engine = start(context_length=2048, chunked_prefill_size=4 * PAGE)
+    until_it_saves(engine, cluster)
+    prompt = text("long", 1600)
+    right = engine.serve(prompt).tokens
+    tokens, loaded = engine.serve(prompt)
+    assert tokens == right
+    assert 800 < loaded < 1024
+    assert engine.log.count(f"only {loaded} of 1536 stored tokens were loaded") == 1
+
+
+def test_retracted_requests_are_looked_up_again(start, cluster):
+    engine = start(retracts=True)
+    until_it_saves(engine, cluster)
+    right = engine.compute_all(FIRST)
+    found_rightly(engine, FIRST, right)
+    begun = len(engine.log)
+    found_rightly(engine, FIRST, right)
+    assert "retraction" in engine.log[begun:]
+    computed = map(int, re.findall(r"#new-token: (\d+)", engine.log[begun:]))
+    assert sum(computed) < DOCUMENTS * TOKENS / 2
+
+
+@pytest.mark.parametrize(
+    ("renamed", "said", "loads"),
+    [
+        ("check_hicache_events", "requests are looked up when they arrive", True),
+        ("prefetch_capacity_limit", "requests are looked up when they arrive", True),
+        ("_prefetch_kvcache", "nothing is loaded or saved", False),
+        ("_add_request_to_queue", "nothing is loaded or saved", False),
+    ],
+)
+def test_an_sglang_that_has_changed_serves_on_and_says_what_is_off(start, renamed, said, loads):
+    engine = start(renamed=renamed)
+    right = engine.compute_all(FIRST)
+    found_rightly(engine, FIRST, right)
+    assert engine.serve(FIRST[0]).tokens == right[0]
+    assert engine.serve(FIRST[0]) == (right[0], TOKENS * loads)
+    assert engine.log.count(said) == 1
+
+
+# -- two ranks
+
+
+def test_two_ranks_stay_in_step_through_a_paused_and_a_killed_node(start, cluster):
+    """SGLang asserts in each step that its ranks have the same lookups, or else they hang."""
+    impatient = {"lookup_timeout_s": 0.3, "transfer_timeout_s": 1.0, "compute_bytes_per_s": 0}
+    engine = start(tp_size=2, options={"cache": impatient})
+    until_it_saves(engine, cluster)
+    right, (node,) = engine.compute_all(FIRST), cluster
+
+    def hits() -> bool:
+        return found_rightly(engine, FIRST, right) == [TOKENS] * DOCUMENTS
+
+    def amid_a_queue(fault) -> None:
+        steps = engine.log.count("Prefill batch")
+        with ThreadPoolExecutor(1) as thread:
+            answered = thread.submit(found_rightly, engine, 3 * FIRST, 3 * right)
+            wait_for(lambda: engine.log.count("Prefill batch") > steps + 2, "no step", 120.0)
+            fault()
+            answered.result()
+
+    wait_for(hits, "the engine misses in a healthy cluster", 120.0)
+    try:
+        amid_a_queue(node.pause)
+    finally:
+        node.resume()
+    wait_for(hits, "the engine misses after the pause", 120.0)
+    amid_a_queue(node.kill)
+    assert not any(found_rightly(engine, FIRST, right))
+    node.start()
+    wait_for(hits, "the engine misses on the restarted node", 180.0)
+    assert "Traceback" not in engine.log
+
+
+def with_one_head(model: Path, folder: Path) -> Path:
+    from safetensors.torch import load_file, save_file
+
+    shutil.copytree(model, folder)
+    tensors, config = load_file(folder / "model.safetensors"), folder / "config.json"
+    for name in [name for name in tensors if "k_proj" in name or "v_proj" in name]:
+        tensors[name] = tensors[name].chunk(tiny_model.KV_HEADS)[0].clone()
+    save_file(tensors, folder / "model.safetensors")
+    config.write_text(json.dumps(json.loads(config.read_text()) | {"num_key_value_heads": 1}))
+    return folder
+
+
+@pytest.mark.parametrize("heads", [1, 2])
+def test_two_ranks_store_each_head_once(start, cluster, model, tmp_path, heads):
+    engine = start(model if heads == 2 else with_one_head(model, tmp_path / "one"), tp_size=2)
+    until_it_saves(engine, cluster)
+    right, before = engine.compute_all(FIRST[:4]), len(stored(cluster))
+    found_rightly(engine, FIRST[:4], right)
+    assert len(stored(cluster)) - before == heads * 4 * TOKENS // PAGE
+    assert found_rightly(engine, FIRST[:4], right) == [TOKENS] * 4
