@@ -183,7 +183,7 @@ _WRAPPED: list[FitRule] = [
     ),
     Uses(
         f"{_SRT}.mem_cache.unified_cache.unified_tree_core_interface:TreePathNodeInfo",
-        "node_id path_end",
+        "node_id parent_id path_start path_end num_children",
     ),
     Contains(f"{_SCHEDULER}:Scheduler", ("tree_cache.get_prefix_hash_values(",)),
     Uses(f"{_SRT}.managers.io_struct", "PdRoleSwitchReqInput"),
@@ -211,6 +211,17 @@ _QUEUE: list[FitRule] = [
         f"{_SCHEDULER}:Scheduler",
         ("self.tree_cache.check_hicache_events(", "self.tree_cache.check_prefetch_progress("),
     ),
+]
+
+# The adapter foresees the evictions of the GPU's pool.
+_LATE_SAVES: list[FitRule] = [
+    Uses(
+        f"{_SRT}.mem_cache.unified_radix_cache:UnifiedRadixCache",
+        """checkpoint(req=, ...) on_release(req=, ...) reset() supports_swa() supports_mamba()
+        evictable_size() token_to_kv_pool_allocator""",
+    ),
+    Contains(f"{_SRT}.mem_cache.common", ("tree_cache.checkpoint(", "tree_cache.on_release(")),
+    Uses(f"{_SRT}.runtime_context", "get_memory()"),
 ]
 
 # The adapter tells from these which ranks have the same pages.
@@ -279,4 +290,6 @@ _INSPECTED: list[FitRule] = [
     Uses(f"{_SRT}.arg_groups.arg_utils", "namespace_of(cls)"),
 ]
 
-RELIED_ON = {"P2PKVStorage": [*_INTERFACE, *_WRAPPED, *_QUEUE, *_RANKS, *_INSPECTED, *REQUESTS]}
+RELIED_ON = {
+    "P2PKVStorage": [*_INTERFACE, *_WRAPPED, *_QUEUE, *_LATE_SAVES, *_RANKS, *_INSPECTED, *REQUESTS]
+}

@@ -6,7 +6,7 @@ import asyncio
 import itertools
 import random
 import sys
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -29,7 +29,7 @@ class Clients:
 
     def run(self) -> dict[str, list[Any]]:
         """Returns a list for each field that the report reads, with an item for each request."""
-        if self._setup.has_turns:
+        if self._setup.turns:
             asyncio.run(self._talk_all())
         else:
             self._share_prefixes()
@@ -79,18 +79,39 @@ class Clients:
         server_traffic.run_benchmark(arguments)
 
     async def _talk_all(self) -> None:
-        arguments = self._arguments()
-        await asyncio.gather(*(self._talk(n, arguments) for n in range(self._setup.clients)))
+        setup, arguments, chance = self._setup, self._arguments(), random.Random(self._seed)
+        system = _text(chance, setup.system_tokens)
+        idle = [
+            self._conversation(number, system, arguments)
+            for number in range(setup.clients + setup.idle_conversations)
+        ]
 
-    async def _talk(self, client: int, arguments: Any) -> None:
-        """Asks again at once, with all that was said. Each turn goes to the next engine."""
-        chance, history = random.Random(f"{self._seed} {client}"), []
-        for turn in range(workloads.TURNS):
-            asked = workloads.QUESTION_TOKENS if turn else workloads.FIRST_TOKENS
-            history = history + chance.choices(range(3, workloads.VOCABULARY), k=asked)
-            answer = chance.choice(workloads.TURN_ANSWER_TOKENS)
+        async def client(conversation: AsyncIterator[bool]) -> None:
+            """Asks again at once, in the same conversation unless others are idle."""
+            while True:
+                if await anext(conversation, False):
+                    idle.append(conversation)
+                if not idle:
+                    return
+                conversation = idle.pop(chance.randrange(len(idle)))
+
+        await asyncio.gather(*[client(idle.pop(0)) for _ in range(setup.clients)])
+
+    async def _conversation(
+        self, number: int, history: list[int], arguments: Any
+    ) -> AsyncIterator[bool]:
+        """Yields after each turn. A turn has all that was said, and goes to the next engine."""
+        setup, chance = self._setup, random.Random(f"{self._seed} {number}")
+        for turn in range(setup.turns):
+            asked = workloads.QUESTION_TOKENS if turn else setup.first_tokens
+            history, answer = history + _text(chance, asked), chance.randint(*setup.answer_tokens)
             request = RequestFuncInput(
                 history, "", len(history), answer, self._model, None, None, {}, args=arguments
             )
-            outcome = await self._send(request, client + turn)
+            outcome = await self._send(request, number + turn)
             history = history + [int(word[1:]) for word in outcome.generated_text.split()]
+            yield True
+
+
+def _text(chance: random.Random, tokens: int) -> list[int]:
+    return chance.choices(range(3, workloads.VOCABULARY), k=tokens)

@@ -18,7 +18,6 @@ GPU_TOKENS = 32_768
 GPU_BYTES = GPU_TOKENS * TOKEN_BYTES
 
 PREFIXES_PER_ENGINE, PREFIX_TOKENS, PROMPTS_PER_PREFIX, PREFIX_ANSWER_TOKENS = 25, 4000, 12, 8
-TURNS, FIRST_TOKENS, TURN_ANSWER_TOKENS = 5, 448, range(16, 49)
 QUESTION_TOKENS = 64
 
 HICACHE, MOONCAKE = "hicache", "mooncake"
@@ -30,26 +29,43 @@ PAIRS = 3
 class Setup(NamedTuple):
     """All that a run depends on, apart from its arm and its seed."""
 
-    has_turns: bool
+    turns: int = 0
+    """A conversation has so many turns. With 0, the requests share prefixes instead."""
     engines: int = 1
     """Several engines get the requests by turns."""
     clients: int = 128
     """So many requests are under way at once."""
     pools: float = 4
     """Each engine brings host memory of so many times its GPU's pool."""
+    idle_conversations: int = 0
+    """So many more conversations than clients are open. Each turn goes to a random idle one."""
+    system_tokens: int = 0
+    first_tokens: int = 448
+    answer_tokens: tuple[int, int] = (16, 48)
 
     @property
     def memory_bytes(self) -> int:
         return round(self.engines * self.pools * GPU_BYTES)
 
 
+_TIGHT = Setup(
+    turns=16,
+    clients=3,
+    pools=1.25,
+    idle_conversations=17,
+    system_tokens=256,
+    first_tokens=1920,
+    answer_tokens=(4, 12),
+)
+TURNS_VARIANTS = {"turns_tight": _TIGHT, "turns_large_store": _TIGHT._replace(pools=4)}
 WORKLOADS = {
-    "prefixes": Setup(has_turns=False),
-    "turns": Setup(has_turns=True),
-    "two_engines": Setup(has_turns=False, engines=2, clients=200),
-    "two_engines_turns": Setup(has_turns=True, engines=2, clients=200),
+    "prefixes": Setup(),
+    "turns": Setup(turns=5),
+    "two_engines": Setup(engines=2, clients=200),
+    "two_engines_turns": Setup(turns=5, engines=2, clients=200),
+    **TURNS_VARIANTS,
 }
-QUICK_WORKLOADS = list(WORKLOADS)
+QUICK_WORKLOADS = [name for name in WORKLOADS if name not in TURNS_VARIANTS]
 _FINDS_AS_MUCH = Comparison("found_share", "less", "at least", -0.03)
 COMPARISONS = {
     "prefixes": [_FINDS_AS_MUCH, Comparison("tokens_per_s", "over", "at least", 0.95)],
@@ -62,6 +78,7 @@ COMPARISONS = {
         Comparison("found_share", "itself", "at least", 0.7),
         Comparison("tokens_per_s", "over", "above", 1.0),
     ],
+    **{name: [Comparison("tokens_per_s", "over")] for name in TURNS_VARIANTS},
 }
 _OVER_MOONCAKE = Comparison("tokens_per_s", "over", other_arm=MOONCAKE)
 LAYOUT = Layout(

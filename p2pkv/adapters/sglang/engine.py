@@ -26,6 +26,7 @@ from p2pkv.adapters.fingerprint.settings import digest_of
 from p2pkv.adapters.fingerprint.weights import Weights, unique, warn_of_memory
 from p2pkv.adapters.sglang import configuration, host_pool, internals
 from p2pkv.adapters.sglang.identity import Content
+from p2pkv.adapters.sglang.late_saves import LateSaves
 from p2pkv.adapters.sglang.options import Options
 from p2pkv.adapters.sglang.own_prefixes import OfferBudget
 from p2pkv.adapters.sglang.ranks import Parallelism
@@ -63,6 +64,7 @@ class Engine:
         self.hit_tokens_max: int | None = None
         """SGLang's host pool takes no longer hit."""
         self._knows_host_pool = False
+        self._saves_late = False
         self._tells = True
         """True for the one rank that logs what holds for all."""
         self.float8: Any = None
@@ -214,7 +216,7 @@ class Engine:
         is_first_rank: bool = True,
     ) -> None:
         """Tells the listener the state, now and whenever it changes."""
-        self._tells = is_first_rank
+        self._tells, self._saves_late = is_first_rank, direct and options.late_saves
         self._offers = OfferBudget() if direct else None
         self._scheduler.queue.is_wanted = True
         legacy = self._listeners[listener] = options.naming == "legacy"
@@ -232,10 +234,16 @@ class Engine:
         self._listeners.pop(listener, None)
         if not self._listeners:
             self._offers, self._scheduler.queue.is_wanted = None, False
+            self._knows_host_pool = False
+            self.late_saves.end()
 
     def note_load(self) -> None:
         """Notes that pages are about to be loaded."""
         self._has_loaded = True
+
+    @property
+    def late_saves(self) -> LateSaves:
+        return self._scheduler.late_saves
 
     @property
     def switches_role(self) -> bool:
@@ -322,7 +330,11 @@ class Engine:
         if self._offers is not None and self._offers.allows_offer():
             with self._guarded():
                 copied = self._scheduler.lacks_host_cache
-                self._offers.offered(request.offer_own_pages(from_gpu=copied), are_copied=copied)
+                # A late save brings back all but what stays on the GPU for good.
+                pages = request.offer_own_pages(
+                    from_gpu=copied, only_shared=self.late_saves.keeps_up
+                )
+                self._offers.offered(pages, are_copied=copied)
 
     def _note_host_pool(self) -> None:
         """SGLang sets its limits only after it has made the backend."""
@@ -335,6 +347,8 @@ class Engine:
         if pool is None:
             return
         self.hit_tokens_max = pool.hit_max
+        if self._saves_late and self.passes_prefixes:
+            self.late_saves.begin()
         if self._tells and (why := host_pool.warning(pool)):
             log.warning("%s", why)
         if self._tells and pool.hit_max:

@@ -22,8 +22,10 @@ from p2pkv.adapters.fingerprint import checkpoints
 from p2pkv.adapters.fingerprint.loaders import WeightsSource
 from p2pkv.adapters.sglang import hits, own_pages
 from p2pkv.adapters.sglang.host_pool import HostPool
+from p2pkv.adapters.sglang.late_saves import LateSaves
 from p2pkv.adapters.sglang.ranks import HeadShare, Parallelism, common_share
 from p2pkv.adapters.sglang.waiting_queue import WaitingQueue
+from p2pkv.adapters.sglang.wrapping import follow, precede
 from p2pkv.engine_fit.of_sglang import FIELDS_THAT_KEEP_OUT
 
 SCHEDULER_MODULE = "sglang.srt.managers.scheduler"
@@ -250,6 +252,7 @@ class Scheduler:
     def __init__(self, scheduler: Any) -> None:
         self._scheduler = scheduler
         self.queue = WaitingQueue(scheduler)
+        self.late_saves = LateSaves(scheduler, lambda: self.queue.lacking)
         self.switches_role = False
         """True while the engine changes its role, for which SGLang clears its storage backend."""
 
@@ -333,7 +336,7 @@ class Scheduler:
         if hasattr(self._scheduler, "_request_dispatcher"):
             wrap_all()
         else:  # The radix cache and the dispatcher are made after the backend.
-            _follow(self._scheduler, "init_request_dispatcher", wrap_all)
+            follow(self._scheduler, "init_request_dispatcher", lambda _: wrap_all())
 
     def _wrap_all(self, observer: SchedulerObserver, guarded: Guard) -> None:
         """The wrappers pass on whatever arguments they get, and none of their own code can raise
@@ -379,10 +382,10 @@ class Scheduler:
             observer.receives(NewMedia(message, inputs, scheduler))
 
         scheduler._request_dispatcher = dispatch_and_tell
-        _follow(scheduler.tree_cache, "reset", observer.flushed)
+        follow(scheduler.tree_cache, "reset", lambda _: observer.flushed())
         complete_prefixes(scheduler.tree_cache)
-        _precede(scheduler, "_try_apply_padded_mm_input_ids", receive)
-        _precede(scheduler, "_add_request_to_queue", lambda arguments: join(arguments[0]))
+        precede(scheduler, "_try_apply_padded_mm_input_ids", receive)
+        precede(scheduler, "_add_request_to_queue", lambda arguments: join(arguments[0]))
         scheduler._prefetch_kvcache = prefetch_and_tell
         queue.install()
 
@@ -412,28 +415,6 @@ def scheduler_on_stack() -> Any:
 def _scheduler_frames() -> Iterator[FrameType]:
     callers = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
     return (frame for frame in callers if frame.f_globals.get("__name__") == SCHEDULER_MODULE)
-
-
-def _follow(owner: Any, name: str, after: Callable[[], None]) -> None:
-    method = getattr(owner, name)
-
-    def followed(*arguments: Any, **keywords: Any) -> Any:
-        result = method(*arguments, **keywords)
-        after()
-        return result
-
-    setattr(owner, name, followed)
-
-
-def _precede(owner: Any, name: str, before: Callable[[Sequence[Any]], None]) -> None:
-    """``before`` gets the values of all arguments."""
-    method = getattr(owner, name)
-
-    def preceded(*arguments: Any, **keywords: Any) -> Any:
-        before([*arguments, *keywords.values()])
-        return method(*arguments, **keywords)
-
-    setattr(owner, name, preceded)
 
 
 # -- requests
@@ -532,8 +513,9 @@ class SGLangRequest:
         hashes = [int(item.pad_value) for item in request.multimodal_inputs.mm_items]
         return [] if set(hashes) <= set(request.origin_input_ids) else hashes
 
-    def offer_own_pages(self, *, from_gpu: bool) -> list[int]:
-        return own_pages.offer(self._scheduler.tree_cache, self._request, from_gpu=from_gpu)
+    def offer_own_pages(self, *, from_gpu: bool, only_shared: bool) -> list[int]:
+        cache = self._scheduler.tree_cache
+        return own_pages.offer(cache, self._request, from_gpu=from_gpu, only_shared=only_shared)
 
     def bar_from_caches(self) -> None:
         """None of its pages will enter SGLang's radix cache, or leave the engine."""

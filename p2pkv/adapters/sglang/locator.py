@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import BlockKeys, home_of
 from p2pkv.adapters.placement.chains import Chain, Whereabouts
+from p2pkv.adapters.placement.moves import Moves
 from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.placement.probes import Search
 from p2pkv.adapters.sglang.identity import names, page_hash, side_by_side
@@ -124,13 +125,21 @@ class PageLocator:
         self._placer = Placer(cache, by_host=True, ttl_s=ttl_s)
         self._placer_of_retained = Placer(cache, by_host=True, ttl_s=ttl_s, overflows=False)
         self.offers = RankOffers(self._placer.offers)
-        self.touches = RankTouches(self._placer.toucher)
+        self.toucher = self._placer.toucher
+        self.touches = RankTouches(self.toucher)
+        self._moves = Moves()
         self.page_tokens = 1
         """The tokens that the name of a page stands for, in all pools."""
         self._last_hit = ""
         """The last lookup ended in this page and found it. SGLang then asks for the next ones."""
         self._lock = threading.Lock()
         self._seen: OrderedDict[PieceName, _LastSeen] = OrderedDict()
+
+    @property
+    def conversations_stay(self) -> bool:
+        """Returns True if the prompts that return were saved by this engine, as entries say."""
+        with self._lock:
+            return self._moves.are_rare
 
     @property
     def _run(self) -> int:
@@ -168,6 +177,10 @@ class PageLocator:
 
     def _note_lookup(self, span: PageSpan, search: _SpanSearch) -> tuple[list[bytes], list[Any]]:
         saved_before, each = search.seen_pages(), len(span.pieces)
+        position, engine = search.searches[0].into.last_entry
+        if position >= search.positions.start:
+            with self._lock:
+                self._moves.note(has_moved=engine != self.toucher.engine)
         if known := span.pages[:saved_before] or span.ahead:
             self._note_returned(known[-1])
         pieces, keys, outcomes = span.piece_names(), search.keys(self._placer), search.outcomes()
@@ -284,22 +297,33 @@ class PageLocator:
         pairs = zip(found.keys(self._placer), found.outcomes(), strict=True)
         return [key if outcome is True else b"" for key, outcome in pairs]
 
-    def spans_to_touch(self, span: PageSpan, keys: Sequence[bytes], own: int) -> list[TouchSpan]:
+    def spans_to_touch(
+        self,
+        span: PageSpan,
+        keys: Sequence[bytes],
+        how: Touching = Touching.USED,
+        *,
+        own: int = 0,
+        redundant_from: int | None = None,
+    ) -> list[TouchSpan]:
         """Returns the spans for the pages that have keys. The first ``own`` pages are touched only
         on this host, so that the node of a system prompt does not hear of every request."""
         each, spans = len(span.pieces), list[TouchSpan]()
         tails = [hexlify(page_hash(page)) for page in span.pages]
+        needed = len(tails) if redundant_from is None else redundant_from
 
-        def kind(at: int) -> tuple[list[bytes], int, bool]:
+        def kind(at: int) -> tuple[list[bytes], int, bool, bool]:
             heads = [key.removesuffix(tails[at]) for key in keys[at * each : (at + 1) * each]]
-            return list(filter(None, heads)), len(tails[at]), at < own
+            return list(filter(None, heads)), len(tails[at]), at < own, at < needed
 
-        for (heads, length, is_own), alike in groupby(range(len(tails)), kind):
+        for (heads, length, is_own, is_needed), alike in groupby(range(len(tails)), kind):
             if is_own:  # A head has the tag, which alone decides a key's place.
                 heads = list(compress(heads, self._placer.are_local(heads)))
             if heads:
                 joined = b"".join(tails[at] for at in alike)
-                spans.append(TouchSpan(heads, joined, length, Touching.USED))
+                spans.append(
+                    TouchSpan(heads, joined, length, how if is_needed else Touching.REDUNDANT)
+                )
         return spans
 
     def last_keys(self, span: PageSpan) -> list[bytes]:

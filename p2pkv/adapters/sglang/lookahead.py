@@ -39,8 +39,7 @@ def look_up_first(queue: Sequence[Waiting], room: int) -> None:
     a policy has put behind it hold it up. But once the room is overdrawn, all others wait. Then the
     engine can admit only requests that were looked up, and that frees the room.
     """
-    taken = sum(request.lacking for request in queue if request.is_looked_up)
-    before = 0
+    taken, before = taken_by(queue), 0
     for request in queue:
         if not request.is_looked_up:
             if taken > room or (before and not _fits(request, room - before)):
@@ -48,6 +47,11 @@ def look_up_first(queue: Sequence[Waiting], room: int) -> None:
             request.look_up()
             taken += request.lacking
         before += request.lacking
+
+
+def taken_by(queue: Sequence[Waiting]) -> int:
+    """Returns the room that the requests take which are looked up."""
+    return sum(request.lacking for request in queue if request.is_looked_up)
 
 
 def _fits(request: Waiting, room: int) -> bool:

@@ -41,6 +41,9 @@ class Options(ClusterOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
     blocks_per_group: Annotated[int, Limit(ge=1, le=BATCH_PAGES)] = 1
     """Consecutive hashed pages that lie on one node. Over 1, SGLang's own option
     ``hicache_storage_pass_prefix_keys`` must be true, and this must divide 128."""
+    late_saves: bool = True
+    """A store with tight memory evicts first what the GPU has, and gets it back when the GPU is
+    about to evict it."""
     ttl_s: Positive | None = None
     """After which pages expire; None: never."""
 

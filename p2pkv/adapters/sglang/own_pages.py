@@ -20,12 +20,13 @@ class _Node(NamedTuple):
     """True if the last window of the match reaches into it."""
 
 
-def offer(cache: Any, request: Any, *, from_gpu: bool) -> list[int]:
+def offer(cache: Any, request: Any, *, from_gpu: bool, only_shared: bool) -> list[int]:
     """Has SGLang save the pages that a request has matched in its host memory, or on its GPU.
 
-    Returns the number of pages in each node of the tree. Nothing is offered while any copy from the
-    GPU is under way, since a node counts as being in host memory from that copy's start. Stages of
-    a pipeline offer nothing, since a difference between them would block one.
+    Returns the number of pages in each node of the tree. With ``only_shared``, the pages end where
+    the last other prompt parts from the request. Nothing is offered while any copy from the GPU is
+    under way, since a node counts as being in host memory from that copy's start. Stages of a
+    pipeline offer nothing, since a difference between them would block one.
     """
     if not getattr(cache, "enable_storage", False) or request.last_host_node is None:
         return []
@@ -33,14 +34,16 @@ def offer(cache: Any, request: Any, *, from_gpu: bool) -> list[int]:
         return []
     if not from_gpu and cache.ongoing_write_through:
         return []
-    nodes = _nodes_up_to(cache, request.last_node if from_gpu else request.last_host_node)
-    if nodes:
+    last = request.last_node if from_gpu else request.last_host_node
+    if nodes := _nodes_up_to(cache, last, only_shared):
         (_offer_from_gpu if from_gpu else _offer_from_host)(cache, nodes)
     return [len(node.pages) for node in nodes]
 
 
-def _nodes_up_to(cache: Any, last: Any) -> list[_Node]:
+def _nodes_up_to(cache: Any, last: Any, only_shared: bool) -> list[_Node]:
     (path,) = cache.tree_core.collect_path_info([last])
+    while only_shared and path and path[-1].num_children < 2:
+        path = path[:-1]
     window = max(1, cache.sliding_window_size or 0)
     return [
         _Node(node.node_id, pages, path[-1].path_end - node.path_end < window)

@@ -21,6 +21,7 @@ from p2pkv.adapters.placement.placer import places_by_host
 from p2pkv.adapters.placement.relay import RankRelay, SameRanks
 from p2pkv.adapters.placement.relay_buffers import RelayBuffers
 from p2pkv.adapters.sglang import hits, internals
+from p2pkv.adapters.sglang.ageing import PageAgeing
 from p2pkv.adapters.sglang.counters import SGLangCounters
 from p2pkv.adapters.sglang.engine import OUTSIDE_AN_ENGINE, Engine, EngineState
 from p2pkv.adapters.sglang.identity import (
@@ -41,7 +42,6 @@ from p2pkv.adapters.sglang.pools import KeyedPool, PoolView
 from p2pkv.adapters.sglang.ranks import Parallelism
 from p2pkv.errors import ConfigError, P2PKVError
 from p2pkv.operations.prompts import PromptSpan
-from p2pkv.operations.touches import Prompts
 
 with engine_versions.importing("sglang"):
     from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, PoolTransferResult
@@ -111,6 +111,8 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         self._may_place = self._direct and places_by_host(options.placement, options.naming)
         self._engine = Engine.of_caller(options)
         self._lookups = PageLookups(self._cache, self._locator, self._notices, self._by_host)
+        late = self._engine.late_saves if self._engine else None
+        self._ageing = PageAgeing(self._locator, late, self._saved_pools, self._by_host)
         self._parallelism = self._engine.parallelism if self._engine else Parallelism()
         self._ranks_per_host = self._engine.ranks_per_host if self._engine else 1
         if self._engine is not None:
@@ -397,24 +399,10 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             count(sum(map(sum, results)), sum(map(size_of, values)))
         for span in placed:
             self._locator.offers.add(span.ahead, span.pages, partial(self._spans_to_offer, view))
-        to_touch = partial(self._prompts_to_touch, view)
-        for span in spans:
-            if span.is_anchored:
-                self._locator.touches.add(span.ahead, span.pages, to_touch, wrote=wrote)
+        saved = (job.name for pool, job in zip(pools, jobs, strict=True) if pool)
+        for name, span in zip(saved, spans, strict=True):
+            self._ageing.saved(view, name, span, wrote=wrote)
         return results
-
-    def _prompts_to_touch(self, view: PoolView, pages: Sequence[str], start: int) -> Prompts:
-        """Leaves out the windows and states before ``start``, which belong to earlier requests."""
-        prompts = []
-        for name, pool in view.pools.items():
-            if (needs_all := self._saved_pools.get(name)) is None:
-                continue
-            first = 0 if needs_all else start
-            span = pool.span(pages[first:], pages[:first])._replace(has_gaps=not needs_all)
-            own, by_host = start - first, self._by_host()
-            keys = self._locator.keys_to_touch(span, own) if by_host else span.hashed_keys()
-            prompts.append(self._locator.spans_to_touch(span, keys, own))
-        return prompts
 
     def _spans_to_offer(self, view: PoolView, pages: Sequence[str]) -> list[PromptSpan]:
         spans: list[PromptSpan] = []

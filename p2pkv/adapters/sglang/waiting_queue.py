@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 from p2pkv.adapters import logs
 from p2pkv.adapters.sglang import lookahead
+from p2pkv.adapters.sglang.wrapping import follow
 
 log = logs.logger("p2pkv.adapters.sglang")
 
@@ -62,6 +63,8 @@ class WaitingQueue:
         self._scheduler = scheduler
         self.is_wanted = False
         """True while p2pkv is the engine's storage."""
+        self.lacking = 0
+        """The waiting requests that are looked up lack so many tokens."""
         self._works = False
         self._withheld: dict[str, _Request] = {}
         """The waiting requests that are not looked up yet, by their ids."""
@@ -74,19 +77,17 @@ class WaitingQueue:
 
     def _wrap(self) -> None:
         cache = self._scheduler.tree_cache
-        begin_step, has_loaded = cache.check_hicache_events, cache.check_prefetch_progress
+        has_loaded = cache.check_prefetch_progress
 
-        def begin_step_and_look_up(*arguments: Any, **keywords: Any) -> Any:
-            result = begin_step(*arguments, **keywords)
+        def begin_step(_: Any) -> None:
             self._tried.clear()
             self._look_up_first()
-            return result
 
         def may_admit(request: Any, *arguments: Any, **keywords: Any) -> Any:
             name = getattr(request, "rid", None)
             return not self._withholds(name) and has_loaded(request, *arguments, **keywords)
 
-        cache.check_hicache_events = begin_step_and_look_up
+        follow(cache, "check_hicache_events", begin_step)
         cache.check_prefetch_progress = may_admit
 
     def joins(self, request: Any) -> None:
@@ -136,6 +137,7 @@ class WaitingQueue:
                     queue.sort(key=lambda request: sign * request.priority)
                 room = scheduler.tree_cache.cache_controller.prefetch_capacity_limit
                 lookahead.look_up_first([request.p2pkv_waiting for request in queue], room)
+            self.lacking = lookahead.taken_by([request.p2pkv_waiting for request in queue])
             waiting = ((request.rid, request.p2pkv_waiting) for request in queue)
             self._withheld = {name: each for name, each in waiting if not each.is_looked_up}
 

@@ -14,12 +14,12 @@ That needs all of these, and otherwise the usual rule holds:
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
+from p2pkv.adapters.placement.moves import TURNS, Moves
 from p2pkv.adapters.placement.touches import Toucher
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
 from p2pkv.adapters.vllm.layer_groups import LayerGroups
@@ -31,11 +31,6 @@ from p2pkv.adapters.vllm.scheduler.saving import Saving
 from p2pkv.adapters.vllm.scheduler.tracking import Tables, Tracked
 from p2pkv.protocol.wire import Touching
 
-TURNS = 200
-"""The engine judges by so many of its last requests that went on with an earlier prompt. After so
-many in a row that did not, it saves nothing late, since nobody would ask for it."""
-MOVED_MAX = 0.1
-"""Conversations count as staying while a smaller fraction of those has come from another engine."""
 DROPS_MAX = 0.1
 """Late saves count as keeping up while vLLM evicts at most this fraction of its blocks unsaved. A
 burst of loads loses some now and then, which costs less than the usual rule would."""
@@ -66,8 +61,9 @@ class BlockAgeing:
         self._saving, self._blocks_of, self._shards = parts.saving, parts.blocks_of, parts.shards
         self._held_blocks, self._block = parts.saving.held_blocks, parts.layers.block_tokens
         self._toucher, self._late = toucher, late if toucher else None
-        self._moved: deque[bool] = deque(maxlen=TURNS)
+        self._moves = Moves()
         self._new_in_a_row = 0
+        """After TURNS new prompts in a row nothing is saved late, since nobody would ask for it."""
         self._stays = False
         """True if prompts come back, and to this engine."""
         self._probation = float(self._held_blocks.pool_size)
@@ -116,10 +112,10 @@ class BlockAgeing:
         if is_looked_up:
             tracked.foreign_prefix = self._blocks_of(tracked).seen_of_others(own)
         if tracked.has_returned:
-            self._moved.append(tracked.foreign_prefix > 0)
+            self._moves.note(has_moved=tracked.foreign_prefix > 0)
         self._new_in_a_row = 0 if tracked.has_returned else self._new_in_a_row + 1
         is_reused = self._new_in_a_row < TURNS
-        self._stays = is_reused and sum(self._moved) < MOVED_MAX * len(self._moved)
+        self._stays = is_reused and self._moves.are_rare
 
     def _may_be_redundant(self, tracked: Tracked) -> bool:
         is_private = not (tracked.foreign_prefix or tracked.is_for_others)

@@ -1,0 +1,87 @@
+"""Decides how the pages that a rank has saved age in the store.
+
+Usually a prompt is touched as used. But the GPU keeps the same pages, and a store that is not much
+larger would add next to nothing. There the pages are touched as *redundant*, so the store evicts
+them first, and gets them back by a late save. That needs all of these:
+
+* The nodes of this host say that their memory is tight (``server/touches.py``).
+* Conversations stay on this engine, since no other engine can load what only its GPU has.
+* Late saves keep up (``forecast``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+
+from p2pkv.adapters.sglang.identity import KV
+from p2pkv.adapters.sglang.late_saves import LateSaves
+from p2pkv.adapters.sglang.locator import PageLocator, PageSpan
+from p2pkv.adapters.sglang.pools import PoolView
+from p2pkv.operations.touches import Prompts
+from p2pkv.protocol.wire import Touching
+
+
+class PageAgeing:
+    """``saved_pools`` says for each pool that this rank saves whether a hit needs all its pages.
+
+    SGLang's thread for saves calls it.
+    """
+
+    def __init__(
+        self,
+        locator: PageLocator,
+        late: LateSaves | None,
+        saved_pools: Mapping[str, bool],
+        by_host: Callable[[], bool],
+    ) -> None:
+        self._locator, self._late, self._saved_pools = locator, late, saved_pools
+        self._by_host = by_host
+        self._last_late: dict[str, str] = {}
+        """The page in which each pool's last late save has ended."""
+
+    def saved(self, view: PoolView, pool: str, span: PageSpan, *, wrote: bool) -> None:
+        """Notes the save of a span, of which the rank has written something or nothing."""
+        if not (span.is_anchored and span.pages):
+            return
+        if self._late and self._by_host():
+            self._locator.toucher.cache_bytes = self._late.pool_tokens * self._token_bytes(view)
+            if self._late.is_late(span.pages, is_last_pool=pool == KV):
+                self._touch_late(pool, span)
+                return
+        to_touch = partial(self._prompts_to_touch, view)
+        self._locator.touches.add(span.ahead, span.pages, to_touch, wrote=wrote)
+
+    def _token_bytes(self, view: PoolView) -> int:
+        pools = [view.pools[name].pages for name in self._saved_pools]
+        return sum(sum(p.facts.page_bytes) * p.pieces // p.page_tokens for p in pools)
+
+    def _touch_late(self, pool: str, span: PageSpan) -> None:
+        """Does not wait for the end of the prompt, since the store may still evict what it had."""
+        locator, spans = self._locator, []
+        if span.ahead and span.ahead[-1] == self._last_late.get(pool):
+            before = span._replace(pages=span.ahead[-1:])
+            spans += locator.spans_to_touch(before, locator.last_keys(before), Touching.BEFORE)
+        self._last_late[pool] = span.pages[-1]
+        spans += locator.spans_to_touch(span, locator.last_keys(span), Touching.SAVED_LATE)
+        locator.toucher.send([spans], locator.toucher.engine)
+
+    def _prompts_to_touch(self, view: PoolView, pages: Sequence[str], start: int) -> Prompts:
+        """Leaves out the windows and states before ``start``, which belong to earlier requests."""
+        prompts, locator, used = [], self._locator, self._used_pages(pages)
+        for name, pool in view.pools.items():
+            if (needs_all := self._saved_pools.get(name)) is None:
+                continue
+            first = 0 if needs_all else start
+            span = pool.span(pages[first:], pages[:first])._replace(has_gaps=not needs_all)
+            own = start - first
+            keys = locator.keys_to_touch(span, own) if self._by_host() else span.hashed_keys()
+            prompts.append(locator.spans_to_touch(span, keys, own=own, redundant_from=used))
+        return prompts
+
+    def _used_pages(self, pages: Sequence[str]) -> int | None:
+        """Returns how many pages of a prompt are not redundant, or None if none of them is."""
+        late, locator = self._late, self._locator
+        if late and late.keeps_up and locator.toucher.is_tight and locator.conversations_stay:
+            return late.shared_pages(pages)
+        return None

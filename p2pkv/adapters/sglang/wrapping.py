@@ -1,0 +1,32 @@
+"""Adds calls before or after a method of one of SGLang's objects.
+
+The wrappers pass on whatever arguments they get, and the added call gets the values of all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+Added = Callable[[Sequence[Any]], None]
+
+
+def precede(owner: Any, name: str, before: Added) -> None:
+    method = getattr(owner, name)
+
+    def preceded(*arguments: Any, **keywords: Any) -> Any:
+        before([*arguments, *keywords.values()])
+        return method(*arguments, **keywords)
+
+    setattr(owner, name, preceded)
+
+
+def follow(owner: Any, name: str, after: Added) -> None:
+    method = getattr(owner, name)
+
+    def followed(*arguments: Any, **keywords: Any) -> Any:
+        result = method(*arguments, **keywords)
+        after([*arguments, *keywords.values()])
+        return result
+
+    setattr(owner, name, followed)
