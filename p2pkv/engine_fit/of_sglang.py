@@ -195,7 +195,7 @@ _QUEUE: list[FitRule] = [
     Uses(
         f"{_SCHEDULER}:Scheduler",
         """waiting_queue enable_priority_scheduling schedule_low_priority_values_first
-        max_total_num_tokens chunked_prefill_size model_config""",
+        max_total_num_tokens chunked_prefill_size model_config run_batch last_batch""",
     ),
     Uses(
         f"{_SCHEDULER}:Req",

@@ -50,9 +50,9 @@ OUTSIDE_AN_ENGINE = EngineState(None, loads=True, saves=True)
 class Engine:
     """Follows one scheduler, for all its backends and for as long as it lives.
 
-    Only the scheduler's thread calls it, apart from ``note_load`` and ``passes_prefixes``. No
-    method raises: after a failure nothing is loaded or saved any more. The ``options`` of its first
-    backend say how weights and settings count.
+    Only the scheduler's thread calls it, apart from ``note_load``, ``wait_for_launch`` and its
+    properties. No method raises: after a failure nothing is loaded or saved any more. The
+    ``options`` of its first backend say how weights and settings count.
     """
 
     def __init__(self, scheduler: Any, options: Options) -> None:
@@ -236,6 +236,9 @@ class Engine:
             self._offers, self._scheduler.queue.is_wanted = None, False
             self._knows_host_pool = False
             self.late_saves.end()
+
+    def wait_for_launch(self) -> None:
+        self._scheduler.launches.wait()
 
     def note_load(self) -> None:
         """Notes that pages are about to be loaded."""

@@ -23,6 +23,7 @@ from p2pkv.adapters.fingerprint.loaders import WeightsSource
 from p2pkv.adapters.sglang import hits, own_pages
 from p2pkv.adapters.sglang.host_pool import HostPool
 from p2pkv.adapters.sglang.late_saves import LateSaves
+from p2pkv.adapters.sglang.launches import Launches
 from p2pkv.adapters.sglang.ranks import HeadShare, Parallelism, common_share
 from p2pkv.adapters.sglang.waiting_queue import WaitingQueue
 from p2pkv.adapters.sglang.wrapping import follow, precede
@@ -253,6 +254,7 @@ class Scheduler:
         self._scheduler = scheduler
         self.queue = WaitingQueue(scheduler)
         self.late_saves = LateSaves(scheduler, lambda: self.queue.lacking)
+        self.launches = Launches(scheduler)
         self.switches_role = False
         """True while the engine changes its role, for which SGLang clears its storage backend."""
 
@@ -388,6 +390,7 @@ class Scheduler:
         precede(scheduler, "_add_request_to_queue", lambda arguments: join(arguments[0]))
         scheduler._prefetch_kvcache = prefetch_and_tell
         queue.install()
+        self.launches.install()
 
 
 def _offload_only_what_may_be_cached(offloads: Any) -> None:

@@ -558,6 +558,8 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
 
     def _quietly(self, what: str, call: Callable[[], T], otherwise: T) -> T:
         """Returns the call's result, or logs its exception, which would end SGLang's thread."""
+        if self._engine is not None:
+            self._engine.wait_for_launch()
         try:
             return call()
         except P2PKVError as e:
