@@ -9,7 +9,7 @@ import pytest
 from seeds import new_seed
 
 from p2pkv.adapters.sglang.host_pool import HostPool, warning
-from p2pkv.adapters.sglang.lookahead import look_up_first
+from p2pkv.adapters.sglang.lookahead import look_up_by_priority, look_up_first
 
 ROOM = 1000
 
@@ -19,6 +19,7 @@ class Request:
     lacking: int
     own: int = 0
     """The engine has so many of its tokens."""
+    urgency: int = 0
     is_looked_up: bool = False
     matches: int = 0
 
@@ -63,6 +64,14 @@ def test_a_request_that_a_policy_puts_first_does_not_wait_for_room_but_the_next_
     queue = [Request(500), Request(500)]
     looked_up(queue)
     assert looked_up([Request(300), Request(300), *queue]) == [True, False, True, True]
+
+
+def test_urgent_requests_do_not_wait_for_the_room_of_a_long_one():
+    queue = [Request(5000), Request(10)]
+    look_up_by_priority(queue, ROOM)
+    queue += [Request(600, urgency=1), Request(300, urgency=1), Request(300, urgency=1)]
+    look_up_by_priority(queue, ROOM)
+    assert [request.is_looked_up for request in queue] == [True, False, True, True, False]
 
 
 @pytest.mark.parametrize("policy", ["arrival", "random", "newest", "shortest"])

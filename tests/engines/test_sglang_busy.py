@@ -11,6 +11,7 @@ import re
 import shutil
 import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -21,6 +22,7 @@ from clusters import Cluster
 from sglang_engine import Engine, as_in_the_manual
 from sglang_pages import with_stand_ins
 
+from p2pkv.adapters.sglang.offers import QUIET_S
 from p2pkv.testing.waiting import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("default"), pytest.mark.timeout(900)]
@@ -219,3 +221,27 @@ def test_two_ranks_store_each_head_once(start, cluster, model, tmp_path, heads):
     found_rightly(engine, FIRST[:4], right)
     assert len(stored(cluster)) - before == heads * 4 * TOKENS // PAGE
     assert found_rightly(engine, FIRST[:4], right) == [TOKENS] * 4
+
+
+# -- a store as large as the GPU's pool
+
+
+@pytest.mark.parametrize(
+    ("arguments", "late_saves"), [({}, True), ({"tp_size": 2}, True), ({}, False)]
+)
+def test_a_tight_store_adds_its_size_to_the_gpus(etcd, model, tmp_path, arguments, late_saves):
+    """The documents fit into the GPU's pool and the node together, and into neither alone."""
+    prompts, found, right = questions(range(11)), [], {}
+    with Cluster(1, etcd=etcd, memory_limit_bytes=4096 * 1024 * 9 // 8) as cluster:
+        arguments = as_in_the_manual(cluster, late_saves=late_saves) | arguments
+        with closing(Engine(model, tmp_path / "log", **arguments)) as engine:
+            until_it_saves(engine, cluster)
+            for turn in range(5):
+                for prompt in prompts:
+                    ((tokens, hit),) = engine.ask_all([prompt])
+                    assert tokens == right.setdefault(str(prompt), tokens)
+                    found += [hit] * (turn >= 3)
+                    time.sleep(1.5 * QUIET_S)  # A prompt is touched only after that time.
+            assert "Traceback" not in engine.log
+    share = sum(found) / (len(found) * TOKENS)
+    assert share >= 0.8 if late_saves else share <= 0.3, found

@@ -18,6 +18,7 @@ from p2pkv.adapters.sglang.identity import KV
 from p2pkv.adapters.sglang.late_saves import LateSaves
 from p2pkv.adapters.sglang.locator import PageLocator, PageSpan
 from p2pkv.adapters.sglang.pools import PoolView
+from p2pkv.adapters.sglang.recent_pages import RecentPages
 from p2pkv.operations.touches import Prompts
 from p2pkv.protocol.wire import Touching
 
@@ -25,7 +26,7 @@ from p2pkv.protocol.wire import Touching
 class PageAgeing:
     """``saved_pools`` says for each pool that this rank saves whether a hit needs all its pages.
 
-    SGLang's thread for saves calls it.
+    SGLang's threads for saves and for loads call it.
     """
 
     def __init__(
@@ -39,6 +40,8 @@ class PageAgeing:
         self._by_host = by_host
         self._last_late: dict[str, str] = {}
         """The page in which each pool's last late save has ended."""
+        self._saved_late = RecentPages()
+        """Late saves have ended in these pages. A touch that comes after one must not undo it."""
 
     def saved(self, view: PoolView, pool: str, span: PageSpan, *, wrote: bool) -> None:
         """Notes the save of a span, of which the rank has written something or nothing."""
@@ -47,10 +50,26 @@ class PageAgeing:
         if self._late and self._by_host():
             self._locator.toucher.cache_bytes = self._late.pool_tokens * self._token_bytes(view)
             if self._late.is_late(span.pages, is_last_pool=pool == KV):
+                self._saved_late.add(span.pages[-1:])
                 self._touch_late(pool, span)
                 return
+            self._saved_late.discard(span.pages[-1])
         to_touch = partial(self._prompts_to_touch, view)
         self._locator.touches.add(span.ahead, span.pages, to_touch, wrote=wrote)
+
+    def loaded(self, view: PoolView, span: PageSpan) -> None:
+        """Notes that the GPU is about to get these pages, which a request need not add to."""
+        if span.is_anchored and span.pages and self._drops_redundant:
+            self._saved_late.discard(span.pages[-1])
+            to_touch = partial(self._prompts_to_touch, view)
+            self._locator.touches.add(span.ahead, span.pages, to_touch, wrote=True)
+
+    @property
+    def _drops_redundant(self) -> bool:
+        late, locator = self._late, self._locator
+        return bool(
+            late and late.keeps_up and locator.toucher.is_tight and locator.conversations_stay
+        )
 
     def _token_bytes(self, view: PoolView) -> int:
         pools = [view.pools[name].pages for name in self._saved_pools]
@@ -81,7 +100,6 @@ class PageAgeing:
 
     def _used_pages(self, pages: Sequence[str]) -> int | None:
         """Returns how many pages of a prompt are not redundant, or None if none of them is."""
-        late, locator = self._late, self._locator
-        if late and late.keeps_up and locator.toucher.is_tight and locator.conversations_stay:
-            return late.shared_pages(pages)
+        if self._late and self._drops_redundant and pages[-1] not in self._saved_late:
+            return self._late.shared_pages(pages)
         return None

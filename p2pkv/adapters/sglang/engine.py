@@ -51,7 +51,7 @@ class Engine:
     """Follows one scheduler, for all its backends and for as long as it lives.
 
     Only the scheduler's thread calls it, apart from ``note_load``, ``wait_for_launch`` and its
-    properties. No method raises: after a failure nothing is loaded or saved any more. The
+    attributes. No method raises: after a failure nothing is loaded or saved any more. The
     ``options`` of its first backend say how weights and settings count.
     """
 

@@ -1,7 +1,8 @@
 """Foresees what SGLang's GPU will evict, so that it can be saved again first. Pure.
 
-SGLang tells a storage nothing of its evictions. But it evicts the nodes of its tree in the order in
-which requests have released them, and each prompt from its end. A wrong forecast costs a miss.
+SGLang tells a storage nothing of its evictions. But it evicts the nodes of its tree about in the
+order in which requests have released them, and each prompt from its end. A node that a waiting
+request has matched stays longer. A wrong forecast costs a needless save or a miss.
 
 All ranks must save the same nodes, so nothing here depends on the time or on the store.
 """

@@ -10,9 +10,7 @@ each copies the pages to its host pool even if the store needs none of them.
 
 from __future__ import annotations
 
-import threading
-from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from importlib import import_module
 from typing import Any
@@ -20,35 +18,10 @@ from typing import Any
 from p2pkv.adapters import logs
 from p2pkv.adapters.sglang.forecast import EvictionForecast
 from p2pkv.adapters.sglang.options import BATCH_PAGES
+from p2pkv.adapters.sglang.recent_pages import RecentPages
 from p2pkv.adapters.sglang.wrapping import follow
 
 log = logs.logger("p2pkv.adapters.sglang")
-
-PAGES_MAX = 4096
-"""So many pages that begin late saves are remembered, and as many at which prompts part."""
-
-
-class _RecentPages:
-    """A set that forgets its oldest pages. Any thread may use it."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._pages: OrderedDict[str, None] = OrderedDict()
-
-    def __contains__(self, page: str) -> bool:
-        return page in self._pages
-
-    def add(self, pages: Iterable[str]) -> None:
-        with self._lock:
-            for page in pages:
-                self._pages[page] = None
-                self._pages.move_to_end(page)
-            while len(self._pages) > PAGES_MAX:
-                self._pages.popitem(last=False)
-
-    def discard(self, page: str) -> None:
-        with self._lock:
-            self._pages.pop(page, None)
 
 
 class LateSaves:
@@ -62,7 +35,10 @@ class LateSaves:
         self._forecast: EvictionForecast | None = None
         """This is None while nothing is saved late."""
         self._is_wrapped = False
-        self._late, self._forks = _RecentPages(), _RecentPages()
+        self._late = RecentPages()
+        """The batches of late saves begin with these pages."""
+        self._forks = RecentPages()
+        """Prompts part behind these pages."""
         self.pool_tokens = 0
 
     def begin(self) -> None:
@@ -110,7 +86,7 @@ class LateSaves:
     # -- for the scheduler
 
     def _path_of(self, request: Any) -> Sequence[Any]:
-        if request.last_node is None:
+        if not isinstance(request.last_node, int):  # A streaming session has no node of the tree.
             return ()
         (path,) = self._scheduler.tree_cache.tree_core.collect_path_info([request.last_node])
         return list(path)

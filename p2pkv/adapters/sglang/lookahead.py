@@ -25,6 +25,10 @@ class Waiting(Protocol):
     def lacking(self) -> int:
         """Returns how many of its tokens the engine lacked at the last match, or else all."""
 
+    @property
+    def urgency(self) -> int:
+        """Returns its priority, of which the highest is served first."""
+
     def match_once(self) -> None:
         """Matches it with the engine's own cache, unless that was done before."""
 
@@ -35,9 +39,9 @@ class Waiting(Protocol):
 def look_up_first(queue: Sequence[Waiting], room: int) -> None:
     """Looks up requests in the order of the queue, while the tokens that they lack fit the room.
 
-    A request that has nothing before it needs no room, so that neither its length nor requests that
-    a policy has put behind it hold it up. But once the room is overdrawn, all others wait. Then the
-    engine can admit only requests that were looked up, and that frees the room.
+    A request that has nothing before it may overdraw the room, since it may be long, or a policy
+    may have put it before those that were looked up. All others then wait until the engine has
+    admitted enough of those.
     """
     taken, before = taken_by(queue), 0
     for request in queue:
@@ -47,6 +51,17 @@ def look_up_first(queue: Sequence[Waiting], room: int) -> None:
             request.look_up()
             taken += request.lacking
         before += request.lacking
+
+
+def look_up_by_priority(queue: Sequence[Waiting], room: int) -> None:
+    """Works like ``look_up_first``, but no request waits for the room of less urgent ones.
+
+    The queue need not be sorted, since SGLang sorts it only while the engine has room.
+    """
+    queue = sorted(queue, key=lambda request: -request.urgency)
+    look_up_first(queue, room)
+    if first := next((request for request in queue if not request.is_looked_up), None):
+        look_up_first([request for request in queue if request.urgency >= first.urgency], room)
 
 
 def taken_by(queue: Sequence[Waiting]) -> int:

@@ -28,7 +28,7 @@ def offer(cache: Any, request: Any, *, from_gpu: bool, only_shared: bool) -> lis
     under way, since a node counts as being in host memory from that copy's start. Stages of a
     pipeline offer nothing, since a difference between them would block one.
     """
-    if not getattr(cache, "enable_storage", False) or request.last_host_node is None:
+    if not getattr(cache, "enable_storage", False) or not isinstance(request.last_host_node, int):
         return []
     if not hasattr(cache, "write_backup_storage") or cache.pp_size > 1:
         return []

@@ -12,9 +12,9 @@ context-parallel decode      different tokens; SGLang refuses this backend there
 data or expert parallelism   the same pages for the same tokens, and are not in any key
 ===========================  =======================================================================
 
-Recurrent states and the pools of a draft with heads are always a rank's own, unless the table says
-otherwise for all layers. Equal ranks use the key of the first of them, which that one has always
-had. Where it is not certain that two ranks are equal, each has its own key.
+Recurrent states are always a rank's own. Ranks count as having the same heads only if they do in
+all layers of all models, drafts included. Equal ranks use the key of the first of them, which that
+one has always had. Where it is not certain that two ranks are equal, each has its own key.
 """
 
 from __future__ import annotations

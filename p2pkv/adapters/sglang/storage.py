@@ -332,6 +332,10 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             for pool, job, keep, there in zip(pools, jobs, kept, results, strict=True):
                 if pool:
                     pool.pages.loaded(job.indices, keep, there)
+                if pool and job.name == KV:
+                    self._ageing.loaded(
+                        view, pool.span(job.pages[: hits.leading(there)], job.ahead)
+                    )
             count(sum(map(sum, results)), sum(map(size_of, compress(targets, whole))))
         return results
 

@@ -28,16 +28,26 @@ class _Request:
     def __init__(self, request: Any, scheduler: Any) -> None:
         self._request, self._scheduler = request, scheduler
         self.lacking = self._length = len(request.origin_input_ids) + len(request.output_ids)
-        self.is_looked_up = self._is_matched = False
+        self.name, self.is_looked_up = request.rid, False
+        self._matched_in: int | None = None
+        """The number of the step in which it was matched last."""
+
+    @property
+    def urgency(self) -> int:
+        sign = -1 if self._scheduler.schedule_low_priority_values_first else 1
+        return int(sign * self._request.priority)
 
     def match_once(self) -> None:
-        if not self._is_matched:
+        if self._matched_in is None:
             self._match()
 
     def needs_no_lookup(self) -> bool:
         """Returns True if the engine now has so much of it that SGLang would ask for nothing."""
-        self._match()
-        return bool(self.lacking < self._scheduler.tree_cache.prefetch_threshold)
+        threshold = self._scheduler.tree_cache.prefetch_threshold
+        # Only a step adds to the engine's cache, but any admission may evict from it.
+        if self.lacking < threshold or self._matched_in != self._scheduler.forward_ct:
+            self._match()
+        return bool(self.lacking < threshold)
 
     def _match(self) -> None:
         self._request.init_next_round_input(self._scheduler.tree_cache, cow_mamba=False)
@@ -49,14 +59,15 @@ class _Request:
 
     def note_match(self) -> None:
         self.lacking = self._length - self._request.prefix_len - self._request.host_hit_length
-        self._is_matched = True
+        self._matched_in = self._scheduler.forward_ct
 
 
 class WaitingQueue:
     """Only the scheduler's thread uses it, and none of its methods raises.
 
     After a failure, SGLang looks requests up at their arrival again. Those that were waiting then
-    are computed.
+    are computed. An SGLang that has changed fails alike on all ranks. If only one rank fails,
+    SGLang ends the engine for that difference, as it would have for the failure itself.
     """
 
     def __init__(self, scheduler: Any) -> None:
@@ -119,7 +130,7 @@ class WaitingQueue:
         if name not in self._withheld:
             return False
         if not self._tried or name in self._tried:
-            # The policy has just sorted the queue, and may have put other requests first.
+            # The policy may have put other requests first since the step began.
             self._tried.clear()
             self._look_up_first()
         self._tried.add(name)
@@ -128,21 +139,21 @@ class WaitingQueue:
         return len(self._tried) > MATCHES_MAX or not self._guarded(request.needs_no_lookup)
 
     def _look_up_first(self) -> None:
-        def look_up() -> None:
-            scheduler = self._scheduler
-            queue = [r for r in scheduler.waiting_queue if getattr(r, "p2pkv_waiting", None)]
-            if any(not request.p2pkv_waiting.is_looked_up for request in queue):
-                if scheduler.enable_priority_scheduling:  # A full engine does not sort its queue.
-                    sign = 1 if scheduler.schedule_low_priority_values_first else -1
-                    queue.sort(key=lambda request: sign * request.priority)
-                room = scheduler.tree_cache.cache_controller.prefetch_capacity_limit
-                lookahead.look_up_first([request.p2pkv_waiting for request in queue], room)
-            self.lacking = lookahead.taken_by([request.p2pkv_waiting for request in queue])
-            waiting = ((request.rid, request.p2pkv_waiting) for request in queue)
-            self._withheld = {name: each for name, each in waiting if not each.is_looked_up}
-
         if self._works and self.is_wanted:
-            self._guarded(look_up)
+            self._guarded(self._follow_queue)
+
+    def _follow_queue(self) -> None:
+        scheduler = self._scheduler
+        queued = (getattr(request, "p2pkv_waiting", None) for request in scheduler.waiting_queue)
+        queue = [request for request in queued if request]
+        if not all(request.is_looked_up for request in queue):
+            room = scheduler.tree_cache.cache_controller.prefetch_capacity_limit
+            if scheduler.enable_priority_scheduling:
+                lookahead.look_up_by_priority(queue, room)
+            else:
+                lookahead.look_up_first(queue, room)
+        self.lacking = lookahead.taken_by(queue)
+        self._withheld = {request.name: request for request in queue if not request.is_looked_up}
 
     def _guarded(self, call: Callable[[], T]) -> T | None:
         try:

@@ -1,0 +1,32 @@
+"""A set of pages that forgets its oldest ones."""
+
+from __future__ import annotations
+
+import threading
+from collections import OrderedDict
+from collections.abc import Iterable
+
+from p2pkv.adapters.sglang.offers import PAGES_MAX
+
+
+class RecentPages:
+    """Any thread may use it."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._pages: OrderedDict[str, None] = OrderedDict()
+
+    def __contains__(self, page: str) -> bool:
+        return page in self._pages
+
+    def add(self, pages: Iterable[str]) -> None:
+        with self._lock:
+            for page in pages:
+                self._pages[page] = None
+                self._pages.move_to_end(page)
+            while len(self._pages) > PAGES_MAX:
+                self._pages.popitem(last=False)
+
+    def discard(self, page: str) -> None:
+        with self._lock:
+            self._pages.pop(page, None)
