@@ -95,6 +95,8 @@ def runs(
 ) -> Iterator[Run]:
     """Yields the runs, in the opposite order in every other pair."""
     each = [(name, arm) for name in workloads for arm in [*arms, *[EARLIER] * has_earlier]]
+    # With SGLang's default host pool, a tight host has no memory left for Mooncake.
+    each = [(name, arm) for name, arm in each if (name, arm) != ("turns_tight", MOONCAKE)]
     for pair in range(pairs):
         for name, arm in reversed(each) if pair % 2 else each:
             yield Run(arm, WORKLOADS[name], pair, [name])

@@ -6,7 +6,8 @@ import threading
 from collections import OrderedDict
 from collections.abc import Iterable
 
-from p2pkv.adapters.sglang.offers import PAGES_MAX
+PAGES_MAX = 4096
+"""So many pages are remembered, which are far more than SGLang has on their way to the store."""
 
 
 class RecentPages:
