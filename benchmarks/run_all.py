@@ -28,6 +28,7 @@ RESTART = f"restart.py {CONVERSATION} --folder {{out}}"
 SECTIONS = {
     "two_caches": [f"two_caches.py {trace} --json" for trace in TRACES],
     "busy": ["engines.py --json --rounds busy --pairs 3"],
+    "sglang": ["engines.py --json --rounds sglang"],
     "large_hit": [
         "engines.py --quick --json --rounds large_hit --requests 40 "
         "--arms none,p2pkv,p2pkv-tcp,lmcache,lmcache-driven,mooncake,mooncake-tcp"
@@ -81,8 +82,8 @@ SECTIONS = {
 
 def command_of(line: str, places: dict[str, Path]) -> list[str]:
     script, *words = (word.format_map(places) for word in line.split())
-    # The round "busy" finds its own vLLM.
-    needs_vllm = script in ("engines.py", "fleet_soak.py", "two_caches.py") and "busy" not in words
+    finds_its_engine = "busy" in words or "sglang" in words
+    needs_vllm = script in ("engines.py", "fleet_soak.py", "two_caches.py") and not finds_its_engine
     python = str(places["contest"]) if needs_vllm else sys.executable
     return [python, str(HERE / script), *words]
 

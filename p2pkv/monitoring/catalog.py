@@ -122,7 +122,7 @@ TOPICS: dict[str, list[MetricDescription]] = {
         _M("memory_redundant_bytes",
            "Memory taken by blocks that their engine still has, and that are evicted first."),
         _M("engine_cache_bytes",
-           "The size of the own caches of the vLLM engines on this node's host. Several nodes of "
+           "The size of the own caches of the engines on this node's host. Several nodes of "
            "a host each report a part of it."),
         _M("memory_lifetime_seconds",
            "How long a new value is expected to stay in memory if nobody reads it. Engines use "

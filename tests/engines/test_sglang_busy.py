@@ -201,6 +201,15 @@ def test_two_ranks_stay_in_step_through_a_paused_and_a_killed_node(start, cluste
     assert "Traceback" not in engine.log
 
 
+def test_the_stages_of_a_pipeline_answer_a_long_queue_and_load_a_single_hit(start, cluster):
+    engine = start(pp_size=2)
+    until_it_saves(engine, cluster)
+    right = engine.compute_all(FIRST)
+    found_rightly(engine, FIRST, right)
+    assert any(found_rightly(engine, FIRST, right))
+    assert found_rightly(engine, FIRST[:1], right[:1]) == [TOKENS]
+
+
 def with_one_head(model: Path, folder: Path) -> Path:
     from safetensors.torch import load_file, save_file
 

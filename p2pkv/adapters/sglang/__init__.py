@@ -7,12 +7,15 @@
         "module_path": "p2pkv.adapters.sglang", "class_name": "P2PKVStorage",
         "hicache_storage_pass_prefix_keys": true}'
 
-It stands on ``identity``, which names pages, on ``pages``, which finds their bytes, and on
-``engine``, which follows the weights. ``internals`` holds what they know of SGLang beyond its
-storage interface. ``loading`` is the plugin that SGLang calls before it loads a model. SGLang
-itself is not imported with this package. ``locator`` knows on which hosts pages are, and
-``page_checks`` finds those with NaNs. ``requests`` and ``media`` complete the names of a request.
-``offers`` tells disks that cannot take everything which pages make a prompt.
+It stands on ``identity`` and ``ranks``, which name pages, on ``pages``, which finds their bytes,
+and on ``engine``, which follows the weights. ``lookups`` finds hits, ``locator`` knows on which
+hosts pages are, and ``page_checks`` finds those with NaNs. ``requests`` and ``media`` complete the
+names of a request. ``ageing`` and ``offers`` tell nodes and disks which pages make a prompt.
+
+``internals`` holds what the adapter knows of SGLang beyond its storage interface. With it,
+``waiting_queue`` times the lookups, ``own_pages`` and ``late_saves`` have SGLang save pages again,
+and ``launches`` keeps the storage's threads out of the scheduler's way. ``loading`` is the plugin
+that SGLang calls before it loads a model. SGLang itself is not imported with this package.
 """
 
 from __future__ import annotations

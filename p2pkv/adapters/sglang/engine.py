@@ -24,6 +24,7 @@ from p2pkv.adapters.fingerprint.loaded_files import LoadedFiles
 from p2pkv.adapters.fingerprint.loaders import WeightsSource
 from p2pkv.adapters.fingerprint.settings import digest_of
 from p2pkv.adapters.fingerprint.weights import Weights, unique, warn_of_memory
+from p2pkv.adapters.placement.placer import places_by_host
 from p2pkv.adapters.sglang import configuration, host_pool, internals
 from p2pkv.adapters.sglang.identity import Content
 from p2pkv.adapters.sglang.late_saves import LateSaves
@@ -216,7 +217,9 @@ class Engine:
         is_first_rank: bool = True,
     ) -> None:
         """Tells the listener the state, now and whenever it changes."""
-        self._tells, self._saves_late = is_first_rank, direct and options.late_saves
+        self._tells = is_first_rank
+        by_host = direct and places_by_host(options.placement, options.naming)
+        self._saves_late = by_host and options.late_saves
         self._offers = OfferBudget() if direct else None
         self._scheduler.queue.is_wanted = True
         legacy = self._listeners[listener] = options.naming == "legacy"

@@ -1,4 +1,4 @@
-"""All that the adapter knows of SGLang beyond its storage interface, and what differs by version.
+"""What the adapter knows of SGLang beyond its storage interface, and what differs by version.
 
 A storage backend is told page hashes and a served name. It is not told which weights are loaded,
 when they change, or which request a page belongs to. But it is made in the scheduler's process and
