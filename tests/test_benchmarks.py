@@ -349,6 +349,12 @@ def test_the_readme_and_its_picture_have_the_ratios_of_the_results() -> None:
     assert list(map(float, quoted)) == [row.ratio for row in rows]
 
 
+def test_the_readme_has_the_ratio_of_two_sglang_engines() -> None:
+    results, readme = readme_picture.RESULTS.read_text(), BENCHMARKS.parent / "README.md"
+    (ratio,) = re.findall(r"50 prefixes, two engines.*\n.*\*\*([\d.]+)\*\*", results)
+    assert f"share prefixes reach {ratio} times" in readme.read_text()
+
+
 @pytest.mark.processes
 def test_plots_are_drawn_of_a_run(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")

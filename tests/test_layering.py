@@ -37,7 +37,7 @@ ORDER_WITHIN = {
     "adapters.hints": "hints < retention",
     "adapters.nodes": "hosts | neighbours | node_choice < survey",
     "adapters.placement": """
-        directory | offers | relay_buffers | touches < chains < homes < probes | relay
+        directory | moves | offers | relay_buffers | touches < chains < homes < probes | relay
         < finding | recent < placer
     """,
     "adapters.vllm": """

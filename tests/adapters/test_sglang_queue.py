@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import pytest
 from seeds import new_seed
 
-from p2pkv.adapters.sglang.host_pool import HostPool, warning
+from p2pkv.adapters.sglang.host_pool import HostPoolSizes, warning
 from p2pkv.adapters.sglang.lookahead import look_up_by_priority, look_up_first
 
 ROOM = 1000
@@ -98,7 +98,9 @@ def test_in_any_order_some_request_can_run_and_the_room_is_overdrawn_by_one_at_m
 
 def pool(ratio, **changes):
     size = int(ratio * 400_000)
-    usual = HostPool(size, size * 9 // 10, 400_000, context=131_072, chunk=8192, is_buffer=True)
+    usual = HostPoolSizes(
+        size, size * 9 // 10, 400_000, context=131_072, chunk=8192, is_buffer=True
+    )
     return usual._replace(**changes)
 
 

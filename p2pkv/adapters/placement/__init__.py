@@ -10,6 +10,7 @@ puts into the tag for that is the *home* of the blocks. ``adapters.nodes`` choos
     probes         where a lookup asks
     recent         the runs that need no lookup for now
     homes          which home puts a run on a chosen node
+    moves          whether conversations stay on one engine
     offers         offers saved prompts to disks that cannot take every block
     touches        tells the nodes how blocks age, and hears whether their memory is tight
     relay          brings a remote hit to a host once for all its ranks

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from p2pkv.adapters.sglang.identity import KV
-from p2pkv.adapters.sglang.late_saves import LateSaves
+from p2pkv.adapters.sglang.late_saves import LateSaver
 from p2pkv.adapters.sglang.locator import PageLocator, PageSpan
 from p2pkv.adapters.sglang.pools import PoolView
 from p2pkv.adapters.sglang.recent_pages import RecentPages
@@ -32,7 +32,7 @@ class PageAgeing:
     def __init__(
         self,
         locator: PageLocator,
-        late: LateSaves | None,
+        late: LateSaver | None,
         saved_pools: Mapping[str, bool],
         by_host: Callable[[], bool],
     ) -> None:

@@ -27,7 +27,7 @@ from p2pkv.adapters.fingerprint.weights import Weights, unique, warn_of_memory
 from p2pkv.adapters.placement.placer import places_by_host
 from p2pkv.adapters.sglang import configuration, host_pool, internals
 from p2pkv.adapters.sglang.identity import Content
-from p2pkv.adapters.sglang.late_saves import LateSaves
+from p2pkv.adapters.sglang.late_saves import LateSaver
 from p2pkv.adapters.sglang.options import Options
 from p2pkv.adapters.sglang.own_prefixes import OfferBudget
 from p2pkv.adapters.sglang.ranks import Parallelism
@@ -248,7 +248,7 @@ class Engine:
         self._has_loaded = True
 
     @property
-    def late_saves(self) -> LateSaves:
+    def late_saves(self) -> LateSaver:
         return self._scheduler.late_saves
 
     @property

@@ -12,7 +12,7 @@ OVERSIZE = 1.25
 """A buffer of up to so many times the size that it needs is not worth a warning."""
 
 
-class HostPool(NamedTuple):
+class HostPoolSizes(NamedTuple):
     """The sizes are in tokens."""
 
     size: int
@@ -31,7 +31,7 @@ class HostPool(NamedTuple):
         return self.loads if self.is_buffer else None
 
 
-def warning(pool: HostPool) -> str:
+def warning(pool: HostPoolSizes) -> str:
     """Returns what the pool wastes or prevents, and what to do, or ""."""
     ratio = pool.size / pool.gpu_size
     has = f"SGLang's host pool has {pool.size} tokens, {ratio:.2f} times its GPU's pool"
@@ -49,7 +49,7 @@ def warning(pool: HostPool) -> str:
     return ""
 
 
-def _ratio_for(tokens: int, pool: HostPool) -> float:
+def _ratio_for(tokens: int, pool: HostPoolSizes) -> float:
     return math.ceil(100 * tokens / pool.gpu_size) / 100
 
 

@@ -21,8 +21,8 @@ from typing import Any, NamedTuple, Protocol
 from p2pkv.adapters.fingerprint import checkpoints
 from p2pkv.adapters.fingerprint.loaders import WeightsSource
 from p2pkv.adapters.sglang import hits, own_pages
-from p2pkv.adapters.sglang.host_pool import HostPool
-from p2pkv.adapters.sglang.late_saves import LateSaves
+from p2pkv.adapters.sglang.host_pool import HostPoolSizes
+from p2pkv.adapters.sglang.late_saves import LateSaver
 from p2pkv.adapters.sglang.launches import Launches
 from p2pkv.adapters.sglang.ranks import HeadShare, Parallelism, common_share
 from p2pkv.adapters.sglang.waiting_queue import WaitingQueue
@@ -253,7 +253,7 @@ class Scheduler:
     def __init__(self, scheduler: Any) -> None:
         self._scheduler = scheduler
         self.queue = WaitingQueue(scheduler)
-        self.late_saves = LateSaves(scheduler, lambda: self.queue.lacking)
+        self.late_saves = LateSaver(scheduler, lambda: self.queue.lacking)
         self.launches = Launches(scheduler)
         self.switches_role = False
         """True while the engine changes its role, for which SGLang clears its storage backend."""
@@ -291,13 +291,13 @@ class Scheduler:
         """Returns True if pages only pass through host memory, in the mode ``buffer_only``."""
         return getattr(self._scheduler.tree_cache, "buffer_pipeline", None) is not None
 
-    def host_pool(self) -> HostPool | None:
+    def host_pool(self) -> HostPoolSizes | None:
         """Returns None for a decode engine, which needs its pool for other things."""
         scheduler = self._scheduler
         if scheduler.disaggregation_mode.name == "DECODE":
             return None
         controller = scheduler.tree_cache.cache_controller
-        return HostPool(
+        return HostPoolSizes(
             size=controller.mem_pool_host.size,
             loads=controller.prefetch_capacity_limit,
             gpu_size=scheduler.max_total_num_tokens,

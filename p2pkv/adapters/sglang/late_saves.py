@@ -24,7 +24,7 @@ from p2pkv.adapters.sglang.wrapping import follow
 log = logs.logger("p2pkv.adapters.sglang")
 
 
-class LateSaves:
+class LateSaver:
     """The scheduler's thread drives it, and no method raises. Any thread may ask it of pages.
 
     ``wanted`` returns how many tokens the next requests will need.
